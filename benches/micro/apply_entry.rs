@@ -23,6 +23,7 @@ pub(crate) fn bench(criterion: &mut Criterion) {
         group.bench_function(format!("encode/{requests} x {records}"), |bencher| {
             bencher.iter(|| encode(HEADER, &next));
         });
+
         let entry = encode(HEADER, &next);
         group.bench_function(format!("apply/{requests} x {records}"), |bencher| {
             bencher.iter_batched(

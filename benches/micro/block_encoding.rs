@@ -51,6 +51,7 @@ fn open_null_log() -> Log {
     BrokerIdentity::create(&*disk, &IDENTITY).expect("the fake disk cannot fail");
     let mut identity = BrokerIdentity::load(&*disk).expect("it was just written");
     identity.set_incarnation(&*disk, [3; 16]).expect("the fake disk cannot fail");
+
     let opened = open(disk, &identity, LogSettings { segment_bytes: 1 << 30, ..LogSettings::default() });
     let mut log = opened.expect("the log is empty").log;
     while let Some(task) = log.poll_preallocate() {

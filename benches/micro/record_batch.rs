@@ -22,6 +22,7 @@ pub(crate) fn bench(criterion: &mut Criterion) {
                 BatchSize::SmallInput,
             );
         });
+
         let batch = Batch::parse(bytes).expect("the batch was just built");
         group.bench_function(format!("check records/{records}"), |bencher| {
             bencher.iter(|| black_box(&batch).check_records().is_ok());

@@ -84,6 +84,7 @@ pub(crate) fn bench(criterion: &mut Criterion) {
             }
         }
     }
+
     group.throughput(Throughput::Bytes(FILE_BYTES as u64));
     group.sample_size(10);
     group.bench_function("fill a segment with zeros", |bencher| {

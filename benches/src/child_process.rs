@@ -77,6 +77,7 @@ impl ChildProcess {
                 let text = format!("{program} was not ready within {} s", limit.as_secs());
                 return Err(CliExitCode::Error.with_message(text));
             }
+
             // The buffer may hold a partial line. Consume nothing past the end of the line.
             let buffered = self.output.fill_buf().unwrap_or_default();
             let bytes = buffered.iter().position(|&byte| byte == b'\n').map_or(buffered.len(), |end| end + 1);
@@ -109,6 +110,7 @@ impl Drop for ChildProcess {
                 _ => return,
             }
         }
+
         let _already_gone = self.child.kill();
         let _already_gone = self.child.wait();
     }

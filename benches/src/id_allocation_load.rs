@@ -37,6 +37,7 @@ pub(crate) async fn run(args: &IdsArgs) -> Result<(), CliError> {
     } else {
         allocate_sequentially(&client, args).await?;
     }
+
     let rate = args.count as f64 / started.elapsed().as_secs_f64();
     client.close_without_flush().await;
     buffered_stdout::print(&format!(
@@ -47,7 +48,8 @@ pub(crate) async fn run(args: &IdsArgs) -> Result<(), CliError> {
 }
 
 async fn allocate_sequentially(client: &Client, args: &IdsArgs) -> Result<(), CliError> {
-    let (mut allocator, mut last) = (client.ids(&args.name).allocator(args.block), None);
+    let mut allocator = client.ids(&args.name).allocator(args.block);
+    let mut last = None;
     for _ in 0..args.count {
         let next = allocator.next().await?;
         if let Some(last) = last.filter(|last| next <= *last) {

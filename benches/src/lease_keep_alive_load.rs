@@ -37,7 +37,8 @@ pub(crate) struct LeasesArgs {
 
 pub(crate) async fn run(cli: &LeasesArgs) -> Result<(), CliError> {
     let config = Config::load(&cli.context)?;
-    let (each, ttl) = (cli.leases / cli.clients, Duration::from_secs(cli.ttl));
+    let each = cli.leases / cli.clients;
+    let ttl = Duration::from_secs(cli.ttl);
     let mut holders = JoinSet::new();
     let mut held = Vec::new();
     for _ in 0..cli.clients {
@@ -48,13 +49,16 @@ pub(crate) async fn run(cli: &LeasesArgs) -> Result<(), CliError> {
         let config = config.clone();
         holders.spawn(async move { grant_leases(&config, each, ttl).await });
     }
+
     while let Some(holder) = holders.join_next().await {
         held.push(unwrap_join_result(holder));
     }
+
     let held = held.into_iter().collect::<Result<Vec<_>, _>>()?;
     println!("granted {}", held.iter().map(|(_, leases)| leases.len()).sum::<usize>());
     sleep(Duration::from_secs(cli.seconds)).await;
     println!("alive {}", count_leases(&held[0].0).await?);
+
     // Exit without revoking the leases, which are deleted with the cluster. Revoking them one by one would take longer
     // than the whole run.
     std::process::exit(0);
@@ -80,7 +84,8 @@ fn unwrap_join_result<T>(ended: Result<T, JoinError>) -> T {
 
 /// Returns the number of unexpired leases.
 async fn count_leases(client: &Client) -> Result<usize, CliError> {
-    let (mut count, mut next) = (0, Some(ProducerId(0)));
+    let mut count = 0;
+    let mut next = Some(ProducerId(0));
     while let Some(from) = next {
         let page = ListLeasesRequest { from, limit: u32::MAX, keys_from: Bytes::new(), keys: 0 };
         let page = client.call(page).await?;

@@ -26,8 +26,8 @@ impl FromStr for LoadPoint {
             )
         };
         let (batch, in_flight) = text.split_once('x').ok_or_else(invalid)?;
-        let (batch, in_flight): (u64, u64) =
-            (batch.parse().map_err(|_| invalid())?, in_flight.parse().map_err(|_| invalid())?);
+        let batch: u64 = batch.parse().map_err(|_| invalid())?;
+        let in_flight: u64 = in_flight.parse().map_err(|_| invalid())?;
         let records = batch.checked_mul(in_flight).ok_or_else(invalid)?;
         if !(1..=RECORDS_IN_FLIGHT_MAX).contains(&records) {
             return Err(invalid());

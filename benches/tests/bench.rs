@@ -48,6 +48,7 @@ fn sweep_reports_each_combination_and_writes_an_html_report() {
     let results = report["results"].as_array().unwrap();
     assert_eq!(results.len(), 4, "{report}");
     assert_eq!(report["settings"]["skipped"].as_array().unwrap().len(), 1, "65,536 records fit no request");
+
     for result in results {
         let number = |field: &str| result[field].as_f64().unwrap_or_else(|| panic!("{field}: {result}"));
         assert!(number("requests") > 0.0, "{result}");
@@ -57,6 +58,7 @@ fn sweep_reports_each_combination_and_writes_an_html_report() {
         assert!(number("p50_us") > 0.0 && number("p50_us") <= number("p99_us"), "{result}");
         assert!(number("p99_us") <= number("p999_us") && number("p999_us") <= number("max_us"), "{result}");
         assert_eq!((number("rtt_us"), number("brokers")), (0.0, 3.0));
+
         // Each entry is on three disks, and each fsync covers at least one entry.
         assert!(number("fdatasyncs") > 0.0 && number("syncs_per_cycle") > 0.0, "{result}");
         assert!(number("datagrams_per_cycle") > 1.0 && number("sends_per_cycle") > 1.0, "{result}");
@@ -66,6 +68,7 @@ fn sweep_reports_each_combination_and_writes_an_html_report() {
             assert!(number(field) >= 0.0, "{field}: {result}");
         }
     }
+
     let sequential = &results[0];
     assert_eq!((&sequential["batch"], &sequential["in_flight"]), (&1.into(), &1.into()));
     if sequential["elections"] == 0 {
@@ -76,6 +79,7 @@ fn sweep_reports_each_combination_and_writes_an_html_report() {
             assert!(number(field) * cycles <= max, "{field}: more than {max} in all: {sequential}");
         }
     }
+
     assert!(report["limits"]["fdatasync_p50_us"].as_u64() > Some(0), "{report}");
     assert!(report["machine"]["processors"].as_u64() > Some(0), "{report}");
     assert!(
@@ -90,9 +94,11 @@ fn sweep_reports_each_combination_and_writes_an_html_report() {
 #[test]
 fn results_so_far_are_printed_after_a_signal() {
     const SIGINT: u8 = 2;
+
     if is_signal_ignored(SIGINT.into()) {
         return;
     }
+
     let dir = tempfile::tempdir().unwrap();
     // The sweep would take twenty seconds, but the test waits only for its first measurement.
     let in_flight: Vec<String> = (1..=20).map(|count| count.to_string()).collect();
@@ -109,9 +115,11 @@ fn results_so_far_are_printed_after_a_signal() {
     let mut stderr = BufReader::new(sweep.stderr.take().unwrap()).lines();
     assert!(stderr.any(|line| line.unwrap().contains(": 1 of 20: ")), "the first is done");
     assert!(Command::new("kill").args(["-INT", &sweep.id().to_string()]).status().unwrap().success());
+
     let rest: Vec<_> = stderr.map(Result::unwrap).collect();
     let output = sweep.wait_with_output().unwrap();
     assert_eq!(output.status.signal(), Some(SIGINT.into()), "{rest:?}");
+
     let report = parse_json_output(&output);
     let measured = report["results"].as_array().unwrap().len();
     assert!((1..20).contains(&measured), "{report}");
@@ -129,11 +137,13 @@ fn open_loop_keeps_its_rate_and_latency_includes_the_round_trip() {
     let head: Vec<_> = lines.next().unwrap().split(',').collect();
     let row: Vec<_> = lines.next().unwrap().split(',').collect();
     assert_eq!((lines.next(), head.len()), (None, row.len()), "{text}");
+
     let cell = |name: &str| row[head.iter().position(|column| *column == name).unwrap()];
     let number = |name: &str| cell(name).parse::<f64>().unwrap();
     assert_eq!((cell("mode"), cell("rate"), cell("in_flight"), cell("rtt_us")), ("open", "500", "", "10000"));
     assert_eq!(cell("client_rtt_us"), "10000");
     assert!(number("p50_us") >= 10_000.0, "no response is faster than the round trip: {text}");
+
     // Expect at most the requests scheduled in the one-second window, plus those in flight at its start and end.
     assert!((0.0..=200.0).contains(&number("requests")), "{text}");
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -151,9 +161,11 @@ fn overloaded_open_loop_warns_and_ends_soon_after_its_window() {
     let start = Instant::now();
     let report = parse_json_output(&run_bench(&[&args[..], &["--brokers", "1"], &SMALL_SEGMENTS].concat()));
     assert!(start.elapsed() < Duration::from_secs(60), "the backlog must not be sent in full");
+
     let result = &report["results"][0];
     let unsent = result["unsent_requests"].as_u64().unwrap();
     assert!(0 < unsent && unsent <= 1_000_000, "{result}");
+
     // Unsent requests rank slowest, so percentiles that fall on them are null.
     assert_eq!((&result["max_us"], &result["p999_us"]), (&Value::Null, &Value::Null), "{result}");
     assert!(result["records_per_s"].as_f64().unwrap() < 990_000.0, "{result}");
@@ -199,9 +211,11 @@ fn tail_consumers_read_the_whole_log() {
     let results = report["results"].as_array().unwrap();
     let consumers: Vec<_> = results.iter().map(|result| result["consumers"].as_u64().unwrap()).collect();
     assert_eq!(consumers, [1, 3]);
+
     for result in results {
         assert_eq!(result["records"], 10_000, "{result}");
-        let (values, batches) = (&result["bytes_per_s"], &result["batch_bytes_per_s"]);
+        let values = &result["bytes_per_s"];
+        let batches = &result["batch_bytes_per_s"];
         assert!(batches.as_f64() > values.as_f64() && values.as_f64() > Some(0.0), "{result}");
     }
 }
@@ -215,10 +229,12 @@ fn stall_reports_per_window_statistics() {
     let completed: u64 = windows.iter().map(|window| window["requests"].as_u64().unwrap()).sum();
     assert_eq!(report["requests"].as_u64(), Some(completed), "{report}");
     assert_eq!(report["records"].as_u64(), Some(completed * 10), "{report}");
+
     // 200 requests per second were scheduled, and all complete. Some that were sent before the window complete within
     // it.
     assert!((380..=800).contains(&completed), "{completed}");
     assert!(report["longest_gap_us"].as_u64() > Some(0) && report["max_us"].as_u64() > Some(0), "{report}");
+
     let busy = windows.iter().filter(|window| window["requests"].as_u64() > Some(0)).count() as u64;
     let binned: u64 =
         report["histogram"].as_array().unwrap().iter().map(|bin| bin["windows"].as_u64().unwrap()).sum();

@@ -22,6 +22,7 @@ fn growth_measures_every_row_and_deletes_its_files() {
         );
         return eprintln!("skipped: this test needs etcd and `cargo test --workspace`");
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let output = lab_command()
         .args(["growth", "--short", "-o", "json"])
@@ -29,9 +30,11 @@ fn growth_measures_every_row_and_deletes_its_files() {
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let rows = report["rows"].as_array().unwrap();
     assert_eq!(rows.len(), 16);
+
     for row in rows {
         let point = &row["points"][0];
         assert!(point["this_build"].as_f64().unwrap() > 0.0 || row["row"] == "idle-leases", "{row}");

@@ -55,6 +55,7 @@ fn out_of_range_seeds_are_rejected() {
         assert_eq!(out.status.code(), Some(2), "{out:?}");
         assert!(String::from_utf8_lossy(&out.stderr).contains(expected), "{out:?}");
     }
+
     let first = (u64::MAX - 1).to_string();
     stdout(&simulate(&["--start", &first, "--seeds", "1", "--threads", "2", "--profile", "quiet"]));
 }
@@ -86,12 +87,14 @@ fn sigterm_prints_the_results_so_far() {
     if is_signal_ignored(15) {
         return;
     }
+
     let mut command = Command::new(env!("CARGO_BIN_EXE_sequor-lab"));
     command.args(["simulate", "--seeds", "1000", "--threads", "2", "-o", "json"]);
     let running = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_for("the first seeds", || (cpu_ticks(&running) > 20).then_some(()));
     let id = running.id().to_string();
     assert!(Command::new("kill").args(["-TERM", &id]).status().unwrap().success());
+
     let out = running.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&out.stderr);
     assert_eq!(out.status.code(), Some(143), "{stderr}");

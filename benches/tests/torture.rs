@@ -135,6 +135,7 @@ fn privileged_faults_run_where_permitted() {
             assert!(stderr.contains(fault) && stderr.contains("needs"), "{stderr}");
             continue;
         }
+
         assert!(output.status.success(), "{output:?}");
         let json_report = parse_report(&output);
         assert!(
@@ -172,6 +173,7 @@ fn invalid_arguments_are_rejected() {
         assert_eq!(output.status.code(), Some(2), "{args:?}: {stderr}");
         assert!(stderr.contains(expected), "{args:?}: {stderr}");
     }
+
     let missing = lab_command().args(["torture", "--check", "/nonexistent"]).output().unwrap();
     assert_eq!(missing.status.code(), Some(1), "{missing:?}");
 }
@@ -183,11 +185,13 @@ fn failover_time_is_measured() {
     command.args(["bench", "failover", "--kills", "2", "-o", "json"]).env("TMPDIR", dir.path());
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
+
     let json_report = parse_report(&output);
     let each: Vec<_> =
         json_report["each_ms"].as_array().unwrap().iter().map(|ms| ms.as_f64().unwrap()).collect();
     let longest = each.iter().copied().fold(0.0, f64::max);
     assert_eq!(each.len(), 2);
+
     // The followers wait at least one election timeout, counted from the last heartbeat.
     assert!(each.iter().all(|ms| *ms > 50.0), "{json_report}");
     assert!((json_report["max_ms"].as_f64().unwrap() - longest).abs() <= longest / 500.0, "{json_report}");

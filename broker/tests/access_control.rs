@@ -46,7 +46,8 @@ fn open_session_request(instance: u8) -> Request {
 
 /// Returns every operation, with an ACL rule that allows it. `producer` has the name `billing/eu`.
 fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
-    let (epoch, sequence) = (Epoch(1), Sequence(0));
+    let epoch = Epoch(1);
+    let sequence = Sequence(0);
     let keys = || KeyRange::prefix("invoices/");
     let change = ChangeMemberRequest { member: BrokerId(9), change: MemberChange::TransferLeadership };
     vec![
@@ -102,6 +103,7 @@ fn is_rejected(response: &Option<Response>) -> bool {
 fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("billing/eu");
+
     // Test a direct connection, and one through a gateway.
     let clients = [None, Some(CLIENT)].map(|impersonates| {
         cluster
@@ -109,37 +111,44 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
             .register_client(if impersonates.is_some() { "admin" } else { CLIENT }, impersonates)
             .unwrap()
     });
+
     let mut names: Vec<_> = requests_with_rules(producer).iter().map(|(request, _)| request.name()).collect();
     names.dedup();
     let all: Vec<_> = OPERATIONS.iter().map(|(name, _)| *name).collect();
     assert_eq!(names, all, "this test must cover every operation");
+
     let mut number = 50;
     let mut change = |cluster: &mut ManualCluster, op| {
         number += 1;
         let changed = response_to(cluster, ClientId::default(), txn_request(number, vec![op]));
         assert!(matches!(changed, Some(Response::Txn(_))), "{changed:?}");
     };
+
     // `unrestricted` requests are allowed for every client; `need_any_rule` requests require at least one ACL rule.
-    let (unrestricted, need_any_rule) =
-        (["GetStatus", "ListMembers"], ["OpenSession", "ListFences", "GetEnd"]);
+    let unrestricted = ["GetStatus", "ListMembers"];
+    let need_any_rule = ["OpenSession", "ListFences", "GetEnd"];
     let cases = clients
         .into_iter()
         .flat_map(|client| requests_with_rules(producer).into_iter().map(move |one| (client, one)));
+
     for (client, (request, rule)) in cases {
         let name = request.name();
         let rule: AclRule = rule.parse().unwrap();
         let send_as = |cluster: &mut ManualCluster, client| response_to(cluster, client, request.clone());
         let is_unrestricted = unrestricted.contains(&name);
         assert_eq!(is_rejected(&send_as(&mut cluster, client)), !is_unrestricted, "{name} without a rule");
+
         let other: AclRule = "read keys:other/".parse().unwrap();
         change(&mut cluster, Op::put(other.storage_key(CLIENT), ""));
         let is_allowed = is_unrestricted || need_any_rule.contains(&name);
         assert_eq!(is_rejected(&send_as(&mut cluster, client)), !is_allowed, "{name} with another rule");
+
         change(&mut cluster, Op::put(rule.storage_key(CLIENT), ""));
         let allowed = send_as(&mut cluster, client);
         assert!(!is_rejected(&allowed), "{name} with `{rule}`: {allowed:?}");
         let is_unknown = matches!(allowed, Some(Response::Rejected(Rejection::Unsupported { .. })));
         assert!(!is_unknown, "{name}: no part of the broker handles the request");
+
         change(&mut cluster, Op::delete(kinds::ACL_RULE.all()));
         assert_eq!(
             is_rejected(&send_as(&mut cluster, client)),
@@ -162,12 +171,14 @@ fn client_without_rules_cannot_write_entries_or_renew_leases() {
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
     let rejected = cluster.call_as(client, txn_request(1, Vec::new()));
     assert!(is_rejected(&Some(rejected.clone())), "a transaction that touches nothing: {rejected:?}");
+
     grant_rule(&mut cluster, 2, "lock deploy");
     let Response::OpenSession(own) = cluster.call_as(client, open_session_request(1)) else {
         panic!("the client has a rule")
     };
     let keep_alive = || Request::from(KeepAliveRequest { sessions: vec![own.id] });
     assert!(!is_rejected(&Some(cluster.call_as(client, keep_alive()))));
+
     cluster.call(txn_request(3, vec![Op::delete(kinds::ACL_RULE.all())]));
     assert!(
         is_rejected(&Some(cluster.call_as(client, keep_alive()))),
@@ -198,6 +209,7 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
     };
     cluster.call(txn_request(1, vec![Op::put("secret", "x"), Op::put("own/1", "x")]));
     grant_rule(&mut cluster, 2, "write keys:own/");
+
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
     let secret = || KeyRange::one("secret");
     let all = || KeyRange::between("own/4", "z");
@@ -211,6 +223,7 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
         Request::Txn(txn) => TxnRequest { when: vec![compare], ..txn }.into(),
         other => other,
     });
+
     let rule = "admin".parse::<AclRule>().unwrap().storage_key(CLIENT);
     let ops = [
         Op::get(RangeQuery::new(all()).keys_only().with_count()),
@@ -222,6 +235,7 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
         Op::Unfence(FenceScope::Prefix("secret".into())),
         Op::Fence { scope: FenceScope::Prefix("own/".into()), lease: foreign.id.into() },
     ];
+
     let ops = ops.into_iter().map(|op| txn_request(4, vec![Op::put("own/3", "x"), op]));
     let reads = [
         RangeRequest { query: RangeQuery::new(secret()).at(Revision(1)), history: false }.into(),
@@ -229,6 +243,7 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
         WatchQuery::new(all()).into(),
         SubscribeRequest::all(Offset(0)).into(),
     ];
+
     for request in comparing.chain(ops).chain(reads) {
         let response = response_to(&mut cluster, client, request.clone());
         let is_rejected = is_rejected(&response)
@@ -258,6 +273,7 @@ fn rule_revocation_takes_effect_within_one_event_loop_iteration() {
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
     let rule: AclRule = "write keys:a".parse().unwrap();
     cluster.call(txn_request(1, vec![Op::put(rule.storage_key(CLIENT), "")]));
+
     let write = |number| txn_request(number, vec![Op::put("a", "x")]);
     let request_ids = [
         cluster.send_as(client, write(2)),
@@ -265,6 +281,7 @@ fn rule_revocation_takes_effect_within_one_event_loop_iteration() {
         cluster.send_as(client, write(4)),
     ];
     cluster.run_until_idle();
+
     let mut responses: Vec<_> = std::iter::from_fn(|| cluster.poll_response()).collect();
     responses.sort_by_key(|(id, _)| *id);
     let rejected: Vec<_> =
@@ -283,6 +300,7 @@ fn gateway_impersonates_only_the_principals_granted_to_it() {
         let op = if is_granted { Op::put(key, "") } else { Op::delete(KeyRange::one(key)) };
         cluster.call(txn_request(number, vec![op]));
     };
+
     let read = |cluster: &mut ManualCluster, client: &str| {
         let client = cluster.core(1).register_client("gateway", Some(client)).unwrap();
         match cluster.call_as(
@@ -293,10 +311,12 @@ fn gateway_impersonates_only_the_principals_granted_to_it() {
             _ => "done".to_owned(),
         }
     };
+
     for client in ["shop-eu", "billing", "ops"] {
         change(&mut cluster, "read keys:a", client, true);
     }
     assert!(read(&mut cluster, "shop-eu").contains("grant gateway 'impersonate shop-eu'"));
+
     change(&mut cluster, "impersonate shop-*", "gateway", true);
     assert_eq!(read(&mut cluster, "shop-eu"), "done");
     assert!(
@@ -304,16 +324,19 @@ fn gateway_impersonates_only_the_principals_granted_to_it() {
         "the rules of the impersonated principal apply"
     );
     assert!(read(&mut cluster, "billing").contains("grant gateway 'impersonate billing'"));
+
     // Not even a gateway with the `admin` rule may impersonate an administrator.
     change(&mut cluster, "admin", "gateway", true);
     assert_eq!(
         (read(&mut cluster, "billing"), read(&mut cluster, "ops")),
         ("done".to_owned(), "done".to_owned())
     );
+
     change(&mut cluster, "admin", "ops", true);
     for client in ["ops", "admin", "gateway"] {
         assert!(read(&mut cluster, client).contains("is an administrator"), "{client}");
     }
+
     change(&mut cluster, "admin", "gateway", false);
     change(&mut cluster, "impersonate shop-*", "gateway", false);
     assert!(read(&mut cluster, "shop-eu").contains("grant gateway"), "the rule is gone");
@@ -339,13 +362,16 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
         cluster.call(txn_request(name.len() as u8, vec![Op::put(rule.storage_key(name), "")]));
         cluster.core(1).register_client(name, None).unwrap()
     });
+
     let mut open_session = |client| match cluster.call_as(client, open_session_request(5)) {
         Response::OpenSession(producer) => producer.id,
         rejected => panic!("{rejected:?}"),
     };
-    let (own, foreign) = (open_session(one), open_session(other));
+    let own = open_session(one);
+    let foreign = open_session(other);
     assert_ne!(own, foreign, "the same instance id gives two clients two sessions");
     assert_eq!(open_session(one), own);
+
     for request in [
         append_request(own, 0, "x"),
         KeepAliveRequest { sessions: vec![own] }.into(),
@@ -354,6 +380,7 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
         assert!(is_rejected(&Some(cluster.call_as(other, request.clone()))), "{}", request.name());
         assert!(!is_rejected(&Some(cluster.call_as(one, request))));
     }
+
     // All clients of one gateway may renew the sessions that it has opened, because etcd's leases have no owner.
     let [one, other] =
         ["billing", "shipping"].map(|name| cluster.core(1).register_client("admin", Some(name)).unwrap());
@@ -366,7 +393,8 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
 
 /// Returns the audit log as principal, action and object.
 fn read_audit_log(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
-    let (mut all, mut next) = (Vec::new(), Some(RangeQuery::new(kinds::AUDIT_ENTRY.all())));
+    let mut all = Vec::new();
+    let mut next = Some(RangeQuery::new(kinds::AUDIT_ENTRY.all()));
     while let Some(query) = next {
         let request = RangeRequest { query: query.clone(), history: false };
         let Response::Range(page) = cluster.call(request.into()) else {
@@ -375,6 +403,7 @@ fn read_audit_log(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
         next = query.next_page(&page);
         all.extend(page.page.items);
     }
+
     let all = all.iter().map(|item| AuditEntry::decode(item).unwrap());
     let principal = |client, gateway: Option<String>| match gateway {
         Some(gateway) => format!("{client} through {gateway}"),
@@ -389,8 +418,8 @@ fn read_audit_log(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
 #[test]
 fn audit_log_records_each_change_once() {
     let mut cluster = ManualCluster::with_leader();
-    let (billing, producer) =
-        (cluster.core(1).register_client("billing", None).unwrap(), cluster.open_producer("billing/eu"));
+    let billing = cluster.core(1).register_client("billing", None).unwrap();
+    let producer = cluster.open_producer("billing/eu");
     let rule = |rule: &str| rule.parse::<AclRule>().unwrap().storage_key("billing");
     let schedule = b"\0cron\0definition\0nightly\0";
     let grant = txn_request(1, vec![Op::put(rule("admin"), ""), Op::put("an ordinary key", "")]);
@@ -452,6 +481,7 @@ fn audit_log_is_bounded_and_read_only() {
         };
         cluster.call(TxnRequest { idempotency_key: Some(id), ..txn }.into());
     }
+
     let found = read_audit_log(&mut cluster);
     assert_eq!((found.len(), &*found[0][2]), (AUDIT_ENTRIES_MAX, "cron 1/0"), "the oldest ones are gone");
     for op in

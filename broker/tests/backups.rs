@@ -56,6 +56,7 @@ pub(crate) async fn read_and_verify_backup(backup: &mut BackupStream) -> Result<
     while let Some(bytes) = backup.next().await? {
         file.extend_from_slice(&bytes);
     }
+
     let mut reader = BackupFileReader::open(&file[..]).unwrap();
     let (index, term, chained_crc) = reader.metadata().prev_entry;
     let mut last = EntryId { index, term, chained_crc };
@@ -68,6 +69,7 @@ pub(crate) async fn read_and_verify_backup(backup: &mut BackupStream) -> Result<
             }
         }
     }
+
     Checkpoint::decode(reader.metadata().state_index, &state.into()).unwrap();
     assert_eq!(last.index, reader.metadata().last_index);
     Ok(())
@@ -128,6 +130,7 @@ fn large_checkpoint_comes_from_one_broker_whenever_a_broker_stops() {
             let transaction = keys.fold(Transaction::new(), Transaction::then);
             client.kv().transact(transaction).await.unwrap();
         }
+
         append_three_segments(&client).await;
         for delay_ms in [2, 3, 4] {
             let source = client.cluster().backup().await.unwrap().source();

@@ -52,6 +52,7 @@ fn flip_bits(files: &[PathBuf], bits: u64, random: &mut ChaCha8Rng) {
         file.read_to_end(&mut content).unwrap();
         content
     };
+
     let contents: Vec<_> = files.iter().map(content).collect();
     let mut left = bits;
     while left > 0 {
@@ -65,18 +66,21 @@ fn flip_bits(files: &[PathBuf], bits: u64, random: &mut ChaCha8Rng) {
 }
 
 async fn run_corruption_round(cluster: &Cluster, number: u64, random: &mut ChaCha8Rng) -> Duration {
-    let (is_running, prefix) = (number % 2 == 1, FILE_PREFIXES[usize::try_from(number / 2 % 3).unwrap()]);
+    let is_running = number % 2 == 1;
+    let prefix = FILE_PREFIXES[usize::try_from(number / 2 % 3).unwrap()];
     let brokers = cluster.brokers();
     let id: BrokerId = brokers[usize::try_from(random.next_u64() % 3).unwrap()];
     if !is_running {
         cluster.terminate(id).await.unwrap();
     }
+
     let mut files = files_with_prefix(cluster, id, prefix);
     if prefix == "segment-" {
         // Skip the two preallocated segments and the active one. A corrupt last block cannot be distinguished from a
         // torn write.
         files.truncate(files.len().saturating_sub(3).max(1));
     }
+
     let bits = 1 + random.next_u64() % BITS_MAX;
     flip_bits(&files, bits, random);
     let is_corrupt = !find_corruption(cluster, id).is_empty();
@@ -85,6 +89,7 @@ async fn run_corruption_round(cluster: &Cluster, number: u64, random: &mut ChaCh
         assert!(is_corrupt, "round {number}: {bits} flipped bits in {files:?} are undetectable");
         cluster.restart(id).await.unwrap();
     }
+
     let description = format!("round {number}: {bits} bits of broker {id}, running: {is_running}");
     let repaired = async {
         tokio::select! {
@@ -99,6 +104,7 @@ async fn run_corruption_round(cluster: &Cluster, number: u64, random: &mut ChaCh
     cluster.ready().await.unwrap();
     let took = start.elapsed();
     assert!(took < REPAIRED_WITHIN, "round {number}: {took:?}");
+
     let state = if is_running { "running" } else { "stopped" };
     println!("round {number}: broker {id}, {state}, {bits} bits in {prefix}*: repaired after {took:?}");
     took
@@ -118,7 +124,8 @@ fn read_log_entries(cluster: &Cluster, broker: BrokerId) -> Vec<Entry> {
 /// Corrupts random segments of the same broker in every round, including those that it has just repaired.
 #[test]
 fn repeatedly_corrupted_broker_keeps_its_log() {
-    let (rounds, seed) = (env_or("SEQUOR_TEST_ROUNDS", 4), env_or("SEQUOR_TEST_SEED", 1));
+    let rounds = env_or("SEQUOR_TEST_ROUNDS", 4);
+    let seed = env_or("SEQUOR_TEST_SEED", 1);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -134,6 +141,7 @@ fn repeatedly_corrupted_broker_keeps_its_log() {
             cluster.ready().await.unwrap();
         }
         assert!(repairs > rounds / 2, "only {repairs} of {rounds} rounds caused corruption");
+
         // Startup does not read old segments, so only the scrub finds their corruption.
         timeout(REPAIRED_WITHIN, wait_until_repaired(&cluster, two)).await.unwrap();
         cluster.ready().await.unwrap();
@@ -141,6 +149,7 @@ fn repeatedly_corrupted_broker_keeps_its_log() {
         for id in [one, two, three] {
             cluster.terminate(id).await.unwrap();
         }
+
         let [first, second, third] = [one, two, three].map(|id| read_log_entries(&cluster, id));
         let common = first.len().min(second.len()).min(third.len());
         assert!(common as u64 >= end, "{common} entries of {end} are left");
@@ -151,18 +160,21 @@ fn repeatedly_corrupted_broker_keeps_its_log() {
 
 #[test]
 fn flipped_bits_are_detected_and_repaired() {
-    let (rounds, seed) = (env_or("SEQUOR_TEST_ROUNDS", 6), env_or("SEQUOR_TEST_SEED", 1));
+    let rounds = env_or("SEQUOR_TEST_ROUNDS", 6);
+    let seed = env_or("SEQUOR_TEST_SEED", 1);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let cluster = start().await;
         append_records(&cluster, 0, RECORDS).await;
-        let (mut end, mut slowest) = (RECORDS, Duration::ZERO);
+        let mut end = RECORDS;
+        let mut slowest = Duration::ZERO;
         for number in 0..rounds {
             slowest = slowest.max(run_corruption_round(&cluster, number, &mut random).await);
             append_records(&cluster, end, end + 2).await;
             end += 2;
         }
+
         assert_records(&cluster, 0, end).await;
         println!("{rounds} rounds, {end} records, none lost; the slowest repair took {slowest:?}");
         for id in cluster.brokers() {

@@ -17,13 +17,16 @@ const SECOND: Duration = Duration::from_secs(1);
 #[test]
 fn lock_is_free_immediately_after_release_or_client_close() {
     simulate(1, 1, |cluster| async move {
-        let (first, second) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let first = cluster.client().await.unwrap();
+        let second = cluster.client().await.unwrap();
         let take = |client: &Client, name| client.lock(name).ttl(600 * SECOND).wait(SECOND).acquire();
-        let (shared, held) = (Arc::new(take(&first, "a").await.unwrap()), take(&first, "b").await.unwrap());
+        let shared = Arc::new(take(&first, "a").await.unwrap());
+        let held = take(&first, "b").await.unwrap();
         for _ in 0..2 {
             shared.release().await.unwrap();
         }
         assert!(shared.validity().remaining().is_zero());
+
         let next = take(&second, "a").await.unwrap();
         drop(shared);
         first.close().await.unwrap();
@@ -115,7 +118,8 @@ fn filtered_batch_has_only_matching_records_before_the_end() {
 fn every_kind_of_write_sets_the_timestamp() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let (producer, start) = (open_producer(&client).await, client.wall_clock_ms());
+        let producer = open_producer(&client).await;
+        let start = client.wall_clock_ms();
         let transaction = || Transaction::new().append(&Record::new("transaction")).unwrap();
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new("encoded batch")).unwrap();
@@ -139,12 +143,14 @@ fn a_watch_or_tail_beyond_the_limit_is_rejected_and_the_others_continue() {
     simulate(1, 1, |cluster| async move {
         let client = Client::connect(&cluster.client_config().with_subscriptions(2)).await.unwrap();
         let watch = async || client.kv().watch(WatchQuery::new(KeyRange::all())).await;
-        let (watcher, mut tail) = (watch().await.unwrap(), client.tail(Offset(0)).await.unwrap());
+        let watcher = watch().await.unwrap();
+        let mut tail = client.tail(Offset(0)).await.unwrap();
         for error in
             [watch().await.unwrap_err().to_string(), client.tail(Offset(0)).await.unwrap_err().to_string()]
         {
             assert!(error.contains("limit of 2 open watches and tails"), "{error}");
         }
+
         append(&open_producer(&client).await, "a").await;
         assert_eq!(tail.recv().await.unwrap().text(), Some("a"));
         drop(watcher);
@@ -157,9 +163,10 @@ fn outage_is_counted_once_and_try_send_fails_without_capacity() {
     simulate(1, 1, |cluster| async move {
         let config = cluster.client_config().with_in_flight_bytes(1 << 20).with_request_timeout(30 * SECOND);
         let client = Client::connect(&config).await.unwrap();
-        let (producer, large) =
-            (client.producer("p").open().await.unwrap(), || Record::new(vec![0; 600_000]));
+        let producer = client.producer("p").open().await.unwrap();
+        let large = || Record::new(vec![0; 600_000]);
         assert_eq!(client.stats().outages, 0);
+
         cluster.pause(cluster.brokers()[0]).unwrap();
         let sent = producer.try_send(large()).unwrap();
         assert!(producer.try_send(large()).is_err());

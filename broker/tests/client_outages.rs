@@ -25,6 +25,7 @@ fn waiter_acquires_the_lock_after_any_outage() {
         sleep(SECOND).await;
         outage.inject_for(duration, &cluster, &process).await;
         held.release().await.unwrap();
+
         let assert_acquires = async |waiter: tokio::task::JoinHandle<
             Result<sequor_client::Lock, LockError>,
         >| {
@@ -58,7 +59,8 @@ fn reboot_lock_waiter_keeps_waiting_through_an_outage() {
         let fleet = cluster.client().await.unwrap().reboot_lock("web");
         fleet.acquire(&machine("one"), 1, None).await.unwrap();
         let process = cluster.process();
-        let (own, two) = (process.client().await.unwrap().reboot_lock("web"), machine("two"));
+        let own = process.client().await.unwrap().reboot_lock("web");
+        let two = machine("two");
         let waiter = process.spawn(async move { own.acquire(&two, 1, None).await });
         sleep(SECOND).await;
         outage.inject_for(duration, &cluster, &process).await;
@@ -115,11 +117,13 @@ fn sessionless_write_succeeds_after_the_brokers_were_down_for_an_hour() {
 fn write_waiting_for_a_new_session_does_not_use_a_later_fencing_token() {
     simulate(1, 1, async |cluster| {
         let process = cluster.process();
-        let (client, other) = (process.client().await.unwrap(), cluster.client().await.unwrap());
+        let client = process.client().await.unwrap();
+        let other = cluster.client().await.unwrap();
         let scope = || FenceScope::Prefix("work/".into());
         let lock = client.lock("work").fence(scope()).acquire().await.unwrap();
         process.cut_off();
         sleep(40 * SECOND).await;
+
         let kv = lock.kv().clone();
         let late = process.spawn(async move { kv.put("work/state", "old").await });
         let newer = other.lock("work").fence(scope()).acquire().await.unwrap();
@@ -135,19 +139,23 @@ fn write_waiting_for_a_new_session_does_not_use_a_later_fencing_token() {
 fn dead_waiters_block_a_free_lock_for_seconds_not_for_their_ttl() {
     for slots in [1, 2] {
         simulate(1, 1, async |cluster| {
-            let (client, dead) = (cluster.client().await.unwrap(), cluster.process());
+            let client = cluster.client().await.unwrap();
+            let dead = cluster.process();
             let mut held = Vec::new();
             for _ in 0..slots {
                 held.push(client.lock("nightly").slots(slots).acquire().await.unwrap());
             }
+
             let waiting = dead.client().await.unwrap().lock("nightly").slots(slots).ttl(HOUR);
             (0..5).for_each(|_| drop(dead.spawn(waiting.clone().acquire())));
             sleep(SECOND).await;
             assert_eq!(client.locks().entries("nightly").await.unwrap().len(), slots + 5);
+
             dead.freeze();
             drop(held);
             let next =
                 client.lock("nightly").slots(slots).ttl(HOUR).wait(4 * SECOND).acquire().await.unwrap();
+
             // The new holder keeps the lock with its long lease.
             sleep(10 * SECOND).await;
             assert_eq!(client.locks().holders("nightly").await.unwrap()[0].lease, next.lease().id());
@@ -186,8 +194,8 @@ fn returning_member_does_not_revert_a_change_to_its_group() {
         version("filtered", "b").join().await.unwrap().leave().await.unwrap();
         assert!(matches!(old.join().await, Err(ConsumerError::Reconfigured)));
 
-        let (old, [two, four]) =
-            (version("shared", "a"), [2, 4].map(|count| NonZeroU32::new(count).unwrap()));
+        let old = version("shared", "a");
+        let [two, four] = [2, 4].map(|count| NonZeroU32::new(count).unwrap());
         for (member, partitions) in [(old.clone(), two), (version("shared", "a"), four)] {
             drop(member.join_partitioned(partitions).await.unwrap());
             sleep(SECOND).await;
@@ -200,7 +208,8 @@ fn returning_member_does_not_revert_a_change_to_its_group() {
 #[test]
 fn late_response_does_not_delay_the_next_lease_renewal() {
     simulate(1, 1, |cluster| async move {
-        let (process, ms) = (cluster.process(), Duration::from_millis);
+        let process = cluster.process();
+        let ms = Duration::from_millis;
         let lease = process.client().await.unwrap().lease(10 * SECOND).await.unwrap();
         let all_outages = async {
             // The first renewal is sent after 3.3 s, and its response arrives after 6.5 s.
@@ -210,6 +219,7 @@ fn late_response_does_not_delay_the_next_lease_renewal() {
             }
             sleep(10 * SECOND).await;
         };
+
         tokio::select! {
             biased;
             () = lease.validity().lost_within(ms(2500)) => panic!("the lease is about to expire, so a command under it would get SIGTERM"),

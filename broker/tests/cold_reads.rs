@@ -22,6 +22,7 @@ fn cluster_with_cold_value() -> (ManualCluster, ProducerId) {
     let producer = cluster.open_producer("writer");
     let put = cluster.call(txn_request(Transaction::new().then(Op::put("key", VALUE)), producer, 0));
     assert!(matches!(put, Response::Txn(_)), "{put:?}");
+
     // The most recent writes count as cached, so push the value out with more data.
     let filler = cluster.open_producer("filler");
     for first in 0..10 {
@@ -66,6 +67,7 @@ fn cold_read_waits_for_the_disk_without_blocking_other_reads() {
     assert!(matches!(cluster.call(range_request("other")), Response::Range(_)));
     let disk_reads = pending_disk_reads(&mut cluster);
     assert_eq!(disk_reads.len(), 1);
+
     // The value is always evicted again, so after a few attempts the broker falls back to a blocking read.
     let mut completion = disk_reads[0].run();
     let response = loop {
@@ -98,14 +100,17 @@ fn transaction_comparing_a_cold_value_keeps_its_order_within_its_producer() {
         cluster.send(txn_request(Transaction::new().then(Op::delete(KeyRange::one("key"))), producer, 2));
     cluster.run_until_idle();
     assert_eq!(cluster.poll_response(), None);
+
     // Another producer is not blocked by the pending disk read.
     let other = cluster.open_producer("other");
     assert!(matches!(cluster.call(append_request(other, 0, "x")), Response::Append(_)));
+
     let mut responses = Vec::new();
     while responses.len() < 2 {
         run_disk_reads(&mut cluster);
         responses.extend(std::iter::from_fn(|| cluster.poll_response()));
     }
+
     let has_failed_compare = |response: &Response| match response {
         Response::Txn(TransactionResult { failed_compare: has_failed_compare, .. }) => {
             has_failed_compare.is_some()
@@ -125,6 +130,7 @@ fn transaction_waiting_for_a_cold_value_is_rejected_on_leader_change() {
     let request_id = cluster.send(get);
     cluster.run_until_idle();
     assert_eq!(cluster.poll_response(), None);
+
     let now = cluster.now;
     cluster.core(1).transfer_leadership(now);
     cluster.run_until_idle();
@@ -141,6 +147,7 @@ fn lagging_follower_gets_cold_entries_without_blocking_the_leader() {
     for first in 0..40 {
         cluster.call(append_request(writer, first, &"x".repeat(900_000)));
     }
+
     cluster.advance_ticks(20);
     cluster.disks[0].set_page_cache_cold(true);
     cluster.partitioned_broker = None;
@@ -149,6 +156,7 @@ fn lagging_follower_gets_cold_entries_without_blocking_the_leader() {
         cluster.core(1).is_leader() && cluster.core(3).end_offset() < Offset(30),
         "the start of the log is not in memory"
     );
+
     while cluster.core(3).end_offset() < Offset(40) {
         cluster.advance_ticks(3);
         if cluster.core(3).end_offset() < Offset(40) {
@@ -165,6 +173,7 @@ fn tails_and_watches_wait_for_cold_data_and_miss_nothing() {
         Request::Subscribe(SubscribeRequest::all(Offset(0))),
         Request::Watch(WatchQuery::new(KeyRange::one("key")).with_snapshot()),
     ];
+
     for (session, request) in (10..).zip(requests) {
         let caller =
             RequestOrigin { stream: StreamId(session), id: RequestId(1), ..RequestOrigin::default() };
@@ -176,10 +185,13 @@ fn tails_and_watches_wait_for_cold_data_and_miss_nothing() {
             request,
         );
     }
+
     cluster.run_until_idle();
     std::iter::from_fn(|| cluster.poll_response()).for_each(drop);
     (10..12).for_each(|session| cluster.core(1).handle_delivery_consumed(StreamId(session), RequestId(1)));
-    let (mut records, mut changes) = (0, 0);
+
+    let mut records = 0;
+    let mut changes = 0;
     while records < 10 || changes == 0 {
         match cluster.core(1).poll_delivery(1 << 20).map(|reply| (reply.caller, reply.response)) {
             Some((caller, Response::Delivery(delivery))) => {
@@ -209,6 +221,7 @@ fn backup_chunks_are_read_in_the_background_one_at_a_time() {
     };
     let request_ids = [send_request(&mut cluster, 1), send_request(&mut cluster, 8)];
     cluster.run_until_idle();
+
     let mut responses = Vec::new();
     for _ in request_ids {
         assert_eq!(cluster.poll_response(), None);
@@ -222,6 +235,7 @@ fn backup_chunks_are_read_in_the_background_one_at_a_time() {
         cluster.core(1).handle_backup_read(now, copy_job.run());
         responses.extend(cluster.poll_response());
     }
+
     let log = cluster.core(1).log();
     for ((id, response), (request_id, from)) in responses.into_iter().zip(request_ids.into_iter().zip([1, 8]))
     {

@@ -50,6 +50,7 @@ fn serve_cold(
     let metadata = RequestMetadata { timeout_ms: 1000, ..RequestMetadata::default() };
     let now = cluster.now;
     cluster.core(1).handle_request(now, caller, &metadata, request);
+
     let mut disk_reads = 0;
     loop {
         cluster.run_until_idle();
@@ -97,6 +98,7 @@ fn scans_and_dense_topics_read_ahead_and_a_sparse_topic_does_not() {
         assert_eq!(batches, expected);
         assert!(disk_reads <= 20, "{disk_reads} disk reads for {batches} batches");
     }
+
     assert_eq!(subscribe_cold(&mut cluster, RecordFilter::topic("sparse"), Offset(ROUNDS)).0, ROUNDS);
     let loaded_bytes = cluster.disks[0].cold_reads().loaded_bytes;
     assert!(loaded_bytes <= ROUNDS * 2 * 4096, "{loaded_bytes}");
@@ -113,6 +115,7 @@ fn watches_and_searches_cause_no_page_fault() {
         }
         changes == ROUNDS
     });
+
     for at in [OffsetSpec::Time(0), OffsetSpec::Offset(Offset(END.0 - 2))] {
         let request = Request::GetEnd(GetEndRequest { at, topic: None });
         cluster.disks[0].set_page_cache_cold(false);
@@ -132,6 +135,7 @@ fn rebatched_retry_causes_no_page_fault() {
         cluster.call(append_request(filler, sequence, &"x".repeat(200_000)));
         batch.push_value(None, b"value", 0).unwrap();
     }
+
     let batch = batch.seal(producer, Epoch(1), Sequence(0));
     let retry = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch };
     serve_cold(&mut cluster, retry.into(), |response| offset_of(&response) == (Offset(0), true));
@@ -159,6 +163,7 @@ fn follower_replicates_while_the_entries_to_apply_wait_for_the_disk() {
     cluster.partitioned_broker = Some(2);
     cluster.commit_ops([Op::put("key", "needs broker 3 for a quorum")]);
     assert_eq!(cluster.core(3).end_offset(), Offset(0));
+
     while let Some(task) = cluster.core(3).poll_disk_read() {
         cluster.core(3).handle_disk_read(&task.run());
         cluster.run_until_idle();

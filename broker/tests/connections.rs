@@ -42,7 +42,8 @@ fn silent_broker_fails_at_the_timeout_and_closed_port_fails_quickly() {
     with_cluster(1, |cluster, _| async move {
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = silent.local_addr().unwrap().to_string();
-        let (brokers, deadline) = (vec![member(2, &address)], Duration::from_millis(300));
+        let brokers = vec![member(2, &address)];
+        let deadline = Duration::from_millis(300);
         let error =
             Client::connect(&cluster.client_config().with_brokers(brokers).with_request_timeout(deadline))
                 .await
@@ -91,7 +92,8 @@ fn permanent_connect_errors_fail_fast_unless_one_broker_accepts_the_client() {
 #[test]
 fn client_leaves_a_stale_nat_entry_by_a_new_source_port() {
     with_cluster(1, |cluster, _| async move {
-        let (broker, mut is_stale) = (address_of(&cluster, SOLE_BROKER), true);
+        let broker = address_of(&cluster, SOLE_BROKER);
+        let mut is_stale = true;
         let nat = udp_proxy(move || (!std::mem::take(&mut is_stale)).then_some(broker)).await;
         let brokers = vec![member(1, &nat.to_string())];
         let client = Client::connect(&cluster.client_config().with_brokers(brokers)).await.unwrap();
@@ -108,10 +110,12 @@ fn unread_tail_applies_backpressure_to_the_broker() {
         }
         let mut tail = client.tail(Offset(0)).await.unwrap();
         tail.recv().await.unwrap();
+
         // Queries on the same connection still get responses.
         for _ in 0..500 {
             client.end().await.unwrap();
         }
+
         let sent = cluster.status(SOLE_BROKER).unwrap().counters.bytes_sent;
         assert!((300_000..12_000_000).contains(&sent), "the broker sent {sent} bytes to an idle reader");
         for offset in 1..120 {
@@ -138,6 +142,7 @@ fn stream_with_priority_overtakes_bulk_data_that_is_being_sent() {
         let connection = raw_client::connect_as_client(&cluster, SOLE_BROKER).await;
         let mut control = Stream::open(&connection, StreamKind::Control as u8).await;
         control.send.set_priority(1).unwrap();
+
         // The broker reads no other stream before the hello, so the content does not matter.
         let mut bulk = Stream::open(&connection, StreamKind::Requests as u8).await;
         bulk.write(&vec![0; BULK_BYTES]).await;
@@ -154,8 +159,8 @@ fn stream_with_priority_overtakes_bulk_data_that_is_being_sent() {
 #[test]
 fn small_write_overtakes_an_import_of_the_same_client() {
     with_cluster(1, |_cluster, client| async move {
-        let (importer, writer) =
-            (client.producer("import").open().await.unwrap(), open_producer(&client).await);
+        let importer = client.producer("import").open().await.unwrap();
+        let writer = open_producer(&client).await;
         let mut batch = BatchBuilder::new();
         batch.push_value(None, &vec![0; 900_000], 0).unwrap();
         for _ in 0..16 {

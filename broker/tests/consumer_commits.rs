@@ -74,6 +74,7 @@ fn commit_that_would_skip_a_record_is_rejected_and_succeeds_as_its_error_says() 
         let beyond = member.commit_ranges([(a.offset..=c.offset.plus(1), [])]).await;
         assert!(matches!(beyond, Err(ConsumerError::NotDelivered(Offset(3)))), "{beyond:?}");
         assert!(!member.commit_skipped(Offset(3)).await.unwrap());
+
         member.rewind().await.unwrap();
         assert!(matches!(member.dead_letter(c.offset, "").await, Err(ConsumerError::NotDelivered(_))));
         member.next_batch(10).await.unwrap();

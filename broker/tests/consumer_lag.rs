@@ -60,6 +60,7 @@ async fn consume_some(
         assert_eq!(consumer.recv().await.unwrap().offset, *offset, "{group}");
     }
     let Some(last) = taken[..rng.random_range(0..=taken.len())].last() else { return };
+
     // Append no output record for another group's output: that group would skip it too, which the model does not track.
     let results = log[taken[0].0 as usize]
         .written_by_group
@@ -87,6 +88,7 @@ async fn run_group(
         }
         _ => None,
     };
+
     let mut held = Vec::new();
     for _ in 0..=usize::from(partitions.is_some()) {
         let joined = match &mut partitions {
@@ -98,6 +100,7 @@ async fn run_group(
             joined => held.push(joined.unwrap()),
         }
     }
+
     for mut consumer in held {
         consume_some(&mut consumer, group, log, rng).await;
         consumer.leave().await.unwrap();
@@ -110,8 +113,10 @@ fn reported_lag_and_missed_records_match_the_model() {
     let seeds = std::env::var("SEQUOR_TEST_ROUNDS").map_or(2, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         simulate(seed, 3, |cluster| async move {
-            let (client, mut rng) = (cluster.client().await.unwrap(), ChaCha8Rng::seed_from_u64(seed));
-            let (mut log, mut first) = (Vec::<ModelRecord>::new(), Offset(0));
+            let client = cluster.client().await.unwrap();
+            let mut rng = ChaCha8Rng::seed_from_u64(seed);
+            let mut log = Vec::<ModelRecord>::new();
+            let mut first = Offset(0);
             for step in 0..100 {
                 let group = GROUPS[rng.random_range(0..GROUPS.len())];
                 let random_offset = Offset(rng.random_range(first.0..=log.len() as u64));
@@ -147,11 +152,13 @@ fn reported_lag_and_missed_records_match_the_model() {
                             missed.iter().any(|missed| *missed > 0),
                             "seed {seed}, step {step}"
                         );
+
                         if trimmed.is_some() {
                             client.groups().skip_trimmed(group).await.unwrap();
                         }
                     }
                 }
+
                 let lags = client.groups().lags().await.unwrap();
                 for (lag, missed) in lags.iter().zip(client.groups().missed_records(&lags).await.unwrap()) {
                     let unprocessed = unprocessed_offsets(
@@ -160,6 +167,7 @@ fn reported_lag_and_missed_records_match_the_model() {
                         &lag.group.filter,
                         lag.group.position,
                     );
+
                     let trimmed_count = unprocessed.iter().filter(|offset| **offset < first).count();
                     let expected = (unprocessed.len() as u64, trimmed_count as u64, true);
                     assert_eq!(
@@ -188,11 +196,13 @@ fn member_overtaken_by_a_trim_fails_only_if_it_missed_a_record() {
         for (hidden, expected) in [("us", Ok(Offset(42))), ("eu", Err(1))] {
             append("eu").await;
             member.recv().await.unwrap();
+
             // The member reads nothing, so the progress notification of each second adds to the backpressure.
             for _ in 0..40 {
                 append("us").await;
                 sleep(SECOND).await;
             }
+
             append(hidden).await;
             trim_as_retention(&client, client.end().await.unwrap().end).await;
             append("eu").await;
@@ -213,10 +223,12 @@ fn partitions_of_a_new_group_start_at_the_first_untrimmed_record() {
         for _ in 0..6 {
             writer.append(Record::new("x")).await.unwrap();
         }
+
         let mut partitions =
             consumer_builder(&client, "parted").join_partitioned(NonZeroU32::new(2).unwrap()).await.unwrap();
         trim_as_retention(&client, Offset(4)).await;
-        let (mut even, mut odd) = (partitions.next().await.unwrap(), partitions.next().await.unwrap());
+        let mut even = partitions.next().await.unwrap();
+        let mut odd = partitions.next().await.unwrap();
         assert_eq!(
             [even.recv().await.unwrap().offset, odd.recv().await.unwrap().offset],
             [Offset(4), Offset(5)]
@@ -232,6 +244,7 @@ fn producer_cannot_be_deleted_while_a_group_has_its_records_unprocessed() {
         for name in ["orders", "origins"] {
             client.producer(name).open().await.unwrap().append(Record::new("x")).await.unwrap();
         }
+
         let order = member.recv().await.unwrap();
         member.commit(&order).await.unwrap();
         assert!(client.producers().delete("orders").await.unwrap());
@@ -246,7 +259,8 @@ fn producer_cannot_be_deleted_while_a_group_has_its_records_unprocessed() {
 #[test]
 fn standby_member_does_not_recreate_a_deleted_group() {
     simulate(1, 1, |cluster| async move {
-        let (client, other) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let client = cluster.client().await.unwrap();
+        let other = cluster.client().await.unwrap();
         let one = NonZeroU32::MIN;
         let active = (
             consumer_builder(&client, "one").join().await.unwrap(),
@@ -259,6 +273,7 @@ fn standby_member_does_not_recreate_a_deleted_group() {
             }
             drop(active);
         };
+
         let all = async {
             tokio::join!(
                 consumer_builder(&other, "one").join(),

@@ -45,6 +45,7 @@ pub(crate) async fn append_records(cluster: &Cluster, from: u64, to: u64) {
         let sent = producer.send(Record::new(record(number))).await.unwrap();
         assert_eq!(sent.await.unwrap().first_offset, Offset(number));
     }
+
     let all = |status: &BrokerStatus| status.end >= Offset(to);
     let caught_up = cluster
         .wait_until("all to have the log", |statuses| statuses.values().filter(|it| all(it)).count() == 3);
@@ -117,6 +118,7 @@ pub(crate) fn find_corruption(cluster: &Cluster, broker: BrokerId) -> Vec<Corrup
             let _gone = fs::hard_link(&file, snapshot_dir.path().join(name));
         }
     }
+
     let disk = ReadOnlyDisk::open(snapshot_dir.path()).unwrap();
     sequor_wal::inspect(&disk).unwrap().findings().first_findings().to_vec()
 }
@@ -142,11 +144,13 @@ fn brokers_corrupted_in_different_places_repair_each_other() {
         for id in cluster.brokers() {
             cluster.kill(id).await.unwrap();
         }
+
         // Corrupt the first segment, which startup recovery does not read, and the second, which it does read.
         for (id, (file, number)) in cluster.brokers().into_iter().zip([(1, 2), (1, 5), (2, 15)]) {
             corrupt_record(&segment_path(&cluster, id, file), number);
             assert_ne!(find_corruption(&cluster, id), []);
         }
+
         // A broker without a recent checkpoint also reads its old segment at the start, and then needs its peers.
         let [one, two, three] = cluster.brokers()[..] else { panic!("three brokers") };
         let restarted = tokio::join!(cluster.restart(one), cluster.restart(two), cluster.restart(three));
@@ -185,6 +189,7 @@ fn reader_does_not_skip_a_missing_segment() {
         fs::remove_file(segment_path(&cluster, id, 1)).unwrap();
         cluster.restart(id).await.unwrap();
         cluster.ready().await.unwrap();
+
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         client
             .call(ChangeMemberRequest { member: id, change: MemberChange::TransferLeadership })
@@ -195,6 +200,7 @@ fn reader_does_not_skip_a_missing_segment() {
         for number in 0..RECORDS {
             assert_eq!(tail.recv().await.unwrap().offset, Offset(number));
         }
+
         // The broker fetches the segment from its peers.
         while !segment_path(&cluster, id, 1).exists() {
             sleep(POLL_INTERVAL).await;
@@ -210,9 +216,11 @@ fn brokers_halt_if_no_replica_of_a_record_is_intact() {
         for id in cluster.brokers() {
             cluster.kill(id).await.unwrap();
         }
+
         for id in cluster.brokers() {
             corrupt_record(&segment_path(&cluster, id, 1), 2);
         }
+
         // The brokers start, find that no peer has the record, and halt. The first one to start waits for the others.
         let [one, two, three] = cluster.brokers()[..] else { panic!("three brokers") };
         let restarted = async {
@@ -230,6 +238,7 @@ fn brokers_halt_if_no_replica_of_a_record_is_intact() {
         ] {
             assert!(failure.contains(expected), "{failure}");
         }
+
         for id in cluster.brokers() {
             assert_ne!(find_corruption(&cluster, id), []);
         }
@@ -269,22 +278,26 @@ fn broker_without_any_checkpoint_fetches_one_from_a_peer() {
         append_records(&cluster, 0, 40).await;
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         client.cluster().trim_log(Offset(35)).await.unwrap();
+
         let mut end = 40;
         while cluster.brokers().into_iter().any(|id| segment_path(&cluster, id, 1).exists()) {
             append_records(&cluster, end, end + 5).await;
             end += 5;
         }
+
         for (includes_genesis, are_removed) in [(false, false), (true, false), (true, true)] {
             let id = cluster.leader().await.unwrap();
             cluster.kill(id).await.unwrap();
             for file in
                 files_with_prefix(&cluster, id, "checkpoint-").split_off(usize::from(!includes_genesis))
             {
-                match are_removed {
-                    true => std::fs::remove_file(file).unwrap(),
-                    false => flip_bits(&file, 50, 1),
+                if are_removed {
+                    std::fs::remove_file(file).unwrap();
+                } else {
+                    flip_bits(&file, 50, 1);
                 }
             }
+
             // The other brokers continue, and may have trimmed more of the log when this one restarts.
             if includes_genesis {
                 let client = Client::connect(&cluster.client_config()).await.unwrap();
@@ -294,12 +307,14 @@ fn broker_without_any_checkpoint_fetches_one_from_a_peer() {
                 }
                 end += 5;
             }
+
             cluster.restart(id).await.unwrap();
             cluster.ready().await.unwrap();
             wait_until_repaired(&cluster, id).await;
             append_records(&cluster, end, end + 1).await;
             end += 1;
         }
+
         assert_records(&cluster, 35, end).await;
         stop_and_inspect(&cluster).await;
     });
@@ -327,18 +342,22 @@ fn broker_with_a_lost_vote_queries_all_peers_for_their_terms() {
             cluster.ready().await.unwrap();
             assert_eq!(find_corruption(&cluster, one), []);
         }
+
         // Two brokers that lose their votes at once exchange the terms in their logs.
         for id in [one, two] {
             cluster.kill(id).await.unwrap();
             fs::remove_file(data_dir(&cluster, id).join("vote")).unwrap();
         }
+
         let (first, second) = tokio::join!(cluster.restart(one), cluster.restart(two));
         first.and(second).unwrap();
         cluster.ready().await.unwrap();
+
         // Both vote again: brokers one and three form a quorum.
         cluster.kill(two).await.unwrap();
         let leader = cluster.leader().await.unwrap();
         assert!([one, three].contains(&leader));
+
         cluster.restart(two).await.unwrap();
         assert_records(&cluster, 0, RECORDS).await;
         stop_and_inspect(&cluster).await;

@@ -41,6 +41,7 @@ fn key_keeps_its_ttl_through_every_write_except_put() {
         assert!(matches!(kv.cas("cas", Some("1".into()), "2").await, Ok(CasResult::Written { .. })));
         assert!(matches!(kv.update("update", "2", revision).await, Ok(CasResult::Written { .. })));
         assert_eq!(kv.add("add", 1).await.unwrap(), 2);
+
         sleep(Duration::from_secs(6)).await;
         for key in ["put", "cas", "add", "update"] {
             assert_eq!(kv.get(key).await.unwrap().is_some(), key == "put", "{key}");
@@ -53,7 +54,8 @@ async fn log_bytes_per_caller<F>(cluster: &SimulatedCluster, allocate: impl Fn(I
 where
     F: Future<Output = u64> + Send + 'static,
 {
-    let (client, leader) = (cluster.client().await.unwrap(), cluster.leader().await.unwrap());
+    let client = cluster.client().await.unwrap();
+    let leader = cluster.leader().await.unwrap();
     let written = || cluster.status(leader).unwrap().counters.block_bytes;
     let before = written();
     let callers: JoinSet<_> = (0..CALLERS).map(|_| allocate(client.ids("order"))).collect();
@@ -113,8 +115,8 @@ fn free_ids_below_the_start_value_are_not_reserved_again() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
         let ids = client.ids("invoice");
-        let (released, expired) =
-            (ids.reserve(3, MINUTE).await.unwrap(), ids.reserve(7, MINUTE).await.unwrap());
+        let released = ids.reserve(3, MINUTE).await.unwrap();
+        let expired = ids.reserve(7, MINUTE).await.unwrap();
         ids.release(&released).await.unwrap();
         client.leases().revoke(expired.claim).await.unwrap();
 
@@ -136,7 +138,8 @@ fn free_ids_below_the_start_value_are_not_reserved_again() {
 fn each_invalid_id_request_has_its_own_error() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (ids, unnamed) = (client.ids("order"), client.ids(""));
+        let ids = client.ids("order");
+        let unnamed = client.ids("");
         let reservation = IdReservation { range: 0..1, claim: LeaseId(1) };
         assert!(matches!(unnamed.take(1).await, Err(IdAllocationError::InvalidName)));
         assert!(matches!(unnamed.confirm(&reservation).await, Err(IdAllocationError::InvalidName)));

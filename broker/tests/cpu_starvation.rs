@@ -23,10 +23,12 @@ fn leaders_during(
                 while cluster.run_write_task(id) {}
             }
         }
+
         let latest =
             cluster.cores.iter().filter(|core| core.is_leader()).max_by_key(|core| core.status().term);
         leaders.extend(latest.map(|core| core.status().id.0));
     }
+
     leaders.dedup();
     leaders
 }

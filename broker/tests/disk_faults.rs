@@ -96,6 +96,7 @@ fn follower_with_a_full_disk_stops_acknowledging_and_catches_up_later() {
     let mut cluster = ManualCluster::start();
     cluster.disks[2].set_full(true);
     cluster.elect_first_broker();
+
     let producer = cluster.open_producer("a");
     let large = "x".repeat(LARGE_BYTES);
     for sequence in 0..16 {
@@ -104,11 +105,13 @@ fn follower_with_a_full_disk_stops_acknowledging_and_catches_up_later() {
             (Offset(sequence), false)
         );
     }
+
     let last = cluster.core(1).status().last_index;
     assert!(
         cluster.core(3).exhausted_resource().is_some() && cluster.core(3).log().durable_index() < last,
         "its reserve is used up"
     );
+
     cluster.disks[2].set_full(false);
     cluster.now = cluster.now + 1_000_000;
     for _ in 0..20 {
@@ -117,6 +120,7 @@ fn follower_with_a_full_disk_stops_acknowledging_and_catches_up_later() {
         cluster.core(1).handle_tick(now);
         cluster.run_until_idle();
     }
+
     assert_eq!(cluster.core(3).log().durable_index(), cluster.core(1).status().last_index);
     assert!(cluster.core(3).exhausted_resource().is_none());
 }
@@ -156,6 +160,7 @@ fn run_with_hung_disks_and_loss(
             cluster.core(id).handle_tick(now);
             cluster.run_iteration(id);
         }
+
         for id in [2, 3, 1] {
             cluster.messages.retain(|(.., message)| !is_lost(&message.raft));
             cluster.deliver_to(id);
@@ -173,12 +178,14 @@ fn leader_with_a_hung_disk_rejects_writes_then_transfers_leadership() {
     cluster.deliver_to(1);
     let (_, response) = cluster.poll_response().expect("two disks of three have it, though not the leader's");
     assert_eq!(offset_of(&response), (Offset(0), false));
+
     run_with_hung_disks(&mut cluster, 80, &[2, 3]);
     assert_eq!(
         cluster.call_immediate(append_request(producer, 1, "y")),
         Response::Rejected(Rejection::Unavailable)
     );
     assert!(cluster.core(1).is_leader());
+
     run_with_hung_disks(&mut cluster, 150, &[2, 3]);
     assert!(
         !cluster.core(1).is_leader() && (2..=3).any(|id| cluster.core(id).is_leader()),
@@ -203,6 +210,7 @@ fn follower_with_a_hung_disk_reports_it_in_heartbeats_and_acknowledges_nothing()
             cluster.messages.iter().filter(|(from, ..)| *from == 2).map(|(.., message)| message.raft.clone()),
         );
     }
+
     let is_heartbeat_response =
         |message: &&Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
     let stall_flags: Vec<_> =
@@ -274,6 +282,7 @@ fn leader_with_a_hung_disk_is_replaced_once_a_quorum_of_disks_works() {
     assert!(cluster.core(1).is_leader(), "only one disk of three works, so no other leader could commit");
     run_with_hung_disks(&mut cluster, 100, &[2, 3]);
     assert!(cluster.core(1).is_leader(), "the disks must have worked for an election timeout");
+
     run_with_hung_disks(&mut cluster, 200, &[2, 3]);
     assert!(
         !cluster.core(1).is_leader() && (2..=3).any(|id| cluster.core(id).is_leader()),
@@ -335,8 +344,9 @@ fn leader_with_a_full_disk_transfers_leadership_to_a_broker_with_space() {
 fn leader_stays_and_serves_reads_when_all_disks_and_the_reserve_are_full() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("a");
-    let (session, tracked, long) =
-        (open_session(&mut cluster), cluster.grant_lease(60_000), cluster.grant_lease(DAY_MS));
+    let session = open_session(&mut cluster);
+    let tracked = cluster.grant_lease(60_000);
+    let long = cluster.grant_lease(DAY_MS);
     cluster.disks.iter().for_each(|disk| disk.set_full(true));
     write_until_full(&mut cluster, producer);
     let [alive, renew_tracked, renew_long] =
@@ -401,6 +411,7 @@ fn follower_that_cannot_store_a_trim_fetches_a_snapshot_once_that_fits() {
     let mut next = fill_segments(&mut cluster, producer, 0);
     cluster.disks[2].set_full(true);
     next = fill_segments(&mut cluster, producer, next);
+
     for (kept, fits) in [(32, false), (15, true)] {
         trim(&mut cluster, next - kept);
         (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
@@ -437,6 +448,7 @@ fn assert_segments_are_deleted(cluster: &mut ManualCluster, seconds: usize) {
         }
         run_with_hung_disks(cluster, 1_000, &[1, 2, 3]);
     }
+
     for id in 1..=3 {
         assert!(cluster.core(id).log().first_index() > 1, "broker {id} has removed nothing");
     }
@@ -452,6 +464,7 @@ fn compaction_frees_space_while_writes_are_rejected() {
             cluster.call(retain(None, Some(2_000)));
         }
         cluster.disks.iter().for_each(|disk| disk.set_full(true));
+
         let put = |next| {
             let write = Transaction::new().then(Op::put("status", "x".repeat(LARGE_BYTES)));
             Request::Txn(write.into_request(producer, Epoch(1), Sequence(next)))
@@ -473,10 +486,13 @@ fn memory_queued_for_a_full_disk_is_bounded() {
     for sequence in 0..16 {
         cluster.call(append_request(producer, sequence, &"x".repeat(LARGE_BYTES)));
     }
-    let (now, term) = (cluster.now, cluster.core(1).status().term);
+
+    let now = cluster.now;
+    let term = cluster.core(1).status().term;
     let follower = cluster.core(3);
     let held = follower.log().unsynced_bytes();
     assert!(held > 0, "its reserve is used up");
+
     // Send more heartbeats than may be queued, then more entries.
     let mut steps = 0;
     for _ in 0..100_000 {
@@ -484,9 +500,11 @@ fn memory_queued_for_a_full_disk_is_bounded() {
         steps += u64::from(follower.needs_iteration());
         follower.run_iteration(now, 0);
     }
+
     assert!(steps <= 1 << 16, "{steps} messages wait for the disk");
     cluster.call(append_request(producer, 16, "it is not asked any more"));
     assert_eq!(cluster.core(3).log().unsynced_bytes(), held);
+
     cluster.disks[2].set_full(false);
     cluster.now = cluster.now + 1_000_000;
     run_with_hung_disks(&mut cluster, 200, &[1, 2, 3]);
@@ -585,6 +603,7 @@ fn session_gets_a_grace_period_after_a_disk_stall_rejected_its_keep_alives() {
         purpose: SessionPurpose::Writer,
         requested_id: None,
     }));
+
     single.advance_ms(50, true);
     let Some(Response::OpenSession(session)) = single.poll_response() else { panic!("not opened") };
     let alive = Request::KeepAlive(KeepAliveRequest { sessions: vec![session.id] });
@@ -593,10 +612,12 @@ fn session_gets_a_grace_period_after_a_disk_stall_rejected_its_keep_alives() {
         instance: Instance([3; 16]),
         expected_epoch: Epoch(0),
     }));
+
     for _ in 0..12 {
         single.advance_ms(500, false);
         single.send(alive.clone());
     }
+
     single.advance_ms(10, false);
     let rejected = std::iter::from_fn(|| single.poll_response()).collect::<Vec<_>>();
     assert_eq!(
@@ -605,14 +626,17 @@ fn session_gets_a_grace_period_after_a_disk_stall_rejected_its_keep_alives() {
         "the disk has hung for longer than the ttl"
     );
     assert!(single.core.is_leader(), "a single voter has no successor to step down for");
+
     single.advance_ms(2000, true);
     assert!(
         matches!(single.poll_response(), Some(Response::OpenProducer(_))),
         "the request from before the stall completes"
     );
+
     single.send(alive.clone());
     single.advance_ms(50, true);
     assert_eq!(single.poll_response(), Some(Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![5000] })));
+
     single.advance_ms(9000, true);
     single.send(alive);
     single.advance_ms(50, true);
@@ -629,14 +653,17 @@ fn session_gets_a_grace_period_after_a_full_disk_rejected_its_keep_alives() {
         purpose: SessionPurpose::Writer,
         requested_id: None,
     }));
+
     single.advance_ms(50, true);
     let Some(Response::OpenSession(session)) = single.poll_response() else { panic!("not opened") };
     let alive = Request::KeepAlive(KeepAliveRequest { sessions: vec![session.id] });
-    let (instance, purpose) = (Instance([3; 16]), SessionPurpose::Lease);
+    let instance = Instance([3; 16]);
+    let purpose = SessionPurpose::Lease;
     single.send(OpenSessionRequest { instance, ttl_ms: DAY_MS, purpose, requested_id: None }.into());
     single.advance_ms(50, true);
     let Some(Response::OpenSession(long)) = single.poll_response() else { panic!("not granted") };
     single.disk.set_full(true);
+
     let mut response = None;
     while !matches!(response, Some(Response::Rejected(_))) {
         single.send(KeepAliveRequest { sessions: vec![session.id, long.id] }.into());
@@ -644,13 +671,16 @@ fn session_gets_a_grace_period_after_a_full_disk_rejected_its_keep_alives() {
         response = single.poll_response();
         assert_ne!(response, Some(Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![0, DAY_MS] })));
     }
+
     single.advance_ms(6000, true);
     single.disk.set_full(false);
+
     // A rejected client retries twice per second.
     for _ in 0..4 {
         single.advance_ms(500, true);
         single.send(alive.clone());
     }
+
     single.advance_ms(50, true);
     let response = std::iter::from_fn(|| single.poll_response()).last();
     assert_eq!(response, Some(Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![5000] })));

@@ -55,6 +55,7 @@ fn retention_trims_by_size_and_by_age() {
             for _ in 0..120 {
                 producer.append(Record::new(vec![b'x'; VALUE_BYTES])).await.unwrap();
             }
+
             loop {
                 let end = client.end().await.unwrap();
                 let retained = (end.end.0 - end.first.0) as usize * VALUE_BYTES;
@@ -126,12 +127,14 @@ fn deleted_segments_are_closed_although_a_reader_has_stalled_in_them() {
         for _ in 0..120 {
             producer.append(Record::new(vec![b'x'; VALUE_BYTES])).await.unwrap();
         }
+
         let mut stalled = client.tail(Offset(0)).await.unwrap();
         stalled.recv().await.unwrap();
         for _ in 0..40 {
             producer.append(Record::new(vec![b'x'; VALUE_BYTES])).await.unwrap();
         }
         client.cluster().trim_log(Offset(160)).await.unwrap();
+
         let data = cluster.dir().path().join("broker-1");
         while first_segment(&data) < 9 || deleted_mappings(&data) > 0 {
             sleep(Duration::from_millis(20)).await;

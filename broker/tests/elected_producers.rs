@@ -52,11 +52,13 @@ fn only_candidate_campaigns_again_after_any_outage() {
 fn candidates_write_each_record_once_while_they_and_the_brokers_fail() {
     for seed in 0..5 {
         simulate(seed, 3, async |cluster| {
-            let (processes, mut candidates) = ([(); 3].map(|()| cluster.process()), Vec::new());
+            let processes = [(); 3].map(|()| cluster.process());
+            let mut candidates = Vec::new();
             for process in &processes {
                 candidates.push(process.spawn(write_values(process.client().await.unwrap(), 2 * SECOND, 40)));
                 sleep(SECOND / 3).await;
             }
+
             for process in &processes {
                 process.freeze();
                 let killed = cluster.kill_leader().await.unwrap();
@@ -65,9 +67,11 @@ fn candidates_write_each_record_once_while_they_and_the_brokers_fail() {
                 cluster.restart(killed).unwrap();
                 sleep(2 * SECOND).await;
             }
+
             for candidate in candidates {
                 candidate.await.unwrap().unwrap();
             }
+
             let client = cluster.client().await.unwrap();
             assert_eq!(read_values(&client).await, numbered_values(40));
             assert!(

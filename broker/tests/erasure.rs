@@ -32,8 +32,8 @@ impl QuietCluster {
     fn start(retention: RetentionPolicy) -> Self {
         let mut cluster = ManualCluster::start();
         for id in 1..=3 {
-            let (start, disk) =
-                (CoreStartupState::initial(CLUSTER, &genesis()), cluster.disks[id - 1].clone());
+            let start = CoreStartupState::initial(CLUSTER, &genesis());
+            let disk = cluster.disks[id - 1].clone();
             cluster.cores[id - 1] = restart_with_retention(retention, start, &disk, id as u64, FEATURE_LEVEL);
         }
         cluster.elect_first_broker();
@@ -53,7 +53,8 @@ impl QuietCluster {
 
     /// Appends the values as one batch.
     fn append(&mut self, topic: &str, values: &[&'static str]) {
-        let (mut batch, first) = (BatchBuilder::new(), Sequence(self.next_sequence));
+        let mut batch = BatchBuilder::new();
+        let first = Sequence(self.next_sequence);
         values.iter().for_each(|value| batch.push(&Record::new(*value).with_topic(topic)).unwrap());
         let batch = batch.seal(self.producer, Epoch(1), first);
         self.cluster.call(AppendRequest { acks: Acks::Quorum, first_unacked: first, batch }.into());
@@ -196,6 +197,7 @@ impl QuietCluster {
         self.cluster.advance_ticks(20);
         self.cluster.run_until_converged();
         assert_eq!(self.cluster.cores[0].state().hash(), self.cluster.cores[1].state().hash());
+
         let core = self.cluster.core(1);
         let first = core.state().topics().get(topic).unwrap().first_offset();
         let mut reader = Subscription::with_filter(first, RecordFilter::topic(topic));

@@ -122,17 +122,20 @@ fn in_flight_batches_and_a_tail_survive_leader_shutdowns_and_crashes() {
             for value in values {
                 sent.push(enqueue(&producer, value).await);
             }
+
             sent.remove(0).await.unwrap();
             if crashes {
                 cluster.kill(leader).await;
             } else {
                 cluster.terminate(leader).await;
             }
+
             assert_eq!(cluster.status(leader), None);
             producer.flush().await.unwrap();
             assert_ne!(cluster.leader().await, leader);
             cluster.restart(leader).await;
         }
+
         cluster.wait_for_offset(900).await;
         for (value, number) in values.iter().zip(0..) {
             let next = tail.recv().await.unwrap();
@@ -169,6 +172,7 @@ fn paused_leader_is_replaced_and_steps_down_when_resumed() {
         assert_eq!(append(&producer, "b").await, 1);
         assert_ne!(cluster.leader().await, leader);
         assert_eq!(cluster.status(leader).unwrap(), before, "the paused broker makes no progress");
+
         cluster.resume(leader);
         cluster.wait_for_offset(2).await;
         let woken = cluster.status(leader).unwrap();
@@ -234,6 +238,7 @@ fn record_whose_response_was_lost_is_written_once() {
         append(&producer, "a").await;
         let leader = cluster.leader().await;
         cluster.drop_replies(leader, true);
+
         let response = enqueue(&producer, "b").await;
         cluster.wait_for_offset(2).await;
         cluster.kill(leader).await;

@@ -22,8 +22,8 @@ const READER: StreamId = StreamId(7);
 /// Subscribes at broker 2, and returns its response.
 fn subscribe(cluster: &mut ManualCluster, from: u64, reads: ReadConsistency) -> Response {
     let caller = RequestOrigin { stream: READER, id: RequestId(1), ..RequestOrigin::default() };
-    let (now, context) =
-        (cluster.now, RequestMetadata { timeout_ms: 1000, reads, ..RequestMetadata::default() });
+    let now = cluster.now;
+    let context = RequestMetadata { timeout_ms: 1000, reads, ..RequestMetadata::default() };
     cluster.core(2).handle_request(now, caller, &context, SubscribeRequest::all(Offset(from)).into());
     cluster.run_until_idle();
     let response = cluster.core(2).poll_response().expect("an idle cluster has responded").response;
@@ -65,6 +65,7 @@ fn only_a_follower_with_readers_gets_a_commit_notice_and_it_delivers_nothing_bef
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("a");
     subscribe(&mut cluster, 0, ReadConsistency::Any);
+
     let write = |cluster: &mut ManualCluster, first| {
         cluster.send(append_request(producer, first, "x"));
         cluster.run_iteration(1);
@@ -77,9 +78,11 @@ fn only_a_follower_with_readers_gets_a_commit_notice_and_it_delivers_nothing_bef
         cluster.messages.iter().map(|(_, to, message)| (*to, message.raft.get_msg_type())).collect::<Vec<_>>()
     };
     assert_eq!(write(&mut cluster, 0), [(2, MessageType::MsgReadIndexResp)]);
+
     cluster.deliver_to(2);
     assert_eq!(next_delivery(&mut cluster), Some(Ok(1)));
     assert!(cluster.messages.is_empty(), "a notice gets no response");
+
     cluster.core(2).handle_stream_closed(READER);
     cluster.advance_ticks(1_000_000 / TICK_US);
     assert_eq!(write(&mut cluster, 1), []);
@@ -110,6 +113,7 @@ fn follower_that_falls_behind_serves_no_subscription_until_it_has_caught_up() {
     cluster.advance_ticks(600_000 / TICK_US);
     assert_eq!(next_delivery(&mut cluster), Some(Err(not_leader(Some(1)))));
     assert_eq!(subscribe(&mut cluster, 0, ReadConsistency::Any), Response::Rejected(not_leader(Some(1))));
+
     cluster.write_tasks[1] = stalled_write;
     cluster.advance_ticks(10);
     assert!(matches!(subscribe(&mut cluster, 0, ReadConsistency::Any), Response::Subscribe(_)));
@@ -122,7 +126,8 @@ async fn read_count_of(observer: &Client, id: BrokerId) -> u64 {
 
 /// Returns the number of reads that each broker has received, the leader's first.
 async fn read_counts(cluster: &SimulatedCluster, observer: &Client) -> Vec<(BrokerId, u64)> {
-    let (leader, mut all) = (cluster.leader().await.unwrap(), Vec::new());
+    let leader = cluster.leader().await.unwrap();
+    let mut all = Vec::new();
     for id in cluster.brokers() {
         all.push((id, read_count_of(observer, id).await));
     }
@@ -163,7 +168,8 @@ fn end_fault(cluster: &SimulatedCluster, id: BrokerId) {
 fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leader() {
     for (seed, fault) in (1..).zip(FAULTS) {
         simulate(seed, 3, async move |cluster| {
-            let (writer, reader) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+            let writer = cluster.client().await.unwrap();
+            let reader = cluster.client().await.unwrap();
             let producer = writer.producer("a").open().await.unwrap();
             let mut tail = reader.tail(Offset(0)).await.unwrap();
             let mut watcher = reader.kv().watch(WatchQuery::new(KeyRange::one("key"))).await.unwrap();
@@ -173,6 +179,7 @@ fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leade
                 sleep(Duration::from_secs(5)).await;
                 let mut followers = read_counts(&cluster, &writer).await;
                 let (leader, leader_reads) = followers.remove(0);
+
                 // The reader avoids the first follower after its fault, so the second fault leaves only the leader.
                 followers.retain(|(id, _)| Some(*id) != avoided);
                 let (serving, _) = followers.into_iter().max_by_key(|(_, reads)| *reads).unwrap();
@@ -182,6 +189,7 @@ fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leade
                 producer.append(Record::new("x")).await.unwrap();
                 writer.kv().put("key", "value").await.unwrap();
                 assert_eq!(tail.recv().await.unwrap().offset, Offset(offset));
+
                 while !matches!(watcher.recv().await.unwrap(), WatchEvent::Changed(_)) {}
                 let delay = cluster.elapsed() - started;
                 assert!(delay < Duration::from_secs(2), "fault {seed}, round {offset}: {delay:?}");
@@ -200,22 +208,25 @@ fn filtered_tails_get_exactly_their_records_while_brokers_fail() {
     const PRODUCERS: [&str; 3] = ["a", "a/1", "b"];
     const KEYS: [&str; 5] = ["x", "x/1", "y", "y", "z"];
     type Matches = fn(&str, &str) -> bool;
+
     let filters: [(Option<&str>, Option<&str>, Matches); 4] = [
         (Some("a"), None, |producer, _| producer == "a"),
         (None, Some("x"), |_, key| key.starts_with('x')),
         (Some("a*"), Some("z"), |producer, key| producer != "b" && key == "z"),
         (Some("c"), None, |_, _| false),
     ];
+
     for seed in 0..12 {
         simulate(seed as u64, 3, async move |cluster| {
             let mut readers = Vec::new();
             for (producer, keys, _) in filters {
-                let (producer, keys) = (producer.map(Into::into), keys.map(Into::into));
+                let producer = producer.map(Into::into);
+                let keys = keys.map(Into::into);
                 let filter = RecordFilter { producer, keys, ..RecordFilter::default() };
                 let client = cluster.client().await.unwrap();
                 readers.push(tokio::spawn(async move {
-                    let (mut tail, mut offsets) =
-                        (client.tail_filtered(Offset(0), filter).await.unwrap(), Vec::new());
+                    let mut tail = client.tail_filtered(Offset(0), filter).await.unwrap();
+                    let mut offsets = Vec::new();
                     while let Some(record) = tail.next_before(Offset(RECORDS as u64)).await.unwrap() {
                         offsets.push(record.offset.0 as usize);
                     }
@@ -251,10 +262,12 @@ fn filtered_tails_get_exactly_their_records_while_brokers_fail() {
 #[test]
 fn lock_passes_on_at_once_although_the_clients_hear_no_follower() {
     simulate(1, 3, async |cluster| {
-        let (holder, waiter) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let holder = cluster.client().await.unwrap();
+        let waiter = cluster.client().await.unwrap();
         let _tail_on_a_follower = waiter.tail(Offset(0)).await.unwrap();
         let lock = holder.lock("name").acquire().await.unwrap();
         let waiting = tokio::spawn(waiter.lock("name").acquire());
+
         // Simulated time passes, in which the waiter joins the queue.
         sleep(Duration::from_secs(5)).await;
         let leader = cluster.leader().await.unwrap();

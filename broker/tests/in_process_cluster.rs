@@ -101,7 +101,8 @@ fn a_dropped_cluster_leaves_nothing_behind() {
         let cluster = start(3).await;
         cluster.leader().await.unwrap();
         cluster.pause(BrokerId(2)).await.unwrap();
-        let (path, brokers) = (cluster.dir().path().to_path_buf(), cluster.dir().brokers().to_vec());
+        let path = cluster.dir().path().to_path_buf();
+        let brokers = cluster.dir().brokers().to_vec();
         drop(cluster);
         assert!(!path.exists());
         for (_, address) in brokers {
@@ -116,9 +117,11 @@ fn cluster_and_its_futures_are_send() {
     fn assert_send<T: Send>(value: T) -> T {
         value
     }
+
     fn assert_sync<T: Sync>(value: T) -> T {
         value
     }
+
     run_with_timeout(async {
         let cluster = assert_sync(assert_send(assert_send(Cluster::start(1)).await.unwrap()));
         let broker = assert_send(cluster.leader()).await.unwrap();
@@ -152,6 +155,7 @@ fn operations_on_unknown_or_stopped_brokers_fail() {
                 "{rejected}"
             );
         }
+
         let broker = BrokerId(1);
         assert!(matches!(cluster.restart(broker).await, Err(ClusterError::Running { .. })));
         cluster.kill(broker).await.unwrap();
@@ -170,6 +174,7 @@ fn wait_times_out_and_reports_the_broker_states() {
         for id in cluster.brokers().into_iter().filter(|id| *id != leader) {
             cluster.pause(id).await.unwrap();
         }
+
         let started = Instant::now();
         let error = cluster.leader().await.unwrap_err();
         assert!(started.elapsed() >= deadline, "one broker is not a quorum");
@@ -217,6 +222,7 @@ fn restart_fails_on_a_corrupt_data_directory() {
         delete_identity(&data);
         let rejected = cluster.restart(broker).await.unwrap_err();
         assert!(matches!(rejected, ClusterError::Broker { id: BrokerId(1), .. }), "{rejected}");
+
         MmapDisk::open(&data).expect("the failed broker has released the directory");
         let again = cluster.restart(broker).await.unwrap_err();
         assert!(matches!(again, ClusterError::Broker { id: BrokerId(1), .. }), "{again}");
@@ -261,6 +267,7 @@ fn restart_uses_the_newest_readable_checkpoint() {
         for number in 0..100 {
             assert_eq!(append(&producer, "x").await, number);
         }
+
         for id in cluster.brokers() {
             // Broker 1 shuts down gracefully, and the others are killed.
             if id == BrokerId(1) { cluster.terminate(id).await } else { cluster.kill(id).await }.unwrap();
@@ -274,9 +281,11 @@ fn restart_uses_the_newest_readable_checkpoint() {
                 fs::write(data.join(format!("checkpoint-{:020}", indexes[2])), "no checkpoint").unwrap();
             }
         }
+
         for id in cluster.brokers() {
             cluster.restart(id).await.unwrap();
         }
+
         let again = open_producer(&client).await;
         assert_eq!(again.initial_state().next.0, 100, "the producer's next sequence number is recovered");
         assert_eq!(append(&again, "y").await, 100);

@@ -21,7 +21,9 @@ async fn write_cluster_backup(file: &Path) {
     for number in 0..RECORDS {
         producer.append(Record::new(vec![number as u8; RECORD_BYTES])).await.unwrap();
     }
-    let (mut backup, mut bytes) = (client.cluster().backup().await.unwrap(), Vec::new());
+
+    let mut backup = client.cluster().backup().await.unwrap();
+    let mut bytes = Vec::new();
     while let Some(chunk) = backup.next().await.unwrap() {
         bytes.extend_from_slice(&chunk);
     }
@@ -46,7 +48,8 @@ async fn killed_restore_leaves_no_usable_directory_and_can_be_repeated() {
     let free = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let addresses = [free.to_string().parse::<sequor_client::Address>().unwrap()];
 
-    let (target, mut copies) = (temp_dir.path().join("made"), Vec::new());
+    let target = temp_dir.path().join("made");
+    let mut copies = Vec::new();
     let source = backup.restore_source().unwrap();
     ClusterDir::restore(
         &target,

@@ -61,7 +61,9 @@ fn put_values_can_be_read_and_each_write_has_a_revision() {
             KvError::Read(CallError::Rejected(rejection)) => rejection,
             other => panic!("{other}"),
         };
-        let (requested, oldest, newest) = (Revision(3), Revision(4), Revision(5));
+        let requested = Revision(3);
+        let oldest = Revision(4);
+        let newest = Revision(5);
         assert_eq!(rejection(read(3).await.unwrap_err()), Rejection::Compacted { requested, oldest });
         let requested = Revision(6);
         assert_eq!(rejection(read(6).await.unwrap_err()), Rejection::FutureRevision { requested, newest });
@@ -161,11 +163,13 @@ fn invalid_transaction_is_rejected_and_the_next_one_succeeds() {
             }
             other => panic!("{other:?}"),
         };
+
         let twice = Transaction::new().then(Op::put("a", "1")).then(Op::delete(KeyRange::prefix("a")));
         let error = rejected(kv.transact(twice).await.unwrap_err());
         assert!(error.contains("DuplicateKey"), "{error}");
         let large = kv.put("a", vec![0; 1 << 20]).await.unwrap_err();
         assert!(rejected(large).contains("TooLarge"));
+
         let long = kv.put(vec![b'a'; 5000], "1").await.unwrap_err();
         assert!(rejected(long).contains("TooLarge"));
         assert!(rejected(kv.put("", "1").await.unwrap_err()).contains("Malformed"));
@@ -182,12 +186,14 @@ fn many_keys_are_read_in_pages_of_one_revision() {
         for n in 0..30 {
             kv.put(format!("k/{n:02}"), value.clone()).await.unwrap();
         }
+
         let query = RangeQuery::new(KeyRange::prefix("k/")).with_count();
         let page = kv.range(query.clone()).await.unwrap().page;
         assert!(page.rest.is_some() && page.items.len() < 15 && page.count == Some(30));
         let all = kv.all(query.clone()).await.unwrap().page;
         assert_eq!((all.items.len(), all.rest), (30, None));
         assert!(all.items.iter().all(|item| item.value.as_ref() == Some(&value)));
+
         let last = kv.all(query.clone().descending().limit(20)).await.unwrap().page;
         assert_eq!((last.items.len(), last.rest.is_some()), (20, true));
         assert_eq!((&last.items[0].key[..], &last.items[19].key[..]), (&b"k/29"[..], &b"k/10"[..]));
@@ -217,12 +223,14 @@ fn concurrent_cas_increments_are_exact_despite_leader_crashes() {
             })
         });
         let counting: Vec<_> = counting.collect();
+
         for _ in 0..3 {
             tokio::time::sleep(Duration::from_millis(200)).await;
             let leader = cluster.leader().await.unwrap();
             cluster.kill(leader).await.unwrap();
             cluster.restart(leader).await.unwrap();
         }
+
         for count in counting {
             count.await.unwrap();
         }
@@ -339,6 +347,7 @@ fn watcher_receives_an_event_for_each_key_of_a_large_range_delete() {
         for _ in 0..2 {
             kv.transact(puts().fold(Transaction::new(), Transaction::then)).await.unwrap();
         }
+
         let mut watcher = WatchMirror::new(&kv, WatchQuery::new(KeyRange::between("k/1", "k/8"))).await;
         let both = [KeyRange::between("k/0", "k/5"), KeyRange::between("k/2", "k/9")];
         let delete = both.map(Op::delete).into_iter().fold(Transaction::new(), Transaction::then);
@@ -369,10 +378,12 @@ fn transaction_limits_the_keys_deleted_by_many_small_ranges() {
             let keys = half.flat_map(|part| (0..1000).map(move |n| format!("{part:02}/{n}")));
             kv.transact(all(&mut keys.map(|key| Op::put(key, "")))).await.unwrap();
         }
+
         let parts = |count: u32| (0..count).map(|part| Op::delete(KeyRange::prefix(format!("{part:02}/"))));
         let rejected = format!("{:?}", kv.transact(all(&mut parts(18))).await.unwrap_err());
         assert!(rejected.contains("what: WorkUnits"), "{rejected}");
         kv.transact(all(&mut parts(9))).await.unwrap();
+
         // A single range may delete any number of keys.
         kv.transact(Transaction::new().then(Op::delete(KeyRange::all()))).await.unwrap();
     });
@@ -381,7 +392,8 @@ fn transaction_limits_the_keys_deleted_by_many_small_ranges() {
 #[test]
 fn watcher_finds_the_next_change_after_many_records() {
     with_cluster(1, |_cluster, client| async move {
-        let (kv, producer) = (client.kv(), client.producer("p").open().await.unwrap());
+        let kv = client.kv();
+        let producer = client.producer("p").open().await.unwrap();
         kv.put("k", "before").await.unwrap();
         // Write more data than the broker scans in one pass.
         for _ in 0..20 {
@@ -404,9 +416,11 @@ fn watcher_misses_nothing_despite_leader_crashes() {
             ["begin"],
             "later writes are not part of the snapshot"
         );
+
         let writer = kv.clone();
         let writing = tokio::spawn(async move {
-            let (mut last, mut changes) = (Revision(0), 0);
+            let mut last = Revision(0);
+            let mut changes = 0;
             for n in 0..300 {
                 let several = (0..n % 5).fold(Transaction::new(), |several, key| {
                     several.then(Op::put(format!("k{key}"), format!("{n}, in a value that stays in the log")))
@@ -421,6 +435,7 @@ fn watcher_misses_nothing_despite_leader_crashes() {
             }
             (last, changes)
         });
+
         let mut seen = 0;
         for kill in 1..=3 {
             let leader = cluster.leader().await.unwrap();
@@ -428,6 +443,7 @@ fn watcher_misses_nothing_despite_leader_crashes() {
             cluster.restart(leader).await.unwrap();
             seen += watcher.catch_up(Revision(kill * 30)).await.len() as u64;
         }
+
         let (end, changes) = writing.await.unwrap();
         seen += watcher.catch_up(end).await.len() as u64;
         let all = kv.all(RangeQuery::new(KeyRange::all())).await.unwrap().page.items;
@@ -448,6 +464,7 @@ fn followers_serve_reads_and_the_last_broker_serves_only_stale_reads() {
                 assert_eq!(get(&kv.with_reads(reads), "round").await, Some(round.to_string()), "{reads:?}");
             }
         }
+
         // Wait until each broker has applied everything, and the client has contacted it.
         client.producer("last").open().await.unwrap().append(Record::new("last")).await.unwrap();
         let brokers = cluster.brokers();
@@ -456,14 +473,17 @@ fn followers_serve_reads_and_the_last_broker_serves_only_stale_reads() {
                 tokio::task::yield_now().await;
             }
         }
+
         for broker in &brokers[1..] {
             cluster.kill(*broker).await.unwrap();
         }
         let left = kv.with_reads(ReadConsistency::Stale);
         assert_eq!(get(&left, "round").await, Some("49".to_owned()));
+
         let short_timeout = cluster.client_config().with_request_timeout(Duration::from_secs(1));
         let other = Client::connect(&short_timeout).await.unwrap().kv();
         assert_eq!(get(&other.with_reads(ReadConsistency::Stale), "round").await, Some("49".to_owned()));
+
         other
             .with_reads(ReadConsistency::Any)
             .get("round")
@@ -475,7 +495,8 @@ fn followers_serve_reads_and_the_last_broker_serves_only_stale_reads() {
 #[test]
 fn revision_at_offset_includes_a_small_write_after_a_large_one() {
     with_cluster(1, |_cluster, client| async move {
-        let (kv, producer) = (client.kv(), client.producer("p").open().await.unwrap());
+        let kv = client.kv();
+        let producer = client.producer("p").open().await.unwrap();
         kv.put("large", "x".repeat(200_000)).await.unwrap();
         kv.put("small", "x").await.unwrap();
         let offset = producer.append(Record::new("x")).await.unwrap().first_offset;
@@ -486,7 +507,8 @@ fn revision_at_offset_includes_a_small_write_after_a_large_one() {
 #[test]
 fn revision_at_returns_the_revision_of_each_records_offset() {
     with_cluster(1, |_cluster, client| async move {
-        let (kv, producer) = (client.kv(), client.producer("p").open().await.unwrap());
+        let kv = client.kv();
+        let producer = client.producer("p").open().await.unwrap();
         let mut expected = Vec::new();
         for round in 0_u32..600 {
             // Alternate long runs of puts, of appends, and of transactions with both.
@@ -503,11 +525,13 @@ fn revision_at_returns_the_revision_of_each_records_offset() {
                 }
             }
         }
+
         for (offset, revision) in (0..).map(Offset).zip(&expected) {
             assert_eq!(kv.revision_at(offset).await.unwrap(), *revision, "at offset {offset}");
         }
         let (newest, end) = kv.revision().await.unwrap();
         assert_eq!(kv.revision_at(end).await.unwrap(), newest);
+
         let KvError::Read(CallError::Rejected(rejection)) = kv.revision_at(end.plus(1)).await.unwrap_err()
         else {
             panic!("expected a rejection");
@@ -530,6 +554,7 @@ fn old_revisions_are_kept_for_the_configured_retention() {
         assert!(is_readable().await);
         kv.set_retention(Duration::ZERO).await.unwrap();
         assert_eq!(kv.retention().await.unwrap(), Duration::ZERO);
+
         // Each log entry compacts the revisions that are too old.
         for _ in 0..3 {
             kv.put("b", "").await.unwrap();
@@ -547,6 +572,7 @@ fn every_error_includes_the_cause_of_an_unreachable_cluster() {
         let producer = client.producer("p").open().await.unwrap();
         cluster.terminate(BrokerId(1)).await.unwrap();
         client.health().wait_for(|health| health.most_serious_link_error().is_some()).await.unwrap();
+
         let kv = client.kv();
         let (append, open, get, put, grant) = tokio::join!(
             producer.append(Record::new("a")),
@@ -555,6 +581,7 @@ fn every_error_includes_the_cause_of_an_unreachable_cluster() {
             kv.put("a", "1"),
             client.leases().grant(Duration::from_secs(10)),
         );
+
         let errors: [Box<dyn Error>; 5] = [
             append.unwrap_err().into(),
             open.unwrap_err().into(),

@@ -68,6 +68,7 @@ fn a_transaction_whose_response_is_too_large_writes_nothing() {
     for first in (0..3000).step_by(500) {
         cluster.commit_ops((first..first + 500).map(|number| Op::put(key(number, 100), vec![b'v'; 1000])));
     }
+
     let add_and_get = |gets| {
         let gets = (0..gets).map(|number| Op::get(RangeQuery::new(KeyRange::One(key(number, 100)))));
         gets.fold(Transaction::new().then(Op::add("counter", 1)), Transaction::then)
@@ -114,6 +115,7 @@ fn nested_intervals_delete_each_key_once() {
         cluster
             .commit_ops((first..first + 200).map(|number| Op::put(format!("{:a<4002}", prefix(number)), "")));
     }
+
     let meter = CostMeter::start();
     cluster.commit_ops((0..600).rev().map(|number| Op::delete(KeyRange::prefix(prefix(number)))));
     assert!(
@@ -129,7 +131,9 @@ fn a_descending_list_continues_after_the_longest_key() {
     let mut cluster = ManualCluster::with_leader();
     let keys: Vec<_> = (0..3).map(|number| key(number, KV_KEY_BYTES_MAX)).collect();
     keys.iter().for_each(|key| cluster.commit_ops([Op::put(key.clone(), vec![b'v'; 500_000])]));
-    let (mut listed, mut next) = (Vec::new(), Some(RangeQuery::new(KeyRange::all()).descending()));
+
+    let mut listed = Vec::new();
+    let mut next = Some(RangeQuery::new(KeyRange::all()).descending());
     while let Some(query) = next {
         let page = read_page(&mut cluster, query.clone(), false);
         next = query.next_page(&page);
@@ -146,6 +150,7 @@ fn the_deletions_in_the_history_of_a_long_key_count_towards_its_pages() {
         cluster.commit_ops([Op::put(key.clone(), "v")]);
         cluster.commit_ops([Op::delete(KeyRange::One(key.clone()))]);
     }
+
     let first = read_page(&mut cluster, RangeQuery::new(KeyRange::One(key.clone())), true).page;
     let before = Revision(first.items.last().unwrap().modified.0 - 1);
     let second = read_page(&mut cluster, RangeQuery::new(KeyRange::One(key)).at(before), true).page;
@@ -199,6 +204,7 @@ fn status_reports_the_fullest_of_many_quotas() {
         rules.map(|rule| Op::put(rule.storage_key(&client(number)), ""))
     }));
     cluster.commit_ops([Op::put("t399/key", vec![b'v'; 900])]);
+
     let response = cluster.call(GetStatusRequest.into());
     frame::encode_response(RequestId(1), &response).unwrap();
     let Response::GetStatus(report) = response else { panic!("{response:?}") };
@@ -213,6 +219,7 @@ fn old_values_of_long_keys_are_relocated_so_that_the_log_is_freed() {
         cluster
             .commit_ops((first..first + 200).map(|number| Op::put(key(number, 4000), [b'v'; 20].to_vec())));
     }
+
     cluster.call(RetainRequest { oldest: None, history_ms: Some(0) }.into());
     let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);

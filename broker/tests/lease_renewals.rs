@@ -20,7 +20,8 @@ const TTL: Duration = Duration::from_secs(600);
 async fn grant_leases(client: &Client, count: u128, ttl: Duration) -> Vec<ProducerId> {
     let mut leases = Vec::new();
     for number in 0..count {
-        let (instance, ttl_ms) = (Instance(number.to_le_bytes()), ttl.as_millis().try_into().unwrap());
+        let instance = Instance(number.to_le_bytes());
+        let ttl_ms = ttl.as_millis().try_into().unwrap();
         let open =
             OpenSessionRequest { instance, ttl_ms, purpose: SessionPurpose::Lease, requested_id: None };
         leases.push(client.call(open).await.unwrap().id);
@@ -59,19 +60,22 @@ async fn restart_all_brokers(cluster: &SimulatedCluster) {
 #[test]
 fn idle_lock_holders_waiters_and_groups_write_under_10_mb_a_day() {
     simulate(1, 3, async |cluster| {
-        let (holder, waiter) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let holder = cluster.client().await.unwrap();
+        let waiter = cluster.client().await.unwrap();
         let mut idle = Vec::new();
         for name in (0..100).map(|number| format!("name-{number}")) {
             let lock = holder.lock(&name).acquire().await.unwrap();
             let waiting = tokio::spawn(waiter.lock(&name).acquire());
             idle.push((lock, waiting, holder.consumer(&name).join().await.unwrap()));
         }
+
         sleep(MINUTE).await;
         let counters = async || holder.call(GetStatusRequest).await.unwrap().status.counters;
         let before = counters().await;
         sleep(10 * MINUTE).await;
         let after = counters().await;
         assert_eq!(after.proposals - before.proposals, 1, "one entry records the log time");
+
         let bytes_a_day = (after.block_bytes - before.block_bytes) * 6 * 24;
         assert!((1..10_000_000).contains(&bytes_a_day), "{bytes_a_day}");
         for (lock, waiting, _member) in &idle {
@@ -104,10 +108,12 @@ fn only_the_first_election_after_a_renewal_restarts_the_ttl() {
             let leases = grant_leases(&client, 1100, TTL).await;
             renew_for_twice_the_ttl(&client, &leases).await;
             sleep(2 * MINUTE).await;
-            match is_full_restart {
-                true => restart_all_brokers(&cluster).await,
-                false => replace_leader(&cluster).await,
+            if is_full_restart {
+                restart_all_brokers(&cluster).await;
+            } else {
+                replace_leader(&cluster).await;
             }
+
             for expected in [7, 4, 1] {
                 sleep(3 * MINUTE).await;
                 replace_leader(&cluster).await;
@@ -115,6 +121,7 @@ fn only_the_first_election_after_a_renewal_restarts_the_ttl() {
                     assert_eq!(minutes_left(&client, lease).await, Some(expected));
                 }
             }
+
             sleep(MINUTE + MINUTE / 6).await;
             assert_eq!(minutes_left(&client, leases[0]).await, None, "all leases have ended");
         });

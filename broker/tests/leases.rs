@@ -43,13 +43,15 @@ fn rejection(error: KvError) -> Rejection {
 #[test]
 fn rejected_writes_leave_no_sessions_behind() {
     with_cluster(1, |_cluster, client| async move {
-        let (kv, unknown_lease) = (client.kv(), LeaseId(1_000_000));
+        let kv = client.kv();
+        let unknown_lease = LeaseId(1_000_000);
         let sessions = async || {
             let all =
                 ListLeasesRequest { from: LeaseId(0).into(), limit: 1000, keys_from: Bytes::new(), keys: 1 };
             client.call(all).await.unwrap().leases.len()
         };
         let before = sessions().await;
+
         for _ in 0..20 {
             let (bad, good) =
                 tokio::join!(kv.transact(put_with_lease("a", unknown_lease)), kv.put("b", "beside it"));
@@ -67,11 +69,13 @@ fn client_renews_many_leases_and_notices_a_revoked_one() {
         for _ in 0..200 {
             leases.push(client.lease(TTL).await.unwrap());
         }
+
         let revoked = leases.swap_remove(7);
         connect(&cluster).await.leases().revoke(revoked.id()).await.unwrap();
         let started = Instant::now();
         revoked.lost().await;
         assert!(started.elapsed() < TTL, "the holder notices at the next renewal");
+
         // Wait for twice the TTL, which a lease survives only if it is renewed.
         assert!(timeout(2 * TTL, leases[0].lost()).await.is_err(), "it is kept alive");
         for lease in &leases {
@@ -90,22 +94,27 @@ fn revoking_a_lease_deletes_its_keys_atomically() {
             kv.transact(put_with_lease(key, lease.id())).await.unwrap();
         }
         assert_eq!(kv.get("a").await.unwrap().unwrap().lease, Some(lease.id()));
+
         kv.put("b", "stays: it was put without the lease").await.unwrap();
         let info = lease_info(&client, lease.id()).await;
         assert_eq!(info.keys, ["a", "c"]);
+
         let before = kv.revision().await.unwrap().0;
         let id = lease.id();
         assert!(
             client.producers().retire(id.into(), Epoch(1)).await.is_err(),
             "a lease has no name to retire"
         );
+
         lease.revoke().await.unwrap();
         assert_eq!(kv.revision().await.unwrap().0, before.plus(1), "in one revision");
         assert!(kv.get("a").await.unwrap().is_none() && kv.get("c").await.unwrap().is_none());
         assert!(kv.get("b").await.unwrap().is_some());
+
         client.leases().revoke(id).await.expect("revocation is idempotent");
         let gone = Rejection::NoSuchLease { lease: id };
         assert_eq!(rejection(kv.transact(put_with_lease("d", id)).await.unwrap_err()), gone);
+
         let unknown_lease = LeaseId(1_000_000);
         let error = client.leases().revoke(unknown_lease).await.unwrap_err();
         assert!(
@@ -154,7 +163,8 @@ fn unrenewed_lease_expires_but_not_before_its_ttl() {
 fn waiters_acquire_a_lock_in_fifo_order() {
     with_cluster(3, |cluster, client| async move {
         let first = client.lock("l").value("first").acquire().await.unwrap();
-        let (second, third) = (connect(&cluster).await, connect(&cluster).await);
+        let second = connect(&cluster).await;
+        let third = connect(&cluster).await;
         let error = second.lock("l").wait(Duration::ZERO).acquire().await.unwrap_err();
         assert!(matches!(&error, LockError::Held { holders } if holders[0].value == "first"), "{error}");
         assert_eq!(error.to_string(), "first holds it");
@@ -201,7 +211,8 @@ fn waiter_whose_lease_is_revoked_requeues() {
 fn semaphore_admits_as_many_holders_as_it_has_slots() {
     with_cluster(1, |_cluster, client| async move {
         let take = || client.lock("s").slots(2).wait(Duration::ZERO).acquire();
-        let (one, two) = (take().await.unwrap(), take().await.unwrap());
+        let one = take().await.unwrap();
+        let two = take().await.unwrap();
         assert!(matches!(take().await, Err(LockError::Held { holders }) if holders.len() == 2));
         one.release().await.unwrap();
         let three = take().await.unwrap();
@@ -236,6 +247,7 @@ fn delete_across_two_fences_needs_both_fencing_tokens() {
         let scope = FenceScope::Prefix("b/".into());
         let foreign = other.lock("b").fence(scope.clone()).acquire().await.unwrap();
         foreign.kv().put("b/x", "1").await.unwrap();
+
         let rejected = client.kv().delete_all().await.unwrap_err();
         assert_eq!(
             rejection(rejected),
@@ -269,15 +281,14 @@ fn range_of_reserved_keys_is_outside_every_fence() {
 #[test]
 fn only_the_lock_holder_can_write_to_a_fenced_scope() {
     with_cluster(1, |cluster, client| async move {
-        let [prefix, p, q] = [
-            FenceScope::Prefix("g/".into()),
-            FenceScope::Producer("p".into()),
-            FenceScope::Producer("q".into()),
-        ];
+        let prefix = FenceScope::Prefix("g/".into());
+        let p = FenceScope::Producer("p".into());
+        let q = FenceScope::Producer("q".into());
         let holder = client.lock("l").fence(prefix).fence(p.clone()).fence(q.clone());
         let holder = holder.acquire().await.unwrap();
         let other = connect(&cluster).await;
-        let (kv, others) = (client.kv(), other.kv());
+        let kv = client.kv();
+        let others = other.kv();
         kv.put("g/a", "1").await.unwrap();
         let scope = FenceScope::Prefix("g/".into());
         let fenced = |is_held| Rejection::FencingTokenRequired {
@@ -396,7 +407,8 @@ fn ids_are_unique_and_reserved_ids_are_gapless() {
 
         let ids = client.ids("dense");
         let minute = Duration::from_secs(60);
-        let (one, two) = (ids.reserve(5, minute).await.unwrap(), ids.reserve(5, minute).await.unwrap());
+        let one = ids.reserve(5, minute).await.unwrap();
+        let two = ids.reserve(5, minute).await.unwrap();
         assert_eq!((one.range.clone(), two.range.clone()), (0..5, 5..10));
         ids.confirm(&two).await.unwrap();
         client.leases().revoke(two.claim).await.unwrap();

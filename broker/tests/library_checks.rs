@@ -55,6 +55,7 @@ fn seek_outside_the_log_is_rejected() {
                 ConsumerError::Call(CallError::Rejected(Rejection::OffsetOutOfRange { .. }))
             );
         }
+
         assert_eq!(client.groups().list().await.unwrap()[0].position, Offset(2));
         for inside in [1, 5] {
             assert!(client.groups().seek("g", Offset(inside)).await.unwrap());
@@ -71,10 +72,12 @@ fn trim_deletes_unprocessed_records_only_on_request() {
             "nothing was trimmed: the consumer group g has not processed 3 records, starting at offset 2"
         );
         assert_eq!(client.end().await.unwrap().first, Offset(0));
+
         for (policy, first) in [(UnprocessedPolicy::Keep, 2), (UnprocessedPolicy::Delete, 4)] {
             let trimmed = client.cluster().trim_log_with(Offset(4), policy).await.unwrap();
             assert_eq!((trimmed.first, trimmed.unprocessed.len()), (Offset(first), 1));
         }
+
         assert_eq!(
             client.cluster().trim_log(Offset(4)).await.unwrap(),
             Offset(4),
@@ -115,6 +118,7 @@ fn append_once_detects_a_change_before_the_last_record_even_after_a_trim() {
         let mut batch = BatchBuilder::with_limits(3, BATCH_BYTES_MAX);
         records(["a", "b", "c"]).iter().try_for_each(|record| batch.push(record)).unwrap();
         producer.send_batch(batch).await.unwrap().await.unwrap();
+
         for first in [0, 3] {
             client.cluster().trim_log(Offset(first)).await.unwrap();
             assert_fails!(
@@ -171,7 +175,9 @@ fn reboot_lock_needs_a_fleet_and_a_slot() {
 #[test]
 fn once_inside_its_own_work_is_rejected() {
     with_client(async |client| {
-        let (outer, inner, innermost) = (client.once("outer"), client.once("inner"), client.once("outer"));
+        let outer = client.once("outer");
+        let inner = client.once("inner");
+        let innermost = client.once("outer");
         let inner_work = |_| async {
             assert_fails!(innermost.run(|_| async { Ok::<_, Infallible>("") }).await, TaskError::Nested(_));
             Ok::<_, Infallible>("done")
@@ -194,7 +200,8 @@ fn only_delete_all_deletes_all_keys() {
 #[test]
 fn range_with_an_empty_start_excludes_the_reserved_keys() {
     with_client(async |client| {
-        let (kv, _lock) = (client.kv(), client.lock("l").acquire().await.unwrap());
+        let kv = client.kv();
+        let _lock = client.lock("l").acquire().await.unwrap();
         kv.put("a", "").await.unwrap();
         for keys in [KeyRange::between("", "z"), KeyRange::starting_at("")] {
             assert_eq!(kv.all(RangeQuery::new(keys)).await.unwrap().page.items.len(), 1);

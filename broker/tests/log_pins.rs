@@ -31,6 +31,7 @@ fn read_history(
     let keys = KeyRange::prefix("app/");
     let watch = WatchQuery { previous: true, ..WatchQuery::new(keys.clone()).since(oldest.plus(1)) };
     cluster.call(watch.into());
+
     let mut changes = Vec::new();
     let mut watcher = None;
     while let Some(delivery) = cluster.core(1).poll_delivery(1 << 20) {
@@ -40,6 +41,7 @@ fn read_history(
         cluster.core(1).handle_delivery_consumed(delivery.caller.stream, delivery.caller.id);
         watcher = Some(delivery.caller);
     }
+
     let watcher = watcher.expect("there are changes");
     cluster.core(1).handle_unsubscribed(watcher.stream, watcher.id);
     let read_at = |revision| {
@@ -60,6 +62,7 @@ fn key_history_stays_readable_while_many_trims_delete_its_segments() {
     cluster.commit_ops([put("constant", "c"), put("replaced", "r"), put("deleted", "d")]);
     let oldest = cluster.core(1).state().kv().revision();
     cluster.call(RetainRequest { oldest: Some(oldest), history_ms: None }.into());
+
     let mut next = 0;
     for round in ["1", "2", "3"] {
         cluster.commit_ops([put("replaced", round), put("range/a", round), put("range/b", round)]);
@@ -94,12 +97,14 @@ fn append_after_a_trim_to_the_end_does_not_need_the_segment_of_its_index_mark() 
         cluster.call(append_request(producer, next, &"x".repeat(if next < 4 { 1_040_000 } else { 1 })));
         next += 1;
     }
+
     trim_all(&mut cluster);
     write_checkpoint(&mut cluster, 1);
     for next in next..next + 3 {
         cluster.call(append_request(producer, next, "more"));
         write_checkpoint(&mut cluster, 1);
     }
+
     assert_eq!(segment_count(&mut cluster, 1), 1);
     assert!(Snapshot::load_newest(&cluster.disks[0]).unwrap().is_some());
     assert!(cluster.core(1).retention_status().has_usable_checkpoint);

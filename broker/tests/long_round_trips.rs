@@ -40,6 +40,7 @@ async fn assert_no_elections_or_retries(cluster: &SimulatedCluster, client: &Cli
     for _ in 0..10 {
         append(&producer, "a").await;
     }
+
     let after = (leader_status(cluster).await, client.stats());
     let counts = |(leader, stats): (BrokerStatus, ClientStats)| {
         (leader.term, leader.counters.duplicates, stats.rejections)

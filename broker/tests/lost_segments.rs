@@ -41,12 +41,14 @@ async fn lose_segments_and_recover(cluster: &Cluster, from: u64, to: u64, lose: 
     cluster.kill(one).await.unwrap();
     cluster.kill(two).await.unwrap();
     lose(files_with_prefix(cluster, two, "segment-"));
+
     let mut others = pin!(async {
         let (two, three) = tokio::join!(cluster.restart(two), cluster.restart(three));
         two.and(three).unwrap();
     });
     let alone = timeout(ELECTION_WAIT, others.as_mut()).await;
     assert!(alone.is_err(), "broker two started without the only broker that has all records");
+
     tokio::join!(others, async { cluster.restart(one).await.unwrap() });
     cluster.ready().await.unwrap();
     assert_records(cluster, 0, to).await;
@@ -75,6 +77,7 @@ fn broker_that_lost_its_newest_segments_cannot_cause_data_loss() {
         let two = cluster.brokers()[1];
         let vote = data_dir(&cluster, two).join("vote");
         let remove = |files: &[PathBuf]| files.iter().for_each(|file| fs::remove_file(file).unwrap());
+
         // Delete only the segments with data, and keep the preallocated ones.
         lose_segments_and_recover(&cluster, 20, 24, |segments| remove(&non_empty_segments(segments))).await;
         lose_segments_and_recover(&cluster, 24, 28, |segments| {
@@ -88,6 +91,7 @@ fn broker_that_lost_its_newest_segments_cannot_cause_data_loss() {
             fs::remove_file(&vote).unwrap();
         })
         .await;
+
         // Only the vote file records which segment was the newest.
         lose_segments_and_recover(&cluster, 50, 60, |segments| {
             remove(&segments[1..]);

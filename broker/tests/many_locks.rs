@@ -86,11 +86,13 @@ fn a_lease_that_is_too_short_for_the_network_does_not_end_the_other_leases() {
 fn a_transaction_that_needs_too_many_fencing_tokens_fails_alone() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (locks, kv) = (fenced_locks(&client, TOKENS_MAX + 1).await, client.kv());
+        let locks = fenced_locks(&client, TOKENS_MAX + 1).await;
+        let kv = client.kv();
         let put_in = |scopes| {
             let puts = (0..scopes).map(|n| Op::put(format!("{n}/key"), "value"));
             kv.transact(puts.fold(Transaction::new(), Transaction::then))
         };
+
         // The first write of a `Kv` has no session, and later ones have one.
         for _ in 0..2 {
             let (above, at) = tokio::join!(put_in(TOKENS_MAX + 1), put_in(TOKENS_MAX));
@@ -98,6 +100,7 @@ fn a_transaction_that_needs_too_many_fencing_tokens_fails_alone() {
             assert!(is_too_large(above.rejection(), InvalidRequestPart::Tokens), "{above:?}");
             at.unwrap();
         }
+
         assert_eq!(kv.delete(KeyRange::between("10/", "12/")).await.unwrap(), 22);
         assert!(locks.iter().all(|lock| !lock.validity().remaining().is_zero()));
     });
@@ -106,8 +109,10 @@ fn a_transaction_that_needs_too_many_fencing_tokens_fails_alone() {
 #[test]
 fn a_deposed_holder_of_many_locks_is_rejected_in_that_scope_only() {
     simulate(1, 1, async |cluster| {
-        let (client, other) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
-        let (locks, kv) = (fenced_locks(&client, 100).await, client.kv());
+        let client = cluster.client().await.unwrap();
+        let other = cluster.client().await.unwrap();
+        let locks = fenced_locks(&client, 100).await;
+        let kv = client.kv();
         other.leases().revoke(locks[7].lease().id()).await.unwrap();
         let scope = FenceScope::Prefix("7/".into());
         let next = other.lock("7").fence(scope.clone()).acquire().await.unwrap();
@@ -126,12 +131,15 @@ fn a_deposed_holder_of_many_locks_is_rejected_in_that_scope_only() {
 #[test]
 fn only_the_holder_retires_a_fenced_producer_by_its_id() {
     simulate(1, 1, async |cluster| {
-        let (client, other) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let client = cluster.client().await.unwrap();
+        let other = cluster.client().await.unwrap();
         let lock = |n| client.lock(format!("{n}")).fence(FenceScope::Producer(format!("p{n}"))).acquire();
         let _locks = try_join_all((0..=TOKENS_MAX).map(lock)).await.unwrap();
         let producer = client.producer("p7").open().await.unwrap();
         producer.append(Record::new("x")).await.unwrap();
-        let (id, epoch) = (producer.initial_state().id, producer.epoch());
+
+        let id = producer.initial_state().id;
+        let epoch = producer.epoch();
         let rejected = other.producers().retire(id, epoch).await.unwrap_err();
         assert!(
             matches!(rejected, CallError::Rejected(Rejection::FencingTokenRequired { .. })),
@@ -144,7 +152,8 @@ fn only_the_holder_retires_a_fenced_producer_by_its_id() {
 #[test]
 fn carrying_one_fencing_token_too_many_is_rejected_and_the_others_stay_valid() {
     simulate(1, 1, async |cluster| {
-        let (client, holder) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let client = cluster.client().await.unwrap();
+        let holder = cluster.client().await.unwrap();
         let locks = fenced_locks(&holder, UNSCOPED_TOKENS_MAX).await;
         try_join_all(locks.iter().map(|lock| client.add_fencing_token(lock.token()))).await.unwrap();
         let Err(CallError::Rejected(rejected)) = client.add_fencing_token(Token(u64::MAX)).await else {
@@ -160,8 +169,10 @@ fn carrying_one_fencing_token_too_many_is_rejected_and_the_others_stay_valid() {
 #[test]
 fn first_write_of_a_handle_does_not_use_a_later_fencing_token() {
     simulate(1, 1, async |cluster| {
-        let (client, holder) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
-        let (locks, kv) = (fenced_locks(&holder, 1).await, client.kv());
+        let client = cluster.client().await.unwrap();
+        let holder = cluster.client().await.unwrap();
+        let locks = fenced_locks(&holder, 1).await;
+        let kv = client.kv();
         let (early, carried) =
             tokio::join!(biased; kv.put("0/key", "early"), client.add_fencing_token(locks[0].token()));
         carried.unwrap();

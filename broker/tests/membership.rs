@@ -9,7 +9,8 @@ use sequor_client::protocol::{
 use crate::manual_cluster::*;
 
 fn add_request(id: u8, replaces: Option<u64>) -> Request {
-    let (address, certificate) = (format!("broker-{id}:7400"), [id; 32]);
+    let address = format!("broker-{id}:7400");
+    let certificate = [id; 32];
     let change = MemberChange::Add { address, certificate, replaces: replaces.map(BrokerId) };
     ChangeMemberRequest { member: BrokerId(id.into()), change }.into()
 }
@@ -76,11 +77,13 @@ fn cluster_grows_to_five_and_shrinks_to_three_other_voters() {
     let producer = cluster.open_producer("a");
     add_voter(&mut cluster);
     add_voter(&mut cluster);
+
     for removed in [2, 3] {
         assert_eq!(cluster.call(remove_request(removed)), DONE);
         cluster.advance_ticks(5);
         assert_eq!(cluster.call(remove_request(removed)), DONE, "removal is idempotent");
     }
+
     assert_eq!(member_roles(&mut cluster, 1), voters(&[1, 4, 5]));
     assert!(!offset_of(&cluster.call(append_request(producer, 0, "x"))).1, "the append is not a duplicate");
     let used = Rejection::MembershipChange {
@@ -108,9 +111,11 @@ fn the_only_broker_can_be_replaced() {
         cluster.advance_ticks(5);
         assert_eq!(cluster.call(remove_request(removed)), DONE);
     }
+
     cluster.advance_ticks(5);
     cluster.start_next_broker();
     assert_eq!(cluster.call(add_request(4, Some(1))), DONE);
+
     cluster.advance_ticks(10);
     assert_eq!(cluster.call(promote_request(4)), DONE);
     cluster.advance_ticks(60);
@@ -152,6 +157,7 @@ fn change_that_would_lose_the_quorum_is_rejected() {
             cluster.run_write_task(id);
         }
     }
+
     let Response::Rejected(Rejection::MembershipChange { reason, .. }) =
         cluster.call_immediate(remove_request(2))
     else {
@@ -165,6 +171,7 @@ fn checkpoint_preserves_the_membership_even_in_a_joint_configuration() {
     let mut cluster = ManualCluster::with_leader();
     cluster.start_next_broker();
     assert_eq!(cluster.call(add_request(4, Some(2))), DONE);
+
     cluster.advance_ticks(10);
     let id = cluster.send(promote_request(4));
     let mut seen = Vec::new();
@@ -176,6 +183,7 @@ fn checkpoint_preserves_the_membership_even_in_a_joint_configuration() {
         let again = CoreStartupState::from_checkpoint(&checkpoint).unwrap();
         assert_eq!(again.state().members(), cluster.core(1).state().members());
         assert_eq!(again.state().hash(), cluster.core(1).state().hash());
+
         let disk = cluster.disks[0].clone();
         if again.state().members().is_joint() && again.last_index() <= cluster.core(1).log().durable_index() {
             let restarted = restart_from(again, &disk, 1, sequor_state::entry_effects::FEATURE_LEVEL);
@@ -183,6 +191,7 @@ fn checkpoint_preserves_the_membership_even_in_a_joint_configuration() {
         }
         seen.push(cluster.core(1).state().members().is_joint());
     }
+
     assert!(seen.contains(&true) && seen.last() == Some(&false), "{seen:?}");
     assert_eq!(cluster.poll_response(), Some((id, DONE)));
 }
@@ -205,6 +214,7 @@ fn restart_during_a_voter_removal_still_reaches_a_quorum() {
         cluster.advance_ticks(5);
         cluster.send(remove_request(2));
         cluster.run_iteration(1);
+
         for step in 0..steps {
             match step % 4 {
                 0 => _ = cluster.run_write_task(1),
@@ -213,6 +223,7 @@ fn restart_during_a_voter_removal_still_reaches_a_quorum() {
                 _ => _ = cluster.run_write_task(2),
             }
         }
+
         let disk = cluster.disks[0].durable_copy();
         *cluster.core(1) = restart(&disk, 1, &genesis());
         cluster.write_tasks[0] = None;

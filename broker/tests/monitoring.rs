@@ -12,7 +12,8 @@ const SECOND: Duration = Duration::from_secs(1);
 #[test]
 fn lock_watcher_sees_acquire_wait_timeout_and_release() {
     simulate(1, 1, async |cluster| {
-        let (first, second) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let first = cluster.client().await.unwrap();
+        let second = cluster.client().await.unwrap();
         let mut watcher = first.locks().watch_all().await.unwrap();
         let held = first.lock("deploy").value("first").acquire().await.unwrap();
         let waiting = second.lock("deploy").value("second").wait(2 * SECOND).acquire();
@@ -23,6 +24,7 @@ fn lock_watcher_sees_acquire_wait_timeout_and_release() {
         rejected.unwrap_err();
         let tokens: Vec<_> = locks["deploy"].iter().map(|entry| entry.token).collect();
         assert_eq!(tokens, [Some(held.token()), None]);
+
         held.release().await.unwrap();
         for (who, kind) in [
             ("first", LockChangeKind::Acquired),
@@ -40,16 +42,21 @@ fn lock_watcher_sees_acquire_wait_timeout_and_release() {
 #[tokio::test]
 async fn two_status_reports_give_rates_but_not_across_a_restart() {
     let cluster = Cluster::start(1).await.unwrap();
-    let (id, config) = (cluster.ready().await.unwrap(), cluster.client_config());
-    let (client, other) = (Client::connect(&config).await.unwrap(), Client::connect(&config).await.unwrap());
+    let id = cluster.ready().await.unwrap();
+    let config = cluster.client_config();
+    let client = Client::connect(&config).await.unwrap();
+    let other = Client::connect(&config).await.unwrap();
     let report = async || client.cluster().status(id, 60 * SECOND).await.unwrap();
     let _held = client.lock("a").fence(FenceScope::Prefix("a/".into())).acquire().await.unwrap();
-    let (producer, before) = (client.producer("p").open().await.unwrap(), report().await);
+    let producer = client.producer("p").open().await.unwrap();
+    let before = report().await;
+
     for _ in 0..5 {
         producer.append(Record::new("r")).await.unwrap();
         client.end().await.unwrap();
     }
     other.kv().put("a/b", "no token").await.unwrap_err();
+
     // The broker publishes its latency metrics ten times per second.
     let timed = async {
         loop {
@@ -60,6 +67,7 @@ async fn two_status_reports_give_rates_but_not_across_a_restart() {
             sleep(SECOND / 50).await;
         }
     };
+
     let after = timeout(60 * SECOND, timed).await.unwrap();
     let rates = after.rates_since(&before).unwrap();
     let seconds = (after.activity.uptime_ms - before.activity.uptime_ms) as f64 / 1000.0;
@@ -71,6 +79,7 @@ async fn two_status_reports_give_rates_but_not_across_a_restart() {
     assert!(rates.mean_fsync_latency.is_some() && rates.mean_commit_latency.is_some(), "{rates:?}");
     assert_eq!((before.activity.fenced, after.activity.fenced), (0, 1));
     assert_eq!(after.activity.version, env!("CARGO_PKG_VERSION"));
+
     cluster.terminate(id).await.unwrap();
     cluster.restart(id).await.unwrap();
     assert_eq!(report().await.rates_since(&after), None);

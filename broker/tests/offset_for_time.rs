@@ -27,6 +27,7 @@ fn cluster_with_writes_at(wall_times_ms: impl IntoIterator<Item = u64>) -> (Manu
         let batch = builder.seal(producer, Epoch(1), Sequence(times_ms.len() as u64));
         let append = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch };
         assert_eq!(offset_of(&cluster.call(Request::Append(append))), (Offset(times_ms.len() as u64), false));
+
         times_ms.extend((0..records).map(|_| wall_ms));
         if number % 3 == 0 {
             // Write an entry without records, whose timestamp must be ignored.
@@ -89,6 +90,7 @@ fn lookup_before_the_first_untrimmed_record_returns_that_record() {
     // Trim in the middle of a batch.
     assert_eq!(trim(&mut cluster, 446), Response::Trim(TrimResponse { first: Offset(446) }));
     assert_lookups(&mut cluster, &times_ms, 446);
+
     // Repeat after the trimmed segments have been deleted.
     for _ in 0..2 {
         write_checkpoint(&mut cluster, 1);
@@ -105,6 +107,7 @@ fn lookup_does_not_block_on_the_disk() {
         cluster.send(Request::GetEnd(GetEndRequest { at: OffsetSpec::Time(times_ms[100]), topic: None }));
     cluster.run_until_idle();
     assert_eq!(cluster.poll_response(), None);
+
     let (id, response) = loop {
         let disk_read =
             cluster.core(1).poll_disk_read().expect("the lookup either responds or requests a disk read");
@@ -113,6 +116,7 @@ fn lookup_does_not_block_on_the_disk() {
             break response;
         }
     };
+
     let first = times_ms.partition_point(|time| *time < times_ms[100]) as u64;
     assert_eq!(id, request_id);
     assert!(

@@ -33,6 +33,7 @@ impl Outage {
             Self::BrokersFrozen => brokers.clone().for_each(|id| cluster.pause(id).unwrap()),
             Self::BrokersStopped => brokers.clone().for_each(|id| cluster.kill(id).unwrap()),
         }
+
         sleep(duration).await;
         match self {
             Self::Frozen => process.thaw(),

@@ -40,12 +40,14 @@ fn other_requests_of_the_same_entry_are_written_and_get_one_response() {
     ];
     let request_ids = requests.map(|request| cluster.send(request));
     cluster.run_until_idle();
+
     let (response_ids, responses): (Vec<_>, Vec<_>) = std::iter::from_fn(|| cluster.poll_response()).unzip();
     assert_eq!(response_ids, request_ids);
     assert_eq!(responses[1], Response::Rejected(Rejection::Internal { operation: "Append".into() }));
     for response in [&responses[0], &responses[2]] {
         assert!(matches!(response, Response::Txn(done) if done.failed_compare.is_none()), "{response:?}");
     }
+
     let (offset, is_duplicate) = offset_of(&cluster.call(append_request(producer, 0, "retried")));
     assert_eq!((offset.0, is_duplicate), (0, false), "the failed append has left nothing behind");
     assert_eq!(cluster.core(1).health().panics, panic_counts("Append", 1));
@@ -66,6 +68,7 @@ fn cluster_with_failing_expiry() -> (ManualCluster, ProducerId) {
     cluster.fencing_tokens = vec![token];
     cluster.commit_ops([Op::put("fenced/a", "")]);
     cluster.core(1).inject_panics("LeaseExpiry", u32::MAX);
+
     let report = (0..500).find_map(|_| {
         cluster.advance_ticks(1);
         cluster.core(1).poll_panic()
@@ -85,6 +88,7 @@ fn a_lease_whose_expiry_panics_accepts_no_renewal_and_no_fenced_write() {
         matches!(fenced, Response::Rejected(Rejection::FencingTokenRequired { is_held: false, .. })),
         "{fenced:?}"
     );
+
     let attached = cluster.transact(Transaction::new().then(Op::put("new", "").with_lease(expired)));
     assert_eq!(attached, Response::Rejected(Rejection::NoSuchLease { lease: expired.into() }));
     cluster.commit_ops([Op::put("unrelated", "").with_lease(other)]);

@@ -82,7 +82,8 @@ async fn read_invoices(client: &Client) -> (BTreeMap<String, Vec<u64>>, BTreeMap
     let end = client.end().await.unwrap().end;
     let filter = RecordFilter { producer: Some("consumer/bill/*".into()), ..RecordFilter::default() };
     let mut tail = client.tail_filtered(Offset(0), filter).await.unwrap();
-    let (mut orders, mut members) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+    let mut orders = BTreeMap::<_, Vec<_>>::new();
+    let mut members = BTreeMap::new();
     while let Some(invoice) = tail.next_before(end).await.unwrap() {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
         let value = text(&invoice.value.unwrap());
@@ -124,6 +125,7 @@ fn each_order_is_processed_once_despite_rebalances_and_leader_crashes() {
                 sleep(SECOND).await;
                 let second = tokio::spawn(run_member(cluster.client().await.unwrap(), "second"));
                 kill_a_leader(&cluster).await;
+
                 let third = tokio::spawn(run_member(cluster.client().await.unwrap(), "third"));
                 sleep(2 * SECOND).await;
                 match seed % 2 {
@@ -135,11 +137,13 @@ fn each_order_is_processed_once_despite_rebalances_and_leader_crashes() {
             };
             let ((), (second, third)) = tokio::join!(write_orders(&client, 0..ORDERS), members);
             wait_until_processed(&client).await;
+
             let (orders, members) = read_invoices(&client).await;
             for customer in 0..CUSTOMERS {
                 let expected: Vec<_> = (customer..ORDERS).step_by(CUSTOMERS as usize).collect();
                 assert_eq!(orders[&format!("customer {customer}")], expected, "seed {seed}: {members:?}");
             }
+
             let names: BTreeSet<_> = members.keys().map(String::as_str).collect();
             assert_eq!(names, BTreeSet::from(["first", "second", "third"]), "seed {seed}: {members:?}");
             assert!(!second.is_finished() && !third.is_finished(), "seed {seed}");
@@ -185,7 +189,8 @@ fn group_can_be_repartitioned_only_when_all_partitions_are_at_the_same_offset() 
         let partitions: Vec<_> = client.groups().partitions("bill").await.unwrap();
         let names: Vec<_> = partitions.iter().map(|partition| &*partition.name).collect();
         assert_eq!(names, ["bill/0", "bill/1"]);
-        let (one, other) = (two.next().await.unwrap(), two.next().await.unwrap());
+        let one = two.next().await.unwrap();
+        let other = two.next().await.unwrap();
         write_orders(&client, 100..150).await;
         let mut bills = JoinSet::new();
         bills.spawn(bill_orders(one, "one"));

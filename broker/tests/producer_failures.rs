@@ -53,7 +53,8 @@ fn producer_continues_after_an_outage_longer_than_its_timeout() {
 fn close_writes_the_queued_records_of_open_and_dropped_producers() {
     simulate(1, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (kept, dropped) = (open_producer(&client).await, client.producer("q").open().await.unwrap());
+        let kept = open_producer(&client).await;
+        let dropped = client.producer("q").open().await.unwrap();
         for value in numbered_values(2_000) {
             drop((enqueue(&kept, value.clone()).await, enqueue(&dropped, value).await));
         }
@@ -89,7 +90,8 @@ fn close_reports_the_failures_that_the_program_has_not_received() {
 fn dropping_a_producer_does_not_overtake_its_queued_records() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (busy, dropped) = (open_producer(&client).await, client.producer("q").open().await.unwrap());
+        let busy = open_producer(&client).await;
+        let dropped = client.producer("q").open().await.unwrap();
         (0..1_000).for_each(|_| drop(busy.try_send(Record::new("a")).unwrap()));
         let ack = dropped.try_send(Record::new("b")).unwrap();
         drop(dropped);
@@ -144,7 +146,8 @@ fn append_once_stops_at_an_invalid_record_and_reports_it() {
 fn batch_that_is_too_large_writes_nothing_and_can_be_split_as_its_error_says() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (producer, records) = (open_producer(&client).await, vec![Record::new(vec![b'a'; 400_000]); 3]);
+        let producer = open_producer(&client).await;
+        let records = vec![Record::new(vec![b'a'; 400_000]); 3];
         let Err(AppendError::BatchTooLarge { fitting }) = producer.append_batch(records.clone()).await else {
             panic!("the records exceed a batch");
         };
@@ -161,7 +164,8 @@ fn batch_that_is_too_large_writes_nothing_and_can_be_split_as_its_error_says() {
 fn send_fails_once_the_producer_is_fenced() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (old, _new) = (open_producer(&client).await, open_producer(&client).await);
+        let old = open_producer(&client).await;
+        let _new = open_producer(&client).await;
         drop(enqueue(&old, "a").await);
         for _ in 0..2 {
             old.flush().await.unwrap_err();
@@ -217,8 +221,8 @@ fn flush_does_not_take_the_failure_of_a_later_record() {
 #[test]
 fn record_that_is_sent_late_in_an_outage_has_its_own_timeout() {
     simulate(1, 1, async |cluster| {
-        let (producer, broker) =
-            (open_producer(&cluster.client().await.unwrap()).await, cluster.brokers()[0]);
+        let producer = open_producer(&cluster.client().await.unwrap()).await;
+        let broker = cluster.brokers()[0];
         cluster.pause(broker).unwrap();
         drop((
             enqueue(&producer, "in flight").await,
@@ -226,6 +230,7 @@ fn record_that_is_sent_late_in_an_outage_has_its_own_timeout() {
             enqueue(&producer, "accumulated").await,
         ));
         sleep(28 * SECOND).await;
+
         let late = enqueue(&producer, "late").await;
         sleep(10 * SECOND).await;
         cluster.resume(broker).unwrap();

@@ -40,10 +40,12 @@ fn offset_ranges(receipt: &AppendAck) -> Vec<(u64, u32)> {
 #[tokio::test]
 async fn newer_epoch_writes_and_the_older_producer_is_fenced() -> TestResult {
     let (_cluster, client) = start_single_broker().await?;
-    let (first, second) = (client.producer("job").open().await?, client.producer("job").open().await?);
+    let first = client.producer("job").open().await?;
+    let second = client.producer("job").open().await?;
     let line = || Record::new("I run migration 7");
     let receipt = second.append(line()).await?;
     assert_eq!((receipt.epoch, receipt.duplicate), (second.epoch(), false));
+
     let rejected = first.append(line()).await.unwrap_err();
     let AppendError::Failed(core::NotAppliedError::Rejected(Rejection::Fenced { by, .. })) = rejected else {
         panic!("{rejected:?}");
@@ -53,6 +55,7 @@ async fn newer_epoch_writes_and_the_older_producer_is_fenced() -> TestResult {
     assert!(matches!(later, Err(AppendError::Fenced { by }) if by == second.epoch()), "{later:?}");
     assert!(first.flush().await.is_err(), "a flush reports the earlier failure");
     assert_eq!(client.end().await?.end, Offset(1));
+
     // A producer that reopens the name can resolve which epoch wrote a record.
     let again = client.producer("job").open().await?;
     let wrote =
@@ -65,9 +68,11 @@ async fn newer_epoch_writes_and_the_older_producer_is_fenced() -> TestResult {
 async fn receipt_has_the_offsets_and_a_tail_can_start_inside_a_batch() -> TestResult {
     let (_cluster, client) = start_single_broker().await?;
     let producer = client.producer("ours").open().await?;
-    let (batch, one) = (append_numbers(&producer, 0..5).await?, producer.append(Record::new("one")).await?);
+    let batch = append_numbers(&producer, 0..5).await?;
+    let one = producer.append(Record::new("one")).await?;
     assert_eq!((batch.first_offset, batch.last_offset, batch.records), (Offset(0), Offset(4), 5));
     assert_eq!((one.first_offset, one.last_offset, one.records), (Offset(5), Offset(5), 1));
+
     let mut tail = client.tail(Offset(1)).await?;
     assert_eq!(tail.recv().await?.offset, Offset(1));
     let rest = tail.next_batch().await?;
@@ -80,7 +85,8 @@ async fn receipt_has_the_offsets_and_a_tail_can_start_inside_a_batch() -> TestRe
 #[tokio::test]
 async fn producer_resumes_from_an_earlier_sequence_number_with_any_batching() -> TestResult {
     let (_cluster, client) = start_single_broker().await?;
-    let (ours, others) = (client.producer("ours").open().await?, client.producer("others").open().await?);
+    let ours = client.producer("ours").open().await?;
+    let others = client.producer("others").open().await?;
     append_numbers(&ours, 0..4).await?;
     append_numbers(&others, 0..3).await?;
     append_numbers(&ours, 4..6).await?;
@@ -124,6 +130,7 @@ async fn append_once_writes_nothing_twice_when_rerun() -> TestResult {
     assert_eq!(done(301).await?, AppendOnceResult { already: 300, new: 1 }, "there is one more at the end");
     let fewer = done(300).await.unwrap_err();
     assert!(matches!(fewer, AppendOnceError::TooFewRecords { written: 301, given: 300, .. }), "{fewer:?}");
+
     let others = (0..400).map(|number| Record::new(format!("other {number}")));
     let rejected = client.append_once("import", others).await.unwrap_err();
     assert!(matches!(rejected, AppendOnceError::Changed { .. }), "{rejected:?}");
@@ -146,6 +153,7 @@ async fn resuming_with_different_records_is_rejected() -> TestResult {
         panic!("{rejected:?}");
     };
     assert_eq!((first, offset), (Sequence(1), Offset(1)));
+
     let gap = client.producer("ours").from_sequence(Sequence(5)).open().await.unwrap_err();
     assert!(
         matches!(gap, OpenProducerError::Failed(core::OpenProducerFailure::Gap { next: Sequence(4), .. })),
@@ -162,9 +170,11 @@ async fn records_accepted_by_a_leader_without_quorum_are_reported_as_lost() -> T
     let producer =
         client.producer("ours").acks(Acks::Leader).request_timeout(Duration::from_secs(2)).open().await?;
     assert!(producer.take_lost().await?.is_empty());
+
     for id in cluster.brokers().into_iter().filter(|id| *id != leader) {
         cluster.kill(id).await?;
     }
+
     let receipt = append_numbers(&producer, 0..3).await?;
     assert!(receipt.provisional, "the leader's own disk has it");
     let failed = producer.flush().await.unwrap_err();
@@ -184,6 +194,7 @@ async fn accepted_records_survive_a_leader_change() -> TestResult {
     cluster.partition(&[leader])?;
     let receipt = append_numbers(&producer, 0..3).await?;
     assert!(receipt.provisional, "only the leader has it");
+
     cluster.kill(leader).await?;
     cluster.heal();
     producer.flush().await?;
@@ -198,7 +209,9 @@ async fn producers_can_be_listed_aborted_and_retired() -> TestResult {
     let producer = client.producer("b").open().await?;
     append_numbers(&producer, 0..2).await?;
     client.producer("a").open().await?;
-    let (id, epoch) = (producer.initial_state().id, producer.epoch());
+
+    let id = producer.initial_state().id;
+    let epoch = producer.epoch();
     let resolve = |number, abort| client.producers().resolve(id, epoch, Sequence(number), abort);
     let written = SequenceOutcome::Committed { offset: Some(Offset(1)), epoch: Some(epoch) };
     assert_eq!(resolve(1, true).await?, written);
@@ -206,6 +219,7 @@ async fn producers_can_be_listed_aborted_and_retired() -> TestResult {
     assert_eq!(resolve(3, true).await?, SequenceOutcome::Aborted);
     assert_eq!(client.producers().get("b").await?.map(|info| info.next), Some(Sequence(4)));
     assert_eq!(client.producers().get("c").await?, None);
+
     let listed = client.producers().list("", 1).await?;
     assert_eq!((listed.producers[0].name.as_str(), listed.next.as_deref()), ("a", Some("b")));
     let listed = client.producers().list("b", 9).await?;
@@ -213,6 +227,7 @@ async fn producers_can_be_listed_aborted_and_retired() -> TestResult {
         (listed.producers[0].next, listed.producers[0].aborted_count, listed.next),
         (Sequence(4), 2, None)
     );
+
     client.producers().retire(id, epoch).await?;
     client.producers().retire(id, epoch).await?;
     let closed = client.producer("b").open().await.unwrap_err();
@@ -235,6 +250,7 @@ async fn session_lives_while_its_producer_exists_and_expires_soon_after() -> Tes
         [(0, 2)],
         "it was kept alive meanwhile"
     );
+
     drop(producer);
     let gone = tokio::time::timeout(Duration::from_secs(20), async {
         loop {

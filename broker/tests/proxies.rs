@@ -22,7 +22,8 @@ pub(crate) async fn udp_proxy(mut route: impl FnMut() -> Option<SocketAddr> + Se
     let front = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
     let address = front.local_addr().unwrap();
     tokio::spawn(async move {
-        let (mut routes, mut datagram) = (HashMap::new(), vec![0; 1 << 16]);
+        let mut routes = HashMap::new();
+        let mut datagram = vec![0; 1 << 16];
         loop {
             let (length, source) = front.recv_from(&mut datagram).await.unwrap();
             // Ignore the one byte with which a client probes for a closed port.

@@ -46,14 +46,17 @@ fn rate_limit_admits_the_quota_and_reports_when_to_retry() {
     let rejected: Vec<_> =
         (0..20).filter_map(|_| charge(0, 100).err()).map(|rejected| retry_after_ms(&rejected)).collect();
     assert_eq!(rejected, [100, 200, 300, 400, 500, 600, 700, 800, 900]);
+
     for after_ms in rejected {
         charge(after_ms, 100).unwrap();
     }
     let admitted = (1000..11_000).step_by(10).filter(|ms| charge(*ms, 100).is_ok()).count();
     assert!((100..=101).contains(&admitted), "{admitted}");
+
     // A request that exceeds one second's quota is admitted, and delays later requests.
     charge(20_000, 5_000_000).unwrap();
     assert_eq!(retry_after_ms(&charge(20_000, 1).unwrap_err()), 4000);
+
     charge(24_000, 1).unwrap();
     let foreign = cluster.core(1).register_client("shipping", Some(CLIENT)).unwrap();
     for _ in 0..100 {
@@ -88,16 +91,19 @@ fn quotas_limit_leases_and_connections() {
     for instance in [1, 2, 1, 2] {
         assert!(matches!(open(&mut cluster, instance), Response::OpenSession(_)));
     }
+
     let Response::Rejected(rejection) = open(&mut cluster, 3) else {
         panic!("the client already has two leases")
     };
     assert_eq!(rejection.to_string(), "billing has exceeded its quota `limit leases:2`: retry in 1000 ms");
+
     for _ in 0..3 {
         cluster
             .core(1)
             .register_client("shipping", Some(CLIENT))
             .expect("an unauthorized impersonation uses none of billing's connections");
     }
+
     let second = cluster.core(1).register_client(CLIENT, None).unwrap();
     retry_after_ms(&cluster.core(1).register_client(CLIENT, None).unwrap_err());
     cluster.core(1).unregister_client(second);
@@ -115,6 +121,7 @@ fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
     };
     let put = |key: &'static str, bytes| Op::put(key, vec![b'x'; bytes]);
     let is_done = |response| matches!(response, Response::Txn(_));
+
     // Another client's keys count, too, if they are below `invoices/`.
     assert!(is_done(write(
         &mut cluster,
@@ -122,6 +129,7 @@ fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
         vec![put("invoices/1", 390), put("orders/1", 9000)]
     )));
     assert!(is_done(write(&mut cluster, client, vec![put("invoices/2", 590)])));
+
     let Response::Rejected(rejection) = write(&mut cluster, client, vec![put("invoices/3", 0)]) else {
         panic!("even the key alone exceeds the quota")
     };
@@ -131,6 +139,7 @@ fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
          `limit keys:1kB`. Delete keys, or ask an administrator to raise the quota with \
          `sequor access grant billing 'limit keys:…'`"
     );
+
     let usage = ResourceUsage {
         of: LimitedResourceKind::KeyBytes,
         client: Some(CLIENT.into()),
@@ -138,10 +147,12 @@ fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
         limit: 1000,
     };
     assert_eq!(cluster.core(1).health().usage.pop(), Some(usage));
+
     // A write that keeps the total size fits, and the space that one op frees is available to another.
     assert!(is_done(write(&mut cluster, client, vec![put("invoices/2", 590)])));
     let all = KeyRange::between("invoices/1", "invoices/2");
     assert!(is_done(write(&mut cluster, client, vec![put("invoices/3", 390), Op::delete(all)])));
+
     // The administrator has no quota. A client that is above its quota can still shrink its keys.
     assert!(is_done(write(&mut cluster, ClientId::default(), vec![put("invoices/4", 5000)])));
     assert!(is_done(write(&mut cluster, client, vec![put("invoices/4", 4000)])));

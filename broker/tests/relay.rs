@@ -84,7 +84,8 @@ async fn connect_tcp(address: SocketAddr) -> TcpStream {
 
 /// Sends a QUIC packet of an unknown version through a tunnel, and waits for the member's version negotiation.
 async fn ping(carrier: &mut Carrier) -> io::Result<()> {
-    let (mut packet, mut batch) = ([0; 1200], FrameBatch::default());
+    let mut packet = [0; 1200];
+    let mut batch = FrameBatch::default();
     packet[..6].copy_from_slice(&[0xc0, 0x0a, 0x0a, 0x0a, 0x0a, 8]);
     batch.push(&packet);
     carrier.writer.write(batch).await?;
@@ -101,6 +102,7 @@ fn appends_over_tcp_are_neither_lost_nor_doubled_when_the_leader_and_the_relay_a
             Client::connect(&config_behind_proxy(&cluster, tcp_proxy(backends).await)).await.unwrap();
         let producer = open_producer(&client).await;
         let values: Vec<_> = (0..3000).map(|number| format!("{number:01000}")).collect();
+
         for (round, victim) in values.chunks(1500).zip([leader, followers[0]]) {
             let mut acks = Vec::new();
             for value in round {
@@ -145,15 +147,19 @@ fn address_of_another_broker_leads_to_the_cluster_even_if_the_expected_broker_do
 fn relayed_connection_is_replaced_once_the_direct_path_works() {
     run_with_timeout(async {
         let (cluster, leader, _) = start().await;
-        let (address, is_open) = (address_of(&cluster, leader), Arc::new(AtomicBool::new(false)));
-        let (proxy_is_open, mut config) = (Arc::clone(&is_open), cluster.client_config());
+        let address = address_of(&cluster, leader);
+        let is_open = Arc::new(AtomicBool::new(false));
+        let proxy_is_open = Arc::clone(&is_open);
+        let mut config = cluster.client_config();
         let firewall = udp_proxy(move || proxy_is_open.load(Ordering::Relaxed).then_some(address)).await;
         config.brokers.iter_mut().find(|broker| broker.id == leader).unwrap().address = firewall.to_string();
+
         let client = Client::connect(&config).await.unwrap();
         let producer = open_producer(&client).await;
         assert_eq!(append(&producer, "relayed").await, 0);
         let mut health = client.health();
         assert!(health.borrow().relays.contains_key(&leader));
+
         is_open.store(true, Ordering::Relaxed);
         health.wait_for(|health| !health.relays.contains_key(&leader)).await.unwrap();
         assert_eq!(append(&producer, "direct").await, 1);
@@ -175,8 +181,8 @@ fn certificate_errors_are_named_over_tcp_too() {
         let clusters = [Cluster::start(1).await.unwrap(), Cluster::start(1).await.unwrap()];
         let address = address_of(&clusters[0], ONE);
         connect_tcp(address).await;
-        let (own, other) =
-            (config_behind_proxy(&clusters[0], tcp_proxy(vec![address]).await), clusters[1].client_config());
+        let own = config_behind_proxy(&clusters[0], tcp_proxy(vec![address]).await);
+        let other = clusters[1].client_config();
         let cause = async |ca: &Config, client: &Config| {
             let tls = TlsFiles { ca: ca.tls.ca.clone(), ..client.tls.clone() };
             match Client::connect(&own.clone().with_tls(tls)).await.unwrap_err() {
@@ -186,6 +192,7 @@ fn certificate_errors_are_named_over_tcp_too() {
         };
         let error = cause(&other, &own).await;
         assert!(matches!(*error, BrokerConnectionError::WrongCluster { .. }), "{error}");
+
         let error = cause(&own, &other).await;
         assert!(
             matches!(*error, BrokerConnectionError::ClientCertificate { problem: Some(_), .. }),
@@ -212,6 +219,7 @@ fn misconfigured_tcp_proxies_are_named() {
                     let _closed = copy_bidirectional(&mut front, &mut back).await;
                 }
             });
+
             let error = Client::connect(&config.with_unreachable_timeout(Duration::ZERO)).await.unwrap_err();
             let cause = error.source().unwrap().to_string();
             assert!(cause.contains(expected), "{cause}");
@@ -247,6 +255,7 @@ fn principal_without_rules_cannot_take_all_tunnels() {
             assert_eq!(response.rejection, None);
             carriers.push(carrier);
         }
+
         assert_eq!(request("guest").await.1.rejection, Some(RelayRejection::Busy));
         assert_eq!(request("client").await.1.rejection, None);
         carriers.pop();

@@ -10,13 +10,15 @@ use crate::manual_cluster::*;
 
 #[test]
 fn broker_replaying_a_long_log_does_not_campaign() {
-    let (disk, genesis) = (MemoryDisk::new(), genesis());
+    let disk = MemoryDisk::new();
+    let genesis = genesis();
     let identity = BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 2, incarnation: None };
     BrokerIdentity::create(&disk, &identity).unwrap();
     BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [1; 16]).unwrap();
     let mut cluster = ManualCluster::start();
     *cluster.core(2) = restart(&disk, 2, &genesis);
     cluster.elect_first_broker();
+
     let producer = cluster.open_producer("a");
     for first in 0..8000 {
         cluster.call(append_request(producer, first, "x"));
@@ -24,10 +26,12 @@ fn broker_replaying_a_long_log_does_not_campaign() {
     cluster.core(2).prepare_to_stop();
     cluster.run_until_idle();
     *cluster.core(2) = restart(&disk, 2, &genesis);
+
     let now = cluster.now;
     cluster.core(2).run_iteration(now, 0);
     let status = cluster.core(2).status();
     assert!(status.applied + 4096 < status.commit, "one iteration does not apply everything: {status:?}");
+
     cluster.core(2).handle_tick(now + 100 * TICK_US);
     assert_eq!(cluster.core(2).status().role, RaftRole::Follower);
     cluster.run_iteration(2);
@@ -36,7 +40,8 @@ fn broker_replaying_a_long_log_does_not_campaign() {
 
 #[test]
 fn halt_in_the_middle_of_a_long_log_reports_its_cause_and_is_permanent() {
-    let (disk, genesis) = (MemoryDisk::new(), genesis());
+    let disk = MemoryDisk::new();
+    let genesis = genesis();
     let identity = BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 2, incarnation: None };
     BrokerIdentity::create(&disk, &identity).unwrap();
     BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [1; 16]).unwrap();
@@ -44,6 +49,7 @@ fn halt_in_the_middle_of_a_long_log_reports_its_cause_and_is_permanent() {
     while let Some(task) = core.poll_preallocate_task(MonotonicTime(1)) {
         core.handle_preallocated(MonotonicTime(1), task.run().unwrap());
     }
+
     // The log time of the second entry is earlier than that of the first. Thousands of valid entries follow.
     let times = [9, 1].into_iter().chain(std::iter::repeat_n(9, 4000));
     let entry = |(index, log_time_ms)| {
@@ -56,12 +62,14 @@ fn halt_in_the_middle_of_a_long_log_reports_its_cause_and_is_permanent() {
     message.raft.entries.extend(entries);
     message.prev_log_checksum = core.log().entry_id(0).unwrap().unwrap().chained_crc;
     core.handle_peer_message(MonotonicTime(1), BrokerId(1), message);
+
     for _ in 0..10 {
         core.run_iteration(MonotonicTime(1), 0);
         if let Some(write_task) = core.poll_write_task(MonotonicTime(1)) {
             core.handle_write_completion(MonotonicTime(1), write_task.run().unwrap());
         }
     }
+
     let halt = core.halt_reason().expect("log time must never decrease").to_string();
     assert!(halt.starts_with("entry 2 has log time 1 ms"), "{halt}");
     assert_eq!(core.applied_index(), 1, "nothing after it was applied");

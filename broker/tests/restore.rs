@@ -95,6 +95,7 @@ fn point_in_time_restore_cuts_an_entry_between_requests() {
         cluster.send(append_request(producer, number, "record"));
     }
     cluster.run_until_idle();
+
     let log = cluster.cores[0].log();
     let entry = log.entry(log.last_index()).unwrap();
     let offsets = |entry: &Entry| -> Vec<u64> {

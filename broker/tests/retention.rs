@@ -119,8 +119,9 @@ fn segments_are_deleted_once_the_last_two_checkpoints_do_not_need_them() {
     assert!(first > 10, "the log starts at index {first}");
 
     // The broker restarts from the remaining files with the same state.
-    let (hash, start, disk) =
-        (cluster.core(1).state().hash(), load_newest_checkpoint(&cluster, 1), cluster.disks[0].clone());
+    let hash = cluster.core(1).state().hash();
+    let start = load_newest_checkpoint(&cluster, 1);
+    let disk = cluster.disks[0].clone();
     *cluster.core(1) = restart_from(start, &disk, 1, sequor_state::entry_effects::FEATURE_LEVEL);
     assert_eq!(cluster.core(1).state().hash(), hash);
     assert_eq!(cluster.core(1).log().first_index(), first);
@@ -129,7 +130,9 @@ fn segments_are_deleted_once_the_last_two_checkpoints_do_not_need_them() {
 #[test]
 fn wall_clock_jumps_do_not_trigger_age_based_retention() {
     const HOUR_MS: u64 = 3_600_000;
-    let (today_ms, day_ms) = (1_800_000_000_000, 24 * HOUR_MS);
+
+    let today_ms = 1_800_000_000_000;
+    let day_ms = 24 * HOUR_MS;
     let mut cluster = ManualCluster::start();
     let retention = RetentionPolicy { keep_bytes: None, age_ms: Some(HOUR_MS) };
     for id in 1..=3 {
@@ -142,15 +145,18 @@ fn wall_clock_jumps_do_not_trigger_age_based_retention() {
             FEATURE_LEVEL,
         );
     }
+
     cluster.elect_first_broker();
     let producer = cluster.open_producer("a");
     cluster.set_clocks([today_ms; 3]);
     fill_segments(&mut cluster, producer, 0);
+
     for clocks in [[today_ms + 10 * day_ms, today_ms, today_ms], [today_ms + 10 * day_ms; 3]] {
         cluster.set_clocks(clocks);
         cluster.advance_ticks(200);
         assert_eq!(cluster.core(1).first_offset(), Offset(0), "{clocks:?}");
     }
+
     cluster.now = cluster.now + (HOUR_MS + HOUR_MS / 5) * 1000;
     cluster.advance_ticks(200);
     assert!(cluster.core(1).is_leader() && cluster.core(1).first_offset() > Offset(0), "an hour has passed");
@@ -161,6 +167,7 @@ fn live_values_are_relocated_when_they_block_segment_deletion() {
     let mut cluster = ManualCluster::with_leader();
     let writer = cluster.open_producer("writer");
     put(&mut cluster, writer, 0, "old");
+
     // Only the newest versions of keys can be read.
     cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
     let producer = cluster.open_producer("a");
@@ -170,9 +177,11 @@ fn live_values_are_relocated_when_they_block_segment_deletion() {
         write_checkpoint(&mut cluster, 1);
     }
     assert_eq!(cluster.core(1).log().first_index(), 1, "a live value is stored in the first segment");
+
     let before = cluster.core(1).state().hash();
     cluster.advance_ticks(4);
     assert_ne!(cluster.core(1).state().hash(), before, "log time has passed with the entry");
+
     for _ in 0..2 {
         write_checkpoint(&mut cluster, 1);
     }
@@ -210,6 +219,7 @@ fn immediate_trim_frees_disk_space_without_further_writes() {
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next - 1);
     assert!(!cluster.core(1).is_reclaim_urgent(), "no immediate trim was requested");
+
     cluster.call(Request::Trim(TrimRequest { before: Offset(next), reclaim_now: true }));
     wait_for_space(&mut cluster);
     for id in 1..=3 {
@@ -229,15 +239,18 @@ fn watcher_whose_changes_are_compacted_gets_a_snapshot() {
     let request_id = cluster.send(Request::Watch(watch));
     cluster.run_until_idle();
     assert!(matches!(cluster.poll_response(), Some((id, Response::Watch(_))) if id == request_id));
+
     cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
     let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next);
+
     for _ in 0..2 {
         (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
         cluster.advance_ticks(4);
     }
     assert!(cluster.core(1).log().first_index() > 10);
+
     let delivery = cluster.core(1).poll_delivery(1 << 20).expect("the watcher has a delivery");
     let Response::Changes(changes) = delivery.response else { panic!("{delivery:?}") };
     assert!(changes.starts_snapshot, "it gets a snapshot");
@@ -260,8 +273,10 @@ fn transfer_snapshot(from: &MemoryDisk, to: &std::sync::Arc<dyn Disk>) {
 fn follower_whose_next_entry_is_trimmed_gets_a_snapshot() {
     let mut cluster = ManualCluster::with_leader();
     // Broker 3 misses all following entries.
-    let (disk, level) = (cluster.disks[2].clone(), sequor_state::entry_effects::FEATURE_LEVEL);
+    let disk = cluster.disks[2].clone();
+    let level = sequor_state::entry_effects::FEATURE_LEVEL;
     cluster.partitioned_broker = Some(3);
+
     let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next - 5);
@@ -269,6 +284,7 @@ fn follower_whose_next_entry_is_trimmed_gets_a_snapshot() {
         write_checkpoint(&mut cluster, id);
     }
     assert!(cluster.core(3).log().last_index() < cluster.core(1).log().first_index());
+
     cluster.partitioned_broker = None;
     for _ in 0..1000 {
         cluster.now = cluster.now + TICK_US;
@@ -279,12 +295,14 @@ fn follower_whose_next_entry_is_trimmed_gets_a_snapshot() {
             break;
         }
     }
+
     let halted = cluster.core(3).halt_reason();
     assert!(matches!(halted, Some(HaltReason::NeedsSnapshot { leader: BrokerId(1) })), "{halted:?}");
     disk.simulate_process_kill();
     let shared: std::sync::Arc<dyn Disk> = std::sync::Arc::new(disk.clone());
     transfer_snapshot(&cluster.disks[0], &shared);
     assert!(snapshot_install::finish(&shared).unwrap());
+
     let blocks = sequor_wal::inspect(&disk).unwrap();
     let blocks = blocks.iter_raw(0).filter_map(|item| match item.unwrap() {
         RawLogItem::Block(block) => Some(block),
@@ -296,9 +314,11 @@ fn follower_whose_next_entry_is_trimmed_gets_a_snapshot() {
         (0, last.prev_entry.index),
         "the sync marker distinguishes earlier corruption from a torn write"
     );
+
     let start = load_newest_checkpoint(&cluster, 3);
     *cluster.core(3) = restart_from(start, &disk, 3, level);
     assert_eq!(offset_of(&cluster.call(append_request(producer, next, "more"))), (Offset(next), false));
+
     // Broker 3 reports its last index, and receives the remaining entries and the commit index.
     for _ in 0..100 {
         cluster.now = cluster.now + TICK_US;
@@ -306,6 +326,7 @@ fn follower_whose_next_entry_is_trimmed_gets_a_snapshot() {
         (1..=3).for_each(|id| cluster.core(id).handle_tick(now));
         cluster.run_until_idle();
     }
+
     assert_eq!(cluster.core(3).applied_index(), cluster.core(1).applied_index());
     assert_eq!(cluster.core(3).state().hash(), cluster.core(1).state().hash());
 }

@@ -16,11 +16,13 @@ async fn with_lost_response<T>(
     write: impl AsyncFnOnce(Client) -> T,
     meanwhile: impl AsyncFnOnce(&Client),
 ) -> T {
-    let (process, other) = (cluster.process(), cluster.client().await.unwrap());
+    let process = cluster.process();
+    let other = cluster.client().await.unwrap();
     let client = process.client().await.unwrap();
     client.end().await.unwrap();
     let leader = cluster.leader().await.unwrap();
     cluster.drop_replies(leader, true).unwrap();
+
     let losing = async {
         sleep(Duration::from_millis(100)).await;
         process.cut_off();

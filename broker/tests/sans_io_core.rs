@@ -25,6 +25,7 @@ fn group_commit_puts_all_pending_requests_into_one_entry() {
     }
     cluster.run_until_idle();
     assert_eq!(cluster.core(1).status().last_index, before + 1);
+
     for expected in 0..100 {
         let (_, response) = cluster.poll_response().unwrap();
         assert_eq!(offset_of(&response), (Offset(expected), false));
@@ -44,6 +45,7 @@ fn append_is_acknowledged_only_after_a_quorum_has_synced_it() {
         None,
         "the follower has not synced the entry, so it does not acknowledge it"
     );
+
     cluster.run_write_task(1);
     assert_eq!(cluster.poll_response(), None, "one disk of three is not a quorum");
     cluster.run_write_task(2);
@@ -82,10 +84,12 @@ fn acks_leader_responds_once_if_the_commit_precedes_the_leaders_sync() {
     let Request::Append(plain) = append_request(producer, 0, "x") else { unreachable!("it is an append") };
     cluster.send(Request::Append(AppendRequest { acks: Acks::Leader, ..plain }));
     cluster.run_iteration(1);
+
     for follower in [2, 3] {
         cluster.deliver_to(follower);
         cluster.run_write_task(follower);
     }
+
     cluster.deliver_to(1);
     let (_, response) = cluster.poll_response().expect("two disks of three have it");
     assert_eq!(offset_of(&response), (Offset(0), false));
@@ -101,6 +105,7 @@ fn advancing_the_commit_index_causes_no_disk_write() {
     let syncs: Vec<u64> = (1..=3).map(|id| cluster.core(id).status().counters.log_syncs).collect();
     let last = cluster.core(1).status().last_index;
     assert!(cluster.core(2).status().commit < last, "followers learn of a commit with the next message");
+
     while cluster.core(2).status().commit < last || cluster.core(3).status().commit < last {
         cluster.now = cluster.now + TICK_US;
         let now = cluster.now;
@@ -108,6 +113,7 @@ fn advancing_the_commit_index_causes_no_disk_write() {
         cluster.run_until_idle();
         assert!(now < MonotonicTime::from_ms(1000), "a heartbeat carries the commit index");
     }
+
     let after: Vec<u64> = (1..=3).map(|id| cluster.core(id).status().counters.log_syncs).collect();
     assert_eq!(syncs[1..], after[1..], "followers learnt of the commit without a write");
     assert!(after[0] <= syncs[0] + 1, "the leader wrote at most the sync marker of an idle log");
@@ -122,6 +128,7 @@ fn duplicate_of_an_uncommitted_append_waits_for_the_commit() {
     let second = cluster.send(append_request(producer, 0, "x"));
     cluster.run_iteration(1);
     assert_eq!(cluster.poll_response(), None);
+
     cluster.run_until_idle();
     let responses = [cluster.poll_response().unwrap(), cluster.poll_response().unwrap()];
     assert_eq!(offset_of(&responses.iter().find(|(id, _)| *id == first).unwrap().1), (Offset(0), false));
@@ -149,6 +156,7 @@ fn rejection_waits_until_leadership_is_confirmed() {
         None,
         "a deposed leader could not know that 0 to 4 are written by now"
     );
+
     cluster.run_until_idle();
     let gap = Rejection::SequenceGap { expected: Sequence(0), found: Sequence(5) };
     assert_eq!(cluster.poll_response().unwrap().1, Response::Rejected(gap));
@@ -161,6 +169,7 @@ fn read_sees_everything_committed_before_it_arrived() {
     cluster.call(append_request(producer, 0, "x"));
     let Response::GetEnd(end) = cluster.call(Request::GetEnd(GetEndRequest::now())) else { panic!("no end") };
     assert_eq!(end.end, Offset(1));
+
     let lookup = |name: &str| Request::ListProducers(ListProducersRequest { from: name.into(), limit: 1 });
     let Response::ListProducers(found) = cluster.call(lookup("a")) else {
         panic!("expected a list of producers")
@@ -182,10 +191,12 @@ fn depose_leader(cluster: &mut ManualCluster) -> u64 {
             cluster.core(id).handle_tick(now);
             cluster.run_iteration(id);
         }
+
         for _ in 0..4 {
             (2..=3).for_each(|id| _ = cluster.run_write_task(id));
             (2..=3).for_each(|id| cluster.deliver_to(id));
         }
+
         cluster.messages.retain(|(from, to, _)| *from != 1 && *to != 1);
         if let Some(leader) = [2, 3].into_iter().find(|id| cluster.core(*id).is_leader()) {
             return leader;
@@ -205,6 +216,7 @@ fn deposed_leader_reports_uncommitted_writes_as_unknown_and_redirects_rejections
     cluster.messages.clear();
     let leader = depose_leader(&mut cluster);
     assert_eq!(cluster.poll_response(), None, "broker 1 does not know yet");
+
     let now = cluster.now;
     for id in [2, 3] {
         cluster.core(id).handle_tick(now + 5 * TICK_US);
@@ -247,6 +259,7 @@ fn follower_halts_if_its_log_differs_from_the_leaders() {
     let producer = cluster.open_producer("a");
     cluster.send(append_request(producer, 0, "x"));
     cluster.run_iteration(1);
+
     let now = cluster.now;
     for (from, to, mut message) in std::mem::take(&mut cluster.messages) {
         if to == 2 {
@@ -254,6 +267,7 @@ fn follower_halts_if_its_log_differs_from_the_leaders() {
             cluster.core(2).handle_peer_message(now, BrokerId(from), message);
         }
     }
+
     let halt = cluster.core(2).halt_reason().expect("the broker must halt").to_string();
     assert!(halt.contains("the log differs from the leader's"), "{halt}");
 }
@@ -290,9 +304,11 @@ fn follower_halts_if_its_log_has_the_same_length_but_an_older_term() {
     assert_eq!((message.raft.commit, message.raft.log_term), (1, message.raft.term), "the no-op of its term");
     cluster.core(2).handle_peer_message(now, BrokerId(1), message.clone());
     assert!(cluster.core(2).halt_reason().is_none(), "the follower has that entry");
+
     message.raft.log_term = 0;
     cluster.core(2).handle_peer_message(now, BrokerId(1), message.clone());
     assert!(cluster.core(2).halt_reason().is_none(), "the heartbeat carries no log term");
+
     message.raft.log_term = message.raft.term + 1;
     message.raft.term += 1;
     cluster.core(2).handle_peer_message(now, BrokerId(1), message);
@@ -306,18 +322,23 @@ fn leader_does_not_resend_entries_that_a_follower_has_acknowledged() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("a");
     cluster.call(append_request(producer, 0, "x"));
-    let (last, term) = (cluster.core(1).log().last_index(), cluster.core(1).status().term);
+    let last = cluster.core(1).log().last_index();
+    let term = cluster.core(1).status().term;
     cluster.core(1).handle_peer_lost(BrokerId(2));
     cluster.send(append_request(producer, 1, "y"));
     cluster.run_iteration(1);
     cluster.messages.clear();
+
     for rejected in [last + 1, last, last + 1, last] {
         let now = cluster.now;
         let mut rejection = forged_message(MessageType::MsgAppendResponse, 2, 1, term);
-        (rejection.raft.reject, rejection.raft.index, rejection.raft.reject_hint) = (true, rejected, 0);
+        rejection.raft.reject = true;
+        rejection.raft.index = rejected;
+        rejection.raft.reject_hint = 0;
         cluster.core(1).handle_peer_message(now, BrokerId(2), rejection);
         cluster.send(append_request(producer, 2, "z"));
         cluster.run_iteration(1);
+
         let again = cluster.messages.iter().find(|(_, to, message)| {
             *to == 2 && message.raft.entries.first().is_some_and(|first| first.index <= last)
         });
@@ -345,10 +366,14 @@ fn entry_overwritten_by_a_new_leader_within_one_iteration_is_not_acknowledged() 
     let id = cluster.send(append_request(producer, 0, "x"));
     cluster.run_iteration(1);
     cluster.messages.clear();
+
     let status = cluster.core(1).status();
-    let (index, term, now) = (status.last_index, status.term, cluster.now);
+    let index = status.last_index;
+    let term = status.term;
+    let now = cluster.now;
     let mut message = forged_message(MessageType::MsgAppend, 3, 1, term + 1);
     message.prev_log_checksum = cluster.core(1).log().entry_id(index - 1).unwrap().unwrap().chained_crc;
+
     let no_op = Entry { index, term: term + 1, ..Entry::default() };
     message.raft = Message { index: index - 1, log_term: term, commit: index, ..message.raft };
     message.raft.entries.push(no_op);
@@ -380,7 +405,8 @@ fn malformed_batch_is_rejected_despite_a_valid_checksum() {
 #[test]
 fn append_message_with_an_impossible_previous_entry_is_dropped() {
     let mut cluster = ManualCluster::with_leader();
-    let (now, term) = (cluster.now, cluster.core(2).status().term);
+    let now = cluster.now;
+    let term = cluster.core(2).status().term;
     for (index, log_term) in [(10, 0), (u64::MAX, 1), (0, 1)] {
         let mut message = forged_message(MessageType::MsgAppend, 1, 2, term);
         let entry = Entry { index: 1, term: 1, ..Entry::default() };
@@ -395,7 +421,8 @@ fn append_message_with_an_impossible_previous_entry_is_dropped() {
 #[test]
 fn message_with_an_unreachable_term_is_ignored() {
     let mut cluster = ManualCluster::with_leader();
-    let (now, term) = (cluster.now, cluster.core(2).status().term);
+    let now = cluster.now;
+    let term = cluster.core(2).status().term;
     for kind in [
         MessageType::MsgHeartbeat,
         MessageType::MsgRequestVote,
@@ -416,7 +443,8 @@ fn message_with_an_unreachable_term_is_ignored() {
 fn append_rejection_with_a_hint_beyond_the_log_is_ignored() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("a");
-    let (now, status) = (cluster.now, cluster.core(1).status());
+    let now = cluster.now;
+    let status = cluster.core(1).status();
     for reject_hint in [status.last_index + 1, u64::MAX] {
         let mut message = forged_message(MessageType::MsgAppendResponse, 2, 1, status.term);
         message.raft = Message { reject: true, index: status.last_index, reject_hint, ..message.raft };
@@ -431,7 +459,8 @@ fn message_from_a_deposed_leader_does_not_halt_a_follower() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("a");
     cluster.call(append_request(producer, 0, "x"));
-    let (now, status) = (cluster.now, cluster.core(2).status());
+    let now = cluster.now;
+    let status = cluster.core(2).status();
     let mut message = forged_message(MessageType::MsgAppend, 1, 2, status.term - 1);
     message.raft = Message { index: status.last_index, log_term: status.term, ..message.raft };
     message.prev_log_checksum = 7;
@@ -445,21 +474,23 @@ fn broker_rejects_a_client_that_has_seen_newer_data() {
     cluster.open_producer("a");
     let seen = Some(LastSeenLogPosition { timeline: TIMELINE, end: Offset(9), revision: Revision(0) });
     let context = RequestMetadata { timeout_ms: 1000, seen, ..RequestMetadata::default() };
-    let (now, caller) =
-        (cluster.now, RequestOrigin { stream: StreamId(1), id: RequestId(77), ..RequestOrigin::default() });
+    let now = cluster.now;
+    let caller = RequestOrigin { stream: StreamId(1), id: RequestId(77), ..RequestOrigin::default() };
     cluster.core(1).handle_request(now, caller, &context, Request::GetEnd(GetEndRequest::now()));
     assert_eq!(cluster.poll_response(), Some((RequestId(77), Response::Rejected(Rejection::ReplicaBehind))));
 }
 
 #[test]
 fn vote_survives_a_power_cut() {
-    let (disk, genesis) = (MemoryDisk::new(), genesis());
+    let disk = MemoryDisk::new();
+    let genesis = genesis();
     let identity = BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 2, incarnation: None };
     BrokerIdentity::create(&disk, &identity).unwrap();
     BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [1; 16]).unwrap();
     let mut cluster = ManualCluster::start();
     *cluster.core(2) = restart(&disk, 2, &genesis);
     assert_eq!(request_vote(&mut cluster, 1), Some(true), "the first candidate of term 5 gets the vote");
+
     disk.crash(3);
     *cluster.core(2) = restart(&disk, 2, &genesis);
     assert_eq!(request_vote(&mut cluster, 3), Some(false), "broker 2 has already voted in term 5");
@@ -477,6 +508,7 @@ fn request_vote(cluster: &mut ManualCluster, candidate: u64) -> Option<bool> {
     cluster.run_iteration(2);
     let early = cluster.messages.iter().any(|(from, _, message)| *from == 2 && !message.raft.reject);
     assert!(!early || cluster.write_tasks[1].is_none(), "a vote is granted only after it is synced");
+
     cluster.run_write_task(2);
     let response = cluster.messages.iter().find(|(from, to, _)| *from == 2 && *to == candidate);
     let granted = response.map(|(.., message)| !message.raft.reject);
@@ -498,6 +530,7 @@ fn lagging_follower_catches_up_with_few_messages_in_flight() {
         }
         cluster.messages.retain(|(_, to, _)| *to != 3);
     }
+
     assert_eq!(cluster.core(1).end_offset(), Offset(40));
     cluster.core(1).handle_peer_lost(BrokerId(3));
     let mut max_in_flight = 0;
@@ -520,11 +553,13 @@ fn slow_disk_is_not_mistaken_for_an_idle_one() {
     let producer = cluster.open_producer("a");
     cluster.send(append_request(producer, 0, "x"));
     cluster.run_iteration(1);
+
     for _ in 0..10 {
         cluster.now = cluster.now + TICK_US;
         let now = cluster.now;
         cluster.core(1).handle_tick(now);
     }
+
     cluster.run_iteration(1);
     assert!(cluster.run_write_task(1), "the leader has written the record");
     assert!(
@@ -535,7 +570,8 @@ fn slow_disk_is_not_mistaken_for_an_idle_one() {
 
 #[test]
 fn bit_rot_found_while_running_halts_the_broker() {
-    let (disk, genesis) = (MemoryDisk::new(), genesis());
+    let disk = MemoryDisk::new();
+    let genesis = genesis();
     let identity = BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 1, incarnation: None };
     BrokerIdentity::create(&disk, &identity).unwrap();
     BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [1; 16]).unwrap();
@@ -544,6 +580,7 @@ fn bit_rot_found_while_running_halts_the_broker() {
     cluster.elect_first_broker();
     let producer = cluster.open_producer("a");
     cluster.call(append_request(producer, 0, "a value that is found again on the disk"));
+
     let name = "segment-00000000000000000001";
     let image = disk.file_content(name).unwrap();
     let at = image.windows(7).position(|bytes| bytes == b"a value").unwrap();
@@ -557,13 +594,15 @@ fn bit_rot_found_while_running_halts_the_broker() {
 #[test]
 fn transaction_waits_while_its_stream_has_no_capacity_for_a_response() {
     let mut cluster = ManualCluster::with_leader();
-    let (producer, now) = (cluster.open_producer("a"), cluster.now);
+    let producer = cluster.open_producer("a");
+    let now = cluster.now;
     let put = |key: &'static str| Transaction::new().then(Op::put(key, "value"));
     let request_ids = [(0, "first"), (1, "second")]
         .map(|(at, key)| cluster.send(Request::Txn(put(key).into_request(producer, Epoch(1), Sequence(at)))));
     let before = cluster.core(1).log().last_index();
     cluster.core(1).run_iteration_with_backpressure(now, 0, &|_| false);
     assert_eq!(cluster.core(1).log().last_index(), before, "nothing is evaluated");
+
     cluster.run_until_idle();
     let responses = [cluster.poll_response(), cluster.poll_response()].map(|response| response.unwrap());
     assert_eq!(responses.each_ref().map(|(id, _)| *id), request_ids);

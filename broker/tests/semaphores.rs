@@ -29,6 +29,7 @@ async fn handover_bytes(client: &Client, name: &'static str, slots: usize, waite
     for _ in 0..slots {
         held.push(client.lock(name).slots(slots).acquire().await.unwrap());
     }
+
     let mut waiting = JoinSet::new();
     for _ in 0..waiters {
         let builder = client.lock(name).slots(slots);
@@ -36,11 +37,13 @@ async fn handover_bytes(client: &Client, name: &'static str, slots: usize, waite
             builder.acquire().await?.release().await.map_err(sequor_client::LockError::from)
         });
     }
+
     wait_for_queue_length(client, name, slots + waiters).await;
     let before = sent().await;
     for lock in held {
         lock.release().await.unwrap();
     }
+
     while let Some(done) = waiting.join_next().await {
         done.unwrap().unwrap();
     }
@@ -61,16 +64,21 @@ fn remaining_waiters_acquire_when_others_leave_and_all_holders_release_at_once()
     const SLOTS: usize = 3;
     /// Number of waiters. After every third one has left, the remaining number is a multiple of `SLOTS`.
     const WAITERS: usize = 22;
+
     with_cluster(1, |_cluster: Rc<Cluster>, client| async move {
-        let (holders, all_slots) = (Rc::new(Cell::new(0)), Rc::new(Barrier::new(SLOTS)));
+        let holders = Rc::new(Cell::new(0));
+        let all_slots = Rc::new(Barrier::new(SLOTS));
         let mut first = Vec::new();
         for _ in 0..SLOTS {
             first.push(client.lock("s").slots(SLOTS).acquire().await.unwrap());
         }
+
         let local = LocalSet::new();
         let mut waiting = Vec::new();
         for number in 0..WAITERS {
-            let (client, holders, all_slots) = (client.clone(), Rc::clone(&holders), Rc::clone(&all_slots));
+            let client = client.clone();
+            let holders = Rc::clone(&holders);
+            let all_slots = Rc::clone(&all_slots);
             let task = local.spawn_local(async move {
                 let lock: Lock = client.lock("s").slots(SLOTS).acquire().await.unwrap();
                 holders.set(holders.get() + 1);
@@ -82,6 +90,7 @@ fn remaining_waiters_acquire_when_others_leave_and_all_holders_release_at_once()
             });
             waiting.push((number, task));
         }
+
         local
             .run_until(async {
                 wait_for_queue_length(&client, "s", SLOTS + WAITERS).await;
@@ -96,6 +105,7 @@ fn remaining_waiters_acquire_when_others_leave_and_all_holders_release_at_once()
                 for released in released {
                     released.await.unwrap().unwrap();
                 }
+
                 for (_, task) in stay {
                     task.await.unwrap();
                 }

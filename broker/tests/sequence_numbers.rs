@@ -43,7 +43,8 @@ fn span(offset: u64, count: u32) -> OffsetSpan {
 /// records of the second in between.
 fn cluster_with_interleaved_batches() -> (ManualCluster, ProducerId) {
     let mut cluster = ManualCluster::with_leader();
-    let (ours, others) = (cluster.open_producer("ours"), cluster.open_producer("others"));
+    let ours = cluster.open_producer("ours");
+    let others = cluster.open_producer("others");
     for request in [
         append_values_request(ours, 0, &["a", "b"]),
         append_values_request(others, 0, &["1", "2", "3"]),
@@ -111,6 +112,7 @@ fn rebatched_retry_of_uncommitted_records_is_compared_after_the_commit() {
     let other = cluster.send(append_values_request(ours, 1, &["b", "X"]));
     cluster.run_iteration(1);
     assert_eq!(cluster.poll_response(), None, "nothing of it is committed");
+
     cluster.run_until_idle();
     let mut responses: Vec<_> = std::iter::from_fn(|| cluster.poll_response()).collect();
     responses.sort_by_key(|(id, _)| *id);
@@ -123,7 +125,8 @@ fn rebatched_retry_of_uncommitted_records_is_compared_after_the_commit() {
 #[test]
 fn many_small_batches_are_recognised_when_retried_as_one() {
     let mut cluster = ManualCluster::with_leader();
-    let (ours, others) = (cluster.open_producer("ours"), cluster.open_producer("others"));
+    let ours = cluster.open_producer("ours");
+    let others = cluster.open_producer("others");
     let values: Vec<String> = (0..2000).map(|at| format!("{at:0100}")).collect();
     for (at, value) in (0..).zip(&values) {
         cluster.send(append_values_request(ours, at, &[value]));
@@ -134,6 +137,7 @@ fn many_small_batches_are_recognised_when_retried_as_one() {
             cluster.run_until_idle();
         }
     }
+
     cluster.run_until_idle();
     while cluster.poll_response().is_some() {}
     let all: Vec<&str> = values.iter().map(String::as_str).collect();
@@ -158,6 +162,7 @@ fn aborted_sequence_numbers_are_aborted_on_every_broker() {
     assert_eq!(cluster.call(resolve(8, false)), Response::Resolve(SequenceOutcome::Unwritten));
     assert_eq!(cluster.call(resolve(8, true)), Response::Resolve(SequenceOutcome::Aborted));
     assert_eq!(cluster.call(resolve(7, false)), Response::Resolve(SequenceOutcome::Aborted));
+
     let written = SequenceOutcome::Committed { offset: Some(Offset(9)), epoch: Some(Epoch(1)) };
     assert_eq!(cluster.call(resolve(6, true)), Response::Resolve(written));
     let aborted = Rejection::Aborted { first: Sequence(7), end: Sequence(9) };
@@ -166,6 +171,7 @@ fn aborted_sequence_numbers_are_aborted_on_every_broker() {
         expect_append_response(cluster.call(append_values_request(ours, 9, &["j"]))).first,
         Offset(10)
     );
+
     propagate_commit_index(&mut cluster);
     let hashes: Vec<u64> = (1..=3).map(|id| cluster.core(id).state().hash()).collect();
     assert_eq!(hashes, [hashes[0]; 3]);
@@ -184,6 +190,7 @@ fn retired_producer_is_rejected_on_every_broker() {
         cluster.call(append_values_request(ours, 0, &["a", "b"])),
         Response::Rejected(Rejection::Retired)
     );
+
     propagate_commit_index(&mut cluster);
     for id in 1..=3 {
         assert!(cluster.core(id).state().producers().describe("ours").unwrap().retired);

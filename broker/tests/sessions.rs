@@ -47,6 +47,7 @@ fn session_expires_without_keep_alives_but_not_before_its_ttl() {
     let mut cluster = ManualCluster::with_leader();
     let session = open_session(&mut cluster);
     assert!(matches!(cluster.call(append_request(session, 0, "x")), Response::Append(_)));
+
     for _ in 0..10 {
         advance_ms(&mut cluster, TTL_MS - 50);
         assert_eq!(
@@ -54,6 +55,7 @@ fn session_expires_without_keep_alives_but_not_before_its_ttl() {
             Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] })
         );
     }
+
     advance_ms(&mut cluster, TTL_MS - 20);
     assert_eq!(session_counts(&mut cluster), [1, 1, 1]);
     advance_ms(&mut cluster, 100);
@@ -88,6 +90,7 @@ fn unlogged_keep_alive_is_not_confirmed_without_a_quorum() {
     cluster.send(KeepAliveRequest { sessions: vec![session] }.into());
     advance_ms(&mut cluster, 50);
     assert_eq!(cluster.poll_response(), None);
+
     cluster.partitioned_broker = None;
     advance_ms(&mut cluster, 50);
     let renewed = Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] });
@@ -98,7 +101,8 @@ fn unlogged_keep_alive_is_not_confirmed_without_a_quorum() {
 #[test]
 fn lease_does_not_inherit_the_deadline_of_a_revoked_lease_with_its_id() {
     let mut cluster = ManualCluster::with_leader();
-    let (session, purpose) = (ProducerId(1 << 63), SessionPurpose::Lease);
+    let session = ProducerId(1 << 63);
+    let purpose = SessionPurpose::Lease;
     let grant = |ttl_ms| OpenSessionRequest {
         instance: Instance([5; 16]),
         ttl_ms,
@@ -107,12 +111,14 @@ fn lease_does_not_inherit_the_deadline_of_a_revoked_lease_with_its_id() {
     };
     cluster.call(grant(TTL_MS).into());
     keep_alive(&mut cluster, session);
+
     // These requests share one entry.
     cluster.send(KeepAliveRequest { sessions: vec![session] }.into());
     cluster.send(RevokeRequest { session }.into());
     cluster.send(grant(4 * TTL_MS).into());
     advance_ms(&mut cluster, 3 * TTL_MS);
     assert_eq!(std::iter::from_fn(|| cluster.poll_response()).count(), 3);
+
     let listing = cluster.call(ListLeasesRequest::for_session(session, Bytes::new()).into());
     let Response::ListLeases(listing) = listing else { panic!("{listing:?}") };
     assert!(listing.into_lease_info(session).unwrap().remaining_ms > TTL_MS / 2);
@@ -147,6 +153,7 @@ fn ttl_out_of_range_is_rejected_with_its_bounds() {
 #[test]
 fn lease_ttl_may_be_years_but_is_bounded() {
     const DAY_MS: u64 = 86_400_000;
+
     let mut cluster = ManualCluster::with_leader();
     let ttl_ms = 2 * 365 * DAY_MS;
     let open = |ttl_ms| OpenSessionRequest {
@@ -155,6 +162,7 @@ fn lease_ttl_may_be_years_but_is_bounded() {
         purpose: SessionPurpose::Lease,
         requested_id: None,
     };
+
     let Response::OpenSession(opened) = cluster.call(Request::OpenSession(open(ttl_ms))) else { panic!() };
     cluster.now = cluster.now + (ttl_ms - DAY_MS) * 1000;
     assert_eq!(

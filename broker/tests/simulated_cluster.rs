@@ -96,12 +96,14 @@ fn idle_day_passes_without_an_election() {
         append(&producer, "morning").await;
         let before = cluster.status(cluster.leader().await.unwrap()).unwrap();
         sleep(DAY).await;
+
         let after = cluster.status(before.id).unwrap();
         assert_eq!(
             (after.role, after.term),
             (RaftRole::Leader, before.term),
             "there was no reason for an election"
         );
+
         append(&producer, "evening").await;
         let records = read_with_times(&client).await;
         let waited = Duration::from_millis((records[1].1 - records[0].1).try_into().unwrap());
@@ -128,7 +130,8 @@ fn age_based_retention_trims_an_idle_log() {
 fn age_based_retention_keeps_recent_records_of_a_slow_log() {
     SimulationBuilder::new(1).brokers(1).limit(21 * DAY).retention(DAY).run(async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (producer, per_day) = (open_producer(&client).await, 144);
+        let producer = open_producer(&client).await;
+        let per_day = 144;
         for offset in 0..20 * per_day {
             append(&producer, "small").await;
             sleep(DAY / per_day).await;
@@ -222,6 +225,7 @@ fn run_with_faults(seed: u64) -> (u32, Duration, Vec<(String, i64)>) {
         );
         let client = cluster.client().await.unwrap();
         let producer = open_producer(&client).await;
+
         let faults = async {
             for round in 1..=3 {
                 wait_until_written(&cluster, round * 10).await;
@@ -233,6 +237,7 @@ fn run_with_faults(seed: u64) -> (u32, Duration, Vec<(String, i64)>) {
                 cluster.hang_disk(leader, SECOND).unwrap();
             }
         };
+
         let reading = tokio::spawn({
             let client = client.clone();
             async move {
@@ -244,6 +249,7 @@ fn run_with_faults(seed: u64) -> (u32, Duration, Vec<(String, i64)>) {
                 seen
             }
         });
+
         tokio::join!(faults, append_all(&producer, numbered_values(60)));
         assert_eq!(
             reading.await.unwrap(),
@@ -259,12 +265,14 @@ fn run_with_faults(seed: u64) -> (u32, Duration, Vec<(String, i64)>) {
 fn the_same_seed_gives_the_same_run() {
     let mut traces = Vec::new();
     for seed in 0..3 {
-        let (one, other) = (run_with_faults(seed), run_with_faults(seed));
+        let one = run_with_faults(seed);
+        let other = run_with_faults(seed);
         assert_eq!(one, other, "seed {seed}");
         let values: Vec<_> = one.2.into_iter().map(|(value, _)| value).collect();
         assert_eq!(values, numbered_values(60));
         traces.push(one.0);
     }
+
     traces.sort_unstable();
     traces.dedup();
     assert_eq!(traces.len(), 3, "another seed is another run");
@@ -281,7 +289,8 @@ fn single_put_is_one_entry_and_is_applied_once_despite_a_lost_response() {
         assert_eq!(entries(), before + 1);
 
         cluster.drop_replies(leader, true).unwrap();
-        let (kv, again) = (client.kv(), client.kv());
+        let kv = client.kv();
+        let again = client.kv();
         let put = tokio::spawn(async move { kv.put("b", "1").await });
         cluster
             .wait_until("the write", |statuses| {
@@ -300,7 +309,8 @@ fn single_put_is_one_entry_and_is_applied_once_despite_a_lost_response() {
 #[test]
 fn later_writes_of_a_handle_are_ordered_after_a_cancelled_one() {
     simulate(8, 3, |cluster| async move {
-        let (client, kv) = (cluster.client().await.unwrap(), cluster.client().await.unwrap().kv());
+        let client = cluster.client().await.unwrap();
+        let kv = cluster.client().await.unwrap().kv();
         let leader = cluster.leader().await.unwrap();
         cluster.pause(leader).unwrap();
         let first = tokio::time::timeout(Duration::from_millis(1), kv.put("a", "first")).await;
@@ -383,6 +393,7 @@ fn full_disks_reject_writes_until_space_is_freed() {
         for id in cluster.brokers() {
             cluster.fill_disk(id, true).unwrap();
         }
+
         let megabytes: Vec<_> = (0..12).map(|_| "x".repeat(900 << 10)).collect();
         let free_space = async {
             let full = cluster
@@ -473,6 +484,7 @@ fn operations_on_unknown_or_stopped_brokers_fail() {
                 "{rejected}"
             );
         }
+
         let broker = BrokerId(1);
         assert!(matches!(cluster.restart(broker), Err(ClusterError::Running { .. })));
         cluster.kill(broker).unwrap();
@@ -514,8 +526,8 @@ fn filtered_tail_gets_exactly_its_records_despite_leader_crashes() {
     for seed in 0..SEEDS {
         simulate(seed, 3, |cluster| async move {
             let client = cluster.client().await.unwrap();
-            let (wanted, other) =
-                (open_producer(&client).await, client.producer("other").open().await.unwrap());
+            let wanted = open_producer(&client).await;
+            let other = client.producer("other").open().await.unwrap();
             let writing = async {
                 for number in 0..100 {
                     let record =
@@ -528,6 +540,7 @@ fn filtered_tail_gets_exactly_its_records_despite_leader_crashes() {
                     }
                 }
             };
+
             let filter = RecordFilter {
                 producer: Some("p".into()),
                 keys: Some("1/".into()),

@@ -42,6 +42,7 @@ fn check_seeds(seeds: &Range<u64>, profile: FaultProfile) -> SimulationSummary {
         seeds.for_each(|seed| total.merge(&check_seed(seed, profile)));
         total
     };
+
     thread::scope(|scope| {
         let workers: Vec<_> = (0..threads).map(|first| scope.spawn(move || share(first))).collect();
         let mut total = SimulationSummary::default();
@@ -76,6 +77,7 @@ fn invariants_hold_under_random_faults() {
         total.delivered_records,
         total.time_to_quiescence_us as f64 / 1e6
     );
+
     total.coverage.iter().for_each(|(label, count_of)| eprintln!("{count_of:>10}  {label}"));
     if count >= SEEDS_FOR_FULL_COVERAGE {
         let missing: Vec<_> = total.coverage.missing_states(FaultProfile::Swarm).collect();

@@ -28,13 +28,15 @@ async fn slowest_write_during(
     producer: &Producer,
     import: impl Future<Output = ()>,
 ) -> Duration {
-    let (mut sent, mut slowest) = (cluster.elapsed(), Duration::ZERO);
+    let mut sent = cluster.elapsed();
+    let mut slowest = Duration::ZERO;
     let small_writes = async {
         loop {
             append(producer, "small").await;
             slowest = slowest.max(cluster.elapsed() - std::mem::replace(&mut sent, cluster.elapsed()));
         }
     };
+
     tokio::select! {
         biased;
         () = import => {}
@@ -59,7 +61,8 @@ fn follower_catches_up_at_the_speed_of_the_link() {
         let started = cluster.elapsed();
         cluster.restart(follower).unwrap();
         cluster.wait_until("the follower to catch up", |all| all[&follower].end == Offset(60)).await.unwrap();
-        let (took, ideal) = (cluster.elapsed() - started, transmission_time(60));
+        let took = cluster.elapsed() - started;
+        let ideal = transmission_time(60);
         assert!(took >= ideal && took < ideal * 12 / 10, "{took:?} instead of {ideal:?}");
     });
 }
@@ -74,7 +77,8 @@ fn small_writes_overtake_an_import_that_fills_the_link() {
         let slowest = slowest_write_during(&cluster, &producer, append_large_records(&cluster, 100)).await;
         assert!(slowest < Duration::from_secs(1), "{slowest:?}");
         // The leader sends each record to two followers.
-        let (took, ideal) = (cluster.elapsed() - started, transmission_time(2 * 100));
+        let took = cluster.elapsed() - started;
+        let ideal = transmission_time(2 * 100);
         assert!(took < ideal * 11 / 10, "{took:?} instead of {ideal:?}");
     });
 }
@@ -82,13 +86,15 @@ fn small_writes_overtake_an_import_that_fills_the_link() {
 #[test]
 fn producer_with_default_limits_leaves_room_for_small_writes_at_2_mbit() {
     simulate(1, 3, |cluster| async move {
-        let (client, other_client) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
-        let (importer, writer) =
-            (client.producer("import").open().await.unwrap(), open_producer(&other_client).await);
+        let client = cluster.client().await.unwrap();
+        let other_client = cluster.client().await.unwrap();
+        let importer = client.producer("import").open().await.unwrap();
+        let writer = open_producer(&other_client).await;
         cluster.set_network_profile(&NetworkProfile::default().bandwidth(BYTES_PER_SECOND / 5));
         for _ in 0..3000 {
             drop(importer.send(Record::new(vec![b'x'; 1000])).await.unwrap());
         }
+
         let slowest =
             slowest_write_during(&cluster, &writer, async { importer.flush().await.unwrap() }).await;
         // The largest batch alone would take eight seconds.
@@ -105,10 +111,12 @@ fn imports_that_take_many_request_timeouts_send_each_batch_once() {
             let client = cluster.client().await.unwrap();
             let producer =
                 client.producer(name).request_timeout(Duration::from_secs(4)).open().await.unwrap();
-            let (before, mut acks) = (client.stats(), Vec::new());
+            let before = client.stats();
+            let mut acks = Vec::new();
             for _ in 0..3000 {
                 acks.push(producer.send(Record::new(vec![b'x'; 1000])).await.unwrap());
             }
+
             // Without a flush, the last records wait until all full batches are acknowledged.
             for ack in acks {
                 ack.await.unwrap();
@@ -122,12 +130,14 @@ fn imports_that_take_many_request_timeouts_send_each_batch_once() {
 #[test]
 fn leader_drops_the_throttled_batches_of_a_closed_client() {
     simulate(1, 3, |cluster| async move {
-        let (client, importing_client) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let client = cluster.client().await.unwrap();
+        let importing_client = cluster.client().await.unwrap();
         let importer = importing_client.producer("import").open().await.unwrap();
         cluster.set_network_profile(&NetworkProfile::default().bandwidth(BYTES_PER_SECOND));
         for _ in 0..16 {
             drop(importer.send(Record::new(vec![b'x'; 500_000])).await.unwrap());
         }
+
         cluster
             .wait_until("the first batch", |all| all.values().any(|status| status.end.0 > 0))
             .await
@@ -155,9 +165,11 @@ fn import_on_a_fast_link_takes_few_round_trips() {
 #[test]
 fn lease_whose_grant_was_slow_is_renewed_at_once() {
     simulate(1, 3, |cluster| async move {
-        let (client, ttl) = (cluster.client().await.unwrap(), Duration::from_secs(10));
+        let client = cluster.client().await.unwrap();
+        let ttl = Duration::from_secs(10);
         let leader = cluster.leader().await.unwrap();
         cluster.drop_replies(leader, true).unwrap();
+
         let (lease, ()) = tokio::join!(client.lease(ttl), async {
             tokio::time::sleep(ttl / 2).await;
             cluster.drop_replies(leader, false).unwrap();

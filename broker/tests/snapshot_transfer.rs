@@ -129,6 +129,7 @@ fn snapshot_may_start_after_the_entry_that_the_leader_last_saw_acknowledged() {
     let (disk, identity) = copy_receiver_disk(&mut cluster);
     let step = snapshot.replace_log(&disk, &identity, settings()).unwrap();
     assert!(matches!(step, SnapshotInstallStep::Done), "the checkpoint needs no entries");
+
     snapshot_install::finish(&disk).unwrap();
     cluster.cores[2] = restart_from(load_newest_checkpoint(&cluster, 3), &cluster.disks[2], 3, FEATURE_LEVEL);
     cluster.partitioned_broker = None;

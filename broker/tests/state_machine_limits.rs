@@ -75,7 +75,9 @@ fn keys_of_a_lease_are_paginated() {
         let keys: Vec<_> = (0..2500).map(key).collect();
         let puts = keys.iter().map(|key| Op::put(key.clone(), "").with_lease(lease));
         client.kv().transact(puts.fold(Transaction::new(), Transaction::then)).await.unwrap();
-        let (mut found, mut from) = (Vec::new(), Some(Bytes::new()));
+
+        let mut found = Vec::new();
+        let mut from = Some(Bytes::new());
         while let Some(next) = from {
             let page = client
                 .call(ListLeasesRequest::for_session(lease.into(), next))
@@ -87,6 +89,7 @@ fn keys_of_a_lease_are_paginated() {
             found.extend(page.keys);
             from = page.next;
         }
+
         assert_eq!(found, keys);
         assert_eq!(
             usage_of(&client, LimitedResourceKind::Leases).await.count,

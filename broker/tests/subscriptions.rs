@@ -18,14 +18,17 @@ fn subscription_resumes_where_it_stopped() {
     let producer = cluster.open_producer("a");
     let mut subscription = Subscription::new(Offset(0));
     assert_eq!(cluster.core(1).read_subscription(&mut subscription, 1 << 20), Ok(None));
+
     for first in 0..3 {
         cluster.call(append_request(producer, first, "x"));
     }
+
     let first = cluster.core(1).read_subscription(&mut subscription, 1).unwrap().expect("there are records");
     assert_eq!((first.batches().count(), first.next, first.end), (1, Offset(1), Offset(3)));
     let stored = first.batches().next().unwrap().unwrap();
     assert_eq!(stored.batch, batch(producer, 0, "x"), "the producer's bytes are unchanged");
     assert_eq!(first.names, [(producer, "a".to_owned())]);
+
     let rest =
         cluster.core(1).read_subscription(&mut subscription, 1 << 20).unwrap().expect("there are more");
     assert_eq!((rest.batches().count(), rest.next), (2, Offset(3)));
@@ -43,12 +46,14 @@ fn adjacent_batches_of_an_entry_are_delivered_as_one_chunk() {
     for first in 0..6 {
         cluster.send(append_request(producer, first, "x"));
     }
+
     cluster.send(open_request("b"));
     for first in 6..10 {
         cluster.send(append_request(producer, first, "x"));
     }
     cluster.run_until_idle();
     assert_eq!(cluster.core(1).status().last_index, before + 1);
+
     let bytes = PREFIX_BYTES + batch(producer, 0, "x").len();
     let mut chunk_sizes = |from, bytes_max| {
         let delivery = cluster.core(1).read_subscription(&mut Subscription::new(Offset(from)), bytes_max);
@@ -61,8 +66,11 @@ fn adjacent_batches_of_an_entry_are_delivered_as_one_chunk() {
     assert_eq!(chunk_sizes(4, 1 << 20), [2, 4], "batches before the requested offset are left out");
     assert_eq!(chunk_sizes(4, 3 * bytes), [2, 1], "batches beyond the size limit are left out");
     assert_eq!(chunk_sizes(8, 1), [1], "one batch is always delivered");
+
     for (at_once, expected) in [(3, &[3, 3, 3, 1][..]), (4, &[4, 2, 2, 2]), (5, &[5, 1, 4]), (10, &[6, 4])] {
-        let (mut subscription, mut next, mut chunks) = (Subscription::new(Offset(0)), 0, Vec::new());
+        let mut subscription = Subscription::new(Offset(0));
+        let mut next = 0;
+        let mut chunks = Vec::new();
         while let Some(delivery) =
             cluster.core(1).read_subscription(&mut subscription, at_once * bytes).unwrap()
         {
@@ -79,16 +87,19 @@ fn adjacent_batches_of_an_entry_are_delivered_as_one_chunk() {
 #[test]
 fn filter_skips_records_and_the_delivery_reports_the_next_offset() {
     let mut cluster = ManualCluster::with_leader();
-    let (wanted, other) = (cluster.open_producer("a"), cluster.open_producer("b"));
+    let wanted = cluster.open_producer("a");
+    let other = cluster.open_producer("b");
     for (producer, first) in [(other, 0), (wanted, 0), (wanted, 1), (other, 1), (wanted, 2), (other, 2)] {
         cluster.call(append_request(producer, first, "x"));
     }
+
     let filter = RecordFilter { producer: Some("a".into()), ..RecordFilter::default() };
     let mut subscription = Subscription::with_filter(Offset(0), filter.clone());
     let delivery =
         cluster.core(1).read_subscription(&mut subscription, 1 << 20).unwrap().expect("there are records");
     let offsets: Vec<_> = delivery.batches().map(|stored| stored.unwrap().position.offset.0).collect();
     assert_eq!((offsets, delivery.next, delivery.chunks.len()), (vec![1, 2, 4], Offset(6), 3));
+
     cluster.call(append_request(other, 3, "x"));
     let none =
         cluster.core(1).read_subscription(&mut subscription, 1 << 20).unwrap().expect("the log has grown");
@@ -129,11 +140,14 @@ fn poll_deliveries(cluster: &mut ManualCluster) -> Vec<(RequestId, u64)> {
 fn subscriptions_are_served_round_robin_with_backpressure() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("a");
-    let (eager, slow) = (subscribe(&mut cluster), subscribe(&mut cluster));
+    let eager = subscribe(&mut cluster);
+    let slow = subscribe(&mut cluster);
     assert_eq!(poll_deliveries(&mut cluster), [], "the log is empty");
+
     for first in 0..4 {
         cluster.call(append_request(producer, first, "x"));
     }
+
     let consume = |cluster: &mut ManualCluster, id| cluster.core(1).handle_delivery_consumed(StreamId(1), id);
     consume(&mut cluster, eager);
     consume(&mut cluster, slow);
@@ -142,11 +156,13 @@ fn subscriptions_are_served_round_robin_with_backpressure() {
         [(eager, 1), (slow, 1), (eager, 2), (slow, 2)],
         "two deliveries per subscription are in flight"
     );
+
     consume(&mut cluster, eager);
     assert_eq!(poll_deliveries(&mut cluster), [(eager, 3)], "one delivery was consumed");
     cluster.core(1).handle_unsubscribed(StreamId(1), eager);
     consume(&mut cluster, eager);
     assert_eq!(poll_deliveries(&mut cluster), [], "the reader has unsubscribed");
+
     consume(&mut cluster, slow);
     cluster.core(1).handle_stream_closed(StreamId(1));
     assert_eq!(poll_deliveries(&mut cluster), [], "the stream is closed");
@@ -188,7 +204,8 @@ fn consume_deliveries(cluster: &mut ManualCluster) -> Vec<(RequestId, u64)> {
 #[test]
 fn append_wakes_only_the_readers_whose_filters_match_and_the_others_get_one_delivery_per_second() {
     let mut cluster = ManualCluster::with_leader();
-    let (busy, rare) = (cluster.open_producer("busy"), cluster.open_producer("rare"));
+    let busy = cluster.open_producer("busy");
+    let rare = cluster.open_producer("rare");
     for number in 0..1000 {
         let filter = match number % 2 {
             0 => producer_filter(&format!("idle/{number}")),
@@ -196,13 +213,16 @@ fn append_wakes_only_the_readers_whose_filters_match_and_the_others_get_one_deli
         };
         start_subscription(&mut cluster, SubscribeRequest::filtered(Offset(0), filter));
     }
+
     let reader =
         start_subscription(&mut cluster, SubscribeRequest::filtered(Offset(0), producer_filter("rare")));
     assert_eq!(consume_deliveries(&mut cluster), []);
+
     for first in 0..20 {
         cluster.call(append_request(busy, first, "x"));
         assert_eq!(consume_deliveries(&mut cluster), []);
     }
+
     cluster.send(append_request(busy, 20, "x"));
     cluster.send(append_request(rare, 0, "x"));
     cluster.run_until_idle();
@@ -213,6 +233,7 @@ fn append_wakes_only_the_readers_whose_filters_match_and_the_others_get_one_deli
         delivery.batches().map(|stored| stored.unwrap().position.offset).collect::<Vec<_>>(),
         [Offset(21)]
     );
+
     cluster.advance_ticks(1_000_000 / TICK_US);
     let progress = consume_deliveries(&mut cluster);
     assert_eq!(progress.len(), 1000);
@@ -240,10 +261,12 @@ fn idle_reader_learns_of_its_awaited_offset_and_of_a_trim_at_once() {
     let reader =
         start_subscription(&mut cluster, SubscribeRequest { progress_at: Some(Offset(2)), ..request });
     assert_eq!(consume_deliveries(&mut cluster), []);
+
     for (first, expected) in [(0, None), (1, Some((reader, 2))), (2, None), (3, None)] {
         cluster.call(append_request(producer, first, "x"));
         assert_eq!(consume_deliveries(&mut cluster), Vec::from_iter(expected));
     }
+
     for (before, expected) in [(2, None), (3, Some((reader, 4)))] {
         cluster.call(TrimRequest { before: Offset(before), reclaim_now: false }.into());
         assert_eq!(consume_deliveries(&mut cluster), Vec::from_iter(expected));
@@ -257,6 +280,7 @@ fn next_before_does_not_wait_for_the_periodic_progress_notification() {
         let producer = client.producer("busy").open().await.unwrap();
         let mut tail = client.tail_filtered(Offset(0), producer_filter("idle")).await.unwrap();
         let started = cluster.elapsed();
+
         for end in [2, 4, 6, 8] {
             // The first offset is in the log before the call, and the second one only afterwards.
             producer.append(Record::new("x")).await.unwrap();

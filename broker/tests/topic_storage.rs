@@ -34,8 +34,8 @@ pub(crate) fn create_topic_request(name: &str, retention: TopicRetention) -> Req
 
 /// Returns the topic offset and the log offset of each batch that the leader delivers.
 fn read_topic(cluster: &mut ManualCluster, topic: &str) -> Vec<(u64, u64)> {
-    let (mut reader, mut all) =
-        (Subscription::with_filter(Offset(0), RecordFilter::topic(topic)), Vec::new());
+    let mut reader = Subscription::with_filter(Offset(0), RecordFilter::topic(topic));
+    let mut all = Vec::new();
     while let Some(delivery) = cluster.core(1).read_subscription(&mut reader, 1 << 20).unwrap() {
         let positions = delivery.batches().map(|stored| stored.unwrap().position);
         all.extend(positions.map(|position| (position.topic_offset().unwrap().0, position.offset.0)));
@@ -53,6 +53,7 @@ fn reclaim_space(cluster: &mut ManualCluster) {
         while let Some(task) = cluster.core(1).poll_disk_read() {
             cluster.core(1).handle_disk_read(&task.run());
         }
+
         if !cluster.core(1).retention_status().is_reclaiming
             && cluster.cores[1].applied_index() == cluster.cores[0].applied_index()
         {
@@ -66,8 +67,11 @@ fn reclaim_space(cluster: &mut ManualCluster) {
 fn kept_records_are_relocated_with_both_offsets_and_the_old_segments_are_deleted() {
     let mut cluster = ManualCluster::with_leader();
     cluster.call(create_topic_request("audit", TopicRetention::FOREVER));
-    let (auditor, noise) = (cluster.open_producer("auditor"), cluster.open_producer("noise"));
-    let (mut expected, mut next) = (Vec::new(), 0);
+    let auditor = cluster.open_producer("auditor");
+    let noise = cluster.open_producer("noise");
+    let mut expected = Vec::new();
+    let mut next = 0;
+
     // The second round appends to a relocated extent, and relocates it again.
     for round in 0..2 {
         for sequence in 5 * round..5 * round + 5 {
@@ -101,6 +105,7 @@ fn topic_that_fills_most_of_the_trimmed_segments_is_not_relocated() {
     let written = cluster.core(1).log().counters().block_bytes;
     reclaim_space(&mut cluster);
     assert!(cluster.core(1).log().counters().block_bytes < written + 900_000, "no record is copied");
+
     let pins = cluster.core(1).retention_status().pins;
     assert_eq!(
         pins[1..],
@@ -122,6 +127,7 @@ fn corrupt_link_between_batches_stops_the_broker_instead_of_misleading_the_reade
         .filter_map(|name| Some((name.clone(), cluster.disks[0].file_content(&name)?)))
         .find(|(_, content)| content.windows(6).any(|it| it == b"needle"))
         .unwrap();
+
     // The link to the previous batch is 24 bytes before the batch, whose header and record precede the topic's name.
     let name_at = content.windows(6).rposition(|it| it == b"needle").unwrap();
     cluster.disks[0].flip_bit(&name, (name_at - 12 - 64 - 24) as u64, 0);
@@ -151,8 +157,9 @@ fn full_table_rejects_only_new_topics() {
     let genesis = InitialClusterConfig::new(genesis().members().to_vec(), settings).unwrap();
     let mut cluster = ManualCluster::start_with_levels(&genesis, [FEATURE_LEVEL; 3]);
     cluster.elect_first_broker();
-    let (producer, full) =
-        (cluster.open_producer("p"), Rejection::TooMany { of: LimitedResourceKind::Topics, limit: 1 });
+
+    let producer = cluster.open_producer("p");
+    let full = Rejection::TooMany { of: LimitedResourceKind::Topics, limit: 1 };
     let records = ["a", "b"].map(|topic| Record::new("x").with_topic(topic));
     let both = records.iter().fold(Transaction::new(), |txn, record| txn.append(record).unwrap());
     assert_eq!(

@@ -18,7 +18,8 @@ fn record(topic: &str, value: u64) -> Record {
 /// Returns all readable records that match a filter.
 async fn read_all(client: &Client, filter: RecordFilter) -> Vec<TailRecord> {
     let bounds = client.bounds(filter.topic.as_deref()).await.unwrap();
-    let (mut tail, mut all) = (client.tail_filtered(bounds.first, filter).await.unwrap(), Vec::new());
+    let mut tail = client.tail_filtered(bounds.first, filter).await.unwrap();
+    let mut all = Vec::new();
     while let Some(record) = tail.next_before(bounds.end).await.unwrap() {
         all.push(record);
     }
@@ -45,7 +46,8 @@ fn producers_share_a_topic_whose_offsets_have_no_gaps() {
     simulate(1, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
         let mut early = client.tail_topic("orders", Offset(0)).await.unwrap();
-        let (a, b) = (client.producer("a").open().await.unwrap(), client.producer("b").open().await.unwrap());
+        let a = client.producer("a").open().await.unwrap();
+        let b = client.producer("b").open().await.unwrap();
         assert_eq!(a.append(Record::new("none")).await.unwrap().topic_offset, None);
         a.append_batch([record("orders", 0), record("orders", 1)]).await.unwrap();
         a.append(record("audit", 0)).await.unwrap();
@@ -75,11 +77,13 @@ fn resent_records_keep_their_topic_offsets_and_cannot_change_their_topic() {
         append_to(&client, ["orders"]).await;
         let resend = async || client.producer("p").from_sequence(Sequence(0)).open().await.unwrap();
         resend().await.append_batch([record("orders", 1), record("orders", 2)]).await.unwrap();
+
         let again = resend().await;
         for offset in [1, 2] {
             let ack = again.append(record("orders", offset)).await.unwrap();
             assert_eq!((ack.duplicate, ack.topic_offset), (true, Some(Offset(offset))));
         }
+
         for records in [vec![record("other", 1)], vec![record("other", 1), record("other", 2)]] {
             let error = resend().await.append_batch(records).await.unwrap_err();
             assert!(format!("{error:?}").contains("SequenceReused"), "{error:?}");
@@ -167,7 +171,8 @@ fn trim_of_the_log_takes_only_the_topics_that_have_its_retention() {
 #[test]
 fn topic_keeps_less_than_the_log_by_size_and_by_age_even_on_an_idle_cluster() {
     simulate(1, 3, async |cluster| {
-        let (client, day) = (cluster.client().await.unwrap(), Duration::from_secs(86_400));
+        let client = cluster.client().await.unwrap();
+        let day = Duration::from_secs(86_400);
         client
             .topics()
             .create("small", TopicRetention::Own { age_ms: None, bytes: Some(2000) })
@@ -235,19 +240,21 @@ fn partitions_of_a_group_share_the_records_of_its_topic() {
         let client = cluster.client().await.unwrap();
         append_to(&client, ["noise", "orders"].repeat(5)).await;
         let builder = client.consumer("g").topic("orders");
-        let (mut group, mut seen) =
-            (builder.join_partitioned(2.try_into().unwrap()).await.unwrap(), BTreeSet::new());
+        let mut group = builder.join_partitioned(2.try_into().unwrap()).await.unwrap();
+        let mut seen = BTreeSet::new();
         let mut members = Vec::new();
         for _ in 0..2 {
             members.push(group.next().await.unwrap());
         }
         append_to(&client, ["noise", "orders"]).await;
+
         for member in &mut members {
             while let Some(record) = member.next_before(Offset(6)).await.unwrap() {
                 assert!(seen.insert(record.offset.0));
                 member.commit(&record).await.unwrap();
             }
         }
+
         assert!(seen.into_iter().eq(0..6));
         assert!(client.groups().lags_of("g").await.unwrap().iter().all(|lag| lag.records == 0));
     });
@@ -256,11 +263,13 @@ fn partitions_of_a_group_share_the_records_of_its_topic() {
 #[test]
 fn only_the_holder_of_a_fence_changes_its_topic() {
     simulate(1, 1, async |cluster| {
-        let (holder, other) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let holder = cluster.client().await.unwrap();
+        let other = cluster.client().await.unwrap();
         let _lock = holder.lock("l").fence(FenceScope::Topic("t".into())).acquire().await.unwrap();
         append_to(&holder, ["t"]).await;
         let producer = other.producer("other").open().await.unwrap();
         producer.append(record("free", 1)).await.unwrap();
+
         let error = producer.append(record("t", 1)).await.unwrap_err();
         let is_fenced = matches!(
             error,

@@ -40,6 +40,7 @@ fn assert_rejoins_after(damage: fn(&Cluster, BrokerId)) {
             sleep(POLL_INTERVAL).await;
         }
         damage(&cluster, three);
+
         // One peer is sufficient, although the cluster has no leader.
         cluster.kill(one).await.unwrap();
         cluster.restart(three).await.unwrap();
@@ -100,6 +101,7 @@ fn restarted_broker_keeps_what_a_running_backup_holds() {
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         let mut backup = client.cluster().backup().await.unwrap();
         trim(&cluster, 40).await;
+
         let is_reclaiming = async || {
             client
                 .cluster()
@@ -113,6 +115,7 @@ fn restarted_broker_keeps_what_a_running_backup_holds() {
         while is_reclaiming().await {
             sleep(POLL_INTERVAL).await;
         }
+
         cluster.kill(BrokerId(1)).await.unwrap();
         cluster.restart(BrokerId(1)).await.unwrap();
         cluster.ready().await.unwrap();

@@ -47,7 +47,8 @@ fn proposed_entry_times(cluster: &mut ManualCluster) -> Vec<(u64, u64)> {
 /// the observations, and the wall times that were recorded in the log.
 fn run_session_lifecycle(wall_times_ms: &[[u64; 3]]) -> (Observations, Vec<u64>) {
     let mut cluster = ManualCluster::with_leader();
-    let (mut responses, mut entries) = (Vec::new(), Vec::new());
+    let mut responses = Vec::new();
+    let mut entries = Vec::new();
     let mut step = |cluster: &mut ManualCluster, request: Request| {
         cluster.send(request);
         entries.extend(proposed_entry_times(cluster));
@@ -136,6 +137,7 @@ fn jumps_of_all_clocks_change_only_the_recorded_wall_times() {
     let (observed, mut written) = run_session_lifecycle(&JUMPING.map(|ms| [ms; 3]));
     assert_eq!(observed, expected);
     assert!(observed.log_times_ms.is_sorted(), "log time never decreases: {:?}", observed.log_times_ms);
+
     let passed = observed.log_times_ms.last().unwrap() - observed.log_times_ms[0];
     assert!(passed >= STEP_MS * 6, "log time advances with the monotonic clock: {passed} ms");
     assert_eq!(observed.records.len(), 6);
@@ -144,6 +146,7 @@ fn jumps_of_all_clocks_change_only_the_recorded_wall_times() {
         "a record keeps its producer's timestamp: {:?}",
         observed.records
     );
+
     // The wall times that `sequor wal dump` prints are those that the clocks showed.
     written.dedup();
     assert_eq!(written, JUMPING);

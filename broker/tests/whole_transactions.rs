@@ -22,8 +22,8 @@ async fn assert_delivers_nothing(member: &mut Consumer) {
 fn incomplete_transaction_is_neither_delivered_nor_skipped() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (bank, shop) =
-            (client.producer("bank").open().await.unwrap(), client.producer("shop").open().await.unwrap());
+        let bank = client.producer("bank").open().await.unwrap();
+        let shop = client.producer("shop").open().await.unwrap();
         bank.append_batch([Record::new("alone"), non_final_txn_record("debit")]).await.unwrap();
         let builder = client.consumer("g").whole_transactions();
         let mut member = builder.clone().join().await.unwrap();

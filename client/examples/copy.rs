@@ -55,7 +55,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let mut tail = client.tail(Offset(next.trim().parse()?)).await?;
     loop {
-        let (mut rows, mut next) = (String::new(), Offset(0));
+        let mut rows = String::new();
+        let mut next = Offset(0);
         for record in tail.next_batch().await?.records() {
             let value = record.value.unwrap_or_default();
             let value = String::from_utf8_lossy(&value).replace('\0', "").replace('\'', "''");

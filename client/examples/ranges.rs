@@ -17,6 +17,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (Some(table), Some(ranges)) = (arguments.next(), arguments.next()) else {
         return Err("usage: ranges TABLE NUMBER_OF_RANGES".into());
     };
+
     let client = Client::connect(&Config::find()?).await?;
     let ids = client.ids(&table);
     for _ in 0..ranges.parse::<u64>()? {

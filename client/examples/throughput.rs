@@ -19,6 +19,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let producer = client.producer("throughput").open().await?;
     let mut written = 0;
     println!("{:>10}{:>12}{:>12}", "batch size", "batches/s", "ops/s");
+
     for size in [1, 10, 100, 1000] {
         let started = Instant::now();
         for _ in 0..BATCHES_PER_SIZE {
@@ -29,6 +30,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let batches_per_s = f64::from(BATCHES_PER_SIZE) / started.elapsed().as_secs_f64();
         println!("{size:>10}{batches_per_s:>12.0}{:>12.0}", batches_per_s * f64::from(size));
     }
+
     println!("wrote {written} records");
     Ok(client.close().await?)
 }

@@ -69,6 +69,7 @@ fn check_grant(client: &str, rules: &BTreeSet<&AclRule>) -> Result<(), AclError>
     if client.is_empty() || client.trim() != client || client.contains(char::is_control) {
         return Err(AclError::InvalidClient);
     }
+
     let mut quotas = BTreeMap::new();
     for &rule in rules {
         // The brokers parse the text of a rule.
@@ -134,6 +135,7 @@ impl Acls<'_> {
         if client == ADMINISTRATOR {
             return Err(AclError::Administrator);
         }
+
         let revoke = rules.iter().fold(Transaction::new(), |revoke, rule| {
             let key = KeyRange::one(rule.storage_key(client));
             revoke.when(Compare::Version(key.clone(), CompareOp::Greater, 0)).then(Op::delete(key))

@@ -104,13 +104,14 @@ impl Client {
         if !Config::REQUEST_TIMEOUT_RANGE.contains(&config.request_timeout) {
             return Err(ConnectError::InvalidTimeout(config.request_timeout));
         }
+
         let network = create_transport(&config)?;
         let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
         let (released, released_queue) = mpsc::unbounded_channel();
         let (health_tx, health) = watch::channel(ConnectionHealth::default());
         let (pending_revokes, _) = watch::channel(0);
         io_driver::spawn_driver(&config, network, command_queue, released_queue, health_tx);
-        let (keep_alive, newest_token) = Default::default();
+
         let subscription_permits = Arc::new(Semaphore::new(config.subscriptions));
         let shared = ClientInner {
             config,
@@ -119,11 +120,11 @@ impl Client {
             health,
             subscription_permits,
             pending_revokes,
-            lease_renewer: keep_alive,
+            lease_renewer: LeaseRenewer::default(),
             shared_leases: SharedLeases::default(),
             extension_states: Mutex::default(),
             cached_cluster_time: Mutex::default(),
-            newest_token,
+            newest_token: AtomicU64::new(0),
         };
         let client = Self { shared: Arc::new(shared) };
         client.wait_for_a_broker().await?;
@@ -131,7 +132,8 @@ impl Client {
     }
 
     async fn wait_for_a_broker(&self) -> Result<(), ConnectError> {
-        let (config, mut health) = (&self.shared.config, self.shared.health.clone());
+        let config = &self.shared.config;
+        let mut health = self.shared.health.clone();
         let started = Instant::now();
         let is_decided = |health: &ConnectionHealth| {
             health.has_ever_connected
@@ -141,11 +143,13 @@ impl Client {
                     ConnectFailureKind::Permanent => true,
                 }
         };
+
         let decided = matches!(timeout(config.request_timeout, health.wait_for(is_decided)).await, Ok(Ok(_)));
         let health = self.shared.health.borrow();
         if health.has_ever_connected {
             return Ok(());
         }
+
         let address = |member: &Member| format!("broker {} at {}", member.id, member.address);
         let tried = config.brokers.iter().map(address).collect::<Vec<_>>().join(", ");
         Err(match health.most_serious_link_error().filter(|_| decided) {

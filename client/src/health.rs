@@ -67,7 +67,8 @@ impl ConnectionHealth {
     pub(crate) fn set_leader(&mut self, leader: Option<BrokerId>) -> bool {
         let changed = self.leader != leader;
         if changed {
-            (self.leader, self.rejection) = (leader, None);
+            self.leader = leader;
+            self.rejection = None;
         }
         changed
     }
@@ -88,6 +89,7 @@ impl ConnectionHealth {
             | Response::MembersChanged(_) => return false,
             _ => None,
         };
+
         let changed = self.rejection.as_ref() != rejection;
         if changed {
             self.rejection = rejection.cloned();
@@ -129,6 +131,7 @@ mod tests {
             resource: SegmentResourceKind::Disk,
             segment_bytes: 1,
         });
+
         let written = AppendResponse {
             first: Offset(0),
             count: 1,
@@ -138,6 +141,7 @@ mod tests {
             rest: Vec::new(),
             topic_offset: None,
         };
+
         let success = Response::Append(written);
         let mut health = ConnectionHealth::default();
         assert!(health.set_leader(Some(BrokerId(1))) && health.is_healthy());

@@ -42,6 +42,7 @@ impl Harness {
         harness.connect();
         let (id, request) = harness.next_request();
         assert!(matches!(request, Request::ListProducers(_)));
+
         harness.respond(
             id,
             Response::ListProducers(ProducerPage { producers: vec![producer_info([0; 16])], next: None }),
@@ -157,7 +158,9 @@ fn written_response(first: u64, count: u32, duplicate: bool) -> Response {
 }
 
 fn written_response_for_epoch(epoch: Epoch, first: u64, count: u32, duplicate: bool) -> Response {
-    let (first, end, rest) = (Offset(first), Offset(first + u64::from(count)), Vec::new());
+    let end = Offset(first + u64::from(count));
+    let first = Offset(first);
+    let rest = Vec::new();
     Response::Append(AppendResponse { first, count, epoch, duplicate, end, rest, topic_offset: None })
 }
 
@@ -172,6 +175,7 @@ fn rejected_batch_is_aborted_before_it_fails_and_the_next_batch_proceeds() {
     let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     assert_eq!(harness.append(&["a", "b"], TIMEOUT), Ok(Sequence(10)));
     assert_eq!(harness.append(&["c"], TIMEOUT), Ok(Sequence(12)));
+
     let (first, _) = harness.next_batch();
     let (second, _) = harness.next_batch();
     harness.reject(first, final_rejection());
@@ -179,6 +183,7 @@ fn rejected_batch_is_aborted_before_it_fails_and_the_next_batch_proceeds() {
     assert_eq!(harness.next_event(), None, "a rejection applies only to one attempt");
     let (abort, through) = harness.expect_abort();
     assert_eq!(through, Sequence(11));
+
     harness.respond(abort, Response::Resolve(SequenceOutcome::Aborted));
     let Some((10, 2, BatchOutcome::Failed(error))) = harness.next_outcome() else {
         panic!("an aborted batch has definitely failed");
@@ -197,10 +202,13 @@ fn duplicate_and_reordered_responses_give_each_batch_one_outcome() {
     for value in ["a", "b"] {
         harness.append(&[value], TIMEOUT).unwrap();
     }
-    let (first, second) = (harness.next_batch().0, harness.next_batch().0);
+
+    let first = harness.next_batch().0;
+    let second = harness.next_batch().0;
     for (id, offset) in [(second, 71), (second, 71), (first, 70), (first, 70)] {
         harness.respond(id, written_response(offset, 1, false));
     }
+
     let outcomes = std::iter::from_fn(|| harness.next_outcome()).map(|outcome| match outcome {
         (number, _, BatchOutcome::Written(response)) => (number, response.first.0),
         other => panic!("{other:?}"),
@@ -214,7 +222,8 @@ fn duplicate_and_reordered_responses_give_each_batch_one_outcome() {
 fn batch_is_retried_after_each_retriable_rejection() {
     let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     harness.append(&["a"], TIMEOUT).unwrap();
-    let (busy, no_leader) = (Rejection::Busy { limit_bytes: 1 }, Rejection::NotLeader { leader: None });
+    let busy = Rejection::Busy { limit_bytes: 1 };
+    let no_leader = Rejection::NotLeader { leader: None };
     for rejection in [Rejection::Unavailable, busy, Rejection::OutcomeUnknown, no_leader] {
         let (id, _) = harness.next_batch();
         (0..2).for_each(|_| harness.reject(id, rejection.clone()));
@@ -224,6 +233,7 @@ fn batch_is_retried_after_each_retriable_rejection() {
             "a timeout in the past would make the client spin"
         );
     }
+
     let (id, _) = harness.next_batch();
     harness.respond(id, written_response(70, 1, false));
     assert!(matches!(harness.next_outcome(), Some((10, 1, BatchOutcome::Written(_)))));
@@ -242,6 +252,7 @@ fn rejected_batch_is_not_aborted_before_earlier_batches_complete() {
         None,
         "aborting the second batch now would also abort the first"
     );
+
     harness.respond(first, written_response(70, 1, false));
     assert!(matches!(harness.next_outcome(), Some((10, _, BatchOutcome::Written(_)))));
     assert_eq!(harness.expect_abort().1, Sequence(11));
@@ -256,6 +267,7 @@ fn batch_found_committed_by_an_abort_is_resent_and_deduplicated() {
     harness.connect();
     let (id, _) = harness.next_batch();
     harness.reject(id, final_rejection());
+
     let (abort, _) = harness.expect_abort();
     harness.respond(
         abort,
@@ -265,6 +277,7 @@ fn batch_found_committed_by_an_abort_is_resent_and_deduplicated() {
     assert_eq!(harness.next_event(), None, "another writer may have used these sequence numbers");
     let (id, batch) = harness.next_batch();
     assert_eq!((batch.first_sequence(), batch.record_count()), (Sequence(10), 2));
+
     harness.respond(id, written_response(50, 2, true));
     assert!(matches!(
         harness.next_outcome(),
@@ -277,6 +290,7 @@ fn abort_is_sent_early_enough_to_complete_before_the_deadline() {
     let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     let started = harness.now;
     harness.append(&["a"], TIMEOUT).unwrap();
+
     while harness.now < started.after(TIMEOUT.mul_f32(0.74)) {
         harness.advance_time(Duration::from_millis(5));
         while let Some(transmit) = harness.core.poll_transmit() {
@@ -286,9 +300,11 @@ fn abort_is_sent_early_enough_to_complete_before_the_deadline() {
             );
         }
     }
+
     let (abort, through) = harness.expect_abort();
     assert!(harness.now < started.after(TIMEOUT));
     assert_eq!(through, Sequence(10));
+
     harness.respond(abort, Response::Resolve(SequenceOutcome::Aborted));
     let failed = harness.next_outcome();
     assert!(
@@ -328,6 +344,7 @@ fn rejected_abort_of_expired_batches_breaks_the_producer() {
     harness.append(&["a"], TIMEOUT).unwrap();
     harness.outcome_without_responses();
     harness.append(&["b"], TIMEOUT).unwrap();
+
     let (abort, _) = harness.expect_abort();
     harness.reject(abort, Rejection::SessionExpired);
     assert_eq!(
@@ -342,6 +359,7 @@ fn keep_sequence_never_aborts() {
     let mut harness = Harness::with_open_producer(SequenceMode::External, None);
     let started = harness.now;
     harness.append(&["a"], TIMEOUT).unwrap();
+
     while harness.now < started.after(TIMEOUT) {
         harness.advance_time(Duration::from_millis(5));
         while let Some(transmit) = harness.core.poll_transmit() {
@@ -363,6 +381,7 @@ fn fenced_abort_fails_the_unwritten_batches() {
     let (abort, _) = harness.expect_abort();
     let fenced = Rejection::Fenced { by: Epoch(5), at: Offset(60), next: Sequence(10) };
     harness.reject(abort, fenced.clone());
+
     let Some((_, _, BatchOutcome::Failed(NotAppliedError::Rejected(error)))) = harness.next_outcome() else {
         panic!("it has failed")
     };
@@ -378,8 +397,10 @@ fn partly_committed_batch_is_split_at_the_boundary() {
     harness.reject(id, Rejection::PartlyCommitted { up_to: Sequence(10) });
     let (lower, batch) = harness.next_batch();
     assert_eq!((batch.first_sequence(), batch.record_count()), (Sequence(7), 3));
+
     let spans = vec![OffsetSpan { offset: Offset(44), count: 1, epoch: Epoch(2), topic_offset: None }];
-    let (first, end) = (Offset(40), Offset(50));
+    let first = Offset(40);
+    let end = Offset(50);
     let appended = AppendResponse {
         first,
         count: 3,
@@ -390,11 +411,13 @@ fn partly_committed_batch_is_split_at_the_boundary() {
         topic_offset: None,
     };
     harness.respond(lower, Response::Append(appended));
+
     let (upper, batch) = harness.next_batch();
     assert_eq!((batch.first_sequence(), batch.record_count()), (Sequence(10), 2));
     let values: Vec<_> = batch.records().map(|record| record.unwrap()).collect();
     assert_eq!(values[0].value.as_deref(), Some(&b"k"[..]));
     assert_eq!(values[0].timestamp, 5, "a record keeps its timestamp");
+
     harness.respond(upper, written_response(60, 2, false));
     let Some((7, 3, BatchOutcome::Written(AppendResponse { first: Offset(40), rest, .. }))) =
         harness.next_outcome()
@@ -413,6 +436,7 @@ fn identical_batch_from_a_newer_epoch_is_not_acknowledged_as_own() {
     let (id, _) = harness.next_batch();
     harness.respond(id, written_response_for_epoch(Epoch(5), 50, 1, true));
     assert_eq!(harness.next_event(), None);
+
     // Sequence numbers that were written before the producer was opened identify external data. A resent batch with
     // equal content counts as written, and its outcome reports the epoch that wrote it.
     let mut harness = Harness::with_open_producer(SequenceMode::External, Some(Sequence(9)));
@@ -466,6 +490,7 @@ fn batch_with_an_aborted_range_is_split_around_it() {
     let cuts: Vec<_> =
         parts.iter().map(|(_, batch)| (batch.first_sequence().0, batch.record_count())).collect();
     assert_eq!(cuts, [(5, 1), (6, 2), (8, 2)]);
+
     harness.respond(parts[0].0, written_response(30, 1, true));
     harness.reject(parts[1].0, sealed);
     harness.respond(parts[2].0, written_response(33, 2, true));
@@ -483,6 +508,7 @@ fn fenced_producer_still_resolves_the_records_that_it_resent() {
     harness.reject(id, fenced);
     assert!(matches!(harness.next_outcome(), Some((10, 1, BatchOutcome::Failed(_)))));
     assert_eq!(harness.next_event(), None, "the resent records may be written");
+
     let (id, repeated) = harness.next_batch();
     assert_eq!((repeated.first_sequence(), repeated.record_count()), (Sequence(8), 2));
     harness.respond(id, written_response(40, 2, true));
@@ -498,6 +524,7 @@ fn queued_batch_is_not_sent_with_a_later_fencing_token() {
     (0..=in_flight).for_each(|_| _ = harness.append(&["a"], TIMEOUT).unwrap());
     let sent: Vec<_> = (0..in_flight).map(|_| harness.next_batch().0).collect();
     assert_eq!(harness.core.poll_transmit(), None, "the in-flight limit is reached");
+
     harness.core.add_token(Token(5), Vec::new()).unwrap();
     harness.respond(sent[0], written_response(10, 1, false));
     let Some(IoAction::Request { request: Request::Append(_), context, .. }) = harness.core.poll_transmit()
@@ -521,12 +548,14 @@ fn producers_share_the_in_flight_limit_round_robin() {
         );
         key
     });
+
     for key in keys {
         harness.producer = key;
         (0..=window).for_each(|_| _ = harness.append(&["a"], TIMEOUT).unwrap());
     }
     let sent: Vec<_> = (0..WRITES_IN_FLIGHT_MAX).map(|_| harness.next_batch().0).collect();
     assert_eq!(harness.core.poll_transmit(), None);
+
     harness.respond(sent[0], written_response(10, 1, false));
     assert_eq!(harness.next_batch().1.producer(), ProducerId(3), "producer 3 has not had a turn yet");
     assert_eq!(harness.core.poll_transmit(), None);

@@ -203,6 +203,7 @@ fn oversized_record_is_rejected_with_the_offending_field() {
         builder.push(&key),
         Err(BatchPushError::Record(Rejection::TooLarge { what: InvalidRequestPart::Key, .. }))
     ));
+
     let value = Record::new(vec![0; BATCH_BYTES_MAX]);
     assert!(matches!(
         builder.push(&value),
@@ -311,6 +312,7 @@ fn first_record_can_be_removed_from_a_full_batch_whose_other_timestamps_are_far_
         for timestamp in [TWENTY_DAYS_MS, -TWENTY_DAYS_MS].into_iter().cycle().take(BATCH_RECORDS_MAX - 1) {
             builder.push_value(None, b"8 bytes.", timestamp).unwrap();
         }
+
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(5))).unwrap();
         let rest = Batch::parse(batch.without_first_records(1).unwrap()).unwrap();
         assert_eq!((rest.first_sequence(), rest.is_compressed()), (Sequence(6), batch.is_compressed()));

@@ -47,7 +47,8 @@ fn every_response_round_trips() {
 
 #[test]
 fn hellos_round_trip_and_tolerate_trailing_bytes() {
-    let (client, server) = (sample_messages::client_hello(), sample_messages::server_hello());
+    let client = sample_messages::client_hello();
+    let server = sample_messages::server_hello();
     let frame = decode_one(frame_to_bytes(encode_client_hello(&client).unwrap()));
     let longer = RawFrame { body: [&frame.body[..], b"more"].concat().into(), ..frame.clone() };
     assert_eq!(frame.into_client_hello(), Ok(client.clone()));
@@ -88,6 +89,7 @@ fn unknown_frame_kind_is_rejected_without_ending_the_stream() {
     let mut decoder = FrameDecoder::new();
     decoder.push(raw_bytes(&unknown));
     decoder.push(next);
+
     let rejection = Rejection::Unsupported { what: ProtocolFeature::Kind(0x7abc) };
     assert_eq!(decoder.next().unwrap().unwrap().into_request(), Err((RequestId(8), rejection)));
     assert_eq!(
@@ -123,6 +125,7 @@ fn raw_bytes(frame: &RawFrame) -> Bytes {
     bytes.put_u16_le(frame.kind);
     bytes.put_u64_le(frame.id.0);
     bytes.put_u32_le(frame.body.len() as u32);
+
     let mut crc = crc32fast::Hasher::new();
     crc.update(&bytes);
     crc.update(&frame.body);

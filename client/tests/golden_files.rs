@@ -25,6 +25,7 @@ fn encoded_samples() -> Vec<(String, Vec<u8>)> {
         let frame = encode_request(RequestId(0x0a0b), &context, &request).unwrap();
         all.push((format!("request-{name}"), flat(frame)));
     }
+
     for (name, response) in sample_messages::responses() {
         all.push((format!("response-{name}"), flat(encode_response(RequestId(0x0a0b), &response).unwrap())));
     }
@@ -54,6 +55,7 @@ fn every_message_matches_its_golden_bytes() {
             fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         assert_eq!(found, expected, "{} differs from what the library writes now", path.display());
     }
+
     let found = fs::read_dir(dir).expect("the directory was just read").count();
     assert_eq!(found, encoded_samples().len(), "a golden file belongs to a message that no longer exists");
 }
@@ -73,7 +75,8 @@ fn every_operation_is_in_the_documentation() {
 
 #[test]
 fn every_operation_has_golden_bytes() {
-    let (requests, responses) = (sample_messages::requests(), sample_messages::responses());
+    let requests = sample_messages::requests();
+    let responses = sample_messages::responses();
     for (name, number) in OPERATIONS {
         let request = requests.iter().find(|(_, _, request)| request.opcode() == *number);
         let (_, _, request) = request.unwrap_or_else(|| panic!("no example of the request {name}"));

@@ -41,6 +41,7 @@ impl Harness {
             ClientCore::new(Config::new(CLUSTER, (1..=3).map(member).collect()), 1, MonotonicInstant(0));
         let mut harness = Self { core, now: MonotonicInstant(1) };
         harness.request_end_offset();
+
         loop {
             let (actions, ids) = harness.drain_actions();
             if let [id] = ids[..] {
@@ -49,6 +50,7 @@ impl Harness {
             }
             assert!(!actions.is_empty(), "the client must find A");
         }
+
         harness.now = harness.now.after(WARM_UP);
         harness.core.handle_timeout(harness.now);
         let connected = harness.drain_actions().0;
@@ -69,6 +71,7 @@ impl Harness {
             topic_id: None,
         };
         self.core.handle_response(self.now, broker, id, Response::GetEnd(end));
+
         let last = std::iter::from_fn(|| self.core.poll_event()).last();
         assert!(
             matches!(last, Some(ClientCoreEvent::CallSucceeded { response: Response::GetEnd(_), .. })),
@@ -88,7 +91,8 @@ impl Harness {
     /// Drains the client core's transmits, and returns them with the IDs of its requests. Connections succeed
     /// immediately and name A as the leader.
     fn drain_actions(&mut self) -> (Vec<Action>, Vec<RequestId>) {
-        let (mut actions, mut ids) = (Vec::new(), Vec::new());
+        let mut actions = Vec::new();
+        let mut ids = Vec::new();
         while let Some(transmit) = self.core.poll_transmit() {
             actions.push(match transmit {
                 IoAction::Connect { broker, .. } => {
@@ -112,14 +116,17 @@ fn client_reconnects_to_a_crashed_leader_that_is_reelected() {
     let mut harness = Harness::connected();
     harness.request_end_offset();
     assert_eq!(harness.drain_actions().0, [Action::Request(A)]);
+
     // A crashes. B is elected, and C announces it.
     harness.announce_leader(C, 2, B);
     let (actions, ids) = harness.drain_actions();
     assert_eq!(actions, [Action::Request(B)]);
     harness.respond(B, ids[0]);
+
     // A has restarted. B crashes during a request, and C announces that A was elected.
     harness.request_end_offset();
     assert_eq!(harness.drain_actions().0, [Action::Request(B)]);
+
     harness.announce_leader(C, 3, A);
     let (actions, ids) = harness.drain_actions();
     assert_eq!(actions, [Action::Disconnect(A), Action::Connect(A), Action::Request(A)]);
@@ -133,6 +140,7 @@ fn client_keeps_the_connection_to_a_leader_that_announced_its_successor() {
     harness.request_end_offset();
     let (actions, ids) = harness.drain_actions();
     assert_eq!(actions, [Action::Request(B)]);
+
     harness.respond(B, ids[0]);
     harness.announce_leader(B, 3, A);
     harness.request_end_offset();

@@ -157,15 +157,18 @@ fn retry_does_not_use_the_fencing_token_of_a_later_lock() {
         let deadline = harness.now.after(Duration::from_secs(30));
         harness.core.transact_once(harness.now, transaction, deadline);
     };
+
     let tokens = |harness: &mut Harness| {
         harness.next_matching_action(|transmit| match transmit {
             IoAction::Request { request: Request::Txn(_), context, .. } => Some(context.tokens),
             _ => None,
         })
     };
+
     harness.core.add_token(Token(5), vec![FenceScope::Prefix("k".into())]).unwrap();
     write(&mut harness);
     assert_eq!(tokens(&mut harness), [Token(5)]);
+
     harness.core.remove_token(Token(5));
     harness.core.add_token(Token(9), vec![FenceScope::Prefix("k".into())]).unwrap();
     harness.core.handle_disconnected(harness.now, BROKER);

@@ -59,12 +59,14 @@ impl Harness {
             sent_requests: Vec::new(),
         };
         harness.run_for(STEP);
+
         let (broker, id) = harness.sent_requests.pop().unwrap();
         let Response::OpenProducer(mut info) =
             find_sample_response(|response| matches!(response, Response::OpenProducer(_)))
         else {
             unreachable!()
         };
+
         info.epoch = Epoch(1);
         harness.core.handle_response(harness.now, broker, id, Response::OpenSession(info));
         harness.run_for(Duration::from_secs(1));
@@ -116,6 +118,7 @@ impl Harness {
                     other => panic!("unexpected action: {other:?}"),
                 }
             }
+
             self.now = self.now.after(STEP);
             for (_, broker, id) in self.pending_probes.extract_if(.., |(due, ..)| *due <= self.now) {
                 let mut response =
@@ -133,7 +136,8 @@ impl Harness {
 
     /// Acknowledges the batch that was sent as number `at`, and checks that it is reported as written.
     fn acknowledge(&mut self, at: u64) {
-        let (first, end) = (Offset(at), Offset(at + 1));
+        let first = Offset(at);
+        let end = Offset(at + 1);
         let written = AppendResponse {
             first,
             count: 1,
@@ -143,6 +147,7 @@ impl Harness {
             rest: Vec::new(),
             topic_offset: None,
         };
+
         self.core.handle_response(
             self.now,
             A,
@@ -213,7 +218,8 @@ fn announced_leader_gets_the_pending_requests_immediately() {
 #[test]
 fn read_for_any_broker_is_hedged_once_per_broker() {
     let mut harness = Harness::new(Duration::ZERO);
-    let (target, deadline) = (TargetBroker::Any { stale: false }, harness.now.after(TIMEOUT));
+    let target = TargetBroker::Any { stale: false };
+    let deadline = harness.now.after(TIMEOUT);
     harness.core.call_to(harness.now, target, GetEndRequest::now(), deadline);
     harness.run_for(Duration::from_secs(10));
     let mut destinations = harness.destinations();
@@ -224,12 +230,15 @@ fn read_for_any_broker_is_hedged_once_per_broker() {
 #[test]
 fn read_is_not_hedged_while_its_response_arrives() {
     let mut harness = Harness::new(Duration::ZERO);
-    let (target, deadline) = (TargetBroker::Any { stale: false }, harness.now.after(TIMEOUT));
+    let target = TargetBroker::Any { stale: false };
+    let deadline = harness.now.after(TIMEOUT);
     harness.core.call_to(harness.now, target, GetEndRequest::now(), deadline);
+
     for _ in 0..100 {
         harness.run_for(Duration::from_millis(100));
         harness.core.handle_partial_response(harness.now, harness.sent_requests[0].0);
     }
+
     assert_eq!(harness.sent_requests.len(), 1);
     harness.run_for(Duration::from_secs(1));
     assert!(harness.sent_requests.len() > 1, "the response has stopped");
@@ -243,6 +252,7 @@ fn timeout_of_a_queued_batch_restarts_when_an_earlier_batch_is_written() {
         harness.run_for(TIMEOUT / 2);
         harness.acknowledge(at);
     }
+
     harness.run_for(TIMEOUT.saturating_sub(STEP));
     assert_eq!(harness.take_outcomes(), []);
     harness.run_for(STEP);

@@ -79,7 +79,8 @@ impl Harness {
         batches: &[(u64, &Bytes)],
     ) -> Vec<u64> {
         let placed = |(offset, batch): &(u64, &Bytes)| {
-            let (offset, settled) = (Offset(*offset), Sequence(0));
+            let offset = Offset(*offset);
+            let settled = Sequence(0);
             StoredBatch { position: offset.into(), first_unacked: settled, batch: Bytes::clone(batch) }
                 .to_bytes()
         };
@@ -140,12 +141,14 @@ fn batch_with_byte(at: usize, byte: u8) -> Bytes {
 fn batch_corrupted_on_one_connection_is_refetched_on_another() {
     let mut harness = Harness::subscribe(4);
     let first = harness.next_opened_stream().unwrap();
-    let (good, bad) = (valid_batch(), batch_with_byte(LAST_BYTE, 0xff));
+    let good = valid_batch();
+    let bad = batch_with_byte(LAST_BYTE, 0xff);
     assert_eq!(
         harness.deliver(first, &[(4, &good), (6, &bad), (8, &good)]),
         [4],
         "the batches before the corrupt one are delivered"
     );
+
     let second = harness.next_opened_stream().unwrap();
     assert_eq!(
         (&*harness.disconnected_brokers, second.2),
@@ -153,6 +156,7 @@ fn batch_corrupted_on_one_connection_is_refetched_on_another() {
         "resumes at the corrupt batch on a new connection"
     );
     assert_eq!(harness.deliver(second, &[(6, &good), (8, &good)]), [6, 8]);
+
     // A second corrupt batch also makes the client fetch it again on another connection.
     assert_eq!(harness.deliver(second, &[(10, &bad)]), [0; 0]);
     let third = harness.next_opened_stream().unwrap();
@@ -162,14 +166,16 @@ fn batch_corrupted_on_one_connection_is_refetched_on_another() {
 
 #[test]
 fn batch_unreadable_on_two_connections_ends_the_subscription() {
-    let (corrupt, codec, format) =
-        (batch_with_byte(LAST_BYTE, 0xff), batch_with_byte(2, 9), batch_with_byte(0, 2));
+    let corrupt = batch_with_byte(LAST_BYTE, 0xff);
+    let codec = batch_with_byte(2, 9);
+    let format = batch_with_byte(0, 2);
     let unsupported = |what| Rejection::Unsupported { what };
     let cases = [
         (corrupt, None, "`sequor wal verify`"),
         (codec, Some(unsupported(ProtocolFeature::Codec(9))), "written by a newer version"),
         (format, Some(unsupported(ProtocolFeature::BatchFormat(2))), "written by a newer version"),
     ];
+
     for (bad, expected, advice) in cases {
         let mut harness = Harness::subscribe(4);
         let first = harness.next_opened_stream().unwrap();
@@ -177,11 +183,13 @@ fn batch_unreadable_on_two_connections_ends_the_subscription() {
         assert_eq!(harness.subscription_failure(), None, "one connection is not enough to fail");
         let second = harness.next_opened_stream().unwrap();
         assert_eq!(harness.deliver(second, &[(6, &bad)]), [0; 0]);
+
         let failure = harness.subscription_failure().unwrap().clone();
         let SubscriptionFailure::Unreadable { offset: Offset(6), broker, found } = &failure else {
             panic!("{failure:?}")
         };
         assert_eq!(*broker, second.0);
+
         match expected {
             Some(expected) => assert_eq!(*found, expected),
             None => assert!(
@@ -189,6 +197,7 @@ fn batch_unreadable_on_two_connections_ends_the_subscription() {
                 "{found:?}"
             ),
         }
+
         let message = failure.to_string();
         assert!(message.contains("offset 6") && message.contains(advice), "{message}");
         assert_eq!(harness.next_opened_stream(), None, "the client stops retrying");
@@ -206,6 +215,7 @@ fn invalid_batch_framing_on_two_connections_ends_the_subscription() {
         (2, unsupported(ProtocolFeature::LogItemKind(9 << 16 | 17)), "written by a newer version"),
         (4, Rejection::Malformed { what: InvalidRequestPart::Batch }, "`sequor wal verify`"),
     ];
+
     for (at, expected, advice) in cases {
         let mut bad = good.to_vec();
         bad[at] = 9;
@@ -214,12 +224,14 @@ fn invalid_batch_framing_on_two_connections_ends_the_subscription() {
         let (first, id, _) = harness.next_opened_stream().unwrap();
         assert_eq!(harness.deliver_chunks((first, id), Offset(10), vec![chunk.clone()]), [4]);
         assert_eq!(harness.subscription_failure(), None, "one connection is not enough to fail");
+
         let (second, id, from) = harness.next_opened_stream().unwrap();
         assert_eq!(
             (&*harness.disconnected_brokers, from),
             (&[first][..], Offset(6)),
             "over a new connection"
         );
+
         let taken = harness.deliver_chunks((second, id), Offset(10), vec![chunk.slice(good.len()..)]);
         assert_eq!(taken, [0; 0]);
         let failure = harness.subscription_failure().unwrap().clone();
@@ -241,6 +253,7 @@ fn delivery_at_the_wrong_offset_twice_ends_the_subscription() {
         let stream = harness.next_opened_stream().unwrap();
         assert_eq!(harness.deliver(stream, &[(5, &good)]), [0; 0]);
     }
+
     let Some(SubscriptionFailure::UnexpectedOffset { expected, found, .. }) = harness.subscription_failure()
     else {
         panic!("{:?}", harness.events);

@@ -87,10 +87,13 @@ impl DevGateway {
             let warning = format!("{program}, which {purpose}, is not installed: {}", GATEWAY.install_hint());
             return Ok((None, Some(warning)));
         };
-        let (mut addresses, mut in_use) = (Vec::new(), Vec::new());
+
+        let mut addresses = Vec::new();
+        let mut in_use = Vec::new();
         for address in wanted.split(',') {
             if is_in_use(address).await { &mut in_use } else { &mut addresses }.push(address.to_owned());
         }
+
         let mut warning = (!in_use.is_empty()).then(|| {
             format!(
                 "another program is using {}. Set {} to choose other addresses",
@@ -101,8 +104,11 @@ impl DevGateway {
         if addresses.is_empty() {
             return Ok((None, warning.map(|warning| format!("the gateway was not started: {warning}"))));
         }
-        let (listen, context) = (addresses.join(",").into(), absolute(dir.context_path())?.into());
-        let (program, dev) = (program.into_os_string(), absolute(dir.path())?.into());
+
+        let listen = addresses.join(",").into();
+        let context = absolute(dir.context_path())?.into();
+        let program = program.into_os_string();
+        let dev = absolute(dir.path())?.into();
         let mut command =
             vec![program, "--listen".into(), listen, "--context".into(), context, "--dev".into(), dev];
         let mut kafka_address =
@@ -120,6 +126,7 @@ impl DevGateway {
                 command.extend(["--kafka-listen".into(), kafka_address.insert(address).as_str().into()]);
             }
         }
+
         let mut process = launch(&command, global)?;
         let listens = async {
             while TcpStream::connect(&addresses[addresses.len() - 1]).await.is_err() {
@@ -155,6 +162,7 @@ impl DevGateway {
             } else {
                 (2 * pause).min(RESTART_BACKOFF_MAX)
             };
+
             let again = humantime::format_duration(pause);
             buffered_stdout::print_notice(
                 "sequor",

@@ -122,7 +122,8 @@ struct AuditJson {
 pub(crate) async fn run(args: IdsArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let ids = client.ids(&args.name).start_at(args.start.unwrap_or(0));
-    let (count, mut output) = (args.range.unwrap_or(1), BufferedStdout::new());
+    let count = args.range.unwrap_or(1);
+    let mut output = BufferedStdout::new();
     let work = async {
         if let Some(reservation) = &args.confirm {
             ids.confirm(reservation).await?;
@@ -172,12 +173,14 @@ fn print_audit(status: IdGeneratorStatus, format: IdsFormat, output: &mut Buffer
         let [reserved, free] = [reserved, free].map(|ranges| ranges.iter().map(RangeJson::new).collect());
         return output.push_json(&AuditJson { start, next, reserved, free, verified, verified_from });
     }
+
     output.push_line(&format!("start     {start}"));
     output.push_line(&format!("next      {next}"));
     output.push_line(&match verified {
         0 => "verified  nothing: the key history has no allocation".to_owned(),
         _ => format!("verified  {} from ID {verified_from} on: no overlaps", format_count(verified, "range")),
     });
+
     for (state, ranges) in [("reserved", reserved), ("free", free)] {
         ranges
             .into_iter()

@@ -63,6 +63,7 @@ pub(crate) async fn run(args: InstanceArgs, global: &GlobalArgs) -> Result<(), C
         let lines = versions.iter().map(|(version, count)| format!("version {version}: {count}\n"));
         return buffered_stdout::print(&lines.collect::<String>());
     };
+
     let mut interruptions = ShutdownSignalListener::listen()?;
     let register =
         args.wait.with_timeout(async { Ok(migrator.register_app_instance(version, args.ttl).await?) });

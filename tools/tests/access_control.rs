@@ -133,7 +133,8 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
 
     // The rules survive a leader change and a restart of all brokers.
     cluster.run_ok(&["access", "grant", "billing", "write keys:invoices/, read log"]);
-    let (allowed, rejected) = (["kv", "put", "invoices/2", "open"], ["kv", "put", "orders/2", "open"]);
+    let allowed = ["kv", "put", "invoices/2", "open"];
+    let rejected = ["kv", "put", "orders/2", "open"];
     let assert_rules_apply = |cluster: &Cluster| {
         assert_eq!(exit_code_as(cluster, "billing", &allowed), 0);
         assert_eq!(exit_code_as(cluster, "billing", &rejected), 6);
@@ -194,10 +195,12 @@ fn client_with_topic_rules_reads_and_consumes_only_its_topic() {
             .status
             .success()
     );
+
     cluster.run_ok(&["access", "grant", "shop", "read topic:orders/*, topic-group billing"]);
     for topic in ["orders/eu", "salaries"] {
         assert_eq!(cluster.run_with_input(&["append", "--topic", topic], b"1\n").0, 0);
     }
+
     for (source, code) in [(&["--topic", "orders/eu"][..], 0), (&["--topic", "salaries"], 6), (&[], 6)] {
         assert_eq!(exit_code_as(&cluster, "shop", &[&["tail"], source].concat()), code, "{source:?}");
         let consume = [&["consumer", "run", "billing", "--until-end"], source, &ACK].concat();

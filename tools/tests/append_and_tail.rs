@@ -35,6 +35,7 @@ fn every_input_comes_back_byte_for_byte() {
         b"a\n\nno newline",
         &[&[b'x'; 900_000][..], b"\n", &[b'y'; 900_000]].concat(),
     ];
+
     let mut start = 0;
     for (number, input) in inputs.iter().enumerate() {
         let (code, _, stderr) = append(
@@ -134,6 +135,7 @@ fn tail_filters_by_producer_and_key_prefix() {
         let appended = append(&cluster, &["--producer", name, "--key-separator", "="], lines.as_bytes());
         assert_eq!(appended.0, 0, "{}", appended.2);
     }
+
     let tail = |args: &[&str]| {
         String::from_utf8(cluster.run_ok(&[&["tail", "--from", "0"], args].concat()))
             .unwrap()
@@ -144,6 +146,7 @@ fn tail_filters_by_producer_and_key_prefix() {
     assert_eq!(tail(&["--key", "a", "--producer", "p", "-n", "2"]), "1 3 ");
     assert_eq!(tail(&["--producer", "q", "--key", "c"]), "");
     assert_eq!(cluster.run_ok(&["tail", "--key", "a", "--from", "-4"]), b"1\n3\n4\n6\n");
+
     let unknown = cluster.run(&["tail", "--producer", "nobody"]);
     let message = String::from_utf8_lossy(&unknown.stderr);
     assert_eq!(unknown.status.code(), Some(3), "{message}");
@@ -154,10 +157,12 @@ fn tail_filters_by_producer_and_key_prefix() {
 fn tail_starts_at_a_timestamp() {
     let cluster = Cluster::start();
     assert_eq!(append(&cluster, &["--producer", "p"], b"before\n").0, 0);
+
     // Wait for a timestamp that is later than the first record, and not later than the next ones.
     let moment = SystemTime::now() + Duration::from_millis(2);
     wait_for("the moment", || (SystemTime::now() > moment).then_some(()));
     assert_eq!(append(&cluster, &["--producer", "p"], b"before\nafter\nlast\n").0, 0);
+
     let tail =
         |args: &[&str]| String::from_utf8(cluster.run_ok(&[&["tail", "--since"], args].concat())).unwrap();
     let moment = humantime::format_rfc3339_millis(moment).to_string();
@@ -209,12 +214,14 @@ fn closed_stdout_pipe_is_not_an_error() {
     let cluster = Cluster::start();
     let lines: String = (0..50_000).map(|number| format!("line {number}\n")).collect();
     assert_eq!(append(&cluster, &["--producer", "p", "--batch", "1000"], lines.as_bytes()).0, 0);
+
     let mut tail = cluster
         .command(&["tail", "--from", "0"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
+
     let mut first = String::new();
     BufReader::new(tail.stdout.take().unwrap()).read_line(&mut first).unwrap();
     assert_eq!(first, "line 0\n");
@@ -232,6 +239,7 @@ fn idle_tail_exits_when_its_stdout_is_closed() {
     let mut line = String::new();
     BufReader::new(tail.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert_eq!(line, "first\n");
+
     // The pipe is closed now, and nothing more is appended.
     let status = wait_for("tail to exit", || tail.0.try_wait().unwrap());
     let mut stderr = String::new();
@@ -261,6 +269,7 @@ fn append_writes_all_lines_even_if_its_stdout_is_closed() {
         .spawn()
         .unwrap();
     drop(child.stdout.take());
+
     let lines: String = (0..1000).map(|number| format!("line {number}\n")).collect();
     child.stdin.take().unwrap().write_all(lines.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
@@ -289,6 +298,7 @@ fn broker_transfers_leadership_and_exits_cleanly_on_sigterm() {
     let mut cluster = Cluster::start();
     let leader = cluster.wait_for_leader();
     assert_eq!(append(&cluster, &["--producer", "p"], b"a\n").0, 0);
+
     let mut child = cluster.take_process(leader);
     let kill_status = Command::new("kill").args(["-TERM", &child.id().to_string()]).status().unwrap();
     assert!(kill_status.success());
@@ -353,6 +363,7 @@ fn interrupted_quickstart_leaves_no_files() {
         if is_signal_ignored(code - 128) {
             continue;
         }
+
         let dir = tempfile::tempdir().unwrap();
         let mut child = sequor()
             .args(["quickstart", "--seconds", "600"])
@@ -365,6 +376,7 @@ fn interrupted_quickstart_leaves_no_files() {
         let message = lines.find(|line| line.as_ref().unwrap().contains("is the leader"));
         assert!(message.is_some(), "the quickstart is running");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the cluster is created in TMPDIR");
+
         let sent = Command::new("kill").args([signal, &child.id().to_string()]).status().unwrap();
         assert!(sent.success());
         let output = child.wait_with_output().unwrap();

@@ -32,6 +32,7 @@ fn awkward_input(lines: u64) -> Input {
         }
         text.push(b'\n');
     }
+
     text.extend_from_slice(b"and no newline");
     Input::new(text)
 }
@@ -53,12 +54,14 @@ fn append_is_exactly_once_despite_repeated_leader_and_client_kills() {
         } else {
             append.wait_for_offset(portion * kill + 1);
         }
+
         cluster.kill(leader);
         if kill % 2 == 1 {
             append.kill();
             append = AppendProcess::start(&cluster, "import/1", BATCH, &input);
             append.feed(portion * (kill + 1));
         }
+
         if kill % 3 != 2 {
             // The other two brokers elect a leader and continue, so the killed broker has to catch up.
             cluster.wait_for_offset(portion * (kill + 1));
@@ -86,22 +89,26 @@ fn acknowledged_records_survive_killing_all_brokers_under_load() {
     let portion = input.line_count() / (rounds + 1);
     let mut cluster = Cluster::start();
     cluster.wait_for_leader();
+
     let mut append = AppendProcess::start(&cluster, "import/1", BATCH, &input);
     for round in 0..rounds {
         append.feed(portion * (round + 1));
         append.wait_for_offset(portion * round + 1);
+
         // Six rounds cover all restart orders.
         let mut order = [0, 1, 2];
         order.rotate_left(round as usize % 3);
         if round % 2 == 1 {
             order.reverse();
         }
+
         cluster.restart_all(order);
         let acknowledged = append.acked_end_offset;
         cluster.wait_until_converged();
         let end = cluster.status()[0]["end_offset"].as_u64().unwrap();
         assert!(end >= acknowledged, "acknowledged up to offset {acknowledged}, the log ends at {end}");
     }
+
     append.finish();
     assert_log_is(&cluster, &input.bytes);
 }

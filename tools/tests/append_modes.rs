@@ -46,6 +46,7 @@ fn input_round_trips_byte_for_byte_in_every_framing() {
         b"\xe2\x86\x92",
         b"end",
     ]);
+
     let lines: &[u8] = b"k:v\n:v\nk:\nk:v:w\nnone\n\n\0:\xff\nlast:without line feed";
     let framings: [(&[&str], &[u8]); 5] = [
         (&["--length-prefixed"], &binary),
@@ -54,6 +55,7 @@ fn input_round_trips_byte_for_byte_in_every_framing() {
         (&["--key-separator", ":"], lines),
         (&["--key-separator", r"\0"], lines),
     ];
+
     let mut start = 0;
     for (number, (framing, input)) in framings.iter().enumerate() {
         let producer = format!("import/{number}");
@@ -83,6 +85,7 @@ fn rerun_with_a_different_key_is_rejected() {
     let expected: Vec<_> =
         tail_json(&cluster).iter().map(|r| (r["key"].clone(), r["value"].clone())).collect();
     assert_eq!(expected, [("a".into(), "1".into()), ("".into(), "2".into()), (Value::Null, "3".into())]);
+
     for verify in [&[][..], &["--verify"]] {
         for (input, line) in [(&b"b:1\n:2\n3\n"[..], 1), (b"a:1\n2\n3\n", 2), (b"a:1\n:2\n:3\n", 3)] {
             let (code, _, stderr) = append(&cluster, &[&args, verify].concat(), input);
@@ -113,6 +116,7 @@ fn truncated_binary_input_is_appended_up_to_the_last_complete_record() {
             encode_length_prefixed(&[b"one", b"two two"])
         );
     }
+
     let (code, _, stderr) = append(&cluster, &args, &whole);
     assert_eq!(code, 0, "{stderr}");
     assert!(stderr.contains("2 records were already there; appended 1 "), "{stderr}");
@@ -170,6 +174,7 @@ fn continue_appends_after_the_producers_last_record() {
         assert_eq!(code, 0, "{stderr}");
         assert!(stderr.contains(expected), "{expected} is not in {stderr}");
     }
+
     assert_log_is(&cluster, b"a\nb\nc\na\n");
     let sequences: Vec<_> =
         tail_json(&cluster).iter().map(|record| record["sequence"].as_u64().unwrap()).collect();
@@ -190,6 +195,7 @@ fn fenced_run_does_not_report_success_for_another_runs_record() {
     stdin.write_all(b"start\n").unwrap();
     cluster.wait_for_offset(1);
     assert_eq!(append(&cluster, &args[1..], b"tick\n").0, 0);
+
     stdin.write_all(b"tick\n").unwrap();
     drop(stdin);
     let output = first.wait_with_output().unwrap();
@@ -282,6 +288,7 @@ fn each_run_without_a_producer_uses_its_own_session() {
         assert!(!stderr.contains("already there"), "an anonymous producer has no earlier records: {stderr}");
         assert!(stderr.contains("anonymous producer #"), "{stderr}");
     }
+
     assert_eq!(cluster.run_ok(&["tail"]), b"a\nb\na\nb\n");
     let tailed = tail_json(&cluster);
     let producers: Vec<_> = tailed.iter().map(|record| record["producer"].as_str().unwrap()).collect();
@@ -293,6 +300,7 @@ fn each_run_without_a_producer_uses_its_own_session() {
         b"",
         "anonymous producers are not listed"
     );
+
     for flag in ["--verify", "--continue"] {
         let (code, _, stderr) = append(&cluster, &[flag], b"a\n");
         assert_eq!(code, 2, "{flag} is about what a producer wrote before: {stderr}");
@@ -310,11 +318,13 @@ fn every_acks_mode_writes_all_records() {
         assert_eq!(code, 0, "{stderr}");
         let batches = json_lines(&printed);
         assert_eq!(batches.iter().map(|batch| batch["records"].as_u64().unwrap()).sum::<u64>(), 5_000);
+
         match acks {
             "quorum" => assert!(batches.iter().all(|batch| batch.get("provisional").is_none())),
             "none" => assert!(batches.iter().all(|batch| batch["first_offset"].is_null())),
             _ => assert!(batches.iter().all(|batch| batch["first_offset"].is_u64())),
         }
+
         let tailed = tail_raw(&cluster, &start.to_string(), &[]);
         assert!(tailed == input, "with {acks}, {} bytes of {} are there", tailed.len(), input.len());
         start += 5_000;
@@ -333,9 +343,11 @@ fn compressed_batches_round_trip_and_match_an_uncompressed_rerun() {
         append(&cluster, &["--producer", "p", "--compress", "lz4", "--batch", "1000"], &input);
     assert_eq!(code, 0, "{stderr}");
     assert!(tail_raw(&cluster, "0", &[]) == input);
+
     let tailed = cluster.run_ok(&["tail", "--from", "4321", "-n", "2"]);
     let lines: Vec<&[u8]> = input.split_inclusive(|byte| *byte == b'\n').collect();
     assert_eq!(tailed, lines[4321..4323].concat());
+
     for verify in [&[][..], &["--verify"]] {
         let (code, _, stderr) = append(&cluster, &[&["--producer", "p"], verify].concat(), &input);
         assert_eq!(code, 0, "{stderr}");
@@ -353,6 +365,7 @@ fn tail_finds_the_newest_records_of_a_producer_anywhere_in_the_log() {
     assert_eq!(mine(b"a=1\nb=2\na=3\n").0, 0);
     assert_eq!(append(&cluster, &["--producer", "others"], &others).0, 0);
     assert_eq!(mine(b"a=1\nb=2\na=3\nb=4\n").0, 0);
+
     for (flags, expected) in [
         (&["--producer", "mine", "-n", "1"][..], "4\n"),
         (&["--producer", "mine", "-2"], "3\n4\n"),
@@ -424,7 +437,8 @@ fn partial_last_line_is_rejected_from_a_pipe_and_accepted_from_a_file() {
 #[test]
 fn missing_appends_late_lines_exactly_once() {
     let cluster = Cluster::start();
-    let (plain, missing) = (["--producer", "o"], ["--producer", "o", "--missing"]);
+    let plain = ["--producer", "o"];
+    let missing = ["--producer", "o", "--missing"];
     assert_eq!(append(&cluster, &plain, b"1\n3\n5\n").0, 0);
     let (code, _, stderr) = append(&cluster, &plain, b"1\n2\n3\n4\n5\n");
     assert!(code == 3 && stderr.contains("add --missing"), "{stderr}");

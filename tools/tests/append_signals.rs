@@ -18,7 +18,8 @@ impl RunningAppend {
     fn start(mut command: Command) -> Self {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        let (input, output) = (child.stdin.take(), child.stdout.take().unwrap());
+        let input = child.stdin.take();
+        let output = child.stdout.take().unwrap();
         Self { child, input, acks: BufReader::new(output) }
     }
 
@@ -83,17 +84,20 @@ fn interrupted_append_writes_what_it_read_and_reports_its_progress() {
         if is_signal_ignored(code - 128) {
             continue;
         }
+
         let mut running =
             RunningAppend::start(cluster.command(&["append", "-o", "json", "--producer", name]));
         running.append("a\n");
         running.append("b\n");
         running.write("half a line");
         running.send_signal(signal);
+
         let (ended, stderr) = running.wait();
         assert_eq!(ended, i32::try_from(code).ok(), "{stderr}");
         for expected in ["only the lines up to 2 are known to be written. Run the same command again", name] {
             assert!(stderr.contains(expected), "{expected}: {stderr}");
         }
+
         let (code, _, stderr) = append(&cluster, &["--producer", name], b"a\nb\nhalf a line\n");
         assert_eq!(code, 0, "{stderr}");
         assert!(
@@ -113,6 +117,7 @@ fn interrupted_append_warns_if_rerunning_it_would_duplicate_records() {
     let mut session = RunningAppend::start(cluster.command(&["append", "-o", "json"]));
     rest.append("a\n");
     session.append("b\n");
+
     let expected = [
         "the first 1 line of this input is written, and nothing after that. Do not run",
         "Running the same command again would",
@@ -130,6 +135,7 @@ fn first_signal_waits_for_batches_in_flight_and_the_second_exits_at_once() {
     if is_signal_ignored(2) {
         return;
     }
+
     let mut cluster = Cluster::start();
     let mut running = RunningAppend::start(cluster.command(&["append", "-o", "json", "--producer", "p"]));
     running.append("a\n");
@@ -139,6 +145,7 @@ fn first_signal_waits_for_batches_in_flight_and_the_second_exits_at_once() {
     let mut expected = String::new();
     BufReader::new(running.child.stderr.as_mut().unwrap()).read_line(&mut expected).unwrap();
     assert!(expected.contains("Ctrl-C again"), "{expected}");
+
     running.send_signal("-TERM");
     let (code, stderr) = running.wait();
     assert_eq!(code, Some(143), "{stderr}");
@@ -157,6 +164,7 @@ fn signals_ignored_by_the_parent_stay_ignored() {
         .args(["-c", r#"trap "" INT HUP; exec "$0" "$@""#])
         .arg(plain.get_program())
         .args(plain.get_args());
+
     let mut running = RunningAppend::start(ignoring);
     running.append("a\n");
     running.send_signal("-INT");

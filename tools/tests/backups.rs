@@ -41,7 +41,8 @@ fn start_restored(cluster: &mut Cluster) {
 #[test]
 fn backup_taken_during_writes_restores_a_complete_cluster() {
     let mut cluster = Cluster::start();
-    let (before, all) = (2_000, lines(6_000));
+    let before = 2_000;
+    let all = lines(6_000);
     let mut writer = AppendProcess::start(&cluster, "import", 100, &all);
     writer.feed(before);
     writer.wait_for_offset(before);
@@ -177,8 +178,10 @@ fn killed_restore_or_recover_must_be_repeated_before_a_broker_starts() {
     append(&cluster, &["--producer", "p"], &lines(500).bytes);
     let file = cluster.path("backup");
     assert!(cluster.command(&["backup"]).arg(&file).output().unwrap().status.success());
+
     destroy(&mut cluster);
-    let (new_dir, data) = (cluster.path("made"), cluster.path("old/broker-1"));
+    let new_dir = cluster.path("made");
+    let data = cluster.path("old/broker-1");
     for (command, from) in [(&["restore"][..], &file), (&["member", "recover"], &data)] {
         // The kernel kills a process that writes a file of more than 1 MiB, such as the log of the first broker.
         let mut killed = Command::new("sh");
@@ -207,6 +210,7 @@ fn restore_until_stops_before_the_given_offset() {
     append(&cluster, &["--producer", "p", "--batch", "100"], &lines(1_000).bytes);
     let file = cluster.path("backup");
     assert!(cluster.command(&["backup"]).arg(&file).output().unwrap().status.success());
+
     for (until, records, is_cut) in [
         ("700", "700 records (offsets 0 to 699)", false),
         ("750", "700 records (offsets 0 to 699)", true),
@@ -220,6 +224,7 @@ fn restore_until_stops_before_the_given_offset() {
         assert!(message.starts_with(records), "{restore_output:?}");
         assert_eq!(message.contains("from offset 700 to 749 are also omitted"), is_cut, "{restore_output:?}");
     }
+
     let again = run(&["restore"], &[&file, &cluster.path("until-700")], &[]);
     assert_eq!(again.status.code(), Some(3), "a restore overwrites nothing: {again:?}");
 }
@@ -227,7 +232,8 @@ fn restore_until_stops_before_the_given_offset() {
 #[test]
 fn recover_rejects_an_unusable_directory_with_advice() {
     let mut cluster = Cluster::create("127.0.0.1");
-    let (new, data) = (cluster.path("new"), cluster.path("made/broker-1"));
+    let new = cluster.path("new");
+    let data = cluster.path("made/broker-1");
     let rejected = |from: &Path, code, message: &str| {
         let rejected = run(&["member", "recover"], &[from, &new], &[]);
         assert_eq!(rejected.status.code(), Some(code), "{rejected:?}");
@@ -314,7 +320,8 @@ fn backup_replaces_only_its_target_file() {
     let cluster = Cluster::start();
     cluster.run_ok(&["kv", "put", "a", "b"]);
     let backup = |file: &Path| cluster.command(&["backup"]).arg(file).output().unwrap();
-    let (file, link) = (cluster.path("monday"), cluster.path("latest"));
+    let file = cluster.path("monday");
+    let link = cluster.path("latest");
     fs::write(&file, "an older one").unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
     assert!(backup(&link).status.success());

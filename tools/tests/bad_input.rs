@@ -58,6 +58,7 @@ fn assert_error(case: &str, output: &Output, exit: i32, file: &Path, lines: &[&s
     let stderr = stderr_of(output);
     assert_eq!(exit_code_of(output), exit, "{case}: {stderr}");
     assert!(output.stdout.is_empty(), "{case}: {output:?}");
+
     let mut rest = stderr.lines();
     for line in lines {
         let line = line.replace("FILE", &file.display().to_string());
@@ -234,6 +235,7 @@ fn invalid_certificates_and_context_files_are_reported() {
         let file = stopped.write_edited_copy("broker-1.toml", from, to);
         assert_error(case, &stopped.run_failing_broker(&file), 1, &file, lines);
     }
+
     let not_valid = "sequor: FILE is not a valid context file";
     let cases: [(&str, &str, &str, i32, &[&str]); 6] = [
         (
@@ -294,6 +296,7 @@ fn invalid_certificates_and_context_files_are_reported() {
             ],
         ),
     ];
+
     for (case, from, to, exit, lines) in cases {
         let file = stopped.write_edited_copy("context.toml", from, to);
         let output =
@@ -348,12 +351,14 @@ fn full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
     let dir = stopped.dir.path();
     let copied = Command::new("cp").args(["-r", "made/broker-1", "kept"]).current_dir(dir).status().unwrap();
     assert!(copied.success());
+
     let lines: String = (0..20_000).map(|n| format!("{n:01000}\n")).collect();
     fs::write(dir.join("lines"), &lines).unwrap();
     let mut shell = Command::new("unshare");
     shell.args(["--map-root-user", "--mount", "sh", "-c", FULL_DISK]).current_dir(dir);
     shell.env("SEQUOR", env!("CARGO_BIN_EXE_sequor")).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut shell = shell.stdin(Stdio::piped()).spawn().unwrap();
+
     // The brokers run for as long as this stdin stays open.
     let _stdin = shell.stdin.take();
     let output = shell.wait_with_output().unwrap();
@@ -361,10 +366,12 @@ fn full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
     if exit_code_of(&output) == MAY_NOT_MOUNT || stderr_of(&output).starts_with("unshare: ") {
         return eprintln!("skipped: mounting a small disk is not permitted here: {}", stderr_of(&output));
     }
+
     let codes = String::from_utf8_lossy(&output.stdout).into_owned();
     let names = ["first.log", "append.log", "second.log", "killed.log", "again.log", "status.log"];
     let logs = names.map(|name| format!("{name}:\n{}", log(name))).join("\n") + &stderr_of(&output);
     assert_eq!(codes.trim(), "append 4, after a kill 4, with room 0, tail 0, serve 0", "{logs}");
+
     for (name, expected_text) in [
         ("first.log", "the log cannot grow: as the leader, this broker rejects writes; its disk is full"),
         (
@@ -375,6 +382,7 @@ fn full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
     ] {
         assert!(log(name).contains(expected_text), "{expected_text} is not in {logs}");
     }
+
     let disks: Vec<_> = log("status.log")
         .lines()
         .filter_map(|line| line.split_whitespace().last().map(str::to_owned))
@@ -483,6 +491,7 @@ fn programs_that_cannot_be_executed_are_diagnosed() {
     let mut foreign = fs::read("/bin/true").unwrap();
     let loader = foreign.windows(4).position(|bytes| bytes == b"/ld-").expect("it has a loader");
     foreign[loader + 1] = b'x';
+
     let cases: [(&str, Option<&[u8]>, &str); 5] = [
         (
             "a program for another system",
@@ -502,6 +511,7 @@ fn programs_that_cannot_be_executed_are_diagnosed() {
         ("a program that is missing", None, "No such file or directory (os error 2)"),
         ("a folder", Some(b""), "Permission denied (os error 13)"),
     ];
+
     for (case, text, because) in cases {
         let program = dir.path().join(case);
         match text {
@@ -512,6 +522,7 @@ fn programs_that_cannot_be_executed_are_diagnosed() {
             }
             None => {}
         }
+
         let parent = std::process::id().to_string();
         let output = sequor().args(["watchdog", &parent, "--exec", "--"]).arg(&program).output().unwrap();
         let expected = format!("sequor: cannot start {}\n  because: {because}\n", program.display());

@@ -42,7 +42,8 @@ fn table_has_a_row_for_each_load() {
 #[test]
 fn round_trips_give_a_table_and_a_report_that_start_with_the_warnings() {
     let dir = tempfile::tempdir().unwrap();
-    let (out, kept) = (dir.path().join("out"), dir.path().join("kept"));
+    let out = dir.path().join("out");
+    let kept = dir.path().join("kept");
     let args = ["--rtt", "10ms,2ms", "--batch", "1,10", "--seconds", "0.025"];
     let paths = ["--report", out.to_str().unwrap(), "--keep", kept.to_str().unwrap()];
     let text = stdout_of(bench(&[&args[..], &paths].concat()));

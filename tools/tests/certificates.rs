@@ -36,6 +36,7 @@ impl ExternalCa {
         params.distinguished_name.push(DnType::CommonName, "the company");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         for ca_entry in ["ca-peers.pem", "ca-clients.pem"] {
             let path = cluster.path(&format!("made/{ca_entry}"));
@@ -83,6 +84,7 @@ fn raw_quic_rejection(cluster: &Cluster, alpn: &[u8], cert_name: Option<&Path>) 
     for ca_entry in CertificateDer::pem_file_iter(&config.tls.ca).unwrap() {
         roots.add(ca_entry.unwrap()).unwrap();
     }
+
     let tls = rustls::ClientConfig::builder_with_provider(sequor_transport::crypto::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
@@ -96,6 +98,7 @@ fn raw_quic_rejection(cluster: &Cluster, alpn: &[u8], cert_name: Option<&Path>) 
         }
     };
     tls.alpn_protocols = vec![alpn.to_vec()];
+
     let tls = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -175,6 +178,7 @@ fn rejected_certificate_is_explained_to_the_caller_and_logged_by_the_broker() {
             }
         };
         assert!(message.contains(client_error), "{cert_name:?}: {message}");
+
         // A repeated warning is only counted, not logged again.
         wait_for(&format!("{cert_name:?} to be logged: {log}"), || {
             broker_logs(&cluster).contains(log).then_some(())
@@ -240,7 +244,8 @@ fn ca_rotation_invalidates_stolen_certificates_while_a_client_writes() {
 fn running_client_reloads_its_certificate_and_misses_nothing() {
     let cluster = Cluster::start();
     cluster.wait_until_converged();
-    let (read, log) = (cluster.path("read"), cluster.path("log"));
+    let read = cluster.path("read");
+    let log = cluster.path("log");
     let create = |path| fs::File::create(path).unwrap();
     let mut tail = cluster.command(&["--log", "debug", "tail", "--from", "0", "-f", "-o", "raw"]);
     let mut tail = tail.stdin(Stdio::null()).stdout(create(&read)).stderr(create(&log)).spawn().unwrap();
@@ -275,6 +280,7 @@ fn mismatched_key_is_not_loaded_and_the_old_pair_stays_in_use() {
     let log = || fs::read_to_string(cluster.path("made/broker-1.log")).unwrap();
     wait_for("a warning", || log().contains("keeping the old ones").then_some(()));
     cluster.run_ok(&["kv", "put", "key", "value"]);
+
     let check = || String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
     let expected = "broker 1 cannot load its certificate files, and would fail to restart";
     wait_for("`check` to report the problem", || check().contains(expected).then_some(()));

@@ -40,12 +40,14 @@ fn usage_errors_exit_with_code_2() {
         &["certs", "init", "x", "--listen", "127.0.0.1:1,127.0.0.1:2,127.0.0.1:1"],
         &["append", "--version"],
     ];
+
     let dir = tempfile::tempdir().unwrap();
     for args in cases {
         let output = sequor().current_dir(dir.path()).args(args).output().unwrap();
         assert_eq!(exit_code_of(&output), 2, "{args:?}: {}", stderr_of(&output));
         assert!(output.stdout.is_empty(), "{args:?}");
     }
+
     let level = sequor()
         .current_dir(dir.path())
         .args(["--log", "sequor=loud", "certs", "init", "x"])
@@ -65,11 +67,13 @@ fn help_and_version_go_to_stdout() {
     {
         assert!(text.contains(word), "{word} is not in the help");
     }
+
     let help = sequor().args(["certs", "init", "--help"]).output().unwrap();
     assert!(
         String::from_utf8(help.stdout).unwrap().contains("1 to 9"),
         "the help states the number of brokers"
     );
+
     let help = sequor().args(["append", "--help"]).output().unwrap();
     let words: Vec<_> = str::from_utf8(&help.stdout).unwrap().split_whitespace().collect();
     let text = words.join(" ");
@@ -79,6 +83,7 @@ fn help_and_version_go_to_stdout() {
     ] {
         assert!(text.contains(phrase), "{phrase} is not in the help of append: {text}");
     }
+
     let version = sequor().arg("--version").output().unwrap();
     assert_eq!(String::from_utf8(version.stdout).unwrap(), format!("sequor {}\n", env!("CARGO_PKG_VERSION")));
 }
@@ -94,6 +99,7 @@ fn unwritable_help_or_version_exits_with_code_1() {
             "{args:?}: {}",
             stderr_of(&output)
         );
+
         // A reader that closes the pipe is not an error.
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
@@ -122,6 +128,7 @@ fn error_names_an_input_or_data_directory_of_the_wrong_type() {
     let output =
         sequor().args(["certs", "init", "--listen", "127.0.0.1:9"]).arg(&cluster_dir).output().unwrap();
     assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
+
     let mut command = sequor();
     // The command fails before it contacts a broker.
     let output = command
@@ -136,6 +143,7 @@ fn error_names_an_input_or_data_directory_of_the_wrong_type() {
         "{}",
         stderr_of(&output)
     );
+
     let output = sequor().args(["wal", "verify"]).arg(cluster_dir.join("broker-1.toml")).output().unwrap();
     assert_eq!(exit_code_of(&output), 1);
     assert!(
@@ -205,6 +213,7 @@ fn broker_flags_override_an_invalid_variable() {
     let init_output =
         sequor().current_dir(dir.path()).args(["certs", "init", "x", "--brokers", "1"]).output().unwrap();
     assert_eq!(exit_code_of(&init_output), 0, "{}", stderr_of(&init_output));
+
     let _lock = MmapDisk::open(dir.path().join("x/broker-1")).unwrap();
     let serve = ["serve", "--config", "x/broker-1.toml"];
     for (variable, flag) in [
@@ -223,6 +232,7 @@ fn broker_flags_override_an_invalid_variable() {
             stderr_of(&output)
         );
     }
+
     let output = run_with_env_var(dir.path(), ("SEQUOR_ELECTION_MS", "soon"), &serve);
     assert_eq!(exit_code_of(&output), 2, "{}", stderr_of(&output));
     assert!(stderr_of(&output).contains("SEQUOR_ELECTION_MS=soon"), "{}", stderr_of(&output));
@@ -247,16 +257,19 @@ fn missing_context_exits_with_code_2_and_lists_the_search_paths() {
     command.current_dir(dir.path()).env("HOME", dir.path()).env_remove("XDG_CONFIG_HOME");
     let output = command.arg("status").output().unwrap();
     assert_eq!(exit_code_of(&output), 2);
+
     for location in
         ["--context", "SEQUOR_CONTEXT", "./sequor-dev/context.toml", ".config/sequor/context.toml"]
     {
         assert!(stderr_of(&output).contains(location), "{location} is not in {}", stderr_of(&output));
     }
+
     let mut command = sequor();
     command.current_dir(dir.path()).env("HOME", dir.path()).env_remove("XDG_CONFIG_HOME");
     for name in ["SEQUOR_CONTEXT", "SEQUOR_REQUEST_TIMEOUT", "SEQUOR_LOG"] {
         command.env(name, "");
     }
+
     let empty = command.arg("status").output().unwrap();
     assert_eq!(
         (exit_code_of(&empty), stderr_of(&empty)),
@@ -274,6 +287,7 @@ fn context_is_found_at_the_default_path() {
     let init_output =
         sequor().args(["certs", "init", "--brokers", "1"]).arg(dir.path().join("made")).output().unwrap();
     assert_eq!(exit_code_of(&init_output), 0, "{}", stderr_of(&init_output));
+
     fs::rename(dir.path().join("made"), dir.path().join("sequor-dev")).unwrap();
     let output =
         sequor().current_dir(dir.path()).args(["--request-timeout", "100ms", "status"]).output().unwrap();
@@ -319,6 +333,7 @@ fn broker_waits_for_a_directory_and_ports_that_are_about_to_be_released() {
     let listen = free_listen_addresses(1);
     let output = sequor().args(["certs", "init", "--listen", &listen]).arg(&cluster_dir).output().unwrap();
     assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
+
     let monitors = TcpListener::bind("127.0.0.1:0").unwrap();
     let http = format!("http={}", monitors.local_addr().unwrap());
     let resources: [Box<dyn Any>; 3] = [
@@ -326,6 +341,7 @@ fn broker_waits_for_a_directory_and_ports_that_are_about_to_be_released() {
         Box::new(MmapDisk::open(cluster_dir.join("broker-1")).unwrap()),
         Box::new(UdpSocket::bind(&listen).unwrap()),
     ];
+
     let mut resources = resources.into_iter();
     while let Some(one) = resources.next() {
         let mut serve = sequor();
@@ -336,6 +352,7 @@ fn broker_waits_for_a_directory_and_ports_that_are_about_to_be_released() {
             .find(|line| line.contains("may be transient; retrying"))
             .expect("the broker logs that it waits before it exits");
         assert!(waits.contains("in use"), "{waits}");
+
         drop(one);
         if resources.len() == 0 {
             assert!(
@@ -343,6 +360,7 @@ fn broker_waits_for_a_directory_and_ports_that_are_about_to_be_released() {
                 "the broker serves once everything is released"
             );
         }
+
         broker.kill().unwrap();
         broker.wait().unwrap();
     }
@@ -372,6 +390,7 @@ fn untrusted_text_cannot_inject_terminal_escape_sequences() {
     let output =
         sequor().args(["certs", "init", "--listen", "127.0.0.1:9"]).arg(&cluster_dir).output().unwrap();
     assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
+
     let context = cluster_dir.join("context.toml");
     let text = fs::read_to_string(&context).unwrap().replace("127.0.0.1:10", r"\u001b[2J127.0.0.1:10");
     fs::write(&context, text).unwrap();
@@ -391,6 +410,7 @@ fn unreachable_cluster_exits_with_code_4_at_the_timeout() {
     let output =
         sequor().args(["certs", "init", "--listen", "127.0.0.1:9"]).arg(&cluster_dir).output().unwrap();
     assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
+
     let cases: [&[&str]; 3] = [&["append", "--producer", "p", "/dev/null"], &["tail"], &["status"]];
     for args in cases {
         let start = Instant::now();
@@ -413,6 +433,7 @@ fn broker_does_not_create_a_missing_data_directory() {
     let cluster_dir = dir.path().join("made");
     let output = sequor().args(["certs", "init", "--brokers", "1"]).arg(&cluster_dir).output().unwrap();
     assert_eq!(exit_code_of(&output), 0, "{}", stderr_of(&output));
+
     fs::remove_dir_all(cluster_dir.join("broker-1")).unwrap();
     let output =
         sequor().args(["serve", "--config"]).arg(cluster_dir.join("broker-1.toml")).output().unwrap();

@@ -53,6 +53,7 @@ fn waiting_message_names_the_unresponsive_address() {
     let mut command = sequor();
     command.current_dir(dir.path()).args(["certs", "init", "made", "--brokers", "1", "--listen", &address]);
     assert!(command.output().unwrap().status.success());
+
     fs::rename(dir.path().join("made"), dir.path().join("sequor-dev")).unwrap();
     let mut command = sequor();
     command.current_dir(dir.path()).arg("tail");
@@ -72,6 +73,7 @@ fn waiting_message_reports_that_there_is_no_leader() {
     let mut waiting = TerminalCommand::start(cluster.command(&["append", "/dev/null"]));
     let message = waiting.read_stderr_line();
     assert!(message.contains("no leader is reachable"), "{message}");
+
     cluster.launch(0);
     let message = waiting.read_stderr_line();
     assert!(message.contains("the cluster is reachable again"), "{message}");

@@ -111,17 +111,19 @@ fn handler_pid(runner: &Child) -> Option<Pid> {
 
 #[test]
 fn group_processes_each_record_once_whichever_process_is_killed() {
-    let (records, kills) =
-        (env_number_or("SEQUOR_TEST_RECORDS", 2000), env_number_or("SEQUOR_TEST_KILLS", 6));
+    let records = env_number_or("SEQUOR_TEST_RECORDS", 2000);
+    let kills = env_number_or("SEQUOR_TEST_KILLS", 6);
     let mut cluster = Cluster::start();
     let input = cluster.path("numbers");
     fs::write(&input, (0..records).map(|number| format!("{number}\n")).collect::<String>()).unwrap();
     cluster.run_ok(&["append", "--producer", "numbers", input.to_str().unwrap()]);
+
     let mut runner = start_member(&cluster, &DOUBLE_RUN);
     for kill in 0..kills {
         // The log also contains the results, so the group's offset may be ahead of its number of processed records.
         let enough = records * (kill + 1) / (kills + 1);
         wait_until_processed(&cluster, &mut runner, &DOUBLE_RUN, enough);
+
         match kill % 3 {
             0 => runner.kill().unwrap(),
             1 => {
@@ -137,9 +139,11 @@ fn group_processes_each_record_once_whichever_process_is_killed() {
                 let _gone = kill_process(command, Signal::KILL);
             }
         }
+
         runner.wait().unwrap();
         runner = start_member(&cluster, &DOUBLE_RUN);
     }
+
     wait_until_processed(&cluster, &mut runner, &DOUBLE_RUN, records);
     let log = String::from_utf8(cluster.run_ok(&["tail", "--from", "start", "-o", "json"])).unwrap();
     let log = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -147,6 +151,7 @@ fn group_processes_each_record_once_whichever_process_is_killed() {
     let results: Vec<u64> =
         results.map(|record| record["value"].as_str().unwrap().parse().unwrap()).collect();
     assert!(results.iter().copied().eq((0..records).map(|number| 2 * number)), "{} results", results.len());
+
     // After a seek, the active member continues from the new offset. Deleting the group stops the member.
     cluster.run_ok(&["consumer", "seek", "double", "0", "--yes"]);
     wait_for("the group to start again", || {
@@ -165,6 +170,7 @@ fn frozen_member_rejoins_its_group() {
         fs::write(&input, numbers).unwrap();
         cluster.run_ok(&["append", "--producer", "numbers", "--continue", input.to_str().unwrap()]);
     };
+
     let doubled = |expected: &[&str]| {
         wait_for("the results", || (record_values(&cluster, &DOUBLED).len() >= expected.len()).then_some(()));
         assert_eq!(record_values(&cluster, &DOUBLED), expected);
@@ -173,6 +179,7 @@ fn frozen_member_rejoins_its_group() {
     let mut frozen = start_member(&cluster, &DOUBLE_RUN);
     doubled(&["2"]);
     kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();
+
     let mut other = start_member(&cluster, &DOUBLE_RUN);
     append("2\n");
     doubled(&["2", "4"]);
@@ -189,9 +196,11 @@ fn frozen_member_rejoins_its_group() {
 #[test]
 fn member_exits_on_sigterm_while_the_cluster_is_down() {
     let mut cluster = Cluster::start();
-    let (stderr, input) = (cluster.path("said"), cluster.path("numbers"));
+    let stderr = cluster.path("said");
+    let input = cluster.path("numbers");
     fs::write(&input, "1\n").unwrap();
     cluster.run_ok(&["append", "--producer", "numbers", input.to_str().unwrap()]);
+
     // The member queries the cluster every second. With the longer TTL, it is already waiting for a response when it
     // loses its lock.
     let run = DOUBLE_RUN.map(|arg| if arg == "1s" { "4s" } else { arg });
@@ -212,6 +221,7 @@ fn read_only_command_runs_in_the_requested_delivery_mode() {
     let input = cluster.path("numbers");
     fs::write(&input, "1\n2\n3\n").unwrap();
     cluster.run_ok(&["append", input.to_str().unwrap()]);
+
     let count = |mode: &str, command: &str| {
         let args = ["consumer", "run", "count", "--until-end", "--mode", mode, "--", "sh", "-c", command];
         let output = cluster.run(&args);
@@ -221,6 +231,7 @@ fn read_only_command_runs_in_the_requested_delivery_mode() {
     assert!(code == 1 && stderr.contains('3'), "the command's output is not an acknowledgement: {stderr}");
     let (code, stderr) = count("at-most-once", "wc -l >&2");
     assert!(code == 0 && stderr.contains('3'), "{stderr}");
+
     for (moment, expected) in [("1h", 0), ("2099-01-01T00:00:00Z", 3)] {
         cluster.run_ok(&["consumer", "seek", "count", "--since", moment, "--yes"]);
         assert_eq!(committed_offset(&cluster), expected, "{moment}");
@@ -264,6 +275,7 @@ async fn library_consumer_recovers_its_state_and_dead_letters() {
     let cluster = Cluster::start();
     fs::write(cluster.path("orders"), "a\nb\nc\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
+
     let client = Client::connect(&Config::load(cluster.path("made/context.toml")).unwrap()).await.unwrap();
     let builder = || client.consumer("invoices").producer("orders");
     for expected in [1, 2] {
@@ -271,24 +283,29 @@ async fn library_consumer_recovers_its_state_and_dead_letters() {
         let number =
             orders.state().map_or(Ok(1), |state| String::from_utf8_lossy(state).parse::<u64>()).unwrap();
         assert_eq!(number, expected);
+
         let order = orders.recv().await.unwrap();
         orders.set_state((number + 1).to_string());
         orders
             .commit_with(&order, [Record::new(format!("invoice {number}: {}", order.offset))])
             .await
             .unwrap();
+
         // Uncommitted progress is discarded, including its state.
         orders.recv().await.unwrap();
         orders.set_state("100");
         orders.leave().await.unwrap();
     }
+
     let mut orders = builder().join().await.unwrap();
     let last = orders.recv().await.unwrap();
     assert_eq!(orders.record_failure().await.unwrap(), 1);
+
     orders.dead_letter(last.offset, "no price").await.unwrap();
     assert!(orders.next_retry().await.unwrap().is_none());
     assert!(client.dead_letters().retry("invoices", last.offset).await.unwrap());
     assert_eq!(orders.next_retry().await.unwrap(), Some(last.clone()));
+
     orders.commit_with(&last, [Record::new("invoice 3")]).await.unwrap();
     assert_eq!(client.dead_letters().list("invoices", Offset(0)).await.unwrap(), []);
     orders.leave().await.unwrap();
@@ -381,12 +398,14 @@ fn results_still_being_read_are_not_deleted_and_harmless_trims_stop_no_group() {
 
 #[test]
 fn invoice_numbers_are_gapless_whichever_process_is_killed() {
-    let (orders, kills) = (env_number_or("SEQUOR_TEST_RECORDS", 2000), env_number_or("SEQUOR_TEST_KILLS", 6));
+    let orders = env_number_or("SEQUOR_TEST_RECORDS", 2000);
+    let kills = env_number_or("SEQUOR_TEST_KILLS", 6);
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/examples/invoices.py");
     let run = ["consumer", "run", "invoices", "--producer", "orders", "--ttl", "3s", "--state", "1", "--"];
     let run = [&run[..], &["python3", program]].concat();
     let cluster = Cluster::start();
     let input = cluster.path("orders");
+
     let mut runner = start_member(&cluster, &run);
     for kill in 0..=kills {
         // Append new orders in each round, so that every kill happens while orders are still unprocessed.
@@ -397,6 +416,7 @@ fn invoice_numbers_are_gapless_whichever_process_is_killed() {
         if kill == kills {
             break;
         }
+
         let has_new_invoice = |runner: &mut Child| {
             if runner.try_wait().unwrap().is_some() {
                 *runner = start_member(&cluster, &run);
@@ -406,16 +426,19 @@ fn invoice_numbers_are_gapless_whichever_process_is_killed() {
             (newest > written as u64).then_some(())
         };
         wait_for("an invoice", || has_new_invoice(&mut runner));
+
         let victim = match kill % 3 {
             0 => handler_pid(&runner),
             1 => child_of(Pid::from_child(&runner)),
             _ => None,
         };
+
         // The victim may have just exited by itself.
         let _gone = kill_process(victim.unwrap_or(Pid::from_child(&runner)), Signal::KILL);
         runner.wait().unwrap();
         runner = start_member(&cluster, &run);
     }
+
     let invoices = wait_for("all invoices", || {
         if runner.try_wait().unwrap().is_some() {
             runner = start_member(&cluster, &run);
@@ -423,6 +446,7 @@ fn invoice_numbers_are_gapless_whichever_process_is_killed() {
         let invoices = record_values(&cluster, &["--producer", "consumer/invoices"]);
         (invoices.len() as u64 >= orders).then_some(invoices)
     });
+
     runner.kill().unwrap();
     runner.wait().unwrap();
     let expected = (0..orders).map(|order| format!("{{\"invoice\": {}, \"order\": \"{order}\"}}", order + 1));
@@ -434,6 +458,7 @@ fn groups_that_consume_each_others_results_terminate() {
     let cluster = Cluster::start();
     fs::write(cluster.path("hello"), "hello\n").unwrap();
     cluster.run_ok(&["append", cluster.path("hello").to_str().unwrap()]);
+
     let mut all = Vec::new();
     loop {
         for group in ["a", "b", "c"] {
@@ -445,12 +470,14 @@ fn groups_that_consume_each_others_results_terminate() {
             break;
         }
     }
+
     // Each group has processed each result of the other groups exactly once.
     let mut all: Vec<_> = all.iter().map(|value| value.replace(['>'], "")).collect();
     all.sort();
     let chains =
         ["", "a", "ab", "abc", "ac", "acb", "b", "ba", "bac", "bc", "bca", "c", "ca", "cab", "cb", "cba"];
     assert_eq!(all, chains.map(|chain| format!("hello{chain}")));
+
     // No group has any lag, although all groups have appended results since.
     for group in run_json(&cluster, &["consumer", "list"]) {
         assert_eq!(group["lag"], 0, "{group}");
@@ -534,6 +561,7 @@ fn failing_member_reports_the_cause_and_how_to_continue() {
     let cluster = Cluster::start();
     fs::write(cluster.path("orders"), "0\n1\n2\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
+
     let python = |program: &str| format!("import sys, json, os, time\nfor line in sys.stdin:\n  {program}");
     let large =
         "print(json.dumps({'ack': json.loads(line)['offset'], 'results': ['x' * 600000] * 2}), flush=True)";
@@ -666,6 +694,7 @@ async fn only_a_group_that_missed_records_stops_and_it_resumes_without_duplicate
             code == 1 && stderr.contains(&format!("`sequor consumer seek {group} --skip-trimmed`")),
             "{stderr}"
         );
+
         let skipped =
             String::from_utf8(cluster.run(&["consumer", "seek", group, "--skip-trimmed"]).stderr).unwrap();
         assert!(skipped.contains("skips 1 record that"), "{skipped}");
@@ -708,9 +737,11 @@ fn check_reports_a_stalled_group_and_lag_counts_only_its_records() {
 #[test]
 fn largest_record_can_be_dead_lettered_and_survives_a_trim() {
     let cluster = Cluster::start();
-    let (input, value) = (cluster.path("large"), format!("bad{}", "x".repeat(982_909)));
+    let input = cluster.path("large");
+    let value = format!("bad{}", "x".repeat(982_909));
     fs::write(&input, format!("{value}\n")).unwrap();
     cluster.run_ok(&["append", "--producer", "large", input.to_str().unwrap()]);
+
     let run = |program: &str| {
         let flags =
             ["--producer", "large", "--until-end", "--max-attempts", "1", "--", "python3", "-c", program];
@@ -718,6 +749,7 @@ fn largest_record_can_be_dead_lettered_and_survives_a_trim() {
     };
     let stderr = String::from_utf8(run("import sys; sys.exit(bool(sys.stdin.readline()))").stderr).unwrap();
     assert!(stderr.contains("dead-lettered 1 record") && !stderr.contains("--max-attempts"), "{stderr}");
+
     cluster.run_ok(&["trim", "--no-wait", "--before", "1"]);
     assert!(run_json(&cluster, &["consumer", "dead-letters", "g"])[0]["record"]["value"] == value);
     cluster.run_ok(&["consumer", "dead-letters", "g", "--retry"]);
@@ -738,6 +770,7 @@ async fn filtered_tail_overtaken_by_a_trim_fails_only_if_it_missed_a_record() {
     let has =
         |lines: &str| wait_for(lines, || (fs::read_to_string(&printed).unwrap() == lines).then_some(()));
     has("1\n");
+
     for is_missed in [false, true] {
         // The tail is stopped while the log advances, and its connections are broken by a restart of the brokers.
         kill_process(Pid::from_child(&tail), Signal::STOP).unwrap();
@@ -749,6 +782,7 @@ async fn filtered_tail_overtaken_by_a_trim_fails_only_if_it_missed_a_record() {
         kill_process(Pid::from_child(&tail), Signal::CONT).unwrap();
         has("1\n2\n");
     }
+
     let ended = tail.wait_with_output().unwrap();
     let stderr = String::from_utf8(ended.stderr).unwrap();
     assert!(
@@ -797,7 +831,8 @@ fn members_share_partitions_and_rebalance() {
     };
     let mut first = run("4", &slow);
     shares(&[4]);
-    let (second, third) = (run("4", &slow), run("4", &slow));
+    let second = run("4", &slow);
+    let third = run("4", &slow);
     shares(&[1, 1, 2]);
     first.kill().unwrap();
     first.wait().unwrap();
@@ -857,6 +892,7 @@ async fn results_of_a_transaction_are_committed_together_or_not_at_all() {
     let run = || run_handler(&cluster, "g", &["--whole-transactions", "--prefetch", "1"]).0;
     let results = || record_values(&cluster, &["--producer", "consumer/g"]);
     assert_eq!((run(), results()), (1, vec!["a>g".to_owned(), "b>g".to_owned()]));
+
     fs::write(cluster.path("fixed"), "").unwrap();
     assert_eq!(run(), 0);
     assert_eq!(results(), ["a>g", "b>g", "debit>g", "bad credit>g"]);

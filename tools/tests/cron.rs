@@ -30,7 +30,8 @@ fn now_ms() -> i64 {
 fn each_scheduled_run_executes_at_most_once_despite_killed_workers() {
     let mut cluster = Cluster::start();
     cluster.wait_for_leader();
-    let (ran, count) = (cluster.path("ran"), env_number_or("SEQUOR_TEST_RUNS", 30));
+    let ran = cluster.path("ran");
+    let count = env_number_or("SEQUOR_TEST_RUNS", 30);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     let schedules = ScheduleClient::new(&runtime.block_on(Client::connect(&config)).unwrap());
@@ -64,6 +65,7 @@ fn each_scheduled_run_executes_at_most_once_despite_killed_workers() {
             }
             killed += 1;
         }
+
         (done >= count && runtime.block_on(schedules.pending_runs(None)).unwrap().items.is_empty())
             .then_some(())
     });
@@ -102,15 +104,18 @@ fn a_schedule_is_added_listed_paused_and_removed() {
         "--daily",
     ];
     assert!(text(&add).starts_with("report next runs at 20"));
+
     let again = cluster.run(&add);
     assert_eq!(again.status.code(), Some(3), "{again:?}");
     let list = text(&["cron", "list"]);
     assert!(list.contains("Europe/Berlin") && list.contains("/bin/report --daily"), "{list}");
+
     text(&["cron", "pause", "report"]);
     assert!(text(&["cron", "list"]).contains("paused"));
     text(&["cron", "resume", "report"]);
     text(&["cron", "remove", "report"]);
     assert_eq!(cluster.run(&["cron", "history", "report"]).status.code(), Some(3));
+
     for wrong in ["0 0 30 2 *", "@reboot", "61 * * * *", "0 0 * *"] {
         let rejected = cluster.run(&["cron", "add", "wrong", wrong, "--", "true"]);
         assert_eq!(rejected.status.code(), Some(2), "{wrong}: {rejected:?}");
@@ -298,6 +303,7 @@ fn missing_worker_or_flags_produce_helpful_messages() {
         added.status.success() && stderr.contains("no worker is running") && stderr.contains("--allow-any"),
         "{stderr}"
     );
+
     let run = cluster.run(&["cron", "run"]);
     let stderr = String::from_utf8_lossy(&run.stderr);
     assert_eq!(run.status.code(), Some(2), "{stderr}");

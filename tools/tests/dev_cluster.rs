@@ -74,6 +74,7 @@ fn run_in(working_dir: &Path, args: &[&str], input: &str) -> Output {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
+
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
@@ -102,7 +103,8 @@ fn count_files(dir: &Path) -> usize {
 #[test]
 fn detached_cluster_runs_in_the_background_until_it_is_stopped() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (working_dir, listen) = (temp_dir.path(), free_ports().to_string());
+    let working_dir = temp_dir.path();
+    let listen = free_ports().to_string();
     let dev = |args: &[&str]| {
         // `output()` returns although the cluster keeps running, because no background process inherits the stdout and
         // stderr pipes.
@@ -112,6 +114,7 @@ fn detached_cluster_runs_in_the_background_until_it_is_stopped() {
     };
     let (code, text) = dev(&["--stop"]);
     assert!(code == 3 && text.contains("there is no cluster in ./sequor-dev"), "{text}");
+
     let (code, stderr) = dev(&["--detach", "--listen", &listen]);
     assert!(code == 0 && stderr.starts_with("3 brokers in ./sequor-dev; broker "), "{code} {stderr}");
     assert!(append(working_dir, "a\n").contains("appended 1 in"));
@@ -140,7 +143,8 @@ fn missing_gateway_is_reported_with_its_install_command() {
 #[test]
 fn appended_records_survive_a_restart() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (working_dir, listen) = (temp_dir.path(), free_ports());
+    let working_dir = temp_dir.path();
+    let listen = free_ports();
     let first = Dev::start(working_dir, &["--listen", &listen.to_string()]);
     assert_eq!(first.ready_json["brokers"].as_array().unwrap().len(), 3);
     assert_eq!((first.address(0), first.address(2).port()), (listen, listen.port() + 2));
@@ -188,8 +192,8 @@ fn copied_project_directory_never_writes_to_the_cluster_of_the_other_copy() {
     append(&other, "a\nb\n");
 
     // Now the original directory must not reach the running cluster.
-    let (message, dir) =
-        (assert_rejected_as_copy(&project), project.join("sequor-dev").canonicalize().unwrap());
+    let message = assert_rejected_as_copy(&project);
+    let dir = project.join("sequor-dev").canonicalize().unwrap();
     assert!(message.contains(&format!("delete {}, which loses the data", dir.display())), "{message}");
     assert!(message.contains("`sequor dev --listen "), "{message}");
     fs::remove_dir_all(dir).unwrap();
@@ -209,6 +213,7 @@ fn moved_or_symlinked_project_directory_keeps_its_cluster() {
     append(&moved, "a\n");
     std::os::unix::fs::symlink(moved.join("sequor-dev"), linked.join("sequor-dev")).unwrap();
     assert_eq!(tail(&linked), "a\n");
+
     // A copy at the original path is still a copy.
     copy(&moved, &project);
     assert_rejected_as_copy(&project);
@@ -217,7 +222,8 @@ fn moved_or_symlinked_project_directory_keeps_its_cluster() {
 #[test]
 fn acknowledged_records_survive_sigkill() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (working_dir, listen) = (temp_dir.path(), free_ports().to_string());
+    let working_dir = temp_dir.path();
+    let listen = free_ports().to_string();
     let first = Dev::start(working_dir, &["--brokers", "1", "--listen", &listen]);
     append(working_dir, "a\n");
     assert_eq!(first.stop(Signal::KILL), None);
@@ -229,7 +235,8 @@ fn acknowledged_records_survive_sigkill() {
 #[test]
 fn following_tail_reports_when_the_cluster_is_lost_and_back() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (working_dir, listen) = (temp_dir.path(), free_ports().to_string());
+    let working_dir = temp_dir.path();
+    let listen = free_ports().to_string();
     let first = Dev::start(working_dir, &["--brokers", "1", "--listen", &listen]);
     append(working_dir, "a\n");
     let mut command = sequor();
@@ -254,12 +261,14 @@ fn following_tail_reports_when_the_cluster_is_lost_and_back() {
 #[test]
 fn prints_one_status_line_without_a_terminal() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (working_dir, listen) = (temp_dir.path(), free_ports().to_string());
+    let working_dir = temp_dir.path();
+    let listen = free_ports().to_string();
     // Log only errors, because a warning about a slow disk would be legitimate.
     let mut command = dev_command(working_dir, &["--brokers", "1", "--listen", &listen, "--log", "error"]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stderr = BufReader::new(child.stderr.take().unwrap()).lines();
     assert_eq!(stderr.next().unwrap().unwrap(), "1 broker in ./sequor-dev; broker 1 is the leader");
+
     append(working_dir, "a\n");
     send_signal(&child, Signal::TERM);
     let output = child.wait_with_output().unwrap();
@@ -269,7 +278,8 @@ fn prints_one_status_line_without_a_terminal() {
 #[test]
 fn running_or_mismatched_cluster_exits_with_code_3() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (working_dir, listen) = (temp_dir.path(), free_ports().to_string());
+    let working_dir = temp_dir.path();
+    let listen = free_ports().to_string();
     let running = Dev::start(working_dir, &["--brokers", "1", "--listen", &listen]);
     let (code, stderr) = run_failing_dev(working_dir, &[]);
     assert_eq!(code, 3, "{stderr}");
@@ -294,7 +304,8 @@ fn running_or_mismatched_cluster_exits_with_code_3() {
 #[test]
 fn port_in_use_is_named_and_no_files_are_created() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (working_dir, listen) = (temp_dir.path(), free_ports());
+    let working_dir = temp_dir.path();
+    let listen = free_ports();
     let second = SocketAddr::new(listen.ip(), listen.port() + 1);
     let taken = UdpSocket::bind(second).unwrap();
     let (code, stderr) = run_failing_dev(working_dir, &["--listen", &listen.to_string()]);
@@ -327,6 +338,7 @@ fn invalid_flags_exit_with_code_2_and_create_nothing() {
         &["--listen", "0.0.0.0:7400"],
         &["--brokers", "3", "--listen", "127.0.0.1:65535"],
     ];
+
     for args in cases {
         let (code, stderr) = run_failing_dev(temp_dir.path(), args);
         assert_eq!(code, 2, "{args:?}: {stderr}");
@@ -348,6 +360,7 @@ fn too_small_disk_fails_immediately_and_creates_nothing() {
     if output.status.code() == Some(77) || stderr.starts_with("unshare: ") {
         return eprintln!("skipped: mounting a small disk is not permitted here: {stderr}");
     }
+
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("72 MiB are needed in small, but only 50 are free"), "{stderr}");
     assert!(output.stdout.is_empty(), "no ready line is printed");

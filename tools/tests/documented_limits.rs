@@ -41,6 +41,7 @@ fn documented_limits() -> Vec<Limit> {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
         let ["", _, value, above, configurable, link, ""] = cells[..] else { panic!("not a row: {row}") };
         assert!(!above.is_empty() && !configurable.is_empty(), "{row}");
+
         let (number, unit) = value.split_once(' ').unwrap_or((value, "B"));
         let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit).unwrap_or_else(|| panic!("{row}"));
         let (constant, target) =
@@ -77,6 +78,7 @@ fn evaluate(source: &str, expression: &str) -> u64 {
         let Some((at, _)) = expression.rmatch_indices(operator).find(|(at, _)| is_outside(*at)) else {
             continue;
         };
+
         let left = evaluate(source, &expression[..at]);
         let right = || evaluate(source, &expression[at + operator.len()..]);
         return match operator.trim() {
@@ -88,6 +90,7 @@ fn evaluate(source: &str, expression: &str) -> u64 {
             _ => left,
         };
     }
+
     match expression.strip_suffix(')').and_then(|call| call.split_once('(')) {
         Some(("" | "Duration::from_millis", inner)) => evaluate(source, inner),
         Some(("Duration::from_secs", inner)) => 1000 * evaluate(source, inner),
@@ -107,7 +110,8 @@ fn each_value_in_the_table_matches_its_constant() {
 
 #[test]
 fn each_limit_of_the_protocol_is_in_the_table() {
-    let (table, source) = (documented_limits(), protocol_limits());
+    let table = documented_limits();
+    let source = protocol_limits();
     let names = source.lines().filter_map(|line| line.strip_prefix("pub const ")?.split(':').next());
     let (listed, missing): (Vec<_>, Vec<_>) =
         names.partition(|name| table.iter().any(|row| row.constant_name == *name));

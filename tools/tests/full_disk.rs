@@ -58,6 +58,7 @@ fn trim_frees_a_full_disk(key_transactions: u32) {
         assert!(std::env::var_os("SEQUOR_TEST_ALL").is_none(), "mounting a small disk is not permitted");
         return eprintln!("skipped: mounting a small disk is not permitted here");
     }
+
     let mut shell = in_mount_namespace("sh");
     shell.env("KEY_TRANSACTIONS", key_transactions.to_string());
     run_script(

@@ -68,8 +68,10 @@ fn help_of_every_command_matches_its_golden_file() {
     for name in ["verify", "dump"] {
         assert!(all.iter().any(|(command, _)| *command == ["wal", name]), "wal {name} is not listed");
     }
+
     // The options that all commands share are kept in one page.
-    let (status, last) = (run_for_output(&["status", "--help"]), "[env: SEQUOR_LOG_FORMAT=]\n");
+    let status = run_for_output(&["status", "--help"]);
+    let last = "[env: SEQUOR_LOG_FORMAT=]\n";
     let shared = &status[status.find("Global options:").unwrap()..status.find(last).unwrap() + last.len()];
     for (command, help) in &all {
         let name = if command.is_empty() { "sequor".to_owned() } else { command.join("-") };
@@ -80,6 +82,7 @@ fn help_of_every_command_matches_its_golden_file() {
         let path = out_dir.join(format!("help-{name}.txt"));
         golden.eq(help, Data::read_from(&path, None).raw());
     }
+
     let found = fs::read_dir(out_dir).unwrap().count();
     assert_eq!(found, all.len(), "a golden file is left over from a command that is gone");
 }
@@ -136,6 +139,7 @@ fn bash_completion_works() {
     let dir = tempfile::tempdir().unwrap();
     let script = dir.path().join("sequor.bash");
     fs::write(&script, run_for_output(&["completions", "bash"])).unwrap();
+
     let completed = |words: &str| {
         let words = format!(
             "source '{}'; COMP_WORDS=({words} ''); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); _sequor sequor '' ''; \

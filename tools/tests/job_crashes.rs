@@ -47,17 +47,22 @@ fn payment_is_made_once_whichever_process_is_killed() {
     let databases = Databases::start();
     let mut cluster = Cluster::start();
     cluster.wait_for_leader();
-    let (dir, rounds) = (cluster.path("job"), env_number_or("SEQUOR_TEST_ROUNDS", 3));
+    let dir = cluster.path("job");
+    let rounds = env_number_or("SEQUOR_TEST_ROUNDS", 3);
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("job.toml"), JOB).unwrap();
+
     let mut rng = Lcg(env_number_or("SEQUOR_TEST_SEED", 1));
-    let (mut runners_killed, mut brokers_killed, mut interrupted) = (0, 0, 0);
+    let mut runners_killed = 0;
+    let mut brokers_killed = 0;
+    let mut interrupted = 0;
     for name in databases.names() {
         databases.try_run(&name, "CREATE TABLE payments (round integer);").unwrap();
         let database = databases.path().join(&name);
         for file in ["exported", "told"] {
             fs::write(dir.join(file), "").unwrap();
         }
+
         for round in 0..rounds {
             // Write the row slowly, so that the runner can be killed before, during and after the transaction.
             let slow = if name == "sqlite" { "SELECT count(*) FROM n;" } else { "SELECT pg_sleep(0.05);" };
@@ -65,12 +70,14 @@ fn payment_is_made_once_whichever_process_is_killed() {
             let slow = if name == "sqlite" { format!("{count}{slow}") } else { slow.to_owned() };
             let pay = format!("BEGIN; INSERT INTO payments VALUES ({round}); {slow} COMMIT;");
             fs::write(dir.join(format!("pay-{round}")), pay).unwrap();
+
             let start = |cluster: &Cluster| -> Child {
                 let id = format!("{name}-{round}");
                 let mut run = cluster.command(&["run", "job.toml", "--ttl", "1s", "--id", &id]);
                 run.env("ROUND", round.to_string()).env("DATABASE", &database).current_dir(&dir);
                 run.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
             };
+
             let mut runners = [start(&cluster), start(&cluster)];
             for _ in 0..=rng.next_below(3) {
                 sleep(Duration::from_millis(rng.next_below(250)));
@@ -80,12 +87,14 @@ fn payment_is_made_once_whichever_process_is_killed() {
                 runners[at] = start(&cluster);
                 runners_killed += 1;
             }
+
             if rng.next_below(4) == 0 {
                 let leader = cluster.wait_for_leader();
                 cluster.kill(leader);
                 cluster.launch(leader);
                 brokers_killed += 1;
             }
+
             wait_for("both runners to succeed", || {
                 for runner in &mut runners {
                     // A runner that has lost its lock exits with an error, and is restarted.
@@ -97,6 +106,7 @@ fn payment_is_made_once_whichever_process_is_killed() {
                     |runner: &mut Child| runner.try_wait().unwrap().is_some_and(|status| status.success());
                 runners.iter_mut().all(done).then_some(())
             });
+
             let explanation =
                 String::from_utf8(cluster.run_ok(&["run", "why", "close", &format!("{name}-{round}")]))
                     .unwrap();
@@ -104,6 +114,7 @@ fn payment_is_made_once_whichever_process_is_killed() {
                 explanation.contains("was interrupted") || explanation.matches("started by").count() > 3,
             );
         }
+
         let paid = databases.try_run(&name, "SELECT count(*), count(DISTINCT round) FROM payments;").unwrap();
         assert_eq!(paid.trim(), format!("{rounds}|{rounds}"), "{name}: each round has paid once");
         for file in ["exported", "told"] {
@@ -113,6 +124,7 @@ fn payment_is_made_once_whichever_process_is_killed() {
             assert!(missing.is_empty(), "{name}: {file} lacks {missing:?}");
         }
     }
+
     println!(
         "{rounds} rounds in {}: {runners_killed} runners and {brokers_killed} leaders killed, {interrupted} runs \
          interrupted",

@@ -66,6 +66,7 @@ fn prefix_selects_keys_as_in_etcdctl() {
     assert_eq!(run_ok(&cluster, &["get", "--prefix", "a/"]), "a/1\nx\na/2\ny\n");
     assert_eq!(run_ok(&cluster, &["get", "", "--prefix", "--keys-only"]), "a/1\na/2\nb\n");
     assert_eq!(run_ok(&cluster, &["get", "a/", "--prefix", "-o", "json"]).lines().count(), 2);
+
     for invalid in [
         &["get"][..],
         &["del"],
@@ -76,6 +77,7 @@ fn prefix_selects_keys_as_in_etcdctl() {
     ] {
         assert_eq!(run_kv(&cluster, invalid).0, 2, "{invalid:?}");
     }
+
     run_ok(&cluster, &["del", "a/", "--prefix"]);
     assert_eq!(run_ok(&cluster, &["get", "--prefix", "a/"]), "");
     assert_eq!(run_ok(&cluster, &["get", "b"]), "z\n");
@@ -138,7 +140,8 @@ fn empty_key_is_rejected_and_a_watch_reports_waiting_for_a_future_revision() {
     let mut watch = cluster.command(&["kv", "watch", "a/", "--from", "999999"]);
     let mut watch = watch.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stderr_lines = BufReader::new(watch.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let (future, slash) = (stderr_lines.next().unwrap(), stderr_lines.next().unwrap());
+    let future = stderr_lines.next().unwrap();
+    let slash = stderr_lines.next().unwrap();
     assert!(future.starts_with("waiting for revision 999999: the current revision is "), "{future}");
     assert!(slash.contains("`--prefix a/`"), "{slash}");
     watch.kill().unwrap();
@@ -171,6 +174,7 @@ fn watch_prints_each_change_despite_a_leader_kill() {
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert_eq!(lines.next().unwrap(), "2 put a/1 one");
+
     cluster.kill(cluster.wait_for_leader());
     run_ok(&cluster, &["put", "b", "not watched"]);
     run_ok(&cluster, &["put", "a/2", "two"]);

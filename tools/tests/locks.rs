@@ -180,6 +180,7 @@ pub(crate) fn find_processes(words: &[&str]) -> Vec<Pid> {
 #[test]
 fn command_that_exits_after_its_lock_was_lost_is_not_a_success() {
     const COMMAND: &str = "echo ready; read line; exit 0";
+
     let cluster = Cluster::start();
     // Repeat, because the order in which a resumed process sees its pending events is random.
     for _ in 0..4 {
@@ -206,6 +207,7 @@ fn lock_is_released_when_the_last_process_of_its_command_has_exited() {
             ["lock", "l"].into_iter().chain(option).chain(["--", "sh", "-c", script]).collect();
         let (mut holder, mut child_output) = start(cluster.command(&args).stderr(Stdio::piped()));
         assert_eq!(read_line(&mut child_output), "started");
+
         if is_free {
             assert_eq!(holder.wait().unwrap().code(), Some(7));
         } else {
@@ -215,6 +217,7 @@ fn lock_is_released_when_the_last_process_of_its_command_has_exited() {
                 "{message}"
             );
         }
+
         assert_eq!(run(&cluster, &["lock", "l", "--no-wait", "--", "true"]).0, if is_free { 0 } else { 3 });
         drop(holder.stdin.take());
         assert_eq!(holder.wait().unwrap().code(), Some(7));
@@ -232,6 +235,7 @@ fn all_descendants_of_a_command_exit_before_the_next_holder_gets_the_lock() {
         let mut holder =
             cluster.command(&["lock", "l", "--ttl", "5s", "--", "sh", "-c", &script]).spawn().unwrap();
         wait_for("all to run", || (find_processes(&[&long]).len() == 3).then_some(()));
+
         let own = holder.id().to_string();
         let code = match killed {
             "sequor lock" => {
@@ -256,6 +260,7 @@ fn all_descendants_of_a_command_exit_before_the_next_holder_gets_the_lock() {
             }
         };
         assert_eq!(run(&cluster, &["lock", "l", "--", "true"]).0, 0);
+
         if killed != "its lease" {
             assert_eq!(find_processes(&[&long]), [], "{killed}");
         }
@@ -269,13 +274,16 @@ fn waiter_keeps_waiting_through_an_outage() {
     let mut cluster = Cluster::start();
     let (mut holder, mut child_output) = start(&mut cluster.command(&["lock", "l"]));
     assert!(read_line(&mut child_output).starts_with("acquired with fencing token "));
+
     let mut waiting = cluster.command(&["--request-timeout", "1s", "lock", "l", "--ttl", "3s", "--", "true"]);
     let mut waiting = waiting.stderr(Stdio::piped()).spawn().unwrap();
     let mut message = BufReader::new(waiting.stderr.take().unwrap());
     assert!(read_line(&mut message).starts_with("waiting for l: "));
+
     cluster.kill_all();
     // The message is printed after ten seconds, which exceeds both the waiter's TTL and its request timeout.
     assert!(read_line(&mut message).starts_with("lost the cluster"));
+
     (0..3).for_each(|broker| cluster.launch(broker));
     holder.kill().unwrap();
     holder.wait().unwrap();
@@ -317,6 +325,7 @@ fn observer_sees_the_elected_leader() {
     let (mut leader, mut child_output) = start(&mut cluster.command(&["elect", "e", "me"]));
     assert!(read_line(&mut child_output).starts_with("acquired with fencing token "));
     assert_eq!(read_line(&mut seen), "me");
+
     send_signal(&leader, Signal::TERM);
     assert_eq!(leader.wait().unwrap().code(), Some(143));
     assert_eq!(read_line(&mut seen), "no leader");
@@ -334,9 +343,11 @@ fn keys_are_deleted_with_their_lease() {
         serde_json::from_str(&run_ok(&cluster, &["lease", "ttl", &lease, "-o", "json"])).unwrap();
     assert_eq!((&json["ttl_ms"], &json["keys"][0]), (&60_000.into(), &"a".into()));
     assert!(run_ok(&cluster, &["lease", "list"]).contains(&lease));
+
     run_ok(&cluster, &["lease", "keepalive", &lease, "--once"]);
     run_ok(&cluster, &["lease", "revoke", &lease]);
     assert_eq!(run(&cluster, &["kv", "get", "a"]).0, 3);
+
     wait_for("the other key to expire", || (run(&cluster, &["kv", "get", "b"]).0 == 3).then_some(()));
     for unknown in [
         &["lease", "ttl", &lease][..],
@@ -349,11 +360,13 @@ fn keys_are_deleted_with_their_lease() {
             "{unknown:?}: {code} {child_output}"
         );
     }
+
     assert_ne!(run(&cluster, &["lease", "grant", "0s"]).0, 0);
     assert_ne!(run(&cluster, &["lease", "grant", "11years"]).0, 0);
     for value in ["1", "2", "3"] {
         run_ok(&cluster, &["kv", "put", "link", value, "--ttl", "30days"]);
     }
+
     let leases = run_ok(&cluster, &["lease", "list", "-o", "json"]);
     let long = format!("\"ttl_ms\":{}", 30 * 86_400_000_u64);
     assert_eq!(leases.matches(&long).count(), 1, "rewriting a key uses no additional lease: {leases}");
@@ -371,15 +384,17 @@ fn keepalive_renews_through_an_outage_until_the_lease_is_revoked() {
     };
     let before = left(&cluster);
     let mut keepalive = cluster.command(&["--request-timeout", "5s", "lease", "keepalive", &lease]);
-    let (mut keepalive, mut child_output) =
-        (keepalive.stderr(Stdio::piped()).spawn().unwrap(), String::new());
+    let mut keepalive = keepalive.stderr(Stdio::piped()).spawn().unwrap();
+    let mut child_output = String::new();
     wait_for("the lease to be renewed", || (left(&cluster) > before).then_some(()));
+
     // The command renews every third of the TTL, and gets no response within its timeout.
     cluster.kill_all();
     let mut message = BufReader::new(keepalive.stderr.take().unwrap());
     while !child_output.contains("lost the cluster") {
         assert!(message.read_line(&mut child_output).unwrap() > 0, "keepalive has exited: {child_output}");
     }
+
     (0..3).for_each(|broker| cluster.launch(broker));
     while !child_output.contains("the cluster is reachable again") {
         assert!(message.read_line(&mut child_output).unwrap() > 0, "keepalive has exited: {child_output}");
@@ -401,6 +416,7 @@ fn invalid_lock_options_and_reserved_names_are_usage_errors() {
     assert_eq!(run(&cluster, &["lock", "l", "--slots", "0", "--", "true"]).0, 2);
     assert_eq!(run(&cluster, &["lock", "l", "--slots", "2", "--fence", "a/", "--", "true"]).0, 2);
     assert_eq!(run(&cluster, &["lock", "l", "--fence", "keys:", "--", "true"]).0, 0, "`keys:` is explicit");
+
     // Internal lock names are reserved: a user who held such a lock would block the schedules, a job or another
     // feature.
     for own in ["@job/close-month/2026-12", "@group/bills"] {
@@ -457,13 +473,15 @@ fn ids_are_allocated_reserved_and_confirmed() {
 fn unused_leases_are_identified_and_revoked_in_bulk() {
     let cluster = Cluster::start();
     let lease = || run_ok(&cluster, &["lease", "grant", "1h"]);
-    let (used, unused) = (lease(), [lease(), lease()]);
+    let used = lease();
+    let unused = [lease(), lease()];
     run_ok(&cluster, &["kv", "put", "alive", "yes", "--lease", &used]);
     let listed = || -> Vec<String> {
         let text = run_ok(&cluster, &["lease", "list", "-o", "json"]);
         text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["lease"].to_string()).collect()
     };
     assert_eq!(listed(), [&[used.clone()][..], &unused[..]].concat());
+
     let all = run_ok(&cluster, &["lock", "l", "--", SEQUOR, "lease", "list", "--all", "-o", "json"]);
     assert!(all.lines().count() > 3, "a lock has a lease, too");
     let (code, _, stderr) = run(&cluster, &["lease", "revoke", "--unused"]);

@@ -115,6 +115,7 @@ fn invalid_membership_change_is_rejected_with_the_reason() {
         assert_eq!(output.status.code(), Some(code), "{args:?}: {output:?}");
         assert!(stderr_of(&output).contains(reason), "{args:?}: {}", stderr_of(&output));
     }
+
     let output = sequor().args(["member", "replace"]).arg(cluster.path("made")).arg("7").output().unwrap();
     assert!(stderr_of(&output).contains("the cluster has no broker 7"), "{output:?}");
 }

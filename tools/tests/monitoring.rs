@@ -94,6 +94,7 @@ fn promtool(args: &[&str], input: &str) {
         let _ = writeln!(io::stderr(), "promtool is not installed: `promtool {}` is not run", args.join(" "));
         return;
     };
+
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success(), "{args:?}: {output:?}");
@@ -141,6 +142,7 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
         let pages = pages();
         let added = appended(&pages) - before;
         assert!(added <= 3.0, "{added} records");
+
         let is_leader_page = |page: &String| {
             metric_value(page, "sequor_is_leader") == 1.0
                 && metric_value(page, "sequor_ready") == 1.0
@@ -211,7 +213,8 @@ fn check_names_the_missing_brokers_and_gives_advice() {
         is_healthy.then_some(leader)
     });
     let address = monitoring_address(&cluster, leader);
-    let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
+    let one = (leader + 1) % 3;
+    let two = (leader + 2) % 3;
     cluster.kill(one);
     let warned = cluster.run(&["check"]);
     assert_eq!(exit_code_of(&warned), 1, "{warned:?}");
@@ -292,6 +295,7 @@ fn broker_in_vote_recovery_reports_which_peer_it_waits_for() {
     cluster.kill(0);
     cluster.kill(1);
     fs::remove_file(cluster.path("made/broker-1/vote")).unwrap();
+
     // Delete the broker's log output, so that only the new address is found in it.
     fs::remove_file(cluster.path("made/broker-1.log")).unwrap();
     cluster.launch(0);
@@ -301,6 +305,7 @@ fn broker_in_vote_recovery_reports_which_peer_it_waits_for() {
         (get(address, "/readyz") == ("503 Service Unavailable".to_owned(), waits.to_owned())).then_some(())
     });
     assert_eq!(get(address, "/livez").0, "200 OK", "a restart would not help");
+
     cluster.launch(1);
     cluster.wait_until_converged();
     wait_for("the broker to be ready", || (get(address, "/readyz").0 == "200 OK").then_some(()));
@@ -315,6 +320,7 @@ fn rejected_clients_show_in_check_metrics_and_the_log() {
         fs::write(&path, format!("connections_max = 1\nhttp = '127.0.0.1:0'\n{generated}")).unwrap();
         cluster.launch(broker);
     }
+
     cluster.wait_for_leader();
     cluster.run_ok(&["certs", "add-client", cluster.path("made").to_str().unwrap(), "shop"]);
     let mut holder = cluster.command(&["tail", "-f"]).spawn().unwrap();
@@ -322,6 +328,7 @@ fn rejected_clients_show_in_check_metrics_and_the_log() {
     wait_for("all connection slots to be in use", || {
         Some(check()).filter(|text| text.starts_with("CRITICAL") && text.contains("; the limit is 1"))
     });
+
     // Start a client that keeps retrying.
     let mut shop = sequor();
     shop.arg("--context").arg(cluster.path("made/shop.toml")).args(["kv", "get", "key"]);
@@ -335,6 +342,7 @@ fn rejected_clients_show_in_check_metrics_and_the_log() {
         child.kill().unwrap();
         child.wait().unwrap();
     }
+
     assert!(check().contains("has rejected clients because of its connection limit"), "{}", check());
     let log = fs::read_to_string(cluster.path(&format!("made/broker-{}.log", broker + 1))).unwrap();
     assert_eq!(log.matches("rejected a client").count(), 1, "{log}");
@@ -343,8 +351,10 @@ fn rejected_clients_show_in_check_metrics_and_the_log() {
 #[test]
 fn check_reports_why_peers_reject_a_broker() {
     let mut cluster = Cluster::create("127.0.0.1");
-    let (data, first) = (cluster.path("made/broker-1"), cluster.path("first"));
+    let data = cluster.path("made/broker-1");
+    let first = cluster.path("first");
     assert!(Command::new("cp").arg("-a").args([&data, &first]).status().unwrap().success());
+
     (0..3).for_each(|broker| cluster.launch(broker));
     let log =
         |cluster: &Cluster, id| fs::read_to_string(cluster.path(&format!("made/broker-{id}.log"))).unwrap();
@@ -356,6 +366,7 @@ fn check_reports_why_peers_reject_a_broker() {
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&first, &data).unwrap();
     cluster.launch(0);
+
     let text = wait_for("the true reason", || {
         let text = output_text(&cluster.run(&["check"]));
         text.starts_with("WARNING: broker 1 is rejected by broker 2 and broker 3\n").then_some(text)

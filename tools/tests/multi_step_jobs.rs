@@ -76,7 +76,8 @@ fn job_resumes_where_its_runner_was_killed() {
             && explanation.contains("done, with 3 bytes of its result truncated"),
         "{explanation}"
     );
-    let (message, paid) = (read("told"), read("paid"));
+    let message = read("told");
+    let paid = read("paid");
     for _ in 0..2 {
         let again = run("2026-12").output().unwrap();
         assert!(again.status.success(), "{again:?}");
@@ -86,7 +87,8 @@ fn job_resumes_where_its_runner_was_killed() {
     assert_eq!(cluster.run(&["run", "why", "month", "2027-01"]).status.code(), Some(3));
 
     // The next runner stays alive, but loses its lease.
-    let (hold, paying) = (dir.join("hold"), dir.join("paying"));
+    let hold = dir.join("hold");
+    let paying = dir.join("paying");
     fs::write(&hold, "").unwrap();
     fs::remove_file(&paying).unwrap();
     let third = run("2027-01").spawn().unwrap();
@@ -110,6 +112,7 @@ fn interrupted_step_waits_for_an_operator_to_resolve_it() {
     let script = format!("echo begun >> {0}; [ $(wc -l < {0}) -gt 1 ] || sleep 600", started.display());
     fs::write(&file, format!("name = 'j'\n[[step]]\nname = 's'\ncommand = ['sh', '-c', '{script}']"))
         .unwrap();
+
     let run = |more: &[&str]| {
         let mut run = cluster.command(&["run", file.to_str().unwrap(), "--ttl", "1s"]);
         run.args(more).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -120,12 +123,14 @@ fn interrupted_step_waits_for_an_operator_to_resolve_it() {
     wait_for("the step to run", || has_started().then_some(()));
     first.kill().unwrap();
     first.wait().unwrap();
+
     let second = run(&[]).output().unwrap();
     assert_eq!(second.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&second.stderr).contains("--resolve s=done"), "{second:?}");
     assert_eq!(fs::read_to_string(&started).unwrap().lines().count(), 1, "it was not run again");
     let check = || String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
     assert!(check().contains("the run 1 of j is stalled, s failed: its worker"), "{}", check());
+
     cluster.run_ok(&["run", "cancel", "j", "1"]);
     assert!(!check().contains("stalled"), "{}", check());
     assert!(run(&["--resolve", "s=again"]).output().unwrap().status.success());
@@ -245,6 +250,7 @@ fn renamed_step_is_not_run_again() {
     };
     job.write(&steps("pay"));
     assert_eq!(job.run(&[]).0, Some(1));
+
     job.write(&steps("pay-all"));
     let (code, message) = job.run(&[]);
     assert!(
@@ -252,6 +258,7 @@ fn renamed_step_is_not_run_again() {
         "{message}"
     );
     assert_eq!(job.read("paid"), "paid\n");
+
     let unknown = job.run(&["--resolve", "pay-all=done"]);
     assert!(unknown.1.contains("pay-all was not started"), "{}", unknown.1);
     assert_eq!(job.run(&["--resolve", "pay=again"]).0, Some(1), "the other step still fails");
@@ -266,11 +273,13 @@ fn step_that_fails_after_its_commit_is_not_run_again() {
     let pay = "echo tried >> tried; [ -e well ] && echo paid >> paid; echo broken >&2; exit 2";
     let more = "grace = '0s'\ncheck = ['sh', '-c', 'echo 7; test -e paid']\nretries = 1\nbackoff = '10ms'";
     job.write(&[("pay", pay, more), ("bill", "cat $SEQUOR_RESULT_PAY > billed", "needs = ['pay']")]);
+
     let (code, message) = job.run(&[]);
     assert!(code == Some(3) && message.contains("code 2, last output: broken"), "{message}");
     assert_eq!(job.read("tried"), "tried\ntried\n", "the check reports that the step was not done");
     let list = String::from_utf8(cluster.run_ok(&["run", "history", "j"])).unwrap();
     assert!(list.contains("pay failed: it exited with code 2"), "{list}");
+
     fs::write(cluster.path("well"), "").unwrap();
     assert_eq!(job.run(&[]).0, Some(0));
     assert_eq!((&*job.read("paid"), &*job.read("billed")), ("paid\n", "7\n"));
@@ -311,6 +320,7 @@ fn resolving_a_step_as_done_requires_its_result() {
     assert_eq!(job.run(&[]).0, Some(3), "an operator must resolve the step");
     let (code, message) = job.run(&["--resolve", "list=done"]);
     assert!(code == Some(3) && message.contains("pass `--result FILE`"), "{message}");
+
     fs::write(cluster.path("list"), "customer 7\n").unwrap();
     assert_eq!(job.run(&["--resolve", "list=done", "--result", "list"]).0, Some(0));
     assert_eq!(job.read("billed"), "customer 7\n");
@@ -323,6 +333,7 @@ fn resolve_applies_only_to_the_state_of_the_step_before_the_wait() {
     job.write(&[("pay", "echo paid >> paid; while [ -e hold ]; do sleep 0.05; done", "")]);
     let hold = job.1.with_file_name("hold");
     fs::write(&hold, "").unwrap();
+
     std::thread::scope(|threads| {
         let first = threads.spawn(|| job.run(&["--id", "1"]));
         wait_for("the step to run", || (job.read("paid") == "paid\n").then_some(()));

@@ -102,12 +102,14 @@ fn run_scenarios<F: FrontEnd>(front_end: impl Fn(String) -> F + Sync) {
                 }
                 assert!(call.outcome == Some("done") || call.result.is_empty(), "{at}");
             }
+
             assert_eq!(front_end.runs(), step.runs, "{at}");
             if let Some(state) = &step.state {
                 assert_eq!(front_end.state(), *state, "{at}");
             }
         }
     };
+
     thread::scope(|threads| {
         for (number, scenario) in table.scenario.iter().enumerate() {
             threads.spawn(move || run_scenario(number, scenario));
@@ -140,6 +142,7 @@ impl FrontEnd for Library<'_> {
         once = ms(step.expire_after_ms).fold(once, RunOnceBuilder::expire_after);
         once = if step.retry_on_any { once.retry_on_any() } else { once };
         once = if step.ignore_result { once.ignore_result() } else { once };
+
         let answers = Arc::new(Mutex::new(VecDeque::from(step.check.clone().unwrap_or_default())));
         if step.check.is_some() {
             let answers = Arc::clone(&answers);
@@ -151,7 +154,9 @@ impl FrontEnd for Library<'_> {
                 })
             });
         }
-        let (work, runs) = (step.work().to_owned(), Arc::clone(&self.run_count));
+
+        let work = step.work().to_owned();
+        let runs = Arc::clone(&self.run_count);
         let call = self.runtime.spawn(once.run(move |_| async move {
             let run = runs.fetch_add(1, Ordering::SeqCst) + 1;
             match &*work {
@@ -161,6 +166,7 @@ impl FrontEnd for Library<'_> {
                 work => Err(WorkFailure { is_safe_to_retry: work == "fail-safely" }),
             }
         }));
+
         let (outcome, result) = match self.runtime.block_on(call) {
             Ok(Ok(done)) => (Some("done"), done.result),
             Ok(Err(TaskError::Failed(_))) => (Some("failed"), None),
@@ -175,7 +181,8 @@ impl FrontEnd for Library<'_> {
     }
 
     fn operate(&self, action: &str, supply: Option<&str>) -> bool {
-        let (once, result) = (self.client.once(&self.name), supply.map(|result| result.to_owned().into()));
+        let once = self.client.once(&self.name);
+        let result = supply.map(|result| result.to_owned().into());
         let done = match action {
             "resolve-done" => self.runtime.block_on(once.resolve(TaskResolution::Done(result))),
             "resolve-again" => self.runtime.block_on(once.resolve(TaskResolution::Again)),
@@ -255,6 +262,7 @@ impl FrontEnd for CommandLine<'_> {
         once.args(step.check.iter().flat_map(|_| ["--check", CHECK]));
         once.args(["--", "sh", "-c", WORK, step.arguments()]);
         once.env("WORK", step.work()).current_dir(self.cluster.path(""));
+
         let answers: String = step.check.iter().flatten().map(|answer| format!("{answer}\n")).collect();
         fs::write(self.file("answers"), answers).unwrap();
         let mut call = once.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -262,6 +270,7 @@ impl FrontEnd for CommandLine<'_> {
             wait_for("the work to start", || (self.runs() == step.runs).then_some(()));
             call.kill().unwrap();
         }
+
         let output = call.wait_with_output().unwrap();
         let says = |text| stderr_of(&output).contains(text);
         let outcome = output.status.code().map(|code| match code {

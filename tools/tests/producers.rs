@@ -35,6 +35,7 @@ fn producers_are_listed_and_shown() {
     for (name, input) in [("b", "1\n2\n"), ("a", "1\n"), ("c\u{1b}[31m", "1\n")] {
         assert_eq!(append(&cluster, name, input).0, Some(0));
     }
+
     let listed = run_text(&cluster, &["producer", "list", "-o", "json"]);
     let listed: Vec<Value> = listed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let names: Vec<_> = listed.iter().map(|producer| producer["name"].as_str().unwrap()).collect();
@@ -43,11 +44,13 @@ fn producers_are_listed_and_shown() {
         listed[1],
         json!({"name": "b", "id": 1, "epoch": 1, "next_sequence": 2, "aborted": 0, "retired": false})
     );
+
     let table = run_text(&cluster, &["producer", "list", "--after", "a"]);
     assert_eq!(table.lines().count(), 3, "{table}");
     assert!(!table.contains('\u{1b}'), "a name cannot inject terminal escape sequences: {table}");
     let info = run_json(&cluster, &["producer", "show", "b", "-o", "json"]);
     assert_eq!((&info["next_sequence"], &info["batches"][0]["records"]), (&json!(2), &json!(2)));
+
     cluster.run_ok(&["producer", "annotate", "b", "ask the billing team"]);
     assert_eq!(run_json(&cluster, &["producer", "show", "b", "-o", "json"])["note"], "ask the billing team");
     let (_, stderr) = code_and_stderr(&cluster.run(&["producer", "annotate", "b", &"x".repeat(1025)]));
@@ -80,6 +83,7 @@ fn aborted_sequence_number_is_never_written() {
         json!({"sequence": 2, "outcome": "aborted", "offset": null, "epoch": null})
     );
     assert_eq!(run_text(&cluster, &["producer", "resolve", "p", "1"]), "committed at offset 1 by epoch 1\n");
+
     let (code, stderr) = append(&cluster, "p", "1\n2\n3\n4\n5\n");
     assert_eq!(code, Some(3), "{stderr}");
     assert!(stderr.contains("lines 3 to 4 can never be written"), "{stderr}");
@@ -93,17 +97,20 @@ fn retired_name_is_closed_permanently() {
     let (code, stderr) = code_and_stderr(&cluster.run(&["producer", "retire", "p"]));
     assert_eq!(code, Some(2), "not without --yes: {stderr}");
     assert!(stderr.contains("permanently prevents opening it") && stderr.contains("--yes"), "{stderr}");
+
     let (_, stderr) = code_and_stderr(&cluster.run(&["producer", "retire", "p", "--delete"]));
     assert!(
         stderr.contains("discards its deduplication state") && stderr.contains("every record again"),
         "{stderr}"
     );
+
     let printed = run_text(&cluster, &["producer", "retire", "p", "--yes"]);
     assert_eq!(printed, "p is retired: 2 sequence numbers used, and none will follow\n");
     assert_eq!(run_text(&cluster, &["producer", "retire", "p", "--yes"]), printed, "retiring is idempotent");
     let (code, stderr) = append(&cluster, "p", "1\n2\n3\n");
     assert_eq!(code, Some(3), "{stderr}");
     assert!(stderr.contains("retired"), "{stderr}");
+
     let (code, stderr) = append(&cluster, "p", "");
     assert_eq!(code, Some(3), "{stderr}");
     assert!(stderr.contains("retired"), "the retirement is reported before the input mismatch: {stderr}");

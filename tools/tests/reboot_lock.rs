@@ -26,7 +26,8 @@ fn run(cluster: &Cluster, args: &[&str]) -> (i32, String) {
 /// Returns the hosts that hold a slot, and those that are waiting.
 fn holders_and_waiters(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     let listed = String::from_utf8(cluster.run_ok(&["reboot-lock", "list", "-o", "json"])).unwrap();
-    let (mut down, mut waiting) = (Vec::new(), Vec::new());
+    let mut down = Vec::new();
+    let mut waiting = Vec::new();
     for line in listed.lines() {
         let row: Value = serde_json::from_str(line).unwrap();
         let name = row["machine"].as_str().unwrap().to_owned();
@@ -81,6 +82,7 @@ fn all_hosts_of_a_fleet_must_use_the_same_number_of_slots() {
     };
     assert_eq!((take("a", "2").0, take("b", "2").0), (0, 0));
     assert_eq!(take("c", "2").0, 3);
+
     let (code, stderr) = take("c", "3");
     assert!(code == 2 && stderr.contains("the lock is in use with 2 slots"), "{code} {stderr}");
     assert_eq!(
@@ -102,6 +104,7 @@ fn systemd_units_in_the_documentation_are_valid() {
         fs::write(dir.path().join(name), text).unwrap();
         units.push(dir.path().join(name));
     }
+
     assert_eq!(units.len(), 3);
     match Command::new("systemd-analyze").arg("verify").args(&units).output() {
         Err(absent) => eprintln!("skipped: systemd-analyze: {absent}"),

@@ -23,11 +23,10 @@ fn lines_by_suffix(log: &Path) -> BTreeMap<String, Vec<String>> {
         let Some(rest) = entry.file_name().to_str().unwrap().strip_prefix(name).map(str::to_owned) else {
             continue;
         };
-        let text = match rest.ends_with(".gz") {
-            true => String::from_utf8(
-                Command::new("gzip").args(["-dc"]).arg(entry.path()).output().unwrap().stdout,
-            ),
-            false => String::from_utf8(fs::read(entry.path()).unwrap()),
+        let text = if rest.ends_with(".gz") {
+            String::from_utf8(Command::new("gzip").args(["-dc"]).arg(entry.path()).output().unwrap().stdout)
+        } else {
+            String::from_utf8(fs::read(entry.path()).unwrap())
         };
         found.insert(rest, text.unwrap().lines().map(str::to_owned).collect());
     }
@@ -40,11 +39,14 @@ fn each_log_is_rotated_once_and_keeps_its_lines_despite_kills() {
     cluster.wait_for_leader();
     let logs = cluster.path("logs");
     fs::create_dir(&logs).unwrap();
+
     for round in 0..env_number_or("SEQUOR_TEST_ROUNDS", 6) {
-        let (one, two) = (logs.join(format!("{round}-one.log")), logs.join(format!("{round}-two.log")));
+        let one = logs.join(format!("{round}-one.log"));
+        let two = logs.join(format!("{round}-two.log"));
         let hook_log = logs.join(format!("{round}-told"));
         fs::write(&one, "first\n").unwrap();
         fs::write(&two, "first\n").unwrap();
+
         let rotate = || {
             let name = format!("round-{round}");
             let mut rotate =
@@ -55,20 +57,24 @@ fn each_log_is_rotated_once_and_keeps_its_lines_despite_kills() {
             rotate
         };
         let mut killed = rotate().spawn().unwrap();
+
         // Vary the moment of the kill from before the process connects until after it has finished.
         sleep(Duration::from_millis(round * 37 % 200));
         killed.kill().unwrap();
         killed.wait().unwrap();
         assert!(rotate().status().unwrap().success());
+
         for log in [&one, &two] {
             OpenOptions::new().append(true).open(log).unwrap().write_all(b"second\n").unwrap();
         }
         assert!(rotate().status().unwrap().success());
+
         for log in [&one, &two] {
             let found = lines_by_suffix(log);
             assert_eq!(found[""], ["second"], "round {round}: {found:?}");
             assert_eq!(found.values().flatten().count(), 2, "round {round}: {found:?}");
         }
+
         let hook_log = fs::read_to_string(hook_log).unwrap();
         assert!(
             [2, 4].contains(&hook_log.lines().count()),
@@ -105,14 +111,16 @@ fn work_left_by_earlier_periods_is_finished_in_the_next_one() {
 
     // The command fails until the day is over. On the next day the new log is empty, because the application still
     // writes to the old one.
-    let (log, hook_log) = (cluster.path("shop.log"), cluster.path("told"));
+    let log = cluster.path("shop.log");
+    let hook_log = cluster.path("told");
     fs::write(&log, "a line\n").unwrap();
     let rotate = |zone: &str, command: &str| {
         let mut rotate = cluster.command(&["rotate", "shop", "--timezone", zone]);
         rotate.arg(&log).args(["--", "sh", "-c", command]).stdout(Stdio::null()).stderr(Stdio::null());
         rotate.status().unwrap().success()
     };
-    let (today, tomorrow) = ("Pacific/Pago_Pago", "Pacific/Kiritimati");
+    let today = "Pacific/Pago_Pago";
+    let tomorrow = "Pacific/Kiritimati";
     let hook = format!("echo \"$SEQUOR_ROTATED\" >> {}", hook_log.display());
     assert!(!rotate(today, "exit 1") && !rotate(tomorrow, "exit 1"));
     assert!(rotate(tomorrow, &hook) && rotate(tomorrow, &hook));
@@ -145,6 +153,7 @@ fn old_file_is_kept_while_a_process_writes_to_it() {
     for name in ["app.log", "app.log-20200101", "app.log-20200102", "app.log-20200103"] {
         fs::write(cluster.path(name), "a line\n").unwrap();
     }
+
     let _writer = OpenOptions::new().append(true).open(cluster.path("app.log-20200101")).unwrap();
     let _reader = fs::File::open(cluster.path("app.log-20200103")).unwrap();
     let done = cluster.run(&["rotate", "app", "--compress", "--keep", "2", log.to_str().unwrap()]);

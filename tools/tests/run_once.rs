@@ -22,8 +22,8 @@ fn command(cluster: &Cluster, flags: &[&str], script: &str) -> Command {
 
 /// Runs `sequor once`. Returns its exit code, stdout and stderr.
 fn once(cluster: &Cluster, flags: &[&str], script: &str) -> (i32, String, String) {
-    let (output, text) =
-        (command(cluster, flags, script).output().unwrap(), |bytes| String::from_utf8(bytes).unwrap());
+    let output = command(cluster, flags, script).output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
@@ -41,18 +41,22 @@ fn task_states(cluster: &Cluster, prefix: &str) -> Vec<String> {
 #[test]
 fn advice_for_an_unknown_outcome_resolves_it() {
     const SCRIPT: &str = "echo >> runs; [ -e fixed ] || timeout 0.01 sleep 600";
+
     let cluster = Cluster::start();
-    let (first, second) = (once(&cluster, &["it's 1"], SCRIPT), once(&cluster, &["it's 2"], SCRIPT));
+    let first = once(&cluster, &["it's 1"], SCRIPT);
+    let second = once(&cluster, &["it's 2"], SCRIPT);
     assert_eq!(
         (first.0, second.0, once(&cluster, &["it's 1"], SCRIPT).0, count_runs(&cluster)),
         (124, 124, 3, 2)
     );
+
     fs::write(cluster.path("fixed"), "").unwrap();
     assert!(run_advised_command(&cluster, &first.2, "--resolve again").status.success());
     let report = String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
     assert!(run_advised_command(&cluster, &report, "--resolve done").status.success());
     assert_eq!((once(&cluster, &["it's 1"], SCRIPT).0, once(&cluster, &["it's 2"], SCRIPT).0), (0, 0));
     assert_eq!(count_runs(&cluster), 3);
+
     let rejected = cluster.run(&["once", "it's 1", "--resolve", "again"]);
     assert!(
         run_advised_command(&cluster, &String::from_utf8_lossy(&rejected.stderr), "--delete")
@@ -74,6 +78,7 @@ fn only_a_missing_program_leaves_the_name_unused() {
 #[test]
 fn command_on_a_terminal_writes_to_a_terminal() {
     const SCRIPT: &str = "[ -t 1 ] && seq 3000";
+
     let cluster = Cluster::start();
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
     grantpt(&terminal).and_then(|()| unlockpt(&terminal)).unwrap();
@@ -91,24 +96,28 @@ fn command_on_a_terminal_writes_to_a_terminal() {
 #[test]
 fn concurrent_call_waits_for_the_outcome() {
     const SCRIPT: &str = "echo >> runs; echo begun; read line; echo $line";
+
     let cluster = Cluster::start();
     for (name, is_killed) in [("ends", false), ("dies", true)] {
         let mut first = command(&cluster, &[name, "--ttl", "3s"], SCRIPT);
         let mut first = first.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut printed = BufReader::new(first.stdout.take().unwrap()).lines();
         assert_eq!(printed.next().unwrap().unwrap(), "begun", "the output is streamed immediately");
+
         let mut second = command(&cluster, &[name], SCRIPT);
         let mut second = second.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut stderr = BufReader::new(second.stderr.take().unwrap()).lines();
         assert!(stderr.next().unwrap().unwrap().ends_with(&format!("process {}", first.id())));
         assert_eq!(task_states(&cluster, name), ["running"]);
         assert_eq!(once(&cluster, &[name, "--no-wait"], SCRIPT).0, 3);
+
         // Close the pipe before the command prints its last line.
         drop(printed);
         if is_killed {
             first.kill().unwrap();
         }
         assert_eq!(first.wait().unwrap().success(), !is_killed);
+
         let second = second.wait_with_output().unwrap();
         let expected = if is_killed { (Some(3), &b""[..]) } else { (Some(0), &b"begun\n\n"[..]) };
         assert_eq!((second.status.code(), &second.stdout[..]), expected);
@@ -144,12 +153,14 @@ fn terminated_command_has_an_unknown_outcome_whatever_its_exit_code() {
 #[test]
 fn usage_that_could_duplicate_work_or_deadlock_runs_nothing() {
     const SCRIPT: &str = "echo >> runs; exit 7";
+
     let cluster = Cluster::start();
     assert_eq!(once(&cluster, &["a", "--check", "cat ledger | grep -q 9"], SCRIPT).0, 2);
     assert_eq!((once(&cluster, &["a", "--resolve", "again"], SCRIPT).0, count_runs(&cluster)), (2, 0));
     assert_eq!((once(&cluster, &["--mistyped"], SCRIPT).0, count_runs(&cluster)), (2, 0));
     let resolved = cluster.run(&["once", "-x7", "--resolve", "done"]);
     assert!(String::from_utf8_lossy(&resolved.stderr).contains("there is no task -x7"), "{resolved:?}");
+
     let nested = format!("{0} once c -- {0} once b -- true", env!("CARGO_BIN_EXE_sequor"));
     let (code, _, stderr) = once(&cluster, &["b"], &nested);
     assert!(code == 2 && stderr.contains("would deadlock"), "{stderr}");
@@ -176,7 +187,8 @@ fn acl_or_quota_rejection_of_the_outcome_does_not_block_the_caller() {
     let as_one = |name| [name, "--context", "made/one.toml"];
 
     const LONG: &str = "echo >> runs; yes | head -c 900000";
-    let (first, second) = (once(&cluster, &as_one("a/1"), LONG), once(&cluster, &as_one("a/1"), LONG));
+    let first = once(&cluster, &as_one("a/1"), LONG);
+    let second = once(&cluster, &as_one("a/1"), LONG);
     assert_eq!((first.0, first.1.len(), second.0, count_runs(&cluster)), (0, 900_000, 7, 1));
     assert!(
         first.2.contains("is not stored") && second.2.contains("is not stored"),

@@ -26,7 +26,8 @@ pub(crate) fn full_pipe() -> (PipeReader, PipeWriter) {
 
 /// Reads a pipe to its end, a few bytes at a time. Returns the text without the zeros of [`full_pipe`].
 fn read_slowly(mut reader: PipeReader) -> String {
-    let (mut all, mut chunk) = (Vec::new(), [0; 16]);
+    let mut all = Vec::new();
+    let mut chunk = [0; 16];
     while let count @ 1.. = reader.read(&mut chunk).unwrap() {
         all.extend(chunk[..count].iter().filter(|byte| **byte != 0));
     }
@@ -61,6 +62,7 @@ fn brokers_with_a_blocked_stderr_serve_and_stop() {
             .spawn()
             .unwrap()
     });
+
     cluster.wait_for_leader();
     cluster.run_ok(&["kv", "put", "key", "value"]);
     for mut broker in brokers {
@@ -84,7 +86,8 @@ fn job_is_not_blocked_by_its_reader_and_keeps_the_order_of_its_lines() {
     let (kept, rest) = text.split_once('{').expect("a line reports the dropped output");
     let (gap, rest) = rest.split_once('\n').unwrap();
     let gap: Value = serde_json::from_str(&format!("{{{gap}")).unwrap();
-    let (kept, all) = (kept.trim_end(), numbers(400_000));
+    let kept = kept.trim_end();
+    let all = numbers(400_000);
     assert!(all.starts_with(kept));
     assert!((all.len() - kept.len()).abs_diff(gap["bytes"].as_u64().unwrap() as usize) <= 1, "{gap}");
     assert!(rest.starts_with("s1  done") && rest.contains("\ns2  done"), "stdout loses nothing: {rest}");
@@ -140,6 +143,7 @@ pub(crate) fn production_lines() -> Vec<(PathBuf, String)> {
         "tools/capture",
         "tools/gateway",
     ];
+
     let files = crates.iter().flat_map(|name| source_files(&root.join(name).join("src")));
     let mut all = Vec::new();
     for path in files.filter(|path| !path.ends_with("tests.rs")) {
@@ -156,6 +160,7 @@ fn no_code_bypasses_the_output_queues() {
     let direct =
         ["stderr()", "stdout()", "print!(", "println!(", "dbg!(", "process::exit(", "ProgressBar::new"];
     let harmless = ["().is_terminal()", "_stdout()", "_stderr()", "is_closed(", "tcgetwinsize("];
+
     let allowed = [
         ("tools/cli-common/src/terminal/output_queue.rs", "as_fd()"),
         ("tools/cli-common/src/terminal/buffered_stdout.rs", "try_clone_to_owned()"),
@@ -167,6 +172,7 @@ fn no_code_bypasses_the_output_queues() {
         // Allowed exception: this output is only used in users' tests.
         ("broker/sim/src/virtual_cluster/simulator_handle.rs", "panicked with seed"),
     ];
+
     let is_allowed = |path: &Path, line: &str| {
         harmless.iter().any(|word| line.contains(word))
             || allowed.iter().any(|(file, word)| path.ends_with(file) && line.contains(word))

@@ -55,15 +55,18 @@ fn assert_nothing_outlives_its_lease(case: u32, inject_fault: fn(&Child)) -> Clu
         fs::write(cluster.path(name), STUBBORN).unwrap();
         fs::set_permissions(cluster.path(name), Permissions::from_mode(0o755)).unwrap();
     }
+
     for log in ["told.log", "packed.log", "packed.log-20260101"] {
         fs::write(cluster.path(log), "a line\n").unwrap();
     }
     fs::write(cluster.path("job.toml"), "name = 'j'\n[[step]]\nname = 's'\ncommand = ['work']").unwrap();
     add_due_schedule(&cluster, "due", &["work"], default_schedule());
+
     let path = format!("{}:{}", cluster.path("").display(), std::env::var("PATH").unwrap());
     let holders = HOLDERS.iter().enumerate().map(|(at, words)| {
         // The TTL identifies this lease, and the sleep duration identifies these processes on the machine.
-        let (ttl_ms, long) = (5001 + at, format!("{}.{case}{at}", 2_000_000 + std::process::id()));
+        let ttl_ms = 5001 + at;
+        let long = format!("{}.{case}{at}", 2_000_000 + std::process::id());
         let words = words.replace("TTL", &format!("--ttl {ttl_ms}ms"));
         let mut command = cluster.command(&words.split(' ').collect::<Vec<_>>());
         let holder =
@@ -72,6 +75,7 @@ fn assert_nothing_outlives_its_lease(case: u32, inject_fault: fn(&Child)) -> Clu
         inject_fault(&holder);
         (holder, ttl_ms, long, words)
     });
+
     for (holder, ttl_ms, long, words) in holders.collect::<Vec<_>>() {
         let leases = || String::from_utf8(cluster.run_ok(&["lease", "list", "--all", "-o", "json"])).unwrap();
         wait_for("the lease to expire", || {
@@ -95,6 +99,7 @@ fn no_command_outlives_a_killed_holder_even_if_its_watchdog_was_stopped() {
         watchdog_pids(holder).for_each(|watchdog| kill_process(watchdog, Signal::STOP).unwrap());
         send_signal(holder, Signal::KILL);
     });
+
     // The next rotation uses the real `gzip` instead of the test script.
     let mut next = cluster.command(&["rotate", "packed", "packed.log", "--compress"]);
     assert!(next.current_dir(cluster.path("")).status().unwrap().success());
@@ -111,6 +116,7 @@ fn every_supervised_command_has_the_same_options() {
     cluster.wait_for_leader();
     let long = format!("{}.9", 2_000_000 + std::process::id());
     let daemon = format!("setsid sleep {long} < /dev/null > /dev/null 2>&1 &");
+
     let run = |words: &str, script: &str| {
         fs::write(
             cluster.path("job.toml"),
@@ -121,6 +127,7 @@ fn every_supervised_command_has_the_same_options() {
         command.args((!words.starts_with("run")).then_some(["--", "sh", "-c", script]).into_iter().flatten());
         command.current_dir(cluster.path("")).output().unwrap()
     };
+
     let holders =
         ["once N", "lock N", "elect N", "instance N --version 1", "run job.toml --id N", "rotate N N.log"];
     for words in holders {
@@ -133,6 +140,7 @@ fn every_supervised_command_has_the_same_options() {
         let is_timed_out = String::from_utf8_lossy(&slow.stderr).contains("timed out after");
         assert!(slow.status.code() == Some(3) && is_timed_out, "{words}: {slow:?}");
     }
+
     let consumer = run("consumer run g --until-end --leave-running --wait 1min", &daemon);
     assert!(consumer.status.success(), "{consumer:?}");
     add_due_schedule(
@@ -141,6 +149,7 @@ fn every_supervised_command_has_the_same_options() {
         &["sh", "-c", &daemon],
         schedule_with(|schedule| schedule.leave_running = true),
     );
+
     let worker = cluster.command(&["cron", "run", "--allow-any"]).spawn().unwrap();
     wait_for("the run to end", || {
         run_text(&cluster, &["cron", "history", "due"]).contains("done").then_some(())
@@ -163,6 +172,7 @@ fn only_allowed_modules_spawn_processes() {
         "tools/src/command_line/external_subcommands.rs",
         "tools/src/gateway.rs",
     ];
+
     let starts = |line: &str| {
         [".spawn()", ".exec()", ".output()", "process::Command"].iter().any(|word| line.contains(word))
     };
@@ -187,13 +197,16 @@ fn worker_that_loses_its_acl_rule_exits_and_another_takes_over() {
             .unwrap()
             .success()
     );
+
     cluster.run_ok(&["access", "grant", "one", "cron *, read state"]);
-    let (started, output_text) = (cluster.path("begun"), cluster.path("said"));
+    let started = cluster.path("begun");
+    let output_text = cluster.path("said");
     let first = |then: &str| format!("[ -e {0}$0 ] || {{ touch {0}$0; {then}; }}", started.display());
     let again = schedule_with(|schedule| schedule.retry.retry_on = Some(RetryOn::Any));
     let until_signalled = format!("while [ ! -e {}-to-end ]; do sleep 0.05; done", started.display());
     add_due_schedule(&cluster, "ends", &["sh", "-c", &first(&until_signalled), "-ends"], again.clone());
     add_due_schedule(&cluster, "hangs", &["sh", "-c", &first("sleep 600"), "-hangs"], again);
+
     // The TTL is so long that the test cannot pass by waiting for the lease to expire.
     let run = ["cron", "run", "--allow-any", "--ttl", "1h"];
     let mut one = sequor();
@@ -201,18 +214,21 @@ fn worker_that_loses_its_acl_rule_exits_and_another_takes_over() {
         .arg(cluster.path("made/one.toml"))
         .args(run)
         .stderr(File::create(&output_text).unwrap());
+
     let mut one = one.spawn().unwrap();
     let have_started = || ["begun-ends", "begun-hangs"].iter().all(|name| cluster.path(name).exists());
     wait_for("both commands", || have_started().then_some(()));
     cluster.run_ok(&["access", "revoke", "one", "cron *"]);
     fs::write(cluster.path("begun-to-end"), "").unwrap();
     assert_eq!(wait_for("the worker to exit", || one.try_wait().unwrap()).code(), Some(6));
+
     let output_text = fs::read_to_string(output_text).unwrap();
     assert!(
         output_text.contains("ends: cannot record the outcome")
             && output_text.contains("its worker was stopped"),
         "{output_text}"
     );
+
     let two = cluster.command(&run).spawn().unwrap();
     let have_run = || run_text(&cluster, &["cron", "list"]).matches("done after 2 attempts").count() == 2;
     wait_for("the next worker to run both", || have_run().then_some(()));
@@ -321,9 +337,11 @@ signal.pthread_sigmask(signal.SIG_BLOCK, kinds)
 print('read', input(), flush=True)
 while True:
     print(signal.sigwait(kinds).name, flush=True)";
+
     if is_signal_ignored(2) {
         return;
     }
+
     let cluster = Cluster::start();
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
     grantpt(&terminal).and_then(|()| unlockpt(&terminal)).unwrap();
@@ -331,12 +349,14 @@ while True:
     let mut holder = Command::new("setsid");
     holder.args(["--ctty", env!("CARGO_BIN_EXE_sequor"), "lock", "l", "--", "python3", "-c", COUNTS]);
     holder.env("SEQUOR_CONTEXT", cluster.path("made/context.toml")).stdout(Stdio::piped());
+
     let mut holder =
         holder.stdin(File::options().read(true).write(true).open(name).unwrap()).spawn().unwrap();
-    let (mut keys, mut output_text) =
-        (File::from(terminal), BufReader::new(holder.stdout.take().unwrap()).lines());
+    let mut keys = File::from(terminal);
+    let mut output_text = BufReader::new(holder.stdout.take().unwrap()).lines();
     keys.write_all(b"a line\n").unwrap();
     assert_eq!(output_text.next().unwrap().unwrap(), "read a line");
+
     for _ in 0..20 {
         // Suspend the lock holder, so that it finds both signals pending and handles them in any order.
         send_signal(&holder, Signal::STOP);
@@ -349,6 +369,7 @@ while True:
         send_signal(&holder, Signal::USR1);
         assert_eq!(output_text.next().unwrap().unwrap(), "SIGUSR1");
     }
+
     send_signal(&holder, Signal::INT);
     assert_eq!(
         output_text.next().unwrap().unwrap(),
@@ -367,12 +388,14 @@ fn rotation_deletes_old_files_before_compressing_and_can_leave_a_daemon_running(
     for log in ["a.log", "a.log-20260101", "a.log-20260102"] {
         fs::write(cluster.path(log), "a line\n").unwrap();
     }
+
     let daemon = "while [ -e a.log ]; do sleep 0.05; done > /dev/null 2>&1 &";
     let args =
         ["rotate", "a", "a.log", "--compress", "--keep", "2", "--leave-running", "--", "sh", "-c", daemon];
     let path = format!("{}:{}", cluster.path("").display(), std::env::var("PATH").unwrap());
     let ended = cluster.command(&args).current_dir(cluster.path("")).env("PATH", path).output().unwrap();
     fs::remove_file(cluster.path("a.log")).unwrap();
+
     let output_text = String::from_utf8(ended.stderr).unwrap();
     assert!(
         ended.status.code() == Some(1) && output_text.contains("a.log-20260102 was not compressed"),

@@ -35,6 +35,7 @@ impl Service {
             .current_dir(dir.path());
         let init_output = init.args(["--brokers", &brokers.to_string()]).output().unwrap();
         assert!(init_output.status.success(), "{init_output:?}");
+
         let notify_socket = UnixDatagram::bind(dir.path().join("manager")).unwrap();
         notify_socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let broker = Command::new("sh")
@@ -65,6 +66,7 @@ impl Service {
                 self.notifications,
                 self.read_log()
             );
+
             let bytes = self.notify_socket.recv(&mut buffer).unwrap_or_else(|error| {
                 panic!("{prefix} was not received: {error}; {:?}\n{}", self.notifications, self.read_log())
             });
@@ -128,6 +130,7 @@ fn service_manager_is_notified_of_ready_watchdog_and_stopping() {
         "{:?}",
         service.notifications
     );
+
     service.expect_notification("WATCHDOG=1");
     service.send(Signal::TERM);
     service.expect_notification("STOPPING=1");
@@ -151,6 +154,7 @@ fn log_that_cannot_grow_rejects_writes_with_the_reason_and_recovers() {
         "{:?}",
         service.notifications
     );
+
     let Rlimit { maximum, .. } = getrlimit(Resource::As);
     prlimit(Some(service.pid()), Resource::As, Rlimit { current: maximum, maximum }).unwrap();
     service.expect_notification("READY=1");
@@ -165,12 +169,14 @@ fn unrelated_signals_are_harmless() {
         service.send(signal);
     }
     service.must_append();
+
     let reloaded = "the certificate files match the certificates in use";
     if !is_signal_ignored(1) {
         wait_for("SIGHUP to trigger a certificate reload", || {
             service.read_log().contains(reloaded).then_some(())
         });
     }
+
     service.send(interrupt_signal());
     assert_eq!(service.wait_for_exit().code(), Some(0), "{}", service.read_log());
 }
@@ -186,6 +192,7 @@ fn second_sigterm_exits_immediately() {
         fs::write(&config, text).unwrap();
         cluster.launch(broker);
     }
+
     // The leader waits to transfer leadership, but both followers are stopped.
     let leader = cluster.wait_for_leader();
     let mut stopping = cluster.take_process(leader);
@@ -196,6 +203,7 @@ fn second_sigterm_exits_immediately() {
         kill_process(Pid::from_child(&stopping), Signal::TERM).unwrap();
         stopping.try_wait().unwrap()
     });
+
     for mut other in others {
         other.kill().unwrap();
         other.wait().unwrap();
@@ -215,6 +223,7 @@ fn as_pid_1_the_broker_reaps_orphans_and_stops_on_sigterm() {
     if !allowed.status.success() {
         return eprintln!("skipped: creating a PID namespace is not permitted here: {allowed:?}");
     }
+
     let mut service = Service::start(1, AS_PID_1);
     service.expect_notification("READY=1");
     let children = |pid: i32| fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
@@ -230,6 +239,7 @@ fn packaged_systemd_unit_is_valid() {
     let unit = dir.path().join("sequor@1.service");
     let text = include_str!("../package/sequor@.service");
     fs::write(&unit, text.replace("/usr/bin/sequor", env!("CARGO_BIN_EXE_sequor"))).unwrap();
+
     match Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&unit).output() {
         Err(absent) => eprintln!("skipped: systemd-analyze: {absent}"),
         Ok(verified) => {

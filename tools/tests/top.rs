@@ -75,7 +75,8 @@ fn append(cluster: &Cluster, producer: &str, records: usize) {
 #[test]
 fn terminal_shows_a_killed_leader_and_a_lagging_group() {
     let mut cluster = start_with_group_and_schedule();
-    let (program, context) = (env!("CARGO_BIN_EXE_sequor"), cluster.path("made/context.toml"));
+    let program = env!("CARGO_BIN_EXE_sequor");
+    let context = cluster.path("made/context.toml");
     let top = format!("'{program}' --context '{}' top", context.display());
     let line =
         format!("was=$(stty -g); {top}; echo code $?; [ $(stty -g) = $was ] && echo as before; read line");
@@ -126,6 +127,7 @@ fn tail_prints_a_table_on_a_terminal_and_values_into_a_pipe() {
     else {
         return;
     };
+
     tmux.wait_for_line(&["offset", "time", "producer", "key", "value"]);
     tmux.wait_for_line(&["1", "first", "-", "line"]);
     tmux.wait_for_line(&["10", "bytes"]);

@@ -117,7 +117,8 @@ fn directories_of_a_real_cluster_are_valid_and_identical() {
     }
     let common = &printed["comparison"];
     assert_eq!(common["same"], true);
-    let (all, two) = (common["committed_in_all"].as_u64(), common["committed_in_two"].as_u64());
+    let all = common["committed_in_all"].as_u64();
+    let two = common["committed_in_two"].as_u64();
     assert!(all > Some(0) && two >= all, "{common}");
 
     let table = run_wal(&["verify"], &directories);
@@ -155,11 +156,13 @@ fn flipped_bit_in_any_synced_block_is_found_and_stops_the_broker() {
         let block = proven[below(proven.len() as u64) as usize];
         let number = |field: &str| block[field].as_u64().unwrap();
         let file = block["file"].as_str().unwrap();
-        let (byte, bit) = (number("offset") + below(number("bytes")), below(8) as u8);
+        let byte = number("offset") + below(number("bytes"));
+        let bit = below(8) as u8;
         flip_bit(&data.join(file), byte, bit);
         let what = format!("bit {bit} of byte {byte} of {file}, seed {seed}");
         let printed = verify(&[&data], 1);
         assert_eq!(finding_locations(&printed), [(file.to_owned(), number("offset"))], "{what}");
+
         let good = dump_json(&data, &[], 1);
         assert_eq!(lines_of_type(&good, "fault").len(), 1, "{what}");
         assert_eq!(lines_of_type(&good, "block").len(), blocks.len() - 1, "{what}: all others are shown");
@@ -168,7 +171,8 @@ fn flipped_bit_in_any_synced_block_is_found_and_stops_the_broker() {
     verify(&[&data], 0);
 
     let block = proven[below(proven.len() as u64) as usize];
-    let (file, offset) = (block["file"].as_str().unwrap(), block["offset"].as_u64().unwrap());
+    let file = block["file"].as_str().unwrap();
+    let offset = block["offset"].as_u64().unwrap();
     flip_bit(&data.join(file), offset + 70, 3);
     let config = fixture.path("made/broker-1.toml");
     let served =
@@ -196,17 +200,20 @@ fn findings_are_listed_up_to_the_limit_and_the_rest_are_counted() {
     builder.save();
     let data = fixture.data_dir(1);
     let lines = dump_json(&data, &[], 0);
+
     // Pick every second block, so that no two are adjacent.
     let chosen: Vec<_> = lines_of_type(&lines, "block")
         .into_iter()
         .filter(|b| b["offset"].as_u64().unwrap() % 1024 == 0)
         .collect();
     assert!(chosen.len() > 150);
+
     for block in &chosen[..150] {
         flip_bit(&data.join(block["file"].as_str().unwrap()), block["offset"].as_u64().unwrap() + 20, 1);
     }
     flip_bit(&data.join("identity"), 20, 0);
     flip_bit(&data.join("vote"), 20, 0);
+
     let printed = verify(&[&data], 1);
     let listed = finding_locations(&printed);
     assert_eq!((listed.len(), &printed["directories"][0]["corruption_count"]), (100, &152.into()));
@@ -270,6 +277,7 @@ fn entry_with_invalid_batch(builder: &mut LogBuilder, corrupt_batch: impl Fn(&mu
 fn entry_that_a_broker_cannot_apply_is_found() {
     let offset_of_batch = 512 + 64 + 28 + 24 + 8 + 16;
     type Make = fn(&mut LogBuilder) -> Bytes;
+
     let cases: [(&str, u64, &str, Make); 7] = [
         ("a flipped checksum", 24, "with checksum 0x", |w| {
             entry_with_invalid_batch(w, |batch| batch[4] ^= 1)
@@ -301,6 +309,7 @@ fn entry_that_a_broker_cannot_apply_is_found() {
             })
         }),
     ];
+
     for (what, at, expected, make) in cases {
         let fixture = ClusterFixture::new(1);
         let mut builder = fixture.log_builder(1);
@@ -310,6 +319,7 @@ fn entry_that_a_broker_cannot_apply_is_found() {
         builder.write_entry(EntryKind::Normal, data);
         builder.write_sync_marker();
         builder.save();
+
         let printed = verify(&[&fixture.data_dir(1)], 1);
         let offset = offset_of_batch - 24 - 24 + 1024 + at;
         assert_eq!(
@@ -317,6 +327,7 @@ fn entry_that_a_broker_cannot_apply_is_found() {
             [(format!("segment-{:020}", 1), offset)],
             "{what}: {printed}"
         );
+
         let found = printed["directories"][0]["corruptions"][0]["expected"].as_str().unwrap();
         assert!(found.contains(expected), "{what}: {found}");
         let lines = dump_json(&fixture.data_dir(1), &[], 0);
@@ -381,6 +392,7 @@ fn uncommitted_entries_may_differ() {
         }
         builder.save();
     }
+
     let data: Vec<_> = (1..=3).map(|broker| fixture.data_dir(broker)).collect();
     let directories: Vec<_> = data.iter().map(PathBuf::as_path).collect();
     let common = &verify(&directories, 0)["comparison"];
@@ -402,6 +414,7 @@ fn dump_prints_effects_and_omits_payloads_unless_requested() {
     let promoted = builder.encode_entry(&[EntryEffect::ChangeMember(LoggedOp { op, assignment: () })]);
     builder.write_entry(EntryKind::ConfChange, promoted);
     builder.save();
+
     let data = fixture.data_dir(1);
     let text = stdout_of(&run_wal(&["dump"], &[&data]));
     for part in [
@@ -416,12 +429,14 @@ fn dump_prints_effects_and_omits_payloads_unless_requested() {
     ] {
         assert!(text.contains(part), "{part} is not in {text}");
     }
+
     for args in [&["dump"][..], &["dump", "-o", "json"]] {
         let without = stdout_of(&run_wal(args, &[&data]));
         assert!(!without.contains("value") && !without.contains("key"), "{without}");
         let with = stdout_of(&run_wal(&[args, &["--values"]].concat(), &[&data]));
         assert!(with.contains("second value") && with.contains("key of first value"), "{with}");
     }
+
     let record = &dump_json(&data, &["--values"], 0)[5]["effects"][0]["content"][1];
     assert_eq!(record["offset"], 1);
     assert_eq!((&record["key"], &record["value"]), (&"key of second value".into(), &"second value".into()));
@@ -523,9 +538,12 @@ fn dump_exits_quietly_when_its_stdout_is_closed() {
     let mut builder = fixture.log_builder(1);
     for _ in 0..8000 {
         let index = builder.log.last_index() + 1;
-        let (term, kind, data) = (1, EntryKind::Normal, Bytes::new());
+        let term = 1;
+        let kind = EntryKind::Normal;
+        let data = Bytes::new();
         builder.log.append(vec![sequor_wal::Entry { index, term, kind, data }]).unwrap();
     }
+
     builder.sync_all();
     builder.save();
     let mut dump = sequor()
@@ -535,6 +553,7 @@ fn dump_exits_quietly_when_its_stdout_is_closed() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
+
     let mut first = String::new();
     BufReader::new(dump.stdout.take().unwrap()).read_line(&mut first).unwrap();
     assert!(first.starts_with("block "), "{first}");
@@ -612,7 +631,8 @@ fn entry_that_is_inconsistent_with_the_state_is_a_finding() {
 fn corrupt_log_is_repaired_from_an_old_copy() {
     let fixture = ClusterFixture::new(1);
     write_sample_log(&fixture, 1);
-    let (data, copy) = (fixture.data_dir(1), fixture.data_dir(1).with_file_name("copy"));
+    let data = fixture.data_dir(1);
+    let copy = fixture.data_dir(1).with_file_name("copy");
     fs::create_dir(&copy).unwrap();
     for file in fs::read_dir(&data).unwrap().map(|file| file.unwrap()) {
         fs::copy(file.path(), copy.join(file.file_name())).unwrap();

@@ -56,6 +56,7 @@ impl Holder {
         let lock_process = ["lock", name, "--ttl", "2s", "--fence", &fence, "--", "sh", "-c", script];
         let mut command = cluster.command(&lock_process);
         command.args([env!("CARGO_BIN_EXE_sequor"), name]).arg(databases).process_group(0);
+
         let mut lock_process =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut output = BufReader::new(lock_process.stdout.take().unwrap()).lines();
@@ -112,7 +113,8 @@ fn map_concurrently<T: Send, R: Send>(
     all: impl IntoIterator<Item = T, IntoIter: Send>,
     work: impl Fn(T) -> R + Sync,
 ) -> Vec<R> {
-    let (all, done) = (Mutex::new(all.into_iter()), Mutex::new(Vec::new()));
+    let all = Mutex::new(all.into_iter());
+    let done = Mutex::new(Vec::new());
     let next = || all.lock().unwrap().next();
     thread::scope(|scope| {
         for _ in 0..CONCURRENCY {
@@ -129,7 +131,8 @@ fn map_concurrently<T: Send, R: Send>(
 
 #[test]
 fn no_write_of_a_hundred_frozen_holders_is_accepted() {
-    let (cluster, databases) = (Cluster::start(), Databases::start());
+    let cluster = Cluster::start();
+    let databases = Databases::start();
     let (_, recipe) = RECIPE.split_once("```sql\n").unwrap();
     let (table, transaction) = recipe.split_once("```").unwrap().0.split_once("\n\n").unwrap();
     databases.run(table);
@@ -164,6 +167,7 @@ fn no_write_of_a_hundred_frozen_holders_is_accepted() {
                 let (code, output) = zombie.wait();
                 assert!(code == Some(3) && output.contains("the lock was lost"), "{code:?} {output}");
             }
+
             next.freeze();
             (name, Some(next))
         });

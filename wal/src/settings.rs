@@ -47,6 +47,7 @@ impl LogSettings {
                 "a segment size of {segment_bytes} bytes is not a multiple of the alignment or exceeds 1 GiB"
             ));
         }
+
         if self.entry_data_bytes_max() == 0 || *block_bytes_max == 0 || *spare_segments == 0 {
             return Some(
                 "a segment must fit at least one entry, and the block size and the number of spare segments \

@@ -161,14 +161,17 @@ impl ModelCheck {
             state.vote = self.harness.log.vote();
             self.in_flight_states.push(state.clone());
         }
+
         if let Some((first, last)) = task.index_range() {
-            let (first, last) = (usize::try_from(first).unwrap(), usize::try_from(last).unwrap());
+            let first = usize::try_from(first).unwrap();
+            let last = usize::try_from(last).unwrap();
             state.entries.truncate(first - 1);
             state.entries.extend_from_slice(&self.entries[first - 1..last]);
         } else if task.block_bytes() > 0 {
             // A sync marker in a new segment may be the block that hides a truncated suffix.
             state.entries.truncate(usize::try_from(self.harness.log.durable_index()).unwrap());
         }
+
         self.in_flight_states.push(state);
         let before = self.file_contents();
         let task = self.task.insert(task);
@@ -198,16 +201,19 @@ impl ModelCheck {
         let log = &self.harness.log;
         assert_eq!(all_entries(log), self.entries);
         assert_eq!(log.last_index(), self.entries.len() as Index);
+
         for (entry, position) in self.entries.iter().zip(entry_ids(&self.entries)) {
             assert_eq!(log.term(entry.index), Some(entry.term));
             assert_eq!(log.entry_id(entry.index).unwrap(), Some(position));
             assert_eq!(log.entry(entry.index).unwrap(), *entry);
         }
+
         assert_eq!(log.term(log.last_index() + 1), None);
         assert!(log.durable_index() <= log.last_index());
         let durable_bytes: usize =
             self.entries.iter().skip(log.durable_index() as usize).map(Entry::encoded_bytes).sum();
         assert_eq!(log.unsynced_bytes(), durable_bytes);
+
         if self.task.is_none() && log.durable_generation() == log.generation() {
             assert_eq!(self.synced, DurableState { entries: self.entries.clone(), vote: log.vote() });
         }
@@ -268,7 +274,8 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
     let mut model = ModelCheck::new(disk.clone());
     schedule_fault(&disk, fault);
     let _result = model.run(script);
-    let (synced, mut allowed) = (model.synced.clone(), std::mem::take(&mut model.in_flight_states));
+    let synced = model.synced.clone();
+    let mut allowed = std::mem::take(&mut model.in_flight_states);
     allowed.push(synced);
     let tables = std::mem::take(&mut model.tables);
     terminate(&disk, termination);
@@ -306,6 +313,7 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
             ModelCheck::from_harness(Harness::from_recovered(disk.clone(), recover_with_table(table, &disk)));
         model.run(&AFTER_RECOVERY).unwrap();
         assert!(model.synced.entries.len() >= state.entries.len());
+
         let synced = model.synced;
         disk.crash(0);
         assert_allowed_state(
@@ -342,6 +350,7 @@ fn run_with_every_fault(script: &[Step], seeds: &[u64]) {
     let mut model = ModelCheck::new(disk.clone());
     let before = disk.total_counters();
     model.run(script).unwrap();
+
     let after = disk.total_counters();
     let writes = (1..=after.writes - before.writes).map(Fault::Write);
     let syncs = (1..=after.syncs - before.syncs).map(Fault::Sync);

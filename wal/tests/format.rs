@@ -37,6 +37,7 @@ fn sample_directory() -> MemoryDisk {
     initial_checkpoint().save(&disk, &IoPriority::high()).unwrap();
     let mut harness = Harness::open(disk, small_settings()).unwrap();
     harness.log.set_vote(Vote { term: 2, voted_for: 3 });
+
     let [one, two, three] = <[Entry; 3]>::try_from(sample_entries()).unwrap();
     harness.log.append(vec![one, two]).unwrap();
     harness.flush().unwrap();
@@ -114,6 +115,7 @@ fn chained_checksum_is_a_crc_over_the_entry_fields() {
     };
     let start = EntryId::before_first_entry(&CLUSTER);
     assert_eq!(start.chained_crc, crc32fast::hash(&CLUSTER));
+
     let [one, two, three] = <[Entry; 3]>::try_from(sample_entries()).unwrap();
     let first = bytes(start.chained_crc, 1, 1, 1, b"");
     let second = bytes(first, 2, 1, 1, b"second");
@@ -162,7 +164,8 @@ fn sections_file_reports_corruption_duplicates_and_newer_formats() {
 /// Opens and reads the log. If it opens, it must return only entries that were appended.
 fn open_and_read(disk: &MemoryDisk) -> Result<(), OpenError> {
     let opened = open(Arc::new(disk.clone()), &identity(), small_settings())?;
-    let (found, written) = (all_entries(&opened.log), sample_entries());
+    let found = all_entries(&opened.log);
+    let written = sample_entries();
     assert!(written.starts_with(&found), "{found:?}");
     Ok(())
 }

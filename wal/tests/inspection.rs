@@ -87,6 +87,7 @@ fn valid_directory_has_no_findings() {
     harness.log.set_commit_index(8);
     harness.append_synced(1, "the last");
     harness.write_sync_marker();
+
     let inspection = inspect_read_only(&harness.disk);
     assert!(inspection.findings().is_empty(), "{:?}", inspection.findings());
     assert_eq!(inspection.torn_write(), None);
@@ -118,6 +119,7 @@ fn iterator_yields_every_block_and_entry_with_its_offset() {
     harness.log.append(vec![entry(3, 2, "three"), entry(4, 2, vec![4; 600])]).unwrap();
     harness.flush().unwrap();
     harness.write_sync_marker();
+
     let inspection = inspect_read_only(&harness.disk);
     let summary = |block: &RawBlock| {
         (block.file_offset, block.kind, block.entry_count, block.durable_index, block.commit_index)
@@ -131,6 +133,7 @@ fn iterator_yields_every_block_and_entry_with_its_offset() {
             (5 * SECTOR, BlockKind::Follows, 0, 4, 1),
         ]
     );
+
     let image = harness.file_content(&segment_file_name(1));
     for block in blocks(&inspection) {
         let at = usize::try_from(block.file_offset).unwrap();
@@ -138,6 +141,7 @@ fn iterator_yields_every_block_and_entry_with_its_offset() {
         assert_eq!(&*block.file, segment_file_name(1));
         assert!(block.unpadded_bytes <= 2 * SECTOR);
     }
+
     let all = all_entries(&harness.log);
     assert_eq!(visible_entries(&inspection), all);
     for (raw, position) in entries(&inspection).iter().zip(entry_ids(&all)) {
@@ -175,6 +179,7 @@ fn truncated_blocks_and_entries_are_marked_hidden() {
         .iter()
         .map(|e| (e.entry.index, e.entry.term, e.is_hidden_by_truncation))
         .collect();
+
     let expected = [
         (1, 1, false),
         (2, 1, false),
@@ -197,6 +202,7 @@ fn every_corrupt_block_is_a_finding() {
         harness.disk.flip_bit(&segment_file_name(id), sector * SECTOR + 80, 3);
     }
     let inspection = inspect_read_only(&harness.disk);
+
     // Two adjacent corrupt blocks count as one finding.
     let expected =
         [(1, 2), (1, 6), (3, 1), (4, 7)].map(|(id, sector)| (segment_file_name(id), sector * SECTOR));
@@ -267,6 +273,7 @@ fn truncation_after_corruption_still_hides_later_faults() {
     harness.disk.flip_bit(&segment_file_name(2), 5 * SECTOR + 90, 0);
     let inspection = inspect_read_only(&harness.disk);
     assert_eq!(finding_locations(&inspection), [(segment_file_name(1), 3 * SECTOR)], "entry 12 is hidden");
+
     let visible_ids: Vec<_> =
         visible_entries(&inspection).iter().map(|entry| (entry.index, entry.term)).collect();
     assert_eq!(visible_ids.last(), Some(&(11, 2)));
@@ -296,6 +303,7 @@ fn segment_of_another_cluster_or_format_is_a_finding() {
     while let Some(task) = log.poll_preallocate() {
         log.handle_preallocated(task.run().unwrap());
     }
+
     harness.disk.overwrite(&segment_file_name(2), 0, &disk.file_content(&segment_file_name(2)).unwrap());
     harness.set_segment_format(&segment_file_name(3), 7);
     let inspection = inspect_read_only(&harness.disk);
@@ -321,6 +329,7 @@ fn every_invalid_copy_of_the_vote_is_a_finding() {
     harness.flush().unwrap();
     harness.disk.flip_bit("vote", 4096 + 17, 0);
     harness.disk.flip_bit("vote", 2 * 4096 + 17, 0);
+
     let inspection = inspect_read_only(&harness.disk);
     assert_eq!(finding_locations(&inspection), [("vote".into(), 4096), ("vote".into(), 8192)]);
     assert_eq!(
@@ -328,6 +337,7 @@ fn every_invalid_copy_of_the_vote_is_a_finding() {
         Some(Vote { term: 3, voted_for: 2 }),
         "each generation still has a valid copy"
     );
+
     harness.disk.flip_bit("vote", 3 * 4096 + 17, 0);
     let inspection = inspect_read_only(&harness.disk);
     assert_eq!((finding_locations(&inspection), inspection.vote()), (vec![("vote".into(), 4096)], None));
@@ -345,6 +355,7 @@ fn log_is_checked_even_if_metadata_files_are_corrupt() {
     let files: Vec<_> = finding_locations(&inspection).into_iter().map(|(file, _)| file).collect();
     assert_eq!(files, ["identity", "checkpoint-00000000000000000000", &segment_file_name(1)]);
     assert!(inspection.identity().is_none());
+
     harness.disk.remove("identity").unwrap();
     harness.disk.remove("checkpoint-00000000000000000000").unwrap();
     let found_texts: Vec<_> = inspect_read_only(&harness.disk)
@@ -364,6 +375,7 @@ fn checkpoint_that_does_not_match_the_log_is_a_finding() {
         Checkpoint { index: 2, term: at.term, chained_crc: at.chained_crc, sections: Vec::new() };
     checkpoint.save(&harness.disk, &IoPriority::high()).unwrap();
     assert!(inspect_read_only(&harness.disk).findings().is_empty());
+
     Checkpoint { chained_crc: at.chained_crc ^ 1, ..checkpoint }
         .save(&harness.disk, &IoPriority::high())
         .unwrap();
@@ -462,6 +474,7 @@ fn apply_fault(disk: &MemoryDisk, fault: &DiskFault) {
     if names.is_empty() {
         return;
     }
+
     let used = |name: &str| {
         let image = disk.file_content(name).unwrap();
         image.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1

@@ -14,6 +14,7 @@ fn one_write_is_in_flight_and_the_next_batches_all_staged_entries() {
     harness.log.append(vec![entry(3, 1, "c")]).unwrap();
     assert!(harness.log.poll_write().is_none());
     assert_eq!((first.task_id(), first.index_range(), first.block_bytes()), (1, Some((1, 1)), 512));
+
     harness.log.handle_synced(first.run().unwrap());
     assert_eq!((harness.log.durable_index(), harness.log.last_index()), (1, 3));
     let second = harness.log.poll_write().unwrap();
@@ -31,6 +32,7 @@ fn write_task_costs_one_write_and_one_sync() {
     harness.flush().unwrap();
     let after = harness.disk.file_counters(&segment_file_name(1));
     assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (1, 1));
+
     let counters = harness.log.counters();
     assert_eq!(
         (counters.synced_blocks, counters.log_syncs, counters.vote_syncs, counters.block_bytes),
@@ -63,9 +65,11 @@ fn entries_wait_for_a_spare_and_votes_do_not() {
     let mut harness = Harness::new();
     harness.log.append(vec![entry(1, 1, "waits")]).unwrap();
     assert!(harness.log.poll_write().is_none());
+
     harness.log.set_vote(Vote { term: 1, voted_for: 3 });
     let task = harness.log.poll_write().unwrap();
     assert!(task.has_vote() && task.index_range().is_none());
+
     harness.log.handle_synced(task.run().unwrap());
     assert_eq!(
         (harness.log.generation(), harness.log.durable_generation()),
@@ -100,6 +104,7 @@ fn disk_full_state_ends_when_all_spares_are_ready() {
         harness.log.handle_preallocated(result);
     };
     assert!(harness.log.exhausted_resource().is_none(), "no preallocation has failed yet");
+
     try_again(&mut harness);
     assert!(harness.log.exhausted_resource().is_some());
     harness.append_synced_without_spares(1, "there is a reserve");
@@ -110,6 +115,7 @@ fn disk_full_state_ends_when_all_spares_are_ready() {
         [segment_file_name(1), segment_file_name(2)],
         "the failed preallocation left no file"
     );
+
     harness.disk.set_full(false);
     try_again(&mut harness);
     assert!(harness.log.exhausted_resource().is_none());
@@ -126,11 +132,13 @@ fn without_a_segment_votes_are_written_and_entries_wait() {
     harness.log.handle_preallocated(result);
     harness.log.append(vec![entry(1, 1, "waits")]).unwrap();
     assert!(harness.log.poll_write().is_none());
+
     harness.log.set_vote(Vote { term: 1, voted_for: 2 });
     let task = harness.log.poll_write().expect("a vote needs no segment");
     assert!(task.has_vote() && task.index_range().is_none());
     harness.log.handle_synced(task.run().unwrap());
     assert_eq!(harness.log.durable_index(), 0);
+
     harness.disk.set_full(false);
     harness.flush().unwrap();
     assert_eq!(harness.log.durable_index(), 1);
@@ -146,6 +154,7 @@ fn entries_truncated_in_flight_are_hidden_by_the_next_block() {
     harness.log.handle_synced(task.sync().unwrap());
     assert_eq!((harness.log.durable_index(), harness.log.last_index()), (1, 2));
     assert_eq!(harness.log.durable_generation(), 0, "the replacement entries are not durable yet");
+
     harness.flush().unwrap();
     assert_eq!((harness.log.durable_index(), harness.log.durable_generation()), (2, 2));
     assert_eq!(all_entries(&harness.restart().unwrap().log), [entry(1, 1, "old"), entry(2, 2, "new")]);
@@ -201,10 +210,12 @@ fn sync_marker_is_written_once_and_only_when_needed() {
     let mut harness = Harness::new();
     harness.write_sync_marker();
     assert_eq!(harness.log.counters().synced_blocks, 0, "nothing to prove");
+
     harness.append_synced(1, "one");
     harness.write_sync_marker();
     harness.write_sync_marker();
     assert_eq!(harness.log.counters().synced_blocks, 2);
+
     harness.append_synced(1, "two");
     assert_eq!(harness.log.counters().synced_blocks, 3);
     let mut harness = harness.restart().unwrap();
@@ -245,6 +256,7 @@ fn entries_respects_the_byte_limit_but_returns_at_least_one() {
         harness.append_synced(1, vec![0; 72]);
     }
     harness.log.append(vec![entry(5, 1, vec![0; 72])]).unwrap();
+
     let count = |from, to, bytes| harness.log.entries(from, to, bytes).unwrap().len();
     assert_eq!(count(1, 6, 300), 3);
     assert_eq!(count(1, 6, 0), 1);
@@ -264,10 +276,12 @@ fn entries_can_be_read_in_any_order() {
         harness.log.append(entries).unwrap();
         harness.flush().unwrap();
     }
+
     let readers = (1..=last).chain((1..=last).rev()).chain((1..=last).map(|n| n * 7919 % last + 1));
     for index in readers {
         assert_eq!(harness.log.entry(index).unwrap().index, index);
     }
+
     // Interleave many sequential readers at different positions.
     for index in 1..=last / 12 {
         for reader in 0..12 {
@@ -284,12 +298,14 @@ fn extract_task_is_unaffected_by_later_appends_and_trims() {
     harness.log.set_commit_index(12);
     let entries = all_entries(&harness.log);
     let before = |index: u64| entry_ids(&entries)[usize::try_from(index).unwrap() - 1];
+
     // Cases: from the first entry, a middle range, a size-limited range across segments, and an empty range.
     let tasks = [(1, 3, 9000), (5, 6, 9000), (2, 13, 5000), (13, 13, 9000)];
     let tasks = tasks.map(|(from, to, bytes_max)| (from, harness.log.serialize_task(from, to, bytes_max)));
     harness.log.append(vec![entry(13, 1, "not durable yet")]).unwrap();
     let delete_task = harness.log.drop_segments_before(9).expect("there are several segments");
     assert!(delete_task.run().unwrap() > 0);
+
     for ((from, task), next) in tasks.into_iter().zip([3, 6, 7, 13]) {
         let (last, reached, extract) = task.run().unwrap();
         assert_eq!(last, if from == 1 { EntryId::before_first_entry(&CLUSTER) } else { before(from - 1) });

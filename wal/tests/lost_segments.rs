@@ -52,6 +52,7 @@ fn only_spare_segments_may_be_missing_at_the_end() {
             assert_eq!(corruption.file, segment_file_name(SEGMENTS));
         }
     }
+
     let only_spares = harness.disk.durable_copy();
     (1..=SEGMENTS).for_each(|id| only_spares.remove(&segment_file_name(id)).unwrap());
     assert!(matches!(open_log(&only_spares), Err(OpenError::EndLost(_))));
@@ -63,18 +64,18 @@ fn only_spare_segments_may_be_missing_at_the_end() {
 
 #[test]
 fn zeroed_newest_segment_is_not_mistaken_for_a_spare() {
-    let (harness, file) = (sample_log(), segment_file_name(SEGMENTS));
+    let harness = sample_log();
+    let file = segment_file_name(SEGMENTS);
     for is_last in [false, true] {
-        let disk = match is_last {
-            true => without_segments_from(&harness, SEGMENTS + 1),
-            false => harness.disk.durable_copy(),
-        };
+        let disk =
+            if is_last { without_segments_from(&harness, SEGMENTS + 1) } else { harness.disk.durable_copy() };
         disk.overwrite(&file, 0, &vec![0; harness.file_content(&file).len()]);
         match open_log(&disk) {
             Err(OpenError::EndLost(corruption)) if is_last => assert_eq!(corruption.file, file),
             Err(OpenError::Corrupt(corruption)) if !is_last => assert_eq!(corruption.file, file),
             other => panic!("{other:?}"),
         }
+
         let plan = RepairPlan::for_segment(
             &disk,
             &identity(),
@@ -89,10 +90,12 @@ fn zeroed_newest_segment_is_not_mistaken_for_a_spare() {
 fn repair_plan_reports_whether_the_end_of_the_log_is_known() {
     let harness = sample_log();
     for (id, is_end_known) in [(SEGMENTS - 1, true), (SEGMENTS, false)] {
-        let (disk, file) = (harness.disk.durable_copy(), segment_file_name(id));
+        let disk = harness.disk.durable_copy();
+        let file = segment_file_name(id);
         let half = harness.file_content(&file)[..2048].to_vec();
         disk.remove(&file).unwrap();
         disk.replace(&file, &half).unwrap();
+
         let plan = RepairPlan::for_segment(
             &disk,
             &identity(),
@@ -120,6 +123,7 @@ fn log_is_rejected_until_its_lost_end_is_restored() {
             last = truncated.append(last, entries).unwrap();
             assert!(truncated.last_entry_id().index >= last.index);
         }
+
         open_restorer(&disk).finish(&identity(), VOTE).unwrap();
         let restored = open_log(&disk).unwrap();
         assert_eq!(
@@ -127,6 +131,7 @@ fn log_is_rejected_until_its_lost_end_is_restored() {
             (all_entries(&harness.log), VOTE),
             "without segment {lost}"
         );
+
         let inspection = sequor_wal::inspect(&disk).unwrap();
         let blocks = inspection.iter_raw(0).filter_map(|item| match item.unwrap() {
             RawLogItem::Block(block) => Some(block.entry_count),
@@ -138,17 +143,21 @@ fn log_is_rejected_until_its_lost_end_is_restored() {
 
 #[test]
 fn restore_replaces_uncommitted_entries() {
-    let (harness, mut other) = (sample_log(), Harness::new());
+    let harness = sample_log();
+    let mut other = Harness::new();
     let disk = without_segments_from(&harness, 4);
     let remaining = open_restorer(&disk);
-    let (committed, last) = (remaining.last_committed_entry().unwrap(), remaining.last_entry_id());
+    let committed = remaining.last_committed_entry().unwrap();
+    let last = remaining.last_entry_id();
     drop(remaining);
     assert!(committed.index < last.index);
+
     for index in 1..=committed.index {
         other.append_synced(1, harness.log.entry(index).unwrap().data);
     }
     other.advance_term(3);
     other.append_synced(3, "of a later leader");
+
     let mut truncated = open_restorer(&disk);
     truncated
         .append(committed, other.log.entries(committed.index + 1, committed.index + 2, 1000).unwrap())

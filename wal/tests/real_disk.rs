@@ -51,12 +51,14 @@ fn check_append_roll_truncate_reopen(settings: &LogSettings) {
         let mut log = opened.log;
         assert_eq!(all_entries(&log), expected);
         assert_eq!(opened.vote, RecoveredVote::Known(Vote { term: round, voted_for: round % 2 }));
+
         for _ in 0..20 {
             let next = entry(log.last_index() + 1, round + 1, vec![round as u8; 700]);
             expected.push(next.clone());
             log.append(vec![next]).unwrap();
             flush(&mut log);
         }
+
         let replacement = entry(log.last_index() - 2, round + 1, "instead");
         expected.truncate(expected.len() - 3);
         expected.push(replacement.clone());
@@ -74,6 +76,7 @@ fn evicted_pages_read_back_unchanged() {
     let settings = LogSettings { segment_bytes: 2 << 20, block_bytes_max: 1 << 20, ..small_settings() };
     let mut log = open(Arc::new(disk), &identity(), settings).unwrap().log;
     log.set_page_cache_limit(Some(1 << 20));
+
     let mut expected = Vec::new();
     for index in 1..=40 {
         let next = entry(index, 1, vec![index as u8; 300_000]);
@@ -84,6 +87,7 @@ fn evicted_pages_read_back_unchanged() {
         let held = log.entry(1).unwrap();
         assert_eq!((held, all_entries(&log)), (expected[0].clone(), expected.clone()));
     }
+
     assert!(std::fs::read_dir(directory.path()).unwrap().count() > 5, "the log has rolled");
     drop(log);
     let again = MmapDisk::open(directory.path()).unwrap();
@@ -115,10 +119,12 @@ fn append_at_pads_the_last_page_with_zeros_and_write_at_does_not() {
     region.write_at(0, &full).unwrap();
     region.write_at(600, &[Bytes::from(vec![2; 100])]).unwrap();
     assert_eq!(region.read(700, 1).unwrap(), [1][..]);
+
     region.append_at(600, &[Bytes::from(vec![3; 100])]).unwrap();
     assert_eq!(region.read(600, 100).unwrap(), [3; 100][..]);
     assert_eq!(region.read(700, 4096 - 700).unwrap(), [0; 4096 - 700][..]);
     assert_eq!(region.read(4096, 1).unwrap(), [1][..]);
+
     region.append_at(9000, &[Bytes::from(vec![4; 10])]).unwrap();
     assert_eq!(region.read(9010, 990).unwrap(), [0; 990][..], "the padding stops at the end of the file");
     assert!(region.append_at(9999, &full).is_err());
@@ -132,7 +138,9 @@ fn an_entry_is_read_without_a_copy() {
     let mut log = open(Arc::new(disk), &identity(), small_settings()).unwrap().log;
     log.append(vec![entry(1, 1, "mapped")]).unwrap();
     flush(&mut log);
-    let [a, b] = [log.entry(1).unwrap(), log.entry(1).unwrap()];
+
+    let a = log.entry(1).unwrap();
+    let b = log.entry(1).unwrap();
     assert_eq!(a.data, "mapped");
     assert_eq!(a.data.as_ptr(), b.data.as_ptr());
     drop(log);
@@ -152,6 +160,7 @@ fn vectored_write_accepts_more_chunks_than_iov_max() {
     assert!(region.write_at((1 << 20) - 3, &chunks[..1]).is_err());
     assert!(region.read(1 << 20, 1).is_err());
     assert!(disk.create("file", 10, &IoPriority::high()).is_err());
+
     disk.remove("file").unwrap();
     assert_eq!(region.read(100, 4).unwrap(), chunks[0], "a removed file stays readable");
     assert!(disk.list().unwrap().is_empty());
@@ -197,6 +206,7 @@ fn cold_read_loads_only_the_pages_of_its_header_and_its_range() {
         log.append(vec![entry(index, 1, vec![7; 1_000_000])]).unwrap();
         flush(&mut log);
     }
+
     // Opening a file evicts it.
     disk.list().unwrap().iter().for_each(|name| drop(disk.open(name).unwrap()));
     let disk_bytes_for = |index| {
@@ -209,6 +219,7 @@ fn cold_read_loads_only_the_pages_of_its_header_and_its_range() {
         assert!(!log.is_in_memory(index), "the rest of the entry stays on the disk");
         thread_read_bytes() - before
     };
+
     // The first read may also load this program's code.
     disk_bytes_for(1);
     assert_eq!(disk_bytes_for(3), 2 * rustix::param::page_size() as u64);

@@ -43,6 +43,7 @@ fn open_reports_progress_for_each_segment() {
     let disk = harness.disk.clone();
     let files = disk.list().unwrap().iter().filter(|name| name.starts_with("segment-")).count() as u64;
     drop(harness);
+
     let mut progress = Vec::new();
     let start = EntryId::before_first_entry(&CLUSTER);
     open_trimmed(start, Arc::new(disk), &identity(), small_settings(), |read, all| {
@@ -91,6 +92,7 @@ fn bit_flip_in_a_durable_block_is_rejected_with_its_location() {
     let disk = harness.disk.clone();
     let error = harness.restart_err();
     assert!(error.to_string().contains("segment-00000000000000000001 is corrupt at byte 1024: expected "));
+
     let CorruptionDetails { file, offset, expected, found } = expect_corruption(error);
     assert_eq!((file, offset), (segment_file_name(1), 2 * SECTOR));
     assert!(expected.starts_with("a block with first index 2 and checksum 0x"), "{expected}");
@@ -220,6 +222,7 @@ fn segment_with_only_a_torn_first_block_is_deleted() {
     harness.log.append(vec![entry(8, 1, "rolls")]).unwrap();
     harness.write_without_sync();
     harness.disk.flip_bit(&segment_file_name(2), SECTOR + 64, 0);
+
     let mut harness = harness.restart().unwrap();
     assert_eq!(harness.log.last_index(), 7);
     assert_eq!(
@@ -227,6 +230,7 @@ fn segment_with_only_a_torn_first_block_is_deleted() {
         [segment_file_name(1)],
         "later segments are deleted too, so that ids stay contiguous"
     );
+
     harness.preallocate_spares().unwrap();
     harness.append_synced(1, "again");
     let harness = harness.restart().unwrap();
@@ -263,6 +267,7 @@ fn a_spare_whose_header_was_not_synced_is_synced_before_it_is_used() {
         );
         let mut harness = harness.restart().unwrap();
         assert_eq!(harness.segment_names(), [segment_file_name(1)]);
+
         harness.log.append(vec![entry(1, 1, "first")]).unwrap();
         harness.write_without_sync();
         harness.disk.crash(seed);
@@ -280,6 +285,7 @@ fn deleted_segment_does_not_reappear_after_a_later_crash() {
         harness.disk.simulate_process_kill();
         harness.disk.fail_nth_sync(nth);
         assert!(Harness::open(harness.disk.clone(), small_settings()).is_err());
+
         harness.disk.simulate_process_kill();
         let mut harness = Harness::open(harness.disk, small_settings()).unwrap();
         harness.preallocate_spares().unwrap();
@@ -300,12 +306,14 @@ fn spares_are_recreated_when_the_segment_size_changes() {
     harness.disk.simulate_process_kill();
     let mut harness = Harness::open(harness.disk, settings).unwrap();
     assert_eq!(harness.segment_names(), [segment_file_name(1)]);
+
     harness.preallocate_spares().unwrap();
     assert_eq!(
         harness.segment_names(),
         [segment_file_name(1), segment_file_name(2), segment_file_name(3)],
         "the ids have no gap"
     );
+
     for n in 0..30 {
         harness.append_synced(1, format!("{n}"));
     }
@@ -331,12 +339,14 @@ fn segments_of_another_cluster_incarnation_or_format_are_rejected() {
     assert!(
         matches!(opened(&harness.disk, &other), OpenError::WrongCluster { file } if file == segment_file_name(1))
     );
+
     let other = BrokerIdentity { incarnation: Some([1; 16]), ..identity() };
     assert!(
         matches!(opened(&harness.disk, &other), OpenError::WrongIncarnation { file } if file == segment_file_name(1))
     );
     let other = BrokerIdentity { incarnation: None, ..identity() };
     assert!(matches!(opened(&harness.disk, &other), OpenError::NoIncarnation { broker: 1 }));
+
     harness.set_segment_format(&segment_file_name(1), 9);
     assert!(matches!(
         opened(&harness.disk, &identity()),
@@ -485,6 +495,7 @@ mod vote {
         harness.log.set_vote(Vote { term: 8, voted_for: 0 });
         harness.append_synced(8, "of the term that the older copy does not know");
         harness.disk.replace("vote", &older).unwrap();
+
         for _ in 0..2 {
             let opened = reopen_log(&harness);
             let RecoveredVote::Corrupt(CorruptionDetails { file, offset, expected, found }) = opened.vote

@@ -41,6 +41,7 @@ fn five_segment_log() -> Harness {
     harness.advance_term(2);
     harness.log.append(vec![entry(12, 2, "another entry 12")]).unwrap();
     harness.flush().unwrap();
+
     for n in 0..20 {
         let index = harness.append_synced(2 + n / 10, vec![n as u8; 100 + 30 * n as usize]);
         harness.log.set_commit_index(index);
@@ -100,7 +101,8 @@ fn loss_of_any_sector_is_repaired() {
 }
 
 fn check_repair_of_each_sector(harness: &Harness, state: EntryId) {
-    let (original, mut peer) = (all_entries(&harness.log), peer(harness));
+    let original = all_entries(&harness.log);
+    let mut peer = peer(harness);
     let intact = harness.disk.durable_copy();
     let mut repaired = 0;
     for name in harness.segment_names() {
@@ -108,10 +110,12 @@ fn check_repair_of_each_sector(harness: &Harness, state: EntryId) {
         for at in (0..image.len()).step_by(512).filter(|at| image[*at..*at + 512] != [0; 512]) {
             for lose in [true, false] {
                 let disk = intact.durable_copy();
-                match lose {
-                    true => disk.overwrite(&name, at as u64, &[0; 512]),
-                    false => disk.flip_bit(&name, at as u64 + 100, 2),
+                if lose {
+                    disk.overwrite(&name, at as u64, &[0; 512]);
+                } else {
+                    disk.flip_bit(&name, at as u64 + 100, 2);
                 }
+
                 if let Ok(log) = open_log_after(state, &disk) {
                     // The fault hit only hidden entries or padding.
                     assert_eq!(
@@ -122,10 +126,12 @@ fn check_repair_of_each_sector(harness: &Harness, state: EntryId) {
                     );
                     continue;
                 }
+
                 peer.served_entries = 0;
                 let log = repair_all_after(state, &disk, &mut peer)
                     .unwrap_or_else(|error| panic!("byte {at} of {name}, {lose}: {error}"));
                 assert_eq!(all_entries(&log), original, "byte {at} of {name}");
+
                 // Losing a truncation block also loses its predecessor's position, so more entries must be fetched.
                 assert!(
                     peer.served_entries <= if at == 512 { 12 } else { 1 },
@@ -164,6 +170,7 @@ fn later_block_at_the_start_of_a_segment_is_not_taken_for_its_first() {
         let index = harness.append_synced(1, "one sector");
         harness.log.set_commit_index(index);
     }
+
     let disk = harness.disk.durable_copy();
     disk.overwrite(&segment_file_name(2), 512, &harness.file_content(&segment_file_name(2))[1536..2048]);
     let plan =
@@ -175,7 +182,8 @@ fn later_block_at_the_start_of_a_segment_is_not_taken_for_its_first() {
 #[test]
 fn loss_of_whole_segments_is_repaired() {
     let harness = five_segment_log();
-    let (original, mut peer) = (all_entries(&harness.log), peer(&harness));
+    let original = all_entries(&harness.log);
+    let mut peer = peer(&harness);
     for lost in [[1, 1], [2, 2], [4, 4], [5, 6], [1, 3]] {
         let disk = harness.disk.durable_copy();
         for id in lost {
@@ -203,6 +211,7 @@ fn replicas_corrupt_in_different_places_repair_each_other() {
         let index = harness.append_synced(1 + n / 10, vec![n as u8; 100]);
         harness.log.set_commit_index(index);
     }
+
     harness.write_sync_marker();
     let original = all_entries(&harness.log);
     let disks = [(); 3].map(|()| harness.disk.durable_copy());
@@ -212,11 +221,14 @@ fn replicas_corrupt_in_different_places_repair_each_other() {
             disk.overwrite(&segment_file_name(id), 512 * (1 + 2 * n as u64), &[0; 512]);
         }
     }
+
     for repaired in &disks {
         assert!(open_log(repaired).is_err());
-        let (image, others) = (repaired.durable_copy(), disks.each_ref().map(MemoryDisk::durable_copy));
+        let image = repaired.durable_copy();
+        let others = disks.each_ref().map(MemoryDisk::durable_copy);
         assert_eq!(all_entries(&repair_all(&image, &mut PeerDisks(&others)).unwrap()), original);
     }
+
     // Destroy the last valid copy of one entry.
     disks.iter().for_each(|disk| disk.overwrite(&segment_file_name(1), 512 * 2, &[0; 512]));
     let error = repair_all(&disks[0], &mut PeerDisks(&disks)).unwrap_err();
@@ -251,8 +263,11 @@ fn next_random(state: &mut u64, below: usize) -> usize {
 #[test]
 fn repaired_segment_can_be_corrupted_and_repaired_again() {
     let harness = five_segment_log();
-    let (original, mut peer, disk) = (all_entries(&harness.log), peer(&harness), harness.disk.durable_copy());
-    let (mut random, mut repairs) = (1, 0);
+    let original = all_entries(&harness.log);
+    let mut peer = peer(&harness);
+    let disk = harness.disk.durable_copy();
+    let mut random = 1;
+    let mut repairs = 0;
     for round in 0..500 {
         let used = disk.list().unwrap().into_iter().filter(|name| name.starts_with("segment-"));
         let written = used.flat_map(|name| {
@@ -264,10 +279,12 @@ fn repaired_segment_can_be_corrupted_and_repaired_again() {
         let (name, at) = &written[next_random(&mut random, written.len())];
         disk.flip_bit(name, *at, u8::try_from(next_random(&mut random, 8)).unwrap());
         repairs += u32::from(open_log(&disk).is_err());
+
         let mut log = repair_all(&disk, &mut peer)
             .unwrap_or_else(|error| panic!("round {round}, byte {at} of {name}: {error}"));
         assert_eq!(all_entries(&log), original, "round {round}, byte {at} of {name}");
         assert!(log.commit_index() + 1 >= log.last_index(), "round {round}: {}", log.commit_index());
+
         // Request a sync marker, as a broker does soon after it starts.
         log.request_sync_marker();
         assert!(log.flush().unwrap());
@@ -278,8 +295,10 @@ fn repaired_segment_can_be_corrupted_and_repaired_again() {
 #[test]
 fn crash_during_repair_leaves_the_old_or_the_new_segment() {
     let harness = five_segment_log();
-    let (original, mut peer) = (all_entries(&harness.log), peer(&harness));
+    let original = all_entries(&harness.log);
+    let mut peer = peer(&harness);
     harness.disk.flip_bit(&segment_file_name(2), 512 + 70, 1);
+
     let corrupted = harness.disk.durable_copy();
     let plan = |disk: &MemoryDisk| {
         RepairPlan::for_segment(disk, &identity(), initial_entry_id(), &segment_file_name(2))
@@ -289,6 +308,7 @@ fn crash_during_repair_leaves_the_old_or_the_new_segment() {
     let after = corrupted.total_counters();
     let faults = (after.writes - before.writes) + (after.syncs - before.syncs);
     assert!(faults > 5);
+
     for n in 1..=faults {
         for seed in 0..6 {
             let disk = harness.disk.durable_copy();
@@ -297,6 +317,7 @@ fn crash_during_repair_leaves_the_old_or_the_new_segment() {
             } else {
                 disk.fail_nth_sync(n - (after.writes - before.writes));
             }
+
             let result = plan(&disk).unwrap().execute(&disk, &mut peer);
             assert!(matches!(result, Err(RepairError::Write(_))), "{result:?}");
             disk.crash(seed);
@@ -314,8 +335,9 @@ fn crash_during_repair_leaves_the_old_or_the_new_segment() {
 #[test]
 fn first_block_is_repaired_even_with_a_later_checkpoint() {
     let harness = five_segment_log();
-    let (original, mut peer, state) =
-        (all_entries(&harness.log), peer(&harness), harness.log.entry_id(25).unwrap().unwrap());
+    let original = all_entries(&harness.log);
+    let mut peer = peer(&harness);
+    let state = harness.log.entry_id(25).unwrap().unwrap();
     for id in [1, 2] {
         let disk = harness.disk.durable_copy();
         disk.overwrite(&segment_file_name(id), 512, &[0; 512]);
@@ -332,6 +354,7 @@ fn plan_reports_the_positions_around_each_gap() {
     let harness = five_segment_log();
     let positions = harness::entry_ids(&all_entries(&harness.log));
     let at = |index: usize| positions[index - 1];
+
     // Each entry has its own sector, and the first sector holds the segment header.
     harness.disk.flip_bit(&segment_file_name(1), 3 * 512 + 95, 1);
     harness.disk.overwrite(&segment_file_name(1), 5 * 512, &[0; 1024]);
@@ -351,22 +374,27 @@ fn plan_reports_the_positions_around_each_gap() {
 #[test]
 fn repair_rejects_wrong_entries_and_failing_sources() {
     struct WrongSource;
+
     impl RepairSource for WrongSource {
         fn entries(&mut self, gap: MissingEntryRange) -> io::Result<Vec<Entry>> {
             Ok(vec![entry(gap.prev_entry.index + 1, gap.last_entry.term, "not what was there")])
         }
     }
+
     struct UnreachableSource;
+
     impl RepairSource for UnreachableSource {
         fn entries(&mut self, _: MissingEntryRange) -> io::Result<Vec<Entry>> {
             Err(io::ErrorKind::TimedOut.into())
         }
     }
+
     let harness = five_segment_log();
     harness.disk.flip_bit(&segment_file_name(2), 512 + 95, 1);
     let corrupted = harness.file_content(&segment_file_name(2));
     let error = repair_all(&harness.disk, &mut WrongSource).unwrap_err();
     assert!(matches!(error, RepairError::EntryMismatch { first: 8, last: 8, .. }), "{error}");
+
     let error = repair_all(&harness.disk, &mut UnreachableSource).unwrap_err();
     assert!(matches!(error, RepairError::Source { index: 8, .. }), "{error}");
     assert_eq!(harness.file_content(&segment_file_name(2)), corrupted);
@@ -384,6 +412,7 @@ fn repair_source_never_serves_truncated_entries() {
     harness.log.append(vec![entry(5, 2, "another entry 5")]).unwrap();
     harness.flush().unwrap();
     harness.append_synced(2, "another entry 6");
+
     let mut gap = MissingEntryRange {
         prev_entry: harness.log.entry_id(1).unwrap().unwrap(),
         last_entry: harness.log.last_entry_id(),
@@ -433,6 +462,7 @@ fn repair_of_one_entry_reads_no_other_segment() {
         RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(3)).unwrap();
     let entries = read_gap_entries(&harness.disk, plan.gaps().next().unwrap(), usize::MAX).unwrap();
     assert_eq!(plan.execute(&disk, &mut entries.into_iter()).unwrap(), 1);
+
     // The corrupt segment, its copy, the new file, and a few first blocks.
     let read = disk.copied_bytes() + harness.disk.copied_bytes() - before;
     assert!(read <= 4 * LONG_SEGMENT_BYTES, "{read} bytes");

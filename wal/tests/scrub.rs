@@ -33,6 +33,7 @@ fn scrub_detects_bit_flips_in_blocks() {
     let table = harness.log.segment_table(30);
     assert!(table.last_entry().index > 20);
     assert_eq!(scrub(&harness, table.clone()).unwrap(), 4);
+
     let intact = harness.file_content(&segment_file_name(2));
     let mut found = 0;
     for at in (512..intact.len()).step_by(13) {
@@ -54,7 +55,8 @@ fn scrub_detects_bit_flips_in_blocks() {
 #[test]
 fn scrub_detects_a_misplaced_block_and_a_missing_segment() {
     let harness = long_log();
-    let (table, second) = (harness.log.segment_table(30), harness.file_content(&segment_file_name(2)));
+    let table = harness.log.segment_table(30);
+    let second = harness.file_content(&segment_file_name(2));
     harness.disk.overwrite(&segment_file_name(3), 512, &second[512..1024]);
     assert_eq!(scrub(&harness, table.clone()).unwrap_err().file, segment_file_name(3));
     harness.disk.remove(&segment_file_name(2)).unwrap();
@@ -103,9 +105,11 @@ fn a_log_scrubs_all_but_its_last_blocks() {
     scrub(&harness).unwrap();
     (0..100).for_each(|n| _ = harness.append_synced(1, vec![n; 1000]));
     scrub(&harness).unwrap();
+
     // Every block that recovery could not mistake for a torn write is verified. The first segment has 42 blocks.
     let found = (0..84).filter(|block| {
-        let (file, at) = (segment_file_name(1 + block / 42), 512 + block % 42 * 1536 + 200);
+        let file = segment_file_name(1 + block / 42);
+        let at = 512 + block % 42 * 1536 + 200;
         harness.disk.flip_bit(&file, at, 1);
         let found = scrub(&harness).is_err_and(|corruption| corruption.file == file);
         harness.disk.flip_bit(&file, at, 1);
@@ -125,6 +129,7 @@ fn block_larger_than_a_chunk_is_verified_completely() {
     }
     let table = harness.log.segment_table(u64::MAX);
     assert!(table.last_entry().index > 4);
+
     scrub(&harness, table.clone()).unwrap();
     harness.disk.flip_bit(&segment_file_name(1), 4_000_000, 3);
     assert_eq!(scrub(&harness, table).unwrap_err().file, segment_file_name(1));

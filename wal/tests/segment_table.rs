@@ -53,9 +53,10 @@ fn initial_entry_id() -> EntryId {
 #[test]
 fn recovery_with_a_table_reads_only_later_segments() {
     let harness = long_log();
-    let (original, table) =
-        (all_entries(&harness.log), round_trip_through_checkpoint(&harness.log.segment_table(30)));
+    let original = all_entries(&harness.log);
+    let table = round_trip_through_checkpoint(&harness.log.segment_table(30));
     assert_eq!(table.last_entry(), entry_ids(&original)[27], "four full segments");
+
     let (RecoveredLog { log, commit_index, .. }, read) =
         open_counting_reads(&table, initial_entry_id(), &harness.disk).unwrap();
     assert_eq!((commit_index, read), (28, 3), "the last one with entries, and two spares");
@@ -71,6 +72,7 @@ fn table_excludes_uncommitted_entries() {
     let harness = long_log();
     assert_eq!(harness.log.segment_table(20).last_entry().index, 14);
     assert_eq!(harness.log.segment_table(21).last_entry().index, 21);
+
     let mut harness = Harness::new();
     for n in 0..30 {
         harness.append_synced(1, format!("entry {}", n + 1));
@@ -78,21 +80,24 @@ fn table_excludes_uncommitted_entries() {
     harness.log.set_commit_index(10);
     let table = harness.log.segment_table(u64::MAX);
     assert_eq!(table.last_entry().index, 7);
+
     // A leader of a later term truncates the log in the second segment.
     harness.advance_term(2);
     harness.log.append(vec![entry(11, 2, "another entry 11")]).unwrap();
     harness.flush().unwrap();
     let original = all_entries(&harness.log);
     assert_eq!(original.len(), 11);
+
     let (found, _) =
         open_counting_reads(&round_trip_through_checkpoint(&table), initial_entry_id(), &harness.disk)
             .unwrap();
     let mut harness = Harness::from_recovered(harness.disk, found);
     assert_eq!(all_entries(&harness.log), original);
+
     // Hidden segments now sit between the second segment and the next visible one.
     append_committed(&mut harness, 30);
-    let (table, original) =
-        (round_trip_through_checkpoint(&harness.log.segment_table(u64::MAX)), all_entries(&harness.log));
+    let table = round_trip_through_checkpoint(&harness.log.segment_table(u64::MAX));
+    let original = all_entries(&harness.log);
     let (RecoveredLog { log, .. }, read) =
         open_counting_reads(&table, initial_entry_id(), &harness.disk).unwrap();
     assert_eq!((all_entries(&log), read), (original, 3));
@@ -108,16 +113,18 @@ fn append_committed(harness: &mut Harness, entries: u64) {
 #[test]
 fn table_stays_valid_after_the_log_is_trimmed() {
     let harness = long_log();
-    let (original, table) =
-        (all_entries(&harness.log), round_trip_through_checkpoint(&harness.log.segment_table(30)));
+    let original = all_entries(&harness.log);
+    let table = round_trip_through_checkpoint(&harness.log.segment_table(30));
     harness.disk.remove(&segment_file_name(1)).unwrap();
     harness.disk.remove(&segment_file_name(2)).unwrap();
+
     let checkpoint = entry_ids(&original)[19];
     let (RecoveredLog { log, .. }, read) = open_counting_reads(&table, checkpoint, &harness.disk).unwrap();
     assert_eq!((log.first_index(), log.last_entry_id(), read), (15, harness.log.last_entry_id(), 3));
     assert_eq!(log.entries(15, 31, u64::MAX).unwrap(), original[14..]);
     assert_eq!((log.term(14), log.term(13), log.term(15)), (Some(2), None, Some(2)));
     assert_eq!(log.entry_id(14).unwrap(), Some(entry_ids(&original)[13]));
+
     // The table of the trimmed log is shorter, and works too.
     let table = round_trip_through_checkpoint(&log.segment_table(30));
     assert_eq!(open_counting_reads(&table, checkpoint, &harness.disk).unwrap().1, 3);
@@ -130,7 +137,8 @@ fn table_stays_valid_after_the_log_is_trimmed() {
 #[test]
 fn mismatched_table_falls_back_to_a_full_scan() {
     let harness = long_log();
-    let (original, table) = (all_entries(&harness.log), harness.log.segment_table(30));
+    let original = all_entries(&harness.log);
+    let table = harness.log.segment_table(30);
     let reads_all = |table: &SegmentTable, disk: &MemoryDisk| {
         let (RecoveredLog { log, .. }, read) = open_counting_reads(table, initial_entry_id(), disk).unwrap();
         assert_eq!((all_entries(&log), read), (original.clone(), 7));
@@ -188,6 +196,7 @@ fn malformed_table_is_rejected_without_a_panic() {
     };
     assert!(read(&content).is_some());
     assert!((0..content.len()).all(|length| read(&content[..length]).is_none()));
+
     // In practice, the checkpoint file's checksum detects bit flips. This loop only checks that they cause no panic.
     for bit in 0..content.len() * 8 {
         let mut corrupted = content.to_vec();

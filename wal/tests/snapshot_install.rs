@@ -19,6 +19,7 @@ fn stage_snapshot(disk: &Arc<dyn Disk>) -> Result<EntryId, SyncError> {
     let opened = open_trimmed(BEFORE, Arc::clone(&incoming), &identity(), small_settings(), |_, _| {});
     let mut log = opened.unwrap().log;
     log.append((101..=120).map(|index| entry(index, 3, format!("received {index}"))).collect()).unwrap();
+
     while log.durable_index() < 120 {
         while let Some(task) = log.poll_preallocate() {
             log.handle_preallocated(task.run()?);
@@ -26,6 +27,7 @@ fn stage_snapshot(disk: &Arc<dyn Disk>) -> Result<EntryId, SyncError> {
         let task = log.poll_write().expect("a spare segment is ready");
         log.handle_synced(task.run()?);
     }
+
     let EntryId { index, term, chained_crc } = log.last_entry_id();
     let sections = vec![FileSection::new(1, Bytes::from_static(b"received"))];
     Checkpoint { index, term, chained_crc, sections }.save(&*incoming, &IoPriority::high()).unwrap();
@@ -41,6 +43,7 @@ fn disk_with_staged_snapshot() -> (MemoryDisk, Arc<dyn Disk>, EntryId) {
             .save(&harness.disk, &IoPriority::high())
             .unwrap();
     }
+
     let disk: Arc<dyn Disk> = Arc::new(harness.disk.clone());
     let state = stage_snapshot(&disk).unwrap();
     (harness.disk, disk, state)
@@ -65,10 +68,12 @@ fn committed_installation_completes_after_a_crash_at_any_step() {
                 snapshot_install::finish(&disk).unwrap() || !disk.list().unwrap().contains(&"install".into())
             );
         }
+
         assert_eq!(Checkpoint::list(&*disk).unwrap(), [120, 0], "the genesis stays");
         let mut log = open_log(&disk, state);
         assert_eq!((log.first_index(), log.last_entry_id()), (101, state));
         assert_eq!(log.entry(110).unwrap().data, "received 110");
+
         log.append(vec![entry(121, 3, "the next one")]).unwrap();
         assert!(!disk.list().unwrap().iter().any(|name| name.starts_with("incoming-")));
         if is_done {
@@ -85,6 +90,7 @@ fn uncommitted_snapshot_is_discarded() {
     assert!(!snapshot_install::finish(&disk).unwrap());
     snapshot_install::discard_staged_files(&disk).unwrap();
     assert!(!disk.list().unwrap().iter().any(|name| name.starts_with("incoming-")));
+
     let own = open_log(&disk, EntryId::before_first_entry(&identity().cluster));
     let entries = own.entries(1, 21, u64::MAX).unwrap();
     assert_eq!(

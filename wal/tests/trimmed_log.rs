@@ -132,10 +132,12 @@ fn empty_directory_starts_after_the_checkpoint() {
     let state = EntryId { index: 1000, term: 7, chained_crc: 5 };
     let RecoveredLog { mut log, commit_index, .. } = open_log(state, &disk).unwrap();
     assert_eq!((log.first_index(), log.last_entry_id(), commit_index), (1001, state, 1000));
+
     log.append(vec![entry(1001, 7, "the next one")]).unwrap();
     while let Some(task) = log.poll_preallocate() {
         log.handle_preallocated(task.run().unwrap());
     }
+
     while let Some(task) = log.poll_write() {
         log.handle_synced(task.run().unwrap());
     }
@@ -153,6 +155,7 @@ fn log_with_truncation() -> (Harness, EntryId) {
     for n in 0..10 {
         harness.append_synced(1, format!("entry {}", n + 1));
     }
+
     harness.advance_term(2);
     harness.log.append(vec![entry(6, 2, "another entry 6")]).unwrap();
     harness.flush().unwrap();
@@ -193,6 +196,7 @@ fn flush_returns_false_immediately_on_a_full_disk() {
     log.append(vec![entry(1001, 7, "the next one")]).unwrap();
     disk.set_full(true);
     assert!(!log.flush().unwrap());
+
     disk.set_full(false);
     assert!(log.flush().unwrap());
     assert_eq!(

@@ -146,6 +146,7 @@ fn print_results(args: &AppendArgs, sweep_results: &SweepResults) -> Result<(), 
     if args.output == ResultFormat::Csv {
         sweep_results.warnings.iter().for_each(|warning| print_line(warning));
     }
+
     buffered_stdout::print_best_effort(&match args.output {
         ResultFormat::Table => sweep_results.to_text(),
         ResultFormat::Json => {
@@ -153,6 +154,7 @@ fn print_results(args: &AppendArgs, sweep_results: &SweepResults) -> Result<(), 
         }
         ResultFormat::Csv => append_result::format_csv(&sweep_results.results),
     })?;
+
     if let Some(dir) = &args.report {
         let path =
             bench_report::write_report_file(dir, PAGE_FILE, &report::render_append_report(sweep_results))?;
@@ -161,11 +163,13 @@ fn print_results(args: &AppendArgs, sweep_results: &SweepResults) -> Result<(), 
             ResultFormat::Json | ResultFormat::Csv => String::new(),
         })?;
     }
-    match sweep_results.results.iter().all(|outcome| outcome.requests == 0) {
-        true => Err(CliExitCode::Unreachable.with_message(
+
+    if sweep_results.results.iter().all(|outcome| outcome.requests == 0) {
+        Err(CliExitCode::Unreachable.with_message(
             "no request completed in any window: measure for longer (--seconds), or reduce the load",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -181,6 +185,7 @@ async fn run_sweep(
     let machine = HostInfo::read((!args.existing).then(|| work_dir.path()));
     let mut progress = SweepProgress::new(sweep.measurement_count());
     machine.warnings().iter().chain(&skipped).for_each(|warning| progress.print(warning));
+
     let mut limits = None;
     if args.raw_limits || args.report.is_some() {
         progress.show_activity("measuring the limits of disk, QUIC and memory");
@@ -190,6 +195,7 @@ async fn run_sweep(
             measured.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         limits = Some(measured?);
     }
+
     let settings = SweepSettings {
         seconds: args.seconds,
         warm_up_ms: WARM_UP.as_millis() as u64,
@@ -198,9 +204,15 @@ async fn run_sweep(
         set: args.set.iter().map(|(key, value)| format!("{key}={value}")).collect(),
         skipped,
     };
-    let (results, advice, warnings) = Default::default();
-    let SweepResults { results, .. } =
-        sweep_results.insert(SweepResults { machine, settings, limits, results, advice, warnings });
+
+    let SweepResults { results, .. } = sweep_results.insert(SweepResults {
+        machine,
+        settings,
+        limits,
+        results: Vec::new(),
+        advice: Vec::new(),
+        warnings: Vec::new(),
+    });
     for setup in &sweep.setups {
         measure_setup(args, global, &work_dir, (setup, &sweep.points), &mut progress, results).await?;
     }
@@ -210,15 +222,18 @@ async fn run_sweep(
 
 /// Returns the combinations that can be measured, and a reason for each one that is skipped.
 fn plan_sweep(args: &AppendArgs) -> Result<(ParameterSweep, Vec<String>), CliError> {
-    let modes: Vec<_> = match args.rate.is_empty() {
-        true => args.in_flight.iter().copied().map(LoadMode::InFlight).collect(),
-        false => args.rate.iter().copied().map(LoadMode::Rate).collect(),
+    let modes: Vec<_> = if args.rate.is_empty() {
+        args.in_flight.iter().copied().map(LoadMode::InFlight).collect()
+    } else {
+        args.rate.iter().copied().map(LoadMode::Rate).collect()
     };
+
     // With --existing, the lists of brokers and round trips have their defaults, so there is one setup.
     let latency = |rtt: &Duration| NetworkLatency { rtt: *rtt, remote_client: args.remote_client };
     let latencies: Vec<_> = args.rtt.iter().map(latency).collect();
     let mut sweep = ParameterSweep::new((&args.brokers, &latencies), (&args.size, &args.batch), &modes);
-    let (mut skipped, mut last) = (Vec::new(), None);
+    let mut skipped = Vec::new();
+    let mut last = None;
     sweep.points.retain(|point| match build_batch(point.batch_records, point.record_bytes) {
         Ok(_) => true,
         Err(error) => {
@@ -227,6 +242,7 @@ fn plan_sweep(args: &AppendArgs) -> Result<(ParameterSweep, Vec<String>), CliErr
             false
         }
     });
+
     skipped.dedup();
     match last {
         Some(error) if sweep.points.is_empty() => {
@@ -254,6 +270,7 @@ async fn measure_setup(
         {
             full.shutdown().await;
         }
+
         let mut at = match target.take() {
             Some(target) => target,
             None => {
@@ -262,6 +279,7 @@ async fn measure_setup(
                 start_cluster(args, global, work_dir, setup, progress).await?
             }
         };
+
         progress.show_activity(&AppendBenchResult::load_title(point));
         let length = Duration::from_secs(args.seconds);
         let trial = TrialResult::run(&mut at, point, length, progress, |window| {
@@ -278,6 +296,7 @@ async fn measure_setup(
         results.push(outcome);
         target = Some(at);
     }
+
     if let Some(target) = target {
         target.shutdown().await;
     }

@@ -252,6 +252,7 @@ mod tests {
                     net_bytes_per_cycle,net_bytes_per_payload_byte,log_bytes_per_cycle,log_bytes_per_payload_byte,\
                     disk_bytes_per_payload_byte,broker_cpu_us_per_record,client_cpu_us_per_record,rss_bytes,\
                     relay_overflowed,unsent_requests,client_rtt_us";
+
         let row = "3,0,30,150,closed,10,1,,256,3.0,30,300,1000.0,10000.0,2560000.0,410.5,400,500,1240,12400,20000,\
                    ,,,12.5,,,,,,,,,,,,0,,0";
         assert_eq!(lines, [head, row]);

@@ -159,10 +159,12 @@ async fn measure(args: &TailArgs, global: &GlobalArgs) -> Result<TailResults, Cl
         fill_log(args, &target).await?;
         target.wait_until_idle(&progress).await;
     }
+
     let end = target.client.end().await?;
     if end.first == end.end {
         return Err(CliExitCode::Precondition.with_message("the log is empty: there is nothing to read"));
     }
+
     let mut results = Vec::new();
     for consumers in &args.consumers {
         progress.show_activity(&format_count(*consumers, "consumer"));
@@ -175,6 +177,7 @@ async fn measure(args: &TailArgs, global: &GlobalArgs) -> Result<TailResults, Cl
         ));
         results.push(outcome);
     }
+
     progress.finish();
     target.shutdown().await;
     Ok(TailResults { machine, results })
@@ -205,9 +208,11 @@ async fn measure_consumers(
     let processes = target.broker_pids();
     let sample = || processes.as_deref().map(ProcessStats::read).transpose();
     let before = sample()?;
+
     let mut reading = JoinSet::new();
     for _ in 0..consumers {
-        let (config, barrier) = (target.config.clone(), Arc::clone(&barrier));
+        let config = target.config.clone();
+        let barrier = Arc::clone(&barrier);
         reading.spawn_blocking(move || {
             let runtime = runtime::Builder::new_current_thread()
                 .enable_all()
@@ -216,10 +221,12 @@ async fn measure_consumers(
             runtime.block_on(run_consumer(&config, &barrier, from, to))
         });
     }
+
     let mut reads = Vec::new();
     while let Some(read) = reading.join_next().await {
         reads.push(read.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?);
     }
+
     let after = sample()?;
     let cpu_us = before.zip(after).map(|(before, after)| after.cpu_us_since(&before));
     Ok(TailMeasurement::new(target, &reads, cpu_us))
@@ -237,8 +244,11 @@ async fn run_consumer(
     barrier.wait();
     let client = client?;
     let started_at = Instant::now();
+
     let mut tail = client.tail(from).await?;
-    let (mut records, mut value_bytes, mut batch_bytes) = (0, 0, 0);
+    let mut records = 0;
+    let mut value_bytes = 0;
+    let mut batch_bytes = 0;
     while tail.position() < to {
         let batch = connection::with_timeout(config.request_timeout, tail.next_batch()).await??;
         batch_bytes += batch.batch.bytes().len() as u64;
@@ -247,6 +257,7 @@ async fn run_consumer(
             value_bytes += record.value.map_or(0, |value| value.len() as u64);
         }
     }
+
     let finished_at = Instant::now();
     drop(tail);
     client.close_without_flush().await;
@@ -257,12 +268,14 @@ impl TailMeasurement {
     fn new(target: &ClusterUnderTest, reads: &[ConsumerStats], cpu_us: Option<u64>) -> Self {
         let seconds = |took: Option<Duration>| took.unwrap_or_default().as_secs_f64();
         let took = || reads.iter().map(|read| read.finished_at - read.started_at);
+
         // The elapsed time runs from the start of the first consumer to the end of the last.
         let span = reads
             .iter()
             .map(|read| read.finished_at)
             .max()
             .zip(reads.iter().map(|read| read.started_at).min());
+
         let total_seconds = seconds(span.map(|(end, start)| end - start));
         let sum = |of: fn(&ConsumerStats) -> u64| reads.iter().map(of).sum::<u64>();
         let per_s = |of: fn(&ConsumerStats) -> u64| sum(of) as f64 / total_seconds;
@@ -308,6 +321,7 @@ fn format_text(outcomes: &[TailMeasurement]) -> String {
         "fastest s",
         "cpu us/rec",
     ]);
+
     for outcome in outcomes {
         table.add_row(
             RowStyle::Plain,

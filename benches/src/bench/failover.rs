@@ -174,6 +174,7 @@ impl FailoverBench {
         // Make sure that the probe is connected to the current leader, as an active client would be.
         self.append_probe().await?;
         let leader = wait_for_leader(&mut self.cluster, &self.status_client, &self.config).await?;
+
         // Start the clock first: `kill` waits for the process to exit, and the cluster already has no leader during
         // that wait.
         let start = Instant::now();
@@ -191,7 +192,8 @@ impl FailoverBench {
 
     /// Waits until every broker has applied the entries up to the first commit index that the leader reports.
     async fn wait_until_caught_up(&mut self) -> Result<(), CliError> {
-        let (start, mut wanted) = (Instant::now(), None);
+        let start = Instant::now();
+        let mut wanted = None;
         loop {
             self.cluster.check_running()?;
             let rows =
@@ -204,6 +206,7 @@ impl FailoverBench {
                     return Ok(());
                 }
             }
+
             if start.elapsed() > LEADER_TIMEOUT {
                 let text = format!(
                     "the brokers have not all caught up {} s after a restart",
@@ -268,6 +271,7 @@ fn print_report(args: &FailoverArgs, batches: u64, each: &[Duration]) -> Result<
     for took in each {
         histogram.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
+
     let ms = |us: u64| us as f64 / 1e3;
     let FailoverArgs { kills, brokers, batch, in_flight, size, .. } = *args;
     let results = FailoverResults {

@@ -174,6 +174,7 @@ pub(super) async fn run(args: KvArgs, global: &GlobalArgs) -> Result<(), CliErro
         }
         ResultFormat::Csv => kv_results.to_csv(),
     })?;
+
     if let Some(dir) = &args.report {
         let speed = |it: &OpMeasurement| (format!("{:?}", it.op).to_lowercase(), it.in_flight, it.ops_per_s);
         let speeds: Vec<_> = kv_results.results.iter().map(speed).collect();
@@ -197,6 +198,7 @@ async fn run_all(args: &KvArgs, global: &GlobalArgs) -> Result<KvResults, CliErr
     populate_keys(&target.client, args.keys, args.size).await?;
     target.wait_until_idle(&progress).await;
     let memory_filled = broker_memory_bytes(&target)?;
+
     let mut results = Vec::new();
     for op in &args.op {
         for in_flight in &args.in_flight {
@@ -208,6 +210,7 @@ async fn run_all(args: &KvArgs, global: &GlobalArgs) -> Result<KvResults, CliErr
             results.push(outcome);
         }
     }
+
     let memory_after = broker_memory_bytes(&target)?;
     let watched = match args.watchers {
         0 => None,
@@ -216,9 +219,11 @@ async fn run_all(args: &KvArgs, global: &GlobalArgs) -> Result<KvResults, CliErr
             Some(measure_watch_latency(&target, args, watchers).await?)
         }
     };
+
     progress.finish();
     let brokers = target.setup.broker_count;
     target.shutdown().await;
+
     let KvArgs { keys, size, .. } = *args;
     Ok(KvResults {
         machine,
@@ -254,7 +259,8 @@ fn random_value(size: u64, random: &mut ChaCha8Rng) -> Vec<u8> {
 
 /// Writes `keys` keys, in large transactions.
 pub(super) async fn populate_keys(client: &Client, keys: u64, size: u64) -> Result<(), CliError> {
-    let (kv, mut random) = (client.kv(), ChaCha8Rng::seed_from_u64(0));
+    let kv = client.kv();
+    let mut random = ChaCha8Rng::seed_from_u64(0);
     let each = (FILL_BYTES / (size + 64)).clamp(1, FILL_KEYS);
     let mut tasks = JoinSet::new();
     for first in (0..keys).step_by(usize::try_from(each).expect("the count is bounded")) {
@@ -268,6 +274,7 @@ pub(super) async fn populate_keys(client: &Client, keys: u64, size: u64) -> Resu
             join_next(&mut tasks).await?;
         }
     }
+
     while !tasks.is_empty() {
         join_next(&mut tasks).await?;
     }
@@ -289,12 +296,14 @@ async fn measure(
     let window = MeasurementWindow { start: from, end: from + Duration::from_secs(args.seconds) };
     let processes = target.broker_pids();
     let sample = || processes.as_deref().map(ProcessStats::read).transpose();
-    let (kv, mut tasks) = (target.client.kv(), JoinSet::new());
+    let kv = target.client.kv();
+    let mut tasks = JoinSet::new();
     for slot in 0..in_flight {
         let worker =
             KvLoadClient { kv: kv.clone(), key_count: args.keys, random: ChaCha8Rng::seed_from_u64(slot) };
         tasks.spawn(worker.repeat_operation(op, args.size, window));
     }
+
     tokio::time::sleep_until(window.start.into()).await;
     let before = sample()?;
     tokio::time::sleep_until(window.end.into()).await;
@@ -305,6 +314,7 @@ async fn measure(
             times.saturating_record(took);
         }
     }
+
     let cpu = before.zip(after).map(|(before, after)| after.cpu_us_since(&before));
     Ok(OpMeasurement {
         op,
@@ -336,7 +346,9 @@ impl KvLoadClient {
         size: u64,
         window: MeasurementWindow,
     ) -> Result<Vec<u64>, KvError> {
-        let (kv, mut times, value) = (self.kv.clone(), Vec::new(), random_value(size, &mut self.random));
+        let kv = self.kv.clone();
+        let mut times = Vec::new();
+        let value = random_value(size, &mut self.random);
         loop {
             let started = Instant::now();
             if started >= window.end {
@@ -354,10 +366,12 @@ impl KvLoadClient {
 
     /// Returns a transaction with two compares that always succeed, and two puts.
     fn random_transaction(&mut self, value: &[u8]) -> Transaction {
-        let (one, mut other) = (self.random_key(), self.random_key());
+        let one = self.random_key();
+        let mut other = self.random_key();
         if one == other {
             other.push('+');
         }
+
         let is_old =
             |key: &String| Compare::Created(KeyRange::one(key.clone()), CompareOp::Less, Revision(u64::MAX));
         Transaction::new()
@@ -376,7 +390,8 @@ async fn measure_watch_latency(
 ) -> Result<WatchLatency, CliError> {
     let before = broker_memory_bytes(target)?;
     let (event_sender, mut event_receiver) = tokio::sync::mpsc::unbounded_channel();
-    let (mut clients, mut listening) = (Vec::new(), JoinSet::new());
+    let mut clients = Vec::new();
+    let mut listening = JoinSet::new();
     for first in (0..watchers).step_by(WATCHERS_PER_CLIENT as usize) {
         let client = Client::connect(&target.config).await?;
         for _ in first..(first + WATCHERS_PER_CLIENT).min(watchers) {
@@ -392,7 +407,9 @@ async fn measure_watch_latency(
         }
         clients.push(client);
     }
-    let (kv, mut times) = (target.client.kv(), new_latency_histogram());
+
+    let kv = target.client.kv();
+    let mut times = new_latency_histogram();
     let value = random_value(args.size, &mut ChaCha8Rng::seed_from_u64(1));
     // The first change is not timed: it only confirms that all watches are established.
     for change in 0..=CHANGES {
@@ -405,6 +422,7 @@ async fn measure_watch_latency(
             times.saturating_record(micros(started.elapsed()));
         }
     }
+
     let after = broker_memory_bytes(target)?;
     let memory_each = before.zip(after).map(|(before, after)| after.saturating_sub(before) / watchers);
     listening.abort_all();
@@ -432,6 +450,7 @@ impl KvResults {
                 ],
             );
         }
+
         let mut text = table.render_text(1..6) + "\n";
         let mb = |bytes: u64| format_number(bytes as f64 / 1e6);
         if let (Some(before), Some(filled), Some(after)) =
@@ -445,8 +464,10 @@ impl KvResults {
                 mb(after)
             );
         }
+
         if let Some(WatchLatency { watchers, p50_us, max_us, memory_each }) = self.watched {
-            let (p50, max) = (format_latency(Some(p50_us), 0), format_latency(Some(max_us), 0));
+            let p50 = format_latency(Some(p50_us), 0);
+            let max = format_latency(Some(max_us), 0);
             text += &format!(
                 "A change reaches the last of {} watchers in {p50}, at most {max}",
                 format_thousands(watchers)

@@ -70,6 +70,7 @@ impl AckRecorder for LoadMeter {
             self.requests += 1;
             self.records += ack.record_count;
         }
+
         let is_timed = match self.load_mode {
             LoadMode::InFlight(_) => in_window,
             LoadMode::Rate(_) => self.window.contains(ack.sent_at),

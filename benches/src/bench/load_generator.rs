@@ -112,7 +112,8 @@ impl AppendLoad {
         let (sent_tx, mut sent_rx) = mpsc::unbounded_channel();
         let pace = SendSchedule::new(Instant::now(), self.point.batch_records, rate);
         let send = async move {
-            let (first, end) = (pace.requests_before(window.start), pace.requests_before(window.end));
+            let first = pace.requests_before(window.start);
+            let end = pace.requests_before(window.end);
             for request in 0..end {
                 let intended_at = pace.scheduled_time(request);
                 timer.sleep_until(intended_at).await?;
@@ -127,6 +128,7 @@ impl AppendLoad {
             }
             Ok(0)
         };
+
         let receive = async {
             while let Some((intended_at, next)) = sent_rx.recv().await {
                 next.await?;
@@ -184,6 +186,7 @@ mod tests {
         let mut scheduled = 0;
         let running = load.run(window, |ack| scheduled += u64::from(window.contains(ack.sent_at)));
         let unsent = running.await.unwrap();
+
         // The schedule started shortly after `start`, with one request per microsecond.
         assert_eq!(unsent + scheduled, 100_000);
         assert!(unsent > 0, "some were sent, not all: {unsent}");

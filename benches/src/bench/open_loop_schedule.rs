@@ -74,11 +74,13 @@ impl Timer {
         if wait.is_zero() {
             return Ok(());
         }
+
         let never = Timespec { tv_sec: 0, tv_nsec: 0 };
         let seconds = i64::try_from(wait.as_secs()).unwrap_or(i64::MAX);
         let once = Timespec { tv_sec: seconds, tv_nsec: i64::from(wait.subsec_nanos()) };
         let set = Itimerspec { it_interval: never, it_value: once };
         timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &set).map_err(io::Error::from)?;
+
         loop {
             self.0.readable().await?;
             match self.0.try_read(&mut [0; EXPIRATIONS_BYTES]) {
@@ -134,6 +136,7 @@ mod tests {
             timer.sleep_until(start + wait).await.unwrap();
             took.push(start.elapsed());
         }
+
         took.sort_unstable();
         assert!(took[0] >= wait && took[0] < Duration::from_millis(1), "{took:?}");
         timer.sleep_until(Instant::now() - wait).await.unwrap();

@@ -56,6 +56,7 @@ impl ParameterSweep {
             latencies.iter().map(move |latency| ClusterSetup { broker_count, latency: *latency })
         };
         let setups = broker_count.iter().flat_map(|broker_count| setup(*broker_count)).collect();
+
         let mut points = Vec::new();
         for size in sizes {
             for load_mode in modes {

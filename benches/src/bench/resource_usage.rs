@@ -115,9 +115,11 @@ impl BrokerResourceUsage {
         let (Some(from), Some(to)) = (before.counters, after.counters) else {
             return Self { rss_bytes, ..Self::default() };
         };
+
         let delta = combine_counters(to, from, u64::saturating_sub);
         let per = |what: u64, of: u64| (of > 0).then(|| what as f64 / of as f64);
-        let (cycles, payload) = (delta.proposals, delta.records * size);
+        let cycles = delta.proposals;
+        let payload = delta.records * size;
         let syncs = delta.log_syncs + delta.vote_syncs;
         let processes = before.processes.zip(after.processes);
         let increase = |of: fn(&ProcessStats) -> u64| {
@@ -172,6 +174,7 @@ mod tests {
             }),
             client_cpu_us: cpu / 2,
         };
+
         let costs = BrokerResourceUsage::between(&sample(1, 1000), &sample(2, 9000), 3, 100);
         assert_eq!((costs.fdatasyncs, costs.cycles, costs.elections), (Some(30), Some(10), Some(0)));
         assert_eq!(costs.records_per_sync, Some(100.0));

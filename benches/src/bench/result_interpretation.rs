@@ -25,10 +25,12 @@ pub(super) fn warnings(outcome: &AppendBenchResult) -> Vec<String> {
             format_count(elections, "election")
         )
     });
+
     let overflowed = (outcome.relay_overflowed > 0).then(|| {
         let dropped = format_count(outcome.relay_overflowed, "datagram");
         format!("{label}: the proxy dropped {dropped}, which the emulated network would not have lost")
     });
+
     let few = (1..P999_REQUESTS_MIN).contains(&outcome.requests).then(|| {
         let requests = format_count(outcome.requests, "request");
         format!("{label}: {requests} are too few for a p99.9; measure for longer (--seconds)")
@@ -38,7 +40,8 @@ pub(super) fn warnings(outcome: &AppendBenchResult) -> Vec<String> {
 
 /// Returns a warning if the intended load was not achieved.
 pub(super) fn load_warning(outcome: &AppendBenchResult) -> Option<String> {
-    let (label, seconds) = (outcome.load_label(), outcome.seconds);
+    let label = outcome.load_label();
+    let seconds = outcome.seconds;
     let scheduled = outcome.rate.map(|rate| rate as f64 * seconds / outcome.batch as f64);
     let reason = rate_warning(scheduled, outcome.requests, outcome.unsent_requests.unwrap_or(0));
     if outcome.requests == 0 && reason.is_none() {
@@ -55,6 +58,7 @@ pub(super) fn rate_warning(scheduled: Option<f64>, completed: u64, unsent: u64) 
     if is_achieved && unsent == 0 {
         return None;
     }
+
     let mut warning = format!(
         "only {:.1} % of the target rate was acknowledged in the window: the latencies reflect an overload",
         100.0 * completed as f64 / scheduled
@@ -87,6 +91,7 @@ fn advice_for_group(group: &[&AppendBenchResult]) -> Option<String> {
     // Every measurement in `group` has completed requests, so `records_per_s` is always set.
     let records_per_s = |outcome: &AppendBenchResult| outcome.records_per_s.unwrap_or(0.0);
     let best = group.iter().max_by(|one, other| records_per_s(one).total_cmp(&records_per_s(other)))?;
+
     // Pick the smallest batch size, and then the fewest requests in flight, that is nearly as fast as the best.
     let enough = |outcome: &&&AppendBenchResult| {
         records_per_s(outcome) >= records_per_s(best) * NEAR_BEST_PERCENT / 100.0
@@ -98,6 +103,7 @@ fn advice_for_group(group: &[&AppendBenchResult]) -> Option<String> {
         Some(rtt) if best.client_rtt_us == Some(0) => format!("at a round trip of {}", format_micros(rtt)),
         Some(rtt) => format!("at a round trip of {}, also to the client,", format_micros(rtt)),
     };
+
     let recommendation = format!(
         "batches of {}, {} in flight, give {}/s at p99 {}",
         format_thousands(chosen.batch),
@@ -105,6 +111,7 @@ fn advice_for_group(group: &[&AppendBenchResult]) -> Option<String> {
         format_number(records_per_s(chosen)),
         chosen.format_latency(chosen.latency.p99_us)
     );
+
     Some(match one {
         Some(one) => format!(
             "With {} {location} and records of {} bytes, sequential single-record appends reach {}/s; \
@@ -151,6 +158,7 @@ mod tests {
             unsent_requests: Some(unsent),
             ..sample_result(10, 1, 0.0)
         };
+
         // 1,000 records/s in batches of 10 for 3 s: 300 requests.
         assert_eq!([300, 297, 296].map(|requests| load_warning(&open(requests, 0))), [None, None, None]);
         let behind = load_warning(&open(225, 0)).unwrap();
@@ -158,6 +166,7 @@ mod tests {
             behind.starts_with("batch 10 of 256 bytes, 1,000 records/s: only 75.0 % of the target rate"),
             "{behind}"
         );
+
         let unsent = load_warning(&open(225, 40)).unwrap();
         assert!(
             unsent.contains("40 requests scheduled in the window had not been sent 5 s after its end"),
@@ -196,6 +205,7 @@ mod tests {
             AppendBenchResult { mode: "open", in_flight: None, rate: Some(5), ..sample_result(64, 16, 9e9) };
         let others = AppendBenchResult { rtt_us: None, ..sample_result(64, 16, 9000.0) };
         assert!(advice(&[others])[0].starts_with("With 3 brokers in the existing cluster and records"));
+
         let text = advice(&[sample_result(1, 1, 2000.0), far, open]);
         assert_eq!(text.len(), 2);
         assert!(

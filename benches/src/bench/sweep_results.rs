@@ -59,6 +59,7 @@ impl SweepResults {
             }
             text.push('\n');
         }
+
         text.push_str(&format_table(&self.results));
         text.push('\n');
         let shares = self.limits.iter().flat_map(|limits| limits.describe_bound_comparisons(&self.results));
@@ -88,6 +89,7 @@ fn format_table(outcomes: &[AppendBenchResult]) -> String {
         "client",
         "RSS MB",
     ]);
+
     let absent = || "-".to_owned();
     let ratio = |value: Option<f64>| value.map_or_else(absent, format_number);
     for outcome in outcomes {
@@ -130,7 +132,8 @@ mod tests {
     #[test]
     fn advice_and_progress_show_the_same_rate_as_the_table() {
         let outcomes = [sample_result(1, 1, 38.5), sample_result(100, 1, 3849.5)];
-        let (table, advice) = (format_table(&outcomes), advice(&outcomes).concat());
+        let table = format_table(&outcomes);
+        let advice = advice(&outcomes).concat();
         for (outcome, rate) in outcomes.iter().zip(["38.5", "3,850"]) {
             assert!(table.contains(&format!(" {rate} ")), "{table}");
             assert!(advice.contains(&format!(" {rate}/s")), "{advice}");

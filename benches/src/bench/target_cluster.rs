@@ -87,6 +87,7 @@ pub(super) fn create_work_dir(dir: Option<&PathBuf>) -> Result<WorkDir, CliError
             "directory {named} does not exist: create it on the disk that you want to measure"
         )));
     }
+
     let own = tempfile::Builder::new().prefix("sequor-bench-").tempdir_in(dir);
     let own = own.map_err(cannot_error(format_args!("create a directory for clusters in {named}")))?;
     Ok(WorkDir::Temporary(own))
@@ -114,8 +115,8 @@ impl ClusterUnderTest {
         let count = usize::try_from(setup.broker_count).expect("the count is bounded");
         let (cluster, client) = BenchCluster::start(&dir, count, setup.latency, set, global).await?;
         if !setup.latency.rtt.is_zero() {
-            let (rtt, RaftTimeouts { heartbeat_ms, election_ms }) =
-                (format_micros(micros(setup.latency.rtt)), cluster.timeouts);
+            let rtt = format_micros(micros(setup.latency.rtt));
+            let RaftTimeouts { heartbeat_ms, election_ms } = cluster.timeouts;
             progress.print(&format!(
                 "round trip {rtt}: heartbeats every {heartbeat_ms} ms, election timeout of at least {election_ms} ms"
             ));
@@ -177,6 +178,7 @@ impl ClusterUnderTest {
                 processes.as_deref(),
             )
         };
+
         sleep(window.start.saturating_duration_since(Instant::now())).await;
         let before = sample().await?;
         sleep(window.end.saturating_duration_since(Instant::now())).await;

@@ -43,6 +43,7 @@ impl<R: AckRecorder> TrialResult<R> {
         let window = MeasurementWindow { start: from, end: from + length };
         let overflowed = target.proxy_overflow_drops();
         let mut recorder = recorder(window);
+
         // Run the load as a separate task, so that it is not polled whenever another future here wakes up.
         let run = tokio::spawn(async move {
             let unsent_requests = load.run(window, |ack| recorder.record(ack)).await?;
@@ -55,6 +56,7 @@ impl<R: AckRecorder> TrialResult<R> {
                 costs = target.measure_resource_usage(window, point.record_bytes) => costs,
             }
         };
+
         let load_result =
             async { run.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())) };
         // If the load fails, return without waiting for the window to end.

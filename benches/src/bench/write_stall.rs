@@ -134,6 +134,7 @@ impl AckRecorder for StallRecorder {
         // last 100 ms interval.
         let at = ack.acked_at.min(self.window.end);
         let Some(since) = at.checked_duration_since(self.window.start) else { return };
+
         self.record_gap(ack.acked_at);
         self.completed_in_window += u64::from(self.window.contains(ack.acked_at));
         let took = micros(ack.latency());
@@ -193,7 +194,8 @@ fn bucket_by_max_latency(slots: &[WindowStats]) -> Vec<HistogramBucket> {
     let times: Vec<_> =
         slots.iter().filter(|slot| slot.requests > 0).map(|slot| slot.max_us.max(1)).collect();
     let (Some(min), Some(max)) = (times.iter().min(), times.iter().max()) else { return Vec::new() };
-    let (min, max) = (min.next_power_of_two().ilog2(), max.next_power_of_two().ilog2());
+    let min = min.next_power_of_two().ilog2();
+    let max = max.next_power_of_two().ilog2();
     let bin = |power: u32| {
         let windows = times.iter().filter(|time| time.next_power_of_two().ilog2() == power).count() as u64;
         HistogramBucket { up_to_us: 1 << power, windows }
@@ -216,6 +218,7 @@ async fn measure(args: &StallArgs, global: &GlobalArgs) -> Result<StallResults, 
     let machine = HostInfo::read((!args.cluster.existing).then(|| work_dir.path()));
     let progress = SweepProgress::new(1);
     machine.warnings().iter().for_each(|warning| progress.print(warning));
+
     let point = SweepPoint {
         batch_records: args.batch,
         record_bytes: args.size,
@@ -223,6 +226,7 @@ async fn measure(args: &StallArgs, global: &GlobalArgs) -> Result<StallResults, 
     };
     let mut target = args.cluster.start_or_connect(&work_dir, global, &progress).await?;
     progress.show_activity("running a steady load");
+
     let length = Duration::from_secs(args.seconds);
     let trial = TrialResult::run(&mut target, &point, length, &progress, StallRecorder::new).await?;
     progress.finish();
@@ -246,6 +250,7 @@ impl StallResults {
         } = trial;
         let scheduled = args.rate as f64 * args.seconds as f64 / args.batch as f64;
         let warning = rate_warning(Some(scheduled), stalls.completed_in_window, unsent_requests);
+
         // Count a gap that lasts until the end of the window.
         stalls.record_gap(stalls.last_ack_at.max(stalls.window.end));
         let (gap, started) = stalls.longest_gap;
@@ -305,6 +310,7 @@ fn format_text(results: &StallResults) -> String {
     );
     text.push_str(&table.render_text(0..7));
     text.push_str("\n100 ms windows by their maximum latency:\n\n");
+
     let max = results.histogram.iter().map(|bin| bin.windows).max().unwrap_or(1).max(1);
     for HistogramBucket { up_to_us, windows } in &results.histogram {
         let width = (*windows as usize * BAR_MAX).div_ceil(max as usize);
@@ -315,6 +321,7 @@ fn format_text(results: &StallResults) -> String {
             "#".repeat(width)
         ));
     }
+
     for warning in &results.warnings {
         text.push_str(&format!("\n{warning}\n"));
     }
@@ -339,6 +346,7 @@ mod tests {
                 record_count: 1,
             });
         };
+
         complete(900, 950);
         complete(1000, 1010);
         complete(1020, 1030);
@@ -346,6 +354,7 @@ mod tests {
         complete(1240, 1260);
         complete(1490, 1510);
         assert_eq!(stalls.longest_gap, (MS * 250, start + MS * 1260), "the gap extends past the window");
+
         let requests: Vec<_> = stalls.windows.iter().map(|slot| slot.requests).collect();
         assert_eq!(requests, [2, 0, 2, 0, 1], "responses before the window do not count");
         assert_eq!(stalls.windows[2].max_us, 210_000);

@@ -42,6 +42,7 @@ fn thread_times_ns(processes: &[u32]) -> Result<BTreeMap<i32, u64>, CliError> {
                 .filter_map(|thread| Some((thread.tid, thread.schedstat().ok()?.sum_exec_runtime))),
         );
     }
+
     if times.is_empty() {
         return Err(cannot_error("measure CPU time")("this kernel has no /proc/PID/schedstat"));
     }

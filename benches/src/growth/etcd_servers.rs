@@ -53,8 +53,8 @@ impl EtcdApiServers {
 
     /// Starts an etcd cluster with default settings.
     pub(super) async fn start_etcd(program: &Path, settings: &PointSettings<'_>) -> Result<Self, CliError> {
-        let (clients, peers) =
-            (free_addresses(settings.server_count())?, free_addresses(settings.server_count())?);
+        let clients = free_addresses(settings.server_count())?;
+        let peers = free_addresses(settings.server_count())?;
         let members: Vec<_> =
             peers.iter().map(|peer| format!("etcd-{}=http://{peer}", peer.port())).collect();
         let mut servers = Self::new(clients[clients.len() - 1], Vec::new());
@@ -74,6 +74,7 @@ impl EtcdApiServers {
             }
             servers.launch(program, &flags, settings.dir.join(format!("{name}.log")))?;
         }
+
         servers.wait_until_ready().await?;
         Ok(servers)
     }

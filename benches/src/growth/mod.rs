@@ -89,6 +89,7 @@ pub(crate) async fn run(args: &GrowthArgs, global: &GlobalArgs) -> Result<(), Cl
     if let Some(size) = args.point {
         return run_point(args, size, global).await;
     }
+
     args.report.as_deref().map(bench_report::prepare_report_dir).transpose()?;
     let machine = HostInfo::read(Some(&env::temp_dir()));
     let mut runner = PointRunner { args, failures: Vec::new() };
@@ -96,6 +97,7 @@ pub(crate) async fn run(args: &GrowthArgs, global: &GlobalArgs) -> Result<(), Cl
     for &row in if args.only.is_empty() { Row::value_variants() } else { &args.only } {
         rows.push(runner.measure_row(row).await?);
     }
+
     let mut warnings = machine.warnings();
     warnings.extend(args.short.then(|| "the loads of --short are too small to measure anything".to_owned()));
     warnings.extend(runner.failures.iter().cloned());
@@ -105,9 +107,10 @@ pub(crate) async fn run(args: &GrowthArgs, global: &GlobalArgs) -> Result<(), Cl
         OutputFormat::Json => report.to_json(),
     })?;
     args.report.as_deref().map(|dir| report.write(dir)).transpose()?;
-    match runner.failures.is_empty() {
-        true => Ok(()),
-        false => Err(CliExitCode::Error.with_message(runner.failures.join("; "))),
+    if runner.failures.is_empty() {
+        Ok(())
+    } else {
+        Err(CliExitCode::Error.with_message(runner.failures.join("; ")))
     }
 }
 
@@ -123,7 +126,9 @@ async fn run_point(args: &GrowthArgs, load_size: u64, global: &GlobalArgs) -> Re
         etcd_program: args.on_etcd.then_some(&args.etcd),
         global,
     };
-    let (mut stdin, mut sink) = (io::stdin(), io::sink());
+
+    let mut stdin = io::stdin();
+    let mut sink = io::sink();
     let value = tokio::select! {
         value = signals.run_until_signal(loads::measure_point(args.only[0], &settings)) => value?,
         _ = io::copy(&mut stdin, &mut sink) => return Err(CliExitCode::Error.with_message("the parent process has exited")),
@@ -150,7 +155,8 @@ struct PointRunner<'a> {
 
 impl PointRunner<'_> {
     async fn measure_row(&mut self, row: Row) -> Result<RowResult, CliError> {
-        let (args, definition) = (self.args, row.definition());
+        let args = self.args;
+        let definition = row.definition();
         let mut sizes = match (args.sizes.is_empty(), args.short) {
             (false, _) => args.sizes.clone(),
             (true, false) => definition.load_sizes.to_vec(),
@@ -158,6 +164,7 @@ impl PointRunner<'_> {
         };
         sizes.sort_unstable();
         sizes.dedup();
+
         let own = env::current_exe().map_err(cannot_error("find the path of this executable"))?;
         let mut points = Vec::new();
         for &size in &sizes {
@@ -169,6 +176,7 @@ impl PointRunner<'_> {
                 command.arg("--etcd").arg(&args.etcd).args(args.short.then_some("--short"));
                 self.run_process(command, &format!("{} at {size}, {system}", row.name())).await
             };
+
             let mut point = Point { size, ..Point::default() };
             if let Some(dir) = &args.baseline {
                 point.baseline = measure("baseline", &dir.join("sequor-lab"), &[]).await?;
@@ -179,6 +187,7 @@ impl PointRunner<'_> {
             }
             points.push(point);
         }
+
         let result = RowResult::new(row, points);
         Ok(RowResult { met: result.met.filter(|_| !args.short), ..result })
     }

@@ -36,13 +36,15 @@ impl GrowthReport {
     }
 
     pub(super) fn to_text(&self) -> String {
-        let (mut points, mut targets) = (Table::new(POINTS_HEADER), Table::new(TARGETS_HEADER));
+        let mut points = Table::new(POINTS_HEADER);
+        let mut targets = Table::new(TARGETS_HEADER);
         for row in &self.rows {
             point_cells(row).for_each(|cells| points.add_row(RowStyle::Plain, cells));
             let style =
                 row.met.map_or(RowStyle::Plain, |met| if met { RowStyle::Good } else { RowStyle::Bad });
             targets.add_row(style, target_cells(row));
         }
+
         let warnings: String = self.warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
         format!("{warnings}{}\n{}", points.render_text(1..5), targets.render_text(1..3))
     }
@@ -58,6 +60,7 @@ impl GrowthReport {
             let chart = Chart { warnings: self.warnings.clone(), ..chart };
             bench_report::write_report_file(dir, &format!("{}.svg", row.row.name()), &chart.render_svg())?;
         }
+
         page.add_heading("Machine");
         page.add_key_value_table(&self.machine.labelled_values());
         bench_report::write_report_file(dir, "results.json", &self.to_json())?;
@@ -99,10 +102,12 @@ fn chart(row: &RowResult) -> Chart {
         line("etcd", 2, |point| point.etcd),
     ];
     lines.retain(|line| !line.points.is_empty());
+
     let mut subtitle = vec![format!("Target: {}", row.target)];
     if lines.iter().flat_map(|line| &line.points).any(|(_, value)| *value <= 0.0) {
         subtitle.push("Values of zero are not drawn, because the scale is logarithmic.".to_owned());
     }
+
     let ticks = row.points.iter().map(|point| (point.size as f64, format_thousands(point.size))).collect();
     let has_zero = row.points.iter().any(|point| point.size == 0);
     let scale = if has_zero { AxisScale::Categorical } else { AxisScale::Log };

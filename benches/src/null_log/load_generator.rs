@@ -69,6 +69,7 @@ impl ClosedLoopLoad {
             let text = || format!("nothing was acknowledged for {} s", ACK_TIMEOUT.as_secs());
             read.map_err(|_late| CliExitCode::Unreachable.with_message(text()))?
                 .map_err(cannot_error("read from the leader"))?;
+
             let done = u64::from_le_bytes(count) / self.request_bytes;
             let now = Instant::now();
             for _ in self.acked_requests..done {
@@ -89,6 +90,7 @@ impl ClosedLoopLoad {
             if bytes == 0 {
                 return Ok(());
             }
+
             let now = Instant::now();
             self.send_times.extend((0..bytes / self.request_bytes).map(|_| now));
             let end = usize::try_from(bytes).expect("no more than `requests` has");

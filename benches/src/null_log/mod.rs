@@ -103,15 +103,18 @@ async fn run_node(args: NodeArgs, is_leader: bool) -> Result<(), CliError> {
     let identity =
         quic_endpoints::SelfSignedCert::load(&args.certs).map_err(cannot_error("read the certificate"))?;
     let endpoint = quic_endpoints::endpoint(args.listen, Some(&identity))?;
-    let segments = match args.in_place {
-        true => preallocated_segments::SegmentAllocator::open_single_segment(&args.data, args.segment_bytes)?,
-        false => preallocated_segments::SegmentAllocator::open(&args.data, args.segment_bytes)?,
+    let segments = if args.in_place {
+        preallocated_segments::SegmentAllocator::open_single_segment(&args.data, args.segment_bytes)?
+    } else {
+        preallocated_segments::SegmentAllocator::open(&args.data, args.segment_bytes)?
     };
     let writer = writer_thread::spawn_writer(segments)?;
     println!("ready");
-    let result = match is_leader {
-        true => node::run_leader(&endpoint, writer, &args.follower, &identity).await,
-        false => node::run_follower(&endpoint, writer).await,
+
+    let result = if is_leader {
+        node::run_leader(&endpoint, writer, &args.follower, &identity).await
+    } else {
+        node::run_follower(&endpoint, writer).await
     };
     Ok(result?)
 }

@@ -58,6 +58,7 @@ pub(crate) async fn run_leader(
         streams.push(data);
         counts.push(acked);
     }
+
     let (quorum, committed) = watch::channel(0);
     tokio::spawn(track_quorum_bytes(counts, quorum));
     let mut stored = 0;
@@ -70,9 +71,10 @@ pub(crate) async fn run_leader(
             // Start the local write first, because it takes longest.
             chunks.iter().for_each(|chunk| writer.queue_chunk(chunk.clone()));
             for (at, stream) in streams.iter_mut().enumerate() {
-                match at + 1 == followers.len() {
-                    true => stream.write_all_chunks(&mut chunks).await?,
-                    false => stream.write_all_chunks(&mut chunks.clone()).await?,
+                if at + 1 == followers.len() {
+                    stream.write_all_chunks(&mut chunks).await?;
+                } else {
+                    stream.write_all_chunks(&mut chunks.clone()).await?;
                 }
             }
         }
@@ -119,6 +121,7 @@ async fn track_quorum_bytes(mut counts: Vec<watch::Receiver<u64>>, quorum: watch
         sorted.sort_unstable();
         let majority = sorted[(sorted.len() - 1) / 2];
         quorum.send_if_modified(|known| std::mem::replace(known, majority) != majority);
+
         let [own, first, second] = &mut counts[..] else { return };
         let changed = tokio::select! {
             changed = own.changed() => changed,

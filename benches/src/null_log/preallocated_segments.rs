@@ -53,6 +53,7 @@ impl SegmentAllocator {
         let fill = move || preallocate(&disk, bytes, &created, &segment_tx);
         let filler = thread::Builder::new().name("null-filler".into()).spawn(fill);
         filler.map_err(cannot_error("start a thread"))?;
+
         let active =
             ready.recv().map_err(cannot_error("get a segment: the preallocation thread has exited"))?;
         (0..=spares)
@@ -100,6 +101,7 @@ impl SegmentAllocator {
         let bytes: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         let padded = bytes.next_multiple_of(self.alignment);
         chunks.push(self.zeros.slice(..usize::try_from(padded - bytes).expect("less than a sector")));
+
         if padded > self.active_segment.bytes() - self.write_position {
             if let Some(ready) = &self.spares {
                 self.active_segment = ready
@@ -108,9 +110,11 @@ impl SegmentAllocator {
             }
             self.write_position = 0;
         }
+
         if let Some(stale) = self.page_cache.next_eviction() {
             stale.evict();
         }
+
         let written = match self.spares {
             Some(_) => {
                 self.page_cache
@@ -199,6 +203,7 @@ mod tests {
         assert_eq!(segments.write_position, 1536);
         segments.append(vec![Bytes::from_static(&[3; 512])]).unwrap();
         assert_eq!(segments.write_position, 2048);
+
         segments.append(vec![Bytes::from_static(&[4; 513])]).unwrap();
         assert_eq!(segments.write_position, 1024);
         let first = std::fs::read(dir.path().join(format!("segment-{:020}", 1))).unwrap();

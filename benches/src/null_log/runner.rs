@@ -81,6 +81,7 @@ pub(crate) async fn run(args: RunArgs) -> Result<(), CliError> {
     for warning in HostInfo::read(None).warnings() {
         eprintln!("sequor-lab: {warning}");
     }
+
     let mut measurements = BenchmarkOutput::default();
     for point in &args.point {
         let measurement = measure(&args, *point).await?;
@@ -89,6 +90,7 @@ pub(crate) async fn run(args: RunArgs) -> Result<(), CliError> {
         }
         measurements.results.push(measurement);
     }
+
     if matches!(args.output, OutputFormat::Json) {
         println!("{}", serde_json::to_string(&measurements).expect("the results serialize to JSON"));
     }
@@ -126,12 +128,14 @@ async fn measure(args: &RunArgs, point: LoadPoint) -> Result<Measurement, CliErr
         args.size,
     );
     load.run(WARM_UP).await?;
+
     let processes: Vec<_> = nodes.iter().map(ChildProcess::pid).collect();
     let used = || (cpu_us(&[std::process::id()]), cpu_us(&processes));
     let before = used();
     let (stats, seconds) = load.run(Duration::from_secs(args.seconds)).await?;
     let after = used();
-    let (own, nodes_us) = (cpu_us_between(before.0, after.0), cpu_us_between(before.1, after.1));
+    let own = cpu_us_between(before.0, after.0);
+    let nodes_us = cpu_us_between(before.1, after.1);
     let measurement = stats.to_measurement(point, args.size, seconds);
     let each = |us: Option<u64>| us_per_record(us?, stats.requests() * point.batch);
     Ok(Measurement {
@@ -158,6 +162,7 @@ fn start_nodes(args: &RunArgs, dir: &Path, addresses: &[SocketAddr]) -> Result<V
         if at == 0 {
             argv.extend(["--follower".into(), followers.join(",").into()]);
         }
+
         let mut node = ChildProcess::start(&program, argv, [])?;
         node.wait_until_ready()?;
         nodes.insert(0, node);

@@ -44,6 +44,7 @@ async fn run_workload(
         let waiter = tokio::spawn(cluster.client().await?.lock("nightly").acquire());
         holders = Some((lock, waiter, cluster.client().await?.consumer("billing").join().await?));
     }
+
     for hour in 0..hours {
         producer.append(Record::new(hour.to_string())).await?;
         if let Some((lock, waiter, member)) = &mut holders {

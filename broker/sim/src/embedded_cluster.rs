@@ -93,7 +93,8 @@ impl EmbeddedCluster {
     pub(crate) fn new(seed: u64, settings: EmbeddedSettings) -> Self {
         let EmbeddedSettings { broker_count, retention, network, has_production_timers } = settings;
         let config = if has_production_timers { MachineConfig::LARGE } else { MACHINE_CONFIG };
-        let (genesis, config) = (initial_config(broker_count), MachineConfig { retention, ..config });
+        let genesis = initial_config(broker_count);
+        let config = MachineConfig { retention, ..config };
         let machines =
             (1..=broker_count).map(|id| SimMachine::new(id, &genesis, config, SimClock::exact())).collect();
         let mut world = SimWorld::without_clients(machines, ChaCha8Rng::seed_from_u64(seed));
@@ -102,6 +103,7 @@ impl EmbeddedCluster {
         for broker in world.broker_ids() {
             world.schedule_at(MonotonicTime(0), SimEvent::Start { broker });
         }
+
         let skip_us_max =
             retention.age_ms.map_or(u64::MAX, |age_ms| age_ms.saturating_mul(1000) / WAKEUPS_PER_RETENTION);
         Self {
@@ -199,7 +201,8 @@ impl EmbeddedCluster {
 
     /// Returns whether two brokers can reach each other in both directions.
     pub(crate) fn are_connected(&self, one: u64, other: u64) -> bool {
-        let (one, other) = (Endpoint::Broker(one), Endpoint::Broker(other));
+        let one = Endpoint::Broker(one);
+        let other = Endpoint::Broker(other);
         !self.world.network.is_cut(one, other) && !self.world.network.is_cut(other, one)
     }
 
@@ -271,9 +274,10 @@ impl EmbeddedCluster {
 
     /// Sets whether all messages from a broker to programs are held back.
     pub(crate) fn set_muted(&mut self, broker: u64, is_muted: bool) {
-        match is_muted {
-            true => self.world.mute_broker(broker),
-            false => self.world.unmute_broker(broker),
+        if is_muted {
+            self.world.mute_broker(broker);
+        } else {
+            self.world.unmute_broker(broker);
         }
     }
 

@@ -56,15 +56,19 @@ impl SimOperator {
             let change = if removes_learner { MemberChange::Remove } else { MemberChange::Promote };
             return Some(ChangeMemberRequest { member: learner.member.id, change }.into());
         }
+
         let voters: Vec<_> = members.voters().collect();
-        let (next, one) = (members.highest_id().0 + 1, *pick(random, &voters));
+        let next = members.highest_id().0 + 1;
+        let one = *pick(random, &voters);
         let has_next = next <= machine_count;
         let add = |replaces| {
             let new_member = initial_config(next).members().last().cloned()?;
-            let (address, certificate) = (new_member.address, new_member.certificate_fingerprint);
+            let address = new_member.address;
+            let certificate = new_member.certificate_fingerprint;
             let change = MemberChange::Add { address, certificate, replaces };
             Some(ChangeMemberRequest { member: new_member.id, change }.into())
         };
+
         match random_in_range(random, (0, 5)) {
             0 | 1 if has_next => add(Some(one)),
             2 if has_next && voters.len() < VOTERS_MAX => add(None),
@@ -85,11 +89,13 @@ impl SimWorld {
         if self.operator.in_flight.is_some_and(|(_, at)| self.now.micros_since(at) < RETRY_AFTER_US) {
             return Ok(());
         }
+
         if self.operator.pending_change.is_none() {
             let machine_count = self.machines.len() as u64;
             self.operator.pending_change =
                 SimOperator::random_change(&members, machine_count, &mut self.random);
         }
+
         let is_leader = |broker: &u64| self.is_awake_and(*broker, BrokerCore::is_leader);
         let awake: Vec<u64> =
             self.broker_ids().filter(|broker| self.is_awake_and(*broker, |_| true)).collect();
@@ -99,21 +105,22 @@ impl SimWorld {
                 .as_ref()
                 .map(|core| core.status().term)
         });
+
         if awake.is_empty() {
             return Ok(());
         }
+
         let broker = match leader {
             Some(leader) if !chance_per_mille(&mut self.random, RANDOM_BROKER_PER_MILLE) => leader,
             _ => *pick(&mut self.random, &awake),
         };
         let Some(request) = self.operator.pending_change.clone() else { return Ok(()) };
+
         self.operator.next_id += 1;
         let id = RequestId(self.operator.next_id);
         self.operator.in_flight = Some((id, self.now));
-        let (now, caller) = (
-            self.local_time(broker),
-            RequestOrigin { stream: OPERATOR_STREAM, id, ..RequestOrigin::default() },
-        );
+        let now = self.local_time(broker);
+        let caller = RequestOrigin { stream: OPERATOR_STREAM, id, ..RequestOrigin::default() };
         let context = RequestMetadata { timeout_ms: 2_000, ..RequestMetadata::default() };
         if let Some(core) = self.core(broker) {
             core.handle_request(now, caller, &context, request);
@@ -130,6 +137,7 @@ impl SimWorld {
         if self.operator.in_flight.is_none_or(|(id, _)| id != reply.caller.id) {
             return true;
         }
+
         self.operator.in_flight = None;
         let is_finished = match &reply.response {
             Response::Rejected(rejection) => rejection.retry_class() == RetryClass::Permanent,

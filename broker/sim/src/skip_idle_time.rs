@@ -33,6 +33,7 @@ impl SimWorld {
         if !self.network.is_healthy() || self.is_any_broker_muted() || !self.is_converged() {
             return None;
         }
+
         let leader =
             self.awake_machines().find(|machine| machine.core.as_ref().is_some_and(BrokerCore::is_leader))?;
         let until_own_entry =
@@ -59,7 +60,8 @@ impl SimWorld {
         let running: Vec<&BrokerCore> =
             self.awake_machines().filter_map(|machine| machine.core.as_ref()).collect();
         let Some(leader) = running.iter().find(|core| core.is_leader()) else { return false };
-        let (own, last) = (leader.status(), leader.log().last_entry_id());
+        let own = leader.status();
+        let last = leader.log().last_entry_id();
         let follows = |core: &&BrokerCore| {
             core.leader() == own.leader
                 && core.status().term == own.term
@@ -67,6 +69,7 @@ impl SimWorld {
                 && core.log().last_entry_id() == last
                 && core.is_idle()
         };
+
         // The readers of a stopped or paused follower wait for the leader to announce it.
         let is_unannounced = |machine: &SimMachine| {
             !machine.is_awake() && leader.may_announce_unreachable(BrokerId(machine.id))
@@ -80,9 +83,8 @@ impl SimWorld {
     /// Fast-forwards an idle cluster to `now`.
     pub(super) fn fast_forward_to(&mut self, now: MonotonicTime) {
         let by_us = now.micros_since(self.now);
-        let later = |((at, tie), event)| match is_periodic(&event) {
-            true => ((at + by_us, tie), event),
-            false => ((at, tie), event),
+        let later = |((at, tie), event)| {
+            if is_periodic(&event) { ((at + by_us, tie), event) } else { ((at, tie), event) }
         };
         self.events = std::mem::take(&mut self.events).into_iter().map(later).collect();
         let awake = self.machines.iter_mut().filter(|machine| machine.is_awake());

@@ -235,14 +235,19 @@ pub fn shrink_fault_schedule(
     };
     let mut size = smallest.len().div_ceil(2);
     while size > 0 {
-        let (before, mut at) = (smallest.len(), 0);
+        let before = smallest.len();
+        let mut at = 0;
         while at < smallest.len() {
             let shorter = smallest.without_range(at..(at + size).min(smallest.len()));
             match replay(seed, profile, shorter.clone()) {
-                Err(error) => (smallest, violation) = (shorter, error),
+                Err(error) => {
+                    smallest = shorter;
+                    violation = error;
+                }
                 Ok(_) => at += size,
             }
         }
+
         // Repeat until nothing changes: removing one fault can make other faults unnecessary.
         if size > 1 || smallest.len() == before {
             size /= 2;
@@ -260,6 +265,7 @@ impl SimWorld {
             (FaultProfile::Loss | FaultProfile::Congested, _) => 3,
             _ => 1,
         };
+
         let settings =
             ClusterWideSettings { chain_bytes_max: CHAIN_BYTES_MAX, ..ClusterWideSettings::default() };
         let initial = initial_config_with_settings(brokers, settings);
@@ -274,6 +280,7 @@ impl SimWorld {
             |id| SimMachine::new(id, &initial, config, SimClock::with_random_drift(&mut random));
         let mut machines: Vec<SimMachine> = (1..=brokers + new_brokers).map(&mut machine).collect();
         machines.iter_mut().for_each(|machine| machine.awaits_join = machine.id > brokers);
+
         // Disable checkpoints in these runs. The expectations of `FaultProfile::Loss` assume an untrimmed log. A
         // checkpoint would also mask most recovery bugs, because it records how long the log must be. In
         // `FaultProfile::Narrow`, the follower must catch up from the log instead of a snapshot.
@@ -282,6 +289,7 @@ impl SimWorld {
         {
             machines.iter_mut().for_each(|machine| machine.checkpoint_interval_entries = None);
         }
+
         if profile == FaultProfile::Swarm {
             let slow = match random_in_range(&mut random, (1, 1000)) {
                 ..=ALL_DISKS_SLOW_PER_MILLE => machines.len(),
@@ -292,20 +300,24 @@ impl SimWorld {
             };
             machines[..slow].iter_mut().for_each(|machine| machine.has_slow_disk = true);
         }
+
         let mut clients = SimClient::initial_clients(&(1..=brokers).collect::<Vec<_>>(), &mut random);
         if profile == FaultProfile::Busy {
             machines.iter_mut().for_each(|machine| machine.has_slow_cpu = true);
             clients.iter_mut().for_each(|client| client.sends_large_requests = true);
         }
+
         if profile == FaultProfile::Limits {
             machines
                 .iter_mut()
                 .for_each(|machine| machine.checkpoint_interval_entries = Some(LIMITS_CHECKPOINT_ENTRIES));
             clients[0].enable_limit_probe();
         }
+
         if has_import {
             clients[1].start_bulk_import();
         }
+
         let targets = brokers + new_brokers;
         let fault_phase_end = if has_import || profile == FaultProfile::Limits {
             SHORT_FAULT_PHASE_END
@@ -327,6 +339,7 @@ impl SimWorld {
             world.checker.track_membership(&initial);
             world.schedule_at(MonotonicTime::from_ms(1_000), SimEvent::RunOperator);
         }
+
         world.stable_leader_from = match profile {
             FaultProfile::Busy => Some(STABLE_LEADER_FROM),
             FaultProfile::Narrow => Some(NARROW_STABLE_LEADER_FROM),
@@ -385,6 +398,7 @@ impl SimWorld {
             5 => self.coverage.record("five brokers"),
             _ => {}
         }
+
         let slow = self.machines.iter().filter(|machine| machine.has_slow_disk).count();
         let healthy_within_us = if slow > 0 { SLOW_DISKS_RECOVERY_TIMEOUT_US } else { RECOVERY_TIMEOUT_US };
         if slow > 0 {
@@ -394,23 +408,29 @@ impl SimWorld {
                 "most disks slow"
             });
         }
+
         for broker in self.broker_ids() {
             self.schedule_at(MonotonicTime(0), SimEvent::Start { broker });
         }
+
         for client in 0..self.clients.len() {
             self.start_client(client)?;
         }
+
         for (at, fault) in schedule.0 {
             self.schedule_at(at, SimEvent::Fault(fault));
         }
+
         if let Some(from) = self.stable_leader_from {
             self.run_until(from)?;
             self.checker.forbid_elections();
         }
+
         while self.now < self.fault_phase_end {
             self.run_until(self.fault_phase_end.min(self.now + DISK_CHECK_INTERVAL_US))?;
             self.check_disks()?;
         }
+
         self.flow_control_checker.take().map_or(Ok(()), FlowControlChecker::check)?;
         self.clear_faults()?;
         self.response_checker.require_responses();
@@ -419,6 +439,7 @@ impl SimWorld {
         while self.now < self.fault_phase_end + healthy_within_us {
             self.run_recovery_slice()?;
         }
+
         let is_settled =
             |id| self.file_losses.is_stable_since(id, self.fault_phase_end) && self.is_member(id);
         let settled = self.machines.iter().filter(|machine| is_settled(machine.id));
@@ -431,6 +452,7 @@ impl SimWorld {
                 self.checker.members()
             )));
         }
+
         self.run_until_quiescent()?;
         self.run_final_checks()
     }
@@ -472,6 +494,7 @@ impl SimWorld {
             let Some((_, event)) = self.events.pop_first() else { break };
             self.handle_event(event)?;
         }
+
         self.now = self.now.max(until);
         Ok(())
     }
@@ -483,6 +506,7 @@ impl SimWorld {
         for machine in &mut self.machines {
             machine.clear_faults();
         }
+
         self.cancel_events(|event| {
             matches!(
                 event,
@@ -493,10 +517,12 @@ impl SimWorld {
                     | SimEvent::WaitForCpu { .. }
             )
         });
+
         for broker in self.broker_ids() {
             self.start_broker(broker)?;
             self.resume_broker(broker)?;
         }
+
         for client in 0..self.clients.len() {
             self.clients[client].end_faults(self.now);
             self.schedule_at(self.now, SimEvent::Wake { client });
@@ -581,10 +607,12 @@ impl SimWorld {
                 quiet.push(core);
             }
         }
+
         let Some(leader) = quiet.iter().find(|core| core.is_leader()) else { return Ok(()) };
         for core in quiet.iter().filter(|core| core.applied_index() == leader.applied_index()) {
             disk_usage::check_disk_bound(core, self.checker.entry_payloads())?;
         }
+
         if self.now < self.fault_phase_end {
             self.coverage.record("disk bound checked between faults");
         }
@@ -600,6 +628,7 @@ impl SimWorld {
         });
         let cores: Vec<&BrokerCore> = members.filter_map(|machine| machine.core.as_ref()).collect();
         self.checker.check_states_equal(&cores)?;
+
         let archive = self.checker.entry_payloads();
         if let Some(core) = cores.first() {
             let initial = sequor_state::state_machine::StateMachine::new(core.state().initial_config());
@@ -612,6 +641,7 @@ impl SimWorld {
                 );
             }
         }
+
         let stats = self.recorder.finish(&cores, archive, &mut self.coverage)?;
         self.summary.duplicate_batches = cores.iter().map(|core| core.status().counters.duplicates).sum();
         self.summary.acknowledged_batches = stats.written;
@@ -639,6 +669,7 @@ impl SimWorld {
         self.summary.event_count += 1;
         self.trace_hasher.update(&self.now.0.to_le_bytes());
         self.trace_hasher.update(&self.random.get_word_pos().to_le_bytes());
+
         match &event {
             SimEvent::Datagram { bytes, .. }
             | SimEvent::ToBroker {
@@ -650,6 +681,7 @@ impl SimWorld {
             }
             _ => {}
         }
+
         if let SimEvent::ToClient { connection, .. } = event {
             match self.client_end_of(connection) {
                 Some(&ClientEnd::Client { number, .. }) => self.thaw_client(number)?,
@@ -658,6 +690,7 @@ impl SimWorld {
                 None => return Ok(()),
             }
         }
+
         match self.defer_if_paused(event) {
             Some(event) => self.dispatch(event),
             None => Ok(()),

@@ -380,6 +380,7 @@ impl Config {
             CHECKPOINT_BYTES_MIN,
             CHECKPOINT_BYTES_MAX,
         )?;
+
         check_range("scrub_minutes", self.scrub_minutes, 0, SCRUB_MINUTES_MAX)?;
         check_multiple("heartbeat_ms", self.heartbeat_ms, "tick_ms", self.tick_ms)?;
         check_multiple("election_ms", self.election_ms, "tick_ms", self.tick_ms)?;
@@ -391,6 +392,7 @@ impl Config {
                 self.election_ms, self.heartbeat_ms
             )));
         }
+
         if let Some(http) = self.http.filter(|http| http.port() != 0 && http.port() == self.listen.port()) {
             return Err(ConfigError::Invalid(format!(
                 "http is {http}, but needs another port: the broker uses the port of `listen` for both UDP and TCP"
@@ -439,11 +441,13 @@ impl PartialConfig {
             else {
                 continue;
             };
+
             let invalid = |reason: &str| ConfigError::Environment {
                 variable: env_var_name(key),
                 value: value.to_string_lossy().into_owned(),
                 reason: reason.to_owned(),
             };
+
             // Trim whitespace: a variable that was set from a file may end with a newline, which would change a path
             // such as `data`.
             match value.to_str().map(str::trim_ascii) {

@@ -92,6 +92,7 @@ fn every_key_has_a_variable_and_can_be_set() {
         };
         layer.set(key, value).unwrap();
     }
+
     assert_eq!(layer.tls.ca_peers.as_deref(), Some(Path::new("1200")));
     assert_eq!(env_var_name("tls.ca_peers"), "SEQUOR_TLS_CA_PEERS");
 }
@@ -114,6 +115,7 @@ fn errors_name_the_invalid_key_and_value() {
         (FILE.into(), &[("SEQUOR_CONGESTION_CONTROL", "reno")], &["=reno", "`cubic` or `bbr`"]),
         (with("mtu = 9000"), &[], &["mtu is 9000", "6550"]),
     ];
+
     for (text, environment, words) in cases {
         let message = error_message(&text, environment);
         for word in words {

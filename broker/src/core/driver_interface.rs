@@ -61,13 +61,16 @@ impl BrokerCore {
     }
 
     fn serve_read(&mut self, read: (RequestOrigin, ReadRequest, DiskReadRetries)) {
-        let (now, caller, name) = (self.replica.next_tick(), read.0, read.1.name());
+        let now = self.replica.next_tick();
+        let caller = read.0;
+        let name = read.1.name();
         let backup_request = match &read.1 {
             ReadRequest::Plain(Request::BackupChunk(request)) => Some(*request),
             _ => None,
         };
         let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
         let measurement = self.budget.start_measurement();
+
         let result = catch_panic::catch(|| {
             if let Some(principal) = self.clients.restricted_principal(caller.client)
                 && let Err(rejection) =
@@ -78,6 +81,7 @@ impl BrokerCore {
             self.reads.serve((now, self.replica.log_time_ms(now)), applied, read)
         });
         self.budget.charge_measured(measurement);
+
         let internal = |panic| Ok(Some(Response::Rejected(self.panics.record_request_panic(name, panic))));
         match result.unwrap_or_else(internal) {
             Ok(Some(mut response)) => {
@@ -86,6 +90,7 @@ impl BrokerCore {
                 {
                     page.erasure = self.estimate_erasure(now, &topic.name);
                 }
+
                 if let (Response::BackupChunk(_), Some(request)) = (&response, backup_request) {
                     self.update_backup_hold(now, request);
                 }
@@ -132,6 +137,7 @@ impl BrokerCore {
             let rejection = Rejection::NotLeader { leader: self.leader() };
             return Some(OutgoingResponse { caller, response: Response::Rejected(rejection) });
         }
+
         self.report_operation_start("deliveries to readers and watchers");
         let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
         match self.reads.next_delivery(applied, &self.clients, &mut self.panics, bytes_max) {
@@ -159,6 +165,7 @@ impl BrokerCore {
         if !self.is_leader() {
             return Err(Rejection::NotLeader { leader: self.leader() });
         }
+
         let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
         match subscription.read(applied, bytes_max, ReadBlockingPolicy::Block) {
             Ok(ReadResult::Ready(Response::Delivery(delivery))) => Ok(Some(delivery)),
@@ -296,10 +303,12 @@ impl BrokerCore {
     pub fn handle_peer_message(&mut self, now: MonotonicTime, from: BrokerId, message: PeerMessage) {
         // Process the ticks that elapsed before the message arrived, and only then the message.
         self.handle_tick(now);
+
         // Ignore removed brokers. One that does not know of its removal could otherwise request and win votes.
         if self.is_removed_peer(from) {
             return;
         }
+
         // An append response makes the leader read the next entries for that follower.
         let is_append_response = message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgAppendResponse;
         self.report_operation_start(if is_append_response {

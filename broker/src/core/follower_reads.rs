@@ -37,6 +37,7 @@ impl BrokerCore {
         let leadership = self.replica.leadership();
         let mut reads = Vec::new();
         self.queue.resume_all();
+
         while let Some(request) = self.queue.pop() {
             match request.request {
                 DecodedRequest::Read(read)
@@ -53,6 +54,7 @@ impl BrokerCore {
                 _ => self.responses.push(request.caller, Response::Rejected(Rejection::NotLeader { leader })),
             }
         }
+
         let is_due = self.pending_responses.has_unconfirmed_round()
             && self.read_index_request.is_none_or(|(_, retry_at)| now >= retry_at);
         if let Some(leadership) = leadership.filter(|_| is_due || !reads.is_empty()) {
@@ -83,9 +85,11 @@ impl BrokerCore {
         if self.reads.reader_count() == 0 {
             return;
         }
-        match has_changed || !self.replica.can_serve_subscriptions() {
-            true => self.reads.start_reader_eviction(),
-            false => self.replica.record_reader_activity(),
+
+        if has_changed || !self.replica.can_serve_subscriptions() {
+            self.reads.start_reader_eviction();
+        } else {
+            self.replica.record_reader_activity();
         }
     }
 

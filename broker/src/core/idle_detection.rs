@@ -32,7 +32,8 @@ impl BrokerCore {
     /// session (unless a keep-alive arrives) or records, or to record the log time. Returns `None` if nothing expires.
     #[must_use]
     pub fn time_to_internal_entry_us(&self, now: MonotonicTime) -> Option<u64> {
-        let (state, log_time_ms) = (self.state.machine(), self.replica.log_time_ms(now));
+        let state = self.state.machine();
+        let log_time_ms = self.replica.log_time_ms(now);
         let tracked_ms = self.leader.as_ref().and_then(|leader| leader.proposer().next_session_entry_ms());
         let deadlines_ms = tracked_ms
             .into_iter()

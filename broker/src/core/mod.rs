@@ -319,6 +319,7 @@ impl BrokerCore {
         self.replica.check_cpu_starvation(now, members);
         self.replica.check_disk_space(now, members);
         self.drain_raft_output(now);
+
         if self.halt.is_none() {
             self.process_queued_requests(now, has_capacity);
             // A leader always sends the entries that it has just proposed, even if it is over budget. A follower can
@@ -327,6 +328,7 @@ impl BrokerCore {
                 self.drain_raft_output(now);
             }
         }
+
         if self.halt.is_none() {
             let ready = self.pending_responses.take_confirmed(self.state.applied_index());
             self.dispatch_responses(ready);
@@ -420,6 +422,7 @@ impl BrokerCore {
             if let Err(halt) = self.process_raft_output(now, work) {
                 return self.halt(halt);
             }
+
             self.on_log_persisted(now);
             if self.budget.is_exhausted() {
                 break;
@@ -444,6 +447,7 @@ impl BrokerCore {
         for (round, commit) in work.read_states {
             self.pending_responses.confirm_round(round, commit);
         }
+
         if !work.committed_entries.is_empty() {
             self.report_operation_start("applying entries");
         }
@@ -456,14 +460,17 @@ impl BrokerCore {
 
     /// Applies one committed entry, and releases the reads that waited for it.
     fn apply_entry(&mut self, now: MonotonicTime, entry: &sequor_wal::Entry) -> Result<(), HaltReason> {
-        let (index, members) = (entry.index, Arc::clone(self.state.machine().members()));
+        let index = entry.index;
+        let members = Arc::clone(self.state.machine().members());
         let keys = self.leader.as_mut().and_then(|leader| leader.take_speculative_kv(index));
-        let (is_new, mut writes) = (keys.is_none(), 0);
+        let is_new = keys.is_none();
+        let mut writes = 0;
         let measurement = self.budget.start_measurement();
         self.state.apply(entry, keys, |effect, state| {
             writes += if is_new { effect.key_write_count() } else { 0 };
             self.reads.notify_readers(effect, state, index);
         })?;
+
         // Advance the log time clock with each applied entry, so that it continues from the latest log time if this
         // broker becomes the leader.
         self.replica.clock_mut().observe_entry(self.state.machine().log_time_ms(), now);
@@ -475,6 +482,7 @@ impl BrokerCore {
         }
         let reads = self.pending_responses.take_applied_reads(index);
         self.dispatch_responses(reads);
+
         // A broker applies the entry that removes it from the cluster, and only then halts.
         self.apply_membership(index, &members)
     }

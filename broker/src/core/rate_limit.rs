@@ -80,6 +80,7 @@ impl RateLimiter {
         if !buckets.contains_key(name) {
             buckets.insert(name.to_owned(), Default::default());
         }
+
         let buckets = buckets.get_mut(name).expect("the entry was just inserted");
         let costs = [(QuotaKind::Requests, 1), (QuotaKind::Bytes, bytes as u64)].map(|(quota, amount)| {
             let limit = limits.get(&quota).copied();
@@ -92,6 +93,7 @@ impl RateLimiter {
                 return Err(quota_exceeded(name, quota, limit, wait_us.div_ceil(1000)));
             }
         }
+
         for (bucket, (_, _, cost_us)) in buckets.iter_mut().zip(costs) {
             bucket.take(now, cost_us);
         }

@@ -134,6 +134,7 @@ impl BrokerCore {
         if leader_term == self.leader.as_ref().map(|leader| leader.proposer().term()) {
             return;
         }
+
         self.replica.clock_mut().set_leader(leader_term.is_some(), now);
         if self.leader.take().is_some() {
             self.send_committed_responses();

@@ -31,7 +31,9 @@ impl BrokerCore {
     pub fn health(&self) -> BrokerHealth {
         let IoDriverStats { disk_space, certificates, connections: callers, checkpoint_error, .. } =
             self.host_stats.clone();
-        let (readiness, usage, panics) = (self.readiness(), self.highest_usage(), self.panics.counts());
+        let readiness = self.readiness();
+        let usage = self.highest_usage();
+        let panics = self.panics.counts();
         BrokerHealth {
             readiness,
             disk_space,
@@ -72,6 +74,7 @@ impl BrokerCore {
         let per_mille =
             |usage: &ResourceUsage| u128::from(usage.count) * 1000 / u128::from(usage.limit.max(1));
         of_clients.sort_by_key(|usage| Reverse(per_mille(usage)));
+
         for mut of_client in of_clients.into_iter().take(STATUS_QUOTAS_MAX) {
             // The name in an ACL's key can exceed the maximum length of a client name.
             of_client

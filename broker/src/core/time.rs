@@ -94,7 +94,9 @@ impl LogClock {
     /// Sets the clock to the leader's log time, but never below the latest log time in the log.
     pub fn sync_to_leader(&mut self, ms: u64, now: MonotonicTime) {
         inject_bug!(ClockNeverFalls if ms < self.now_ms(now), return);
-        (self.base_ms, self.base_at, self.is_synced) = (ms.max(self.last_entry_time_ms), now, true);
+        self.base_ms = ms.max(self.last_entry_time_ms);
+        self.base_at = now;
+        self.is_synced = true;
     }
 
     /// Advances the clock of a broker that has had no leader since it started to that of a peer. The broker knows only
@@ -105,7 +107,8 @@ impl LogClock {
     /// which is ahead if log time has stopped since.
     pub fn catch_up_with_peer(&mut self, ms: u64, now: MonotonicTime) {
         if !self.is_synced && ms > self.now_ms(now) {
-            (self.base_ms, self.base_at) = (ms, now);
+            self.base_ms = ms;
+            self.base_at = now;
         }
     }
 
@@ -113,14 +116,16 @@ impl LogClock {
     /// the leader's heartbeats had confirmed that time.
     pub fn advance_without_drift_margin(&mut self, micros: u64) {
         let ms = micros / 1000;
-        (self.base_ms, self.base_at) = (self.base_ms + ms, self.base_at + ms * 1000);
+        self.base_ms += ms;
+        self.base_at = self.base_at + ms * 1000;
     }
 
     /// Advances the clock to at least the log time of an entry.
     pub fn observe_entry(&mut self, ms: u64, now: MonotonicTime) {
         self.last_entry_time_ms = self.last_entry_time_ms.max(ms);
         if ms > self.now_ms(now) {
-            (self.base_ms, self.base_at) = (ms, now);
+            self.base_ms = ms;
+            self.base_at = now;
         }
     }
 }
@@ -136,12 +141,14 @@ mod tests {
         assert_eq!(clock.now_ms(MonotonicTime::from_ms(40)), 530);
         clock.sync_to_leader(520, MonotonicTime::from_ms(40));
         assert_eq!(clock.now_ms(MonotonicTime::from_ms(40)), 520, "a fast clock is set back");
+
         clock.sync_to_leader(400, MonotonicTime::from_ms(40));
         assert_eq!(
             clock.now_ms(MonotonicTime::from_ms(40)),
             500,
             "never below the latest log time in the log"
         );
+
         clock.observe_entry(900, MonotonicTime::from_ms(50));
         clock.sync_to_leader(800, MonotonicTime::from_ms(60));
         assert_eq!(clock.now_ms(MonotonicTime::from_ms(70)), 910);
@@ -150,6 +157,7 @@ mod tests {
             900,
             "a monotonic clock that went back counts as no elapsed time"
         );
+
         clock.set_leader(false, MonotonicTime::from_ms(70));
         assert_eq!(
             clock.now_ms(MonotonicTime::from_ms(150)),

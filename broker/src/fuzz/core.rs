@@ -64,6 +64,7 @@ pub fn core(data: &[u8]) {
         next_sequence: 0,
         committed_entries: Vec::new(),
     };
+
     let mut rest = data;
     for _ in 0..OPS_MAX {
         let Some((&op, after)) = rest.split_first() else { break };
@@ -86,6 +87,7 @@ fn start_core() -> BrokerCore {
     };
     let opened = sequor_wal::open(Arc::new(disk), &identity, sizes);
     let RecoveredLog { log, commit_index, .. } = opened.expect("the disk is empty");
+
     let settings = CoreSettings {
         retention: Default::default(),
         cluster: ClusterId(CLUSTER),
@@ -137,14 +139,16 @@ impl CoreHarness {
         let mut message = message.to_vec();
         fix_lengths_and_checksum(&mut message);
         if let Ok(mut message) = PeerMessage::decode(Bytes::from(message)) {
-            (message.raft.to, message.raft.from) = (1, from);
+            message.raft.to = 1;
+            message.raft.from = from;
             self.core.handle_peer_message(self.now, BrokerId(from), message);
         }
         rest
     }
 
     fn send_raft_message(&mut self, from: u64, mut raft: Message) {
-        (raft.to, raft.from) = (1, from);
+        raft.to = 1;
+        raft.from = from;
         let message = PeerMessage {
             raft,
             prev_log_checksum: 0,
@@ -177,6 +181,7 @@ impl CoreHarness {
             while let Some(task) = self.core.poll_preallocate_task(self.now) {
                 self.core.handle_preallocated(self.now, task.run().expect("this disk does not fail"));
             }
+
             let write_task = self.core.poll_write_task(self.now);
             if let Some(done) = write_task.as_ref().map(WriteTask::run) {
                 self.core.handle_write_completion(self.now, done.expect("this disk does not fail"));
@@ -184,6 +189,7 @@ impl CoreHarness {
                 break;
             }
         }
+
         if let Some(halt) = self.core.halt_reason() {
             assert!(!halt.to_string().is_empty());
         }
@@ -196,6 +202,7 @@ impl CoreHarness {
         let known = self.committed_entries.len() as u64;
         assert!(self.core.applied_index() >= known, "the applied index never decreases");
         assert!(log.last_index() >= self.core.applied_index());
+
         if let Some(last) = self.committed_entries.last() {
             assert_eq!(log.entry(known).as_ref().ok(), Some(last), "a committed entry never changes");
         }

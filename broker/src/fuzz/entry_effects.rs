@@ -40,7 +40,8 @@ fn apply_entry(
     let before = machine.log_time_ms();
     assert_eq!(machine.begin_entry(1, header.log_time_ms, header.wall_ms), header.log_time_ms >= before);
     for effect in effects {
-        let (state, end) = (machine.hash(), machine.end_offset());
+        let state = machine.hash();
+        let end = machine.end_offset();
         let Err(mismatch) = machine.apply(effect) else { continue };
         assert_eq!((machine.hash(), machine.end_offset()), (state, end), "a rejected effect changes nothing");
         assert!(!mismatch.to_string().is_empty());
@@ -48,6 +49,7 @@ fn apply_entry(
             machine.apply(&evaluated).expect("the state machine applies an effect that it evaluated itself");
         }
     }
+
     let again = machine.clone();
     assert_eq!(again.hash(), machine.hash());
 }

@@ -16,12 +16,11 @@ pub fn fuzz_sections(data: &[u8]) {
     let mut fixed = data.to_vec();
     seal_sections(&mut fixed);
     check_file(&fixed);
+
     let valid = initial_config().encode();
     for id in [MEMBERS, SETTINGS] {
-        let content = |section, valid: &Bytes| match section == id {
-            true => Bytes::copy_from_slice(data),
-            false => valid.clone(),
-        };
+        let content =
+            |section, valid: &Bytes| if section == id { Bytes::copy_from_slice(data) } else { valid.clone() };
         check_initial_config(valid.iter().map(|(section, valid)| (*section, content(*section, valid))));
     }
 }

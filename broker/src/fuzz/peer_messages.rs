@@ -40,12 +40,15 @@ pub(super) fn fix_lengths_and_checksum(bytes: &mut [u8]) {
     if bytes.len() < HEADER_BYTES {
         return;
     }
+
     let context = (u32_at(bytes, CONTEXT_LENGTH_OFFSET) as usize)
         .min(CONTEXT_BYTES_MAX)
         .min(bytes.len() - HEADER_BYTES);
     put_u32_at(bytes, CONTEXT_LENGTH_OFFSET, context as u32);
     let mut at = HEADER_BYTES + context;
-    let (head, mut heads) = (4..at, Vec::new());
+    let head = 4..at;
+
+    let mut heads = Vec::new();
     let mut entries = 0;
     while bytes.len() - at >= ENTRY_HEADER_BYTES {
         let remaining = bytes.len() - at - ENTRY_HEADER_BYTES;
@@ -58,6 +61,7 @@ pub(super) fn fix_lengths_and_checksum(bytes: &mut [u8]) {
         at += ENTRY_HEADER_BYTES + data;
         entries += 1;
     }
+
     put_u32_at(bytes, ENTRY_COUNT_OFFSET, entries);
     let mut crc = crc32fast::Hasher::new();
     std::iter::once(head).chain(heads).for_each(|range| crc.update(&bytes[range]));

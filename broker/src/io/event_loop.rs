@@ -172,6 +172,7 @@ impl<'a> BrokerEventLoop<'a> {
             if self.time_spent_delivering >= DELIVERY_SLICE {
                 self.yield_to_other_work().await?;
             }
+
             tokio::select! {
                 biased;
                 () = self.broker.wait_for_wakeup() => {}
@@ -183,6 +184,7 @@ impl<'a> BrokerEventLoop<'a> {
                 () = &mut stop, if self.phase == ShutdownPhase::Serving => self.start_shutdown(),
                 () = yield_now(), if self.has_pending_work => {}
             }
+
             if !self.has_pending_work {
                 self.broker.pacer.wait_for_next_iteration().await;
             }
@@ -192,6 +194,7 @@ impl<'a> BrokerEventLoop<'a> {
                 tick.as_mut().reset(due.into());
             }
         }
+
         self.close_connections().await;
         Ok(())
     }
@@ -215,12 +218,15 @@ impl<'a> BrokerEventLoop<'a> {
         while let Some(done) = self.log_writer.try_next_result() {
             self.handle_write_completion(done?);
         }
+
         while let Some(spare) = self.preallocator.try_next_result() {
             self.handle_preallocated(spare?);
         }
+
         while let Some(read) = self.disk_reader.try_next_result() {
             self.broker.core().handle_disk_read(&read?);
         }
+
         let broker = Rc::clone(&self.broker);
         let mut core = broker.core();
         let now = broker.now();
@@ -229,6 +235,7 @@ impl<'a> BrokerEventLoop<'a> {
         self.peer_activity.sample(now, &self.peers, &mut core);
         core.set_socket_stats(broker.network().socket.traffic());
         core.run_iteration_with_backpressure(now, wall_ms(), &|stream| broker.can_accept_response(stream));
+
         check_halted(&broker, &core).map_err(|error| match error {
             ServeError::Corrupt(mut corruptions) => {
                 let found = self.scrubs.take_corruptions().into_iter();
@@ -239,6 +246,7 @@ impl<'a> BrokerEventLoop<'a> {
             }
             error => error,
         })?;
+
         self.execute_output(&mut core);
         self.peers.update_members(Arc::clone(core.state().members()));
         let has_served_all =
@@ -246,6 +254,7 @@ impl<'a> BrokerEventLoop<'a> {
         self.submit_disk_reads(&mut core);
         self.advance_shutdown(&mut core);
         broker.loop_timer().end_iteration(Duration::from_micros(core.heartbeat_interval_us()));
+
         // If the log cannot be read, the core first notifies its readers; only then does this broker stop.
         self.has_pending_work = core.needs_iteration() || !has_served_all || core.halt_reason().is_some();
         Ok(broker.to_instant(core.next_timeout()))
@@ -261,9 +270,11 @@ impl<'a> BrokerEventLoop<'a> {
                 lost.insert(peer);
             }
         }
+
         for peer in lost {
             core.handle_peer_lost(peer);
         }
+
         if let Some(leader) = core.poll_leader_change() {
             self.broker.broadcast(&Response::LeaderChanged(leader));
         }
@@ -273,6 +284,7 @@ impl<'a> BrokerEventLoop<'a> {
         while let Some(follower) = core.poll_unreachable_follower() {
             self.broker.broadcast(&Response::FollowerUnreachable(follower));
         }
+
         let status = core.status();
         self.commit_latency.observe(&status);
         self.log_leader_change(&status, core);
@@ -287,11 +299,13 @@ impl<'a> BrokerEventLoop<'a> {
         while let Some(task) = core.poll_preallocate_task(self.broker.now()) {
             self.preallocator.submit(task);
         }
+
         while let Some(copy_job) = core.poll_backup_read() {
             self.backup_reader.submit(copy_job);
         }
         self.checkpoints.poll(self.broker.now(), core);
         self.log_resource_exhaustion(core);
+
         while let Some(PanicReport { operation, lease, panic }) = core.poll_panic() {
             let lease = lease.map(|lease| lease.0);
             tracing::error!(operation, lease, error = %panic, "an operation panicked; it changed nothing");
@@ -321,6 +335,7 @@ impl<'a> BrokerEventLoop<'a> {
             checkpoint_error: self.checkpoints.last_error.clone(),
             checkpoint_usage: Some(self.checkpoints.size_usage()),
         });
+
         self.monitor.publish(StatusSnapshot {
             taken_at: Instant::now(),
             cluster: core.server_hello().cluster,
@@ -363,7 +378,8 @@ impl<'a> BrokerEventLoop<'a> {
     /// Sends the next deliveries to subscribers and watchers. Returns `false` if more may be pending. The time slice is
     /// as long as the time since the previous one, within fixed bounds, so that they keep up with the writers.
     fn send_deliveries(&mut self, core: &mut BrokerCore) -> bool {
-        let (start, mut bytes) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut bytes = 0;
         let slice = (start - self.last_delivery).clamp(DELIVERY_SLICE, SERVING_TIME_PER_ITERATION_MAX);
         let delivering = self.time_spent_delivering;
         while let Some(delivery) = core.poll_delivery(DELIVERY_BYTES) {
@@ -399,11 +415,13 @@ impl<'a> BrokerEventLoop<'a> {
         if now == self.logged_leader {
             return;
         }
+
         if core.is_disk_stalled() && self.logged_leader.1 == Some(status.id) {
             tracing::warn!("this broker is stepping down as leader because its disk is stalled or full");
         } else if core.is_cpu_starved() && self.logged_leader.1 == Some(status.id) {
             tracing::warn!("this broker is starved of CPU, and is no longer the leader");
         }
+
         self.logged_leader = now;
         match status.leader {
             Some(leader) if leader == status.id => {
@@ -500,7 +518,8 @@ impl<'a> BrokerEventLoop<'a> {
         match core.exhausted_resource() {
             now if now == before => {}
             Some(lacking) => {
-                let (reason, bytes) = (lacking.exhaustion_message(), core.log().settings().segment_bytes);
+                let reason = lacking.exhaustion_message();
+                let bytes = core.log().settings().segment_bytes;
                 tracing::warn!(
                     bytes,
                     "the log cannot grow: as the leader, this broker rejects writes; {reason}"
@@ -564,6 +583,7 @@ fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
     if let Some(HaltReason::NeedsSnapshot { leader }) = core.halt_reason() {
         return Err(ServeError::NeedsSnapshot { leader: *leader });
     }
+
     if let Some(halt) = core.halt_reason() {
         tracing::error!(
             error = format_error_chain(halt),
@@ -577,6 +597,7 @@ fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
         }
         return Err(ServeError::Halted { reason: format_error_chain(halt) });
     }
+
     if broker.has_panicked() {
         return Err(ServeError::Panicked);
     }

@@ -48,6 +48,7 @@ pub fn fuzz_peer_stream(data: &[u8]) {
             whole,
             "the result does not depend on chunk boundaries"
         );
+
         let (messages, end) = whole;
         let mut rest = stream.get(1..).unwrap_or_default();
         for message in messages {
@@ -92,6 +93,7 @@ pub(crate) fn fuzz_incarnation_pins(disk: Arc<dyn Disk>) {
     };
     let sections =
         MultiSectionFile::load(&*disk, "pins").expect("it was just read").unwrap_or_default().sections;
+
     for section in &sections {
         let content = section.content();
         let (peer, incarnation) = content.split_at(8);
@@ -101,8 +103,10 @@ pub(crate) fn fuzz_incarnation_pins(disk: Arc<dyn Disk>) {
         pins.check_or_pin(peer, Incarnation(known.0.map(|byte| !byte)))
             .expect_err("a peer with another incarnation is rejected");
     }
+
     if sections.len() < 1000 {
-        let (peer, known) = (BrokerId(u64::MAX), Incarnation([5; 16]));
+        let peer = BrokerId(u64::MAX);
+        let known = Incarnation([5; 16]);
         if pins.check_or_pin(peer, known).is_ok() {
             let mut again = IncarnationPins::load(disk).expect("it was just written");
             again.check_or_pin(peer, known).expect("a pin is durable before it takes effect");

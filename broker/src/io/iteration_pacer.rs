@@ -79,10 +79,14 @@ pub(crate) struct IterationPacer {
 impl IterationPacer {
     /// Creates a pacer whose interval never exceeds `interval_max`.
     pub(super) fn new(interval_max: Duration) -> Self {
-        let (load, interval, was_idle_after_interval) = Default::default();
         let now = Instant::now();
-        let state =
-            PacerState { load, window_start: now, interval, last_iteration: now, was_idle_after_interval };
+        let state = PacerState {
+            load: WriteLoad::default(),
+            window_start: now,
+            interval: Duration::ZERO,
+            last_iteration: now,
+            was_idle_after_interval: false,
+        };
         Self { interval_max, lock_state: Mutex::new(state), runtime_idle: Notify::new() }
     }
 
@@ -95,7 +99,8 @@ impl IterationPacer {
     pub(super) fn record_write(&self, stream: StreamId, bytes: usize) {
         let load = &mut self.lock_state().load;
         load.streams.insert(stream);
-        (load.writes, load.bytes) = (load.writes + 1, load.bytes + bytes);
+        load.writes += 1;
+        load.bytes += bytes;
     }
 
     /// Waits until the next iteration may start. On a runtime that is never idle, waits for a second interval.

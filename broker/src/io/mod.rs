@@ -112,6 +112,7 @@ pub fn run(config: &Config) -> Result<(), ServeError> {
         SignalBridge::install().map_err(|source| ServeError::System { what: "signal handlers", source })?;
     let host = Rc::new(StandaloneEnvironment::new(signals.is_serving, signals.hangups));
     self::storage::log_capacity_message::report_log_capacity(config);
+
     let stop = Box::pin(async {
         if signals.stop_receiver.await.is_err() {
             // The signal handler is gone, so no stop request can arrive.
@@ -142,8 +143,10 @@ pub(crate) async fn run_on_host(
     let mut monitor = None;
     let socket = BoundSocket::new();
     let mut repaired: Option<RepairableFault> = None;
+
     // A previous process of this broker takes a moment to release its files and sockets, even after a kill.
-    let (mut retry_deadline, mut has_logged) = (Instant::now() + limits::STARTUP_RETRY_TIMEOUT, false);
+    let mut retry_deadline = Instant::now() + limits::STARTUP_RETRY_TIMEOUT;
+    let mut has_logged = false;
     loop {
         let served =
             serve(Rc::clone(&host), config, &socket, Arc::clone(&pacer), &mut monitor, stop.as_mut());
@@ -152,10 +155,11 @@ pub(crate) async fn run_on_host(
         if has_stopped.get() {
             return result;
         }
+
         if error.may_be_transient(config) && Instant::now() < retry_deadline {
             if !std::mem::replace(&mut has_logged, true) {
-                let (error, timeout_s) =
-                    (error_chain::format_error_chain(error), limits::STARTUP_RETRY_TIMEOUT.as_secs());
+                let error = error_chain::format_error_chain(error);
+                let timeout_s = limits::STARTUP_RETRY_TIMEOUT.as_secs();
                 tracing::warn!(
                     error,
                     timeout_s,
@@ -167,9 +171,11 @@ pub(crate) async fn run_on_host(
                 () = sleep(limits::REOPEN_BACKOFF) => continue,
             }
         }
+
         let fault =
             error.repairable_fault().filter(|fault| fault.may_recur() || repaired.as_ref() != Some(fault));
         let (Some(fault), Some(monitor)) = (fault, &monitor) else { return result };
+
         let detection = match error {
             ServeError::Corrupt(_) | ServeError::NeedsSnapshot { .. } => FaultDetection::WhileServing,
             _ if matches!(repaired, Some(RepairableFault::Log(_))) => FaultDetection::AfterRepair,
@@ -177,6 +183,7 @@ pub(crate) async fn run_on_host(
         };
         let what = error_chain::format_error_chain(error);
         tracing::warn!(what, "repairing this broker from its peers; it will resume serving afterwards");
+
         let repair_result = LocalSet::new();
         let repair_result = repair_result.run_until(async {
             tokio::select! {
@@ -184,10 +191,12 @@ pub(crate) async fn run_on_host(
                 () = stop.as_mut() => None,
             }
         });
+
         match repair_result.await {
             None => return Ok(()),
             Some(Ok(())) => {
-                (repaired, retry_deadline) = (Some(fault), Instant::now() + limits::REOPEN_TIMEOUT);
+                repaired = Some(fault);
+                retry_deadline = Instant::now() + limits::REOPEN_TIMEOUT;
             }
             Some(Err(failure)) => {
                 return Err(ServeError::RepairFailed {
@@ -244,6 +253,7 @@ async fn serve(
         monitor,
         config.scrub_interval(),
     );
+
     let driver = driver.map_err(|source| ServeError::System { what: "threads", source })?;
     broker.spawn(self::net::listener::listen(Rc::clone(&broker), peers, relay.acceptor()));
     broker.spawn(tls::credentials::reload_on_change(broker.network().credentials.clone(), renewal));
@@ -251,6 +261,7 @@ async fn serve(
         broker
             .spawn(peers::connectivity::warn_on_address_mismatch(broker.network().local_address, advertised));
     }
+
     tracing::info!(address = %broker.network().local_address, data = %config.data.display(), "serving");
     let result = driver.run(stop).await;
     if matches!(result, Err(ServeError::Corrupt(_) | ServeError::NeedsSnapshot { .. })) {
@@ -258,6 +269,7 @@ async fn serve(
         broker.stop_accepting();
         broker.network().close(CloseCode::Stopping, b"this broker is restarting").await;
     }
+
     if matches!(result, Err(ServeError::Corrupt(_))) {
         storage::repair::checkpoint_halted_core(&broker).await;
     }

@@ -300,7 +300,8 @@ impl Broker {
 
     /// Returns the number of connected clients, and the recently rejected clients and peers.
     pub(super) fn connection_stats(&self) -> ConnectionStats {
-        let (rejections, now) = (self.rejections(), Instant::now());
+        let rejections = self.rejections();
+        let now = Instant::now();
         ConnectionStats {
             clients: self.connected_clients.count() as u64,
             clients_max: self.network.clients_max as u64,

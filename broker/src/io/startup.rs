@@ -78,15 +78,18 @@ pub(super) fn acquire_resources(
     if snapshot_install::finish(&disk).map_err(|error| unusable(OpenError::from(error).into()))? {
         tracing::info!("finished installing the checkpoint and the log received from another broker");
     }
+
     let mut identity = BrokerIdentity::load(&*disk).map_err(|error| unusable(error.into()))?;
     if let Some(reason) = data_loss_marker::read_marker(&*disk).map_err(|error| unusable(error.into()))? {
         return Err(unusable(DataDirError::MarkedDoNotStart { reason }));
     }
+
     let start = checkpoints::load_newest(&*disk);
     let own = BrokerId(identity.broker);
     if start.as_ref().is_ok_and(|newest| newest.startup_state.state().members().has_left(own)) {
         return Err(ServeError::Halted { reason: HaltReason::Removed.to_string() });
     }
+
     let credentials = CredentialSource::new(config, ClusterId(identity.cluster), own).load()?;
     let mut endpoint_config = quic::endpoint_config(config.mtu);
     stateless_reset::configure_reset_key(&mut endpoint_config, &*disk)
@@ -95,6 +98,7 @@ pub(super) fn acquire_resources(
         let incarnation = random_bytes()?;
         identity.set_incarnation(&*disk, incarnation).map_err(|error| unusable(error.into()))?;
     }
+
     let pins = IncarnationPins::load(Arc::clone(&disk)).map_err(|error| unusable(error.into()))?;
     // Bind the socket before reading the log, which may take long. If nothing listens, clients conclude that
     // the broker is gone.
@@ -126,16 +130,19 @@ pub(super) fn open_broker(
         endpoint_config,
         socket,
     } = acquire_resources(config, host, bound)?;
+
     let unusable = |source| ServeError::Data { dir: config.data.clone(), source };
     let failed = |error| unusable(OpenError::Sync(error).into());
     if snapshot_install::is_log_discarded(&*disk).map_err(failed)? {
         return Err(unusable(DataDirError::LogDiscarded));
     }
+
     snapshot_install::discard_staged_files(&disk).map_err(failed)?;
     let LoadedCheckpoint { startup_state, bytes, has_corrupt_checkpoint } =
         startup_state.map_err(unusable)?;
     let missing_segment =
         RepairPlan::segment_before_first(&*disk).map_err(|error| unusable(DataDirError::List(error)))?;
+
     let every = config.checkpoint_entries;
     let schedule = CheckpointSchedule {
         disk: Arc::clone(&disk),
@@ -146,6 +153,7 @@ pub(super) fn open_broker(
         has_size_limit: config.keep_bytes.is_some(),
         has_corrupt_checkpoint,
     };
+
     if pins.peers().next().is_some()
         && !has_log(&*disk).map_err(|error| unusable(DataDirError::List(error)))?
     {
@@ -153,6 +161,7 @@ pub(super) fn open_broker(
         // connected to peers before, so it once had both.
         mark_log_end_lost(&*disk).map_err(|error| unusable(OpenError::from(error).into()))?;
     }
+
     let starts_after_checkpoint = || match log_start(&*disk) {
         Ok(Some(before)) => before.index > startup_state.last_index(),
         Ok(None) | Err(_) => startup_state.last_index() == 0 && missing_segment.is_some(),
@@ -168,6 +177,7 @@ pub(super) fn open_broker(
     if !startup_state.matches_log(&log) {
         return Err(unusable(DataDirError::CheckpointMismatch { index: startup_state.last_index() }));
     }
+
     if let Some(file) = missing_segment.filter(|_| log.first_index() > startup_state.log_start_upper_bound())
     {
         // The missing segment can be repaired only if the segment table records the entry that precedes it.
@@ -183,6 +193,7 @@ pub(super) fn open_broker(
             },
         ));
     }
+
     let core = BrokerCore::new(
         core_settings(config, &identity)?,
         startup_state,
@@ -190,10 +201,13 @@ pub(super) fn open_broker(
         commit_index,
         MonotonicTime(0),
     );
+
     if let RecoveredVote::Corrupt(damage) = vote {
-        let (broker, lost_vote) = (BrokerId(identity.broker), core.into_vote_recovery().into());
+        let broker = BrokerId(identity.broker);
+        let lost_vote = core.into_vote_recovery().into();
         return Err(unusable(DataDirError::VoteCorrupt { broker, damage, lost_vote }));
     }
+
     let network = create_endpoint(config, host, socket, endpoint_config, credentials)?;
     let boot_id = u64::from_le_bytes(random_bytes()?);
     Ok((Broker::new(core, Instant::now(), boot_id, pins, network, pacer), schedule))
@@ -224,13 +238,16 @@ fn open_log(
             );
         }
     };
-    let (known, state) = (start.segments(), start.last_entry());
+
+    let known = start.segments();
+    let state = start.last_entry();
     Ok(sequor_wal::open_with_table(known, state, disk, identity, settings, log_progress)?)
 }
 
 /// Returns the WAL settings for this data directory.
 pub(super) fn log_settings(config: &Config, disk: &dyn Disk) -> sequor_wal::LogSettings {
-    let (segment_bytes, alignment) = (config.segment_bytes, disk.sector_bytes());
+    let segment_bytes = config.segment_bytes;
+    let alignment = disk.sector_bytes();
     sequor_wal::LogSettings { segment_bytes, alignment, ..Default::default() }
 }
 
@@ -268,6 +285,7 @@ pub(super) fn create_endpoint(
     let bound = |source| ServeError::Bind { address: config.listen.clone(), source };
     let mut server = ServerConfig::with_crypto(credentials.tls.server_config());
     server.max_incoming(INCOMING_MAX).incoming_buffer_size_total(INCOMING_BYTES_MAX);
+
     let socket = Arc::new(CountedSocket::new(socket));
     let buffered = with_small_buffer(&endpoint_config, Arc::clone(&socket) as Arc<dyn AsyncUdpSocket>);
     let runtime = Arc::new(TokioRuntime);

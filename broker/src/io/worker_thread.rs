@@ -78,11 +78,13 @@ impl<O: BlockingTask> WorkerThread<O> {
                 // On Linux this affects only the calling thread. A failure just leaves the priority unchanged.
                 let _priority = setpriority_process(None, LOWEST_PRIORITY);
             }
+
             let mut failed = false;
             while let Ok(task) = task_receiver.recv() {
                 if failed {
                     continue;
                 }
+
                 let result = task.execute();
                 if let Err(error) = &result {
                     log_disk_failure(O::THREAD_NAME, error);
@@ -91,6 +93,7 @@ impl<O: BlockingTask> WorkerThread<O> {
                     }
                     failed = true;
                 }
+
                 if result_sender.send(result).is_err() {
                     return;
                 }
@@ -130,6 +133,7 @@ impl<O: BlockingTask> Drop for WorkerThread<O> {
         while !thread.is_finished() && Instant::now() < until {
             thread::sleep(THREAD_JOIN_POLL_INTERVAL);
         }
+
         if !thread.is_finished() {
             tracing::error!(
                 worker = O::THREAD_NAME,

@@ -79,6 +79,7 @@ pub fn broker_addresses(listen: &[Address], brokers: u64) -> Result<Vec<Address>
     if let Some(address) = listen.iter().find(is_not_unicast) {
         return Err(AddressError::NotUnicast { address: address.clone() });
     }
+
     let lacks_interface = |address: &&Address| match address.as_socket_addr() {
         Some(SocketAddr::V6(ip)) => ip.ip().is_unicast_link_local() && ip.scope_id() == 0,
         _ => false,
@@ -86,6 +87,7 @@ pub fn broker_addresses(listen: &[Address], brokers: u64) -> Result<Vec<Address>
     if let Some(address) = listen.iter().find(lacks_interface) {
         return Err(AddressError::NoInterface { address: address.clone() });
     }
+
     let addresses = address_per_broker(listen, brokers)?;
     let mut seen = HashSet::new();
     match addresses.iter().find(|address| !seen.insert(canonicalize(address))) {

@@ -60,13 +60,16 @@ impl ClusterDir {
         if !new.exists() {
             return Ok(CaRotationPhase::Trust);
         }
+
         let new = read_certificate(&new)?;
         let trusts_new =
             read_certificates(&self.ca_path(kind, "pem"))?.iter().any(|found| found.der == new.der);
-        Ok(match self.ca_path(kind, "new.key").exists() {
-            true if !trusts_new => CaRotationPhase::Trust,
-            true => CaRotationPhase::Renew,
-            false => CaRotationPhase::Finish,
+        Ok(if !self.ca_path(kind, "new.key").exists() {
+            CaRotationPhase::Finish
+        } else if !trusts_new {
+            CaRotationPhase::Trust
+        } else {
+            CaRotationPhase::Renew
         })
     }
 
@@ -103,7 +106,8 @@ impl ClusterDir {
     }
 
     fn trust_both_cas(&self, kind: CaKind) -> Result<(), SetupError> {
-        let (new_pem, new_key) = (self.ca_path(kind, "new.pem"), self.ca_path(kind, "new.key"));
+        let new_pem = self.ca_path(kind, "new.pem");
+        let new_key = self.ca_path(kind, "new.key");
         let new = match fs::read_to_string(&new_key) {
             Ok(pem) => CertificateAuthority::from_key_pem(self.cluster(), kind, &pem)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -113,6 +117,7 @@ impl ClusterDir {
         };
         replace_file(&new_key, &new.key_pem(), FileReadAccess::Owner)?;
         replace_file(&new_pem, &new.certificate_pem(), FileReadAccess::Everybody)?;
+
         let both = self.ca_path(kind, "pem");
         let text = read_certificates(&both)?.into_iter().map(|old| old.pem).collect::<String>()
             + &new.certificate_pem();
@@ -124,7 +129,8 @@ impl ClusterDir {
         kind: CaKind,
         validity: CertificateValidity,
     ) -> Result<Vec<String>, SetupError> {
-        let (new_key, key) = (self.ca_path(kind, "new.key"), self.ca_path(kind, "key"));
+        let new_key = self.ca_path(kind, "new.key");
+        let key = self.ca_path(kind, "key");
         let names = self.names_signed_by(kind)?;
         self.certify_all(&names, validity, &new_key)?;
         fs::rename(&new_key, &key).map_err(|source| SetupError::Write { path: key, source })?;
@@ -132,7 +138,8 @@ impl ClusterDir {
     }
 
     fn trust_only_new_ca(&self, kind: CaKind) -> Result<(), SetupError> {
-        let (new_pem, both) = (self.ca_path(kind, "new.pem"), self.ca_path(kind, "pem"));
+        let new_pem = self.ca_path(kind, "new.pem");
+        let both = self.ca_path(kind, "pem");
         let new = read_certificate(&new_pem)?;
         // Keep the new CA, and any CA with a different subject name: that one was added by hand, and is not part of
         // this rotation.
@@ -224,6 +231,7 @@ mod tests {
             let renewed = cluster_dir.rotate_ca(KIND, round, CertificateValidity::default()).unwrap();
             assert_eq!(renewed.is_empty(), round != CaRotationPhase::Renew, "{renewed:?}");
             assert_eq!(ca_trust_state(&cluster_dir), (ca_count, true), "after {round:?}");
+
             // Repeating the round changes nothing.
             let files =
                 || ["ca-peers.pem", "ca-peers.key", "broker-1.pem"].map(|name| cluster_dir.path().join(name));
@@ -236,6 +244,7 @@ mod tests {
             }
             assert_eq!(files().map(|path| fs::read(path).unwrap()), before);
         }
+
         assert!(tls::check_signature(&cluster_dir.ca_path(KIND, "pem"), &old).is_err());
         cluster_dir.renew_certificates(&[], CertificateValidity::default()).unwrap();
         assert_eq!(ca_trust_state(&cluster_dir), (1, true));
@@ -254,12 +263,14 @@ mod tests {
             )
         };
         assert!(out_of_turn(CaRotationPhase::Renew));
+
         let nothing =
             cluster_dir.rotate_ca(KIND, CaRotationPhase::Finish, CertificateValidity::default()).unwrap_err();
         assert!(
             matches!(nothing, SetupError::NoRotation { .. }),
             "finishing without a rotation must not suggest that the old CA is revoked"
         );
+
         cluster_dir.rotate_ca(KIND, CaRotationPhase::Trust, CertificateValidity::default()).unwrap();
         assert!(out_of_turn(CaRotationPhase::Finish));
         cluster_dir.rotate_ca(KIND, CaRotationPhase::Renew, CertificateValidity::default()).unwrap();

@@ -54,6 +54,7 @@ impl ClusterDir {
                 known,
             });
         }
+
         let names: Vec<_> =
             known.into_iter().filter(|name| names.is_empty() || names.contains(name)).collect();
         let (brokers, clients): (Vec<_>, Vec<_>) =
@@ -114,6 +115,7 @@ impl ClusterDir {
                 dir: self.path().to_path_buf(),
             });
         }
+
         let certified = self.certify(name, validity, &self.ca_path(CaKind::Clients, "key"))?;
         let roll_back = || [&pem, &key, &pending].into_iter().try_for_each(|path| remove(path));
         roll_back()?;
@@ -125,6 +127,7 @@ impl ClusterDir {
         .and_then(|()| sync_parent_dir(&pending))
         .and_then(|()| write_certificate_and_key(self.path(), name, &certified))
         .and_then(|()| rename(&pending, &context));
+
         if result.is_err() {
             // Ignore cleanup errors: the next call deletes any leftover files.
             let _left = roll_back();
@@ -150,6 +153,7 @@ impl ClusterDir {
                 clients.push(name.to_owned());
             }
         }
+
         clients.sort_unstable_by_key(|name| (name != CLIENT, name.clone()));
         Ok(self.brokers().iter().map(|(id, _)| format!("{BROKER_FILE_PREFIX}{id}")).chain(clients).collect())
     }
@@ -288,6 +292,7 @@ mod tests {
             });
         };
         thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(renew)));
+
         for name in ["broker-1", "client"] {
             let read = |kind| fs::read_to_string(cluster_dir.path().join(format!("{name}.{kind}"))).unwrap();
             let key = rcgen::KeyPair::from_pem(&read("key")).unwrap();
@@ -337,11 +342,13 @@ mod tests {
         );
         let cluster_dir = cluster_dir.unwrap();
         cluster_dir.add_client("backup", CertificateValidity::default()).unwrap();
+
         let path = |name: &str| cluster_dir.path().join(name);
         for unrelated in ["new-authority", "client-old"] {
             fs::copy(path("client.pem"), path(&format!("{unrelated}.pem"))).unwrap();
             fs::write(path(&format!("{unrelated}.key")), "precious").unwrap();
         }
+
         let key = path("broker-1.key");
         let before = fs::read(&key).unwrap();
         fs::set_permissions(&key, fs::Permissions::from_mode(0o640)).unwrap();
@@ -351,6 +358,7 @@ mod tests {
         );
         assert_ne!(fs::read(&key).unwrap(), before);
         assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o640);
+
         for unrelated in ["new-authority", "client-old"] {
             assert_eq!(fs::read(path(&format!("{unrelated}.key"))).unwrap(), b"precious");
             assert!(matches!(

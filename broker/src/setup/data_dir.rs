@@ -125,7 +125,8 @@ mod tests {
             &["127.0.0.1:7400".parse::<sequor_transport::address::Address>().unwrap()],
         )
         .unwrap();
-        let (bootstrap_dir, data) = (dir.path().join("made/broker-1"), dir.path().join("data"));
+        let bootstrap_dir = dir.path().join("made/broker-1");
+        let data = dir.path().join("data");
         (dir, bootstrap_dir, data)
     }
 

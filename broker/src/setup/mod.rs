@@ -135,7 +135,8 @@ impl ClusterDir {
     {
         let staging = StagingDir::create_and_lock(path, origin)?;
         let build = || {
-            let (cluster, timeline) = (ClusterId(random_bytes()?), Timeline(random_bytes()?));
+            let cluster = ClusterId(random_bytes()?);
+            let timeline = Timeline(random_bytes()?);
             let brokers: Vec<_> =
                 (1..).map(BrokerId).zip(addresses.iter().cloned().map(Into::into)).collect();
             let (initial_config, directories) = write_files(path, cluster, timeline, &brokers, validity)?;
@@ -147,6 +148,7 @@ impl ClusterDir {
             )?;
             Ok(Self { path: path.to_path_buf(), cluster, brokers })
         };
+
         match build() {
             Ok(cluster_dir) => {
                 staging.finish()?;
@@ -175,6 +177,7 @@ impl ClusterDir {
             }
             None => {}
         }
+
         let context = path.join(CONTEXT);
         if !context.exists() {
             return if staging_dir::is_empty(path)? {
@@ -183,6 +186,7 @@ impl ClusterDir {
                 Err(SetupError::NoCluster { dir: path.to_path_buf() })
             };
         }
+
         let config = ClusterContext::load(&context)
             .map_err(|source| SetupError::Context { dir: path.to_path_buf(), source })?;
         let address = |member: &sequor_protocol::Member| {
@@ -242,15 +246,14 @@ fn write_files(
     brokers: &[(BrokerId, Address)],
     validity: CertificateValidity,
 ) -> Result<(InitialClusterConfig, Vec<(PathBuf, BrokerIdentity)>), SetupError> {
-    let (peers, clients) = (
-        CertificateAuthority::generate_peer_ca(cluster)?,
-        CertificateAuthority::generate_client_ca(cluster)?,
-    );
+    let peers = CertificateAuthority::generate_peer_ca(cluster)?;
+    let clients = CertificateAuthority::generate_client_ca(cluster)?;
     let issued = brokers
         .iter()
         .map(|(id, _)| peers.certify_broker(*id, validity.broker_days))
         .collect::<Result<Vec<_>, _>>()?;
     let initial_config = build_initial_config(brokers, &issued)?;
+
     for (name, authority) in [("ca-peers", &peers), ("ca-clients", &clients)] {
         write_new_file(
             &path.join(format!("{name}.pem")),
@@ -259,6 +262,7 @@ fn write_files(
         )?;
         write_new_file(&path.join(format!("{name}.key")), &authority.key_pem(), FileReadAccess::Owner)?;
     }
+
     write_certificate_and_key(path, CLIENT, &clients.certify_client(ADMINISTRATOR, validity.client_days)?)?;
     let mut directories = Vec::new();
     for ((id, address), issued) in brokers.iter().zip(&issued) {
@@ -342,6 +346,7 @@ mod tests {
         assert_eq!(ClusterDir::find(&path).unwrap(), None);
         let cluster_dir = ClusterDir::create(&path, &parse("127.0.0.1:7400,[::1]:7401")).unwrap();
         assert_eq!(ClusterDir::find(&path).unwrap(), Some(cluster_dir.clone()));
+
         for (id, address) in cluster_dir.brokers() {
             let config =
                 config::Config::load(&cluster_dir.config_path(*id), [], config::PartialConfig::default())
@@ -378,6 +383,7 @@ mod tests {
         let reached: Vec<_> = cluster_dir.brokers().iter().map(|(_, address)| address.clone()).collect();
         assert_eq!(reached, names);
         assert_eq!(ClusterDir::find(cluster_dir.path()).unwrap(), Some(cluster_dir.clone()));
+
         for (id, listen) in [(1, "[::]:7400"), (2, "127.0.0.1:7401")] {
             let config = config::Config::load(
                 &cluster_dir.config_path(BrokerId(id)),

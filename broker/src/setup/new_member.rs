@@ -87,6 +87,7 @@ impl ClusterDir {
                 // A crash may have left a partial directory, which is now deleted.
                 _ => {}
             }
+
             // Ignore cleanup errors: the next call deletes any leftover files.
             self.write_member_dir(&staging, id, address, encoded_config)
                 .inspect_err(|_| drop(fs::remove_dir_all(&staging)))?;
@@ -94,6 +95,7 @@ impl ClusterDir {
                 .and_then(|()| File::open(self.path())?.sync_all())
                 .map_err(write_error)?;
         }
+
         let pem = CertificateDer::from_pem_file(&certificate);
         let der = pem.map_err(|_| SetupError::MemberDirConflict { dir: path.clone() })?;
         Ok(NewMemberDir { path, id, certificate_fingerprint: CertFingerprint::from_certificate(&der).0 })
@@ -111,16 +113,19 @@ impl ClusterDir {
         let write_error = |source| SetupError::Write { path: dir.to_path_buf(), source };
         DirBuilder::new().mode(0o700).create(dir).map_err(write_error)?;
         write_certificate_and_key(dir, &format!("broker-{id}"), &issued)?;
+
         for ca_file in ["ca-peers.pem", "ca-clients.pem"] {
             let from = self.path().join(ca_file);
             let pem = fs::read_to_string(&from).map_err(|source| SetupError::Read { path: from, source })?;
             write_new_file(&dir.join(ca_file), &pem, FileReadAccess::Everybody)?;
         }
+
         write_new_file(
             &config_path(dir, id),
             &config_templates::broker_toml(id, address),
             FileReadAccess::Everybody,
         )?;
+
         let identity = BrokerIdentity {
             cluster: self.cluster().0,
             timeline: encoded_config.timeline.0,

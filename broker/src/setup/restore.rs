@@ -154,6 +154,7 @@ impl ClusterDir {
         if let Some(requested) = end_offset.filter(|end_offset| *end_offset < minimum) {
             return Err(RestoreError::TooEarly { requested, minimum });
         }
+
         let mut restored = None;
         let cluster = Self::create_with_data(
             path,
@@ -201,11 +202,9 @@ impl ClusterDir {
                 let (entries, start) =
                     import.build_log(ClusterId(cluster), initial_config, unix_time().as_secs() * 1000)?;
                 let log_bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
-                let (before, last, entries) = (
-                    EntryId::before_first_entry(&cluster),
-                    start.last_index(),
-                    Box::new(entries.into_iter().map(Ok)),
-                );
+                let before = EntryId::before_first_entry(&cluster);
+                let last = start.last_index();
+                let entries = Box::new(entries.into_iter().map(Ok));
                 write_data_dirs(
                     initial_config,
                     directories,
@@ -249,10 +248,12 @@ impl RestoreTarget {
     ) -> Result<Self, RestoreError> {
         let disk: Arc<dyn Disk> =
             Arc::new(data_dir::create_without_identity(dir, ClusterId(identity.cluster), initial_config)?);
+
         // Log blocks are tied to an incarnation, so generate it now instead of at the broker's first start.
         let incarnation = random_bytes()?;
         let identity = BrokerIdentity { incarnation: Some(incarnation), ..identity.clone() };
         Vote { term: before.term, voted_for: 0 }.create(&*disk, incarnation)?;
+
         // A small log gets small segments, because its brokers may have small disks.
         let segment_bytes = crate::config::default_segment_bytes(Some(log_bytes));
         let settings = LogSettings {
@@ -308,31 +309,38 @@ fn write_data_dirs(
     let brokers = copies.len();
 
     let mut full_replay = end_offset.map(|_| restore::FullReplay::new(start.clone()));
-    let (mut newest_ms, mut is_done, mut is_truncated) = (None, false, false);
+    let mut newest_ms = None;
+    let mut is_done = false;
+    let mut is_truncated = false;
     while !is_done {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
         while bytes < CHUNK_BYTES && !is_done {
             let Some(entry) = entries.next().transpose()? else {
                 is_done = true;
                 break;
             };
+
             full_replay.iter_mut().try_for_each(|replay| replay.apply(&entry))?;
             let index = entry.index;
             let kept = match end_offset {
                 Some(end_offset) if index > start.last_index() => {
                     let (kept, ends) = restore::truncate_entry(entry, end_offset)
                         .map_err(|source| RestoreError::Entry { index, source })?;
-                    (is_done, is_truncated) = (ends, ends);
+                    is_done = ends;
+                    is_truncated = ends;
                     kept
                 }
                 _ => Some(entry),
             };
+
             if let Some(entry) = kept {
                 bytes += entry.encoded_bytes();
                 newest_ms = restore::entry_wall_time_ms(&entry).or(newest_ms);
                 chunk.push(entry);
             }
         }
+
         for copy in &mut copies {
             if !copy.write(&chunk)? {
                 return Err(RestoreError::Full { brokers });
@@ -348,7 +356,9 @@ fn write_data_dirs(
         into_new_cluster(full_replay.iter().fold(old, CoreStartupState::without_trimmed_records))
     })?;
     let state = first_offset.state();
-    let (first_offset, end, revision) = (state.first_offset(), state.end_offset(), state.kv().revision());
+    let first_offset = state.first_offset();
+    let end = state.end_offset();
+    let revision = state.kv().revision();
     Ok(RestoreSummary {
         first_offset,
         end_offset: end,

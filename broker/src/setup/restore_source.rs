@@ -192,6 +192,7 @@ impl BackupFile {
         if !fs::metadata(path).map_err(open_error)?.is_file() {
             return Err(RestoreSourceError::NotAFile { path: path.to_path_buf() });
         }
+
         let file = File::open(path).map_err(open_error)?;
         let corrupt = |source| RestoreSourceError::Backup { path: path.to_path_buf(), source };
         let mut reader = open_backup_reader(&file).map_err(corrupt)?;
@@ -201,6 +202,7 @@ impl BackupFile {
                 state.extend_from_slice(&chunk);
             }
         }
+
         let metadata = *reader.metadata();
         Ok(Self { path: path.to_path_buf(), file, metadata, checkpoint_data: state.freeze() })
     }
@@ -223,8 +225,10 @@ impl BackupFile {
             self.metadata.state_index,
             &self.checkpoint_data,
         )?)?;
+
         let corrupt = |source| RestoreSourceError::Backup { path: self.path.clone(), source };
-        let (mut reader, mut last) = (open_backup_reader(&self.file).map_err(corrupt)?, before);
+        let mut reader = open_backup_reader(&self.file).map_err(corrupt)?;
+        let mut last = before;
         let mut next = move || -> Result<Option<Vec<Entry>>, RestoreSourceError> {
             while let Some(part) = reader.next().map_err(corrupt)? {
                 if let BackupFilePart::Log(serialized) = part {
@@ -235,6 +239,7 @@ impl BackupFile {
             }
             Ok(None)
         };
+
         let chunks = std::iter::from_fn(move || next().transpose());
         let entries = chunks.flat_map(|chunk| match chunk {
             Ok(entries) => entries.into_iter().map(Ok).collect(),
@@ -282,16 +287,19 @@ impl SurvivingDataDir {
         if dir.is_file() {
             return Err(SurvivingDataDirError::File);
         }
+
         let disk = ReadOnlyDisk::open(dir).map_err(|error| match error {
             OpenDirError::NotFound { .. } => SurvivingDataDirError::Absent,
             OpenDirError::InUse { .. } => SurvivingDataDirError::InUse,
             error => SurvivingDataDirError::Directory(error),
         })?;
+
         if let Some((id, _)) =
             ClusterDir::find(dir).ok().flatten().and_then(|found| found.brokers().first().cloned())
         {
             return Err(SurvivingDataDirError::Cluster { data: data_dir_path(dir, id) });
         }
+
         check_finished(dir)?;
         if snapshot_install::is_pending(&disk)? {
             return Err(SurvivingDataDirError::SnapshotInstallPending);
@@ -299,18 +307,23 @@ impl SurvivingDataDir {
         if snapshot_install::is_log_discarded(&disk)? {
             return Err(SurvivingDataDirError::LogDiscarded);
         }
+
         let inspection = inspect(&disk)?;
         if matches!(BrokerIdentity::load(&disk), Err(IdentityFileError::NotInitialised)) {
             return Err(SurvivingDataDirError::NoIdentity);
         }
+
         // Only corrupt segments matter here: the old vote is not needed, and the checkpoint is read below.
         if let Some(damage) = inspection.corrupt_segments().next() {
             return Err(SurvivingDataDirError::Corrupt { damage: damage.clone() });
         }
-        let (last, checkpoints) = (inspection.last_entry().index, Checkpoint::list(&disk)?);
+
+        let last = inspection.last_entry().index;
+        let checkpoints = Checkpoint::list(&disk)?;
         if last == 0 {
             return Err(SurvivingDataDirError::Empty);
         }
+
         let has_lost_tail =
             inspection.lost_log_end().is_some() || checkpoints.first().is_some_and(|newest| *newest > last);
         let mut usable = checkpoints.into_iter().filter(|index| *index <= last);
@@ -351,6 +364,7 @@ impl SurvivingDataDir {
                 RawLogItem::Fault(_) => {}
             }
         }
+
         let entries = self.inspection.iter_raw(0).filter_map(move |item| match item {
             Ok(RawLogItem::Entry(walked)) => (!walked.is_hidden_by_truncation).then_some(Ok(walked.entry)),
             Ok(RawLogItem::Block(_) | RawLogItem::Fault(_)) => None,

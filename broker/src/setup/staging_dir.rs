@@ -72,11 +72,13 @@ impl StagingDir {
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             return Err(SetupError::Busy { dir: path.to_path_buf() });
         }
+
         if read_marker(path).is_some() {
             remove_unfinished_cluster(path)?;
         } else if !is_empty(path)? {
             return Err(SetupError::NotEmpty { dir: path.to_path_buf() });
         }
+
         let staging = Self { path: path.to_path_buf(), is_new, _lock: lock };
         match staging.write_marker(initial_data) {
             Ok(()) => Ok(staging),
@@ -168,6 +170,7 @@ fn remove_unfinished_cluster(dir: &Path) -> Result<(), SetupError> {
     if let Some(foreign) = parts.iter().find(|entry| !is_cluster_file(&entry.file_name().to_string_lossy())) {
         return Err(SetupError::UnrelatedFile { path: foreign.path() });
     }
+
     parts.sort_by_key(|entry| entry.file_name() == MARKER_FILE);
     for part in parts {
         let path = part.path();

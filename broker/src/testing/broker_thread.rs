@@ -96,6 +96,7 @@ impl BrokerThread {
         let gate = Arc::new(PauseGate::default());
         let thread_gate = Arc::clone(&gate);
         start.status_map.set(start.id, BrokerState::Opening);
+
         let name = format!("sequor-broker-{}", start.id);
         let thread = thread::Builder::new().name(name).spawn(move || {
             let _held_until_exit: blocking::Sender<()> = alive_sender;
@@ -212,6 +213,7 @@ fn serve(
             () = handle_commands(commands, stop, gate) => Ok(()),
         }
     });
+
     // The remaining tasks are dropped and never polled again, so no packet is sent.
     drop(runtime);
     ended

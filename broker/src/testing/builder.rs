@@ -155,6 +155,7 @@ impl ClusterBuilder {
                 (Some(temp_dir), path)
             }
         };
+
         let (dir, sockets) = match ClusterDir::find(&path)? {
             Some(dir) => {
                 self.check_matches_existing(&dir)?;
@@ -168,6 +169,7 @@ impl ClusterBuilder {
                 (ClusterDir::create(&path, &addresses)?, sockets)
             }
         };
+
         let config = |(id, _): &(BrokerId, Address)| {
             let http = self.http.map(|first| http_address(first, *id));
             let own = PartialConfig { http, ..PartialConfig::default() };
@@ -180,6 +182,7 @@ impl ClusterBuilder {
             });
             config.map(|config| (*id, config)).map_err(|source| ClusterError::Config { id: *id, source })
         };
+
         let configs = dir.brokers().iter().map(config).collect::<Result<_, _>>()?;
         let client_config = sequor_client::Config::load(dir.context_path())?;
         Ok(PreparedCluster {
@@ -202,6 +205,7 @@ impl ClusterBuilder {
             let brokers = |count: u64| format!("{count} broker{}", if count == 1 { "" } else { "s" });
             return mismatch(brokers(count as u64), brokers(requested));
         }
+
         let first = dir.brokers().first().map(|(_, address)| address);
         if let (Some(requested), Some(first)) = (&self.listen, first)
             && requested != first
@@ -219,6 +223,7 @@ impl ClusterBuilder {
         // The active segment, and the preallocated ones.
         let segments = 1 + sequor_wal::LogSettings::default().spare_segments as u64;
         let needed = self.brokers.unwrap_or(DEFAULT_BROKERS) * segments * segment_bytes;
+
         // The directory may not exist yet, so look at its nearest existing parent.
         let found = path.ancestors().find_map(|path| {
             let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
@@ -239,6 +244,7 @@ impl ClusterBuilder {
             Some(first) => broker_addresses(std::slice::from_ref(first), brokers)?,
             None => (0..brokers).map(|_| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).collect(),
         };
+
         let bind = |address: Address| {
             let socket = bind_udp(listen_address(&address));
             match socket.and_then(|socket| Ok((socket.local_addr()?.port(), socket))) {

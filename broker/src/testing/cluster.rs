@@ -90,6 +90,7 @@ impl Cluster {
             wait_timeout,
             _temp_dir: temp_dir,
         };
+
         for id in cluster.configs.keys() {
             let thread = cluster.spawn_broker(*id)?;
             cluster.threads().insert(*id, BrokerThreadSlot::Taken(thread));
@@ -312,6 +313,7 @@ impl Cluster {
                 thread.signal_stop(StopMode::Graceful);
             }
         }
+
         let mut outcome = Ok(());
         for id in self.brokers() {
             outcome = outcome.and(self.wait_for_exit(id).await);
@@ -450,6 +452,7 @@ impl Drop for Cluster {
         for (_, thread) in &running {
             thread.signal_stop(StopMode::Kill);
         }
+
         let until = Instant::now() + DROP_TIMEOUT;
         for (id, thread) in running {
             if thread.join(until.saturating_duration_since(Instant::now())).is_err() {

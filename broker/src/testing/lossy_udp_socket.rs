@@ -97,7 +97,9 @@ mod tests {
     #[tokio::test]
     async fn partition_also_drops_incoming_datagrams() {
         let bind = || UdpSocket::bind("127.0.0.1:0").unwrap();
-        let (own, peer, client) = (bind(), bind(), bind());
+        let own = bind();
+        let peer = bind();
+        let client = bind();
         let addresses = [(ONE, own.local_addr().unwrap()), (TWO, peer.local_addr().unwrap())];
         let network = Arc::new(TestClusterNetwork::new(&addresses.map(|(id, address)| (id, address.into()))));
         own.set_nonblocking(true).unwrap();

@@ -34,7 +34,8 @@ impl TestClusterNetwork {
     /// Creates a network that drops nothing.
     pub(super) fn new(brokers: &[(BrokerId, Address)]) -> Self {
         let resolve = |(id, address): &(BrokerId, Address)| {
-            let (id, found) = (*id, address.to_socket_addrs().into_iter().flatten());
+            let id = *id;
+            let found = address.to_socket_addrs().into_iter().flatten();
             found.map(move |address| (canonical_address(address), id))
         };
         let brokers_by_address = brokers.iter().flat_map(resolve).collect();

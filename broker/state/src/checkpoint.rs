@@ -91,11 +91,13 @@ impl StateMachine {
     /// megabytes, are shared and not copied.
     #[must_use]
     pub fn encode(&self) -> Vec<FileSection> {
-        let ((producers, producer_blocks), sessions) =
-            (self.producers.to_checkpoint(), self.sessions.to_checkpoint());
-        let ((keys, blocks), fences, idempotency_keys) =
-            (self.kv.to_checkpoint(), self.fences.to_checkpoint(), self.idempotency_keys.to_checkpoint());
+        let (producers, producer_blocks) = self.producers.to_checkpoint();
+        let sessions = self.sessions.to_checkpoint();
+        let (keys, blocks) = self.kv.to_checkpoint();
+        let fences = self.fences.to_checkpoint();
+        let idempotency_keys = self.idempotency_keys.to_checkpoint();
         let (newest_topic, topics) = self.topics.to_checkpoint();
+
         let Self { feature_level, log_time_ms, first_offset, end_offset, trim_target, id_counter, .. } =
             *self;
         let counters = CheckpointCounters {
@@ -107,6 +109,7 @@ impl StateMachine {
             id_counter,
             state_hash: self.hash(),
         };
+
         let sections = [
             (MEMBERS, encode_section(&self.initial_config.members())),
             (SETTINGS, encode_section(self.initial_config.settings())),
@@ -119,11 +122,13 @@ impl StateMachine {
             (IDEMPOTENCY_KEYS, encode_section(&idempotency_keys)),
             (TOPICS, encode_section(&newest_topic)),
         ];
+
         let mut sections = sections.map(|(id, content)| FileSection::new(id, content)).to_vec();
         for (id, blocks) in [(PRODUCERS, producer_blocks), (KEYS, blocks), (TOPICS, vec![topics])] {
             let section = sections.iter_mut().find(|section| section.id == id);
             section.expect("the section was just added").chunks.extend(blocks);
         }
+
         sections.extend(
             (!self.groups.is_empty())
                 .then(|| FileSection::new(GROUPS, encode_section(&self.groups.to_checkpoint()))),
@@ -143,9 +148,16 @@ impl StateMachine {
     }
 
     fn from_sections(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateDecodeError> {
-        let (mut initial, mut counters, mut roles, mut idempotency_keys) = (Vec::new(), None, None, None);
-        let (mut producers, mut sessions, mut keys, mut fences) = (None, None, None, None);
-        let (mut groups, mut topics) = (ConsumerGroupTable::default(), TopicTable::default());
+        let mut initial = Vec::new();
+        let mut counters = None;
+        let mut roles = None;
+        let mut idempotency_keys = None;
+        let mut producers = None;
+        let mut sessions = None;
+        let mut keys = None;
+        let mut fences = None;
+        let mut groups = ConsumerGroupTable::default();
+        let mut topics = TopicTable::default();
         for (id, content) in sections {
             match id {
                 COUNTERS => counters = Some(decode_section::<CheckpointCounters>(id, &content)?),
@@ -172,6 +184,7 @@ impl StateMachine {
                 _ => initial.push((id, content)),
             }
         }
+
         let mut initial = Self::new(&InitialClusterConfig::decode(initial)?);
         let Some(counters) = counters else { return Ok(initial) };
         let CheckpointCounters {
@@ -184,6 +197,7 @@ impl StateMachine {
             state_hash,
         } = counters;
         initial.set_members(roles.ok_or(InitialConfigError::Missing { id: ROLES })?);
+
         let producers = producers.ok_or(InitialConfigError::Missing { id: PRODUCERS })?;
         let sessions = sessions.ok_or(InitialConfigError::Missing { id: SESSIONS })?;
         let kv = keys.ok_or(InitialConfigError::Missing { id: KEYS })?;
@@ -208,6 +222,7 @@ impl StateMachine {
             idempotency_keys,
             ..initial
         };
+
         let found = state.hash();
         if found == state_hash {
             Ok(state)
@@ -221,8 +236,10 @@ impl StateMachine {
     pub fn hash(&self) -> u64 {
         let StateHash(producers) = self.producers.state_hash();
         let StateHash(sessions) = self.sessions.state_hash();
-        let (StateHash(keys), StateHash(fences)) = (self.kv.state_hash(), self.fences.state_hash());
-        let (StateHash(initial), StateHash(members)) = (self.initial_config_hash, self.members_hash);
+        let StateHash(keys) = self.kv.state_hash();
+        let StateHash(fences) = self.fences.state_hash();
+        let StateHash(initial) = self.initial_config_hash;
+        let StateHash(members) = self.members_hash;
         let StateHash(idempotency_keys) = self.idempotency_keys.state_hash();
         let numbers = [
             self.log_time_ms,
@@ -232,6 +249,7 @@ impl StateMachine {
             self.id_counter.0,
             self.feature_level.into(),
         ];
+
         let StateHash(log) = StateHash::of_numbers(numbers);
         let StateHash(topics) = self.topics.state_hash();
         StateHash::of_numbers([

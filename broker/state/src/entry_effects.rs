@@ -145,12 +145,15 @@ impl EntryEffectIter {
         if data.len() < ENTRY_DATA_HEADER_BYTES {
             return Err(EntryDecodeError::Malformed);
         }
+
         let entry_bytes = data.len();
         let remaining_data = data.split_off(ENTRY_DATA_HEADER_BYTES);
-        let (format, feature_level) = (u16_at(&data, 0), u16_at(&data, 2));
+        let format = u16_at(&data, 0);
+        let feature_level = u16_at(&data, 2);
         if format != FORMAT {
             return Err(EntryDecodeError::UnknownFormat(format));
         }
+
         let header =
             EntryDataHeader { feature_level, log_time_ms: u64_at(&data, 8), wall_ms: u64_at(&data, 16) };
         Ok(Self { header, entry_bytes, remaining_effects: u32_at(&data, 4), remaining_data })
@@ -173,8 +176,10 @@ impl EntryEffectIter {
         if self.remaining_data.len() < EFFECT_HEADER_BYTES {
             return Err(EntryDecodeError::Malformed);
         }
+
         let header = self.remaining_data.split_to(EFFECT_HEADER_BYTES);
-        let (kind, length) = (u32_at(&header, 0), u32_at(&header, 4) as usize);
+        let kind = u32_at(&header, 0);
+        let length = u32_at(&header, 4) as usize;
         if self.remaining_data.len() < length {
             return Err(EntryDecodeError::Malformed);
         }

@@ -10,7 +10,8 @@ pub(crate) fn take_page<T>(
     bytes_of: impl Fn(&T) -> usize,
 ) -> (Vec<T>, Option<T>) {
     let limit = (limit as usize).min(LIST_MAX);
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     for item in all {
         bytes += bytes_of(&item);
         if items.len() >= limit || bytes > LIST_NAMES_BYTES_MAX && !items.is_empty() {

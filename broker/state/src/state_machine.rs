@@ -114,8 +114,8 @@ impl StateMachine {
     /// Creates the state before the first entry of a cluster.
     #[must_use]
     pub fn new(initial_config: &InitialClusterConfig) -> Self {
-        let (first, members) =
-            (initial_config.encode().swap_remove(0).1, ClusterMembership::initial(initial_config));
+        let first = initial_config.encode().swap_remove(0).1;
+        let members = ClusterMembership::initial(initial_config);
         Self {
             initial_config_hash: StateHash::of_numbers([
                 StateHash::of_bytes(&first).0,
@@ -182,7 +182,8 @@ impl StateMachine {
     pub fn begin_entry(&mut self, index: Index, log_time_ms: u64, wall_ms: u64) -> bool {
         let follows = log_time_ms >= self.log_time_ms;
         self.log_time_ms = self.log_time_ms.max(log_time_ms);
-        (self.entry_index, self.entry_wall_ms) = (index, wall_ms);
+        self.entry_index = index;
+        self.entry_wall_ms = wall_ms;
         self.producers.remove_trimmed_chains(self.first_offset);
         self.kv.advance_time(self.log_time_ms);
         self.idempotency_keys.expire(self.log_time_ms);
@@ -219,7 +220,8 @@ impl StateMachine {
         inject_bug!(TrimIgnoresTopics, let oldest = None);
         let first = oldest.map_or(self.trim_target, |oldest| oldest.min(self.trim_target));
         if first > self.first_offset {
-            (self.first_offset, self.last_reclaim_index) = (first, self.entry_index);
+            self.first_offset = first;
+            self.last_reclaim_index = self.entry_index;
         }
     }
 
@@ -355,6 +357,7 @@ impl StateMachine {
             self.idempotency_keys.len() as u64,
             IDEMPOTENCY_KEYS_MAX as u64,
         );
+
         let keys = self.kv.acl().key_quotas().map(|(client, keys, limit)| {
             let client = Some(client.to_owned());
             ResourceUsage {
@@ -364,6 +367,7 @@ impl StateMachine {
                 limit,
             }
         });
+
         let topics = usage(
             LimitedResourceKind::Topics,
             self.topics.len() as u64,
@@ -438,6 +442,7 @@ impl StateMachine {
             None if commit.is_internal() => {}
             None => self.producers.apply_commit(commit, self.end_offset),
         }
+
         let end_of = |topic: Option<&str>| {
             topic.map_or(self.end_offset, |name| self.topics.readable_offsets(name).end)
         };

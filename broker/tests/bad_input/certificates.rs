@@ -32,6 +32,7 @@ fn invalid_certificates_are_rejected() {
         let other = temp_dir.path().join("other");
         ClusterDir::create(&other, &[cluster.dir().brokers()[0].1.clone()]).unwrap();
         let own = cluster.dir().path();
+
         // The two CAs have the same names in every cluster, except for the cluster id.
         let foreign: &[u8] = &[UNKNOWN_CA, DECRYPT_ERROR];
         let cases: [(&str, &[u8], ClientCert<'_>, ExpectedRejection); 8] = [
@@ -83,6 +84,7 @@ fn invalid_certificates_are_rejected() {
                 ExpectedRejection::Alert(&[NO_APPLICATION_PROTOCOL]),
             ),
         ];
+
         for (case, alpn, client_cert, rejected) in cases {
             let close_reason = match connect(&cluster, leader, alpn, client_cert).await {
                 Ok(connection) => wait_for_close(&connection).await,
@@ -99,6 +101,7 @@ fn invalid_certificates_are_rejected() {
             }
             canary.assert_served_after(case).await;
         }
+
         canary.assert_nothing_lost().await;
         cluster.stop().await.unwrap();
     });

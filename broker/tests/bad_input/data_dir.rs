@@ -56,6 +56,7 @@ fn invalid_dir_cases(
             None
         })
     };
+
     vec![
         (
             "a missing directory",
@@ -137,7 +138,8 @@ fn broker_does_not_start_from_an_invalid_data_directory() {
         let cluster = start(3).await;
         let leader = cluster.leader().await.unwrap();
         let others: Vec<_> = cluster.brokers().into_iter().filter(|id| *id != leader).collect();
-        let (target, third) = (others[0], others[1]);
+        let target = others[0];
+        let third = others[1];
         let mut canary = Canary::new(&cluster).await;
         canary.assert_served_after("nothing").await;
         cluster.terminate(target).await.unwrap();
@@ -159,6 +161,7 @@ fn broker_does_not_start_from_an_invalid_data_directory() {
             assert_eq!(*id, target);
             let messages = error_chain(&**source);
             assert!(messages.len() >= expected.len(), "{case}: {messages:?}");
+
             for (messages, expected) in messages.iter().zip(expected) {
                 let expected = expected
                     .replace("DATA", &data.display().to_string())
@@ -166,6 +169,7 @@ fn broker_does_not_start_from_an_invalid_data_directory() {
                     .replace("THIRD", &third.to_string());
                 assert!(messages.starts_with(&expected), "{case}: {messages:?}");
             }
+
             remove(&data);
             canary.assert_served_after(case).await;
         }

@@ -26,6 +26,7 @@ fn garbage_datagram(n: u32) -> Vec<u8> {
         state ^= state << 17;
         state as u8
     };
+
     let length = if n.is_multiple_of(4) { 1 + n as usize % 1400 } else { FIRST_PACKET_BYTES };
     let mut bytes: Vec<u8> = (0..length).map(|_| byte()).collect();
     match n % 4 {
@@ -69,10 +70,12 @@ fn garbage_flood_does_not_disturb_an_appending_client() {
         while !done.load(Ordering::Acquire) {
             canary.assert_served_after("some garbage").await;
         }
+
         flooding.join().unwrap();
         assert!(canary.end_offset > 0, "the client appended during the flood");
         canary.assert_served_after("all the garbage").await;
         assert!(peak_virtual_bytes() - before < RESERVED_BYTES_MAX);
+
         // A new client can still connect.
         Canary::assert_new_client_can_read(&cluster).await;
         canary.assert_nothing_lost().await;

@@ -30,6 +30,7 @@ fn broken_streams() -> Vec<(&'static str, Vec<u8>, bool)> {
     };
     let mut corrupt = valid.clone();
     corrupt[20] ^= 1;
+
     vec![
         ("a frame that claims 4 GiB", with_length(u32::MAX), false),
         ("a body that claims 4 GiB", with_body_length(&valid, u32::MAX), false),
@@ -54,6 +55,7 @@ fn undecodable_stream_is_reset_and_other_streams_continue() {
         let leader = cluster.leader().await.unwrap();
         let mut canary = Canary::new(&cluster).await;
         let before = peak_virtual_bytes();
+
         for kind in [StreamKind::Requests, StreamKind::Subscription] {
             let (connection, mut control, _) = connect_with_hello(&cluster, leader).await;
             for (case, bytes, ends) in broken_streams() {
@@ -67,12 +69,14 @@ fn undecodable_stream_is_reset_and_other_streams_continue() {
                     CloseReason::Reset(PROTOCOL),
                     "{kind:?}: {case}"
                 );
+
                 control.write(&request(1, &Request::GetStatus(GetStatusRequest))).await;
                 let status = control.next_response().await;
                 assert!(matches!(status, Response::GetStatus(_)), "the other streams stay open: {status:?}");
                 canary.assert_served_after(case).await;
             }
         }
+
         let (connection, mut control, _) = connect_with_hello(&cluster, leader).await;
         control.write(&encoded_append(batch(ProducerId(1)))).await;
         let rejection = Rejection::Unsupported { what: ProtocolFeature::Stream(StreamKind::Control as u8) };
@@ -81,6 +85,7 @@ fn undecodable_stream_is_reset_and_other_streams_continue() {
             Response::Rejected(rejection),
             "an append on the control stream"
         );
+
         let mut unknown = Stream::open(&connection, 9).await;
         let rejection = Rejection::Unsupported { what: ProtocolFeature::Stream(9) };
         assert_eq!(unknown.next_response().await, Response::Rejected(rejection));
@@ -162,6 +167,7 @@ fn invalid_client_hellos_close_the_connection() {
         let leader = cluster.leader().await.unwrap();
         let mut canary = Canary::new(&cluster).await;
         let before = peak_virtual_bytes();
+
         // Run more cases than there are connection slots, to prove that a rejected client leaks none.
         for _ in 0..2 {
             for (case, bytes, rejection, close_reason) in rejected_hellos(&cluster) {
@@ -175,16 +181,19 @@ fn invalid_client_hellos_close_the_connection() {
                     }
                     None => assert_eq!(response.unwrap_err(), close_reason, "{case}"),
                 }
+
                 assert_eq!(wait_for_close(&connection).await, close_reason, "{case}");
                 canary.assert_served_after(case).await;
             }
         }
+
         assert!(peak_virtual_bytes() - before < RESERVED_BYTES_MAX, "a false length reserves no memory");
         let timeline = Timeline([3; 16]);
         let connection = connect_as_client(&cluster, leader).await;
         let mut control = Stream::open(&connection, StreamKind::Control as u8).await;
         let other = ClientHello { timeline: Some(timeline), ..hello(&cluster) };
         control.write(&bytes_of(encode_client_hello(&other).unwrap())).await;
+
         let rejected = control.next_frame().await.unwrap().into_server_hello().unwrap_err();
         assert!(
             matches!(rejected, Rejection::TimelineMismatch { expected, .. } if expected == timeline),

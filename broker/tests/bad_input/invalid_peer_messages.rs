@@ -63,7 +63,9 @@ fn invalid_hellos(valid: &PeerHello, other: BrokerId) -> Vec<(&'static str, Vec<
         change(&mut hello);
         with_length_prefix(&hello.encode())
     };
-    let (cluster, timeline, incarnation) = (ClusterId([9; 16]), Timeline([9; 16]), Incarnation([0xff; 16]));
+    let cluster = ClusterId([9; 16]);
+    let timeline = Timeline([9; 16]);
+    let incarnation = Incarnation([0xff; 16]);
     let own = valid.broker;
     let prefix = "cannot read the peer's hello";
     vec![
@@ -140,7 +142,10 @@ fn invalid_hellos(valid: &PeerHello, other: BrokerId) -> Vec<(&'static str, Vec<
 fn heartbeat_response(from: BrokerId, to: BrokerId) -> Vec<u8> {
     let mut raft = Message::default();
     raft.set_msg_type(MessageType::MsgHeartbeatResponse);
-    (raft.from, raft.to, raft.term) = (from.0, to.0, 1);
+    raft.from = from.0;
+    raft.to = to.0;
+    raft.term = 1;
+
     let message = PeerMessage {
         raft,
         prev_log_checksum: 0,
@@ -168,13 +173,16 @@ fn invalid_messages(from: BrokerId, to: BrokerId) -> Vec<(&'static str, Vec<u8>,
     let possible = format!("it must be between 1 and {PEER_MESSAGE_BYTES_MAX}");
     let mut corrupt = valid.clone();
     corrupt[0] ^= 1;
-    let (claimed, actual) = (&corrupt[..4], &valid[..4]);
+
+    let claimed = &corrupt[..4];
+    let actual = &valid[..4];
     let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().unwrap());
     let checksum = format!(
         "{prefix}: checksum mismatch in a peer message: expected {:#010x}, computed {:#010x}",
         number(claimed),
         number(actual)
     );
+
     vec![
         (
             "an unknown kind of message",
@@ -219,9 +227,11 @@ fn invalid_peer_messages_close_the_connection() {
         let cluster = start(3).await;
         let leader = cluster.leader().await.unwrap();
         let others: Vec<_> = cluster.brokers().into_iter().filter(|id| *id != leader).collect();
-        let (from, third) = (others[0], others[1]);
+        let from = others[0];
+        let third = others[1];
         let mut canary = Canary::new(&cluster).await;
         canary.assert_served_after("nothing").await;
+
         let valid = valid_hello(&cluster, from).await;
         cluster.partition(&[from]).unwrap();
         let before = peak_virtual_bytes();
@@ -231,6 +241,7 @@ fn invalid_peer_messages_close_the_connection() {
             assert_eq!(wait_for_close(&connection).await, CloseReason::Closed(code, reason), "{case}");
             canary.assert_served_after(case).await;
         }
+
         let unknown = "the peer opened a stream of unknown kind 9; this broker supports only kinds 1 and 2: upgrade \
              the older broker";
         let known =
@@ -248,6 +259,7 @@ fn invalid_peer_messages_close_the_connection() {
             canary.assert_served_after(case).await;
         }
         assert!(peak_virtual_bytes() - before < RESERVED_BYTES_MAX, "a false length reserves no memory");
+
         // The real broker can reconnect, and catches up.
         cluster.heal();
         let end = canary.end_offset;

@@ -77,6 +77,7 @@ fn rejected_requests(id: ProducerId) -> Vec<(&'static str, Vec<u8>, Rejection)> 
         *bytes.last_mut().unwrap() ^= 1;
         bytes
     };
+
     let claimed = u32::from_le_bytes(corrupt[4..8].try_into().unwrap());
     let actual = u32::from_le_bytes(with_changed_batch(corrupt.clone(), |_| ())[4..8].try_into().unwrap());
     let limit = BATCH_BYTES_MAX as u64;
@@ -188,12 +189,14 @@ fn invalid_requests_are_rejected_with_a_specific_error() {
         let open =
             OpenProducerRequest { name: "bad".into(), instance: Instance([1; 16]), expected_epoch: Epoch(0) };
         stream.write(&request(1, &Request::OpenProducer(open))).await;
+
         let Response::OpenProducer(opened) = stream.next_response().await else { panic!("not opened") };
         for (case, bytes, rejection) in rejected_requests(opened.id) {
             stream.write(&bytes).await;
             assert_eq!(stream.next_response().await, Response::Rejected(rejection), "{case}");
             canary.assert_served_after(case).await;
         }
+
         canary.assert_nothing_lost().await;
         cluster.stop().await.unwrap();
     });
@@ -212,7 +215,8 @@ fn subscription_beyond_the_end_offset_is_rejected() {
             let Response::Rejected(rejection) = stream.next_response().await else {
                 panic!("{requested} is not there")
             };
-            let (first, end) = (Offset(0), Offset(canary.end_offset));
+            let first = Offset(0);
+            let end = Offset(canary.end_offset);
             assert_eq!(rejection, Rejection::OffsetOutOfRange { requested, first, end, topic: None });
             assert_eq!(
                 rejection.to_string(),
@@ -222,6 +226,7 @@ fn subscription_beyond_the_end_offset_is_rejected() {
             );
             canary.assert_served_after("an offset beyond the end").await;
         }
+
         canary.assert_nothing_lost().await;
         cluster.stop().await.unwrap();
     });

@@ -95,7 +95,8 @@ impl AsyncUdpSocket for RetryOnlySocket {
 }
 
 fn endpoint(socket: Arc<dyn AsyncUdpSocket>) -> Endpoint {
-    let (config, runtime) = (EndpointConfig::default(), Arc::new(TokioRuntime));
+    let config = EndpointConfig::default();
+    let runtime = Arc::new(TokioRuntime);
     Endpoint::new_with_abstract_socket(config, None, socket, runtime).unwrap()
 }
 
@@ -151,6 +152,7 @@ fn connections_without_a_hello_time_out_and_release_their_slots() {
         let cluster = start(1).await;
         let mut canary = Canary::new(&cluster).await;
         cluster.dir().add_client("silent", CertificateValidity::default()).unwrap();
+
         let silent_client = || async {
             let client_cert = Some((cluster.dir().path(), "silent"));
             connect(&cluster, BROKER, ALPN_CLIENT, client_cert).await.expect("a client of this cluster")
@@ -175,8 +177,10 @@ fn connections_without_a_hello_time_out_and_release_their_slots() {
                 }
                 silent.push((connection, stream));
             }
+
             let too_many = CloseReason::Closed(BUSY, "too many clients are connected".into());
             assert_eq!(wait_for_close(&silent_client().await).await, too_many);
+
             // Administrators can still connect to investigate.
             let mut administrators = Vec::new();
             for _ in 0..ADMIN_EXTRA_SLOTS {
@@ -185,6 +189,7 @@ fn connections_without_a_hello_time_out_and_release_their_slots() {
             assert_eq!(wait_for_close(&connect_as_client(&cluster, BROKER).await).await, too_many);
             drop(administrators);
             canary.assert_served_after("silence").await;
+
             for (connection, _stream) in silent {
                 let reason = "the client did not complete the handshake within 5 seconds".to_owned();
                 assert_eq!(
@@ -193,9 +198,11 @@ fn connections_without_a_hello_time_out_and_release_their_slots() {
                     "in round {round}"
                 );
             }
+
             assert!(start.elapsed() < HANDSHAKE_TIMEOUT + SLACK, "{:?}", start.elapsed());
             Canary::assert_new_client_can_read(&cluster).await;
         }
+
         canary.assert_nothing_lost().await;
         cluster.stop().await.unwrap();
     });

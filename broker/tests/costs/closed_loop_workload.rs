@@ -135,19 +135,17 @@ impl ClosedLoop {
         let producer = cluster.open_producer("load");
         let ManualCluster { now, cores, write_tasks, .. } = cluster;
         let totals = Totals::default();
-        let (messages, response_count, encoded_responses) = Default::default();
-        let (next_sequence, last_request_id) = (0, 1000);
         Self {
             load,
             now,
             cores,
             write_tasks,
-            messages,
+            messages: VecDeque::new(),
             producer,
-            next_sequence,
-            last_request_id,
-            response_count,
-            encoded_responses,
+            next_sequence: 0,
+            last_request_id: 1000,
+            response_count: 0,
+            encoded_responses: frame::WriteBuffer::default(),
             totals,
         }
     }
@@ -172,11 +170,13 @@ impl ClosedLoop {
                 );
             }
         });
+
         self.response_count = 0;
         while self.response_count < self.load.requests_in_flight {
             assert!(self.step(), "the loop is stuck after {} responses", self.response_count);
         }
         while self.step() {}
+
         for broker in 0..BROKERS {
             let due = self.cores[broker].next_timeout() <= now;
             if due {
@@ -195,12 +195,14 @@ impl ClosedLoop {
         for (from, to, message) in in_flight_messages {
             self.with_core(to, |core| core.handle_peer_message(now, BrokerId(from as u64 + 1), message));
         }
+
         for (broker, write_task) in write_tasks.into_iter().enumerate() {
             if let Some(write_task) = write_task {
                 let done = write_task.run().unwrap();
                 self.with_core(broker, |core| core.handle_write_completion(now, done));
             }
         }
+
         (0..BROKERS).for_each(|broker| self.with_core_and_iterate(broker, |_| {}));
         !is_idle
     }
@@ -247,8 +249,10 @@ impl ClosedLoop {
         });
         let core = &mut self.cores[broker];
         assert!(core.halt_reason().is_none(), "{:?}", core.halt_reason());
+
         let mut output = (Vec::with_capacity(16), Vec::with_capacity(self.load.requests_in_flight));
-        let (messages, responses) = (&mut output.0, &mut output.1);
+        let messages = &mut output.0;
+        let responses = &mut output.1;
         // Encode the output, as the broker's event loop does.
         let encoding = count_allocations(|| {
             while let Some((to, message)) = core.poll_peer_message() {
@@ -260,19 +264,23 @@ impl ClosedLoop {
             }
         });
         self.totals.allocations[broker] += encoding.count_total;
+
         for (to, chunks, message) in output.0 {
             self.totals.messages[broker] += 1;
             self.totals.peer_bytes += chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
             self.messages.push_back((broker, usize::try_from(to.0).unwrap() - 1, message));
         }
+
         for response in output.1 {
             assert!(matches!(response, Response::Append(_) | Response::Txn(_)), "{response:?}");
             self.response_count += 1;
         }
+
         self.encoded_responses.take_chunks();
         while let Some(task) = core.poll_preallocate_task(now) {
             core.handle_preallocated(now, task.run().unwrap());
         }
+
         let mut write_task = None;
         self.totals.allocations[broker] +=
             count_allocations(|| write_task = core.poll_write_task(now)).count_total;
@@ -312,6 +320,7 @@ fn put_request(number: u64, value: Bytes) -> Request {
     let key = format!("key/{:08}", number % KEYS);
     let mut id = [0; 16];
     id[..8].copy_from_slice(&number.to_le_bytes());
+
     let write = Op::put(key, value);
     TxnRequest {
         producer: ProducerId(0),

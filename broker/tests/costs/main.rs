@@ -146,7 +146,8 @@ fn measurements_are_deterministic() {
 #[test]
 fn the_costs_of_a_cycle_do_not_grow_with_the_log() {
     // Compare with a much longer warm-up: state about earlier cycles must not add to the cost of each cycle.
-    let (early, late) = (measure(load(4, 8)), closed_loop_workload::measure_after_warm_up(load(4, 8), 2000));
+    let early = measure(load(4, 8));
+    let late = closed_loop_workload::measure_after_warm_up(load(4, 8), 2000);
     for ((name, early), (_, late)) in early.named_values().into_iter().zip(late.named_values()) {
         assert!((late - early).abs() <= early * 0.05, "{name}: {early:.3} at first, {late:.3} later");
     }

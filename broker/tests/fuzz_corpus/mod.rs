@@ -72,6 +72,7 @@ fn committed_seeds_match_the_current_encoding() {
         assert_eq!(found, bytes, "{} is not what the library writes now", path.display());
         assert!(generated.insert(path), "{target}/{name} is generated twice");
     }
+
     for (target, _) in targets() {
         let seeds = inputs(target).into_iter().filter(|path| file_name(path).starts_with(SEED_PREFIX));
         let left_over: Vec<_> = seeds.clone().filter(|path| !generated.contains(path)).collect();
@@ -92,6 +93,7 @@ fn every_entry_point_has_a_target_and_a_small_corpus() {
         .map(|line| line.split_whitespace().next().unwrap().to_owned())
         .collect();
     assert_eq!(limits, names, "tools/fuzz/targets must list the limits of every target");
+
     for name in &names {
         assert!(manifest.contains(&format!("name = \"{name}\"\n")), "{name} is not in tools/fuzz/Cargo.toml");
         let source = fs::read_to_string(fuzz_dir().join(format!("fuzz_targets/{name}.rs"))).unwrap();
@@ -100,6 +102,7 @@ fn every_entry_point_has_a_target_and_a_small_corpus() {
         let call = format!("sequor_{package}::fuzz::{entry}(data)");
         assert!(EXTERNAL_TARGETS.contains(&name.as_str()) || source.contains(&call), "{source}");
     }
+
     let dirs = fs::read_dir(fuzz_dir().join("corpus")).unwrap();
     let dirs: BTreeSet<String> = dirs.map(|dir| file_name(&dir.unwrap().path())).collect();
     assert_eq!(dirs, names, "a corpus is left over from a target that is gone");

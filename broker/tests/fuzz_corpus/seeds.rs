@@ -27,6 +27,7 @@ pub(crate) fn all_seeds() -> Vec<Seed> {
     seeds.extend(wire_seeds());
     seeds.extend(peer_seeds());
     seeds.extend(file_seeds());
+
     // Any bytes are valid input for the request generator.
     seeds.push(("broker_limits", "counting".into(), (0..=u8::MAX).collect()));
     seeds
@@ -54,6 +55,7 @@ fn wire_seeds() -> Vec<Seed> {
             seeds.push(("client_session", name.clone(), client_script(&golden, bytes)));
         }
     }
+
     let stream: Vec<u8> = ["client-hello", "request-open", "request-append", "request-end"]
         .iter()
         .flat_map(|name| golden[*name].clone())
@@ -68,12 +70,14 @@ fn wire_seeds() -> Vec<Seed> {
 fn client_script(golden: &BTreeMap<String, Vec<u8>>, response: &[u8]) -> Vec<u8> {
     const CONNECT: u8 = 4;
     const TIME: u8 = 1 | 4 << 3;
+
     let response_op =
         |before: u8, frame: &[u8]| [&[before << 3][..], &(frame.len() as u16).to_le_bytes(), frame].concat();
     let mut script = vec![CONNECT | 3 << 3];
     script.extend(response_op(0, &golden["response-opened"]));
     script.extend(response_op(1, &golden["response-unknown-producer"]));
     script.extend(response_op(0, &golden["response-opened"]));
+
     for append in [2, 2 | 2 << 3] {
         script.extend([append, 7, TIME]);
         script.extend(response_op(0, response));
@@ -183,6 +187,7 @@ fn leader_script() -> Vec<u8> {
     const OPEN: u8 = 4 | 3 << 3;
     const END: u8 = 4;
     const APPEND: u8 = 3;
+
     let mut script = vec![TICKS, VOTES[0], VOTES[1], ACKNOWLEDGED, OPEN, ACKNOWLEDGED, ACKNOWLEDGED];
     for _ in 0..3 {
         script.extend([APPEND, END, APPEND, ACKNOWLEDGED, ACKNOWLEDGED, 2]);
@@ -216,6 +221,7 @@ fn file_seeds() -> Vec<Seed> {
     let pin = |peer: u64| Bytes::from([&peer.to_le_bytes()[..], &[peer as u8; 16]].concat());
     let pins = (2..=3_u8).map(|peer| FileSection::new(u32::from(peer) - 1, pin(peer.into())));
     MultiSectionFile { sections: pins.collect() }.save(&disk, "pins", &IoPriority::high()).unwrap();
+
     let image = |name: &str| disk.read(name).unwrap().unwrap().to_vec();
     vec![
         ("broker_sections", "genesis".into(), image("genesis")),

@@ -98,27 +98,33 @@ impl ManualCluster {
     pub(crate) fn run_iteration(&mut self, id: u64) {
         let clock_ms =
             self.wall_origins_ms.get(usize::try_from(id - 1).unwrap()).copied().unwrap_or_default();
-        let (now, wall_ms) = (self.now, clock_ms.wrapping_add(self.now.0 / 1000));
+        let now = self.now;
+        let wall_ms = clock_ms.wrapping_add(self.now.0 / 1000);
         let core = self.core(id);
         core.run_iteration(now, wall_ms);
         while core.needs_iteration() {
             core.run_iteration(now, wall_ms);
         }
+
         if let Some(HaltReason::Removed) = core.halt_reason() {
             return;
         }
+
         assert!(
             matches!(core.halt_reason(), None | Some(HaltReason::NeedsSnapshot { .. })),
             "{:?}",
             core.halt_reason()
         );
+
         while let Some(copy_job) = core.poll_backup_read() {
             core.handle_backup_read(now, copy_job.run());
         }
+
         let messages: Vec<_> = std::iter::from_fn(|| core.poll_peer_message()).collect();
         while let Some(task) = core.poll_preallocate_task(now) {
             core.handle_preallocated(now, task.run().unwrap());
         }
+
         let write_task = core.poll_write_task(now);
         let partitioned = self.partitioned_broker;
         let delivered =
@@ -134,7 +140,8 @@ impl ManualCluster {
         let Some(write_task) = self.write_tasks[usize::try_from(id - 1).unwrap()].take() else {
             return false;
         };
-        let (now, done) = (self.now, write_task.run().unwrap());
+        let now = self.now;
+        let done = write_task.run().unwrap();
         self.core(id).handle_write_completion(now, done);
         self.run_iteration(id);
         true
@@ -219,7 +226,8 @@ impl ManualCluster {
 
     pub(crate) fn send_as(&mut self, client: ClientId, request: Request) -> RequestId {
         self.next_request_id += 1;
-        let (now, id) = (self.now, RequestId(self.next_request_id));
+        let now = self.now;
+        let id = RequestId(self.next_request_id);
         let context = RequestMetadata {
             timeout_ms: 1000,
             tokens: self.fencing_tokens.clone(),
@@ -265,7 +273,8 @@ impl ManualCluster {
     /// Returns a request for a transaction with a new idempotency key.
     pub(crate) fn idempotent_txn_request(&mut self, transaction: Transaction) -> Request {
         self.next_request_id += 1;
-        let (now, id) = (self.now, u128::from(self.next_request_id).to_le_bytes());
+        let now = self.now;
+        let id = u128::from(self.next_request_id).to_le_bytes();
         transaction
             .into_idempotent_request(IdempotencyKey { id, until_ms: self.core(1).log_time_ms(now) + 60_000 })
             .into()
@@ -360,6 +369,7 @@ pub(crate) fn restart_with_retention(
     let sizes = sequor_wal::LogSettings { segment_bytes: 4 << 20, ..sequor_wal::LogSettings::default() };
     let opened = open_trimmed(start.last_entry(), Arc::new(disk.clone()), &identity, sizes, |_, _| {});
     let RecoveredLog { log, commit_index, .. } = opened.unwrap();
+
     let settings = CoreSettings {
         cluster: CLUSTER,
         timeline: TIMELINE,

@@ -112,6 +112,7 @@ fn duplicate_gets_its_original_offset_even_from_a_fenced_epoch() {
     run_operation(&mut machine, &append_op(1, 1, 0, &["x", "y"]));
     run_operation(&mut machine, &append_op(1, 1, 2, &["z"]));
     run_operation(&mut machine, &open_op("a", 2, 1));
+
     let evaluation = run_operation(&mut machine, &append_op(1, 1, 2, &["z"]));
     let EvaluationResult::AlreadyApplied(Response::Append(AppendResponse {
         duplicate: true,
@@ -135,11 +136,13 @@ fn equal_content_from_a_later_epoch_is_not_treated_as_a_duplicate() {
     run_operation(&mut machine, &append_op(1, 2, 1, &["tick"]));
     let fenced = |next| Rejection::Fenced { by: Epoch(2), at: Offset(1), next: Sequence(next) };
     assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["tick"]))), fenced(2));
+
     // The old epoch is also fenced if its batch has other boundaries, or if the broker has evicted the sequence number.
     assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 0, &["start", "tick"]))), fenced(2));
     let settled = Operation::Append(AppendOp::new(batch(1, 2, 2, &["tock"]), Sequence(2)));
     run_operation(&mut machine, &settled);
     assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["tick"]))), fenced(3));
+
     // A third epoch deliberately retries earlier sequence numbers, and learns which epoch wrote them.
     run_operation(&mut machine, &open_op("a", 3, 2));
     let evaluation = run_operation(&mut machine, &append_op(1, 3, 2, &["tock"]));
@@ -151,6 +154,7 @@ fn equal_content_from_a_later_epoch_is_not_treated_as_a_duplicate() {
     else {
         panic!("not recognised: {evaluation:?}");
     };
+
     let resolve = |sequence| machine.sequence_outcome(ProducerId(1), Sequence(sequence)).unwrap();
     assert_eq!(resolve(2), SequenceOutcome::Committed { offset: Some(Offset(2)), epoch: Some(Epoch(2)) });
     assert_eq!(
@@ -198,6 +202,7 @@ fn delayed_open_does_not_fence_the_current_epoch() {
     run_operation(&mut machine, &open_op("a", 2, 1));
     let late = rejection(run_operation(&mut machine, &open_op("a", 3, 1)));
     assert!(matches!(late, Rejection::Fenced { by: Epoch(2), .. }), "{late:?}");
+
     let again = run_operation(&mut machine, &open_op("a", 2, 1));
     assert!(
         matches!(again, EvaluationResult::AlreadyApplied(Response::OpenProducer(ref p)) if p.epoch == Epoch(2)),
@@ -213,6 +218,7 @@ fn retry_of_a_settled_batch_gets_no_offset() {
         let batch = batch(1, 1, first, &["x"]);
         run_operation(&mut machine, &Operation::Append(AppendOp::new(batch, Sequence(first))));
     }
+
     let settled = rejection(run_operation(&mut machine, &append_op(1, 1, 1, &["x"])));
     assert_eq!(settled, Rejection::AlreadyCommitted { next: Sequence(5) });
     assert!(matches!(
@@ -227,6 +233,7 @@ fn aborted_sequence_numbers_are_never_written_and_the_next_one_follows_them() {
     run_operation(&mut machine, &open_op("a", 1, 0));
     run_operation(&mut machine, &append_op(1, 1, 0, &["x", "y"]));
     assert!(matches!(run_operation(&mut machine, &abort_op(1, 1, 4)), EvaluationResult::Write(_)));
+
     let aborted = Rejection::Aborted { first: Sequence(2), end: Sequence(5) };
     assert_eq!(rejection(run_operation(&mut machine, &append_op(1, 1, 2, &["late"]))), aborted);
     assert_eq!(
@@ -240,6 +247,7 @@ fn aborted_sequence_numbers_are_never_written_and_the_next_one_follows_them() {
         run_operation(&mut machine, &abort_op(1, 1, 4)),
         EvaluationResult::AlreadyApplied(Response::Resolve(SequenceOutcome::Aborted))
     );
+
     let written = SequenceOutcome::Committed { offset: Some(Offset(1)), epoch: Some(Epoch(1)) };
     assert_eq!(
         run_operation(&mut machine, &abort_op(1, 1, 1)),
@@ -254,6 +262,7 @@ fn adjacent_aborts_merge_and_the_number_of_aborted_ranges_is_bounded() {
     run_operation(&mut machine, &abort_op(1, 1, 0));
     run_operation(&mut machine, &abort_op(1, 1, 6));
     assert_eq!(machine.producers().describe("a").unwrap().aborted, [(Sequence(0), Sequence(7))]);
+
     let limit = sequor_client::protocol::limits::ABORTED_RANGES_MAX as u64;
     for at in 0..limit - 1 {
         run_operation(&mut machine, &append_op(1, 1, 7 + 2 * at, &["x"]));
@@ -262,11 +271,13 @@ fn adjacent_aborts_merge_and_the_number_of_aborted_ranges_is_bounded() {
             "{at}"
         );
     }
+
     let next = 7 + 2 * (limit - 1);
     assert!(
         matches!(run_operation(&mut machine, &abort_op(1, 1, next)), EvaluationResult::Write(_)),
         "the abort merges with the last range"
     );
+
     run_operation(&mut machine, &append_op(1, 1, next + 1, &["x"]));
     assert_eq!(
         rejection(run_operation(&mut machine, &abort_op(1, 1, next + 2))),
@@ -298,6 +309,7 @@ fn retired_name_is_closed_permanently_and_counts_towards_the_limit() {
         Rejection::Fenced { by: Epoch(1), .. }
     ));
     assert!(matches!(run_operation(&mut machine, &retire_op(1, 1)), EvaluationResult::Write(_)));
+
     let again = run_operation(&mut machine, &retire_op(1, 1));
     assert!(
         matches!(again, EvaluationResult::AlreadyApplied(Response::Retire(ref end)) if end.next == Sequence(1)),
@@ -384,6 +396,7 @@ fn session_writes_without_a_name_until_it_expires() {
     );
     assert_eq!(machine.producers().len(), 1, "a session uses no name");
     assert_eq!(written_offset(&run_operation_at(&mut machine, 1100, &append_op(2, 1, 0, &["x"]))), Offset(0));
+
     let expire = Operation::EndSession(EndSession::for_expiry(ProducerId(2)));
     assert!(matches!(run_operation_at(&mut machine, 1499, &expire), EvaluationResult::Reject(_)), "not yet");
     assert!(matches!(run_operation_at(&mut machine, 1499, &keep_alive_op(2)), EvaluationResult::Write(_)));
@@ -394,6 +407,7 @@ fn session_writes_without_a_name_until_it_expires() {
         "it was kept alive"
     );
     assert!(matches!(run_operation_at(&mut machine, 1999, &expire), EvaluationResult::Write(_)));
+
     for late in [append_op(2, 1, 0, &["x"]), append_op(2, 1, 1, &["y"]), abort_op(2, 1, 5)] {
         assert_eq!(
             rejection(run_operation_at(&mut machine, 2000, &late)),
@@ -401,6 +415,7 @@ fn session_writes_without_a_name_until_it_expires() {
             "{late:?}"
         );
     }
+
     run_operation_at(&mut machine, 2000, &open_session_op(7, 500));
     assert!(machine.producers().describe_by_id(ProducerId(3)).is_some(), "a new session has a new id");
     for none in [1, 2, 99] {
@@ -445,6 +460,7 @@ fn rebatched_retry_is_deferred_for_comparison() {
     let again = batch(1, 1, 1, &["y", "z"]);
     let evaluation = run_operation(&mut machine, &append_op(1, 1, 1, &["y", "z"]));
     assert_eq!(evaluation, EvaluationResult::Rebatched(again.clone()));
+
     let spans = [1, 3]
         .map(|offset| OffsetSpan { offset: Offset(offset), count: 1, epoch: Epoch(1), topic_offset: None })
         .to_vec();
@@ -457,6 +473,7 @@ fn producers_are_listed_in_pages_ordered_by_name() {
     for name in ["c", "a", "b", "d"] {
         run_operation(&mut machine, &open_op(name, 1, 0));
     }
+
     let names = |from: &str, limit| {
         let page = machine.producers().list(from, limit);
         (page.producers.into_iter().map(|info| info.name).collect::<Vec<_>>().concat(), page.next)
@@ -526,6 +543,7 @@ fn checkpoint_preserves_sessions_and_is_rejected_if_a_section_is_swapped() {
     assert!(matches!(run_operation_at(&mut machine, 1499, &keep_alive_op(2)), EvaluationResult::Write(_)));
     let expire = Operation::EndSession(EndSession::for_expiry(ProducerId(2)));
     assert!(matches!(run_operation_at(&mut machine, 1998, &expire), EvaluationResult::Reject(_)));
+
     let mut mixed = machine.encode();
     mixed[3] = before[3].clone();
     let rejected =
@@ -543,7 +561,9 @@ proptest! {
         values in prop::collection::vec("[a-z]{0,9}", 1..9),
     ) {
         let values: Vec<&str> = values.iter().map(String::as_str).collect();
-        let (id, epoch, instance) = (ProducerId(7), Epoch(3), Instance([9; 16]));
+        let id = ProducerId(7);
+        let epoch = Epoch(3);
+        let instance = Instance([9; 16]);
         let batch = batch(7, 3, 2, &values);
         let open = OpenProducerRequest { name, instance, expected_epoch: Epoch(2) };
         let abort_request = ResolveRequest { producer: id, epoch, sequence: Sequence(8), abort: true };

@@ -73,20 +73,20 @@ impl Model {
     fn open_producer(&mut self, name: u8, instance: u8, expected: u64) -> bool {
         let Some(producer) = self.find_producer(name) else {
             if expected == 0 {
-                let (batches, offset_by_sequence, writer_epochs) = (Vec::new(), Vec::new(), Vec::new());
                 let new = ModelProducer {
                     name,
                     epoch: 1,
                     instance,
-                    batches,
-                    offset_by_sequence,
-                    writer_epochs,
+                    batches: Vec::new(),
+                    offset_by_sequence: Vec::new(),
+                    writer_epochs: Vec::new(),
                     is_retired: false,
                 };
                 self.producers.push(new);
             }
             return expected == 0;
         };
+
         let granted = !producer.is_retired && producer.instance != instance && producer.epoch == expected;
         if granted {
             producer.epoch += 1;
@@ -100,6 +100,7 @@ impl Model {
         let Some(producer) = self.find_producer(name).filter(|producer| !producer.is_retired) else {
             return Expected::Reject;
         };
+
         let next = producer.offset_by_sequence.len() as u64;
         let sequences = first..first + contents.len() as u64;
         let outcomes: Vec<_> =
@@ -107,6 +108,7 @@ impl Model {
         if outcomes.contains(&None) {
             return Expected::Reject;
         }
+
         if outcomes.len() == contents.len() {
             if sequences.clone().any(|number| producer.writer_epochs[number as usize] > epoch) {
                 return Expected::Reject;
@@ -119,9 +121,11 @@ impl Model {
                 None => Expected::Rebatched,
             };
         }
+
         if first != next || epoch != producer.epoch {
             return Expected::Reject;
         }
+
         producer.batches.push((first, contents.to_vec()));
         producer.offset_by_sequence.extend((end..).take(contents.len()).map(Some));
         producer.writer_epochs.resize(producer.offset_by_sequence.len(), epoch);
@@ -139,6 +143,7 @@ impl Model {
         if epoch != producer.epoch {
             return Expected::Reject;
         }
+
         producer.offset_by_sequence.resize(through as usize + 1, None);
         producer.writer_epochs.resize(producer.offset_by_sequence.len(), epoch);
         Expected::Write
@@ -172,7 +177,8 @@ fn outcome(evaluation: &EvaluationResult) -> Expected {
 proptest! {
     #[test]
     fn state_machine_matches_the_producer_model(steps in actions()) {
-        let (mut machine, mut model) = (machine(), Model::default());
+        let mut machine = machine();
+        let mut model = Model::default();
         for action in steps {
             match action {
                 Action::Open { name, instance, expected } => {
@@ -220,7 +226,10 @@ proptest! {
         actions in prop::collection::vec((0..300u64, 0..5u8, 0..4u8, 500..900u64), 1..100),
     ) {
         struct ModelSession { id: u64, instance: u8, ttl_ms: u64, until_ms: u64, next: u64, is_tracked: bool }
-        let (mut machine, mut model, mut now_ms, mut last_id) = (machine(), Vec::<ModelSession>::new(), 0, 0);
+        let mut machine = machine();
+        let mut model = Vec::<ModelSession>::new();
+        let mut now_ms = 0;
+        let mut last_id = 0;
         for (pause_ms, kind, which, ttl_ms) in actions {
             now_ms += pause_ms;
             let at = model.iter().position(|session_model| session_model.instance == which);
@@ -240,11 +249,13 @@ proptest! {
             match (kind, at) {
                 (0, None) => {
                     last_id += 1;
-                    let (id, until_ms) = (last_id, now_ms + ttl_ms);
+                    let id = last_id;
+                    let until_ms = now_ms + ttl_ms;
                     model.push(ModelSession { id, instance: which, ttl_ms, until_ms, next: 0, is_tracked: false });
                 }
                 (1 | 4, Some(at)) if expected => {
-                    (model[at].until_ms, model[at].is_tracked) = (now_ms + model[at].ttl_ms, kind == 1);
+                    model[at].until_ms = now_ms + model[at].ttl_ms;
+                    model[at].is_tracked = kind == 1;
                 }
                 (2, Some(at)) => model[at].next += 1,
                 (3, Some(at)) if expected => _ = model.remove(at),

@@ -103,6 +103,7 @@ pub fn reassemble(items: Vec<KeyValue>) -> Result<Vec<(KeyValue, Bytes)>, KvErro
                         value.extend_from_slice(&part);
                     }
                 }
+
                 if xxh3_128(&value) != digest {
                     return Err(DecodeError::malformed(&item.key).into());
                 }

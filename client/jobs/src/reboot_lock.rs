@@ -107,7 +107,8 @@ fn names(down: &[RebootSlot]) -> String {
 /// use sequor_jobs::{HostIdentity, JobsExt};
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let (fleet, host) = (client.reboot_lock("web"), HostIdentity { name: "web-1".into(), id: String::new() });
+/// let fleet = client.reboot_lock("web");
+/// let host = HostIdentity { name: "web-1".into(), id: String::new() };
 /// fleet.acquire(&host, 1, None).await?;
 /// // The host reboots. Once it is healthy again:
 /// fleet.release(&host).await?;
@@ -149,6 +150,7 @@ impl RebootLock {
         if !(1..=LOCK_SLOTS_MAX).contains(&(slots as usize)) {
             return Err(LockError::InvalidSlots.into());
         }
+
         let down = self.holders().await?;
         if has_slot(&down, host)? {
             return Ok(());
@@ -157,6 +159,7 @@ impl RebootLock {
         if !may_wait && !has_free_slot(&down, slots)? {
             return Err(RebootLockError::Full { down });
         }
+
         let taking = async {
             loop {
                 let lock = self
@@ -167,6 +170,7 @@ impl RebootLock {
                     .acquire()
                     .await?;
                 let taken = self.take_free_slot(&lock, host, slots, may_wait).await;
+
                 // If the release does not reach the cluster, the lock expires.
                 let _best_effort = timeout(RELEASE_TIMEOUT, lock.release()).await;
                 match taken {
@@ -178,6 +182,7 @@ impl RebootLock {
                 }
             }
         };
+
         let wait_timeout = match wait {
             None => Duration::MAX,
             Some(Duration::ZERO) => self.client.config().request_timeout,
@@ -200,6 +205,7 @@ impl RebootLock {
             if has_slot(&down, host)? {
                 return Ok(());
             }
+
             if has_free_slot(&down, slots)? {
                 let down = RebootSlot { host: host.clone(), since_ms: self.client.time_ms().await?, slots };
                 let put = lock.transaction().then(Op::put(self.key(&host.name), down.encode()));
@@ -209,6 +215,7 @@ impl RebootLock {
             if !may_wait {
                 return Err(RebootLockError::Full { down });
             }
+
             let mut watcher =
                 lock.kv().watch(WatchQuery::new(self.keys()).since(read.revision.plus(1))).await?;
             loop {
@@ -233,11 +240,13 @@ impl RebootLock {
     /// Returns [`RebootLockError::DuplicateName`] if a different host with the same name holds the slot, and
     /// [`RebootLockError::Kv`] if a request is rejected or times out.
     pub async fn release(&self, host: &HostIdentity) -> Result<bool, RebootLockError> {
-        let (kv, key) = (self.client.kv(), self.key(&host.name));
+        let kv = self.client.kv();
+        let key = self.key(&host.name);
         let Some(item) = kv.get(key.clone()).await? else { return Ok(false) };
         if !has_slot(&decode_slots(slice::from_ref(&item))?, host)? {
             return Ok(false);
         }
+
         // Delete only the slot that was checked. A host with the same name may have taken a new one since.
         let unchanged = Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, item.modified);
         let delete = Transaction::new().when(unchanged).then(Op::delete(KeyRange::One(key)));

@@ -86,7 +86,8 @@ impl Harness {
     /// Simulates using a resource for a random time. If the lease is valid, checks that no other valid lease holds the
     /// resource.
     async fn work(&self, resource: &str, lease: &Lease, ms: Range<u64>) {
-        let (now, own) = (Instant::now(), lease.id());
+        let now = Instant::now();
+        let own = lease.id();
         if !lease.remaining().is_zero() {
             let before = self.state().holders.insert(resource.to_owned(), (own, now + lease.remaining()));
             assert!(
@@ -125,13 +126,16 @@ async fn wait_for_lock(harness: Harness, client: Client) {
 
 /// Increments a counter periodically. Only a write that was in flight may have an unknown outcome.
 async fn count(harness: Harness, client: Client) {
-    let (kv, mut last, mut unknown) = (client.kv(), 0, 0);
+    let kv = client.kv();
+    let mut last = 0;
+    let mut unknown = 0;
     for _ in 0..8 {
         sleep(harness.random_duration(0..10_000)).await;
         match kv.add("visits", 1).await {
             Ok(sum) => {
                 assert!(sum > last && sum <= last + 1 + unknown, "DUPLICATED: {sum} after {last}");
-                (unknown, last) = (unknown - (sum - last - 1), sum);
+                unknown -= sum - last - 1;
+                last = sum;
             }
             Err(error) => {
                 assert!(error.is_outage(), "LOST WAITER: a write failed with {error:?}");
@@ -156,6 +160,7 @@ async fn consume(harness: Harness, mut consumer: Consumer) {
         }
     }
     .await;
+
     harness.release(consumer.lock().lease());
     let Err(error) = result;
     if !error.is_outage() && !matches!(error, ConsumerError::Superseded) {
@@ -217,6 +222,7 @@ async fn run_scheduler(harness: Harness, client: Client) {
             .acquire()
             .await
             .expect("LOST WAITER of the schedules");
+
         while let Ok(now_ms) = client.time_ms().await
             && schedules.tick(&lock, now_ms).await.is_ok()
             && !lock.lease().remaining().is_zero()
@@ -260,8 +266,12 @@ async fn run_cron_worker(harness: Harness, client: Client) {
 
 /// Writes orders among other records. Returns the end of the log after them.
 async fn produce_orders(harness: Harness, client: Client) -> Offset {
-    let (orders, noise) = (client.producer("orders").open().await, client.producer("noise").open().await);
-    let (orders, noise, end) = (orders.unwrap(), noise.unwrap(), Instant::now() + FAULT_PHASE);
+    let orders = client.producer("orders").open().await;
+    let noise = client.producer("noise").open().await;
+    let orders = orders.unwrap();
+    let noise = noise.unwrap();
+    let end = Instant::now() + FAULT_PHASE;
+
     while Instant::now() < end {
         let key = format!("{}/{}", ["eu", "us"][harness.random_in(0..2) as usize], harness.random_in(0..5));
         orders.append(Record::new("order").with_key(key)).await.unwrap();
@@ -278,7 +288,8 @@ async fn check_log(harness: Harness, client: Client) {
     let mut tail = client.tail(Offset(0)).await.unwrap();
     loop {
         let read = tail.recv().await.unwrap();
-        let (producer, mut state) = (&*read.producer, harness.state());
+        let producer = &*read.producer;
+        let mut state = harness.state();
         let is_european = read.key.as_ref().is_some_and(|key| key.starts_with(b"eu/"));
         for group in GROUPS {
             if producer == "orders" && (is_european || group == GROUPS[1]) {
@@ -305,6 +316,7 @@ async fn run_operator(harness: Harness, client: Client) {
         let unread = harness.unprocessed().into_iter().min().filter(|_| !is_lossy);
         client.call(TrimRequest { before: unread.unwrap_or(read), reclaim_now: true }).await.unwrap();
         sleep(harness.random_duration(0..8000)).await;
+
         for group in GROUPS {
             for (lag, missed) in client.groups().skip_trimmed(group).await.into_iter().flatten() {
                 assert!(is_lossy, "FALSE ALARM: {lag:?}");
@@ -336,6 +348,7 @@ async fn inject_process_faults(harness: Harness, process: SimulatedProcess) {
                 continue;
             }
         }
+
         sleep(length).await;
         process.thaw();
         process.reconnect();
@@ -366,19 +379,24 @@ async fn run_scenario(harness: Harness, cluster: SimulatedCluster) {
     let client = Client::connect(&config).await.unwrap();
     consumer_builder(&client, GROUPS[0]).join().await.unwrap().leave().await.unwrap();
     drop(consumer_builder(&client, GROUPS[1]).join_partitioned(PARTITIONS).await.unwrap());
-    let (schedules, now_ms) = (ScheduleClient::new(&client), client.time_ms().await.unwrap());
+    let schedules = ScheduleClient::new(&client);
+    let now_ms = client.time_ms().await.unwrap();
     let mut bill = Schedule::new("* * * * *", ["bill"]);
     bill.catch_up = MissedRunPolicy::All;
     bill.retry.retry_on = Some(RetryOn::Any);
     schedules.add("bill", bill, now_ms - PENDING_RUNS * 60_000).await.unwrap();
 
     // The finite tasks and the fault injectors end on their own. The other tasks run until the test ends.
-    let (mut finite_tasks, mut faults, mut endless_tasks) = (Vec::new(), JoinSet::new(), vec![]);
+    let mut finite_tasks = Vec::new();
+    let mut faults = JoinSet::new();
+    let mut endless_tasks = vec![];
     for role in 0..10 {
-        let (process, harness) = (cluster.process(), harness.clone());
+        let process = cluster.process();
+        let harness = harness.clone();
         let deadline = [10, 60][harness.random_in(0..2) as usize] * SECOND;
         let client = Client::connect(&process.client_config().with_request_timeout(deadline)).await.unwrap();
         faults.spawn(inject_process_faults(harness.clone(), process.clone()));
+
         match role {
             0..3 => finite_tasks.push(process.spawn(wait_for_lock(harness, client))),
             3 => finite_tasks.push(process.spawn(count(harness, client))),
@@ -411,7 +429,8 @@ async fn run_scenario(harness: Harness, cluster: SimulatedCluster) {
     });
     let finished = finished.await;
     assert!(endless_tasks.iter().all(|task| !task.is_finished()), "a process has ended: see above");
-    let (open, (skipped, is_exact)) = (harness.unprocessed(), harness.state().skipped);
+    let open = harness.unprocessed();
+    let (skipped, is_exact) = harness.state().skipped;
     assert!(
         finished.is_ok(),
         "LOST WAITER, or SKIPPED: {open:?} have no result, and the operator skipped {skipped}"

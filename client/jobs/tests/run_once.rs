@@ -42,7 +42,8 @@ impl Bank {
         delay: Duration,
         time_limit: Duration,
     ) -> Result<TaskOutput, TaskError> {
-        let (bank, checked) = (self.clone(), self.clone());
+        let bank = self.clone();
+        let checked = self.clone();
         let once = once.check(move || ready(Ok::<_, Infallible>((checked.charges() > 0).then_some("found"))));
         let request = async move {
             sleep(delay).await;
@@ -74,9 +75,11 @@ async fn task_keys(client: &Client, prefix: &str) -> usize {
 fn concurrent_callers_get_one_result_despite_a_leader_crash() {
     for seed in 0..5 {
         simulate(seed, 3, |cluster| async move {
-            let (runs, mut calls) = (Arc::new(AtomicU32::new(0)), Vec::new());
+            let runs = Arc::new(AtomicU32::new(0));
+            let mut calls = Vec::new();
             for caller in 0..4 {
-                let (client, runs) = (cluster.client().await.unwrap(), Arc::clone(&runs));
+                let client = cluster.client().await.unwrap();
+                let runs = Arc::clone(&runs);
                 let once = client.once("close").retry_on(|_: &io::Error| true);
                 calls.push(tokio::spawn(once.run(move |_| async move {
                     sleep(SECOND).await;
@@ -86,6 +89,7 @@ fn concurrent_callers_get_one_result_despite_a_leader_crash() {
                     }
                 })));
             }
+
             sleep(Duration::from_millis(400 * seed + 1)).await;
             cluster.kill_leader().await.unwrap();
             let mut done = Vec::new();
@@ -95,6 +99,7 @@ fn concurrent_callers_get_one_result_despite_a_leader_crash() {
                     other => done.push(other.unwrap()),
                 }
             }
+
             assert_eq!((done.len(), runs.load(Ordering::Relaxed)), (3, 2));
             assert!(done.iter().all(|each| each.result == done[0].result));
             assert_eq!(done.iter().filter(|each| each.finished_earlier_ms.is_none()).count(), 1);
@@ -120,7 +125,8 @@ fn waiting_callers_do_not_take_the_lock_one_by_one() {
 #[test]
 fn work_of_a_frozen_caller_has_an_unknown_outcome_and_does_not_resume() {
     simulate(1, 1, |cluster| async move {
-        let (process, client) = (cluster.process(), cluster.client().await.unwrap());
+        let process = cluster.process();
+        let client = cluster.client().await.unwrap();
         let slow = process.client().await.unwrap().once("close").worker("the frozen one").run(|_| async {
             sleep(5 * SECOND).await;
             Err::<&str, _>("it has gone on")
@@ -128,12 +134,14 @@ fn work_of_a_frozen_caller_has_an_unknown_outcome_and_does_not_resume() {
         let slow = process.spawn(slow);
         sleep(SECOND).await;
         process.freeze();
+
         let rejected = succeed(client.once("close")).await;
         assert!(
             matches!(&rejected, Err(TaskError::Unknown { outcome, .. }) if outcome.worker == "the frozen one"),
             "{rejected:?}"
         );
         assert_eq!(succeed(client.once("close").retry_on_any()).await.unwrap().result.unwrap(), "second");
+
         process.thaw();
         assert!(matches!(slow.await.unwrap(), Err(TaskError::Unknown { source: None, .. })));
         assert!(matches!(succeed(client.once("close").work("other")).await, Err(TaskError::Conflict { .. })));
@@ -143,7 +151,8 @@ fn work_of_a_frozen_caller_has_an_unknown_outcome_and_does_not_resume() {
 #[test]
 fn effect_that_arrives_after_a_timeout_is_not_repeated() {
     simulate(1, 1, |cluster| async move {
-        let (client, bank) = (cluster.client().await.unwrap(), Bank::default());
+        let client = cluster.client().await.unwrap();
+        let bank = Bank::default();
         let first = bank.pay(client.once("pay"), 20 * SECOND, SECOND).await;
         assert!(matches!(first, Err(TaskError::Unknown { source: Some(_), .. })), "{first:?}");
         let second = bank.pay(client.once("pay"), 20 * SECOND, SECOND).await.unwrap();
@@ -155,7 +164,8 @@ fn effect_that_arrives_after_a_timeout_is_not_repeated() {
 #[test]
 fn cancelled_caller_holds_the_lock_until_its_work_ends() {
     simulate(1, 1, |cluster| async move {
-        let (client, bank) = (cluster.client().await.unwrap(), Bank::default());
+        let client = cluster.client().await.unwrap();
+        let bank = Bank::default();
         let once = || client.once("pay").grace(Duration::ZERO);
         timeout(SECOND, bank.pay(once(), 60 * SECOND, 90 * SECOND)).await.unwrap_err();
         assert!(matches!(succeed(once().wait(SECOND)).await, Err(TaskError::Busy(_))));
@@ -169,7 +179,8 @@ fn cancelled_caller_holds_the_lock_until_its_work_ends() {
 #[test]
 fn caller_that_is_cancelled_in_the_grace_period_runs_nothing() {
     simulate(1, 1, |cluster| async move {
-        let (client, bank) = (cluster.client().await.unwrap(), Bank::default());
+        let client = cluster.client().await.unwrap();
+        let bank = Bank::default();
         start(client.once("pay")).await.release().await.unwrap();
         timeout(SECOND, bank.pay(client.once("pay"), SECOND, 2 * SECOND)).await.unwrap_err();
         sleep(60 * SECOND).await;
@@ -182,7 +193,8 @@ fn caller_that_is_cancelled_in_the_grace_period_runs_nothing() {
 #[test]
 fn work_that_ends_after_its_lock_was_lost_is_recorded_unless_it_was_restarted() {
     simulate(1, 1, |cluster| async move {
-        let (process, other) = (cluster.process(), cluster.client().await.unwrap());
+        let process = cluster.process();
+        let other = cluster.client().await.unwrap();
         let client = process.client().await.unwrap();
         let mut attempts = Vec::new();
         for name in ["untouched", "noticed", "restarted"] {
@@ -191,6 +203,7 @@ fn work_that_ends_after_its_lock_was_lost_is_recorded_unless_it_was_restarted() 
         process.cut_off();
         sleep(20 * SECOND).await;
         assert!(matches!(succeed(other.once("noticed")).await, Err(TaskError::Unknown { .. })));
+
         succeed(other.once("restarted").retry_on_any()).await.unwrap();
         process.reconnect();
         let mut reports = Vec::new();
@@ -210,16 +223,19 @@ fn expired_and_deleted_tasks_leave_no_keys() {
         let client = cluster.client().await.unwrap();
         let large = client.once("a/1").expire_after(60 * SECOND).retention(10 * SECOND);
         large.run(|_| ready(Ok::<_, Infallible>(vec![0; 300_000]))).await.unwrap();
+
         for (later, keys) in [("a/2", 2), ("a/3", 0)] {
             sleep(40 * SECOND).await;
             succeed(client.once(later)).await.unwrap();
             assert_eq!(task_keys(&client, "a/1").await, keys, "first the result expires, and then the name");
         }
+
         for number in 0..300 {
             succeed(client.once(format!("a/many/{number}"))).await.unwrap();
         }
         succeed(client.once("b")).await.unwrap();
         start(client.once("a/unknown")).await.release().await.unwrap();
+
         let _running = start(client.once("a/running")).await;
         assert_eq!(delete_tasks(&client, "a/").await.unwrap(), DeletedTasks { deleted: 302, kept: 2 });
         assert_eq!((task_keys(&client, "a/").await, task_keys(&client, "b").await), (4, 3));
@@ -240,6 +256,7 @@ fn new_task_costs_two_entries_and_leaves_no_lease() {
             succeed(client.once(format!("task/{number}"))).await.unwrap();
         }
         assert_eq!(entries().await - before, 100);
+
         try_join_all((0..2000).map(|number| succeed(client.once(format!("many/{number}"))))).await.unwrap();
         assert_eq!(client.locks().held("").await.unwrap(), []);
         let running = start(client.once("last")).await;
@@ -257,7 +274,8 @@ fn claim_that_is_cancelled_at_any_moment_leaves_the_task_new() {
         let other = cluster.client().await.unwrap();
         cluster.set_network_profile(&NetworkProfile::default().delay(SECOND / 100..=SECOND / 100));
         for millis in (0..150).step_by(5) {
-            let (client, name) = (cluster.client().await.unwrap(), format!("task/{millis}"));
+            let client = cluster.client().await.unwrap();
+            let name = format!("task/{millis}");
             drop(timeout(Duration::from_millis(millis), client.once(&name).claim(false)).await);
             if millis % 10 == 0 {
                 client.close().await.unwrap();
@@ -270,12 +288,15 @@ fn claim_that_is_cancelled_at_any_moment_leaves_the_task_new() {
 #[test]
 fn lock_whose_release_failed_becomes_free_while_its_lease_lives_on() {
     simulate(1, 1, |cluster| async move {
-        let (process, other) = (cluster.process(), cluster.client().await.unwrap());
+        let process = cluster.process();
+        let other = cluster.client().await.unwrap();
         let client = process.client().await.unwrap();
         let once = |name| client.once(name).ttl(600 * SECOND);
-        let (released, running) = (start(once("released")).await, start(once("running")).await);
+        let released = start(once("released")).await;
+        let running = start(once("running")).await;
         process.cut_off();
         assert!(released.release().await.is_err());
+
         process.reconnect();
         succeed(other.once("released").retry_on_any().wait(60 * SECOND)).await.unwrap();
         assert!(!running.validity().remaining().is_zero());

@@ -70,16 +70,19 @@ fn missed_runs_follow_the_catch_up_policy() {
             let definition = schedule(name, "* * * * *", "UTC", *policy, OverlappingRunPolicy::Skip);
             schedules.add(name, definition, START_MS + MINUTE_MS).await.unwrap();
         }
+
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
         // The last worker no longer claims runs, but still acts as the scheduler.
         schedules.tick(&lock, START_MS + 2 * MINUTE_MS + 1).await.unwrap();
         schedules.tick(&lock, START_MS + 5 * MINUTE_MS + 1).await.unwrap();
+
         let minute = |fire_time_ms: i64| (fire_time_ms - START_MS) / MINUTE_MS;
         let pending = schedules.pending_runs(None).await.unwrap().items;
         for (name, _, runs, skipped) in cases {
             let run: Vec<_> =
                 pending.iter().filter(|run| run.name == name).map(|run| minute(run.fire_time_ms)).collect();
             assert_eq!(run, runs, "{name}");
+
             let past = schedules.history(name, 100).await.unwrap();
             let is_late = |past: &ScheduledRunOutcome| {
                 matches!(
@@ -125,6 +128,7 @@ fn catch_up_policy_takes_precedence_over_overlap_policy() {
             for _ in 0..2 {
                 schedules.tick(&lock, START_MS + minute * MINUTE_MS).await.unwrap();
             }
+
             let past = schedules.history(name, 10).await.unwrap().pop();
             assert_eq!(past.map(|past| past.outcome), outcome, "{name}");
             let pending = schedules.next_runs().await.unwrap().items;
@@ -147,6 +151,7 @@ fn started_run_is_never_recorded_as_skipped() {
         let daily = schedule("a", "0 1 * * *", "UTC", MissedRunPolicy::None, OverlappingRunPolicy::Skip);
         schedules.add("a", daily, START_MS).await.unwrap();
         schedules.tick(&lock, START_MS + HOUR_MS).await.unwrap();
+
         let run = schedules.next_runs().await.unwrap().items.remove(0);
         interrupt(&schedules, &schedules.claim(&run, "worker", &lease).await.unwrap().unwrap(), &lease).await;
         for _ in 0..2 {
@@ -157,6 +162,7 @@ fn started_run_is_never_recorded_as_skipped() {
             1,
             "the run is late, but is retried anyway"
         );
+
         schedules.pause("a").await.unwrap();
         schedules.tick(&lock, START_MS + 2 * HOUR_MS).await.unwrap();
         let past = schedules.history("a", 10).await.unwrap();
@@ -199,6 +205,7 @@ fn unclaimed_run_records_the_workers_that_were_at_capacity() {
         let hourly = schedule("a", "0 * * * *", "UTC", MissedRunPolicy::Last, OverlappingRunPolicy::Skip);
         schedules.add("a", hourly, START_MS).await.unwrap();
         schedules.tick(&lock, START_MS + HOUR_MS).await.unwrap();
+
         let run = schedules.next_runs().await.unwrap().items.remove(0);
         schedules.defer(&run, "busy", &lease).await.unwrap();
         schedules.reject(&run, "another machine", START_MS).await.unwrap();
@@ -206,6 +213,7 @@ fn unclaimed_run_records_the_workers_that_were_at_capacity() {
         for hours in [2, 3] {
             schedules.tick(&lock, START_MS + hours * HOUR_MS).await.unwrap();
         }
+
         let past: Vec<_> =
             schedules.history("a", 10).await.unwrap().into_iter().map(|it| it.outcome).collect();
         assert_eq!(
@@ -225,12 +233,15 @@ fn worker_reads_a_bounded_prefix_of_a_large_backlog() {
                 schedule(name, calendar, "UTC", MissedRunPolicy::All, OverlappingRunPolicy::Skip);
             schedules.add(name, definition, START_MS).await.unwrap();
         }
-        let (lock, now_ms) = (schedules.scheduler_lock().acquire().await.unwrap(), START_MS + 5 * HOUR_MS);
+
+        let lock = schedules.scheduler_lock().acquire().await.unwrap();
+        let now_ms = START_MS + 5 * HOUR_MS;
         schedules.tick(&lock, now_ms).await.unwrap();
-        let (pending, next) =
-            (schedules.pending_runs(None).await.unwrap().items, schedules.next_runs().await.unwrap().items);
+        let pending = schedules.pending_runs(None).await.unwrap().items;
+        let next = schedules.next_runs().await.unwrap().items;
         assert_eq!(pending.len(), 601);
         assert_eq!(next, [&pending[..64], &pending[300..365]].concat());
+
         schedules.pause("a").await.unwrap();
         schedules.resume("a", now_ms).await.unwrap();
         assert_eq!(schedules.pending_runs(None).await.unwrap().items.len(), 301);
@@ -243,7 +254,8 @@ fn worker_reads_a_bounded_prefix_of_a_large_backlog() {
 fn forged_run_executes_the_command_of_its_schedule() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let (schedules, kv) = (ScheduleClient::new(&client), client.kv());
+        let schedules = ScheduleClient::new(&client);
+        let kv = client.kv();
         for name in ["backup", "other"] {
             let definition =
                 schedule(name, "* * * * *", "UTC", MissedRunPolicy::Last, OverlappingRunPolicy::Skip);
@@ -278,8 +290,10 @@ fn abandoned_run_is_interrupted_without_waiting_for_the_lease() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
         let schedules = ScheduleClient::new(&client);
-        let (lock, now_ms) = (schedules.scheduler_lock().acquire().await.unwrap(), START_MS + 60_001);
+        let lock = schedules.scheduler_lock().acquire().await.unwrap();
+        let now_ms = START_MS + 60_001;
         let lease = client.lease(std::time::Duration::from_secs(30)).await.unwrap();
+
         for (name, retry_on) in [("left", None), ("paused", Some(RetryOn::Any))] {
             let mut definition =
                 schedule(name, "* * * * *", "UTC", MissedRunPolicy::Last, OverlappingRunPolicy::Skip);
@@ -291,12 +305,14 @@ fn abandoned_run_is_interrupted_without_waiting_for_the_lease() {
             if name == "paused" {
                 schedules.pause(name).await.unwrap();
             }
+
             schedules.tick(&lock, now_ms).await.unwrap();
             assert_eq!(
                 schedules.pending_runs(None).await.unwrap().items.len(),
                 1,
                 "the run is still executing"
             );
+
             interrupt(&schedules, &run, &lease).await;
             schedules.tick(&lock, now_ms).await.unwrap();
             assert_eq!(schedules.pending_runs(None).await.unwrap().items, []);
@@ -368,6 +384,7 @@ fn fire_times_during_a_pause_are_skipped_even_without_a_worker() {
         schedules.pause("a").await.unwrap();
         schedules.resume("a", START_MS + 3 * MINUTE_MS).await.unwrap();
         assert_eq!(schedules.pending_runs(None).await.unwrap().items, [], "the unclaimed run is skipped");
+
         schedules
             .tick(&schedules.scheduler_lock().acquire().await.unwrap(), START_MS + 4 * MINUTE_MS)
             .await
@@ -379,6 +396,7 @@ fn fire_times_during_a_pause_are_skipped_even_without_a_worker() {
             [],
             "the unclaimed run is skipped, although no fire time elapsed during the pause"
         );
+
         let past = schedules.history("a", 10).await.unwrap();
         assert_eq!(
             past.iter()
@@ -399,6 +417,7 @@ fn each_fire_time_in_a_year_has_exactly_one_outcome() {
         ("twice", "30 1 * * *", "America/New_York"),
         ("monthly", "0 0 L * *", "Pacific/Apia"),
     ];
+
     let seed = 1;
     simulate(seed, 3, |cluster| async move {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
@@ -408,7 +427,9 @@ fn each_fire_time_in_a_year_has_exactly_one_outcome() {
             let definition = schedule(name, calendar, zone, MissedRunPolicy::All, OverlappingRunPolicy::Wait);
             schedules.add(name, definition, START_MS).await.unwrap();
         }
-        let (mut now_ms, mut start_counts) = (START_MS, BTreeMap::<_, u32>::new());
+
+        let mut now_ms = START_MS;
+        let mut start_counts = BTreeMap::<_, u32>::new();
         while now_ms < START_MS + YEAR_MS {
             // The next scheduler's clock may be behind.
             now_ms += random.random_range(-HOUR_MS..72 * HOUR_MS);
@@ -417,22 +438,27 @@ fn each_fire_time_in_a_year_has_exactly_one_outcome() {
             let lock = schedules.scheduler_lock().acquire().await.unwrap();
             schedules.tick(&lock, now_ms).await.unwrap();
             dead.into_iter().for_each(|dead| cluster.restart(dead).unwrap());
+
             let lease = client.lease(std::time::Duration::from_secs(10)).await.unwrap();
             for run in schedules.pending_runs(None).await.unwrap().items {
                 let run = schedules.claim(&run, "worker", &lease).await.unwrap().unwrap();
                 *start_counts.entry((run.name.clone(), run.fire_time_ms)).or_default() += 1;
                 execute(&schedules, &run, &lease, 0).await;
             }
+
             lock.release().await.unwrap();
             lease.revoke().await.unwrap();
         }
+
         for (name, calendar, zone) in all {
-            let (calendar, mut expected, mut at) =
-                (CronExpr::new(calendar, zone).unwrap(), Vec::new(), START_MS);
+            let calendar = CronExpr::new(calendar, zone).unwrap();
+            let mut expected = Vec::new();
+            let mut at = START_MS;
             while let Some(next) = calendar.next(at).filter(|next| *next < START_MS + YEAR_MS) {
                 expected.push(next);
                 at = next;
             }
+
             let past = schedules.history(name, 10_000).await.unwrap();
             let mut run: Vec<_> = past.iter().map(|past| past.fire_time_ms).collect();
             run.retain(|run| *run < START_MS + YEAR_MS);
@@ -501,6 +527,7 @@ fn fire_time_occurs_once_when_workers_have_different_tzdb_versions() {
             client.kv().put(format!("\0cron\0next-fire-time\0{name}\0"), next_ms).await.unwrap();
             schedules.replace(name, daily(name), START_MS + HOUR_MS).await.unwrap();
         }
+
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
         let lease = client.lease(std::time::Duration::from_secs(30)).await.unwrap();
         let mut ran = Vec::new();
@@ -512,6 +539,7 @@ fn fire_time_occurs_once_when_workers_have_different_tzdb_versions() {
                 ran.push((run.name.clone(), run.fire_time_ms - START_MS));
             }
         }
+
         for (name, fire_time_ms) in before {
             let ran: Vec<_> = ran.iter().filter(|(ran, _)| ran == name).map(|(_, at)| *at).collect();
             assert_eq!(ran, [DAY_MS + fire_time_ms, 2 * DAY_MS + 3 * HOUR_MS], "{name}");
@@ -537,6 +565,7 @@ fn health_has_only_the_schedules_that_may_need_attention() {
                 schedule(name, calendar, "UTC", MissedRunPolicy::None, OverlappingRunPolicy::Skip);
             schedules.add(name, definition, START_MS).await.unwrap();
         }
+
         schedules.pause("paused").await.unwrap();
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
         let lease = schedules.lease(Duration::from_secs(30)).await.unwrap();
@@ -554,6 +583,7 @@ fn health_has_only_the_schedules_that_may_need_attention() {
             reported().await.len()
         };
         assert_eq!([run(1, 1).await, run(2, 0).await, run(9, 0).await, run(10, 1).await], [1, 0, 0, 1]);
+
         schedules.prune_history("due", 0).await.unwrap();
         assert_eq!(reported().await, [""; 0]);
         schedules.remove("idle").await.unwrap();

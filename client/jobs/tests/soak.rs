@@ -56,7 +56,8 @@ impl WeekendFault {
     }
 
     async fn inject(self, cluster: &SimulatedCluster, server: &SimulatedProcess, client: &Client) {
-        let (over, leader) = (sleep(WEEKEND), cluster.leader().await.unwrap());
+        let over = sleep(WEEKEND);
+        let leader = cluster.leader().await.unwrap();
         let mut suspended = Vec::new();
         match self {
             Self::PowerCut => {
@@ -80,6 +81,7 @@ impl WeekendFault {
                 server.expire_certificate(false);
             }
         }
+
         suspended.iter().for_each(|id| cluster.pause(*id).unwrap());
         over.await;
         suspended.iter().for_each(|id| cluster.resume(*id).unwrap());
@@ -100,9 +102,11 @@ async fn execute_pending_runs(
     client: &Client,
     runs: &RunLog,
 ) -> Result<Duration, Box<dyn Error + Send + Sync>> {
-    let (schedules, now_ms) = (ScheduleClient::new(client), client.time_ms().await?);
+    let schedules = ScheduleClient::new(client);
+    let now_ms = client.time_ms().await?;
     let lock = schedules.scheduler_lock().acquire().await?;
     let next_ms = schedules.tick(&lock, now_ms).await?.next_ms.unwrap();
+
     for due in schedules.pending_runs(None).await?.items {
         let due = schedules.claim(&due, "worker", lock.lease()).await?.unwrap();
         let mut attempt = schedules.attempt(&due, lock.lease());
@@ -119,20 +123,26 @@ async fn execute_pending_runs(
 async fn count(client: &Client) -> (Consumer, u64) {
     let mut member = client.consumer("count").join().await.unwrap();
     let mut counted = member.state().map_or(0, |state| u64::from_le_bytes(state[..].try_into().unwrap()));
-    let (end, mut reports) = (client.end().await.unwrap().end, Vec::new());
+    let end = client.end().await.unwrap().end;
+    let mut reports = Vec::new();
     while let Some(report) = member.next_before(end).await.unwrap() {
         assert_eq!(report.offset.0, counted, "a report was skipped or duplicated");
         counted += 1;
         reports.push(report);
     }
+
     member.set_state(counted.to_le_bytes().to_vec());
     member.commit(&reports).await.unwrap();
     (member, counted)
 }
 
 async fn run_scenario(cluster: SimulatedCluster) {
-    let (server, laptop, runs) = (cluster.process(), cluster.process(), RunLog::default());
-    let (client, on_laptop) = (server.client().await.unwrap(), laptop.client().await.unwrap());
+    let server = cluster.process();
+    let laptop = cluster.process();
+    let runs = RunLog::default();
+    let client = server.client().await.unwrap();
+    let on_laptop = laptop.client().await.unwrap();
+
     let start_ms = client.time_ms().await.unwrap();
     for zone in ZONES {
         let mut nightly = Schedule::new("30 2 * * *", ["report"]);
@@ -140,6 +150,7 @@ async fn run_scenario(cluster: SimulatedCluster) {
         nightly.catch_up = MissedRunPolicy::All;
         ScheduleClient::new(&client).add(&zone.replace('/', "."), nightly, start_ms).await.unwrap();
     }
+
     let worker = server.spawn(run_worker(client.clone(), runs.clone()));
     sleep(UNTIL_FRIDAY).await;
     for week in 0..WEEKS {
@@ -183,11 +194,13 @@ fn check_runs(zone: &str, runs: &[(String, i64, i64)]) {
         |fire_time_ms| Timestamp::from_millisecond(fire_time_ms).unwrap().in_tz(zone).unwrap().datetime();
     let times: Vec<DateTime> = runs.iter().map(|(_, fire_time_ms, _)| local(*fire_time_ms)).collect();
     assert!(times.len() >= 7 * WEEKS as usize, "{zone}: {times:?}");
+
     for (before, time) in times.iter().zip(&times[1..]) {
         assert_eq!(time.date(), before.date().tomorrow().unwrap(), "{zone}");
         let is_gap_day = ZONES.iter().zip(DST_GAP_DAYS).any(|it| it == (&zone, &time.date().to_string()));
         assert_eq!((time.hour(), time.minute()), if is_gap_day { (3, 0) } else { (2, 30) }, "{zone}: {time}");
     }
+
     let late_ms = || runs.iter().map(|(_, fire_time_ms, started_ms)| started_ms - fire_time_ms);
     assert!(late_ms().all(|late_ms| (0..67 * HOUR_MS).contains(&late_ms)), "{runs:?}");
     assert!(late_ms().any(|late_ms| late_ms > 24 * HOUR_MS), "no weekend fault delayed a run");

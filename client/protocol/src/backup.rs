@@ -205,6 +205,7 @@ impl<R: Read> BackupFileReader<R> {
         if found != FORMAT {
             return Err(BackupFileError::NewerFormat { found });
         }
+
         let at = HEADER_BYTES as u64;
         let mut parts =
             BackupPartReader { reader: from, position: at, previous_crc: crc32fast::hash(&header) };
@@ -237,6 +238,7 @@ impl<R: Read> BackupFileReader<R> {
         if self.is_finished {
             return Ok(None);
         }
+
         let at = self.parts.position;
         match self.parts.next_part()? {
             (STATE, content) => Ok(Some(BackupFilePart::State(content))),
@@ -260,10 +262,13 @@ impl<R: Read> BackupPartReader<R> {
         let begin = self.position;
         let mut header = [0; PART_HEADER_BYTES];
         self.read_exact(&mut header)?;
-        let (kind, length, crc) = (u32_at(&header, 0), u32_at(&header, 4), u32_at(&header, 8));
+        let kind = u32_at(&header, 0);
+        let length = u32_at(&header, 4);
+        let crc = u32_at(&header, 8);
         if length as usize > PART_BYTES_MAX {
             return Err(BackupFileError::Corrupt { at: begin });
         }
+
         let mut content = vec![0; length as usize];
         self.read_exact(&mut content)?;
         if checksum(self.previous_crc, kind, length, &content) != crc {
@@ -305,7 +310,9 @@ mod tests {
     use crate::{Offset, Revision, Timeline};
 
     fn sample_metadata() -> BackupMetadata {
-        let (first, end, revision) = (Offset(10), Offset(908), Revision(9));
+        let first = Offset(10);
+        let end = Offset(908);
+        let revision = Revision(9);
         BackupMetadata {
             cluster: ClusterId([7; 16]),
             started_ms: 1_800_000_000_000,
@@ -361,6 +368,7 @@ mod tests {
             assert!(read(&changed).is_err(), "byte {at}");
             assert!(read(&file[..at]).is_err(), "cut at {at}");
         }
+
         assert!(
             matches!(read(&file[..file.len() - 1]), Err(BackupFileError::Truncated { at }) if at == file.len() as u64 - 1)
         );

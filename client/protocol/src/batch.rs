@@ -86,7 +86,8 @@ impl Batch {
     /// [`Rejection::BadChecksum`] if the checksum does not match.
     pub fn parse(bytes: Bytes) -> Result<Self, Rejection> {
         let batch = Self::parse_trusted(bytes)?;
-        let (expected, found) = (u32_at(&batch.bytes, CRC_OFFSET), checksum(&batch.bytes));
+        let expected = u32_at(&batch.bytes, CRC_OFFSET);
+        let found = checksum(&batch.bytes);
         if expected != found {
             return Err(Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected, found });
         }
@@ -106,10 +107,12 @@ impl Batch {
         if len < HEADER_BYTES {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Batch });
         }
+
         check_versions(&bytes)?;
         if u32_at(&bytes, LENGTH_OFFSET) as usize != len {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Batch });
         }
+
         let batch = Self { bytes };
         batch.check_record_count()?;
         if let Some(name) = batch.topic_bytes() {
@@ -124,6 +127,7 @@ impl Batch {
         if count > BATCH_RECORDS_MAX {
             return Err(too_large_rejection(InvalidRequestPart::Records, count, BATCH_RECORDS_MAX));
         }
+
         // The smallest record takes one byte. Compressed records take at least their length prefix.
         let min_bytes =
             self.trailer_bytes() + if self.is_compressed() { compression::LENGTH_BYTES } else { count };
@@ -157,6 +161,7 @@ impl Batch {
         if !self.is_compressed() {
             return Ok(self.clone());
         }
+
         let records = compression::decompress(&self.bytes[HEADER_BYTES..self.records_end()])?;
         let trailer = &self.bytes[self.records_end()..];
         let length = HEADER_BYTES + records.len() + trailer.len();
@@ -207,7 +212,8 @@ impl Batch {
         &self,
         mut is_wanted: impl FnMut(u32, Option<&[u8]>) -> bool,
     ) -> Result<bool, Rejection> {
-        let (records, mut at) = (&self.bytes[..self.records_end()], HEADER_BYTES);
+        let records = &self.bytes[..self.records_end()];
+        let mut at = HEADER_BYTES;
         for index in 0..self.record_count() {
             let layout = RecordLayout::parse(records, at)?;
             if is_wanted(index, layout.key(records)) {
@@ -298,7 +304,8 @@ impl Batch {
     /// ends after the first error. A compressed batch yields an error.
     pub fn encoded_records(&self) -> impl Iterator<Item = Result<&[u8], Rejection>> {
         let records = &self.bytes[..self.records_end()];
-        let (mut at, codec) = (Some(HEADER_BYTES), self.check_codec());
+        let mut at = Some(HEADER_BYTES);
+        let codec = self.check_codec();
         (0..self.record_count()).map_while(move |_| {
             let from = at?;
             if let Err(error) = &codec {
@@ -438,12 +445,14 @@ impl<'a> BatchRecordIter<'a> {
             self.has_failed = true;
             return Some(Err(rejection));
         }
+
         if self.records_read == self.batch.record_count() {
             self.has_failed = self.position != end;
             return self
                 .has_failed
                 .then_some(Err(Rejection::Malformed { what: InvalidRequestPart::Records }));
         }
+
         let layout = RecordLayout::parse(&self.batch.bytes[..end], self.position);
         self.has_failed = layout.is_err();
         Some(layout.map(|layout| {
@@ -471,7 +480,7 @@ impl Iterator for BatchRecordIter<'_> {
     }
 }
 
-/// The reason why a [`BatchBuilder`] did not accept a record.
+/// The reason why a batch did not accept a record.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum BatchPushError {
     /// The record is valid, but does not fit in this batch or has another topic. Seal the batch and start a new one.
@@ -584,6 +593,7 @@ impl BatchBuilder {
         if self.is_empty() {
             self.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(BatchPushError::Record)?;
         }
+
         let len = parts.encoded_len().map_err(BatchPushError::Record)? + self.topic_bytes();
         if HEADER_BYTES + len > BATCH_BYTES_MAX {
             let rejection =
@@ -594,6 +604,7 @@ impl BatchBuilder {
         if self.record_count() == self.records_max || (!self.is_empty() && bytes > self.bytes_max) {
             return Err(BatchPushError::Full);
         }
+
         parts.encode(&mut self.buffer);
         self.timestamps.push(timestamp);
         Ok(())
@@ -657,6 +668,7 @@ impl BatchBuilder {
             self.buffer.put_slice(topic.as_bytes());
             self.buffer.put_u8(topic.len() as u8);
         }
+
         let length = self.buffer.len() as u32;
         let mut header = &mut self.buffer[..HEADER_BYTES];
         header.put_slice(&[FORMAT, flags, codec as u8, DIGEST_XXH3_128]);

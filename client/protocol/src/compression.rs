@@ -58,9 +58,11 @@ pub(super) fn decompress(compressed: &[u8]) -> Result<Vec<u8>, Rejection> {
     let (length, block) = compressed.split_first_chunk::<LENGTH_BYTES>().ok_or(malformed.clone())?;
     let length = u32::from_le_bytes(*length) as usize;
     if length > BATCH_BYTES_MAX {
-        let (found, limit) = (length as u64, BATCH_BYTES_MAX as u64);
+        let found = length as u64;
+        let limit = BATCH_BYTES_MAX as u64;
         return Err(Rejection::TooLarge { what: InvalidRequestPart::Records, found, limit });
     }
+
     let mut records = vec![0; length];
     match lz4_flex::block::decompress_into(block, &mut records) {
         Ok(written) if written == length => Ok(records),

@@ -336,12 +336,14 @@ impl FrameDecoder {
             let Some(header) = self.take_header() else { return Ok(None) };
             self.partial_frame = Some(PartialFrame::parse_header(&header)?);
         }
+
         let head = self.partial_frame.as_ref().expect("the header has been read");
         if head.verified_body.is_none() {
             let len = head.body_bytes;
             let Some(body) = self.take_bytes(len) else { return Ok(None) };
             self.partial_frame.as_mut().expect("as above").verify_body(body)?;
         }
+
         let len = self.partial_frame.as_ref().expect("as above").payload_bytes;
         let Some(payload) = self.take_bytes(len) else { return Ok(None) };
         let PartialFrame { kind, id, verified_body: checked, .. } =
@@ -355,8 +357,10 @@ impl FrameDecoder {
         if self.buffered_bytes < HEADER_BYTES {
             return None;
         }
+
         self.buffered_bytes -= HEADER_BYTES;
-        let (mut header, mut filled) = ([0; HEADER_BYTES], 0);
+        let mut header = [0; HEADER_BYTES];
+        let mut filled = 0;
         while filled < HEADER_BYTES {
             let chunk = self.chunks.front_mut().expect("`buffered` counts the bytes in `chunks`");
             let bytes = chunk.len().min(HEADER_BYTES - filled);
@@ -374,6 +378,7 @@ impl FrameDecoder {
         if self.buffered_bytes < len {
             return None;
         }
+
         self.buffered_bytes -= len;
         if len == 0 {
             return Some(Bytes::new());
@@ -385,6 +390,7 @@ impl FrameDecoder {
         if first.len() == len {
             return self.chunks.pop_front();
         }
+
         let mut joined = BytesMut::with_capacity(len);
         while joined.len() < len {
             let chunk = self.chunks.front_mut().expect("`buffered` counts the bytes in `chunks`");
@@ -402,16 +408,20 @@ impl PartialFrame {
         let counted = *bytes.first_chunk().expect("the header is longer");
         let mut fields = &bytes[..];
         let length = fields.get_u32_le() as usize;
-        let (kind, id) = (fields.get_u16_le(), RequestId(fields.get_u64_le()));
-        let (body, crc) = (fields.get_u32_le() as usize, fields.get_u32_le());
+        let kind = fields.get_u16_le();
+        let id = RequestId(fields.get_u64_le());
+        let body = fields.get_u32_le() as usize;
+        let crc = fields.get_u32_le();
         let limit = FRAME_BYTES_MAX - 4;
         if length > limit {
             return Err(FrameError::TooLarge { what: InvalidRequestPart::FrameHeader, found: length, limit });
         }
+
         let limit = body_bytes_max(kind);
         if body > limit {
             return Err(FrameError::TooLarge { what: InvalidRequestPart::Body, found: body, limit });
         }
+
         let payload = length.checked_sub(COUNTED_HEADER_BYTES + body);
         let payload = payload.ok_or(FrameError::Lengths { length, body })?;
         if payload > PAYLOAD_BYTES_MAX {
@@ -421,6 +431,7 @@ impl PartialFrame {
                 limit: PAYLOAD_BYTES_MAX,
             });
         }
+
         Ok(Self {
             kind,
             id,
@@ -433,7 +444,8 @@ impl PartialFrame {
     }
 
     fn verify_body(&mut self, body: Bytes) -> Result<(), FrameError> {
-        let (expected, found) = (self.crc, checksum(&self.header, std::iter::once(&body[..])));
+        let expected = self.crc;
+        let found = checksum(&self.header, std::iter::once(&body[..]));
         if expected != found {
             return Err(FrameError::BadChecksum { expected, found });
         }
@@ -468,8 +480,9 @@ mod tests {
 
     #[test]
     fn small_chunks_are_coalesced_and_large_chunks_are_not_copied() {
-        let (small, most, large) =
-            ([1; 10], [2; COALESCE_BYTES_MAX], Bytes::from(vec![3; COALESCE_BYTES_MAX + 1]));
+        let small = [1; 10];
+        let most = [2; COALESCE_BYTES_MAX];
+        let large = Bytes::from(vec![3; COALESCE_BYTES_MAX + 1]);
         let head = |byte: u8| Bytes::from(vec![byte; 3]);
         let frames = [
             Frame { head: head(4), payload: vec![small.to_vec().into(), most.to_vec().into()] },

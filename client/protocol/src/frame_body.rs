@@ -111,6 +111,7 @@ pub fn put_response(into: &mut WriteBuffer, id: RequestId, response: &Response) 
         body.into_iter().for_each(|chunk| into.push(chunk));
         return Ok(());
     }
+
     put_head(&mut into.coalesced, response.frame_kind(), id, 0, |body| response.encode(body))
         .map_err(too_large)
 }
@@ -235,6 +236,7 @@ impl RawFrame {
         let request = Request::decode(self.kind, message);
         let request = request.ok_or(Rejection::Unsupported { what: ProtocolFeature::Kind(self.kind) })?;
         self.check_payload_size()?;
+
         let context: RequestMetadata =
             if context.is_empty() { Err(malformed) } else { decode_exact(context) }?;
         context.check()?;
@@ -253,7 +255,8 @@ impl RawFrame {
     /// Returns [`FrameError::InvalidResponse`] if the frame is not a response that this version can decode. The caller
     /// must close the stream.
     pub fn into_response(self) -> Result<(RequestId, Response), FrameError> {
-        let (id, kind) = (self.id, self.kind);
+        let id = self.id;
+        let kind = self.kind;
         self.read_response().map(|response| (id, response)).ok_or(FrameError::InvalidResponse { kind })
     }
 
@@ -275,6 +278,7 @@ impl RawFrame {
         if self.kind != CLIENT_HELLO {
             return Err(Rejection::Unsupported { what: ProtocolFeature::Kind(self.kind) });
         }
+
         self.check_payload_size()?;
         let hello: ClientHello =
             decode_prefix(&self.body).ok_or(Rejection::Malformed { what: InvalidRequestPart::Hello })?;

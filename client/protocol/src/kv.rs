@@ -42,6 +42,7 @@ impl KeyRange {
         if from.is_empty() {
             return Self::all();
         }
+
         // Compute the end of the range: increment the last byte below 0xff, and drop the bytes after it.
         let kept = from.iter().rposition(|byte| *byte < u8::MAX);
         let until = kept.map(|last| {
@@ -83,7 +84,8 @@ impl KeyRange {
                 others.contains(key).then(|| Self::One(key.clone()))
             }
             (Self::Between { from, until }, Self::Between { from: other_from, until: other_until }) => {
-                let (from, until) = (from.max(other_from), until.iter().chain(other_until).min());
+                let from = from.max(other_from);
+                let until = until.iter().chain(other_until).min();
                 let is_empty = until.is_some_and(|until| until <= from);
                 (!is_empty).then(|| Self::Between { from: from.clone(), until: until.cloned() })
             }

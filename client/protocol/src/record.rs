@@ -60,7 +60,8 @@ pub struct RecordRef<'a> {
 impl<'a> RecordRef<'a> {
     /// Returns the names and values of the headers, in the producer's order.
     pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
-        let (bytes, count) = (self.headers, self.header_count);
+        let bytes = self.headers;
+        let count = self.header_count;
         header_ranges(bytes, 0, count).map(|(name, value)| (&bytes[name], &bytes[value]))
     }
 }
@@ -150,11 +151,13 @@ impl RecordParts<'_> {
             check_limit(InvalidRequestPart::Headers, self.headers.len(), HEADERS_MAX)?;
             len += varint_len(self.headers.len());
         }
+
         for header in self.headers {
             check_limit(InvalidRequestPart::Headers, header.name.len(), HEADER_NAME_BYTES_MAX)?;
             check_limit(InvalidRequestPart::Headers, header.value.len(), BATCH_BYTES_MAX)?;
             len += prefixed_len(&header.name) + prefixed_len(&header.value);
         }
+
         if let Some(value) = self.value {
             check_limit(InvalidRequestPart::Records, value.len(), BATCH_BYTES_MAX)?;
             len += prefixed_len(value);
@@ -174,10 +177,12 @@ impl RecordParts<'_> {
         if !self.headers.is_empty() {
             put_varint(out, self.headers.len());
         }
+
         for header in self.headers {
             put_length_prefixed(out, &header.name);
             put_length_prefixed(out, &header.value);
         }
+
         if let Some(value) = self.value {
             put_length_prefixed(out, value);
         }
@@ -204,6 +209,7 @@ impl RecordLayout {
         if flags & !KNOWN_FLAGS != 0 {
             return Err(Rejection::Unsupported { what: ProtocolFeature::Flags(flags.into()) });
         }
+
         let key = if flags & KEY != 0 {
             Some(cursor.read_length_prefixed(InvalidRequestPart::Key, KEY_BYTES_MAX)?)
         } else {
@@ -215,11 +221,13 @@ impl RecordLayout {
         if flags & HEADERS != 0 && header_count == 0 {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Headers });
         }
+
         let headers_at = cursor.position;
         for _ in 0..header_count {
             cursor.read_length_prefixed(InvalidRequestPart::Headers, HEADER_NAME_BYTES_MAX)?;
             cursor.read_length_prefixed(InvalidRequestPart::Headers, BATCH_BYTES_MAX)?;
         }
+
         let value = if flags & TOMBSTONE == 0 {
             Some(cursor.read_length_prefixed(InvalidRequestPart::Records, BATCH_BYTES_MAX)?)
         } else {

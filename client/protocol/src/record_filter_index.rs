@@ -160,6 +160,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
             };
             by_key.by_key_prefix.is_empty() && by_key.without_key_prefix.is_empty()
         };
+
         remove_nested_and_prune(
             &mut self.by_topic,
             filter.topic.as_deref().unwrap_or_default(),
@@ -233,6 +234,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
                 .flat_map(|by_producer| entries_at_prefixes(by_producer, &name));
             candidates.extend(by_keys.map(|(_, by_key)| (by_key, first)));
         }
+
         let batch = (!candidates.is_empty()).then(|| batch.decompressed())?.ok()?;
         Some((batch, candidates))
     }
@@ -264,6 +266,7 @@ mod tests {
         for key in keys {
             builder.push(&Record { key: key.map(Into::into), ..Record::new("value") }).unwrap();
         }
+
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap();
         let of = NonZeroU32::new(2).unwrap();
         let mut filters = Vec::new();
@@ -281,6 +284,7 @@ mod tests {
                 }
             }
         }
+
         let mut set = FilterSet::new(&filters);
         for producer in ["o", "or", "orders", "orders/1", "#7"] {
             let mut matches = set.match_batch(producer, &batch, &Offset(10).into());
@@ -297,6 +301,7 @@ mod tests {
                 );
             }
         }
+
         let mut left = set.matching_filters("orders", &batch, &Offset(10).into());
         for (index, filter) in filters.iter().enumerate() {
             set.remove(index, filter);

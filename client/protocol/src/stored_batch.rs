@@ -125,7 +125,8 @@ impl StoredBatch {
     /// # Panics
     /// Panics if the batch is 4 GiB or larger.
     pub fn encode_into(out: &mut BytesMut, position: &BatchPosition, first_unacked: Sequence, batch: &[u8]) {
-        let (start, length) = (out.len(), position.prefix_bytes() - ITEM_HEADER_BYTES + batch.len());
+        let start = out.len();
+        let length = position.prefix_bytes() - ITEM_HEADER_BYTES + batch.len();
         out.put_u32_le(if position.topic.is_some() { TOPIC_KIND } else { KIND }.into());
         out.put_u32_le(u32::try_from(length).expect("a batch is below 4 GiB"));
         out.put_u32_le(0);
@@ -138,6 +139,7 @@ impl StoredBatch {
             put_location(out, topic.previous);
             out.put_u64_le(topic.written_ms);
         }
+
         let crc = crc32fast::hash(&out[start + CHECKED_OFFSET..]);
         out[start + ITEM_HEADER_BYTES..start + CHECKED_OFFSET].copy_from_slice(&crc.to_le_bytes());
         out.put_slice(batch);
@@ -184,7 +186,9 @@ impl StoredBatch {
         if chunk.len() < ITEM_HEADER_BYTES {
             return Err(MALFORMED);
         }
-        let (kind, length) = (chunk.get_u32_le(), chunk.get_u32_le() as usize);
+
+        let kind = chunk.get_u32_le();
+        let length = chunk.get_u32_le() as usize;
         if ![KIND.into(), TOPIC_KIND.into()].contains(&kind) {
             return Err(Rejection::Unsupported { what: ProtocolFeature::LogItemKind(kind) });
         }
@@ -203,8 +207,10 @@ impl StoredBatch {
         if body.len() < prefix_bytes + batch::HEADER_BYTES {
             return Err(MALFORMED);
         }
+
         let fields = &mut &body[CHECKED_OFFSET - ITEM_HEADER_BYTES..];
-        let (offset, first_unacked) = (Offset(fields.get_u64_le()), Sequence(fields.get_u64_le()));
+        let offset = Offset(fields.get_u64_le());
+        let first_unacked = Sequence(fields.get_u64_le());
         let previous = get_location(fields);
         let topic = has_topic.then(|| TopicPosition {
             id: TopicId(fields.get_u64_le()),
@@ -245,6 +251,7 @@ mod tests {
             previous,
             written_ms: 6,
         });
+
         StoredBatch {
             position: BatchPosition { offset: Offset(offset), previous, topic },
             first_unacked: Sequence(7),

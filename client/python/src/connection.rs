@@ -326,7 +326,8 @@ impl Connection {
     /// Returns the dead letters of all partitions of a group, each as the fields of a `pysequor.DeadLetter`.
     fn dead_letters(&self, group: String) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
-            let (client, mut all) = (runtime.client.client().await?, Vec::new());
+            let client = runtime.client.client().await?;
+            let mut all = Vec::new();
             for partition in client.groups().partitions(&group).await.map_err(BindingError::from_read)? {
                 let mut from = Offset(0);
                 loop {
@@ -337,6 +338,7 @@ impl Connection {
                         .map_err(BindingError::from_read)?;
                     let Some(last) = page.last() else { break };
                     from = last.record.offset.plus(1);
+
                     all.extend(page.into_iter().map(|it| {
                         (
                             partition.name.clone(),
@@ -412,9 +414,10 @@ impl Connection {
     fn tasks(&self, prefix: String, only_unknown: bool) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
             let client = runtime.client.client().await?;
-            let tasks = match only_unknown {
-                true => sequor_jobs::unknown_tasks(client, &prefix).await,
-                false => sequor_jobs::list_tasks(client, &prefix).await,
+            let tasks = if only_unknown {
+                sequor_jobs::unknown_tasks(client, &prefix).await
+            } else {
+                sequor_jobs::list_tasks(client, &prefix).await
             };
             Ok(tasks.map_err(BindingError::from_read)?.into_iter().map(to_task_tuple).collect::<Vec<_>>())
         })

@@ -39,7 +39,8 @@ impl Term {
     pub(crate) fn new(runtime: &Arc<RuntimeThread>, leader: ElectedProducer) -> Self {
         let next_sequence = leader.next_sequence();
         let (producer, lock) = leader.into_parts();
-        let (producer, status) = (Arc::new(producer), Arc::<TermStatus>::default());
+        let producer = Arc::new(producer);
+        let status = Arc::<TermStatus>::default();
         Self {
             producer: Producer::start(runtime, Some(Arc::clone(&producer)), Some(Arc::clone(&status))),
             next_sequence,

@@ -103,7 +103,8 @@ impl Processor {
         builder: ConsumerBuilder,
         count: NonZeroU32,
     ) -> Result<(), ConsumerError> {
-        let (mut partitions, mut tasks) = (builder.join_partitioned(count).await?, JoinSet::new());
+        let mut partitions = builder.join_partitioned(count).await?;
+        let mut tasks = JoinSet::new();
         loop {
             let failure = async {
                 while let Some(ended) = tasks.join_next().await {
@@ -116,6 +117,7 @@ impl Processor {
                 }
                 pending().await
             };
+
             let next = tokio::select! {
                 error = failure => return Err(error),
                 next = partitions.next_before(self.end) => next?,
@@ -138,6 +140,7 @@ impl Processor {
             if validity.is_lost() {
                 return Err(ConsumerError::Superseded);
             }
+
             if next_poll <= Instant::now() && !consumer.is_revoked() {
                 match consumer.next_retry().await? {
                     Some(record) => self.attempt(&mut consumer, record, &validity, true).await?,
@@ -145,6 +148,7 @@ impl Processor {
                 }
                 continue;
             }
+
             match timeout_at(next_poll, consumer.next_before(self.end)).await {
                 Ok(Ok(Some(record))) => self.attempt(&mut consumer, record, &validity, false).await?,
                 Ok(Ok(None)) if consumer.has_retry().await? => next_poll = Instant::now(),
@@ -153,6 +157,7 @@ impl Processor {
                 Err(_elapsed) => {}
             }
         }
+
         consumer.commit_skipped(self.end).await?;
         let _never_fails = release_or_warn(consumer.leave()).await;
         Ok(())
@@ -170,6 +175,7 @@ impl Processor {
         let (outcome, handled) = oneshot::channel();
         let delivery = Delivery { record: record.clone(), validity: validity.clone(), outcome };
         self.deliveries.send(delivery).await.map_err(|_| ConsumerError::Superseded)?;
+
         let (outcome, reply) = handled.await.map_err(|_| ConsumerError::Superseded)?;
         let report = |what, message| drop(reply.send(Disposition(what, message)));
         let reason = match outcome {
@@ -181,6 +187,7 @@ impl Processor {
             Err(_) if validity.is_lost() => return Err(ConsumerError::Superseded),
             Err(reason) => reason,
         };
+
         let failed = format!("{}: offset {} failed with {reason}", consumer.group().name, record.offset);
         if !is_retry {
             consumer.report_fault(&reason).await?;
@@ -188,21 +195,24 @@ impl Processor {
                 report("stopped", failed);
                 return pending().await;
             };
+
             let failures = consumer.record_failure().await?;
             let preceding = consumer.group().consecutive_dead_letters;
             let has_attempts_left = failures < max_attempts.get();
             if has_attempts_left || preceding >= self.options.max_consecutive_dead_letters {
-                let failed = match has_attempts_left {
-                    true => failed,
-                    false => format!(
+                let failed = if has_attempts_left {
+                    failed
+                } else {
+                    format!(
                         "{failed}. It does not become a dead letter, because the {preceding} records before it failed \
                          too. If the records are at fault, raise `max_consecutive_dead_letters`"
-                    ),
+                    )
                 };
                 if !has_attempts_left && !self.options.follow {
                     report("stopped", failed);
                     return pending().await;
                 }
+
                 let backoff = self.options.backoff.0.saturating_mul(2_u32.saturating_pow(failures - 1));
                 let backoff = backoff.min(self.options.max_backoff.0);
                 report("retrying", format!("{failed}. Retrying in {backoff:?}"));
@@ -210,6 +220,7 @@ impl Processor {
                 return consumer.rewind().await;
             }
         }
+
         consumer.dead_letter(record.offset, reason).await?;
         report("dead letter", format!("{failed}. It is now a dead letter"));
         Ok(())
@@ -238,11 +249,13 @@ impl GroupMember {
         options: ConsumeOptions,
     ) -> Result<Self, BindingError> {
         let client = runtime.client.client().await?.clone();
-        let end = match options.follow {
-            true => Offset(u64::MAX),
-            false => client.bounds(topic).await.map_err(BindingError::from_read)?.end,
+        let end = if options.follow {
+            Offset(u64::MAX)
+        } else {
+            client.bounds(topic).await.map_err(BindingError::from_read)?.end
         };
-        let ((sender, deliveries), mut task) = (mpsc::channel(1), JoinSet::new());
+        let (sender, deliveries) = mpsc::channel(1);
+        let mut task = JoinSet::new();
         let processor = Processor { runtime: Arc::clone(runtime), options, end, deliveries: sender };
         task.spawn(processor.run(client, name, builder));
         Ok(Self(runtime.process_local(Mutex::new(MemberState { deliveries, current: None, task }))))
@@ -274,7 +287,8 @@ impl GroupMember {
         let outcome = failure.map_or(Ok(results.into_iter().map(|RecordArg(result)| result).collect()), Err);
         self.0.spawn_write(|member, _| async move {
             // The guard makes `close` wait for the commit.
-            let (mut member, (reply, disposition)) = (member.lock().await, oneshot::channel());
+            let mut member = member.lock().await;
+            let (reply, disposition) = oneshot::channel();
             drop(member.current.take().ok_or_else(BindingError::closed)?.send((outcome, reply)));
             Ok(disposition.await.ok())
         })

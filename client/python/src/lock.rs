@@ -48,7 +48,8 @@ impl LeaseValidity {
         validity: sequor_client::LeaseValidity,
         is_lost: watch::Sender<bool>,
     ) -> Self {
-        let (lost, lost_tx) = (validity.clone().lost_within(Duration::ZERO), is_lost.clone());
+        let lost = validity.clone().lost_within(Duration::ZERO);
+        let lost_tx = is_lost.clone();
         let watching = runtime.tasks.spawn(async move {
             lost.await;
             lost_tx.send_replace(true);

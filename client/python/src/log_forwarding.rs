@@ -58,6 +58,7 @@ impl Subscriber for LoggingBridge {
             Level::INFO => 20,
             _ => 10,
         };
+
         let mut text = String::new();
         if DefaultFields::new().format_fields(Writer::new(&mut text), event).is_ok() {
             let line = format!("{level} {}\n", text.replace('\n', " "));

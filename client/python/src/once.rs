@@ -193,6 +193,7 @@ impl OnceAttempt {
             let Some(AttemptState { mut attempt, awaits_work }) = state.lock().await.take() else {
                 return Ok(());
             };
+
             if awaits_work {
                 let reason = "it was interrupted or cancelled".to_owned();
                 let interrupted = WorkOutcome::Failed { reason, is_declared_safe: false };

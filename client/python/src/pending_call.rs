@@ -140,6 +140,7 @@ impl Call {
         else {
             return;
         };
+
         task.0.abort();
         let slot = Arc::clone(slot);
         // The task may be about to store its outcome. Fail the call on the runtime thread, so that the failure

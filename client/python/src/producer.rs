@@ -93,6 +93,7 @@ impl ProducerSharedState {
         if failed.len() == FAILED_CALLS_MAX - 1 {
             failed.retain(|slot| slot.unretrieved_error().is_some());
         }
+
         let slot = reply.send(outcome);
         if failed.len() < FAILED_CALLS_MAX {
             failed.push(slot);
@@ -104,6 +105,7 @@ impl ProducerSharedState {
         let failed = mem::take(&mut *locked(&self.failed));
         let errors: Vec<_> = failed.iter().filter_map(|slot| slot.unretrieved_error()).collect();
         let Some(worst) = most_severe(&errors) else { return Ok(()) };
+
         let more = if failed.len() < FAILED_CALLS_MAX { "" } else { " or more" };
         let text = format!(
             "{}{more} earlier writes failed without their errors being retrieved: {}",
@@ -131,8 +133,8 @@ impl Producer {
         named: Option<Arc<sequor_client::Producer>>,
         term: Option<Arc<TermStatus>>,
     ) -> Self {
-        let ((calls, queue), (submitted, acknowledgements)) =
-            (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        let (calls, queue) = mpsc::unbounded_channel();
+        let (submitted, acknowledgements) = mpsc::unbounded_channel();
         let shared = Arc::new(ProducerSharedState { term, ..ProducerSharedState::default() });
         let cluster = Arc::clone(&runtime.client);
         let writer =
@@ -144,7 +146,8 @@ impl Producer {
 
     fn queue(&self, work: WriteCommand, bytes: usize) -> PyResult<Call> {
         let (queue, runtime) = self.0.get()?;
-        let (ProducerQueue { calls, shared }, (call, reply)) = (&**queue, Call::new(runtime));
+        let ProducerQueue { calls, shared } = &**queue;
+        let (call, reply) = Call::new(runtime);
         let pending =
             PendingWrite { completer: reply, bytes, _write: (runtime.begin_write()?, Arc::clone(runtime)) };
         shared.backlog.send_if_modified(|backlog| {
@@ -202,7 +205,8 @@ impl Producer {
 
     /// Sends records as one atomic batch.
     fn append_batch(&self, records: Vec<RecordArg>) -> PyResult<Call> {
-        let (count, batches) = (records.len(), into_batches(records)?);
+        let count = records.len();
+        let batches = into_batches(records)?;
         if let [first, _, ..] = &batches[..] {
             let text = format!(
                 "nothing was sent: only the first {} of {count} records fit in one batch, which holds at most 65,536 \
@@ -222,7 +226,8 @@ impl Producer {
 
 /// Encodes records into as few batches as possible. Fails if a record fits in no batch.
 fn into_batches(records: Vec<RecordArg>) -> Result<Vec<BatchBuilder>, BindingError> {
-    let (mut full, mut batch) = (Vec::new(), BatchBuilder::new());
+    let mut full = Vec::new();
+    let mut batch = BatchBuilder::new();
     for (at, RecordArg(record)) in records.into_iter().enumerate() {
         let mut pushed = batch.push(&record);
         if matches!(pushed, Err(BatchPushError::Full)) {
@@ -235,6 +240,7 @@ fn into_batches(records: Vec<RecordArg>) -> Result<Vec<BatchBuilder>, BindingErr
             return Err(BindingError::new(ExceptionKind::NotWritten, text));
         }
     }
+
     full.extend(Some(batch).filter(|batch| !batch.is_empty()));
     Ok(full)
 }
@@ -257,6 +263,7 @@ impl ProducerTask {
                 WriteCommand::Flush => Err(BindingError::closed()),
                 _ => self.producer().await,
             };
+
             // If no session can be opened, fail all calls that queued up meanwhile. Otherwise each would wait for the
             // same timeout again.
             let waited =
@@ -325,7 +332,9 @@ async fn complete_loop(
         match work {
             SubmittedWrite::One(sent) => shared.complete(reply, offset(sent).await),
             SubmittedWrite::Many(batches) => {
-                let (mut written, mut last_batch, mut errors) = (0, (0, 0), Vec::new());
+                let mut written = 0;
+                let mut last_batch = (0, 0);
+                let mut errors = Vec::new();
                 for (count, sent) in batches {
                     match offset(sent).await {
                         Ok(first) => {

@@ -76,14 +76,14 @@ impl Reader {
         end: Option<Offset>,
         validity: Option<LeaseValidity>,
     ) -> Self {
-        let (end, (buffer, error, is_closing)) = (end.unwrap_or(Offset(u64::MAX)), Default::default());
+        let end = end.unwrap_or(Offset(u64::MAX));
         Self {
             reading: runtime.process_local(ReaderState {
                 source: Mutex::new(source),
                 end,
-                buffer,
-                error,
-                is_closing,
+                buffer: sync::Mutex::default(),
+                error: sync::OnceLock::default(),
+                is_closing: watch::Sender::default(),
             }),
             validity,
         }
@@ -100,6 +100,7 @@ impl Reader {
             if !locked(&reading.buffer).is_empty() {
                 return Ok(true);
             }
+
             reading.error.get().cloned().map_or(Ok(()), Err)?;
             let mut is_closing = reading.is_closing.subscribe();
             let first = tokio::select! {
@@ -107,6 +108,7 @@ impl Reader {
                 _ = is_closing.wait_for(|is_closing| *is_closing) => return Err(BindingError::closed()),
             };
             let Some(first) = first else { return Ok(false) };
+
             let mut records = VecDeque::from([first]);
             while records.len() < max_records {
                 match pin!(source.next_before(reading.end)).poll(&mut Context::from_waker(Waker::noop())) {
@@ -118,6 +120,7 @@ impl Reader {
                     Poll::Ready(Ok(None)) | Poll::Pending => break,
                 }
             }
+
             *locked(&reading.buffer) = records;
             Ok(true)
         })

@@ -45,11 +45,13 @@ impl FromPyObject<'_, '_> for RecordArg {
         {
             return Ok(Self(Record::new(object.extract::<BytesArg>()?.0)));
         }
+
         let data =
             |name| Ok::<_, PyErr>(object.getattr(name)?.extract::<Option<BytesArg>>()?.map(|data| data.0));
         let headers: Vec<(BytesArg, BytesArg)> = object.getattr(intern!(py, "headers"))?.extract()?;
         let headers =
             headers.into_iter().map(|(name, value)| Header { name: name.0, value: value.0 }).collect();
+
         // A record that was read loses its topic, so that a consumer does not append to its own input by mistake.
         let topic: Option<String> = match object.getattr_opt(intern!(py, "topic"))? {
             Some(topic) if !object.hasattr(intern!(py, "offset"))? => topic.extract()?,
@@ -75,11 +77,14 @@ impl FromPyObject<'_, '_> for Seconds {
     fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
         /// An upper bound that keeps `Instant` arithmetic from overflowing.
         const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
         let total_seconds = intern!(object.py(), "total_seconds");
-        let seconds: f64 = match object.hasattr(total_seconds)? {
-            true => object.call_method0(total_seconds)?.extract()?,
-            false => object.extract()?,
+        let seconds: f64 = if object.hasattr(total_seconds)? {
+            object.call_method0(total_seconds)?.extract()?
+        } else {
+            object.extract()?
         };
+
         match seconds {
             seconds if seconds >= 0. => {
                 Ok(Self(Duration::try_from_secs_f64(seconds).unwrap_or(CENTURY).min(CENTURY)))
@@ -103,7 +108,8 @@ pub(crate) type TailRecordTuple =
     (Option<Bytes>, Option<Bytes>, Vec<(Bytes, Bytes)>, u64, String, i64, Option<String>, u64);
 
 pub(crate) fn to_record_tuple(record: TailRecord) -> TailRecordTuple {
-    let (log_offset, topic) = (record.log_offset().0, record.topic.map(|topic| topic.name.to_string()));
+    let log_offset = record.log_offset().0;
+    let topic = record.topic.map(|topic| topic.name.to_string());
     let headers = record.headers.into_iter().map(|header| (header.name, header.value)).collect();
     (
         record.value,

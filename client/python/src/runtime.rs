@@ -72,8 +72,9 @@ impl RuntimeThread {
     pub(crate) fn start(config: Config, lines: log_forwarding::LogSink) -> io::Result<Arc<Self>> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let cluster = Arc::new(LazyClient { config, connected: OnceCell::new() });
-        let (tasks, closed, (stop, mut stopped)) =
-            (runtime.handle().clone(), Arc::clone(&cluster), mpsc::unbounded_channel::<CallCompleter>());
+        let tasks = runtime.handle().clone();
+        let closed = Arc::clone(&cluster);
+        let (stop, mut stopped) = mpsc::unbounded_channel::<CallCompleter>();
         thread::Builder::new().name("sequor".to_owned()).spawn(move || {
             lines.install_for_thread();
             let reply = runtime.block_on(stopped.recv());
@@ -82,7 +83,9 @@ impl RuntimeThread {
                 reply.send(Ok(()));
             }
         })?;
-        let (process, writes) = (process::id(), watch::Sender::new(()));
+
+        let process = process::id();
+        let writes = watch::Sender::new(());
         Ok(Arc::new(Self {
             client: cluster,
             tasks,
@@ -96,7 +99,8 @@ impl RuntimeThread {
     /// Rejects new calls, waits for all writes, and revokes all leases.
     pub(crate) fn close(self: &Arc<Self>) -> Call {
         self.is_closed.store(true, Ordering::SeqCst);
-        let ((call, reply), runtime) = (Call::new(self), Arc::clone(self));
+        let (call, reply) = Call::new(self);
+        let runtime = Arc::clone(self);
         self.tasks.spawn(async move {
             runtime.writes.closed().await;
             let _has_ended = runtime.stop.send(reply);
@@ -148,8 +152,10 @@ impl<T> ProcessLocal<T> {
         F: Future<Output = Result<A, BindingError>> + Send + 'static,
     {
         let (value, runtime) = self.get()?;
-        let (write, (call, reply)) = (runtime.begin_write()?, Call::new(runtime));
-        let (work, alive) = (work(Arc::clone(value), Arc::clone(runtime)), Arc::clone(runtime));
+        let write = runtime.begin_write()?;
+        let (call, reply) = Call::new(runtime);
+        let work = work(Arc::clone(value), Arc::clone(runtime));
+        let alive = Arc::clone(runtime);
         runtime.tasks.spawn(async move {
             reply.send(work.await);
             drop((write, alive));
@@ -169,7 +175,9 @@ impl<T> ProcessLocal<T> {
         if runtime.is_closed() {
             return Err(BindingError::closed().into());
         }
-        let ((call, reply), work) = (Call::new(runtime), work(Arc::clone(value), Arc::clone(runtime)));
+
+        let (call, reply) = Call::new(runtime);
+        let work = work(Arc::clone(value), Arc::clone(runtime));
         let alive = Arc::clone(runtime);
         let task = runtime.tasks.spawn(async move {
             // Closing the client revokes its leases and sessions. Report the close rather than the errors that it

@@ -27,7 +27,8 @@ pub(crate) struct Settings(ProcessLocal<(watch::Receiver<KeyCache>, AbortOnDrop)
 
 impl Settings {
     pub(crate) fn start(runtime: &Arc<RuntimeThread>, watch: WatchQuery) -> Self {
-        let ((cache, receiver), cluster) = (watch::channel(KeyCache::default()), Arc::clone(&runtime.client));
+        let (cache, receiver) = watch::channel(KeyCache::default());
+        let cluster = Arc::clone(&runtime.client);
         let task = runtime.tasks.spawn(async move {
             let Err(error) = follow(&cluster, watch, &cache).await;
             cache.send_modify(|cache| cache.error = Some(error));
@@ -42,10 +43,14 @@ async fn follow(
     cache: &watch::Sender<KeyCache>,
 ) -> Result<Infallible, BindingError> {
     let mut watcher = cluster.kv().await?.watch(watch).await.map_err(BindingError::from_read)?;
-    let (mut is_reset, mut changes) = (true, Vec::new());
+    let mut is_reset = true;
+    let mut changes = Vec::new();
     loop {
         match watcher.recv().await? {
-            WatchEvent::Reset => (is_reset, changes) = (true, Vec::new()),
+            WatchEvent::Reset => {
+                is_reset = true;
+                changes = Vec::new();
+            }
             WatchEvent::Changed(change) => changes.push(change.current),
             WatchEvent::Progress(revision) if is_reset || !changes.is_empty() => cache.send_modify(|cache| {
                 if mem::take(&mut is_reset) {

@@ -100,6 +100,7 @@ impl ClusterAdmin<'_> {
         if brokers.is_empty() {
             return Err(BackupError::SourceUnavailable);
         }
+
         let (hold, first_indexes) = LogHold::acquire(self.client, &brokers).await;
         let mut sources = SourceBrokers::new(self.client, brokers, cluster.leader, &first_indexes);
         let checkpoint = sources.fetch_checkpoint().await?;
@@ -107,9 +108,11 @@ impl ClusterAdmin<'_> {
         let BackupChunkResponse::Log(end) = self.client.read(no_entries, ReadConsistency::Any).await? else {
             return Err(BackupError::SourceUnavailable);
         };
+
         sources.prefer_follower();
         let log = sources.fetch_log(checkpoint.first_needed_index, end.last).await?;
         hold.advance(log.next);
+
         let metadata = BackupMetadata {
             cluster: self.client.config().cluster,
             started_ms,
@@ -119,6 +122,7 @@ impl ClusterAdmin<'_> {
             prev_entry: (checkpoint.first_needed_index - 1, log.term, log.chain),
             last_index: end.last,
         };
+
         let (mut writer, header) = BackupFileWriter::start(&metadata);
         let mut encoded_parts = VecDeque::from([header]);
         encoded_parts.extend(
@@ -169,6 +173,7 @@ impl BackupStream {
             self.hold = None;
             return Ok(Some(self.writer.encode_end_part()));
         }
+
         let chunk = self.sources.fetch_log(self.next_index, self.metadata.last_index).await?;
         self.next_index = chunk.next;
         hold.advance(chunk.next);

@@ -57,6 +57,7 @@ impl ReadAhead {
         let range_end = |first: u64| until.min(first.saturating_add(range_entries.saturating_sub(1)));
         let (mut last, task) =
             self.requested_ranges.remove(&from).unwrap_or_else(|| self.request_range(from, range_end(from)));
+
         for _ in 0..self.ranges_ahead {
             if last >= until || self.requested_ranges.len() + 1 >= CHUNKS_MAX {
                 break;

@@ -107,6 +107,7 @@ impl SourceBrokers {
             let request = BackupChunkRequest::Checkpoint { index, at };
             let timeout = self.client.config().request_timeout;
             let response = self.client.call_with_timeout(request, TargetBroker::Broker(broker), timeout);
+
             match await_while_broker_alive(&self.client, broker, self.probe_timeout, response).await {
                 Ok(BackupChunkResponse::Checkpoint(chunk)) if !chunk.bytes.is_empty() => {
                     let mut checkpoint = partial.filter(|_| at > 0).unwrap_or(FetchedCheckpoint {
@@ -121,6 +122,7 @@ impl SourceBrokers {
                         self.record_progress();
                         return Ok(checkpoint);
                     }
+
                     // A transfer that only starts over again and again must time out.
                     if checkpoint.fetched_bytes() > most_bytes {
                         most_bytes = checkpoint.fetched_bytes();
@@ -176,12 +178,14 @@ impl SourceBrokers {
         if matches!(failure, BackupError::Call(CallError::Rejected(_) | CallError::Closed)) {
             return Err(failure);
         }
+
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
         self.failures.push(failure);
         self.switch_to_next();
         if self.failures.len() < self.brokers.len() {
             return Ok(());
         }
+
         let failures = std::mem::take(&mut self.failures);
         let is_trimmed = |failure: &BackupError| matches!(failure, BackupError::LogTrimmed { .. });
         let is_unreachable = |failure: &BackupError| matches!(failure, BackupError::Call(_));
@@ -191,6 +195,7 @@ impl SourceBrokers {
                 failures.into_iter().max_by_key(|failure| (is_trimmed(failure), !is_unreachable(failure)));
             return Err(cause.expect("a round has at least one failure"));
         }
+
         if failures.iter().all(is_unreachable) {
             self.probe_timeout = self.probe_timeout.max((2 * self.probe_timeout).min(timeout / 4));
         }

@@ -80,6 +80,7 @@ impl Producer {
         if !self.has_pending_failures {
             return None;
         }
+
         let mut waiting = self.window.iter().filter(|batch| !batch.has_outcome);
         let is_first = |batch: &InFlightWrite| {
             self.window.iter().find(|b| !b.has_outcome).map(|b| b.first_sequence)
@@ -130,6 +131,7 @@ impl Producer {
         let left =
             self.expired_sequences.take().map(|expired| expired.start.max(through.plus(1))..expired.end);
         self.expired_sequences = left.filter(|left| !left.is_empty());
+
         let Some(at) = self
             .window
             .iter()
@@ -137,6 +139,7 @@ impl Producer {
         else {
             return;
         };
+
         match (resolved, self.window[at].pending_failure.take()) {
             (SequenceOutcome::Aborted, Some(reason)) => self.finish_failed(at, reason, output),
             // The sequence numbers are committed, by this batch or by a newer writer. Only the digest can tell, so

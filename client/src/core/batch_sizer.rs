@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn batches_follow_the_rate_in_both_directions() {
-        let (mut sizer, mut now) = (BatchSizer::default(), MonotonicInstant(0));
+        let mut sizer = BatchSizer::default();
+        let mut now = MonotonicInstant(0);
         let mut size_at = |bytes_per_ms: usize| {
             for _ in 0..10 {
                 let bytes = sizer.batch_bytes(Duration::ZERO);
@@ -67,7 +68,8 @@ mod tests {
 
     #[test]
     fn batches_grow_on_a_long_path_with_one_batch_in_flight() {
-        let (mut sizer, mut now) = (BatchSizer::default(), MonotonicInstant(0));
+        let mut sizer = BatchSizer::default();
+        let mut now = MonotonicInstant(0);
         let round_trip = Duration::from_millis(400);
         for _ in 0..12 {
             // One round trip to the leader, and one from there to a quorum.

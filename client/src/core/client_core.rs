@@ -282,8 +282,8 @@ impl ClientCore {
         transaction: Transaction,
         deadline: MonotonicInstant,
     ) -> CallId {
-        let (idempotency_key, token_cutoff) =
-            (self.idempotency_key(now, deadline), self.token_cutoff(&transaction));
+        let idempotency_key = self.idempotency_key(now, deadline);
+        let token_cutoff = self.token_cutoff(&transaction);
         let call = self.call(now, transaction.into_idempotent_request(idempotency_key), deadline);
         self.calls.entry(call).and_modify(|pending| pending.token_cutoff = token_cutoff);
         call
@@ -437,6 +437,7 @@ impl ClientCore {
             self.events.push_back(ClientCoreEvent::HandshakeFailed { broker, reason });
             return self.handle_disconnected(now, broker);
         }
+
         if self.routing.on_connected(now, broker, &hello.members, hello.leader) {
             self.timeline = Some(hello.timeline);
             self.log_time_ms = (hello.log_time_ms, now);
@@ -452,6 +453,7 @@ impl ClientCore {
         if hello.cluster != self.config.cluster || hello.broker != broker {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Hello });
         }
+
         match self.timeline {
             Some(expected) if expected != hello.timeline => {
                 Err(Rejection::TimelineMismatch { expected, found: hello.timeline })
@@ -504,15 +506,18 @@ impl ClientCore {
         if !self.in_flight.remove_broker(broker) {
             return;
         }
+
         let mut output = ProducerOutput::default();
         self.producers.values_mut().for_each(|producer| producer.on_disconnected(broker, &mut output));
         self.calls.values_mut().for_each(|pending| pending.attempts.on_disconnected(broker));
+
         for state in self.subscriptions.values_mut() {
             if state.on_disconnected(broker) {
                 let pause = self.routing.reconnect_delay(state.attempts.retries());
                 state.attempts.back_off(now, pause);
             }
         }
+
         self.apply_producer_output(output);
         self.reschedule_all(now);
     }
@@ -530,12 +535,14 @@ impl ClientCore {
             self.routing.mark_alive(broker);
             self.stop_response_timer(broker);
         }
+
         if let Response::LeaderChanged(changed) = response {
             if self.routing.on_leader_changed(now, broker, changed) {
                 self.drop_connection(now, changed.leader);
             }
             return self.schedule_flush(now);
         }
+
         if let Response::MembersChanged(members) = &response {
             return self.handle_members(now, members);
         }
@@ -589,6 +596,7 @@ impl ClientCore {
         }
         self.expire_response_timer(now);
         self.expire_subscribe_timer(now);
+
         let mut output = ProducerOutput::default();
         let expired = self.scheduler.expired_handles(now);
         for &key in &expired {
@@ -596,6 +604,7 @@ impl ClientCore {
                 producer.handle_timeouts(now, &mut output);
             }
         }
+
         self.apply_producer_output(output);
         for key in expired {
             self.expire_call(now, CallId(key));

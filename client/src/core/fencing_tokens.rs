@@ -53,6 +53,7 @@ impl FencingTokens {
         if self.held.contains_key(&token) {
             return Ok(());
         }
+
         if scopes.is_empty() {
             check_limit(InvalidRequestPart::UnscopedTokens, self.unscoped.len() + 1, UNSCOPED_TOKENS_MAX)?;
             self.unscoped.insert(token);
@@ -108,6 +109,7 @@ impl FencingTokens {
         if self.held.is_empty() || !can_be_fenced(request) {
             return Vec::new();
         }
+
         let mut found: BTreeSet<_> =
             self.unscoped.iter().copied().filter(|token| self.held[token].added_at_handle <= as_of).collect();
         let mut add = |scope: &FenceScope| {
@@ -135,6 +137,7 @@ impl FencingTokens {
         };
         let batches = transaction.then.batches.iter().chain(&transaction.otherwise.batches);
         batches.filter_map(|batch| self.topic_scope(batch)).try_for_each(|scope| visit(&scope))?;
+
         for op in transaction.then.ops.iter().chain(&transaction.otherwise.ops) {
             match op {
                 Op::Put { key, .. } | Op::Add { key, .. } | Op::Delete { keys: KeyRange::One(key), .. } => {
@@ -232,6 +235,7 @@ mod tests {
             let tokens_where = |is_needed: &dyn Fn(&str) -> bool| -> Vec<u64> {
                 (0..).zip(&held).filter(|(_, held)| is_needed(held)).map(|(n, _)| n).collect()
             };
+
             for key in words {
                 assert_eq!(
                     required_tokens(&tokens, Op::put(key, "")),

@@ -122,6 +122,7 @@ impl InFlightWrite {
                 parts.push((Sequence(sequence), part));
             }
         }
+
         let deadline = self.attempts.deadline();
         let part = |(first, builder): (Sequence, BatchBuilder)| {
             let count = builder.record_count() as u32;

@@ -89,7 +89,9 @@ impl KeepAliveSchedule {
         now: MonotonicInstant,
         call: CallId,
     ) -> (KeepAliveRequest, Duration) {
-        let (mut producers, mut sessions, mut ttl) = (Vec::new(), Vec::new(), Duration::ZERO);
+        let mut producers = Vec::new();
+        let mut sessions = Vec::new();
+        let mut ttl = Duration::ZERO;
         while sessions.len() < RENEWALS_MAX
             && let Some(&(due, producer)) = self.by_due_time.first()
             && let Some(entry) = self.sessions.get_mut(&producer)
@@ -101,6 +103,7 @@ impl KeepAliveSchedule {
             sessions.push(entry.session);
             ttl = ttl.max(entry.ttl);
         }
+
         self.in_flight.insert(call, Renewal { open_producers: producers.len(), producers });
         (KeepAliveRequest { sessions }, ttl)
     }

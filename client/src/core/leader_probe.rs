@@ -43,11 +43,12 @@ impl ClientCore {
         {
             self.start_response_timer(now, route, false);
         }
+
         let needs_probe = needs_confirmation || self.response_timer.is_some_and(|timer| timer.is_probing);
         if needs_probe && !self.in_flight.is_full(broker, RequestLane::Probes) {
             let id = self.register_attempt(now, route, RequestLane::Probes, RequestOwner::Probe);
-            let (context, request) =
-                (self.request_metadata(now, MonotonicInstant::NEVER), GetStatusRequest.into());
+            let context = self.request_metadata(now, MonotonicInstant::NEVER);
+            let request = GetStatusRequest.into();
             self.pending_io_actions.push_back(IoAction::Request { broker, id, context, request });
         }
     }

@@ -77,7 +77,8 @@ impl PendingProducerOpen {
 
     /// Returns the request of the current phase.
     pub(super) fn current_request(&self) -> Request {
-        let (name, instance) = (self.name.clone(), self.instance);
+        let name = self.name.clone();
+        let instance = self.instance;
         match self.phase {
             OpenProducerPhase::Lookup => ListProducersRequest { from: name, limit: 1 }.into(),
             OpenProducerPhase::Open { expected_epoch } => {

@@ -112,12 +112,15 @@ impl PendingCall {
                 return None;
             }
         };
-        let (class, retry_after) = (rejection.retry_class(), rejection.retry_after());
+        let class = rejection.retry_class();
+        let retry_after = rejection.retry_after();
         self.attempts.on_rejection(id, rejection.clone());
+
         let was_late = matches!(rejection, Rejection::DeadlinePassed { .. });
         if class == RetryClass::Permanent && !was_late {
             return Some(CallOutcome::Rejected(rejection));
         }
+
         if class == RetryClass::Backoff || was_late || self.target != TargetBroker::Leader {
             self.attempts.back_off(now, retry_after.unwrap_or_else(|| backoff(self.attempts.retries())));
         }

@@ -235,6 +235,7 @@ impl Producer {
             self.routing_generation = route.generation;
             self.first_unsent_index = 0;
         }
+
         while self.first_unsent_index < self.in_flight_max
             && let Some(batch) = self.window.get(self.first_unsent_index)
             && self.fits_dedup_window(batch)
@@ -486,8 +487,10 @@ impl Producer {
     }
 
     fn finish_batch(&mut self, at: usize, outcome: BatchOutcome, output: &mut ProducerOutput) {
-        let (producer, batch) = (self.handle, &mut self.window[at]);
+        let producer = self.handle;
+        let batch = &mut self.window[at];
         assert!(!batch.has_outcome, "a batch has one outcome");
+
         batch.has_outcome = true;
         output.cancelled_attempts.extend(batch.attempts.request_ids());
         output.events.push(ClientCoreEvent::WriteFinished {
@@ -509,13 +512,16 @@ impl Producer {
         if now < self.wake_at {
             return;
         }
+
         for at in 0..self.window.len() {
             let batch = &mut self.window[at];
             if batch.has_outcome {
                 continue;
             }
+
             batch.extend_deadline(self.earliest_deadline);
-            let (deadline, abort_at) = (batch.attempts.deadline(), batch.abort_at);
+            let deadline = batch.attempts.deadline();
+            let abort_at = batch.abort_at;
             if deadline <= now {
                 self.on_deadline(at, output);
             } else if abort_at <= now && self.window[at].pending_failure.is_none() && self.can_abort() {
@@ -523,6 +529,7 @@ impl Producer {
                 self.set_pending_failure(at, NotAppliedError::TimedOut { last });
             }
         }
+
         self.advance_window(output);
         self.wake_at = self.next_wake(now);
     }
@@ -556,6 +563,7 @@ impl Producer {
                 self.finish_if_determined(at, output);
             }
         }
+
         while self.window.pop_front_if(|batch| batch.has_outcome).is_some() {
             self.first_unsent_index = self.first_unsent_index.saturating_sub(1);
         }
@@ -571,6 +579,7 @@ impl Producer {
         if batch.has_outcome {
             return;
         }
+
         let predates_open = batch.first_sequence < self.next_sequence_at_open;
         let reason = match (&batch.pending_failure, &self.fencing_rejection, self.broken_at) {
             (Some(failure), ..) => failure.clone(),
@@ -587,6 +596,7 @@ impl Producer {
                 .map_or(NotAppliedError::EarlierBatchFailed, NotAppliedError::Rejected),
             (None, None, _) => return,
         };
+
         if !batch.attempts.is_in_doubt() {
             self.finish_failed(at, reason, output);
         } else if !batch.attempts.is_awaiting_response() && !self.may_send(batch) {

@@ -123,7 +123,8 @@ impl RequestAttempts {
     pub(super) fn on_disconnected(&mut self, broker: BrokerId) {
         if self.is_pending_at(broker) {
             self.pending.retain(|attempt| attempt.broker != broker);
-            (self.has_lost_attempt, self.backoff_until) = (true, MonotonicInstant(0));
+            self.has_lost_attempt = true;
+            self.backoff_until = MonotonicInstant(0);
         }
     }
 
@@ -134,6 +135,7 @@ impl RequestAttempts {
             RetryClass::Unknown => self.mark_lost(id),
             RetryClass::OtherBroker | RetryClass::Backoff | RetryClass::Permanent => self.mark_answered(id),
         }
+
         let is_informative = |rejection: &Rejection| {
             !matches!(rejection, Rejection::NotLeader { .. } | Rejection::Unavailable)
         };

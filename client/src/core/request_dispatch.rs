@@ -33,6 +33,7 @@ impl ClientCore {
             self.flush_subscriptions(now, route);
             self.send_probe_if_needed(now, route);
         }
+
         self.routing.connect_standbys(now, &mut self.pending_io_actions);
         self.wake_at = self
             .routing
@@ -89,7 +90,8 @@ impl ClientCore {
 
     /// Sends the calls that do not go to the leader. Returns the specific brokers that these calls target.
     fn flush_direct_calls(&mut self, now: MonotonicInstant) -> Vec<BrokerId> {
-        let (mut lane, mut wanted) = (RequestLane::Calls(TargetBroker::Leader), Vec::new());
+        let mut lane = RequestLane::Calls(TargetBroker::Leader);
+        let mut wanted = Vec::new();
         while let Some(next @ RequestLane::Calls(target)) = self.scheduler.ready_lane_after(lane) {
             lane = next;
             self.flush_calls(now, lane, None);
@@ -131,6 +133,7 @@ impl ClientCore {
                 RequestLane::Producers,
                 RequestOwner::Batch(producer.handle, first),
             );
+
             let tokens = self.tokens.required_for(&request, producer.scope.as_ref(), as_of);
             let context = RequestMetadata { tokens, ..self.request_metadata(now, deadline) };
             self.pending_io_actions.push_back(IoAction::Request {

@@ -77,11 +77,13 @@ impl ClientCore {
                     }
                     self.send_call(now, route, lane, call);
                 }
+
                 if matches!(target, TargetBroker::Any { .. }) {
                     let hedge_at = now.after(self.response_timeout(route.broker));
                     self.calls.entry(call).and_modify(|pending| pending.attempts.delay_until(hedge_at));
                 }
             }
+
             self.scheduler.set_timer(call.0, self.calls[&call].attempts.next_wake(now));
             self.scheduler.set_ready(call.0, lane, false);
         }
@@ -96,10 +98,12 @@ impl ClientCore {
             pending.attempts.deadline()
         };
         let producer = pending.origin.producer().and_then(|key| self.producers.get(&key)?.scope.as_ref());
-        let (request, mut context) = (pending.request.clone(), self.request_metadata(now, until));
+        let request = pending.request.clone();
+        let mut context = self.request_metadata(now, until);
         context.reads = pending.target.read_consistency();
         context.tokens = self.tokens.required_for(&request, producer, pending.token_cutoff);
         context.tokens.extend_from_slice(&pending.tokens);
+
         let id = self.register_attempt(now, route, lane, RequestOwner::Call(call));
         self.pending_io_actions.push_back(IoAction::Request { broker: route.broker, id, context, request });
         if let Some(pending) = self.calls.get_mut(&call) {
@@ -116,6 +120,7 @@ impl ClientCore {
     ) {
         self.in_flight.remove(id);
         let Some(pending) = self.calls.get_mut(&call) else { return };
+
         // A call such as `RetireRequest` has only the id of its producer. The client learns the producer name from the
         // rejection, and retries if it already held the fencing token for that name when the call started.
         if let Response::Rejected(Rejection::FencingTokenRequired { scope, token, is_held: true }) = &response
@@ -126,6 +131,7 @@ impl ClientCore {
             pending.tokens.push(*token);
             return pending.attempts.mark_answered(id);
         }
+
         let routing = &mut self.routing;
         let expired_at = match (&response, &pending.request) {
             (Response::Rejected(Rejection::DeadlinePassed { log_time_ms }), _) => Some(*log_time_ms),
@@ -137,11 +143,13 @@ impl ClientCore {
             ) => Some(idempotency_key.until_ms.saturating_sub(*found)),
             _ => None,
         };
+
         let response = expired_at
             .map_or(response, |log_time_ms| Response::Rejected(Rejection::DeadlinePassed { log_time_ms }));
         if let Some(outcome) = pending.on_response(now, id, response, |pauses| routing.retry_delay(pauses)) {
             return self.end_call(now, call, outcome);
         }
+
         if let Some(log_time_ms) = expired_at {
             self.log_time_ms = (log_time_ms, now);
             self.renew_idempotency_key(now, call);
@@ -160,12 +168,14 @@ impl ClientCore {
         else {
             return;
         };
+
         if attempts.is_in_doubt() {
             if !attempts.is_awaiting_response() {
                 self.end_call(now, call, CallOutcome::TimedOut);
             }
             return;
         }
+
         let new_key = self.idempotency_key(now, attempts.deadline());
         if let Some(PendingCall { request: Request::Txn(TxnRequest { idempotency_key, .. }), .. }) =
             self.calls.get_mut(&call).map(|pending| &mut **pending)

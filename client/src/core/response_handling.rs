@@ -32,6 +32,7 @@ impl ClientCore {
         if !matches!(attempt.owner, RequestOwner::Subscription(_)) {
             self.routing.record_latency(attempt.broker, attempt.sent_at.until(now));
         }
+
         match attempt.owner {
             RequestOwner::Batch(key, first) => self.on_batch_response(now, (key, first), id, response),
             RequestOwner::Call(call) => {
@@ -56,6 +57,7 @@ impl ClientCore {
         if response.is_final() {
             self.in_flight.remove(id);
         }
+
         let mut output = ProducerOutput::default();
         if let Some(producer) = self.producers.get_mut(&key) {
             let routing = &mut self.routing;
@@ -100,9 +102,10 @@ impl ClientCore {
     /// Records a successful response. A request that was sent directly to a broker (generation 0) says nothing about
     /// the leader.
     fn record_success(&mut self, attempt: SentRequest) {
-        match attempt.is_direct() {
-            true => self.routing.mark_alive(attempt.broker),
-            false => self.routing.record_success(attempt.broker),
+        if attempt.is_direct() {
+            self.routing.mark_alive(attempt.broker);
+        } else {
+            self.routing.record_success(attempt.broker);
         }
     }
 
@@ -144,10 +147,12 @@ impl ClientCore {
         }
         let Some(consumer) = self.subscriptions.get_mut(&subscription) else { return };
         consumer.is_stream_accepted = true;
+
         match response {
             Response::Delivery(delivery) => {
                 let (batches, validity) = consumer.on_delivery(&delivery);
-                let (SubscriptionBatches { names, end, .. }, next) = (delivery, consumer.position());
+                let SubscriptionBatches { names, end, .. } = delivery;
+                let next = consumer.position();
                 let retry = validity.err().map(|error| consumer.on_invalid_delivery(attempt.broker, error));
                 if retry.is_none() || !batches.is_empty() {
                     self.events.push_back(ClientCoreEvent::Records {
@@ -158,6 +163,7 @@ impl ClientCore {
                         end,
                     });
                 }
+
                 match retry {
                     None => {}
                     Some(Ok(())) => {
@@ -184,6 +190,7 @@ impl ClientCore {
                 let deduplicated =
                     consumer.watch.as_mut().and_then(|watching| watching.deduplicate_and_advance(changes));
                 consumer.attempts.reset_backoff();
+
                 match deduplicated {
                     Some(changes) if changes == WatchBatch::default() => {}
                     Some(changes) => {

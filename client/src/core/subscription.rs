@@ -123,7 +123,9 @@ impl Subscription {
     /// Records that a stream was opened, at a time when the log had reached `seen_end`.
     pub(super) fn on_stream_opened(&mut self, id: RequestId, broker: BrokerId, seen_end: Offset) {
         let seen_end = if self.filter.topic.is_some() { self.position } else { seen_end };
-        (self.stream, self.is_stream_accepted, self.catch_up_end) = (Some((id, broker)), false, seen_end);
+        self.stream = Some((id, broker));
+        self.is_stream_accepted = false;
+        self.catch_up_end = seen_end;
     }
 
     /// Returns the active stream.
@@ -160,12 +162,14 @@ impl Subscription {
                 }
             }
         }
+
         if validity.is_ok() && !self.filter.matches_all() && delivery.next >= self.position {
             // The broker filtered out all other records before `delivery.next`.
             self.position = delivery.next;
         } else if validity.is_ok() && !batches.is_empty() && delivery.next != self.position {
             validity = Err(DeliveryError::UnexpectedOffset(delivery.next));
         }
+
         assert!(self.position >= before, "a position only grows");
         if self.position > before {
             self.attempts.reset_backoff();
@@ -188,19 +192,23 @@ impl Subscription {
                 return Err(unexpected);
             }
         }
+
         let Some(end) = first_offset.0.checked_add(batch.record_count().into()) else {
             return Err(unexpected);
         };
+
         let records_to_skip = match self.position.0.checked_sub(first_offset.0) {
             Some(records_to_skip) => records_to_skip,
             None if !self.filter.matches_all() => 0,
             None => return Err(unexpected),
         };
+
         // Only the first batch of a delivery may start before the subscription's position, and every batch must advance
         // the position.
         if end <= self.position.0 || (records_to_skip > 0 && !is_first) {
             return Err(unexpected);
         }
+
         self.position = Offset(end);
         let records_to_skip =
             u32::try_from(records_to_skip).expect("less than the batch's count, which is a u32");
@@ -251,7 +259,8 @@ mod tests {
     fn delivery(batches: &[(u64, usize)]) -> SubscriptionBatches {
         let end = batches.last().map_or(0, |(offset, count)| offset + *count as u64);
         let stored = |(offset, count): &(u64, usize)| {
-            let (offset, settled) = (Offset(*offset), Sequence(0));
+            let offset = Offset(*offset);
+            let settled = Sequence(0);
             protocol::StoredBatch { position: offset.into(), first_unacked: settled, batch: batch(*count) }
                 .to_bytes()
         };
@@ -294,6 +303,7 @@ mod tests {
         let filter = RecordFilter { producer: Some("p".into()), ..RecordFilter::default() };
         let mut consumer = Subscription::filtered(Offset(10), filter.clone());
         assert_eq!(consumer.resume_request(), SubscribeRequest::filtered(Offset(10), filter).into());
+
         let some = SubscriptionBatches { next: Offset(20), ..delivery(&[(11, 1), (14, 2)]) };
         let (batches, validity) = consumer.on_delivery(&some);
         assert_eq!((batches.len(), validity, consumer.position()), (2, Ok(()), Offset(20)));
@@ -347,7 +357,9 @@ mod tests {
         assert_eq!(fail(&mut consumer), Ok(()));
         assert_eq!(consumer.on_delivery(&delivery(&[(10, 1)])).1, Ok(()));
         assert_eq!(fail(&mut consumer), Ok(()), "the position has advanced");
-        let (expected, found) = (Offset(11), Offset(99));
+
+        let expected = Offset(11);
+        let found = Offset(99);
         let failure = SubscriptionFailure::UnexpectedOffset { expected, broker: BrokerId(1), found };
         assert_eq!(fail(&mut consumer), Err(failure));
     }

@@ -36,10 +36,12 @@ impl ClientCore {
         if self.subscriptions.is_empty() {
             return;
         }
+
         let routes = SubscriptionRoutes { to_leader, follower: self.routing.subscription_follower(now) };
         if self.subscription_routes.replace(routes) != Some(routes) {
             self.move_streams(now, routes);
         }
+
         let lane = RequestLane::Subscriptions;
         while let Some(key) = self.scheduler.first_ready(lane, 0).map(LocalSubscriptionId) {
             if let Some(subscription) = self.subscriptions.get(&key).filter(|it| it.should_open_stream(now)) {
@@ -55,7 +57,8 @@ impl ClientCore {
     }
 
     fn open_stream(&mut self, now: MonotonicInstant, key: LocalSubscriptionId, route: Route) {
-        let (broker, is_follower) = (route.broker, route == Route::direct(route.broker));
+        let broker = route.broker;
+        let is_follower = route == Route::direct(route.broker);
         let id =
             self.register_attempt(now, route, RequestLane::Subscriptions, RequestOwner::Subscription(key));
         let reads = if is_follower { ReadConsistency::Any } else { ReadConsistency::Leader };
@@ -74,7 +77,8 @@ impl ClientCore {
     /// dead broker would otherwise stall until its connection times out.
     fn move_streams(&mut self, now: MonotonicInstant, routes: SubscriptionRoutes) {
         let misplaced = self.subscriptions.iter().filter_map(|(key, subscription)| {
-            let (route, (id, broker)) = (routes.route(subscription), subscription.stream()?);
+            let route = routes.route(subscription);
+            let (id, broker) = subscription.stream()?;
             (route.is_confirmed && route.broker != broker).then_some((*key, id, broker))
         });
         for (key, id, broker) in misplaced.collect::<Vec<_>>() {

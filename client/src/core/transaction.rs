@@ -34,6 +34,7 @@ impl BranchBuilder {
         if self.batches.len() == TRANSACTION_BATCHES_MAX {
             return Err(BatchPushError::Full);
         }
+
         let mut batch = BatchBuilder::new();
         batch.push(record)?;
         self.batches.push(batch);
@@ -148,8 +149,11 @@ impl Transaction {
             };
             TxnBranch { ops: branch.ops, batches: branch.batches.into_iter().map(seal).collect() }
         };
-        let (then, otherwise) = (branch(self.then), branch(self.otherwise));
-        let (first_unacked, idempotency_key) = (Sequence(0), None);
+
+        let then = branch(self.then);
+        let otherwise = branch(self.otherwise);
+        let first_unacked = Sequence(0);
+        let idempotency_key = None;
         TxnRequest {
             producer,
             epoch,

@@ -53,14 +53,18 @@ impl WatchCursor {
     pub(super) fn deduplicate_and_advance(&mut self, mut changes: WatchBatch) -> Option<WatchBatch> {
         if changes.starts_snapshot {
             self.watch.snapshot = true;
-            (self.next_revision, self.delivered_in_revision, self.changes_to_skip) = (None, 0, 0);
+            self.next_revision = None;
+            self.delivered_in_revision = 0;
+            self.changes_to_skip = 0;
         }
+
         if !self.watch.snapshot {
             let next = self.next_revision?;
             let again = changes.items.iter().take(self.changes_to_skip);
             let repeated = again.take_while(|changed| changed.current.modified == next).count();
             changes.items.drain(..repeated);
             self.changes_to_skip -= repeated;
+
             for changed in &changes.items {
                 let modified = changed.current.modified;
                 let next = self.next_revision.get_or_insert(modified);
@@ -72,11 +76,13 @@ impl WatchCursor {
                 *next = modified;
             }
         }
+
         if let Some(until) = changes.until {
             self.watch.snapshot = false;
             if self.next_revision.is_none_or(|next| next <= until) {
-                (self.next_revision, self.delivered_in_revision, self.changes_to_skip) =
-                    (Some(until.plus(1)), 0, 0);
+                self.next_revision = Some(until.plus(1));
+                self.delivered_in_revision = 0;
+                self.changes_to_skip = 0;
             }
         }
         Some(changes)
@@ -130,6 +136,7 @@ mod tests {
             deliver(&mut cursor, false, &[("a", 5), ("b", 7), ("c", 7)], Some(6)).unwrap(),
             ["a", "b", "c"]
         );
+
         // The stream breaks, and the next one starts at that revision.
         assert_eq!(cursor.resume_request().from, Some(Revision(7)));
         assert_eq!(deliver(&mut cursor, false, &[("b", 7)], Some(6)).unwrap(), [""; 0]);
@@ -154,6 +161,7 @@ mod tests {
         assert_eq!(deliver(&mut cursor, true, &[("a", 5), ("b", 3)], Some(5)).unwrap(), ["a", "b"]);
         let request = cursor.resume_request();
         assert_eq!((request.snapshot, request.from), (false, Some(Revision(6))));
+
         // The undelivered changes were compacted, so the broker starts a snapshot.
         assert_eq!(deliver(&mut cursor, true, &[("b", 9)], Some(9)).unwrap(), ["b"]);
         assert_eq!(cursor.resume_request().from, Some(Revision(10)));

@@ -28,6 +28,7 @@ fn check_round_trip(data: &[u8]) {
         }
         Ok::<_, crate::backup::BackupFileError>(*reader.metadata())
     };
+
     match read() {
         Ok(metadata) => {
             let again = write_parts(&metadata, &parts);
@@ -45,6 +46,7 @@ fn fix_lengths_and_checksums(file: &mut [u8]) {
     if file.len() < HEADER_BYTES {
         return;
     }
+
     let (header, mut rest) = file.split_at_mut(HEADER_BYTES);
     header.copy_from_slice(b"sqBK\x01\0\0\0");
     let mut crc = crc32fast::hash(header);
@@ -66,7 +68,9 @@ fn fix_lengths_and_checksums(file: &mut [u8]) {
 /// Returns a small, valid backup file for the corpus.
 #[must_use]
 pub fn backup_seed() -> Vec<u8> {
-    let (first, end, revision) = (Offset(10), Offset(908), Revision(9));
+    let first = Offset(10);
+    let end = Offset(908);
+    let revision = Revision(9);
     let metadata = BackupMetadata {
         cluster: ClusterId([7; 16]),
         started_ms: 1_800_000_000_000,
@@ -76,6 +80,7 @@ pub fn backup_seed() -> Vec<u8> {
         prev_entry: (900, 3, 0x1234_5678),
         last_index: 1100,
     };
+
     let parts = [b"state", b"log 1", b"log 2"].map(|bytes| Bytes::from_static(bytes));
     let [state, one, two] = parts;
     write_parts(

@@ -24,6 +24,7 @@ pub fn fix_length_and_checksum(batch: &mut [u8]) {
     if batch.len() < HEADER_BYTES {
         return;
     }
+
     let length = batch.len() as u32;
     batch[LENGTH_OFFSET..][..4].copy_from_slice(&length.to_le_bytes());
     let mut crc = crc32fast::Hasher::new();
@@ -52,12 +53,14 @@ fn check_batch(bytes: &[u8]) {
     let again =
         Batch::parse(batch.clone().with_epoch(Epoch(7)).into_bytes()).expect("only the epoch has changed");
     assert_eq!((again.digest(), again.epoch()), (batch.digest(), Epoch(7)));
+
     match batch.decompressed() {
         Ok(readable) => check_record_encoding(&readable),
         Err(rejection) => {
             assert!(batch.is_compressed(), "an uncompressed batch failed to decompress: {rejection}");
         }
     }
+
     if batch.is_compressed() {
         assert!(batch.check_records().is_err() && batch.records().all(|record| record.is_err()));
     }

@@ -54,6 +54,7 @@ pub fn session(data: &[u8]) {
         sent_requests: Vec::new(),
         pending_connects: Vec::new(),
     };
+
     let deadline = now.after(REQUEST_TIMEOUT);
     harness.producers.push(harness.core.open_producer(now, "name", ProducerOptions::default(), deadline));
     harness.producers.push(harness.core.open_session(
@@ -63,6 +64,7 @@ pub fn session(data: &[u8]) {
         deadline,
     ));
     harness.drain_core_output();
+
     let mut rest = data;
     for _ in 0..OPS_MAX {
         let Some((&op, after)) = rest.split_first() else { break };
@@ -116,7 +118,9 @@ impl SessionHarness {
     }
 
     fn send_request(&mut self, arg: u8, deadline: MonotonicInstant) {
-        let (session, now, id) = (&mut self.core, self.now, ProducerId(1));
+        let session = &mut self.core;
+        let now = self.now;
+        let id = ProducerId(1);
         match arg % 6 {
             0 => session.call(now, ListProducersRequest { from: "name".into(), limit: 1 }, deadline),
             1 => session.call(now, GetEndRequest::now(), deadline),
@@ -143,6 +147,7 @@ impl SessionHarness {
         fix_lengths_and_checksums(&mut frame);
         let (frames, _) = decode(&[Bytes::from(frame)]);
         let Some((broker, id, instance)) = self.pick_recent_request(arg) else { return rest };
+
         for frame in frames {
             let Ok((_, mut response)) = frame.into_response() else { continue };
             if let (Response::OpenProducer(producer) | Response::OpenSession(producer), Some(instance)) =

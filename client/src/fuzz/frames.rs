@@ -36,6 +36,7 @@ pub(super) fn fix_lengths_and_checksums(stream: &mut [u8]) {
         let (frame, after) = rest.split_at_mut(LENGTH_BYTES + length);
         frame[..4].copy_from_slice(&(length as u32).to_le_bytes());
         frame[BODY_LENGTH_OFFSET..CRC_OFFSET].copy_from_slice(&(body as u32).to_le_bytes());
+
         let mut crc = crc32fast::Hasher::new();
         crc.update(&frame[..CRC_OFFSET]);
         crc.update(&frame[HEADER_BYTES..][..body]);
@@ -51,7 +52,8 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 /// Decodes a stream that arrives in the given chunks. Returns the frames, and either the error or whether the stream
 /// ends at a frame boundary.
 pub(super) fn decode(input_chunks: &[Bytes]) -> (Vec<RawFrame>, Result<bool, FrameError>) {
-    let (mut decoder, mut frames) = (FrameDecoder::new(), Vec::new());
+    let mut decoder = FrameDecoder::new();
+    let mut frames = Vec::new();
     for chunk in input_chunks {
         decoder.push(chunk.clone());
         loop {
@@ -78,6 +80,7 @@ fn check_stream(stream: &[u8]) {
         (bytes, rest) = rest.split_at(HEADER_BYTES + frame.body.len() + frame.payload.len());
         check_frame(&frame, bytes);
     }
+
     match end {
         Ok(between) => assert_eq!(between, rest.is_empty()),
         Err(error) => assert!(!error.to_string().is_empty()),
@@ -86,7 +89,9 @@ fn check_stream(stream: &[u8]) {
 
 /// Splits a stream into chunks at pseudo-random positions derived from its content.
 fn split_into_chunks(stream: &[u8]) -> Vec<Bytes> {
-    let (mut chunks, mut rest, mut hash) = (Vec::new(), stream, xxh3_64(stream));
+    let mut chunks = Vec::new();
+    let mut rest = stream;
+    let mut hash = xxh3_64(stream);
     while !rest.is_empty() {
         let len_max = if hash & 3 == 0 { 512 } else { 24 };
         let chunk;
@@ -109,6 +114,7 @@ fn check_frame(frame: &RawFrame, bytes: &[u8]) {
         }
         Err((id, rejection)) => check_rejection(id, rejection),
     }
+
     if let Ok((id, response)) = frame.clone().into_response() {
         let written = encode_response(id, &response).expect("a decoded response can be encoded");
         match &response {
@@ -118,6 +124,7 @@ fn check_frame(frame: &RawFrame, bytes: &[u8]) {
         }
         assert_eq!(check_canonical(written, bytes).into_response(), Ok((id, response)));
     }
+
     match frame.clone().into_client_hello() {
         Ok(hello) => {
             let written = encode_client_hello(&hello).expect("a hello that was read fits a frame");
@@ -125,6 +132,7 @@ fn check_frame(frame: &RawFrame, bytes: &[u8]) {
         }
         Err(rejection) => check_rejection(frame.id, rejection),
     }
+
     if let Ok(hello) = frame.clone().into_server_hello() {
         let written = encode_server_hello(&hello).expect("a hello that was read fits a frame");
         assert_eq!(decode_written_frame(written).into_server_hello(), Ok(hello));

@@ -68,8 +68,8 @@ async fn resume_after_trim(
 ) -> Result<Tail, ConsumerError> {
     let mut lag = client.groups().lag(&group).await?;
     let passed = lag.group.processed.earlier + lag.group.processed.later;
-    (lag.records, lag.first_unprocessed) =
-        ((lag.records + passed).saturating_sub(seen), lag.first_unprocessed.max(read));
+    lag.records = (lag.records + passed).saturating_sub(seen);
+    lag.first_unprocessed = lag.first_unprocessed.max(read);
     match client.groups().missed_records(std::slice::from_ref(&lag)).await?[0] {
         0 => Ok(client.tail_filtered(lag.first, group.filter).await?),
         missed => Err(ConsumerError::trimmed(&lag, missed)),
@@ -122,7 +122,8 @@ fn truncated(mut text: String, bytes_max: usize) -> String {
 ///     None => 1,
 /// };
 /// loop {
-///     let (batch, mut invoices) = (orders.next_batch(500).await?, Vec::new());
+///     let batch = orders.next_batch(500).await?;
+///     let mut invoices = Vec::new();
 ///     for order in &batch {
 ///         invoices.push(Record::new(format!("invoice {number} for {:?}", order.text())).with_topic("invoices"));
 ///         number += 1;
@@ -191,6 +192,7 @@ impl Consumer {
             uncommitted_state: None,
             retried_dead_letters: Vec::new(),
         };
+
         if consumer.group.last_error.is_some() && lag.records == 0 {
             // Committing a record normally clears the group's `last_error`. No record is left to commit, so clear it
             // here.
@@ -244,6 +246,7 @@ impl Consumer {
         {
             batch.push(next);
         }
+
         while batch.last().is_some_and(|last| !self.can_commit_after(last.offset))
             && let Some(next) = self.transactions.as_mut().and_then(TransactionBuffer::pop)
         {
@@ -277,6 +280,7 @@ impl Consumer {
                 };
                 return Poll::Ready(Err(error));
             }
+
             if let Some(record) = self.transactions.as_mut().and_then(TransactionBuffer::pop) {
                 return Poll::Ready(Ok(Some(self.deliver(record))));
             }
@@ -285,6 +289,7 @@ impl Consumer {
                 continue;
             };
             let Some(record) = next? else { return Poll::Ready(Ok(None)) };
+
             let groups = provenance_headers::provenance_groups(&record.headers);
             if !groups.contains(self.group.base_name().as_bytes()) && record.offset >= self.group.position {
                 self.provenance.push(record.offset, groups);
@@ -327,9 +332,11 @@ impl Consumer {
                 }
                 self.resume_task = None;
             }
+
             if let Some(error) = &self.tail_error {
                 return Poll::Ready(Err(error.clone()));
             }
+
             match ready!(self.tail.poll_next_before(context, end)) {
                 Ok(next) => return Poll::Ready(Ok(next)),
                 Err(error) if error.trimmed_before().is_some() => {
@@ -447,6 +454,7 @@ impl Consumer {
             }
             return self.write_commit([(self.group.position, results)], false).await;
         };
+
         for (index, record) in processed.as_ref().iter().enumerate() {
             self.check_is_next_to_commit(record.offset, index)?;
         }
@@ -464,13 +472,16 @@ impl Consumer {
         &mut self,
         processed: impl IntoIterator<Item = (RangeInclusive<Offset>, R)>,
     ) -> Result<(), ConsumerError> {
-        let (mut ranges, mut acked, mut last) = (Vec::new(), 0, None);
+        let mut ranges = Vec::new();
+        let mut acked = 0;
+        let mut last = None;
         for (offsets, results) in processed {
             self.check_is_next_to_commit(*offsets.start(), acked)?;
             acked = self.uncommitted_index(*offsets.end(), acked)? + 1;
             ranges.push((offsets.end().plus(1), results));
             last = Some(*offsets.end());
         }
+
         last.map_or(Ok(()), |last| self.check_can_commit_after(last))?;
         self.write_commit(ranges, !self.retried_dead_letters.is_empty()).await
     }
@@ -506,9 +517,10 @@ impl Consumer {
 
     /// Returns the index of a record among those that await a commit. The first `acked` of them count as committed.
     fn uncommitted_index(&self, offset: Offset, acked: usize) -> Result<usize, ConsumerError> {
-        let index = match self.retried_dead_letters.is_empty() {
-            true => self.uncommitted_offsets.binary_search(&offset),
-            false => self.retried_dead_letters.binary_search_by_key(&offset, |retried| retried.offset),
+        let index = if self.retried_dead_letters.is_empty() {
+            self.uncommitted_offsets.binary_search(&offset)
+        } else {
+            self.retried_dead_letters.binary_search_by_key(&offset, |retried| retried.offset)
         };
         match index {
             Ok(index) if index >= acked => Ok(index),
@@ -524,7 +536,9 @@ impl Consumer {
         ranges: impl IntoIterator<Item = (Offset, R)>,
         is_retry: bool,
     ) -> Result<(), ConsumerError> {
-        let (mut position, mut all, mut retried) = (self.group.position, Vec::new(), 0);
+        let mut position = self.group.position;
+        let mut all = Vec::new();
+        let mut retried = 0;
         for (end, results) in ranges {
             let mut groups = if is_retry {
                 let these =
@@ -541,6 +555,7 @@ impl Consumer {
                 results.into_iter().map(|result| provenance_headers::with_provenance(result, &groups)),
             );
         }
+
         let delete_ops = |record: &TailRecord| delete_dead_letter_ops(&self.group.name, record.offset);
         let mut ops: Vec<_> = self.retried_dead_letters[..retried].iter().flat_map(delete_ops).collect();
         ops.extend(
@@ -548,6 +563,7 @@ impl Consumer {
                 .clone()
                 .map(|state| Op::put(self.group.state_key(), ApplicationState(state).encode())),
         );
+
         let mut group = self.group_advanced_to(position);
         if retried > 0 {
             group.consecutive_dead_letters = 0;
@@ -557,6 +573,7 @@ impl Consumer {
             // that it would have left.
             ops.push(delete_orphaned_overflow(&group.name, self.group.position));
         }
+
         let written = self.write_group_if_unchanged(group, ops, &all).await;
         // A repeated commit needs the same state, but a smaller commit must not write it.
         if matches!(written, Err(ConsumerError::TooLarge { .. } | ConsumerError::Record(_))) {
@@ -589,6 +606,7 @@ impl Consumer {
             .transaction()
             .when(self.group.unchanged())
             .then(Op::put(group.key(), group.encode()));
+
         let base_bytes = write.estimated_bytes();
         let mut write = ops.into_iter().fold(write, Transaction::then);
         let ops_bytes = write.estimated_bytes() - base_bytes;
@@ -597,6 +615,7 @@ impl Consumer {
         });
         let too_large =
             ConsumerError::TooLarge { bytes: ops_bytes + results.sum::<usize>(), limit: COMMIT_BYTES_MAX };
+
         for record in records {
             write = match write.append(record) {
                 Ok(write) => write,
@@ -611,9 +630,11 @@ impl Consumer {
                 Err(_) => return Err(too_large),
             };
         }
+
         if write.estimated_bytes() > COMMIT_BYTES_MAX {
             return Err(too_large);
         }
+
         match self.producer.transact(write).await {
             Ok(done) if done.failed_compare.is_none() => {}
             // Another client moved the position, joined the group, or deleted the group and its producer.
@@ -626,6 +647,7 @@ impl Consumer {
             }
             Err(error) => return Err(error.into()),
         }
+
         self.provenance.discard_before(group.position);
         self.transactions.iter_mut().for_each(|buffer| buffer.discard_before(group.position));
         self.uncommitted_offsets
@@ -645,6 +667,7 @@ impl Consumer {
         let mut group = ConsumerGroupState { position, ..self.group.clone() };
         group.processed.earlier += earlier as u64;
         group.processed.later += (done - earlier) as u64;
+
         // Reset the failure counters only if a record was processed, not if the position merely moved past skipped
         // records.
         if done > 0 {
@@ -704,7 +727,8 @@ impl Consumer {
         offset: Offset,
         reason: impl Into<String>,
     ) -> Result<(), ConsumerError> {
-        let (reason, at_ms) = (truncated(reason.into(), REASON_BYTES_MAX), self.client.wall_clock_ms());
+        let reason = truncated(reason.into(), REASON_BYTES_MAX);
+        let at_ms = self.client.wall_clock_ms();
         let (record, group) = match self.retried_dead_letters.iter().find(|retried| retried.offset == offset)
         {
             Some(retried) => (retried.clone(), self.group.clone()),
@@ -722,6 +746,7 @@ impl Consumer {
                 )
             }
         };
+
         let (overflow, ops) =
             DeadLetter { record, reason, at_ms, is_retry_pending: false }.into_ops(&self.group.name)?;
         if let Some(rest) = overflow {
@@ -739,9 +764,12 @@ impl Consumer {
     /// Returns [`ConsumerError::Tail`] if the client is closed or has reached its limit of open watches and tails.
     pub async fn rewind(&mut self) -> Result<(), ConsumerError> {
         self.tail = self.client.tail_filtered(self.group.position, self.group.filter.clone()).await?;
-        (self.provenance, self.uncommitted_state, self.retried_dead_letters, self.resume_task) =
-            (ProvenanceTracker::default(), None, Vec::new(), None);
-        (self.tail_error, self.is_terminated) = (None, false);
+        self.provenance = ProvenanceTracker::default();
+        self.uncommitted_state = None;
+        self.retried_dead_letters = Vec::new();
+        self.resume_task = None;
+        self.tail_error = None;
+        self.is_terminated = false;
         self.uncommitted_offsets.clear();
         self.transactions.iter_mut().for_each(|buffer| *buffer = TransactionBuffer::default());
         Ok(())

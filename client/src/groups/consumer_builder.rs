@@ -32,7 +32,8 @@ impl Client {
     /// [`ConsumerBuilder::run`] or [`ConsumerBuilder::join`]. See [`Consumer`] for an example.
     #[doc(alias = "group")]
     pub fn consumer(&self, group: impl Into<String>) -> ConsumerBuilder {
-        let (group, ttl) = (group.into(), Duration::from_secs(10));
+        let group = group.into();
+        let ttl = Duration::from_secs(10);
         ConsumerBuilder {
             client: self.clone(),
             group,
@@ -198,6 +199,7 @@ impl ConsumerBuilder {
         if self.takes_whole_transactions && (self.filter.keys.is_some() || self.filter.topic.is_some()) {
             return Err(ConsumerError::PartialTransactions);
         }
+
         self.filter.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(CallError::Rejected)?;
         let group = ConsumerGroupState { name: self.group.clone(), ..ConsumerGroupState::default() };
         // Fail early if the group is incompatible, rather than after waiting for the lock. A read error is ignored,
@@ -206,10 +208,12 @@ impl ConsumerBuilder {
         if let Some(stored) = &before {
             self.check_compatible(&ConsumerGroupState::decode(stored)?, None)?;
         }
+
         let existence = if before.is_some() { GroupExistence::Existing } else { known };
         if existence == GroupExistence::Unknown {
             self.warn_if_source_is_unknown().await;
         }
+
         loop {
             let lock = self
                 .group_lock_builder(&group)?
@@ -266,6 +270,7 @@ impl ConsumerBuilder {
         if existing.filter.partition != self.filter.partition {
             return Err(ConsumerError::NameTaken(existing.name.clone()));
         }
+
         // The position of a group has no meaning in another topic.
         let may_change = self.may_change_filter && existing.filter.topic == self.filter.topic;
         if !may_change && existing.filter != self.filter {
@@ -275,9 +280,11 @@ impl ConsumerBuilder {
         if is_changed && (&existing.filter, existing.partitions) != (&self.filter, partitions) {
             return Err(ConsumerError::Reconfigured);
         }
-        match existing.partitions == partitions {
-            true => Ok(()),
-            false => Err(ConsumerError::PartitionCountMismatch(existing.partitions)),
+
+        if existing.partitions == partitions {
+            Ok(())
+        } else {
+            Err(ConsumerError::PartitionCountMismatch(existing.partitions))
         }
     }
 
@@ -304,7 +311,8 @@ impl ConsumerBuilder {
             filter: self.filter.clone(),
             ..ConsumerGroupState::default()
         };
-        let (client, kv) = (self.client.clone(), lock.kv());
+        let client = self.client.clone();
+        let kv = lock.kv();
         let (stored, state) = tokio::try_join!(kv.get(new.key()), kv.get(new.state_key()))?;
         let existing = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
         existing.as_ref().map_or(Ok(()), |existing| self.check_compatible(existing, None))?;
@@ -314,10 +322,12 @@ impl ConsumerBuilder {
             client.fences().remove(FenceScope::Producer(new.producer_name())).await?;
             return Err(ConsumerError::Superseded);
         }
+
         let producer = client.producer(new.producer_name()).open().await?;
         let is_new = existing
             .as_ref()
             .map_or(!self.from_end, |existing| existence == GroupExistence::New && existing.is_reset);
+
         let position = match &existing {
             Some(existing) if existing.filter == new.filter => None,
             Some(existing) => Some(existing.position),
@@ -329,12 +339,14 @@ impl ConsumerBuilder {
                     .map(|log| if self.from_end { log.end } else { log.first })?,
             ),
         };
+
         let mut lag = match position {
             Some(position) => {
                 set_position(&client, &lock, existing.as_ref(), (&new, position), is_new).await?
             }
             None => client.groups().lag(&new).await?,
         };
+
         self.record_joined_layout(None);
         let missed = client.groups().missed_records(std::slice::from_ref(&lag)).await?[0];
         if missed > 0 && is_new {
@@ -342,6 +354,7 @@ impl ConsumerBuilder {
         } else if missed > 0 {
             return Err(ConsumerError::trimmed(&lag, missed));
         }
+
         // Skip ahead to the first offset at which the log can have a record for the group.
         let from = if is_new && !lag.is_exact { lag.first } else { lag.first_unprocessed.max(lag.first) };
         let tail = client.tail_filtered(from.max(lag.group.position), new.filter).await?;
@@ -365,6 +378,7 @@ async fn set_position(
     if lock.kv().transact(txn).await?.failed_compare.is_some() {
         return Err(ConsumerError::Superseded);
     }
+
     let mut lag = [client.groups().lag(group).await?];
     client
         .groups()

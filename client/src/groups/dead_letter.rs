@@ -71,7 +71,8 @@ impl DeadLetter {
         offset: Offset,
     ) -> Option<Self> {
         let batch = Batch::parse(batch).ok()?;
-        let (sequence, record) = (batch.first_sequence(), batch.records().next()?.ok()?);
+        let sequence = batch.first_sequence();
+        let record = batch.records().next()?.ok()?;
         let topic =
             topic.map(|(name, offset, log_offset)| RecordTopic { name: name.into(), offset, log_offset });
         let record = TailRecord { topic, ..TailRecord::new(offset, producer.into(), sequence, record) };
@@ -81,12 +82,14 @@ impl DeadLetter {
     /// Returns the op that writes the overflow key (for a large record), and the ops that write the main key and clear
     /// the retry marker.
     pub(crate) fn into_ops(self, group: &str) -> Result<(Option<Op>, [Op; 2]), BatchPushError> {
-        let (offset, producer, sequence) =
-            (self.record.offset, self.record.producer.clone(), self.record.sequence);
+        let offset = self.record.offset;
+        let producer = self.record.producer.clone();
+        let sequence = self.record.sequence;
         let topic =
             self.record.topic.as_ref().map(|topic| (topic.name.to_string(), topic.offset, topic.log_offset));
         let mut batch = BatchBuilder::new();
         batch.push(&self.record.into())?;
+
         let mut batch = batch.seal(ProducerId(0), Epoch(0), sequence);
         let rest = batch.split_off(batch.len().min(MAIN_KEY_BYTES_MAX));
         let has_overflow = !rest.is_empty();
@@ -98,6 +101,7 @@ impl DeadLetter {
             batch,
             has_overflow,
         };
+
         let retry = Op::delete(KeyRange::One(dead_letter_key(DEAD_LETTER_RETRY, group, offset)));
         let rest = has_overflow.then(|| {
             Op::put(dead_letter_key(DEAD_LETTER_OVERFLOW, group, offset), DeadLetterOverflow(rest).encode())
@@ -145,6 +149,7 @@ pub(crate) async fn first_pending_retry(
         {
             return Ok(Some(dead_letter.record));
         }
+
         // The dead letter was deleted; remove its retry marker.
         kv.delete(KeyRange::One(first.key)).await?;
     }
@@ -180,6 +185,7 @@ impl DeadLetters<'_> {
             let key = dead_letter_key(DEAD_LETTER_RETRY, group, record.offset);
             retried.binary_search_by(|item| item.key.cmp(&key)).is_ok()
         };
+
         let mut query = RangeQuery::new(keys_from(DEAD_LETTER, group, from));
         loop {
             let page = kv.range(query.clone()).await?;
@@ -191,6 +197,7 @@ impl DeadLetters<'_> {
                         .map(|letter| DeadLetter { is_retry_pending: is_retried(&letter.record), ..letter }),
                 );
             }
+
             match query.next_page(&page) {
                 Some(next) if all.is_empty() => query = next,
                 _ => return Ok(all),

@@ -150,6 +150,7 @@ impl Groups<'_> {
         if from >= log.end {
             return Ok(None);
         }
+
         let mut tail = self.client.tail_filtered(from, group.filter.clone()).await?;
         while let Some(record) = tail.next_before(log.end).await? {
             if !provenance_headers::provenance_groups(&record.headers).contains(group.base_name().as_bytes())
@@ -185,12 +186,14 @@ impl Groups<'_> {
             })
             .into());
         }
+
         let mut seek = Transaction::new();
         for stored in &all {
             let moved = stored.reset_to(position, self.client.wall_clock_ms());
             seek = seek.when(stored.exists()).then(Op::put(moved.key(), moved.encode()));
             seek = delete_dead_letters_from(&stored.name, position).into_iter().fold(seek, Transaction::then);
         }
+
         if self.client.kv().transact(seek).await?.failed_compare.is_some() {
             return Ok(false);
         }
@@ -217,6 +220,7 @@ impl Groups<'_> {
             let placed = group.reset_to(*first, self.client.wall_clock_ms());
             skip = skip.when(group.unchanged()).then(Op::put(group.key(), placed.encode()));
         }
+
         if !moved.is_empty() && self.client.kv().transact(skip).await?.failed_compare.is_some() {
             return Err(ConsumerError::Superseded);
         }
@@ -245,6 +249,7 @@ impl Groups<'_> {
         if stored.iter().any(|stored| stored.name == group && stored.base_name() != group) {
             return Ok(false);
         }
+
         // Even a group that was never joined can have a fence and a producer.
         let itself = ConsumerGroupState { name: group.to_owned(), ..ConsumerGroupState::default() };
         let all: Vec<_> = stored.iter().filter(|stored| stored.name != group).chain([&itself]).collect();
@@ -259,6 +264,7 @@ impl Groups<'_> {
                 let Some(producer) = self.client.producers().get(&group.producer_name()).await? else {
                     continue;
                 };
+
                 match self
                     .client
                     .call(RetireRequest { producer: producer.id, epoch: producer.epoch, delete: true })
@@ -269,6 +275,7 @@ impl Groups<'_> {
                 }
             }
         }
+
         let delete = all.iter().flat_map(|group| group.delete_ops());
         self.client.kv().transact(delete.fold(Transaction::new(), Transaction::then)).await?;
         Ok(!stored.is_empty())

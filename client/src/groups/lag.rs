@@ -132,18 +132,22 @@ impl Groups<'_> {
         let lags: Vec<_> = lags.iter_mut().filter(can_count).collect();
         let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, lag.group.position..lag.since)).collect();
         let Some(found) = self.scan_groups(&ranges, mode).await? else { return Ok(()) };
+
         let mut counts = Vec::new();
         for (lag, found) in lags.into_iter().zip(found).filter(|(_, found)| is_new || !found.is_start_trimmed)
         {
-            let (records, open) =
-                (lag.group.processed.earlier + found.record_count, found.first_offset.unwrap_or(lag.since));
+            let records = lag.group.processed.earlier + found.record_count;
+            let open = found.first_offset.unwrap_or(lag.since);
             let backlog =
                 InitialBacklogCount { reset_revision: lag.reset_revision, records, first_unprocessed: open };
             let put = Op::put(kinds::GROUP_BACKLOG.key(&lag.group.name), backlog.encode());
             counts.push((lag.group.exists(), put));
             let later = lag.records - (lag.since.0 - lag.group.position.0);
-            (lag.records, lag.first_unprocessed, lag.is_exact) = (found.record_count + later, open, true);
+            lag.records = found.record_count + later;
+            lag.first_unprocessed = open;
+            lag.is_exact = true;
         }
+
         for counts in counts.chunks(COUNTS_PER_TXN_MAX) {
             let with = |all: Transaction, (exists, put)| all.when(exists).then(put);
             // If one of these groups was deleted in the meantime, the transaction stores nothing, and a later call
@@ -161,16 +165,24 @@ impl Groups<'_> {
     /// Returns [`ConsumerError::Tail`] if the log cannot be read, and [`ConsumerError::Call`] if the scan makes no
     /// progress within the request timeout.
     pub async fn missed_records(self, lags: &[GroupLag]) -> Result<Vec<u64>, ConsumerError> {
-        let left = |lag: &GroupLag| match lag.may_have_missed_records() && lag.is_exact {
-            true => lag.first..lag.until,
-            false => lag.first..lag.first,
+        let left = |lag: &GroupLag| {
+            if lag.may_have_missed_records() && lag.is_exact {
+                lag.first..lag.until
+            } else {
+                lag.first..lag.first
+            }
         };
         let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, left(lag))).collect();
         let found = self.scan_groups(&ranges, LagCountMode::Full).await?.expect("a full scan never gives up");
-        let missed = |(lag, left): (&GroupLag, ScanResult)| match lag.may_have_missed_records() {
-            false => 0,
-            true if lag.is_exact => lag.records.saturating_sub(left.record_count),
-            true => lag.records.min(lag.first.0 - lag.first_unprocessed.0),
+
+        let missed = |(lag, left): (&GroupLag, ScanResult)| {
+            if !lag.may_have_missed_records() {
+                0
+            } else if lag.is_exact {
+                lag.records.saturating_sub(left.record_count)
+            } else {
+                lag.records.min(lag.first.0 - lag.first_unprocessed.0)
+            }
         };
         Ok(lags.iter().zip(found).map(missed).collect())
     }
@@ -185,6 +197,7 @@ impl Groups<'_> {
         for (index, range) in ranges.iter().enumerate() {
             by_topic.entry(&range.0.filter.topic).or_default().extend([(index, range.clone())]);
         }
+
         let mut all = vec![ScanResult::default(); ranges.len()];
         for (indexes, ranges) in by_topic.into_values() {
             let Some(found) = self.scan_once(&ranges, mode).await? else { return Ok(None) };
@@ -201,13 +214,16 @@ impl Groups<'_> {
     ) -> Result<Option<Vec<ScanResult>>, ConsumerError> {
         let mut all = vec![ScanResult::default(); ranges.len()];
         let wanted = || ranges.iter().filter(|(_, range)| !range.is_empty());
-        let (from, until) =
-            (wanted().map(|(_, range)| range.start).min(), wanted().map(|(_, range)| range.end).max());
+        let from = wanted().map(|(_, range)| range.start).min();
+        let until = wanted().map(|(_, range)| range.end).max();
         let (Some(from), Some(until)) = (from, until) else { return Ok(Some(all)) };
+
         let filter = wanted().next().map(|(group, _)| group.filter.clone()).unwrap_or_default();
         let filter = wanted().fold(filter, |filter, (group, _)| covering_filter(filter, &group.filter));
         let filter_set = FilterSet::new(ranges.iter().map(|(group, _)| &group.filter));
-        let (mut tail, started) = (self.client.tail_filtered(from, filter.clone()).await?, Instant::now());
+        let mut tail = self.client.tail_filtered(from, filter.clone()).await?;
+        let started = Instant::now();
+
         let mut reached = from;
         loop {
             if mode != LagCountMode::Full
@@ -240,7 +256,8 @@ impl Groups<'_> {
             };
 
             for (index, matches) in filter_set.match_batch(&batch.producer, &batch.batch, &batch.position) {
-                let ((group, range), found) = (&ranges[index], &mut all[index]);
+                let (group, range) = &ranges[index];
+                let found = &mut all[index];
                 let is_wanted = |offset: &Offset| range.contains(offset) && *offset >= batch.first_offset;
                 for offset in matches.offsets_for_group(group.base_name()).filter(is_wanted) {
                     found.record_count += 1;

@@ -78,17 +78,20 @@ impl ConsumerBuilder {
         if self.takes_whole_transactions {
             return Err(ConsumerError::PartialTransactions);
         }
+
         let group = ConsumerGroupState {
             name: self.group.clone(),
             filter: self.filter.clone(),
             ..ConsumerGroupState::default()
         };
+
         // A read error is ignored, because acquiring the lock waits until the cluster is reachable.
         let before = self.client.kv().get(group.key()).await.ok().flatten();
         if let Some(stored) = &before {
             // Record the layout before waiting, so that a change during the wait is detected.
             self.has_layout_changed(&ConsumerGroupState::decode(stored)?);
         }
+
         let existed = before.is_some();
         let (member, group_created_at, members, locks) = loop {
             let member = self.group_lock_builder(&group)?.slots(partitions.get() as usize).acquire().await?;
@@ -98,6 +101,7 @@ impl ConsumerBuilder {
                 Err(error) => return Err(error),
             }
         };
+
         Ok(PartitionedConsumer {
             builder: self,
             group,
@@ -126,6 +130,7 @@ impl ConsumerBuilder {
                 .count_lags(&mut self.client.groups().lags_of(&group.name).await?, count_mode)
                 .await?;
         }
+
         let created_at = (count_mode == Some(LagCountMode::NewGroup)).then(Instant::now);
         let watch = async |keys| self.client.kv().watch(WatchQuery::new(keys).with_snapshot()).await;
         let members = watch(kinds::LOCK_ENTRY.range(&group.lock_name())).await?;
@@ -142,15 +147,14 @@ impl ConsumerBuilder {
         of: NonZeroU32,
         existed: bool,
     ) -> Result<Option<LagCountMode>, ConsumerError> {
-        let (client, kv) = (&self.client, self.client.kv());
+        let client = &self.client;
+        let kv = self.client.kv();
         let mut backoff = CasBackoff::new(client);
         loop {
             let stored = kv.get(group.key()).await?;
             let existing = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
-            let (before, log) = (
-                client.groups().partitions(&group.name).await?,
-                client.bounds(self.filter.topic.as_deref()).await?,
-            );
+            let before = client.groups().partitions(&group.name).await?;
+            let log = client.bounds(self.filter.topic.as_deref()).await?;
             let position = match &existing {
                 // The group was deleted while this member waited. Recreating it would process every record again.
                 None if existed => return Err(ConsumerError::Superseded),
@@ -167,6 +171,7 @@ impl ConsumerBuilder {
                     Err(error) => return Err(error),
                 },
             };
+
             let mut txn = Transaction::new().when(match &existing {
                 Some(existing) => existing.unchanged(),
                 None => Compare::Version(KeyRange::One(group.key()), CompareOp::Equal, 0),
@@ -179,23 +184,28 @@ impl ConsumerBuilder {
             if let Some(other) = others.iter().find(is_taken) {
                 return Err(ConsumerError::NameTaken(other.name.clone()));
             }
+
             for before in &before {
                 txn = txn.when(before.unchanged());
                 if before.name != group.name && new.iter().all(|new| new.name != before.name) {
                     txn = before.delete_ops().fold(txn, Transaction::then);
                 }
             }
+
             for new in new {
                 let own = before.iter().find(|before| before.name == new.name).map(|before| before.position);
-                let (position, moved_ms) = (position.or(own).unwrap_or(log.first), client.wall_clock_ms());
+                let position = position.or(own).unwrap_or(log.first);
+                let moved_ms = client.wall_clock_ms();
                 txn = txn.then(Op::put(new.key(), new.reset_to(position, moved_ms).encode()));
             }
+
             let whole = ConsumerGroupState { partitions: Some(of), ..group.clone() };
             txn = txn.then(Op::put(whole.key(), whole.encode()));
             if kv.transact(txn).await?.failed_compare.is_none() {
                 let is_new = existing.is_none() && !self.from_end;
                 return Ok(Some(if is_new { LagCountMode::NewGroup } else { LagCountMode::TimeLimited }));
             }
+
             // Another member won the race, or an active member moved its partition.
             backoff.pause().await?;
         }
@@ -217,6 +227,7 @@ impl ConsumerBuilder {
             if missed > 0 {
                 return Err(ConsumerError::trimmed(&lag, missed));
             }
+
             if self.client.kv().get(group.state_key()).await?.is_some()
                 || lag.dead_letters > 0
                 || self
@@ -324,10 +335,12 @@ impl PartitionedConsumer {
             for (count, revoked) in self.held_partitions.values().enumerate() {
                 revoked.send_replace(count >= share);
             }
+
             let all = client.groups().partitions(&self.group.name).await?;
             if all.is_empty() {
                 return Err(ConsumerError::Superseded);
             }
+
             let mut unfinished = Vec::new();
             for partition in &all {
                 if partition.position < end
@@ -338,9 +351,11 @@ impl PartitionedConsumer {
                     unfinished.push(partition);
                 }
             }
+
             if unfinished.is_empty() {
                 return Ok(None);
             }
+
             if self.held_partitions.len() < share {
                 // Members start at different partitions, so they rarely compete for the same lock.
                 let taken = client.locks().held(&format!("{}/", self.group.lock_name())).await?;
@@ -354,12 +369,14 @@ impl PartitionedConsumer {
                     }
                 }
             }
+
             let poll_timer = async {
                 match end {
                     Offset(u64::MAX) => pending().await,
                     _ => sleep(END_POLL_INTERVAL).await,
                 }
             };
+
             let lost = self.membership_lock.lost();
             tokio::select! {
                 changed = self.wait_for_lock_change() => changed?,
@@ -387,7 +404,8 @@ impl PartitionedConsumer {
         &mut self,
         partition: &ConsumerGroupState,
     ) -> Result<Option<Consumer>, ConsumerError> {
-        let (group, filter) = (partition.name.clone(), partition.filter.clone());
+        let group = partition.name.clone();
+        let filter = partition.filter.clone();
         let builder = ConsumerBuilder {
             group,
             filter,
@@ -395,6 +413,7 @@ impl PartitionedConsumer {
             seen_layout: Arc::default(),
             ..self.builder.clone()
         };
+
         let lock = builder
             .group_lock_builder(partition)?
             .fence(FenceScope::Producer(partition.producer_name()))
@@ -419,7 +438,8 @@ impl PartitionedConsumer {
 /// Returns how many partitions the member at index `rank` should hold, and how many the members before it should hold
 /// in total.
 fn fair_share(partitions: usize, members: usize, rank: usize) -> (usize, usize) {
-    let (each, remainder) = (partitions / members, partitions % members);
+    let each = partitions / members;
+    let remainder = partitions % members;
     (each + usize::from(rank < remainder), rank * each + rank.min(remainder))
 }
 

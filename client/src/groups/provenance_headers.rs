@@ -86,6 +86,7 @@ mod tests {
         for (offset, names) in [(1, &["a", "b"][..]), (2, &["a", "b"]), (4, &["b"]), (7, &[]), (9, &["c"])] {
             descent.push(Offset(offset), group_names(names));
         }
+
         let common = |from, end| descent.common_groups(Offset(from), Offset(end));
         assert_eq!(common(0, 2), group_names(&["a", "b"]));
         assert_eq!(common(2, 6), group_names(&["b"]), "of 2 and 4");

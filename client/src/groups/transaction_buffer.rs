@@ -38,11 +38,13 @@ impl TransactionBuffer {
         if self.bytes_after_last_boundary > HELD_BYTES_MAX {
             return Err(ConsumerError::TransactionTooLarge { offset: record.offset, limit: HELD_BYTES_MAX });
         }
+
         if record.ends_transaction() {
             self.producers_in_transaction.remove(&record.producer);
         } else {
             self.producers_in_transaction.insert(Arc::clone(&record.producer));
         }
+
         if self.producers_in_transaction.is_empty() {
             self.boundaries.push_back(record.offset);
             self.bytes_after_last_boundary = 0;

@@ -112,6 +112,7 @@ impl ClusterAdmin<'_> {
             })
             .into());
         }
+
         let mut cuts = Vec::new();
         for lag in self.client.groups().lags().await? {
             let cut = match &lag.group.filter.topic {
@@ -121,6 +122,7 @@ impl ClusterAdmin<'_> {
             };
             cuts.extend(cut.map(|cut| (lag, cut)));
         }
+
         let unprocessed = self.client.groups().lagging_groups(cuts).await?;
         let before = match policy {
             UnprocessedPolicy::Reject if !unprocessed.is_empty() => {
@@ -129,6 +131,7 @@ impl ClusterAdmin<'_> {
             UnprocessedPolicy::Keep => self.first_log_offset(&unprocessed).await?.unwrap_or(before),
             UnprocessedPolicy::Reject | UnprocessedPolicy::Delete => before,
         };
+
         let mut first = self.client.call(TrimRequest { before, reclaim_now: true }).await?.first;
         let mut deadline = Instant::now() + self.client.config().request_timeout;
         while first < before {
@@ -186,7 +189,9 @@ impl Topics<'_> {
     ) -> Result<TrimResult, ConsumerError> {
         let topic = self.get_existing(name).await?;
         if before > topic.end {
-            let (first, end, topic) = (topic.first, topic.end, Some(topic.name));
+            let first = topic.first;
+            let end = topic.end;
+            let topic = Some(topic.name);
             return Err(CallError::Rejected(Rejection::OffsetOutOfRange {
                 requested: before,
                 first,
@@ -195,6 +200,7 @@ impl Topics<'_> {
             })
             .into());
         }
+
         let lags = self
             .client
             .groups()
@@ -202,6 +208,7 @@ impl Topics<'_> {
             .await?
             .into_iter()
             .filter(|lag| lag.group.filter.topic.as_deref() == Some(name));
+
         let unprocessed =
             self.client.groups().lagging_groups(lags.map(|lag| (lag, before)).collect()).await?;
         let before = match (policy, unprocessed.first()) {
@@ -230,6 +237,7 @@ impl Groups<'_> {
             }
             counted => counted?,
         }
+
         let mut lagging = Vec::new();
         for (mut lag, before) in lags.into_iter().zip(cuts) {
             // Records that a group has already lost do not block the trim.
@@ -240,6 +248,7 @@ impl Groups<'_> {
                 lagging.extend(self.unprocessed_before(&lag, before).await);
             }
         }
+
         lagging.sort_by_key(|unprocessed| unprocessed.first_offset);
         Ok(lagging)
     }
@@ -259,6 +268,7 @@ impl Groups<'_> {
             let scan = async { self.first_unprocessed(&lag.group, &bounds.await.ok()?).await.ok()? };
             from = timeout(SCAN_TIMEOUT, scan).await.ok().flatten().map_or(from, |record| record.offset);
         }
+
         let records = lag.records.min(end.0.saturating_sub(from.0));
         let is_exact = lag.is_exact
             && (lag.until <= end || records == 1 || lag.records == lag.until.0.saturating_sub(from.0));

@@ -39,7 +39,8 @@ impl IdGenerator {
     pub async fn stats(&self) -> Result<IdGeneratorStatus, IdAllocationError> {
         self.check_name()?;
         let GeneratorState { start_value: start, next_id: next, unconfirmed } = self.read_state().await?;
-        let (start, next) = (start.value, next.value);
+        let start = start.value;
+        let next = next.value;
         let reserved = unconfirmed.iter().filter(|open| open.is_reserved).map(|open| open.range.clone());
         let free = unconfirmed.iter().filter_map(|open| open.free_ids(start));
         let (verified_allocations, verified_from) = self.verify_history().await?;
@@ -63,23 +64,28 @@ impl IdGenerator {
             Ok(())
         })
         .await?;
-        let (mut count, mut first_id) = (0, None);
+
+        let mut count = 0;
+        let mut first_id = None;
         let mut verify = |before: u64, write: &KeyValue| {
             let after = parse_counter(write)?;
             if after <= before {
                 return Err(IdAllocationError::AllocatedTwice { from: after, revision: write.modified });
             }
             if !skips.contains(&write.modified) {
-                (count, first_id) = (count + 1, Some(before));
+                count += 1;
+                first_id = Some(before);
             }
             Ok(())
         };
+
         let mut oldest = None;
         self.for_each_version(self.counter_key(), |version| {
             let value = parse_counter(&version)?;
             oldest.replace(version).map_or(Ok(()), |newer| verify(value, &newer))
         })
         .await?;
+
         // If the value before the oldest retained write was compacted, that write cannot be verified.
         if let Some(first) = oldest.filter(|oldest| oldest.version == 1) {
             verify(0, &first)?;

@@ -42,13 +42,16 @@ impl PrefetchingIdGenerator {
             if self.prefetch_task.is_none()
                 && self.remaining_ids.end - self.remaining_ids.start <= self.ids_per_block / 2
             {
-                let (ids, block) = (self.generator.clone(), self.ids_per_block);
+                let ids = self.generator.clone();
+                let block = self.ids_per_block;
                 self.prefetch_task =
                     Some(self.generator.client.spawn(|_| async move { ids.take(block).await }));
             }
+
             if let Some(next) = self.remaining_ids.next() {
                 return Ok(next);
             }
+
             let fetching = self.prefetch_task.as_mut().expect("the fetch was started above");
             let fetched = fetching.await.unwrap_or(Err(IdAllocationError::Call(CallError::Closed)));
             self.prefetch_task = None;

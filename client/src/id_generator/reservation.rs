@@ -65,6 +65,7 @@ impl IdGenerator {
         if !(SESSION_TTL_MS_MIN.into()..=SESSION_TTL_MS_MAX.into()).contains(&ttl.as_millis()) {
             return Err(IdAllocationError::InvalidTtl { ttl });
         }
+
         self.prepare_allocation(count).await?;
         let mut backoff = CasBackoff::new(&self.client);
         let mut claim = self.client.leases().grant(ttl).await?;

@@ -20,7 +20,8 @@ const DELAY_MAX: Duration = Duration::from_secs(2);
 /// use sequor_client::{CasBackoff, CasResult};
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let (kv, mut backoff) = (client.kv(), CasBackoff::new(&client));
+/// let kv = client.kv();
+/// let mut backoff = CasBackoff::new(&client);
 /// loop {
 ///     let old = kv.get("guests").await?.and_then(|guests| guests.value);
 ///     let new = [old.as_deref().unwrap_or_default(), b"one more\n"].concat();
@@ -54,11 +55,13 @@ impl CasBackoff {
     ///
     /// Returns [`CallError::Contended`] if the request timeout has elapsed since the first call.
     pub async fn pause(&mut self) -> Result<(), CallError> {
-        let (config, now) = (self.client.config(), Instant::now());
+        let config = self.client.config();
+        let now = Instant::now();
         let left = self.deadline.get_or_insert(now + config.request_timeout).saturating_duration_since(now);
         if left.is_zero() {
             return Err(CallError::Contended);
         }
+
         let pause = self.delay_bound * u32::from(config.random_seed() as u8) / u32::from(u8::MAX);
         self.delay_bound = DELAY_MAX.min(2 * self.delay_bound);
         sleep(pause.min(left)).await;

@@ -299,7 +299,8 @@ impl Kv {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Revision, KvError> {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         // Derive the lease's instance id from the key and the TTL, so that repeated puts reuse one lease.
         let instance_hash = xxh3_128(&[&ttl.as_millis().to_le_bytes()[..], &key].concat());
         let mut is_retry = false;
@@ -309,6 +310,7 @@ impl Kv {
                 .leases()
                 .grant_for_instance(Instance(instance_hash.to_le_bytes()), ttl, SessionPurpose::Lease)
                 .await?;
+
             let put = Transaction::new().then(Op::put(key.clone(), value.clone()).with_lease(lease));
             let (renewed, done) = tokio::join!(
                 self.client.call(KeepAliveRequest { sessions: vec![lease.into()] }),
@@ -324,6 +326,7 @@ impl Kv {
                 Ok(_) if is_retry => return Err(CallError::Rejected(Rejection::NoSuchLease { lease }).into()),
                 Ok(_) => {}
             }
+
             // The reused lease has just expired, which deletes the key. Retry once with a new lease.
             is_retry = true;
         }
@@ -463,12 +466,14 @@ impl Kv {
                 drop(write_mode);
                 done.unwrap_or(Err(CallError::Closed))
             });
+
             return match task.await.unwrap_or(Err(CallError::Closed)) {
                 Ok(Response::Txn(done)) => Ok(done),
                 Ok(other) => unreachable!("{other:?} is not a response to a transaction"),
                 Err(error) => Err(self.report_if_fenced(KvError::from_sessionless_write(error)).await),
             };
         }
+
         loop {
             let session = self.get_or_open_session(&mut write_mode, deadline).await?;
             drop(write_mode);
@@ -476,11 +481,13 @@ impl Kv {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
+
             // A rejected write's sequence number is aborted, and the session stays usable. After any other error, the
             // next write opens a new session.
             if is_write_rejection(&error) {
                 return Err(self.report_if_fenced(error.into()).await);
             }
+
             write_mode = Arc::clone(&self.write_mode).lock_owned().await;
             if matches!(&*write_mode, WriteMode::Session(open) if Arc::ptr_eq(open, &session)) {
                 *write_mode = WriteMode::NeedsSession;
@@ -521,6 +528,7 @@ impl Kv {
         {
             return Ok(Arc::clone(open));
         }
+
         let opening =
             self.client.anonymous_producer(SESSION_TTL).in_flight(TXNS_IN_FLIGHT_MAX).request_timeout(left());
         let open = Arc::new(opening.open().await?);

@@ -31,7 +31,8 @@ impl Fences<'_> {
     /// Returns [`CallError::TimedOut`] if the request times out, [`CallError::Rejected`] if a broker rejects it, and
     /// [`CallError::Closed`] if the client is closed.
     pub async fn list(self) -> Result<Vec<FenceStatus>, CallError> {
-        let (mut all, mut request) = (Vec::new(), ListFencesRequest { from: None, limit: u32::MAX });
+        let mut all = Vec::new();
+        let mut request = ListFencesRequest { from: None, limit: u32::MAX };
         loop {
             let page = self.client.call(request).await?;
             all.extend(page.fences);

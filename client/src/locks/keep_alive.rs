@@ -109,6 +109,7 @@ impl LeaseRenewer {
         let mut state = self.state();
         let tracked = state.leases.remove(&id);
         let should_revoke = tracked.is_some() && should_revoke;
+
         // Tell all observers of the lease that it has ended.
         tracked.into_iter().for_each(|tracked| _ = tracked.last_renewal.send_replace(None));
         if should_revoke {
@@ -173,7 +174,8 @@ impl LeaseRenewer {
     /// Returns the leases to renew now, and schedules them again one renewal interval later, whether or not the renewal
     /// succeeds.
     fn take_due(&self) -> Vec<(LeaseId, Duration)> {
-        let (mut state, now) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let now = Instant::now();
         let is_due = |tracked: &TrackedLease| {
             tracked.renew_at <= now + tracked.ttl / RENEWALS_PER_TTL / COALESCE_DIVISOR
         };
@@ -183,6 +185,7 @@ impl LeaseRenewer {
             (*id, tracked.ttl)
         });
         let due = due.collect();
+
         // This is the only place where the task visits all leases. If none is left, the task exits before it sleeps
         // again.
         state.next_wakeup = state.leases.values().map(|tracked| tracked.renew_at).min().or(state.next_wakeup);
@@ -196,6 +199,7 @@ impl LeaseRenewer {
         let timeout = longest.min(client.config().request_timeout);
         let sessions: Vec<_> = due.into_iter().map(|(id, _)| id).collect();
         let sent_at = Stopwatch::start(client.config());
+
         let ttls_ms = match client
             .call_with_timeout(
                 KeepAliveRequest { sessions: sessions.iter().copied().map(Into::into).collect() },
@@ -211,6 +215,7 @@ impl LeaseRenewer {
             Err(_) => return,
         };
         self.retry_revokes(client);
+
         let mut state = self.state();
         for (id, ttl_ms) in sessions.into_iter().zip(ttls_ms) {
             let Some(tracked) = state.leases.get_mut(&id) else { continue };
@@ -229,6 +234,7 @@ impl LeaseRenewer {
                     .send_modify(|renewed| *renewed = renewed.filter(newer).or(Some(sent_at)));
             }
         }
+
         if state.leases.is_empty() {
             self.state_changed.notify_one();
         }

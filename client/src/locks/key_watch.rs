@@ -23,8 +23,8 @@ impl KeyWatch {
     /// opened, the lease still reports the loss of the lock.
     pub(super) fn start(client: &Client, key: Bytes, token: Token, delay: Duration) -> Self {
         let is_deleted = watch::Sender::new(false);
-        let (sender, request) =
-            (is_deleted.clone(), WatchQuery::new(KeyRange::One(key)).since(Revision(token.0 + 1)));
+        let sender = is_deleted.clone();
+        let request = WatchQuery::new(KeyRange::One(key)).since(Revision(token.0 + 1));
         let task = client.spawn(|client| async move {
             if !delay.is_zero() {
                 sleep(delay).await;

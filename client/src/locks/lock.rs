@@ -284,12 +284,14 @@ impl LockBuilder {
                 hold => break hold?,
             }
         };
+
         let mut leases = AcquireLeases { holder: hold, waiter: None };
         let wait_timeout = match self.wait {
             None => Duration::MAX,
             Some(Duration::ZERO) => self.client.config().request_timeout,
             Some(wait) => wait,
         };
+
         let taking = async {
             let mut waiter_ttl = WAITER_TTL;
             loop {
@@ -301,6 +303,7 @@ impl LockBuilder {
                 waiter_ttl = self.ttl.min(2 * waiter_ttl);
             }
         };
+
         let taking = timeout(wait_timeout, taking).await;
         match taking.unwrap_or(Err(LockError::TimedOut)) {
             Ok(grant) => self.into_lock(kv, leases.holder, grant).await,
@@ -322,6 +325,7 @@ impl LockBuilder {
         if !is_valid_name(&self.name) {
             return Err(LockError::InvalidName);
         }
+
         check_slots(self.slots)?;
         if self.slots > 1 && !self.scopes.is_empty() {
             return Err(LockError::FencedSemaphore);
@@ -374,10 +378,12 @@ impl LockBuilder {
         waiter_ttl: Duration,
     ) -> Result<LockGrant, LockError> {
         let AcquireLeases { holder: hold, waiter } = leases;
-        let (queue, hold) = (LOCK_ENTRY.key(&self.name), &*hold);
+        let queue = LOCK_ENTRY.key(&self.name);
+        let hold = &*hold;
         let key = queue_key(&self.name, self.slots, hold.id());
         let same_slots = key.slice(..queue.len() + 8);
-        let (slots_at, queue) = (queue.len(), KeyRange::prefix(queue));
+        let slots_at = queue.len();
+        let queue = KeyRange::prefix(queue);
         let claim = |is_held, lease: &Lease| {
             put_entry_op(&key, &StoredLockEntry { is_held, value: self.value.clone() }, lease.id())
         };
@@ -387,6 +393,7 @@ impl LockBuilder {
         if response.failed_compare.is_none() {
             return Ok(grant(response));
         }
+
         let waiter =
             if waiter_ttl < self.ttl { waiter.insert(self.grant_lease(waiter_ttl).await?) } else { hold };
         let joined =
@@ -396,6 +403,7 @@ impl LockBuilder {
             return Err(parse_slots(&joined, slots_at)
                 .map_or(LockError::Lost, |slots| LockError::SlotsMismatch { slots }));
         }
+
         let since = joined.revision;
         let position = QueuePosition { kv, queue, enqueued_revision: since, slots: self.slots };
         let mut blocker = position.blocking_entries().await?;
@@ -416,12 +424,14 @@ impl LockBuilder {
                 blocker = position.blocking_entries().await?;
                 continue;
             }
+
             let is_still_queued = Compare::Created(KeyRange::One(key.clone()), CompareOp::Equal, since);
             let mut granting = self.acquire_txn(is_still_queued, hold, claim(true, hold));
             if !is_free {
                 // With one slot, the transaction itself checks whether an earlier entry remains.
                 granting = granting.when(position.first_in_queue_compare());
             }
+
             let granted = kv.transact(granting).await?;
             match granted.failed_compare {
                 None => return Ok(grant(granted)),
@@ -535,6 +545,7 @@ impl QueuePosition<'_> {
             }
             BlockingEntries::Predecessor { key, at } => (KeyRange::One(key.clone()), at),
         };
+
         let mut watcher = self.kv.watch(WatchQuery::new(keys).since(at.plus(1))).await?;
         loop {
             let change = match watcher.recv().await? {
@@ -543,6 +554,7 @@ impl QueuePosition<'_> {
                 WatchEvent::Reset => return Ok(false),
                 WatchEvent::Progress(_) => continue,
             };
+
             let is_deleted = change.value.is_none();
             match blocker {
                 BlockingEntries::Holders { keys, .. } if is_deleted && keys.contains(&change.key) => {
@@ -559,7 +571,8 @@ impl QueuePosition<'_> {
     async fn blocking_entries(&self) -> Result<Option<BlockingEntries>, LockError> {
         let queue = self.kv.all(RangeQuery::new(self.queue.clone()).keys_only()).await?;
         let before = queue.page.items.into_iter().filter(|item| item.created < self.enqueued_revision);
-        let (before, at): (Vec<_>, _) = (before.collect(), queue.revision);
+        let before: Vec<_> = before.collect();
+        let at = queue.revision;
         Ok(match before.len() {
             free if free < self.slots => None,
             next if next == self.slots => {
@@ -672,7 +685,8 @@ impl Client {
     /// Returns a builder for the lock with this name, which must have 1 to 255 bytes and no control characters, and
     /// must not start with `@`. Call [`LockBuilder::acquire`] to acquire the lock.
     pub fn lock(&self, name: impl Into<String>) -> LockBuilder {
-        let (name, value) = (name.into(), Bytes::new());
+        let name = name.into();
+        let value = Bytes::new();
         LockBuilder {
             client: self.clone(),
             name,

@@ -67,9 +67,14 @@ impl SharedLeases {
         if let Some(shared) = slot.upgrade().filter(is_usable) {
             return Ok(shared);
         }
+
         let lease = client.lease_for(SessionPurpose::Lock, ttl).await?;
-        let (use_count, is_retired) = Default::default();
-        let shared = Arc::new(SharedLease { lease, kv: client.kv(), use_count, is_retired });
+        let shared = Arc::new(SharedLease {
+            lease,
+            kv: client.kv(),
+            use_count: AtomicU64::new(0),
+            is_retired: AtomicBool::new(false),
+        });
         *slot = Arc::downgrade(&shared);
         client.spawn(|_| keep_while_used(Arc::clone(&shared)));
         Ok(shared)
@@ -217,11 +222,14 @@ impl Drop for SharedLeaseLock {
     fn drop(&mut self) {
         self.key_watch.iter().for_each(KeyWatch::mark_deleted);
         let Some(txn) = self.release_txn() else { return };
-        let (shared, client) = (Arc::clone(&self.shared), self.shared.kv.client());
+        let shared = Arc::clone(&self.shared);
+        let client = self.shared.kv.client();
+
         // Outside a runtime, nothing renews the lease either.
         if tokio::runtime::Handle::try_current().is_err() {
             return;
         }
+
         client.track_pending_revoke(false);
         client.spawn(|client| async move {
             while let Err(error) = shared.kv.transact(txn.clone()).await {

@@ -95,6 +95,7 @@ impl Client {
             .send_command(|reply| DriverCommand::GetTokens { scope, reply })
             .await
             .ok_or(CallError::Closed)?;
+
         for token in tokens.into_iter().filter(|token| *token <= attempt.needed) {
             let key = REJECTED_WRITE.key(&format!("{:016x}", token.0));
             if self.kv().get(key.clone()).await?.is_some() {

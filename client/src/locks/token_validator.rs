@@ -111,7 +111,8 @@ impl TokenValidator {
         token: Token,
         timeout: Duration,
     ) -> Result<ExclusiveAccessGuard<'_>, TokenValidatorError> {
-        let (path, start) = (&self.path, Instant::now());
+        let path = &self.path;
+        let start = Instant::now();
         let failed = |source| TokenValidatorError::File { path: path.clone(), source };
         while let Err(error) = self.lock_file.try_lock() {
             match error {
@@ -122,6 +123,7 @@ impl TokenValidator {
                 TryLockError::WouldBlock => sleep(LOCK_RETRY_INTERVAL),
             }
         }
+
         let admission = ExclusiveAccessGuard(&self.lock_file);
         match read_token(path).map_err(failed)? {
             Some(highest) if highest > token => return Err(TokenValidatorError::Stale { token, highest }),
@@ -199,6 +201,7 @@ mod tests {
             [5, 5, 4, 9, 5].map(|token| admits(&mut validator, token)),
             [true, true, false, true, false]
         );
+
         // Simulate a temporary file that a crash left behind before the rename.
         fs::write(with_suffix(&path, ".new"), "1").unwrap();
         let mut next = TokenValidator::open(&path).unwrap();
@@ -210,8 +213,8 @@ mod tests {
     fn admissions_are_mutually_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
-        let (mut one, mut other) =
-            (TokenValidator::open(&path).unwrap(), TokenValidator::open(&path).unwrap());
+        let mut one = TokenValidator::open(&path).unwrap();
+        let mut other = TokenValidator::open(&path).unwrap();
         let admission = one.admit(Token(1), TIMEOUT).unwrap();
         let busy = other.admit(Token(2), Duration::ZERO).unwrap_err();
         assert!(matches!(busy, TokenValidatorError::Busy { .. }), "{busy}");
@@ -221,7 +224,8 @@ mod tests {
         let seen = Mutex::new(Vec::new());
         thread::scope(|scope| {
             for first in 0..4 {
-                let (seen, mut validator) = (&seen, TokenValidator::open(&path).unwrap());
+                let seen = &seen;
+                let mut validator = TokenValidator::open(&path).unwrap();
                 scope.spawn(move || {
                     for token in (first..60).step_by(4) {
                         if let Ok(_admission) = validator.admit(Token(token), TIMEOUT) {

@@ -46,6 +46,7 @@ impl AttemptErrors {
     /// Returns the error of the whole attempt to connect to `address`.
     pub(crate) fn take_combined_error(&self, address: &str) -> BrokerConnectionError {
         use BrokerConnectionError::{NoResponse, TcpFallback, Unreachable};
+
         let ErrorsByPath { direct, relay, tcp } = mem::take(&mut *self.errors());
         match (relay, direct.unwrap_or_else(|| NoResponse { address: address.to_owned() }), tcp) {
             (Some(response), ..) => response,
@@ -88,9 +89,11 @@ mod tests {
                 "nothing listens at 10.0.0.1:7400 over UDP, and TCP failed too: connection reset",
             ),
         ] {
-            let (errors, address) = (AttemptErrors::default(), "10.0.0.1:7400");
+            let errors = AttemptErrors::default();
+            let address = "10.0.0.1:7400";
             if is_udp_closed {
-                let (address, source) = (address.parse().unwrap(), ConnectionRefused.into());
+                let address = address.parse().unwrap();
+                let source = ConnectionRefused.into();
                 errors.record_direct(BrokerConnectionError::Unreachable { address, source });
             }
             tcp.into_iter().for_each(|kind| errors.record_tcp(kind.into()));

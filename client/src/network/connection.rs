@@ -197,8 +197,9 @@ impl ConnectionTask {
     /// Connects to the broker and serves the connection until it ends. Always sends [`ConnectionEvent::Lost`] at the
     /// end, unless the task is cancelled.
     pub(crate) async fn run(self) {
-        let (broker, connection_id, events) =
-            (self.destination.broker, self.connection_id, self.events.clone());
+        let broker = self.destination.broker;
+        let connection_id = self.connection_id;
+        let events = self.events.clone();
         let network = Arc::clone(&self.transport);
         let Err(error) = match &*network {
             ClientTransport::Quic(connector) => {
@@ -208,6 +209,7 @@ impl ConnectionTask {
             #[cfg(feature = "test-transport")]
             ClientTransport::Simulated(transport) => self.serve_simulated(&**transport).await,
         };
+
         // The send fails only if the driver has stopped.
         let _gone = events.send(ConnectionEvent::Lost { broker, connection_id, error }).await;
     }
@@ -218,6 +220,7 @@ impl ConnectionTask {
         let Some(mut tunnel) = tunnel else {
             return self.serve_connection(connector, connection, &tls, None).await;
         };
+
         let relay = Some(tunnel.route.clone());
         tokio::select! {
             biased;
@@ -238,6 +241,7 @@ impl ConnectionTask {
         if let Some(dir) = &connector.dev_dir {
             dev_cluster_mismatch::check_broker_runs_from(dir, broker, address)?;
         }
+
         let advertised =
             hello.members.iter().find(|member| member.id == broker && member.address != *address);
         let advertised = advertised.map(|member| member.address.clone());
@@ -246,6 +250,7 @@ impl ConnectionTask {
             Box::pin(connector.wait_for_direct_path(broker, &addresses)).await;
         };
         let since = UnixTime::now();
+
         // The control stream has priority.
         let _closed = control.set_priority(1);
         let [(control_tx, control_rx), (requests_tx, requests_rx), (bulk_tx, bulk_rx)] =
@@ -256,9 +261,13 @@ impl ConnectionTask {
             requests: requests_tx,
             bulk: bulk_tx,
         };
-        let (connection_id, hello, is_relayed) = (self.connection_id, Box::new(hello), relay.is_some());
+
+        let connection_id = self.connection_id;
+        let hello = Box::new(hello);
+        let is_relayed = relay.is_some();
         let connected = ConnectionEvent::Connected { broker, connection_id, hello, handle, relay };
         let _gone = self.events.send(connected).await;
+
         tokio::select! {
             result = write_frames(control, control_rx) => result,
             result = self.read_responses(&connection, responses) => result,
@@ -290,7 +299,9 @@ impl ConnectionTask {
         self,
         transport: &dyn TestTransport,
     ) -> Result<Infallible, BrokerConnectionError> {
-        let (broker, connection_id, events) = (self.destination.broker, self.connection_id, self.events);
+        let broker = self.destination.broker;
+        let connection_id = self.connection_id;
+        let events = self.events;
         let (sender, mut inbound) = mpsc::unbounded_channel();
         let test_connection = transport.connect(broker, sender);
         let hello = match inbound.recv().await {
@@ -298,6 +309,7 @@ impl ConnectionTask {
             Some(InboundMessage::Rejected(error)) => return Err(*error),
             Some(InboundMessage::Response(..)) | None => return Err(BrokerConnectionError::Ended),
         };
+
         let handle = ConnectionHandle::Simulated(test_connection);
         let connected = ConnectionEvent::Connected { broker, connection_id, hello, handle, relay: None };
         let _gone = events.send(connected).await;
@@ -345,6 +357,7 @@ impl ConnectionTask {
             if !now.trusts_broker(self.destination.broker, connection, since) {
                 return Err(BrokerConnectionError::Distrusted { broker: self.destination.broker });
             }
+
             let handshake = Box::pin(async {
                 let path = connector.connect(&self.destination, &now, &self.events).await?;
                 self.exchange_hellos(&path.connection).await
@@ -352,6 +365,7 @@ impl ConnectionTask {
             let Err(error) = handshake.await else {
                 return Err(BrokerConnectionError::CredentialsRotated);
             };
+
             if last_warning != error.to_string() {
                 tracing::warn!(broker = %self.destination.broker, error = &error as &dyn std::error::Error,
                     "cannot connect with the new certificates; keeping the existing connection");
@@ -380,7 +394,8 @@ impl ConnectionTask {
         connection: &Connection,
         mut frames: FrameReader,
     ) -> Result<Infallible, BrokerConnectionError> {
-        let (broker, connection_id) = (self.destination.broker, self.connection_id);
+        let broker = self.destination.broker;
+        let connection_id = self.connection_id;
         loop {
             let frame = match frames.decoder.next()? {
                 Some(frame) => frame,
@@ -393,6 +408,7 @@ impl ConnectionTask {
                     }
                 }
             };
+
             let (id, response) = frame.into_response()?;
             let _gone = self
                 .events
@@ -472,8 +488,10 @@ pub(crate) struct SubscriptionTask {
 impl SubscriptionTask {
     /// Opens the stream, and forwards its frames to the driver until it ends.
     pub(crate) async fn run(self) {
-        let (broker, connection_id, id, events) =
-            (self.broker, self.connection_id, self.id, self.events.clone());
+        let broker = self.broker;
+        let connection_id = self.connection_id;
+        let id = self.id;
+        let events = self.events.clone();
         let result = match self.source.clone() {
             StreamSource::Quic(connection) => self.forward_frames(connection).await,
             #[cfg(feature = "test-transport")]
@@ -492,7 +510,8 @@ impl SubscriptionTask {
         let mut permit = None;
         loop {
             let (id, response) = frames.next().await?.into_response()?;
-            let (broker, connection_id) = (self.broker, self.connection_id);
+            let broker = self.broker;
+            let connection_id = self.connection_id;
             let response = ConnectionEvent::Response { broker, connection_id, id, response, permit };
             if self.events.send(response).await.is_err() {
                 return Ok(());
@@ -510,6 +529,7 @@ impl SubscriptionTask {
         let Self { broker, connection_id, id, subscribe_frame, delivery_permits, events, .. } = self;
         let (sender, mut inbound) = mpsc::unbounded_channel();
         test_connection.subscribe(id, subscribe_frame, sender);
+
         let guard = SubscriptionGuard { connection: test_connection, id };
         let mut permit = None;
         loop {

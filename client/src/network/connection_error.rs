@@ -278,7 +278,10 @@ impl BrokerConnectionError {
         else {
             return self;
         };
-        let (address, certificate, source) = (address.to_owned(), certificate.to_path_buf(), cause.clone());
+
+        let address = address.to_owned();
+        let certificate = certificate.to_path_buf();
+        let source = cause.clone();
         match cause {
             ConnectionError::TransportError(error) => match tls_alert_number(error.code) {
                 Some(alert::UNKNOWN_CA | alert::DECRYPT_ERROR) => {
@@ -331,13 +334,16 @@ impl BrokerConnectionError {
         if let Some(explanation) = explain_tcp_failure(&source) {
             return Self::Tunnel { address, source: io::Error::other(explanation) };
         }
+
         Self::Connection(match inner.and_then(|inner| inner.downcast_ref()) {
             Some(error @ rustls::Error::InvalidCertificate(problem)) => {
-                let (code, reason) = (code(problem.clone().into()), error.to_string());
+                let code = code(problem.clone().into());
+                let reason = error.to_string();
                 ConnectionError::TransportError(TransportError { code, frame: None, reason })
             }
             Some(rustls::Error::AlertReceived(alert)) => {
-                let (error_code, reason) = (code(*alert), format!("{alert:?}").into());
+                let error_code = code(*alert);
+                let reason = format!("{alert:?}").into();
                 ConnectionError::ConnectionClosed(ConnectionClose { error_code, frame_type: None, reason })
             }
             _ => return Self::Tunnel { address, source },

@@ -139,6 +139,7 @@ impl Connector {
         if self.is_tcp_only {
             return std::future::pending().await;
         }
+
         let was_silent = self.history().silent_brokers.remove(&broker);
         let mut interval = if was_silent { PROBE_INTERVAL_AFTER_SILENCE } else { PROBE_INTERVAL_MIN };
         loop {
@@ -176,6 +177,7 @@ impl Connector {
             Ok(path) = any_path, if !self.is_tcp_only => path,
             else => return false,
         };
+
         let is_needed = is_silent();
         if is_needed {
             let mut history = self.history();
@@ -210,6 +212,7 @@ impl Connector {
             Ok(Err(error)) => Some(error),
             Err(_unanswered) => None,
         };
+
         let direct = async {
             let result = match failure {
                 Some(error) => Err(error),
@@ -217,6 +220,7 @@ impl Connector {
             };
             result.map_err(|error| errors.record_direct(error))
         };
+
         let carriers = &[CarrierKind::Quic, CarrierKind::Tcp];
         tokio::select! {
             biased;
@@ -274,9 +278,11 @@ impl Connector {
         let (route, carrier) = address::first_success(attempts).await.ok()?;
         if route.address == destination.address {
             // This is the error if the attempt times out from here on.
-            let (address, broker) = (route.address.clone(), destination.broker);
+            let address = route.address.clone();
+            let broker = destination.broker;
             destination.errors.record_relay(BrokerConnectionError::NoResponseToRelay { address, broker });
         }
+
         let relayed = async {
             let config = TunnelLayer::Relayed.configure(tls.broker_config.clone(), self.settings);
             let (mut tunnel, connecting) =
@@ -288,6 +294,7 @@ impl Connector {
                 error = tunnel.wait_for_failure() => Err(error),
             }
         };
+
         match relayed.await {
             Ok(path) => {
                 tracing::debug!(broker = %destination.broker, ?route, "connected through a relay");
@@ -326,6 +333,7 @@ impl Connector {
                 error => error,
             };
             tracing::debug!(%broker, ?route, error = &error as &dyn std::error::Error, "no tunnel");
+
             match error {
                 _ if route.address != destination.address => {}
                 BrokerConnectionError::Tunnel { source, .. }

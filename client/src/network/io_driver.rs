@@ -201,13 +201,15 @@ impl ClientDriver {
         mut connection_events: mpsc::Receiver<ConnectionEvent>,
     ) {
         let mut timer = pin!(sleep_until(self.started_at));
-        let (mut orphaned, mut dropped_handles) = (false, Vec::new());
+        let mut orphaned = false;
+        let mut dropped_handles = Vec::new();
         while self.close_reply.is_none() {
             self.drive_core();
             if orphaned && self.accumulators.is_empty() {
                 break;
             }
             self.reset_timer(timer.as_mut());
+
             // Poll in a fixed order, so that a simulated client is deterministic. No queue starves, because each is
             // drained again below.
             tokio::select! {
@@ -224,6 +226,7 @@ impl ClientDriver {
                 .map_while(|_| connection_events.try_recv().ok())
                 .for_each(|event| self.handle_connection_event(event));
             dropped_handles.extend((1..MESSAGES_PER_ITERATION).map_while(|_| dropped.try_recv().ok()));
+
             // The drop of a handle must not overtake the commands that the handle has queued.
             let commands_max =
                 if dropped_handles.is_empty() { MESSAGES_PER_ITERATION } else { commands.len() };
@@ -231,6 +234,7 @@ impl ClientDriver {
                 .map_while(|_| commands.try_recv().ok())
                 .for_each(|command| self.handle_command(command));
             dropped_handles.drain(..).for_each(|handle| self.on_handle_dropped(&handle));
+
             let now = self.now();
             if self.core.next_timeout() <= now {
                 self.core.handle_timeout(now);
@@ -269,6 +273,7 @@ impl ClientDriver {
                 endpoint.wait_idle().await;
             }
         };
+
         // Without the timeout, this would wait for QUIC's whole draining period.
         let _timed_out = timeout(CLOSE_FLUSH_TIMEOUT, flush).await;
         if let Some(reply) = self.close_reply.take() {
@@ -450,19 +455,23 @@ impl ClientDriver {
             self.for_each_active_producer(|accumulator, core| {
                 accumulator.drive_batches_and_flushes(core, now);
             });
+
             let mut done = true;
             while let Some(transmit) = self.core.poll_transmit() {
                 self.execute_io_action(transmit);
                 done = false;
             }
+
             if done {
                 break;
             }
         }
+
         let leader = self.core.leader();
         self.track_outage(leader);
         self.health.send_if_modified(|health| {
-            (health.stats, health.round_trip) = (self.stats, self.core.round_trip());
+            health.stats = self.stats;
+            health.round_trip = self.core.round_trip();
             health.set_leader(leader)
         });
         self.remove_finished_producers();
@@ -547,8 +556,9 @@ impl ClientDriver {
     fn connect(&mut self, broker: BrokerId, address: String) {
         self.last_connection_id += 1;
         let number = self.last_connection_id;
-        let (network, hello, events) =
-            (Arc::clone(&self.transport), self.hello.clone(), self.events_tx.clone());
+        let network = Arc::clone(&self.transport);
+        let hello = self.hello.clone();
+        let events = self.events_tx.clone();
         let errors = Arc::<AttemptErrors>::default();
         let relay_addresses = self.core.brokers().map(|member| member.address).collect();
         let destination =
@@ -561,6 +571,7 @@ impl ClientDriver {
             events,
             health: self.health.subscribe(),
         };
+
         let task = self.config.spawn(dial.run()).abort_handle();
         self.links.insert(
             broker,
@@ -584,6 +595,7 @@ impl ClientDriver {
                 return self.core.handle_unencodable_request(now, broker, id, rejection);
             }
         };
+
         let Some(handle) = self.links.get(&broker).and_then(|link| link.handle.as_ref()) else { return };
         self.stats.requests += 1;
         self.stats.request_bytes += frame.len() as u64;
@@ -611,6 +623,7 @@ impl ClientDriver {
                 return self.core.handle_unencodable_request(self.now(), broker, id, rejection);
             }
         };
+
         let subscription_state =
             self.core.subscription_for_stream(id).and_then(|key| self.subscriptions.get(&key));
         let Some(delivery_permits) =
@@ -620,7 +633,9 @@ impl ClientDriver {
         };
         let Some(link) = self.links.get_mut(&broker) else { return };
         let Some(handle) = &link.handle else { return };
-        let (source, events) = (handle.stream_source(), self.events_tx.clone());
+
+        let source = handle.stream_source();
+        let events = self.events_tx.clone();
         let task = SubscriptionTask {
             broker,
             connection_id: link.connection_id,

@@ -120,12 +120,14 @@ mod tests {
 
     #[test]
     fn stopped_broker_causes_few_relay_attempts_unless_the_client_needs_relays() {
-        let (mut history, start) = (PathHistory::default(), Instant::now());
+        let mut history = PathHistory::default();
+        let start = Instant::now();
         let relays_at = |history: &mut PathHistory| {
             [0, 900, 1000, 5900, 6000]
                 .map(|ms| history.on_closed_port(ONE, start + Duration::from_millis(ms)))
         };
         assert_eq!(relays_at(&mut history), [true; 5], "UDP may be blocked");
+
         history.on_connected(ONE, true);
         assert_eq!(relays_at(&mut history), [false, false, true, false, true]);
         history.on_connected(ONE, false);

@@ -71,13 +71,15 @@ pub(super) async fn replace_when_silent(
     connection: &Connection,
 ) {
     let is_needed = |health: &ConnectionHealth| health.leader.is_none_or(|id| id == task.destination.broker);
-    let (mut health, mut detector) = (task.health.clone(), SilenceDetector::default());
+    let mut health = task.health.clone();
+    let mut detector = SilenceDetector::default();
     while health.wait_for(is_needed).await.is_ok() {
         let sample = Sample::from_connection(connection);
         if !detector.has_unacknowledged_packets(sample) {
             sleep(SAMPLE_INTERVAL).await;
             continue;
         }
+
         sleep(SILENCE_TIMEOUT + 2 * sample.round_trip).await;
         let is_silent = || connection.rtt() == sample.round_trip && is_needed(&task.health.borrow());
         // A load balancer may send an attempt to the same failed relay. The next one can go elsewhere.
@@ -92,6 +94,7 @@ pub(super) async fn replace_when_silent(
             }
         }
     }
+
     // The driver has stopped, and cancels the task.
     pending::<()>().await;
 }

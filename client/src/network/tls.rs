@@ -82,6 +82,7 @@ pub(crate) fn client_config(files: &TlsFiles) -> Result<(ClientConfig, Arc<WebPk
         let what = "the CA certificate of the brokers (tls.ca)";
         roots.add(certificate).map_err(|source| TlsError::Invalid { what, source })?;
     }
+
     let chain = load_certificates("the client's certificate", &files.cert)?;
     let key = PrivateKeyDer::from_pem_file(&files.key).map_err(|source| TlsError::Pem {
         what: "the client's private key",

@@ -72,19 +72,24 @@ impl Tunnel {
         config: ClientConfig,
     ) -> Result<(Self, Connecting), BrokerConnectionError> {
         let (received, incoming) = mpsc::channel(INCOMING_DATAGRAMS_MAX);
-        let (outgoing, outgoing_ready) = Default::default();
-        let socket = Arc::new(TunnelSocket { outgoing, outgoing_ready, incoming: Mutex::new(incoming) });
+        let socket = Arc::new(TunnelSocket {
+            outgoing: Mutex::default(),
+            outgoing_ready: Notify::new(),
+            incoming: Mutex::new(incoming),
+        });
         let endpoint = Endpoint::new_with_abstract_socket(
             quic::endpoint_config(DATAGRAM_BYTES_MAX),
             None,
             Arc::clone(&socket) as Arc<dyn AsyncUdpSocket>,
             Arc::new(TokioRuntime),
         );
+
         let endpoint = endpoint.map_err(BrokerConnectionError::Socket)?;
         let connecting = endpoint
             .connect_with(config, TUNNEL_ADDRESS, &server_name(broker))
             .map_err(|source| BrokerConnectionError::Connect { address: TUNNEL_ADDRESS, source })?;
-        let ((failed, failure), task_endpoint) = (oneshot::channel(), endpoint.clone());
+        let (failed, failure) = oneshot::channel();
+        let task_endpoint = endpoint.clone();
         tokio::spawn(async move {
             let Err(error) = tokio::select! {
                 result = send_datagrams(&socket, carrier.writer) => result,

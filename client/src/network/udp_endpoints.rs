@@ -90,6 +90,7 @@ impl UdpEndpoints {
         {
             return Ok(current.endpoint.clone());
         }
+
         let socket = quic::bind_socket(wildcard_address_for(address))?;
         let endpoint = open_endpoint(quic::endpoint_config(self.mtu), socket)?;
         let new =

@@ -179,8 +179,8 @@ impl WriteWaiters {
         match submitted {
             Ok(first) => {
                 for (index, caller) in (0..).zip(self.waiters.range_mut(last)) {
-                    (caller.first_sequence, caller.sequence_count) =
-                        (first.plus(index * u64::from(count)), count);
+                    caller.first_sequence = first.plus(index * u64::from(count));
+                    caller.sequence_count = count;
                 }
             }
             Err(rejected) => {
@@ -244,6 +244,7 @@ impl WriteWaiters {
             BatchOutcome::Failed(error) => Err(AppendError::Failed(error)),
             BatchOutcome::Unknown { last } => Err(AppendError::Unknown { last, source: connection_error() }),
         };
+
         let at = self.find_waiter_index(first);
         let Some(caller) = self.waiters.get(at) else { return };
         match outcome {
@@ -283,6 +284,7 @@ impl WriteWaiters {
         if part.sequence_count == caller.sequence_count {
             return self.complete(at, &[part]);
         }
+
         caller.partial_outcomes.push(part);
         if caller.partial_outcomes.iter().map(|part| part.sequence_count).sum::<u32>()
             == caller.sequence_count
@@ -342,14 +344,15 @@ fn combine_outcomes(parts: &[SequenceRangeOutcome]) -> CallerResult {
     if let Some(failed) = unknown.or_else(|| parts.iter().find(|part| !part.is_written()))
         && let Err(error) = &failed.outcome
     {
-        return Err(match parts.iter().any(SequenceRangeOutcome::is_written) {
-            false => error.clone(),
-            true => {
-                let (first, last) = (failed.first_sequence, failed.last_sequence());
-                AppendError::PartlyWritten { first, last, source: Box::new(error.clone()) }
-            }
+        return Err(if parts.iter().any(SequenceRangeOutcome::is_written) {
+            let first = failed.first_sequence;
+            let last = failed.last_sequence();
+            AppendError::PartlyWritten { first, last, source: Box::new(error.clone()) }
+        } else {
+            error.clone()
         });
     }
+
     let outcomes = parts.iter().map(|part| part.outcome.clone());
     outcomes.reduce(|all, next| Ok(all?.merge(&next?))).unwrap_or(Err(AppendError::Empty))
 }
@@ -389,7 +392,8 @@ mod tests {
     }
 
     fn append_response(offset: u64, count: u32) -> AppendResponse {
-        let (first, end) = (Offset(offset), Offset(offset + u64::from(count)));
+        let first = Offset(offset);
+        let end = Offset(offset + u64::from(count));
         AppendResponse {
             first,
             count,
@@ -439,6 +443,7 @@ mod tests {
                 && callers.failures.take_unflushed().is_some()
                 && callers.lost_ranges.is_empty()
         );
+
         let (received, _) = complete_in_two_parts(BatchOutcome::AlreadyCommitted, UNKNOWN);
         assert!(matches!(received, Err(AppendError::PartlyWritten { .. })), "{received:?}");
         let (received, _) = complete_in_two_parts(BatchOutcome::AlreadyCommitted, written_outcome(30, 2));
@@ -446,6 +451,7 @@ mod tests {
             matches!(received, Err(AppendError::AlreadyCommitted { first: Sequence(5), .. })),
             "{received:?}"
         );
+
         let (received, _) = complete_in_two_parts(UNKNOWN, FAILED);
         assert!(matches!(received, Err(AppendError::Unknown { .. })), "{received:?}");
         let (received, _) = complete_in_two_parts(FAILED, UNKNOWN);

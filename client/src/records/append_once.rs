@@ -108,15 +108,18 @@ impl Client {
         name: impl Into<String>,
         records: impl IntoIterator<Item = Record>,
     ) -> Result<AppendOnceResult, AppendOnceError> {
-        let (name, mut records) = (name.into(), records.into_iter());
+        let name = name.into();
+        let mut records = records.into_iter();
         // Compare before opening the producer, so that a rerun with the wrong records fences no running writer.
         let known = self.producers().get(name.clone()).await?.filter(|known| !known.retired);
         if let Some(known) = &known {
             skip_written(known, Sequence(0), &mut records)?;
         }
+
         let producer = self.producer(name).keep_sequence().open().await?;
         // Another program may have written more records since the lookup.
         skip_written(producer.initial_state(), known.map_or(Sequence(0), |known| known.next), &mut records)?;
+
         let mut new = 0;
         for record in records {
             if let Err(consequence) = producer.send(record).await {
@@ -125,6 +128,7 @@ impl Client {
             }
             new += 1;
         }
+
         producer.flush().await?;
         Ok(AppendOnceResult { already: producer.initial_state().next.0, new })
     }
@@ -136,7 +140,8 @@ fn skip_written(
     from: Sequence,
     records: &mut impl Iterator<Item = Record>,
 ) -> Result<(), AppendOnceError> {
-    let (name, written) = (|| producer.name.clone(), producer.next.0);
+    let name = || producer.name.clone();
+    let written = producer.next.0;
     let mut verifier = ResumeVerifier::new(producer, from).map_err(|aborted| AppendOnceError::Aborted {
         name: name(),
         indexes: aborted.start.0..aborted.end.0,
@@ -151,6 +156,7 @@ fn skip_written(
             });
         }
     }
+
     // Transactions have used the sequence numbers after the last batch, and `append_once` writes none.
     let batches_end = producer.batches.last().map_or(0, |batch| batch.first.0 + u64::from(batch.count));
     if batches_end < written {

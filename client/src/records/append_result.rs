@@ -78,6 +78,7 @@ impl AppendAck {
                 _ => spans.push(span),
             }
         }
+
         let start = spans.remove(0);
         Self::new(self.first_sequence, start, duplicate, spans)
     }

@@ -143,6 +143,7 @@ impl ElectedProducerBuilder {
                 () = leader.deposed() => None,
                 returned = task(Arc::clone(&leader), leader.next_sequence()) => Some(returned),
             };
+
             match (leader.resign().await, returned) {
                 (Err(error), _) if !error.is_resolved_by_election() => {
                     return Err(ElectionError::Append(error));

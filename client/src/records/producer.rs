@@ -306,6 +306,7 @@ impl Producer {
         else {
             return Err(record);
         };
+
         let (command, acknowledgement) =
             self.build_send_command(record, Instant::now() + self.settings.request_timeout, bytes);
         permit.send(command);
@@ -372,7 +373,8 @@ impl Producer {
     ) -> Result<TransactionResult, AppendError> {
         transaction.set_default_timestamp(self.client.wall_clock_ms());
         let (reply, outcome) = oneshot::channel();
-        let (bytes, content) = (transaction.estimated_bytes(), WriteSubmission::Transaction(transaction));
+        let bytes = transaction.estimated_bytes();
+        let content = WriteSubmission::Transaction(transaction);
         self.submit_batch(bytes, content, deadline, ResultSender::Transaction(reply)).await?;
         outcome.await.unwrap_or(Err(AppendError::Closed))
     }
@@ -392,6 +394,7 @@ impl Producer {
                 response,
                 InFlightPermits { bytes: self.reserve_bytes(bytes).await?, batch },
             );
+
             let slot = self
                 .client
                 .reserve_command_slot()

@@ -64,7 +64,8 @@ impl ProducerBuilder {
             batch_bytes: config.batch_bytes.min(BATCH_BYTES_MAX),
             codec: CompressionCodec::None,
         };
-        let (request_timeout, in_flight_bytes) = (config.request_timeout, config.in_flight_bytes);
+        let request_timeout = config.request_timeout;
+        let in_flight_bytes = config.in_flight_bytes;
         let in_flight_batches = config.in_flight_batches;
         let options = ProducerOptions { in_flight_batches, ..ProducerOptions::default() };
         Self { client, identity, request_timeout, in_flight_bytes, limits, options }

@@ -121,6 +121,7 @@ impl RecordAccumulator {
         if let Some(error) = self.shared.fatal_error.get() {
             return self.waiters.reject(caller, error);
         }
+
         let (sequence_count, submitted) = match content {
             WriteSubmission::Invalid(error) => return self.reject(caller, &error),
             WriteSubmission::Record(record) => {
@@ -151,6 +152,7 @@ impl RecordAccumulator {
         if self.has_open_batch() && now.until(self.open_batch_deadline) < now.until(deadline) * 3 / 4 {
             self.send_open_batch(core, now);
         }
+
         let mut pushed = self.open_batch.push(record);
         if pushed == Err(BatchPushError::Full) {
             self.send_open_batch(core, now);
@@ -160,6 +162,7 @@ impl RecordAccumulator {
             let BatchPushError::Record(rejection) = error else { unreachable!("an empty batch is not full") };
             return self.reject(caller, &AppendError::Record(rejection));
         }
+
         if self.open_batch.record_count() == 1 {
             self.open_batch_deadline = deadline;
         }

@@ -66,10 +66,12 @@ impl ResumeVerifier {
         let Some(&batch) = self.unverified_batches.front().filter(|batch| batch.first <= sequence) else {
             return Ok(());
         };
+
         self.input_records.push(input_record);
         if self.input_records.len() < batch.count as usize {
             return Ok(());
         }
+
         let records = std::mem::take(&mut self.input_records);
         self.unverified_batches.pop_front();
         if digest(&records) == Some(batch.digest) { Ok(()) } else { Err(BatchMismatch { batch, records }) }

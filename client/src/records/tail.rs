@@ -101,7 +101,8 @@ impl Client {
         let stream = self.reserve_subscription()?;
         let permits = Arc::new(Semaphore::new(DELIVERIES_MAX));
         let (sender, deliveries) = mpsc::unbounded_channel();
-        let (follower, sent) = (SubscriptionSink::Log(sender), filter.clone());
+        let follower = SubscriptionSink::Log(sender);
+        let sent = filter.clone();
         let command = |reply| DriverCommand::Tail { from, filter: sent, permits, sink: follower, reply };
         let subscription = self.send_command(command).await.ok_or(TailError::Closed)?;
         Ok(Tail {
@@ -207,6 +208,7 @@ impl Tail {
             self.batches.push_front(started.split_off(unread.offset));
             self.records.clear();
         }
+
         while let Some(batch) = poll_fn(|context| self.poll_batch(context, end)).await? {
             self.position = batch.end_offset();
             if batch.borrowed_records().next().is_some() {
@@ -229,12 +231,14 @@ impl Tail {
                 }
                 return Poll::Ready(Ok(Some(batch)));
             }
+
             if self.batches.is_empty() {
                 self.backpressure_permit = None;
                 self.position = self.position.max(self.delivered_end);
             } else {
                 self.position = self.position.max(end);
             }
+
             if self.position >= end {
                 return Poll::Ready(Ok(None));
             }
@@ -265,8 +269,9 @@ impl Tail {
             let producer = self.producer_names.entry(id).or_insert_with(|| format!("#{id}").into());
             self.batches.push_back(TailBatch::new(delivered, Arc::clone(producer), Arc::clone(&self.filter)));
         }
-        (self.delivered_end, self.end, self.backpressure_permit) =
-            (delivery.next_offset, self.end.max(delivery.end_offset), delivery.backpressure_permit);
+        self.delivered_end = delivery.next_offset;
+        self.end = self.end.max(delivery.end_offset);
+        self.backpressure_permit = delivery.backpressure_permit;
     }
 }
 

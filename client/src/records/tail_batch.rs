@@ -33,7 +33,8 @@ pub struct TailBatch {
 impl TailBatch {
     pub(crate) fn new(delivered: DeliveredBatch, producer: Arc<str>, filter: Arc<RecordFilter>) -> Self {
         let DeliveredBatch { first_offset: offset, position, records_to_skip: skip, batch } = delivered;
-        let (first_offset, end_offset) = (offset.plus(skip.into()), offset.plus(batch.record_count().into()));
+        let first_offset = offset.plus(skip.into());
+        let end_offset = offset.plus(batch.record_count().into());
         Self { first_offset, producer, batch, position, skip, end_offset, filter }
     }
 

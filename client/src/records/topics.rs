@@ -113,7 +113,8 @@ impl Topics<'_> {
     /// Returns [`CallError::Rejected`] if the client lacks the ACL rule `read state`. See [`CallError`] for the
     /// other errors.
     pub async fn list(self, prefix: &str) -> Result<Vec<TopicInfo>, CallError> {
-        let (mut all, mut next) = (Vec::new(), Some(prefix.to_owned()));
+        let mut all = Vec::new();
+        let mut next = Some(prefix.to_owned());
         while let Some(from) = next.filter(|from| from.starts_with(prefix)) {
             let page = self.client.call(ListTopicsRequest { from, limit: u32::MAX }).await?;
             all.extend(page.topics.into_iter().filter(|topic| topic.name.starts_with(prefix)));

@@ -103,6 +103,7 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         }),
         reads: ReadConsistency::Stale,
     };
+
     let open = OpenProducerRequest {
         name: "migrations/db7".into(),
         instance: Instance([0x15; 16]),
@@ -115,12 +116,14 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         sequence: Sequence(513),
         abort: true,
     };
+
     let open_session = OpenSessionRequest {
         instance: Instance([0x15; 16]),
         ttl_ms: 10_000,
         purpose: SessionPurpose::Writer,
         requested_id: None,
     };
+
     let retire = RetireRequest { producer: ProducerId(0x0102), epoch: Epoch(3), delete: false };
     let annotate = AnnotateRequest { producer: ProducerId(0x0102), note: "ask somebody".into() };
     let producer = Some("migrations/db7".into());
@@ -138,6 +141,7 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         previous: true,
         replay_from_log: false,
     };
+
     vec![
         ("open", plain.clone(), Request::OpenProducer(open)),
         ("append", full.clone(), Request::Append(append)),
@@ -223,7 +227,8 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
 }
 
 fn change_member_request() -> ChangeMemberRequest {
-    let (address, certificate) = ("127.0.0.1:7403".into(), [0xce; 32]);
+    let address = "127.0.0.1:7403".into();
+    let certificate = [0xce; 32];
     let change = MemberChange::Add { address, certificate, replaces: Some(BrokerId(3)) };
     ChangeMemberRequest { member: BrokerId(4), change }
 }
@@ -237,6 +242,7 @@ fn members() -> ListMembersResponse {
         lag: Some(17),
         snapshot: Some(sequor_client::protocol::SnapshotProgress { received_bytes: 3 << 20, percent: 40 }),
     };
+
     let genesis = EncodedInitialConfig {
         timeline: Timeline([0x11; 16]),
         sections: vec![(1, "members".into()), (2, "settings".into())],
@@ -264,6 +270,7 @@ fn txn_request() -> TxnRequest {
         Compare::Lease(key(), CompareOp::Equal, LeaseId(300)),
         Compare::End(CompareOp::Equal, Offset(908)),
     ];
+
     let steps = vec![
         Op::put("config/mode", "safe").with_previous().with_lease(LeaseId(300)),
         Op::delete(KeyRange::prefix("jobs/")),
@@ -272,6 +279,7 @@ fn txn_request() -> TxnRequest {
         Op::Unfence(FenceScope::Log),
         Op::add("visits", -2),
     ];
+
     TxnRequest {
         producer: ProducerId(0x0102),
         epoch: Epoch(3),
@@ -291,7 +299,8 @@ fn idempotent_txn_request() -> TxnRequest {
 }
 
 fn key_value() -> KeyValue {
-    let (created, modified) = (Revision(5), Revision(7));
+    let created = Revision(5);
+    let modified = Revision(7);
     let lease = Some(LeaseId(300));
     KeyValue { key: "config/mode".into(), value: Some("fast".into()), created, modified, version: 2, lease }
 }
@@ -332,6 +341,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         rest: vec![OffsetSpan { offset: Offset(905), count: 3, epoch: Epoch(2), topic_offset: None }],
         topic_offset: None,
     };
+
     let lease = LeaseInfo {
         session: ProducerId(300),
         ttl_ms: 10_000,
@@ -340,6 +350,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         keys: vec!["alive/a".into(), "alive/b".into()],
         next: Some("alive/c".into()),
     };
+
     let scope = FenceScope::Producer("migrations/db7".into());
     let guard = FenceStatus { scope, token: Token(7), lease: LeaseId(300), is_held: true };
     let end = LogBounds {
@@ -349,6 +360,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         timeline: Timeline([0x11; 16]),
         topic_id: None,
     };
+
     let log_piece = LogChunk {
         first: 900,
         last: 1_100,
@@ -358,6 +370,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         chain: 0x1234_5678,
         entries: "entries".into(),
     };
+
     let health = BrokerHealth {
         panics: vec![OperationPanicCount { operation: "Transact".into(), count: 2 }],
         checkpoint_error: Some("no space left".into()),
@@ -388,6 +401,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             peers_rejected: vec![RejectedPeer { peer: BrokerId(1), reason: "why".into() }],
         },
     };
+
     let activity = BrokerActivityStats {
         version: "0.1.0".into(),
         uptime_ms: 61_000,
@@ -398,6 +412,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         syncs: LatencySummary { count: 20, sum_us: 2_100 },
         commits: LatencySummary { count: 22, sum_us: 23_000 },
     };
+
     let hashes = vec![StateHash { index: 1000, hash: 0x0123 }];
     let status = BrokerStatus {
         id: BrokerId(2),
@@ -428,6 +443,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             bytes_received: 15,
         },
     };
+
     let results = vec![
         OpResult::Put { previous: Some(key_value()) },
         OpResult::Deleted { count: 1, previous: vec![key_value()] },
@@ -435,6 +451,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         OpResult::Added { sum: 40 },
         OpResult::Unavailable,
     ];
+
     let transacted = TransactionResult {
         failed_compare: Some(FailedCompare { compare: 1, found: Some(key_value()) }),
         results,
@@ -444,6 +461,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         duplicate: true,
         topic_offsets: Vec::new(),
     };
+
     let changed = KeyChange { current: key_value(), previous: Some(key_value()) };
     let changes = WatchBatch { starts_snapshot: true, items: vec![changed], until: Some(Revision(9)) };
     let delivery = SubscriptionBatches {
@@ -465,6 +483,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             .into(),
         ],
     };
+
     vec![
         ("opened", Response::OpenProducer(producer())),
         ("accepted", Response::Accepted(appended.clone())),
@@ -553,7 +572,8 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
 
 /// Returns one example of every rejection.
 pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
-    let (expected, found) = (Timeline([0x11; 16]), Timeline([0x22; 16]));
+    let expected = Timeline([0x11; 16]);
+    let found = Timeline([0x22; 16]);
     vec![
         ("not-leader", Rejection::NotLeader { leader: Some(BrokerId(3)) }),
         ("unavailable", Rejection::Unavailable),
@@ -710,6 +730,7 @@ fn topic_delivery() -> SubscriptionBatches {
         previous: previous(7),
         written_ms: 1_700_000_000_000,
     };
+
     let stored = StoredBatch {
         position: BatchPosition { offset: Offset(900), previous: previous(9), topic: Some(topic) },
         first_unacked: Sequence(520),

@@ -121,6 +121,7 @@ impl DnsResolver {
         if let Address::Ip(addr) = address {
             return Ok(vec![*addr]);
         }
+
         let lookup = {
             let mut lookups = self.lookups.lock().unwrap_or_else(PoisonError::into_inner);
             Arc::clone(lookups.entry(address.clone()).or_default())
@@ -196,12 +197,15 @@ pub async fn first_success<T, E, F>(attempts: impl IntoIterator<Item = F>) -> Re
 where
     F: Future<Output = Result<T, E>>,
 {
-    let (mut attempts, mut running, mut errors) = (attempts.into_iter(), Vec::new(), Vec::new());
+    let mut attempts = attempts.into_iter();
+    let mut running = Vec::new();
+    let mut errors = Vec::new();
     loop {
         running.extend(attempts.next().map(Box::pin));
         if running.is_empty() {
             return Err(errors);
         }
+
         let any = poll_fn(|context| {
             for at in 0..running.len() {
                 if let Poll::Ready(result) = running[at].as_mut().poll(context) {
@@ -211,6 +215,7 @@ where
             }
             Poll::Pending
         });
+
         match timeout(ATTEMPT_DELAY, any).await {
             Ok(Ok(first)) => return Ok(first),
             Ok(Err(error)) => errors.push(error),
@@ -233,6 +238,7 @@ mod tests {
         let link_local = "[fe80::1%2]:7400".parse::<Address>().unwrap().with_port(7401);
         assert_eq!(canonical(link_local.as_socket_addr().unwrap()).to_string(), "[fe80::1%2]:7401");
         assert!("10.0.0.1:7400".parse::<Address>().unwrap().as_socket_addr().is_some());
+
         let long = format!("{}a:1", "a.".repeat(127));
         for wrong in [
             "",
@@ -256,12 +262,14 @@ mod tests {
 
     #[tokio::test]
     async fn cancelled_lookup_is_reused_by_the_next_resolve() {
-        let (resolver, address) = (DnsResolver::default(), "db1.example:7400".parse::<Address>().unwrap());
+        let resolver = DnsResolver::default();
+        let address = "db1.example:7400".parse::<Address>().unwrap();
         let (found, lookup) = sync::oneshot::channel();
         let slow = tokio::spawn(async { lookup.await.map_err(io::Error::other) });
         let slot = Arc::new(sync::Mutex::new(Some(slow)));
         resolver.lookups.lock().unwrap().insert(address.clone(), Arc::clone(&slot));
         assert!(timeout(Duration::from_millis(10), resolver.resolve(&address)).await.is_err());
+
         let addrs = vec!["10.0.0.1:7400".parse().unwrap()];
         found.send(addrs.clone()).unwrap();
         assert_eq!(resolver.resolve(&address).await.unwrap(), addrs);

@@ -95,7 +95,8 @@ struct WindowCap {
 
 impl WindowCap {
     fn new(now: Instant) -> Self {
-        let (recent_bytes_per_s, cap_bytes) = ([0.0; SAMPLES], WINDOW_BYTES_MIN);
+        let recent_bytes_per_s = [0.0; SAMPLES];
+        let cap_bytes = WINDOW_BYTES_MIN;
         Self { recent_bytes_per_s, sample_start: now, sample_bytes: 0, is_app_limited: false, cap_bytes }
     }
 
@@ -106,13 +107,17 @@ impl WindowCap {
         if elapsed < min_rtt.max(SAMPLE_TIME_MIN) {
             return;
         }
+
         let rate = self.sample_bytes as f64 / elapsed.as_secs_f64();
         // A sender without data shows only that the path is at least this fast.
         if !self.is_app_limited || rate > self.peak_bytes_per_s() {
             self.recent_bytes_per_s.rotate_right(1);
             self.recent_bytes_per_s[0] = rate;
         }
-        (self.sample_start, self.sample_bytes, self.is_app_limited) = (now, 0, false);
+
+        self.sample_start = now;
+        self.sample_bytes = 0;
+        self.is_app_limited = false;
         let cap = self.peak_bytes_per_s() * (2 * min_rtt + SAMPLE_TIME_MIN).as_secs_f64();
         self.cap_bytes = WINDOW_BYTES_MIN.max(cap.round() as u64);
     }
@@ -180,7 +185,8 @@ mod tests {
 
     #[test]
     fn cap_follows_the_rate_and_ignores_an_idle_sender() {
-        let (mut now, round_trip) = (Instant::now(), Duration::from_millis(40));
+        let mut now = Instant::now();
+        let round_trip = Duration::from_millis(40);
         let mut cap = WindowCap::new(now);
         let mut cap_after = |round_trips, bytes, is_app_limited| {
             for _ in 0..round_trips {

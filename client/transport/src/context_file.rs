@@ -132,6 +132,7 @@ fn not_found_message(is_explicit: bool, tried: &[PathBuf]) -> String {
             named.display()
         );
     }
+
     let tried: String = tried.iter().map(|path| format!(", {} (not found)", path.display())).collect();
     format!(
         "no cluster was found. Run `sequor dev` to start a local one, or pass --context FILE. Searched \
@@ -190,6 +191,7 @@ impl ClusterContext {
         if !(1..=MEMBERS_MAX).contains(&found) || ids.len() != found {
             return Err(ContextFileError::Brokers { path: owned_path(), found, distinct: ids.len() });
         }
+
         let directory = path.parent().unwrap_or(Path::new(""));
         let TlsFiles { ca, cert, key } = file.tls;
         let tls = TlsFiles { ca: directory.join(ca), cert: directory.join(cert), key: directory.join(key) };

@@ -122,6 +122,7 @@ fn bind_socket_at(address: SocketAddr) -> io::Result<UdpSocket> {
         // Some systems default to IPv6 only.
         socket.set_only_v6(false)?;
     }
+
     // Smaller buffers are not fatal, because dropped packets are retransmitted.
     let _less_is_fine = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
     let _less_is_fine = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
@@ -154,6 +155,7 @@ pub fn direct_transport_config(
         // make up half the cost of a short connection.
         discovery.minimum_change((mtu - MTU_RANGE.start()) / 2 + 1);
     }
+
     let (stream, connection, streams) = match profile {
         QuicEndpointRole::Client => (CLIENT_STREAM_WINDOW_BYTES, VarInt::MAX, 0),
         QuicEndpointRole::Broker => {
@@ -161,11 +163,13 @@ pub fn direct_transport_config(
         }
         QuicEndpointRole::Peer => (BROKER_STREAM_WINDOW_BYTES, PEER_CONNECTION_WINDOW_BYTES.into(), 0),
     };
+
     let congestion =
         settings.congestion_control.direct_controller_factory(INITIAL_WINDOW_PACKETS * u64::from(mtu));
     let idle = IDLE_TIMEOUT.try_into().expect("five seconds fit QUIC's milliseconds");
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(PACKETS_PER_ACK.into());
+
     let mut config = TransportConfig::default();
     config
         .stream_receive_window(stream.into())

@@ -91,8 +91,10 @@ pub(super) async fn check_database(CheckArgs { name, database, config }: CheckAr
     let name = name.unwrap_or_else(|| {
         table.and_then(|it| self::parse_capture_name(it).ok()).unwrap_or("messages".to_owned())
     });
-    let (database, config) = (database.database(), config.into_config(&name, false));
+    let database = database.database();
+    let config = config.into_config(&name, false);
     let (issues, _, catalog) = check_prerequisites(&database, config.as_ref()).await?;
+
     let mut text = String::new();
     for SetupIssue { description: what, fix_sql, is_auto_fixed: is_own } in &issues {
         text += &match (is_own, &**fix_sql) {
@@ -107,10 +109,12 @@ pub(super) async fn check_database(CheckArgs { name, database, config }: CheckAr
             (false, fix_sql) => format!("-- {}\n{fix_sql};\n", sanitize(what)),
         };
     }
+
     for warning in config.iter().zip(&catalog).flat_map(|(config, catalog)| config.upgrade_warnings(catalog))
     {
         text += &format!("-- warning: {}\n", sanitize(&warning));
     }
+
     let is_ready = issues.iter().all(|issue| issue.is_auto_fixed);
     if is_ready {
         let what = config.map_or(
@@ -119,6 +123,7 @@ pub(super) async fn check_database(CheckArgs { name, database, config }: CheckAr
         );
         text += &format!("-- {} is ready for {what}\n", sanitize(&database.display_name));
     }
+
     buffered_stdout::print_best_effort(&text)?;
     match issues.iter().filter(|issue| !issue.is_auto_fixed).map(|issue| issue.fix_sql.is_empty()).min() {
         None => Ok(()),
@@ -135,13 +140,16 @@ pub(super) async fn check_database(CheckArgs { name, database, config }: CheckAr
 pub(super) async fn list_captures(args: ListArgs, global: &GlobalArgs) -> Result<(), CliError> {
     with_client(global, async |client| {
         let statuses = CdcState::list_statuses(client).await?;
-        let (mut output, mut problems) = (BufferedStdout::new(), Vec::new());
+        let mut output = BufferedStdout::new();
+        let mut problems = Vec::new();
         let mut table = Table::new(["name", "database", "source", "runner", "position", "last read", "lag", "unread \
             WAL", "retained WAL"]);
         for CdcStatus { capture, heartbeat, heartbeat_age_s: silent_s, runner_name: runner } in &statuses {
             let position = capture.position.as_ref().map(|position| Lsn(position.end).to_string());
-            let (unread, retained) = (heartbeat.lag_bytes, heartbeat.retained_wal_bytes);
-            let (read_at, gap) = (format_timestamp(heartbeat.last_read_at_ms), capture.gap.as_ref().map(|gap| &gap.description));
+            let unread = heartbeat.lag_bytes;
+            let retained = heartbeat.retained_wal_bytes;
+            let read_at = format_timestamp(heartbeat.last_read_at_ms);
+            let gap = capture.gap.as_ref().map(|gap| &gap.description);
             if args.output == OutputFormat::Json {
                 output.push_json(&json!({
                     "name": capture.name, "database": capture.database, "source": capture.to_flags(),
@@ -153,11 +161,13 @@ pub(super) async fn list_captures(args: ListArgs, global: &GlobalArgs) -> Result
                 }));
                 continue;
             }
+
             // Without a recent heartbeat from the capture, the reported values are only lower bounds.
             let more = if runner.is_none() || *silent_s > 30 { "over " } else { "" };
             let idle = runner.is_none().then(|| "not running, so the database keeps retaining WAL for it".to_owned());
             let stopped = gap.or(capture.last_error.as_ref()).or(idle.as_ref());
             let own: Vec<_> = stopped.into_iter().chain(&capture.warnings).collect();
+
             let cells = [
                 capture.name.clone(),
                 capture.database.clone(),
@@ -172,6 +182,7 @@ pub(super) async fn list_captures(args: ListArgs, global: &GlobalArgs) -> Result
             table.add_row(if own.is_empty() { RowStyle::Good } else { RowStyle::Bad }, cells.map(|cell| sanitize(&cell)));
             problems.extend(own.iter().map(|what| format!("{}: {what}", capture.name)));
         }
+
         if args.output == OutputFormat::Table && statuses.is_empty() {
             print_progress("there are no captures: start one with `sequor capture run`");
         } else if args.output == OutputFormat::Table {
@@ -201,10 +212,12 @@ pub(super) async fn delete_capture(args: DeleteArgs, global: &GlobalArgs) -> Res
             }
             result => result?,
         };
+
         let Some((capture, _)) = CdcState::read(client, &name).await? else {
             return Err(CliExitCode::Precondition
                 .with_message(format!("there is no capture {name}: `sequor capture list` shows them")));
         };
+
         match &database {
             Some(database) => drop_slot_and_publication(client, &lock, database, &capture).await?,
             None => print_progress(&format!(
@@ -213,9 +226,11 @@ pub(super) async fn delete_capture(args: DeleteArgs, global: &GlobalArgs) -> Res
                 capture.slot
             )),
         }
+
         if client.kv().transact(capture.add_delete_ops(lock.transaction())).await?.failed_compare.is_some() {
             return Err(LockError::Lost.into());
         }
+
         buffered_stdout::print_best_effort(&format!(
             "deleted the capture {name}. Its records stay in the log\n"
         ))
@@ -236,8 +251,8 @@ async fn drop_slot_and_publication(
         .connect(&app_name, true)
         .await
         .context(|| format!("cannot connect to {}", database.display_name))?;
-    let (server, found) =
-        (ServerTimelineHistory::query(&mut sql).await?, ReplicationSlot::find(&mut sql, slot).await?);
+    let server = ServerTimelineHistory::query(&mut sql).await?;
+    let found = ReplicationSlot::find(&mut sql, slot).await?;
     if server.system_identifier != capture.system || found.as_ref().is_some_and(|slot| !slot.is_compatible) {
         return Err(CliExitCode::Precondition.with_message(format!(
             "nothing was deleted: the capture reads {}, but {} is a different database. If the original is gone, \
@@ -245,6 +260,7 @@ async fn drop_slot_and_publication(
             capture.database, database.display_name
         )));
     }
+
     if let Some(found) = found {
         take_over_slot(&mut sql, slot, &app_name).await?;
         ReplicationSlot::drop(&mut sql, slot).await?;
@@ -254,6 +270,7 @@ async fn drop_slot_and_publication(
             format_bytes(server.wal_end_lsn.saturating_sub(read))
         ));
     }
+
     let drop = format!("DROP PUBLICATION IF EXISTS {}", quote_identifier(publication));
     if *publication != default_slot_name(&capture.name) {
         print_progress(&format!("keeping the publication {publication}, which others may use"));

@@ -47,7 +47,8 @@ pub(super) async fn begin_pending_backfill(
     config: &CaptureConfig,
     writer: &mut CaptureWriter<'_>,
 ) -> Result<(), CliError> {
-    let (since, waiting) = (writer.wal_position_mut().end, writer.capture.waiting_outboxes.clone());
+    let since = writer.wal_position_mut().end;
+    let waiting = writer.capture.waiting_outboxes.clone();
     if writer.capture.backfill == BackfillProgress::Done
         && !waiting.is_empty()
         && !writer.wal_position_mut().is_transaction_open
@@ -58,9 +59,11 @@ pub(super) async fn begin_pending_backfill(
             }
         }
         let capture = &mut writer.capture;
-        (capture.backfill, capture.backfilled_outboxes, capture.waiting_outboxes) =
-            (BackfillProgress::Pending, waiting, Vec::new());
+        capture.backfill = BackfillProgress::Pending;
+        capture.backfilled_outboxes = waiting;
+        capture.waiting_outboxes = Vec::new();
     }
+
     if writer.capture.backfill == BackfillProgress::Pending {
         writer.capture.backfill = if config.backfills_outbox {
             write_to_wal(sql, config, writer).await?
@@ -92,12 +95,14 @@ async fn write_to_wal(
         Ok::<_, CliError>(())
     };
     with_wait_notices("all open transactions to finish, to read the existing outbox rows", wait).await?;
+
     let catalog = Catalog::read(sql, config, ids).await?;
     let tables: Vec<_> = ids.iter().filter_map(|id| catalog.table(*id)).collect();
     ensure_issues_auto_fixable(&config.backfill_issues(&catalog, &tables))?;
     if tables.is_empty() {
         return Ok(BackfillProgress::Done);
     }
+
     // Lock the tables before taking the snapshot, because a table that is rewritten later would appear empty in the
     // snapshot. The lock only blocks ALTER.
     let all: Vec<_> = tables.iter().map(|table| &*table.quoted).collect();
@@ -105,6 +110,7 @@ async fn write_to_wal(
         format!("BEGIN ISOLATION LEVEL REPEATABLE READ; LOCK {} IN ACCESS SHARE MODE", all.join(", "));
     with_wait_notices("a lock on the outbox, to read its existing rows", sql.query_without_timeout(&begin))
         .await?;
+
     let catalog = Catalog::read(sql, config, ids).await?;
     let emit = |bytes: &str| format!("pg_logical_emit_message(true, '{BACKFILL_PREFIX}', {bytes})");
     let mut copy = String::new();
@@ -130,12 +136,11 @@ async fn write_to_wal(
         copy +=
             &format!("SELECT {header}; SELECT count({row}) FROM (SELECT * FROM {} {order}) t;", now.quoted);
     }
+
     copy += "SELECT pg_current_xact_id(), pg_current_snapshot(); COMMIT; SELECT pg_current_wal_flush_lsn() - '0/0'";
     let mut results = with_wait_notices("the existing outbox rows", sql.query_without_timeout(&copy)).await?;
-    let ([until], [xid, snapshot]) = (
-        into_column_array(results.pop().unwrap_or_default())?,
-        into_column_array(results.pop().unwrap_or_default())?,
-    );
+    let [until] = into_column_array(results.pop().unwrap_or_default())?;
+    let [xid, snapshot] = into_column_array(results.pop().unwrap_or_default())?;
     if results.iter().skip(1).step_by(2).all(|rows| *rows == ["0"]) {
         return Ok(BackfillProgress::Done);
     }
@@ -151,19 +156,27 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
     else {
         return Ok(());
     };
-    let (mut inserted, mut table) = (HashMap::<u128, u32>::new(), None);
-    let (mut is_copy, mut is_visible, mut time, mut number) = (false, false, 0, 0);
+
+    let mut inserted = HashMap::<u128, u32>::new();
+    let mut table = None;
+    let mut is_copy = false;
+    let mut is_visible = false;
+    let mut time = 0;
+    let mut number = 0;
     let unreadable = || {
         CliExitCode::Error.with_message(
             "cannot decode the existing outbox rows that the backfill copied into PostgreSQL's WAL",
         )
     };
+
     let mut commit = 0;
     loop {
         match reader.next_message().await? {
             StreamMessage::Begin { commit: at, xid, time_us, .. } if at < until => {
-                (is_copy, is_visible, commit, time) =
-                    (xid == copy, is_visible_in_snapshot(&snapshot, xid), at, time_us);
+                is_copy = xid == copy;
+                is_visible = is_visible_in_snapshot(&snapshot, xid);
+                commit = at;
+                time = time_us;
             }
             StreamMessage::Change { table: id, change: mut change @ RowChange::Insert(_) } if is_visible => {
                 reader.convert_to_utf8(&mut change).await?;
@@ -190,6 +203,7 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
                     table = Some(schema);
                     continue;
                 };
+
                 let mut row = read_row(&mut content).ok_or_else(unreadable)?;
                 convert_values(&mut reader.sql, row.iter_mut()).await?;
                 let stored = reader.writer.tables().get(&table.id).map_or(table, |stored| &stored.schema);
@@ -198,6 +212,7 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
                     *times -= 1;
                     continue;
                 }
+
                 number += 1;
                 if number > in_log {
                     let at = LastCapturedTransaction { commit: 0, time_us: time, records: number };
@@ -217,6 +232,7 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
             _ => {}
         }
     }
+
     reader.writer.capture.backfill = BackfillProgress::Done;
     reader.writer.flush().await?;
     print_progress(&format!("appended the existing outbox rows: {}", format_count(number, "row")));
@@ -230,6 +246,7 @@ fn on_copy_lost(backfill: &mut BackfillProgress, in_log: u64) -> Result<(), Stop
         *backfill = BackfillProgress::Pending;
         return Ok(());
     }
+
     *backfill = BackfillProgress::Done;
     Err(new_gap(format!(
         "the database has lost its copy of the existing outbox rows. The log has the first {}, and the rest are \
@@ -243,7 +260,8 @@ fn on_copy_lost(backfill: &mut BackfillProgress, in_log: u64) -> Result<(), Stop
 fn row_hash<'a>(table: &CdcSchema, names: impl Iterator<Item = &'a [u8]>, row: &[ColumnValue]) -> u128 {
     let is_key = |name: &[u8]| table.columns.iter().any(|it| it.is_key && it.name.as_bytes() == name);
     let cells: Vec<_> = names.map(is_key).zip(row).collect();
-    let (mut hash, has_key) = (Xxh3::with_seed(table.id.into()), cells.iter().any(|(is_key, _)| *is_key));
+    let mut hash = Xxh3::with_seed(table.id.into());
+    let has_key = cells.iter().any(|(is_key, _)| *is_key);
     for (_, cell) in cells.into_iter().filter(|(is_key, _)| *is_key || !has_key) {
         // PostgreSQL text never contains a zero byte.
         hash.update(if let ColumnValue::Text(text) | ColumnValue::Invalid(text) = cell {

@@ -64,6 +64,7 @@ pub(super) fn store_aliases(capture: &mut CdcState, earlier_name: Option<&str>, 
             names.extend(columns);
         }
     }
+
     let aliases = &mut capture.exclusion_aliases;
     for (argument, column) in names {
         if !matches_column(&argument, &schema.name, &column) {

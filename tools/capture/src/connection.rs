@@ -77,7 +77,8 @@ impl PostgresError {
     }
 
     fn from_fields(mut fields: ErrorFields<'_>) -> Self {
-        let (mut code, mut parts) = (String::new(), Vec::new());
+        let mut code = String::new();
+        let mut parts = Vec::new();
         while let Ok(Some(field)) = fields.next() {
             let text = String::from_utf8_lossy(field.value_bytes()).trim_end_matches('.').to_owned();
             match field.type_() {
@@ -138,6 +139,7 @@ impl SourceDatabase {
                 text.map_err(|error| fatal_error(format!("cannot read {}: {error}", file.display())))?;
             return Ok(text.trim_end_matches(['\r', '\n']).into());
         }
+
         let given = options
             .config
             .get_password()
@@ -156,7 +158,8 @@ impl SourceDatabase {
     /// Connects to the first host in the address that is not a standby. `name` is the `application_name`.
     pub(super) async fn connect(&self, name: &str, replicates: bool) -> Result<Connection> {
         let options = PgConnectOptions::parse(&self.url).map_err(fatal_error)?;
-        let (config, mut last) = (&options.config, fatal_error("the address names no host"));
+        let config = &options.config;
+        let mut last = fatal_error("the address names no host");
         let hosts = config.get_hosts();
         for (at, host) in hosts
             .iter()
@@ -211,11 +214,13 @@ async fn open_socket(
             ));
         }
     };
+
     let mut tcp = match config.get_hostaddrs().get(at) {
         Some(address) => TcpStream::connect((*address, port)).await?,
         None => TcpStream::connect((&**host, port)).await?,
     };
     tcp.set_nodelay(true)?;
+
     // The stream is silent while the server decodes a large transaction, so detect a dead host with TCP keepalives.
     let keepalive = TcpKeepalive::new()
         .with_time(RESPONSE_TIMEOUT / 3)
@@ -227,6 +232,7 @@ async fn open_socket(
     if config.get_ssl_mode() == SslMode::Disable {
         return Ok((Box::new(tcp), None));
     }
+
     let mut request = BytesMut::new();
     frontend::ssl_request(&mut request);
     tcp.write_all(&request).await?;
@@ -236,6 +242,7 @@ async fn open_socket(
             _ => Err(fatal_error("the address requires TLS, but the server does not support it")),
         };
     }
+
     let connector = TlsConnector::from(Arc::new(options.tls.config().map_err(fatal_error)?));
     let tls = connector.connect(ServerName::try_from(host.clone()).map_err(fatal_error)?, tcp).await;
     let tls = tls.map_err(|error| match error.kind() {
@@ -346,9 +353,11 @@ impl Connection {
         binding: Option<Vec<u8>>,
     ) -> Result<()> {
         let mode = options.config.get_channel_binding();
-        let (mut scram, mut is_bound) = (None, false);
+        let mut scram = None;
+        let mut is_bound = false;
         let unbound =
             || fatal_error("the address requires channel binding, but the server does not offer it");
+
         loop {
             match self.next_message().await? {
                 Message::AuthenticationSasl(body) => {
@@ -417,12 +426,14 @@ impl Connection {
                 _ => {}
             }
         }
+
         if self.server_major_version < 14 {
             return Err(fatal_error(format!(
                 "the server is PostgreSQL {}, but a capture needs 14 or newer",
                 self.server_major_version
             )));
         }
+
         let all = SETTINGS.map(|(name, value)| format!("SET {name} = '{value}';")).concat();
         // For SQL_ASCII, the server would only validate the text, and end the stream at an invalid byte.
         let encoding = if self.needs_utf8_conversion() { "UTF8" } else { &self.encoding };
@@ -430,6 +441,7 @@ impl Connection {
         if self.server_major_version >= 17 {
             self.query("SET transaction_timeout = 0").await?;
         }
+
         // Makes a query that waits for a lock end when its client disconnects. Not every platform supports this
         // setting.
         match self.query("SET client_connection_check_interval = '5s'").await {
@@ -451,7 +463,8 @@ impl Connection {
     /// Runs SQL without a timeout, and returns the rows of all its statements.
     pub(super) async fn query_without_timeout(&mut self, sql: &str) -> Result<Vec<Row>> {
         self.send(|out| frontend::query(sql, out)).await?;
-        let (mut rows, mut rejected) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        let mut rejected = None;
         loop {
             match self.next_message().await {
                 Ok(Message::DataRow(row)) => {

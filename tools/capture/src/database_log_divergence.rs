@@ -43,7 +43,8 @@ impl ServerTimelineHistory {
     /// Queries the server over a replication connection.
     pub(super) async fn query(stream: &mut Connection) -> Result<Self, CliError> {
         let [system_identifier, timeline, end, _database] = stream.query_one("IDENTIFY_SYSTEM").await?;
-        let (timeline, Lsn(end)) = (timeline.parse().unwrap_or(1), end.parse().unwrap_or_default());
+        let timeline = timeline.parse().unwrap_or(1);
+        let Lsn(end) = end.parse().unwrap_or_default();
         let mut earlier = Vec::new();
         if timeline > 1 {
             let [_file, lines] = match stream.query_one(&format!("TIMELINE_HISTORY {timeline}")).await {
@@ -75,6 +76,7 @@ impl ServerTimelineHistory {
                 )));
             }
         };
+
         match position.last {
             Some(last) if shared <= last.commit => {
                 Err(divergence_gap(&format!("{how} at {}", Lsn(shared)), last))
@@ -146,6 +148,7 @@ pub(super) fn check_publication(
         now.zip(table.publication_fingerprint.as_ref())
             .is_some_and(|(now, it)| now.publication_fingerprint() != *it)
     };
+
     let how = match (catalog.publication_fingerprint(), writer.tables().values().find(has_changed)) {
         ("", _) => "no longer exists".to_owned(),
         (now, _) if Some(now) != stored => "was altered or recreated".to_owned(),
@@ -199,6 +202,7 @@ impl ReplayDeduplicator {
         while let Some(found) = tail.next_before(log.end).await? {
             self.track_logged_record(&found, from);
         }
+
         // A topic can keep records that were trimmed from the log, and its readers must not get them again.
         let Some(prefix) = &capture.topic_prefix else { return Ok(()) };
         for topic in client.topics().list(&format!("{prefix}.")).await? {

@@ -181,6 +181,7 @@ impl CaptureConfig {
             );
             return Ok((!slot.is_compatible).then(|| setup_issue(what, "")));
         }
+
         let capacity_query = "SELECT count(*) < current_setting('max_replication_slots')::int, count(*) + 5 \
              FROM pg_replication_slots";
         let [has_capacity, new_limit] = sql.query_one(capacity_query).await?;

@@ -208,6 +208,7 @@ impl SourceArgs {
             (.., tables) if !tables.is_empty() => CdcSource::Tables(tables),
             _ => return None,
         };
+
         let default_name = || default_slot_name(name);
         Some(CaptureConfig {
             backfills_outbox: matches!(source, CdcSource::Outbox(_)) && !self.from_now,
@@ -229,9 +230,10 @@ fn default_slot_name(capture: &str) -> String {
 
 fn parse_slot_name(text: &str) -> Result<String, String> {
     let is_valid = text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-    match is_valid && (1..=NAME_BYTES_MAX).contains(&text.len()) {
-        true => Ok(text.to_owned()),
-        false => Err(format!("a slot name must have 1 to {NAME_BYTES_MAX} lowercase letters, digits and _")),
+    if is_valid && (1..=NAME_BYTES_MAX).contains(&text.len()) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!("a slot name must have 1 to {NAME_BYTES_MAX} lowercase letters, digits and _"))
     }
 }
 
@@ -305,6 +307,7 @@ async fn check_prerequisites(
     let cannot = || format!("cannot connect to {}", database.display_name);
     let mut sql = database.connect("sequor capture", false).await.context(cannot)?;
     let mut issues = database_setup::server_issues(&mut sql).await?;
+
     // Test the replication privilege by connecting. Some hosting providers grant it through their own role, so the
     // role's attributes are not conclusive.
     let replicate = async {
@@ -312,6 +315,7 @@ async fn check_prerequisites(
         // A connection pooler may silently open an ordinary connection instead, so run a replication command to check.
         stream.query("IDENTIFY_SYSTEM").await.map(|_| stream)
     };
+
     let stream = match replicate.await {
         Ok(stream) => Some(stream),
         Err(error) if error.has_sqlstate("42501") => {
@@ -331,6 +335,7 @@ async fn check_prerequisites(
         }
         Err(error) => return Err(error).context(cannot),
     };
+
     let Some(config) = config else { return Ok((issues, stream, None)) };
     let catalog = Catalog::read(&mut sql, config, &[]).await?;
     database_setup::ensure_tables_exist(&catalog, &[])?;
@@ -353,12 +358,14 @@ async fn take_over_slot(sql: &mut Connection, slot: &str, application_name: &str
     fn parts(name: &str) -> Option<(&str, u64)> {
         name.rsplit_once(' ').and_then(|(cluster, token)| Some((cluster, token.parse().ok()?)))
     }
+
     for _ in 0..100 {
         let Some(ReplicationSlot { reader_pid_and_name: Some((pid, name)), .. }) =
             ReplicationSlot::find(sql, slot).await?
         else {
             return Ok(());
         };
+
         let is_earlier = parts(&name)
             .zip(parts(application_name))
             .is_some_and(|(it, ours)| it.0 == ours.0 && it.1 <= ours.1);

@@ -72,8 +72,8 @@ fn size_upper_bound(record: &Record) -> usize {
 
 /// Returns a description of the limit that a record exceeds, if any. The record has no position yet.
 pub(super) fn exceeded_limit(record: &Record) -> Option<String> {
-    let (size, key) =
-        (size_upper_bound(record) + POSITION_BYTES_MAX, record.key.as_ref().map_or(0, bytes::Bytes::len));
+    let size = size_upper_bound(record) + POSITION_BYTES_MAX;
+    let key = record.key.as_ref().map_or(0, bytes::Bytes::len);
     if size > RECORDS_BYTES_MAX {
         Some(format!("it has {size} bytes; the limit for a record is {RECORDS_BYTES_MAX}"))
     } else if key > KEY_BYTES_MAX {
@@ -93,7 +93,8 @@ impl<'a> CaptureWriter<'a> {
         (capture, state_revision): (CdcState, Revision),
         tables: BTreeMap<u32, CdcTable>,
     ) -> Self {
-        let (producer, buffered_txn) = (Arc::new(producer), lock.transaction());
+        let producer = Arc::new(producer);
+        let buffered_txn = lock.transaction();
         Self {
             capture,
             pending_heartbeat: None,
@@ -143,8 +144,8 @@ impl<'a> CaptureWriter<'a> {
         self.buffered_txn =
             mem::take(&mut self.buffered_txn).append(record).map_err(cannot_error("append a change"))?;
         if record.topic != self.last_topic {
-            (self.buffered_topic_switches, self.last_topic) =
-                (self.buffered_topic_switches + 1, record.topic.clone());
+            self.buffered_topic_switches += 1;
+            self.last_topic = record.topic.clone();
         }
         Ok(())
     }
@@ -165,6 +166,7 @@ impl<'a> CaptureWriter<'a> {
         if records.is_empty() && self.tables.get(&id) == table.as_ref() {
             return Ok(());
         }
+
         let (write, bytes) = CdcTable::write_op_and_size(&self.capture.name, id, table.as_ref());
         let records: Vec<_> = records.into_iter().map(|record| record.with_header("txn", txn)).collect();
         self.make_room_for(&records, bytes).await?;
@@ -205,7 +207,8 @@ impl<'a> CaptureWriter<'a> {
         assert!(self.is_idle(), "each transaction needs the revision of the previous one");
         let buffered = mem::replace(&mut self.buffered_txn, self.lock.transaction());
         let buffered = mem::take(&mut self.table_writes).into_values().fold(buffered, Transaction::then);
-        (self.table_write_bytes, self.buffered_topic_switches) = (0, 0);
+        self.table_write_bytes = 0;
+        self.buffered_topic_switches = 0;
         let buffered = self.take_health_ops().into_iter().fold(buffered, Transaction::then);
         let transaction = self.capture.add_conditional_put(self.state_revision, buffered);
         let producer = Arc::clone(&self.producer);
@@ -238,11 +241,13 @@ impl<'a> CaptureWriter<'a> {
         let Some(in_flight) = &mut self.in_flight_txn else { return pending().await };
         let done = in_flight.await;
         self.in_flight_txn = None;
+
         // Poison the revision, so that no later transaction commits unless this one is known to have committed.
         self.state_revision = Revision(u64::MAX);
         match done.map_err(cannot_error("write to the log"))? {
             Ok(TransactionResult { failed_compare: None, revision, .. }) => {
-                (self.state_revision, self.durable_lsn) = (revision, self.sent_lsn);
+                self.state_revision = revision;
+                self.durable_lsn = self.sent_lsn;
             }
             Ok(_) | Err(AppendError::Fenced { .. }) => {
                 return Err(

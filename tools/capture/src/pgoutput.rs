@@ -168,13 +168,19 @@ impl StreamMessage {
     pub(super) fn parse(mut message: Bytes) -> Option<Self> {
         let data = &mut message;
         if data.try_get_u8().ok()? == b'k' {
-            let (end, _sent) = (read_u64(data)?, read_u64(data)?);
+            let end = read_u64(data)?;
+            let _sent = read_u64(data)?;
             return Some(Self::Keepalive { end, reply_requested: data.try_get_u8().ok()? == 1 });
         }
-        let (_begin, _end, sent) = (read_u64(data)?, read_u64(data)?, read_u64(data)?.cast_signed());
+
+        let _begin = read_u64(data)?;
+        let _end = read_u64(data)?;
+        let sent = read_u64(data)?.cast_signed();
         Some(match data.try_get_u8().ok()? {
             b'B' => {
-                let (commit, time, xid) = (read_u64(data)?, read_u64(data)?.cast_signed(), read_u32(data)?);
+                let commit = read_u64(data)?;
+                let time = read_u64(data)?.cast_signed();
+                let xid = read_u32(data)?;
                 Self::Begin {
                     commit,
                     time_us: time.checked_add(EPOCH_US)?,
@@ -183,16 +189,22 @@ impl StreamMessage {
                 }
             }
             b'C' => {
-                let (_flags, _commit) = (data.try_get_u8().ok()?, read_u64(data)?);
+                let _flags = data.try_get_u8().ok()?;
+                let _commit = read_u64(data)?;
                 Self::Commit { end: read_u64(data)? }
             }
             b'R' => {
-                let (id, namespace, name) = (read_u32(data)?, read_cstr(data)?, read_cstr(data)?);
+                let id = read_u32(data)?;
+                let namespace = read_cstr(data)?;
+                let name = read_cstr(data)?;
                 let has_key = matches!(data.try_get_u8().ok()?, b'd' | b'i');
                 let count = data.try_get_u16().ok()?;
+
                 let column = |_| {
-                    let (is_key, name) = (data.try_get_u8().ok()? == 1, read_cstr(data)?);
-                    let (type_id, type_modifier) = (read_u32(data)?, read_u32(data)?.cast_signed());
+                    let is_key = data.try_get_u8().ok()? == 1;
+                    let name = read_cstr(data)?;
+                    let type_id = read_u32(data)?;
+                    let type_modifier = read_u32(data)?.cast_signed();
                     Some(RelationColumn {
                         name,
                         type_id,
@@ -206,7 +218,9 @@ impl StreamMessage {
             }
             b'Y' => {
                 // The namespace of built-in types is empty.
-                let (id, namespace, name) = (read_u32(data)?, read_cstr(data)?, read_cstr(data)?);
+                let id = read_u32(data)?;
+                let namespace = read_cstr(data)?;
+                let name = read_cstr(data)?;
                 Self::Type { id, base_type_id: if namespace.is_empty() { builtin_type_id(&name) } else { 0 } }
             }
             b'I' => Self::Change { table: read_u32(data)?, change: RowChange::Insert(read_row(data)?) },
@@ -217,11 +231,14 @@ impl StreamMessage {
                 Self::Change { table, change: RowChange::Update { old, new: read_row(data)? } }
             }
             b'T' => {
-                let (count, _options) = (read_u32(data)?, data.try_get_u8().ok()?);
+                let count = read_u32(data)?;
+                let _options = data.try_get_u8().ok()?;
                 Self::Truncate { tables: (0..count).map(|_| read_u32(data)).collect::<Option<_>>()? }
             }
             b'M' => {
-                let (flags, _lsn, prefix) = (data.try_get_u8().ok()?, read_u64(data)?, read_cstr(data)?);
+                let flags = data.try_get_u8().ok()?;
+                let _lsn = read_u64(data)?;
+                let prefix = read_cstr(data)?;
                 Self::Message {
                     is_transactional: flags & 1 == 1,
                     prefix,
@@ -269,7 +286,8 @@ fn read_old_row(data: &mut Bytes) -> Option<OldRow> {
 
 /// Parses a row: a byte for its role, the number of its values, and the values.
 pub(super) fn read_row(data: &mut Bytes) -> Option<Vec<ColumnValue>> {
-    let (_which, count) = (data.try_get_u8().ok()?, data.try_get_u16().ok()?);
+    let _which = data.try_get_u8().ok()?;
+    let count = data.try_get_u16().ok()?;
     let mut cells = Vec::with_capacity(count.into());
     for _ in 0..count {
         cells.push(match data.try_get_u8().ok()? {

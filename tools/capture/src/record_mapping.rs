@@ -76,6 +76,7 @@ impl RecordMapping {
             known.retain(|(_, value)| old.has_all_columns || **value != ColumnValue::Null);
             known
         };
+
         match change {
             RowChange::Insert(new) => {
                 ChangedRow { op: "i", row: cells(new), old_row: None, old_header_cells: None }
@@ -87,7 +88,8 @@ impl RecordMapping {
                 old_header_cells: Some(old_cells(old)),
             },
             RowChange::Update { old, new } => {
-                let (mut row, old) = (cells(new), old.as_ref().map(old_cells));
+                let mut row = cells(new);
+                let old = old.as_ref().map(old_cells);
                 let mut old_header_cells = old.clone();
                 for (column, value) in row.iter_mut().filter(|(_, value)| **value == ColumnValue::Unchanged) {
                     // An unchanged value is never NULL. A partition without the table's replica identity sends one.
@@ -118,6 +120,7 @@ impl RecordMapping {
         if let Some(column) = table.columns.iter().find(|it| it.is_key && it.excluded_by.is_some()) {
             return Err(MappingError::ExcludedKey(column.name.clone()));
         }
+
         let ChangedRow { op, row, old_row, old_header_cells } = self.select_cells(table, change);
         let mut all = row.iter().chain(old_row.iter().flatten());
         if let Some((column, _)) = all.find(|(_, value)| matches!(value, ColumnValue::Invalid(_))) {
@@ -126,10 +129,12 @@ impl RecordMapping {
                 column.name
             )));
         }
+
         let mut record = row_record(op, table, self.record_key(table, &row)?, &row);
         if let Some(old_row) = &old_header_cells {
             record = record.with_header("old", json_object(old_row.iter().copied()));
         }
+
         match &self.value {
             _ if op == "d" => {}
             Some(name) => record.value = column_bytes(&row, name)?,
@@ -140,12 +145,14 @@ impl RecordMapping {
                 }
             }
         }
+
         let mut tombstone = None;
         if let Some(old_row) = &old_row {
             let key = self.record_key(table, old_row)?;
             tombstone = (key != record.key)
                 .then(|| row_record("d", table, key, old_row).with_header("moved", "true"));
         }
+
         match exceeded_limit(&record).or_else(|| exceeded_limit(tombstone.as_ref()?)) {
             Some(reason) => Err(MappingError::Unfit(reason)),
             None => Ok((tombstone, record)),
@@ -181,8 +188,10 @@ impl RecordMapping {
         if let Some(name) = &self.key {
             return column_bytes(row, name);
         }
+
         let parts = || row.iter().filter(|(column, _)| column.is_key);
-        let (mut key, count) = (table.name.clone().into_bytes(), parts().count());
+        let mut key = table.name.clone().into_bytes();
+        let count = parts().count();
         for (column, value) in parts() {
             key.push(b'/');
             for byte in column_text(column, value)?.into_iter().flatten() {
@@ -295,6 +304,7 @@ fn json_object<'a>(cells: impl IntoIterator<Item = (&'a CdcColumn, &'a ColumnVal
         if out.len() > 1 {
             out.push(b',');
         }
+
         write_quoted(&mut out, &column.name);
         out.push(b':');
         match text {
@@ -302,6 +312,7 @@ fn json_object<'a>(cells: impl IntoIterator<Item = (&'a CdcColumn, &'a ColumnVal
             None => out.extend(b"null"),
         }
     }
+
     out.push(b'}');
     out
 }

@@ -122,6 +122,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             stream.disable_text_conversion().await?;
         }
         stream.query(&config.start_replication_sql(0, true)).await?;
+
         let mut reader = Self {
             writer,
             tracker: TableTracker::new(config),
@@ -143,6 +144,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             earlier_wal_end_sample: None,
             server_send_delay: Duration::ZERO,
         };
+
         // This connection now holds the slot, so no other client can advance it.
         reader.check_and_queue_heartbeat().await?;
         Ok(reader)
@@ -241,6 +243,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         {
             return Ok(false);
         }
+
         if self.tracker.has_new_description(id, txn.xid) {
             for update in Box::pin(self.tracker.apply_description(
                 &mut self.sql,
@@ -276,6 +279,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         if !is_wanted || !self.prepare_table(txn, id).await? {
             return Ok(());
         }
+
         self.convert_to_utf8(&mut change).await?;
         let (tombstone, record) =
             self.map_to_records(&self.writer.tables()[&id].schema, &change, txn.latest_change)?;
@@ -290,6 +294,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         if txn.latest_change.records <= txn.records_in_log {
             return Ok(());
         }
+
         let mut record = message.with_header("op", "m");
         if let Some(reason) = exceeded_limit(&record) {
             let key = record.key.filter(|key| key.len() <= 1024);
@@ -362,6 +367,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             print_progress(&text);
             return Ok(());
         }
+
         let advice = "Nothing is lost. Pass --skip-unfit to write a record without the affected values, or leave their \
              column out with --exclude-column COLUMN --change-columns";
         Err(CliExitCode::Precondition.with_message(format!("{text}. {advice}")).into())
@@ -404,8 +410,8 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
     /// Moves the position into the open transaction, to just after its change with the number `records`.
     fn advance_within_transaction(&mut self, txn: &mut OpenTransaction, records: u64, is_last: bool) {
         let position = self.writer.wal_position_mut();
-        (position.last, position.is_transaction_open) =
-            (Some(LastCapturedTransaction { records, ..txn.latest_change }), !is_last);
+        position.last = Some(LastCapturedTransaction { records, ..txn.latest_change });
+        position.is_transaction_open = !is_last;
         txn.records_in_log = records;
     }
 
@@ -427,6 +433,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 Ok(None) => {}
                 Err(error) => return Err(self.classify_stream_error(&error)),
             }
+
             let writer = &mut *self.writer;
             let is_awaited = self.reply_requested && writer.durable_lsn < writer.read_lsn;
             let is_ready = writer.is_idle() && !self.in_transaction && writer.has_records();
@@ -439,10 +446,12 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 writer.send_buffered();
                 self.linger_until = Instant::now() + BACKLOG_LINGER;
             }
+
             let has_progress = self.confirmed_lsn < writer.durable_lsn;
             if has_progress && self.next_confirm <= Instant::now() || self.reply_requested && !is_awaited {
                 self.confirm_durable_lsn(false).await?;
             }
+
             // Yield, so that a backlog cannot starve the writer task.
             yield_now().await;
             tokio::select! {
@@ -461,6 +470,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         if is_conversion_error(error) && !self.uses_database_encoding {
             return StopReason::UnconvertibleText;
         }
+
         if is_missing_publication(error) {
             let description = format!(
                 "the slot contains changes {} from a time when the publication {} did not exist, which PostgreSQL \
@@ -470,6 +480,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             );
             return CdcGap { description, is_undecodable: true }.into();
         }
+
         // Treat these two SQLSTATEs as transient. If the error is permanent, the checks of the next attempt report its
         // cause.
         let is_transient = error.has_sqlstate("55000") || error.has_sqlstate("22023");
@@ -484,13 +495,17 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
     ) -> Result<Option<StreamMessage>, StopReason> {
         match message {
             StreamMessage::Keepalive { end, reply_requested: requested } => {
-                (self.received_lsn, self.reply_requested) = (end, self.reply_requested || requested);
+                self.received_lsn = end;
+                self.reply_requested = self.reply_requested || requested;
             }
             StreamMessage::Begin { delay_us: waited_us, .. } => {
-                (self.in_transaction, self.server_send_delay) =
-                    (true, Duration::from_micros(waited_us.try_into().unwrap_or(0)));
+                self.in_transaction = true;
+                self.server_send_delay = Duration::from_micros(waited_us.try_into().unwrap_or(0));
             }
-            StreamMessage::Commit { end } => (self.in_transaction, self.received_lsn) = (false, end),
+            StreamMessage::Commit { end } => {
+                self.in_transaction = false;
+                self.received_lsn = end;
+            }
             StreamMessage::Type { id, base_type_id } => {
                 self.domain_base_types.insert(id, base_type_id);
                 return Ok(None);
@@ -511,7 +526,8 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 self.current_partition_id = self.last_described_table.take().filter(|id| *id != table);
             }
             StreamMessage::Truncate { .. } => {
-                (self.last_described_table, self.current_partition_id) = (None, None);
+                self.last_described_table = None;
+                self.current_partition_id = None;
             }
             _ => {}
         }
@@ -530,8 +546,10 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             // A server that shuts down ends the SQL connection first, and then waits for the last confirmation.
             Err(_) => {}
         }
+
         self.next_confirm = Instant::now() + CONFIRM_INTERVAL;
-        (self.confirmed_lsn, self.reply_requested) = (self.writer.durable_lsn, false);
+        self.confirmed_lsn = self.writer.durable_lsn;
+        self.reply_requested = false;
         let sent = self
             .stream
             .send_copy_data(&pgoutput::encode_status_update(
@@ -545,7 +563,8 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
 
     /// Checks the slot, the publication and the tables, and queues a heartbeat with the current lag.
     async fn check_and_queue_heartbeat(&mut self) -> Result<(), StopReason> {
-        let (config, sql) = (self.config, &mut self.sql);
+        let config = self.config;
+        let sql = &mut self.sql;
         let slot = database_log_divergence::check_slot(
             ReplicationSlot::find(sql, &config.slot).await?,
             &config.slot,
@@ -557,9 +576,10 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             self.earlier_wal_end_sample.filter(|(lag_marker, _)| read < *lag_marker).map(|(_, since)| since);
         let lag = behind_since.map_or(Duration::ZERO, |since| since.elapsed().max(self.server_send_delay));
         if behind_since.is_none() {
-            (self.earlier_wal_end_sample, self.server_send_delay) =
-                (Some((end, Instant::now())), Duration::ZERO);
+            self.earlier_wal_end_sample = Some((end, Instant::now()));
+            self.server_send_delay = Duration::ZERO;
         }
+
         self.writer.pending_heartbeat = Some(CdcProgress {
             last_read_at_ms: self.client.time_ms().await.map_err(CliError::from)?,
             lag_s: lag.as_secs(),
@@ -568,6 +588,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         });
         self.writer.capture.last_error = None;
         self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
+
         // Request a reply. It shows how far the server has read, even through WAL that contains no changes for this
         // capture.
         self.confirm_durable_lsn(true).await

@@ -194,7 +194,8 @@ impl CaptureRunner<'_> {
     }
 
     async fn acquire_lock(&mut self, ttl: Duration) -> Result<Lock, CliError> {
-        let (client, lock_name) = (self.client, NAMESPACE.lock_name(self.name));
+        let client = self.client;
+        let lock_name = NAMESPACE.lock_name(self.name);
         loop {
             let mut acquire = Box::pin(
                 client
@@ -204,6 +205,7 @@ impl CaptureRunner<'_> {
                     .value(connection::process_name())
                     .acquire(),
             );
+
             let result = match timeout(POLL_INTERVAL, &mut acquire).await {
                 Ok(result) => result,
                 Err(_) => {
@@ -222,6 +224,7 @@ impl CaptureRunner<'_> {
                     tokio::select! { result = acquire => result, never = report_holder => never }
                 }
             };
+
             match result {
                 Err(error) if error.is_outage() => {
                     self.report_once(format!("waiting for the cluster: {error}"));
@@ -241,6 +244,7 @@ impl CaptureRunner<'_> {
             let tables = CdcTable::read_all(self.client, self.name).await?;
             Ok::<_, CliError>((producer, CdcState::read(self.client, self.name).await?, tables))
         };
+
         let mut writer = match opened.await {
             Err(failure) => return retry_if_transient(failure),
             Ok((producer, Some(stored), tables)) => CaptureWriter::new(lock, producer, stored, tables),
@@ -257,6 +261,7 @@ impl CaptureRunner<'_> {
                 writer
             }
         };
+
         let stopped = match Box::pin(self.connect_and_replicate(lock, &mut writer)).await {
             Ok(()) => None,
             Err(StopReason::Gap(gap)) => {
@@ -277,6 +282,7 @@ impl CaptureRunner<'_> {
                 Some(failure)
             }
         };
+
         // Write the records that were already read, together with the reason for stopping.
         let written = if writer.is_usable() { writer.flush().await } else { Ok(()) };
         written.err().or(stopped).map_or(Ok(None), retry_if_transient)
@@ -308,12 +314,14 @@ impl CaptureRunner<'_> {
             }
             both => both.context(cannot),
         }?;
-        match one == other {
-            true => Ok((stream, sql)),
-            false => Err(CliExitCode::Unreachable.with_message(
+
+        if one == other {
+            Ok((stream, sql))
+        } else {
+            Err(CliExitCode::Unreachable.with_message(
                 "the replication connection and the SQL connection have reached different servers at the \
                  same database address",
-            )),
+            ))
         }
     }
 
@@ -326,6 +334,7 @@ impl CaptureRunner<'_> {
         let mut sql = sql.expect("a missing replication connection is an unmet prerequisite");
         let catalog = catalog.expect("there is a configuration");
         let system = ServerTimelineHistory::query(&mut sql).await?.system_identifier;
+
         // Ignore errors: a principal that may run one capture need not have access to the others.
         let others = CdcState::list_statuses(self.client).await.unwrap_or_default();
         if let Some(other) = others.iter().find(|it| it.capture.system == system && it.capture.slot == slot) {
@@ -334,9 +343,11 @@ impl CaptureRunner<'_> {
                 "the capture {other} already reads the slot {slot}: pass a different --slot"
             )));
         }
+
         if let Some(prefix) = &topic_prefix {
             ensure_topics_are_unused(self.client, prefix, &catalog, &others, existed_before).await?;
         }
+
         for quoted in
             catalog.tables.iter().map(|table| &table.quoted).filter(|_| existed_before && backfills_outbox)
         {
@@ -349,6 +360,7 @@ impl CaptureRunner<'_> {
                 )));
             }
         }
+
         if ReplicationSlot::find(&mut sql, &slot).await?.is_some() && catalog.publication.is_none() {
             return Err(CliExitCode::Precondition.with_message(format!(
                 "the slot {slot} exists, but the publication {publication} does not. A slot cannot decode changes \
@@ -356,11 +368,14 @@ impl CaptureRunner<'_> {
                  --slot"
             )));
         }
+
         let gap = gap_if_slot_was_read(&mut sql, &slot).await?;
         if let Some(gap) = gap.as_ref().filter(|_| !self.accepts_gap) {
             return Err(self.gap_failure(gap));
         }
-        let (name, database) = (self.name.to_owned(), self.database.display_name.clone());
+
+        let name = self.name.to_owned();
+        let database = self.database.display_name.clone();
         let RecordMapping { key, value, exclude_column: excluded_columns } = mapping;
         Ok(CdcState {
             name,
@@ -390,8 +405,10 @@ impl CaptureRunner<'_> {
         let (mut stream, mut sql) = self.connect(&app_name).await?;
         self.has_connected = true;
         ensure_server_ready(&server_issues(&mut sql).await?)?;
+
         let mut server = ServerTimelineHistory::query(&mut stream).await?;
-        let (hosts, capture) = (self.database.host_count(), &writer.capture);
+        let hosts = self.database.host_count();
+        let capture = &writer.capture;
         let is_former = capture.system == server.system_identifier
             && capture.position.as_ref().is_some_and(|it| server.timeline < it.timeline);
         if is_former && hosts > 1 && (!self.accepts_gap || self.database.host_rotation_count < hosts) {
@@ -403,6 +420,7 @@ impl CaptureRunner<'_> {
         if let Some(gap) = writer.capture.gap.clone().filter(|_| !self.accepts_gap) {
             return Err(gap.into());
         }
+
         let catalog = Catalog::read(&mut sql, &self.config, &writer.table_ids()).await?;
         self.check_config_matches(writer, &catalog, &server.system_identifier)?;
         self.check_server_matches(&mut writer.capture, &server)?;
@@ -412,17 +430,20 @@ impl CaptureRunner<'_> {
                 .await?;
             server = ServerTimelineHistory::query(&mut stream).await?;
         }
+
         let position = server.resume_position(writer.wal_position_mut())?;
         let config = self.config.clone();
         let slot = ReplicationSlot::find(&mut sql, &config.slot).await?;
         let slot = database_log_divergence::check_slot(slot, &config.slot, &position)?;
         let replay = ReplayDeduplicator::new(self.client, &writer.capture, &position, &slot).await?;
+
         // After a failover, the database reuses the LSNs from the position on.
         for table in
             writer.tables().values().filter(|it| it.since > position.end).cloned().collect::<Vec<_>>()
         {
             writer.store_table(CdcTable { since: position.end, ..table }).await?;
         }
+
         writer.capture.position = Some(position);
         Box::pin(self.adopt_config(&mut sql, writer)).await?;
         Box::pin(backfill::begin_pending_backfill(&mut sql, &config, writer)).await?;
@@ -434,19 +455,24 @@ impl CaptureRunner<'_> {
             writer,
         )
         .await?;
+
         self.report_once(format!(
             "capturing {} from {}. `sequor tail -f --producer {}` prints the records",
             config.source,
             self.database.display_name,
             CdcState::producer_name(self.name)
         ));
+
         if reader.writer.capture.backfill != BackfillProgress::Done {
             return backfill::append_existing_rows(&mut reader).await;
         }
+
         let mut has_caught_up = false;
         let ended = reader.run(replay, server.wal_end_lsn, &mut has_caught_up).await;
         if has_caught_up {
-            (self.accepts_gap, self.uses_database_encoding, self.backoff) = (false, false, Duration::ZERO);
+            self.accepts_gap = false;
+            self.uses_database_encoding = false;
+            self.backoff = Duration::ZERO;
         }
         ended
     }
@@ -457,9 +483,11 @@ impl CaptureRunner<'_> {
         sql: &mut Connection,
         writer: &mut CaptureWriter<'_>,
     ) -> Result<(), StopReason> {
-        let (config, stored) = (&self.config, writer.table_ids());
+        let config = &self.config;
+        let stored = writer.table_ids();
         let catalog = Catalog::read(sql, config, &stored).await?;
         database_log_divergence::check_publication(&catalog, &config.publication, writer)?;
+
         let is_known = |name: &str| writer.capture.source.tables().iter().any(|known| known == name);
         let added = catalog.command_line_tables().filter(|table| !stored.contains(&table.id));
         let added: Vec<_> =
@@ -471,13 +499,18 @@ impl CaptureRunner<'_> {
             )
             .await?;
         }
-        let (capture, RecordMapping { key, value, exclude_column }) =
-            (&mut writer.capture, config.mapping.clone());
-        (capture.key, capture.value, capture.excluded_columns) = (key, value, exclude_column);
+
+        let capture = &mut writer.capture;
+        let RecordMapping { key, value, exclude_column } = config.mapping.clone();
+        capture.key = key;
+        capture.value = value;
+        capture.excluded_columns = exclude_column;
         capture.exclusion_aliases.retain(|alias| capture.excluded_columns.contains(&alias.argument));
         add_tables(config, &Catalog::read(sql, config, &stored).await?, writer).await?;
+
         let capture = &mut writer.capture;
-        (capture.source, capture.database) = (config.source.clone(), self.database.display_name.clone());
+        capture.source = config.source.clone();
+        capture.database = self.database.display_name.clone();
         Ok(writer.flush().await?)
     }
 
@@ -489,13 +522,14 @@ impl CaptureRunner<'_> {
         catalog: &Catalog,
         system: &str,
     ) -> Result<(), StopReason> {
-        let (CaptureConfig { source, mapping, slot, publication, .. }, capture) =
-            (&self.config, &writer.capture);
+        let CaptureConfig { source, mapping, slot, publication, .. } = &self.config;
+        let capture = &writer.capture;
         let mismatch = |reason: String| Err(StopReason::ConfigMismatch(reason));
         if (&capture.slot, &capture.publication) != (slot, publication) {
             let CdcState { name, slot, publication, .. } = capture;
             return mismatch(format!("the capture {name} needs --slot {slot} --publication {publication}"));
         }
+
         if capture.topic_prefix != self.config.topic_prefix {
             return mismatch(format!(
                 "the capture has so far run with `{}`. With a different --topic-prefix, the readers of its topics \
@@ -503,6 +537,7 @@ impl CaptureRunner<'_> {
                 capture.to_flags()
             ));
         }
+
         let is_same_kind = matches!(
             (&capture.source, source),
             (CdcSource::Outbox(_), CdcSource::Outbox(_)) | (CdcSource::Tables(_), CdcSource::Tables(_))
@@ -514,11 +549,13 @@ impl CaptureRunner<'_> {
                 capture.source
             ));
         }
+
         // On another server, a missing table suggests a wrong address rather than a dropped table.
         let known = if capture.system == system { capture.source.tables() } else { &[] };
         if let Err(missing) = ensure_tables_exist(catalog, known) {
             return mismatch(missing.to_string());
         }
+
         let is_left_out = |table: &&CdcTable| {
             removal_reason(catalog, table) == Some("deselected")
                 && capture.source.tables().contains(&table.given_name)
@@ -530,6 +567,7 @@ impl CaptureRunner<'_> {
                 capture.source, table.schema.name
             ));
         }
+
         let mut returned =
             catalog.command_line_tables().filter(|table| capture.removed_outboxes.contains(&table.id));
         if let Some(table) = returned.next().filter(|_| self.config.backfills_outbox) {
@@ -539,6 +577,7 @@ impl CaptureRunner<'_> {
                 table.quoted
             ));
         }
+
         let excluded = |all: &[String]| all.iter().cloned().collect::<BTreeSet<_>>();
         let has_same_columns = (&capture.key, &capture.value) == (&mapping.key, &mapping.value)
             && excluded(&capture.excluded_columns) == excluded(&mapping.exclude_column);
@@ -549,6 +588,7 @@ impl CaptureRunner<'_> {
                 capture.to_flags()
             ));
         }
+
         let issues = self.config.exclusion_issues(catalog, &capture.excluded_columns);
         issues.first().map_or(Ok(()), |issue| mismatch(issue.to_string()))
     }
@@ -563,6 +603,7 @@ impl CaptureRunner<'_> {
         if capture.system == server.system_identifier {
             return Ok(());
         }
+
         let what = format!(
             "the server at {} is not the one that the capture read at {}: its system identifier is {}, not {}",
             self.database.display_name, capture.database, server.system_identifier, capture.system
@@ -588,7 +629,9 @@ impl CaptureRunner<'_> {
         if writer.pending_heartbeat.is_some() {
             writer.flush().await?;
         }
-        let (config, gap) = (&self.config, writer.capture.gap.clone());
+
+        let config = &self.config;
+        let gap = writer.capture.gap.clone();
         let is_removed =
             |id| writer.tables().get(id).is_some_and(|table| removal_reason(catalog, table).is_some());
         let tables: Vec<_> = catalog.tables.iter().filter(|table| !is_removed(&table.id)).collect();
@@ -596,6 +639,7 @@ impl CaptureRunner<'_> {
         issues.extend(config.slot_issue(sql).await?);
         issues.extend(config.generated_columns_issue(catalog));
         fix_issues(sql, &issues).await?;
+
         let before =
             writer.capture.position.clone().filter(|_| writer.capture.system == server.system_identifier);
         let (slot, is_slot_kept) = match ReplicationSlot::find(sql, &config.slot).await? {
@@ -615,6 +659,7 @@ impl CaptureRunner<'_> {
                     .await?;
                     slot = ReplicationSlot::find(sql, &config.slot).await?.unwrap_or(slot);
                 }
+
                 print_progress(&format!(
                     "using the existing slot {}, starting at {}",
                     config.slot,
@@ -624,12 +669,14 @@ impl CaptureRunner<'_> {
             }
             None => (ReplicationSlot::create(sql, &config.slot).await?, false),
         };
+
         let is_recreated = writer.capture.is_recreated && writer.capture.position.is_none();
         let uncertain_until = match before {
             Some(it) => it.end.max(it.uncertain_until).max(it.last.map_or(0, |last| last.commit + 1)),
             None if is_recreated && is_slot_kept => server.wal_end_lsn,
             None => 0,
         };
+
         let catalog = Catalog::read(sql, config, &writer.table_ids()).await?;
         for table in writer.tables().values().cloned().collect::<Vec<_>>() {
             let now = catalog.table(table.schema.id);
@@ -639,6 +686,7 @@ impl CaptureRunner<'_> {
                 .store_table(CdcTable { since: 0, publication_fingerprint, files: BTreeMap::new(), ..table })
                 .await?;
         }
+
         add_tables(config, &catalog, writer).await?;
         let deleted = "the capture was deleted and created again. The changes in between are missing";
         if let Some(what) =
@@ -653,6 +701,7 @@ impl CaptureRunner<'_> {
             print_progress(&format!("resuming at {from}, and appending a record that marks the gap: {what}"));
             self.accepts_gap = false;
         }
+
         let position = SourceWalPosition {
             timeline: server.timeline,
             publication_fingerprint: catalog.publication_fingerprint().to_owned(),
@@ -660,9 +709,11 @@ impl CaptureRunner<'_> {
             uncertain_until,
             ..SourceWalPosition::default()
         };
+
         let capture = &mut writer.capture;
-        (capture.position, capture.gap, capture.system) =
-            (Some(position), None, server.system_identifier.clone());
+        capture.position = Some(position);
+        capture.gap = None;
+        capture.system = server.system_identifier.clone();
         Ok(writer.flush().await?)
     }
 }

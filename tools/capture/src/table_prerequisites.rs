@@ -29,7 +29,8 @@ impl CaptureConfig {
 
     /// Returns the privileges that are missing to read the existing rows of an outbox.
     pub(super) fn backfill_issues(&self, catalog: &Catalog, tables: &[&CatalogTable]) -> Vec<SetupIssue> {
-        let (role, mut issues) = (&catalog.role, Vec::new());
+        let role = &catalog.role;
+        let mut issues = Vec::new();
         for CatalogTable { quoted, may_read, hides_rows, .. } in
             tables.iter().filter(|_| self.backfills_outbox)
         {
@@ -78,6 +79,7 @@ impl CaptureConfig {
             (self.needs_full_identity(table) || table.parts.iter().any(|part| part.identity == 'f'))
                 && table.columns.iter().any(|column| !column.is_dropped && !column.generated.is_empty())
         };
+
         let warning = |table: &CatalogTable| {
             format!(
                 "{} has a generated column. With REPLICA IDENTITY FULL, its UPDATEs fail after an upgrade to \
@@ -132,6 +134,7 @@ impl CaptureConfig {
             );
             return vec![setup_issue(what, "")];
         }
+
         let mut issues = Vec::new();
         if table.parts.iter().any(|part| part.is_inheritance_child) {
             issues.push(setup_issue(
@@ -139,6 +142,7 @@ impl CaptureConfig {
                 "",
             ));
         }
+
         let published =
             table.columns.iter().filter(|it| it.is_published(self.publishes_generated_columns(catalog)));
         let published: Vec<_> = published.map(|column| &*column.name).collect();
@@ -149,6 +153,7 @@ impl CaptureConfig {
                 issues.push(setup_issue(what, ""));
             }
         }
+
         if self.captures_all_changes() {
             // The root's replica identity determines what the stream says about the rows of all partitions.
             let parts = table.parts.iter().filter(|part| part.file != 0 || part.id == table.id);
@@ -161,7 +166,8 @@ impl CaptureConfig {
 
     /// Checks that no row moves between partitions, because the stream has such a move as an INSERT.
     fn partitioned_outbox_issue(&self, table: &CatalogTable) -> Option<SetupIssue> {
-        let (name, default) = (&table.quoted, table.parts.iter().find(|part| part.is_default_partition));
+        let name = &table.quoted;
+        let default = table.parts.iter().find(|part| part.is_default_partition);
         let what = match default {
             Some(TablePart { quoted: default, .. }) => format!(
                 "the outbox {name} has the default partition {default}. A row that maintenance moves out of it would \
@@ -190,7 +196,8 @@ impl CaptureConfig {
         table: &CatalogTable,
         part: &TablePart,
     ) -> Option<SetupIssue> {
-        let (name, is_full) = (&part.quoted, part.identity == 'f');
+        let name = &part.quoted;
+        let is_full = part.identity == 'f';
         let set_identity = |identity: &str| format!("ALTER TABLE {name} REPLICA IDENTITY {identity}");
         let needs_full = self.needs_full_identity(table);
         let is_strict = catalog.server_version >= GENERATED_COLUMNS_VERSION;
@@ -200,6 +207,7 @@ impl CaptureConfig {
                 && !column.is_dropped
                 && !column.is_published(self.publishes_generated_columns(catalog))
         });
+
         Some(if let Some(column) = unpublished {
             let what = format!(
                 "the replica identity of {name} needs a generated column, {}, which its changes lack",
@@ -246,7 +254,8 @@ impl CaptureConfig {
     }
 
     fn publication_issues(&self, catalog: &Catalog, tables: &[&CatalogTable]) -> Vec<SetupIssue> {
-        let (name, quoted_name) = (&self.publication, quote_identifier(&self.publication));
+        let name = &self.publication;
+        let quoted_name = quote_identifier(&self.publication);
         let publish = if self.captures_all_changes() { "insert, update, delete, truncate" } else { "insert" };
         let Some(publication) = &catalog.publication else {
             let all: Vec<_> = tables.iter().map(|table| &*table.quoted).collect();
@@ -265,7 +274,9 @@ impl CaptureConfig {
                 is_auto_fixed: catalog.may_create_publication && tables.iter().all(|table| table.is_owned),
             }];
         };
-        let (alter, mut issues) = (format!("ALTER PUBLICATION {quoted_name}"), Vec::new());
+
+        let alter = format!("ALTER PUBLICATION {quoted_name}");
+        let mut issues = Vec::new();
         let is_complete = match self.source {
             CdcSource::Tables(_) => publication.has_all_changes,
             CdcSource::Outbox(_) => publication.has_inserts,
@@ -277,6 +288,7 @@ impl CaptureConfig {
             );
             issues.push(setup_issue(what, format!("{alter} SET (publish = '{publish}')")));
         }
+
         for table in tables {
             let quoted = &table.quoted;
             if table.is_partitioned && !publication.is_via_root {
@@ -285,6 +297,7 @@ impl CaptureConfig {
                 );
                 issues.push(setup_issue(what, format!("{alter} SET (publish_via_partition_root = true)")));
             }
+
             if table.published_by.is_empty() {
                 // Publishing a table that is not ready could make the application's writes fail.
                 if self.table_issues(catalog, table).iter().any(|issue| !issue.is_auto_fixed) {

@@ -40,6 +40,7 @@ pub(super) fn current_schema(
         is_key: table.root_part().key.contains(&column.name),
         excluded_by: None,
     };
+
     let topic = capture.topic_prefix.as_ref().map(|it| table_topic(it, &table.namespace, &table.name));
     let mut schema =
         CdcSchema { id: table.id, name: table.name.clone(), topic, columns: published.map(column).collect() };
@@ -75,6 +76,7 @@ impl Candidate<'_> {
         if has_name != later.iter().any(|other| other.has_name(&described.name)) {
             return has_name || self.exists_before_and_after();
         }
+
         match self.current_column {
             Some(now) if now.is_dropped => xid_precedes(xid, now.xid),
             Some(now) => has_name || now.generated.is_empty() || self.stored_column.is_some(),
@@ -94,13 +96,16 @@ fn column_ids(stored: &CdcTable, relation: &Relation, now: Option<&CatalogTable>
     let mut ids: Vec<_> = known.iter().map(|it| it.id).chain(in_catalog.map(|it| it.id)).collect();
     ids.sort_unstable();
     ids.dedup();
+
     let candidate = |id: &u16| Candidate {
         column_id: *id,
         stored_column: known.iter().find(|column| column.id == *id),
         current_column: now.and_then(|table| table.column(*id)),
     };
+
     let candidates: Vec<_> = ids.iter().map(candidate).collect();
-    let (mut rest, mut unused) = (&candidates[..], ids.last().copied().unwrap_or(0));
+    let mut rest = &candidates[..];
+    let mut unused = ids.last().copied().unwrap_or(0);
     let next_id = |(index, described)| {
         while let [first, later @ ..] = rest {
             rest = later;
@@ -139,6 +144,7 @@ pub(super) fn schema_at_transaction(
             alterations.push(created);
         }
     }
+
     let has_whole_key = key.iter().all(|id| ids.contains(id));
     let column = |(described, id): (&RelationColumn, &u16)| CdcColumn {
         id: *id,
@@ -149,8 +155,10 @@ pub(super) fn schema_at_transaction(
         is_key: if relation.has_key { described.is_key } else { has_whole_key && key.contains(id) },
         excluded_by: None,
     };
+
     let columns = relation.columns.iter().zip(&ids).map(column).collect();
-    let (namespace, name) = (String::from_utf8_lossy(&relation.namespace), relation.qualified_name());
+    let namespace = String::from_utf8_lossy(&relation.namespace);
+    let name = relation.qualified_name();
     let topic = capture.topic_prefix.as_ref().map(|it| table_topic(it, &namespace, &name));
     let mut schema = CdcSchema { id: relation.id, name, topic, columns };
     exclude_columns(capture, &mut schema, &stored.schema, now);
@@ -175,7 +183,8 @@ pub(super) fn has_ambiguous_column(
 
 /// Returns a record about a whole table. Its value has the table's OID and name, and `fields`.
 pub(super) fn table_record(op: &'static str, schema: &CdcSchema, mut fields: Value) -> Record {
-    (fields["id"], fields["table"]) = (schema.id.into(), schema.name.clone().into());
+    fields["id"] = schema.id.into();
+    fields["table"] = schema.name.clone().into();
     with_change_headers(Record::new(fields.to_string()).with_key(schema.name.clone()), op, schema)
 }
 
@@ -202,12 +211,14 @@ pub(super) async fn schema_record(
         schema.id,
         now.iter().flat_map(|table| &table.parts).map(|part| part.id).collect::<Vec<_>>()
     );
+
     let mut described = Vec::new();
     for (column, row) in visible.iter().zip(sql.query(&query).await?) {
         let [type_name, has_default, default] = into_column_array(row)?;
         let mut text =
             format!(r#"{{"id":{},"name":{},"type":{}"#, column.id, json!(column.name), json!(type_name));
         let before = stored.schema.columns.iter().find(|old| old.id == column.id);
+
         // Dropping a column erases its default. So does a rewrite, which gets a gap record if the files are known.
         // After a table is dropped, a new name may also be a new column. A generated column has no common value.
         let is_uncertain = match (before, now) {
@@ -218,6 +229,7 @@ pub(super) async fn schema_record(
                     || now.column(column.id).is_none_or(|it| it.is_dropped || !it.generated.is_empty())
             }
         };
+
         if stored.is_announced && before.is_none() && has_default == "t" {
             text += &format!(r#","default":{}"#, json_value(column, &default));
         } else if stored.is_announced && is_uncertain {
@@ -225,9 +237,11 @@ pub(super) async fn schema_record(
         }
         described.push(text + "}");
     }
+
     let key: Vec<_> = visible.iter().filter(|column| column.is_key).map(|column| &column.name).collect();
     // The value is assembled as text, because parsing a default would round a long number.
-    let (name, columns) = (json!(schema.name), described.join(","));
+    let name = json!(schema.name);
+    let columns = described.join(",");
     let value =
         format!(r#"{{"id":{},"table":{name},"key":{},"columns":[{columns}]}}"#, schema.id, json!(key));
     Ok(with_change_headers(Record::new(value).with_key(schema.name.clone()), "schema", schema))

@@ -31,9 +31,12 @@ pub(super) fn parse_topic_prefix(text: &str) -> Result<String, String> {
 
 /// Percent-encodes the characters that a topic name cannot have, the separator, and the escape character.
 fn escape_for_topic(identifier: &str) -> String {
-    let escape_char = |text: String| match check_topic_name(&text).is_ok() && text != "." && text != "%" {
-        true => text,
-        false => text.bytes().map(|byte| format!("%{byte:02X}")).collect(),
+    let escape_char = |text: String| {
+        if check_topic_name(&text).is_ok() && text != "." && text != "%" {
+            text
+        } else {
+            text.bytes().map(|byte| format!("%{byte:02X}")).collect()
+        }
     };
     identifier.chars().map(String::from).map(escape_char).collect()
 }
@@ -87,6 +90,7 @@ pub(super) async fn ensure_topics_are_unused(
     if let Some(other) = others.iter().find(|it| it.capture.topic_prefix.as_deref() == Some(prefix)) {
         return in_use(format!("the capture {} already has the prefix {prefix}", other.capture.name));
     }
+
     for table in catalog.tables.iter().filter(|_| !is_recreated) {
         let topic = table_topic(prefix, &table.namespace, &table.name);
         if client.topics().get(&topic).await?.is_some_and(|topic| topic.record_count() > 0) {

@@ -92,6 +92,7 @@ pub(super) async fn add_tables(
             writer.store_table(CdcTable { given_name, publication_fingerprint, ..stored.clone() }).await?;
             continue;
         }
+
         let position = writer.capture.position.as_ref();
         let is_replacement = position.is_some() && writer.capture.source.tables().contains(&given_name);
         let table = CdcTable {
@@ -107,6 +108,7 @@ pub(super) async fn add_tables(
         };
         writer.store_table(table).await?;
         writer.capture.removed_outboxes.retain(|id| *id != now.id);
+
         // The rows of a replacement may be copies of rows that the log already has.
         if config.backfills_outbox && !is_replacement {
             writer.capture.waiting_outboxes.push(now.id);
@@ -118,7 +120,8 @@ pub(super) async fn add_tables(
 /// Returns why a stored table no longer belongs to the capture, if it does not. A renamed table stays, until another
 /// table takes its name.
 pub(super) fn removal_reason(catalog: &Catalog, table: &CdcTable) -> Option<&'static str> {
-    let (id, name) = (table.schema.id, catalog.names.iter().find(|name| name.given == table.given_name));
+    let id = table.schema.id;
+    let name = catalog.names.iter().find(|name| name.given == table.given_name);
     match name {
         _ if catalog.table(id).is_none() => Some("dropped"),
         _ if catalog.command_line_name(id).is_some() => None,
@@ -137,6 +140,7 @@ fn stale_name_issues(catalog: &Catalog, writer: &CaptureWriter<'_>) -> Vec<Setup
             catalog.table(table.schema.id)?.quoted
         ))
     });
+
     let is_in_use = |argument: &String| {
         let mut stored = writer.tables().values().flat_map(|table| &table.schema.columns);
         let matches = |pattern: &str, table: &CatalogTable| {
@@ -259,6 +263,7 @@ impl<'a> TableTracker<'a> {
             sleep(VISIBILITY_INTERVAL).await;
             catalog = Catalog::read_for_table(sql, self.config, id).await?;
         }
+
         let mut stored = writer.tables().get(&id).cloned().unwrap_or_else(|| CdcTable {
             given_name: self.command_line_name(id).cloned().unwrap_or_default(),
             is_replacement: true,
@@ -273,6 +278,7 @@ impl<'a> TableTracker<'a> {
         self.pending_observation
             .iter_mut()
             .for_each(|observation| observation.tables_described_since.extend([id]));
+
         // A reader must learn that the previous table with this name is gone, before it gets rows of this one.
         let previous = writer.tables().values().filter(|other| {
             (other.is_announced && !stored.is_announced)
@@ -311,6 +317,7 @@ impl<'a> TableTracker<'a> {
                 "another table has taken this name, and its rows from before it was published are missing";
             records.push(gap_record(&schema, reason));
         }
+
         Ok(TableUpdate {
             id: schema.id,
             table: Some(CdcTable { schema, is_announced: true, ..stored }),
@@ -325,7 +332,8 @@ impl<'a> TableTracker<'a> {
         sql: &mut Connection,
         writer: &mut CaptureWriter<'_>,
     ) -> Result<u64, StopReason> {
-        let (config, stored) = (self.config, writer.table_ids());
+        let config = self.config;
+        let stored = writer.table_ids();
         let mut catalog = Catalog::read(sql, config, &stored).await?;
         database_log_divergence::check_publication(&catalog, &config.publication, writer)?;
         let mut has_published = false;
@@ -382,10 +390,12 @@ impl<'a> TableTracker<'a> {
         else {
             return Ok(());
         };
+
         for (id, reason) in removed_tables {
             let Some(update) = writer.tables().get(&id).map(|table| removal_update(table, reason)) else {
                 continue;
             };
+
             writer.update_table(update, "end").await?;
             if reason == "deselected" && !self.config.captures_all_changes() {
                 writer.capture.removed_outboxes.push(id);
@@ -396,18 +406,22 @@ impl<'a> TableTracker<'a> {
                 self.remove_from_publication(sql, &writer.capture.name, table).await?;
             }
         }
+
         for now in &catalog.tables {
             let Some(stored) = writer.tables().get(&now.id).cloned() else { continue };
             let gap = unstreamed_change_reason(&stored, now).filter(|_| self.config.captures_all_changes());
-            let schema = match tables_described_since.contains(&now.id) {
-                true => stored.schema.clone(),
-                false => current_schema(&catalog, now, &stored.schema, &writer.capture),
+            let schema = if tables_described_since.contains(&now.id) {
+                stored.schema.clone()
+            } else {
+                current_schema(&catalog, now, &stored.schema, &writer.capture)
             };
+
             // The stream normally describes altered columns before the next change. If not, its description applies.
             let ids = |schema: &CdcSchema| schema.columns.iter().map(|column| column.id).collect::<Vec<_>>();
             if ids(&schema) != ids(&stored.schema) {
                 self.descriptions.entry(now.id).and_modify(|it| it.state = DescriptionState::New);
             }
+
             let stored = CdcTable {
                 files: now.file_nodes_by_part(),
                 attachments: now.attach_xids_by_part(),

@@ -37,6 +37,7 @@ pub(super) async fn convert_values(
     if !sql.needs_utf8_conversion() {
         return Ok(());
     }
+
     for value in values {
         if let ColumnValue::Text(text) | ColumnValue::Invalid(text) = value {
             *value = convert_to_utf8(sql, text)

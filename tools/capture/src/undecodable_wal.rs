@@ -67,13 +67,21 @@ pub(super) async fn skip_undecodable_transactions(
     if probe(from).await? {
         return Ok(());
     }
+
     // The steps start small, so that the search ends at the first decodable stretch even if there are several.
-    let (mut bad, mut good, mut step) = (from, end, 1 << 10);
+    let mut bad = from;
+    let mut good = end;
+    let mut step = 1 << 10;
     while good.saturating_sub(bad) > COMMIT_DISTANCE_BYTES_MIN {
         let middle = bad + step.min((good - bad) / 2);
         step = step.saturating_mul(2);
-        *(if probe(middle).await? { &mut good } else { &mut bad }) = middle;
+        if probe(middle).await? {
+            good = middle;
+        } else {
+            bad = middle;
+        }
     }
+
     let advance =
         format!("SELECT pg_replication_slot_advance({}, '{}')", quote_literal(&config.slot), Lsn(good));
     sql.query_without_timeout(&advance).await?;

@@ -10,6 +10,7 @@ fn existing_outbox_rows_come_first_and_have_the_same_format() {
              '\\xff', '10.0.0.1', 'ä \"', NULL);"
         )
     };
+
     let tables = "CREATE TABLE \"Events\" (id int PRIMARY KEY, b bool, f float, n numeric, j json, t timestamptz, y bytea, \
                   i inet, c char(4), z text, g int GENERATED ALWAYS AS (id) STORED);
                   ALTER DATABASE postgres SET DateStyle = German; ALTER DATABASE postgres SET TimeZone = \
@@ -23,6 +24,7 @@ fn existing_outbox_rows_come_first_and_have_the_same_format() {
         row(4),
         row(5)
     ));
+
     let rest = r#""b":true,"f":"NaN","n":1.50,"j":{"a": 1},"t":"2026-01-02 02:04:00+00","y":"\\xff","i":"10.0.0.1","c":"ä \" ","z":null}"#;
     let expected = [1, 2, 4, 5].map(|id| format!("i public.Events/{id} {{\"id\":{id},{rest}"));
     shop.assert_records(&expected.each_ref().map(String::as_str));
@@ -82,6 +84,7 @@ orders DEFAULT;
 STORAGE EXTERNAL;
                   INSERT INTO notes VALUES (1, repeat('x', 9000))";
     let Some(shop) = CaptureEnv::open(tables) else { return };
+
     let args = ["--table", "orders", "--table", "notes"];
     shop.start_capture(&args).terminate();
     shop.run_sql(
@@ -90,6 +93,7 @@ STORAGE EXTERNAL;
          UPDATE notes SET n = 1; ALTER TABLE notes REPLICA IDENTITY FULL; UPDATE notes SET n = 2;
          ALTER TABLE notes RENAME id TO number; TRUNCATE notes",
     );
+
     let _running = shop.start_capture(&args);
     shop.assert_records(&[
         r#"i public.orders/1/s {"id":1,"region":"s","note":"a"}"#,
@@ -120,6 +124,7 @@ fn records_identify_their_row_and_the_end_of_their_transaction() {
         "BEGIN; INSERT INTO orders VALUES (1, 'a', 5); UPDATE orders SET id = 2; INSERT INTO ignored VALUES (1); COMMIT;
          UPDATE orders SET customer = NULL; DELETE FROM orders; INSERT INTO links VALUES ('b')",
     );
+
     let headers = |record| ["op", "txn", "pk", "moved", "old"].map(|name| header(record, name)).join(" ");
     let records = shop.wait_for_records(6);
     let expected = [
@@ -140,6 +145,7 @@ fn table_is_rejected_before_its_publication_could_break_the_application() {
                   ALTER TABLE none REPLICA IDENTITY NOTHING;
                   CREATE TABLE made (n int, id int GENERATED ALWAYS AS (n) STORED PRIMARY KEY);";
     let Some(shop) = CaptureEnv::open(&[ORDERS, tables].concat()) else { return };
+
     for (args, message) in [
         ("--table orders --table bare", "bare has no primary key"),
         ("--table late", "only a deferrable one"),
@@ -152,6 +158,7 @@ fn table_is_rejected_before_its_publication_could_break_the_application() {
     ] {
         shop.spawn_capture(&args.split(' ').collect::<Vec<_>>()).assert_stops_with(message);
     }
+
     assert_eq!(
         shop.run_sql("SELECT slot_name FROM pg_replication_slots UNION SELECT pubname FROM pg_publication"),
         ""
@@ -170,9 +177,11 @@ fn unmappable_change_stops_the_capture_mid_transaction() {
     );
     running.assert_stops_with("with the key public.orders/3, does not fit into the log");
     assert!(shop.wait_for_records(1).iter().all(|record| header(record, "txn") == "more"));
+
     shop.spawn_capture(&["--outbox", "orders", "--value", "note", "--skip-unfit"])
         .assert_stops_with("public.orders has no column note");
     assert_eq!(value(&shop.wait_for_records(4)[2])["row"], serde_json::json!({ "id": 3 }));
+
     shop.run_sql("ALTER TABLE orders RENAME TO sales");
     shop.spawn_capture(&["--outbox", "sales"])
         .assert_stops_with("the capture has so far run with `--outbox orders --value note`");
@@ -193,13 +202,15 @@ fn outbox_rewritten_during_startup_keeps_its_rows() {
     let Some(shop) = CaptureEnv::open(&[ORDERS, setup].concat()) else { return };
     // PostgreSQL 18 locks each table before it lists a publication. So start the transaction that rewrites the table
     // while the capture is waiting for an older transaction.
-    let (older, waits) = (shop.hold_transaction("SELECT pg_current_xact_id()"), "SELECT pg_snapshot_xmin%");
+    let older = shop.hold_transaction("SELECT pg_current_xact_id()");
+    let waits = "SELECT pg_snapshot_xmin%";
     let _running = shop.spawn_capture(&["--outbox", "orders"]);
     let wait_for_activity = |what: &str| {
         let query = format!("SELECT count(*) > 0 FROM pg_stat_activity WHERE {what}");
         wait_for(what, || (shop.run_sql(&query) == "t").then_some(()));
     };
     wait_for_activity(&format!("query LIKE '{waits}'"));
+
     let rewriting = shop.hold_transaction("ALTER TABLE orders ALTER id TYPE bigint");
     drop(older);
     wait_for_activity("wait_event = 'relation'");

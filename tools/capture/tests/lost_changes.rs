@@ -55,6 +55,7 @@ fn restored_disk_is_detected_after_its_wal_has_grown_again() {
     let Some(mut shop) = CaptureEnv::with_data_dir_copy() else { return };
     shop.capture_sql("INSERT INTO orders VALUES (2)", 2);
     shop.restore_data_dir_copy(false);
+
     // Order 3 reuses the LSN of order 2.
     shop.run_sql(&format!("INSERT INTO orders VALUES (3); {NOISE} INSERT INTO orders VALUES (4)"));
     shop.spawn_capture(&TABLE).assert_stops_with("its WAL has different content at that position");
@@ -66,6 +67,7 @@ fn restored_disk_is_detected_after_its_wal_has_grown_again() {
         "i public.orders/3",
         "i public.orders/4",
     ]);
+
     // `--accept-new-history` applied only to the first gap.
     shop.run_sql("ALTER PUBLICATION sequor_shop DROP TABLE orders");
     running.assert_stops_with("the publication sequor_shop was altered");
@@ -106,6 +108,7 @@ fn a_slot_that_lacks_changes_stops_the_capture() {
         ("SELECT pg_drop_replication_slot('sequor_shop')", "no longer exists"),
         (invalidate, "invalidated the slot sequor_shop"),
     ];
+
     let mut expected = vec!["i public.orders/0".to_owned()];
     for (id, (fault, message)) in (1..).zip(faults) {
         wait_for("a free slot", || {
@@ -121,6 +124,7 @@ fn a_slot_that_lacks_changes_stops_the_capture() {
                 .description
                 .contains("(the last change in the log was committed 20")
         );
+
         let running = shop.start_capture(&ACCEPT);
         shop.run_sql(&format!("INSERT INTO orders VALUES ({id})"));
         expected.extend([NEW_HISTORY.to_owned(), format!("i public.orders/{id}")]);
@@ -138,6 +142,7 @@ fn recreated_publication_costs_only_the_changes_in_between() {
          CREATE PUBLICATION sequor_shop FOR TABLE orders; INSERT INTO orders VALUES (3)",
     );
     shop.spawn_capture(&TABLE).assert_stops_with("was altered or recreated");
+
     let mut expected = vec![NEW_HISTORY, "i public.orders/1", "i public.orders/3"];
     if shop.postgres_version() < 18 {
         shop.spawn_capture(&ACCEPT).assert_stops_with("which PostgreSQL cannot decode");
@@ -154,6 +159,7 @@ fn replacing_a_table_with_one_of_the_same_name_marks_a_gap() {
     shop.run_sql(&format!(
         "BEGIN; INSERT INTO orders VALUES (1); ALTER TABLE orders RENAME TO old; {ORDERS} COMMIT"
     ));
+
     let _running = shop.start_capture(&TABLE);
     shop.run_sql("INSERT INTO old VALUES (9); INSERT INTO orders VALUES (2)");
     shop.assert_records(&[

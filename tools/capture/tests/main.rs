@@ -59,12 +59,14 @@ impl CaptureEnv {
     fn open(tables: &str) -> Option<Self> {
         let named = env::var_os("SEQUOR_TEST_POSTGRES").map(PathBuf::from);
         let postgres_bin_dir = named.or_else(|| Some(find_program("postgres")?.parent()?.to_owned()))?;
-        let (runtime, dir) = (Runtime::new().unwrap(), tempfile::tempdir().unwrap());
+        let runtime = Runtime::new().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let cluster = runtime.block_on(Cluster::start(1)).unwrap();
         let client = runtime.block_on(Client::connect(&cluster.client_config())).unwrap();
         if geteuid().is_root() {
             chown(dir.path(), Some(NOBODY), Some(NOBODY)).unwrap();
         }
+
         let mut shop = Self {
             runtime,
             client,
@@ -75,6 +77,7 @@ impl CaptureEnv {
             role: "postgres",
             database: "postgres",
         };
+
         let mut initdb = shop.command_as_owner(&shop.postgres_bin_dir.join("initdb"));
         ok(initdb.args([
             "-D",
@@ -87,6 +90,7 @@ impl CaptureEnv {
             "-E",
             "UTF8",
         ]));
+
         shop.run_shell("echo 'wal_level = logical' >> data/postgresql.conf");
         shop.start_postgres();
         shop.run_sql(tables);
@@ -131,6 +135,7 @@ impl CaptureEnv {
         psql.args(["-XqAt", "-v", "ON_ERROR_STOP=1", &self.url("postgres")]);
         let mut psql =
             psql.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
         // psql does not read its input if it cannot connect.
         let _ignored = psql.stdin.take().unwrap().write_all(sql.as_bytes());
         let output = psql.wait_with_output().unwrap();
@@ -173,8 +178,8 @@ impl CaptureEnv {
     }
 
     fn spawn_named(&self, name: &str, args: &[&str]) -> CaptureProcess {
-        let (stderr, mut run) =
-            (NamedTempFile::new().unwrap(), self.capture_command(&["run", name, "--ttl", "2s"]));
+        let stderr = NamedTempFile::new().unwrap();
+        let mut run = self.capture_command(&["run", name, "--ttl", "2s"]);
         CaptureProcess { process: run.args(args).stderr(stderr.reopen().unwrap()).spawn().unwrap(), stderr }
     }
 
@@ -201,7 +206,8 @@ impl CaptureEnv {
     fn all_records(&self) -> Vec<Record> {
         self.runtime.block_on(async {
             let log = self.client.end().await.unwrap();
-            let (mut tail, mut all) = (self.client.tail(log.first).await.unwrap(), Vec::new());
+            let mut tail = self.client.tail(log.first).await.unwrap();
+            let mut all = Vec::new();
             while let Some(found) = tail.next_before(log.end).await.unwrap() {
                 assert!(found.producer.starts_with("capture/"));
                 all.push(found.into());
@@ -297,7 +303,8 @@ fn value(record: &Record) -> serde_json::Value {
 #[test]
 fn standby_replaces_a_frozen_capture_and_delete_requires_it_stopped() {
     let Some(shop) = CaptureEnv::open(ORDERS) else { return };
-    let (mut first, mut second) = (shop.start_capture(&TABLE), shop.spawn_capture(&TABLE));
+    let mut first = shop.start_capture(&TABLE);
+    let mut second = shop.spawn_capture(&TABLE);
     second.wait_for_output("waiting to take over from");
     assert!(
         combined_output(&shop.capture_command(&["delete", "shop"]).output().unwrap())
@@ -343,6 +350,7 @@ fn idle_capture_neither_retains_wal_nor_blocks_server_shutdown() {
     wait_for("a heartbeat that reports it", || {
         (shop.status().heartbeat.retained_wal_bytes < 1000 << 10).then_some(())
     });
+
     for (id, signal) in [(1, Signal::INT), (2, Signal::QUIT)] {
         shop.run_sql(&format!("INSERT INTO orders VALUES ({id}); INSERT INTO other VALUES (0)"));
         shop.stop_postgres(signal);
@@ -350,6 +358,7 @@ fn idle_capture_neither_retains_wal_nor_blocks_server_shutdown() {
         wait_for("the error to be stored in the cluster", || shop.status().capture.last_error);
         shop.start_postgres();
     }
+
     shop.run_sql("INSERT INTO orders VALUES (3)");
     shop.assert_records(&["i public.orders/1", "i public.orders/2", "i public.orders/3"]);
     assert_eq!(shop.status().capture.last_error, None);

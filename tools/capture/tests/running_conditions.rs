@@ -7,11 +7,13 @@ fn capture_waits_while_it_would_count_as_a_standby_or_may_not_log_in() {
     let Some(mut shop) = CaptureEnv::open(&[ORDERS, "CREATE ROLE app SUPERUSER LOGIN"].concat()) else {
         return;
     };
+
     shop.role = "app";
     let mut running = shop.start_capture(&TABLE);
     shop.run_sql("ALTER SYSTEM SET synchronous_standby_names = '*'; SELECT pg_reload_conf()");
     let is_set = || (shop.run_sql("SHOW synchronous_standby_names") == "*").then_some(());
     wait_for("the setting", is_set);
+
     std::thread::scope(|scope| {
         let commit = scope.spawn(|| shop.run_sql("INSERT INTO orders VALUES (1)"));
         running.wait_for_output("retrying: synchronous_standby_names contains a *");
@@ -65,6 +67,7 @@ fn invalid_text_affects_only_its_own_row() {
         shop.database = encoding;
         let before = shop.wait_for_records(0).len();
         shop.run_sql(&format!(r"{ORDERS} INSERT INTO orders VALUES (1, E'{valid}')"));
+
         let run = |flags: &[&str]| shop.spawn_named(encoding, &[&["--outbox", "orders"], flags].concat());
         let running = run(&[]);
         shop.wait_for_records(before + 1);
@@ -74,6 +77,7 @@ fn invalid_text_affects_only_its_own_row() {
         running.assert_stops_with(
             "the text in note is invalid in its encoding. Nothing is lost. Pass --skip-unfit",
         );
+
         let _running = run(&["--skip-unfit"]);
         let values: Vec<_> = shop.wait_for_records(before + 3)[before..].iter().map(value).collect();
         assert_eq!([&values[0]["note"], &values[1]["invalid"]["note"], &values[2]["note"]], ["ä", "81", "ä"]);

@@ -57,8 +57,10 @@ fn recreated_table_of_a_published_database_keeps_its_rows() {
     shop.start_capture(&TABLE).terminate();
     let recreate = |id| format!("INSERT INTO orders VALUES ({id}); DROP TABLE orders; {ORDERS}");
     shop.run_sql(&format!("{} {} INSERT INTO orders VALUES (3)", recreate(1), recreate(2)));
+
     let _running = shop.start_capture(&TABLE);
-    let (removed, gap) = ("removed public.orders", "gap public.orders");
+    let removed = "removed public.orders";
+    let gap = "gap public.orders";
     shop.assert_records(&[
         "i public.orders/1",
         removed,
@@ -91,6 +93,7 @@ fn change_has_the_key_and_the_columns_of_its_time() {
          ALTER TABLE orders DROP CONSTRAINT orders_pkey, ADD PRIMARY KEY (code); UPDATE orders SET id = 3;
          ALTER TABLE orders RENAME a TO c; ALTER TABLE orders DROP b, ADD b int DEFAULT 7; DELETE FROM orders",
     );
+
     let _running = shop.start_capture(&TABLE);
     shop.assert_records(&[
         "i public.orders/1",
@@ -99,6 +102,7 @@ fn change_has_the_key_and_the_columns_of_its_time() {
         "u public.orders/x",
         "d public.orders/x",
     ]);
+
     let schemas = shop.schemas();
     let keys: Vec<_> = schemas.iter().map(|schema| schema["key"][0].as_str().unwrap()).collect();
     assert_eq!(keys, ["id", "code", "code"]);
@@ -113,6 +117,7 @@ fn changes_that_the_stream_omits_leave_a_record() {
                   CREATE TABLE days (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE filled (LIKE days);
                   CREATE TABLE weeks (id int PRIMARY KEY) PARTITION BY LIST (id);";
     let Some(shop) = CaptureEnv::open(&[tables, ORDERS].concat()) else { return };
+
     let args = ["--table", "prices", "--table", "days", "--table", "weeks", "--table", "orders"];
     let running = shop.start_capture(&args);
     super::wait_for("the first schemas", || (shop.schemas().len() == 4).then_some(()));
@@ -121,6 +126,7 @@ fn changes_that_the_stream_omits_leave_a_record() {
         "ALTER TABLE prices ALTER price TYPE int USING price * 100; ALTER TABLE days ATTACH PARTITION filled DEFAULT;
          CREATE TABLE empty PARTITION OF weeks DEFAULT; VACUUM FULL orders; ALTER TABLE orders RENAME TO sales",
     );
+
     let _running = shop.start_capture(&args);
     shop.run_sql("INSERT INTO sales VALUES (1)");
     shop.assert_records(&["gap public.prices", "gap public.days", "i public.sales/1"]);
@@ -132,6 +138,7 @@ fn excluded_column_stays_out_of_the_log_under_any_name() {
     let Some(shop) = CaptureEnv::open(&[ORDERS, "ALTER TABLE orders REPLICA IDENTITY FULL"].concat()) else {
         return;
     };
+
     shop.spawn_capture(&["--table", "orders", "--exclude-column", "nose"])
         .assert_stops_with("matches no column");
     let args = ["--table", "orders", "--exclude-column", "orders.note"];
@@ -141,6 +148,7 @@ fn excluded_column_stays_out_of_the_log_under_any_name() {
          UPDATE orders SET memo = 'secret'; ALTER TABLE orders RENAME memo TO text; DELETE FROM orders",
     );
     shop.spawn_capture(&TABLE).assert_stops_with("pass --change-columns");
+
     let _running = shop.start_capture(&args);
     shop.assert_records(&[
         r#"i public.orders/1 {"id":1}"#,
@@ -162,6 +170,7 @@ fn exclusion_follows_its_column_through_migrations_and_stops_at_the_key() {
          ALTER TABLE users RENAME password TO hash; INSERT INTO users VALUES (2, 'Rome', 'secret', 40)",
     );
     assert_eq!(value(&shop.wait_for_records(3)[2]), json!({ "id": 2, "city": "Rome", "age": 40 }));
+
     shop.run_sql(
         "BEGIN; CREATE TABLE staging (LIKE users INCLUDING ALL); DROP TABLE users;
          ALTER TABLE staging RENAME TO users; COMMIT",
@@ -185,6 +194,7 @@ fn partitions_cannot_hide_changes_or_lose_their_key() {
     let Some(shop) = CaptureEnv::open(tables) else { return };
     shop.spawn_capture(&["--table", "days"]).assert_stops_with("ALTER TABLE rest REPLICA IDENTITY FULL");
     shop.run_sql("ALTER TABLE rest REPLICA IDENTITY FULL");
+
     let running = shop.start_capture(&["--table", "days"]);
     super::wait_for("the first schema", || shop.schemas().pop());
     running.terminate();
@@ -215,6 +225,7 @@ fn exclusion_survives_a_rename_followed_by_a_recreation() {
     running.terminate();
     let mut running = shop.start_capture(&["--table", "sales", "--exclude-column", "orders.note"]);
     assert_eq!(shop.status().capture.source.tables(), ["sales"]);
+
     shop.run_sql("DROP TABLE sales");
     running.wait_for_output("no longer capturing public.sales");
     shop.run_sql("CREATE TABLE sales (id int PRIMARY KEY, memo text DEFAULT 'secret')");
@@ -234,6 +245,7 @@ fn partition_that_is_truncated_unlogged_or_short_lived_leaves_a_gap() {
         )
     };
     let Some(shop) = CaptureEnv::open(&names.map(create).concat()) else { return };
+
     let args = names.map(|name| ["--table", name]).concat();
     let running = shop.start_capture(&args);
     super::wait_for("the first schemas", || (shop.schemas().len() == names.len()).then_some(()));
@@ -243,6 +255,7 @@ fn partition_that_is_truncated_unlogged_or_short_lived_leaves_a_gap() {
          ALTER TABLE unlogged_1 SET UNLOGGED; INSERT INTO unlogged VALUES (1); ALTER TABLE unlogged_1 SET LOGGED;
          CREATE TABLE brief_2 PARTITION OF brief DEFAULT; INSERT INTO brief VALUES (2); DROP TABLE brief_2",
     );
+
     let _running = shop.start_capture(&args);
     shop.run_sql("INSERT INTO whole VALUES (1)");
     let gaps = ["gap public.emptied", "gap public.unlogged", "gap public.brief"];
@@ -283,6 +296,7 @@ fn removed_outbox_does_not_repeat_its_rows_when_it_returns() {
     let Some(shop) = CaptureEnv::open(&[ORDERS, COUPONS, "INSERT INTO coupons VALUES (1)"].concat()) else {
         return;
     };
+
     let both = ["--outbox", "orders", "--outbox", "coupons"];
     let mut running = shop.start_capture(&both);
     shop.run_sql("INSERT INTO coupons VALUES (2)");

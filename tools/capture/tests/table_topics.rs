@@ -22,7 +22,8 @@ impl CaptureEnv {
         let bounds = || self.runtime.block_on(self.client.bounds(Some(topic))).unwrap();
         let end = wait_for(topic, || Some(bounds().end).filter(|end| end.0 >= count as u64));
         self.runtime.block_on(async {
-            let (mut tail, mut all) = (self.client.tail_topic(topic, Offset(0)).await.unwrap(), Vec::new());
+            let mut tail = self.client.tail_topic(topic, Offset(0)).await.unwrap();
+            let mut all = Vec::new();
             while let Some(found) = tail.next_before(end).await.unwrap() {
                 all.push(found.into());
             }
@@ -53,6 +54,7 @@ fn each_topic_has_all_records_of_its_table_and_the_log_keeps_the_commit_order() 
         "UPDATE orders SET id = 3 WHERE id = 1; DELETE FROM items WHERE id = 2; TRUNCATE orders, items",
     );
     shop.assert_topic("shop.public.orders", &["schema", "i 1", "i 2", "d 1", "u 3", "t"]);
+
     shop.run_sql("DROP TABLE items");
     shop.assert_topic("shop.public.items", &["schema", "i 1", "i 2", "d 2", "t", "removed"]);
     let place = |it: &Record| format!("{} {}", header(it, "table"), header(it, "txn"));
@@ -65,14 +67,17 @@ fn each_topic_has_all_records_of_its_table_and_the_log_keeps_the_commit_order() 
 #[test]
 fn capture_that_is_killed_within_a_transaction_writes_each_change_to_its_topic_once() {
     const ROWS: usize = 8000;
+
     let Some(mut shop) = CaptureEnv::open(&[ORDERS, ITEMS].concat()) else { return };
     shop.start_capture(&BOTH).terminate();
+
     // The short rows reach the limit for the batches of a log transaction, and the long rows that for its size.
     shop.run_sql(&format!(
         "BEGIN; {} {} COMMIT",
         alternating_inserts_sql(1, ROWS - 1000, 1),
         alternating_inserts_sql(ROWS - 999, ROWS, 900)
     ));
+
     for count in [1000, 3000] {
         let running = shop.spawn_capture(&BOTH);
         shop.topic_records("shop.public.items", count);
@@ -80,6 +85,7 @@ fn capture_that_is_killed_within_a_transaction_writes_each_change_to_its_topic_o
         shop.stop_postgres(Signal::QUIT);
         shop.start_postgres();
     }
+
     let _running = shop.start_capture(&BOTH);
     shop.run_sql(&alternating_inserts_sql(ROWS + 1, ROWS + 1, 1));
     let inserts = (1..=ROWS + 1).map(|id| format!("i {id}"));
@@ -97,6 +103,7 @@ fn renamed_table_leaves_a_record_that_names_its_new_topic() {
            INSERT INTO "all *" VALUES (2); ALTER TABLE "all *" SET SCHEMA "v.2""#,
     );
     let _running = shop.start_capture(&BOTH);
+
     // The stream reports the first new name, and only the catalog reports the second.
     shop.assert_topic("shop.v%2E2.all%20%2A", &["schema"]);
     shop.assert_topic("shop.public.all%20%2A", &["schema", "i 2", "renamed"]);
@@ -110,6 +117,7 @@ fn topic_of_an_outbox_has_the_existing_rows_first_and_reports_a_rename() {
     let Some(shop) = CaptureEnv::open(&[ORDERS, ITEMS, &alternating_inserts_sql(1, 2, 1)].concat()) else {
         return;
     };
+
     let _running = shop.start_capture(&[
         "--outbox",
         "orders",
@@ -120,6 +128,7 @@ fn topic_of_an_outbox_has_the_existing_rows_first_and_reports_a_rename() {
         "--topic-prefix",
         "shop",
     ]);
+
     shop.run_sql(
         &(alternating_inserts_sql(3, 3, 1)
             + "ALTER TABLE items RENAME TO parts; INSERT INTO parts VALUES (4)"),

@@ -57,15 +57,14 @@ fn is_help(error: &clap::Error) -> bool {
 
 /// Prints the help or the version to stdout, or a usage error to stderr. Returns the exit code.
 fn print_help_or_error(mut error: clap::Error, usage: fn(&mut clap::Error) -> String) -> ExitCode {
-    let code = match error.use_stderr() {
-        true => {
-            stderr::write(usage(&mut error));
-            CliExitCode::Usage.into()
-        }
-        false => match error.print().and_then(|()| io::stdout().flush()) {
+    let code = if error.use_stderr() {
+        stderr::write(usage(&mut error));
+        CliExitCode::Usage.into()
+    } else {
+        match error.print().and_then(|()| io::stdout().flush()) {
             Ok(()) => CliExitCode::Ok.into(),
             Err(error) => output_queue::stdout_failure(error).print_to_stderr("sequor"),
-        },
+        }
     };
     output_queue::flush_stderr_blocking();
     code

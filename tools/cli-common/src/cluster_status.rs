@@ -139,11 +139,13 @@ impl KnownBrokers {
     /// Returns the brokers that this client knows, except those that have left the cluster. Only a leader knows which
     /// brokers have left and which are learners. Without a leader, all brokers count as voters.
     pub async fn discover(client: &Client, leader_timeout: Duration) -> Result<Self, CallError> {
-        let (mut brokers, mut learners) = (client.cluster().brokers().await?, Vec::new());
+        let mut brokers = client.cluster().brokers().await?;
+        let mut learners = Vec::new();
         let present = timeout(extend_by_round_trips(client, leader_timeout), client.call(ListMembersRequest))
             .await
             .ok()
             .and_then(Result::ok);
+
         if let Some(present) = &present {
             brokers.retain(|broker| present.members.iter().any(|member| member.id == broker.id));
             // One address for several brokers is no broker's own.
@@ -157,6 +159,7 @@ impl KnownBrokers {
             let non_voters = present.members.iter().filter(|member| member.role == MemberRole::Learner);
             learners.extend(non_voters.map(|member| member.id));
         }
+
         let members = present.iter().flat_map(|present| &present.members);
         let snapshots = members.filter_map(|member| Some((member.id, member.snapshot?))).collect();
         Ok(Self { brokers, learners, snapshots, is_from_leader: present.is_some() })
@@ -202,7 +205,8 @@ async fn fetch_status_reports(
     brokers: &[Member],
     timeout: Duration,
 ) -> BTreeMap<u64, GetStatusResponse> {
-    let (mut requests, timeout) = (JoinSet::new(), extend_by_round_trips(client, timeout));
+    let mut requests = JoinSet::new();
+    let timeout = extend_by_round_trips(client, timeout);
     for id in brokers.iter().map(|broker| broker.id) {
         let client = client.clone();
         requests.spawn(async move { Some((id.0, client.cluster().status(id, timeout).await.ok()?)) });
@@ -228,6 +232,7 @@ pub fn find_quorum_leader(rows: &[BrokerStatusRow]) -> Result<u64, CliError> {
     if rows.iter().all(|row| !row.reachable) {
         return Err(CliExitCode::Unreachable.with_message(describe_no_response(rows.len())));
     }
+
     let voters = || rows.iter().filter(|row| row.voter);
     let has_quorum = |leader: &BrokerStatusRow| {
         let followers = voters().filter(|row| row.leader == Some(leader.id) && row.term == leader.term);

@@ -144,7 +144,8 @@ pub fn cannot_error<E: Into<Box<dyn Error + Send + Sync>>>(
 
 /// Returns the messages of an error's sources, from its direct cause to the root cause.
 pub fn cause_messages(error: &(dyn Error + 'static)) -> Vec<String> {
-    let (mut causes, mut previous) = (Vec::new(), error.to_string());
+    let mut causes = Vec::new();
+    let mut previous = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
         let message = error.to_string();

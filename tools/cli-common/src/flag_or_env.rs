@@ -80,6 +80,7 @@ impl<T: Clone + Send + Sync + 'static> TypedValueParser for FlagOrEnvParser<T> {
                 .parse_ref(command, arg, text)
                 .map(|value| FlagOrEnvValue { value: Ok(value), is_default });
         };
+
         let read = text.to_str().ok_or_else(|| "not valid UTF-8".to_owned());
         let read = read.map(str::trim_ascii).and_then(self.0);
         let value = read

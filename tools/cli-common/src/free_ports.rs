@@ -49,6 +49,7 @@ fn reserve_consecutive_ports(count: usize) -> io::Result<Vec<SocketAddr>> {
         if ports_in_use()?.iter().any(|port| ports.contains(port)) {
             continue;
         }
+
         let reserved: io::Result<Vec<_>> = ports.clone().map(reserve_port).collect();
         match reserved {
             Ok(reserved) => {
@@ -96,7 +97,8 @@ mod tests {
 
     #[test]
     fn bound_ports_are_reported_as_in_use() {
-        let (udp, tcp) = (UdpSocket::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
         let in_use = ports_in_use().unwrap();
         assert!(in_use.contains(&udp.local_addr().unwrap().port()));
         assert!(in_use.contains(&tcp.local_addr().unwrap().port()));

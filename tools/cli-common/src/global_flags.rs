@@ -97,7 +97,9 @@ fn check_range(bounds: &std::ops::RangeInclusive<Duration>, time: Duration) -> R
     if bounds.contains(&time) {
         return Ok(time);
     }
-    let (least, most) = (bounds.start(), bounds.end());
+
+    let least = bounds.start();
+    let most = bounds.end();
     Err(format!(
         "must be between {} and {}",
         humantime::format_duration(*least),
@@ -122,9 +124,10 @@ pub fn parse_name(text: &str) -> Result<String, String> {
 /// # Errors
 /// Fails like [`parse_name`], and also if `text` contains a control character, such as the CR of a Windows line ending.
 pub fn parse_printable_name(text: &str) -> Result<String, String> {
-    match text.contains(char::is_control) {
-        true => Err("contains a control character, such as a Windows line ending".to_owned()),
-        false => parse_name(text),
+    if text.contains(char::is_control) {
+        Err("contains a control character, such as a Windows line ending".to_owned())
+    } else {
+        parse_name(text)
     }
 }
 
@@ -187,6 +190,7 @@ mod tests {
         assert!(some.would_enable("sequor_broker::io", &Level::DEBUG));
         assert!(some.would_enable("quinn", &Level::WARN) && !some.would_enable("quinn", &Level::INFO));
         assert!(!parse_log_filter("off").unwrap().would_enable("sequor_broker", &Level::ERROR));
+
         for wrong in [
             "",
             "wran",

@@ -36,6 +36,7 @@ pub fn run_program(
             command()
         });
     logging::flush_summaries();
+
     let code = match outcome.and_then(|()| output_queue::flush_stdout_blocking()) {
         Ok(()) => CliExitCode::Ok.into(),
         Err(failure) => failure.print_to_stderr(name),

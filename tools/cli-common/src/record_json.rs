@@ -84,10 +84,10 @@ impl<'a> RecordJsonFields<'a> {
         let user_headers = || headers.iter().filter(|header| header.name != GROUP_HEADER);
         let is_text =
             user_headers().all(|it| str::from_utf8(&it.name).and(str::from_utf8(&it.value)).is_ok());
-        let text = |bytes: &Bytes| match is_text {
-            true => String::from_utf8_lossy(bytes).into_owned(),
-            false => STANDARD.encode(bytes),
+        let text = |bytes: &Bytes| {
+            if is_text { String::from_utf8_lossy(bytes).into_owned() } else { STANDARD.encode(bytes) }
         };
+
         let mut headers = BTreeMap::<_, HeaderValues>::new();
         for (name, value) in user_headers().map(|header| (text(&header.name), text(&header.value))) {
             let values = match headers.remove(&name) {
@@ -96,13 +96,15 @@ impl<'a> RecordJsonFields<'a> {
             };
             headers.insert(name, values);
         }
+
         let headers_encoding = (!is_text).then_some("base64");
         Self { headers, headers_encoding, ..self }
     }
 
     /// Converts a key and a value without headers.
     pub fn from_key_value(key: Option<&'a Bytes>, value: Option<&'a Bytes>) -> Self {
-        let (key, value) = (key.map(EncodedBytes::new), value.map(EncodedBytes::new));
+        let key = key.map(EncodedBytes::new);
+        let value = value.map(EncodedBytes::new);
         Self {
             key_encoding: key.as_ref().and_then(EncodedBytes::encoding),
             key,
@@ -186,16 +188,19 @@ impl<'de> Deserialize<'de> for JsonInputRecord {
             None => Ok(Bytes::from(text)),
             Some(Encoding::Base64) => STANDARD.decode(text).map(Bytes::from).map_err(D::Error::custom),
         };
+
         if fields.topic.is_some() && fields.topic_offset.is_some() {
             // A copy of an input record would be appended to the topic that it came from.
             return Err(D::Error::custom(
                 "a copied record names its topic: remove `topic`, or remove `topic_offset` to append to it",
             ));
         }
+
         fields.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(D::Error::custom)?;
         let mut record = Record { topic: fields.topic.map(Into::into), ..Record::default() };
         record.value = fields.value.map(|value| bytes(value, fields.value_encoding)).transpose()?;
         record.key = fields.key.map(|key| bytes(key, fields.key_encoding)).transpose()?;
+
         for (name, values) in fields.headers {
             let name = bytes(name, fields.headers_encoding)?;
             if name == GROUP_HEADER {
@@ -274,6 +279,7 @@ mod tests {
             let printed = serde_json::to_string(&RecordJsonFields::new(&record)).unwrap();
             assert_eq!(parse(&printed).unwrap(), record, "{printed}");
         }
+
         assert_eq!(parse(r#"{"offset":7,"value":"v","timestamp":1}"#).unwrap(), Record::new("v"));
         for (invalid, display) in [
             (r#"{"kye":"eu","value":"v"}"#, "kye"),

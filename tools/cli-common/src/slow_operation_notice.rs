@@ -12,7 +12,9 @@ const FIRST_NOTICE_DELAY: Duration = Duration::from_secs(15);
 
 /// Awaits a database operation, and periodically prints how long it has waited for `what`.
 pub async fn with_wait_notices<T>(what: &str, work: impl Future<Output = T>) -> T {
-    let (mut work, mut interval, started) = (pin!(work), FIRST_NOTICE_DELAY, Instant::now());
+    let mut work = pin!(work);
+    let mut interval = FIRST_NOTICE_DELAY;
+    let started = Instant::now();
     loop {
         if let Ok(done) = timeout(interval, &mut work).await {
             return done;

@@ -25,7 +25,8 @@ macro_rules! message {
         impl JsonCodec for $name {
             #[allow(unused_mut, unused_variables, reason = "some messages have no field")]
             fn read(value: Value, _: EnumNames) -> Option<Self> {
-                let (Value::Object(fields), mut message) = (value, Self::default()) else { return None };
+                let Value::Object(fields) = value else { return None };
+                let mut message = Self::default();
                 for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_null()) {
                     $(if matches_field(&name, [$($json,)? stringify!($field)][0]) {
                         message.$field = JsonCodec::read(value, &[$(stringify!($value)),*])?;

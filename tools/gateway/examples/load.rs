@@ -56,6 +56,7 @@ impl Server {
             )
         })?;
         socket.set_nodelay(true)?;
+
         let mut common_headers = format!("host: {}\r\n", self.host);
         if !self.tokens.is_empty() {
             let token = &self.tokens[number as usize % self.tokens.len()];
@@ -68,6 +69,7 @@ impl Server {
         let mut connection = self.connect(0).await?;
         // Other servers need this request. sequor rejects it, and creates a topic with the first append.
         connection.send("PUT", path, TYPE, "").await?;
+
         match connection.send("POST", path, TYPE, "0").await? {
 200 | 204 => Ok(()),
             status => Err(format!(
@@ -82,17 +84,23 @@ impl Server {
 impl Connection {
     /// Sends a request and returns the status. The response body is read and discarded.
     async fn send(&mut self, method: &str, path: &str, headers: &str, body: &str) -> BoxResult<u16> {
-        let (common_headers, length) = (&self.common_headers, body.len());
+        let common_headers = &self.common_headers;
+        let length = body.len();
         let request = format!(
             "{method} {path} HTTP/1.1\r\n{common_headers}{headers}content-length: {length}\r\n\r\n{body}"
         );
         self.socket.get_mut().write_all(request.as_bytes()).await?;
-        let (mut line, mut status, mut rest, mut is_chunked) = (String::new(), 0, 0, false);
+
+        let mut line = String::new();
+        let mut status = 0;
+        let mut rest = 0;
+        let mut is_chunked = false;
         loop {
             line.clear();
             if self.socket.read_line(&mut line).await? == 0 {
                 return Err("the server closed a connection without a response: check its log".into());
             }
+
             if status == 0 {
                 status = parse_number(line.split(' ').nth(1).unwrap_or_default(), "an HTTP status")?;
             } else if line == "\r\n" {
@@ -102,6 +110,7 @@ impl Connection {
             }
             is_chunked |= line.to_ascii_lowercase().starts_with("transfer-encoding: chunked");
         }
+
         self.socket.read_exact(&mut vec![0; rest]).await?;
         while is_chunked {
             line.clear();
@@ -163,20 +172,24 @@ async fn run() -> BoxResult<String> {
 /// Measures append throughput and latency.
 async fn measure_appends(server: &Server, run: u32) -> BoxResult<String> {
     let base_path = &server.base_path;
-    let (in_flight, topics) = (numeric_flag("in-flight", 256)?, numeric_flag("topics", 1)?.max(1));
-    let (time, bytes) =
-        (Duration::from_secs(numeric_flag("seconds", 10)?), numeric_flag("bytes", 100)? as usize);
+    let in_flight = numeric_flag("in-flight", 256)?;
+    let topics = numeric_flag("topics", 1)?.max(1);
+    let time = Duration::from_secs(numeric_flag("seconds", 10)?);
+    let bytes = numeric_flag("bytes", 100)? as usize;
     for topic in 0..topics {
         server.create_stream(&format!("{base_path}/load-{run}-{topic}")).await?;
     }
+
     let barrier = Arc::new(Barrier::new(in_flight as usize));
     let mut producers = JoinSet::new();
     for id in 0..in_flight {
-        let (mut connection, barrier) = (server.connect(id).await?, Arc::clone(&barrier));
+        let mut connection = server.connect(id).await?;
+        let barrier = Arc::clone(&barrier);
         let path = format!("{base_path}/load-{run}-{}", id % topics);
         producers.spawn(async move {
             barrier.wait().await;
-            let (start, mut latencies) = (Instant::now(), Vec::new());
+            let start = Instant::now();
+            let mut latencies = Vec::new();
             for number in 0.. {
                 let body = format!("\"{number:0digits$}\"", digits = bytes.saturating_sub(2));
                 let headers = format!(
@@ -189,6 +202,7 @@ async fn measure_appends(server: &Server, run: u32) -> BoxResult<String> {
                         format!("message {number} of producer {id} failed with status {status}").into()
                     );
                 }
+
                 latencies.push(sent.elapsed());
                 if start.elapsed() > time {
                     break;
@@ -197,11 +211,13 @@ async fn measure_appends(server: &Server, run: u32) -> BoxResult<String> {
             BoxResult::Ok(latencies)
         });
     }
+
     let start = Instant::now();
     let mut latencies = Vec::new();
     while let Some(producer) = producers.join_next().await {
         latencies.extend(producer??);
     }
+
     let rate = latencies.len() as f64 / start.elapsed().as_secs_f64();
     let at = percentiles(&mut latencies);
     Ok(format!("{{\"appends_s\":{rate:.0},\"p50_ms\":{:.1},\"p99_ms\":{:.1}}}", at(0.5), at(0.99)))
@@ -212,11 +228,13 @@ async fn measure_live_reads(server: &Server, run: u32, readers: u64, messages: u
     let base_path = &server.base_path;
     let path = format!("{base_path}/load-read-{run}");
     server.create_stream(&path).await?;
+
     let (sender, mut receiver) = mpsc::unbounded_channel();
     for id in 0..readers {
         let mut reader = server.connect(id).await?;
         let request = format!("GET {path}?offset=-1&live=sse HTTP/1.1\r\n{}\r\n", reader.common_headers);
         reader.socket.get_mut().write_all(request.as_bytes()).await?;
+
         let sender = sender.clone();
         tokio::spawn(async move {
             let mut line = String::new();
@@ -228,12 +246,14 @@ async fn measure_live_reads(server: &Server, run: u32, readers: u64, messages: u
             }
         });
     }
+
     drop(sender);
     let closed = "the server closed the connections of all readers: check its log";
     // Each reader reports once that it is up to date.
     for _ in 0..readers {
         receiver.recv().await.ok_or(closed)?;
     }
+
     // Connect only now, because servers close connections that are idle for a few seconds.
     let mut writer = server.connect(0).await?;
     let mut latencies = Vec::new();
@@ -246,6 +266,7 @@ async fn measure_live_reads(server: &Server, run: u32, readers: u64, messages: u
         }
         latencies.push(start.elapsed());
     }
+
     let at = percentiles(&mut latencies);
     Ok(format!("{{\"readers\":{readers},\"delivery_p50_ms\":{:.1},\"p95_ms\":{:.1}}}", at(0.5), at(0.95)))
 }

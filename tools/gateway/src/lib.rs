@@ -141,9 +141,10 @@ fn parse_advertise_url(text: &str) -> Result<String, &'static str> {
 
 /// Returns the host and port at which other machines can reach a listen address.
 fn advertised_host(address: SocketAddr) -> String {
-    match address.ip().is_unspecified() {
-        true => format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), address.port()),
-        false => address.to_string(),
+    if address.ip().is_unspecified() {
+        format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), address.port())
+    } else {
+        address.to_string()
     }
 }
 
@@ -217,7 +218,8 @@ async fn run(cli: Cli) -> Result<(), CliError> {
         http_listeners.push(listener);
         addresses.push(address);
     }
-    let (first, last) = (addresses[0], addresses[addresses.len() - 1]);
+    let first = addresses[0];
+    let last = addresses[addresses.len() - 1];
     let (client, timeline) = tokio::select! {
         biased;
         _ = stop.next() => return Ok(()),

@@ -74,15 +74,18 @@ async fn each_request_requires_its_own_acl_rule() {
         if let Some(token) = token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
+
         let body = match body {
             "numbered" => "1",
             body => body,
         };
         let response = http.send_streaming(request, body).await.unwrap();
-        let (status, mut body) = (response.status().as_u16(), response.into_body());
+        let status = response.status().as_u16();
+        let mut body = response.into_body();
         (status, if status >= 400 { read_until(&mut body, "\n").await } else { String::new() })
     };
-    let (shop, ops) = (Some("0123456789abcdef0123"), Some("fedcba9876543210fedc"));
+    let shop = Some("0123456789abcdef0123");
+    let ops = Some("fedcba9876543210fedc");
 
     // The gateway may act only for users that it is allowed to impersonate.
     let (status, error_text) = send(shop, ("GET", "log", ""), 0).await;
@@ -127,12 +130,15 @@ async fn revoking_permission_disconnects_a_live_reader() {
     for name in ["shop", "ops"] {
         admin.acls().grant(name, &rules("append topic:a, read log")).await.unwrap();
     }
+
     let send = |method: &str, path: &str, token: &str| {
         let request = Request::builder().method(method).uri(format!("{}/v1/{path}", gateway.url));
         request.header("authorization", format!("Bearer {token}")).header("content-type", "application/json")
     };
-    let (shop, ops) = ("0123456789abcdef0123", "fedcba9876543210fedc");
+    let shop = "0123456789abcdef0123";
+    let ops = "fedcba9876543210fedc";
     create_topic(&cluster, "a").await;
+
     let mut readers = Vec::new();
     for (path, token) in [("log/a", shop), ("log", shop), ("log/a", ops)] {
         let live = format!("{path}?offset=-1&live=sse");
@@ -140,9 +146,11 @@ async fn revoking_permission_disconnects_a_live_reader() {
         read_until(&mut reader, "upToDate").await;
         readers.push(reader);
     }
+
     let mut last = readers.pop().unwrap();
     admin.acls().revoke("shop", &rules("append topic:a, read log")).await.unwrap();
     assert_eq!(http.send(send("POST", "log/a", ops), "\"news\"").await.status, 204);
+
     admin.append_once("lines", [sequor_client::Record::new("news")]).await.unwrap();
     for reader in &mut readers {
         let rest = read_to_end(reader).await;
@@ -158,6 +166,7 @@ async fn slow_sender_does_not_block_other_users() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http, admin) = start_with_tokens(&cluster, TOKENS, &[]).await;
     admin.acls().grant("ops", &rules("append topic:a")).await.unwrap();
+
     let address = gateway.url.strip_prefix("http://").unwrap();
     let head = "POST /v1/log/a HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 786432\r\n\
                 authorization: Bearer 0123456789abcdef0123\r\n\r\n";
@@ -167,10 +176,12 @@ async fn slow_sender_does_not_block_other_users() {
         socket.write_all(head.as_bytes()).await.unwrap();
         slow.push(socket);
     }
+
     // The gateway sends `100 Continue` once it has acquired memory for the body.
     for socket in &mut slow[..100] {
         socket.read_exact(&mut [0; 12]).await.unwrap();
     }
+
     let request = post(&format!("{}/v1/log/a", gateway.url));
     let request = request.header("authorization", "Bearer fedcba9876543210fedc");
     let started = Instant::now();

@@ -23,8 +23,10 @@ use crate::{
 async fn invalid_requests_get_the_right_status_and_a_message() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
-    let (http, url) = (Http::new(), format!("{}/v1/log/a", gateway.url));
+    let http = Http::new();
+    let url = format!("{}/v1/log/a", gateway.url);
     create_topic(&cluster, "a").await;
+
     let json =
         |method: &str| Request::builder().method(method).uri(&url).header("content-type", "application/json");
     let large = format!("\"{}\"", "x".repeat(768 << 10));
@@ -53,12 +55,14 @@ async fn invalid_requests_get_the_right_status_and_a_message() {
         (Request::get(format!("{url}?live=sse")), "", 400),
         (Request::get(format!("{url}?offset=7")), "", 400),
     ];
+
     for (request, body, status) in requests {
         let description = format!("{request:.200?}");
         let response = http.send(request, body).await;
         assert_eq!(response.status, status, "{description}");
         assert!(response.body.trim_end().len() > 20, "the response has no error message: {response:?}");
     }
+
     assert!(http.read_messages(&url).await.is_empty());
     cluster.stop().await.unwrap();
 }
@@ -99,14 +103,17 @@ async fn unauthenticated_connections_are_closed_after_a_timeout() {
         socket.read_exact(&mut response).await.unwrap();
         (socket, String::from_utf8(response.to_vec()).unwrap())
     };
+
     let mut silent = TcpStream::connect(address).await.unwrap();
     let (mut unauthenticated, rejected) = connect("0123456789abcdef0124").await;
     let (mut authenticated, accepted) = connect("0123456789abcdef0123").await;
     assert_eq!((&*rejected, &*accepted), ("HTTP/1.1 401", "HTTP/1.1 404"));
+
     for socket in [&mut silent, &mut unauthenticated] {
         timeout(Duration::from_secs(60), socket.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
     }
     assert!(started.elapsed() > Duration::from_secs(5), "{:?}", started.elapsed());
+
     authenticated
         .write_all(b"HEAD /v1/log/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
         .await
@@ -123,10 +130,12 @@ async fn gateway_reports_its_own_missing_acl_rule() {
     let cluster = Cluster::start(1).await.unwrap();
     let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();
     let gateway = Gateway::start_with_args(&cluster, &["--context", context.to_str().unwrap()]);
-    let (http, url) = (Http::new(), format!("{}/v1/log", gateway.url));
+    let http = Http::new();
+    let url = format!("{}/v1/log", gateway.url);
     let rejected = http.send(post(&url), "1").await;
     assert_eq!(rejected.status, 424, "{rejected:?}");
     assert!(rejected.body.contains("sequor access grant gateway 'append log'"), "{rejected:?}");
+
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     client.acls().grant("gateway", &["append log".parse().unwrap()]).await.unwrap();
     assert_eq!(http.send(post(&url), "1").await.status, 204);

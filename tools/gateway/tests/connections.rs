@@ -83,9 +83,11 @@ async fn cancelling_many_requests_at_once_leaves_the_connection_open() {
     frames.push(get(last));
     let mut socket = connect(&gateway).await;
     socket.write_all(&frames.concat()).await.unwrap();
+
     loop {
         let [length @ .., kind] = timeout(TIMEOUT, socket.read_u32()).await.unwrap().unwrap().to_be_bytes();
-        let (_flags, stream) = (socket.read_u8().await.unwrap(), socket.read_u32().await.unwrap());
+        let _flags = socket.read_u8().await.unwrap();
+        let stream = socket.read_u32().await.unwrap();
         let mut payload = vec![0; u32::from_be_bytes([0, length[0], length[1], length[2]]) as usize];
         socket.read_exact(&mut payload).await.unwrap();
         assert_ne!(kind, GOAWAY, "{}", payload.escape_ascii());

@@ -31,8 +31,11 @@ fn gateway_pid(here: &Path) -> Option<Pid> {
 
 #[test]
 fn dev_prints_the_gateway_url_and_restarts_a_killed_gateway() {
-    let (here, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2).unwrap());
-    let (here, listen, gateway) = (here.path(), addresses[0].to_string(), addresses[1]);
+    let here = tempfile::tempdir().unwrap();
+    let addresses = free_addresses(2).unwrap();
+    let here = here.path();
+    let listen = addresses[0].to_string();
+    let gateway = addresses[1];
     let started = run_dev(here, gateway, &["--detach", "--brokers", "1", "--listen", &listen]);
     let first = gateway_pid(here).inspect(|first| kill_process(*first, Signal::KILL).unwrap());
     let is_back =
@@ -41,6 +44,7 @@ fn dev_prints_the_gateway_url_and_restarts_a_killed_gateway() {
     while !is_back() && started_at.elapsed() < Duration::from_secs(30) {
         sleep(Duration::from_millis(20));
     }
+
     let was_back = is_back();
     assert!(run_dev(here, gateway, &["--stop"]).status.success());
     assert!(

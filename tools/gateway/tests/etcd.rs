@@ -42,8 +42,8 @@ pub(crate) fn number(value: &Value) -> i64 {
 
 /// Returns a request for the keys with the prefix `NAME/`, plus the fields in `more`.
 pub(crate) fn prefix_request(name: &str, mut more: Value) -> Value {
-    (more["key"], more["range_end"]) =
-        (to_base64(&format!("{name}/")).into(), to_base64(&format!("{name}0")).into());
+    more["key"] = to_base64(&format!("{name}/")).into();
+    more["range_end"] = to_base64(&format!("{name}0")).into();
     more
 }
 
@@ -129,8 +129,8 @@ impl Lines {
 
 pub(crate) async fn start(brokers: u64) -> (Cluster, Gateway, Etcd, Client) {
     let cluster = Cluster::start(brokers).await.unwrap();
-    let (gateway, client) =
-        (Gateway::start(&cluster), Client::connect(&cluster.client_config()).await.unwrap());
+    let gateway = Gateway::start(&cluster);
+    let client = Client::connect(&cluster.client_config()).await.unwrap();
     let etcd = Etcd::for_gateway(&gateway);
     (cluster, gateway, etcd, client)
 }
@@ -296,7 +296,8 @@ async fn progress_response_follows_all_earlier_events_and_precedes_later_ones() 
     let create = |name| json!({ "create_request": prefix_request(name, json!({ "start_revision": first })) });
     let requests = format!("{}{}{}", create("busy"), create("quiet"), json!({ "progress_request": {} }));
     let mut lines = etcd.stream("watch", &requests).await;
-    let (mut revisions, mut progress) = (Vec::new(), None);
+    let mut revisions = Vec::new();
+    let mut progress = None;
     while progress.is_none_or(|progress| revisions.last() <= Some(&progress)) {
         etcd.put("busy/1", "").await;
         // No message arrives until the idle watch has caught up to the revision.
@@ -360,7 +361,8 @@ async fn locks_and_watches_survive_leader_and_gateway_failures() {
 async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start_with_args(&cluster, &["--max-watches", "2"]);
-    let (etcd, http) = (Etcd::for_gateway(&gateway), Http::new());
+    let etcd = Etcd::for_gateway(&gateway);
+    let http = Http::new();
     let url = |path: &str| format!("{}/v1/{path}", gateway.url);
     let live = |name: &str, kind: &str| Request::get(url(&format!("log/{name}?offset=now&live={kind}")));
     create_topic(&cluster, "followed").await;
@@ -406,6 +408,7 @@ async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
 async fn a_write_that_fails_with_no_leader_is_never_committed() {
     let (cluster, _gateway, etcd, client) = start(1).await;
     cluster.kill(BrokerId(1)).await.unwrap();
+
     // The first write usually arrives before the gateway notices the outage. The second write always arrives after the
     // gateway has noticed it.
     let mut rejected = Vec::new();
@@ -417,8 +420,10 @@ async fn a_write_that_fails_with_no_leader_is_never_committed() {
             rejected.push(key);
         }
     }
+
     assert!(rejected.contains(&"second"));
     cluster.restart(BrokerId(1)).await.unwrap();
+
     // The writes of a gateway keep their order.
     etcd.put("last", "").await;
     for key in rejected {

@@ -40,7 +40,8 @@ fn restore_preserves_revisions_and_leases_and_reports_oversized_keys() {
         assert!(std::env::var_os("SEQUOR_TEST_ALL").is_none(), "etcd and etcdctl are not installed");
         return eprintln!("skipped: etcd and etcdctl are not installed");
     }
-    let (here, addresses) = (tempfile::tempdir().unwrap(), free_addresses(4).unwrap());
+    let here = tempfile::tempdir().unwrap();
+    let addresses = free_addresses(4).unwrap();
     let [old, peer, broker, new] = [0, 1, 2, 3].map(|at| addresses[at].to_string());
     let urls = format!(
         "--listen-client-urls http://{old} --advertise-client-urls http://{old} --listen-peer-urls http://{peer} \
@@ -84,7 +85,8 @@ fn restore_preserves_revisions_and_leases_and_reports_oversized_keys() {
         "{restored:?}"
     );
     let _dev = Server(sequor("dev --data new").stdout(Stdio::null()).spawn().unwrap());
-    let (before, after) = (etcdctl_json(&old, "get --from-key a"), etcdctl_json(&new, "get --from-key a"));
+    let before = etcdctl_json(&old, "get --from-key a");
+    let after = etcdctl_json(&new, "get --from-key a");
     assert!(before["kvs"] == after["kvs"] && after["count"] == 103);
     assert!(etcdctl_json(&new, "put a 3")["header"]["revision"].as_u64().unwrap() > newest);
     etcdctl_json(&new, &format!("lease revoke {lease:x}"));

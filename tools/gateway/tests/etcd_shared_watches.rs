@@ -64,6 +64,7 @@ async fn thousands_of_watches_cost_the_brokers_little_and_receive_only_their_key
 async fn watches_from_the_past_have_no_gap_or_repeat_while_their_feeds_merge_and_split() {
     const KEYS: usize = 24;
     const ROUNDS: usize = 6;
+
     let (_cluster, _gateway, etcd, _) = start(1).await;
     let first = etcd.put("start", "").await;
     let write = async |rounds: std::ops::Range<usize>| {
@@ -71,6 +72,7 @@ async fn watches_from_the_past_have_no_gap_or_repeat_while_their_feeds_merge_and
             etcd.put(&format!("k/{key}"), &round.to_string()).await;
         }
     };
+
     let check = async |lines: &mut Lines, rounds: std::ops::Range<usize>| {
         let mut seen = Vec::new();
         while seen.len() < rounds.len() {
@@ -84,6 +86,7 @@ async fn watches_from_the_past_have_no_gap_or_repeat_while_their_feeds_merge_and
         let previous = |round: usize| round.checked_sub(1).map(|it| it.to_string()).unwrap_or_default();
         assert_eq!(seen, rounds.map(|round| (previous(round), round.to_string())).collect::<Vec<_>>());
     };
+
     let create = async {
         let mut streams = Vec::new();
         for key in 0..KEYS {
@@ -97,6 +100,7 @@ async fn watches_from_the_past_have_no_gap_or_repeat_while_their_feeds_merge_and
     for lines in &mut streams {
         check(lines, 0..ROUNDS).await;
     }
+
     // The remaining watches leave the shared feed. They have missed nothing, so the compaction does not cancel them.
     let last = etcd.put("end", "").await;
     etcd.put("end", "").await;
@@ -121,6 +125,7 @@ async fn a_client_that_does_not_read_delays_no_other_and_misses_nothing() {
         assert_eq!(fast.read_events(1).await, ["a/small="]);
         written.push(revision);
     }
+
     let mut received = Vec::new();
     while received.len() < 2 * written.len() {
         received.extend(events(&slow.next_line().await).map(|event| number(&event["kv"]["mod_revision"])));
@@ -146,8 +151,8 @@ async fn shared_watches_follow_the_acl_of_their_user() {
     admin.acls().grant("shop", &[rule("read keys:/"), rule("read keys:/1/")]).await.unwrap();
     let [shop, ops] = [SHOP, OPS].map(|token| Etcd { token, ..Etcd::for_gateway(&gateway) });
     let requests = |count| (0..count).map(|at| key_request(&format!("/{at}/key")));
-    let (mut of_shop, mut of_ops) =
-        (watch_all(&shop, requests(20)).await, watch_all(&ops, requests(PREFIXES)).await);
+    let mut of_shop = watch_all(&shop, requests(20)).await;
+    let mut of_ops = watch_all(&ops, requests(PREFIXES)).await;
 
     // The feed of another user does not admit a watch.
     let rejected = ops.watch(key_request("/secret")).await.next_line().await;
@@ -171,6 +176,7 @@ async fn shared_watches_follow_the_acl_of_their_user() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn progress_requests_share_their_reads_and_cancellations_need_none() {
     const COUNT: usize = 200;
+
     let (_cluster, _gateway, etcd, client) = start(1).await;
     let reads = async || client.call(GetStatusRequest).await.unwrap().activity.reads;
     let _feed = watch_all(&etcd, [prefix_request("w/", json!({}))]).await;

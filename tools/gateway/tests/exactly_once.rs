@@ -84,15 +84,18 @@ async fn two_gateways_write_to_one_topic_concurrently() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_are_stored_once_when_leaders_and_gateways_are_killed() {
     let cluster = Cluster::start(3).await.unwrap();
-    let (mut first, second) = (Gateway::start(&cluster), Gateway::start(&cluster));
+    let mut first = Gateway::start(&cluster);
+    let second = Gateway::start(&cluster);
     let url = |gateway: &Gateway| format!("{}/v1/log/orders", gateway.url);
-    let (http, urls) = (Http::new(), vec![url(&first), url(&second)]);
+    let http = Http::new();
+    let urls = vec![url(&first), url(&second)];
     let logs: Vec<_> = [&first, &second].map(|gateway| format!("{}/v1/log", gateway.url)).into();
     let spawn_producer = |id: usize| {
         let urls = if id.is_multiple_of(2) { &urls } else { &logs };
         tokio::spawn(produce(http.clone(), urls.clone(), format!("p{id}"), 300))
     };
     let producers: Vec<_> = (0..8).map(spawn_producer).collect();
+
     for round in 0..3 {
         let leader = cluster.leader().await.unwrap();
         cluster.kill(leader).await.unwrap();
@@ -102,6 +105,7 @@ async fn messages_are_stored_once_when_leaders_and_gateways_are_killed() {
         cluster.leader().await.unwrap();
         cluster.restart(leader).await.unwrap();
     }
+
     for producer in producers {
         producer.await.unwrap();
     }
@@ -115,7 +119,8 @@ async fn messages_are_stored_once_when_leaders_and_gateways_are_killed() {
 async fn an_append_waits_for_a_leader() {
     let cluster = Cluster::start(3).await.unwrap();
     let gateway = Gateway::start(&cluster);
-    let (http, url) = (Http::new(), format!("{}/v1/log/orders", gateway.url));
+    let http = Http::new();
+    let url = format!("{}/v1/log/orders", gateway.url);
     for number in 0..3 {
         let leader = cluster.leader().await.unwrap();
         cluster.kill(leader).await.unwrap();
@@ -123,6 +128,7 @@ async fn an_append_waits_for_a_leader() {
         assert_eq!(stored.status, 200, "{stored:?}");
         cluster.restart(leader).await.unwrap();
     }
+
     assert_eq!(http.read_messages(&url).await, [0, 1, 2]);
     cluster.stop().await.unwrap();
 }

@@ -65,6 +65,7 @@ impl Gateway {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
+
         let mut lines = BufReader::new(process.stderr.take().unwrap()).lines();
         let mut kafka_address = None;
         let ready = lines.find_map(|line| {
@@ -146,7 +147,8 @@ impl Http {
 
     /// Reads all messages of the log or a topic.
     pub(crate) async fn read_messages(&self, url: &str) -> Vec<serde_json::Value> {
-        let (mut all, mut offset) = (Vec::new(), "-1".to_owned());
+        let mut all = Vec::new();
+        let mut offset = "-1".to_owned();
         loop {
             let page = self.send(Request::get(format!("{url}?offset={offset}")), "").await;
             assert_eq!(page.status, 200, "{page:?}");

@@ -14,7 +14,8 @@ async fn http_and_native_producers_share_one_name_and_the_native_one_fences() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
     let urls: Vec<_> = gateways.iter().map(|gateway| format!("{}/v1/log", gateway.url)).collect();
-    let (http, client) = (Http::new(), Client::connect(&cluster.client_config()).await.unwrap());
+    let http = Http::new();
+    let client = Client::connect(&cluster.client_config()).await.unwrap();
     let send = async |at: usize, epoch, number, body: &str| {
         let response = http.send(producer_append(&urls[at], "shop/eu", epoch, number), body).await;
         (response.status.as_u16(), response.header("producer-epoch").map(str::to_owned))
@@ -62,8 +63,10 @@ async fn http_and_native_producers_share_one_name_and_the_native_one_fences() {
 async fn fenced_log_requires_the_current_fencing_token() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
-    let (http, url) = (Http::new(), format!("{}/v1/log", gateway.url));
+    let http = Http::new();
+    let url = format!("{}/v1/log", gateway.url);
     let client = Client::connect(&cluster.client_config()).await.unwrap();
+
     for scope in [FenceScope::Log, FenceScope::Producer("shop".to_owned())] {
         let is_for_all = scope == FenceScope::Log;
         let first = client.lock("deploy").fence(scope.clone()).acquire().await.unwrap();
@@ -77,12 +80,14 @@ async fn fenced_log_requires_the_current_fencing_token() {
             }
             http.send(request, "1").await.status.as_u16()
         };
+
         // Enough requests to reopen the producer, which needs the fencing token too.
         for number in 0..100 {
             let token = first.token().0;
             assert_eq!(send(None, Some("shop"), number).await, 423, "{scope} {number}");
             assert_eq!(send(Some(token), Some("shop"), number).await, 200, "{scope} {number}");
         }
+
         assert_eq!(send(None, None, 0).await, if is_for_all { 423 } else { 204 });
         assert_eq!(send(Some(first.token().0), None, 0).await, 204);
         let old = first.token().0;
@@ -100,7 +105,8 @@ async fn fenced_log_requires_the_current_fencing_token() {
 async fn records_get_their_keys_from_a_header_or_from_a_field() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
-    let (http, url) = (Http::new(), format!("{}/v1/log", gateway.url));
+    let http = Http::new();
+    let url = format!("{}/v1/log", gateway.url);
     let send = async |number, (name, value): (&str, &str), body: &str| {
         http.send(producer_append(&url, "shop", 0, number).header(name, value), body).await.status.as_u16()
     };
@@ -114,6 +120,7 @@ async fn records_get_their_keys_from_a_header_or_from_a_field() {
     );
     assert_eq!(send(1, by_field, r#"[{"customer":"a"},{"id":1}]"#).await, 400);
     assert_eq!(send(1, by_field, r#"[{"customer":"ä"},{"customer":12345678901234567890123}]"#).await, 200);
+
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     let mut tail = client.tail(Offset(0)).await.unwrap();
     for key in ["eu", "eu", "ä", "12345678901234567890123"] {
@@ -126,13 +133,16 @@ async fn records_get_their_keys_from_a_header_or_from_a_field() {
 async fn record_readers_and_value_readers_can_read_concurrently() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
-    let (http, url) = (Http::new(), format!("{}/v1/log?offset=-1", gateway.url));
+    let http = Http::new();
+    let url = format!("{}/v1/log?offset=-1", gateway.url);
     let live = async |more: &str| {
         http.send_streaming(Request::get(format!("{url}&live=sse{more}")), "").await.unwrap().into_body()
     };
-    let (mut values, mut records) = (live("").await, live("&show=records").await);
+    let mut values = live("").await;
+    let mut records = live("&show=records").await;
     read_until(&mut values, "upToDate").await;
     read_until(&mut records, "upToDate").await;
+
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     let record = Record::new("7").with_key("k").with_header("op", "i").with_timestamp(5);
     client.producer("shop").open().await.unwrap().append(record).await.unwrap();

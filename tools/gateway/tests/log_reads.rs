@@ -10,9 +10,11 @@ use crate::gateway_harness::{Gateway, Http, create_topic, post, producer_append,
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn live_readers_get_each_message_once_from_any_gateway() {
     let cluster = Cluster::start(1).await.unwrap();
-    let (writing, reading) = (Gateway::start(&cluster), Gateway::start(&cluster));
+    let writing = Gateway::start(&cluster);
+    let reading = Gateway::start(&cluster);
     let http = Http::new();
-    let (write, read) = (format!("{}/v1/log/chat", writing.url), format!("{}/v1/log/chat", reading.url));
+    let write = format!("{}/v1/log/chat", writing.url);
+    let read = format!("{}/v1/log/chat", reading.url);
     create_topic(&cluster, "chat").await;
     let open = || http.send_streaming(Request::get(format!("{read}?offset=-1&live=sse")), "");
     let mut readers: Vec<_> =
@@ -43,18 +45,21 @@ async fn live_readers_get_each_message_once_from_any_gateway() {
 async fn http_and_native_clients_read_each_others_records() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
-    let (http, url) = (Http::new(), format!("{}/v1/log", gateway.url));
+    let http = Http::new();
+    let url = format!("{}/v1/log", gateway.url);
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     client.append_once("lines", ["a line", r#"{"id": 1}"#].map(sequor_client::Record::new)).await.unwrap();
     let mut reader =
         http.send_streaming(Request::get(format!("{url}?offset=-1&live=sse")), "").await.unwrap().into_body();
     read_until(&mut reader, "upToDate").await;
+
     for number in 0..150 {
         let stored = http.send(producer_append(&url, "shop", 0, number), &format!("[{number}, \"x\"]")).await;
         assert_eq!(stored.status, 200, "{stored:?}");
         let next = format!("{:016}_", 4 + 2 * number);
         assert!(stored.header("stream-next-offset").unwrap().starts_with(&next), "{stored:?}");
     }
+
     assert_eq!(http.send(producer_append(&url, "shop", 0, 134), "[134, \"x\"]").await.status, 204);
     let too_old = http.send(producer_append(&url, "shop", 0, 133), "[133, \"x\"]").await;
     assert_eq!((too_old.status.as_u16(), too_old.header("producer-expected-seq")), (409, Some("150")));
@@ -62,6 +67,7 @@ async fn http_and_native_clients_read_each_others_records() {
     let read = http.read_messages(&url).await;
     assert_eq!(read.len(), 302);
     assert_eq!(read[..4], ["a line".into(), serde_json::json!({"id": 1}), 0.into(), "x".into()]);
+
     read_until(&mut reader, "[149,\"x\"]").await;
     let mut tail = client.tail(Offset(2)).await.unwrap();
     assert_eq!(tail.recv().await.unwrap().value.unwrap(), "0");

@@ -48,6 +48,7 @@ impl Nginx {
              client_body_temp_path {own}/bodies; proxy_temp_path {own}/answers; fastcgi_temp_path {own}/1; \
              uwsgi_temp_path {own}/2; scgi_temp_path {own}/3;\n{lines}}}"
         );
+
         let conf = dir.join("nginx.conf");
         fs::write(&conf, around).unwrap();
         let errors = dir.join("errors");
@@ -76,6 +77,7 @@ fn find_nginx() -> Option<PathBuf> {
         .chain(["/usr/sbin".into()])
         .map(|dir| dir.join("nginx"))
         .find(|nginx| nginx.exists());
+
     if found.is_none() {
         assert!(env::var_os("SEQUOR_TEST_ALL").is_none(), "nginx is not installed");
         // Write to stderr directly, because the output of `eprintln` is shown only if the test fails.
@@ -90,18 +92,23 @@ fn find_nginx() -> Option<PathBuf> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nginx_retries_requests_that_a_killed_gateway_did_not_respond_to() {
     let Some(program) = find_nginx() else { return };
-    let (cluster, dir) = (Cluster::start(1).await.unwrap(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let addresses = free_addresses(3).unwrap();
     let mut gateways: Vec<_> = addresses[1..].iter().map(|at| Gateway::start_at(&cluster, *at)).collect();
     let _nginx = Nginx::start(&program, dir.path(), &addresses).await;
-    let (http, url) = (Http::new(), format!("http://{}/v1/log/orders", addresses[0]));
+    let http = Http::new();
+    let url = format!("http://{}/v1/log/orders", addresses[0]);
     create_topic(&cluster, "orders").await;
 
     // Like the official producers, these producers never retry.
     let stop = Arc::new(AtomicBool::new(false));
     let stored: Arc<[AtomicU64; 4]> = Arc::default();
     let producers = (0..4).map(|id| {
-        let (http, url, stop, all) = (http.clone(), url.clone(), Arc::clone(&stop), Arc::clone(&stored));
+        let http = http.clone();
+        let url = url.clone();
+        let stop = Arc::clone(&stop);
+        let all = Arc::clone(&stored);
         tokio::spawn(async move {
             let producer = format!("p{id}");
             for number in 0.. {
@@ -118,12 +125,15 @@ async fn nginx_retries_requests_that_a_killed_gateway_did_not_respond_to() {
     });
     let producers: Vec<_> = producers.collect();
     for round in 0..4 {
-        let (gateway, at) = (&mut gateways[round % 2], addresses[1 + round % 2]);
+        let gateway = &mut gateways[round % 2];
+        let at = addresses[1 + round % 2];
         gateway.kill();
+
         // A live reader receives each message immediately, from the surviving gateway.
         let live = Request::get(format!("{url}?offset=now&live=sse"));
         read_until(&mut http.send_streaming(live, "").await.unwrap().into_body(), "producer").await;
         *gateway = Gateway::start_at(&cluster, at);
+
         // nginx may already have failed over a request from the first gateway to the second, which is still serving it.
         // Killing the second gateway now would leave no upstream for that request, so wait until the producers make
         // progress.

@@ -31,9 +31,12 @@ fn leadership(cluster: &Cluster) -> BTreeMap<BrokerId, (u64, Option<BrokerId>)> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_gateway_blocks_no_other_and_resumes_correctly() {
     let cluster = Cluster::start(3).await.unwrap();
-    let (frozen, other) = (Gateway::start(&cluster), Gateway::start(&cluster));
+    let frozen = Gateway::start(&cluster);
+    let other = Gateway::start(&cluster);
     let url = |gateway: &Gateway| format!("{}/v1/log/orders", gateway.url);
-    let (http, frozen_url, url) = (Http::new(), url(&frozen), url(&other));
+    let http = Http::new();
+    let frozen_url = url(&frozen);
+    let url = url(&other);
     assert_eq!(http.send(producer_append(&frozen_url, "a", 0, 0), "0").await.status, 200);
     let live = http.send_streaming(Request::get(format!("{frozen_url}?offset=-1&live=sse")), "").await;
     let mut reader = live.unwrap().into_body();
@@ -42,7 +45,8 @@ async fn frozen_gateway_blocks_no_other_and_resumes_correctly() {
 
     frozen.signal(Signal::STOP);
     let held = {
-        let (http, url) = (http.clone(), frozen_url.clone());
+        let http = http.clone();
+        let url = frozen_url.clone();
         tokio::spawn(async move { http.send(producer_append(&url, "a", 0, 1), "1").await })
     };
     // Write more data than the brokers buffer for a stalled reader.
@@ -95,8 +99,10 @@ async fn raw_exchange(address: &str, request: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flooded_gateway_rejects_connections_while_others_keep_serving() {
     let cluster = Cluster::start(3).await.unwrap();
-    let (flooded, other) = (Gateway::start_with_file_limit(&cluster, FILES), Gateway::start(&cluster));
-    let (http, url) = (Http::new(), format!("{}/v1/log/a", other.url));
+    let flooded = Gateway::start_with_file_limit(&cluster, FILES);
+    let other = Gateway::start(&cluster);
+    let http = Http::new();
+    let url = format!("{}/v1/log/a", other.url);
     let address = flooded.url.strip_prefix("http://").unwrap();
     let too_long = format!("GET / HTTP/1.1\r\nhost: localhost\r\nx: {}", "x".repeat(100 << 10));
     assert!(raw_exchange(address, &too_long).await.starts_with("HTTP/1.1 431 "));

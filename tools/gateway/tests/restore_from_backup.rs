@@ -34,7 +34,8 @@ async fn restore_keeps_topics_and_producers_and_rejects_offsets_of_the_old_clust
     http.send(producer_append(&topic, "shop", 0, 0), r#""kept""#).await;
     let backup = {
         let client = Client::connect(&cluster.client_config()).await.unwrap();
-        let (mut backup, mut bytes) = (client.cluster().backup().await.unwrap(), Vec::new());
+        let mut backup = client.cluster().backup().await.unwrap();
+        let mut bytes = Vec::new();
         while let Some(chunk) = backup.next().await.unwrap() {
             bytes.extend_from_slice(&chunk);
         }

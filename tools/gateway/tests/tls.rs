@@ -24,8 +24,8 @@ impl Ca {
     }
 
     fn issue(&self, name: &str) -> (rcgen::Certificate, KeyPair) {
-        let (mut params, key) =
-            (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        let key = KeyPair::generate().unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         (params.signed_by(&key, &self.0).unwrap(), key)
     }
@@ -78,10 +78,14 @@ async fn request_status_code(
 
 #[tokio::test]
 async fn a_client_certificate_is_a_principal_in_every_protocol() {
-    let (cluster, dir, ca) = (Cluster::start(1).await.unwrap(), tempfile::tempdir().unwrap(), Ca::new());
-    let (gateway, foreign_ca) = (start_gateway(&cluster, dir.path(), &ca), Ca::new());
+    let cluster = Cluster::start(1).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let ca = Ca::new();
+    let gateway = start_gateway(&cluster, dir.path(), &ca);
+    let foreign_ca = Ca::new();
     let admin = Client::connect(&cluster.client_config()).await.unwrap();
     admin.acls().grant("shop", &rules("read log, read state, append topic:orders")).await.unwrap();
+
     for (user, request, headers, expected) in [
         (Some((&ca, "shop")), "GET /v1/log", "", "200"),
         (Some((&ca, "shop")), "POST /v3/lease/leases", "", "200"),
@@ -101,6 +105,7 @@ async fn a_client_certificate_is_a_principal_in_every_protocol() {
             user.map(|it| it.1)
         );
     }
+
     let socket = ca.connect(gateway.kafka_address.as_ref().unwrap(), Some((&ca, "shop"))).await.unwrap();
     let mut kafka = KafkaClient(socket);
     assert_eq!(kafka.produce("orders", ANONYMOUS, &["a"]).await, Ok(0));
@@ -109,11 +114,15 @@ async fn a_client_certificate_is_a_principal_in_every_protocol() {
 
 #[tokio::test]
 async fn a_renewed_certificate_is_used_once_its_key_is_there_too() {
-    let (cluster, dir) = (Cluster::start(1).await.unwrap(), tempfile::tempdir().unwrap());
-    let (old, new) = (Ca::new(), Ca::new());
-    let (gateway, (cert, key)) = (start_gateway(&cluster, dir.path(), &old), new.issue("gateway"));
+    let cluster = Cluster::start(1).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let old = Ca::new();
+    let new = Ca::new();
+    let gateway = start_gateway(&cluster, dir.path(), &old);
+    let (cert, key) = new.issue("gateway");
     fs::write(dir.path().join("tls-cert"), cert.pem()).unwrap();
     assert!(old.connect(&gateway.url, None).await.is_ok());
+
     fs::write(dir.path().join("tls-key"), key.serialize_pem()).unwrap();
     assert!(new.connect(&gateway.url, None).await.is_ok());
     assert!(old.connect(&gateway.url, None).await.is_err());

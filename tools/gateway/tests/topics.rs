@@ -10,12 +10,14 @@ use crate::gateway_harness::{Gateway, Http, post, producer_append, read_to_end, 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_appends_and_retries_through_two_gateways_are_stored_once() {
     let cluster = Cluster::start(1).await.unwrap();
-    let (gateways, http) = ([Gateway::start(&cluster), Gateway::start(&cluster)], Http::new());
+    let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
+    let http = Http::new();
     let topic = format!("a/{}", "x".repeat(253));
     let urls = gateways.each_ref().map(|gateway| format!("{}/v1/log/{topic}", gateway.url));
     let anonymous =
         (0..300).map(async |number| http.send(post(&urls[number % 2]), &number.to_string()).await.status);
     assert!(join_all(anonymous).await.iter().all(|status| *status == 204));
+
     let mut end = 300;
     for sequence in 0..40 {
         let values: Vec<u64> = (end..=end + sequence % 3).collect();
@@ -29,6 +31,7 @@ async fn concurrent_appends_and_retries_through_two_gateways_are_stored_once() {
             assert!(response.header("stream-next-offset").unwrap().starts_with(&format!("{end:016}_")));
         }
     }
+
     let mut read: Vec<_> =
         http.read_messages(&urls[0]).await.iter().map(|value| value.as_u64().unwrap()).collect();
     read[..300].sort_unstable();
@@ -39,13 +42,16 @@ async fn concurrent_appends_and_retries_through_two_gateways_are_stored_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reader_gets_topic_offsets_and_an_error_once_the_topic_is_deleted() {
     let cluster = Cluster::start(1).await.unwrap();
-    let (gateway, http) = (Gateway::start(&cluster), Http::new());
-    let (log, url) = (format!("{}/v1/log", gateway.url), format!("{}/v1/log/orders", gateway.url));
+    let gateway = Gateway::start(&cluster);
+    let http = Http::new();
+    let log = format!("{}/v1/log", gateway.url);
+    let url = format!("{}/v1/log/orders", gateway.url);
     let get = async |url: &str| http.send(Request::get(url), "").await;
     assert_eq!(get(&url).await.status, 404);
     for name in ["", "a%20b", "a*", "%ff", &"x".repeat(256)] {
         assert_eq!(http.send(post(&format!("{log}/{name}")), "1").await.status, 400, "{name}");
     }
+
     http.send(post(&log), "0").await;
     let written = http.send(post(&url), "1").await;
     assert!(
@@ -54,12 +60,14 @@ async fn reader_gets_topic_offsets_and_an_error_once_the_topic_is_deleted() {
             .body
             .contains(r#""topic":"orders","topic_offset":0,"log_offset":1"#)
     );
+
     let resume = format!("{url}?offset={}", written.header("stream-next-offset").unwrap());
     let mut live =
         http.send_streaming(Request::get(format!("{resume}&live=sse")), "").await.unwrap().into_body();
     http.send(post(&url), "2").await;
     read_until(&mut live, "[2]").await;
     assert_eq!(get(&resume).await.body, "[2]");
+
     Client::connect(&cluster.client_config()).await.unwrap().topics().delete("orders").await.unwrap();
     assert_eq!(get(&resume).await.status, 410);
     http.send(post(&url), r#"["new","new","new"]"#).await;

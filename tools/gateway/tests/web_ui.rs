@@ -41,6 +41,7 @@ impl LiveFeed {
                         .extend(self.body.frame().await.unwrap().unwrap().into_data().unwrap());
                     continue;
                 };
+
                 let line: Value =
                     serde_json::from_slice(self.unparsed_bytes.drain(..=end).as_slice()).unwrap();
                 let Some(part) = line.pointer(pointer) else { continue };
@@ -113,10 +114,11 @@ async fn web_ui_shows_only_what_the_users_current_acl_allows() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn web_ui_shows_the_latest_records_and_a_filter_finds_older_ones() {
     let cluster = Cluster::start(1).await.unwrap();
-    let (gateway, http) = (Gateway::start(&cluster), Http::new());
+    let gateway = Gateway::start(&cluster);
+    let http = Http::new();
     let client = Client::connect(&cluster.client_config()).await.unwrap();
-    let (rare, busy) =
-        (client.producer("rare/1").open().await.unwrap(), client.producer("busy").open().await.unwrap());
+    let rare = client.producer("rare/1").open().await.unwrap();
+    let busy = client.producer("busy").open().await.unwrap();
     rare.append(Record { timestamp: 7, ..Record::new("a\u{1b}b").with_key("k") }).await.unwrap();
     for number in 1..=300 {
         drop(busy.send(Record::new(number.to_string())).await.unwrap());
@@ -126,8 +128,8 @@ async fn web_ui_shows_the_latest_records_and_a_filter_finds_older_ones() {
     let offsets = |records: &Value| -> Vec<_> {
         records.as_array().unwrap().iter().map(|record| record["offset"].as_u64().unwrap()).collect()
     };
-    let (mut all, mut some) =
-        (LiveFeed::open(&http, live("")).await, LiveFeed::open(&http, live("?producer=rare%2F")).await);
+    let mut all = LiveFeed::open(&http, live("")).await;
+    let mut some = LiveFeed::open(&http, live("?producer=rare%2F")).await;
     let latest = all.read_until("/log/records", |_| true).await;
     assert_eq!(offsets(&latest), Vec::from_iter(251..=300));
     assert_eq!([&latest[0]["sequence"], &latest[49]["sequence"]], [250, 299]);
@@ -150,11 +152,13 @@ async fn web_ui_shows_the_latest_records_and_a_filter_finds_older_ones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn web_ui_lists_the_keys_with_a_prefix() {
     let cluster = Cluster::start(1).await.unwrap();
-    let (gateway, http) = (Gateway::start(&cluster), Http::new());
+    let gateway = Gateway::start(&cluster);
+    let http = Http::new();
     let kv = Client::connect(&cluster.client_config()).await.unwrap().kv();
     for key in ["a", "b/1", "b0"] {
         kv.put(key, "").await.unwrap();
     }
+
     let keys = async |prefix: &str| -> Vec<_> {
         let request = Request::get(format!("{}/page/live?prefix={prefix}", gateway.url));
         let rows = LiveFeed::open(&http, request).await.read_until("/keys/rows", |_| true).await;
@@ -167,13 +171,16 @@ async fn web_ui_lists_the_keys_with_a_prefix() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn web_ui_serves_the_whole_value_of_a_record_and_of_each_revision_of_a_key() {
     let cluster = Cluster::start(1).await.unwrap();
-    let (gateway, http) = (Gateway::start(&cluster), Http::new());
+    let gateway = Gateway::start(&cluster);
+    let http = Http::new();
     let client = Client::connect(&cluster.client_config()).await.unwrap();
-    let (producer, long) = (client.producer("p").open().await.unwrap(), "x".repeat(5000));
+    let producer = client.producer("p").open().await.unwrap();
+    let long = "x".repeat(5000);
     for value in ["first".to_owned(), format!("{long}\n\u{1b}")] {
         drop(producer.send(Record::new(value.clone())).await.unwrap());
         client.kv().put("k", value).await.unwrap();
     }
+
     producer.flush().await.unwrap();
     let get =
         async |query: &str| http.send(Request::get(format!("{}/page/value?{query}", gateway.url)), "").await;
@@ -183,6 +190,7 @@ async fn web_ui_serves_the_whole_value_of_a_record_and_of_each_revision_of_a_key
     for (query, value) in [("offset=0", "first"), ("offset=1", &escaped), (&old, "first"), (&new, &escaped)] {
         assert_eq!(get(query).await.body, value, "{query}");
     }
+
     for (query, status) in
         [("offset=2", 404), ("key=aw&revision=999999", 404), ("offset=x", 400), ("key=aw", 400)]
     {
@@ -199,14 +207,18 @@ async fn buttons_require_same_origin_and_the_dev_socket_is_owner_only() {
             self.0();
         }
     }
-    let (top, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2).unwrap());
+    let top = tempfile::tempdir().unwrap();
+    let addresses = free_addresses(2).unwrap();
     // Use a long directory name, so that the socket's path exceeds what a Unix socket address can hold.
-    let (here, listen, gateway) =
-        (top.path().join("deep".repeat(30)), addresses[0].to_string(), addresses[1]);
+    let here = top.path().join("deep".repeat(30));
+    let listen = addresses[0].to_string();
+    let gateway = addresses[1];
     fs::create_dir(&here).unwrap();
     let started = run_dev(&here, gateway, &["--detach", "--brokers", "1", "--listen", &listen]);
     let running = StopOnDrop(|| drop(run_dev(&here, gateway, &["--stop"])));
-    let (own, http, socket) = (format!("http://{gateway}"), Http::new(), here.join("sequor-dev/dev.sock"));
+    let own = format!("http://{gateway}");
+    let http = Http::new();
+    let socket = here.join("sequor-dev/dev.sock");
     assert!(
         String::from_utf8_lossy(&started.stderr).contains(&format!("the web UI is at {own}/\n")),
         "{started:?}"
@@ -218,7 +230,8 @@ async fn buttons_require_same_origin_and_the_dev_socket_is_owner_only() {
         http.send(headers.iter().fold(request, |request, (name, value)| request.header(*name, *value)), body)
             .await
     };
-    let (stop, rebound) = (r#"{"press": "stop", "broker": 1}"#, format!("evil.example:{}", gateway.port()));
+    let stop = r#"{"press": "stop", "broker": 1}"#;
+    let rebound = format!("evil.example:{}", gateway.port());
     let rejected: [(&[_], _); 6] = [
         (&[], 403),
         (&[("origin", "http://127.0.0.1:1")], 403),

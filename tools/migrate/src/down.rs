@@ -66,10 +66,12 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
     if migrator.migrations().await?.is_empty() {
         return Err(nothing_published_error(&args.set.name));
     }
+
     let mut reader = migrator.event_reader().await?;
     let mut run = acquire_runner(&migrator, args.target_args.ttl).await?;
     let concurrent_events = reader.read().await?;
-    let (all, mut undone) = (migrator.migrations().await?, Vec::new());
+    let all = migrator.migrations().await?;
+    let mut undone = Vec::new();
     let names = all.iter().map(|migration| &migration.script.name);
     let first = args.to.as_ref().map(|to| script_position(to, names)).transpose()?.map(|kept| kept + 1);
     for address in args.target_args.databases.addresses() {
@@ -89,6 +91,7 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
                 target.display_name
             )));
         }
+
         let states = &db_state.script_states;
         let done = all.iter().skip(first.unwrap_or(0)).rev();
         let done = done.filter(|migration| states.contains_key(&migration.script.name));
@@ -98,12 +101,15 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
             let text = format!("{} cannot be reverted: it has no down script", irreversible.script.name);
             return Err(CliExitCode::Precondition.with_message(text));
         }
+
         to_revert.iter().try_for_each(|migration| db_state.check_digest(migration))?;
         if to_revert.is_empty() {
             buffered_stdout::print_best_effort(&format!("{}  nothing to revert\n", target.display_name))?;
         }
+
         for migration in to_revert {
-            let (script, database) = (migration.script.name.clone(), target.display_name.clone());
+            let script = migration.script.name.clone();
+            let database = target.display_name.clone();
             let down = migration.script.down.as_deref().unwrap_or_default();
             let context = format!("{script} in {database}");
             with_wait_notices(&context, target.revert_script(&script, down, &states[&script]))
@@ -116,6 +122,7 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
             }
         }
     }
+
     for migration in undone {
         warn_if_old_versions_blocked(&migrator, migration).await?;
     }
@@ -127,6 +134,7 @@ async fn warn_if_old_versions_blocked(migrator: &Migrator, migration: &Migration
     let Some(min_version) = ScriptDirectives::parse(&migration.script.up).min_app_version else {
         return Ok(());
     };
+
     let others = migrator.databases_that_started(migration).await?;
     if !others.is_empty() {
         print_progress(&format!(
@@ -146,6 +154,7 @@ pub(crate) async fn delete(args: DeleteArgs, client: &Client) -> Result<(), CliE
     let all: Vec<_> = migrator.databases().await?.into_iter().map(|(known, _)| known).collect();
     let gone: Result<Vec<_>, _> = args.database.iter().map(|name| find_database(name.trim(), &all)).collect();
     let reason = format!("record deleted: {} declared this database gone", connection::process_name());
+
     for database in gone? {
         for migration in run.unregister_database(&database, &reason).await? {
             buffered_stdout::print_best_effort(&format!(
@@ -164,6 +173,7 @@ fn find_database(name: &str, all: &[RegisteredDatabase]) -> Result<RegisteredDat
     let matches_name = |known: &&RegisteredDatabase| {
         known.address == name || known.hex_id() == name || known.to_string() == name
     };
+
     match &all.iter().filter(matches_name).cloned().collect::<Vec<_>>()[..] {
         [one] => Ok(one.clone()),
         [] => Err(CliExitCode::Precondition.with_message(format!(

@@ -49,8 +49,9 @@ pub(crate) async fn acquire_runner(
 
 /// Prints the progress of other runners. This is only informational, so errors never end the wait.
 async fn report_other_runners(migrator: &Migrator) -> Infallible {
-    let (mut reader, mut reported_runner, mut is_unreachable) =
-        (migrator.event_reader().await.ok(), None, false);
+    let mut reader = migrator.event_reader().await.ok();
+    let mut reported_runner = None;
+    let mut is_unreachable = false;
     loop {
         sleep(POLL_INTERVAL).await;
         let runner = migrator.current_runner_name().await;
@@ -64,6 +65,7 @@ async fn report_other_runners(migrator: &Migrator) -> Infallible {
             Err(error) if !is_unreachable => print_progress(&format!("waiting for the cluster: {error}")),
             _ => {}
         }
+
         is_unreachable = runner.is_err();
         match &mut reader {
             Some(reader) => {

@@ -85,6 +85,7 @@ async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Clie
     ScriptDiff::between(&migrator.migrations().await?, local_scripts)
         .publish(&migrator, Some(&run), true)
         .await?;
+
     let published = migrator.migrations().await?;
     let all = in_published_order(&published, local_scripts)?;
     for address in args.target_args.databases.addresses() {
@@ -126,6 +127,7 @@ async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Clie
                 history.tool,
             ),
         };
+
         for migration in
             done.into_iter().filter(|migration| !db_state.script_states.contains_key(&migration.script.name))
         {
@@ -152,23 +154,27 @@ pub(crate) async fn resolve(args: ResolveArgs, client: &Client) -> Result<(), Cl
             reconcile_with_database::read_states(address, &args.set.name).await?.remove(&args.script),
         ));
     }
+
     let mut run = acquire_runner(&migrator, args.target_args.ttl).await?;
     let all = migrator.migrations().await?;
     let migration = &all[script_position(&args.script, all.iter().map(|migration| &migration.script.name))?];
     for (address, before) in before {
         let (mut target, db_state) =
             args.target_args.take_over_database(address, &migrator, &mut run, &all).await?;
-        let (script, database) = (&args.script, &target.display_name);
+        let script = &args.script;
+        let database = &target.display_name;
         let Some(state) = db_state.script_states.get(script).filter(|state| state.is_in_doubt) else {
             return Err(CliExitCode::Precondition
                 .with_message(format!("{script} has no statement with an unknown outcome in {database}")));
         };
+
         if before.as_ref() != Some(state) {
             return Err(CliExitCode::Precondition.with_message(format!(
                 "another runner continued {script} in {database} while this command waited, so nothing was \
                  recorded: `sequor migrate up` shows which statement is unresolved now"
             )));
         }
+
         target.record_resolution(&migration.script, state, args.resolution.done).await?;
         let what = if args.resolution.done { "was applied" } else { "must run again" };
         let finding = format!("resolved by {}: the interrupted statement {what}", connection::process_name());

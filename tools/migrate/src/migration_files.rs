@@ -86,6 +86,7 @@ fn apply_order_file(directory: &Path, scripts: &mut [MigrationScript]) -> Result
             path.display()
         )));
     }
+
     let positions: BTreeMap<_, _> = lines.iter().enumerate().rev().map(|(at, line)| (*line, at)).collect();
     scripts.sort_by_key(|script| positions.get(&*script.name).copied().unwrap_or(lines.len()));
     Ok(())
@@ -107,10 +108,12 @@ pub(crate) fn read_scripts(directory: &Path) -> Result<Vec<MigrationScript>, Cli
                  V1__create_orders.sql";
             return Err(usage_error(&path, what));
         };
+
         let mut text = read_script(&path)?;
         if path.parent() != Some(directory) && disables_transaction(&path.with_file_name("metadata.toml"))? {
             text.insert_str(0, "-- sequor: no transaction\n");
         }
+
         let is_new = match direction {
             Direction::Up => ups.insert((version, name.clone()), split_sections(&text)).is_none(),
             Direction::Down => downs.insert((version, name.clone()), (text, path)).is_none(),
@@ -121,18 +124,21 @@ pub(crate) fn read_scripts(directory: &Path) -> Result<Vec<MigrationScript>, Cli
             );
         }
     }
+
     for (key, (text, path)) in downs {
         let Some(up) = ups.get_mut(&key) else {
             return Err(usage_error(&path, " is a down script without a matching up script"));
         };
         up.1 = Some(text);
     }
+
     if ups.is_empty() {
         return Err(usage_error(
             directory,
             " has no migrations: expected files such as 0001_create_orders.sql",
         ));
     }
+
     let mut scripts: Vec<_> =
         ups.into_iter().map(|((_, name), (up, down))| MigrationScript { name, up, down }).collect();
     apply_order_file(directory, &mut scripts)?;
@@ -148,6 +154,7 @@ fn script_files(directory: &Path) -> Result<Vec<(String, PathBuf)>, CliError> {
             fs::read_dir(directory).and_then(|entries| entries.map(|entry| entry.map(named)).collect());
         entries.map_err(io_error("read", directory))
     };
+
     let mut scripts = Vec::new();
     for (name, path) in list(directory)? {
         if !path.is_dir() {
@@ -187,6 +194,7 @@ fn read_script(path: &Path) -> Result<String, CliError> {
         let line = 1 + read.iter().filter(|byte| **byte == b'\n').count();
         usage_error(path, &format!(", line {line}: this is not UTF-8; save the file in that encoding"))
     })?;
+
     // Strip the byte order mark that some editors write. It would hide a directive on the first line, and the database
     // rejects it.
     let text = text.trim_start_matches('\u{feff}').to_owned();
@@ -209,6 +217,7 @@ impl FileName {
             Some(stem) => (stem, Direction::Down),
             None => (stem.strip_suffix(".up").unwrap_or(stem), Direction::Up),
         };
+
         // In Flyway's V1_2__name, two underscores precede the name, and a single one separates the version components.
         if let Some(rest) = stem.strip_prefix(['V', 'U']).filter(|_| stem.contains("__")) {
             let (number, title) = rest.split_once("__")?;
@@ -216,6 +225,7 @@ impl FileName {
             let direction = if stem.starts_with('U') { Direction::Down } else { direction };
             return Some(Self { version, script_name: format!("V{number}__{title}"), direction });
         }
+
         // Diesel writes a date with hyphens, and stores the version without them.
         let is_date = stem.split('-').map(str::len).take(3).eq([4, 2, 2]);
         let number = stem.chars().take_while(|letter| letter.is_ascii_digit() || is_date && *letter == '-');
@@ -239,7 +249,9 @@ pub(crate) fn parse_version(text: &str) -> Option<Vec<u64>> {
 
 /// Splits a file into its up section and its optional down section.
 fn split_sections(text: &str) -> (String, Option<String>) {
-    let (mut up, mut down, mut direction) = (String::new(), None::<String>, Direction::Up);
+    let mut up = String::new();
+    let mut down = None::<String>;
+    let mut direction = Direction::Up;
     for line in text.split_inclusive('\n') {
         let mark = line.trim().strip_prefix("--").map(|mark| mark.trim().to_ascii_lowercase());
         let mark = mark.as_deref().unwrap_or_default();
@@ -355,6 +367,7 @@ mod tests {
             ("00000000000000_setup/up.sql", "0"),
             ("migration_lock.toml", ""),
         ]);
+
         let scripts = read_scripts(dir.path()).unwrap();
         let ups: Vec<_> = scripts.iter().map(|script| script.up.as_str()).collect();
         assert_eq!(ups, ["0", "1", "2", "-- sequor: no transaction\n3"]);
@@ -379,7 +392,8 @@ mod tests {
 
     #[test]
     fn script_names_are_unicode_normalized() {
-        let (composed, decomposed) = ("1_gr\u{f6}sse", "1_gro\u{308}sse");
+        let composed = "1_gr\u{f6}sse";
+        let decomposed = "1_gro\u{308}sse";
         let dir = temp_dir_with_files(&[
             (&format!("{decomposed}.up.sql"), ""),
             (&format!("{composed}.down.sql"), ""),
@@ -398,18 +412,22 @@ mod tests {
         assert!(error_of(&[("orders.sql", "")]).contains("must start with a number"));
         assert!(error_of(&[("R__views.sql", "")]).contains("repeatable"));
         assert!(error_of(&[("1_a.sql", ""), ("2_b.down.sql", "")]).contains("without a matching up script"));
+
         let dir = temp_dir_with_files(&[]);
         fs::write(dir.path().join("1_a.sql"), b"SELECT 1;\nSELECT 'caf\xe9';\n").unwrap();
         assert!(
             read_scripts(dir.path()).unwrap_err().to_string().contains("1_a.sql, line 2: this is not UTF-8")
         );
+
         let dir = temp_dir_with_files(&[("1_a.sql", "")]);
         fs::create_dir(dir.path().join("2026")).unwrap();
         assert!(read_scripts(dir.path()).is_ok());
+
         fs::write(dir.path().join("2026/2_b.sql"), "").unwrap();
         assert!(
             read_scripts(dir.path()).unwrap_err().to_string().contains("Move this script to the top level")
         );
+
         let malformed = [
             "-- requires: no instance below v42",
             "-- require: no instance below 42",
@@ -428,6 +446,7 @@ mod tests {
         );
         assert_eq!(directives, ScriptDirectives { no_transaction: true, min_app_version: Some(42) });
         assert_eq!(ScriptDirectives::parse("SELECT 1 -- no-transaction"), ScriptDirectives::default());
+
         let marked = read_scripts(
             temp_dir_with_files(&[("1_a.sql", "\u{feff}-- requires: no instance below 42\nSELECT 1;")])
                 .path(),

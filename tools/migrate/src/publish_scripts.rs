@@ -46,17 +46,20 @@ pub(crate) async fn run(args: PublishArgs, global: &GlobalArgs) -> Result<(), Cl
     let local_scripts = migration_files::read_scripts(&args.directory)?;
     with_client(global, async |client| {
         let migrator = Migrator::new(client, &args.set.name);
-        let (mut published, mut run) = (migrator.migrations().await?, None);
+        let mut published = migrator.migrations().await?;
+        let mut run = None;
         let first = ScriptDiff::between(&published, &local_scripts);
         if !first.changed.is_empty() || !first.withdrawable_ranks(&migrator).await?.is_empty() {
             run = Some(acquire_runner(&migrator, TTL).await?);
             published = migrator.migrations().await?;
         }
+
         let difference = ScriptDiff::between(&published, &local_scripts);
         let added = difference.publish(&migrator, run.as_ref(), args.ignore_history).await?;
         let changed = difference.changed.len();
         let changed = if changed == 0 { String::new() } else { format!(", {changed} changed") };
         buffered_stdout::print(&format!("{added} of {} scripts are new{changed}\n", local_scripts.len()))?;
+
         if args.save_order {
             let all = migrator.migrations().await?;
             let names = in_published_order(&all, &local_scripts)?
@@ -111,7 +114,8 @@ impl<'a> ScriptDiff<'a> {
     pub(crate) fn between(published: &'a [Migration], local_scripts: &'a [MigrationScript]) -> Self {
         let mut missing: BTreeMap<_, _> =
             published.iter().map(|existing| (&existing.script.name, existing)).collect();
-        let (mut new, mut changed) = (Vec::new(), Vec::new());
+        let mut new = Vec::new();
+        let mut changed = Vec::new();
         for script in local_scripts {
             match missing.remove(&script.name) {
                 None => new.push(script),
@@ -143,6 +147,7 @@ impl<'a> ScriptDiff<'a> {
         if self.missing_locally.is_empty() {
             return Ok(BTreeSet::new());
         }
+
         let used = migrator.started_ranks(None).await?;
         Ok(self
             .missing_locally
@@ -167,6 +172,7 @@ impl<'a> ScriptDiff<'a> {
         if !ignores_history {
             self.check_no_renamed_scripts(migrator).await?;
         }
+
         // Withdraw first, so that a crash here cannot leave a script published under two names.
         if let Some(run) = run.filter(|_| !self.missing_locally.is_empty()) {
             for name in run.withdraw(&self.missing_locally).await.map_err(to_publish_error)? {
@@ -176,9 +182,11 @@ impl<'a> ScriptDiff<'a> {
                 ));
             }
         }
+
         if self.is_fully_published() {
             return Ok(0);
         }
+
         let scripts: Vec<_> = self.changed.iter().chain(&self.new).copied().cloned().collect();
         let added = migrator.publish(&scripts).await.map_err(to_publish_error)?;
         for MigrationScript { name, .. } in &self.changed {
@@ -196,6 +204,7 @@ impl<'a> ScriptDiff<'a> {
         if self.new.is_empty() {
             return Ok(());
         }
+
         let unused =
             self.withdrawable_ranks(migrator).await.map_err(|error| to_publish_error(error.into()))?;
         let missing = self
@@ -203,6 +212,7 @@ impl<'a> ScriptDiff<'a> {
             .iter()
             .filter(|missing| !unused.contains(&missing.rank))
             .map(|missing| &missing.script);
+
         let texts: BTreeMap<_, _> = missing.clone().map(|old| (old.digest(), &old.name)).collect();
         let numbers: BTreeMap<_, _> =
             missing.map(|old| (migration_files::script_version(&old.name), &old.name)).collect();
@@ -271,7 +281,8 @@ fn to_publish_error(error: MigratorError) -> PublishError {
 
 /// Returns a diff of two texts that spans from the first to the last differing line.
 fn line_diff(before: &str, after: &str) -> String {
-    let (before, after): (Vec<_>, Vec<_>) = (before.lines().collect(), after.lines().collect());
+    let before: Vec<_> = before.lines().collect();
+    let after: Vec<_> = after.lines().collect();
     let same = |(one, other): &(&&str, &&str)| one.trim_end() == other.trim_end();
     let first = before.iter().zip(&after).take_while(same).count();
     let last = before[first..].iter().rev().zip(after[first..].iter().rev()).take_while(same).count();

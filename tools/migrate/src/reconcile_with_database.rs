@@ -49,7 +49,8 @@ impl DatabaseState {
     /// # Errors
     /// Fails if the digest of the applied script differs from the published one.
     pub(crate) fn check_digest(&self, migration: &Migration) -> Result<(), CliError> {
-        let (script, database) = (&migration.script.name, &self.identity.address);
+        let script = &migration.script.name;
+        let database = &self.identity.address;
         if self.script_states.get(script).is_some_and(|state| state.is_done) && !self.has_applied(migration) {
             return Err(CliExitCode::Precondition.with_message(format!(
                 "{script} differs from the script that was run in {database}: the database has an older version \
@@ -125,6 +126,7 @@ impl TargetArgs {
                 ));
             }
         }
+
         run.register_database(&identity).await?;
         let db_state = DatabaseState { identity, script_states: target.read_script_states().await? };
         db_state.reconcile(migrator, run, published).await?;

@@ -59,11 +59,14 @@ struct ScriptStatusJson<'a> {
 pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let migrator = Migrator::new(&client, &args.set.name);
-    let (all, runner) = (migrator.migrations().await?, migrator.current_runner_name().await?);
+    let all = migrator.migrations().await?;
+    let runner = migrator.current_runner_name().await?;
     if all.is_empty() {
         return Err(nothing_published_error(&args.set.name));
     }
-    let (mut output, mut table) = (BufferedStdout::new(), Table::new(["script", "database", "state"]));
+
+    let mut output = BufferedStdout::new();
+    let mut table = Table::new(["script", "database", "state"]);
     for address in args.databases.addresses() {
         let mut target = TargetDatabase::connect_read_only(address, &args.set.name).await?;
         let states = target.read_script_states().await?;
@@ -94,12 +97,14 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
             }
         }
     }
+
     if args.output == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
         if let Some(runner) = runner {
             output.push_line(&format!("{} is running migrations", sanitize(&runner)));
         }
     }
+
     output.flush().await?;
     client.close_without_flush().await;
     Ok(())
@@ -112,6 +117,7 @@ pub(crate) async fn run_why_command(args: WhyArgs, global: &GlobalArgs) -> Resul
         &args.script,
         migrator.migrations().await?.iter().map(|migration| &migration.script.name),
     )?;
+
     let mut output = BufferedStdout::new();
     for entry in
         migrator.events().await?.iter().filter(|entry| entry.event.script_and_database().0 == args.script)
@@ -123,6 +129,7 @@ pub(crate) async fn run_why_command(args: WhyArgs, global: &GlobalArgs) -> Resul
             format_event(entry)
         ));
     }
+
     output.flush().await?;
     client.close_without_flush().await;
     Ok(())

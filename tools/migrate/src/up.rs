@@ -106,6 +106,7 @@ pub(crate) async fn run(args: UpArgs, global: &GlobalArgs) -> Result<(), CliErro
         if args.dry_run {
             return up.dry_run().await;
         }
+
         let mut interruptions = ShutdownSignalListener::listen()?;
         tokio::select! {
             biased;
@@ -169,6 +170,7 @@ impl<'a> UpCommand<'a> {
             // New scripts come after the published ones.
             names.extend(difference.new.iter().map(|script| &script.name));
         }
+
         names.truncate(self.count_to_apply(names.iter().copied())?);
         for address in self.args.target_args.databases.addresses() {
             let mut target = TargetDatabase::connect_read_only(address, &self.args.set.name).await?;
@@ -190,6 +192,7 @@ impl<'a> UpCommand<'a> {
                  the local one is newer, replace it with `sequor migrate publish`"
             ));
         }
+
         // Ignore errors here and report them under the lock, because another runner may be about to fix the cause.
         let mut is_done = self.is_up_to_date(client, &before).await.unwrap_or(false);
         while !is_done {
@@ -206,6 +209,7 @@ impl<'a> UpCommand<'a> {
                 }
             }
         }
+
         if self.applied_count == 0 {
             buffered_stdout::print_best_effort("nothing to do\n")?;
         }
@@ -214,10 +218,12 @@ impl<'a> UpCommand<'a> {
 
     /// Returns whether taking the lock would change nothing, in the databases or in the cluster.
     async fn is_up_to_date(&self, client: &Client, published: &[Migration]) -> Result<bool, CliError> {
-        let (chosen, known) = (self.selected_migrations(published)?, self.migrator.databases().await?);
+        let chosen = self.selected_migrations(published)?;
+        let known = self.migrator.databases().await?;
         // Check for missing or withdrawable scripts only if no runner is active. An active runner records a script in
         // the cluster before it applies it, and no script is withdrawn meanwhile.
-        let (is_idle, mut ids) = (self.migrator.current_runner_name().await?.is_none(), BTreeSet::new());
+        let is_idle = self.migrator.current_runner_name().await?.is_none();
+        let mut ids = BTreeSet::new();
         for address in self.args.target_args.databases.addresses() {
             let display_name = address.display_name();
             if known.iter().all(|(known, _)| known.address != display_name) {
@@ -227,6 +233,7 @@ impl<'a> UpCommand<'a> {
             let Some(identity) = target.registered_identity(&known, client.config().cluster).await? else {
                 return Ok(false);
             };
+
             let ranks = self.migrator.started_ranks(Some(&identity)).await?;
             let db_state = DatabaseState { identity, script_states: target.read_script_states().await? };
             let differs = |it: &Migration| {
@@ -238,6 +245,7 @@ impl<'a> UpCommand<'a> {
                 return Ok(false);
             }
         }
+
         match self.local_scripts.filter(|_| is_idle) {
             Some(directory) => Ok(ScriptDiff::for_apply(published, directory)
                 .withdrawable_ranks(&self.migrator)
@@ -263,6 +271,7 @@ impl<'a> UpCommand<'a> {
             }
         };
         self.count_to_apply(scripts.iter().map(|script| &script.name))?;
+
         let databases = self.take_over_databases(run, &published, &scripts).await?;
         if let Some(directory) = self.local_scripts {
             let difference = ScriptDiff::for_apply(&published, directory);
@@ -277,6 +286,7 @@ impl<'a> UpCommand<'a> {
                 }
             }
         }
+
         for migration in self.selected_migrations(&published)? {
             for (address, db_state) in
                 databases.iter().filter(|(_, db_state)| !db_state.has_applied(migration))
@@ -292,6 +302,7 @@ impl<'a> UpCommand<'a> {
                     }
                     .into());
                 }
+
                 match self.start_script(run, migration, &db_state.identity).await {
                     Err(MigratorError::Republished) => return Ok(AttemptResult::LockLost),
                     Err(error) if is_outage(&error) => return Ok(AttemptResult::LockLost),
@@ -325,15 +336,18 @@ impl<'a> UpCommand<'a> {
         published: &[Migration],
         scripts: &[&MigrationScript],
     ) -> Result<Vec<(&'a DatabaseAddress, DatabaseState)>, CliError> {
-        let (args, mut databases) = (self.args, Vec::new());
+        let args = self.args;
+        let mut databases = Vec::new();
         for address in args.target_args.databases.addresses() {
             self.connection = None;
             let (mut target, db_state) =
                 args.target_args.take_over_database(address, &self.migrator, run, published).await?;
-            let other = match db_state.script_states.is_empty() && !args.ignore_history {
-                true => target.foreign_history(scripts.iter().copied()).await?,
-                false => None,
+            let other = if db_state.script_states.is_empty() && !args.ignore_history {
+                target.foreign_history(scripts.iter().copied()).await?
+            } else {
+                None
             };
+
             // Ignore the history of another application in this database: its version numbers are different.
             let is_known =
                 |other: &ForeignMigrationHistory| scripts.iter().any(|script| other.lists_script(script));
@@ -344,6 +358,7 @@ impl<'a> UpCommand<'a> {
                     target.display_name, other.tool
                 )));
             }
+
             self.connection = Some((db_state.identity.id, target));
             databases.push((address, db_state));
         }
@@ -369,6 +384,7 @@ impl<'a> UpCommand<'a> {
                 Err(MigratorError::OldVersionRunning { min_version, .. }) => min_version,
                 result => return result,
             };
+
             // Close the connection, because the wait may take hours.
             self.connection = None;
             tokio::select! {
@@ -421,7 +437,8 @@ impl<'a> UpCommand<'a> {
         address: &DatabaseAddress,
         db_state: &DatabaseState,
     ) -> Result<(), CliError> {
-        let (script, database) = (&migration.script.name, &db_state.identity);
+        let script = &migration.script.name;
+        let database = &db_state.identity;
         let mut context = format!("{script} in {}", database.address);
         let connecting = with_wait_notices(&database.address, self.connect(run, address, db_state));
         let mut target = connecting.await.context(|| context.clone())?;
@@ -430,6 +447,7 @@ impl<'a> UpCommand<'a> {
                 "{script} is applied in {count} parts: MariaDB commits each part, even if a later one fails"
             ));
         }
+
         let started_at = Instant::now();
         let applied = tokio::select! {
             applied = with_wait_notices(&context, target.apply(&migration.script, db_state.script_states.get(script))) => applied,
@@ -438,6 +456,7 @@ impl<'a> UpCommand<'a> {
                  committed stays applied",
             )),
         };
+
         match applied {
             Ok(resolution) => {
                 self.connection = Some((database.id, target));
@@ -466,7 +485,8 @@ async fn record_done(
 ) -> Result<(), CliError> {
     let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
     buffered_stdout::print_best_effort(&format!("{script}  {}  done in {took_ms} ms\n", database.address))?;
-    let (script, database) = (script.to_owned(), database.to_string());
+    let script = script.to_owned();
+    let database = database.to_string();
     if let Some(found) = resolution {
         run.record_event(MigrationEvent::Resolved {
             script: script.clone(),
@@ -494,6 +514,7 @@ async fn record_failed(
             | ApplyScriptError::AppliedPartChanged
             | ApplyScriptError::Database(DatabaseError::Rejected(_) | DatabaseError::Locked(_))
     );
+
     let state_after =
         target.read_script_states().await.map(|mut states| states.remove(&migration.script.name));
     let is_open = matches!(&state_after, Ok(Some(state_after)) if state_after.is_in_doubt);

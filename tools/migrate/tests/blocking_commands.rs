@@ -37,7 +37,8 @@ fn queue_for_lock<const N: usize>(
     meanwhile: impl FnOnce(),
 ) -> [Child; N] {
     let migrator = env.migrator();
-    let (run, mut count) = (env.runtime.block_on(migrator.acquire_runner("the test", TTL)).unwrap(), 0);
+    let run = env.runtime.block_on(migrator.acquire_runner("the test", TTL)).unwrap();
+    let mut count = 0;
     let started = commands.map(|mut command| {
         let started = start(&mut command);
         count += 1;
@@ -46,6 +47,7 @@ fn queue_for_lock<const N: usize>(
         });
         started
     });
+
     meanwhile();
     env.runtime.block_on(run.release()).unwrap();
     started
@@ -53,7 +55,8 @@ fn queue_for_lock<const N: usize>(
 
 #[test]
 fn waiting_command_accounts_for_changes_made_by_other_runners() {
-    let (env, old) = (TestEnv::new(&[FIRST, SECOND, SECOND_DOWN]), tempfile::tempdir().unwrap());
+    let env = TestEnv::new(&[FIRST, SECOND, SECOND_DOWN]);
+    let old = tempfile::tempdir().unwrap();
     fs::write(old.path().join(FIRST.0), FIRST.1).unwrap();
     // A command with no pending scripts would not wait, so use a new database each time.
     let with_old = |command, database: &str| {
@@ -102,7 +105,8 @@ fn waiting_command_accounts_for_changes_made_by_other_runners() {
 #[test]
 fn waiting_for_old_instances_survives_a_freeze_and_blocks_no_old_version() {
     let drop = ("0002_drop.sql", "-- requires: no instance below 42\nDELETE FROM notes;");
-    let (env, old) = (TestEnv::new(&[FIRST, drop]), tempfile::tempdir().unwrap());
+    let env = TestEnv::new(&[FIRST, drop]);
+    let old = tempfile::tempdir().unwrap();
     fs::write(old.path().join(FIRST.0), FIRST.1).unwrap();
     let up_old = || combined_output(&env.migrate_command("up", "sqlite").arg(old.path()).output().unwrap());
     let migrator = env.migrator();
@@ -172,6 +176,7 @@ fn many_tenants_need_few_connections_and_leave_none_idle() {
     else {
         return;
     };
+
     let schemas: String = (0..6).map(|at| format!("CREATE SCHEMA t{at} AUTHORIZATION shop;")).collect();
     let user = "CREATE ROLE shop LOGIN CONNECTION LIMIT 4; ALTER ROLE shop SET statement_timeout = '1s';";
     env.query("postgres", &format!("{user} {schemas}"));

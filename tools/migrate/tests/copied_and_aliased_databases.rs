@@ -88,7 +88,8 @@ fn old_version_starts_only_if_every_database_supports_it() {
 fn copy_does_not_rerun_a_renamed_script_or_revert_a_modified_one() {
     let insert = ("2_row.up.sql", "INSERT INTO users VALUES (1, '');");
     let env = TestEnv::new(&[SCRIPTS[0], insert, ("2_row.down.sql", "DELETE FROM users;")]);
-    let (shop, file) = (env.databases.data_dir().join("sqlite"), |name| env.dir.path().join(name));
+    let shop = env.databases.data_dir().join("sqlite");
+    let file = |name| env.dir.path().join(name);
     let copy = format!("sqlite:{}", shop.with_file_name("copy").display());
     ok(&mut env.up_command("sqlite"));
     fs::copy(&shop, shop.with_file_name("copy")).unwrap();
@@ -120,6 +121,7 @@ fn old_version_does_not_overwrite_a_corrected_down_script() {
         combined_output(&env.up_command("sqlite").output().unwrap())
             .contains("differs from the published one, which is kept")
     );
+
     run_down(&env, "sqlite");
     assert_eq!(env.query("sqlite", "SELECT id FROM users;"), "99");
     env.shutdown();

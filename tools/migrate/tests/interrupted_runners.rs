@@ -16,6 +16,7 @@ fn killed_runner_needs_no_manual_recovery() {
             env.write_script(&name, &script);
             let mut first =
                 env.up_command(&database).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+
             // The kill times range from before the runner connects to after it commits.
             std::thread::sleep(std::time::Duration::from_millis(round * 211 % 900));
             first.kill().unwrap();
@@ -32,10 +33,12 @@ fn killed_runner_needs_no_manual_recovery() {
 fn migrations_work_behind_a_transaction_pooler() {
     let Some(env) = TestEnv::with_postgres(&[FIRST, SECOND]) else { return };
     let Some(_pooler) = Pooler::start(&env.databases) else { return };
+
     let start = || env.up_command("pooled").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let runners: Vec<Child> = (0..10).map(|_| start()).collect();
     runners.into_iter().for_each(expect_success);
     assert_eq!(env.query("postgres", "SELECT count(*) FROM notes;"), "2");
+
     for round in 0..round_count(3) {
         let script = format!(
             "INSERT INTO notes VALUES ('{round}'); SELECT pg_sleep(0.3); INSERT INTO notes VALUES ('{round}');"
@@ -61,6 +64,7 @@ fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
         "0002_slow.sql",
         "INSERT INTO notes VALUES ('slow'); SELECT pg_sleep(1); INSERT INTO notes VALUES ('slow');",
     );
+
     let frozen = env.up_command(database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let query = "SELECT 1 FROM pg_stat_activity WHERE query LIKE '%pg_sleep%' AND pid <> pg_backend_pid();";
     wait_for("the script to run", || (env.query(database, query) == "1").then_some(()));
@@ -68,6 +72,7 @@ fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
     signal(Signal::STOP);
     let output_text = ok(&mut env.up_command(database));
     assert!(output_text.starts_with("0002_slow"), "{output_text}");
+
     signal(Signal::CONT);
     let output = frozen.wait_with_output().unwrap();
     assert!(!output.status.success(), "{}", combined_output(&output));
@@ -84,6 +89,7 @@ fn interrupted_index_build_completes_without_manual_recovery() {
         "0002_index.sql",
         "CREATE INDEX CONCURRENTLY by_note ON notes (note); INSERT INTO notes VALUES ('indexed');",
     );
+
     // A concurrent index build waits for earlier writers.
     let mut reader = env.hold_transaction("INSERT INTO notes VALUES ('held')");
     let index_exists = "SELECT count(*) FROM pg_class WHERE relname = 'by_note';";
@@ -91,6 +97,7 @@ fn interrupted_index_build_completes_without_manual_recovery() {
     wait_for("the index build to start", || (env.query(database, index_exists) == "1").then_some(()));
     first.kill().unwrap();
     first.wait().unwrap();
+
     // The database continues the index build, and the next migration runner waits for it to finish.
     let second = env.up_command(database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(reader.stdin.take());
@@ -108,6 +115,7 @@ fn script_is_retried_after_a_lock_timeout() {
     let database = "postgres";
     ok(&mut env.up_command(database));
     env.write_script("0002_new.sql", "INSERT INTO notes VALUES ('new'); ALTER TABLE notes ADD COLUMN a int;");
+
     let mut reader = env.hold_transaction("SELECT * FROM notes");
     let mut up = env.up_command(database).stderr(Stdio::piped()).spawn().unwrap();
     let output_text = BufReader::new(up.stderr.take().unwrap()).lines().map(Result::unwrap);
@@ -117,6 +125,7 @@ fn script_is_retried_after_a_lock_timeout() {
         "1",
         "readers are not blocked: {output_text:?}"
     );
+
     drop(reader.stdin.take());
     reader.wait().unwrap();
     assert!(up.wait().unwrap().success());

@@ -140,7 +140,8 @@ struct Pooler(Child);
 impl Pooler {
     /// Starts PgBouncer, or returns `None` if it is not installed.
     fn start(databases: &Databases) -> Option<Self> {
-        let (program, dir) = (find_program("pgbouncer")?, databases.data_dir());
+        let program = find_program("pgbouncer")?;
+        let dir = databases.data_dir();
         let file = dir.join("pgbouncer.ini");
         let path = dir.display();
         let text = format!(
@@ -149,12 +150,14 @@ impl Pooler {
              default_pool_size = 5\nlogfile = {path}/pgbouncer.log\n"
         );
         fs::write(&file, text).unwrap();
+
         let mut command = Command::new(program);
         command.arg("-q").arg(&file).stdin(Stdio::null()).stderr(Stdio::null());
         if rustix::process::geteuid().is_root() {
             chown(&file, Some(NOBODY), Some(NOBODY)).unwrap();
             command.uid(NOBODY).gid(NOBODY);
         }
+
         let pooler = Self(command.spawn().unwrap());
         let socket = dir.join(format!(".s.PGSQL.{POOLER_PORT}"));
         wait_for("PgBouncer to listen", || socket.exists().then_some(()));
@@ -210,6 +213,7 @@ fn scripts_are_applied_once_and_reverted_and_why_shows_the_history() {
         ok(env.migrate_command("up", &database).args(["--until", "0002_more"]));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
     }
+
     let explanation = ok(env.migrate_command("why", "").arg("0002_more"));
     assert!(explanation.contains("started by ") && explanation.contains("reverted"), "{explanation}");
     env.shutdown();
@@ -262,10 +266,12 @@ fn late_script_with_a_lower_number_runs_and_a_modified_one_is_rejected() {
         ok(&mut env.up_command(&database));
     }
     env.write_script("0002_b.sql", "INSERT INTO notes VALUES ('b');");
+
     for database in env.database_names() {
         let output_text = ok(&mut env.up_command(&database));
         assert!(output_text.starts_with("0002_b") && output_text.lines().count() == 1, "{output_text}");
     }
+
     env.write_script("0003_c.sql", "INSERT INTO notes VALUES ('d');");
     let output_text =
         expect_rejection(&mut env.up_command(&env.database_names()[0]), "- INSERT INTO notes VALUES ('c');");
@@ -279,6 +285,7 @@ fn renamed_script_is_not_run_again() {
     for database in env.database_names() {
         ok(&mut env.up_command(&database));
     }
+
     let [old, new] = ["0001_notes.sql", "1_notes.sql"].map(|name| env.dir.path().join(name));
     fs::rename(&old, &new).unwrap();
     for database in env.database_names() {
@@ -288,12 +295,14 @@ fn renamed_script_is_not_run_again() {
             "1_notes has the same text as 0001_notes",
         );
     }
+
     fs::write(&new, "-- a comment\nDELETE FROM notes;").unwrap();
     let publish = &mut env.migrate_command("publish", "");
     expect_rejection(publish.arg(env.dir.path()), "two scripts have the same number: 0001_notes");
     ok(env.migrate_command("publish", "").arg("--ignore-history").arg(env.dir.path()));
     fs::rename(&new, &old).unwrap();
     env.write_script(FIRST.0, FIRST.1);
+
     for database in env.database_names() {
         assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
         // The script does not run again under a different migration set name either.
@@ -319,29 +328,34 @@ fn unapplied_script_is_withdrawn_when_its_file_is_deleted() {
         ok(&mut env.up_command(&database));
         ok(&mut env.migrate_command("down", &database));
     }
+
     // Rename the reverted script, and delete a script that was only published.
     fs::rename(file("0002_more.up.sql"), file("0003_more.up.sql")).unwrap();
     fs::rename(file("0002_more.down.sql"), file("0003_more.down.sql")).unwrap();
     env.write_script("0004_oops.sql", "DROP TABLE notes;");
     ok(env.migrate_command("publish", "").arg(env.dir.path()));
     fs::remove_file(file("0004_oops.sql")).unwrap();
+
     let output_text =
         combined_output(&env.migrate_command("publish", "").arg(env.dir.path()).output().unwrap());
     assert!(
         output_text.contains("withdrew 0004_oops") && output_text.contains("0 of 2 scripts are new"),
         "{output_text}"
     );
+
     for database in env.database_names() {
         // Without a directory, `up` applies all published scripts.
         let output_text = ok(&mut env.migrate_command("up", &database));
         assert!(output_text.starts_with("0003_more") && output_text.lines().count() == 1, "{output_text}");
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
     }
+
     // A failed script that left no changes is withdrawn too, and a later script does not reuse its rank.
     env.write_script("0005_typo.sql", "SELEKT 1;");
     for database in env.database_names() {
         assert!(!env.up_command(&database).output().unwrap().status.success());
     }
+
     fs::rename(file("0005_typo.sql"), file("0006_fixed.sql")).unwrap();
     env.write_script("0006_fixed.sql", "INSERT INTO notes VALUES ('fixed');");
     for database in env.database_names() {
@@ -485,6 +499,7 @@ fn a_dump_can_be_the_first_script() {
             "mariadb" => Command::new(find_program("mariadb-dump").unwrap()),
             _ => Command::new(find_program("sqlite3").unwrap()),
         };
+
         match &*database {
             "postgres" => dump.args(["--inserts", &url(&database)]),
             "mariadb" => {
@@ -498,6 +513,7 @@ fn a_dump_can_be_the_first_script() {
                 "SELECT 'INSERT INTO notes VALUES (''first'');'",
             ]),
         };
+
         // Newer PostgreSQL versions wrap their dumps in `\restrict` and `\unrestrict` lines, so add those to the dump.
         let dump = ok(&mut dump);
         let dump = match &*database {
@@ -506,11 +522,13 @@ fn a_dump_can_be_the_first_script() {
         };
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("1_dump.sql"), dump).unwrap();
+
         let up = || {
             let mut up = env.migrate_command("up", &database);
             up.args(["--name", &database]).arg(dir.path());
             up
         };
+
         let rejected = up().output().unwrap();
         if database != "mariadb" {
             assert!(
@@ -644,6 +662,7 @@ fn different_search_path_does_not_rerun_scripts() {
         "{}",
         combined_output(&rejected)
     );
+
     ok(&mut env.up_command("postgres"));
     env.query("postgres", "CREATE SCHEMA archive;");
     for command in ["up", "down", "status"] {
@@ -656,10 +675,12 @@ fn different_search_path_does_not_rerun_scripts() {
         );
     }
     assert_eq!(env.query("postgres", "SELECT count(*) FROM notes;"), "1");
+
     // A schema with its own migration set gets its own history table.
     ok(env.up_command("archive").args(["--name", "archive"]));
     let notes = "SELECT count(*) FROM archive.notes, archive.sequor_migrations WHERE script <> '';";
     assert_eq!(env.query("postgres", notes), "1");
+
     // The rejected commands have released the lock.
     let status = ok(&mut env.migrate_command("status", "postgres"));
     assert!(!status.contains("is running migrations"), "{status}");
@@ -674,6 +695,7 @@ fn rejected_standalone_statement_is_not_treated_as_applied_on_retry() {
         return;
     };
     let database = "postgres";
+
     // As in pg_dump output: after this, table names must be schema-qualified.
     env.write_script(
         "0003_dump.sql",
@@ -681,6 +703,7 @@ fn rejected_standalone_statement_is_not_treated_as_applied_on_retry() {
     );
     ok(&mut env.up_command(database));
     env.write_script("0004_again.sql", "CREATE INDEX CONCURRENTLY taken ON other (a);");
+
     for _ in 0..2 {
         let output = env.up_command(database).output().unwrap();
         assert!(
@@ -689,6 +712,7 @@ fn rejected_standalone_statement_is_not_treated_as_applied_on_retry() {
             combined_output(&output)
         );
     }
+
     env.write_script("0004_again.sql", "CREATE INDEX CONCURRENTLY free ON other (a);");
     ok(&mut env.up_command(database));
     env.shutdown();
@@ -716,6 +740,7 @@ fn history_of_another_tool_is_adopted() {
     let history = "CREATE TABLE schema_migrations (version bigint NOT NULL, dirty boolean NOT NULL);
         INSERT INTO schema_migrations VALUES (1, false);";
     env.databases.run(&format!("{first} {history}"));
+
     for database in env.database_names() {
         env.query(&database, "UPDATE schema_migrations SET dirty = true;");
         expect_rejection(&mut env.up_command(&database), "");

@@ -31,8 +31,10 @@ const CLEANUP_WRAPPER: &str =
 /// installed.
 fn shared_server_dir() -> Option<&'static Path> {
     static SERVER: OnceLock<Option<(PathBuf, ChildStdin)>> = OnceLock::new();
+
     let server = SERVER.get_or_init(|| {
-        let (program, install) = (find_program("mariadbd")?, find_program("mariadb-install-db")?);
+        let program = find_program("mariadbd")?;
+        let install = find_program("mariadb-install-db")?;
         let dir = tempfile::tempdir().unwrap().keep();
         let data = dir.join("data");
         let command = |program: &Path| {
@@ -79,6 +81,7 @@ fn shared_server_dir() -> Option<&'static Path> {
 /// Creates a MariaDB database for a test, and returns its URL.
 pub(crate) fn create_test_database(databases: &Databases) -> Option<String> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
+
     let socket = shared_server_dir()?.join("socket").display().to_string();
     let name = format!("shop{}", NEXT.fetch_add(1, Ordering::Relaxed));
     let client = find_program("mariadb")?;
@@ -142,6 +145,7 @@ fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
     let Some(env) = mariadb_env(&[FIRST]) else { return };
     ok(&mut env.up_command(DATABASE));
     env.query(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_200000;");
+
     for round in 0..round_count(6) {
         let script = format!(
             "SET @note = 'round {round}'; INSERT INTO notes VALUES (@note);
@@ -151,6 +155,7 @@ fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
              INSERT INTO notes VALUES (@note);"
         );
         env.write_script(&format!("{:04}_round.sql", round + 2), &script);
+
         let first = start(&env);
         std::thread::sleep(std::time::Duration::from_millis(round * 311 % 1500));
         kill(first);
@@ -171,6 +176,7 @@ fn frozen_runner_executes_no_further_statement_after_waking() {
         "INSERT INTO notes VALUES ('slow'); ALTER TABLE big ADD COLUMN b int, ALGORITHM = COPY;
          INSERT INTO notes VALUES ('slow'); CREATE TABLE last (a int); INSERT INTO notes VALUES ('slow');",
     );
+
     let frozen = start(&env);
     wait_for_statement(&env, "ALTER TABLE big");
     let signal = |signal| kill_process(Pid::from_child(&frozen), signal).unwrap();
@@ -178,6 +184,7 @@ fn frozen_runner_executes_no_further_statement_after_waking() {
     let output = env.up_command(DATABASE).output().unwrap();
     let output_text = combined_output(&output);
     assert!(output.status.success() && output_text.contains("0002_slow"), "{output_text}");
+
     signal(Signal::CONT);
     let output = frozen.wait_with_output().unwrap();
     assert!(!output.status.success(), "{}", combined_output(&output));
@@ -195,6 +202,7 @@ fn unprivileged_runner_reports_the_connection_that_blocks_it() {
     )]) else {
         return;
     };
+
     env.query(
         DATABASE,
         "CREATE TABLE pause (seconds int); CREATE USER other@localhost; GRANT ALL ON * TO other@localhost;",
@@ -202,6 +210,7 @@ fn unprivileged_runner_reports_the_connection_that_blocks_it() {
     let frozen = start(&env);
     wait_for_statement(&env, "SLEEP(IF");
     kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();
+
     let mut other = env.up_command(&env.url(DATABASE).replace("root@", "other@"));
     let mut other = other.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let output_text = wait_for_output(&mut other, "KILL CONNECTION");
@@ -223,10 +232,12 @@ fn statement_with_an_unknown_outcome_is_not_retried_until_resolved() {
     wait_for_statement(&env, "TRUNCATE TABLE notes");
     kill(first);
     writer.end();
+
     for _ in 0..2 {
         let message = expect_rejection(&mut env.up_command(DATABASE), "TRUNCATE TABLE notes");
         assert!(message.contains("migrate resolve"), "{message}");
     }
+
     ok(env.migrate_command("resolve", DATABASE).args(["0002_empty", "--again"]));
     ok(&mut env.up_command(DATABASE));
     assert_eq!(env.query(DATABASE, "SELECT note FROM notes;"), "new");
@@ -243,10 +254,12 @@ fn unapplied_part_of_a_script_can_be_fixed() {
     };
     let (code, text) = run_script("CREATE TABLE two (a int); ALTER TABLE tow ADD COLUMN b int;");
     assert!(code == Some(1) && text.contains("tow"), "{text}");
+
     let (code, text) = run_script("CREATE TABLE two (a bigint); ALTER TABLE two ADD COLUMN b int;");
     assert!(code == Some(3) && text.contains("was changed: restore it"), "{text}");
     let (code, text) = run_script("CREATE TABLE two (a int); ALTER TABLE two ADD COLUMN b int;");
     assert!(code == Some(0), "{text}");
+
     // A statement that failed halfway is not retried automatically.
     let (_, text) = {
         env.write_script("0003_drop.sql", "DROP TABLE two, nowhere;");
@@ -254,6 +267,7 @@ fn unapplied_part_of_a_script_can_be_fixed() {
         (output.status.code(), combined_output(&output))
     };
     assert!(text.contains("nowhere"), "{text}");
+
     expect_rejection(&mut env.up_command(DATABASE), "migrate resolve");
     ok(env.migrate_command("resolve", DATABASE).args(["0003_drop", "--done"]));
     assert_eq!(ok(&mut env.up_command(DATABASE)), "nothing to do\n");
@@ -265,6 +279,7 @@ fn writes_to_non_transactional_tables_run_standalone() {
     let Some(env) = mariadb_env(&[("0001_log.sql", "CREATE TABLE log (a int) ENGINE = MyISAM;")]) else {
         return;
     };
+
     ok(&mut env.up_command(DATABASE));
     let rows = "INSERT INTO log VALUES (1); INSERT INTO log VALUES (2);";
     env.write_script("0002_rows.sql", rows);
@@ -274,6 +289,7 @@ fn writes_to_non_transactional_tables_run_standalone() {
         "{}",
         combined_output(&rejected)
     );
+
     env.write_script("0002_rows.sql", &format!("-- sequor: no transaction\n{rows}"));
     ok(&mut env.up_command(DATABASE));
     assert_eq!(env.query(DATABASE, "SELECT count(*) FROM log;"), "2");

@@ -70,9 +70,12 @@ pub struct PgConnectOptions {
 impl PgConnectOptions {
     /// Parses a URL. The error describes why it is invalid.
     pub fn parse(url: &str) -> Result<Self, String> {
-        let (mut kept, mut tls, mut schema, mut ignored_options) =
-            (Vec::new(), PgTlsOptions::default(), None, Vec::new());
+        let mut kept = Vec::new();
+        let mut tls = PgTlsOptions::default();
+        let mut schema = None;
+        let mut ignored_options = Vec::new();
         let (base, all) = split_options(url);
+
         for (name, value) in all {
             let decoded = || percent_decode_str(value).decode_utf8_lossy().into_owned();
             match name {
@@ -93,6 +96,7 @@ impl PgConnectOptions {
                 name => return Err(format!("it has the option {name}, which is not supported")),
             }
         }
+
         let url = format!("{base}?{}", kept.join("&"));
         let mut config: Config = url.parse().map_err(|error: tokio_postgres::Error| {
             std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string)
@@ -155,6 +159,7 @@ impl PgTlsOptions {
             "require" => self.root_certs.is_some(),
             _ => is_system,
         };
+
         let mut server = SslModeVerifier { provider, ca_verifier: None, skips_hostname_check: true };
         if should_verify {
             let mut roots = RootCertStore::empty();
@@ -167,6 +172,7 @@ impl PgTlsOptions {
                 }
                 None => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
             }
+
             let provider = Arc::clone(&server.provider);
             let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build()?;
             server.ca_verifier = Some(verifier);

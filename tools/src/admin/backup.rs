@@ -89,6 +89,7 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
         buffered_stdout::print(&describe_backup(&args, &metadata, bytes))
     };
     let outcome = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await;
+
     // Closing waits for the release of the hold on the log, which a failed backup needs too.
     client.close_without_flush().await;
     outcome
@@ -98,11 +99,13 @@ async fn back_up_to_stdout(client: &Client) -> Result<(), CliError> {
     if is_closed(io::stdout())? {
         return Err(CliExitCode::Usage.with_message("no backup was written: standard output is closed"));
     }
+
     let mut output = BufferedStdout::new();
     let copied = stream_backup(client, async |bytes| {
         output.buffer().extend_from_slice(bytes);
         output.flush().await
     });
+
     // A truncated backup is useless, so a closed pipe is an error here.
     copied.await.map(drop).map_err(|failure| match failure {
         CliError::BrokenPipe => {
@@ -126,6 +129,7 @@ async fn back_up_to_file(client: &Client, path: &Path) -> Result<(BackupMetadata
         let written = async { copy_to_file(client, OpenOptions::new().write(true).open(path)?).await }.await;
         return written.map_err(|failed| failed.into_failure(path));
     }
+
     let mut partial = path.as_os_str().to_owned();
     partial.push(PARTIAL_SUFFIX);
     let partial = PathBuf::from(partial);
@@ -208,6 +212,7 @@ fn open_temp_file(partial: &Path) -> Result<File, WriteBackupError> {
         Err(TryLockError::WouldBlock) => return Err(WriteBackupError::Busy),
         Err(TryLockError::Error(error)) => return Err(error.into()),
     }
+
     // Another backup may have finished and renamed the file between the open and the lock.
     match fs::metadata(partial) {
         Ok(existing) if existing.ino() == file.metadata()?.ino() => {}
@@ -231,6 +236,7 @@ fn reopen_temp_file(partial: &Path) -> Result<File, WriteBackupError> {
         let file = OpenOptions::new().write(true).custom_flags(flags).open(partial)?;
         Ok(is_own(&file.metadata()?).then_some(file))
     };
+
     match own() {
         Ok(file) => file.ok_or_else(|| WriteBackupError::UnsafePath(partial.into())),
         // Another backup finished and renamed the file in the meantime.
@@ -257,6 +263,7 @@ async fn stream_backup<E: From<BackupError>>(
     let progress = new_progress_bar("copied");
     progress.set_length(1);
     progress.set_message(", fetching a checkpoint");
+
     let mut backup = client.cluster().backup().await?;
     let mut bytes = 0;
     while let Some(chunk) = backup.next().await? {
@@ -285,6 +292,7 @@ fn describe_backup(args: &BackupArgs, metadata: &BackupMetadata, bytes: u64) -> 
         };
         return serde_json::to_string(&summary).expect("numbers and text have a JSON form") + "\n";
     }
+
     let records = describe_records(contents.first, contents.end);
     format!(
         "{records}, and the keys at revision {}, as of {}\n{} bytes in {}\n\nTo create a new cluster \

@@ -178,6 +178,7 @@ pub(crate) async fn run(args: MemberArgs, global: &GlobalArgs) -> Result<(), Cli
         }
         _ => {}
     }
+
     let client = connection::connect(global).await?;
     let work = async {
         match args.command {
@@ -194,14 +195,15 @@ pub(crate) async fn run(args: MemberArgs, global: &GlobalArgs) -> Result<(), Cli
             }
             MemberCommand::Move { id, address } => {
                 change_member(&client, id, MemberChange::SetAddress { address: address.to_string() }).await?;
-                match is_reachable_at(id, &address, global).await? {
-                    true => update_context_file(&client, global).await,
+                if is_reachable_at(id, &address, global).await? {
+                    update_context_file(&client, global).await
+                } else {
                     // Do not update the context file yet: with a wrong address in it, the next command might reach no
                     // broker.
-                    false => buffered_stdout::print_best_effort(&format!(
+                    buffered_stdout::print_best_effort(&format!(
                         "no broker responds at {address} yet, so the context file keeps the old address of broker \
                          {id}: start the broker there, and run this command again\n"
-                    )),
+                    ))
                 }
             }
             MemberCommand::Transfer { id } => transfer_leadership(&client, id).await,
@@ -293,7 +295,8 @@ async fn list_members(client: &Client, format: OutputFormat) -> Result<(), CliEr
     for MemberInfo { id, address, role, replaces, lag, snapshot } in &members {
         let leads = leader == Some(*id);
         if format == OutputFormat::Json {
-            let (id, replaces) = (id.0, replaces.map(|id| id.0));
+            let id = id.0;
+            let replaces = replaces.map(|id| id.0);
             output.push_json(&MemberJson {
                 id,
                 address,
@@ -305,6 +308,7 @@ async fn list_members(client: &Client, format: OutputFormat) -> Result<(), CliEr
             });
             continue;
         }
+
         let role_text = match (role, replaces) {
             (MemberRole::Voter, _) if leads => "leader".to_owned(),
             (MemberRole::Voter, _) => "voter".to_owned(),
@@ -313,6 +317,7 @@ async fn list_members(client: &Client, format: OutputFormat) -> Result<(), CliEr
             (MemberRole::Joining, _) => "joining".to_owned(),
             (MemberRole::Leaving | MemberRole::Left, _) => "leaving".to_owned(),
         };
+
         let (log, style) = match (snapshot, lag) {
             (Some(progress), _) => (format!("receiving a snapshot: {progress}"), RowStyle::Plain),
             (None, Some(0)) => ("complete".to_owned(), RowStyle::Plain),
@@ -321,6 +326,7 @@ async fn list_members(client: &Client, format: OutputFormat) -> Result<(), CliEr
         };
         table.add_row(style, [id.to_string(), address.clone(), role_text, log]);
     }
+
     if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(0..1).as_bytes());
     }
@@ -353,6 +359,7 @@ async fn add_member(
             (None, Some(old)) => old.address.parse().expect("the cluster stores valid addresses"),
             (None, None) => unreachable!("the command line requires an address"),
         };
+
         // An earlier run may have been interrupted after the cluster added the broker.
         let existing = listed.members.iter().find(|member| {
             member.role == MemberRole::Learner
@@ -366,6 +373,7 @@ async fn add_member(
             certificate: new_member.certificate_fingerprint(),
             replaces: replaces.map(BrokerId),
         };
+
         let added = client.call(ChangeMemberRequest { member: id, change }).await;
         if let Err(CallError::Rejected(rejection)) = &added
             && rejection.retry_class() == RetryClass::Permanent
@@ -374,6 +382,7 @@ async fn add_member(
             // removal fails, the next `member add` finds the leftover files.
             let _best_effort = fs::remove_dir_all(new_member.path());
         }
+
         added?;
         update_context_file(&client, &global).await?;
         buffered_stdout::print(&describe_new_member(&cluster, &new_member, id))

@@ -50,13 +50,15 @@ pub struct ServeArgs {
 /// # Errors
 /// Fails if the configuration is invalid, or if the broker cannot start or stops with an error.
 pub fn run(args: ServeArgs) -> Result<(), CliError> {
-    let (mut flags, mut overridden) = (PartialConfig::default(), Vec::new());
+    let mut flags = PartialConfig::default();
+    let mut overridden = Vec::new();
     for (key, value) in args.set {
         flags
             .set(&key, &value)
             .map_err(|reason| CliExitCode::Usage.with_message(format!("--set {key}: the value {reason}")))?;
         overridden.push(env_var_name(&key));
     }
+
     // If a flag sets a key, its environment variable is ignored, even if it is invalid.
     let environment =
         env::vars_os().filter(|(name, _)| !overridden.iter().any(|variable| *name == **variable));
@@ -67,14 +69,17 @@ pub fn run(args: ServeArgs) -> Result<(), CliError> {
     {
         tracing::info!("bootstrapping from a copy of {}", sanitize_path(first));
     }
+
     check_finished(&config.data).map_err(to_failure)?;
     if args.die_with_stdin {
         thread::spawn(exit_when_stdin_closes);
     }
     let served = io::run(&config);
+
     // Do not wait long for a slow reader of the log output. The broker has installed its own handlers for the stop
     // signals, so SIGTERM or Ctrl-C could not interrupt that wait.
     output_queue::shorten_drain_timeout();
+
     served.map_err(|error| {
         let exit = match error {
             // Another process holds the lock of the directory. The broker itself has not failed.

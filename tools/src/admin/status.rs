@@ -56,12 +56,14 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
             (brokers.iter().map(|broker| BrokerStatusRow::new(broker, None)).collect(), Some(error))
         }
     };
+
     buffered_stdout::print(&match args.output {
         OutputFormat::Table => render(&rows),
         OutputFormat::Json => {
             serde_json::to_string(&StatusJson { brokers: &rows }).expect("rows have string keys") + "\n"
         }
     })?;
+
     match find_quorum_leader(&rows).and_then(|_| compare_state_hashes(&rows)) {
         Ok(()) => Ok(()),
         // If connecting failed, add that error as the cause.
@@ -83,6 +85,7 @@ fn render(rows: &[BrokerStatusRow]) -> String {
         "end offset",
         "resources",
     ]);
+
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     for row in rows {
         let style = match row.role {
@@ -90,6 +93,7 @@ fn render(rows: &[BrokerStatusRow]) -> String {
             Some(_) => RowStyle::Plain,
             None => RowStyle::Bad,
         };
+
         let cells = [
             row.id.to_string(),
             sanitize(&row.address),
@@ -159,17 +163,20 @@ mod tests {
 
     #[test]
     fn leader_needs_a_quorum_of_followers_in_its_term() {
-        let (leads, follows) = (row(1, RaftRole::Leader, 2, Some(1)), row(2, RaftRole::Follower, 2, Some(1)));
+        let leads = row(1, RaftRole::Leader, 2, Some(1));
+        let follows = row(2, RaftRole::Follower, 2, Some(1));
         let no_leader = CliExitCode::Unhealthy
             .with_message("there is no leader that a majority of the 3 brokers follows");
         let none = |rows: &[BrokerStatusRow]| find_quorum_leader(rows) == Err(no_leader.clone());
         assert_eq!(find_quorum_leader(&[leads.clone(), follows.clone(), unreachable_row(3)]).unwrap(), 1);
+
         let learner = BrokerStatusRow { voter: false, ..unreachable_row(4) };
         assert_eq!(find_quorum_leader(&[leads.clone(), follows, unreachable_row(3), learner]).unwrap(), 1);
         assert!(
             none(&[leads.clone(), unreachable_row(2), unreachable_row(3)]),
             "the leader has no followers"
         );
+
         let later = row(2, RaftRole::Follower, 3, Some(1));
         assert!(none(&[leads, later, unreachable_row(3)]), "a leader of another term");
         let unreachable = find_quorum_leader(&[unreachable_row(1), unreachable_row(2), unreachable_row(3)]);
@@ -196,6 +203,7 @@ mod tests {
             brokers: &[row(1, RaftRole::Leader, 2, Some(1)), unreachable_row(2)],
         })
         .unwrap();
+
         let expected = serde_json::json!({ "brokers": [
             { "id": 1, "address": "127.0.0.1:7401", "version": null,
               "role": "leader", "term": 2, "leader": 1, "last_index": 12,

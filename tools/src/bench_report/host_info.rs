@@ -83,12 +83,14 @@ impl HostInfo {
         if !self.optimised {
             warnings.push("this is a debug build: use `cargo build --release` for benchmarks".to_owned());
         }
+
         if self.filesystem.as_deref() == Some("tmpfs") {
             warnings.push(
                 "the logs are on tmpfs, where fsync costs nothing: choose a directory on a disk (TMPDIR)"
                     .to_owned(),
             );
         }
+
         if self.load_average > self.processors as f64 / 2.0 {
             warnings.push(format!(
                 "the machine was already busy: load average {:.1} on {} processors",

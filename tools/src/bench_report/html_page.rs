@@ -147,6 +147,7 @@ mod tests {
                 None => open.push(name),
             }
         }
+
         assert!(open.is_empty(), "{open:?}");
         assert!(page.contains("<title>a &amp; b</title>") && page.contains("&lt;busy&gt;"), "{page}");
     }

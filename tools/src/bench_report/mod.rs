@@ -30,10 +30,11 @@ pub fn prepare_report_dir(dir: &Path) -> Result<(), CliError> {
     let path = dir.join(PAGE_FILE);
     let probe = || {
         fs::create_dir_all(dir)?;
-        match fs::exists(&path)? {
+        if fs::exists(&path)? {
             // Leave an existing report unchanged until the new one replaces it.
-            true => fs::OpenOptions::new().append(true).open(&path).map(drop),
-            false => tempfile::tempfile_in(dir).map(drop),
+            fs::OpenOptions::new().append(true).open(&path).map(drop)
+        } else {
+            tempfile::tempfile_in(dir).map(drop)
         }
     };
     probe().map_err(cannot_error(format_args!("write the report {}", path.display())))
@@ -63,10 +64,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         prepare_report_dir(&dir.path().join("new/deep")).unwrap();
         assert_eq!(fs::read_dir(dir.path().join("new/deep")).unwrap().count(), 0, "nothing is left behind");
+
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         let error = prepare_report_dir(&file).unwrap_err().to_string();
         assert!(error.contains("cannot write the report") && error.contains("file/index.html"), "{error}");
+
         fs::create_dir_all(dir.path().join("taken").join(PAGE_FILE)).unwrap();
         assert!(
             prepare_report_dir(&dir.path().join("taken")).is_err(),

@@ -336,6 +336,7 @@ mod tests {
         assert!(plot_y.len() > 300, "{y_axis}");
         let texts = text_elements(&svg);
         assert!(texts.iter().any(|(_, _, text)| *text == "limit"), "the legend names the limit: {texts:?}");
+
         for (x, y, text) in texts {
             assert!(
                 x < PLOT_X.start || y + TEXT_HEIGHT <= plot_y.start || y > plot_y.end,

@@ -108,7 +108,8 @@ const HELP_SECTIONS: [(&str, &[&str]); 8] = [
 /// Replaces the top-level help with one that groups the commands into sections. Clap can only print a single list.
 fn with_help_sections(command: clap::Command) -> clap::Command {
     let has_section = |name: &str| HELP_SECTIONS.iter().any(|(_, names)| names.contains(&name));
-    let (all, mut text) = (command.clone(), String::new());
+    let all = command.clone();
+    let mut text = String::new();
     let visible_commands = || all.get_subcommands().filter(|command| !command.is_hide_set());
     for (heading, names) in HELP_SECTIONS {
         let line = |command: &clap::Command| {
@@ -118,6 +119,7 @@ fn with_help_sections(command: clap::Command) -> clap::Command {
                 command.get_about().map(ToString::to_string).unwrap_or_default()
             )
         };
+
         let in_group =
             names.iter().filter_map(|name| visible_commands().find(|command| command.get_name() == *name));
         let others =
@@ -125,6 +127,7 @@ fn with_help_sections(command: clap::Command) -> clap::Command {
         let lines: String = in_group.chain(others).map(line).collect();
         text += &format!("{heading}:\n{lines}\n");
     }
+
     command.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{text}Options:\n{{options}}{{after-help}}"
     ))
@@ -173,6 +176,7 @@ fn render_usage(error: &mut clap::Error) -> String {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand).cloned() else {
         return arg_parsing::render_usage_error(error);
     };
+
     if let Some((_, tip)) = FOREIGN_COMMANDS.iter().find(|(names, _)| names.contains(&name.as_str())) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));

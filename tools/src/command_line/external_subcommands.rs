@@ -55,18 +55,21 @@ impl ExternalSubcommand {
         let mut command =
             Command::new(self.path_beside_current_exe().unwrap_or_else(|| PathBuf::from(program)));
         command.args(args);
+
         // Forward the global flags that were given before the subcommand.
         if let Some(context) =
             context_file::find_context_file(global).ok().and_then(|found| std::path::absolute(found).ok())
         {
             command.env("SEQUOR_CONTEXT", context);
         }
+
         if global.request_timeout.is_explicit() {
             command.env(
                 "SEQUOR_REQUEST_TIMEOUT",
                 humantime::format_duration(global.request_timeout.get()?).to_string(),
             );
         }
+
         command.envs(logging::env_vars(global)?);
         Err(command.exec())
             .context(|| format!("cannot start {program}, which {purpose}: {}", self.install_hint()))

@@ -11,6 +11,7 @@ pub(crate) fn parse_scope(text: &str) -> Result<FenceScope, String> {
     if text.is_empty() {
         return Err("the scope is empty. Is a shell variable unset? Use `keys:` for all keys".to_owned());
     }
+
     Ok(match text.split_once(':') {
         _ if text == "log" => FenceScope::Log,
         Some(("producer", name)) => FenceScope::Producer(name.to_owned()),

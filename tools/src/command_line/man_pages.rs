@@ -39,10 +39,8 @@ pub(crate) fn run(program: Command, args: &ManArgs) -> Result<(), CliError> {
         return buffered_stdout::print(main);
     };
     write_pages(directory, &pages)?;
-    let (count, word) = (
-        format_plain_count(pages.len() as u64, "page"),
-        shell_quoting::quote_path(&directory.join("sequor.1")),
-    );
+    let count = format_plain_count(pages.len() as u64, "page");
+    let word = shell_quoting::quote_path(&directory.join("sequor.1"));
     buffered_stdout::print_best_effort(&format!("{count}; to read the main one: man -l {word}\n"))
 }
 
@@ -135,6 +133,7 @@ mod tests {
         };
         assert_eq!(pages[0].0, "sequor.1");
         assert!(page("sequor.1").contains(".SH \"EXIT STATUS\""), "{}", page("sequor.1"));
+
         for command in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
             page(&format!("sequor-{}.1", command.get_name()));
         }

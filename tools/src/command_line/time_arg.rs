@@ -70,6 +70,7 @@ mod tests {
         ] {
             assert_eq!(time_ms(text), Ok(expected), "{text}");
         }
+
         for wrong in ["", "soon", "-1", "2026-12-20", "12:00", "2026-12-20T12:00:00"] {
             assert!(time_ms(wrong).is_err(), "{wrong}");
         }

@@ -69,9 +69,11 @@ impl AckedRange {
 /// Returns how many of the leading acknowledgements fit into one transaction. Returns at least 1, so an oversized
 /// acknowledgement gets its own transaction.
 pub(super) fn count_acks_fitting_txn(all: &[AckedRange]) -> usize {
-    let (mut bytes, mut records) = (0, 0);
+    let mut bytes = 0;
+    let mut records = 0;
     let mut fits = |done: &&AckedRange| {
-        (bytes, records) = (bytes + done.ack_line_bytes, records + done.results.len());
+        bytes += done.ack_line_bytes;
+        records += done.results.len();
         bytes <= TXN_BYTES_MAX && records <= TXN_RECORDS_MAX
     };
     all.iter().take_while(|done| fits(done)).count().max(1)
@@ -97,12 +99,14 @@ impl AckTracker {
         if state.is_some() && !self.is_state_enabled {
             return Err(CommandError::StateNotEnabled);
         }
+
         let (Ok(at), Some(first)) = (self.unacked.binary_search(&ack), self.unacked.front().copied()) else {
             return Err(match self.last_acked.filter(|last| ack <= *last) {
                 Some(last) => CommandError::DuplicateAck { offset: ack, last },
                 None => CommandError::UnknownOffset(ack),
             });
         };
+
         self.unacked.drain(..=at);
         self.last_acked = Some(ack);
         let results = results.into_iter().map(|given| given.record).collect();

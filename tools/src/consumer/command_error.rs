@@ -118,7 +118,8 @@ impl CommandError {
 
     /// Returns a message with the group's position and, if the record can be at fault, how to continue without it.
     pub(super) fn recovery_hint(&self, group: &str, position: Offset, record: Option<Offset>) -> String {
-        let (display_name, quoted) = (sanitize(group), shell_quoting::quote_path(group.as_ref()));
+        let display_name = sanitize(group);
+        let quoted = shell_quoting::quote_path(group.as_ref());
         let prefix = format!("Group {display_name} is at offset {position}");
         match (self, record.filter(|record| *record >= position)) {
             (Self::DuplicateAck { offset, .. }, _) => {
@@ -165,6 +166,7 @@ mod tests {
                  continues. `sequor consumer seek 'my group' 5` skips offset 4 permanently"
             )
         );
+
         let quoted = serde_json::from_str::<u8>("x").unwrap_err();
         for unrelated in [
             CommandError::Exited(127),

@@ -91,6 +91,7 @@ async fn commit_acks(
         if let Some(state) = now.iter().rev().find_map(|done| done.new_state.clone()) {
             consumer.set_state(state);
         }
+
         let commits = now.iter().map(|done| (done.first..=done.last, done.results.iter().cloned()));
         match consumer.commit_ranges(commits).await {
             Ok(()) => all = later,
@@ -139,13 +140,14 @@ pub(super) async fn run_attempt(
         AttemptInput::Retried(records) => (true, 0, records),
     };
     let pipe = pipe().and_then(|(stdin, other_end)| Ok((stdin, other_end.into_blocking_fd()?)));
-    let ((stdin, other_end), mut slot) =
-        (pipe.map_err(cannot_error("create a pipe"))?, supervisor.reserve_slot()?);
+    let (stdin, other_end) = pipe.map_err(cannot_error("create a pipe"))?;
+    let mut slot = supervisor.reserve_slot()?;
     let command = SupervisedCommand::new(command)
         .leave_descendants_running(options.leaves_descendants_running)
         .env("SEQUOR_CLUSTER_ID", &options.cluster_id)
         .stdin(other_end)
         .stdout(Stdio::piped());
+
     let mut outputs = slot.start(command.pipe_stderr(options.dead_letter_policy.is_some() || is_retried))?;
     let now = Instant::now();
     let mut attempt = CommandAttempt {
@@ -166,13 +168,16 @@ pub(super) async fn run_attempt(
         next_poll_at: (!is_retried).then_some(now + POLL_INTERVAL),
         last_busy_at: now,
     };
+
     let last_stderr_line = supervisor::OutputForwarder::start(outputs);
     for record in &records {
         attempt.send_record(record).await?;
     }
+
     let ended = attempt.run().await?;
     attempt.slot.kill();
     attempt.slot.wait().await?;
+
     let last_stderr_line = Some(last_stderr_line.last_line().await).filter(|line| !line.is_empty());
     match ended {
         // The member was asked to stop, so no record is at fault and nothing is retried.
@@ -270,6 +275,7 @@ impl CommandAttempt<'_> {
             // Close stdin, so that the command sees EOF and exits.
             self.stdin = None;
         }
+
         let has_capacity = !self.is_input_complete()
             && (self.tracker.unacked.len() < self.prefetch_limit || self.is_inside_transaction)
             && self.unwritten_input.len() < UNWRITTEN_BYTES_MAX
@@ -323,6 +329,7 @@ impl CommandAttempt<'_> {
         let (Some(lines), DeliveryMode::ExactlyOnce) = (&mut self.ack_reader, self.options.mode) else {
             return Ok(Ok(()));
         };
+
         let (acks, all_read) = lines.read_batch(line, &mut self.tracker).await;
         let mut done = Vec::new();
         for ack in acks {
@@ -332,6 +339,7 @@ impl CommandAttempt<'_> {
             }
             done.extend(self.partial_ack.take_if(|ack| self.consumer.can_commit_after(ack.last)));
         }
+
         let committed = commit_acks(self.consumer, &done).await?;
         self.last_progress_at = Instant::now();
         Ok(committed.and(all_read.map_err(|fault| AttemptFailure::new(fault, &self.tracker))))
@@ -340,13 +348,16 @@ impl CommandAttempt<'_> {
     /// Fails with `Superseded` if a seek has moved the group. Ends the command's input if its partition was revoked or
     /// a dead letter awaits a retry. Also commits the position past the records that the group skips.
     async fn check_group_not_moved(&mut self) -> Result<(), ConsumerError> {
-        let (consumer, is_idle) = (&mut *self.consumer, self.tracker.unacked.is_empty());
+        let consumer = &mut *self.consumer;
+        let is_idle = self.tracker.unacked.is_empty();
         let is_stalled = self.tracker.unacked.len() >= self.prefetch_limit
             && self.last_progress_at.elapsed() > PREFETCH_STALL_TIMEOUT;
         if is_stalled && !self.options.prefetch.is_fixed {
             // The command may be waiting for a larger batch before it acknowledges.
-            (self.prefetch_limit, self.last_progress_at) = (self.prefetch_limit * 2, Instant::now());
+            self.prefetch_limit *= 2;
+            self.last_progress_at = Instant::now();
         }
+
         if self.stdin.is_some() || !is_idle || !consumer.is_revoked() {
             self.last_busy_at = Instant::now();
         } else if self.last_busy_at.elapsed() > REVOKED_EXIT_TIMEOUT {
@@ -354,6 +365,7 @@ impl CommandAttempt<'_> {
             // partition.
             self.slot.cancel();
         }
+
         // Do not commit past the end offset: the partition count can be changed later only if all partitions stop at
         // the same offset.
         let end = self.options.end_offset.unwrap_or(Offset(u64::MAX));
@@ -361,6 +373,7 @@ impl CommandAttempt<'_> {
         if !has_committed && !consumer.is_current().await? {
             return Err(ConsumerError::Superseded);
         }
+
         if consumer.is_revoked() || consumer.has_retry().await? {
             self.records_remaining = 0;
         }
@@ -378,7 +391,9 @@ impl CommandAttempt<'_> {
         {
             ack_result = self.handle_acks(&line).await?;
         }
-        let (is_idle, is_endless) = (self.tracker.unacked.is_empty(), self.options.end_offset.is_none());
+
+        let is_idle = self.tracker.unacked.is_empty();
+        let is_endless = self.options.end_offset.is_none();
         let is_complete = self.is_input_complete() && self.unwritten_input.is_empty() && is_idle;
         Ok(match (end?, ack_result) {
             (_, Err(failed)) => AttemptOutcome::Failed(failed),

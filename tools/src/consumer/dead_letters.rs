@@ -61,30 +61,37 @@ struct DeadLetterJson<'a> {
 pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), CliError> {
     let DeadLettersArgs { group, offsets, retry, drop, output: format } = args;
     let groups = find_group(client, &group).await?;
-    let (mut output, mut retried) = (BufferedStdout::new(), 0);
+    let mut output = BufferedStdout::new();
+    let mut retried = 0;
     let mut table = Table::new(["offset", "since", "reason"]);
+
     for offset in offsets.iter().copied().map(Offset).filter(|_| retry || drop) {
         let mut found = false;
         for ConsumerGroupState { name, .. } in &groups {
-            found |= match drop {
-                true => client.dead_letters().delete(name, offset).await?,
-                false => client.dead_letters().retry(name, offset).await?,
+            found |= if drop {
+                client.dead_letters().delete(name, offset).await?
+            } else {
+                client.dead_letters().retry(name, offset).await?
             };
         }
+
         if !found {
             return Err(CliExitCode::Precondition
                 .with_message(format!("group {} has no dead letter at offset {offset}", sanitize(&group))));
         }
     }
+
     if !offsets.is_empty() && (retry || drop) {
         return Ok(());
     }
+
     for ConsumerGroupState { name, .. } in &groups {
         let mut from = Offset(0);
         loop {
             let page = client.dead_letters().list(name, from).await?;
             let Some(last) = page.last() else { break };
             from = last.record.offset.plus(1);
+
             let is_wanted = |dead_letter: &&DeadLetter| {
                 offsets.is_empty() || offsets.contains(&dead_letter.record.offset.0)
             };
@@ -94,7 +101,8 @@ pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), Cl
                 if retry {
                     retried += u64::from(client.dead_letters().retry(name, record.offset).await?);
                 } else if format == OutputFormat::Json {
-                    let (record, retried) = (RecordJson::new(record), *is_retried);
+                    let record = RecordJson::new(record);
+                    let retried = *is_retried;
                     output.push_json(&DeadLetterJson { reason, at_ms: *at_ms, retried, record });
                     output.flush_if_full().await?;
                 } else {
@@ -111,6 +119,7 @@ pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), Cl
             }
         }
     }
+
     if retry {
         print_wait_notice(&format!("the group will retry {}", format_count(retried, "record")));
     } else if format == OutputFormat::Table {

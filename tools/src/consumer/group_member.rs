@@ -63,6 +63,7 @@ impl GroupMember<'_> {
             };
             interruptions.run_until_signal(contact).await?;
         }
+
         let mut options = Arc::new(options);
         while let Err(failure) = self.join_and_process(&mut options, command, interruptions).await {
             if !options.should_rejoin(&failure) {
@@ -75,6 +76,7 @@ impl GroupMember<'_> {
             }
             print_wait_notice(&format!("rejoining group {group}: {failure}"));
         }
+
         match options.dead_letter_count.load(Ordering::Relaxed) {
             0 => Ok(()),
             dead_letters => Err(CliExitCode::Error.with_message(format!(
@@ -92,8 +94,8 @@ impl GroupMember<'_> {
         command: (&[OsString], &GlobalArgs),
         interruptions: &mut ShutdownSignalListener,
     ) -> Result<(), CliError> {
-        let (builder, to_failure) =
-            (self.builder.clone(), |error| join_failure(self.group, self.topic, error));
+        let builder = self.builder.clone();
+        let to_failure = |error| join_failure(self.group, self.topic, error);
         match self.partition_count {
             Some(partitions) => {
                 let shared = async { builder.join_partitioned(partitions).await.map_err(to_failure) };

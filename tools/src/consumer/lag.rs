@@ -77,10 +77,8 @@ pub(crate) async fn group_statuses(
 
 /// Returns the first record that a group still has to process, or `None` if there is none or the scan times out.
 async fn first_unprocessed(client: &Client, lag: &GroupLag) -> Result<Option<TailRecord>, CliError> {
-    let (group, log) = (
-        ConsumerGroupState { position: lag.first_unprocessed, ..lag.group.clone() },
-        client.bounds(lag.group.filter.topic.as_deref()).await?,
-    );
+    let group = ConsumerGroupState { position: lag.first_unprocessed, ..lag.group.clone() };
+    let log = client.bounds(lag.group.filter.topic.as_deref()).await?;
     Ok(try_scan(async { Ok(client.groups().first_unprocessed(&group, &log).await?) }).await?.flatten())
 }
 
@@ -182,15 +180,18 @@ pub(super) async fn list_groups(client: &Client, format: OutputFormat) -> Result
         }
         return output.flush().await;
     }
+
     let holders: BTreeMap<_, _> = client
         .locks()
         .held(&sequor_client::stored::Namespace::GROUP.lock_name(""))
         .await?
         .into_iter()
         .collect();
+
     let mut table = Table::new(["group", "position", "lag", "dead letters", "last commit", "active member"]);
     for status in &all {
-        let (row, holder) = (GroupLagJson::new(client, status), holders.get(&status.lag.group.lock_name()));
+        let row = GroupLagJson::new(client, status);
+        let holder = holders.get(&status.lag.group.lock_name());
         let member = holder.map(|holder| sanitize(&String::from_utf8_lossy(&holder.value)));
         let has_kafka_member = status.lag.members > 0 && super::is_kafka_group(&status.lag.group);
         let member = member.or_else(|| has_kafka_member.then(|| "a Kafka consumer".to_owned()));
@@ -202,11 +203,13 @@ pub(super) async fn list_groups(client: &Client, format: OutputFormat) -> Result
             trimmed if status.is_missed_count_exact => format!(" ({trimmed} trimmed)"),
             trimmed => format!(" (up to {trimmed} trimmed)"),
         };
-        let (position, dead_letter) = (row.position.to_string(), row.dead_letters.to_string());
-        let (behind, moved) =
-            (format!("{bound}{}{trimmed}", row.lag), format_ms(row.last_commit_ms) + " ago");
+        let position = row.position.to_string();
+        let dead_letter = row.dead_letters.to_string();
+        let behind = format!("{bound}{}{trimmed}", row.lag);
+        let moved = format_ms(row.last_commit_ms) + " ago";
         table.add_row(style, [sanitize(row.group), position, behind, dead_letter, moved, member]);
     }
+
     output.buffer().extend_from_slice(table.render_text(1..5).as_bytes());
     output.flush().await
 }
@@ -223,13 +226,16 @@ pub(super) async fn show_group(client: &Client, group: &str, format: OutputForma
     {
         row.lag_ms = first_unprocessed(client, &last.lag).await?.map(|open| age_ms(client, open.timestamp));
     }
+
     if format == OutputFormat::Json {
         return buffered_stdout::print(
             &(serde_json::to_string(&row).expect("serializing to JSON cannot fail") + "\n"),
         );
     }
+
     let bound = if row.is_upper_bound { "at most " } else { "" };
-    let (behind, trimmed) = (format!("{bound}{} behind", count(row.lag, "record")), row.trimmed);
+    let behind = format!("{bound}{} behind", count(row.lag, "record"));
+    let trimmed = row.trimmed;
     buffered_stdout::print(&match row.lag_ms.map(format_ms) {
         _ if row.lag == 0 => "0 records behind\n".to_owned(),
         _ if trimmed == row.lag => format!("{behind}, and all of them were trimmed\n"),

@@ -289,6 +289,7 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
         }
         _ => {}
     }
+
     let mut signals = ShutdownSignalListener::listen()?;
     let client = connection::connect(global).await?;
     let work = async {
@@ -320,6 +321,7 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
                         )));
                     }
                 }
+
                 // Succeed even if the group no longer exists: another client may have deleted it first.
                 match client.groups().delete(&group).await {
                     Ok(_) => Ok(()),
@@ -351,6 +353,7 @@ async fn run_member(
              write to the gateway's `/v1/log` instead"
         ));
     }
+
     let RunArgs {
         mode, until_end, ttl, state, timeout, max_consecutive_dead_letters: max_consecutive, ..
     } = args;
@@ -368,7 +371,8 @@ async fn run_member(
         max_attempts: failures,
         max_consecutive,
     });
-    let (end, dead_letter_count) = (None, AtomicU64::default());
+    let end = None;
+    let dead_letter_count = AtomicU64::default();
     let options = ConsumeOptions {
         leaves_descendants_running: args.leave_running,
         join_wait: args.wait,
@@ -383,6 +387,7 @@ async fn run_member(
         ack_timeout: timeout,
         dead_letter_count,
     };
+
     let partition_count = args.partitions.and_then(NonZeroU32::new);
     let member =
         GroupMember { client, group: &args.group, topic: args.topic.as_deref(), builder, partition_count };
@@ -400,10 +405,12 @@ async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Resu
             sanitize(&group)
         )));
     }
+
     let mut skipped = Vec::new();
     for lag in &before {
         skipped.extend(client.groups().unprocessed_before(lag, offset).await);
     }
+
     if !client.groups().seek(&group, offset).await.map_err(seek_failure)? {
         return Err(no_such_group(&group));
     }
@@ -442,6 +449,7 @@ fn seek_failure(error: ConsumerError) -> CliError {
     else {
         return error.into();
     };
+
     let source = if topic.is_some() { "topic" } else { "log" };
     let problem = if requested > end {
         format!("the {source} ends at offset {end}, so offset {requested} does not exist")
@@ -460,6 +468,7 @@ async fn skip_trimmed(client: &Client, group: &str) -> Result<(), CliError> {
     if moved.is_empty() {
         print_wait_notice("the group missed no records; its position is unchanged");
     }
+
     print_skipped(moved.iter().map(|(lag, missed)| UnprocessedRecords {
         group: lag.group.clone(),
         first_offset: lag.first_unprocessed,

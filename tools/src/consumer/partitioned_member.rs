@@ -23,8 +23,10 @@ pub(super) async fn process_partitions(
     (command, global): (&[OsString], &GlobalArgs),
     interruptions: &mut ShutdownSignalListener,
 ) -> Result<(), CliError> {
-    let (command, global) = (Arc::<[OsString]>::from(command), Arc::new(global.clone()));
-    let (mut partitions, mut tasks) = (Some(partitions), JoinSet::new());
+    let command = Arc::<[OsString]>::from(command);
+    let global = Arc::new(global.clone());
+    let mut partitions = Some(partitions);
+    let mut tasks = JoinSet::new();
     let mut failure = None;
     while partitions.is_some() || !tasks.is_empty() {
         let next = async {
@@ -47,8 +49,10 @@ pub(super) async fn process_partitions(
             next = next => match next {
                 Ok(Some(consumer)) => {
                     tracing::info!(partition = consumer.group().name, "processing");
-                    let (client, options, command, global) =
-                        (client.clone(), Arc::clone(options), Arc::clone(&command), Arc::clone(&global));
+                    let client = client.clone();
+                    let options = Arc::clone(options);
+                    let command = Arc::clone(&command);
+                    let global = Arc::clone(&global);
                     // Each process of the command receives the signals that this process receives.
                     let mut interruptions = ShutdownSignalListener::listen()?;
                     tasks.spawn(async move {

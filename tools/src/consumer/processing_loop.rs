@@ -56,6 +56,7 @@ pub(super) async fn process_records(
             sanitize(&consumer.group().name)
         )));
     }
+
     let supervisor = Supervisor::new(consumer.lock().validity(), FORWARD_SIGNALS, global);
     let mut active = ActiveMember {
         log_record_backoff: RestartBackoffState::new(consumer.group().failures > 0),
@@ -69,6 +70,7 @@ pub(super) async fn process_records(
     if done.is_ok() && consumer.is_revoked() {
         supervisor.release_lease(consumer.leave()).await;
     }
+
     match done.map_err(
         |failure| if failure == lock_lost_error() { options.session_expired_error() } else { failure },
     ) {
@@ -120,13 +122,15 @@ impl ActiveMember<'_> {
 
     /// Returns the input for the next process of the command.
     async fn next_input(&mut self) -> Result<AttemptInput, ConsumerError> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         let since = *self.dead_letter_retry_start.get_or_insert_with(Instant::now);
         let records_max = self
             .dead_letter_backoff
             .max_records_per_process()
             .min(self.options.prefetch.max_unacked_records)
             .min(RETRIED_MAX);
+
         while since.elapsed() < RETRY_TIME_SLICE
             && records.len() < records_max
             && bytes < RETRIED_BYTES_MAX
@@ -135,6 +139,7 @@ impl ActiveMember<'_> {
             bytes += retried.value.as_ref().map_or(0, bytes::Bytes::len);
             records.push(retried);
         }
+
         if records.is_empty() {
             self.dead_letter_retry_start = None;
             return Ok(AttemptInput::Next(self.log_record_backoff.max_records_per_process()));
@@ -171,6 +176,7 @@ impl ActiveMember<'_> {
         else {
             return Err(self.exit_failure(&failure_info, None));
         };
+
         self.consumer.rewind().await?;
         let consecutive_dead_letters = self.consumer.group().consecutive_dead_letters;
         let suspect = match failure_info.failing_record() {
@@ -181,6 +187,7 @@ impl ActiveMember<'_> {
             None if failure_info.error.is_external_kill() => CommandFailureCause::External,
             None => CommandFailureCause::Records,
         };
+
         let (failure_info, outage) = match self.log_record_backoff.on_failure(suspect, policy) {
             RestartDecision::Retry => (failure_info, None),
             RestartDecision::Outage => (failure_info, Some(self.stuck_group_hint())),
@@ -198,14 +205,14 @@ impl ActiveMember<'_> {
                 }
             }
         };
+
         // With `--until-end`, fail instead of retrying forever.
         if outage.is_some() && self.options.stops_at_end {
             return Err(self.exit_failure(&failure_info, outage));
         }
-        let (pause, outage) = (
-            self.log_record_backoff.next_backoff(),
-            outage.map(|reason| format!(". {reason}")).unwrap_or_default(),
-        );
+
+        let pause = self.log_record_backoff.next_backoff();
+        let outage = outage.map(|reason| format!(". {reason}")).unwrap_or_default();
         self.log(&format!("{}; retrying in {}{outage}", failure_info.reason(), format_elapsed(pause)));
         sleep(pause).await;
         Ok(())
@@ -243,7 +250,8 @@ impl ActiveMember<'_> {
 
     /// Returns the error with which the member exits. Its exit code is that of the command.
     fn exit_failure(&self, failure_info: &AttemptFailure, hint: Option<String>) -> CliError {
-        let (group, fault) = (self.consumer.group(), &failure_info.error);
+        let group = self.consumer.group();
+        let fault = &failure_info.error;
         let hint = hint
             .unwrap_or_else(|| fault.recovery_hint(&group.name, group.position, failure_info.first_unacked));
         let failure = CliError::Message {
@@ -271,6 +279,7 @@ async fn commit_past_skipped(client: &Client, consumer: &mut Consumer, end: Offs
         Err(ConsumerError::Superseded) if consumer.is_revoked() => return Ok(()),
         next => drop(next?),
     }
+
     consumer.commit_skipped(end).await?;
     Ok(())
 }

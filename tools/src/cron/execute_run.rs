@@ -34,6 +34,7 @@ pub(super) async fn log_and_back_off(error_context: &str, failure: CliError) -> 
             "the cluster rejected this worker. It needs the ACL rule `cron *`: see `sequor access list`";
         return Err(CliExitCode::NotAllowed.with_message(format!("{error_context}: {text}")));
     }
+
     log(&format!("{error_context}: {failure}"));
     sleep(RETRY_DELAY).await;
     Ok(())

@@ -68,11 +68,14 @@ struct ScheduleJson<'a> {
 
 pub(super) async fn list_schedules(args: &ListArgs, client: &Client) -> Result<(), CliError> {
     let head = ["schedule", "when", "time zone", "last", "next", "state", "command"];
-    let (mut output, mut table) = (BufferedStdout::new(), Table::new(head));
+    let mut output = BufferedStdout::new();
+    let mut table = Table::new(head);
     let waiting = PendingRuns::load(client, None).await?;
     let statuses = ScheduleClient::new(client).statuses().await?;
+
     for status in statuses.items {
-        let (name, failures) = (&status.name, status.failures());
+        let name = &status.name;
+        let failures = status.failures();
         let last = status.recent.last().map(RunOutcomeJson::new);
         let Schedule { calendar, zone, command, pause, next_ms, .. } = &status.schedule;
         if args.output == OutputFormat::Json {
@@ -90,6 +93,7 @@ pub(super) async fn list_schedules(args: &ListArgs, client: &Client) -> Result<(
             });
             continue;
         }
+
         let next = match pause {
             None => format_timestamp(*next_ms),
             Some(PauseReason::Manual) => "paused".to_owned(),
@@ -101,6 +105,7 @@ pub(super) async fn list_schedules(args: &ListArgs, client: &Client) -> Result<(
             None if failures > 0 || now.starts_with("blocked:") => RowStyle::Bad,
             None => RowStyle::Plain,
         };
+
         let last = match last {
             Some(last) if failures > 1 => format!("{} ({failures} failures)", last.describe()),
             last => last.map(|last| last.describe()).unwrap_or_default(),
@@ -119,6 +124,7 @@ pub(super) async fn list_schedules(args: &ListArgs, client: &Client) -> Result<(
         ];
         table.add_row(style, cells);
     }
+
     if args.output == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }
@@ -137,10 +143,11 @@ fn report_undecodable<'a>(errors: impl Iterator<Item = &'a DecodeError>) -> Resu
 }
 
 pub(super) async fn print_run_history(args: &HistoryArgs, client: &Client) -> Result<(), CliError> {
-    let (mut output, mut table) =
-        (BufferedStdout::new(), Table::new(["fire time", "outcome", "worker", "duration", "reason"]));
+    let mut output = BufferedStdout::new();
+    let mut table = Table::new(["fire time", "outcome", "worker", "duration", "reason"]);
     let past = ScheduleClient::new(client).history(&args.name, args.limit).await?;
     let ended = past.iter().map(RunOutcomeJson::new).map(|ended| (ended.row_style(), ended));
+
     let pending = PendingRuns::load(client, Some(&args.name)).await?;
     let open = pending.runs_of_schedule(&args.name).into_iter();
     let open = open.map(|PendingRunJson { fire_time_ms, state }| {
@@ -154,6 +161,7 @@ pub(super) async fn print_run_history(args: &HistoryArgs, client: &Client) -> Re
             },
         )
     });
+
     for (style, ended) in ended.chain(open) {
         match args.output {
             OutputFormat::Json => output.push_json(&ended),
@@ -170,6 +178,7 @@ pub(super) async fn print_run_history(args: &HistoryArgs, client: &Client) -> Re
             }
         }
     }
+
     if args.output == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(3..4).as_bytes());
     }

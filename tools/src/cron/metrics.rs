@@ -27,7 +27,8 @@ pub(super) async fn serve_metrics(listener: Option<TcpListener>, client: Client)
 }
 
 async fn render_metrics(client: &Client) -> Result<String, KvError> {
-    let (statuses, mut families) = (ScheduleClient::new(client).statuses().await?, MetricsBuilder::default());
+    let statuses = ScheduleClient::new(client).statuses().await?;
+    let mut families = MetricsBuilder::default();
     let mut gauge_per_schedule = |name, help, value: fn(&ScheduleStatus) -> Option<u64>| {
         let labelled = |it: &ScheduleStatus| Some(([("schedule", it.name.clone())], value(it)?));
         families.add_gauge(name, help, statuses.items.iter().filter_map(labelled));

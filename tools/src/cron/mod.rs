@@ -207,6 +207,7 @@ pub(crate) async fn run(args: CronArgs, global: &GlobalArgs) -> Result<(), CliEr
     if let CronCommand::Run(args) = args.command {
         return worker::run(args, client, global).await;
     }
+
     let done = cluster_wait_notice::with_outage_notices(
         &client,
         WaitNoticeDelay::Interactive,
@@ -255,12 +256,15 @@ async fn add_schedule(args: AddArgs, client: &Client) -> Result<(), CliError> {
     schedule.timeout = args.supervision.timeout;
     schedule.leave_running = args.supervision.leave_running;
 
-    let (schedules, now_ms) = (ScheduleClient::new(client), client.time_ms().await?);
-    let stored = match args.replace {
-        true => schedules.replace(&args.name, schedule, now_ms).await?,
-        false => schedules.add(&args.name, schedule, now_ms).await?,
+    let schedules = ScheduleClient::new(client);
+    let now_ms = client.time_ms().await?;
+    let stored = if args.replace {
+        schedules.replace(&args.name, schedule, now_ms).await?
+    } else {
+        schedules.add(&args.name, schedule, now_ms).await?
     };
-    let (name, next) = (sanitize(&args.name), format_timestamp(stored.next_ms));
+    let name = sanitize(&args.name);
+    let next = format_timestamp(stored.next_ms);
     let paused = match stored.pause {
         Some(_) => format!(". It is paused: resume it with `sequor cron resume {name}`"),
         None => String::new(),
@@ -303,10 +307,12 @@ async fn warn_about_pending_runs(schedules: &ScheduleClient, name: &str) -> Resu
 }
 
 async fn resume(args: ResumeArgs, client: &Client) -> Result<(), CliError> {
-    let (schedules, now_ms) = (ScheduleClient::new(client), client.time_ms().await?);
+    let schedules = ScheduleClient::new(client);
+    let now_ms = client.time_ms().await?;
     if let Some(name) = args.name {
         return Ok(schedules.resume(&name, now_ms).await?);
     }
+
     let all = schedules.list().await?;
     for (name, _) in all.items.iter().filter(|(_, it)| it.pause == Some(PauseReason::Restored)) {
         schedules.resume(name, now_ms).await?;
@@ -317,7 +323,8 @@ async fn resume(args: ResumeArgs, client: &Client) -> Result<(), CliError> {
 
 /// Cancels the running commands of a schedule, and waits until they have exited.
 async fn cancel_running_commands(name: &str, client: &Client) -> Result<(), CliError> {
-    let (schedules, deadline) = (ScheduleClient::new(client), Instant::now() + CANCEL_TIMEOUT);
+    let schedules = ScheduleClient::new(client);
+    let deadline = Instant::now() + CANCEL_TIMEOUT;
     let running = schedules.cancel(name).await?;
     if running.is_empty() {
         return Err(CliExitCode::Precondition.with_message(format!(
@@ -325,9 +332,10 @@ async fn cancel_running_commands(name: &str, client: &Client) -> Result<(), CliE
             sanitize(name)
         )));
     }
+
     for due in running {
-        let (at, worker) =
-            (format_timestamp(due.fire_time_ms), sanitize(due.worker.as_deref().unwrap_or_default()));
+        let at = format_timestamp(due.fire_time_ms);
+        let worker = sanitize(due.worker.as_deref().unwrap_or_default());
         // Wait until the run is no longer attached to its worker's lease. No command outlives that lease.
         while let Some(lease) = schedules.lease_of(&due).await? {
             if Instant::now() > deadline {
@@ -341,6 +349,7 @@ async fn cancel_running_commands(name: &str, client: &Client) -> Result<(), CliE
             }
             sleep(CANCEL_POLL_INTERVAL).await;
         }
+
         buffered_stdout::print(&format!(
             "{}, scheduled for {at}, was stopped on {worker}\n",
             sanitize(name)

@@ -108,6 +108,7 @@ impl RunArgs {
         if has_allowlist {
             return Ok(());
         }
+
         Err(CliExitCode::Usage.with_message(
             "specify which commands may run on this machine: `--allow FILE`, where the file has one command per \
              line, such as \"/usr/local/bin/report *\"; or `--allow-any`, to let every client that may add \
@@ -121,7 +122,8 @@ pub(super) async fn run(args: RunArgs, client: Client, global: &GlobalArgs) -> R
     let allowed = args.allow.as_deref().map_or(Ok(CommandAllowlist::All), CommandAllowlist::read)?;
     let mut interruptions = ShutdownSignalListener::listen()?;
     let listener = args.http.map(listen).transpose()?;
-    let (schedules, name) = (ScheduleClient::new(&client), connection::process_name());
+    let schedules = ScheduleClient::new(&client);
+    let name = connection::process_name();
     let worker = CronWorker {
         client: client.clone(),
         schedules,
@@ -134,8 +136,10 @@ pub(super) async fn run(args: RunArgs, client: Client, global: &GlobalArgs) -> R
         done = worker.claim_and_execute_runs(global, &mut interruptions) => done,
         never = metrics::serve_metrics(listener, client.clone()) => match never {},
     };
+
     // Closing the client releases the scheduler lock immediately.
     client.close_without_flush().await;
+
     // A worker prints only log lines, so do not wait for a slow reader.
     output_queue::shorten_drain_timeout();
     done
@@ -168,6 +172,7 @@ impl CronWorker {
                 decided => decided,
             }
         };
+
         loop {
             retry_until_ok("cannot schedule runs", turn).await?;
             log("another worker is now the scheduler");
@@ -176,7 +181,8 @@ impl CronWorker {
     }
 
     async fn schedule_while_leader(&self, lock: &Lock) -> Result<(), ScheduleError> {
-        let (mut changes, mut pruned_at) = (self.schedules.watch().await?, Instant::now());
+        let mut changes = self.schedules.watch().await?;
+        let mut pruned_at = Instant::now();
         let mut is_skew_logged = false;
         let timeout_ms = i64::try_from(self.args.expire.as_millis()).unwrap_or(i64::MAX);
         loop {
@@ -188,6 +194,7 @@ impl CronWorker {
                     "the clock of this machine is {how} that of the brokers, which determines the fire times"
                 ));
             }
+
             let decided = self.schedules.tick(lock, now_ms).await?;
             self.schedules.expire(lock, now_ms, timeout_ms).await?;
             let invalid =
@@ -195,6 +202,7 @@ impl CronWorker {
             for message in invalid.chain(decided.undecodable.iter().map(ToString::to_string)) {
                 self.log_once(message);
             }
+
             if pruned_at.elapsed() > PRUNE_INTERVAL {
                 for (name, _) in self.schedules.list().await?.items {
                     match self.schedules.prune_history(&name, self.args.keep).await {
@@ -204,6 +212,7 @@ impl CronWorker {
                 }
                 pruned_at = Instant::now();
             }
+
             let wait = decided.next_ms.map_or(POLL_INTERVAL_MAX, |next| {
                 let wait = Duration::from_millis(u64::try_from(next - now_ms).unwrap_or(0));
                 wait.saturating_sub(started.elapsed()).min(POLL_INTERVAL_MAX)
@@ -236,21 +245,22 @@ impl CronWorker {
             max_slots: max_commands.into(),
             on_signal: SignalPolicy::ShutdownAfter(drain_timeout),
         };
+
         loop {
             let lease = tokio::select! {
                 lease = retry_until_ok("cannot claim runs", || self.schedules.lease(ttl)) => lease?,
                 _ = interruptions.next() => return Ok(()),
             };
             let supervisor = Supervisor::new(lease.validity(), rules, global);
-            let (command_tasks, claimed_runs, unclaimed_since) = Default::default();
             let session = WorkerSession {
                 worker: self,
                 lease: &lease,
                 supervisor: &supervisor,
-                command_tasks,
-                claimed_runs,
-                unclaimed_since,
+                command_tasks: JoinSet::new(),
+                claimed_runs: HashMap::default(),
+                unclaimed_since: BTreeMap::new(),
             };
+
             let Err(failure) = supervisor.supervise(interruptions, session.claim_and_execute_runs()).await;
             supervisor.release_lease(lease.revoke()).await;
             match supervisor.stop_reason() {
@@ -278,7 +288,8 @@ impl WorkerSession<'_> {
     /// Claims and executes runs, and acts as the scheduler when elected. Never returns: the supervisor drops this
     /// future after the last command has exited, so that scheduling continues while this worker shuts down.
     async fn claim_and_execute_runs(mut self) -> Result<Infallible, CliError> {
-        let (worker, supervisor) = (self.worker, self.supervisor);
+        let worker = self.worker;
+        let supervisor = self.supervisor;
         let Err(rejection) = tokio::select! {
             rejected = worker.run_scheduler() => rejected,
             rejected = self.claim_loop() => rejected,
@@ -316,11 +327,13 @@ impl WorkerSession<'_> {
         let CronWorker { schedules, name, allowlist: allowed, .. } = self.worker;
         let Listing { items: open, undecodable } = schedules.next_runs().await?;
         undecodable.iter().for_each(|error| self.worker.log_once(error.to_string()));
+
         // Reload the allowlist after the request, which may have taken a long time.
         self.worker.reload_allowlist();
         let running: BTreeSet<_> =
             open.iter().filter(|due| due.worker.is_some()).map(|due| &due.name).collect();
-        let (mut tried, mut unclaimed) = (BTreeSet::new(), Vec::new());
+        let mut tried = BTreeSet::new();
+        let mut unclaimed = Vec::new();
         for due in &open {
             let is_first = tried.insert(&due.name) && !running.contains(&due.name);
             if due.worker.is_some() {
@@ -383,18 +396,21 @@ impl WorkerSession<'_> {
             self.unclaimed_since.insert(run_key, since);
             since.elapsed() >= UNCLAIMED_REPORT_DELAY
         });
+
         if unclaimed.is_empty() {
             return Ok(());
         }
+
         let known = schedules.rejections(None).await?.items;
         let own = known.iter().filter(|known| known.worker == *name);
         let logged: BTreeSet<_> = own.map(|known| (&known.name, known.fire_time_ms)).collect();
         for (due, is_full) in
             unclaimed.into_iter().filter(|(due, _)| !logged.contains(&(&due.name, due.fire_time_ms)))
         {
-            match is_full {
-                true => schedules.defer(due, name, self.lease).await?,
-                false => schedules.reject(due, name, client.time_ms().await?).await?,
+            if is_full {
+                schedules.defer(due, name, self.lease).await?;
+            } else {
+                schedules.reject(due, name, client.time_ms().await?).await?;
             }
         }
         Ok(())

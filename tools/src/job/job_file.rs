@@ -112,12 +112,14 @@ impl Job {
             if step.command.is_empty() {
                 return Err(invalid(step, "has no command".into()));
             }
+
             step.retry_options().map_err(|error| invalid(step, format!("is invalid: {error}")))?;
             if let Some(need) =
                 step.needs.iter().find(|need| self.steps.iter().all(|other| other.name != **need))
             {
                 return Err(invalid(step, format!("needs {need:?}, which is not a step of this job")));
             }
+
             let mut variables: Vec<_> = step.needs.iter().map(|need| result_env_var(need)).collect();
             variables.sort_unstable();
             if let Some(both) = variables.windows(2).find(|both| both[0] == both[1]) {
@@ -127,7 +129,9 @@ impl Job {
                 ));
             }
         }
-        let (mut unsorted, mut steps) = (std::mem::take(&mut self.steps), Vec::<Step>::new());
+
+        let mut unsorted = std::mem::take(&mut self.steps);
+        let mut steps = Vec::<Step>::new();
         while !unsorted.is_empty() {
             let is_next =
                 |step: &Step| step.needs.iter().all(|need| steps.iter().any(|done| done.name == *need));
@@ -176,12 +180,14 @@ mod tests {
                 .unwrap_err()
                 .contains("not a step of this job")
         );
+
         let alike = "[[step]]\nname = 'b-c'\ncommand = ['x']\n[[step]]\nname = 'b_c'\ncommand = ['x']\n";
         let both = alike.to_owned() + &step("command = ['x']\nneeds = ['b-c', 'b_c']");
         assert!(parse_step_order(&both).unwrap_err().contains("both be in SEQUOR_RESULT_B_C"));
         assert!(
             parse_step_order(&step("command = ['x']\nretries = 1")).unwrap_err().contains("needs `check`")
         );
+
         for safe in ["check = ['y']", "retry_on = 'any'", "retry_on = [75]"] {
             parse_step_order(&step(&format!("command = ['x']\nretries = 1\n{safe}"))).unwrap();
         }

@@ -161,6 +161,7 @@ pub(crate) async fn run(args: JobArgs, global: &GlobalArgs) -> Result<(), CliErr
             output.push_line(&format!("deleted the history of {}", format_count(deleted, "run")));
         }
     }
+
     output.flush().await?;
     client.close_without_flush().await;
     Ok(())
@@ -324,13 +325,16 @@ async fn print_job_history(
             CliExitCode::Precondition.with_message(format!("there is no run of the job {}", sanitize(job)))
         );
     }
+
     if args.job.is_none() {
         let newest: BTreeMap<_, _> = runs.into_iter().map(|run| (run.job.clone(), run)).collect();
         runs = newest.into_values().collect();
     }
+
     let mut table = Table::new(["job", "run", "since", "state"]);
     for run in &runs {
-        let (JobRunSummary { job, id, at_ms, worker, .. }, state) = (run, describe_run(run));
+        let JobRunSummary { job, id, at_ms, worker, .. } = run;
+        let state = describe_run(run);
         let complete = matches!(run.state, JobRunState::Complete { .. });
         if args.output == OutputFormat::Json {
             output.push_json(&RunJson { job, id, at_ms: *at_ms, state, complete, worker: worker.as_deref() });
@@ -339,6 +343,7 @@ async fn print_job_history(
         let tone = if run.is_stalled() { RowStyle::Bad } else { RowStyle::Plain };
         table.add_row(tone, [sanitize(job), sanitize(id), format_timestamp(*at_ms), sanitize(&state)]);
     }
+
     if args.output == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }

@@ -99,6 +99,7 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
         .wait(args.wait.max_wait());
     // Clear an earlier cancellation. From here on, a cancellation applies to this invocation.
     steps.resume().await?;
+
     let resolved_revision = revision_to_resolve(&args, &steps).await?;
     let done = loop {
         let acquire = async { Ok(steps.run(connection::process_name(), args.ttl).await?) };
@@ -114,11 +115,13 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
             // The lock may already have been granted. Closing the client releases it.
             Err(failure) => break Err(failure),
         };
+
         let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
         let runner = JobRunner { job: &job, args: &args, global, run: &run, supervisor: &supervisor };
         let done =
             supervisor.supervise(&mut interruptions, Box::pin(runner.run_job(resolved_revision))).await;
         supervisor.release_lease(run.release()).await;
+
         match (done, supervisor.stop_reason()) {
             (Err(failure), None | Some(SupervisorStopReason::Lost))
                 if is_lock_lost(&failure, &supervisor) => {}
@@ -127,15 +130,18 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
             }
             (done, _) => break done,
         }
+
         buffered_stdout::print_notice(
             "sequor run",
             "this runner lost its lock, and another runner may resume the run. Any running step was stopped, and \
              its outcome is unknown. This runner continues when it can",
         );
+
         // Do not apply `--resolve` twice. Either the resolution has been recorded, or the operator must check the step
         // again.
         args.resolve = None;
     };
+
     if done.is_ok() {
         // Deleting old results is best effort: if it fails, the next run deletes them.
         let _best_effort = timeout(Duration::from_secs(5), purge_runs(&client, &job.name, args.keep)).await;
@@ -228,6 +234,7 @@ impl JobRunner<'_> {
                 job.name
             )));
         }
+
         // Compare only the steps that are done, because steps may have been added to the file since the run completed.
         if args.resolve.is_none()
             && !run.handle().matches_content(job.format_step_commands(is_done).as_bytes()).await?

@@ -302,10 +302,7 @@ const EMPTY_KEY: &str = "a key must not be empty. Is a shell variable unset?";
 
 /// Returns a parser that rejects an empty key.
 fn key_parser() -> impl TypedValueParser<Value = OsString> {
-    OsStringValueParser::new().try_map(|key| match key.is_empty() {
-        true => Err(EMPTY_KEY),
-        false => Ok(key),
-    })
+    OsStringValueParser::new().try_map(|key| if key.is_empty() { Err(EMPTY_KEY) } else { Ok(key) })
 }
 
 // One key, or all keys with a prefix. As in etcdctl, the prefix may precede or follow the flag.

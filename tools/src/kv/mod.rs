@@ -126,12 +126,14 @@ impl KvCommand {
                         prefix.map_or_else(KeyRange::all, |prefix| KeyRange::prefix(arg_to_bytes(prefix)))
                     }
                 };
+
                 let limit = limit.unwrap_or(0);
                 let query =
                     RangeQuery { limit, descending, values: !keys_only, count, ..RangeQuery::new(keys) };
-                match count {
-                    true => PreparedCommand::Count(query.limit(1).keys_only(), read_at),
-                    false => PreparedCommand::Range(query, read_at, output),
+                if count {
+                    PreparedCommand::Count(query.limit(1).keys_only(), read_at)
+                } else {
+                    PreparedCommand::Range(query, read_at, output)
                 }
             }
             Self::Del { keys, yes, output } => {
@@ -145,7 +147,8 @@ impl KvCommand {
             }
             Self::History { key, output } => PreparedCommand::History(arg_to_bytes(key), output),
             Self::Watch { keys, from, snapshot, previous, count, output } => {
-                let (keys, from) = (keys.into_key_range()?, from.map(Revision));
+                let keys = keys.into_key_range()?;
+                let from = from.map(Revision);
                 PreparedCommand::Watch(
                     WatchQuery { keys, from, snapshot, previous, replay_from_log: false },
                     count,
@@ -172,6 +175,7 @@ fn read_script(file: Option<&Path>) -> Result<TxnScript, CliError> {
              have died. End the line with a newline",
         ));
     }
+
     let script = txn_script::parse(&text);
     let from = || format!("cannot read the transaction from {}", input_name(file));
     script.map_err(|error| CliExitCode::Usage.with_message(error)).context(from)
@@ -198,6 +202,7 @@ async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliErr
             | PreparedCommand::Delete(..)
             | PreparedCommand::Txn(..)
     );
+
     let kv = client.kv();
     let mut output = BufferedStdout::new();
     let done = match command {
@@ -250,6 +255,7 @@ async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliErr
         }
         PreparedCommand::Txn(script, line_format) => transact(&kv, script, line_format, &mut output).await,
     };
+
     // Also print the output that was produced before an error.
     let flushed = output.flush().await;
     match done {
@@ -274,6 +280,7 @@ async fn get(
             CliExitCode::Precondition.with_message(format!("there is no key {}", to_printable_text(&key)))
         );
     };
+
     match format {
         ValueFormat::Json => {
             output.push_json(&KeyValueJson::with_store_revision(&found, Some(response.revision)));
@@ -296,6 +303,7 @@ async fn get_prefix(
     if format == ValueFormat::Json {
         return print_range(kv, query, OutputFormat::Json, output).await;
     }
+
     for item in kv.all(query).await?.page.items {
         for line in [item.key].into_iter().chain(item.value) {
             output.buffer().extend_from_slice(&line);
@@ -316,7 +324,9 @@ async fn print_range(
         print_key_values(&kv.all(query).await?.page.items, None, output_format, output);
         return Ok(());
     }
-    let (mut next, mut newest) = (Some(query), None);
+
+    let mut next = Some(query);
+    let mut newest = None;
     while let Some(query) = next {
         let page = kv.range(query.clone()).await?;
         // All pages are read at the revision of the first one.
@@ -357,6 +367,7 @@ fn print_key_values(
             .iter()
             .for_each(|item| output.push_json(&KeyValueJson::with_store_revision(item, newest)));
     }
+
     let mut table = Table::new(["key", "modified", "version", "value"]);
     for item in items {
         let gone = (item.version == 0).then_some("deleted");
@@ -403,11 +414,13 @@ async fn write_key(
     if let (LineFormat::Json, Err(KvError::NoSuchKey { .. })) = (line_format, &swap) {
         output.push_json(&WriteResultJson::CompareFailed { succeeded: false, found: None });
     }
+
     let swap = swap.map_err(|error| match &error {
         KvError::Write(write) if write.outcome().is_unknown() => CliError::from(error)
             .context("the write may have been applied: read the key to see whether it was written"),
         _ => error.into(),
     });
+
     match swap? {
         CasResult::Written { revision } => {
             match line_format {
@@ -464,6 +477,7 @@ async fn transact(
         LineFormat::Json => output.push_json(&outcome),
         LineFormat::Text => output.buffer().extend_from_slice(outcome.to_string().as_bytes()),
     }
+
     match &done.failed_compare {
         None => Ok(()),
         Some(failed_compare) => {
@@ -479,10 +493,9 @@ async fn transact(
                 }
                 _ => "there is no such key".to_owned(),
             };
-            let (found, condition) = (
-                describe_current_value(failed_compare.found.as_ref(), &fallback),
-                truncate(&sanitize(&condition)),
-            );
+
+            let found = describe_current_value(failed_compare.found.as_ref(), &fallback);
+            let condition = truncate(&sanitize(&condition));
             Err(CliExitCode::Precondition.with_message(format!(
                 "condition {} (`{condition}`) does not hold: {found}",
                 failed_compare.compare + 1
@@ -505,6 +518,7 @@ async fn watch_keys(
             print_wait_notice(&format!("waiting for revision {from}: the current revision is {newest}"));
         }
     }
+
     if let KeyRange::One(key) = &watch.keys
         && key.ends_with(b"/")
     {
@@ -513,9 +527,11 @@ async fn watch_keys(
             to_printable_text(key)
         ));
     }
+
     let mut watcher = kv.watch(watch).await?;
     let reader = StdoutCloseWatcher::start();
-    let (mut left, mut has_started) = (count.unwrap_or(u64::MAX), false);
+    let mut left = count.unwrap_or(u64::MAX);
+    let mut has_started = false;
     while left > 0 {
         let event = match timeout(Duration::ZERO, watcher.recv()).await {
             Ok(event) => event?,
@@ -528,6 +544,7 @@ async fn watch_keys(
             }
         };
         left -= u64::from(matches!(event, WatchEvent::Changed(_)));
+
         match (line_format, &event) {
             (LineFormat::Json, _) => output.push_json(&WatchEventJson::new(&event)),
             (LineFormat::Text, WatchEvent::Changed(changed)) => output.push_line(&format_change(changed)),
@@ -535,6 +552,7 @@ async fn watch_keys(
             (LineFormat::Text, WatchEvent::Reset) if has_started || !is_snapshot => output.push_line("begin"),
             (LineFormat::Text, WatchEvent::Reset | WatchEvent::Progress(_)) => {}
         }
+
         has_started = true;
         output.flush_if_full().await?;
     }

@@ -180,6 +180,7 @@ impl<'a> TxnResultJson<'a> {
                 more: selection.rest.is_some(),
             },
         };
+
         let unmet = |unmet: &'a sequor_client::protocol::FailedCompare| FailedCompareJson {
             condition: unmet.compare + 1,
             found: unmet.found.as_ref().map(KeyValueJson::new),
@@ -218,6 +219,7 @@ impl fmt::Display for TxnResultJson<'_> {
                 }
             }
         }
+
         if let Some(offset) = self.offset {
             match self.topic_offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(", ").as_str() {
                 "" => writeln!(f, "appended at offset {offset}")?,
@@ -226,6 +228,7 @@ impl fmt::Display for TxnResultJson<'_> {
                 }
             }
         }
+
         let has_written = self.results.iter().any(|response| match response {
             OpResultJson::Put { .. } | OpResultJson::Added { .. } => true,
             OpResultJson::Deleted { deleted } => *deleted > 0,

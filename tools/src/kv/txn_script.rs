@@ -121,7 +121,10 @@ pub(super) fn parse(text: &[u8]) -> Result<TxnScript, String> {
     if text.trim_start().starts_with('{') {
         return parse_json(text);
     }
-    let (mut script, mut section, mut is_empty) = (TxnScript::default(), None, true);
+
+    let mut script = TxnScript::default();
+    let mut section = None;
+    let mut is_empty = true;
     for (number, line) in (1..).zip(text.lines()) {
         let error_at = |message: String| error_at(format!("line {number}"), message);
         let words = shlex::split(line).ok_or_else(|| error_at("unterminated quote".to_owned()))?;
@@ -153,7 +156,9 @@ fn parse_json(text: &str) -> Result<TxnScript, String> {
     })?;
     let sections = [(TxnSection::When, "when", read.when), (TxnSection::Then, "then", read.then)];
     let sections = sections.into_iter().chain([(TxnSection::Else, "else", read.otherwise)]);
-    let (mut script, mut is_empty) = (TxnScript::default(), true);
+
+    let mut script = TxnScript::default();
+    let mut is_empty = true;
     for (section, name, lines) in sections {
         for (number, words) in (1..).zip(lines) {
             let words = words.into_iter().map(|word| match word {
@@ -180,6 +185,7 @@ fn add_to_section(
         let known: Vec<_> = known.iter().map(|(name, _)| *name).collect();
         return Err(format!("unknown keyword `{name}`; expected one of {}", known.join(", ")));
     };
+
     let malformed = || format!("expected: {syntax}");
     let (words, topic) = match words {
         [rest @ .., flag, topic] if flag == "--topic" && ["end", "append"].contains(&name) => {
@@ -187,6 +193,7 @@ fn add_to_section(
         }
         _ => (words, None),
     };
+
     if section == TxnSection::When {
         return Ok(transaction.when(match (parse_condition(words).ok_or_else(malformed)?, topic) {
             (Compare::End(is, offset), Some(topic)) => Compare::TopicEnd(topic, is, offset),
@@ -199,6 +206,7 @@ fn add_to_section(
         return Err("an empty prefix would delete every key: use `sequor kv del --prefix '' --yes` for that"
             .to_owned());
     }
+
     if let [_, value] = words
         && name == "append"
     {
@@ -209,6 +217,7 @@ fn add_to_section(
         };
         return added.map_err(|error| error.to_string());
     }
+
     let step = parse_op(words).ok_or_else(malformed)?;
     Ok(if section == TxnSection::Else { transaction.otherwise(step) } else { transaction.then(step) })
 }
@@ -219,6 +228,7 @@ fn parse_condition(words: &[String]) -> Option<Compare> {
         let (keys, rest) = parse_keys(rest)?;
         return rest.is_empty().then_some(Compare::Version(keys, CompareOp::Equal, 0));
     }
+
     let (keys, rest) =
         if name == "end" { (None, rest) } else { parse_keys(rest).map(|(keys, rest)| (Some(keys), rest))? };
     let [relation, operand] = rest else { return None };
@@ -232,6 +242,7 @@ fn parse_condition(words: &[String]) -> Option<Compare> {
     if let ("value", Some(keys)) = (&name[..], &keys) {
         return Some(Compare::Value(keys.clone(), relation, operand.clone().into()));
     }
+
     let number = operand.parse().ok()?;
     Some(match (&name[..], keys) {
         ("version", Some(keys)) => Compare::Version(keys, relation, number),
@@ -250,6 +261,7 @@ fn parse_op(words: &[String]) -> Option<Op> {
     {
         return Some(Op::put(key.clone(), value.clone()));
     }
+
     if let ("put", [key, value, flag, lease]) = (&name[..], rest)
         && flag == "--lease"
     {
@@ -260,6 +272,7 @@ fn parse_op(words: &[String]) -> Option<Op> {
     {
         return Some(Op::put(key.clone(), value.clone()).keeping_lease());
     }
+
     match (&name[..], parse_keys(rest)?) {
         ("add", (KeyRange::One(key), [by])) => Some(Op::add(key, by.parse().ok()?)),
         ("del", (keys, [])) => Some(Op::delete(keys)),
@@ -302,6 +315,7 @@ mod tests {
             else
               get --prefix a/
               del b";
+
         let json = r#"{
             "when": [["absent", "a key"], ["absent", "--prefix", "b/"], ["value", "--prefix", "a/", "!=", "x y"], ["end", ">", 7]],
             "then": [["put", "a", "{\"b\": 1}"], ["append", "a record"]],
@@ -331,6 +345,7 @@ mod tests {
         ] {
             assert_eq!(read(text).unwrap_err(), expected, "{text}");
         }
+
         let json = read("{\n \"then\": [],\n \"them\": []}").unwrap_err();
         assert!(json.starts_with("line 3: unknown field `them`"), "{json}");
         for number in ["1.10", "123456789012345678901", "1e3", "true", "null"] {

@@ -93,8 +93,10 @@ impl BenchCluster {
     /// Waits until the brokers stop writing to disk, because preallocating segments slows down their fsyncs. Returns a
     /// warning if they still write after 20 s.
     pub async fn wait_until_disks_idle(&self) -> Option<String> {
-        let (processes, start) = (self.broker_pids(), Instant::now());
-        let (mut written, mut since) = (None, start);
+        let processes = self.broker_pids();
+        let start = Instant::now();
+        let mut written = None;
+        let mut since = start;
         while since.elapsed() < IDLE_AFTER {
             if start.elapsed() > IDLE_TIMEOUT {
                 return Some(format!(
@@ -102,10 +104,12 @@ impl BenchCluster {
                     IDLE_TIMEOUT.as_secs()
                 ));
             }
+
             // On a kernel without I/O accounting, the brokers count as idle.
             let now = ProcessStats::read(&processes).ok().map(|stats| stats.written_bytes);
             if now != written {
-                (written, since) = (now, Instant::now());
+                written = now;
+                since = Instant::now();
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -167,12 +167,14 @@ impl LocalCluster {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log);
+
         for (variable, value) in &self.env_overrides {
             match value {
                 Some(value) => command.env(variable, value),
                 None => command.env_remove(variable),
             };
         }
+
         let child = command.spawn().map_err(cannot_error("start a broker"))?;
         self.running_brokers.push((id, child));
         Ok(())
@@ -326,6 +328,7 @@ pub async fn connect(cluster: &mut LocalCluster, config: &Config) -> Result<Clie
             sleep(POLL_INTERVAL).await;
         }
     };
+
     let waiting_config = config.clone().with_unreachable_timeout(config.request_timeout);
     tokio::select! {
         biased;
@@ -383,6 +386,7 @@ mod tests {
         let mut command = Command::new("sh");
         command.args(["-c", script]).stderr(log);
         cluster.running_brokers.push((BROKER, command.spawn().unwrap()));
+
         let start = Instant::now();
         while !cluster.last_log_lines(BROKER).contains("ready") {
             assert!(start.elapsed() < TIMEOUT, "the script did not print `ready`");
@@ -411,6 +415,7 @@ mod tests {
             "{message}"
         );
         assert!(message.ends_with("index out of bounds"), "{message}");
+
         let message = stop_scripted_broker(after).await.unwrap_err().to_string();
         assert!(message.contains("signal: 15"), "{message}");
         let message = stop_scripted_broker("echo ready >&2; exit 5").await.unwrap_err().to_string();

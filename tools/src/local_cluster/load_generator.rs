@@ -86,7 +86,8 @@ impl BenchRow {
             load;
         let [rtt_ms, client_rtt_ms] =
             [latency.rtt, latency.client_rtt()].map(|rtt| rtt.as_micros() as f64 / 1e3);
-        let (records, seconds) = (batch * latencies.len() as u64, elapsed.as_secs_f64());
+        let records = batch * latencies.len() as u64;
+        let seconds = elapsed.as_secs_f64();
         let records_in_flight = (batch * in_flight as u64) as f64;
         Self {
             rtt_ms,
@@ -116,7 +117,9 @@ pub(crate) async fn measure(client: &Client, load: LoadParams) -> Result<BenchRo
     let content = build_batch(load.batch_records, load.record_bytes)?;
     let producer = client.anonymous_producer(SESSION_TTL).in_flight(load.batches_in_flight).open().await?;
     let run_for = async |duration: Duration| {
-        let (start, is_first, mut latencies) = (Instant::now(), Cell::new(true), Vec::new());
+        let start = Instant::now();
+        let is_first = Cell::new(true);
+        let mut latencies = Vec::new();
         let should_continue = |now| is_first.replace(false) || now < start + duration;
         send_batches(&producer, &content, load.batches_in_flight, should_continue, |ack| {
             latencies.push(ack.latency());
@@ -173,6 +176,7 @@ pub async fn send_batches(
             }
         }
     };
+
     let receive = async {
         // Batches are acknowledged in order.
         while let Some((sent_at, next, permit)) = sent_rx.recv().await {
@@ -204,7 +208,8 @@ pub fn build_batch(records: u64, size: u64) -> Result<BatchBuilder, CliError> {
     let mut builder = BatchBuilder::new();
     for _ in 0..records {
         builder.push_value(None, &value, 0).map_err(|_| {
-            let (records, bytes) = (format_count(records, "record"), format_count(size, "byte"));
+            let records = format_count(records, "record");
+            let bytes = format_count(size, "byte");
             CliExitCode::Usage.with_message(format!(
                 "{records} of {bytes} each do not fit one request: a batch is limited to {BATCH_BYTES_MAX} bytes"
             ))

@@ -21,6 +21,7 @@ pub fn parse_rtt(text: &str) -> Result<Duration, String> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
+
     let time = humantime::parse_duration(text)
         .map_err(|error| format!("{error}; expected a duration such as 5ms"))?;
     if !time.is_zero() && time < RTT_MIN {
@@ -100,6 +101,7 @@ mod tests {
         };
         let own = RaftTimeouts::DEFAULT;
         assert_eq!(own.with_overrides(&set(&[("spares", "3")])), own);
+
         let slow = own.with_overrides(&set(&[
             ("election_ms", "400"),
             ("election_ms", "500"),

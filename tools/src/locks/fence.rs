@@ -76,6 +76,7 @@ pub(crate) async fn run(args: FenceArgs, global: &GlobalArgs) -> Result<(), CliE
              --yes to confirm",
         ));
     }
+
     let client = connection::connect(global).await?;
     let work = async {
         match args.command {
@@ -104,6 +105,7 @@ async fn list_fences(client: &Client, format: OutputFormat) -> Result<(), CliErr
         };
         table.add_row(style, [sanitize(&scope), token.to_string(), lease.to_string(), state.to_owned()]);
     }
+
     if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(1..3).as_bytes());
     }
@@ -111,8 +113,9 @@ async fn list_fences(client: &Client, format: OutputFormat) -> Result<(), CliErr
 }
 
 async fn remove_fence(client: &Client, scope: FenceScope) -> Result<(), CliError> {
-    match client.fences().remove(scope.clone()).await? {
-        true => Ok(()),
-        false => Err(CliExitCode::Precondition.with_message(format!("there is no fence on {scope}"))),
+    if client.fences().remove(scope.clone()).await? {
+        Ok(())
+    } else {
+        Err(CliExitCode::Precondition.with_message(format!("there is no fence on {scope}")))
     }
 }

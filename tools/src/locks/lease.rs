@@ -127,6 +127,7 @@ pub(crate) async fn run(args: LeaseArgs, global: &GlobalArgs) -> Result<(), CliE
             "nothing was revoked: this would revoke every granted lease that has no keys. Pass --yes to confirm",
         ));
     }
+
     let client = connection::connect(global).await?;
     let mut output = BufferedStdout::new();
     let work = async {
@@ -163,6 +164,7 @@ async fn keep_alive(client: &Client, session: ProducerId, once: bool) -> Result<
             },
             interruption = interruptions.next() => return Err(interruption.to_silent_exit()),
         };
+
         let ttl_ms = alive.ttls_ms.first().copied().unwrap_or_default();
         if ttl_ms == 0 {
             return Err(CallError::Rejected(Rejection::NoSuchLease { lease: session.into() }).into());
@@ -170,6 +172,7 @@ async fn keep_alive(client: &Client, session: ProducerId, once: bool) -> Result<
         if once {
             return Ok(());
         }
+
         tokio::select! {
             () = sleep(Duration::from_millis(ttl_ms) / 3) => {}
             interruption = interruptions.next() => return Err(interruption.to_silent_exit()),
@@ -206,6 +209,7 @@ async fn revoke(client: &Client, leases: Vec<ProducerId>) -> Result<(), CliError
         let client = client.clone();
         revocations.spawn(async move { client.leases().revoke(lease.into()).await });
     }
+
     while let Some(ended) = revocations.join_next().await {
         ended.expect("a revocation does not panic")?;
     }
@@ -218,7 +222,8 @@ fn lease_page_request(from: ProducerId) -> ListLeasesRequest {
 }
 
 async fn revoke_unused_leases(client: &Client) -> Result<(), CliError> {
-    let (mut next, mut count) = (Some(ProducerId(0)), 0);
+    let mut next = Some(ProducerId(0));
+    let mut count = 0;
     while let Some(from) = next {
         let page = client.call(lease_page_request(from)).await?;
         let unused = page
@@ -249,9 +254,11 @@ async fn print_lease_ttl(
         info.keys.extend(page.keys);
         info.next = page.next;
     }
+
     let keys: Vec<_> = info.keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
     if format == OutputFormat::Json {
-        let (ttl_ms, left_ms) = (info.ttl_ms, info.remaining_ms);
+        let ttl_ms = info.ttl_ms;
+        let left_ms = info.remaining_ms;
         output.push_json(&LeaseJson {
             lease: session.0,
             ttl_ms,
@@ -260,6 +267,7 @@ async fn print_lease_ttl(
         });
         return Ok(());
     }
+
     let mut facts = Table::new(["lease", &session.to_string()]);
     facts.add_row(RowStyle::Plain, ["ttl".to_owned(), format_ms(info.ttl_ms)]);
     facts.add_row(RowStyle::Plain, ["remaining".to_owned(), format_ms(info.remaining_ms)]);
@@ -280,7 +288,8 @@ async fn list_leases(
         let page = client.call(lease_page_request(from)).await?;
         let selected = page.leases.iter().filter(|lease| all || lease.purpose == SessionPurpose::Lease);
         for &LeaseInfo { session, ttl_ms, remaining_ms: left_ms, purpose, ref keys, .. } in selected {
-            let (lease, has_keys) = (session.0, !keys.is_empty());
+            let lease = session.0;
+            let has_keys = !keys.is_empty();
             if format == OutputFormat::Json {
                 output.push_json(&LeaseJson {
                     lease,
@@ -290,20 +299,24 @@ async fn list_leases(
                 });
                 continue;
             }
+
             let of = match purpose {
                 SessionPurpose::Writer => "producer",
                 SessionPurpose::Lock => "lock",
                 SessionPurpose::Lease => "user",
             };
-            let (of, keys) = (of.to_owned(), if has_keys { "yes" } else { "none" }.to_owned());
+            let of = of.to_owned();
+            let keys = if has_keys { "yes" } else { "none" }.to_owned();
             table.add_row(
                 RowStyle::Plain,
                 [lease.to_string(), format_ms(ttl_ms), format_ms(left_ms), of, keys],
             );
         }
+
         output.flush_if_full().await?;
         next = page.next;
     }
+
     if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(0..3).as_bytes());
     }

@@ -161,6 +161,7 @@ pub(crate) async fn run(args: LockArgs, global: &GlobalArgs) -> Result<(), CliEr
         )
         .await;
     }
+
     let mut interruptions = ShutdownSignalListener::listen()?;
     let locking =
         args.acquire_args.lock_builder(&client, &args.name, connection::process_name()).slots(args.slots);
@@ -174,6 +175,7 @@ pub(crate) async fn run(args: LockArgs, global: &GlobalArgs) -> Result<(), CliEr
             taken => Ok(taken?),
         }
     };
+
     match Box::pin(acquire_lock(&client, &args.name, global, acquire, &mut interruptions)).await {
         Ok(lock) if args.command.is_empty() => {
             hold_until_signal(client, lock, args.output, &mut interruptions).await
@@ -209,12 +211,14 @@ async fn acquire_lock(
                 )));
             }
         }
+
         tokio::select! {
             biased;
             lock = acquire => lock,
             Err(outage) = reached => Err(outage.into()),
         }
     };
+
     let log_waiting = async {
         // Print nothing until the lock has a holder. Without one, something else is delaying this client, such as a
         // quota.
@@ -228,6 +232,7 @@ async fn acquire_lock(
         print_wait_notice(&format!("waiting for {name}: {}", LockError::Held { holders }));
         pending::<Infallible>().await
     };
+
     tokio::select! {
         lock = cluster_wait_notice::with_outage_notices(client, WaitNoticeDelay::Interactive, acquire) => lock,
         never = log_waiting => match never {},
@@ -269,12 +274,14 @@ pub(crate) async fn elect(args: ElectArgs, global: &GlobalArgs) -> Result<(), Cl
         )
         .await;
     }
+
     let mut interruptions = ShutdownSignalListener::listen()?;
     let locking = args.acquire_args.lock_builder(
         &client,
         &args.name,
         args.value.unwrap_or_else(connection::process_name),
     );
+
     let acquire = async { Ok(locking.acquire().await?) };
     match Box::pin(acquire_lock(&client, &args.name, global, acquire, &mut interruptions)).await {
         Ok(lock) if args.command.is_empty() => {
@@ -295,12 +302,14 @@ async fn hold_until_signal(
     format: OutputFormat,
     interruptions: &mut ShutdownSignalListener,
 ) -> Result<(), CliError> {
-    let (token, held) = (lock.token(), AcquiredJson { held: true, fencing_token: lock.token().0 });
+    let token = lock.token();
+    let held = AcquiredJson { held: true, fencing_token: lock.token().0 };
     // Do not block on stdout: the lock may be lost in the meantime.
     buffered_stdout::print(&match format {
         OutputFormat::Table => format!("acquired with fencing token {token}; Ctrl-C releases it\n"),
         OutputFormat::Json => serde_json::to_string(&held).expect("all map keys are strings") + "\n",
     })?;
+
     tokio::select! {
         // Return without closing the client, so that this process exits even if the cluster is unreachable.
         () = lock.lost() => Err(LockError::Lost.into()),
@@ -352,7 +361,8 @@ impl<'a> LockEntryJson<'a> {
 
 async fn observe_holder(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
     let mut observer = client.locks().watch_holder(name).await?;
-    let (reader, mut output) = (StdoutCloseWatcher::start(), BufferedStdout::new());
+    let reader = StdoutCloseWatcher::start();
+    let mut output = BufferedStdout::new();
     loop {
         let leader = tokio::select! {
             leader = observer.next() => leader?,
@@ -380,6 +390,7 @@ async fn show_lock(client: &Client, name: &str, format: OutputFormat) -> Result<
             output.push_json(&LockEntryJson::new(entry));
             continue;
         }
+
         let (style, token) = match entry.token {
             Some(token) => (RowStyle::Good, token.to_string()),
             None => (RowStyle::Plain, "waiting".to_owned()),
@@ -387,9 +398,11 @@ async fn show_lock(client: &Client, name: &str, format: OutputFormat) -> Result<
         let own = fences.iter().filter(|guard| guard.lease == entry.lease);
         let own: Vec<_> = own.map(|guard| sanitize(&format_scope(&guard.scope))).collect();
         let owner = sanitize(&String::from_utf8_lossy(&entry.value));
-        let (lease, since) = (entry.lease.to_string(), entry.enqueued_revision.to_string());
+        let lease = entry.lease.to_string();
+        let since = entry.enqueued_revision.to_string();
         table.add_row(style, [lease, token, since, owner, own.join(", ")]);
     }
+
     for StaleLockHolder { entry, scope, at_ms, .. } in &superseded {
         let scope = format_scope(scope);
         if format == OutputFormat::Json {
@@ -399,6 +412,7 @@ async fn show_lock(client: &Client, name: &str, format: OutputFormat) -> Result<
             });
             continue;
         }
+
         let at = UNIX_EPOCH + Duration::from_millis(u64::try_from(*at_ms).unwrap_or(0));
         let rejected = format!("{}: rejected at {}", sanitize(&scope), humantime::format_rfc3339_seconds(at));
         let token = entry.token.map_or_else(String::new, |token| token.to_string());
@@ -408,6 +422,7 @@ async fn show_lock(client: &Client, name: &str, format: OutputFormat) -> Result<
             [entry.lease.to_string(), token, entry.enqueued_revision.to_string(), owner, rejected],
         );
     }
+
     if format == OutputFormat::Table && entries.is_empty() {
         output.push_line("no holders and no waiters");
     }

@@ -115,6 +115,7 @@ impl HostArgs {
         // slot.
         let id = fs::read_to_string("/etc/machine-id").unwrap_or_default();
         let id = id.trim();
+
         // Machine images ship with an empty or uninitialized machine id.
         if self.machine.is_none() && (id.is_empty() || id == "uninitialized") {
             return Err(CliExitCode::Usage.with_message(
@@ -133,14 +134,15 @@ pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(),
              many machines be down at once. Pass --yes to confirm"
         )));
     }
+
     let client = connection::connect(global).await?;
     let mut interruptions = ShutdownSignalListener::listen()?;
     let work = async {
         match args.command {
             RebootLockCommand::Take { host_args, slots, no_wait, wait } => {
                 let wait = if no_wait { Some(Duration::ZERO) } else { wait };
-                let (lock, machine) =
-                    (client.reboot_lock(&host_args.fleet.fleet), host_args.host_identity()?);
+                let lock = client.reboot_lock(&host_args.fleet.fleet);
+                let machine = host_args.host_identity()?;
                 tokio::select! {
                     taken = lock.acquire(&machine, slots, wait) => taken?,
                     never = log_when_waiting(&lock) => match never {},
@@ -159,14 +161,16 @@ pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(),
             }
             RebootLockCommand::List { fleet, output } => list(&client.reboot_lock(fleet.fleet), output).await,
             RebootLockCommand::Remove { machine, fleet, .. } => {
-                match client.reboot_lock(fleet.fleet).remove(&machine).await? {
-                    true => Ok(()),
-                    false => Err(CliExitCode::Precondition
-                        .with_message(format!("{machine} has no slot in the reboot lock"))),
+                if client.reboot_lock(fleet.fleet).remove(&machine).await? {
+                    Ok(())
+                } else {
+                    Err(CliExitCode::Precondition
+                        .with_message(format!("{machine} has no slot in the reboot lock")))
                 }
             }
         }
     };
+
     let done = interruptions
         .run_until_signal(cluster_wait_notice::with_outage_notices(
             &client,
@@ -174,6 +178,7 @@ pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(),
             work,
         ))
         .await;
+
     // Closing the client removes a waiter from the queue.
     client.close_without_flush().await;
     done
@@ -201,10 +206,12 @@ struct RebootSlotJson {
 }
 
 async fn list(lock: &RebootLock, format: OutputFormat) -> Result<(), CliError> {
-    let (down, waiting) = (lock.holders().await?, lock.waiters().await?);
+    let down = lock.holders().await?;
+    let waiting = lock.waiters().await?;
     let down: Vec<_> = down.into_iter().map(|down| (down.host.name, Some(down.since_ms))).collect();
     let waiting = waiting.into_iter().map(|machine| (machine, None));
-    let (mut output, mut table) = (BufferedStdout::new(), Table::new(["machine", "state"]));
+    let mut output = BufferedStdout::new();
+    let mut table = Table::new(["machine", "state"]);
     for (machine, down_since_ms) in down.into_iter().chain(waiting) {
         if format == OutputFormat::Json {
             output.push_json(&RebootSlotJson { machine, down_since_ms });
@@ -214,6 +221,7 @@ async fn list(lock: &RebootLock, format: OutputFormat) -> Result<(), CliError> {
             .map_or("waiting".to_owned(), |since| format!("may be down since {}", format_timestamp(since)));
         table.add_row(RowStyle::Plain, [sanitize(&machine), state]);
     }
+
     if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(0..0).as_bytes());
     }

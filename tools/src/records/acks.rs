@@ -192,6 +192,7 @@ impl AckTracker {
             };
             self.record_ack(record_count, receipt.as_ref());
             self.progress.set_position(read);
+
             if self.output_format == AckOutputFormat::Json {
                 output.push_json(&BatchAckJson::new(record_count, receipt.as_ref()));
                 // Another program may be waiting for these lines, so flush before waiting for the next batch.
@@ -222,6 +223,7 @@ impl AckTracker {
         if run.mode == AppendMode::Missing {
             return CliError::from(lost.error).context(unfinished_missing_mode_message(run));
         }
+
         let before = if run.mode == AppendMode::Continue { run.records_already_written } else { 0 };
         let [first, last] =
             [lost.first, lost.last].map(|sequence| run.skipped.input_position(sequence.0 - before + 1));
@@ -247,14 +249,16 @@ impl AckTracker {
     /// Returns the message for a batch that failed or has an unknown outcome. `resolved` is the final number of written
     /// records, if it is known.
     fn failure_message(&self, error: &AppendError, resolved: Option<u64>) -> String {
-        let (AppendInvocation { producer, record_noun, records_already_written, mode: kind, .. }, written) =
-            (&self.invocation, self.last_written_position());
+        let AppendInvocation { producer, record_noun, records_already_written, mode: kind, .. } =
+            &self.invocation;
+        let written = self.last_written_position();
         if is_fenced(error) {
             return format!(
                 "another run of producer {producer:?} has taken over; {}",
                 describe_fenced_run(&self.invocation, written)
             );
         }
+
         let first =
             format!("{} of this input {}", format_plain_count(written, record_noun), is_or_are(written));
         let show = format!("`sequor producer show {}`", shell_quoting::quote_path(Path::new(producer)));
@@ -315,8 +319,8 @@ impl AckTracker {
 
     /// Returns the message for an incomplete run that is safe to rerun, or that used an anonymous producer.
     fn unfinished_message(&self) -> String {
-        let (AppendInvocation { producer, record_noun, mode: kind, .. }, written) =
-            (&self.invocation, self.last_written_position());
+        let AppendInvocation { producer, record_noun, mode: kind, .. } = &self.invocation;
+        let written = self.last_written_position();
         if *kind == AppendMode::Missing {
             return unfinished_missing_mode_message(&self.invocation);
         }
@@ -326,6 +330,7 @@ impl AckTracker {
                  command again: it resumes where it stopped, and writes no duplicates"
             );
         }
+
         format!(
             "only the first {} of this input {} known to be written. Running the same command again would write \
              duplicates, even with --producer. Only a run that uses --producer NAME from the start is safe to rerun",
@@ -362,10 +367,11 @@ impl AckTracker {
             mode: kind,
             ..
         } = &self.invocation;
+
         let before = match kind {
             AppendMode::Resumable | AppendMode::Missing => {
-                let (records_already_written, records_compared) =
-                    (records_already_written - unmatched, records_compared - unmatched);
+                let records_already_written = records_already_written - unmatched;
+                let records_compared = records_compared - unmatched;
                 let comparison_note = match records_compared {
                     _ if records_compared >= records_already_written => String::new(),
                     0 => " (not compared)".to_owned(),
@@ -387,6 +393,7 @@ impl AckTracker {
             }
             AppendMode::Anonymous => String::new(),
         };
+
         let done = match self.first_and_last_offset {
             None if acked_records == 0 && *kind == AppendMode::Resumable && *records_already_written > 0 => {
                 format!(
@@ -402,6 +409,7 @@ impl AckTracker {
                 took.as_secs_f64()
             ),
         };
+
         let again = match duplicate_batches {
             0 => String::new(),
             _ => format!(
@@ -410,6 +418,7 @@ impl AckTracker {
                 was_or_were(duplicate_batches)
             ),
         };
+
         let skipped = match self.invocation.skipped.count() {
             0 => String::new(),
             count => format!(
@@ -507,7 +516,8 @@ mod tests {
 
     fn test_invocation(producer: &str, records_already_written: u64, kind: AppendMode) -> AppendInvocation {
         let producer_id_and_epoch = (ProducerId(1), Epoch(3));
-        let (producer, skipped) = (producer.to_owned(), SkippedRecords::default());
+        let producer = producer.to_owned();
+        let skipped = SkippedRecords::default();
         AppendInvocation {
             producer,
             record_noun: "line",
@@ -564,11 +574,13 @@ mod tests {
         for value in ["before", "a", "b"] {
             producer.append(sequor_client::Record::new(value)).await.unwrap();
         }
+
         let producer_id_and_epoch = (producer.initial_state().id, producer.epoch());
         let run = AppendInvocation { producer_id_and_epoch, ..test_invocation("p", 1, AppendMode::Continue) };
         assert_eq!(resolve_written_count(&client, &run, 5).await, Some(2), "two of five records are written");
         let late = producer.append(sequor_client::Record::new("c")).await;
         assert!(late.is_err(), "sequence numbers 3 to 5 were aborted: {late:?}");
+
         client.producer("p").open().await.unwrap();
         assert_eq!(
             resolve_written_count(&client, &run, 9).await,

@@ -11,9 +11,8 @@ use crate::records::framing::{is_partial_line, mark_partial_line};
 /// line of a batch can lack its newline, and it may have gained or lost it since it was written.
 pub(crate) fn differs_only_in_line_end(mismatch: &BatchMismatch) -> bool {
     let mut records = mismatch.records.clone();
-    let last = records.pop().map(|last| match is_partial_line(&last) {
-        true => Record { headers: Vec::new(), ..last },
-        false => mark_partial_line(last),
+    let last = records.pop().map(|last| {
+        if is_partial_line(&last) { Record { headers: Vec::new(), ..last } } else { mark_partial_line(last) }
     });
     records.extend(last);
     mismatch.batch_equals(&records)
@@ -47,6 +46,7 @@ mod tests {
         let written = [Record::new("a"), mark_partial_line(Record::new("b"))];
         let mut builder = BatchBuilder::with_limits(2, BATCH_BYTES_MAX);
         written.iter().try_for_each(|record| builder.push(record)).unwrap();
+
         let digest =
             Batch::parse_trusted(builder.seal(ProducerId(0), Epoch(0), Sequence(0))).unwrap().digest();
         let batch =

@@ -140,16 +140,19 @@ impl<'a> FramedWriter<'a> {
         if std::mem::take(&mut self.newline_pending) {
             out.push(b'\n');
         }
+
         let mut key = BytesMut::new();
         if let (Some(found), Some(KeyValueSeparator(separator))) = (&record.key, &self.framing.key_separator)
         {
             key.extend_from_slice(found);
             key.extend_from_slice(separator);
         }
+
         if self.framing.length_prefixed {
             let length = u32::try_from(key.len() + value.len()).expect("a record fits a batch");
             out.extend_from_slice(&length.to_be_bytes());
         }
+
         out.extend_from_slice(&key);
         out.extend_from_slice(value);
         if !self.framing.length_prefixed {
@@ -179,6 +182,7 @@ mod tests {
         ] {
             assert_eq!(parse_separator(text), Ok(KeyValueSeparator(Bytes::copy_from_slice(bytes))), "{text}");
         }
+
         for invalid in ["", "::", r"\n", r"\x", r"\x1", r"\x123", r"\xg0", r"\x+1"] {
             assert!(parse_separator(invalid).is_err(), "{invalid}");
         }
@@ -196,6 +200,7 @@ mod tests {
                 String::from_utf8(value.to_vec()).unwrap(),
             )
         };
+
         let key = |key: &str| Some(key.to_owned());
         assert_eq!(split(":", "k:v:w"), (key("k"), "v:w".into()));
         assert_eq!(split(":", ":v"), (key(""), "v".into()));
@@ -225,7 +230,8 @@ mod tests {
         let partial = |value: &'static str| Record::new(value).with_header("line-end", "none");
         let records = [partial("a"), partial("b"), Record::new("c\n"), Record::new(""), partial("d")];
         let written = |exact, records: &[Record]| {
-            let (framing, mut out) = (RecordFraming::plain_lines(), Vec::new());
+            let framing = RecordFraming::plain_lines();
+            let mut out = Vec::new();
             let mut writer = FramedWriter::new(&framing, exact);
             records.iter().for_each(|record| writer.write(record, &mut out));
             String::from_utf8(out).unwrap()

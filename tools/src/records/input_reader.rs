@@ -125,16 +125,15 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
             skips_oversized_records: false,
             print_warning: |_| {},
         };
-        let (partial_record, skipped) = Default::default();
         Self {
             input,
             framing,
             topic: None,
             next_sequence: 0,
             bytes_read: 0,
-            partial_record,
+            partial_record: BytesMut::new(),
             policy,
-            skipped,
+            skipped: SkippedRecords::default(),
             bytes_to_skip: None,
         }
     }
@@ -176,10 +175,12 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     pub(crate) async fn next(&mut self) -> Result<Option<Record>, CliError> {
         loop {
             self.discard_skipped_record().await?;
-            let found = match self.framing.length_prefixed {
-                true => self.next_record().await?,
-                false => self.next_line().await?,
+            let found = if self.framing.length_prefixed {
+                self.next_record().await?
+            } else {
+                self.next_line().await?
             };
+
             match found {
                 ReadOutcome::Record(record) => return Ok(Some(record)),
                 ReadOutcome::End => return Ok(None),
@@ -205,7 +206,8 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     /// Discards the remainder of a record that is being skipped, if there is one.
     async fn discard_skipped_record(&mut self) -> Result<(), CliError> {
         while let Some(left) = self.bytes_to_skip {
-            let (noun, position) = (self.record_noun(), self.next_position() - 1);
+            let noun = self.record_noun();
+            let position = self.next_position() - 1;
             let read = self.input.fill_buf().await;
             let read = read.context(|| format!("cannot read {noun} {position} of the input"))?;
             if read.is_empty() {
@@ -221,9 +223,11 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                 }
                 break;
             }
-            let end = match self.framing.length_prefixed {
-                true => Some(left).filter(|left| *left <= read.len()),
-                false => read.iter().position(|byte| *byte == b'\n').map(|newline| newline + 1),
+
+            let end = if self.framing.length_prefixed {
+                Some(left).filter(|left| *left <= read.len())
+            } else {
+                read.iter().position(|byte| *byte == b'\n').map(|newline| newline + 1)
             };
             let taken = end.unwrap_or(read.len());
             self.input.consume(taken);
@@ -234,7 +238,8 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     }
 
     async fn next_line(&mut self) -> Result<ReadOutcome, CliError> {
-        let (noun, position) = (self.record_noun(), self.next_position());
+        let noun = self.record_noun();
+        let position = self.next_position();
         loop {
             let read = self.input.fill_buf().await;
             let read = read.context(|| format!("cannot read {noun} {position} of the input"))?;
@@ -248,6 +253,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                     self.bytes_read - self.partial_record.len() as u64,
                 ));
             }
+
             let exhausted = read.is_empty();
             self.partial_record.extend_from_slice(&read[..taken]);
             let consumed = taken + usize::from(newline.is_some());
@@ -256,6 +262,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
             if newline.is_some() {
                 return Ok(self.finish_record(true));
             }
+
             if exhausted {
                 return if self.partial_record.is_empty() {
                     Ok(ReadOutcome::End)
@@ -268,8 +275,8 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
 
     /// Handles an input that ends in the middle of a line.
     fn handle_partial_line(&mut self) -> Result<ReadOutcome, CliError> {
-        let (position, size) =
-            (self.next_position(), format_plain_count(self.partial_record.len() as u64, "byte"));
+        let position = self.next_position();
+        let size = format_plain_count(self.partial_record.len() as u64, "byte");
         match self.policy.partial_line {
             PartialLinePolicy::Accept => {}
             PartialLinePolicy::Warn | PartialLinePolicy::WarnIfOnlyLine
@@ -290,10 +297,11 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     }
 
     async fn next_record(&mut self) -> Result<ReadOutcome, CliError> {
-        let (noun, position) = (self.record_noun(), self.next_position());
+        let noun = self.record_noun();
+        let position = self.next_position();
         loop {
-            let (found, offset) =
-                (self.partial_record.len(), self.bytes_read - self.partial_record.len() as u64);
+            let found = self.partial_record.len();
+            let offset = self.bytes_read - self.partial_record.len() as u64;
             let length = self.partial_record.first_chunk().map(|length| u32::from_be_bytes(*length) as usize);
             if length.is_some_and(|length| length > INPUT_RECORD_BYTES_MAX) {
                 self.bytes_to_skip = length;
@@ -304,6 +312,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                 let _length = self.partial_record.split_to(LENGTH_BYTES);
                 return Ok(self.finish_record(true));
             }
+
             let read = self.input.fill_buf().await;
             let read = read.context(|| format!("cannot read {noun} {position} of the input"))?;
             if read.is_empty() {
@@ -316,6 +325,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                     ))),
                 };
             }
+
             let taken = missing.min(read.len());
             self.partial_record.extend_from_slice(&read[..taken]);
             self.input.consume(taken);
@@ -328,11 +338,13 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
         let (key, value) = self.framing.split_key_value(self.partial_record.split().freeze());
         let found = key.as_ref().map_or(0, Bytes::len);
         if found > KEY_BYTES_MAX {
-            let (noun, position) = (self.record_noun(), self.next_position());
+            let noun = self.record_noun();
+            let position = self.next_position();
             return ReadOutcome::TooLong(format!(
                 "the key of {noun} {position} of the input has {found} bytes; the limit is {KEY_BYTES_MAX}"
             ));
         }
+
         self.next_sequence += 1;
         let record = Record { key, topic: self.topic.clone(), ..Record::new(value) };
         ReadOutcome::Record(if ended { record } else { mark_partial_line(record) })
@@ -402,6 +414,7 @@ mod tests {
             b"k:v\n:\n:v\nk:\nk:v:w\nnone\n\nk:no newline",
             b"::\n:",
         ];
+
         let binary =
             encode_length_prefixed(&[b"", b"a\nb", b"\0\xff:", b":", b"k:v:w\n", b"none", &[7; 5000]]);
         let separators = [None, Some(":"), Some(r"\0"), Some("\u{fffd}")];
@@ -411,7 +424,8 @@ mod tests {
             {
                 let framing = RecordFraming::new(length_prefixed, separator);
                 for capacity in [1, 2, 7, 4096] {
-                    let (mut writer, mut out) = (FramedWriter::new(&framing, true), Vec::new());
+                    let mut writer = FramedWriter::new(&framing, true);
+                    let mut out = Vec::new();
                     for record in read(&framing, input, capacity).unwrap() {
                         writer.write(&record, &mut out);
                     }
@@ -460,8 +474,8 @@ mod tests {
 
     #[tokio::test]
     async fn skipped_records_do_not_shift_reported_positions() {
-        let (long, key) =
-            (vec![b'x'; INPUT_RECORD_BYTES_MAX + 1], [&[b'k'; KEY_BYTES_MAX + 1][..], b":v"].concat());
+        let long = vec![b'x'; INPUT_RECORD_BYTES_MAX + 1];
+        let key = [&[b'k'; KEY_BYTES_MAX + 1][..], b":v"].concat();
         let all: [&[u8]; 5] = [b"a", &long, &key, b"b", &long];
         for (is_binary, input) in
             [(false, [all.join(&b'\n'), vec![b'\n']].concat()), (true, encode_length_prefixed(&all))]

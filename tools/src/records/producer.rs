@@ -210,17 +210,19 @@ struct ResolveJson {
 
 pub(crate) async fn run(args: ProducerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let ProducerCommand::Retire { name, delete, yes: false } = args.command {
-        return Err(CliExitCode::Usage.with_message(match delete {
-            true => format!(
+        return Err(CliExitCode::Usage.with_message(if delete {
+format!(
                 "producer {name:?} was not deleted: deleting it discards its deduplication state, so the same \
                  `sequor append` would write every record again. Pass --yes to confirm"
-            ),
-            false => format!(
+            )
+} else {
+format!(
                 "producer {name:?} was not retired: retiring it permanently prevents opening it or writing to it. \
                  Pass --yes to confirm"
-            ),
-        }));
+            )
+}));
     }
+
     let client = connection::connect(global).await?;
     let work = async {
         match args.command {
@@ -260,9 +262,11 @@ async fn list_producers(
         output.flush_if_full().await?;
         next = page.next;
     }
+
     if format == OutputFormat::Json {
         return output.flush().await;
     }
+
     output.buffer().extend_from_slice(table.render_text(1..5).as_bytes());
     output.flush().await?;
     stderr::write_line(SEQUENCE_NOTE);
@@ -321,12 +325,14 @@ fn render_producer(known: &protocol::ProducerInfo) -> String {
         note,
         ..
     } = known;
+
     let mut facts = Table::new(["producer", &sanitize(name)]);
     let mut fact = |tone, name: &str, value: String| facts.add_row(tone, [name.to_owned(), value]);
     fact(RowStyle::Plain, "id", id.to_string());
     fact(RowStyle::Plain, "epoch", epoch.to_string());
     fact(RowStyle::Plain, "instance", instance.to_string());
     fact(RowStyle::Plain, "next sequence", next.to_string());
+
     let state = if *retired { "retired" } else { "open" };
     fact(row_style(*retired), "state", state.to_owned());
     if !note.is_empty() {
@@ -335,6 +341,7 @@ fn render_producer(known: &protocol::ProducerInfo) -> String {
     for (first, end) in sealed {
         fact(RowStyle::Plain, "aborted", format_range(first.0..end.0, "sequence number"));
     }
+
     for batch in batches {
         let sequences =
             format_range(batch.first.0..batch.first.0 + u64::from(batch.count), "sequence number");
@@ -364,6 +371,7 @@ async fn retire(client: &Client, name: &str, delete: bool) -> Result<(), CliErro
         }
         return Err(no_such_producer(name));
     }
+
     let known = find_producer(client, name).await?;
     let retired = client.producers().retire(known.id, known.epoch).await?;
     let records = format_plain_count(retired.0, "sequence number");
@@ -389,6 +397,7 @@ async fn resolve_sequence(
         SequenceOutcome::Aborted => ("aborted", None, None),
         SequenceOutcome::Unwritten => ("unwritten", None, None),
     };
+
     buffered_stdout::print(&match format {
         OutputFormat::Json => to_json(&ResolveJson { sequence: sequence.0, outcome, offset, epoch }),
         OutputFormat::Table => {

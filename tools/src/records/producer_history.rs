@@ -48,6 +48,7 @@ impl<'a> ProducerRecordReader<'a> {
             if let Some(record) = self.buffered_records.pop_front() {
                 return Ok(Some(record));
             }
+
             let tail = match &mut self.tail {
                 Some(tail) => tail,
                 none => {
@@ -63,10 +64,12 @@ impl<'a> ProducerRecordReader<'a> {
             if tail.position() >= self.log_end_offset {
                 return Ok(None);
             }
+
             let batch =
                 connection::with_timeout(self.request_timeout, tail.next_batch_before(self.log_end_offset))
                     .await??;
             let Some(batch) = batch else { continue };
+
             // A name that ends with `*` also matches other producers.
             if batch.batch.producer() == producer.id {
                 self.buffered_records.extend(batch.records());

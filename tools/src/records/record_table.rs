@@ -55,6 +55,7 @@ impl RecordTable {
         if !rows.is_empty() && std::mem::replace(&mut self.column_widths, widths) != widths {
             rows.insert(0, header);
         }
+
         let [offset_width, time_width, topic_width, producer_width, key_width] = widths;
         let line = |[offset, time, topic, producer, key, value]: [String; 6]| {
             let topic = if self.has_topics { format!("{topic:topic_width$}  ") } else { String::new() };
@@ -80,7 +81,8 @@ mod tests {
     fn header_is_repeated_only_when_a_column_grows() {
         let mut table = RecordTable::default();
         let mut render = |offset, producer: &str, record| {
-            let (offset, producer) = (Offset(offset), producer.into());
+            let offset = Offset(offset);
+            let producer = producer.into();
             table.push(&TailRecord::new(offset, producer, Sequence(0), record));
             table.render_pending()
         };

@@ -242,7 +242,8 @@ impl TailArgs {
     }
 
     fn filter(&self) -> RecordFilter {
-        let (producer, keys) = (self.producer.clone(), self.key.clone().map(Into::into));
+        let producer = self.producer.clone();
+        let keys = self.key.clone().map(Into::into);
         RecordFilter { producer, keys, partition: None, topic: self.topic.clone() }
     }
 }
@@ -292,6 +293,7 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
             "--length-prefixed and --key-separator cannot be combined with `-o json` or `-o table`",
         ));
     }
+
     let request_timeout = global.request_timeout.get()?;
     let client = connection::connect(global).await?;
     let work = async {
@@ -299,25 +301,30 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
             Some(since) => Some(since.resolve_offset(&client, args.topic.as_deref()).await?),
             None => None,
         };
+
         // Record the producer's next sequence number, to detect later whether a trim removed unread records. Ignore
         // errors: not every reader is allowed to look up producers.
         let producer = match args.filter().single_producer_name().filter(|_| args.follow) {
             Some(name) => client.producers().get(name).await.ok().flatten().map(|it| (it.id, it.next)),
             None => None,
         };
+
         let log = client.bounds(args.topic.as_deref()).await?;
         if let Some(name) = args.topic.as_deref().filter(|_| log.topic_id.is_none()) {
-            match args.follow {
-                true => print_wait_notice(&format!("waiting for the topic {name}, which does not exist yet")),
-                false => _ = find_topic(&client, name).await?,
+            if args.follow {
+                print_wait_notice(&format!("waiting for the topic {name}, which does not exist yet"));
+            } else {
+                _ = find_topic(&client, name).await?;
             }
         }
+
         let mut range = args.range_to_print(&log, since)?;
         if let (StartPosition::Newest(count), false) =
             (args.start_position(&log, since), args.filter().matches_all())
         {
             range.first = find_newest_matching(&args, count, request_timeout, &client, &log).await?;
         }
+
         let mut output = TailOutput::new(&args);
         let printed = print(&args, request_timeout, &client, (range, log.end, producer), &mut output).await;
         // Also print the output that was produced before an error.
@@ -332,6 +339,7 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
         }
         Ok(())
     };
+
     cluster_wait_notice::with_outage_notices(
         &client,
         if args.follow { WaitNoticeDelay::Always } else { WaitNoticeDelay::Interactive },
@@ -352,7 +360,9 @@ async fn find_newest_matching(
     &LogBounds { mut first, end, .. }: &LogBounds,
 ) -> Result<Offset, CliError> {
     let count = usize::try_from(count).unwrap_or(usize::MAX);
-    let (mut begin, mut window, mut found) = (end, INITIAL_SEARCH_WINDOW, VecDeque::new());
+    let mut begin = end;
+    let mut window = INITIAL_SEARCH_WINDOW;
+    let mut found = VecDeque::new();
     while begin > first && found.len() < count {
         let window_end = begin;
         begin = Offset(begin.0.saturating_sub(window)).max(first);
@@ -366,7 +376,8 @@ async fn find_newest_matching(
                 Err(error) => {
                     // The log was trimmed in the meantime.
                     first = error.trimmed_before().ok_or(error)?;
-                    (tail, earlier) = (client.tail_filtered(first, args.filter()).await?, VecDeque::new());
+                    tail = client.tail_filtered(first, args.filter()).await?;
+                    earlier = VecDeque::new();
                     continue;
                 }
             };
@@ -375,8 +386,10 @@ async fn find_newest_matching(
                 earlier.pop_front();
             }
         }
+
         earlier.append(&mut found);
-        (found, window) = (earlier, window.saturating_mul(8));
+        found = earlier;
+        window = window.saturating_mul(8);
     }
     Ok(found.front().copied().unwrap_or(end))
 }
@@ -401,6 +414,7 @@ async fn print(
     if first >= end || max_records == 0 {
         return Ok(count);
     }
+
     let reader = StdoutCloseWatcher::start();
     let filter = args.filter();
     let mut tail = client.tail_filtered(first, filter.clone()).await?;
@@ -417,6 +431,7 @@ async fn print(
                 gone = reader.closed() => Err(gone),
             }
         };
+
         let batch =
             if args.follow { next.await? } else { connection::with_timeout(request_timeout, next).await?? };
         let batch = match batch {
@@ -436,10 +451,12 @@ async fn print(
             }
         };
         last_sequence = Some((batch.batch.producer(), batch.batch.end_sequence()));
+
         for record in batch.records().take(usize::try_from(max_records - count).unwrap_or(usize::MAX)) {
             count += 1;
             output.push(record);
         }
+
         // Flush at the end of the log. Before that, buffer for larger writes.
         if tail.position() >= tail.end() { output.flush().await? } else { output.flush_if_full().await? }
     }
@@ -502,6 +519,7 @@ mod tests {
             ["start", "end", "10", "42", "50", "-1", "-40", "-1000"].map(offset),
             [10, 50, 10, 42, 50, 49, 10, 10].map(Ok)
         );
+
         for (text, requested) in [("9", 9), ("51", 51)] {
             let rejected = offset(text).unwrap_err().to_string();
             assert!(
@@ -511,6 +529,7 @@ mod tests {
                 "{rejected}"
             );
         }
+
         for invalid in ["", "-", "middle", "-x", "1.5", "--1"] {
             assert!(parse_start_position(invalid).is_err(), "{invalid}");
         }

@@ -149,16 +149,20 @@ fn parse_retention(text: &str) -> Result<TopicRetention, String> {
         "forever" => return Ok(TopicRetention::FOREVER),
         _ => {}
     }
-    let (mut age_ms, mut bytes) = (None, None);
+
+    let mut age_ms = None;
+    let mut bytes = None;
     for limit in text.split(',').map(str::trim) {
-        let (slot, value) = match limit.ends_with('B') {
-            true => (&mut bytes, limit.parse::<ByteSize>().ok().map(|size| size.as_u64())),
+        let (slot, value) = if limit.ends_with('B') {
+            (&mut bytes, limit.parse::<ByteSize>().ok().map(|size| size.as_u64()))
+        } else if limit.ends_with('M') {
             // humantime reads `M` as months, but a user is more likely to mean megabytes.
-            false if limit.ends_with('M') => (&mut age_ms, None),
-            false => (
+            (&mut age_ms, None)
+        } else {
+            (
                 &mut age_ms,
                 humantime::parse_duration(limit).ok().and_then(|age| age.as_millis().try_into().ok()),
-            ),
+            )
         };
         if value.is_none_or(|value| value == 0 || slot.replace(value).is_some()) {
             return Err(
@@ -173,6 +177,7 @@ fn parse_retention(text: &str) -> Result<TopicRetention, String> {
 pub(crate) fn format_retention(retention: TopicRetention) -> String {
     let age =
         retention.age_limit_ms().map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
+
     // Print a size in the kind of unit in which it was given.
     let size = |bytes: u64| {
         if bytes.is_multiple_of(1000) {
@@ -252,8 +257,8 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
                 list_topics(&client, &prefix.unwrap_or_default(), output).await
             }
             TopicCommand::Describe { name, output } => {
-                let (topic, erasure) =
-                    (find_topic(&client, &name).await?, client.topics().erasure(&name).await?);
+                let topic = find_topic(&client, &name).await?;
+                let erasure = client.topics().erasure(&name).await?;
                 describe_topic(
                     &topic,
                     erasure,
@@ -291,7 +296,8 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
 }
 
 fn confirmation_required_error(what: &str, topic: &TopicInfo) -> CliError {
-    let (name, records) = (sanitize(&topic.name), format_plain_count(topic.record_count(), "record"));
+    let name = sanitize(&topic.name);
+    let records = format_plain_count(topic.record_count(), "record");
     CliExitCode::Usage
         .with_message(format!("the topic {name} was not {what} its {records}. Pass --yes to confirm"))
 }
@@ -309,7 +315,8 @@ pub(crate) async fn find_topic(client: &Client, name: &str) -> Result<TopicInfo,
 }
 
 async fn list_topics(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
-    let (topics, mut output) = (client.topics().list(prefix).await?, BufferedStdout::new());
+    let topics = client.topics().list(prefix).await?;
+    let mut output = BufferedStdout::new();
     match format {
         OutputFormat::Json => topics.iter().for_each(|topic| output.push_json(&TopicJson::new(topic))),
         OutputFormat::Table => {
@@ -387,13 +394,15 @@ fn describe_topic(
 ) -> Result<(), CliError> {
     let (word, sentence) = explain_erasure(topic, erasure);
     let delay = delaying.map(|kept| {
-        let (name, size) = (sanitize(&kept.name), humanize::format_bytes(kept.bytes));
+        let name = sanitize(&kept.name);
+        let size = humanize::format_bytes(kept.bytes);
         let text = format!(
             "a segment with kept records stays until more has been trimmed than topics keep. The topic {name} keeps \
              {size}: trim it, or wait for more records to pass through the log"
         );
         ("delay", text)
     });
+
     buffered_stdout::print(&match format {
         OutputFormat::Json => {
             let erasure_within_ms = if let TopicErasure::Within(ms) = erasure { Some(ms) } else { None };

@@ -134,7 +134,8 @@ fn trim_failure(error: ConsumerError) -> CliError {
 fn describe_retained(
     UnprocessedRecords { group, first_offset: position, .. }: &UnprocessedRecords,
 ) -> String {
-    let (name, group_name) = (sanitize(&group.name), sanitize(group.base_name()));
+    let name = sanitize(&group.name);
+    let group_name = sanitize(group.base_name());
     format!(
         "the records from offset {position} on are kept for the consumer group {name}. `sequor consumer delete \
          {group_name}` removes a group that is no longer needed"
@@ -164,9 +165,11 @@ impl TrimProgress {
         if self.retention.is_reclaiming {
             return text + " so far, and continues in the background";
         }
+
         if self.is_disk_full {
             text += ", and its log still cannot grow";
         }
+
         for pin in self.retention.pins.iter().filter(|pin| pin.holder != LogPinHolder::Records) {
             let (holder, advice) = describe_holder(pin.holder);
             text += &format!(". It keeps {} MiB for {holder}: {advice}", pin.bytes >> 20);
@@ -214,6 +217,7 @@ async fn wait_for_space(client: &Client, deadline: Instant) -> Result<BTreeMap<u
         if last_removed_bytes.replace(removed_bytes) != Some(removed_bytes) || is_busy {
             busy_at = Instant::now();
         }
+
         let may_resume =
             brokers.values().any(|broker| broker.is_disk_full) && busy_at.elapsed() < FULL_DISK_IDLE_TIME;
         let is_quiet = !is_busy && !may_resume;
@@ -221,6 +225,7 @@ async fn wait_for_space(client: &Client, deadline: Instant) -> Result<BTreeMap<u
         if is_quiet && quiet_commit.is_some_and(is_applied) || Instant::now() >= deadline {
             return Ok(brokers);
         }
+
         quiet_commit =
             quiet_commit.or(brokers.values().map(|broker| broker.commit_index).max()).filter(|_| is_quiet);
         if started.elapsed() >= NOTICE_DELAY && !std::mem::replace(&mut is_logged, true) {

@@ -46,14 +46,18 @@ impl PendingCompression {
         if !before.is_file() {
             return Err(io::Error::other("not a regular file"));
         }
-        let (directory, mut prefix) = (old.parent().unwrap_or(Path::new(".")), OsString::from("."));
+
+        let directory = old.parent().unwrap_or(Path::new("."));
+        let mut prefix = OsString::from(".");
         prefix.extend([gz_path(old).file_name().unwrap_or_default(), ".".as_ref()]);
+
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
             if entry.file_name().as_bytes().starts_with(prefix.as_bytes()) {
                 remove_if_exists(&entry.path())?;
             }
         }
+
         let new = tempfile::Builder::new().prefix(&prefix).tempfile_in(directory)?;
         let to = new.as_file().try_clone()?;
         Ok((Self { original_path: old.to_owned(), original_metadata: before, temp_file: new }, [from, to]))
@@ -65,20 +69,23 @@ impl PendingCompression {
     /// # Errors
     /// Returns any file system error.
     pub(super) fn finish(self) -> io::Result<bool> {
-        let (Self { original_path: old, original_metadata: before, temp_file: new }, state) =
-            (self, |it: &Metadata| (it.ino(), it.len(), it.modified().ok()));
-        let (file, created) = (new.as_file(), new.as_file().metadata()?);
+        let Self { original_path: old, original_metadata: before, temp_file: new } = self;
+        let state = |it: &Metadata| (it.ino(), it.len(), it.modified().ok());
+        let file = new.as_file();
+        let created = new.as_file().metadata()?;
         if (before.uid(), before.gid()) != (created.uid(), created.gid()) {
             // Only root can change the owner. Other users can at least preserve the group.
             let _best_effort = fchown(file, Some(before.uid()), Some(before.gid()))
                 .or_else(|_| fchown(file, None, Some(before.gid())));
         }
+
         file.set_permissions(before.permissions())?;
         file.set_times(FileTimes::new().set_modified(before.modified()?))?;
         file.sync_all()?;
         if state(&fs::symlink_metadata(&old)?) != state(&before) {
             return Ok(false);
         }
+
         new.persist(gz_path(&old))?;
         sync_parent_dir(&old)?;
         remove_if_exists(&old).map(|()| true)
@@ -111,7 +118,8 @@ mod tests {
         fs::write(&old, "lines").unwrap();
         fs::set_permissions(&old, Permissions::from_mode(0o640)).unwrap();
         File::open(&old).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        let (frozen, killed) = (begin(&old), begin(&old));
+        let frozen = begin(&old);
+        let killed = begin(&old);
         std::mem::forget(killed);
         frozen.finish().unwrap_err();
         assert_eq!(fs::read(&old).unwrap(), b"lines");

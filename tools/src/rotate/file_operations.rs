@@ -122,6 +122,7 @@ impl LogFile<'_> {
                 renamed => renamed?,
             }
         }
+
         if is_same_file(self.0, &taken)? {
             fs::remove_file(self.0)?;
         }
@@ -160,6 +161,7 @@ impl LogFile<'_> {
         if fs::metadata(self.0).is_ok_and(|found| !found.is_file()) {
             return Ok(RotateOutcome::NotAFile);
         }
+
         let _lock = lock_log(self.0)?;
         // Do not follow symlinks: a user with write access to the directory could have planted one that points to a
         // file of the rotating user.
@@ -173,6 +175,7 @@ impl LogFile<'_> {
         if !is_started && (before.len() == 0 || path_exists(&gz_path(&taken))?) {
             return Ok(if before.len() == 0 { RotateOutcome::Empty } else { RotateOutcome::Rotated });
         }
+
         let mut options = OpenOptions::new();
         options.read(true).append(true).create(true).mode(0o600).custom_flags(no_link);
         let mut copy = options.open(&taken)?;
@@ -180,6 +183,7 @@ impl LogFile<'_> {
         if is_started && !starts_with_file(&mut log, &mut copy)? {
             return Ok(RotateOutcome::Rotated);
         }
+
         let mut take = || {
             log.seek(SeekFrom::Start(copy.metadata()?.len()))?;
             io::copy(&mut log, &mut copy)?;
@@ -189,6 +193,7 @@ impl LogFile<'_> {
             // Copy what was written during the fsync.
             io::copy(&mut log, &mut copy).map(drop)
         };
+
         if let Err(error) = take() {
             // Remove the incomplete copy: the log file still has all the data, and its program needs the disk space.
             fs::remove_file(&taken)?;
@@ -210,6 +215,7 @@ impl LogFile<'_> {
                 taken.push(directory.join(entry));
             }
         }
+
         taken.sort_unstable();
         Ok(taken)
     }
@@ -244,7 +250,9 @@ impl LogFile<'_> {
             name.strip_suffix(GZIP_SUFFIX.as_bytes()).unwrap_or(name).to_vec()
         };
         let periods: Vec<_> = taken.chunk_by(|one, next| period(one) == period(next)).collect();
-        let (excess, mut old) = (periods.len().saturating_sub(kept), Vec::new());
+        let excess = periods.len().saturating_sub(kept);
+
+        let mut old = Vec::new();
         for (at, files) in periods.into_iter().enumerate() {
             for path in files {
                 if at < excess || oldest.map_or(Ok(false), |oldest| oldest.is_expired(path))? {
@@ -252,6 +260,7 @@ impl LogFile<'_> {
                 }
             }
         }
+
         let (in_use, free) = partition_in_use(old);
         free.iter().try_for_each(fs::remove_file)?;
         Ok(in_use)
@@ -264,6 +273,7 @@ fn partition_in_use(paths: Vec<PathBuf>) -> (Vec<PathBuf>, Vec<PathBuf>) {
     if paths.is_empty() {
         return Default::default();
     }
+
     let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
     let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let open = entries("/proc".into()).flat_map(|process| entries(process.path().join("fd")));
@@ -310,7 +320,8 @@ pub(super) fn resolve_symlinks(path: &Path) -> io::Result<PathBuf> {
     // Follow at most 40 symlinks, as Linux does.
     for _ in 0..40 {
         let Ok(target) = fs::read_link(&path) else { break };
-        let (owner, own) = (fs::symlink_metadata(&path)?.uid(), geteuid().as_raw());
+        let owner = fs::symlink_metadata(&path)?.uid();
+        let own = geteuid().as_raw();
         if ![0, own].contains(&owner) && !fs::metadata(&path).is_ok_and(|file| file.uid() == owner) {
             break;
         }
@@ -335,15 +346,18 @@ fn is_same_file(one: &Path, other: &Path) -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         found => found.map(|found| Some((found.dev(), found.ino()))),
     };
-    let (one, other) = (file(one)?, file(other)?);
+    let one = file(one)?;
+    let other = file(other)?;
     Ok(one.is_some() && one == other)
 }
 
 /// Returns whether `file` starts with the entire contents of `start`.
 fn starts_with_file(file: &mut File, start: &mut File) -> io::Result<bool> {
-    let (mut found, mut expected) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
+    let mut found = vec![0; CHUNK_BYTES];
+    let mut expected = vec![0; CHUNK_BYTES];
     file.rewind()?;
     start.rewind()?;
+
     loop {
         let count = start.read(&mut expected)?;
         if count == 0 {
@@ -393,10 +407,12 @@ mod tests {
         assert_eq!(LogFile(&path).rotate_by_rename("20261220", true).unwrap(), RotateOutcome::Rotated);
         program.write_all(b"two\n").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
+
         fs::write(&path, "three\n").unwrap();
         assert_eq!(LogFile(&path).rotate_by_rename("20261220", true).unwrap(), RotateOutcome::Rotated);
         assert_eq!(fs::read_to_string(LogFile(&path).rotated_path("20261220")).unwrap(), "one\ntwo\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), "three\n");
+
         fs::remove_file(&path).unwrap();
         LogFile(&path).rotate_by_rename("20261220", true).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"", "a run killed before creating the new log is completed");
@@ -412,6 +428,7 @@ mod tests {
             RotateOutcome::Rotated,
             "a retry after a kill succeeds"
         );
+
         fs::write(LogFile(&path).rotated_path("2026121923"), "").unwrap();
         let prune = |period: &str, written| {
             LogFile(&path)
@@ -423,6 +440,7 @@ mod tests {
         };
         prune("20261220", SystemTime::now() + Duration::from_secs(60));
         assert_eq!(LogFile(&path).rotated_files().unwrap(), [LogFile(&path).rotated_path("20261220")]);
+
         prune("2026122100", SystemTime::UNIX_EPOCH);
         assert_eq!(LogFile(&path).rotated_files().unwrap().len(), 1, "its program still writes to it");
         prune("2026122100", SystemTime::now() + Duration::from_secs(60));
@@ -455,6 +473,7 @@ mod tests {
         for rotate in ROTATE_METHODS {
             assert_eq!(rotate(LogFile(dir.path()), "20261220").unwrap(), RotateOutcome::NotAFile);
         }
+
         let logs = [path.clone()];
         assert!(
             LogFile(&LogFile(&path).rotated_path("20261220")).is_rotated_from(&logs)
@@ -498,6 +517,7 @@ mod tests {
             );
             assert_eq!(fs::read(&path).unwrap(), b"");
         }
+
         // The run was killed after truncating the log, and the program has written to it since.
         let (_dir, path) = create_temp_log("later\n");
         fs::write(LogFile(&path).rotated_path("20261220"), &text).unwrap();
@@ -524,17 +544,21 @@ mod tests {
         for day in 10..15 {
             fs::write(LogFile(&path).rotated_path(&format!("202612{day}")), format!("{day}\n")).unwrap();
         }
+
         for other in ["shop.log-backup", "shop.log-2026", "shop.log.1", "other.log-20261210"] {
             fs::write(of(other), "precious").unwrap();
         }
+
         let in_latin_1 = dir.path().join(OsStr::from_bytes(b"m\xfcller.log"));
         fs::write(LogFile(&in_latin_1).rotated_path("20261210"), "").unwrap();
         assert_eq!(LogFile(&in_latin_1).rotated_files().unwrap().len(), 1);
+
         for old in LogFile(&path).uncompressed_files_by_use(1).unwrap().1 {
             fs::rename(&old, gz_path(&old)).unwrap();
         }
         assert_eq!(LogFile(&path).uncompressed_files_by_use(1).unwrap(), Default::default());
         assert!(of("shop.log-20261213.gz").exists() && of("shop.log-20261214").exists());
+
         fs::write(of("shop.log-20261213"), "it is compressed already").unwrap();
         LogFile(&path).prune_rotated_files(3, None).unwrap();
         fs::remove_file(of("shop.log-20261213")).unwrap();

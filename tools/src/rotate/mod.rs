@@ -137,6 +137,7 @@ pub(crate) async fn run(args: RotateArgs, global: &GlobalArgs) -> Result<(), Cli
         client.close_without_flush().await;
         return rotated_path.map(drop);
     };
+
     let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
     let rotation =
         LogRotator { args: &args, client: &client, run_id: &id, run: &run, supervisor: &supervisor };
@@ -177,9 +178,11 @@ async fn acquire_run(
         if is_rotation_done(args, &steps, &id).await? {
             return Ok(None);
         }
+
         let acquire = async { Ok(steps.run(connection::process_name(), args.ttl).await?) };
         let run =
             cluster_wait_notice::with_outage_notices(client, WaitNoticeDelay::Interactive, acquire).await?;
+
         // The period may have ended while waiting for the lock. Newer lines must not be stored under the old period's
         // name, or they would be deleted too early.
         let waited_for = std::mem::replace(&mut id, current_run_id(args, client).await?);
@@ -196,6 +199,7 @@ async fn is_rotation_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> 
     if !tasks.iter().any(|task| task.name == FINAL_STEP && task.state == TaskState::Done) {
         return Ok(false);
     }
+
     // Detect whether this period was rotated with a different set of logs. A program may create a new log file at each
     // start, possibly behind a symlink. That does not count as a different set if the previous file is gone, or is also
     // listed.
@@ -212,6 +216,7 @@ async fn is_rotation_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> 
             args.name
         )));
     }
+
     buffered_stdout::print_best_effort(&format!("{}  {id}  already done\n", sanitize(&args.name)))?;
     Ok(true)
 }
@@ -232,10 +237,12 @@ struct LogRotator<'a> {
 
 impl LogRotator<'_> {
     async fn rotate_all_logs(&self) -> Result<(), CliError> {
-        let (args, client) = (self.args, self.client);
+        let args = self.args;
+        let client = self.client;
         if is_rotation_done(args, self.run.handle(), self.run_id).await? {
             return Ok(());
         }
+
         let files: Vec<_> = args.files.iter().map(|path| resolve_path(path)).collect();
         let finish = async |path: &Path, period: &str| self.rotate(path, period).await;
         let UnfinishedRotations {
@@ -243,6 +250,7 @@ impl LogRotator<'_> {
             files_awaiting_command: mut rotated,
             unfinished_runs,
         } = UnfinishedRotations::load(client, &job_name(args), self.run_id, finish).await?;
+
         // Exclude rotated files, which a glob also matches. The set also deduplicates paths that resolve to the same
         // log.
         let is_old =
@@ -251,6 +259,7 @@ impl LogRotator<'_> {
         let mut any_log_exists = !rotated.is_empty();
         let started: BTreeSet<_> =
             self.run.handle().steps().await?.into_iter().map(|task| task.name).collect();
+
         for path in &logs {
             let has_started = started.contains(&path_text(path));
             any_log_exists |= path.exists() || has_started;
@@ -260,15 +269,18 @@ impl LogRotator<'_> {
                     .then(|| LogFile(path).rotated_path(period_of_run_id(self.run_id))),
             );
         }
+
         if !args.command.is_empty() && !rotated.is_empty() {
             self.run_post_rotate_command(&rotated).await?;
         }
+
         // The program has now reopened its logs, so the unfinished runs of past periods can be cancelled.
         for steps in unfinished_runs {
             steps.cancel().await?;
         }
         logs.extend(&earlier);
         self.prune_and_compress(logs).await?;
+
         // If no log exists, the paths may be wrong, so leave the period incomplete.
         if any_log_exists {
             if let Some(mut attempt) = self.start_step(FINAL_STEP).await? {
@@ -300,6 +312,7 @@ impl LogRotator<'_> {
                 buffered_stdout::print_best_effort(&(sanitize(&format!("{step}  does not exist")) + "\n"))?;
                 return Ok(false);
             }
+
             let period = period.clone();
             if self.run_file_op("inspect", path, move |log| log.has_rotated_file(&period)).await? {
                 return Err(CliExitCode::Error.with_message(format!(
@@ -331,7 +344,9 @@ impl LogRotator<'_> {
 
     /// Renames or copies a log to its name for `period`, or finishes an interrupted attempt.
     async fn rotate(&self, path: &Path, period: &str) -> Result<RotateOutcome, CliError> {
-        let (period, is_copied, recreate) = (period.to_owned(), self.args.copy, !self.args.no_create);
+        let period = period.to_owned();
+        let is_copied = self.args.copy;
+        let recreate = !self.args.no_create;
         let take = move |log: LogFile<'_>| {
             if is_copied {
                 log.rotate_by_copy_truncate(&period)
@@ -347,6 +362,7 @@ impl LogRotator<'_> {
     async fn run_post_rotate_command(&self, rotated: &[PathBuf]) -> Result<(), CliError> {
         let mut slot = self.supervisor.reserve_slot()?;
         let Some(mut attempt) = self.start_step(COMMAND_STEP).await? else { return Ok(()) };
+
         let names: Vec<_> = rotated.iter().map(|path| path.as_os_str().as_bytes()).collect();
         let command = self.args.supervision.command(&self.args.command).detach_from_terminal();
         let reason = match slot
@@ -364,15 +380,21 @@ impl LogRotator<'_> {
 
     /// Deletes and compresses the rotated files of these logs.
     async fn prune_and_compress(&self, mut logs: BTreeSet<&PathBuf>) -> Result<(), CliError> {
-        let (args, cutoff, mut in_use) = (self.args, self.retention_cutoff().await?, BTreeSet::new());
+        let args = self.args;
+        let cutoff = self.retention_cutoff().await?;
+        let mut in_use = BTreeSet::new();
+
         // The directory of an earlier log may no longer exist.
         logs.retain(|path| path.parent().is_some_and(Path::is_dir));
+
         // Delete first: `gzip` may need the disk space.
         for path in logs.iter().filter(|_| args.keep.is_some() || cutoff.is_some()) {
-            let (kept, cutoff) = (args.keep.map_or(usize::MAX, |kept| kept as usize), cutoff.clone());
+            let kept = args.keep.map_or(usize::MAX, |kept| kept as usize);
+            let cutoff = cutoff.clone();
             let prune = move |log: LogFile<'_>| log.prune_rotated_files(kept, cutoff.as_ref());
             in_use.extend(self.run_file_op("delete the rotated files of", path, prune).await?);
         }
+
         for path in logs.iter().filter(|_| args.compress) {
             let left = usize::from(!args.copy);
             let (used, free) = self
@@ -385,6 +407,7 @@ impl LogRotator<'_> {
                 in_use.extend((!self.compress(&old).await?).then_some(old));
             }
         }
+
         for path in in_use.iter().map(|path| sanitize(&path_text(path))) {
             let message = format!(
                 "{path} is skipped: a process is still writing to it. Make that process reopen its log"

@@ -128,12 +128,14 @@ impl SupervisedCommand {
             // The daemons of earlier commands have become children of this process. Nothing else reaps them.
             descendant_processes::reap_children(|child| !lock_watchdog_pids().contains(&child.as_raw_pid()));
         }
+
         let (mut child, link) = self.spawn(lease, context).map_err(cannot)?;
         let outputs = OutputPipes { stdout: child.stdout.take(), stderr: child.stderr.take() };
         let pid = child.id().and_then(pid).expect("the child has not been reaped");
         lock_watchdog_pids().insert(pid.as_raw_pid());
         let handle = WatchdogHandle { pid, link: Arc::new(link) };
-        let (following, started) = (handle.clone(), ProcStat::find(pid).map(|seen| seen.start_ticks));
+        let following = handle.clone();
+        let started = ProcStat::find(pid).map(|seen| seen.start_ticks);
         tokio::spawn(async move { ended(following.wait(child, started).await) });
         Ok((handle, outputs))
     }
@@ -148,12 +150,14 @@ impl SupervisedCommand {
             StdinSource::Null => File::open("/dev/null")?.into(),
             StdinSource::From(from) => from,
         };
+
         let init = WatchdogInit {
             ttl,
             until,
             leaves_running: self.leaves_descendants_running,
             has_terminal: !self.is_detached_from_terminal,
         };
+
         let (link, other_end) = WatchdogLink::open(init, stdin.as_fd())?;
         let mut watchdog = tokio::process::Command::new(self_exe()?);
         watchdog.arg0("sequor").arg("watchdog").arg(getpid().to_string()).arg("--").args(self.argv);
@@ -202,6 +206,7 @@ impl WatchdogHandle {
                 WatchdogMessage::Report(last) => report = Some(last),
             }
         }
+
         let _status = child.wait().await;
         lock_watchdog_pids().remove(&self.pid.as_raw_pid());
         if let (None, Some(started)) = (report, started) {
@@ -218,6 +223,7 @@ async fn kill_orphans(started: u64) {
     let is_younger = |child| ProcStat::find(child).is_none_or(|child| child.start_ticks >= started);
     let is_orphan = |child: Pid| !lock_watchdog_pids().contains(&child.as_raw_pid()) && is_younger(child);
     let started_at = Instant::now();
+
     while started_at.elapsed() < EXIT_AFTER_KILL_TIMEOUT {
         let killed = descendant_processes::signal_descendants(Signal::KILL, is_orphan);
         if killed.is_empty() {
@@ -227,6 +233,7 @@ async fn kill_orphans(started: u64) {
         // Reap the killed processes; their exit status is irrelevant.
         killed.into_iter().for_each(|process| _ = waitpid(Some(process), WaitOptions::NOHANG));
     }
+
     if let Some(description) = descendant_processes::describe_descendants(is_orphan) {
         buffered_stdout::print_notice("sequor", &format!("{UNKILLABLE_MESSAGE}: {description}"));
     }

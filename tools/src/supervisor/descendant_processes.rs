@@ -88,6 +88,7 @@ fn visit_descendants(filter: impl Fn(Pid) -> bool, mut visit: impl FnMut(Pid)) {
     };
     let mut next = children(own);
     next.retain(|child| filter(*child));
+
     while let Some(process) = next.pop() {
         // List the children first: a signal can kill the process, which reparents them.
         next.extend(children(process));
@@ -102,6 +103,7 @@ pub(super) fn describe_descendants(filter: impl Fn(Pid) -> bool) -> Option<Strin
         Some(process) => all.extend((!process.is_zombie).then(|| process.to_string())),
         None => all.push(format!("process {pid}")),
     });
+
     let more = match all.len().saturating_sub(PROCESSES_LISTED_MAX) {
         0 => String::new(),
         more => format!("; and {more} more"),

@@ -28,11 +28,13 @@ pub(super) fn describe_missing_interpreter(program: &OsStr) -> Option<String> {
             "the file exists, but its dynamic loader does not: it was built for another system".into(),
         );
     };
+
     let interpreter = interpreter.trim_ascii_start().split(|byte| b" \t\n".contains(byte)).next()?;
     let path = sanitize_path(Path::new(OsStr::from_bytes(interpreter)));
-    Some(match interpreter.ends_with(b"\r") {
-        true => "it has Windows (CRLF) line endings: save it with LF line endings".into(),
-        false => format!("its interpreter {path} does not exist"),
+    Some(if interpreter.ends_with(b"\r") {
+        "it has Windows (CRLF) line endings: save it with LF line endings".into()
+    } else {
+        format!("its interpreter {path} does not exist")
     })
 }
 

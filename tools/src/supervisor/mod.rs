@@ -145,6 +145,7 @@ impl Supervisor {
             should_release_lease: false,
             has_exited: false,
         };
+
         let context_path =
             context_file::find_context_file(global).ok().and_then(|found| std::path::absolute(found).ok());
         Self(Arc::new(SupervisorShared {
@@ -300,16 +301,19 @@ impl Supervisor {
     fn step<T>(&self, update: impl FnOnce(&mut SupervisorState, Duration) -> T) -> T {
         let mut state = self.state();
         // Read the clock first, so that a pause between the two reads can only shorten the lease.
-        let (now, left) = (boottime_clock::now(), self.0.lease_validity.remaining());
+        let now = boottime_clock::now();
+        let left = self.0.lease_validity.remaining();
         state.core.handle(
             now,
             if left.is_zero() { SupervisorEvent::Lost } else { SupervisorEvent::Renewed(now + left) },
         );
+
         let result = update(&mut state, now);
         state.core.tick(now);
         while let Some(action) = state.core.poll_action() {
             self.execute(&mut state, action);
         }
+
         if state.core.stop_reason().is_some() {
             self.0.stopping.notify_waiters();
         }
@@ -379,7 +383,9 @@ impl CommandSlot {
     /// # Errors
     /// Fails if the process cannot be spawned, or if the supervisor is stopping.
     pub(crate) fn start(&mut self, command: SupervisedCommand) -> Result<OutputPipes, CliError> {
-        let (id, supervisor, shared) = (self.id, self.supervisor.clone(), &self.supervisor.0);
+        let id = self.id;
+        let supervisor = self.supervisor.clone();
+        let shared = &self.supervisor.0;
         let ended = move |report| supervisor.handle(SupervisorEvent::WatchdogExited(id, report));
         let started = self.supervisor.step_and_wake(|state, now| {
             let Some(until) = state.core.start_command(now, id, command.timeout) else { return Ok(None) };
@@ -404,6 +410,7 @@ impl CommandSlot {
         let Some(ending) = &mut self.outcome_rx else { return Ok(CommandExit::Cancelled) };
         let ending = ending.await.expect("every started command reports its exit");
         self.outcome_rx = None;
+
         match ending {
             CommandOutcome::Code(code) => Ok(CommandExit::Code(code)),
             CommandOutcome::TimedOut => Ok(CommandExit::TimedOut),

@@ -78,6 +78,7 @@ pub(crate) fn last_line(printed: &[u8]) -> String {
         }
         line.insert_str(0, "; ");
     }
+
     line.truncate(line.floor_char_boundary(LINE_BYTES));
     line
 }

@@ -16,6 +16,7 @@ pub(crate) fn open_pseudo_terminal() -> io::Result<(OwnedFd, OwnedFd)> {
     unlockpt(&reader)?;
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let writer = open(ptsname(&reader, Vec::new())?, flags, Mode::empty())?;
+
     // Capture the bytes that the command wrote. The real terminal adds the carriage returns.
     let mut settings = tcgetattr(&writer)?;
     settings.output_modes.remove(OutputModes::OPOST);

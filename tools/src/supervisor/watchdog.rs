@@ -109,11 +109,13 @@ pub(crate) fn exec_command(args: &WatchdogArgs) -> Result<(), CliError> {
     if args.no_terminal {
         setsid().map_err(io::Error::from).map_err(start_error(program))?;
     }
+
     let mut source = Command::new(program).args(rest).exec();
     let is_absent = source.kind() == io::ErrorKind::NotFound;
     if is_absent && let Some(needed) = exec_not_found_hint::describe_missing_interpreter(program) {
         source = io::Error::new(source.kind(), needed);
     }
+
     // Use the shell's exit codes, so that the caller does not mistake a failure to start for a result of the command.
     let _reported = start_error(program)(source).print_to_stderr("sequor");
     Err(CliError::Code(if is_absent { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }))
@@ -123,11 +125,13 @@ pub(crate) async fn run_watchdog(args: &WatchdogArgs) -> Result<(), CliError> {
     let cannot = start_error(&args.command[0]);
     let _ignored_signals = (ShutdownSignalListener::listen()?, SignalListener::new(signals::EXTRA_SIGNALS)?);
     set_death_signal(args, Signal::CONT)?;
+
     // Set the name that `top` shows, so that `pkill -9 sequor` does not match the watchdog.
     let _best_effort = rustix::thread::set_name(c"lease-watchdog");
     set_child_subreaper(Some(getpid())).map_err(io::Error::from).map_err(&cannot)?;
-    let (mut children, timer) =
-        (signal(SignalKind::child()).map_err(&cannot)?, BootClockTimer::new().map_err(&cannot)?);
+    let mut children = signal(SignalKind::child()).map_err(&cannot)?;
+    let timer = BootClockTimer::new().map_err(&cannot)?;
+
     let (link, init, stdin) = WatchdogLink::accept().map_err(&cannot)?;
     let mut driver = WatchdogDriver {
         core: Watchdog::new(init.ttl, init.until, init.leaves_running),
@@ -138,6 +142,7 @@ pub(crate) async fn run_watchdog(args: &WatchdogArgs) -> Result<(), CliError> {
         command_pid: None,
         is_orphaned: false,
     };
+
     while driver.run_iteration().is_none() {
         tokio::select! {
             _ = children.recv() => {}
@@ -185,6 +190,7 @@ impl WatchdogDriver<'_> {
         {
             self.handle_message(message);
         }
+
         self.core.tick(now());
         while let Some(action) = self.core.poll_action() {
             match action {
@@ -229,6 +235,7 @@ impl WatchdogDriver<'_> {
                 self.core.handle(now(), WatchdogEvent::AllExited);
             }
         }
+
         // Start a new session for the watchdog; the command stays in the lease holder's process group. Without a
         // terminal, the watchdog already leads a group, and `setsid` fails harmlessly.
         let _may_fail = setsid();

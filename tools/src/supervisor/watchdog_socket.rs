@@ -52,7 +52,8 @@ impl WatchdogLink {
     pub(super) fn open(init: WatchdogInit, stdin: BorrowedFd<'_>) -> io::Result<(Self, OwnedFd)> {
         let (own, other) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-        let (mut space, stdin) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [stdin]);
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let stdin = [stdin];
         let mut rights = SendAncillaryBuffer::new(&mut space);
         rights.push(SendAncillaryMessage::ScmRights(&stdin));
         sendmsg(&own, &[IoSlice::new(&serde_json::to_vec(&init)?)], &mut rights, SendFlags::DONTWAIT)?;
@@ -63,14 +64,16 @@ impl WatchdogLink {
     pub(super) fn accept() -> io::Result<(Self, WatchdogInit, OwnedFd)> {
         let socket = io::stdin().as_fd().try_clone_to_owned()?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let (mut rights, mut packet) = (RecvAncillaryBuffer::new(&mut space), [0; PACKET_BYTES_MAX]);
+        let mut rights = RecvAncillaryBuffer::new(&mut space);
+        let mut packet = [0; PACKET_BYTES_MAX];
         let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
         let count = recvmsg(&socket, &mut [IoSliceMut::new(&mut packet)], &mut rights, flags)?.bytes;
         let stdin = match rights.drain().next() {
             Some(RecvAncillaryMessage::ScmRights(mut all)) => all.next(),
             _ => None,
         };
-        let (init, stdin) = (serde_json::from_slice(&packet[..count])?, stdin.ok_or(Errno::BADF)?);
+        let init = serde_json::from_slice(&packet[..count])?;
+        let stdin = stdin.ok_or(Errno::BADF)?;
         Ok((Self(register_read_interest(socket)?), init, stdin))
     }
 

@@ -42,7 +42,8 @@ impl LogActivity {
     pub(super) async fn read_producers_and_topics(&mut self, client: &Client) {
         let read = async {
             let topics = client.call(ListTopicsRequest { from: String::new(), limit: ROWS_MAX }).await?;
-            (self.topics, self.has_more_topics) = (topics.topics, topics.next.is_some());
+            self.topics = topics.topics;
+            self.has_more_topics = topics.next.is_some();
             let page = client.producers().list(String::new(), ROWS_MAX).await?;
             self.producers = page.producers;
             Ok(match page.next {
@@ -67,6 +68,7 @@ impl LogActivity {
                     records.push(record);
                 }
             }
+
             self.newest_records = records;
             Ok(None)
         };

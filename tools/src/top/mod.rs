@@ -100,6 +100,7 @@ async fn run_interactive(client: &Client, mut poller: OverviewPoller) -> Result<
             overview_tx.send_replace(poller.poll().await);
         }
     };
+
     let (activity_tx, mut activity_rx) = watch::channel(LogActivity::default());
     let reading = async {
         let mut activity = LogActivity::default();
@@ -110,12 +111,15 @@ async fn run_interactive(client: &Client, mut poller: OverviewPoller) -> Result<
             sleep(ACTIVITY_INTERVAL).await;
         }
     };
-    let (mut terminal, mut view) = (Terminal::enter_full_screen()?, DashboardState::default());
+
+    let mut terminal = Terminal::enter_full_screen()?;
+    let mut view = DashboardState::default();
     let drawing = async {
         loop {
             let mut screen = terminal.blank_frame();
             view.draw(&overview_rx.borrow_and_update(), &activity_rx.borrow_and_update(), &mut screen);
             terminal.draw_frame(screen).await?;
+
             tokio::select! {
                 _ = overview_rx.changed() => {}
                 _ = activity_rx.changed() => {}
@@ -128,6 +132,7 @@ async fn run_interactive(client: &Client, mut poller: OverviewPoller) -> Result<
             }
         }
     };
+
     tokio::select! {
         done = drawing => done,
         signal = stop.next() => Err(signal.to_silent_exit()),

@@ -81,16 +81,19 @@ impl DashboardState {
         if key == KeyAction::Quit {
             return false;
         }
+
         // Any key closes the help.
         if std::mem::take(&mut self.shows_help) {
             return true;
         }
+
         let top_tables = TopTable::build_all(overview, activity, self.order, usize::MAX);
         let rows: Vec<_> = top_tables
             .iter()
             .enumerate()
             .flat_map(|(at, it)| it.rows.iter().map(move |row| (at, row)))
             .collect();
+
         let now = rows.iter().position(|(_, row)| self.is_selected(row));
         let next = match (key, now) {
             (KeyAction::Back, _) if !self.shows_details => None,
@@ -105,6 +108,7 @@ impl DashboardState {
             _ => now,
         };
         self.selected_row_key = next.and_then(|next| rows.get(next)).map(|(_, row)| row.key.clone());
+
         match key {
             KeyAction::Sort => {
                 self.order = if self.order == SortOrder::Name { SortOrder::Urgency } else { SortOrder::Name }
@@ -122,7 +126,8 @@ impl DashboardState {
     }
 
     pub(super) fn draw(&mut self, overview: &ClusterOverview, activity: &LogActivity, screen: &mut Buffer) {
-        let (width, height) = (usize::from(screen.area.width), usize::from(screen.area.height));
+        let width = usize::from(screen.area.width);
+        let height = usize::from(screen.area.height);
         let top_tables = TopTable::build_all(overview, activity, self.order, width);
         self.record_samples(&top_tables, overview.at_ms);
         let (tone, text) = health_headline(overview);
@@ -160,6 +165,7 @@ impl DashboardState {
         if std::mem::replace(&mut self.last_sample_ms, at_ms) == at_ms {
             return;
         }
+
         let mut old = std::mem::take(&mut self.chart_samples);
         for row in top_tables.iter().flat_map(|table| &table.rows) {
             let Some((_, value)) = row.charted_metric else { continue };
@@ -208,6 +214,7 @@ impl DashboardState {
                 .as_ref()
                 .map_or_else(Vec::new, |note| wrap_text("", note, width, Style::new().dim()))
         };
+
         // Lines that a table needs besides its rows: a blank line, the header and the note.
         let frame = |table: &TopTable| 1 + usize::from(!table.rows.is_empty()) + note(table).len();
         let taken = top_tables.iter().map(frame).sum();
@@ -215,6 +222,7 @@ impl DashboardState {
             &top_tables.iter().map(|table| table.rows.len()).collect::<Vec<_>>(),
             available_lines.saturating_sub(taken),
         );
+
         let mut lines = Vec::new();
         for (table, share) in top_tables.iter().zip(shares) {
             lines.push(Line::default());
@@ -226,6 +234,7 @@ impl DashboardState {
             } else if share > 0 {
                 lines.push(Line::styled(table.header.clone(), Style::new().bold()));
             }
+
             lines.extend(table.rows.iter().skip(first).take(share).map(|row| {
                 let style = if self.is_selected(row) {
                     to_terminal_style(row.style).reversed()
@@ -282,9 +291,8 @@ fn draw_line(line: Line<'_>, area: Rect, screen: &mut Buffer) {
 
 /// Renders the help screen.
 fn render_help() -> Vec<Line<'static>> {
-    let line = |text: &'static str| match text.ends_with(':') {
-        true => Line::styled(text, Style::new().bold()),
-        false => Line::raw(text),
+    let line = |text: &'static str| {
+        if text.ends_with(':') { Line::styled(text, Style::new().bold()) } else { Line::raw(text) }
     };
     [KEYS_HELP, COLUMNS_HELP]
         .into_iter()
@@ -318,6 +326,7 @@ fn render_records(activity: &LogActivity, available_lines: usize) -> Vec<Line<'s
     if let Some(header) = lines.first_mut() {
         header.style = Style::new().bold();
     }
+
     lines.extend(note.filter(|_| rows > 0));
     if !lines.is_empty() {
         lines.insert(0, Line::default());
@@ -390,8 +399,10 @@ mod tests {
             dead_letters: 0,
             last_error: None,
         };
+
         let mut lists = ClusterResourceTables::default();
-        (lists.groups.rows, lists.groups.error) = (lags.iter().enumerate().map(group).collect(), None);
+        lists.groups.rows = lags.iter().enumerate().map(group).collect();
+        lists.groups.error = None;
         ClusterOverview { at_ms, leader: None, brokers: Vec::new(), lists, events: Vec::new(), failure: None }
     }
 
@@ -422,13 +433,16 @@ mod tests {
 
     #[test]
     fn selection_follows_its_row_and_stays_visible() {
-        let (mut view, all) = (DashboardState::default(), overview(1, &(0..40).collect::<Vec<_>>()));
+        let mut view = DashboardState::default();
+        let all = overview(1, &(0..40).collect::<Vec<_>>());
         assert!(!draw_to_string(&mut view, &all, 80, 24).contains("g30"));
         assert!((0..31).all(|_| view.handle_key(KeyAction::Down, &all, &LogActivity::default())));
         assert!(draw_to_string(&mut view, &all, 80, 24).contains("g30"));
+
         view.handle_key(KeyAction::Sort, &all, &LogActivity::default());
         let sorted = draw_to_string(&mut view, &all, 80, 24);
         assert!(sorted.find("g39").unwrap() < sorted.find("g30").unwrap(), "{sorted}");
+
         view.handle_key(KeyAction::ToggleDetails, &all, &LogActivity::default());
         assert!(draw_to_string(&mut view, &all, 80, 24).contains("group g30"));
         assert!(
@@ -447,6 +461,7 @@ mod tests {
                 draw_to_string(&mut view, &overview(at_ms, &[lag]), width, height);
             }
         }
+
         let screen = draw_to_string(&mut view, &overview(3, &[48]), 80, 24);
         assert!(
             screen.contains("at most 48") && screen.contains("\n  █ ") && screen.contains("\n ▄█ "),

@@ -72,13 +72,15 @@ impl TopTable {
         order: SortOrder,
         width: usize,
     ) -> Vec<Self> {
-        let (now_ms, lists) = (overview.at_ms, &overview.lists);
+        let now_ms = overview.at_ms;
+        let lists = &overview.lists;
         let mut brokers: Vec<_> = overview.brokers.iter().collect();
         let mut groups: Vec<_> = lists.groups.rows.iter().collect();
         let mut locks: Vec<_> = lists.locks.rows.iter().collect();
         let mut schedules: Vec<_> = lists.schedules.rows.iter().collect();
         let mut topics: Vec<_> = activity.topics.iter().collect();
         groups.sort_by_key(|group| &group.name);
+
         if order == SortOrder::Urgency {
             let writes = |broker: &BrokerOverview| {
                 broker.current_metrics().and_then(|it| it.writes_per_s).map(|it| it as u64)
@@ -89,6 +91,7 @@ impl TopTable {
             locks.sort_by_key(|lock| Reverse(lock.waiter_count));
             schedules.sort_by_key(|it| (Reverse(it.failures), it.next_ms.unwrap_or(i64::MAX)));
         }
+
         let head = [
             "id", "role", "version", "uptime", "lag", "writes/s", "reads/s", "sync", "free", "memory",
             "clients",
@@ -130,6 +133,7 @@ impl TopTable {
                 list_footer_note(&lists.schedules, "schedules"),
             ),
         ];
+
         if !topics.is_empty() {
             let head = ["topic", "records", "end offset", "size", "last write", "retention"];
             let note = activity.has_more_topics.then(|| "`sequor topic list` shows more topics".to_owned());
@@ -155,6 +159,7 @@ impl TopTable {
                 row
             })
             .collect();
+
         let text = table.render_plain_to_width(numbers, width, optional_columns);
         let mut lines = text.lines().map(str::to_owned);
         let head = lines.next().unwrap_or_default();
@@ -178,8 +183,9 @@ pub(super) fn health_headline(overview: &ClusterOverview) -> (RowStyle, String) 
     let leading = overview.brokers.iter().find(|broker| Some(broker.id) == overview.leader);
     match leading.and_then(|broker| Some((broker.id, broker.current_metrics()?))) {
         Some((id, metrics)) => {
-            let (term, end, records) =
-                (metrics.term, format_thousands(metrics.end_offset), format_rate(metrics.records_per_s));
+            let term = metrics.term;
+            let end = format_thousands(metrics.end_offset);
+            let records = format_rate(metrics.records_per_s);
             let text = format!(
                 "broker {id} is the leader in term {term}; {reachable_count} of {all} reachable; end offset {end}; \
                  {records} records/s"
@@ -230,15 +236,18 @@ fn format_relative_time(at_ms: i64, now_ms: i64) -> String {
 
 /// Shortens a long name in the middle, because similar names differ at their start or their end.
 fn abbreviate(name: &str) -> String {
-    let (all, half): (Vec<_>, _) = (name.chars().collect(), NAME_CHARACTERS_MAX / 2);
-    match all.len() > NAME_CHARACTERS_MAX {
-        true => all[..half].iter().chain(&['…']).chain(&all[all.len() - half..]).collect(),
-        false => name.to_owned(),
+    let all: Vec<_> = name.chars().collect();
+    let half = NAME_CHARACTERS_MAX / 2;
+    if all.len() > NAME_CHARACTERS_MAX {
+        all[..half].iter().chain(&['…']).chain(&all[all.len() - half..]).collect()
+    } else {
+        name.to_owned()
     }
 }
 
 fn broker_row(broker: &BrokerOverview, now_ms: i64) -> (TopRow, [String; 11]) {
-    let (fresh, last) = (broker.current_metrics(), broker.metrics.as_ref());
+    let fresh = broker.current_metrics();
+    let last = broker.metrics.as_ref();
     let now = |text: fn(&BrokerMetrics) -> Option<String>| text_or_dash(fresh.and_then(text));
     let known = |number: fn(&BrokerMetrics) -> u64| text_or_dash(last.map(number).map(format_thousands));
     let (tone, state) = match fresh {
@@ -249,6 +258,7 @@ fn broker_row(broker: &BrokerOverview, now_ms: i64) -> (TopRow, [String; 11]) {
             raft_role_name(metrics.role),
         ),
     };
+
     let cells = [
         broker.id.to_string(),
         broker
@@ -264,6 +274,7 @@ fn broker_row(broker: &BrokerOverview, now_ms: i64) -> (TopRow, [String; 11]) {
         now(|it| it.memory.map(format_coarse_size)),
         now(|it| Some(format_thousands(it.clients))),
     ];
+
     let details = vec![
         ("address", broker.address.clone()),
         ("role", text_or_dash(last.map(|it| raft_role_name(it.role).to_owned()))),
@@ -295,6 +306,7 @@ fn group_row(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
         None if is_stuck => (RowStyle::Bad, format!("stalled for {}", format_coarse_ms(group.waiting_ms))),
         None => (RowStyle::Plain, String::new()),
     };
+
     let lag =
         format!("{}{}", if group.is_upper_bound { "at most " } else { "" }, format_thousands(group.lag));
     let details = vec![
@@ -306,6 +318,7 @@ fn group_row(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
         ("dead letters", format_count(group.dead_letters, "record")),
         ("last error", text_or_dash(group.last_error.clone())),
     ];
+
     let committed = format_relative_time(group.committed_ms.min(now_ms), now_ms);
     let cells = [
         abbreviate(&group.name),
@@ -320,9 +333,11 @@ fn group_row(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
 }
 
 fn topic_row(topic: &TopicInfo, now_ms: i64) -> (TopRow, [String; 6]) {
-    let (name, records, end) =
-        (sanitize(&topic.name), format_thousands(topic.record_count()), format_thousands(topic.end.0));
-    let (size, retention) = (humanize::format_bytes(topic.bytes), format_retention(topic.retention));
+    let name = sanitize(&topic.name);
+    let records = format_thousands(topic.record_count());
+    let end = format_thousands(topic.end.0);
+    let size = humanize::format_bytes(topic.bytes);
+    let retention = format_retention(topic.retention);
     let last_write_ms = topic.last_write_ms.map(u64::cast_signed);
     let details = vec![
         ("first offset", format_thousands(topic.first.0)),
@@ -331,17 +346,17 @@ fn topic_row(topic: &TopicInfo, now_ms: i64) -> (TopRow, [String; 6]) {
         ("last write", text_or_dash(last_write_ms.map(format_timestamp))),
         ("retention", retention.clone()),
     ];
+
     let last_write = text_or_dash(last_write_ms.map(|ms| format_relative_time(ms.min(now_ms), now_ms)));
-    let (cells, charted_metric) = (
-        [abbreviate(&name), records, end, size, last_write, retention],
-        Some(("records", topic.record_count() as f64)),
-    );
+    let cells = [abbreviate(&name), records, end, size, last_write, retention];
+    let charted_metric = Some(("records", topic.record_count() as f64));
     (TopRow { charted_metric, ..TopRow::new(format!("topic {name}"), RowStyle::Plain, details) }, cells)
 }
 
 fn producer_row(producer: &ProducerInfo) -> (TopRow, [String; 4]) {
-    let (name, epoch, next) =
-        (sanitize(&producer.name), producer.epoch.to_string(), format_thousands(producer.next.0));
+    let name = sanitize(&producer.name);
+    let epoch = producer.epoch.to_string();
+    let next = format_thousands(producer.next.0);
     let (tone, state) =
         if producer.retired { (RowStyle::Faint, "retired") } else { (RowStyle::Plain, "open") };
     let details = vec![
@@ -369,6 +384,7 @@ fn lock_row(lock: &LockRow) -> (TopRow, [String; 4]) {
         Some(first) => first.owner.clone(),
         None => "none".to_owned(),
     };
+
     let token = text_or_dash(first.and_then(|first| first.fencing_token).map(|token| token.to_string()));
     let cells = [abbreviate(&lock.name), token, format_thousands(lock.waiter_count as u64), owner];
     let tone = if lock.is_internal { RowStyle::Faint } else { RowStyle::Plain };
@@ -383,6 +399,7 @@ fn schedule_row(schedule: &ScheduleRow, now_ms: i64) -> (TopRow, [String; 4]) {
         Some(_) if schedule.failures > 0 || is_blocked => RowStyle::Bad,
         Some(_) => RowStyle::Plain,
     };
+
     let details = vec![
         ("when", schedule.when.clone()),
         ("next run", schedule.next_ms.map_or_else(|| "paused".to_owned(), format_timestamp)),
@@ -391,6 +408,7 @@ fn schedule_row(schedule: &ScheduleRow, now_ms: i64) -> (TopRow, [String; 4]) {
         ("failures", format_thousands(schedule.failures as u64)),
         ("state", text_or_dash(schedule.state.clone())),
     ];
+
     let cells = [
         abbreviate(&schedule.name),
         schedule.next_ms.map_or_else(|| "paused".to_owned(), |next_ms| format_relative_time(next_ms, now_ms)),

@@ -72,8 +72,11 @@ impl Terminal {
     pub(super) fn enter_full_screen() -> Result<Self, CliError> {
         let signals = SignalListener::new(&[Signal::WINCH, Signal::CONT, Signal::TSTP, Signal::QUIT])?;
         let modes = tcgetattr(io::stdin()).map_err(cannot_error("read the terminal settings"))?;
-        let (stdin, pending_keys, output) = (tokio::io::stdin(), VecDeque::new(), BufferedStdout::new());
-        let (previous_frame, in_colour) = (Buffer::default(), wants_colour());
+        let stdin = tokio::io::stdin();
+        let pending_keys = VecDeque::new();
+        let output = BufferedStdout::new();
+        let previous_frame = Buffer::default();
+        let in_colour = wants_colour();
         let mut terminal = Self {
             original_termios: modes,
             stdin,
@@ -121,7 +124,9 @@ impl Terminal {
             text += "\x1b[0m\x1b[2J";
             self.previous_frame = Buffer::empty(screen.area);
         }
-        let (mut cursor, mut current_style) = (None, None);
+
+        let mut cursor = None;
+        let mut current_style = None;
         for (x, y, cell) in self.previous_frame.diff_iter(&screen) {
             // Terminals disagree on the width of some characters, so reposition the cursor after each non-ASCII one.
             if cursor != Some((x, y)) {
@@ -133,6 +138,7 @@ impl Terminal {
             text += cell.symbol();
             cursor = cell.symbol().is_ascii().then_some((x + 1, y));
         }
+
         self.previous_frame = screen;
         self.output.buffer().extend_from_slice(text.as_bytes());
         self.output.flush().await
@@ -146,6 +152,7 @@ impl Terminal {
                 Some(key) => return Ok(TerminalEvent::Key(key)),
                 None => {}
             }
+
             let mut bytes = [0; 256];
             tokio::select! {
                 received = self.signals.next() => match received.signal {

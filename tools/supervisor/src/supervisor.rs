@@ -211,6 +211,7 @@ impl Supervisor {
         if self.stop_reason().is_some() || self.is_work_finished {
             return None;
         }
+
         if self.slots.len() >= self.config.max_slots {
             if self.slots_full_warned_at.is_none_or(|at| now >= at + FULL_WARNING_INTERVAL) {
                 inject_bug!(NoWarningWhenFull, return None);
@@ -220,6 +221,7 @@ impl Supervisor {
             }
             return None;
         }
+
         let slot = self.next_slot;
         self.next_slot.0 += 1;
         self.slots.insert(slot, SlotState { command: None, idle_since: now, is_released: false });
@@ -246,6 +248,7 @@ impl Supervisor {
         {
             return None;
         }
+
         let command = TrackedCommand {
             deadline: limit.map(|limit| now.saturating_add(limit)),
             ..TrackedCommand::default()
@@ -282,6 +285,7 @@ impl Supervisor {
         if now >= sigkill_deadline(self.lease_valid_until, self.lease_ttl) {
             self.on_lease_lost(now);
         }
+
         let is_grace_over = self.grace_period_end().is_some_and(|at| now >= at);
         for slot in self.running_slots() {
             let Some(command) = self.command(slot) else { continue };
@@ -296,6 +300,7 @@ impl Supervisor {
                 self.terminate(slot, CommandOutcome::Stopped);
             }
         }
+
         if self.exit_at().is_some_and(|at| now >= at) {
             self.exit();
         }
@@ -339,6 +344,7 @@ impl Supervisor {
         if self.is_lease_lost || until <= self.lease_valid_until + self.lease_ttl / 100 {
             return;
         }
+
         self.lease_valid_until = until;
         for (slot, state) in &self.slots {
             if state.command.as_ref().is_some_and(|command| !command.is_kill_requested) {
@@ -359,10 +365,12 @@ impl Supervisor {
             let message = SupervisorMessage::Signal { signal, is_delivered };
             self.actions.extend(running.iter().map(|slot| SupervisorAction::Send(*slot, message)));
         }
+
         // A forwarded SIGQUIT does not stop the supervisor, because many programs only dump their stacks on it.
         if !signal.requests_termination() || is_forwarded && signal == UnixSignal::Quit {
             return;
         }
+
         match (self.last_termination_signal, self.config.on_signal) {
             (Some((_, at)), _) if now < at + DUPLICATE_SIGNAL_WINDOW => return,
             (Some(_), _) => self.is_stop_forced |= !is_forwarded,
@@ -384,7 +392,8 @@ impl Supervisor {
     fn kill(&mut self, now: TimeSinceBoot, slot: ConcurrencySlotId, reason: CommandOutcome) {
         let kill_at = self.lease_valid_until.min(now + SCHEDULING_ALLOWANCE);
         if let Some(command) = self.command(slot).filter(|command| !command.is_kill_requested) {
-            (command.is_kill_requested, command.kill_watchdog_at) = (true, Some(kill_at));
+            command.is_kill_requested = true;
+            command.kill_watchdog_at = Some(kill_at);
             command.termination_reason.get_or_insert(reason);
             self.actions
                 .push_back(SupervisorAction::Send(slot, SupervisorMessage::ValidUntil(TimeSinceBoot::ZERO)));
@@ -399,6 +408,7 @@ impl Supervisor {
     ) {
         let Some(state) = self.slots.get_mut(&slot) else { return };
         let Some(command) = state.command.take() else { return };
+
         state.idle_since = now;
         let ending = match (report, command.termination_reason) {
             // The command exited before the termination request reached the watchdog.
@@ -425,6 +435,7 @@ impl Supervisor {
         if self.has_exited || is_running {
             return None;
         }
+
         let idle_since = self.slots.values().map(|state| state.idle_since).max();
         match (self.stop_reason(), self.last_termination_signal, idle_since) {
             _ if self.is_work_finished || self.is_access_denied || self.is_stop_forced => {
@@ -447,6 +458,7 @@ impl Supervisor {
             self.actions
                 .push_back(SupervisorAction::Warn(SupervisorWarning::UnrecordedOutcomes(self.slots.len())));
         }
+
         self.actions.extend(
             (!self.is_lease_lost)
                 .then_some(SupervisorAction::ReleaseLease)
@@ -506,6 +518,7 @@ mod tests {
             actions_after_events(&mut supervisor, 7., &[TERM]),
             [SupervisorAction::Send(slot, SupervisorMessage::ValidUntil(TimeSinceBoot::ZERO))]
         );
+
         let ended = actions_after_events(
             &mut supervisor,
             7.,

@@ -115,17 +115,17 @@ impl Watchdog {
     /// it does not wait for descendants after the command exits.
     #[must_use]
     pub fn new(lease_ttl: Duration, until: TimeSinceBoot, leaves_descendants_running: bool) -> Self {
-        let (stage, actions) = (WatchdogStage::Waiting, VecDeque::new());
-        let (termination, kill_rounds, next_warning_at) = (None, None, None);
+        let stage = WatchdogStage::Waiting;
+        let actions = VecDeque::new();
         Self {
             lease_ttl,
             leaves_descendants_running,
             lease_valid_until: until,
             stage,
-            termination,
-            kill_rounds,
+            termination: None,
+            kill_rounds: None,
             is_termination_requested: false,
-            next_warning_at,
+            next_warning_at: None,
             actions,
         }
     }
@@ -144,8 +144,8 @@ impl Watchdog {
             }
             WatchdogEvent::Orphaned => self.lease_valid_until = TimeSinceBoot::ZERO,
             WatchdogEvent::CommandExited(code) => {
-                (self.stage, self.next_warning_at) =
-                    (WatchdogStage::Exited(code), Some(now + FIRST_WARNING_DELAY));
+                self.stage = WatchdogStage::Exited(code);
+                self.next_warning_at = Some(now + FIRST_WARNING_DELAY);
                 let is_over = self.leaves_descendants_running && self.termination.is_none();
                 inject_bug!(DescendantsStay if self.termination.is_some(), let is_over = true);
                 if is_over {
@@ -173,9 +173,11 @@ impl Watchdog {
             }
             WatchdogStage::Running | WatchdogStage::Exited(_) => {}
         }
+
         if now >= sigterm_at {
             self.terminate(now, TerminationCause::LeaseExpiring, sigkill_at);
         }
+
         if self.next_kill_round_at().is_some_and(|at| now >= at) {
             self.kill(now);
         } else if self.next_warning_at.is_some_and(|at| now >= at) {
@@ -224,6 +226,7 @@ impl Watchdog {
         }
         self.termination = Some((cause, kill_at));
         inject_bug!(NoSigkill, self.termination = Some((cause, TimeSinceBoot::MAX)));
+
         // Send SIGTERM and SIGCONT only before the lease's SIGKILL deadline. After it, a stopped process must not
         // resume even briefly.
         if self.stage != WatchdogStage::Waiting && now < self.lease_deadlines().1 {
@@ -258,9 +261,11 @@ impl Watchdog {
         if waited < EXIT_AFTER_KILL_TIMEOUT {
             return;
         }
+
         if !core::mem::replace(&mut kill_rounds.has_warned, true) {
             self.actions.push_back(WatchdogAction::Warn(WatchdogWarning::SurvivedKill));
         }
+
         // While the lease is valid, keep waiting for the processes that survived SIGKILL: holding the lease keeps other
         // holders from running alongside them.
         if now >= self.lease_valid_until {

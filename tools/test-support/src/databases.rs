@@ -41,6 +41,7 @@ impl Databases {
                 &format!("{} -bail -cmd '.timeout 60000' {data_dir}/sqlite", sqlite.display()),
             );
         }
+
         if let Some(postgres) = find_program("postgres") {
             databases.postgres = Some(start_postgres(&postgres, databases.data.path()));
             let psql = postgres.with_file_name("psql");
@@ -85,6 +86,7 @@ impl Databases {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
+
         // The client does not read its input if the server is not ready.
         let _unread = child.stdin.take().unwrap().write_all(sql.as_bytes());
         let output = child.wait_with_output().unwrap();
@@ -110,6 +112,7 @@ pub fn find_program(program: &str) -> Option<PathBuf> {
     // `/usr/sbin` is not in every user's `PATH`.
     let servers = PathBuf::from("/usr/sbin");
     let path = env::var_os("PATH").unwrap_or_default();
+
     // Resolve links, because related programs are looked up in the same directory.
     let found = debian
         .chain(env::split_paths(&path))
@@ -134,6 +137,7 @@ fn start_postgres(program: &Path, dir: &Path) -> Child {
         }
         command
     };
+
     if geteuid().is_root() {
         chown(dir, Some(NOBODY), Some(NOBODY)).unwrap();
     }
@@ -141,6 +145,7 @@ fn start_postgres(program: &Path, dir: &Path) -> Child {
     let init_output =
         initdb.args(["-U", "postgres", "--auth=trust", "--no-sync", "--no-locale"]).output().unwrap();
     assert!(init_output.status.success(), "{init_output:?}");
+
     // The server's log is stored next to its data.
     let log = fs::File::create(dir.join("postgres.log")).unwrap();
     let mut server = command(program);

@@ -33,6 +33,7 @@ impl Server {
             }
             command
         };
+
         let certified = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let key = certified.signing_key.serialize_pem();
         for (name, text) in [("root.pem", &*certified.cert.pem()), ("key.pem", &*key), ("password", "secret")]
@@ -44,12 +45,14 @@ impl Server {
                 chown(&file, Some(NOBODY), Some(NOBODY)).unwrap();
             }
         }
+
         if geteuid().is_root() {
             chown(dir, Some(NOBODY), Some(NOBODY)).unwrap();
         }
         let mut initdb = command("initdb");
         initdb.args(["-U", "shop", "--auth=scram-sha-256", "--pwfile=password", "--no-sync", "--no-locale"]);
         ok(&mut initdb);
+
         let mut server = command("postgres");
         server
             .args([
@@ -63,6 +66,7 @@ impl Server {
                 "wal_level=logical",
             ])
             .arg("-p");
+
         server.arg(port.to_string()).arg("-k").arg(dir);
         for (setting, file) in [("ssl_cert_file", "root.pem"), ("ssl_key_file", "key.pem")] {
             server.arg("-c").arg(format!("{setting}={}", dir.join(file).display()));
@@ -93,6 +97,7 @@ pub fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Output) {
     let mut is_ready = Command::new(postgres.with_file_name("pg_isready"));
     is_ready.args(["-q", "-h", "127.0.0.1", "-p", &port.to_string()]);
     wait_for("PostgreSQL to accept connections", || is_ready.status().unwrap().success().then_some(()));
+
     for (host, options, expected_error) in [
         ("127.0.0.1", String::new(), ""),
         ("localhost", format!("sslmode=verify-full&{root}"), ""),

@@ -77,6 +77,7 @@ impl AppendProcess {
             .stderr(File::create(&stderr_log).unwrap())
             .spawn()
             .unwrap();
+
         let acks = stdout_line_channel(child.stdout.take().unwrap());
         let mut stdin = child.stdin.take().unwrap();
         let (feed, portions) = mpsc::channel::<Range<usize>>();
@@ -89,7 +90,9 @@ impl AppendProcess {
                 }
             }
         });
-        let (feed, feeder) = (Some(feed), Some(feeder));
+
+        let feed = Some(feed);
+        let feeder = Some(feeder);
         Self {
             input: input.clone(),
             fed_bytes: 0,
@@ -137,8 +140,10 @@ impl AppendProcess {
                 )
             }
         };
+
         let ack: Value = serde_json::from_str(&line).unwrap();
-        let (first, last) = (ack["first_offset"].as_u64().unwrap(), ack["last_offset"].as_u64().unwrap());
+        let first = ack["first_offset"].as_u64().unwrap();
+        let last = ack["last_offset"].as_u64().unwrap();
         assert_eq!(last + 1 - first, ack["records"].as_u64().unwrap(), "{ack}");
         assert!(
             self.acked_end_offset == 0 || first == self.acked_end_offset,
@@ -211,7 +216,8 @@ pub(crate) fn assert_log_is(cluster: &Cluster, expected: &[u8]) {
     let tailed = cluster.run_ok(&["tail", "--from", "start", "-o", "raw"]);
     if tailed != expected {
         let at = tailed.iter().zip(expected).take_while(|(a, b)| a == b).count();
-        let (found, wanted) = (tailed.len(), expected.len());
+        let found = tailed.len();
+        let wanted = expected.len();
         panic!("the log is not the input: {found} bytes, not {wanted}, and they differ at byte {at}");
     }
 }

@@ -143,6 +143,7 @@ impl Cluster {
             .output()
             .unwrap();
         assert!(init_output.status.success(), "{init_output:?}");
+
         let mut brokers = LocalCluster::open(&dir.path().join("made")).unwrap();
         brokers.set_program(Path::new(env!("CARGO_BIN_EXE_sequor")));
         sequor_variables().for_each(|name| brokers.remove_env_var(name));
@@ -176,6 +177,7 @@ impl Cluster {
             fs::rename(self.path(&format!("made/member-{id}/{name}")), self.path(&format!("made/{name}")))
                 .unwrap();
         }
+
         let data = format!("broker-{id}");
         fs::rename(self.path(&format!("made/member-{id}/{data}")), self.path(&format!("made/{data}")))
             .unwrap();

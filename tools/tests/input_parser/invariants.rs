@@ -29,6 +29,7 @@ pub(crate) fn check(data: &[u8]) {
     if let Some(separator) = SEPARATORS[usize::from(selector >> 1 & 3)] {
         args.extend(["--key-separator", separator]);
     }
+
     let framing = Command::try_parse_from(args).expect("these are flags of the command").framing;
     let (records, error) = read(&framing, input, 1 + usize::from(selector >> 3) * 5);
     let whole = read(&framing, input, 1 << 20);
@@ -37,11 +38,14 @@ pub(crate) fn check(data: &[u8]) {
         (&whole.0, message(whole.1.as_ref())),
         "the size of the reads makes no difference"
     );
-    let (mut again, mut writer) = (Vec::new(), FramedWriter::new(&framing, true));
+
+    let mut again = Vec::new();
+    let mut writer = FramedWriter::new(&framing, true);
     for record in &records {
         BatchBuilder::new().push(record).expect("every record fits into a batch");
         writer.write(record, &mut again);
     }
+
     match error {
         None => assert_eq!(again, input, "every input comes back byte for byte"),
         Some(error) => assert!(input.starts_with(&again), "what was read before {error} comes back"),

@@ -86,10 +86,12 @@ impl ClusterFixture {
 
     /// Opens the log of a broker for writing, with any entries that it already has.
     pub(crate) fn log_builder(&self, broker: u64) -> LogBuilder {
-        let (directory, disk) = (self.data_dir(broker), MemoryDisk::new());
+        let directory = self.data_dir(broker);
+        let disk = MemoryDisk::new();
         for file in fs::read_dir(&directory).unwrap().map(Result::unwrap) {
             disk.replace(file.file_name().to_str().unwrap(), &fs::read(file.path()).unwrap()).unwrap();
         }
+
         let mut identity = BrokerIdentity::load(&disk).unwrap();
         if identity.incarnation.is_none() {
             identity.set_incarnation(&disk, [broker as u8; 16]).unwrap();
@@ -144,7 +146,8 @@ impl LogBuilder {
     /// to the previous one.
     pub(crate) fn encode_entry(&mut self, effects: &[EntryEffect]) -> Bytes {
         self.log_time_ms += 1;
-        let (mut effects, mut at) = (effects.to_vec(), entry_effects::ENTRY_DATA_HEADER_BYTES as u32);
+        let mut effects = effects.to_vec();
+        let mut at = entry_effects::ENTRY_DATA_HEADER_BYTES as u32;
         for effect in &mut effects {
             let location =
                 BatchLocation { index: self.log.last_index() + 1, at, bytes: effect.encoded_bytes() as u32 };
@@ -153,6 +156,7 @@ impl LogBuilder {
                 written.assignment.previous = self.last_batch.replace(location);
             }
         }
+
         entry_effects::encode(
             EntryDataHeader { feature_level: 1, log_time_ms: self.log_time_ms, wall_ms: 0 },
             &effects,

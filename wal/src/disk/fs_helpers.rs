@@ -62,6 +62,7 @@ pub(super) fn list_files(directory: &Path) -> io::Result<Vec<String>> {
             names.push(name.to_owned());
         }
     }
+
     names.sort_unstable();
     Ok(names)
 }

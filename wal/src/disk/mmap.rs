@@ -101,6 +101,7 @@ impl MmapDisk {
         if !path.is_dir() {
             return Err(OpenDirError::NotFound { path });
         }
+
         let handle = File::open(&path).map_err(|source| failed("open", source))?;
         let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK));
         let lock = lock.map_err(|source| failed("create the lock file in", source))?;
@@ -112,6 +113,7 @@ impl MmapDisk {
                 Err(TryLockError::Error(source)) => return Err(failed("lock", source)),
             }
         }
+
         let is_tmpfs = rustix::fs::fstatfs(&handle).is_ok_and(|system| system.f_type == TMPFS);
         fs_helpers::remove_temporary_checkpoints(&path).map_err(|source| failed("clean up", source))?;
         Ok(Self {
@@ -178,6 +180,7 @@ fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io:
     if is_reserved && priority.skips_zero_fill() {
         return file.sync_all();
     }
+
     let flags = OFlags::DIRECT.bits().try_into().expect("open flags fit in an int");
     let direct = OpenOptions::new().write(true).custom_flags(flags).open(path);
     // Direct I/O needs a page-aligned buffer, which an anonymous map provides.
@@ -191,6 +194,7 @@ fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io:
             if is_reserved {
                 pause_if_low_priority(chunk_duration, priority);
             }
+
             let started = Instant::now();
             match direct.write_all_at(&zeros, filled) {
                 Ok(()) => {
@@ -205,6 +209,7 @@ fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io:
             }
         }
     }
+
     // Buffered writes are not throttled: the disk is busy only during the final sync, which cannot be paused.
     while filled < bytes && !is_priority_raised() {
         let chunk = usize::try_from(bytes - filled).map_or(FILL_BYTES, |left| left.min(FILL_BYTES));
@@ -234,6 +239,7 @@ fn write_file(path: &Path, chunks: &[&[u8]], priority: &IoPriority) -> io::Resul
         if part_bytes < PART_BYTES {
             continue;
         }
+
         file.flush()?;
         part_bytes = 0;
         parts += 1;
@@ -243,6 +249,7 @@ fn write_file(path: &Path, chunks: &[&[u8]], priority: &IoPriority) -> io::Resul
             // `DontNeed` starts the writeback of dirty pages without waiting for it.
             rustix::fs::fadvise(file.get_ref(), 0, None, Advice::DontNeed)?;
         }
+
         if !priority.is_high() {
             thread::sleep(PART_PAUSE);
         }
@@ -264,9 +271,11 @@ impl Disk for MmapDisk {
             Some((0, _)) if bytes >= FILL_BYTES as u64 => return Err(Errno::NOMEM.into()),
             _ => {}
         }
+
         if bytes >= FILL_BYTES as u64 {
             self.reserve.refill()?;
         }
+
         let path = self.path(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         let created = zero_fill(&path, &file, bytes, priority).and_then(|()| self.sync_directory());
@@ -349,6 +358,7 @@ impl MmapRegion {
         let mut left = &mut slices[..];
         let mut position = position;
         IoSlice::advance_slices(&mut left, 0);
+
         while !left.is_empty() {
             let batch = &left[..left.len().min(CHUNKS_MAX)];
             match rustix::io::pwritev(&self.file, batch, position) {
@@ -416,6 +426,7 @@ impl FixedSizeFile for MmapRegion {
         // SAFETY: The range is part of a shared, read-only map of a file. A later read gets the same bytes,
         // from the page cache or from the disk.
         let unmapped = unsafe { rustix::mm::madvise(start, pages.len(), MapAdvice::LinuxDontNeed) };
+
         // If the kernel ignores the hint, that only costs memory. A length of 0 would mean the rest of the
         // file.
         let length = NonZeroU64::new(pages.len() as u64);
@@ -452,6 +463,7 @@ impl FixedSizeFile for MmapRegion {
         if self.directory.is_tmpfs {
             return bytes;
         }
+
         // A read with `RWF_NOWAIT` would need no `unsafe`, but it starts the kernel's read-ahead.
         let page_bytes = rustix::param::page_size();
         let mut from = position - position % page_bytes as u64;
@@ -478,9 +490,11 @@ mod tests {
     #[test]
     fn segment_is_valid_if_priority_is_raised_during_zero_fill() {
         const BYTES: u64 = 64 << 20;
+
         let directory = tempfile::tempdir().unwrap();
         let disk = MmapDisk::open(directory.path()).unwrap();
-        let (priority, path) = (IoPriority::default(), directory.path().join("file"));
+        let priority = IoPriority::default();
+        let path = directory.path().join("file");
         let region = thread::scope(|scope| {
             let created = scope.spawn(|| disk.create("file", BYTES, &priority));
             // The file has its full length as soon as it is allocated.
@@ -492,6 +506,7 @@ mod tests {
         region.write_at(BYTES / 2, &[Bytes::from(vec![1; PAGE_BYTES])]).unwrap();
         region.sync().unwrap();
         drop(region);
+
         let content = disk.open("file").unwrap().read(0, 64 << 20).unwrap();
         assert_eq!(content.iter().filter(|&&byte| byte == 1).count(), PAGE_BYTES);
         assert_eq!(content.iter().filter(|&&byte| byte == 0).count(), content.len() - PAGE_BYTES);

@@ -57,6 +57,7 @@ impl ReadOnlyDisk {
         if !path.is_dir() {
             return Err(OpenDirError::NotFound { path });
         }
+
         let lock = match File::open(path.join(LOCK)) {
             Ok(lock) => lock,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::new(path, None)),
@@ -86,7 +87,8 @@ impl Disk for ReadOnlyDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         let file = File::open(self.directory.path.join(name))?;
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
-        let (name, size_bytes) = (name.to_owned(), file.metadata()?.len());
+        let name = name.to_owned();
+        let size_bytes = file.metadata()?.len();
         Ok(Arc::new(ReadOnlyRegion { name, size_bytes, directory: Arc::clone(&self.directory) }))
     }
 

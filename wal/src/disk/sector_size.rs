@@ -17,7 +17,8 @@ const SYSFS_BLOCK: &str = "/sys/dev/block";
 pub(super) fn physical_sector_bytes(directory: &Path) -> u32 {
     let device = fs::metadata(directory).map(|metadata| metadata.dev());
     let reported_size = device.ok().and_then(|device| {
-        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        let major = rustix::fs::major(device);
+        let minor = rustix::fs::minor(device);
         reported_sector_bytes(Path::new(SYSFS_BLOCK), &format!("{major}:{minor}"))
     });
     reported_size.unwrap_or(SECTOR_BYTES_MIN)
@@ -49,6 +50,7 @@ mod tests {
         fs::write(disk.join("queue/physical_block_size"), "4096\n").unwrap();
         symlink(&disk, system.path().join("254:0")).unwrap();
         symlink(disk.join("vda1"), system.path().join("254:1")).unwrap();
+
         let reported_size = |device| reported_sector_bytes(system.path(), device);
         assert_eq!(
             (reported_size("254:0"), reported_size("254:1"), reported_size("254:2")),

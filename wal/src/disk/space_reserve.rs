@@ -51,6 +51,7 @@ impl SpaceReserve {
             Err(error) if OsResource::from_error(&error) == Some(OsResource::Disk) => {}
             result => return result,
         }
+
         let reserved = self.lock();
         self.allocate(0)?;
         let result = write();

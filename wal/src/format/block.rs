@@ -148,6 +148,7 @@ impl BlockHeader {
         if from[4] != FORMAT || from[6..8] != [0, 0] {
             return Err(FormatMismatch::new(format!("block format {FORMAT}"), from[4]));
         }
+
         let reason = match from[5] {
             0 => BlockKind::Follows,
             1 => BlockKind::First,
@@ -155,6 +156,7 @@ impl BlockHeader {
             3 => BlockKind::Truncation,
             other => return Err(FormatMismatch::new("a reason from 0 to 3", other)),
         };
+
         let header = Self {
             kind: reason,
             entry_count: u32_at(from, 8),
@@ -166,12 +168,14 @@ impl BlockHeader {
             commit_index: u64_at(from, 48),
             prev_chained_crc: u32_at(from, 56),
         };
+
         if header.unpadded_bytes() > remaining {
             return Err(FormatMismatch::new(
                 format!("a block of at most {remaining} bytes"),
                 header.unpadded_bytes(),
             ));
         }
+
         if header.commit_index > header.durable_index || header.durable_index >= header.first_index {
             let found =
                 format!("{}, {} and {}", header.commit_index, header.durable_index, header.first_index);
@@ -264,11 +268,14 @@ pub(crate) fn read(from: &[u8], salt: &ChecksumSalt) -> Result<Block, FormatMism
             header.segment_id,
         ));
     }
+
     let body = &from[HEADER_BYTES..HEADER_BYTES + header.entries_bytes as usize];
     let mut crc = salt.salted_hasher();
     crc.update(&head[..CRC_OFFSET]);
     crc.update(body);
-    let (stored, computed) = (u32_at(head, CRC_OFFSET), crc.finalize());
+
+    let stored = u32_at(head, CRC_OFFSET);
+    let computed = crc.finalize();
     inject_bug!(TornBlockAccepted, let computed = stored);
     if stored != computed {
         let expected = format!("a block with first index {} and checksum {stored:#010x}", header.first_index);
@@ -290,6 +297,7 @@ fn read_entries(header: BlockHeader, mut body: &[u8]) -> Result<Block, FormatMis
                 "no entry of this format",
             ));
         };
+
         let (whole, rest) = body.split_at(ENTRY_HEADER_BYTES + head.payload_bytes as usize);
         body = rest;
         if head.index != block.last_entry.index + 1 || head.term < block.last_entry.term {
@@ -297,6 +305,7 @@ fn read_entries(header: BlockHeader, mut body: &[u8]) -> Result<Block, FormatMis
                 format!("entry {} of term {} or later", block.last_entry.index + 1, block.last_entry.term);
             return Err(FormatMismatch::new(expected, format!("entry {} of term {}", head.index, head.term)));
         }
+
         let computed =
             entry::chained_crc_from_header(block.last_entry.chained_crc, &head, &whole[ENTRY_HEADER_BYTES..]);
         inject_bug!(TornBlockAccepted, let computed = head.chained_crc);
@@ -304,11 +313,13 @@ fn read_entries(header: BlockHeader, mut body: &[u8]) -> Result<Block, FormatMis
             let expected = format!("entry {} with chain {:#010x}", head.index, head.chained_crc);
             return Err(FormatMismatch::new(expected, format!("{computed:#010x}")));
         }
+
         if head.term > block.last_entry.term {
             block.term_starts.push((head.index, head.term));
         }
         block.last_entry = EntryId { index: head.index, term: head.term, chained_crc: head.chained_crc };
     }
+
     match body.len() {
         0 => Ok(block),
         left => Err(FormatMismatch::new(
@@ -344,6 +355,7 @@ mod tests {
             last = last.successor(&entry);
             entries.push((entry, last.chained_crc));
         }
+
         let length: usize = entries.iter().map(|(entry, _)| entry.encoded_bytes()).sum();
         let header = BlockHeader {
             kind: BlockKind::Roll,

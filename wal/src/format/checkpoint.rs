@@ -169,7 +169,8 @@ impl Checkpoint {
         let position = position.filter(|content| u64_at(content, 0) == index);
         let Some(position) = position else { return Err(CheckpointError::NoPosition { name }) };
         file.sections.retain(|section| section.id != POSITION_SECTION);
-        let (term, chained_crc) = (u64_at(&position, 8), u32_at(&position, 16));
+        let term = u64_at(&position, 8);
+        let chained_crc = u32_at(&position, 16);
         Ok(Self { index, term, chained_crc, sections: file.sections })
     }
 }

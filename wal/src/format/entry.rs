@@ -164,6 +164,7 @@ impl EntryHeader {
         if from[5..8] != [0; 3] {
             return None;
         }
+
         Some(Self {
             payload_bytes: u32_at(from, 0),
             kind: EntryKind::from_byte(from[4])?,

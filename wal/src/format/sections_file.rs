@@ -192,6 +192,7 @@ impl MultiSectionFile {
                 self.sections.len()
             )));
         }
+
         let length: usize = self.sections.iter().map(|s| SECTION_HEADER_BYTES + s.len()).sum();
         if HEADER_BYTES + length + CRC_BYTES > FILE_BYTES_MAX {
             return Err(rejected(format!(
@@ -201,19 +202,23 @@ impl MultiSectionFile {
         if let Some(duplicate) = self.first_duplicate_id() {
             return Err(rejected(format!("duplicate section id {duplicate}")));
         }
+
         let fits = "bounded by FILE_BYTES_MAX";
-        let (mut chunks, mut bytes) = (Vec::new(), BytesMut::new());
+        let mut chunks = Vec::new();
+        let mut bytes = BytesMut::new();
         bytes.put_u32_le(MAGIC);
         bytes.put_u16_le(FORMAT);
         bytes.put_u16_le(0);
         bytes.put_u32_le(u32::try_from(self.sections.len()).expect(fits));
         bytes.put_u32_le(u32::try_from(length).expect(fits));
+
         for section in &self.sections {
             bytes.put_u32_le(section.id);
             bytes.put_u32_le(u32::try_from(section.len()).expect(fits));
             let mut crc = crc32fast::Hasher::new();
             section.chunks.iter().for_each(|chunk| crc.update(chunk));
             bytes.put_u32_le(crc.finalize());
+
             for chunk in &section.chunks {
                 if chunk.len() < COPIED_BYTES_MAX {
                     bytes.put_slice(chunk);
@@ -222,6 +227,7 @@ impl MultiSectionFile {
                 }
             }
         }
+
         let mut crc = crc32fast::Hasher::new();
         chunks.iter().for_each(|chunk| crc.update(chunk));
         crc.update(&bytes);
@@ -248,10 +254,12 @@ impl MultiSectionFile {
         if bytes.len() < HEADER_BYTES + CRC_BYTES {
             return Err(corruption(0, "a sections file".into(), format!("{} bytes", bytes.len())));
         }
+
         let magic = u32_at(bytes, 0);
         if magic != MAGIC {
             return Err(corruption(0, format!("the magic {MAGIC:#010x}"), format!("{magic:#010x}")));
         }
+
         let format = u16::from_le_bytes([bytes[4], bytes[5]]);
         let crc_at = bytes.len() - CRC_BYTES;
         let stored = u32_at(bytes, crc_at);
@@ -263,6 +271,7 @@ impl MultiSectionFile {
             let found = format!("format {format}, {:?}", &bytes[6..8]);
             return Err(corruption(FORMAT_OFFSET, format!("format {FORMAT} and two zeros"), found));
         }
+
         let length = u32_at(bytes, 12) as usize;
         if length != bytes.len() - HEADER_BYTES - CRC_BYTES {
             let expected = format!("a file of {length} bytes of sections");
@@ -272,6 +281,7 @@ impl MultiSectionFile {
                 format!("{} bytes", bytes.len() - HEADER_BYTES - CRC_BYTES),
             ));
         }
+
         let file = Self::decode_sections(name, bytes, HEADER_BYTES + length)?;
         if stored != computed {
             return Err(corruption(crc_at, format!("checksum {stored:#010x}"), format!("{computed:#010x}")));
@@ -295,6 +305,7 @@ impl MultiSectionFile {
                     found,
                 })
             };
+
             let remaining = (end - at).checked_sub(SECTION_HEADER_BYTES);
             let length = remaining.map(|_| u32_at(bytes, at + 4) as usize);
             let (Some(remaining), Some(length)) = (remaining, length) else {
@@ -306,9 +317,11 @@ impl MultiSectionFile {
                     format!("{length} bytes"),
                 ));
             }
+
             let from = at + SECTION_HEADER_BYTES;
             let content = bytes.slice(from..from + length);
-            let (stored, computed) = (u32_at(bytes, at + 8), crc32fast::hash(&content));
+            let stored = u32_at(bytes, at + 8);
+            let computed = crc32fast::hash(&content);
             if stored != computed {
                 let id = u32_at(bytes, at);
                 return Err(corruption(
@@ -316,6 +329,7 @@ impl MultiSectionFile {
                     format!("{computed:#010x}"),
                 ));
             }
+
             file.sections.push(FileSection::new(u32_at(bytes, at), content));
             at = from + length;
         }

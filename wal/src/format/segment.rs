@@ -133,18 +133,22 @@ impl SegmentHeader {
                 format!("{magic:#010x}"),
             );
         }
-        let (stored, computed) = (u32_at(from, CRC_OFFSET), crc32fast::hash(&from[..CRC_OFFSET]));
+
+        let stored = u32_at(from, CRC_OFFSET);
+        let computed = crc32fast::hash(&from[..CRC_OFFSET]);
         let format = u16::from_le_bytes([from[FORMAT_OFFSET], from[FORMAT_OFFSET + 1]]);
         // All future formats keep the version and the checksum in the same positions.
         if format > FORMAT && stored == computed {
             return DecodedHeader::NewerFormat(format);
         }
+
         if stored != computed {
             return invalid(
                 format!("a header with checksum {stored:#010x}"),
                 format!("checksum {computed:#010x}"),
             );
         }
+
         let header = Self {
             alignment: u32_at(from, 8),
             segment_id: u64_at(from, 16),
@@ -156,6 +160,7 @@ impl SegmentHeader {
             let found = format!("segment {} in a file of {file_bytes} bytes", header.segment_id);
             return invalid(format!("segment {id} in a file of {} bytes", header.file_bytes), found);
         }
+
         if !is_valid_alignment(header.alignment) || !header.file_bytes.is_multiple_of(header.alignment.into())
         {
             let found = format!("an alignment of {}", header.alignment);
@@ -207,6 +212,7 @@ pub(crate) fn read_whole_file(handle: &dyn FixedSizeFile, buffer: &mut Vec<u8>) 
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
+
     let bytes = usize::try_from(handle.bytes()).expect("bounded by SEGMENT_BYTES_MAX");
     if buffer.len() < bytes {
         // A fresh allocation is already zeroed, whereas resizing the buffer would write the zeros explicitly.
@@ -224,6 +230,7 @@ pub(crate) fn scan(header: &SegmentHeader, bytes: &[u8]) -> SegmentScan {
         items: Vec::new(),
         valid_end_position: header.first_block_position(),
     };
+
     let mut gap: Option<FormatMismatch> = None;
     let mut position = header.first_block_position();
     while position < header.file_bytes {
@@ -232,6 +239,7 @@ pub(crate) fn scan(header: &SegmentHeader, bytes: &[u8]) -> SegmentScan {
             position += u64::from(header.alignment);
             continue;
         }
+
         let salt = ChecksumSalt { incarnation: header.incarnation, segment_id: header.segment_id, position };
         match block::read(from, &salt) {
             Ok(block) => {
@@ -249,6 +257,7 @@ pub(crate) fn scan(header: &SegmentHeader, bytes: &[u8]) -> SegmentScan {
             }
         }
     }
+
     let rest = &bytes[usize::try_from(scan.valid_end_position).expect("the segment is in memory")..];
     if let Some(mismatch) = gap.filter(|_| !is_zero(rest)) {
         scan.push_fault(mismatch, false);

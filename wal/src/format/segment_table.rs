@@ -122,6 +122,7 @@ impl SegmentTable {
         let mut sealed = 0;
         let mut next = extents.iter().skip(1);
         inject_bug!(TableHoldsUncommitted, let committed = Index::MAX);
+
         for extent in extents.iter().take_while(|extent| extent.last_entry.index <= committed) {
             rows.push(SegmentRow::from_extent(extent));
             // The table may end here only if the next visible segment has the next id. A gap in the ids means that a
@@ -131,6 +132,7 @@ impl SegmentTable {
                 sealed = rows.len();
             }
         }
+
         rows.truncate(sealed);
         let terms = terms.clone_up_to(rows.last().map_or(prev_entry.index, |row| row.last_entry.index));
         Self { incarnation, prev_entry, highest_term_entry: latest, terms, rows }
@@ -177,10 +179,12 @@ impl SegmentTable {
         put_entry_id(&mut bytes, self.highest_term_entry);
         let runs = self.terms.term_starts();
         put_varint(&mut bytes, runs.len() as u64);
+
         for (index, term) in runs {
             put_varint(&mut bytes, *index);
             put_varint(&mut bytes, *term);
         }
+
         put_varint(&mut bytes, self.rows.len() as u64);
         let mut first = self.prev_entry.index + 1;
         for row in &self.rows {
@@ -199,13 +203,17 @@ impl SegmentTable {
         if content.take(1)? != [FORMAT] {
             return None;
         }
+
         let incarnation = content.take(16)?.try_into().ok()?;
-        let (prev_entry, latest) = (content.read_entry_id()?, content.read_entry_id()?);
+        let prev_entry = content.read_entry_id()?;
+        let latest = content.read_entry_id()?;
         let mut terms = TermMap::new(prev_entry);
         for _ in 0..content.read_varint()? {
-            let (index, term) = (content.read_varint()?, content.read_varint()?);
+            let index = content.read_varint()?;
+            let term = content.read_varint()?;
             terms.try_push(index, term)?;
         }
+
         let mut rows: Vec<SegmentRow> = Vec::new();
         for _ in 0..content.read_varint()? {
             let (segment, last) = rows.last().map_or((0, prev_entry), |row| (row.segment_id, row.last_entry));
@@ -218,6 +226,7 @@ impl SegmentTable {
             }
             rows.push(row);
         }
+
         content.0.is_empty().then_some(Self {
             incarnation,
             prev_entry,
@@ -251,22 +260,27 @@ impl SegmentTable {
             while let Some(row) = rows.next_if(|row| row.segment_id < id) {
                 start = row.last_entry;
             }
+
             if let Some(row) = rows.next_if(|row| row.segment_id == id) {
                 let before = opened.last().map_or(start, |(row, _): &(SegmentRow, _)| row.last_entry);
                 let (handle, header) = row.open_segment(owner, disk, name)?;
-                let row = match header.file_bytes == row.file_bytes {
-                    true => row.clone(),
-                    false => row.rebuild_after_repair(before, &handle, &header)?,
+                let row = if header.file_bytes == row.file_bytes {
+                    row.clone()
+                } else {
+                    row.rebuild_after_repair(before, &handle, &header)?
                 };
                 opened.push((row, (handle, header)));
             }
         }
+
         if self.incarnation != owner.incarnation || start.index > trimmed_to.index || rows.next().is_some() {
-            let (expected, found) = ("the segments of the table".into(), "others".into());
+            let expected = "the segments of the table".into();
+            let found = "others".into();
             return Err(
                 CorruptionDetails { file: segment::file_name(end), offset: 0, expected, found }.into()
             );
         }
+
         if let Some((last, (handle, header))) = opened.last() {
             let active = ActiveSegment {
                 handle: Arc::clone(handle),
@@ -279,6 +293,7 @@ impl SegmentTable {
                 extents.push_extent(row.to_extent(first, Arc::clone(handle)));
                 first = row.last_entry.index + 1;
             }
+
             let mut terms = self.terms.clone();
             terms.trim_before(start.index);
             scanner.replay = LogReplay::resume(
@@ -333,6 +348,7 @@ impl SegmentRow {
             cluster: owner.cluster,
             incarnation: owner.incarnation,
         };
+
         match SegmentHeader::read(&head, self.segment_id, handle.bytes()) {
             // A repaired segment has a different size.
             DecodedHeader::Valid(header)
@@ -341,7 +357,8 @@ impl SegmentRow {
                 Ok((handle, header))
             }
             found => {
-                let (expected, found) = (format!("{expected:?}"), format!("{found:?}"));
+                let expected = format!("{expected:?}");
+                let found = format!("{found:?}");
                 Err(CorruptionDetails { file: name.into(), offset: 0, expected, found }.into())
             }
         }
@@ -358,7 +375,9 @@ impl SegmentRow {
         let mut bytes = Vec::new();
         segment::read_whole_file(&**handle, &mut bytes)
             .map_err(|source| io_error("read", handle.name(), source))?;
-        let (mut sparse_index, mut last) = (Vec::new(), before);
+
+        let mut sparse_index = Vec::new();
+        let mut last = before;
         for item in segment::scan(header, &bytes).items {
             match item {
                 ScanItem::Block(position, block) if block.header.predecessor() == last => {
@@ -368,7 +387,8 @@ impl SegmentRow {
                     last = block.last_entry;
                 }
                 ScanItem::Block(offset, _) => {
-                    let (expected, found) = (format!("a block after {last:?}"), "another one".into());
+                    let expected = format!("a block after {last:?}");
+                    let found = "another one".into();
                     return Err(
                         CorruptionDetails { file: handle.name().into(), offset, expected, found }.into()
                     );
@@ -376,9 +396,10 @@ impl SegmentRow {
                 ScanItem::Fault(fault) => return Err(fault.corruption.into()),
             }
         }
+
         if last != self.last_entry {
-            let (expected, found) =
-                (format!("entries up to {:?}", self.last_entry), format!("up to {last:?}"));
+            let expected = format!("entries up to {:?}", self.last_entry);
+            let found = format!("up to {last:?}");
             return Err(CorruptionDetails { file: handle.name().into(), offset: 0, expected, found }.into());
         }
         Ok(Self { file_bytes: header.file_bytes, sparse_index: Arc::new(sparse_index), ..self.clone() })
@@ -389,12 +410,14 @@ impl SegmentRow {
         put_varint(bytes, self.alignment.into());
         put_varint(bytes, self.file_bytes);
         put_entry_id(bytes, self.last_entry);
+
         let mut kept: Vec<SparseIndexEntry> = Vec::new();
         for indexed in self.sparse_index.iter() {
             if kept.last().is_none_or(|last| indexed.position >= last.position + INDEX_INTERVAL_BYTES) {
                 kept.push(*indexed);
             }
         }
+
         put_varint(bytes, kept.len() as u64);
         let mut before = SparseIndexEntry { first_index: first, position: 0 };
         for indexed in kept {
@@ -405,11 +428,13 @@ impl SegmentRow {
     }
 
     fn decode(content: &mut SegmentTableDecoder<'_>, first: Index) -> Option<Self> {
-        let (segment_id, alignment, file_bytes) =
-            (content.read_varint()?, content.read_varint()?, content.read_varint()?);
+        let segment_id = content.read_varint()?;
+        let alignment = content.read_varint()?;
+        let file_bytes = content.read_varint()?;
         let alignment =
             u32::try_from(alignment).ok().filter(|alignment| segment::is_valid_alignment(*alignment))?;
         let last_entry = content.read_entry_id()?;
+
         let mut sparse_index: Vec<SparseIndexEntry> = Vec::new();
         let mut before = SparseIndexEntry { first_index: first, position: 0 };
         for _ in 0..content.read_varint()? {
@@ -424,9 +449,11 @@ impl SegmentRow {
             {
                 return None;
             }
+
             sparse_index.push(indexed);
             before = indexed;
         }
+
         (!sparse_index.is_empty()).then(|| Self {
             segment_id,
             alignment,
@@ -476,7 +503,9 @@ impl SegmentTableDecoder<'_> {
     }
 
     fn read_entry_id(&mut self) -> Option<EntryId> {
-        let (index, term, chain) = (self.read_varint()?, self.read_varint()?, self.read_varint()?);
+        let index = self.read_varint()?;
+        let term = self.read_varint()?;
+        let chain = self.read_varint()?;
         Some(EntryId { index, term, chained_crc: u32::try_from(chain).ok()? })
     }
 }

@@ -42,7 +42,9 @@ impl SerializeEntriesTask {
             Some(start) => start,
             None => self.extents.read(first - 1)?.1,
         };
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for index in self.index_range.clone() {
             let (entry, _) = self.extents.read(index)?;
             bytes += entry.encoded_bytes();
@@ -89,11 +91,14 @@ pub fn deserialize_entries(
     before: EntryId,
     serialized: &Bytes,
 ) -> Result<Vec<Entry>, SerializedEntriesError> {
-    let (mut entries, mut last, mut at) = (Vec::new(), before, 0);
+    let mut entries = Vec::new();
+    let mut last = before;
+    let mut at = 0;
     while at < serialized.len() {
         let wrong = |found| SerializedEntriesError { byte_offset: at, expected_index: last.index + 1, found };
         let header = EntryHeader::decode(&serialized[at..]).ok_or_else(|| wrong("no entry".into()))?;
-        let (begin, length) = (at + ENTRY_HEADER_BYTES, header.payload_bytes as usize);
+        let begin = at + ENTRY_HEADER_BYTES;
+        let length = header.payload_bytes as usize;
         if length > serialized.len() - begin {
             return Err(wrong(format!("{length} bytes of data where {} are left", serialized.len() - begin)));
         }
@@ -101,12 +106,15 @@ pub fn deserialize_entries(
         if index != last.index + 1 || term < last.term {
             return Err(wrong(format!("entry {index} of term {term}")));
         }
+
         let entry = Entry { index, term, kind, data: serialized.slice(begin..begin + length) };
         let next = last.successor(&entry);
         if next.chained_crc != chained_crc {
             return Err(wrong(format!("checksum {chained_crc:#010x} instead of {:#010x}", next.chained_crc)));
         }
-        (last, at) = (next, begin + length);
+
+        last = next;
+        at = begin + length;
         entries.push(entry);
     }
     Ok(entries)
@@ -129,6 +137,7 @@ mod tests {
         let serialized = serialize_entries(BEFORE, &entries);
         assert_eq!(deserialize_entries(BEFORE, &serialized), Ok(entries));
         assert_eq!(deserialize_entries(BEFORE, &Bytes::new()), Ok(Vec::new()));
+
         for other in [
             EntryId { index: 8, ..BEFORE },
             EntryId { chained_crc: 98, ..BEFORE },
@@ -146,6 +155,7 @@ mod tests {
             changed[at] ^= 1;
             assert!(deserialize_entries(BEFORE, &changed.into()).is_err(), "byte {at}");
         }
+
         let second = ENTRY_HEADER_BYTES + 5;
         for end in second + 1..serialized.len() {
             let error = deserialize_entries(BEFORE, &serialized.slice(..end)).unwrap_err();

@@ -241,6 +241,7 @@ impl VoteTracker {
         if vote == self.latest_vote {
             return None;
         }
+
         assert!(self.file.is_some(), "a broker whose vote file is corrupt must not vote");
         let is_first_of_term = vote.term == self.latest_vote.term && self.latest_vote.voted_for == 0;
         assert!(
@@ -248,6 +249,7 @@ impl VoteTracker {
             "{vote:?} contradicts {:?}",
             self.latest_vote
         );
+
         self.latest_vote = vote;
         self.staged_vote_number += 1;
         Some(self.staged_vote_number)
@@ -319,7 +321,8 @@ pub(crate) fn mark_lost(disk: &dyn Disk) -> io::Result<()> {
 
 /// Returns the corruption to report when the vote file is missing.
 pub(crate) fn missing_file_corruption() -> CorruptionDetails {
-    let (expected, found) = ("the vote file".into(), "no file".into());
+    let expected = "the vote file".into();
+    let found = "no file".into();
     CorruptionDetails { file: NAME.into(), offset: 0, expected, found }
 }
 
@@ -329,6 +332,7 @@ pub(crate) fn check_not_stale(vote: Vote, latest: EntryId) -> Result<(), Corrupt
     if vote.term >= latest.term {
         return Ok(());
     }
+
     let expected =
         format!("a vote of term {} or later, because entry {} has that term", latest.term, latest.index);
     Err(CorruptionDetails {
@@ -352,6 +356,7 @@ fn encode(record: VoteRecord, generation: u64, page: usize, incarnation: &[u8; 1
     bytes.put_u64_le(generation);
     bytes.put_u64_le(vote.term);
     bytes.put_u64_le(vote.voted_for);
+
     let crc = checksum(&bytes, page, incarnation);
     bytes.put_u32_le(crc);
     bytes.put_u64_le(newest_segment_id);
@@ -405,12 +410,14 @@ fn recover_vote(content: &[u8], incarnation: &[u8; 16]) -> Result<(u64, VoteReco
         let expected = format!("a file of {} bytes", PAGES * PAGE_BYTES);
         return Err(corruption(0, expected, format!("{} bytes", content.len())));
     }
+
     let mut newest: Option<(u64, VoteRecord)> = None;
     for parity in [0, 1] {
         let copies = pages_of_generation(parity).map(|page| decode(content, page, parity, incarnation));
         inject_bug!(TwoVotes, let copies = [copies[0], None]);
         let best = copies.into_iter().flatten().max_by_key(|(generation, _)| *generation);
         inject_bug!(TwoVotes if best.is_none() && (parity == 0 || newest.is_some()), continue);
+
         let Some(best) = best else {
             let at = pages_of_generation(parity)[0] * PAGE_BYTES;
             let expected = format!(
@@ -525,6 +532,7 @@ mod tests {
         VoteFile::create(&disk, INCARNATION, VoteRecord::default()).unwrap();
         let (mut file, found) = VoteFile::load(disk.open(NAME).unwrap(), INCARNATION).unwrap().unwrap();
         assert_eq!(found, VoteRecord::default());
+
         for term in 1..10 {
             let record = VoteRecord { vote: Vote { term, voted_for: term % 3 }, newest_segment_id: term / 2 };
             let update = file.prepare_write(record);

@@ -22,6 +22,7 @@ pub fn block(data: &[u8]) {
         header.encode(&mut reencoded);
         assert_eq!(reencoded, data[..ENTRY_HEADER_BYTES], "an entry header has a canonical encoding");
     }
+
     check_block(data, &SALT, ALIGNMENT);
     let mut sealed = data.to_vec();
     if fix_checksums::fix_block(&mut sealed, &SALT).is_some() {
@@ -49,6 +50,7 @@ fn assert_canonical_encoding(block: &Block, bytes: &[u8], salt: &ChecksumSalt, a
         let entry = Entry { index: head.index, term: head.term, kind: head.kind, data };
         assert_eq!(Some(entry.index), last.index.checked_add(1), "indexes are contiguous");
         assert!(entry.term >= last.term, "terms never decrease");
+
         if entry.term > last.term {
             term_starts.push((entry.index, entry.term));
         }
@@ -56,6 +58,7 @@ fn assert_canonical_encoding(block: &Block, bytes: &[u8], salt: &ChecksumSalt, a
         entries.push((entry, last.chained_crc));
         rest = after;
     }
+
     assert_eq!(block.last_entry, last, "the chained checksum matches the entries");
     assert_eq!(block.term_starts, term_starts);
     let reencoded = block::encode(&block.header, salt, &entries, alignment).concat();
@@ -75,10 +78,12 @@ fn check_segment(bytes: &[u8]) {
     let DecodedHeader::Valid(header) = segment::SegmentHeader::read(bytes, 1, bytes.len() as u64) else {
         return;
     };
+
     match segment::SegmentHeader::read(&header.encode(), 1, bytes.len() as u64) {
         DecodedHeader::Valid(reencoded) => assert_eq!(reencoded, header),
         other => panic!("a decoded header does not round-trip: {other:?}"),
     }
+
     let scan = segment::scan(&header, bytes);
     let mut from = header.first_block_position();
     for item in &scan.items {

@@ -50,6 +50,7 @@ pub fn directory(data: &[u8]) {
         disk.replace(&name, &content).expect("this disk does not fail");
         rest = after;
     }
+
     let identity = BrokerIdentity::load(&disk).ok().filter(|identity| identity.incarnation.is_some());
     let identity = identity.unwrap_or_else(self::identity);
     check_recovery(&disk, &identity);
@@ -62,6 +63,7 @@ fn decode_file(what: u8, sectors: usize, content: &[u8]) -> (String, Vec<u8>) {
         0..=5 => u64::from(number) + 1,
         _ => u64::MAX,
     };
+
     match number {
         0..=5 | 10 => bytes.resize(sectors * SECTOR_BYTES, 0),
         6 => {
@@ -72,9 +74,11 @@ fn decode_file(what: u8, sectors: usize, content: &[u8]) -> (String, Vec<u8>) {
         }
         _ => {}
     }
+
     if what & DROP_LAST_BYTE_FLAG != 0 {
         bytes.pop();
     }
+
     if what & FIX_CHECKSUMS_FLAG != 0 {
         match number {
             0..=5 | 10 => fix_checksums::fix_segment(&mut bytes, id),
@@ -82,6 +86,7 @@ fn decode_file(what: u8, sectors: usize, content: &[u8]) -> (String, Vec<u8>) {
             _ => {}
         }
     }
+
     let name = match number {
         0..=5 | 10 => segment::file_name(id),
         6 => "vote".into(),
@@ -113,6 +118,7 @@ pub(super) fn check_recovery(disk: &MemoryDisk, identity: &BrokerIdentity) -> Op
     let inspection = inspect(disk).ok();
     let inspected = inspection.as_ref().map(visible_entries);
     assert_eq!(file_contents(disk), before, "an inspection changes nothing");
+
     let opened = match open(Arc::new(disk.clone()), identity, small_settings()) {
         Ok(opened) => opened,
         Err(error) => {
@@ -126,6 +132,7 @@ pub(super) fn check_recovery(disk: &MemoryDisk, identity: &BrokerIdentity) -> Op
             return None;
         }
     };
+
     let recovered = RecoveredState {
         entries: durable_entries(&opened.log),
         vote: known_vote(&opened.vote),
@@ -133,6 +140,7 @@ pub(super) fn check_recovery(disk: &MemoryDisk, identity: &BrokerIdentity) -> Op
     };
     let last = assert_consistent_log(&opened.log, &recovered.entries, identity);
     assert!(recovered.commit_index <= last.index && opened.log.commit_index() == recovered.commit_index);
+
     if let (Some(inspection), Some(inspected)) = (&inspection, inspected) {
         assert_inspection_matches(inspection, &recovered, last, inspected, identity);
     }
@@ -168,12 +176,14 @@ fn check_appends_survive_crash(
         *vote = Vote { term: vote.term + 1, voted_for: 1 };
         log.set_vote(*vote);
     }
+
     let entry = |index, data: &'static [u8]| Entry {
         index,
         term: last.term,
         kind: EntryKind::Normal,
         data: Bytes::from_static(data),
     };
+
     let entries = vec![entry(last.index + 1, b"one more"), entry(last.index + 2, b"")];
     recovered.entries.extend(entries.clone());
     log.append(entries).expect("this disk does not fail");
@@ -228,6 +238,7 @@ fn assert_consistent_log(log: &Log, entries: &[Entry], identity: &BrokerIdentity
         assert_eq!(log.entry_id(entry.index).expect("it was just read"), Some(last));
         assert_eq!(log.term(entry.index), Some(entry.term));
     }
+
     assert_eq!((log.last_entry_id(), log.durable_index()), (last, last.index));
     last
 }
@@ -244,6 +255,7 @@ fn assert_inspection_matches(
     if inspection.identity() != Some(identity) {
         return;
     }
+
     assert_eq!((inspection.last_entry(), inspection.commit_index()), (last, recovered.commit_index));
     assert!(
         !has_segment_findings(inspection.findings()),
@@ -253,6 +265,7 @@ fn assert_inspection_matches(
     let (inspected, chains): (Vec<Entry>, Vec<u32>) = inspected.into_iter().unzip();
     assert_eq!(inspected, recovered.entries, "the inspection yields the visible entries");
     assert_eq!(chains.last().copied().unwrap_or(last.chained_crc), last.chained_crc);
+
     if inspection.vote().is_some() {
         assert_eq!(inspection.vote(), recovered.vote);
     }

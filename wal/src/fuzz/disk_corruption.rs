@@ -60,6 +60,7 @@ pub fn mutations(data: &[u8]) {
     let history = write_scripted_log(steps);
     let last = history.files_after_each_sync.last().expect("the initial state was recorded");
     let last_block = last_block(&history.disk);
+
     let mut files = last.clone();
     for mutation in mutations.chunks_exact(4).take(MUTATIONS_MAX) {
         corrupt_one_file(
@@ -68,15 +69,18 @@ pub fn mutations(data: &[u8]) {
             [mutation[0], mutation[1], mutation[2], mutation[3]],
         );
     }
+
     let disk = MemoryDisk::new();
     for (name, content) in &files {
         disk.replace(name, content).expect("this disk does not fail");
     }
+
     let untouched = files == *last;
     if untouched {
         let inspection = inspect(&disk).expect("there is a log");
         assert!(inspection.findings().is_empty(), "nothing was corrupted: {:?}", inspection.findings());
     }
+
     let recovered = check_recovery(&disk, &identity());
     check_history(
         &history,
@@ -97,6 +101,7 @@ fn check_history(history: &LogHistory, untouched: bool, proven: bool, recovered:
         assert!(!untouched, "an unmodified log must open");
         return;
     };
+
     assert!(
         history.entries_after_each_sync.contains(&recovered.entries),
         "a state that the log never had: {:?}",
@@ -106,6 +111,7 @@ fn check_history(history: &LogHistory, untouched: bool, proven: bool, recovered:
         !(proven || untouched) || recovered.entries == *last,
         "the last block is intact, but entries before it were lost"
     );
+
     if let Some(vote) = recovered.vote {
         assert!(history.votes.contains(&vote), "a vote that was never cast: {vote:?}");
     }
@@ -122,6 +128,7 @@ fn write_scripted_log(script: &[u8]) -> LogHistory {
     let chained_crc = crate::initial_chained_crc(&identity().cluster);
     let initial_checkpoint = Checkpoint { index: 0, term: 0, chained_crc, sections: vec![section] };
     initial_checkpoint.save(&disk, &IoPriority::high()).expect("this disk does not fail");
+
     let mut log = open(Arc::new(disk.clone()), &identity(), small_settings()).expect("the disk is empty").log;
     let mut history = LogHistory {
         disk,
@@ -131,6 +138,7 @@ fn write_scripted_log(script: &[u8]) -> LogHistory {
     };
     flush(&mut log, |_| ());
     history.record_synced_state(&log);
+
     let mut term = 1;
     for step in script.chunks_exact(2) {
         run_script_step(&mut log, &mut term, step[0], step[1]);
@@ -167,6 +175,7 @@ fn append(log: &mut Log, keep: Index, count: u64, bytes: usize, term: Term) {
         kind: EntryKind::Normal,
         data: vec![(index * 7 + term) as u8; bytes].into(),
     };
+
     if log.vote().term < term {
         log.set_vote(Vote { term, voted_for: 0 });
     }
@@ -211,6 +220,7 @@ fn corrupt_one_file(files: &mut FileImages, snapshots: &[FileImages], [kind, whi
     if names.is_empty() {
         return;
     }
+
     let name = pick(which);
     let snapshot = &snapshots[usize::from(b) % snapshots.len()];
     let other = pick(b);
@@ -221,6 +231,7 @@ fn corrupt_one_file(files: &mut FileImages, snapshots: &[FileImages], [kind, whi
         let at = usize::from(number) % sectors * SECTOR_BYTES;
         at..(at + SECTOR_BYTES).min(file.len())
     };
+
     match kind % 12 {
         0 if !file.is_empty() => {
             let at = (usize::from(a) << 8 | usize::from(b)) % file.len();

@@ -22,10 +22,13 @@ pub(super) fn fix_block(bytes: &mut [u8], salt: &ChecksumSalt) -> Option<usize> 
     if bytes.len() < BLOCK_BYTES {
         return None;
     }
+
     let length = (u32_at(bytes, 12) as usize).min(bytes.len() - BLOCK_BYTES);
     let end = BLOCK_BYTES + length;
     let wanted = u32_at(bytes, 8);
-    let (mut at, mut entries, mut chain) = (BLOCK_BYTES, 0, u32_at(bytes, 56));
+    let mut at = BLOCK_BYTES;
+    let mut entries = 0;
+    let mut chain = u32_at(bytes, 56);
     while entries < wanted && at + ENTRY_HEADER_BYTES <= end {
         let data = (u32_at(bytes, at) as usize).min(end - at - ENTRY_HEADER_BYTES);
         overwrite_at(bytes, at, &(data as u32).to_le_bytes());
@@ -35,6 +38,7 @@ pub(super) fn fix_block(bytes: &mut [u8], salt: &ChecksumSalt) -> Option<usize> 
         at += ENTRY_HEADER_BYTES + data;
         entries += 1;
     }
+
     overwrite_at(bytes, 8, &entries.to_le_bytes());
     overwrite_at(bytes, 12, &((at - BLOCK_BYTES) as u32).to_le_bytes());
     overwrite_at(bytes, 16, &salt.segment_id.to_le_bytes());
@@ -53,17 +57,20 @@ pub(super) fn fix_segment(bytes: &mut [u8], id: u64) {
     if bytes.len() < segment::HEADER_BYTES {
         return;
     }
+
     let file_bytes = bytes.len() as u64;
     overwrite_at(bytes, 16, &id.to_le_bytes());
     overwrite_at(bytes, 24, &file_bytes.to_le_bytes());
     overwrite_at(bytes, segment::CLUSTER_OFFSET, &CLUSTER);
     overwrite_at(bytes, segment::INCARNATION_OFFSET, &INCARNATION);
+
     let crc = crc32fast::hash(&bytes[..64]);
     overwrite_at(bytes, 64, &crc.to_le_bytes());
     let alignment = u32_at(bytes, 8);
     if !segment::is_valid_alignment(alignment) {
         return;
     }
+
     let mut position = alignment as usize;
     while position < bytes.len() {
         let salt = ChecksumSalt { incarnation: INCARNATION, segment_id: id, position: position as u64 };
@@ -78,8 +85,10 @@ pub fn fix_sections(bytes: &mut [u8]) {
     if bytes.len() < SECTIONS_HEADER_BYTES + CRC_BYTES {
         return;
     }
+
     let end = bytes.len() - CRC_BYTES;
-    let (mut at, mut count) = (SECTIONS_HEADER_BYTES, 0_u32);
+    let mut at = SECTIONS_HEADER_BYTES;
+    let mut count = 0_u32;
     while at + SECTION_HEADER_BYTES <= end {
         let remaining = end - at - SECTION_HEADER_BYTES;
         // If the remaining bytes are too few for another section, add them to the current section.
@@ -92,6 +101,7 @@ pub fn fix_sections(bytes: &mut [u8]) {
         at += SECTION_HEADER_BYTES + length;
         count += 1;
     }
+
     overwrite_at(bytes, 8, &count.to_le_bytes());
     overwrite_at(bytes, 12, &((end - SECTIONS_HEADER_BYTES) as u32).to_le_bytes());
     let crc = crc32fast::hash(&bytes[..end]);

@@ -27,6 +27,7 @@ pub fn vote(data: &[u8]) {
         file[page * PAGE_BYTES..][..copy.len()].copy_from_slice(copy);
     }
     check_vote(&file);
+
     for page in 0..PAGES {
         let copy = &mut file[page * PAGE_BYTES..][..VOTE_BYTES];
         for at in CRC_OFFSETS {
@@ -73,15 +74,19 @@ pub fn sections(data: &[u8]) {
 
 fn check_sections(content: &[u8]) {
     const AGAIN: &str = "again";
-    let (disk, other) = (MemoryDisk::new(), MemoryDisk::new());
+
+    let disk = MemoryDisk::new();
+    let other = MemoryDisk::new();
     for name in ["file", "identity", "checkpoint-00000000000000000000"] {
         disk.replace(name, content).expect("this disk does not fail");
     }
+
     if let Ok(file) = MultiSectionFile::load(&disk, "file") {
         let file = file.expect("it was just written");
         file.save(&disk, AGAIN, &IoPriority::high()).expect("a file that was read can be written");
         assert_eq!(disk.read(AGAIN).expect("this disk does not fail"), Some(Bytes::copy_from_slice(content)));
     }
+
     if let Ok(identity) = BrokerIdentity::load(&disk) {
         BrokerIdentity::create(&other, &identity).expect("the disk has no identity yet");
         assert_eq!(BrokerIdentity::load(&other).expect("it was just written"), identity);

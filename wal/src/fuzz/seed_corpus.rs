@@ -22,6 +22,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let mut directory = encode_file(7, 0, &files["identity"]);
     directory.extend(encode_file(8, 0, &files[initial_checkpoint]));
     directory.extend(encode_file(6, 0, &votes));
+
     let whole =
         (1..=4).fold(directory.clone(), |whole, id| [whole, encode_segment(id, segment(id))].concat());
     let sealed = (1..=2).fold(directory, |whole, id| {
@@ -29,6 +30,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         file[0] |= 0x80;
         [whole, file].concat()
     });
+
     let entry = segment(1)[512 + 64..][..64].to_vec();
     vec![
         ("wal_block", "block", segment(1)[512..1536].to_vec()),
@@ -60,6 +62,7 @@ fn script_with_mutations(mutations: &[u8]) -> Vec<u8> {
 /// Returns a disk with a log of several segments, one of which starts with a truncation.
 fn sample_disk() -> MemoryDisk {
     const EXPECT_MESSAGE: &str = "this disk does not fail";
+
     let disk = MemoryDisk::new();
     BrokerIdentity::create(&disk, &identity()).expect("the disk is empty");
     let sections = vec![
@@ -71,6 +74,7 @@ fn sample_disk() -> MemoryDisk {
         .save(&disk, &IoPriority::high())
         .expect(EXPECT_MESSAGE);
     let mut log = open(Arc::new(disk.clone()), &identity(), small_settings()).expect("the disk is empty").log;
+
     let entries = |from: u64, count: u64, term, bytes: usize| {
         let entry = |index: u64| crate::Entry {
             index,
@@ -80,6 +84,7 @@ fn sample_disk() -> MemoryDisk {
         };
         (from..from + count).map(entry).collect::<Vec<_>>()
     };
+
     for (from, count, term, bytes) in
         [(1, 3, 1, 40), (4, 2, 1, 600), (6, 3, 1, 700), (7, 2, 2, 100), (9, 1, 3, 0)]
     {
@@ -87,6 +92,7 @@ fn sample_disk() -> MemoryDisk {
         log.set_vote(Vote { term, voted_for: 2 });
         flush(&mut log, |_| ());
     }
+
     log.set_commit_index(8);
     log.request_sync_marker();
     flush(&mut log, |_| ());

@@ -106,8 +106,14 @@ struct CurrentSegment {
 
 impl<'a> RawLogIter<'a> {
     pub(crate) fn new(used: &'a [UsedSegment], truncations: &'a [Truncation], from: Index) -> Self {
-        let (current, entries) = (None, VecDeque::new());
-        Self { segments: used.iter(), truncations, start_index: from, current, entries, last_seen_index: 0 }
+        Self {
+            segments: used.iter(),
+            truncations,
+            start_index: from,
+            current: None,
+            entries: VecDeque::new(),
+            last_seen_index: 0,
+        }
     }
 
     /// Loads the next relevant segment. Returns `false` if there is none.

@@ -118,12 +118,14 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
     {
         return Err(InspectError::NoData);
     }
+
     let mut findings = CorruptionFindings::default();
     let was_started = has_segments || contains_name(&names, vote_file::NAME);
     let identity = check_identity(disk, was_started, &mut findings);
     let owner =
         identity.as_ref().and_then(expected_segment_owner).or_else(|| first_segment_owner(disk, &names));
     let mut vote = owner.and_then(|owner| check_vote(disk, &names, owner.incarnation, &mut findings));
+
     // If the owner is unknown because no segment has a readable header, scan with a placeholder owner: segment files
     // may still exist.
     let start = owner.unwrap_or(SegmentOwner { cluster: [0; 16], incarnation: [0; 16] });
@@ -141,9 +143,11 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
         findings.push(corruption);
         vote = None;
     }
+
     check_checkpoints(disk, &names, owner.map(|_| replay), &mut findings);
     corruptions.into_iter().for_each(|corruption| findings.push(corruption));
     findings.total_count += more;
+
     Ok(InspectionReport {
         identity,
         vote,
@@ -160,7 +164,8 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
 
 /// Returns the corruptions in the checkpoints and the vote file that can be detected without reading the log.
 pub(crate) fn check_metadata_files(disk: &dyn Disk, incarnation: [u8; 16]) -> Vec<CorruptionDetails> {
-    let (names, mut findings) = (disk.list().unwrap_or_default(), CorruptionFindings::default());
+    let names = disk.list().unwrap_or_default();
+    let mut findings = CorruptionFindings::default();
     check_checkpoints(disk, &names, None, &mut findings);
     check_vote(disk, &names, incarnation, &mut findings);
     findings.first_findings
@@ -280,6 +285,7 @@ fn check_identity(
         expected: expected.into(),
         found,
     };
+
     match BrokerIdentity::load(disk) {
         Ok(identity) => {
             if was_started && identity.incarnation.is_none() {
@@ -304,7 +310,8 @@ fn check_checkpoints(
     findings: &mut CorruptionFindings,
 ) {
     if checkpoint::indexes_in_file_names(names).next().is_none() {
-        let (expected, found) = ("the initial checkpoint".into(), "no file".into());
+        let expected = "the initial checkpoint".into();
+        let found = "no file".into();
         findings.push(CorruptionDetails { file: checkpoint::file_name(0), offset: 0, expected, found });
     }
     for index in checkpoint::indexes_in_file_names(names) {
@@ -327,7 +334,8 @@ fn check_checkpoints(
             }
             Err(CheckpointError::File(error)) => findings.push(error.into_corruption(&file)),
             Err(CheckpointError::NoPosition { .. }) => {
-                let (expected, found) = (format!("a position section with index {index}"), "none".into());
+                let expected = format!("a position section with index {index}");
+                let found = "none".into();
                 findings.push(CorruptionDetails { file, offset: 0, expected, found });
             }
         }
@@ -347,6 +355,7 @@ fn check_vote(
         }
         return None;
     }
+
     let region = disk.open(vote_file::NAME);
     match region.and_then(|region| VoteFile::inspect(&*region, incarnation)) {
         Ok((record, corruptions)) => {
@@ -385,7 +394,8 @@ fn scan_trimmed_log(
     owner: SegmentOwner,
 ) -> ScanOutcome {
     let mut scanner = SegmentScanner::new(owner, trimmed_to);
-    let (mut used, mut segment_errors) = (Vec::new(), Vec::new());
+    let mut used = Vec::new();
+    let mut segment_errors = Vec::new();
     for (name, id) in segment_names_and_ids(names) {
         let errors_before = segment_errors.len();
         segment_errors.extend(scanner.check_no_gap(id).err());
@@ -393,6 +403,7 @@ fn scan_trimmed_log(
         if segment_errors.len() > errors_before {
             scanner.replay.mark_file_lost();
         }
+
         match scanner.scan_segment(disk, name, id) {
             Ok(found) => used.extend(found),
             Err(error) => {
@@ -401,6 +412,7 @@ fn scan_trimmed_log(
             }
         }
     }
+
     let (mut corruptions, more) = scanner.replay.corruptions();
     corruptions.append(&mut segment_errors);
     corruptions.sort_by(|a, b| (&a.file, a.offset).cmp(&(&b.file, b.offset)));
@@ -431,6 +443,7 @@ fn to_corruption(error: OpenError, name: &str) -> CorruptionDetails {
 }
 
 fn unreadable_file_corruption(name: &str, source: &std::io::Error) -> CorruptionDetails {
-    let (expected, found) = ("readable data".into(), source.to_string());
+    let expected = "readable data".into();
+    let found = source.to_string();
     CorruptionDetails { file: name.into(), offset: 0, expected, found }
 }

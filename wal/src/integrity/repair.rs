@@ -279,6 +279,7 @@ impl RepairPlan {
                 is_next &= last.is_none();
                 continue;
             };
+
             let follows = is_next && reason == BlockKind::Roll;
             let hides =
                 reason == BlockKind::Truncation && last.is_none_or(|last| predecessor.index < last.index);
@@ -385,6 +386,7 @@ impl RepairPlan {
         if !self.trims_log {
             return self.rewrite_segment(disk, source);
         }
+
         let mut ranges =
             SegmentRanges::read(disk).map_err(|source| io_error("list", "the data directory", source))?;
         ranges.verify_first_blocks_around(disk, self.prev_entry.index);
@@ -395,6 +397,7 @@ impl RepairPlan {
         let first_kept = first_needed.max(self.header.segment_id + u64::from(is_obsolete));
         let fetched =
             if first_kept == self.header.segment_id { self.rewrite_segment(disk, source)? } else { 0 };
+
         // Delete the oldest first. After a crash, recovery reports the remaining ones as corrupt again.
         for start in ranges.used_segments.iter().take_while(|start| start.id < first_kept) {
             let name = segment::file_name(start.id);
@@ -405,7 +408,8 @@ impl RepairPlan {
 
     fn rewrite_segment(mut self, disk: &dyn Disk, source: &mut dyn RepairSource) -> Result<u64, RepairError> {
         let file = self.file_name();
-        let (mut entries, mut fetched) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut fetched = 0;
         for part in &self.parts {
             match part {
                 RepairPart::Salvaged(entry, position) => entries.push((entry.clone(), position.chained_crc)),
@@ -415,12 +419,19 @@ impl RepairPlan {
                 }
             }
         }
+
         self.resize_to_fit(&entries)?;
         for header in std::mem::take(&mut self.hidden_segments).into_iter().rev() {
-            let (parts, hidden) = (Vec::new(), Vec::new());
-            Self { header, prev_entry: self.last_entry, parts, hidden_segments: hidden, ..self }
-                .replace_segment_file(disk, &[])?;
+            Self {
+                header,
+                prev_entry: self.last_entry,
+                parts: Vec::new(),
+                hidden_segments: Vec::new(),
+                ..self
+            }
+            .replace_segment_file(disk, &[])?;
         }
+
         self.replace_segment_file(disk, &entries)?;
         Ok(fetched)
     }
@@ -440,6 +451,7 @@ impl RepairPlan {
             // The temporary file exists only if an earlier repair was interrupted, so `NotFound` is fine.
             Ok(()) | Err(_) => {}
         }
+
         let handle = disk
             .create(&unfinished, self.header.file_bytes, &IoPriority::high())
             .map_err(failed("create"))?;
@@ -466,22 +478,28 @@ impl RepairPlan {
                 format!("its entries up to {} and those of later segments are lost", self.last_entry.index);
             return Err(RepairError::UnknownRange { file: self.file_name(), reason });
         }
+
         let bytes = self.header.file_bytes.max(needed);
         // Change the file size, so that a segment table with the old block positions no longer matches (see
         // `segment_table.rs`).
         let more = bytes + u64::from(alignment);
-        self.header.file_bytes = match more <= segment::SEGMENT_BYTES_MAX {
-            _ if self.is_spare_segment => bytes,
-            true => more,
-            false => bytes - u64::from(alignment),
+        self.header.file_bytes = if self.is_spare_segment {
+            bytes
+        } else if more <= segment::SEGMENT_BYTES_MAX {
+            more
+        } else {
+            bytes - u64::from(alignment)
         };
         Ok(())
     }
 
     fn write_blocks(&self, handle: &dyn FixedSizeFile, entries: &[(Entry, u32)]) -> Result<(), RepairError> {
-        let (file, alignment) = (self.file_name(), self.header.alignment);
-        let (mut rest, mut position) = (entries, self.header.first_block_position());
-        let (mut before, mut reason) = (self.prev_entry, BlockKind::Truncation);
+        let file = self.file_name();
+        let alignment = self.header.alignment;
+        let mut rest = entries;
+        let mut position = self.header.first_block_position();
+        let mut before = self.prev_entry;
+        let mut reason = BlockKind::Truncation;
         let mut marker_written = self.is_spare_segment;
         while !marker_written {
             let mut bytes = 0;
@@ -502,6 +520,7 @@ impl RepairPlan {
                 durable_index: before.index,
                 commit_index: self.commit_index.min(before.index),
             };
+
             let salt = ChecksumSalt {
                 incarnation: self.header.incarnation,
                 segment_id: header.segment_id,
@@ -516,15 +535,20 @@ impl RepairPlan {
                 }
                 None => marker_written = true,
             }
-            (rest, position, reason) = (after, end, BlockKind::Follows);
+
+            rest = after;
+            position = end;
+            reason = BlockKind::Follows;
         }
         Ok(())
     }
 
     /// Reads the new file back and verifies it as recovery will.
     fn verify(&self, handle: &dyn FixedSizeFile) -> Result<(), RepairError> {
-        let (file, mut bytes) = (self.file_name(), Vec::new());
+        let file = self.file_name();
+        let mut bytes = Vec::new();
         segment::read_whole_file(handle, &mut bytes).map_err(|source| io_error("read", &file, source))?;
+
         let mut last = self.prev_entry;
         for item in segment::scan(&self.header, &bytes).items {
             match item {
@@ -536,6 +560,7 @@ impl RepairPlan {
                 ScanItem::Fault(fault) => return Err(OpenError::Corrupt(fault.corruption).into()),
             }
         }
+
         let first = self.prev_entry.index + 1;
         if last.is_same_entry(self.last_entry) {
             Ok(())
@@ -567,14 +592,17 @@ impl<'a> EarlierSegments<'a> {
         let mut before: Vec<(&str, u64)> =
             segment_names_and_ids(names).take_while(|(_, other)| *other < id).collect();
         let previous_file_name = before.last().map(|(name, _)| *name);
-        let (mut end, mut commit) = (None, None);
+        let mut end = None;
+        let mut commit = None;
         while let Some((name, id)) = before.pop() {
-            let (handle, mut bytes) = (open_file(disk, name)?, Vec::new());
+            let handle = open_file(disk, name)?;
+            let mut bytes = Vec::new();
             segment::read_whole_file(&*handle, &mut bytes)
                 .map_err(|source| io_error("read", name, source))?;
             let DecodedHeader::Valid(header) = SegmentHeader::read(&bytes, id, handle.bytes()) else {
                 continue;
             };
+
             let header = SegmentHeader { incarnation, ..header };
             let blocks = segment::scan(&header, &bytes).items.into_iter().filter_map(|item| match item {
                 ScanItem::Block(_, block) => Some(block),
@@ -585,6 +613,7 @@ impl<'a> EarlierSegments<'a> {
             if previous_file_name == Some(name) {
                 end = Some(last.last_entry);
             }
+
             let commit = *commit.get_or_insert(last.header.commit_index);
             let ends = blocks.iter().flat_map(|block| [block.header.predecessor(), block.last_entry]);
             let found = ends.into_iter().find(|position| position.index == commit);
@@ -620,6 +649,7 @@ fn fetch_gap_entries(
         if fetched.is_empty() {
             return Err(failed(io::Error::new(io::ErrorKind::NotFound, "the source has no such entry")));
         }
+
         for entry in fetched.into_iter().take_while(|entry| entry.index <= gap.last_entry.index) {
             if entry.index != after.index + 1 || entry.term < after.term {
                 break;
@@ -627,13 +657,16 @@ fn fetch_gap_entries(
             after = after.successor(&entry);
             entries.push((entry, after.chained_crc));
         }
+
         if after.index < index {
             break;
         }
     }
+
     if after.is_same_entry(gap.last_entry) {
         return Ok(());
     }
+
     Err(RepairError::EntryMismatch {
         file: file.into(),
         first: gap.prev_entry.index + 1,
@@ -647,13 +680,15 @@ pub(crate) fn infer_header(disk: &dyn Disk, names: &[String], id: u64) -> Result
     let mut others: Vec<(&str, u64)> = segment_names_and_ids(names).collect();
     others.sort_by_key(|(_, other)| other.abs_diff(id));
     for (name, other) in others {
-        let (handle, mut head) = (open_file(disk, name)?, [0; segment::HEADER_BYTES]);
+        let handle = open_file(disk, name)?;
+        let mut head = [0; segment::HEADER_BYTES];
         if handle.read_into(0, &mut head).is_ok()
             && let DecodedHeader::Valid(header) = SegmentHeader::read(&head, other, handle.bytes())
         {
             return Ok(SegmentHeader { segment_id: id, ..header });
         }
     }
+
     let reason = "no segment has a readable header".into();
     Err(RepairError::UnknownRange { file: segment::file_name(id), reason })
 }
@@ -666,12 +701,14 @@ fn open_file(disk: &dyn Disk, name: &str) -> Result<Arc<dyn FixedSizeFile>, Open
 /// missing file read as zeros.
 pub(crate) fn read_salvageable(disk: &dyn Disk, name: &str, bytes: u64) -> Result<(Bytes, bool), OpenError> {
     const CHUNK_BYTES: usize = 4096;
+
     let mut content = vec![0; usize::try_from(bytes.min(segment::SEGMENT_BYTES_MAX)).expect("bounded")];
     let handle = match disk.open(name) {
         Ok(handle) => handle,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((content.into(), false)),
         Err(source) => return Err(io_error("open", name, source)),
     };
+
     let available = content.len().min(usize::try_from(handle.bytes()).unwrap_or(usize::MAX));
     let mut is_complete_file = handle.bytes() == content.len() as u64;
     if handle.read_into(0, &mut content[..available]).is_err() {
@@ -701,12 +738,14 @@ fn first_block_if(
     let Some(file) = SegmentFile::open(disk, id).map_err(failed)? else { return Ok(None) };
     let first = file.first_block_header().map_err(failed)?;
     let Some(first) = first.filter(|first| is_wanted(first.kind)) else { return Ok(None) };
+
     let SegmentFile { handle, header } = file;
     let position = header.first_block_position();
     let mut bytes = vec![0; usize::try_from(first.unpadded_bytes()).expect("a block fits into memory")];
     handle.read_into(position, &mut bytes).map_err(failed)?;
     let block =
         block::read(&bytes, &ChecksumSalt { incarnation: header.incarnation, segment_id: id, position }).ok();
+
     // If only some entries of the block are corrupt, a valid first entry still confirms the predecessor.
     let predecessor = block.map(|block| block.header.predecessor());
     Ok(predecessor
@@ -734,7 +773,8 @@ fn split_into_repair_parts(
     last: EntryId,
     salvaged: &BTreeMap<Index, SalvagedEntry>,
 ) -> Vec<RepairPart> {
-    let (mut parts, mut at) = (Vec::new(), before);
+    let mut parts = Vec::new();
+    let mut at = before;
     while at.index < last.index {
         let mut rest = salvaged.range(at.index + 1..=last.index).map(|(_, salvaged)| salvaged);
         match rest.clone().next().filter(|next| next.prev_entry.is_same_entry(at)) {
@@ -750,6 +790,7 @@ fn split_into_repair_parts(
             }
         }
     }
+
     if at.is_same_entry(last) {
         parts
     } else {

@@ -81,6 +81,7 @@ impl SalvageCursor {
                     length = block.unpadded_bytes();
                 }
             }
+
             let step = block::align_up(length, self.header.alignment);
             self.position += step;
             self.buffer.advance(self.buffer.len().min(step as usize));

@@ -94,8 +94,9 @@ impl Scrubber {
         let row = self.current_row_index;
         self.verify_chunk().inspect_err(|_| {
             if let Some(corrupt_row) = self.table.rows.get(row) {
-                (self.current_row_index, self.last_verified, self.cursor) =
-                    (row + 1, corrupt_row.last_entry, None);
+                self.current_row_index = row + 1;
+                self.last_verified = corrupt_row.last_entry;
+                self.cursor = None;
             }
         })
     }
@@ -104,21 +105,26 @@ impl Scrubber {
         let Some(row) = self.table.rows.get(self.current_row_index) else {
             return self.initial_corruption.take().map_or(Ok(None), Err);
         };
+
         let cursor = match self.cursor.take() {
             Some(cursor) => Some(cursor),
             None => row.open_cursor(&*self.disk)?,
         };
+
         // The segment was trimmed after the scrub started.
         let Some(mut cursor) = cursor else {
-            (self.current_row_index, self.last_verified) = (self.current_row_index + 1, row.last_entry);
+            self.current_row_index += 1;
+            self.last_verified = row.last_entry;
             return Ok(Some(0));
         };
+
         let read = cursor.read_and_verify_chunk(row, self.table.incarnation, &mut self.last_verified)?;
         if self.last_verified.index < row.last_entry.index {
             self.cursor = Some(cursor);
         } else {
             // Move on to the next segment. Any remaining entries in this one are hidden by a later truncation.
-            (self.current_row_index, self.last_verified) = (self.current_row_index + 1, row.last_entry);
+            self.current_row_index += 1;
+            self.last_verified = row.last_entry;
         }
         Ok(Some(read))
     }
@@ -134,6 +140,7 @@ impl SegmentRow {
                 region
                     .read_into(0, &mut head)
                     .map_err(|source| unreadable_file_corruption(&name, 0, &source))?;
+
                 match SegmentHeader::read(&head, self.segment_id, region.bytes()) {
                     DecodedHeader::Valid(_) => Ok(Some(ScrubCursor {
                         handle: region,
@@ -175,7 +182,9 @@ impl ScrubCursor {
         incarnation: [u8; 16],
         reached: &mut EntryId,
     ) -> Result<u64, CorruptionDetails> {
-        let (from, name) = (self.position, self.handle.name());
+        let from = self.position;
+        let name = self.handle.name();
+
         // Read up to an alignment boundary, where the next block could start.
         let length = block::align_up(self.next_block_bytes.max(CHUNK_BYTES), row.alignment)
             .min(self.handle.bytes() - from);
@@ -188,6 +197,7 @@ impl ScrubCursor {
             let page = from / PAGE_BYTES * PAGE_BYTES;
             self.handle.evict(page, from + length - page);
         }
+
         while reached.index < row.last_entry.index {
             let rest = &bytes[usize::try_from(self.position - from).expect("within the chunk")..];
             let corruption = |FormatMismatch { expected, found }| CorruptionDetails {
@@ -196,6 +206,7 @@ impl ScrubCursor {
                 expected,
                 found,
             };
+
             let is_last = self.position + rest.len() as u64 == self.handle.bytes();
             if let Some(next_block_bytes) =
                 partial_block_size(rest, self.handle.bytes() - self.position).filter(|_| !is_last)
@@ -203,6 +214,7 @@ impl ScrubCursor {
                 self.next_block_bytes = next_block_bytes;
                 break;
             }
+
             let salt = ChecksumSalt { incarnation, segment_id: row.segment_id, position: self.position };
             let block = block::read(rest, &salt).map_err(corruption)?;
             check_continuity(&block, *reached, row.last_entry).map_err(corruption)?;
@@ -234,6 +246,7 @@ fn check_continuity(block: &Block, reached: EntryId, last: EntryId) -> Result<()
             found: format!("one after {before:?}"),
         });
     }
+
     if block.last_entry.index == last.index && block.last_entry != last {
         return Err(FormatMismatch {
             expected: format!("a block that ends with {last:?}"),

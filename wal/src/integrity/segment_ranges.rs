@@ -76,6 +76,7 @@ impl SegmentRanges {
                 is_verified: false,
             });
         }
+
         let vote = disk.read(vote_file::NAME).ok().flatten();
         let newest = vote.and_then(|content| vote_file::newest_segment(&content, incarnation?));
         let newest = newest.filter(|newest| *newest > 0).unwrap_or(u64::MAX);

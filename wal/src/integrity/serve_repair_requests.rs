@@ -139,6 +139,7 @@ pub fn find_entry(disk: &dyn Disk, index: Index) -> io::Result<EntryLookupResult
             }
             _ => {}
         }
+
         let Some(mut cursor) = open_cursor(disk, start.id)? else { continue };
         let mut highest = None;
         while let Some(found) = cursor.next_entry()? {
@@ -147,6 +148,7 @@ pub fn find_entry(disk: &dyn Disk, index: Index) -> io::Result<EntryLookupResult
             }
             highest = highest.max(Some(found.id.index));
         }
+
         match start.prev_entry {
             Some(_) if is_last && highest < Some(index) => return Ok(EntryLookupResult::AfterLog),
             Some(_) => return Ok(EntryLookupResult::Corrupt),
@@ -154,6 +156,7 @@ pub fn find_entry(disk: &dyn Disk, index: Index) -> io::Result<EntryLookupResult
             None => is_last &= highest.is_none(),
         }
     }
+
     // An empty log ends before any entry.
     Ok(if is_last { EntryLookupResult::AfterLog } else { EntryLookupResult::BeforeLog })
 }

@@ -170,6 +170,7 @@ impl SegmentExtents {
         let BlockLocation { handle, segment_id, alignment, position, first_index, last_entry } = block;
         assert_eq!(first_index, self.last_index() + 1, "a block must follow the log on disk");
         assert!(first_index <= last_entry.index, "a block without entries is not looked up");
+
         let indexed = SparseIndexEntry { first_index, position };
         let before = self.extents.last().map(|extent| extent.last_entry);
         match self.extents.last_mut().filter(|extent| extent.segment_id == segment_id) {
@@ -244,6 +245,7 @@ impl SegmentExtents {
         let is_new_reader = cursor.is_none();
         let mut cursor = cursor.unwrap_or(indexed);
         let from = cursor.position;
+
         loop {
             let head = extent.next_entry_header(&mut cursor, access)?;
             if cursor.next_index == index {
@@ -355,6 +357,7 @@ impl SegmentExtents {
             .enumerate()
             .filter(|(_, cursor)| fits(cursor))
             .max_by_key(|(_, p)| p.next_index)?;
+
         // Remove the cursor from the cache only if it is at exactly this index. One that is further behind belongs to
         // another reader, which will need it again.
         if cursor.next_index == index {
@@ -379,8 +382,8 @@ impl SegmentExtent {
 
     /// Returns a copy of this extent that indexes only the block needed to find the entry at `index`.
     fn clone_for_entry(&self, index: Index) -> Self {
-        let (handle, ReadCursor { next_index: first_index, position, .. }) =
-            (Arc::clone(&self.handle), self.nearest_indexed_block(index));
+        let handle = Arc::clone(&self.handle);
+        let ReadCursor { next_index: first_index, position, .. } = self.nearest_indexed_block(index);
         Self { handle, sparse_index: Arc::new(vec![SparseIndexEntry { first_index, position }]), ..*self }
     }
 
@@ -395,7 +398,8 @@ impl SegmentExtent {
         loop {
             let head = self.next_entry_header(&mut cursor, access)?;
             if cursor.next_index == index {
-                let (begin, end) = (part.start, part.end.min(head.payload_bytes as usize));
+                let begin = part.start;
+                let end = part.end.min(head.payload_bytes as usize);
                 let at = cursor.position + (ENTRY_HEADER_BYTES + begin) as u64;
                 return Ok((at, end.saturating_sub(begin)));
             }
@@ -443,6 +447,7 @@ impl SegmentExtent {
         while cursor.position == cursor.block_end {
             self.enter_block(cursor, access)?;
         }
+
         let remaining = cursor.block_end - cursor.position;
         let bytes = self.read_bytes(cursor.position, ENTRY_HEADER_BYTES, access)?;
         let head = entry::EntryHeader::decode(&bytes);
@@ -473,6 +478,7 @@ impl SegmentExtent {
                 format!("one of segment {} with first index {}", header.segment_id, header.first_index);
             return Err(self.corruption_error(position, expected, found));
         }
+
         cursor.position = position + BLOCK_HEADER_BYTES as u64;
         cursor.block_end = position + header.unpadded_bytes();
         cursor.prev_chained_crc = header.prev_chained_crc;
@@ -507,6 +513,7 @@ impl SegmentExtent {
                 "the end of the file".into(),
             ));
         }
+
         match access {
             PageAccess::Check(known)
                 if !known.is_resident(self.segment_id, &*self.handle, position, bytes as u64) =>
@@ -516,6 +523,7 @@ impl SegmentExtent {
             PageAccess::Load => self.handle.load(position, bytes as u64),
             PageAccess::Check(_) | PageAccess::Fault => {}
         }
+
         self.handle
             .read(position, bytes)
             .map_err(|source| ReadError::Io { file: self.handle.name().into(), source })

@@ -78,6 +78,7 @@ mod tests {
         generations.record_append(4, 4);
         generations.mark_synced(0, 1);
         assert_eq!(generations.durable_generation(), 0, "the entries before the vote are not durable yet");
+
         generations.mark_synced(3, 1);
         assert_eq!(generations.durable_generation(), 2);
         generations.mark_synced(4, 1);

@@ -198,6 +198,7 @@ impl PreallocateTask {
                 None => return Err(SyncError::new("create", &name, source)),
             },
         };
+
         let head: [Bytes; 1] = [self.header.encode()];
         handle.append_at(0, &head).map_err(|source| SyncError::new("write", &name, source))?;
         handle.sync().map_err(|source| SyncError::new("sync", &name, source))?;

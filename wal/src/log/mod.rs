@@ -135,6 +135,7 @@ impl Log {
             "the visible blocks end with the last entry"
         );
         assert!(replay.commit_index <= replay.last_entry.index, "committed entries are durable");
+
         Self {
             settings,
             incarnation,
@@ -220,6 +221,7 @@ impl Log {
         if let Some(position) = self.tail.entry_id(index) {
             return Ok(Some(position));
         }
+
         // A read that may block would start read-ahead even if the entry is in memory.
         let read = match self.read_durable(index, ReadBlockingPolicy::Never) {
             Err(ReadError::NotInMemory { .. }) => self.read_durable(index, ReadBlockingPolicy::Block),
@@ -271,7 +273,8 @@ impl Log {
     /// Returns [`ReadError::NotInMemory`] if `wait` is [`ReadBlockingPolicy::Never`] and the entry is not in the page
     /// cache. Otherwise fails as [`Log::entry`] does.
     pub fn entry_with_policy(&self, index: Index, wait: ReadBlockingPolicy) -> Result<Entry, ReadError> {
-        let (first, last) = (self.first_index(), self.last_index());
+        let first = self.first_index();
+        let last = self.last_index();
         if index < first || index > last {
             return Err(ReadError::OutOfRange { index, first, last });
         }
@@ -294,7 +297,8 @@ impl Log {
         part: Range<usize>,
         wait: ReadBlockingPolicy,
     ) -> Result<Bytes, ReadError> {
-        let (first, last) = (self.first_index(), self.last_index());
+        let first = self.first_index();
+        let last = self.last_index();
         if index < first || index > last {
             return Err(ReadError::OutOfRange { index, first, last });
         }
@@ -390,22 +394,27 @@ impl Log {
     /// if an entry is larger than [`LogSettings::entry_data_bytes_max`].
     pub fn append(&mut self, entries: Vec<Entry>) -> Result<(), ReadError> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-        let (first, last) = (first.index, last.index);
+        let first = first.index;
+        let last = last.index;
         assert!(
             first > self.commit_index,
             "entry {first} is at or below commit {} and cannot be replaced",
             self.commit_index
         );
+
         if first <= self.last_index() {
             self.truncate(first)?;
         }
+
         let data_bytes_max = self.settings.entry_data_bytes_max();
         for entry in entries {
             assert!(entry.data.len() <= data_bytes_max, "entry {} is larger than a segment", entry.index);
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             self.tail.push(entry);
             self.terms.push(index, term);
         }
+
         self.durability.record_append(first, last);
         Ok(())
     }
@@ -420,12 +429,14 @@ impl Log {
         } else {
             self.tail.truncate_after(last);
         }
+
         self.terms.truncate(index);
         if self.written_index > last {
             self.written_index = last;
             self.truncation_pending = true;
             inject_bug!(TruncationKeepsSuffix, self.truncation_pending = false);
         }
+
         if let Some(block) = self.in_flight.as_mut().and_then(|outstanding| outstanding.block.as_mut())
             && block.location.last_entry.index > last
         {
@@ -633,6 +644,7 @@ impl Log {
             &self.terms,
             &self.extents,
         );
+
         let proven = match (self.extents.before_last_indexed_block(), self.extents.last_indexed_block()) {
             (None, Some(first)) => self.entry_id(first - 1),
             (known, _) => Ok(known),

@@ -67,6 +67,7 @@ impl PageCacheTracker {
             let from = block.start / CHUNK_BYTES * CHUNK_BYTES;
             self.written_ranges.push_back((Arc::downgrade(handle), from..from));
         }
+
         let (_, range) = self.written_ranges.back_mut().expect("the queue is not empty");
         self.cached_bytes += block.end - range.end;
         range.end = block.end;
@@ -79,6 +80,7 @@ impl PageCacheTracker {
         if surplus == 0 {
             return None;
         }
+
         let (handle, range) = self.written_ranges.front_mut()?;
         let stale = range.start..range.end.min(range.start + surplus);
         range.start = stale.end;
@@ -119,20 +121,25 @@ mod tests {
 
     #[test]
     fn nothing_is_evicted_without_a_limit() {
-        let (mut cached, only) = (PageCacheTracker::default(), file("a"));
+        let mut cached = PageCacheTracker::default();
+        let only = file("a");
         cached.record_write(&only, 0..4 * MIB);
         assert!(cached.next_eviction().is_none());
     }
 
     #[test]
     fn oldest_writes_are_evicted_first_in_whole_chunks() {
-        let (mut cached, first, second) = (PageCacheTracker::default(), file("a"), file("b"));
+        let mut cached = PageCacheTracker::default();
+        let first = file("a");
+        let second = file("b");
         cached.set_limit(Some(2 * MIB));
         cached.record_write(&first, 512..3 * MIB - 512);
         assert_eq!(evictions(&mut cached), [], "the excess is less than one chunk");
+
         cached.record_write(&first, 3 * MIB - 512..4 * MIB);
         cached.record_write(&second, 512..MIB);
         assert_eq!(evictions(&mut cached), [("a".into(), 0..3)]);
+
         cached.record_write(&second, MIB..4 * MIB);
         assert_eq!(evictions(&mut cached), [("a".into(), 3..4), ("b".into(), 0..2)]);
         assert_eq!(cached.cached_bytes, 2 * MIB);
@@ -140,7 +147,8 @@ mod tests {
 
     #[test]
     fn tracking_starts_at_the_first_write_to_an_existing_file() {
-        let (mut cached, only) = (PageCacheTracker::default(), file("a"));
+        let mut cached = PageCacheTracker::default();
+        let only = file("a");
         cached.set_limit(Some(0));
         cached.record_write(&only, 2 * MIB + 512..3 * MIB);
         assert_eq!(evictions(&mut cached), [("a".into(), 2..3)]);

@@ -67,6 +67,7 @@ impl SpareSegmentPool {
         if self.preallocating_segment_id.is_some() || self.ready.len() >= settings.spare_segments {
             return None;
         }
+
         let header = SegmentHeader {
             alignment: settings.alignment,
             segment_id: self.next_segment_id,
@@ -74,6 +75,7 @@ impl SpareSegmentPool {
             cluster: self.cluster,
             incarnation: self.incarnation,
         };
+
         // Preallocating the last spare segment is not urgent while all others are ready, unless the broker is rejecting
         // writes until it exists.
         let is_last = !self.ready.is_empty() && self.ready.len() + 1 == settings.spare_segments;
@@ -150,6 +152,7 @@ mod tests {
         let first: Vec<_> =
             std::iter::from_fn(|| preallocate_next(&mut spares, &settings, nothing)).collect();
         assert_eq!(first, [(true, true), (true, true), (false, false)]);
+
         spares.take().unwrap();
         let take = |spares: &mut SpareSegmentPool| drop(spares.take().unwrap());
         assert_eq!(
@@ -167,10 +170,12 @@ mod tests {
         while preallocate_next(&mut spares, &settings, |_| {}).is_some() {}
         spares.take().unwrap();
         assert!(!spares.next_task(&settings).unwrap().priority.is_high());
+
         let failure =
             PreallocateResult::Exhausted { resource: OsResource::Disk, file: "segment".into(), bytes: 1 };
         spares.complete_task(failure, settings.spare_segments);
         assert_eq!(preallocate_next(&mut spares, &settings, |_| {}), Some((true, true)), "the disk was full");
+
         spares.take().unwrap();
         let end = |spares: &mut SpareSegmentPool| spares.raise_priority();
         assert_eq!(

@@ -56,6 +56,7 @@ impl PrefetchTask {
             let is_shared = previous.replace(block) == Some(block);
             extent.handle.prefetch(position, if is_shared { INDEX_INTERVAL_BYTES } else { 1 });
         }
+
         let requested: Vec<_> = tasks.iter().filter_map(|task| Some((task, task.request_pages()?))).collect();
         for (task, range) in requested {
             task.extent.handle.load(range.start, range.end - range.start);

@@ -80,10 +80,12 @@ mod tests {
         }
         assert_eq!((0..=5).map(|index| terms.term_at(index)).collect::<Vec<_>>(), [0, 1, 1, 4, 4, 9]);
         assert_eq!(terms.term_runs.len(), 4);
+
         terms.truncate(4);
         assert_eq!(terms.term_at(3), 4);
         terms.push(4, 5);
         assert_eq!((terms.term_at(3), terms.term_at(4)), (4, 5));
+
         terms.trim_before(2);
         assert_eq!(terms.term_runs, [(2, 1), (3, 4), (4, 5)]);
         terms.truncate(3);

@@ -45,6 +45,7 @@ impl UnsyncedEntries {
             entry.index,
             last.term
         );
+
         let position = last.successor(&entry);
         self.encoded_bytes += entry.encoded_bytes();
         self.entries.push_back((entry, position));

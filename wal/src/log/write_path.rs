@@ -21,11 +21,13 @@ impl Log {
         if self.in_flight.is_some() {
             return None;
         }
+
         let block = self.next_block();
         let vote = self.votes.next_write();
         if block.is_none() && vote.is_none() {
             return None;
         }
+
         self.tasks_issued += 1;
         self.in_flight = Some(InFlightWrite {
             task_id: self.tasks_issued,
@@ -118,11 +120,13 @@ impl Log {
             }
             Some(_) => return Some(BlockKind::Follows),
         };
+
         let SpareSegment { handle, header } = self.spares.take()?;
         self.votes.set_newest_segment(header.segment_id);
         let write_position = header.first_block_position();
         self.active_segment = Some(ActiveSegment { handle, header, write_position });
-        (self.truncation_pending, self.roll_requested) = (false, false);
+        self.truncation_pending = false;
+        self.roll_requested = false;
         Some(reason)
     }
 
@@ -138,6 +142,7 @@ impl Log {
             self.votes.mark_synced();
             self.counters.vote_syncs += 1;
         }
+
         if let Some(InFlightBlock { location, last_entry, padded_bytes, is_sync_marker }) = outstanding.block
         {
             self.counters.synced_blocks += 1;
@@ -147,6 +152,7 @@ impl Log {
             if last_entry.term >= self.highest_term_entry.term {
                 self.highest_term_entry = last_entry;
             }
+
             // Skip a block whose entries were all truncated while it was in flight. They are on disk, but not in the
             // log.
             if location.last_entry.index >= location.first_index {

@@ -42,9 +42,12 @@ pub(crate) fn check_newest_segment_exists(
 ) -> Result<u64, OpenError> {
     let last_existing = segment_names_and_ids(names).last().map_or(0, |(_, id)| id);
     let lost = |id, expected: &str, found: &str| {
-        let (file, expected, found) = (file_name(id), expected.into(), found.into());
+        let file = file_name(id);
+        let expected = expected.into();
+        let found = found.into();
         Err(OpenError::EndLost(CorruptionDetails { file, offset: 0, expected, found }))
     };
+
     let newest = match disk
         .read(vote_file::NAME)
         .map_err(|source| io_error("read", vote_file::NAME, source))?
@@ -54,6 +57,7 @@ pub(crate) fn check_newest_segment_exists(
         }
         content => content.and_then(|content| vote_file::newest_segment(&content, incarnation)).unwrap_or(0),
     };
+
     // Later segments may exist: they are unused spare segments.
     if newest > 0 && !segment_names_and_ids(names).any(|(_, id)| id == newest) {
         return lost(newest, "the newest segment that was written to", "no file");

@@ -40,6 +40,7 @@ impl LogEnd {
             Err(OpenError::EndLost(_)) => return Ok(None),
             in_use => in_use?,
         };
+
         let mut end = Self::default();
         for start in SegmentRanges::read(disk).map_err(failed)?.used_segments.iter().rev() {
             let header = match infer_header(disk, &names, start.id) {
@@ -55,6 +56,7 @@ impl LogEnd {
                 }
                 Err(_) => return Ok(None),
             };
+
             let (bytes, is_whole) = read_salvageable(disk, &segment::file_name(start.id), header.file_bytes)?;
             let is_zeroed = segment::is_zero(&bytes);
             if is_zeroed && start.id > in_use {
@@ -63,6 +65,7 @@ impl LogEnd {
             if is_zeroed || !is_whole {
                 return Ok(None);
             }
+
             let last = segment::scan(&header, &bytes).items.into_iter().rev().find_map(|item| match item {
                 ScanItem::Block(_, block) => Some(block),
                 ScanItem::Fault(_) => None,
@@ -81,11 +84,13 @@ impl LogEnd {
                 None => {}
             }
         }
+
         // A log that starts directly after its checkpoint has no block.
         let index = checkpoint::indexes_in_file_names(&names).max().unwrap_or(0);
-        Ok(Some(match index > end.index {
-            true => Self { index, term: Term::MAX, commit_index: index },
-            false => Self { commit_index: end.commit_index.max(index), ..end },
+        Ok(Some(if index > end.index {
+            Self { index, term: Term::MAX, commit_index: index }
+        } else {
+            Self { commit_index: end.commit_index.max(index), ..end }
         }))
     }
 

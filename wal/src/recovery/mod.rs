@@ -237,6 +237,7 @@ fn scan_remaining_segments(
         scanner.check_previous_finished()?;
         scanner.scan_open_segment(handle, segment)?;
     }
+
     let plan = scanner.replay.recovery_plan()?;
     scanner.replay.check_log_start()?;
     Ok((scanner, plan))
@@ -258,6 +259,7 @@ fn load_or_create_vote(
         let created = VoteFile::create(disk, incarnation, VoteRecord::default());
         created.map_err(|source| SyncError::new("create", vote_file::NAME, source))?;
     }
+
     let handle = disk.open(vote_file::NAME).map_err(|source| io_error("open", vote_file::NAME, source))?;
     let found =
         VoteFile::load(handle, incarnation).map_err(|source| io_error("read", vote_file::NAME, source))?;

@@ -145,7 +145,9 @@ impl LogReplay {
         extents: SegmentExtents,
         active_segment: ActiveSegment,
     ) -> Self {
-        let (commit_index, active_segment, reached) = (last_entry.index, Some(active_segment), last_entry);
+        let commit_index = last_entry.index;
+        let active_segment = Some(active_segment);
+        let reached = last_entry;
         Self {
             entry_before_first,
             last_entry,
@@ -170,6 +172,7 @@ impl LogReplay {
         if scan.has_only_invalid_data() {
             self.segments_without_valid_block.push(scan.segment_id);
         }
+
         for item in scan.items {
             match item {
                 ScanItem::Fault(fault) => self.record_fault(fault),
@@ -203,6 +206,7 @@ impl LogReplay {
         if actual == Some(self.trimmed_to) {
             return Ok(());
         }
+
         let file = file_name(self.active_segment.as_ref().map_or(1, |active| active.header.segment_id));
         let found = actual.map_or_else(
             || format!("a log that ends with {}", describe_entry_id(self.last_entry)),
@@ -223,6 +227,7 @@ impl LogReplay {
         let first = self.faults.pending.first();
         let corrupt = first.filter(|pending| pending.fault.is_proven_corrupt);
         inject_bug!(CorruptBlockTruncated, let corrupt = None);
+
         match corrupt {
             Some(pending) => Err(pending.fault.corruption.clone()),
             None => Ok(RecoveryPlan {
@@ -271,10 +276,8 @@ impl LogReplay {
             self.reset_to(before);
             self.last_scanned = before;
         }
-        let mismatch = match is_first {
-            true => self.check_first_block(block)?,
-            false => self.check_later_block(block),
-        };
+
+        let mismatch = if is_first { self.check_first_block(block)? } else { self.check_later_block(block) };
         if let Some((expected, found)) = mismatch {
             let corruption =
                 CorruptionDetails { file: file_name(header.segment_id), offset: position, expected, found };
@@ -282,6 +285,7 @@ impl LogReplay {
         } else if block.header.kind == BlockKind::Truncation {
             self.truncate(header.segment_id, block.header.predecessor());
         }
+
         self.faults.mark_proven_corrupt();
         if self.faults.pending.is_empty() && !self.is_segment_file_lost {
             self.append_visible(handle, header, position, block);
@@ -319,6 +323,7 @@ impl LogReplay {
         if fits {
             return Ok(None);
         }
+
         let expected = format!(
             "a segment that rolls from {} or truncates above index {}",
             describe_entry_id(self.last_scanned),
@@ -344,7 +349,8 @@ impl LogReplay {
 
     /// Resets the log to an empty one that starts after the entry `start`.
     fn reset_to(&mut self, start: EntryId) {
-        (self.entry_before_first, self.last_entry) = (start, start);
+        self.entry_before_first = start;
+        self.last_entry = start;
         self.terms = TermMap::new(start);
         self.extents = SegmentExtents::new(start.index);
     }
@@ -373,6 +379,7 @@ impl LogReplay {
         for &(index, term) in &block.term_starts {
             self.terms.push(index, term);
         }
+
         if block.header.entry_count > 0 {
             self.extents.push_block(BlockLocation {
                 handle: Arc::clone(handle),
@@ -383,6 +390,7 @@ impl LogReplay {
                 last_entry: block.last_entry,
             });
         }
+
         self.last_entry = block.last_entry;
         self.commit_index = self.commit_index.max(block.header.commit_index);
         self.is_last_block_unproven = block.header.entry_count > 0;
@@ -408,6 +416,7 @@ impl UnresolvedFaults {
             self.pending.push(pending);
             return;
         }
+
         self.overflow_expected_index = if self.overflow_count == 0 {
             pending.expected_index
         } else {

@@ -107,6 +107,7 @@ impl LogRestorer {
             last = next;
             new.next();
         }
+
         let new: Vec<Entry> = new.collect();
         last = new.iter().fold(last, EntryId::successor);
         self.log.append(new).map_err(|error| to_sync_error("read", error))?;
@@ -115,9 +116,10 @@ impl LogRestorer {
     }
 
     fn flush(&mut self) -> Result<(), SyncError> {
-        match self.log.flush()? {
-            true => Ok(()),
-            false => Err(SyncError::new("extend", "the log", io::ErrorKind::StorageFull.into())),
+        if self.log.flush()? {
+            Ok(())
+        } else {
+            Err(SyncError::new("extend", "the log", io::ErrorKind::StorageFull.into()))
         }
     }
 
@@ -130,6 +132,7 @@ impl LogRestorer {
         self.log.request_sync_marker();
         self.flush()?;
         let disk = self.log.disk();
+
         // The segment tables in the checkpoints describe the lost segments, not the new ones, so drop them.
         for index in Checkpoint::list(&*disk).map_err(|error| to_sync_error("list", error))? {
             let Ok(Some(mut checkpoint)) = Checkpoint::load(&*disk, index) else { continue };

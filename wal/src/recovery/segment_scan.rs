@@ -79,7 +79,8 @@ impl SegmentScanner {
         if id == expected_id {
             return Ok(());
         }
-        let (expected, found) = ("a segment, because segment ids are contiguous".into(), "no file".into());
+        let expected = "a segment, because segment ids are contiguous".into();
+        let found = "no file".into();
         Err(CorruptionDetails { file: segment::file_name(expected_id), offset: 0, expected, found })
     }
 
@@ -90,7 +91,8 @@ impl SegmentScanner {
     /// unfinished.
     pub(crate) fn check_previous_finished(&mut self) -> Result<(), CorruptionDetails> {
         let Some(unfinished) = self.unfinished_segment_id.take() else { return Ok(()) };
-        let (expected, found) = ("a header, because a later segment exists".into(), "zeros".into());
+        let expected = "a header, because a later segment exists".into();
+        let found = "zeros".into();
         Err(CorruptionDetails { file: segment::file_name(unfinished), offset: 0, expected, found })
     }
 
@@ -118,6 +120,7 @@ impl SegmentScanner {
         let name = handle.name();
         segment::read_whole_file(&*handle, &mut self.segment_buffer)
             .map_err(|source| io_error("read", name, source))?;
+
         let header = match SegmentHeader::read(&self.segment_buffer, id, handle.bytes()) {
             DecodedHeader::NewerFormat(found) => {
                 return Err(OpenError::WrongFormat { file: name.into(), found, supported: segment::FORMAT });
@@ -147,11 +150,13 @@ impl SegmentScanner {
                 return Ok(None);
             }
         };
+
         let scan = segment::scan(&header, &self.segment_buffer);
         if scan.is_blank() {
             self.blank_segments.push(SpareSegment { handle, header });
             return Ok(None);
         }
+
         let last_index = scan.last_index();
         self.replay.replay_segment(&handle, &header, scan)?;
         Ok(Some(UsedSegment { handle, header, last_index }))
@@ -165,7 +170,9 @@ impl SegmentScanner {
         let Some(zeroed) = self.unfinished_segment_id.filter(|unfinished| *unfinished <= in_use) else {
             return Ok(());
         };
-        let (expected, found) = ("a segment that was in use".into(), "zeros".into());
+
+        let expected = "a segment that was in use".into();
+        let found = "zeros".into();
         Err(OpenError::EndLost(CorruptionDetails {
             file: segment::file_name(zeroed),
             offset: 0,

@@ -137,6 +137,7 @@ pub fn finish(disk: &Arc<dyn Disk>) -> Result<bool, SyncError> {
         remove_log(&**disk)?;
         write_marker(&**disk, RENAME)?;
     }
+
     let incoming = staging_area(disk);
     for name in list_files(&*incoming)? {
         if name == vote_file::NAME {
@@ -146,6 +147,7 @@ pub fn finish(disk: &Arc<dyn Disk>) -> Result<bool, SyncError> {
             disk.rename(&from, &name).map_err(|source| SyncError::new("rename", &from, source))?;
         }
     }
+
     remove_file(&**disk, MARKER)?;
     Ok(true)
 }

@@ -61,7 +61,8 @@ impl Peer for Etcd {
         match how {
             BatchMode::Each => {
                 let puts = (0..point.batch).map(|number| {
-                    let (mut client, key) = (client.clone(), key(number));
+                    let mut client = client.clone();
+                    let key = key(number);
                     async move { client.put(key, &record[..], None).await }
                 });
                 try_join_all(puts).await.map(drop).map_err(PeerError::to("put"))

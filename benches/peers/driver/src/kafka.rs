@@ -43,6 +43,7 @@ impl Kafka {
                 "Kafka has no single-request transaction: use --how each",
             ));
         }
+
         let brokers = endpoints.join(",");
         retry_until_ready(|| create_topic(&brokers, flush_messages)).await?;
         let mut config = ClientConfig::new();
@@ -54,6 +55,7 @@ impl Kafka {
             .set("queue.buffering.max.kbytes", "1048576")
             .set("message.timeout.ms", "60000")
             .set("socket.nagle.disable", "true");
+
         if shape.point.batch == 1 {
             config.set("linger.ms", "0");
         } else {
@@ -63,15 +65,17 @@ impl Kafka {
                 .set("batch.size", "8000000")
                 .set("message.max.bytes", "8000000");
         }
+
         let producer: FutureProducer = config.create().map_err(PeerError::to("create a producer"))?;
         retry_until_ready(|| async {
             let metadata = producer.client().fetch_metadata(Some(TOPIC), ADMIN_TIMEOUT);
             let metadata = metadata.map_err(PeerError::to("fetch the topic's metadata"))?;
             let partition = metadata.topics().first().and_then(|topic| topic.partitions().first());
             let replicas = partition.map_or(0, |partition| partition.isr().len());
-            match usize::try_from(REPLICAS).is_ok_and(|wanted| replicas == wanted) {
-                true => Ok(()),
-                false => Err(PeerError::cannot("write", "not all replicas are in sync yet")),
+            if usize::try_from(REPLICAS).is_ok_and(|wanted| replicas == wanted) {
+                Ok(())
+            } else {
+                Err(PeerError::cannot("write", "not all replicas are in sync yet"))
             }
         })
         .await?;
@@ -89,6 +93,7 @@ async fn create_topic(brokers: &str, flush_messages: Option<u64>) -> Result<(), 
     if let Some(flush) = &flush {
         topic = topic.set("flush.messages", flush);
     }
+
     let options = AdminOptions::new().request_timeout(Some(ADMIN_TIMEOUT));
     let created = admin.create_topics([&topic], &options).await.map_err(PeerError::to("create the topic"))?;
     match created.into_iter().next() {
@@ -105,6 +110,7 @@ impl Peer for Kafka {
             let sent = self.producer.send_result(record());
             stored.push(sent.map_err(|(error, _)| PeerError::cannot("produce", error))?);
         }
+
         for delivered in try_join_all(stored).await.map_err(PeerError::to("produce"))? {
             delivered.map_err(|(error, _)| PeerError::cannot("produce", error))?;
         }

@@ -71,7 +71,8 @@ impl Keys {
 
     /// Returns a transaction with two compares that always succeed, and two puts.
     fn transaction(&self) -> Txn {
-        let (one, mut other) = (self.random_key(), self.random_key());
+        let one = self.random_key();
+        let mut other = self.random_key();
         if one == other {
             other.push('+');
         }
@@ -111,7 +112,8 @@ pub(crate) async fn watch(etcd: &Etcd, watchers: u64, size: usize) -> Result<Wat
         for _ in first..(first + WATCHERS_PER_CLIENT).min(watchers) {
             let options = WatchOptions::new().with_prefix();
             let stream = client.watch("watched/", Some(options)).await;
-            let (mut stream, event_sender) = (stream.map_err(PeerError::to("watch"))?, event_sender.clone());
+            let mut stream = stream.map_err(PeerError::to("watch"))?;
+            let event_sender = event_sender.clone();
             tokio::spawn(async move {
                 while let Ok(Some(response)) = stream.message().await {
                     if response.events().iter().any(|_| event_sender.send(()).is_err()) {
@@ -122,7 +124,9 @@ pub(crate) async fn watch(etcd: &Etcd, watchers: u64, size: usize) -> Result<Wat
         }
         clients.push(client);
     }
-    let (mut stats, mut longest) = (LatencyStats::default(), Duration::ZERO);
+
+    let mut stats = LatencyStats::default();
+    let mut longest = Duration::ZERO;
     // The first change is not timed: it only confirms that all watches are established.
     for change in 0..=CHANGES {
         let started = Instant::now();
@@ -135,6 +139,7 @@ pub(crate) async fn watch(etcd: &Etcd, watchers: u64, size: usize) -> Result<Wat
             stats.record(micros(started.elapsed()));
         }
     }
+
     let measurement = stats.to_measurement(LoadPoint { batch: 1, in_flight: 1 }, size as u64, 1.0);
     Ok(WatchLatency { watchers, p50_us: measurement.p50_us, max_us: micros(longest) })
 }

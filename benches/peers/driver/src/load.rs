@@ -108,11 +108,13 @@ impl Load {
         let outcome = RefCell::new(RunStats::default());
         let in_flight = usize::try_from(self.point.in_flight).unwrap_or(usize::MAX);
         let slots = (0..in_flight).map(|slot| repeat(peer, slot, (start, end), &outcome));
+
         // All slots run in one task. With tokio's cooperative scheduling, the first requests would use up the task's
         // budget on every poll, and starve the other slots and the timer.
         let everything = unconstrained(join(try_join_all(slots), self.cpu(start, end)));
         let (done, (own, nodes)) = everything.await;
         done?;
+
         let RunStats { tally, errors } = outcome.into_inner();
         if tally.requests() == 0 {
             return Err(PeerError::cannot(
@@ -120,6 +122,7 @@ impl Load {
                 "no request was acknowledged in the measurement window",
             ));
         }
+
         let records = (tally.requests() * self.point.batch) as f64;
         let each = |us: Option<u64>| us.map(|us| us as f64 / records);
         let measurement = tally.to_measurement(self.point, self.size, self.time.as_secs_f64());
@@ -190,16 +193,18 @@ mod tests {
         async fn request(&self, _slot: usize) -> Result<(), PeerError> {
             self.requests.set(self.requests.get() + 1);
             sleep(self.after).await;
-            match self.requests.get().is_multiple_of(self.fails) {
-                true => Err(PeerError::cannot("respond", "injected failure")),
-                false => Ok(()),
+            if self.requests.get().is_multiple_of(self.fails) {
+                Err(PeerError::cannot("respond", "injected failure"))
+            } else {
+                Ok(())
             }
         }
     }
 
     fn load(in_flight: u64) -> Load {
         let point = LoadPoint { batch: 10, in_flight };
-        let (warm_up, time) = (Duration::from_millis(200), Duration::from_secs(1));
+        let warm_up = Duration::from_millis(200);
+        let time = Duration::from_secs(1);
         Load { point, size: 100, warm_up, time, processes: vec![std::process::id()] }
     }
 

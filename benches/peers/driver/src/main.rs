@@ -178,7 +178,8 @@ fn main() -> ExitCode {
 
 /// Measures each operation on keys in turn. The watch latency is printed immediately, not returned.
 async fn measure_keys(cli: &Cli, count: u64) -> Result<Vec<Measurement>, PeerError> {
-    let (mut measurements, mut is_filled) = (Vec::new(), false);
+    let mut measurements = Vec::new();
+    let mut is_filled = false;
     for op in &cli.op {
         for point in &cli.point {
             let etcd =
@@ -190,6 +191,7 @@ async fn measure_keys(cli: &Cli, count: u64) -> Result<Vec<Measurement>, PeerErr
             measurements.push(cli.load(*point).run(&keys).await?);
         }
     }
+
     if cli.watchers > 0 {
         let shape = RequestShape::new(cli.how, LoadPoint { batch: 1, in_flight: 1 }, cli.size);
         let latency =
@@ -215,6 +217,7 @@ async fn measure(cli: &Cli) -> Result<Vec<Measurement>, PeerError> {
     if let Some(count) = cli.keys {
         return measure_keys(cli, count).await;
     }
+
     let mut measurements = Vec::new();
     for point in &cli.point {
         let shape = RequestShape::new(cli.how, *point, cli.size);

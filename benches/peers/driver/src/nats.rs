@@ -67,6 +67,7 @@ impl Nats {
             let sent = client.publish_with_headers(STREAM, headers(sequence), record.clone()).await;
             sent.map_err(PeerError::to("publish"))?;
         }
+
         let mut last = headers(count);
         last.insert("Nats-Batch-Commit", "1");
         let response = client.request_with_headers(STREAM, last, record.clone()).await;
@@ -99,6 +100,7 @@ async fn leader(endpoints: &[String], how: BatchMode) -> Result<usize, PeerError
         allow_atomic_publish: how == BatchMode::Txn,
         ..Config::default()
     };
+
     let stream = context.get_or_create_stream(config).await.map_err(PeerError::to("create the stream"))?;
     let mut stream: jetstream::stream::Stream = stream;
     let info = stream.info().await.map_err(PeerError::to("get the stream info"))?;
@@ -119,6 +121,7 @@ impl Peer for Nats {
             BatchMode::Txn => return self.publish_atomically(record, point.batch).await,
             BatchMode::Value => (whole, 1),
         };
+
         let mut stored = Vec::new();
         for _ in 0..count {
             let sent = self.jetstream.publish(STREAM, payload.clone()).await;

@@ -33,6 +33,7 @@ impl ZooKeeper {
         let paths: Vec<_> =
             (0..each * shape.point.in_flight).map(|number| format!("/bench-{number}")).collect();
         let options = CreateMode::Persistent.with_acls(Acls::anyone_all());
+
         for some in paths.chunks(CREATED_AT_ONCE) {
             let created = some.iter().map(|path| async {
                 match client.create(path, &[], &options).await {

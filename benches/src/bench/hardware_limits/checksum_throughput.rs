@@ -17,7 +17,8 @@ const RECORD_BYTES: usize = 256;
 
 /// Returns the throughput in bytes per second of `work`, which processes `bytes` bytes per call.
 fn measure_bytes_per_s(bytes: usize, mut work: impl FnMut()) -> f64 {
-    let (start, mut done) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut done = 0;
     while start.elapsed() < MEASURE_DURATION {
         work();
         done += bytes;

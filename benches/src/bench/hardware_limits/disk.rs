@@ -42,6 +42,7 @@ pub(super) fn measure_fdatasync_latency(dir: &Path, writers: usize) -> Result<Hi
             .map(|writer| writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
             .collect::<Result<Vec<_>, _>>()
     })?;
+
     let mut merged = new_latency_histogram();
     for took in all.into_iter().flatten() {
         merged.saturating_record(micros(took));
@@ -53,7 +54,8 @@ fn time_synced_writes(dir: &Path) -> Result<Vec<Duration>, CliError> {
     let mut file = with_context(dir, "create", tempfile::tempfile_in(dir))?;
     with_context(dir, "fill", fill_file(&mut file, FILE_BYTES))?;
     let block = [7; BLOCK_BYTES];
-    let (start, mut took) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut took = Vec::new();
     let mut at = 0;
     while start.elapsed() < MEASURE_DURATION {
         let started = Instant::now();
@@ -85,9 +87,11 @@ fn measure_throughput_with_flags(dir: &Path, flags: OFlags) -> Result<Option<f64
     if set_flags(&file, flags).is_err() {
         return Ok(None);
     }
+
     let memory = vec![7; CHUNK_BYTES + PAGE_BYTES];
     let chunk = &memory[memory.as_ptr().align_offset(PAGE_BYTES)..][..CHUNK_BYTES];
-    let (start, mut written) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut written = 0;
     while start.elapsed() < MEASURE_DURATION && written < WRITE_BYTES_MAX {
         match file.write_all_at(chunk, written as u64) {
             Err(error) if !flags.is_empty() && is_unsupported(&error) => return Ok(None),
@@ -95,6 +99,7 @@ fn measure_throughput_with_flags(dir: &Path, flags: OFlags) -> Result<Option<f64
         }
         written += CHUNK_BYTES;
     }
+
     with_context(dir, "sync", file.sync_data())?;
     Ok(Some(written as f64 / start.elapsed().as_secs_f64()))
 }

@@ -60,8 +60,8 @@ impl HardwareLimits {
     /// # Errors
     /// Fails if a file or socket operation fails.
     pub(super) fn measure(dir: &Path) -> Result<Self, CliError> {
-        let (one, three) =
-            (disk::measure_fdatasync_latency(dir, 1)?, disk::measure_fdatasync_latency(dir, 3)?);
+        let one = disk::measure_fdatasync_latency(dir, 1)?;
+        let three = disk::measure_fdatasync_latency(dir, 3)?;
         let write_bytes_per_s = disk::measure_write_throughput(dir)?;
         let (ping_pong, quic_bulk_bytes_per_s) = quic::measure_latency_and_throughput()?;
         Ok(Self {
@@ -114,7 +114,8 @@ impl HardwareLimits {
     pub(super) fn describe_bound_comparisons(&self, outcomes: &[AppendBenchResult]) -> Vec<String> {
         let is_sequential = |outcome: &&AppendBenchResult| outcome.batch == 1 && outcome.in_flight == Some(1);
         let share = |outcome: &AppendBenchResult| {
-            let (records_per_s, rtt_us) = (outcome.records_per_s?, outcome.rtt_us?);
+            let records_per_s = outcome.records_per_s?;
+            let rtt_us = outcome.rtt_us?;
             let bound = self.sequential_records_per_s_max(outcome)?;
             let share = 100.0 * records_per_s / bound;
             let rtt = format_micros(rtt_us);
@@ -153,7 +154,8 @@ mod tests {
     #[test]
     fn bounds_are_derived_from_the_measured_limits() {
         let bound = |brokers, rtt_us, client_rtt_us| {
-            let (rtt_us, client_rtt_us) = (Some(rtt_us), Some(client_rtt_us));
+            let rtt_us = Some(rtt_us);
+            let client_rtt_us = Some(client_rtt_us);
             EXAMPLE.sequential_records_per_s_max(&AppendBenchResult {
                 brokers,
                 rtt_us,
@@ -166,6 +168,7 @@ mod tests {
         assert_eq!(bound(3, 4800, 0), Some(200.0), "one round trip to a follower");
         assert_eq!(bound(3, 4900, 4900), Some(100.0), "one round trip to the leader, one to a follower");
         assert_eq!(EXAMPLE.disk_records_per_s_max(3, 256), 1e6);
+
         let shares =
             EXAMPLE.describe_bound_comparisons(&[sample_result(1, 1, 4000.0), sample_result(8, 1, 9000.0)]);
         assert_eq!(shares.len(), 1);

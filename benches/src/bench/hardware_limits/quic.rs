@@ -117,17 +117,21 @@ async fn run_echo_server(socket: std::net::UdpSocket, config: ServerConfig) -> R
     let connection = with_context("cannot connect", with_context("cannot connect", incoming)?.await)?;
     let (mut backward, mut forward) = with_context("cannot open a stream", connection.accept_bi().await)?;
     let mut message = [0; PING_BYTES];
+
     // The loop ends when the client finishes the stream.
     while forward.read_exact(&mut message).await.is_ok() {
         with_context("cannot echo a ping", backward.write_all(&message).await)?;
     }
+
     let (mut backward, mut forward) = with_context("cannot open a stream", connection.accept_bi().await)?;
-    let (mut started, mut bytes) = (None, 0);
+    let mut started = None;
+    let mut bytes = 0;
     while let Some(chunk) = with_context("cannot read bulk data", forward.read_chunk(usize::MAX, true).await)?
     {
         started.get_or_insert_with(Instant::now);
         bytes += chunk.bytes.len();
     }
+
     let took = started.map_or(Duration::MAX, |started| started.elapsed());
     with_context("cannot finish the stream", backward.finish())?;
     connection.closed().await;
@@ -143,7 +147,8 @@ async fn run_client(address: SocketAddr, config: ClientConfig) -> Result<Histogr
     let connection = with_context("cannot connect", connecting.await)?;
 
     let (mut forward, mut backward) = with_context("cannot open a stream", connection.open_bi().await)?;
-    let (mut took, mut message) = (new_latency_histogram(), [7; PING_BYTES]);
+    let mut took = new_latency_histogram();
+    let mut message = [7; PING_BYTES];
     let start = Instant::now();
     while start.elapsed() < MEASURE_DURATION {
         let started = Instant::now();

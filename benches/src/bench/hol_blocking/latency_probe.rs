@@ -52,7 +52,8 @@ impl LatencyProbeClient {
             latencies: Mutex::new(new_latency_histogram()),
         });
         let (ready, started) = oneshot::channel();
-        let (config, own) = (config.clone(), Arc::clone(&shared));
+        let config = config.clone();
+        let own = Arc::clone(&shared);
         let deadline = Instant::now() + limit + GRACE;
         let work = move || async move { run_probe_writes(&config, deadline, &own, ready).await };
         let writer_task = tokio::spawn(run_on_own_thread(limit + 2 * GRACE, work));
@@ -80,6 +81,7 @@ async fn run_probe_writes(
     let kv = client.kv();
     kv.put("bystander", "0").await?;
     let _ignored = ready.send(());
+
     while !shared.should_stop.load(Ordering::Relaxed) && Instant::now() < deadline {
         let started = Instant::now();
         let written = async {
@@ -87,6 +89,7 @@ async fn run_probe_writes(
                 sleep(RETRY_BACKOFF).await;
             }
         };
+
         // A write that is incomplete at the deadline is recorded with the time that it has taken so far.
         let _late = timeout_at(deadline, written).await;
         let mut latencies = shared.latencies.lock().unwrap_or_else(PoisonError::into_inner);

@@ -74,6 +74,7 @@ impl WorkloadCase {
             memory_growth_mb_max: Some(memory_mb),
             time_limit: within,
         };
+
         match self {
             Self::Delete | Self::Transactions => goal(Some(LatencyLimit::Ms(100)), 64, None),
             Self::Listings | Self::Follower => goal(Some(LatencyLimit::TimesBaseline(3)), 64, minute),
@@ -116,7 +117,8 @@ async fn run_all(args: &HolBlockingArgs) -> Result<(), CliError> {
             // Record the failure, and continue with the other cases.
             Err(failure @ CliError::Message { .. }) => {
                 let mut row = [const { String::new() }; 9];
-                (row[0], row[8]) = (case.name(), failure.to_string());
+                row[0] = case.name();
+                row[8] = failure.to_string();
                 (RowStyle::Bad, row)
             }
             Err(failure) => return Err(failure),
@@ -124,6 +126,7 @@ async fn run_all(args: &HolBlockingArgs) -> Result<(), CliError> {
         progress.finish_measurement(&row.join("  "));
         table.add_row(style, row);
     }
+
     progress.finish();
     buffered_stdout::print_best_effort(&table.render_text(1..8))
 }
@@ -141,13 +144,17 @@ async fn run_case(
         goal.time_limit = Some(within);
     }
     progress.show_activity(&format!("{}: measuring the baseline next to spinning threads", case.name()));
+
     let busy = measure_baseline(&test_cluster, case.client_threads(), Duration::from_secs(args.busy_seconds))
         .await?;
     progress.show_activity(&case.name());
     let before = (test_cluster.highest_term().await, process_memory_bytes(test_cluster.leader_pid())?);
     let probe = LatencyProbeClient::start(&test_cluster.config, test_cluster.workload_timeout).await?;
-    let (started, mut peak) = (Instant::now(), before.1);
-    let (process, completed) = (test_cluster.leader_pid(), test_cluster.completed_operations.clone());
+    let started = Instant::now();
+    let mut peak = before.1;
+    let process = test_cluster.leader_pid();
+    let completed = test_cluster.completed_operations.clone();
+
     let work_result = {
         let mut work = std::pin::pin!(case.run_workload(&mut test_cluster, args));
         loop {
@@ -157,12 +164,14 @@ async fn run_case(
             }
         }
     };
+
     let elapsed = started.elapsed();
     let latencies = probe.stop().await?;
     test_cluster.cluster.check_running()?;
     if let Err(CliError::Message { text, .. }) = &work_result {
         progress.print(&format!("{}: {text}", case.name()));
     }
+
     let terms_before_and_after = (before.0, test_cluster.highest_term().await);
     let required_operations = case.required_operations(args);
     Ok(CaseResult {
@@ -211,6 +220,7 @@ impl CaseResult {
                 Self::p99(busy) * u32::try_from(times).expect("the factor is small")
             }
         });
+
         let growth = self.memory_bytes_before_and_peak.1 - self.memory_bytes_before_and_peak.0;
         [
             ("done", self.completed_operations < self.required_operations),
@@ -227,14 +237,16 @@ impl CaseResult {
     fn table_row(&self) -> (RowStyle, [String; 9]) {
         let misses = self.missed_targets();
         let wait = |wait| format_micros(micros(wait));
-        let done = match self.completed_operations >= self.required_operations {
-            true => "all".to_owned(),
-            false => format!(
+        let done = if self.completed_operations >= self.required_operations {
+            "all".to_owned()
+        } else {
+            format!(
                 "{} of {}",
                 format_thousands(self.completed_operations),
                 format_thousands(self.required_operations)
-            ),
+            )
         };
+
         let row = [
             self.case.name(),
             done,

@@ -184,10 +184,8 @@ impl WorkloadCase {
             Self::Delete | Self::Listings => populate_keys(&test_cluster.client, args.keys, 1).await?,
             Self::Follower => {
                 test_cluster.cluster.kill(pick_follower(test_cluster))?;
-                let (batch, session) = (
-                    build_batch(MISSED_BATCH, MISSED_BYTES)?,
-                    test_cluster.client.anonymous_producer(SESSION_TTL).open().await?,
-                );
+                let batch = build_batch(MISSED_BATCH, MISSED_BYTES)?;
+                let session = test_cluster.client.anonymous_producer(SESSION_TTL).open().await?;
                 for _ in 0..catch_up_record_count(args) / MISSED_BATCH {
                     session.send_batch(batch.clone()).await?.await?;
                 }
@@ -198,7 +196,8 @@ impl WorkloadCase {
                 }
             }
             Self::Semaphore => {
-                let (started, completed) = (Instant::now(), ThroughputCounter::default());
+                let started = Instant::now();
+                let completed = ThroughputCounter::default();
                 contend_for_lock(test_cluster, args.waiters, 1, &completed).await?;
                 return Ok(Some(started.elapsed() * 2));
             }
@@ -220,11 +219,9 @@ impl WorkloadCase {
         test_cluster: &mut TestCluster,
         args: &HolBlockingArgs,
     ) -> Result<(), CliError> {
-        let (limit, config, completed) = (
-            test_cluster.workload_timeout,
-            test_cluster.config.clone(),
-            test_cluster.completed_operations.clone(),
-        );
+        let limit = test_cluster.workload_timeout;
+        let config = test_cluster.config.clone();
+        let completed = test_cluster.completed_operations.clone();
         match self {
             Self::Delete => run_on_own_thread(limit, || run_deletes(config, completed)).await,
             Self::Transactions => {
@@ -234,7 +231,8 @@ impl WorkloadCase {
             Self::Listings => {
                 let mut clients = JoinSet::new();
                 for _ in 0..LISTINGS {
-                    let (config, completed) = (config.clone(), completed.clone());
+                    let config = config.clone();
+                    let completed = completed.clone();
                     clients.spawn(run_on_own_thread(limit, || list_keys(config, completed)));
                 }
                 join_all(clients).await
@@ -297,24 +295,26 @@ async fn run_watchers(
     values: u64,
     size: usize,
 ) -> Result<(), CliError> {
-    let (limit, completed, config) = (
-        test_cluster.workload_timeout,
-        test_cluster.completed_operations.clone(),
-        test_cluster.config.clone(),
-    );
+    let limit = test_cluster.workload_timeout;
+    let completed = test_cluster.completed_operations.clone();
+    let config = test_cluster.config.clone();
     let (ready, started) = oneshot::channel();
     let watching = run_on_own_thread(limit, move || async move {
-        let (mut tasks, handshakes) = (JoinSet::new(), Arc::new(tokio::sync::Semaphore::new(HANDSHAKES)));
+        let mut tasks = JoinSet::new();
+        let handshakes = Arc::new(tokio::sync::Semaphore::new(HANDSHAKES));
         let barrier = Arc::new(Barrier::new(usize::try_from(watchers).expect("the count is bounded") + 1));
         for _ in 0..watchers {
-            let (config, completed, handshakes, barrier) =
-                (config.clone(), completed.clone(), Arc::clone(&handshakes), Arc::clone(&barrier));
+            let config = config.clone();
+            let completed = completed.clone();
+            let handshakes = Arc::clone(&handshakes);
+            let barrier = Arc::clone(&barrier);
             tasks.spawn(async move {
                 let permit = handshakes.acquire_owned().await.expect("the semaphore is never closed");
                 let client = Client::connect(&config).await?;
                 let mut watcher = client.kv().watch(WatchQuery::new(KeyRange::prefix("big/"))).await?;
                 drop(permit);
                 barrier.wait().await;
+
                 let mut seen = 0;
                 while seen < values {
                     if matches!(watcher.recv().await?, WatchEvent::Changed(_)) {
@@ -325,10 +325,12 @@ async fn run_watchers(
                 Ok(())
             });
         }
+
         barrier.wait().await;
         let _ignored = ready.send(());
         join_all(tasks).await
     });
+
     let config = test_cluster.config.clone();
     let writing = run_on_own_thread(limit, move || async move {
         let kv = Client::connect(&config).await?.kv();
@@ -357,8 +359,10 @@ fn pick_follower(test_cluster: &TestCluster) -> BrokerId {
 
 /// Restarts the killed follower and waits until it has all records.
 async fn catch_up_follower(test_cluster: &mut TestCluster, records: u64) -> Result<(), CliError> {
-    let (follower, started) = (pick_follower(test_cluster), Instant::now());
+    let follower = pick_follower(test_cluster);
+    let started = Instant::now();
     test_cluster.cluster.launch(follower)?;
+
     while test_cluster.completed_operations.get() < records
         && started.elapsed() < test_cluster.workload_timeout
     {
@@ -374,9 +378,11 @@ async fn catch_up_follower(test_cluster: &mut TestCluster, records: u64) -> Resu
 }
 
 async fn run_reads(config: Config, count: u64, completed: ThroughputCounter) -> Result<(), CliError> {
-    let (kv, mut reads) = (Client::connect(&config).await?.kv(), JoinSet::new());
+    let kv = Client::connect(&config).await?.kv();
+    let mut reads = JoinSet::new();
     for number in 0..count {
-        let (kv, completed) = (kv.clone(), completed.clone());
+        let kv = kv.clone();
+        let completed = completed.clone();
         reads.spawn(async move {
             for time in 0..READS_EACH {
                 kv.get(format!("read/{}", (number + time) % READ_KEYS)).await?;
@@ -395,11 +401,14 @@ async fn contend_for_lock(
     slots: usize,
     completed: &ThroughputCounter,
 ) -> Result<(), CliError> {
-    let (config, completed) = (test_cluster.config.clone(), completed.clone());
+    let config = test_cluster.config.clone();
+    let completed = completed.clone();
     run_on_own_thread(test_cluster.workload_timeout, move || async move {
-        let (client, mut waiting) = (Client::connect(&config).await?, JoinSet::new());
+        let client = Client::connect(&config).await?;
+        let mut waiting = JoinSet::new();
         for _ in 0..waiters {
-            let (lock, completed) = (client.lock(format!("herd-{slots}")).slots(slots), completed.clone());
+            let lock = client.lock(format!("herd-{slots}")).slots(slots);
+            let completed = completed.clone();
             waiting.spawn(async move {
                 let held = lock.acquire().await?;
                 sleep(HOLD_TIME).await;
@@ -424,11 +433,14 @@ async fn exceed_quotas(config: Config, completed: ThroughputCounter) -> Result<(
         let config = config.clone().impersonating(quota_client_name(number));
         clients.spawn(async move { Ok::<_, CliError>((number, Client::connect(&config).await?)) });
     }
+
     let mut senders = JoinSet::new();
     while let Some(client) = clients.join_next().await {
-        let ((number, client), completed) = (client.expect("the task does not panic")?, completed.clone());
+        let (number, client) = client.expect("the task does not panic")?;
+        let completed = completed.clone();
         senders.spawn(async move {
-            let (mut puts, mut done) = (JoinSet::new(), 0);
+            let mut puts = JoinSet::new();
+            let mut done = 0;
             let mut clock = interval(Duration::from_secs(1) / (10 * QUOTA_PER_SECOND as u32));
             while done < QUOTA_PER_SECOND * QUOTA_SECONDS {
                 tokio::select! {

@@ -114,6 +114,7 @@ pub(super) fn kv_chart(speeds: &[(String, u64, f64)]) -> Chart {
     marks.sort_unstable();
     marks.dedup();
     let marks = marks.into_iter().map(|count| (count as f64, count.to_string())).collect();
+
     let mut lines: Vec<DataSeries> = Vec::new();
     for (name, in_flight, ops_per_s) in speeds.iter().cloned() {
         let point = (in_flight as f64, ops_per_s);
@@ -129,6 +130,7 @@ pub(super) fn kv_chart(speeds: &[(String, u64, f64)]) -> Chart {
             }
         }
     }
+
     Chart {
         warnings: Vec::new(),
         subtitle: Vec::new(),
@@ -146,12 +148,14 @@ pub(super) fn append_charts(outcomes: &[AppendBenchResult], limits: Option<&Hard
         .into_iter()
         .filter(|dimension| dimension.distinct_values(outcomes).len() > 1)
         .collect();
+
     // If nothing was varied, still draw a chart with the single point.
     let x_axis = if varied.is_empty() { &[SweepDimension::Batch][..] } else { &varied };
     let pair = |dimension: &SweepDimension| {
         let lines = group_into_series(outcomes, *dimension, &varied);
         [throughput_chart(outcomes, *dimension, &lines, limits), latency_chart(outcomes, *dimension, &lines)]
     };
+
     let is_curve = |(at, dimension): &(usize, &SweepDimension)| {
         *at == 0
             || **dimension == SweepDimension::RoundTrip
@@ -179,6 +183,7 @@ fn group_into_series<'a>(
             None => groups.push((key(outcome), vec![outcome])),
         }
     }
+
     let name = |values: &[u64]| {
         let names: Vec<_> =
             others.iter().zip(values).map(|(other, value)| other.series_label(*value)).collect();
@@ -260,6 +265,7 @@ fn hardware_bound_series(
     let Some(first) = group.first() else { return Vec::new() };
     // This host's limits do not apply to an existing cluster.
     let Some(rtt_us) = first.rtt_us else { return Vec::new() };
+
     let sequential_name = match x_axis {
         SweepDimension::Batch => format!("limit, 1 in flight, round trip {}", format_micros(rtt_us)),
         SweepDimension::RoundTrip => format!("limit, 1 in flight, batch {}", first.batch),
@@ -267,6 +273,7 @@ fn hardware_bound_series(
             return Vec::new();
         }
     };
+
     let disk = limits.disk_records_per_s_max(first.brokers, first.size);
     let disk_name = format!("limit of the disk, {} brokers: {}/s", first.brokers, format_number(disk));
     let sequential = |outcome: &AppendBenchResult| {
@@ -300,6 +307,7 @@ mod tests {
             2,
             "only charts by batch size; two values of in-flight are too few for their own: {titles:?}"
         );
+
         let names: Vec<_> = charts[0].lines.iter().map(|line| line.name.as_str()).collect();
         let bounds = ["limit of the disk, 3 brokers: 1,000,000/s", "limit, 1 in flight, round trip 0"];
         assert_eq!(names, [["1 in flight", "8 in flight"], bounds].concat());
@@ -315,6 +323,7 @@ mod tests {
         assert_eq!((charts.len(), charts[0].x_axis.scale), (2, AxisScale::Categorical));
         assert_eq!(charts[0].x_axis.ticks[1].1, "5.00 ms");
         assert_eq!(charts[0].lines[2].points[0], (0.0, 5000.0));
+
         let others = AppendBenchResult { rtt_us: None, ..sample_result(1, 1, 4000.0) };
         assert_eq!(
             append_charts(&[others], Some(&EXAMPLE))[0].lines.len(),

@@ -29,6 +29,7 @@ pub(super) fn render_append_report(sweep_results: &SweepResults) -> String {
         page.add_key_value_table(&limits.table_rows());
         limits.describe_bound_comparisons(results).iter().for_each(|share| page.add_paragraph(share));
     }
+
     page.add_heading("Machine and settings");
     page.add_key_value_table(&[machine.labelled_values(), settings_rows(sweep_results)].concat());
     page.add_heading("Method");
@@ -64,12 +65,14 @@ fn settings_rows(sweep_results: &SweepResults) -> Vec<(&'static str, String)> {
         ("acknowledged by", format!("{} of the brokers, synced", settings.acks)),
         ("window", format!("{} s, after {} ms and 20 round trips", settings.seconds, settings.warm_up_ms)),
     ];
+
     let mut timings: Vec<_> = sweep_results
         .results
         .iter()
         .filter_map(|outcome| Some((outcome.rtt_us?, outcome.heartbeat_ms?, outcome.election_ms?)))
         .collect();
     timings.dedup();
+
     let timing = |(rtt, heartbeat, election): &(u64, u64, u64)| {
         format!(
             "round trip {}: heartbeat {heartbeat} ms, election timeout of at least {election} ms",
@@ -85,6 +88,7 @@ fn settings_rows(sweep_results: &SweepResults) -> Vec<(&'static str, String)> {
         let position = if is_remote { "one round trip from the leader" } else { "beside the leader" };
         setup_rows.push(("client", position.to_owned()));
     }
+
     if !settings.set.is_empty() {
         setup_rows.push(("configuration overrides", settings.set.join(", ")));
     }
@@ -144,6 +148,7 @@ fn add_costs(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
         "client cpu us/record",
         "RSS MB",
     ];
+
     let row = |outcome: &AppendBenchResult| {
         let costs = &outcome.costs;
         let ratios = [
@@ -181,6 +186,7 @@ mod tests {
             set: vec!["mtu=1452".into()],
             skipped: vec!["skipped: <one> & another".into()],
         };
+
         let results = [1, 16, 256].map(|batch| sample_result(batch, 1, 2000.0 * batch as f64)).to_vec();
         let advice = vec!["Take batches of 256.".into()];
         let warnings = vec!["batch 16: only 75 % & no more".into()];

@@ -25,7 +25,8 @@ pub(super) async fn log_megabytes_per_day(
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
     let clients = cluster.connect_clients(3 * settings.load_size).await?;
-    let (mut locks, mut waiting) = (Vec::new(), JoinSet::new());
+    let mut locks = Vec::new();
+    let mut waiting = JoinSet::new();
     for (index, [holder, waiter, member]) in clients.as_chunks().0.iter().enumerate() {
         let name = format!("idle-{index}");
         locks.push(holder.lock(&name).acquire().await?);
@@ -40,7 +41,8 @@ pub(super) async fn log_megabytes_per_day(
     }
     sleep(settings.scaled_wait_time(FIRST_RENEWALS_TIME)).await;
 
-    let (before, start) = (cluster.leader_counters().await?, Instant::now());
+    let before = cluster.leader_counters().await?;
+    let start = Instant::now();
     sleep(settings.scaled_wait_time(settings.idle_time)).await;
     let bytes = cluster.leader_counters().await?.block_bytes - before.block_bytes;
     let days = start.elapsed().as_secs_f64() / DAY_S;

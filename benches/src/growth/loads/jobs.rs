@@ -41,15 +41,14 @@ pub(super) async fn once_to_put_cpu_ratio(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
-    let (kv, calls) = (
-        cluster.client.kv(),
-        settings.scaled_repetitions(CALLS_MIN.max(CALLS_PER_SLOT * settings.load_size)),
-    );
+    let kv = cluster.client.kv();
+    let calls = settings.scaled_repetitions(CALLS_MIN.max(CALLS_PER_SLOT * settings.load_size));
     let meter = cluster.cpu_meter()?;
     repeat_concurrently(calls * PUTS_PER_ONCE, settings.load_size, |index| {
         kv.put(format!("key-{index:07}"), VALUE)
     })
     .await?;
+
     let puts_ms = meter.used_cpu_ms()?;
     let meter = cluster.cpu_meter()?;
     run_tasks(&cluster.client, "task", calls, settings.load_size).await?;
@@ -70,7 +69,8 @@ pub(super) async fn check_cpu_ms_beside_schedules(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
-    let (schedules, now_ms) = (ScheduleClient::new(&cluster.client), cluster.client.wall_clock_ms());
+    let schedules = ScheduleClient::new(&cluster.client);
+    let now_ms = cluster.client.wall_clock_ms();
     let add = async |index| {
         schedules.add(&format!("schedule-{index:07}"), Schedule::new("0 0 1 1 *", ["true"]), now_ms).await
     };
@@ -91,7 +91,9 @@ async fn check_cpu_ms(cluster: &MeasuredCluster, settings: &PointSettings<'_>) -
     cluster.wait_until_preallocated().await?;
     let mut command = Command::new(sibling_program("sequor")?);
     command.args(["check", "--disk-free", "0", "--context"]).arg(cluster.context_path()?).kill_on_drop(true);
-    let (start, mut times_ms) = (Instant::now(), Vec::new());
+
+    let start = Instant::now();
+    let mut times_ms = Vec::new();
     while (times_ms.len() as u64) < CHECKS_MAX {
         let meter = cluster.cpu_meter()?;
         let output = command.output().await.map_err(cannot_error("run `sequor check`"))?;
@@ -105,6 +107,7 @@ async fn check_cpu_ms(cluster: &MeasuredCluster, settings: &PointSettings<'_>) -
             break;
         }
     }
+
     times_ms.sort_by(f64::total_cmp);
     Ok(times_ms[times_ms.len() / 2])
 }

@@ -40,7 +40,8 @@ pub(super) async fn cpu_us_per_record(
         readers.spawn(async move { tail.recv().await });
     }
 
-    let (batches, meter) = (settings.scaled_repetitions(MEASURED_BATCHES), cluster.cpu_meter()?);
+    let batches = settings.scaled_repetitions(MEASURED_BATCHES);
+    let meter = cluster.cpu_meter()?;
     append_batches(&producer, batches).await?;
     let cpu_ms = meter.used_cpu_ms()?;
 

@@ -26,6 +26,7 @@ pub(super) async fn cpu_us_per_append(
         }))
     };
     let appends = settings.scaled_repetitions(APPENDS_PER_CLIENT_MIN.max(APPENDS_MIN / count));
+
     // The warm-up covers path MTU discovery and the connections to the followers.
     append_from_all(appends / 10).await?;
     let meter = cluster.cpu_meter()?;

@@ -34,15 +34,18 @@ pub(super) async fn quiet_read_cpu_us(
     filter: RecordFilter,
 ) -> Result<f64, CliError> {
     let client = &cluster.client;
-    let (quiet, noise) = (client.producer(QUIET).open().await?, client.producer("noise").open().await?);
+    let quiet = client.producer(QUIET).open().await?;
+    let noise = client.producer("noise").open().await?;
     quiet.append(Record::new(RECORD_VALUE).with_topic(QUIET)).await?;
     append_batches(&noise, settings.load_size.div_ceil(1000), 1000, |_| None).await?;
     quiet.append(Record::new(RECORD_VALUE).with_topic(QUIET)).await?;
     if !settings.is_short_run {
         cluster.wait_until_idle().await;
     }
+
     read_two_records(client, &filter).await?;
-    let (reads, meter) = (settings.scaled_repetitions(QUIET_READS), cluster.cpu_meter()?);
+    let reads = settings.scaled_repetitions(QUIET_READS);
+    let meter = cluster.cpu_meter()?;
     for _ in 0..reads {
         read_two_records(client, &filter).await?;
     }
@@ -65,7 +68,8 @@ pub(super) async fn us_per_batch(
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
     let producer = cluster.client.producer("writer").open().await?;
-    let (batches, start) = (settings.scaled_repetitions(MEASURED_BATCHES), Instant::now());
+    let batches = settings.scaled_repetitions(MEASURED_BATCHES);
+    let start = Instant::now();
     append_batches(&producer, batches, BATCH_RECORDS, |batch| batch.checked_rem(settings.load_size)).await?;
     Ok(start.elapsed().as_secs_f64() * 1e6 / batches as f64)
 }

@@ -143,6 +143,7 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
             u64::MAX - 1
         ))
     })?;
+
     let threads = args.threads.or_else(|| thread::available_parallelism().ok()).unwrap_or(NonZeroUsize::MIN);
     let mut signals = ShutdownSignalListener::listen()?;
     let bar = new_progress_bar(seeds);
@@ -151,6 +152,7 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
         run_seeds(first_seed..end, profile, threads, &bar, &mut signals).await?;
     let elapsed = started.elapsed();
     bar.finish_and_clear();
+
     let failure = match failure {
         // Skip shrinking if it is disabled, or if the user has stopped the run with a signal.
         Some((seed, violation)) if args.no_shrink || interruption.is_some() => {
@@ -159,6 +161,7 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
         Some((seed, violation)) => Some(shrink_faults(seed, profile, violation, &mut signals).await),
         None => None,
     };
+
     let script = args.replay.map(|seed| sequor_sim::fault_schedule(seed, profile).display_lines().collect());
     let report = SimulationReport {
         first_seed,
@@ -169,6 +172,7 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
         fault_schedule: script,
         failure,
     };
+
     buffered_stdout::print_best_effort(&match args.output {
         OutputFormat::Table => report.to_table(),
         OutputFormat::Json => report.to_json(),
@@ -176,6 +180,7 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
     if let Some(FailingSeed { seed, violation: what, .. }) = report.failure {
         return Err(CliExitCode::Error.with_message(violation_message(seed, args.profile, &what)));
     }
+
     let missing: Vec<_> = report.combined_summary.coverage.missing_states(profile).collect();
     if done >= FULL_COVERAGE_SEEDS && !missing.is_empty() {
         return Err(CliExitCode::Error.with_message(format!(
@@ -197,11 +202,13 @@ async fn run_seeds(
 ) -> Result<(SeedResults, Option<ShutdownSignal>), ShutdownSignal> {
     let stop = Arc::new(AtomicBool::new(false));
     let mut running = task::spawn_blocking({
-        let (bar, stop) = (bar.clone(), Arc::clone(&stop));
+        let bar = bar.clone();
+        let stop = Arc::clone(&stop);
         move || worker_threads::run(seeds, profile, threads, &bar, &stop)
     });
     let ended =
         |ended: Result<_, JoinError>| ended.expect("a panic in a seed is caught and reported as a violation");
+
     tokio::select! {
         all = &mut running => Ok((ended(all), None)),
         interruption = signals.next() => {

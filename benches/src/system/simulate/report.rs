@@ -46,9 +46,11 @@ impl FailingSeed {
         panic::set_hook(Box::new(|_| {}));
         let shrunk = sequor_sim::shrink_fault_schedule(seed, profile);
         panic::set_hook(hook);
+
         match shrunk {
             Ok((script, still)) => {
-                let (script, still) = (script.display_lines().collect(), still.to_string());
+                let script = script.display_lines().collect();
+                let still = still.to_string();
                 Self { seed, violation: description, script, is_unshrunk: false, shrunk_violation: still }
             }
             // The seed did not fail again, so the simulation is not deterministic. Report that.
@@ -127,6 +129,7 @@ impl SimulationReport {
             text.extend(script.iter().map(|line| format!("{line}\n")));
             text += "\n";
         }
+
         text += &self.coverage_table();
         text += &format!(
             "\n{} without a violation in {:.1} s ({:.1} seeds/s): {} of virtual time, {} acknowledged, {} delivered, \
@@ -139,6 +142,7 @@ impl SimulationReport {
             format_count(self.combined_summary.delivered_records, "record"),
             format_count(self.combined_summary.crashes, "death"),
         );
+
         if let Some(FailingSeed { seed, script, is_unshrunk: is_whole, shrunk_violation: still, .. }) =
             &self.failure
         {
@@ -176,6 +180,7 @@ mod tests {
             is_unshrunk: false,
             shrunk_violation: "a record was duplicated".to_owned(),
         };
+
         let elapsed = Duration::from_secs(2);
         let report = SimulationReport {
             first_seed: 10,
@@ -186,6 +191,7 @@ mod tests {
             fault_schedule: None,
             failure: Some(broken),
         };
+
         let table = report.to_table();
         assert!(table.contains("acked") && table.contains("never"), "{table}");
         assert!(table.contains("7 seeds without a violation in 2.0 s (3.5 seeds/s)"), "{table}");

@@ -40,9 +40,11 @@ pub(super) fn run(
         passed_seeds: 0,
         lowest_failing_seed: None,
     };
+
     thread::scope(|scope| {
         for _ in 0..threads.get() {
-            let (sender, next) = (sender.clone(), &next);
+            let sender = sender.clone();
+            let next = &next;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let take = |seed| (seed < seeds.end).then(|| seed + 1);
@@ -59,6 +61,7 @@ pub(super) fn run(
                 }
             });
         }
+
         drop(sender);
         for (seed, outcome) in receiver {
             bar.inc(1);

@@ -96,6 +96,7 @@ impl ChaosCluster {
                     return self.check_for_leaks();
                 }
             }
+
             if start.elapsed() > RECOVERY_TIMEOUT {
                 return Err(recovery_failure(&rows));
             }
@@ -123,12 +124,14 @@ impl ChaosCluster {
     /// rate limit budget, because writes with an unknown outcome use up budget without being acknowledged.
     pub(super) async fn wait_for_acks(&mut self, more: u64, grant: u64) -> Result<(), CliError> {
         let before = self.workload.acked_records.load(Ordering::Relaxed);
-        let (start, mut granted) = (Instant::now(), None);
+        let start = Instant::now();
+        let mut granted = None;
         while self.workload.acked_records.load(Ordering::Relaxed) < before + more {
             if granted.is_none_or(|granted: Instant| granted.elapsed() > GRANT_INTERVAL) {
                 self.workload.limiter.grant(grant);
                 granted = Some(Instant::now());
             }
+
             if start.elapsed() > RECOVERY_TIMEOUT {
                 return Err(CliExitCode::Unhealthy.with_message(format!(
                     "the cluster did not resume writes within {} s after all faults were healed: fewer than {more} \
@@ -136,6 +139,7 @@ impl ChaosCluster {
                     RECOVERY_TIMEOUT.as_secs()
                 )));
             }
+
             self.cluster.check_running()?;
             sleep(POLL_INTERVAL).await;
         }
@@ -202,13 +206,12 @@ fn describe_statuses(rows: &[BrokerStatusRow]) -> String {
     let number = |number: Option<u64>| number.map_or_else(|| "?".to_owned(), |number| number.to_string());
     let row = |row: &BrokerStatusRow| {
         let [term, leader, applied, last] = [row.term, row.leader, row.applied, row.last_index].map(number);
-        match row.reachable {
-            true if row.exhausted.is_some() => format!("the disk of broker {} is full", row.id),
-            true => format!(
-                "broker {} has applied {applied} of {last}, in term {term} with leader {leader}",
-                row.id
-            ),
-            false => format!("broker {} does not respond", row.id),
+        if !row.reachable {
+            format!("broker {} does not respond", row.id)
+        } else if row.exhausted.is_some() {
+            format!("the disk of broker {} is full", row.id)
+        } else {
+            format!("broker {} has applied {applied} of {last}, in term {term} with leader {leader}", row.id)
         }
     };
     rows.iter().map(row).collect::<Vec<_>>().join("; ")

@@ -72,13 +72,16 @@ impl BrokerDisks {
             let file = std::fs::File::create(&disk.image_path).and_then(|file| file.set_len(IMAGE_BYTES));
             file.map_err(cannot_error("create a disk image"))?;
             std::fs::create_dir(&disk.mount).map_err(cannot_error("create a directory"))?;
+
             let format = ["-q", "-F", "-E", "lazy_itable_init=0,lazy_journal_init=0"];
             run_program("mkfs.ext4", format.map(Path::new).into_iter().chain([&*disk.image_path])).await?;
             disks.disks.push(disk);
             let disk = disks.disks.last_mut().expect("it was just added");
             disk.mount().await?;
-            let (before, data) = (cluster.data_dir(broker), disk.mount.join("data"));
+            let before = cluster.data_dir(broker);
+            let data = disk.mount.join("data");
             run_program("cp", [Path::new("-a"), &before, &data]).await?;
+
             // The initial data was durable in its original location, so it must be durable here too.
             run_program("sync", [Path::new("-f"), &data]).await?;
             cluster.set_config_override(broker, "data", data.to_string_lossy());
@@ -166,6 +169,7 @@ impl BrokerDisk {
                 return Ok(());
             }
         }
+
         let text =
             format!("the kernel wrote to {} during every attempt to copy it", self.image_path.display());
         Err(CliExitCode::Error.with_message(text))
@@ -193,7 +197,8 @@ impl Drop for BrokerDisks {
 /// Allocates all remaining space to a file, in ever smaller chunks.
 fn allocate_remaining_space(path: &Path) -> io::Result<()> {
     let file = std::fs::File::create(path)?;
-    let (mut taken, mut chunk) = (0, *ALLOCATION_BYTES.end());
+    let mut taken = 0;
+    let mut chunk = *ALLOCATION_BYTES.end();
     while chunk >= *ALLOCATION_BYTES.start() {
         match fallocate(&file, FallocateFlags::empty(), taken, chunk) {
             Ok(()) => taken += chunk,
@@ -214,6 +219,7 @@ async fn run_program<'a>(program: &str, args: impl IntoIterator<Item = &'a Path>
     if output.status.success() {
         return Ok(());
     }
+
     let words = args.iter().map(|arg| arg.to_string_lossy());
     let command = std::iter::once(program.into()).chain(words).collect::<Vec<_>>().join(" ");
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -129,6 +129,7 @@ fn missing_ptrace_permission() -> Option<String> {
         tracing.wait()?;
         traced
     });
+
     let _ended = sleeping.kill();
     match sleeping.wait().and(traced) {
         Ok(true) => None,

@@ -82,10 +82,12 @@ impl HistoryWriter {
         if inner.is_closed {
             return;
         }
+
         inner.event_count += 1;
         if inner.write_error.is_some() {
             return;
         }
+
         let at_us = u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX);
         let written =
             serde_json::to_writer(&mut inner.out, &HistoryLine { at_us, event }).map_err(io::Error::from);
@@ -141,7 +143,9 @@ pub(super) fn check_partial(path: &Path) -> Result<Option<String>, CliError> {
 fn load_into_checker(path: &Path) -> Result<HistoryChecker, CliError> {
     let file = File::open(path).map_err(file_error("open", path))?;
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
-    let (mut checker, mut line, mut number) = (HistoryChecker::new(), String::new(), 0);
+    let mut checker = HistoryChecker::new();
+    let mut line = String::new();
+    let mut number = 0;
     while reader.read_line(&mut line).map_err(file_error("read", path))? > 0 {
         number += 1;
         let parsed = serde_json::from_str::<HistoryLine<HistoryEvent>>(&line);
@@ -183,6 +187,7 @@ mod tests {
             ranges: vec![OffsetRange { offset: 0, count: 2 }],
             duplicate: false,
         };
+
         vec![
             HistoryEvent::Started { brokers: 1 },
             HistoryEvent::Fault { what: "none".into() },

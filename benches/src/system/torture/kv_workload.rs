@@ -46,8 +46,8 @@ async fn send_random_request(
     random: &mut ChaCha8Rng,
     seen: &mut BTreeMap<String, String>,
 ) -> Result<(), KvError> {
-    let (id, record) =
-        (shared.recorder.next_operation_id(), |event| shared.recorder.record(&HistoryEvent::Keys(event)));
+    let id = shared.recorder.next_operation_id();
+    let record = |event| shared.recorder.record(&HistoryEvent::Keys(event));
     if random.random_ratio(1, 4) {
         record(KvHistoryEvent::Request { id, request: KvHistoryRequest::read_all(None) });
         let read = kv.range(RangeQuery::new(KeyRange::prefix(KEYS_PREFIX))).await?;
@@ -61,6 +61,7 @@ async fn send_random_request(
         record(KvHistoryEvent::from_range_response(id, None, &read));
         return Ok(());
     }
+
     let request = KvHistoryRequest::random(id, seen, |per_mille| random.random_range(0..1000) < per_mille);
     record(KvHistoryEvent::Request { id, request: request.clone() });
     match kv.transact(request.to_transaction()).await {
@@ -82,6 +83,7 @@ pub(super) async fn run_watcher(config: Config, shared: Arc<WorkloadState>) {
             sleep(RECONNECT_BACKOFF).await;
             continue;
         };
+
         let watcher = shared.recorder.next_operation_id();
         record(KvHistoryEvent::WatchStarted { watcher, from: None });
         let keys = WatchQuery::new(KeyRange::prefix(KEYS_PREFIX)).with_snapshot();

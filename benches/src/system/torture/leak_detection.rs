@@ -74,22 +74,22 @@ impl ProcessResourceUsage {
             ("bytes of memory", self.memory_bytes, memory_max),
         ]
         .into_iter()
-        .try_for_each(|(what, held, bound)| match held <= bound {
-            true => Ok(()),
-            false => Err(CliExitCode::Unhealthy.with_message(format!(
+        .try_for_each(|(what, held, bound)| if held <= bound { Ok(()) } else {
+Err(CliExitCode::Unhealthy.with_message(format!(
                 "broker {id} holds {} {what} while the cluster is healthy, but the limit is {}: this is probably \
                  a leak; rerun with the same --seed and inspect the broker's process in /proc",
                 format_thousands(held),
                 format_thousands(bound)
-            ))),
-        })
+            )))
+})
     }
 }
 
 impl fmt::Display for ProcessResourceUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { open_files, threads, memory_bytes } = *self;
-        let (files, threads) = (format_count(open_files, "open file"), format_count(threads, "thread"));
+        let files = format_count(open_files, "open file");
+        let threads = format_count(threads, "thread");
         write!(f, "{files}, {threads}, {} MiB of memory at most", memory_bytes.div_ceil(1 << 20))
     }
 }
@@ -111,6 +111,7 @@ mod tests {
             assert_eq!(ProcessResourceUsage::read(process::id()), None, "/proc does not report RssAnon");
             return;
         }
+
         let before = ProcessResourceUsage::read(process::id()).unwrap();
         let files: Vec<_> = (0..50).map(|_| File::open("/dev/null").unwrap()).collect();
         let after = ProcessResourceUsage::read(process::id()).unwrap();
@@ -133,17 +134,20 @@ mod tests {
         };
         at_limit.check_limits(BrokerId(2), dir.path(), 0).unwrap();
         assert_eq!(at_limit.fieldwise_max(ProcessResourceUsage::default()), at_limit);
+
         let more = ProcessResourceUsage { open_files: OTHER_FILES_MAX + 1, ..at_limit };
         assert!(
             error_of(more).starts_with("broker 2 holds 65 open files while the cluster is healthy"),
             "{}",
             error_of(more)
         );
+
         let more_threads = ProcessResourceUsage { threads: THREADS_MAX + 1, ..at_limit };
         assert!(error_of(more_threads).contains("17 threads"), "{}", error_of(more_threads));
         let more_memory = ProcessResourceUsage { memory_bytes: MEMORY_BYTES_MAX + 1, ..at_limit };
         assert!(error_of(more_memory).contains("bytes of memory"), "{}", error_of(more_memory));
         more_memory.check_limits(BrokerId(2), dir.path(), 1).unwrap();
+
         // The broker keeps each log segment open, so each raises the limit by one.
         File::create(dir.path().join("segment-1")).unwrap();
         more.check_limits(BrokerId(2), dir.path(), 0).unwrap();

@@ -46,12 +46,14 @@ pub(super) fn scan_log(
     if let Some(damage) = inspection.findings().first_findings().first() {
         return Err(corrupt(damage.clone()));
     }
+
     let commit = committed.max(inspection.commit_index());
     let mut state = StateMachine::new(&load_initial_config(&disk).ok_or_else(|| {
         CliExitCode::Error.with_message(format!(
             "cannot read the cluster's initial state in {dir}: run `sequor wal verify` for details"
         ))
     })?);
+
     let mut reading = LogEventConverter::new(broker.0);
     for item in inspection.iter_raw(0) {
         let entry = match item.map_err(corrupt)? {
@@ -63,6 +65,7 @@ pub(super) fn scan_log(
         if entry.data.is_empty() {
             continue;
         }
+
         let index = entry.index;
         let unreadable = |error| {
             CliExitCode::Error
@@ -75,6 +78,7 @@ pub(super) fn scan_log(
                 "broker {broker}: entry {index} in {dir} has an earlier log time than the previous entry"
             )));
         }
+
         for effect in effects {
             let effect = effect.map_err(unreadable)?;
             // The effect is invalid after the earlier entries: for example, it assigns a producer name twice, or aborts
@@ -86,12 +90,14 @@ pub(super) fn scan_log(
                 CliExitCode::Error.with_message(text).caused_by(&error)
             };
             state.apply(&effect).map_err(invalid)?;
+
             let read =
                 |name: &str, offset, batch: &Batch| Ok::<_, Infallible>(batch_summary(name, offset, batch));
             let Ok(events) = reading.convert(&effect, read);
             events.for_each(|event| recorder.record(&event));
         }
     }
+
     recorder.record(&reading.end());
     Ok(())
 }

@@ -76,6 +76,7 @@ pub(crate) async fn run(args: TortureArgs, global: &GlobalArgs) -> Result<(), Cl
     if args.kills.is_some() && !requested_faults(&args.faults).contains(&Fault::Leader) {
         return Err(CliExitCode::Usage.with_message("--kills needs the fault `leader`: add it to --faults"));
     }
+
     let mut signals = ShutdownSignalListener::listen()?;
     // A signal drops an unfinished run, which stops and removes its cluster.
     signals.run_until_signal(run_test(args, global)).await
@@ -99,6 +100,7 @@ async fn run_test(args: TortureArgs, global: &GlobalArgs) -> Result<(), CliError
             each.join("; ")
         )));
     }
+
     let work_dir = WorkDir::new(args.keep.clone(), "sequor-torture-")?;
     let path = args.history.clone().unwrap_or_else(|| work_dir.path().join(HISTORY));
     let outcome = match ChaosTest::prepare(&args, global, (faults, skipped), &work_dir, &path).await {
@@ -107,10 +109,8 @@ async fn run_test(args: TortureArgs, global: &GlobalArgs) -> Result<(), CliError
     };
     if outcome.is_err() {
         let dir = work_dir.keep();
-        let history = match path.exists() {
-            true => format!(", and its history {}", sanitize_path(&path)),
-            false => String::new(),
-        };
+        let history =
+            if path.exists() { format!(", and its history {}", sanitize_path(&path)) } else { String::new() };
         print_line(&format!("kept: {}{history}", sanitize_path(&dir)));
     }
     outcome

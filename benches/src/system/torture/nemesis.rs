@@ -64,6 +64,7 @@ impl Nemesis {
             chaos.proxy.set_all_link_conditions(bad);
             chaos.record_fault(format!("the network is degraded: {bad:?}"));
         }
+
         match fault {
             Fault::Leader => {
                 let leader = chaos.wait_for_leader().await?;
@@ -87,7 +88,8 @@ impl Nemesis {
             Fault::Partition => partition_network(chaos).await?,
             Fault::OneWay => cut_links_one_way(chaos).await?,
             Fault::Network => {
-                let (bad, time) = (degraded_conditions(chaos), chaos.random_duration(NETWORK_MS));
+                let bad = degraded_conditions(chaos);
+                let time = chaos.random_duration(NETWORK_MS);
                 chaos.proxy.set_all_link_conditions(bad);
                 chaos.record_fault(format!("the network is degraded for {time:?}: {bad:?}"));
                 sleep(time).await;
@@ -101,6 +103,7 @@ impl Nemesis {
             }
             Fault::Sync => fail_fsync(chaos).await?,
         }
+
         *self.injection_counts.entry(fault).or_default() += 1;
         chaos.record_fault(format!("{fault} is over"));
         let healed = Instant::now();
@@ -152,9 +155,12 @@ async fn partition_network(chaos: &mut ChaosCluster) -> Result<(), CliError> {
         let max = brokers.len() - 1;
         brokers.truncate(chaos.rng.random_range(1..=max));
     }
-    let (with_clients, time) = (chaos.rng.random_ratio(1, 3), chaos.random_duration(NETWORK_MS));
+
+    let with_clients = chaos.rng.random_ratio(1, 3);
+    let time = chaos.random_duration(NETWORK_MS);
     let cut_from = if with_clients { "the other brokers and the clients" } else { "the other brokers" };
     chaos.record_fault(format!("{} partitioned from {cut_from} for {time:?}", format_broker_list(&brokers)));
+
     let others: Vec<_> =
         chaos.brokers().into_iter().filter(|id| !brokers.contains(id)).map(LinkEnd::Broker).collect();
     let others: Vec<_> = others.into_iter().chain(with_clients.then_some(LinkEnd::Clients)).collect();
@@ -164,6 +170,7 @@ async fn partition_network(chaos: &mut ChaosCluster) -> Result<(), CliError> {
             chaos.proxy.set_link_conditions(*other, broker, LinkConditions::CUT);
         }
     }
+
     sleep(time).await;
     Ok(())
 }
@@ -172,17 +179,20 @@ async fn partition_network(chaos: &mut ChaosCluster) -> Result<(), CliError> {
 async fn cut_links_one_way(chaos: &mut ChaosCluster) -> Result<(), CliError> {
     let broker =
         if chaos.rng.random_ratio(1, 2) { chaos.wait_for_leader().await? } else { chaos.random_broker() };
-    let (outbound, time) = (chaos.rng.random_ratio(1, 2), chaos.random_duration(NETWORK_MS));
+    let outbound = chaos.rng.random_ratio(1, 2);
+    let time = chaos.random_duration(NETWORK_MS);
     let others =
         chaos.brokers().into_iter().filter(|id| *id != broker).map(LinkEnd::Broker).chain([LinkEnd::Clients]);
     let unreachable = random_subset(&mut chaos.rng, others.collect());
     let direction = if outbound { "reaches" } else { "receives from" };
     chaos.record_fault(format!("broker {broker} {direction} none of {unreachable:?} for {time:?}"));
+
     for other in unreachable {
         let (from, to) =
             if outbound { (LinkEnd::Broker(broker), other) } else { (other, LinkEnd::Broker(broker)) };
         chaos.proxy.set_link_conditions(from, to, LinkConditions::CUT);
     }
+
     sleep(time).await;
     Ok(())
 }
@@ -215,6 +225,7 @@ async fn simulate_power_loss(chaos: &mut ChaosCluster) -> Result<(), CliError> {
     for broker in &brokers {
         chaos.cluster.signal(*broker, Signal::STOP)?;
     }
+
     let time = chaos.random_duration(POWER_FREEZE_MS);
     let images = copy_disks(chaos, &brokers, time).await?;
     chaos.cluster.kill_all(&brokers)?;
@@ -255,17 +266,22 @@ async fn fill_disks(chaos: &mut ChaosCluster) -> Result<bool, CliError> {
     let Some(disks) = &chaos.disks else { return Ok(false) };
     chaos.record_fault(format!("the disks of {} are full", format_broker_list(&brokers)));
     disks.fill_to_capacity(&brokers)?;
+
     let acknowledged = |chaos: &ChaosCluster| chaos.workload.acked_records.load(Ordering::Relaxed);
-    let (mut noticed, mut written, mut since) = (false, acknowledged(chaos), Instant::now());
+    let mut noticed = false;
+    let mut written = acknowledged(chaos);
+    let mut since = Instant::now();
     while !noticed && since.elapsed() < FULL_TIMEOUT {
         if acknowledged(chaos) > written {
-            (written, since) = (acknowledged(chaos), Instant::now());
+            written = acknowledged(chaos);
+            since = Instant::now();
         }
         chaos.cluster.check_running()?;
         chaos.workload.limiter.grant(FULL_GRANT);
         noticed = chaos.has_full_disk(&brokers).await;
         sleep(POLL_INTERVAL).await;
     }
+
     if noticed {
         chaos.record_fault(format!("a broker reported a full disk; it stays full for another {time:?}"));
         sleep(time).await;
@@ -281,6 +297,7 @@ async fn fail_fsync(chaos: &mut ChaosCluster) -> Result<(), CliError> {
     let id = chaos.random_broker();
     let Some(process) = chaos.cluster.pid(id) else { return Ok(()) };
     chaos.record_fault(format!("a sync of broker {id} fails"));
+
     let mut strace = Command::new("strace")
         .args(["-f", "-qq", "-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO", "-p"])
         .arg(process.to_string())
@@ -290,6 +307,7 @@ async fn fail_fsync(chaos: &mut ChaosCluster) -> Result<(), CliError> {
         .kill_on_drop(true)
         .spawn()
         .map_err(cannot_error("run strace"))?;
+
     let ended = chaos.cluster.wait_for_exit(id, SYNC_TIMEOUT).await?;
     if ended.is_none()
         && let Ok(Some(status)) = strace.try_wait()
@@ -298,6 +316,7 @@ async fn fail_fsync(chaos: &mut ChaosCluster) -> Result<(), CliError> {
             "strace exited ({status}) before it could fail a sync of broker {id}: check that it has ptrace permission"
         )));
     }
+
     // strace exits with its tracee. If the broker is still running, stop injecting failures.
     let _ended = strace.kill().await;
     let last = chaos.cluster.last_log_lines(id);
@@ -311,6 +330,7 @@ async fn fail_fsync(chaos: &mut ChaosCluster) -> Result<(), CliError> {
         Some(_) if !last.contains(SYNC_ERROR_TEXT) => return misbehaved("the broker did not log the error"),
         Some(_) => {}
     }
+
     chaos.cluster.launch(id)?;
     Ok(())
 }

@@ -63,10 +63,12 @@ impl RateLimiter {
         let mut state = self.state();
         if let Some((rate, since)) = &mut state.rate_and_last_refill {
             let now = Instant::now();
-            let (more, max) = (*rate * (now - *since).as_secs_f64(), *rate * BURST_SECONDS);
+            let more = *rate * (now - *since).as_secs_f64();
+            let max = *rate * BURST_SECONDS;
             *since = now;
             state.tokens = (state.tokens + more).min(max);
         }
+
         let allowed = !state.is_stopped && state.tokens > 0.0;
         if allowed {
             let floor = if state.rate_and_last_refill.is_some() { f64::MIN } else { 0.0 };

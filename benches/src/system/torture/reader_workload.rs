@@ -45,6 +45,7 @@ pub(super) async fn run_reader(
             sleep(RECONNECT_BACKOFF).await;
             continue;
         };
+
         if let Ok(mut tail) = client.tail(position).await {
             let result = follow_tail(reader, &mut tail, &shared, &until).await;
             position = tail.position();
@@ -56,6 +57,7 @@ pub(super) async fn run_reader(
                 return Err(CliExitCode::Error.with_message(text).caused_by(&source));
             }
         }
+
         client.close_without_flush().await;
         sleep(RECONNECT_BACKOFF).await;
     }
@@ -107,6 +109,7 @@ pub(super) async fn poll_end_offset(config: Config, shared: Arc<WorkloadState>) 
             sleep(RECONNECT_BACKOFF).await;
             continue;
         };
+
         while !shared.limiter.is_stopped() {
             let id = shared.recorder.next_operation_id();
             shared.recorder.record(&HistoryEvent::EndQuery { id });
@@ -130,10 +133,13 @@ mod tests {
 
     #[test]
     fn corrupt_or_misplaced_batch_and_shrunken_log_are_violations() {
-        let (offset, broker) = (Offset(70), BrokerId(2));
+        let offset = Offset(70);
+        let broker = BrokerId(2);
         let found = Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected: 1, found: 2 };
         assert!(is_violation(SubscriptionFailure::Unreadable { offset, broker, found }));
-        let (expected, found) = (Offset(71), Offset(73));
+
+        let expected = Offset(71);
+        let found = Offset(73);
         assert!(is_violation(SubscriptionFailure::UnexpectedOffset { expected, broker, found }));
         let shorter = Rejection::OffsetOutOfRange {
             requested: Offset(71),

@@ -76,9 +76,11 @@ impl<'a> ChaosTestReport<'a> {
         for violation in &self.violation_messages {
             row("", violation.clone());
         }
-        let verdict = match self.holds {
-            true => "0 lost, 0 duplicated, order preserved: every guarantee held".to_owned(),
-            false => format!("{} violations", format_thousands(self.violations)),
+
+        let verdict = if self.holds {
+            "0 lost, 0 duplicated, order preserved: every guarantee held".to_owned()
+        } else {
+            format!("{} violations", format_thousands(self.violations))
         };
         row("verdict", verdict);
         text
@@ -106,6 +108,7 @@ fn write_summary(summary: &RunSummary, row: &mut impl FnMut(&str, String)) {
     for (fault, times) in &summary.faults {
         row("fault", format!("{fault} {} times", format_thousands(*times)));
     }
+
     for (fault, reason) in &summary.skipped {
         row("skipped", format!("{fault}: {reason}"));
     }
@@ -114,6 +117,7 @@ fn write_summary(summary: &RunSummary, row: &mut impl FnMut(&str, String)) {
     if let Some(footprint) = &summary.footprint {
         row("each broker", footprint.to_string());
     }
+
     let TrafficStats { received, lost, duplicated: doubled, reordered, .. } = summary.relay;
     let [received, lost, doubled, reordered] = [received, lost, doubled, reordered].map(format_thousands);
     row("network", format!("{received} datagrams; {lost} lost, {doubled} duplicated, {reordered} reordered"));
@@ -130,6 +134,7 @@ fn write_history_stats(seen: &HistoryStats, row: &mut impl FnMut(&str, String)) 
         records,
         ..
     } = *seen;
+
     let [requests, written, duplicates] = [requests, written, duplicates].map(format_thousands);
     let [known, rejected, unknown] = [known, rejected, unknown].map(format_thousands);
     row("requests", format!("{requests}: {written} acknowledged, {rejected} rejected, {unknown} unknown"));
@@ -146,6 +151,7 @@ fn write_history_stats(seen: &HistoryStats, row: &mut impl FnMut(&str, String)) 
             seen.logs
         ),
     );
+
     if seen.incomparable > 0 {
         let batches = format_count(seen.incomparable, "batch");
         row("not compared", format!("{batches} of it: no writer sent a batch with the same boundaries"));

@@ -90,12 +90,15 @@ impl ChaosTest {
             cluster.set_config_override(id, "listen", address.to_string());
             cluster.set_config_override(id, "segment_bytes", SEGMENT_BYTES.to_string());
         }
-        let disks = match faults.iter().any(|fault| fault.needs_disks()) {
-            true => Some(BrokerDisks::prepare(&mut cluster).await?),
-            false => None,
+
+        let disks = if faults.iter().any(|fault| fault.needs_disks()) {
+            Some(BrokerDisks::prepare(&mut cluster).await?)
+        } else {
+            None
         };
         let mut config = Config::load(cluster.context_path())?;
         config.request_timeout = global.request_timeout.get()?;
+
         let workload = Arc::new(WorkloadState {
             recorder: HistoryWriter::create(history)?,
             limiter: RateLimiter::new(records_per_round.is_none().then_some(args.rate)),
@@ -104,12 +107,14 @@ impl ChaosTest {
         });
         workload.recorder.record(&HistoryEvent::Started { brokers: args.brokers as u64 });
         cluster.launch_all()?;
+
         let client = connect(&mut cluster, &config).await?;
         let load = WriterConfig {
             mean_batch_records: args.batch,
             in_flight_batches: args.in_flight as usize,
             simulates_crashes: true,
         };
+
         let summary = RunSummary {
             seed,
             brokers: args.brokers,
@@ -122,6 +127,7 @@ impl ChaosTest {
             footprint: None,
             relay: proxy.traffic(),
         };
+
         let producer_count = args.producers;
         let chaos = ChaosCluster {
             cluster,
@@ -135,7 +141,9 @@ impl ChaosTest {
             peak_usage: None,
         };
         chaos.record_fault(format!("seed {seed}, {goal:?}, {faults:?}"));
-        let (nemesis, start) = (Nemesis::default(), Instant::now());
+
+        let nemesis = Nemesis::default();
+        let start = Instant::now();
         Ok(Self {
             chaos,
             nemesis,
@@ -170,7 +178,8 @@ impl ChaosTest {
         let (ended, until) = watch::channel(None);
         let mut writers = JoinSet::new();
         for number in 1..=self.summary.producers {
-            let (config, shared) = (self.chaos.config.clone(), Arc::clone(&self.chaos.workload));
+            let config = self.chaos.config.clone();
+            let shared = Arc::clone(&self.chaos.workload);
             let writer = AppendClient::new(number, self.summary.seed, config, self.writer_config, shared);
             writers.spawn(writer.run());
         }
@@ -224,7 +233,8 @@ impl ChaosTest {
         let committed = self.chaos.wait_for_convergence().await?;
         progress.set_status("reading the log from all disks");
         let end = self.chaos.client.end().await?.end;
-        let (config, shared) = (self.chaos.config.clone(), Arc::clone(&self.chaos.workload));
+        let config = self.chaos.config.clone();
+        let shared = Arc::clone(&self.chaos.workload);
         readers.spawn(reader_workload::run_reader(2, config, shared, until));
         // The send fails only if all readers have already exited.
         let _ignored = ended.send(Some(end));
@@ -264,6 +274,7 @@ impl ChaosTest {
             if self.stop_condition.is_reached(&run_progress) {
                 return Ok(());
             }
+
             check_finished(writers)?;
             check_finished(readers)?;
             if let Some(records) = self.records_per_round {
@@ -277,13 +288,15 @@ impl ChaosTest {
     async fn run_round(&mut self, run_progress: &RunProgress) -> Result<(), CliError> {
         let chaos = &mut self.chaos;
         let only_kills = self.records_per_round.is_some() && self.faults == [Fault::Leader];
-        let quiet = match only_kills {
-            true => !self.stop_condition.needs_more_kills(run_progress),
-            false => chaos.rng.random_ratio(QUIET_PERCENT, 100),
+        let quiet = if only_kills {
+            !self.stop_condition.needs_more_kills(run_progress)
+        } else {
+            chaos.rng.random_ratio(QUIET_PERCENT, 100)
         };
         if self.faults.is_empty() || quiet {
             return self.nemesis.run_fault_free_round(chaos).await;
         }
+
         let fault = self.faults[chaos.rng.random_range(0..self.faults.len())];
         let bad = self.faults.contains(&Fault::Network)
             && fault != Fault::Network
@@ -306,6 +319,7 @@ impl ChaosTest {
         for broker in chaos.brokers() {
             log_scan::scan_log(&chaos.workload.recorder, broker, &chaos.cluster.data_dir(broker), committed)?;
         }
+
         let summary = &mut self.summary;
         summary.faults =
             self.nemesis.injection_counts.iter().map(|(fault, times)| (fault.to_string(), *times)).collect();

@@ -34,7 +34,8 @@ impl TaskDrainer {
         progress: impl Fn() -> u64,
         mut check: impl FnMut() -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let (mut last, mut since) = (progress(), Instant::now());
+        let mut last = progress();
+        let mut since = Instant::now();
         while !tasks.is_empty() {
             if let Ok(Some(ended)) = timeout(POLL_INTERVAL, tasks.join_next()).await {
                 unwrap_join_result(ended)?;
@@ -43,10 +44,13 @@ impl TaskDrainer {
             check()?;
             let now = progress();
             if now != last {
-                (last, since) = (now, Instant::now());
+                last = now;
+                since = Instant::now();
             }
+
             if since.elapsed() > self.stall_timeout {
-                let (what, seconds) = (self.task_description, self.stall_timeout.as_secs());
+                let what = self.task_description;
+                let seconds = self.stall_timeout.as_secs();
                 return Err(CliExitCode::Unhealthy.with_message(format!(
                     "the workload is stuck although all faults are healed: {what} made no progress for \
                      {seconds} s"
@@ -101,7 +105,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn wait_continues_while_tasks_make_progress() {
-        let (progress, mut tasks) = (Arc::new(AtomicU64::new(0)), JoinSet::<Result<(), CliError>>::new());
+        let progress = Arc::new(AtomicU64::new(0));
+        let mut tasks = JoinSet::<Result<(), CliError>>::new();
         let worker = Arc::clone(&progress);
         tasks.spawn(async move {
             for _ in 0..20 {
@@ -110,6 +115,7 @@ mod tests {
             }
             Ok(())
         });
+
         let result = MINUTE.wait(&mut tasks, || progress.load(Ordering::Relaxed), || Ok(())).await;
         result.unwrap_or_else(|error| panic!("{error:?}"));
         assert_eq!(progress.load(Ordering::Relaxed), 20);

@@ -162,7 +162,8 @@ impl AppendClient {
     ) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(number);
-        let (producer_name, zombie_producers) = (format!("writer-{number}"), JoinSet::new());
+        let producer_name = format!("writer-{number}");
+        let zombie_producers = JoinSet::new();
         Self {
             producer_name,
             rng,
@@ -189,6 +190,7 @@ impl AppendClient {
                 sleep(Duration::from_millis(pause)).await;
             }
         }
+
         while let Some(zombie) = self.zombie_producers.join_next().await {
             // A zombie's panic fails the whole run.
             zombie.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
@@ -204,6 +206,7 @@ impl AppendClient {
         {
             self.resolve_batch(&client, first_unknown).await;
         }
+
         let timeout_class =
             if self.rng.random_ratio(2, 3) { 0 } else { self.rng.random_range(1..TIMEOUT_MS.len()) };
         let append_timeout = Duration::from_millis(self.rng.random_range(TIMEOUT_MS[timeout_class].clone()));
@@ -214,6 +217,7 @@ impl AppendClient {
         if self.rng.random_ratio(1, 2) {
             builder = builder.keep_sequence();
         }
+
         // Sequence numbers that were aborted in the meantime cannot be resent. The next instance then continues after
         // them.
         let resend_from =
@@ -221,6 +225,7 @@ impl AppendClient {
         if let Some(from) = resend_from {
             builder = builder.from_sequence(Sequence(from));
         }
+
         let recorder = &self.workload.recorder;
         let id = recorder.next_operation_id();
         recorder.record(&HistoryEvent::SequenceQuery { id, producer: self.producer_name.clone() });
@@ -228,6 +233,7 @@ impl AppendClient {
             client.close_without_flush().await;
             return None;
         };
+
         let next = producer.initial_state().next.0;
         recorder.record(&HistoryEvent::NextSequence { id, next });
         self.first_unknown = FirstUnknownBatch::default();
@@ -272,6 +278,7 @@ impl AppendClient {
             {
                 return Ok(ProducerEndReason::Crash);
             }
+
             if !failed && !stopped && instance.in_flight.len() < self.writer_config.in_flight_batches {
                 let count = self.next_batch_size(instance);
                 if self.workload.limiter.try_take(count.into()) {
@@ -279,6 +286,7 @@ impl AppendClient {
                     continue;
                 }
             }
+
             match instance.in_flight.pop_front() {
                 Some(pending) => {
                     failed |= self
@@ -310,7 +318,8 @@ impl AppendClient {
         instance.next_sequence += u64::from(count);
         let send = self.workload.send_batch(&self.producer_name, &instance.producer, first, count);
         let pending = if self.writer_config.simulates_crashes && self.rng.random_ratio(1, ABORT_ONE_IN) {
-            let (info, last) = (instance.producer.initial_state(), instance.next_sequence - 1);
+            let info = instance.producer.initial_state();
+            let last = instance.next_sequence - 1;
             let abort = self.workload.resolve_sequence(
                 &instance.client,
                 &self.producer_name,
@@ -339,16 +348,20 @@ impl AppendClient {
             client.close_without_flush().await;
             return Ok(());
         }
+
         self.workload.client_crashes.fetch_add(1, Ordering::Relaxed);
         if let Some(pending) = pending.front() {
             self.first_unknown.record(pending.range);
         }
+
         if self.rng.random_ratio(1, 3) {
-            let (shared, name) = (Arc::clone(&self.workload), self.producer_name.clone());
+            let shared = Arc::clone(&self.workload);
+            let name = self.producer_name.clone();
             let pause = Duration::from_millis(self.rng.random_range(ZOMBIE_PAUSE_MS));
             self.zombie_producers.spawn(run_zombie(shared, name, client, producer, cursor, pending, pause));
             return Ok(());
         }
+
         client.close_without_flush().await;
         for InFlightBatch { range, .. } in pending {
             self.workload.recorder.record(&HistoryEvent::Unknown {
@@ -378,6 +391,7 @@ async fn run_zombie(
             shared.await_outcome(&name, pending, &mut FirstUnknownBatch::default()).await?;
         }
     }
+
     drop(producer);
     client.close_without_flush().await;
     Ok(())
@@ -394,14 +408,17 @@ impl WorkloadState {
         sequence: u64,
         abort: bool,
     ) {
-        let (inquiry_id, producer) = (self.recorder.next_operation_id(), producer.to_owned());
+        let inquiry_id = self.recorder.next_operation_id();
+        let producer = producer.to_owned();
         self.recorder.record(&HistoryEvent::SequenceQuery { id: inquiry_id, producer: producer.clone() });
+
         match client.producers().resolve(id, epoch, Sequence(sequence), abort).await {
             Ok(SequenceOutcome::Aborted) => {
                 self.recorder.record(&HistoryEvent::Aborted { producer, sequence });
             }
             Ok(SequenceOutcome::Committed { offset, epoch }) => {
-                let (offset, epoch) = (offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0));
+                let offset = offset.map(|offset| offset.0);
+                let epoch = epoch.map(|epoch| epoch.0);
                 self.recorder.record(&HistoryEvent::Committed { producer, sequence, offset, epoch });
             }
             Ok(SequenceOutcome::Unwritten) => {
@@ -425,7 +442,9 @@ impl WorkloadState {
             first_sequence: first,
             record_count: count,
         };
-        let (id, producer_name, epoch) = (range.operation_id, name.to_owned(), producer.epoch().0);
+        let id = range.operation_id;
+        let producer_name = name.to_owned();
+        let epoch = producer.epoch().0;
         self.recorder.record(&HistoryEvent::Invoked {
             id,
             producer: producer_name,
@@ -434,6 +453,7 @@ impl WorkloadState {
             count,
             digest,
         });
+
         match producer.send_batch(batch).await {
             Ok(acknowledgement) => Some(InFlightBatch { range, acknowledgement }),
             Err(error) => {
@@ -487,12 +507,14 @@ impl WorkloadState {
                     );
                     return Err(CliExitCode::Error.with_message(text).caused_by(&source));
                 }
+
                 for sequence in aborted_range(range, &error) {
                     self.recorder.record(&HistoryEvent::Aborted { producer: producer.to_owned(), sequence });
                 }
                 classify_error(range, &error)
             }
         };
+
         self.recorder.record(&event);
         if batch_outcome == BatchOutcome::ProducerFailed {
             first_unknown.record(range);
@@ -527,7 +549,8 @@ fn aborted_range(range: BatchRange, error: &AppendError) -> std::ops::Range<u64>
 
 /// Converts an append error into a history event and an outcome for the writer.
 fn classify_error(range: BatchRange, error: &AppendError) -> (HistoryEvent, BatchOutcome) {
-    let (id, reason) = (range.operation_id, error.to_string());
+    let id = range.operation_id;
+    let reason = error.to_string();
     match error {
         AppendError::AlreadyCommitted { first, last }
             if first.0 == range.first_sequence

@@ -69,7 +69,8 @@ impl KeySet {
         self,
         source: &mut RandomChoices<'_>,
     ) -> impl Fn(usize) -> KeyRange + use<> {
-        let (kind, width) = (source.number_below(6), source.random_size(2048));
+        let kind = source.number_below(6);
+        let width = source.random_size(2048);
         move |number| match kind {
             0 | 1 => KeyRange::One(self.nth_key(number)),
             2 => self.covering_range(),

@@ -123,7 +123,8 @@ impl RequestGenerator {
     }
 
     fn generate_transaction(&mut self, source: &mut RandomChoices<'_>) -> Transaction {
-        let (read, written) = (self.pick_key_set(source, 16), self.pick_key_set(source, 2));
+        let read = self.pick_key_set(source, 16);
+        let written = self.pick_key_set(source, 2);
         let lease = self.pick_lease(source);
         TransactionGenerator {
             source,
@@ -162,8 +163,8 @@ impl RequestGenerator {
                 let keys_from = source
                     .one_in(2)
                     .then(|| self.pick_key_set(source, 8).nth_key(source.random_size(30_000)));
-                let (keys_from, keys) =
-                    (keys_from.unwrap_or_else(Bytes::new), source.random_size(LIST_MAX) as u32);
+                let keys_from = keys_from.unwrap_or_else(Bytes::new);
+                let keys = source.random_size(LIST_MAX) as u32;
                 ListLeasesRequest { from: ProducerId(0), limit, keys_from, keys }.into()
             }
         }
@@ -188,6 +189,7 @@ impl RequestGenerator {
             let annotate = |&producer| AnnotateRequest { producer, note: note.clone() }.into();
             return self.producers.iter().take(self.burst_requests_max).map(annotate).collect();
         }
+
         let name_bytes = source.random_size(NAME_BYTES_MAX);
         let count = source.random_size(self.burst_requests_max);
         let open = |_| {
@@ -212,6 +214,7 @@ impl RequestGenerator {
                 .into(),
             ];
         }
+
         let revoked: Vec<_> = newest.take(source.random_size(self.burst_requests_max)).collect();
         self.leases.truncate(self.leases.len() - revoked.len());
         revoked.into_iter().map(|session| RevokeRequest { session }.into()).collect()

@@ -43,6 +43,7 @@ impl TransactionGenerator<'_, '_> {
         };
         self.remaining_bytes = self.remaining_bytes.saturating_sub(encoded_size(&(&compares, &reads)));
         self.remaining_bytes = self.remaining_bytes.saturating_sub(reads.len() * OP_OVERHEAD_BYTES);
+
         let writes = match self.source.number_below(16) {
             0..=7 => self.generate_puts(),
             8..=10 => self.generate_deletes(),
@@ -51,6 +52,7 @@ impl TransactionGenerator<'_, '_> {
             14 => self.generate_group_ops(),
             _ => self.generate_acl_ops(),
         };
+
         let transaction = compares.into_iter().fold(Transaction::new(), Transaction::when);
         let transaction = writes.into_iter().chain(reads).fold(transaction, Transaction::then);
         if self.source.one_in(12) {
@@ -67,21 +69,25 @@ impl TransactionGenerator<'_, '_> {
     }
 
     fn generate_puts(&mut self) -> Vec<Op> {
-        let (keys, lease) = (self.write_keys, self.lease.map(Into::into).filter(|_| self.source.one_in(2)));
+        let keys = self.write_keys;
+        let lease = self.lease.map(Into::into).filter(|_| self.source.one_in(2));
         let first = if self.source.one_in(2) { self.source.random_size(30_000) } else { 0 };
         let value_bytes =
             if self.source.one_in(2) { self.source.random_size(self.remaining_bytes) } else { 1 };
-        let (value, previous) = (Bytes::from(vec![b'v'; value_bytes]), self.source.one_in(8));
+        let value = Bytes::from(vec![b'v'; value_bytes]);
+        let previous = self.source.one_in(8);
         let count_max =
             lease.map_or(usize::MAX, |_| LEASE_KEYS_BYTES_MAX / deletion_bytes_max(&keys.nth_key(0)));
         self.generate_items(count_max, |number| {
-            let (key, value) = (keys.nth_key(first + number), value.clone());
+            let key = keys.nth_key(first + number);
+            let value = value.clone();
             Op::Put { key, value, previous, lease, keeps_lease: false }
         })
     }
 
     fn generate_deletes(&mut self) -> Vec<Op> {
-        let (keys, previous) = (self.write_keys.random_range_selector(self.source), self.source.one_in(6));
+        let keys = self.write_keys.random_range_selector(self.source);
+        let previous = self.source.one_in(6);
         self.generate_items(usize::MAX, |number| Op::Delete { keys: keys(number), previous })
     }
 
@@ -93,16 +99,21 @@ impl TransactionGenerator<'_, '_> {
 
     /// Generates compares that hold for most keys, so that the broker evaluates all of them.
     fn generate_compares(&mut self) -> Vec<Compare> {
-        let (keys, on_values) = (self.read_keys.random_range_selector(self.source), self.source.one_in(2));
+        let keys = self.read_keys.random_range_selector(self.source);
+        let on_values = self.source.one_in(2);
         let only = self.source.one_in(2).then_some(0);
-        self.generate_items(usize::MAX, |number| match on_values {
-            true => Compare::Value(keys(only.unwrap_or(number)), CompareOp::Greater, Bytes::new()),
-            false => Compare::Version(keys(only.unwrap_or(number)), CompareOp::Less, u64::MAX),
+        self.generate_items(usize::MAX, |number| {
+            if on_values {
+                Compare::Value(keys(only.unwrap_or(number)), CompareOp::Greater, Bytes::new())
+            } else {
+                Compare::Version(keys(only.unwrap_or(number)), CompareOp::Less, u64::MAX)
+            }
         })
     }
 
     fn generate_fence_ops(&mut self) -> Vec<Op> {
-        let (keys, lease) = (self.write_keys, self.lease.map(Into::into).filter(|_| !self.source.one_in(3)));
+        let keys = self.write_keys;
+        let lease = self.lease.map(Into::into).filter(|_| !self.source.one_in(3));
         let first = self.source.random_size(30_000);
         let mut ops = self.generate_items(FENCES_MAX, |number| {
             let scope = FenceScope::Prefix(keys.nth_key(first + number));
@@ -116,8 +127,10 @@ impl TransactionGenerator<'_, '_> {
         if self.source.one_in(4) {
             return vec![Op::delete(kinds::GROUP_OFFSET.all())];
         }
+
         let name_bytes = self.source.random_size(NAME_BYTES_MAX);
-        let (filter_bytes, filters) = (self.source.random_size(KEY_BYTES_MAX), self.source.random_size(4096));
+        let filter_bytes = self.source.random_size(KEY_BYTES_MAX);
+        let filters = self.source.random_size(4096);
         self.generate_items(usize::MAX, |number| {
             let filter = RecordFilter {
                 keys: Some(padded_name(number % filters, filter_bytes).into()),
@@ -136,6 +149,7 @@ impl TransactionGenerator<'_, '_> {
         if self.source.one_in(4) {
             return vec![Op::delete(kinds::ACL_RULE.all())];
         }
+
         let name_bytes = self.source.random_size(CLIENT_NAME_BYTES_MAX);
         let first = self.source.random_size(30_000);
         self.generate_items(usize::MAX, |number| {
@@ -151,7 +165,9 @@ impl TransactionGenerator<'_, '_> {
 /// Generates a query for `keys` with random options.
 pub(super) fn random_query(source: &mut RandomChoices<'_>, keys: KeyRange) -> RangeQuery {
     let limit = if source.one_in(3) { source.random_size(1 << 16) as u32 } else { 0 };
-    let (descending, values, count) = (source.one_in(3), !source.one_in(3), source.one_in(3));
+    let descending = source.one_in(3);
+    let values = !source.one_in(3);
+    let count = source.one_in(3);
     RangeQuery { keys, at: None, limit, descending, values, count }
 }
 

@@ -77,8 +77,8 @@ mod tests {
             let mut random = ChaCha8Rng::seed_from_u64(seed);
             let mut clock = SimClock::with_random_drift(&mut random);
             clock.jump(&mut random, 1234);
-            let (now, wanted) =
-                (MonotonicTime(17_000_003), clock.local_time(MonotonicTime(17_000_003)) + 10_000);
+            let now = MonotonicTime(17_000_003);
+            let wanted = clock.local_time(MonotonicTime(17_000_003)) + 10_000;
             let at = clock.to_sim_time(wanted, now);
             assert!(
                 clock.local_time(at) >= wanted && clock.local_time(at) <= wanted + 2,

@@ -76,6 +76,7 @@ impl SimWorld {
         {
             return Ok(());
         }
+
         match machine.start(&mut self.random, self.now) {
             Ok(()) if !machine.is_data_intact() => {
                 return violation_error(format!(
@@ -110,6 +111,7 @@ impl SimWorld {
                 ));
             }
         }
+
         let machine = &self.machines[machine_index(broker)];
         if let Some(core) = &machine.core {
             if core.applied_index() > 0 {
@@ -117,6 +119,7 @@ impl SimWorld {
             }
             self.checker.check_restart(broker, core, machine.durable_state(), &mut self.coverage)?;
         }
+
         self.check_replaced_log(broker)?;
         self.machine(broker).mark_vote_synced();
         let boot = self.machine(broker).boot_count;
@@ -126,10 +129,12 @@ impl SimWorld {
     }
 
     pub(crate) fn tick_broker(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
-        let (now, brokers, (shortest_us, longest_us)) =
-            (self.now, self.broker_ids(), self.network.conditions.delay_range_us);
+        let now = self.now;
+        let brokers = self.broker_ids();
+        let (shortest_us, longest_us) = self.network.conditions.delay_range_us;
         let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
         let Some(core) = &mut machine.core else { return Ok(()) };
+
         if now >= machine.next_round_trip_sample {
             machine.next_round_trip_sample = now + ROUND_TRIP_SAMPLE_INTERVAL_US;
             // A real driver reports QUIC's smoothed round-trip time, which is twice the average delay.
@@ -141,6 +146,7 @@ impl SimWorld {
                 );
             }
         }
+
         core.handle_tick(machine.clock.local_time(now));
         let next = machine.clock.to_sim_time(core.next_timeout(), now);
         self.schedule_at(next, SimEvent::Tick { broker, boot });
@@ -161,6 +167,7 @@ impl SimWorld {
                 && self.is_awake_and(peer.0, |core| core.is_removed_peer(BrokerId(broker)))
         };
         let Some(peer) = known.into_iter().find(knows_removal) else { return };
+
         let boot = self.machine(broker).boot_count;
         if !self.network.random_arrival_times(&mut self.random, self.now, broker, peer.0).is_empty() {
             for at in self.network.random_arrival_times(&mut self.random, self.now, peer.0, broker) {
@@ -187,9 +194,11 @@ impl SimWorld {
         self.meter = cpu_cost::CostMeter::start();
         let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
         machine.iteration_scheduled = false;
-        let (local, wall_ms) = (machine.clock.local_time(now), machine.clock.wall_ms(now));
+        let local = machine.clock.local_time(now);
+        let wall_ms = machine.clock.wall_ms(now);
         let Some(core) = &mut machine.core else { return Ok(()) };
         core.run_iteration(local, wall_ms);
+
         match core.halt_reason() {
             Some(
                 HaltReason::LostEntries { .. }
@@ -209,6 +218,7 @@ impl SimWorld {
             }
             None => {}
         }
+
         if core.needs_iteration() {
             self.schedule_iteration(broker);
         }
@@ -224,6 +234,7 @@ impl SimWorld {
                 "broker {broker} stops as if it was removed, but is still a member"
             ));
         }
+
         self.coverage.record("stopped after removal");
         self.machine(broker).is_halted = true;
         self.crash_broker(broker, CrashKind::Kill, None)?;
@@ -239,6 +250,7 @@ impl SimWorld {
         {
             self.session_expiry.record_commits_and_stalls(core, self.now);
         }
+
         let machine = &mut self.machines[machine_index(broker)];
         let boot = machine.boot_count;
         let written_after = machine.start_disk_tasks(&mut self.random, self.now);
@@ -246,14 +258,17 @@ impl SimWorld {
         let messages: Vec<(BrokerId, PeerMessage)> =
             std::iter::from_fn(|| core.poll_peer_message()).collect();
         let replies: Vec<_> = std::iter::from_fn(|| core.poll_response()).collect();
-        let (leader, members) = (core.poll_leader_change(), core.poll_membership_change());
+        let leader = core.poll_leader_change();
+        let members = core.poll_membership_change();
         let unreachable: Vec<_> = std::iter::from_fn(|| core.poll_unreachable_follower()).collect();
+
         while let Some(PanicReport { operation, panic, .. }) = core.poll_panic() {
             if !panic.to_string().ends_with(INJECTED_PANIC_MESSAGE) {
                 return violation_error(format!("{operation} failed in broker {broker}: {panic}"));
             }
             self.coverage.record("panic caught");
         }
+
         if let Some(micros) = written_after {
             self.schedule_after(micros, SimEvent::Written { broker, boot });
         }
@@ -261,12 +276,14 @@ impl SimWorld {
             let spares = random_in_range(&mut self.random, PREALLOCATE_US);
             self.schedule_after(spares, SimEvent::BackgroundTasks { broker, boot });
         }
+
         for (to, message) in messages {
             if message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgTimeoutNow {
                 self.checker.record_leadership_transfer(message.raft.term);
             }
             self.send_datagram(broker, to.0, &message);
         }
+
         for reply in replies {
             if self.handle_operator_response(&reply) {
                 continue;
@@ -274,6 +291,7 @@ impl SimWorld {
             self.coverage.record_response(&reply.response);
             self.send_reply(broker, &reply);
         }
+
         if let Some(leader) = leader {
             self.coverage.record("announced the leader");
             self.broadcast(broker, &Response::LeaderChanged(leader));
@@ -282,10 +300,12 @@ impl SimWorld {
             self.coverage.record("announced a membership change");
             self.broadcast(broker, &Response::MembersChanged(members));
         }
+
         for follower in unreachable {
             self.coverage.record("announced an unreachable follower");
             self.broadcast(broker, &Response::FollowerUnreachable(follower));
         }
+
         self.send_deliveries(broker)?;
         self.charge_cpu_time(broker);
         self.check_invariants(broker)?;
@@ -323,6 +343,7 @@ impl SimWorld {
         if !self.checker.skips_entry_payloads {
             self.recorder.topics.check_broker(broker, core, self.checker.entry_payloads())?;
         }
+
         // Check log matching against one other broker, which rotates from event to event.
         let all = self.machines.len();
         let other = &self.machines
@@ -365,6 +386,7 @@ impl SimWorld {
             Ok(false) => {}
             Err(_) => return self.crash_on_disk_error(broker),
         }
+
         if self.core(broker).is_some_and(|core| core.log().first_index() > 1) {
             self.coverage.record("log start trimmed");
         }
@@ -403,6 +425,7 @@ impl SimWorld {
         if self.network.is_queue_full(self.now, from, to) {
             return self.coverage.record("peer queue full");
         }
+
         for at in self.network.random_arrival_times(&mut self.random, self.now, from, to) {
             self.schedule_at(at, SimEvent::Datagram { from, to, bytes: bytes.clone() });
         }
@@ -421,6 +444,7 @@ impl SimWorld {
         })?;
         self.file_losses.record_ack(core, from, &message.raft);
         core.handle_peer_message(now, BrokerId(from), message);
+
         if core.is_removed_peer(BrokerId(from)) {
             let boot = self.machine(from).boot_count;
             for at in self.network.random_arrival_times(&mut self.random, self.now, to, from) {
@@ -428,6 +452,7 @@ impl SimWorld {
                 self.schedule_at(noticed, SimEvent::Removed { broker: from, boot });
             }
         }
+
         self.schedule_iteration(to);
         Ok(())
     }
@@ -463,6 +488,7 @@ impl SimWorld {
         if self.fault_has_target(fault) {
             self.coverage.record(fault.name());
         }
+
         match fault {
             Fault::Crash { broker, crash_kind: crash, down_us } => {
                 return self.crash_broker(broker, crash, Some(down_us));
@@ -519,9 +545,10 @@ impl SimWorld {
             Fault::ResetClient { client } => self.reset_client_connections(client),
             Fault::RetryStorm { times } => self.inject_retry_storm(times),
             Fault::CutClient { client, broker, inbound } => {
-                let (from, to) = match inbound {
-                    true => (Endpoint::Client(client), Endpoint::Broker(broker)),
-                    false => (Endpoint::Broker(broker), Endpoint::Client(client)),
+                let (from, to) = if inbound {
+                    (Endpoint::Client(client), Endpoint::Broker(broker))
+                } else {
+                    (Endpoint::Broker(broker), Endpoint::Client(client))
                 };
                 self.network.cut_link(from, to);
             }
@@ -598,10 +625,12 @@ impl SimWorld {
         self.network.drop_queued(broker);
         self.summary.crashes += 1;
         self.break_connections_of_broker(broker);
+
         for peer in self.broker_ids().filter(|peer| *peer != broker) {
             let noticed = random_in_range(&mut self.random, (0, 1_000_000));
             self.schedule_after(noticed, SimEvent::PeerLost { broker: peer, peer: broker });
         }
+
         if let Some(down_us) = down_us {
             self.schedule_after(down_us, SimEvent::Start { broker });
         }
@@ -614,6 +643,7 @@ impl SimWorld {
             .iter()
             .filter(|machine| !machine.corruption().is_empty() && machine.id != broker)
             .count();
+
         // If the membership changes, any broker may become necessary for a quorum. So the corruption must be
         // repairable.
         let is_log_only = self.checker.members().is_some();
@@ -631,6 +661,7 @@ impl SimWorld {
         if !is_tolerated {
             return Ok(());
         }
+
         self.crash_broker(broker, CrashKind::Kill, Some(down_us))?;
         if self.machine(broker).core.is_none()
             && let Some(how) =

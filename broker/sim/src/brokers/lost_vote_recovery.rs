@@ -35,7 +35,8 @@ impl SimWorld {
     /// Schedules the recovery of a broker that has lost its newest segments.
     pub(crate) fn start_log_tail_recovery(&mut self, broker: u64) {
         let machine = self.machine(broker);
-        (machine.is_halted, machine.has_lost_log_tail) = (true, true);
+        machine.is_halted = true;
+        machine.has_lost_log_tail = true;
         mark_log_end_lost(machine.disk()).expect("no disk fails in this profile");
         self.schedule_after(QUERY_INTERVAL_US, SimEvent::RecoverLogTail { broker });
     }
@@ -45,11 +46,13 @@ impl SimWorld {
         let machine = &self.machines[machine_index(broker)];
         let mut lost_vote = machine.vote_recovery.clone().unwrap_or_else(|| machine.initial_vote_recovery());
         self.query_peers(&mut lost_vote);
-        let (vote, best) = (lost_vote.safe_vote(), lost_vote.most_up_to_date_log());
+        let vote = lost_vote.safe_vote();
+        let best = lost_vote.most_up_to_date_log();
         self.machine(broker).vote_recovery = Some(lost_vote);
         self.schedule_after(QUERY_INTERVAL_US, SimEvent::RecoverLogTail { broker });
         let (Some(vote), Some((peer, end))) = (vote, best) else { return Ok(()) };
         let Some(other) = self.machines[machine_index(peer.0)].core.as_ref() else { return Ok(()) };
+
         let machine = &self.machines[machine_index(broker)];
         let mut truncated = machine.open_truncated_log();
         let is_enough = |last: EntryId| (last.term, last.index) >= (end.term, end.index);
@@ -68,14 +71,18 @@ impl SimWorld {
                 return Ok(());
             }
         }
+
         let vote = Vote { term: vote.term.max(truncated.highest_durable_term()), ..vote };
         let expected = DurableState { last_entry: Some(truncated.last_entry_id()), vote };
         truncated
             .finish(&identity(broker, Some(incarnation(broker))), vote)
             .expect("no disk fails in this profile");
+
         let machine = self.machine(broker);
         machine.set_expected_durable_state(expected);
-        (machine.is_halted, machine.has_lost_log_tail, machine.vote_recovery) = (false, false, None);
+        machine.is_halted = false;
+        machine.has_lost_log_tail = false;
+        machine.vote_recovery = None;
         self.coverage.record("recovered the log tail");
         self.start_broker(broker)
     }
@@ -108,12 +115,14 @@ impl SimWorld {
         else {
             return Ok(());
         };
+
         self.query_peers(&mut lost_vote);
         let Some(vote) = lost_vote.safe_vote() else {
             self.machine(broker).vote_recovery = Some(lost_vote);
             self.schedule_vote_recovery(broker);
             return Ok(());
         };
+
         let machine = self.machine(broker);
         let synced = machine.durable_state();
         // A lower term is safe if the broker had voted for itself: no other broker can have won that term with its
@@ -124,6 +133,7 @@ impl SimWorld {
                 synced.vote
             ));
         }
+
         machine.restore_vote(vote);
         machine.set_expected_durable_state(DurableState { vote, ..synced });
         machine.is_halted = false;

@@ -238,6 +238,7 @@ impl SimMachine {
         if identity.incarnation.is_none() {
             identity.set_incarnation(&self.disk, incarnation(self.id))?;
         }
+
         let incarnation = Incarnation(identity.incarnation.unwrap_or_default());
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         self.snapshot_receiver = None;
@@ -247,9 +248,11 @@ impl SimMachine {
             self.replaced_log_end = self.durable_state.last_entry.take().or(self.replaced_log_end);
             snapshot_install::finish(&disk)?;
         }
+
         if snapshot_install::is_log_discarded(&*disk)? {
             return Err(StartError::LogDiscarded);
         }
+
         let start = self.load_newest_state(&self.disk)?;
         // A real broker does not read the segments in its segment table at startup, and leaves them to the scrub. In
         // the simulation, startup must detect bit rot in them, so the table is ignored if there is corruption.
@@ -262,11 +265,13 @@ impl SimMachine {
             self.config.wal_settings(),
             |_, _| {},
         )?;
+
         let settings = self.settings(incarnation, seed);
         if let RecoveredVote::Corrupt(damage) = vote {
             let core = BrokerCore::new(settings, start, log, commit_index, MonotonicTime(0));
             return Err(StartError::Vote(damage, core.into_vote_recovery().into()));
         }
+
         self.corruption.clear_vote();
         self.previous_vote_file = self.disk.file_content(VOTE_FILE).unwrap_or_default();
         self.boot_count += 1;
@@ -326,8 +331,10 @@ impl SimMachine {
     /// Crashes the broker.
     pub(crate) fn crash(&mut self, crash_kind: CrashKind, random: &mut ChaCha8Rng) {
         let Some(core) = self.core.take() else { return self.crash_disk(crash_kind, random) };
-        let (durable, applied) = (core.log().durable_index(), core.applied_index());
+        let durable = core.log().durable_index();
+        let applied = core.applied_index();
         self.durable_state.last_entry = core.log().entry_id(durable).ok().flatten();
+
         // Record the synced entries that the broker has not applied. A failed disk serves no more reads, so in that
         // case read them from a copy of its durable contents, unless that is corrupt.
         let kept = self.disk.has_fault_fired().then(|| self.log_after_power_cut());
@@ -427,6 +434,7 @@ impl SimMachine {
         }
         self.disk_reads.extend(std::iter::from_fn(|| core.poll_disk_read()));
         self.backup_reads.extend(std::iter::from_fn(|| core.poll_backup_read()));
+
         let share =
             core.log().last_index().saturating_sub(core.log().first_index()) / CHECKPOINT_GROWTH_DIVISOR;
         if let Some(every) = self.checkpoint_interval_entries
@@ -439,9 +447,11 @@ impl SimMachine {
                 core.roll_segment();
             }
         }
+
         if self.write_task.is_some() {
             return None;
         }
+
         self.write_task = core.poll_write_task(local);
         let write_task = self.write_task.as_ref()?;
         // If a vote comes with a block, the vote is synced before the block is written.
@@ -508,9 +518,10 @@ impl SimMachine {
         random: &mut ChaCha8Rng,
     ) -> Option<&'static str> {
         debug_assert!(self.core.is_none(), "the broker must be stopped");
-        let corrupted = match is_log_only {
-            true => bit_rot::inject_into_log(&self.disk, random)?,
-            false => bit_rot::inject(&self.disk, &self.corruption, &self.previous_vote_file, random)?,
+        let corrupted = if is_log_only {
+            bit_rot::inject_into_log(&self.disk, random)?
+        } else {
+            bit_rot::inject(&self.disk, &self.corruption, &self.previous_vote_file, random)?
         };
         let label = corrupted.label;
         self.corruption.add(corrupted);
@@ -556,10 +567,12 @@ impl SimMachine {
     pub(crate) fn run_background_tasks(&mut self, now: MonotonicTime) -> Result<bool, SyncError> {
         let local = self.clock.local_time(now);
         let completions: Vec<_> = self.disk_reads.drain(..).map(|disk_read| disk_read.run()).collect();
+
         // Sometimes the pages are evicted again before the core has used them.
         if now.0.is_multiple_of(3) {
             self.evict_page_cache();
         }
+
         let Some(core) = self.core.as_mut() else { return Ok(false) };
         let did_work =
             !self.preallocate_tasks.is_empty() || !completions.is_empty() || !self.backup_reads.is_empty();
@@ -567,6 +580,7 @@ impl SimMachine {
         for backup_read in self.backup_reads.drain(..) {
             core.handle_backup_read(local, backup_read.run());
         }
+
         if let Some(state) = self.pending_checkpoint.take() {
             let saved = state.save(&self.disk, &IoPriority::high());
             assert!(
@@ -580,6 +594,7 @@ impl SimMachine {
                 core.handle_checkpoint(retention_bounds);
             }
         }
+
         if let Some(deletion) = core.poll_segment_deletion() {
             deletion.run()?;
             core.handle_segments_removed();
@@ -600,11 +615,14 @@ impl SimMachine {
         let usual = random_in_range(random, DISK_US);
         let slow = chance_per_mille(random, 5);
         let hung = random_in_range(random, HUNG_DISK_US);
-        match now < self.disk_hangs_until {
-            _ if now < self.disk_blocked_until => self.disk_blocked_until.micros_since(now) + usual,
-            true => hung,
-            false if slow => usual * 50,
-            false => usual,
+        if now < self.disk_blocked_until {
+            self.disk_blocked_until.micros_since(now) + usual
+        } else if now < self.disk_hangs_until {
+            hung
+        } else if slow {
+            usual * 50
+        } else {
+            usual
         }
     }
 }
@@ -634,7 +652,8 @@ mod tests {
 
     #[test]
     fn vote_stays_lost_if_rewriting_it_fails() {
-        let (mut random, now) = (ChaCha8Rng::seed_from_u64(1), MonotonicTime(0));
+        let mut random = ChaCha8Rng::seed_from_u64(1);
+        let now = MonotonicTime(0);
         let mut machine = SimMachine::new(1, &initial_config(1), MachineConfig::SMALL, SimClock::exact());
         machine.start(&mut random, now).unwrap();
         machine.crash(CrashKind::Kill, &mut random);
@@ -647,6 +666,7 @@ mod tests {
         machine.disk.fail_nth_write(1);
         machine.restore_vote(Vote { term: 1, voted_for: 1 });
         machine.crash(CrashKind::PowerCut, &mut random);
+
         let error = machine.start(&mut random, now).unwrap_err();
         assert!(
             machine.corruption.explains_failure(error.blamed_file()),
@@ -659,9 +679,11 @@ mod tests {
 
     #[test]
     fn entry_counts_as_durable_only_after_sync() {
-        let (mut random, mut now) = (ChaCha8Rng::seed_from_u64(1), MonotonicTime(0));
+        let mut random = ChaCha8Rng::seed_from_u64(1);
+        let mut now = MonotonicTime(0);
         let mut machine = SimMachine::new(1, &initial_config(1), MachineConfig::SMALL, SimClock::exact());
         machine.start(&mut random, now).unwrap();
+
         // A single broker elects itself, and writes the first entry of its term.
         let entry = loop {
             now = now + MachineConfig::SMALL.tick_us;
@@ -674,6 +696,7 @@ mod tests {
             if !has_work {
                 continue;
             }
+
             machine.perform_write(&mut random, now).unwrap();
             match machine.write_task.as_ref().and_then(WriteTask::index_range) {
                 Some((_, last)) => {
@@ -686,13 +709,16 @@ mod tests {
             !machine.reports_durable(entry) && !machine.survives_power_cut(entry),
             "the entry is written, but not synced"
         );
+
         machine.perform_sync(now).unwrap();
         assert!(machine.reports_durable(entry) && machine.survives_power_cut(entry));
         let other = EntryId { chained_crc: entry.chained_crc ^ 1, ..entry };
         assert!(!machine.reports_durable(other) && !machine.survives_power_cut(other));
+
         // The broker has not applied the entry when its disk fails, which also ends the broker.
         machine.disk.fail_nth_sync(1);
         assert!(machine.disk.create("a", 512, &IoPriority::high()).is_err() && machine.disk_is_down());
+
         machine.crash(CrashKind::PowerCut, &mut random);
         assert!(
             machine.reports_durable(entry)

@@ -59,6 +59,7 @@ impl SimWorld {
         let disk = machine.disk().clone();
         let identity = machine.identity();
         let Ok(state) = machine.load_newest_state(&disk) else { return Ok(RepairAttempt::Blocked) };
+
         let mut plan = RepairPlan::for_segment(&disk, &identity, state.entry_before_segment(file), file)?;
         let mut adopted = None;
         let entries = 'fetch: loop {
@@ -67,11 +68,13 @@ impl SimWorld {
                 Err(missing) => missing,
             };
             for source in std::iter::once(broker).chain(peers.iter().copied()) {
-                let snapshot = match source == broker {
-                    true => Snapshot::load_newest(&disk).ok().flatten(),
-                    false => self.request_snapshot(broker, source, missing)?,
+                let snapshot = if source == broker {
+                    Snapshot::load_newest(&disk).ok().flatten()
+                } else {
+                    self.request_snapshot(broker, source, missing)?
                 };
                 let Some(snapshot) = snapshot else { continue };
+
                 match snapshot.repair_fallback(&disk, &identity, missing)? {
                     Some(RepairFallback::TrimLog) => {
                         plan.trim_to(snapshot.prev_entry);
@@ -86,9 +89,11 @@ impl SimWorld {
             }
             return Ok(RepairAttempt::Blocked);
         };
+
         if let Some(snapshot) = &adopted {
             snapshot.adopt_checkpoint(&disk, &identity)?;
         }
+
         let rewritten = plan.file_name();
         plan.execute(&disk, &mut entries.into_iter())?;
         self.coverage.record(if adopted.is_some() { "repair trimmed the log" } else { "repaired a segment" });

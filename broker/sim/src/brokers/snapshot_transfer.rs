@@ -70,6 +70,7 @@ impl SimWorld {
             self.retry_start(broker);
             return Ok(());
         }
+
         let source = *pick(&mut self.random, &peers);
         let machine = self.machine(broker);
         let step = SnapshotReceiver::resume(
@@ -98,12 +99,14 @@ impl SimWorld {
         if machine.core.is_some() || machine.boot_count != boot || machine.is_halted {
             return Ok(());
         }
+
         let receiver = machine.snapshot_receiver.take();
         let peers = self.reachable_peers(broker);
         if !peers.contains(&source) {
             self.coverage.record("source unreachable during a snapshot transfer");
             return self.start_broker(broker);
         }
+
         if chance_per_mille(&mut self.random, CRASHES_PER_MILLE) {
             self.coverage.record("crashed during a snapshot transfer");
             self.machine(broker).disk().crash(boot);
@@ -113,6 +116,7 @@ impl SimWorld {
             let step = self.install_snapshot(broker, source);
             return self.continue_snapshot_transfer(broker, source, step);
         };
+
         let gap = receiver.missing_entries();
         let next_index = gap.prev_entry.index + 1;
         let report =
@@ -121,6 +125,7 @@ impl SimWorld {
             let now = self.local_time(peer);
             self.core(peer).expect("the peer is awake").handle_snapshot_report(now, BrokerId(broker), report);
         }
+
         let step = match read_gap_entries(self.machine(source).disk(), gap, CHUNK_BYTES) {
             Ok(entries) if !entries.is_empty() => receiver.append(entries),
             _ => self.install_snapshot(broker, source),
@@ -160,6 +165,7 @@ impl SimWorld {
         let machine = self.machine(broker);
         // A new start number cancels the chunks of an earlier attempt.
         machine.boot_count += 1;
+
         let boot = machine.boot_count;
         match step {
             Ok(SnapshotInstallStep::Receive(receiver)) => {

@@ -29,6 +29,7 @@ pub(crate) fn check_snapshot_and_backup_available(
     if first == 1 && Checkpoint::list(disk).is_ok_and(|all| all.is_empty()) {
         return Ok(());
     }
+
     for (purpose, found) in
         [("snapshot", Snapshot::load_newest(disk)), ("backup", Snapshot::load_oldest(disk, first))]
     {
@@ -70,6 +71,7 @@ pub(crate) fn check_disk_bound(core: &BrokerCore, archive: &[Bytes]) -> Result<(
             log_bytes += data.len() as u64;
         }
     }
+
     let values = state.kv().scan_at_oldest_revision(Bytes::new());
     let values =
         values.filter_map(|(key, version)| Some(key.len() as u64 + u64::from(version?.location()?.bytes)));

@@ -128,6 +128,7 @@ impl InvariantChecker {
         if core.is_leader() {
             self.check_leader(id, core, coverage)?;
         }
+
         let progress = self.progress.entry(id).or_default();
         let last = core.log().last_index();
         if last < progress.last_index {
@@ -137,6 +138,7 @@ impl InvariantChecker {
         if progress.applied_index == core.applied_index() {
             return Ok(());
         }
+
         while progress.applied_index < core.applied_index() {
             progress.applied_index += 1;
             let position = core.log().entry_id(progress.applied_index).ok().flatten();
@@ -146,6 +148,7 @@ impl InvariantChecker {
                     progress.applied_index
                 ));
             };
+
             let applied = AppliedEntry { position, applied_in_term: core.status().term };
             if check_history(&mut self.applied_entries, id, applied)? {
                 let Ok(entry) = core.log().entry(progress.applied_index) else {
@@ -154,6 +157,7 @@ impl InvariantChecker {
                         progress.applied_index
                     ));
                 };
+
                 if !self.skips_entry_payloads {
                     self.entry_payloads.push(entry.data.clone());
                 }
@@ -177,12 +181,14 @@ impl InvariantChecker {
         if !index.is_multiple_of(STATE_CHECK_INTERVAL) {
             return Ok(());
         }
+
         let state = core.state().hash();
-        match *self.state_hashes.entry(index).or_insert(state) == state {
-            true => Ok(()),
-            false => violation_error(format!(
+        if *self.state_hashes.entry(index).or_insert(state) == state {
+            Ok(())
+        } else {
+            violation_error(format!(
                 "the state of broker {id} differs from that of the other brokers after entry {index}"
-            )),
+            ))
         }
     }
 
@@ -196,12 +202,15 @@ impl InvariantChecker {
         if core.is_cpu_starved() {
             self.last_starved_term = term;
         }
+
         if let Some(leader) = self.leaders.get(&term) {
-            return match *leader == id {
-                true => Ok(()),
-                false => violation_error(format!("brokers {leader} and {id} are both leader in term {term}")),
+            return if *leader == id {
+                Ok(())
+            } else {
+                violation_error(format!("brokers {leader} and {id} are both leader in term {term}"))
             };
         }
+
         self.check_leader_stability(id, term)?;
         self.leaders.insert(term, id);
         coverage.record("elected");
@@ -240,6 +249,7 @@ impl InvariantChecker {
         check_synced_state_recovered(id, synced, core.log().vote(), |index| {
             core.log().entry_id(index).ok().flatten()
         })?;
+
         let last_index = core.log().last_index();
         if self
             .progress
@@ -260,7 +270,8 @@ impl InvariantChecker {
     ) -> Result<(), InvariantViolation> {
         let leader = cores.iter().find(|core| core.is_leader());
         let is_healthy = leader.is_some_and(|leader| {
-            let (own, term) = (leader.status(), leader.log().term(leader.applied_index()));
+            let own = leader.status();
+            let term = leader.log().term(leader.applied_index());
             let follows = |core: &&BrokerCore| core.leader() == own.leader && core.status().term == own.term;
             term == Some(own.term)
                 && cores.iter().all(|core| follows(core) && core.applied_index() >= committed)
@@ -268,6 +279,7 @@ impl InvariantChecker {
         if is_healthy {
             return Ok(());
         }
+
         let brokers: Vec<_> = cores.iter().map(|core| core.status()).collect();
         violation_error(format!(
             "the cluster is not healthy ten election timeouts after the last fault, when the commit index was \
@@ -301,6 +313,7 @@ pub(crate) fn check_log_matching(one: &Log, other: &Log) -> Result<(), Invariant
     let (Ok(Some(one_id)), Ok(Some(other_id))) = (one.entry_id(index), other.entry_id(index)) else {
         return Ok(());
     };
+
     if one_id != other_id {
         return violation_error(format!(
             "two logs have {one_id:?} and {other_id:?}: the same term, but different histories"
@@ -323,6 +336,7 @@ fn check_synced_state_recovered(
         let found = position(last.index);
         return violation_error(format!("broker {id} had synced {last:?}, but restarts with {found:?}"));
     }
+
     let is_preserved = vote.term > synced.vote.term
         || vote == synced.vote
         || (vote.term == synced.vote.term && synced.vote.voted_for == 0);
@@ -345,7 +359,8 @@ fn check_history(
     id: u64,
     applied: AppliedEntry,
 ) -> Result<bool, InvariantViolation> {
-    let (position, index) = (applied.position, applied.position.index);
+    let position = applied.position;
+    let index = applied.position.index;
     let at = usize::try_from(index).expect("an index fits a usize") - 1;
     if let Some(AppliedEntry { position: previous, .. }) = history.get(at) {
         if *previous != position {
@@ -355,6 +370,7 @@ fn check_history(
         }
         return Ok(false);
     }
+
     history.push(applied);
     Ok(true)
 }
@@ -374,9 +390,11 @@ fn check_durable_on_quorum(
         None => is_majority(holders.len(), machines.len()),
     };
     if !is_committed {
-        let (holders, all) = (holders.len(), machines.len());
+        let holders = holders.len();
+        let all = machines.len();
         return violation_error(format!("broker {id} applied {entry:?}, durable on {holders} of {all}"));
     }
+
     let check_number = entry.index / DISK_CHECK_INTERVAL;
     if !entry.index.is_multiple_of(DISK_CHECK_INTERVAL)
         || check_number > INITIAL_DISK_CHECKS && !check_number.is_power_of_two()
@@ -384,6 +402,7 @@ fn check_durable_on_quorum(
         return Ok(());
     }
     coverage.record("durability checked on disk");
+
     // Ignore stopped brokers: their disks may have corrupted synced data, or may hold older files.
     let runs = |machine: &&&SimMachine| machine.core.is_some();
     match holders.iter().filter(runs).find(|machine| !machine.survives_power_cut(entry)) {
@@ -493,6 +512,7 @@ mod tests {
             log.append((1..).zip(entries).map(entry).collect()).unwrap();
             log
         };
+
         let same = |one: &[_], other: &[_]| check_log_matching(&log(one), &log(other)).is_ok();
         assert!(same(&[(1, "a"), (1, "b")], &[(1, "a"), (1, "b"), (2, "c")]));
         assert!(same(&[(1, "a"), (1, "b")], &[(1, "a"), (2, "c")]), "the logs diverge in different terms");

@@ -34,11 +34,13 @@ impl MembershipLog {
         if entry.kind != EntryKind::ConfChange {
             return Ok(false);
         }
+
         let effects =
             EntryEffectIter::from_entry_data(entry.data.clone()).map(Iterator::collect::<Result<Vec<_>, _>>);
         let Ok(Ok(effects)) = effects else {
             return Err(format!("entry {} changes the membership, but cannot be decoded", entry.index));
         };
+
         let after = match &effects[..] {
             [EntryEffect::ChangeMember(done), EntryEffect::Commit(note)] if note.op.is_internal() => {
                 self.current.with_change(&done.op).ok().flatten()

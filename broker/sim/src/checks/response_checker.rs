@@ -101,6 +101,7 @@ impl ResponseChecker {
             // the client's session.
             arrival.committed = 0;
         }
+
         // All clients of a simulation are administrators.
         let request = bind_to_principal(&Principal::administrator(), request.clone());
         let pending = PendingRequest {
@@ -109,6 +110,7 @@ impl ResponseChecker {
             arrival,
             requires_response: false,
         };
+
         let key = (caller.stream, caller.id);
         if self.pending.insert(key, pending).is_some() {
             // The request ID is already in flight, so the two responses could not be told apart: check neither. The
@@ -170,11 +172,13 @@ impl ResponseChecker {
         else {
             return;
         };
+
         let mut response = reply.response.clone();
         if let Response::ListTopics(page) = &mut response {
             // The estimate depends on the broker's segments.
             page.erasure = None;
         }
+
         match request.check().and_then(|()| DecodedRequest::decode(request)) {
             // A search reads the log, not only the state. `topic_checker.rs` checks its response.
             Ok(DecodedRequest::Read(Request::GetEnd(GetEndRequest { at, topic: Some(_) })))
@@ -211,9 +215,11 @@ impl ResponseChecker {
         if let Some(wrong) = self.invalid_response {
             return violation_error(wrong);
         }
+
         self.completed.sort_by_key(|completed| completed.arrival.applied);
         let mut later = VecDeque::from(self.completed);
-        let (mut open, mut entries) = (Vec::new(), Vec::new());
+        let mut open = Vec::new();
+        let mut entries = Vec::new();
         for (index, data) in (0..).zip(std::iter::once(Ok(Bytes::new())).chain(log)) {
             entries.push(data?);
             apply_last_entry(&mut state, timeline, &entries, &mut open)?;
@@ -223,6 +229,7 @@ impl ResponseChecker {
             open.retain(|completed| {
                 !completed.matches_after_entry(index, read_context_of(&state, timeline, &entries))
             });
+
             let matches_later = |completed: &CompletedRequest| {
                 let mut aged = state.clone();
                 aged.begin_entry(index + 1, completed.log_time_ms, 0)
@@ -233,6 +240,7 @@ impl ResponseChecker {
                 return violation_error(completed.violation_message());
             }
         }
+
         open.iter()
             .chain(&later)
             .next()
@@ -262,6 +270,7 @@ fn apply_last_entry(
     if !state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms) {
         return Err(wrong(&"its log time is before that of the previous entry"));
     }
+
     for (at, effect) in effects.enumerate() {
         let effect = effect.map_err(|error| wrong(&error))?;
         let view = read_context_of(state, timeline, entries);
@@ -275,6 +284,7 @@ fn apply_last_entry(
         let operation = effect.operation();
         open.retain(|completed| !completed.matches_effect(index, &operation, &response));
     }
+
     if index.is_multiple_of(CHECKPOINT_INTERVAL) {
         let sections = state.encode();
         let sections = sections.iter().map(|section| (section.id, section.content()));
@@ -392,10 +402,13 @@ impl CompletedRequest {
             response_commit_index: until,
             ..
         } = self;
+
         let request = match request {
             // Summarize the batch: printing all of its bytes would make it hard to identify.
             DecodedRequest::Write(Operation::Append(AppendOp { batch, .. })) => {
-                let (producer, epoch, first) = (batch.producer(), batch.epoch(), batch.first_sequence());
+                let producer = batch.producer();
+                let epoch = batch.epoch();
+                let first = batch.first_sequence();
                 format!(
                     "{} records of producer {producer}, epoch {epoch}, from {first} on",
                     batch.record_count()
@@ -455,6 +468,7 @@ mod tests {
             &request.into(),
             ArrivalIndexes { applied: committed, committed },
         );
+
         checker.record_response(&OutgoingResponse { caller, response: response.clone() }, 2, 1);
         checker
             .check(StateMachine::new(&initial_config(1)), TIMELINE, sample_log().0.into_iter().map(Ok))
@@ -474,7 +488,8 @@ mod tests {
 
     #[test]
     fn pending_batch_must_not_be_resent_and_must_get_a_response() {
-        let (mut checker, caller) = (ResponseChecker::default(), RequestOrigin::default());
+        let mut checker = ResponseChecker::default();
+        let caller = RequestOrigin::default();
         let append =
             AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: "batch".into() }.into();
         checker.record_request(
@@ -483,10 +498,12 @@ mod tests {
             &append,
             ArrivalIndexes { applied: 0, committed: 0 },
         );
+
         checker.require_responses();
         assert!(checker.check_not_resent(caller.stream, &append).is_err());
         assert!(checker.check_not_resent(StreamId(9), &append).is_ok());
         assert!(checker.check_responded(|_| true).is_err() && checker.check_responded(|_| false).is_ok());
+
         let response = Response::Rejected(Rejection::Unavailable);
         checker.record_response(&OutgoingResponse { caller, response }, 0, 0);
         assert!(

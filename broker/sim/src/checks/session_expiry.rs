@@ -104,6 +104,7 @@ impl SessionExpiryChecker {
         while (self.commit_times.len() as Index) < core.commit_index() {
             self.commit_times.push(now);
         }
+
         let mut next = CommitProbe {
             term: core.status().term,
             last_index: core.log().last_index(),
@@ -113,6 +114,7 @@ impl SessionExpiryChecker {
         if !core.is_leader() || self.probe.is_some_and(|probe| probe.term > next.term) {
             return;
         }
+
         match &mut self.probe {
             Some(CommitProbe { term, last_index: last, observed_at: at, previous_probe_at: before })
                 if *term == next.term =>
@@ -124,10 +126,12 @@ impl SessionExpiryChecker {
                     *before = (*before).min(MonotonicTime(now.0.saturating_sub(2 * STALL_US)));
                     return;
                 }
+
                 // Followers may commit the entry while the leader's own disk hangs. That also counts as a write stall.
                 if core.commit_index().min(core.log().durable_index()) < *last {
                     return;
                 }
+
                 if now.micros_since(*before) > STALL_US {
                     self.write_stalls.push((*before, now));
                 }
@@ -159,6 +163,7 @@ impl SessionExpiryChecker {
         let is_stalled = |probe: &CommitProbe| now.micros_since(probe.previous_probe_at) > STALL_US;
         self.write_stalls.extend(self.probe.filter(is_stalled).map(|probe| (probe.previous_probe_at, now)));
         self.write_stalls.sort_unstable();
+
         // For each live session: the time of its latest renewal so far, and its TTL.
         let mut live_sessions = BTreeMap::new();
         // The sessions that a new leader may extend.
@@ -198,6 +203,7 @@ impl SessionExpiryChecker {
                 }
             }
         }
+
         live_sessions
             .into_iter()
             .try_for_each(|(session, renewal)| self.check_expiry_not_late(session, renewal, now))
@@ -211,11 +217,12 @@ impl SessionExpiryChecker {
         let Some((renewed, ttl_us)) = self.last_renewals.get(&session) else { return Ok(()) };
         let jumps = self.clock_jumps.iter().filter(|(at, _)| (*renewed..=ended).contains(at));
         let lived = ended.micros_since(*renewed);
-        match lived + jumps.map(|(_, by_us)| by_us).sum::<u64>() < ttl_us - ttl_us / DRIFT_DIVISOR {
-            true => violation_error(format!(
+        if lived + jumps.map(|(_, by_us)| by_us).sum::<u64>() < ttl_us - ttl_us / DRIFT_DIVISOR {
+            violation_error(format!(
                 "EXPIRED TOO EARLY: session {session} has a TTL of {ttl_us} us, but ended {lived} us after its renewal"
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -238,19 +245,21 @@ impl SessionExpiryChecker {
                 (*until, until.micros_since(*from) + self.clock_jump_total_us(*from, *until))
             })
         };
+
         let stalled_us: u64 =
             stalls().filter(|(until, _)| *until >= renewed).map(|(_, lasted_us)| lasted_us).sum();
         let due = renewed + ttl_us + ttl_us / DRIFT_DIVISOR + stalled_us;
         let due =
             stalls().map(|(until, lasted_us)| until + lasted_us.max(GRACE_US)).fold(due, MonotonicTime::max);
-        match ended > due + LATE_TOLERANCE_US {
-            true => violation_error(format!(
+        if ended > due + LATE_TOLERANCE_US {
+            violation_error(format!(
                 "EXPIRED TOO LATE: session {session} has a TTL of {ttl_us} us, but was alive {} us after its renewal, \
                  {} us longer than allowed",
                 ended.micros_since(renewed),
                 ended.micros_since(due)
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }
@@ -281,11 +290,13 @@ mod tests {
                 && is_valid_lifetime(&checker, 1_000_000)
                 && !is_valid_lifetime(&checker, 2_500_000)
         );
+
         checker.clock_jumps.push((MonotonicTime(500_000), 200_000));
         assert!(
             is_valid_lifetime(&checker, 710_000) && !is_valid_lifetime(&checker, 690_000),
             "a clock jump allows an earlier expiry"
         );
+
         // For two seconds, no writes were possible.
         checker.write_stalls = vec![(MonotonicTime(1_200_000), MonotonicTime(3_200_000))];
         assert!(is_valid_lifetime(&checker, 5_400_000) && !is_valid_lifetime(&checker, 7_900_000));
@@ -295,7 +306,9 @@ mod tests {
 
     #[test]
     fn detects_a_second_extension_without_a_keep_alive() {
-        let (id, instance, purpose) = (ProducerId(1), Instance([1; 16]), SessionPurpose::Lock);
+        let id = ProducerId(1);
+        let instance = Instance([1; 16]);
+        let purpose = SessionPurpose::Lock;
         let op = OpenSessionRequest { instance, ttl_ms: 10_000, purpose, requested_id: None };
         let open = EntryEffect::OpenSession(LoggedOp { op, assignment: AssignedSessionId { id } });
         let renew =
@@ -304,6 +317,7 @@ mod tests {
             op: ExtendSessions { sessions: vec![id] },
             assignment: (),
         });
+
         // The entries are 9 s apart, and the session is still alive 9 s after the last one.
         let is_valid = |effects: &[&EntryEffect]| {
             let at = |entry: usize| MonotonicTime::from_ms(9000 * entry as u64);

@@ -105,10 +105,12 @@ impl TopicChecker {
                 .apply(data)
                 .or_else(|what| violation_error(format!("{what}, in entry {}", self.model.applied_index)))?;
         }
+
         let index = self.model.applied_index;
         if core.applied_index() != index {
             return Ok(());
         }
+
         if index > self.last_compared_index {
             self.compare_state(core.state())
                 .or_else(|what| violation_error(format!("{what}, after entry {index}")))?;
@@ -117,6 +119,7 @@ impl TopicChecker {
         if self.first_index_by_broker.insert(id, start) == Some(start) {
             return Ok(());
         }
+
         for (name, topic) in self.topics() {
             if let Some(lost) = topic
                 .batches_from(*topic.first_offset_bounds.start())
@@ -145,16 +148,18 @@ impl TopicChecker {
         if state.topics().len() != self.model.ids.len() {
             return Err(format!("there are {} topics instead of {:?}", state.topics().len(), self.model.ids));
         }
+
         for (name, actual) in state.topics().iter_from("") {
             let topic = self.model.topic_mut(name).ok_or_else(|| format!("topic {name} must not exist"))?;
-            let (first, found) =
-                (actual.first_offset(), (actual.id(), actual.retention(), actual.end_offset()));
+            let first = actual.first_offset();
+            let found = (actual.id(), actual.retention(), actual.end_offset());
             let expected = (topic.id, topic.retention, topic.end_offset());
             if found != expected {
                 return Err(format!(
                     "topic {name} has the id, retention and end {found:?} instead of {expected:?}"
                 ));
             }
+
             if !topic.first_offset_bounds.contains(&first) {
                 return Err(format!(
                     "topic {name} starts at {first}, which is not in {:?}",
@@ -162,6 +167,7 @@ impl TopicChecker {
                 ));
             }
             topic.first_offset_bounds = first..=first;
+
             // A topic that has just got the log's retention keeps its older records until the leader trims it.
             if topic.retention == TopicRetention::Log
                 && topic.retention_change_index <= self.last_compared_index
@@ -173,11 +179,14 @@ impl TopicChecker {
                     "the log starts at {log_first}, but topic {name} still has offset {oldest}"
                 ));
             }
+
             if exceeds_size_limit(topic) {
                 return Err(format!("topic {name} exceeds its retention {:?}", topic.retention));
             }
         }
-        (self.last_compared_index, self.log_first_offset) = (self.model.applied_index, log_first);
+
+        self.last_compared_index = self.model.applied_index;
+        self.log_first_offset = log_first;
         Ok(())
     }
 
@@ -193,6 +202,7 @@ impl TopicChecker {
         else {
             return Ok(());
         };
+
         // The model does not have the entries that the broker has applied in this iteration.
         let Some((batch, _)) =
             self.model.topic_with_id(position.id).and_then(|it| it.locate_record(position.offset))
@@ -205,10 +215,12 @@ impl TopicChecker {
                 position.offset
             ));
         }
+
         if batch.append_index < core.log().first_index() {
-            coverage.record(match core.is_leader() {
-                true => "leader delivered relocated records",
-                false => "follower delivered relocated records",
+            coverage.record(if core.is_leader() {
+                "leader delivered relocated records"
+            } else {
+                "follower delivered relocated records"
             });
         }
         Ok(())
@@ -224,6 +236,7 @@ impl TopicChecker {
         if let (IndexedSource::Topic(_, id @ None), Some(first)) = (&mut reader.source, batches.first()) {
             *id = first.position.topic.map(|topic| topic.id);
         }
+
         let from = reader.next_offset;
         let expected: Vec<_> = self.unread_batches(reader).take_while(|(offset, _)| *offset < next).collect();
         let is_equal = |(found, (offset, it)): (&DeliveredBatch, &(Offset, &ModelBatch))| {
@@ -232,6 +245,7 @@ impl TopicChecker {
                     (position, batch.digest()) == (found.position, found.batch.digest())
                 })
         };
+
         if next < from || batches.len() != expected.len() || !batches.iter().zip(&expected).all(is_equal) {
             let offsets: Vec<_> = batches.iter().map(|batch| batch.first_offset.0).collect();
             return violation_error(format!(
@@ -281,6 +295,7 @@ impl TopicChecker {
                 OffsetSpec::Time(wanted) => batch.position.topic.is_some_and(|it| it.written_ms >= wanted),
             })
         };
+
         // Only the listed records are known to have existed at the time of the search.
         let is_early =
             found.end < found.first || found.end < listed.end && is_reached(found.end) != Some(true);
@@ -323,6 +338,7 @@ impl TopicChecker {
                 ));
             }
         }
+
         let DueTrims { index, log_time_ms, trim_target } = self.due_trims;
         if self.log_first_offset < trim_target {
             return violation_error(format!(
@@ -330,10 +346,12 @@ impl TopicChecker {
                 self.log_first_offset
             ));
         }
+
         for (name, topic) in self.topics().filter(|(_, topic)| topic.retention_change_index <= index) {
             let Some((batch, offset)) = topic.locate_record(*topic.first_offset_bounds.start()) else {
                 continue;
             };
+
             let is_overdue = match topic.retention {
                 TopicRetention::Log => offset < trim_target,
                 TopicRetention::Own { age_ms, .. } => age_ms.is_some_and(|age_ms| {
@@ -341,6 +359,7 @@ impl TopicChecker {
                         && batch.log_time_ms + age_ms + age_ms / RETENTION_TOLERANCE_DIVISOR < log_time_ms
                 }),
             };
+
             if is_overdue {
                 let retention = topic.retention;
                 return violation_error(format!(

@@ -105,6 +105,7 @@ impl ModelTopic {
         if batch.append_index > self.retention_change_index {
             return batch.log_time_ms;
         }
+
         let written_ms = |batch: &ModelBatch| batch.position.topic.map_or(0, |topic| topic.written_ms);
         let later = self.batches_from(batch.topic_offsets().start).iter();
         later
@@ -186,6 +187,7 @@ impl TopicModel {
         if data.is_empty() {
             return Ok(());
         }
+
         let effects = EntryEffectIter::from_entry_data(data.clone()).map_err(|error| error.to_string())?;
         self.log_time_ms = effects.header.log_time_ms;
         for effect in effects {
@@ -209,7 +211,8 @@ impl TopicModel {
     }
 
     fn create_topic(&mut self, name: &str, retention: TopicRetention) {
-        let (id, first_offset_bounds) = (TopicId(self.topics.len() as u64 + 1), Offset(0)..=Offset(0));
+        let id = TopicId(self.topics.len() as u64 + 1);
+        let first_offset_bounds = Offset(0)..=Offset(0);
         let topic = ModelTopic {
             id,
             retention,
@@ -235,19 +238,21 @@ impl TopicModel {
             log_time_ms,
             trimmed_copies: Vec::new(),
         };
+
         if let Some(name) = appended.batch.topic() {
             if !self.ids.contains_key(name) {
                 self.create_topic(name, TopicRetention::Log);
             }
             let topic = self.existing_topic_mut(name)?;
-            let (found, expected) =
-                (position.topic.map(|it| (it.id, it.offset)), (topic.id, topic.end_offset()));
+            let found = position.topic.map(|it| (it.id, it.offset));
+            let expected = (topic.id, topic.end_offset());
             if found != Some(expected) {
                 return Err(format!("a batch of topic {name} is at {found:?} instead of {expected:?}"));
             }
             topic.batches.push(appended.clone());
             topic.apply_size_limit();
         }
+
         self.batches.push(appended);
         Ok(())
     }
@@ -270,12 +275,14 @@ impl TopicModel {
         &mut self,
         ChangeTopicRequest { name, change }: &ChangeTopicRequest,
     ) -> Result<(), String> {
-        let (index, current) = (self.applied_index, self.ids.get(name).copied());
+        let index = self.applied_index;
+        let current = self.ids.get(name).copied();
         match *change {
             TopicChange::Create(retention) if current.is_none() => self.create_topic(name, retention),
             TopicChange::SetRetention(id, retention) if current == Some(id) => {
                 let topic = self.existing_topic_mut(name)?;
-                (topic.retention, topic.retention_change_index) = (retention, index);
+                topic.retention = retention;
+                topic.retention_change_index = index;
                 topic.apply_size_limit();
             }
             TopicChange::Trim(id, before) if current == Some(id) => {
@@ -300,6 +307,7 @@ impl TopicModel {
                 age_ms.is_some_and(|age_ms| topic.age_start_ms(batch).saturating_add(age_ms) <= log_time_ms)
             }
         };
+
         if new_first_offset > topic.first_offset_bounds.end()
             && !topic.locate_record(Offset(new_first_offset.0 - 1)).is_some_and(is_expired)
         {
@@ -308,6 +316,7 @@ impl TopicModel {
                 topic.retention
             ));
         }
+
         topic.trim(*new_first_offset);
         Ok(())
     }

@@ -30,9 +30,12 @@ impl SimClient {
         }
         let Some(event) = self.handle_topic_event(now, event, recorder)? else { return Ok(()) };
         let Some(event) = self.handle_kv_event(now, event, recorder)? else { return Ok(()) };
+
         match event {
             ClientCoreEvent::Opened { producer, state } => {
-                let (key, id, epoch) = (producer, state.id, state.epoch);
+                let key = producer;
+                let id = state.id;
+                let epoch = state.epoch;
                 let (from, query_id) = match self.writer {
                     WriterState::Opening { from, query_id, .. } => (from, query_id),
                     _ => (None, None),
@@ -118,6 +121,7 @@ impl SimClient {
                     duplicate,
                 })?;
                 self.confirmed_end_sequence = self.confirmed_end_sequence.max(first.plus(count.into()));
+
                 let is_new =
                     |started: (LocalProducerId, Sequence)| started.0 == producer && started.1 <= first;
                 self.has_written_after_faults |=

@@ -23,6 +23,7 @@ impl SimWorld {
             self.schedule_at(until, SimEvent::Wake { client: number });
             return Ok(());
         }
+
         client.wake_at = client.wake_at.filter(|at| *at > now);
         client.core.handle_timeout(client.local_time(now));
         let mut next = client.run_due_actions(now, &mut self.recorder)?;
@@ -38,6 +39,7 @@ impl SimWorld {
                 break;
             }
         }
+
         let client = &mut self.clients[number];
         let next = next.min(client.next_timeout(now)).max(now + 1);
         if next != NEVER && client.wake_at.is_none_or(|at| next < at) {

@@ -200,11 +200,10 @@ impl InFlightBatches {
         else {
             return Ok(());
         };
+
         let count = u32::try_from(keep).expect("less than the attempt has");
-        let (id, rest) = (
-            attempt.id,
-            RecordedAttempt { id: recorder.next_id(), record_count: attempt.record_count - count },
-        );
+        let id = attempt.id;
+        let rest = RecordedAttempt { id: recorder.next_id(), record_count: attempt.record_count - count };
         attempt.record_count = count;
         self.insert(producer, first.plus(keep), rest.id, rest.record_count);
         recorder.split_batch_count += 1;
@@ -248,6 +247,7 @@ mod tests {
         recorder.record(&invoked(7, 0)).unwrap();
         let mut sent = InFlightBatches::default();
         sent.insert(key, Sequence(0), 7, 6);
+
         // The outcome of the middle part arrives first, so the attempt is split in three.
         let outcomes = [(2, 3), (0, 2), (5, 1)];
         for (first, count) in outcomes {
@@ -255,10 +255,12 @@ mod tests {
             let ranges = vec![OffsetRange { offset: 10 + first, count }];
             recorder.record(&HistoryEvent::Written { id, ranges, duplicate: false }).unwrap();
         }
+
         assert!(
             sent.complete(key, Sequence(5), 1, &mut recorder).is_err(),
             "the attempt already has an outcome"
         );
+
         recorder.record(&HistoryEvent::EndQuery { id: 1 }).unwrap();
         assert!(
             recorder.record(&HistoryEvent::EndResponse { id: 1, end: 15 }).is_err(),

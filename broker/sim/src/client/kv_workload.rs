@@ -122,7 +122,8 @@ impl KvWorkload {
 
     /// Makes the client write once more, because the fault phase is over.
     pub(super) fn end_fault_phase(&mut self, now: MonotonicTime) {
-        (self.next_request_at, self.wrote_after_faults) = (now, false);
+        self.next_request_at = now;
+        self.wrote_after_faults = false;
     }
 
     /// Returns the session and its next sequence number, if it is open.
@@ -175,14 +176,13 @@ impl SimClient {
         if self.kv_workload.next_request_at > now {
             return Ok(self.kv_workload.next_request_at);
         }
+
         let is_full =
             self.kv_workload.in_flight_txns.len() + self.kv_workload.pending_calls.len() >= IN_FLIGHT_MAX;
         match self.kv_workload.session {
             SessionState::Closed => {
-                let (ttl, deadline) = (
-                    Duration::from_micros(random_in_range(&mut self.random, TTL_US)),
-                    self.random_deadline(now, TIMEOUT_US),
-                );
+                let ttl = Duration::from_micros(random_in_range(&mut self.random, TTL_US));
+                let deadline = self.random_deadline(now, TIMEOUT_US);
                 let key =
                     self.core.open_session(self.local_time(now), ttl, ProducerOptions::default(), deadline);
                 self.kv_workload.sessions.insert(key);
@@ -203,6 +203,7 @@ impl SimClient {
                 } else {
                     random_in_range(&mut self.random, (0, 999))
                 };
+
                 if draw < READS_PER_MILLE {
                     self.read_keys(now, recorder)?;
                 } else if draw < READS_PER_MILLE + COMPACTIONS_PER_MILLE {
@@ -248,9 +249,11 @@ impl SimClient {
         if let Some((subscription, _)) = self.kv_workload.watch.take() {
             self.core.unsubscribe(subscription);
         }
+
         let watch = WatchQuery::new(KeyRange::prefix(KEYS_PREFIX));
         let watch = from.map_or(watch.clone().with_snapshot(), |from| watch.since(Revision(from)));
-        let (subscription, watcher) = (self.core.watch(self.local_time(now), watch), recorder.next_id());
+        let subscription = self.core.watch(self.local_time(now), watch);
+        let watcher = recorder.next_id();
         self.kv_workload.watch = Some((subscription, watcher));
         self.kv_workload.watched_revision = from.map_or(0, |from| from - 1);
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::WatchStarted { watcher, from }))
@@ -292,12 +295,15 @@ impl SimClient {
         let TxnPlan { request, fence_op, appends_record } = self.plan_txn(now, id, producer);
         let ops = fence_op.into_iter().chain(self.large_ops());
         let mut transaction = ops.fold(request.to_transaction(), Transaction::then);
+
         // The first sequence number belongs to the transaction itself.
-        let (name, sequence) = (session_name(producer), next.plus(1));
+        let name = session_name(producer);
+        let sequence = next.plus(1);
         let append_attempt_id = appends_record.then(|| record_content::record(&name, sequence));
         if let Some(append_attempt_id) = &append_attempt_id {
             transaction = transaction.append(append_attempt_id).expect("a small record fits");
         }
+
         if !appends_record && chance_per_mille(&mut self.random, IDEMPOTENCY_KEY_PER_MILLE) {
             let deadline = self.random_deadline(now, TIMEOUT_US);
             let call = self.core.transact_once(self.local_time(now), transaction, deadline);
@@ -308,14 +314,16 @@ impl SimClient {
                 .insert(call, PendingRequest { id, request, append_attempt_id: None });
             return Ok(());
         }
+
         if !self.transact_in_session(now, transaction) {
             return Ok(());
         }
+
         self.kv_workload.wrote_after_faults = self.has_fault_phase_ended;
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Request { id, request: request.clone() }))?;
         let append_attempt_id = append_attempt_id.map(|append_attempt_id| {
-            let (attempt, digest) =
-                (recorder.next_id(), record_content::digest(&name, sequence, &append_attempt_id));
+            let attempt = recorder.next_id();
+            let digest = record_content::digest(&name, sequence, &append_attempt_id);
             let first = sequence.0;
             let invoked =
                 HistoryEvent::Invoked { id: attempt, producer: name, epoch: 1, first, count: 1, digest };
@@ -331,12 +339,13 @@ impl SimClient {
     /// Sends a transaction with the next sequence numbers of the session. Returns `false` if the session has ended.
     pub(super) fn transact_in_session(&mut self, now: MonotonicTime, transaction: Transaction) -> bool {
         let SessionState::Open { key, id, next } = self.kv_workload.session else { return false };
-        let (sequence_count, deadline) =
-            (transaction.sequence_count(), self.random_deadline(now, TIMEOUT_US));
+        let sequence_count = transaction.sequence_count();
+        let deadline = self.random_deadline(now, TIMEOUT_US);
         let Ok(first) = self.core.transact(self.local_time(now), key, transaction, deadline) else {
             self.reopen_kv_session(now);
             return false;
         };
+
         assert_eq!(first, next, "the library assigns sequence numbers without gaps");
         self.kv_workload.session = SessionState::Open { key, id, next: next.plus(sequence_count.into()) };
         true
@@ -348,6 +357,7 @@ impl SimClient {
         if let SessionState::Opening(key) | SessionState::Open { key, .. } = self.kv_workload.session {
             self.core.close_producer(key);
         }
+
         let lease = std::mem::take(&mut self.kv_workload.lock_state).lease_session();
         lease.into_iter().for_each(|lease| self.core.close_producer(lease));
         self.kv_workload.session = SessionState::Closed;
@@ -452,7 +462,8 @@ impl SimClient {
         transacted: &TransactionResult,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        let (done, revision) = (transacted.failed_compare.is_none(), transacted.revision.0);
+        let done = transacted.failed_compare.is_none();
+        let revision = transacted.revision.0;
         for result in &transacted.results {
             if let OpResult::Fenced { token } = result {
                 let scope = FenceScope::Prefix(
@@ -462,6 +473,7 @@ impl SimClient {
                 self.kv_workload.fencing_tokens.push(*token);
             }
         }
+
         if let LockState::Leased(key, lease) = self.kv_workload.lock_state
             && done
             && request.acquires_lock()
@@ -469,15 +481,18 @@ impl SimClient {
         {
             self.kv_workload.lock_state = LockState::Locked(key, lease);
         }
+
         for (key, value) in request.write.iter().filter(|_| done) {
             self.kv_workload.observe_value(key, value.as_deref());
         }
+
         let found = transacted.failed_compare.as_ref().and_then(|unmet| unmet.found.as_ref());
         if let Some((key, value)) = found.map(to_key_value_pair) {
             self.kv_workload.observe_value(&key, value.as_deref());
         }
         self.kv_workload.observe_revision(revision);
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::from_txn_response(*id, transacted)))?;
+
         match (transacted.offset, append_attempt_id) {
             (Some(offset), Some(id)) => {
                 let ranges = vec![OffsetRange { offset: offset.0, count: 1 }];
@@ -510,11 +525,13 @@ impl SimClient {
         if changes.starts_snapshot {
             recorder.record(&HistoryEvent::Keys(KvHistoryEvent::WatchReset { watcher }))?;
         }
+
         for KeyChange { current: now, .. } in changes.items {
             let (key, value) = to_key_value_pair(&now);
             self.kv_workload.observe_value(&key, value.as_deref());
             recorder.record(&HistoryEvent::Keys(KvHistoryEvent::from_watched_change(watcher, &now)))?;
         }
+
         let Some(Revision(revision)) = changes.until else { return Ok(()) };
         self.kv_workload.watched_revision = revision;
         self.kv_workload.observe_revision(revision);

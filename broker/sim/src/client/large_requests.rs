@@ -51,6 +51,7 @@ impl SimClient {
         if !self.wants_large_request() {
             return;
         }
+
         let at = chance_per_mille(&mut self.random, 500)
             .then(|| self.kv_workload.random_recent_revision(&mut self.random));
         let query = RangeQuery { at: at.map(Revision), ..RangeQuery::new(KeyRange::prefix(PREFIX)) };

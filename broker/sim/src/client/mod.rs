@@ -166,6 +166,7 @@ impl SimClient {
             client.is_anonymous = number == 0 && chance_per_mille(random, 500);
             client
         };
+
         let mut clients: Vec<_> = (0..PRODUCERS).map(client).collect();
         if chance_per_mille(random, SHARED_PRODUCER_PER_MILLE) {
             IDENTICAL_RECORDS_PREFIX.clone_into(&mut clients[PRODUCERS - 1].name);
@@ -403,6 +404,7 @@ impl SimClient {
             self.writer = WriterState::Opening { key, from: None, query_id: None };
             return Ok(());
         }
+
         let sequence_mode = if chance_per_mille(&mut self.random, 500) {
             SequenceMode::Internal
         } else {
@@ -434,6 +436,7 @@ impl SimClient {
         } else {
             IN_FLIGHT_RECORDS
         };
+
         // Send nothing for now. An event wakes the client when fewer records are in flight, or when its producer has
         // closed.
         if in_flight > in_flight_max
@@ -441,12 +444,15 @@ impl SimClient {
         {
             return Ok(NEVER);
         }
+
         let codec = if !is_import && chance_per_mille(&mut self.random, 250) {
             CompressionCodec::Lz4
         } else {
             CompressionCodec::None
         };
-        let (mut builder, mut digest) = (BatchBuilder::new().with_codec(codec), RecordDigest::default());
+
+        let mut builder = BatchBuilder::new().with_codec(codec);
+        let mut digest = RecordDigest::default();
         let records = if is_import { IMPORT_BATCH_RECORDS } else { random_batch_size(&mut self.random) };
         for sequence in (next.0..).map(Sequence).take(records) {
             let record = record_content::record(&self.name, sequence);
@@ -456,6 +462,7 @@ impl SimClient {
             builder.push(&record).expect("a dozen small records fit a batch");
             digest = digest + record_content::digest(&self.name, sequence, &record);
         }
+
         let count = u32::try_from(builder.record_count()).expect("a dozen records");
         let timeout =
             if self.has_short_timeout && !self.has_fault_phase_ended { SHORT_TIMEOUT_US } else { TIMEOUT_US };
@@ -464,7 +471,8 @@ impl SimClient {
         match self.core.append(self.local_time(now), key, builder, deadline) {
             Ok(first) => {
                 assert_eq!(first, next, "the library assigns sequence numbers without gaps");
-                let (attempt, producer) = (recorder.next_id(), self.name.clone());
+                let attempt = recorder.next_id();
+                let producer = self.name.clone();
                 self.in_flight_batches.insert(key, first, attempt, count);
                 self.last_batch_after_faults = self.has_fault_phase_ended.then_some((key, first));
                 recorder.record(&HistoryEvent::Invoked {
@@ -475,7 +483,9 @@ impl SimClient {
                     count,
                     digest,
                 })?;
-                let (next, in_flight) = (next.plus(count.into()), in_flight + u64::from(count));
+
+                let next = next.plus(count.into());
+                let in_flight = in_flight + u64::from(count);
                 self.writer = WriterState::Open { key, id, epoch, next, in_flight, next_batch_at: until };
                 Ok(until)
             }
@@ -503,13 +513,16 @@ impl SimClient {
         if !self.queries.has_capacity() || !chance_per_mille(&mut self.random, QUERIES_PER_MILLE) {
             return Ok(());
         }
+
         let deadline = self.random_deadline(now, TIMEOUT_US);
         let WriterState::Open { id, epoch, next, .. } = self.writer else { return Ok(()) };
+
         let target = if chance_per_mille(&mut self.random, 500) {
             TargetBroker::Leader
         } else {
             TargetBroker::Any { stale: false }
         };
+
         if chance_per_mille(&mut self.random, 500) {
             let call = self.core.call_to(self.local_time(now), target, GetEndRequest::now(), deadline);
             self.queries.record_end_query(call, recorder)
@@ -543,12 +556,11 @@ impl SimClient {
     pub(super) fn retire_producer(&mut self, now: MonotonicTime) {
         if let WriterState::Open { id, epoch, .. } = self.writer {
             let deadline = self.random_deadline(now, TIMEOUT_US);
-            let call = match self.is_anonymous {
-                true => self.core.call(self.local_time(now), RevokeRequest { session: id }, deadline),
-                false => {
-                    let retire = RetireRequest { producer: id, epoch, delete: false };
-                    self.core.call(self.local_time(now), retire, deadline)
-                }
+            let call = if self.is_anonymous {
+                self.core.call(self.local_time(now), RevokeRequest { session: id }, deadline)
+            } else {
+                let retire = RetireRequest { producer: id, epoch, delete: false };
+                self.core.call(self.local_time(now), retire, deadline)
             };
             self.retiring_producers.insert(call, self.name.clone());
         }

@@ -43,7 +43,8 @@ impl PendingQueries {
         sequence: Sequence,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        let (id, producer) = (recorder.next_id(), producer.to_owned());
+        let id = recorder.next_id();
+        let producer = producer.to_owned();
         self.sequence_queries.insert(call, (id, producer.clone(), sequence));
         recorder.record(&HistoryEvent::SequenceQuery { id, producer })
     }
@@ -67,7 +68,8 @@ impl PendingQueries {
                 };
                 recorder.record(&match resolved {
                     SequenceOutcome::Committed { offset, epoch } => {
-                        let (offset, epoch) = (offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0));
+                        let offset = offset.map(|offset| offset.0);
+                        let epoch = epoch.map(|epoch| epoch.0);
                         HistoryEvent::Committed { producer, sequence, offset, epoch }
                     }
                     SequenceOutcome::Aborted => HistoryEvent::Aborted { producer, sequence },

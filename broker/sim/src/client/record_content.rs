@@ -114,11 +114,13 @@ pub(crate) fn summarize_batch(
         count: 0,
         digest: RecordDigest::default(),
     };
+
     let unreadable =
         |cause: &dyn fmt::Display| InvariantViolation(format!("{producer}/{first} cannot be read: {cause}"));
     let decompressed = batch.decompressed().map_err(|error| unreadable(&error))?;
     for (at, record) in (0..).zip(decompressed.records().skip(skip as usize)) {
-        let (sequence, record) = (first.plus(at), record.map_err(|error| unreadable(&error))?);
+        let sequence = first.plus(at);
+        let record = record.map_err(|error| unreadable(&error))?;
         if !is_expected_record(&record, producer, sequence) {
             return Err(InvariantViolation(format!("{producer}/{sequence} differs from what was sent")));
         }
@@ -132,7 +134,8 @@ pub(crate) fn summarize_batch(
 /// not build that record, because this check runs more often than any other.
 fn is_expected_record(record: &Record, producer: &str, sequence: Sequence) -> bool {
     let sequence = content_seed(producer, sequence);
-    let (key, headers) = (key(sequence), usize::from(has_header(sequence)));
+    let key = key(sequence);
+    let headers = usize::from(has_header(sequence));
     record.timestamp == timestamp(sequence)
         && record.key.as_deref() == has_key(sequence).then_some(&key[..])
         && record.headers.len() == headers
@@ -145,7 +148,8 @@ fn is_expected_value(value: &[u8], producer: &str, sequence: Sequence) -> bool {
     let matches = || {
         let value = value.strip_prefix(producer.as_bytes())?.strip_prefix(b"/")?;
         let digits = value.iter().position(|byte| *byte == b'/')?;
-        let (number, dots) = (&value[..digits], &value[digits + 1..]);
+        let number = &value[..digits];
+        let dots = &value[digits + 1..];
         let is_plain = number == b"0" || number.first().is_some_and(|digit| (b'1'..=b'9').contains(digit));
         let number: u64 = std::str::from_utf8(number).ok()?.parse().ok()?;
         let is_padded =
@@ -167,16 +171,19 @@ mod tests {
             assert!(is(&generated) && !is_expected_record(&generated, "a/1", sequence.plus(1)));
             assert!(!is(&Record { timestamp: generated.timestamp + 1, ..generated.clone() }));
             assert!(!is(&Record { headers: vec![Header::default()], ..generated.clone() }));
+
             let key = generated.key.is_none().then(Bytes::new);
             assert!(!is(&Record { key, ..generated.clone() }));
             let Some(value) = &generated.value else {
                 assert!(!is(&Record { value: Some(Bytes::new()), ..generated.clone() }));
                 continue;
             };
+
             assert!(
                 !is_expected_record(&generated, "a", sequence)
                     && !is(&Record { value: None, ..generated.clone() })
             );
+
             for at in 0..value.len() {
                 let mut other = value.to_vec();
                 other[at] ^= 1;
@@ -184,6 +191,7 @@ mod tests {
             }
             assert!(!is_expected_value(&value[..value.len() - 1], "a/1", sequence));
         }
+
         assert!(
             is_expected_record(
                 &record(IDENTICAL_RECORDS_PREFIX, Sequence(7)),

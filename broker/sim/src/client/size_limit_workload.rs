@@ -67,13 +67,15 @@ impl SimClient {
             probe.next_burst_at = now + random_in_range(&mut self.random, PAUSE_US);
             let mut bytes = [0; DRAW_BYTES];
             self.random.fill_bytes(&mut bytes);
+
             for input in probe
                 .generator
                 .generate_burst(&mut RandomChoices::new(&bytes))
                 .into_iter()
                 .filter(is_sendable)
             {
-                let (time, deadline) = (self.local_time(now), self.random_deadline(now, TIMEOUT_US));
+                let time = self.local_time(now);
+                let deadline = self.random_deadline(now, TIMEOUT_US);
                 probe.pending_calls.insert(match input {
                     GeneratedRequest::Transaction(transaction) => {
                         self.core.transact_once(time, transaction, deadline)

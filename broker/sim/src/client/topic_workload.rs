@@ -85,6 +85,7 @@ impl SimClient {
         if self.has_fault_phase_ended {
             return Ok(NEVER);
         }
+
         if self.topic_workload.next_action_at <= now {
             self.topic_workload.next_action_at = now + random_in_range(&mut self.random, PAUSE_US);
             let draw = random_in_range(&mut self.random, (0, 999));
@@ -138,14 +139,20 @@ impl SimClient {
         let operator = *pick(&mut self.random, &operators);
         let end = self.topic_workload.topic_info(compared).map(|info| info.end).unwrap_or_default();
         let mut transaction = Transaction::new().when(Compare::TopicEnd(compared.into(), operator, end));
-        let (name, mut attempts, mut events) = (session_name(producer), Vec::new(), Vec::new());
+        let name = session_name(producer);
+        let mut attempts = Vec::new();
+        let mut events = Vec::new();
+
         // The first sequence number belongs to the transaction itself.
         for sequence in (1..=random_in_range(&mut self.random, TRANSACTION_RECORDS)).map(|at| first.plus(at))
         {
-            let (id, (topic, _)) = (recorder.next_id(), *pick(&mut self.random, &TOPICS));
+            let id = recorder.next_id();
+            let (topic, _) = *pick(&mut self.random, &TOPICS);
             let record = record_content::record(&name, sequence).with_topic(topic);
             transaction = transaction.append(&record).expect("a few small records fit");
-            let (digest, producer) = (record_content::digest(&name, sequence, &record), name.clone());
+
+            let digest = record_content::digest(&name, sequence, &record);
+            let producer = name.clone();
             events.push(HistoryEvent::Invoked {
                 id,
                 producer,
@@ -156,9 +163,11 @@ impl SimClient {
             });
             attempts.push((id, topic));
         }
+
         if !self.transact_in_session(now, transaction) {
             return Ok(());
         }
+
         recorder.topics.record_compare((producer, first), (compared, operator, end));
         self.topic_workload.in_flight_txns.insert((key, first), attempts);
         events.iter().try_for_each(|event| recorder.record(event))
@@ -190,6 +199,7 @@ impl SimClient {
         let Some(info) = self.topic_workload.topic_info(pick(&mut self.random, &TOPICS).0).cloned() else {
             return;
         };
+
         let read = self.core.subscription_position(self.subscription).unwrap_or_default();
         let at = match info.last_write_ms.filter(|_| chance_per_mille(&mut self.random, 500)) {
             Some(last) => OffsetSpec::Time(
@@ -197,8 +207,8 @@ impl SimClient {
             ),
             None => OffsetSpec::Offset(Offset(random_in_range(&mut self.random, (0, read.0)))),
         };
-        let (request, deadline) =
-            (GetEndRequest { at, topic: Some(info.name.clone()) }, self.random_deadline(now, TIMEOUT_US));
+        let request = GetEndRequest { at, topic: Some(info.name.clone()) };
+        let deadline = self.random_deadline(now, TIMEOUT_US);
         let call =
             self.core.call_to(self.local_time(now), TargetBroker::Any { stale: false }, request, deadline);
         self.topic_workload.pending_offset_searches.insert(call, (info, at));
@@ -219,6 +229,7 @@ impl SimClient {
             listed_topics,
             ..
         } = &mut self.topic_workload;
+
         match event {
             ClientCoreEvent::CallSucceeded { response: Response::ListTopics(page), .. } => {
                 *listed_topics = page.topics;
@@ -291,6 +302,7 @@ fn next_reader(
         }) if checker.is_topic_deleted(&ended) != Some(false) => Offset(0),
         _ => return violation_error(format!("the subscription of {ended:?} ended: {reason}")),
     };
+
     let source = match ended.source {
         IndexedSource::Topic(name, _) => IndexedSource::Topic(name, None),
         producer @ IndexedSource::Producer(_) => producer,
@@ -313,6 +325,7 @@ fn record_txn_outcome(
         let rejected = |id| HistoryEvent::Rejected { id, reason: "the transaction appended nothing".into() };
         return attempts.iter().try_for_each(|(id, _)| recorder.record(&rejected(*id)));
     };
+
     for (at, batch) in attempts.chunk_by(|(_, topic), (_, next)| topic == next).enumerate() {
         recorder.topics.record_acknowledged(offset, response.topic_offsets.get(at).copied());
         for &(id, _) in batch {

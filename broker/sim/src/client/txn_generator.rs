@@ -78,11 +78,13 @@ impl SimClient {
             let request = KvHistoryRequest::advance_counter(id, counter, by, &self.kv_workload.last_values);
             return TxnPlan { request, fence_op: None, appends_record };
         }
+
         let mut request = KvHistoryRequest::random(id, &self.kv_workload.last_values, |per_mille| {
             chance_per_mille(&mut self.random, per_mille)
         });
         // Keys written with this lease disappear when the session ends, and watchers see that.
         request.lease = chance_per_mille(&mut self.random, 150).then_some(session.0);
+
         // Sometimes fence one key. The brokers then reject other clients' writes to it. Once this session has ended,
         // they reject all writes to it.
         let scope = FenceScope::Prefix(SOMETIMES_FENCED_KEY.into());

@@ -107,7 +107,9 @@ impl ProducerAttempts {
         if count == 0 || count >= attempt.record_count {
             return None;
         }
-        let (first, rest) = (attempt.first_sequence + u64::from(count), attempt.record_count - count);
+
+        let first = attempt.first_sequence + u64::from(count);
+        let rest = attempt.record_count - count;
         let rest = AppendAttempt { first_sequence: first, record_count: rest, ..attempt.clone() };
         attempt.record_count = count;
         self.attempts.push(rest);
@@ -154,7 +156,9 @@ impl ProducerAttempts {
         let mut ranges: Vec<_> =
             written.map(|attempt| (attempt.first_sequence, attempt.end_sequence())).collect();
         ranges.sort_unstable();
-        let (mut count, mut counted) = (0, 0);
+
+        let mut count = 0;
+        let mut counted = 0;
         for (first, end) in ranges {
             count += end.saturating_sub(first.max(counted));
             counted = counted.max(end);

@@ -132,6 +132,7 @@ impl KvChecker {
             self.logged_writes.push((revision, write.to_vec()));
             return None;
         }
+
         let at = self.compared_revisions.entry(broker).or_default();
         *at += 1;
         let is_same = self
@@ -153,9 +154,12 @@ impl KvChecker {
                 responses.entry(*revision).or_default().push(*id);
             }
         }
+
         let mut state = KvModel::default();
-        let (mut revisions, mut last_token) = (BTreeMap::new(), 0);
+        let mut revisions = BTreeMap::new();
+        let mut last_token = 0;
         self.check_responses(&responses.remove(&1).unwrap_or_default(), &state, &mut violations);
+
         for (revision, write) in &self.logged_writes {
             let revision = *revision;
             match self.ended_sessions.get(&revision) {
@@ -181,6 +185,7 @@ impl KvChecker {
             }
             self.check_responses(&responses.remove(&revision).unwrap_or_default(), &state, &mut violations);
         }
+
         for (id, (request, _, outcome)) in &self.requests {
             if let RequestOutcome::Response { revision, succeeded: true, .. } = outcome
                 && !request.write.is_empty()
@@ -189,6 +194,7 @@ impl KvChecker {
                 violations.push(KvViolation::Lost { id: *id, revision: *revision });
             }
         }
+
         // The remaining responses report revisions that are not in the log, so those revisions were lost.
         let beyond =
             responses.into_iter().flat_map(|(revision, ids)| ids.into_iter().map(move |id| (id, revision)));
@@ -216,9 +222,11 @@ impl KvChecker {
         else {
             return violations.push(KvViolation::Phantom { revision });
         };
+
         if *revisions.entry(id).or_insert(revision) != revision {
             violations.push(KvViolation::Duplicated { id, revision });
         }
+
         let is_atomic =
             state.compares_hold(&request.when) && state.effective_writes(&request.write) == *write;
         if !is_atomic {
@@ -232,6 +240,7 @@ impl KvChecker {
         {
             violations.push(KvViolation::WrongResponse { id, revision });
         }
+
         if let RequestOutcome::Response { token: Some(token), .. } = *outcome {
             let before = std::mem::replace(last_token, token);
             if token <= before {
@@ -272,6 +281,7 @@ impl KvChecker {
                 entries.map(|(key, (value, modified, _))| (modified, (key, Some(value)))).collect()
             }
         };
+
         let mut received = changes.clone();
         if from.is_some() {
             // The changes of one revision may come in any order, but revisions must ascend.
@@ -279,11 +289,14 @@ impl KvChecker {
                 expected.clear();
             }
         }
+
         received.sort();
         expected.sort();
         let same = received.iter().zip(&expected).take_while(|(actual, expected)| actual == expected).count();
-        let (received, expected) = (received.get(same).cloned(), expected.get(same).cloned());
-        let (watcher, revision) = (*watcher, *until);
+        let received = received.get(same).cloned();
+        let expected = expected.get(same).cloned();
+        let watcher = *watcher;
+        let revision = *until;
         (received != expected).then_some(KvViolation::WrongWatchEvent {
             watcher,
             revision,
@@ -409,6 +422,7 @@ mod tests {
                 response_event(id, revision, true, &[]),
             ]
         };
+
         let write = |revision, id: u64| log_event(revision, &[("a", &format!("{id}/x"))]);
         let first = put(1, 2);
         let with = |more: &[KvHistoryEvent]| violations(&[&first[..], more].concat());
@@ -423,6 +437,7 @@ mod tests {
             with(&[request_event(2, &[], &[], &["a"]), response_event(2, 2, true, &[""]), write(2, 1)]),
             ["WRONG RESPONSE"]
         );
+
         let cas = request_event(2, &[("a", "")], &[("a", "2/x")], &[]);
         assert_eq!(
             with(&[cas.clone(), write(2, 1), write(3, 2)]),
@@ -449,6 +464,7 @@ mod tests {
                 },
             ]
         };
+
         let log = [log_event(2, &[("a", "1/x")]), log_event(3, &[("a", "2/x")])];
         let both = |one, other| violations(&[&granted(1, 2, one)[..], &granted(2, 3, other), &log].concat());
         assert_eq!(both(2, 3), [""; 0]);

@@ -30,6 +30,7 @@ impl KvHistoryRequest {
             if chance(200) {
                 request.read.push(key.to_owned());
             }
+
             // The transaction must write at least one value, because values identify the request that wrote them.
             let is_last = key == KEYS[KEYS.len() - 1];
             let is_needed = is_last && request.write.iter().all(|(_, value)| value.is_none());
@@ -60,10 +61,12 @@ impl KvHistoryRequest {
                 None => Compare::absent(key.clone()),
             });
         }
+
         for key in &self.read {
             let get = Op::get(RangeQuery::new(KeyRange::one(key.clone())));
             transaction = transaction.then(get.clone()).otherwise(get);
         }
+
         let put = |key: &String, value: &String| {
             let put = Op::put(key.clone(), value.clone());
             self.lease.map_or(put.clone(), |lease| put.with_lease(LeaseId(lease)))
@@ -88,11 +91,13 @@ impl KvHistoryEvent {
             }
             _ => None,
         });
+
         let token = transacted.results.iter().find_map(|result| match result {
             OpResult::Fenced { token } => Some(token.0),
             _ => None,
         });
-        let (revision, done) = (transacted.revision.0, transacted.failed_compare.is_none());
+        let revision = transacted.revision.0;
+        let done = transacted.failed_compare.is_none();
         let read = (!transacted.results.contains(&OpResult::Unavailable)).then(|| read.collect());
         Self::Response { id, revision, succeeded: done, read, token }
     }

@@ -26,8 +26,8 @@ impl KvHistoryRequest {
     /// Returns a request that acquires the lock for this lease, if it is free.
     #[must_use]
     pub fn acquire_lock(id: u64, lease: u64) -> Self {
-        let (when, write) =
-            (vec![(LOCK_KEY.into(), None)], vec![(LOCK_KEY.into(), Some(format!("{id}/{lease}")))]);
+        let when = vec![(LOCK_KEY.into(), None)];
+        let write = vec![(LOCK_KEY.into(), Some(format!("{id}/{lease}")))];
         Self { when, write, lease: Some(lease), ..Self::default() }
     }
 
@@ -70,13 +70,15 @@ fn parse_counter_range(value: &str) -> Option<(u64, u64)> {
 /// Checks the revisions of a log: only the lock holder may write the fenced key, and each update of a counter must
 /// start where the previous one ended.
 pub(super) fn check_locks_and_counters(log: &[(u64, Vec<KeyValuePair>)]) -> Vec<KvViolation> {
-    let (mut holder, mut counters, mut violations) = (None, BTreeMap::new(), Vec::new());
+    let mut holder = None;
+    let mut counters = BTreeMap::new();
+    let mut violations = Vec::new();
     for (revision, (key, value)) in log.iter().flat_map(|(at, write)| write.iter().map(|pair| (*at, pair))) {
         match (key.as_str(), value.as_deref()) {
             (LOCK_KEY, value) => holder = value.and_then(strip_writer_id),
             (FENCED_KEY, Some(value)) if strip_writer_id(value) != holder => {
-                let (by, holder) =
-                    (strip_writer_id(value).unwrap_or_default().into(), holder.map(str::to_owned));
+                let by = strip_writer_id(value).unwrap_or_default().into();
+                let holder = holder.map(str::to_owned);
                 violations.push(KvViolation::WriteWithoutLock { revision, by, holder });
             }
             (GROUP_OFFSET_KEY | IDS_KEY, Some(value)) => {
@@ -128,6 +130,7 @@ mod tests {
             &BTreeMap::from([(IDS_KEY.to_owned(), "1/0..3".to_owned())]),
         );
         assert_eq!(request.write, [(IDS_KEY.to_owned(), Some("9/3..8".to_owned()))]);
+
         let broken_chain =
             |revision, from, end| KvViolation::BrokenChain { key: IDS_KEY.into(), revision, from, end };
         assert_eq!(violations(&[(IDS_KEY, "1/0..3"), (GROUP_OFFSET_KEY, "2/0..1"), (IDS_KEY, "9/3..8")]), []);

@@ -69,7 +69,8 @@ impl LogEventConverter {
                 }
             }
             EntryEffect::Resolve(LoggedOp { op: abort, assignment: FirstAbortedSequence { first } }) => {
-                let (producer, end) = (self.producer_name(abort.producer), abort.sequence.plus(1));
+                let producer = self.producer_name(abort.producer);
+                let end = abort.sequence.plus(1);
                 HistoryEvent::LogSkip { broker, producer, first: first.0, end: end.0 }
             }
             // A history records the revision of an internal write of the leader, but not its contents.
@@ -88,8 +89,8 @@ impl LogEventConverter {
             }
             EntryEffect::Commit(LoggedOp { op, .. }) => {
                 revision_change = effect.key_changes().map(|change| revision_event(broker, &change, None));
-                let (producer, end) =
-                    (self.producer_name(op.producer), op.first_sequence.plus(op.sequence_count.into()));
+                let producer = self.producer_name(op.producer);
+                let end = op.first_sequence.plus(op.sequence_count.into());
                 HistoryEvent::LogSkip { broker, producer, first: op.first_sequence.0, end: end.0 }
             }
             EntryEffect::EndSession(end) => {
@@ -128,6 +129,7 @@ fn revision_event(broker: u64, change: &KeyChanges<'_>, ended: Option<u64>) -> H
             (text(key), None)
         }
     };
+
     let write = change.key_writes.iter().map(pair).collect();
     HistoryEvent::Keys(KvHistoryEvent::LogRevision {
         broker,

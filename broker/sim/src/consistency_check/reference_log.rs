@@ -107,6 +107,7 @@ impl ReferenceLog {
         if !matches!(continuity, SequenceContinuity::Duplicated | SequenceContinuity::Reordered { .. }) {
             producer_log.batch_indexes.push(index);
         }
+
         let fenced =
             producer_log.epoch_starts.last().map(|(epoch, _)| *epoch).filter(|epoch| *epoch != batch.epoch);
         self.batches.push(batch);
@@ -138,6 +139,7 @@ impl ReferenceLog {
         let producer_log = self.producer_log(producer);
         let next = producer_log.next_sequence;
         producer_log.next_sequence = next.max(end);
+
         match first {
             _ if first >= end => SequenceContinuity::Empty,
             _ if first == next => SequenceContinuity::Valid,

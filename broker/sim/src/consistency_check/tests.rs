@@ -115,6 +115,7 @@ fn lost_batch_is_detected() {
     assert_finds(&check_with_log(&client_events(), &short), |violation| {
         matches!(violation, GuaranteeViolation::Lost { sequence: 8, offset: 12, .. }) && violation.is_loss()
     });
+
     // The lost batch is in the middle of the log, and the later batches have shifted to lower offsets.
     let moved = [batch(0, "a", 0), batch(4, "a", 4), batch(8, "a", 8)];
     let result = check_with_log(&client_events(), &moved);
@@ -144,6 +145,7 @@ fn duplicated_record_is_detected() {
         matches!(violation, GuaranteeViolation::Duplicated { sequence: 4, offset: 16, .. })
             && violation.is_duplicate()
     });
+
     // The duplicate is also detected when its sequence numbers span two batches of the log.
     let mut across = batches();
     across.push(batch(16, "a", 6));
@@ -166,6 +168,7 @@ fn rejected_but_written_record_is_detected() {
     assert_finds(&check_with_log(&clients, &[batch(0, "a", 0)]), |violation| {
         matches!(violation, GuaranteeViolation::RejectedButWritten { sequence: 0, epoch: 1, .. })
     });
+
     // The client may resend the batch with another epoch, and that attempt may be written.
     let again = [
         invoked_event(1, "a", 0),
@@ -187,6 +190,7 @@ fn aborted_sequence_number_must_be_skipped_in_the_log() {
     assert_finds(&check_with_log(&clients, &[]), |violation| {
         matches!(violation, GuaranteeViolation::AbortedButUnused { sequence: 3, .. })
     });
+
     let skip = HistoryEvent::LogSkip { broker: 1, producer: "a".into(), first: 0, end: 4 };
     assert!(check(&[&clients[..], &[skip], &log_events(1, &[])].concat()).is_ok());
     let committed = HistoryEvent::Committed { producer: "a".into(), sequence: 3, offset: None, epoch: None };
@@ -210,6 +214,7 @@ fn sequence_gap_requires_a_skip_entry() {
     assert_finds(&check_with_log(&clients, &batches), |violation| {
         matches!(violation, GuaranteeViolation::Gap { from: 0, to: 3, .. })
     });
+
     let mut events = clients.to_vec();
     for broker in 1..=3 {
         events.push(HistoryEvent::LogSkip { broker, producer: "a".into(), first: 0, end: 4 });
@@ -217,6 +222,7 @@ fn sequence_gap_requires_a_skip_entry() {
     }
     let result = check(&events);
     assert!(result.is_ok(), "{result:?}");
+
     // In the log of one broker, the entry is at a different position.
     let last = events.iter().rposition(|event| matches!(event, HistoryEvent::LogSkip { .. })).unwrap();
     events.swap(last, last + 1);
@@ -232,6 +238,7 @@ fn record_that_no_client_sent_is_detected() {
     assert_finds(&check_with_log(&client_events(), &more), |violation| {
         matches!(violation, GuaranteeViolation::Phantom { sequence: 12, .. })
     });
+
     let mut other_epoch = batches();
     other_epoch[3].epoch = 2;
     assert_finds(&check_with_log(&client_events(), &other_epoch), |violation| {
@@ -275,9 +282,11 @@ fn batch_with_several_offset_ranges_is_checked_in_all_of_them() {
         invoked_with_epoch(3, "a", 2, 0, 4),
         HistoryEvent::Written { id: 3, ranges, duplicate: true },
     ];
+
     let valid = [batch_of(0, "a", 1, 0, 1), batch(1, "b", 0), batch_of(5, "a", 2, 1, 3)];
     let result = check_with_log(&clients, &valid);
     assert!(result.is_ok(), "{result:?}");
+
     let again = [
         invoked_with_epoch(4, "a", 3, 1, 3),
         HistoryEvent::Written { id: 4, ranges: vec![OffsetRange { offset: 5, count: 3 }], duplicate: true },
@@ -306,6 +315,7 @@ fn parts_of_a_split_batch_have_their_own_outcomes() {
     assert_finds(&check_with_log(&clients, &[]), |violation| {
         matches!(violation, GuaranteeViolation::Lost { .. })
     });
+
     for wrong in [cut(1, 0), cut(1, COUNT), cut(2, 1), HistoryEvent::Split { id: 1, count: 1, rest: 1 }] {
         let result = check_with_log(&[invoked_event(1, "a", 0), wrong], &[]);
         assert_finds(&result, |violation| matches!(violation, GuaranteeViolation::Malformed(_)));
@@ -317,6 +327,7 @@ fn two_acknowledged_clients_cannot_share_one_record() {
     let granted = |epoch| HistoryEvent::LogEpoch { broker: 1, producer: "a".into(), epoch };
     let ends = HistoryEvent::LogEnd { broker: 1, end: 4 };
     let held = |epoch| HistoryEvent::LogBatch { broker: 1, batch: batch_of(0, "a", epoch, 0, COUNT) };
+
     // Two clients sent the same content with the same sequence numbers. The log contains the second client's batch.
     let clients = [
         invoked_event(1, "a", 0),
@@ -329,6 +340,7 @@ fn two_acknowledged_clients_cannot_share_one_record() {
         matches!(violation, GuaranteeViolation::WrongWriter { epoch: 1, by: 2, sequence: 0, .. })
             && violation.is_loss()
     });
+
     // Here the second client deliberately resends sequence numbers from before its epoch, so its acknowledgement is
     // correct.
     let again = check(&[&clients[..], &[granted(1), held(1), granted(2), ends]].concat());
@@ -351,6 +363,7 @@ fn write_of_a_fenced_epoch_is_detected() {
     assert_finds(&with(&[2, 2], &new), |violation| {
         matches!(violation, GuaranteeViolation::EpochReused { epoch: 2, before: 2, .. })
     });
+
     // Two clients write with the same epoch.
     let both = check_with_log(&[invoked_event(1, "a", 0), invoked_event(2, "a", 2)], &[]);
     assert_finds(&both, |violation| matches!(violation, GuaranteeViolation::Malformed(_)));
@@ -363,6 +376,7 @@ fn entry_without_sequence_numbers_is_detected() {
     assert_finds(&check_with_log(&client_events(), &empty), |violation| {
         matches!(violation, GuaranteeViolation::Empty { .. })
     });
+
     for first in [0, 1] {
         let skip = HistoryEvent::LogSkip { broker: 1, producer: "a".into(), first, end: 0 };
         let result = check(&[&[skip][..], &log_events(1, &[])].concat());
@@ -378,6 +392,7 @@ fn used_sequence_number_must_not_be_reported_as_unused() {
     let stale = |violation: &GuaranteeViolation| {
         matches!(violation, GuaranteeViolation::StaleSequence { used: 4, .. })
     };
+
     for response in
         [HistoryEvent::SequenceUnused { id: 9, sequence: 3 }, HistoryEvent::NextSequence { id: 9, next: 3 }]
     {
@@ -386,6 +401,7 @@ fn used_sequence_number_must_not_be_reported_as_unused() {
         assert!(early.is_ok(), "the query was sent before the write: {early:?}");
         assert_finds(&with(&[response]), |violation| matches!(violation, GuaranteeViolation::Malformed(_)));
     }
+
     assert!(
         with(&[written_event(1, 0), inquired(9), HistoryEvent::SequenceUnused { id: 9, sequence: 4 }])
             .is_ok()
@@ -407,6 +423,7 @@ fn diverging_logs_are_detected() {
     events.extend(log_events(1, &batches()));
     let mut other = batches();
     other[1].epoch = 9;
+
     let with = |runs: &[BatchSummary]| check(&[&events[..], &log_events(2, runs)].concat());
     assert_finds(&with(&other), |violation| {
         matches!(violation, GuaranteeViolation::LogsDiffer { broker: 2, reference: 1, offset: 4 })
@@ -415,6 +432,7 @@ fn diverging_logs_are_detected() {
         matches!(violation, GuaranteeViolation::EndsDiffer { broker: 2, end: 12, .. })
     });
     assert!(with(&batches()).is_ok());
+
     // If the history does not say where a log ends, that log was not read completely.
     let unread = [&events[..], &log_events(2, &batches())[..3]].concat();
     assert_finds(&check(&unread), |violation| matches!(violation, GuaranteeViolation::Malformed(_)));
@@ -444,6 +462,7 @@ fn readers_must_receive_the_log_without_gaps_or_changes() {
     assert_finds(&with(&[read(1, batch(16, "a", 12))]), |violation| {
         matches!(violation, GuaranteeViolation::ReadDiffers { offset: 16, .. })
     });
+
     let subscribed = HistoryEvent::Subscribed { reader: 1, from: 4 };
     assert!(with(&[subscribed.clone(), read(1, batch(4, "b", 0))]).is_ok());
     assert_finds(&with(&[subscribed.clone(), read(1, batch(8, "a", 4))]), |violation| {
@@ -462,6 +481,7 @@ fn real_time_order_is_enforced() {
     assert_finds(&check_with_log(&clients, &batches), |violation| {
         matches!(violation, GuaranteeViolation::RealTimeOrder { sequence: 0, offset: 0, end: 8, .. })
     });
+
     let query_end = |reported| {
         let end_query =
             [HistoryEvent::EndQuery { id: 1 }, HistoryEvent::EndResponse { id: 1, end: reported }];
@@ -474,6 +494,7 @@ fn real_time_order_is_enforced() {
     assert_finds(&query_end(17), |violation| {
         matches!(violation, GuaranteeViolation::EndBeyondLog { reported: 17, end: 16, .. })
     });
+
     // After a client has received a record or an end offset, later responses and later batches must not have a lower
     // offset.
     let end_query =
@@ -484,6 +505,7 @@ fn real_time_order_is_enforced() {
     assert_finds(&late, |violation| {
         matches!(violation, GuaranteeViolation::StaleEnd { reported: 3, end: 4, .. })
     });
+
     let clients =
         [&[invoked_event(1, "a", 0)][..], &end_query(4), &[invoked_event(2, "b", 0), written_event(2, 0)]]
             .concat();
@@ -502,6 +524,7 @@ fn malformed_history_is_reported() {
     malformed(&[written_event(1, 0)]);
     malformed(&[invoked_event(1, "a", 0), rejected_event(1), rejected_event(1)]);
     malformed(&[invoked_event(1, "a", 0), invoked_event(1, "b", 0)]);
+
     let other = HistoryEvent::Invoked {
         id: 2,
         producer: "a".into(),
@@ -511,10 +534,12 @@ fn malformed_history_is_reported() {
         digest: RecordDigest(7),
     };
     malformed(&[invoked_event(1, "a", 0), other]);
+
     let malformed = |violation: &GuaranteeViolation| matches!(violation, GuaranteeViolation::Malformed(_));
     assert_finds(&check_with_brokers(3, &[]), malformed);
     assert_finds(&check_with_brokers(1, &[invoked_event(1, "a", 0)]), malformed);
     assert_finds(&HistoryChecker::new().finish(), malformed);
+
     let two: Vec<HistoryEvent> =
         [1, 2].into_iter().flat_map(|broker| log_events(broker, &batches())).collect();
     assert_finds(&check_with_brokers(3, &[client_events(), two.clone()].concat()), malformed);

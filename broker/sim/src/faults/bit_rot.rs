@@ -128,6 +128,7 @@ pub(crate) fn inject(
                 .then(|| replace_sector(disk, VOTE_FILE, at, sector(older_vote, at), OLDER_VOTE_LABEL))
                 .flatten();
         }
+
         if corrupted.has_stale_vote {
             return None;
         }
@@ -138,6 +139,7 @@ pub(crate) fn inject(
         }
         return corrupt_sector(disk, VOTE_FILE, copy, random);
     }
+
     if chance_per_mille(random, IDENTITIES_PER_MILLE) {
         return corrupt_sector(disk, IDENTITY_FILE, |_| 0, random);
     }
@@ -247,6 +249,7 @@ mod tests {
         assert!(!CorruptedFiles::default().explains_failure(Some(&segment_file_name(1))));
         let mut one = with_corruption(VOTE_FILE, "bit rot: zeroed sector");
         assert!(!one.explains_failure(Some(VOTE_FILE)), "three copies are left");
+
         one.add(Corruption { file: VOTE_FILE.into(), label: "bit rot: flipped bit" });
         assert!(one.explains_failure(Some(VOTE_FILE)));
         one.clear_vote();
@@ -260,6 +263,7 @@ mod tests {
             |name: &str, byte: u8| disk.replace(name, &vec![byte; 4 * VOTE_COPY_BYTES as usize]).unwrap();
         (1..10).for_each(|id| file(&segment_file_name(id), 1));
         file(VOTE_FILE, 2);
+
         let older = vec![3; 4 * VOTE_COPY_BYTES as usize];
         let mut random = ChaCha8Rng::seed_from_u64(1);
         let mut corrupt_votes = |before: &CorruptedFiles| -> Vec<_> {
@@ -269,6 +273,7 @@ mod tests {
                 .map(|corruption| corruption.label == OLDER_VOTE_LABEL)
                 .collect()
         };
+
         let first = corrupt_votes(&CorruptedFiles::default());
         assert!(first.contains(&true) && first.contains(&false));
         assert!(

@@ -196,6 +196,7 @@ pub(super) fn random_schedule(
     if profile == FaultProfile::Loss {
         return file_loss_schedule(random, brokers, clients, until);
     }
+
     if profile == FaultProfile::Busy {
         return starvation_schedule(random, brokers, clients, until);
     }
@@ -205,6 +206,7 @@ pub(super) fn random_schedule(
     if profile == FaultProfile::Congested {
         return congestion_schedule(random, brokers, clients, until);
     }
+
     let kinds = random_fault_kinds(random);
     let mut now = MonotonicTime::from_ms(random_in_range(random, (100, 600)));
     while now < until {
@@ -218,9 +220,10 @@ pub(super) fn random_schedule(
             let kind = *pick(random, &kinds);
             schedule.push((now, random_fault(random, kind, brokers, clients)));
         }
+
         if profile == FaultProfile::Limits && chance_per_mille(random, PANICS_PER_MILLE) {
-            let (operation, count) =
-                (*pick(random, &PANICKING_OPERATIONS), random_in_range(random, (1, 3)) as u32);
+            let operation = *pick(random, &PANICKING_OPERATIONS);
+            let count = random_in_range(random, (1, 3)) as u32;
             schedule.push((now, Fault::Panic { operation, count }));
         }
         now = now + 1000 * random_in_range(random, FAULT_INTERVAL_MS);
@@ -282,6 +285,7 @@ fn file_loss_schedule(
         TRANSIENT_KINDS.iter().copied().filter(|_| chance_per_mille(random, 400)).collect();
     let mut schedule = Vec::new();
     let calm = |now| [Fault::Heal, Fault::ChangeNetwork(NetworkConditions::HEALTHY)].map(|calm| (now, calm));
+
     let mut now = MonotonicTime::from_ms(random_in_range(random, (1_000, 3_000)));
     while now < until {
         match random_in_range(random, (0, 9)) {
@@ -330,6 +334,7 @@ fn starvation_schedule(
             now = now + for_us + 1000 * random_in_range(random, UNSTARVED_PERIOD_MS);
         }
     }
+
     let kinds: Vec<usize> = CLIENT_KINDS.iter().copied().filter(|_| chance_per_mille(random, 400)).collect();
     let mut now = MonotonicTime::from_ms(random_in_range(random, FAULT_INTERVAL_MS));
     while now < until && !kinds.is_empty() {
@@ -337,6 +342,7 @@ fn starvation_schedule(
         schedule.push((now, random_fault(random, kind, brokers, clients)));
         now = now + 1000 * random_in_range(random, FAULT_INTERVAL_MS);
     }
+
     schedule.sort_by_key(|(at, _)| *at);
     FaultSchedule(schedule)
 }
@@ -387,6 +393,7 @@ fn random_fault(random: &mut ChaCha8Rng, kind: usize, brokers: u64, clients: usi
     let client = usize::try_from(random.next_u64() % clients as u64).expect("below the number of clients");
     let crash_kind = *pick(random, &[CrashKind::PowerCut, CrashKind::Kill]);
     let down_us = 1000 * random_in_range(random, (1, 1500));
+
     match kind {
         0 => Fault::Crash { broker, crash_kind, down_us },
         // A long downtime: the peers may have trimmed the entries that the broker needs next.
@@ -429,6 +436,7 @@ mod tests {
     #[test]
     fn a_quarter_of_the_time_is_fault_free() {
         const SEEDS: u64 = 200;
+
         let until = MonotonicTime::from_ms(60_000);
         let mut quiet_us = 0;
         for seed in 0..SEEDS {
@@ -441,6 +449,7 @@ mod tests {
                 .map(|((since, _), (next, _))| next.micros_since(*since))
                 .sum::<u64>();
         }
+
         let per_mille = 1000 * quiet_us / (SEEDS * until.0);
         assert!((220..280).contains(&per_mille), "{per_mille} per mille");
     }

@@ -48,12 +48,13 @@ pub(super) struct SingleNodeBroker {
 
 impl SingleNodeBroker {
     pub(super) fn new() -> Self {
-        let (disk, initial_config) =
-            (MemoryDisk::new(), InitialClusterConfig::new(members(), ClusterWideSettings::default()));
+        let disk = MemoryDisk::new();
+        let initial_config = InitialClusterConfig::new(members(), ClusterWideSettings::default());
         let initial_config = initial_config.expect("one member is a cluster");
         initial_config.checkpoint(CLUSTER).save(&disk, &IoPriority::high()).expect(DISK_NEVER_FAILS);
-        let (core, follower_state) =
-            (start_core(&disk, MonotonicTime(0)), (StateMachine::new(&initial_config), 0));
+
+        let core = start_core(&disk, MonotonicTime(0));
+        let follower_state = (StateMachine::new(&initial_config), 0);
         let mut broker = Self {
             core,
             disk,
@@ -78,6 +79,7 @@ impl SingleNodeBroker {
             tokens: self.fencing_tokens.clone(),
             ..RequestMetadata::default()
         };
+
         let mut responses = BTreeMap::new();
         for request in requests {
             self.last_request_id += 1;
@@ -91,6 +93,7 @@ impl SingleNodeBroker {
                 Err(rejection) => _ = responses.insert(caller.id, Response::Rejected(rejection)),
             }
         }
+
         for (id, response) in self.run_until_idle() {
             assert!(responses.insert(id, response).is_none(), "request {id} has two responses");
         }
@@ -119,11 +122,13 @@ impl SingleNodeBroker {
         self.call(request);
         let id = RequestId(self.last_request_id);
         self.core.handle_delivery_consumed(STREAM, id);
+
         while let Some(reply) = self.core.poll_delivery(DELIVERY_BYTES) {
             deliveries.push(assert_fits_frame(id, reply.response));
             assert!(deliveries.len() < ITERATIONS_MAX, "the deliveries do not end");
             self.core.handle_delivery_consumed(STREAM, id);
         }
+
         assert_eq!(self.core.poll_panic(), None);
         self.core.handle_unsubscribed(STREAM, id);
         deliveries
@@ -167,6 +172,7 @@ impl SingleNodeBroker {
         let state = CoreStartupState::from_checkpoint(&checkpoint).expect("the checkpoint is readable");
         let state = state.replay(self.core.log()).expect("the log follows from the checkpoint");
         assert_eq!(state.state().hash(), self.core.state().hash(), "a backup holds the broker's state");
+
         let renewed = state.into_new_cluster(members(), 1 << 31).expect("one member is a cluster");
         CoreStartupState::from_checkpoint(&renewed.to_checkpoint())
             .expect("a new cluster starts from the restored state");
@@ -180,7 +186,9 @@ impl SingleNodeBroker {
 
     /// Runs the core until it is idle. Returns the responses.
     fn run_until_idle(&mut self) -> Vec<(RequestId, Response)> {
-        let (core, now, mut responses) = (&mut self.core, self.now, Vec::new());
+        let core = &mut self.core;
+        let now = self.now;
+        let mut responses = Vec::new();
         for iterations in 0.. {
             assert!(iterations < ITERATIONS_MAX, "the work does not end");
             let meter = CostMeter::start();
@@ -188,6 +196,7 @@ impl SingleNodeBroker {
             while let Some(reply) = core.poll_response() {
                 responses.push((reply.caller.id, assert_fits_frame(reply.caller.id, reply.response)));
             }
+
             assert!(
                 meter.units_used() <= ITERATION_WORK_UNITS_MAX,
                 "one iteration takes {} work units",
@@ -195,15 +204,18 @@ impl SingleNodeBroker {
             );
             assert_eq!(core.poll_panic(), None);
             assert!(core.halt_reason().is_none(), "the broker has halted: {:?}", core.halt_reason());
+
             while let Some(task) = core.poll_preallocate_task(now) {
                 core.handle_preallocated(now, task.run().expect(DISK_NEVER_FAILS));
             }
+
             match core.poll_write_task(now).as_ref().map(WriteTask::run) {
                 Some(done) => core.handle_write_completion(now, done.expect(DISK_NEVER_FAILS)),
                 None if core.needs_iteration() => {}
                 None => break,
             }
         }
+
         self.apply_as_follower();
         responses
     }
@@ -216,24 +228,26 @@ impl SingleNodeBroker {
             if data.is_empty() {
                 continue;
             }
-            let (meter, effects) = (
-                CostMeter::start(),
-                EntryEffectIter::from_entry_data(data).expect("the entry has an envelope"),
-            );
+
+            let meter = CostMeter::start();
+            let effects = EntryEffectIter::from_entry_data(data).expect("the entry has an envelope");
             assert!(
                 state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms),
                 "log time never decreases"
             );
+
             for effect in effects {
                 let applied = state.apply(&effect.expect("the effect is readable"));
                 assert!(applied.is_ok(), "a follower evaluates entry {index} differently");
             }
+
             assert!(
                 meter.units_used() <= ITERATION_WORK_UNITS_MAX,
                 "entry {index} takes {} work units",
                 meter.units_used()
             );
         }
+
         if self.core.applied_index() >= *applied {
             *applied = self.core.applied_index();
             assert_eq!(state.hash(), self.core.state().hash(), "leader and follower have the same state");
@@ -255,6 +269,7 @@ fn start_core(disk: &MemoryDisk, now: MonotonicTime) -> BrokerCore {
         sequor_wal::LogSettings { segment_bytes: 3 << 20, block_bytes_max: 5 << 18, ..Default::default() };
     let opened = open_trimmed(state.last_entry(), Arc::new(disk.clone()), &identity, sizes, |_, _| {});
     let RecoveredLog { log, commit_index, .. } = opened.expect("the log is readable");
+
     let settings = CoreSettings {
         retention: Default::default(),
         cluster: CLUSTER,

@@ -16,6 +16,7 @@ impl KeyLeaseModel {
         let (Request::Txn(transaction), Response::Txn(done)) = (request, response) else {
             return;
         };
+
         let branch = if done.failed_compare.is_none() { &transaction.then } else { &transaction.otherwise };
         for op in &branch.ops {
             match op {

@@ -36,7 +36,8 @@ const IDEMPOTENCY_MS: u64 = 60_000;
 /// Runs the input as a sequence of valid requests at the limits, mixed with checkpoints, trims, backups and restarts.
 /// Panics if the broker's state diverges from a model, or an iteration exceeds its CPU budget.
 pub fn fuzz_limits(data: &[u8]) {
-    let (broker, generator) = (SingleNodeBroker::new(), RequestGenerator::new(LIST_MAX + 88));
+    let broker = SingleNodeBroker::new();
+    let generator = RequestGenerator::new(LIST_MAX + 88);
     let mut harness = LimitsHarness {
         broker,
         generator,
@@ -44,6 +45,7 @@ pub fn fuzz_limits(data: &[u8]) {
         producers: Vec::new(),
         transaction_count: 0,
     };
+
     let mut source = RandomChoices::new(data);
     for _ in 0..ACTIONS_MAX {
         if source.is_exhausted() {
@@ -51,6 +53,7 @@ pub fn fuzz_limits(data: &[u8]) {
         }
         harness.run_random_action(&mut source);
     }
+
     harness.broker.write_checkpoint();
     harness.broker.restart();
     harness.check_keys(data.len().is_multiple_of(2));
@@ -80,6 +83,7 @@ impl LimitsHarness {
             30 => self.broker.restore_backup(),
             _ => self.check_keys(source.one_in(2)),
         }
+
         let sessions = self.broker.core.state().sessions();
         self.model.expire(|lease| sessions.is_alive(lease));
     }
@@ -97,6 +101,7 @@ impl LimitsHarness {
             self.model.apply(request, response);
             self.record_response(response);
         }
+
         if let ([request], [Response::Txn(first)]) = (&requests[..], &responses[..])
             && source.one_in(4)
         {
@@ -130,12 +135,14 @@ impl LimitsHarness {
             let headers = if source.one_in(3) { source.random_size(HEADERS_MAX) } else { 0 };
             record = (0..headers).fold(record, |record, _| record.with_header(name.clone(), ""));
         }
+
         let mut batch = BatchBuilder::new();
         let records = if producers == 1 { source.random_size(BATCH_RECORDS_MAX) } else { 1 };
         while batch.record_count() < records && batch.push(&record).is_ok() {}
         if batch.is_empty() {
             return;
         }
+
         let append = |producer: &mut ProducerInfo| {
             let sealed = batch.clone().seal(producer.id, producer.epoch, producer.next);
             producer.next = producer.next.plus(batch.record_count() as u64);
@@ -152,15 +159,20 @@ impl LimitsHarness {
             self.broker.read_stream(SubscribeRequest::all(self.broker.core.first_offset()));
             return;
         }
-        let (keys, from) = (self.generator.pick_key_range(source), Some(self.generator.revision(source)));
-        let (snapshot, previous, replays) = (source.one_in(3), source.one_in(2), source.one_in(3));
+
+        let keys = self.generator.pick_key_range(source);
+        let from = Some(self.generator.revision(source));
+        let snapshot = source.one_in(3);
+        let previous = source.one_in(2);
+        let replays = source.one_in(3);
         self.broker.read_stream(WatchQuery { keys, from, snapshot, previous, replay_from_log: replays });
     }
 
     /// Trims all records, compacts all old revisions, and lets the broker delete the segments.
     fn trim(&mut self, source: &mut RandomChoices<'_>) {
         let state = self.broker.core.state();
-        let (before, oldest) = (state.end_offset(), Some(state.kv().revision()));
+        let before = state.end_offset();
+        let oldest = Some(state.kv().revision());
         self.broker.call(RetainRequest { oldest, history_ms: None });
         for _ in 0..source.random_size(4) {
             self.broker.call(TrimRequest { before, reclaim_now: true });
@@ -184,6 +196,7 @@ impl LimitsHarness {
             assert!(next.is_none() || !page.page.items.is_empty(), "a list makes no progress");
             listed.extend(page.page.items.into_iter().map(|item| (item.key, item.lease.map(Into::into))));
         }
+
         if descending {
             listed.reverse();
         }

@@ -149,6 +149,7 @@ impl SimNetwork {
         if is_cut || chance_per_mille(random, self.conditions.loss_per_mille) {
             return Vec::new();
         }
+
         let mut arrivals = vec![now + self.random_delay_us(random)];
         if chance_per_mille(random, self.conditions.duplicate_per_mille) {
             arrivals.push(now + self.random_delay_us(random));

@@ -95,11 +95,13 @@ impl SimWorld {
         if self.core(to).is_none() {
             return;
         }
+
         let uplink = self.network.uplinks.entry(from).or_default();
         let queue = &mut uplink.streams.entry((message.stream_kind(), to)).or_default().queue;
         if queue.iter().map(|queued| queued.unsent_bytes).sum::<usize>() >= capacity.queue_bytes {
             return self.coverage.record("uplink queue full");
         }
+
         let entries = entries_of(message);
         if let (Some(checker), Some(entries)) = (&mut self.flow_control_checker, &entries) {
             checker.on_append((from, to), entries, queue.iter().filter_map(|queued| queued.entries.as_ref()));
@@ -118,12 +120,14 @@ impl SimWorld {
         let next = waiting.min_by_key(|((kind, _), stream)| (*kind, stream.last_burst_number));
         uplink.is_transmit_scheduled = next.is_some();
         let Some((&(kind, to), stream)) = next else { return };
+
         uplink.burst_count += 1;
         stream.last_burst_number = uplink.burst_count;
         let burst_bytes = stream.queue[0].unsent_bytes.min(BURST_BYTES);
         stream.queue[0].unsent_bytes -= burst_bytes;
         let sent = stream.queue.pop_front_if(|queued| queued.unsent_bytes == 0);
         let mut last_arrival = stream.last_arrival;
+
         // If the limit was lifted, the rest of the queue drains at once.
         let sent_at = self.now
             + capacity.map_or(0, |capacity| burst_bytes as u64 * 1_000_000 / capacity.bytes_per_second);
@@ -133,11 +137,13 @@ impl SimWorld {
             self.coverage.record("peer stream stalled");
             last_arrival = last_arrival.max(sent_at + RETRANSMISSION_US);
         }
+
         let arrival = sent_at + self.network.random_delay_us(&mut self.random);
         let delivers_no_message = sent.is_none() || last_arrival > arrival + ACTIVITY_INTERVAL_US;
         if delivers_no_message && !self.network.is_cut(Endpoint::Broker(from), Endpoint::Broker(to)) {
             self.schedule_at(arrival, SimEvent::Burst { from, to });
         }
+
         let Some(QueuedMessage { bytes, .. }) = sent else { return };
         for mut at in self.network.random_arrival_times(&mut self.random, sent_at, from, to) {
             if !chance_per_mille(&mut self.random, capacity.map_or(0, |capacity| capacity.reorder_per_mille))
@@ -149,6 +155,7 @@ impl SimWorld {
             }
             self.schedule_at(at, SimEvent::Datagram { from, to, bytes: bytes.clone() });
         }
+
         let streams = &mut self.network.uplinks.entry(from).or_default().streams;
         streams.entry((kind, to)).or_default().last_arrival = last_arrival;
     }

@@ -70,9 +70,11 @@ impl SimulatedProcess {
         if state.current_freeze_id.is_some() {
             return;
         }
+
         state.freeze_count += 1;
         state.current_freeze_id = Some(state.freeze_count);
-        let (freeze, process) = (state.current_freeze_id, self.clone());
+        let freeze = state.current_freeze_id;
+        let process = self.clone();
         tokio::spawn(async move {
             sleep(IDLE_TIMEOUT).await;
             if process.transport.faults.state().current_freeze_id == freeze {
@@ -92,7 +94,8 @@ impl SimulatedProcess {
     /// s.
     pub fn cut_off(&self) {
         self.transport.faults.state().is_cut_off = true;
-        let (blackholed, process) = (self.blackhole_connections(), self.clone());
+        let blackholed = self.blackhole_connections();
+        let process = self.clone();
         tokio::spawn(async move {
             sleep(IDLE_TIMEOUT).await;
             process.close(&blackholed);

@@ -306,9 +306,10 @@ impl SimulatedCluster {
 
     fn check_exists(&self, id: BrokerId) -> Result<(), ClusterError> {
         let count = self.brokers().len();
-        match (1..=count as u64).contains(&id.0) {
-            true => Ok(()),
-            false => Err(ClusterError::NoSuchBroker { id, count }),
+        if (1..=count as u64).contains(&id.0) {
+            Ok(())
+        } else {
+            Err(ClusterError::NoSuchBroker { id, count })
         }
     }
 

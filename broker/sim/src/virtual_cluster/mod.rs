@@ -209,6 +209,7 @@ impl SimulationBuilder {
             (1..=MEMBERS_MAX as u64).contains(&settings.broker_count),
             "a cluster has 1 to {MEMBERS_MAX} brokers"
         );
+
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build();
         let runtime = runtime.expect("a runtime without I/O needs no system resources");
@@ -216,6 +217,7 @@ impl SimulationBuilder {
             let _clock = runtime.enter();
             Arc::new(SimulationBridge::new(seed, settings))
         };
+
         // This guard is dropped before the runtime, which then drops the remaining tasks of the program.
         let shutdown_guard = ShutdownGuard::new(Arc::clone(&bridge));
         let outcome = runtime.block_on(async {

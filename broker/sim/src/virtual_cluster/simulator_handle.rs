@@ -97,9 +97,11 @@ impl SimulationBridge {
                 }
                 Duration::from_micros(state.world.next_wakeup().0)
             };
+
             if self.elapsed() >= limit {
                 return SimulationFailure::TimeLimitExceeded { seed: self.seed, limit };
             }
+
             tokio::select! {
                 biased;
                 () = self.reschedule.notified() => {}

@@ -140,6 +140,7 @@ impl ResponseSink for SimulatorEnd {
         if !self.shared.is_delivering() {
             return;
         }
+
         let mut readers = self.shared.subscriptions();
         let is_last = matches!(response, Response::Rejected(_));
         let message = InboundMessage::Response(id, response);
@@ -156,6 +157,7 @@ impl ResponseSink for SimulatorEnd {
 /// Returns the error that a client reports when TLS rejects its expired certificate.
 fn expired_certificate_error(broker: BrokerId) -> Box<BrokerConnectionError> {
     const CERTIFICATE_EXPIRED: u8 = 45;
+
     let error_code = TransportErrorCode::crypto(CERTIFICATE_EXPIRED);
     Box::new(BrokerConnectionError::ClientCertificate {
         address: format!("broker-{broker}:7400"),

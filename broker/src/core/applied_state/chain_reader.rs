@@ -137,6 +137,7 @@ impl ChainReader {
             self.end_read();
             self.current_read = Some((kind, last, from));
         }
+
         while let Some(location) = self
             .batches
             .last()
@@ -146,6 +147,7 @@ impl ChainReader {
             if kind == ChainKind::Producer && location.index < applied.log().first_index() {
                 break;
             }
+
             let BatchLocation { index, at, bytes } = location;
             let part = at as usize..(at + bytes) as usize;
             let data =
@@ -158,6 +160,7 @@ impl ChainReader {
                     }
                     data => data?,
                 };
+
             self.retries = DiskReadRetries::default();
             self.density.record_batch(location);
             applied.budget.charge(WORK_PER_LOCATION + part.len() / 1024);
@@ -169,6 +172,7 @@ impl ChainReader {
             };
             self.batches.extend(batches.into_iter().rev());
         }
+
         let newest_first = self.end_read().into_iter();
         Ok(Ok(newest_first
             .rev()
@@ -233,6 +237,7 @@ fn decode_batches(
     if data.len() != location.bytes as usize {
         return Err(malformed);
     }
+
     let mut batches = Vec::with_capacity(1);
     while !data.is_empty() {
         let mut encoded = data.clone();

@@ -79,6 +79,7 @@ impl ChangeIndex {
         if copy.writes_by_revision.is_empty() {
             return;
         }
+
         let start = copy.prev_revision.0 + 1;
         let end = start + copy.writes_by_revision.len() as u64;
         let mean_revision_bytes = bytes.div_ceil(copy.writes_by_revision.len()) as u64;

@@ -44,10 +44,12 @@ pub(super) fn estimate_topic_erasure(
     pins: &LogPins,
     log_time_ms: u64,
 ) -> TopicErasure {
-    let (log, state) = (applied.log(), applied.state);
+    let log = applied.log();
+    let state = applied.state;
     if topic.last_removed_record_index() < log.first_index() {
         return TopicErasure::Done;
     }
+
     let next_segment = log.segment_first_indexes().find(|first| *first > topic.last_removed_record_index());
     let roll_ms = next_segment.map_or_else(|| segment_roll_time_ms(applied, policy), |_| None);
     let after = |time_ms: u64| {

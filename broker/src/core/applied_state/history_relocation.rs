@@ -55,6 +55,7 @@ impl HistoryScan {
             self.next_revision =
                 applied.state.change_index().first_revision_stored_before(self.next_revision, end_index);
         }
+
         let mut scanned_bytes = 0;
         while scanned_bytes < SCAN_BYTES_MAX {
             let location = applied.locate_change(self.next_revision, self.scan_index);
@@ -69,6 +70,7 @@ impl HistoryScan {
                 self.retries = self.retries.incremented();
                 return Ok(HistoryStep::Paused(Some(applied.prefetch_for_search(location.index()))));
             };
+
             self.retries = DiskReadRetries::default();
             scanned_bytes += bytes + SCAN_BYTES_PER_ENTRY;
             for effect in effects {
@@ -77,6 +79,7 @@ impl HistoryScan {
                     if revision < self.next_revision {
                         continue;
                     }
+
                     assert_eq!(revision, self.next_revision, "the log has every readable revision");
                     self.collected_bytes += change.encoded_bytes();
                     self.write_count += change.key_writes.len();
@@ -85,11 +88,13 @@ impl HistoryScan {
                     {
                         return Ok(HistoryStep::Copied(self.take_copy(self.scan_index)));
                     }
+
                     self.writes_by_revision.push(change.key_writes.to_vec());
                     self.values.extend_from_slice(&change.values);
                     self.next_revision = revision.plus(1);
                 }
             }
+
             if let ChangeLocation::Original(index) = location {
                 self.scan_index = index + 1;
             }

@@ -59,6 +59,7 @@ impl AppliedState {
         let applied_index = start.last_index();
         let CoreStartupState { state: machine, mut indexes, .. } = start;
         indexes.trim_before(first);
+
         Self {
             machine,
             applied_index,
@@ -121,7 +122,8 @@ impl AppliedState {
     ) -> Result<CoreStartupState, HaltReason> {
         let last_entry = log.entry_id(self.applied_index)?.expect("applied entries are in the log");
 
-        let (state, segments) = (self.machine().clone(), Some(log.segment_table(self.applied_index)));
+        let state = self.machine().clone();
+        let segments = Some(log.segment_table(self.applied_index));
         Ok(CoreStartupState {
             last_entry,
             state,
@@ -159,6 +161,7 @@ impl AppliedState {
         if !entry.data.is_empty() {
             self.apply_effects(entry, keys, on_effect)?;
         }
+
         self.applied_index = entry.index;
         if self.applied_index.is_multiple_of(HASH_INTERVAL_ENTRIES) {
             if self.recent_hashes.len() == HASHES_MAX {
@@ -175,18 +178,22 @@ impl AppliedState {
         keys: Option<KvView>,
         mut on_effect: impl FnMut(&EntryEffect, &StateMachine),
     ) -> Result<(), HaltReason> {
-        let (index, bytes) = (*index, data.len());
+        let index = *index;
+        let bytes = data.len();
         let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
-        let (end, revision) = (self.machine.end_offset(), self.machine.kv().revision());
+        let end = self.machine.end_offset();
+        let revision = self.machine.kv().revision();
         let effects = EntryEffectIter::from_entry_data(data.clone()).map_err(undecodable)?;
         let EntryDataHeader { feature_level, log_time_ms, wall_ms } = effects.header;
         if feature_level > self.supported_feature_level {
             return Err(undecodable(EntryDecodeError::NewerLevel(feature_level)));
         }
+
         if log_time_ms / MS_PER_MARK > self.machine.log_time_ms() / MS_PER_MARK {
             self.indexes.offsets.force_next_mark();
             self.indexes.revisions.force_next_mark();
         }
+
         self.indexes.advance_min_indexes(&self.machine, index);
         if !self.machine.begin_entry(index, log_time_ms, wall_ms) {
             return Err(HaltReason::LogTimeDecreased {
@@ -195,6 +202,7 @@ impl AppliedState {
                 found: log_time_ms,
             });
         }
+
         let topics = self.machine.topics().len();
         let mut relocated_bytes = 0;
         let mut change_bytes = 0;
@@ -208,6 +216,7 @@ impl AppliedState {
             };
             applied.map_err(|cause| HaltReason::Mismatch { index, cause })?;
             on_effect(&effect, &self.machine);
+
             match &effect {
                 EntryEffect::ChangeTopic(_) | EntryEffect::TrimTopic(_) | EntryEffect::SplitExtent(_) => {
                     may_remove_records = true;
@@ -224,12 +233,14 @@ impl AppliedState {
                 }
                 _ => {}
             }
+
             if let Some(change) = effect.key_changes() {
                 let bytes = change.encoded_bytes();
                 change_bytes += bytes;
                 growth_bytes += bytes - change.values.len() + change.key_writes.len() * ITEM_BYTES;
             }
         }
+
         growth_bytes += self.machine.topics().len().saturating_sub(topics) * TOPIC_BYTES;
         self.checkpoint_growth_bytes += growth_bytes as u64;
         self.indexes.changes.record_original_changes(index, change_bytes);
@@ -240,13 +251,16 @@ impl AppliedState {
         if may_remove_records || self.machine.end_offset() > end {
             self.indexes.record_times.record_entry(log_time_ms, index, end);
         }
-        match self.machine.end_offset() > end {
-            true => self.indexes.offsets.record_entry(end.0, index, bytes),
-            false => self.indexes.offsets.skip_entry(bytes),
+        if self.machine.end_offset() > end {
+            self.indexes.offsets.record_entry(end.0, index, bytes);
+        } else {
+            self.indexes.offsets.skip_entry(bytes);
         }
-        match self.machine.kv().revision() > revision {
-            true => self.indexes.revisions.record_entry(revision.0 + 1, index, bytes),
-            false => self.indexes.revisions.skip_entry(bytes),
+
+        if self.machine.kv().revision() > revision {
+            self.indexes.revisions.record_entry(revision.0 + 1, index, bytes);
+        } else {
+            self.indexes.revisions.skip_entry(bytes);
         }
         Ok(())
     }

@@ -91,6 +91,7 @@ impl CoreStartupState {
         if let Some(content) = checkpoint.section(HISTORY_SECTION) {
             (indexes.changes, indexes.min_record_index) = decode_section(HISTORY_SECTION, &content)?;
         }
+
         let segments = SegmentTable::from_checkpoint(checkpoint);
         // The state needs nothing from before the log of the broker that wrote it, even if it has no mark that says so.
         indexes.trim_before(segments.as_ref().map_or(0, |table| table.prev_entry().index + 1));
@@ -136,6 +137,7 @@ impl CoreStartupState {
             let written = Checkpoint::load(disk, self.last_index())?.ok_or(SaveCheckpointError::Missing)?;
             Ok(Self::from_checkpoint(&written)?)
         };
+
         // An unverified file would displace a good checkpoint when the older ones are pruned.
         verify().inspect_err(|_| _ = Checkpoint::remove(disk, self.last_index()))?;
         Ok((requirements, bytes))
@@ -152,6 +154,7 @@ impl CoreStartupState {
         sections.push(FileSection::new(SPARSE_INDEXES_SECTION, encode_section(&self.indexes)));
         let history = (&self.indexes.changes, self.indexes.min_record_index);
         sections.push(FileSection::new(HISTORY_SECTION, encode_section(&history)));
+
         let begins = self.segments.as_ref().map_or(0, |table| table.prev_entry().index + 1);
         sections.push(FileSection::new(
             LOG_START_SECTION,
@@ -216,7 +219,8 @@ mod tests {
         let member =
             Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate_fingerprint: [1; 32] };
         let genesis = InitialClusterConfig::new(vec![member], Default::default()).unwrap();
-        let (mut start, disk) = (CoreStartupState::initial(ClusterId([7; 16]), &genesis), MemoryDisk::new());
+        let mut start = CoreStartupState::initial(ClusterId([7; 16]), &genesis);
+        let disk = MemoryDisk::new();
         start.last_entry.index = 1;
         start.save(&disk, &IoPriority::high()).unwrap();
 

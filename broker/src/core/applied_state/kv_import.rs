@@ -59,6 +59,7 @@ impl ImportedKvData {
         if self.lease_ttls_ms.len() > LEASES_MAX {
             return Err(ImportError::TooManyLeases(self.lease_ttls_ms.len()));
         }
+
         let mut loads = BTreeMap::new();
         let mut invalid = self.keys.iter().filter_map(|item| {
             let bytes = item.key.len() + item.value.as_ref().map_or(0, Bytes::len);
@@ -68,6 +69,7 @@ impl ImportedKvData {
                     .and_modify(|sum| *sum += deletion_bytes_max(&item.key))
                     .or_insert(deletion_bytes_max(&item.key))
             });
+
             let reason = match item.key.first() {
                 None | Some(0) => "keys that start with a NUL byte are reserved".to_owned(),
                 _ if item.key.len() > KV_KEY_BYTES_MAX => {
@@ -94,10 +96,8 @@ impl ImportedKvData {
 
     fn effects(&self) -> impl Iterator<Item = EntryEffect> {
         let leases = self.lease_ttls_ms.iter().map(|(id, ttl_ms)| {
-            let (instance, ttl_ms) = (
-                Instance(u128::from(id.0).to_be_bytes()),
-                (*ttl_ms).clamp(SESSION_TTL_MS_MIN, LEASE_TTL_MS_MAX),
-            );
+            let instance = Instance(u128::from(id.0).to_be_bytes());
+            let ttl_ms = (*ttl_ms).clamp(SESSION_TTL_MS_MIN, LEASE_TTL_MS_MAX);
             let op = OpenSessionRequest {
                 instance,
                 ttl_ms,
@@ -106,6 +106,7 @@ impl ImportedKvData {
             };
             EntryEffect::OpenSession(LoggedOp { op, assignment: AssignedSessionId { id: *id } })
         });
+
         let keys =
             self.keys.iter().cloned().map(|KeyValue { key, value, created, modified, version, lease }| {
                 let values = value.unwrap_or_default();
@@ -137,7 +138,9 @@ impl ImportedKvData {
             log_time_ms: 0,
             wall_ms: now_ms,
         };
-        let (mut data, mut next, mut bytes) = (vec![Bytes::new()], Vec::new(), 0);
+        let mut data = vec![Bytes::new()];
+        let mut next = Vec::new();
+        let mut bytes = 0;
         for effect in self.effects() {
             if bytes + effect.encoded_bytes() > KV_BYTES_MAX && !next.is_empty() {
                 data.push(entry_effects::encode(envelope, &std::mem::take(&mut next)));

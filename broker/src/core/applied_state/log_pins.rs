@@ -69,6 +69,7 @@ impl LogPins {
             "a later state needs an earlier entry: {:?}, then {checkpoint:?}",
             self.newest_checkpoint()
         );
+
         if self.checkpoints.len() == CHECKPOINTS_KEPT {
             self.checkpoints.pop_front();
         }
@@ -112,6 +113,7 @@ impl LogPins {
             holder,
             bytes: end.saturating_sub(deletable_bytes_before(log, index)),
         };
+
         let mut pins = vec![LogPin { holder: LogPinHolder::Records, bytes: log.file_bytes() - trimmed }];
         let mut needed_by_state = trimmed;
         if let Some(newest) = self.newest_checkpoint() {
@@ -121,6 +123,7 @@ impl LogPins {
             }
             pins.extend(newest.major_holders().map(|(holder, index)| pin(holder, index, trimmed)));
         }
+
         pins.push(pin(LogPinHolder::Checkpoints, self.lowest_checkpoint_pin(), needed_by_state));
         pins.extend(self.holds.pins(log, self.lowest_checkpoint_pin()).map(
             |(transfer, index)| match transfer {
@@ -138,6 +141,7 @@ impl LogPins {
         let Some(newest) = self.newest_checkpoint().filter(|_| self.has_usable_checkpoint(log)) else {
             return true;
         };
+
         let has_moved = |from, to| deletable_bytes_before(log, from) < deletable_bytes_before(log, to);
         let readers = applied.state.reader_pins();
         let reclaimable = self.reclaimable_before(readers, applied);
@@ -176,6 +180,7 @@ impl LogPins {
         let mut best_gain = 0;
         let mut best = None;
         let segments = log.closed_segments().take_while(|(boundary, _)| *boundary <= end);
+
         for (boundary, file_bytes) in segments.filter(|(boundary, _)| *boundary > first_needed) {
             gain += i128::from(file_bytes);
             while let Some((_, bytes)) = live.next_if(|(index, _)| **index < boundary) {
@@ -186,6 +191,7 @@ impl LogPins {
                 best = Some(boundary);
             }
         }
+
         // The segments of the followers start at other entries, so they may gain from the rest of the last one.
         best.map(|boundary| {
             if deletable_bytes_before(log, boundary) == deletable_bytes_before(log, end) {
@@ -222,6 +228,7 @@ impl LogPins {
                 || self.policy.keep_bytes.and_then(|bytes| first_index_within_size(applied, bytes))
                     > Some(first_index)
         };
+
         if readers.first_change_index < readers.first_record_index && !relocates_history() {
             readers.first_change_index
         } else {

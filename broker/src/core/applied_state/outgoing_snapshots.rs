@@ -75,6 +75,7 @@ impl BrokerCore {
         if !self.is_leader() && report.source != Some(self.settings.broker) {
             return;
         }
+
         let transfer = self.outgoing_snapshots.entry(peer).or_default();
         transfer.last_activity_at = now;
         transfer.match_index = self.replica.match_index(peer);
@@ -104,10 +105,12 @@ impl BrokerCore {
                 self.hold_log(now, TransferId::Snapshot(peer), next_index);
                 has_caught_up = self.log().segment_first_indexes().next_back() <= Some(next_index);
             }
+
             // A follower that has kept its log acknowledges nothing new in an idle cluster.
             has_caught_up |= self.is_leader()
                 && now.micros_since(transfer.last_activity_at) >= REPORT_TIMEOUT_US
                 && self.replica.replication_lag(now, peer) == Some(0);
+
             if has_caught_up
                 || self.is_removed_peer(peer)
                 || now.micros_since(transfer.last_activity_at) >= timeout_us

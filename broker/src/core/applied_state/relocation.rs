@@ -121,11 +121,13 @@ impl Relocation {
             let Some(location) = version.location().filter(|it| it.entry_index < self.end_index) else {
                 continue;
             };
+
             bytes += key.len() + location.bytes as usize;
             if !keys.is_empty() && bytes > bytes_max {
                 next = Some(key);
                 break;
             }
+
             // Ignoring a read error here is safe, because `values` records it.
             if let Ok(value) = values.value(location) {
                 keys.push(RelocatedKey {
@@ -136,16 +138,19 @@ impl Relocation {
                 data.extend_from_slice(&value);
             }
         }
+
         let fetches = values.into_fetches()?;
         if !fetches.is_empty() {
             self.cursor = Cursor::Key(from, retries.incremented());
             return Ok((Vec::new(), fetches));
         }
+
         self.cursor = match next {
             Some(next) => Cursor::Key(next, DiskReadRetries::default()),
             None if head.topics().is_empty() => Cursor::LastEntry,
             None => Cursor::Extent(Arc::default(), Offset(0), ChainReader::default()),
         };
+
         let relocate =
             RelocateValues { keys, frees_space: false, values: data.freeze(), values_byte_offset: 0 };
         Ok((
@@ -162,7 +167,9 @@ impl Relocation {
         mut reader: ChainReader,
         bytes_max: usize,
     ) -> Result<Slice, ReadError> {
-        let (mut operations, mut bytes, mut scanned) = (Vec::new(), 0, 0);
+        let mut operations = Vec::new();
+        let mut bytes = 0;
+        let mut scanned = 0;
         for (topic_name, topic) in head.topics().iter_from(from_name) {
             let from = if **topic_name == *from_name { from } else { Offset(0) };
             scanned += 1;
@@ -170,6 +177,7 @@ impl Relocation {
                 self.cursor = Cursor::Extent(Arc::clone(topic_name), from, reader);
                 return Ok((operations, Vec::new()));
             }
+
             for extent in topic.extents_from(from) {
                 scanned += 1;
                 let is_old = extent.first_index < self.end_index;
@@ -179,6 +187,7 @@ impl Relocation {
                     (false, true) => reader.read_extent(applied, topic, extent)?.map_err(Some),
                     (false, false) => continue,
                 };
+
                 let batches = match read {
                     Ok(batches) => batches
                         .iter()
@@ -191,8 +200,9 @@ impl Relocation {
                         return Ok((operations, Vec::from_iter(fetch)));
                     }
                 };
-                let (topic_name, first_offset) =
-                    (topic_name.to_string(), extent.start_offset.max(topic.first_offset()));
+
+                let topic_name = topic_name.to_string();
+                let first_offset = extent.start_offset.max(topic.first_offset());
                 let operation = Operation::RelocateRecords(RelocateRecords {
                     topic_name,
                     first_offset,

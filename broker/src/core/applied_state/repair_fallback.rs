@@ -69,6 +69,7 @@ impl Snapshot {
         {
             return Ok(Some(RepairFallback::TrimLog));
         }
+
         Ok(match end {
             // The entry is committed and the snapshot needs it, so the snapshot's log cannot be complete.
             _ if !is_trimmed && end.is_none_or(|end| missing <= end.commit_index) => None,

@@ -30,8 +30,10 @@ pub fn truncate_entry(entry: Entry, until: Offset) -> Result<(Option<Entry>, boo
     if entry.data.is_empty() {
         return Ok((Some(entry), false));
     }
+
     let effects = EntryEffectIter::from_entry_data(entry.data.clone())?;
-    let (envelope, mut kept) = (effects.header, Vec::new());
+    let envelope = effects.header;
+    let mut kept = Vec::new();
     for effect in effects {
         let effect = effect?;
         if let EntryEffect::Append(done) = &effect

@@ -112,6 +112,7 @@ impl RetentionScheduler {
         if !std::mem::take(&mut self.is_plan_outdated) && before == Some(inputs) {
             return false;
         }
+
         let before = before.unwrap_or(inputs);
         let wanted_checkpoint = std::mem::replace(&mut self.wants_checkpoint, pins.wants_checkpoint(applied));
         let is_new_term = before.leader_term != inputs.leader_term;
@@ -121,10 +122,12 @@ impl RetentionScheduler {
         {
             self.no_op_backoff_start_ms = Some(state.log_time_ms());
         }
+
         // Another leader may have dropped slices. On a disk that has become full, the rest may not fit.
         if is_new_term || inputs.is_disk_full && !before.is_disk_full {
             self.abort_relocation();
         }
+
         if inputs.leader_term.is_some() && self.relocation.is_none() {
             self.relocation = self.next_relocation_end(pins, applied).map(Relocation::new);
             inject_bug!(NoRelocation, self.relocation = None);
@@ -146,6 +149,7 @@ impl RetentionScheduler {
         if self.wants_checkpoint {
             return None;
         }
+
         let bytes_max = applied.replica.relocation_budget_bytes();
         let mut bytes = 0;
         let first_excess = newest.live_bytes_by_index.range(..target).find(|(_, live)| {
@@ -184,6 +188,7 @@ impl RetentionScheduler {
         {
             return Ok(operations);
         }
+
         let slice = self.next_relocation_slice(now, applied, head, reads)?;
         if slice.is_empty() && self.is_no_op_due(applied, head, applied.replica.log_time_ms(now)) {
             return Ok(vec![Operation::RelocateValues(RelocateValues::empty(false))]);
@@ -233,6 +238,7 @@ impl RetentionScheduler {
             && !self.is_reading_disk
             && applied.state.applied_index() >= self.last_slice_index;
         let Some(relocation) = self.relocation.as_mut().filter(|_| is_due) else { return Ok(Vec::new()) };
+
         let is_throttled =
             !is_reclaim_urgent(applied) && applied.log().counters().block_bytes < self.resume_at_log_bytes;
         let bytes_max = if is_throttled { SLICE_BYTES } else { 4 * SLICE_BYTES };
@@ -243,6 +249,7 @@ impl RetentionScheduler {
             self.resume_at_log_bytes +=
                 operations.iter().map(Operation::encoded_bytes_max).sum::<usize>() as u64;
         }
+
         // A chain of batches may need a disk read for each one, so only a write or a scan starts a pause.
         if is_throttled && (!operations.is_empty() || fetches.is_empty()) {
             self.next_slice_at = now + SLICE_INTERVAL_US;
@@ -268,6 +275,7 @@ impl RetentionScheduler {
         }
         self.next_trim_check_at = now + TRIM_CHECK_INTERVAL_US;
         self.next_trim_check_bytes = written_bytes + TRIM_CHECK_BYTES;
+
         // An age limit of 0 keeps only the active segment.
         let bytes = if self.policy.age_ms == Some(0) { Some(0) } else { self.policy.keep_bytes };
         let first_index = bytes.and_then(|bytes| first_index_within_size(applied, bytes));

@@ -102,12 +102,13 @@ impl Snapshot {
             .and_then(|state| CoreStartupState::from_checkpoint(&state).ok());
         let Some(start) = start else { return Ok(None) };
         let first = start.log_requirements().first_needed_index();
-        let before = match first > last_index {
-            true => Some(start.last_entry()),
-            false => match find_entry(disk, first - 1)? {
+        let before = if first > last_index {
+            Some(start.last_entry())
+        } else {
+            match find_entry(disk, first - 1)? {
                 EntryLookupResult::Found(before) => Some(before),
                 _ => None,
-            },
+            }
         };
         Ok(before.map(|before| Self { last_index, prev_entry: before, checkpoint_data }))
     }
@@ -136,6 +137,7 @@ impl Snapshot {
                 EntryLookupResult::AfterLog => until.index == 0,
                 EntryLookupResult::BeforeLog | EntryLookupResult::Corrupt => true,
             };
+
         if keeps_log {
             if seek_entry(self.prev_entry.index)? != EntryLookupResult::BeforeLog {
                 self.adopt_checkpoint(&**disk, identity)?;
@@ -187,8 +189,10 @@ impl Snapshot {
             // The broker will ask all members what it may have acknowledged (`lost_vote_recovery.rs`).
             None => mark_log_end_lost(&**disk)?,
         }
+
         snapshot_install::discard_staged_files(disk)?;
         snapshot_install::discard_log(&**disk, end.unwrap_or_default())?;
+
         // The cluster may have advanced to later terms while this broker was down.
         raise_term(&**disk, incarnation(identity), until.term)?;
         SnapshotReceiver::start(self, until, disk, identity, settings)
@@ -203,9 +207,10 @@ impl Snapshot {
         let checkpoint =
             Checkpoint::decode(self.last_index, &self.checkpoint_data).map_err(|error| error.to_string())?;
         let start = CoreStartupState::from_checkpoint(&checkpoint).map_err(|error| error.to_string())?;
-        match start.log_requirements().first_needed_index() == self.prev_entry.index + 1 {
-            true => Ok(start),
-            false => Err("the snapshot's log does not start where its checkpoint requires".into()),
+        if start.log_requirements().first_needed_index() == self.prev_entry.index + 1 {
+            Ok(start)
+        } else {
+            Err("the snapshot's log does not start where its checkpoint requires".into())
         }
     }
 

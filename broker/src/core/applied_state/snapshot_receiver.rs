@@ -87,6 +87,7 @@ impl SnapshotReceiver {
             Err(error) => return reject_snapshot(disk, error.to_string()),
         };
         log.set_page_cache_limit(Some(PAGE_CACHE_BYTES));
+
         let received_bytes = log.segment_sizes().map(|(_, bytes)| bytes).sum();
         // The log may be complete already, for example because the checkpoint needs no entries.
         Self { disk: Arc::clone(disk), log, last_expected_entry: range.last_entry, received_bytes }
@@ -126,6 +127,7 @@ impl SnapshotReceiver {
             term = entry.term;
             self.received_bytes += entry.encoded_bytes() as u64;
         }
+
         self.log.append(entries).map_err(|error| disk_error("read", error))?;
         let is_complete = index >= self.last_expected_entry.index;
         if is_complete && self.log.last_entry_id() != self.last_expected_entry {
@@ -134,6 +136,7 @@ impl SnapshotReceiver {
                 format!("the log and the checkpoint differ at entry {index}"),
             );
         }
+
         // The checkpoint names the last entry, so all entries up to it are committed. Record that in the log and, at
         // the end, add a sync marker. Otherwise corruption there could be mistaken for a torn write.
         self.log.set_commit_index(index);
@@ -153,6 +156,7 @@ impl SnapshotReceiver {
         let Ok(Some(checkpoint)) = Checkpoint::load(&*incoming, index) else {
             return reject_snapshot(&self.disk, "the received checkpoint cannot be read back".into());
         };
+
         match save_with_segment_table(checkpoint, &self.log.segment_table(index), &*incoming) {
             Ok(()) => snapshot_install::commit(&*self.disk).map(|()| SnapshotInstallStep::Done),
             Err(CheckpointError::File(MultiSectionFileError::Io { source, .. }))

@@ -186,6 +186,7 @@ mod tests {
         for entry in 0..100 {
             positions.record_entry(entry * 10, entry + 3, 10_000);
         }
+
         for offset in 0..1000 {
             let index = positions.index_lower_bound(offset);
             let holder = offset / 10 + 3;

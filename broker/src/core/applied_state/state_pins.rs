@@ -101,6 +101,7 @@ impl StatePins {
             live_bytes_by_index: BTreeMap::new(),
         };
         let trimmed = pins.first_needed_index()..pins.readers.first_record_index;
+
         if !trimmed.is_empty() {
             let changes = indexes.changes.bytes_by_entry(state.kv(), &indexes.revisions);
             let sizes = changes.chain(value_sizes(state)).chain(extent_sizes(state));

@@ -76,6 +76,7 @@ impl TopicTrimmer {
                         .is_some_and(|age_ms| extent.last_log_time_ms.saturating_add(age_ms) <= log_time_ms),
                 }
             });
+
         let name = name.to_owned();
         if let Some(last) = expired.last() {
             applied.budget.charge(EXTENTS_PER_TRIM_MAX);
@@ -85,6 +86,7 @@ impl TopicTrimmer {
                 first_record_location: None,
             })));
         }
+
         let oldest = topic.oldest_extent().expect("a topic that is due has records");
         if topic.retention() != TopicRetention::Log {
             return Ok(self.reader.read_extent(applied, topic, oldest)?.map(|batches| {
@@ -92,6 +94,7 @@ impl TopicTrimmer {
                 Operation::SplitExtent(SplitExtent::new(name, topic, &batches, log_time_ms))
             }));
         }
+
         let found = self.reader.find_log_offset(applied, (topic, oldest), head.trim_target())?;
         Ok(found.map(|(new_first_offset, log_offset, index)| {
             Operation::TrimTopic(TrimTopic {

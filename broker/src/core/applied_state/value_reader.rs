@@ -37,7 +37,8 @@ impl<'a> LogValueReader<'a> {
         wait: ReadBlockingPolicy,
         budget: &'a WorkBudget,
     ) -> Self {
-        let (fetches, failure) = (RefCell::default(), RefCell::default());
+        let fetches = RefCell::default();
+        let failure = RefCell::default();
         Self {
             replica,
             draft_index: Index::MAX,
@@ -69,12 +70,14 @@ impl<'a> LogValueReader<'a> {
     ) -> Result<Bytes, ReadError> {
         let byte_offset = byte_offset as usize;
         inject_bug!(ValueMisplaced, let byte_offset = byte_offset - 1);
-        let (begin, end) = (byte_offset, byte_offset + bytes as usize);
+        let begin = byte_offset;
+        let end = byte_offset + bytes as usize;
         if entry_index == self.draft_index {
             let (from, draft_values) =
                 &self.draft_values[self.draft_values.partition_point(|(from, _)| *from <= begin) - 1];
             return Ok(draft_values.slice(begin - from..end - from));
         }
+
         let value = match self.replica.read_entry_bytes(entry_index, begin..end, self.blocking_policy) {
             Err(ReadError::NotInMemory { .. }) => {
                 self.fetches.borrow_mut().push(self.replica.log().prefetch_task(entry_index, begin..end));
@@ -85,6 +88,7 @@ impl<'a> LogValueReader<'a> {
         if crc32fast::hash(&value) == crc {
             return Ok(value);
         }
+
         // The value's checksum does not match: either the entry is corrupt or the state is wrong. Read the whole entry,
         // which verifies the entry's checksum and so reports corruption.
         let value = self.replica.log().entry(entry_index)?.data.slice(begin..end);

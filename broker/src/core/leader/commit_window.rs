@@ -69,8 +69,9 @@ impl CommitWindow {
         if self.proposals.is_empty() {
             self.uncommitted_since = now;
         }
-        let (prior_uncommitted_bytes, prior_uncommitted_since) =
-            (self.uncommitted_bytes, self.uncommitted_since);
+
+        let prior_uncommitted_bytes = self.uncommitted_bytes;
+        let prior_uncommitted_since = self.uncommitted_since;
         self.proposals.push_back(Proposal {
             index,
             proposed_at: now,
@@ -101,6 +102,7 @@ impl CommitWindow {
             let target_us = 2 * base_us.min(election_timeout_us) + QUEUE_DELAY_US;
             self.is_probing_base_latency =
                 is_expired(base_at) && (self.is_probing_base_latency || latency_us > target_us);
+
             let bytes = (proposal.prior_uncommitted_bytes + proposal.bytes) as u64;
             let interval_us = now.micros_since(proposal.prior_uncommitted_since).max(1);
             let bytes = (bytes.saturating_mul(target_us) / interval_us).min(bytes * GROWTH_MAX) as usize;
@@ -133,7 +135,9 @@ mod tests {
     impl SaturatedLeader {
         /// Runs for some seconds. Returns the bytes that were committed in the last one, and the last latency in µs.
         fn run_for_seconds(&mut self, seconds: u64, bytes_per_second: u64, round_trip_us: u64) -> (u64, u64) {
-            let (end, mut bytes, mut latency_us) = (self.now + seconds * SECOND_US, 0, 0);
+            let end = self.now + seconds * SECOND_US;
+            let mut bytes = 0;
+            let mut latency_us = 0;
             while self.now < end {
                 while self.window.available_bytes() > 0 {
                     self.last_index += 1;
@@ -142,6 +146,7 @@ mod tests {
                         self.link_free_at.max(self.now) + ENTRY_BYTES as u64 * SECOND_US / bytes_per_second;
                     self.in_flight.push_back((self.last_index, self.now, self.link_free_at + round_trip_us));
                 }
+
                 let (index, proposed_at, committed_at) = self.in_flight.pop_front().unwrap();
                 self.now = self.now.max(committed_at);
                 self.window.record_commit(self.now, index, 150_000.max(3 * round_trip_us));

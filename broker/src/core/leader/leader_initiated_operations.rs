@@ -44,6 +44,7 @@ impl InternalProposer<'_> {
                 &[Operation::LeaveJoint(LeaveJoint)],
             );
         }
+
         if let Some(level) = self.next_feature_level(context) {
             self.propose_internal_entry(
                 context,
@@ -51,6 +52,7 @@ impl InternalProposer<'_> {
                 &[Operation::RaiseFeatureLevel(RaiseFeatureLevel { level })],
             );
         }
+
         self.propose_session_extensions(context);
         self.propose_session_expiries(context);
     }
@@ -86,6 +88,7 @@ impl InternalProposer<'_> {
         else {
             return false;
         };
+
         let written = self.proposer.catch_and_roll_back(context, &mut draft, |context, draft| {
             operations.iter().for_each(|operation| draft.add_internal_operation(operation));
             context.injected_panics.panic_if_scheduled(what.name());
@@ -129,6 +132,7 @@ impl InternalProposer<'_> {
         let Some(mut draft) = (!due.is_empty()).then(|| self.proposer.new_draft(context)).flatten() else {
             return;
         };
+
         let bytes_max = context.entry_bytes_max();
         for session in due {
             let what = InternalOperation::LeaseExpiry(session);
@@ -144,10 +148,12 @@ impl InternalProposer<'_> {
                 }
                 fits
             });
+
             // An expiry that is deferred to the next entry has not succeeded, so it keeps its backoff.
             if matches!(fits, Ok(false)) {
                 break;
             }
+
             self.record_attempt(context, what, fits.map(drop));
             if context.budget.is_exhausted() {
                 break;
@@ -181,6 +187,7 @@ impl InternalProposer<'_> {
         if !self.may_attempt(context, what) {
             return;
         }
+
         let is_done = match catch_panic::catch(|| self.due_retention_operations(context)) {
             Ok(operations) => {
                 operations.is_empty() || self.propose_internal_entry(context, what, &operations)
@@ -225,6 +232,7 @@ impl InternalProposer<'_> {
     fn due_retention_operations(&mut self, context: &mut LeaderContext<'_>) -> Vec<Operation> {
         let Some(machine) = self.proposer.speculative_machine() else { return Vec::new() };
         let applied = AppliedView { state: context.state, replica: context.replica, budget: context.budget };
+
         // Propose a no-op entry for pending bulk deletions: they advance only when entries are applied, and the clients
         // that wait for them may write nothing.
         *self.must_finish_bulk_deletions &= machine.kv().pending_bulk_deletions() > 0;
@@ -233,6 +241,7 @@ impl InternalProposer<'_> {
         {
             return vec![Operation::RelocateValues(RelocateValues::empty(false))];
         }
+
         context.retention.due_operations(context.now, applied, machine, context.reads).unwrap_or_else(
             |reason| {
                 context.halt(reason);

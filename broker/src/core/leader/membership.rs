@@ -44,9 +44,11 @@ pub(super) fn check_membership_change(
         }
         MemberChange::Add { .. } | MemberChange::Promote | MemberChange::Remove => {}
     }
+
     if context.replica.is_changing_members() || *state.members() != *context.state.machine().members() {
         return reject(request.member, MembershipError::ChangeInProgress);
     }
+
     let after = state.members().with_change(request).ok().flatten()?;
     if matches!(request.change, MemberChange::Promote) {
         if let Some(progress) =
@@ -62,6 +64,7 @@ pub(super) fn check_membership_change(
             Some(_) => {}
         }
     }
+
     let voters: Vec<_> = after.voters().collect();
     let reachable =
         voters.iter().filter(|voter| context.replica.replication_lag(context.now, **voter).is_some()).count();
@@ -69,6 +72,7 @@ pub(super) fn check_membership_change(
         let error = MembershipError::NoQuorum { reachable: reachable as u64, voters: voters.len() as u64 };
         return reject(request.member, error);
     }
+
     let stays = |voter: &BrokerId| state.members().voters().any(|before| before == *voter);
     let successors: Vec<_> = voters.into_iter().filter(stays).collect();
     // If all voters are new, none can take over before the change is applied. Leadership is transferred afterwards.
@@ -90,6 +94,7 @@ pub(super) fn should_finish_membership_change(
     if !members.is_changing() || context.replica.is_changing_members() || is_under_way() {
         return false;
     }
+
     let is_leaving = is_leaving_cluster(context, members);
     if is_leaving {
         context.replica.transfer_leadership_to(context.now, members.voters());

@@ -36,15 +36,15 @@ impl EntryDraft {
         let mut machine = head.clone();
         let follows = machine.begin_entry(index, log_time_ms, wall_ms);
         debug_assert!(follows, "a leader's clock continues from the log time of the last entry");
-        let (effects, written_values, responses, early_acks, renewed_sessions) = Default::default();
+
         Self {
             machine,
-            effects,
+            effects: Vec::new(),
             bytes: ENTRY_DATA_HEADER_BYTES,
-            written_values,
-            responses,
-            early_acks,
-            renewed_sessions,
+            written_values: Vec::new(),
+            responses: Vec::new(),
+            early_acks: Vec::new(),
+            renewed_sessions: Vec::new(),
         }
     }
 
@@ -58,6 +58,7 @@ impl EntryDraft {
         {
             self.written_values.push((done.op.values_byte_offset, done.op.values.clone()));
         }
+
         let response = self.machine.apply_unchecked(&effect);
         inject_bug!(OperationPanics, panic_at_marked_keys(&effect));
         self.effects.push(effect);
@@ -82,8 +83,9 @@ impl EntryDraft {
         self.effects.drain(..).take(kept).for_each(|effect| _ = rebuilt.add_effect(effect));
         inject_bug!(DraftNotRebuilt, rebuilt.machine = self.machine.clone());
         self.machine = rebuilt.machine;
-        (self.effects, self.bytes, self.written_values) =
-            (rebuilt.effects, rebuilt.bytes, rebuilt.written_values);
+        self.effects = rebuilt.effects;
+        self.bytes = rebuilt.bytes;
+        self.written_values = rebuilt.written_values;
     }
 }
 

@@ -134,7 +134,8 @@ impl PendingResponses {
     pub(in crate::core) fn confirm_round(&mut self, number: u64, commit: Index) {
         let earlier = self.read_index_rounds.iter_mut().take_while(|round| round.number <= number);
         for round in earlier.filter(|round| !round.is_confirmed) {
-            (round.is_confirmed, round.required_index) = (true, round.required_index.max(commit));
+            round.is_confirmed = true;
+            round.required_index = round.required_index.max(commit);
         }
     }
 
@@ -157,6 +158,7 @@ impl PendingResponses {
         if commit <= self.released_index {
             return released;
         }
+
         for (index, (expected, responses)) in self.awaiting_commit.range_mut(self.released_index + 1..=commit)
         {
             let is_replaced = term(*index) != Some(*expected);
@@ -170,6 +172,7 @@ impl PendingResponses {
             released.committed.extend(known);
             *responses = reads;
         }
+
         self.released_index = commit;
         released
     }

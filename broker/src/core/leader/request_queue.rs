@@ -113,8 +113,10 @@ impl RequestQueue {
         if self.total_bytes + bytes > QUEUED_BYTES_MAX && !is_keep_alive {
             return Err(Rejection::Busy { limit_bytes: QUEUED_BYTES_MAX as u64 });
         }
+
         self.total_bytes += bytes;
-        let (stream, data_bytes) = (request.caller.stream, request.request.data_bytes());
+        let stream = request.caller.stream;
+        let data_bytes = request.request.data_bytes();
         let has_room = self.throttled.is_empty() && self.ready_bytes < window_bytes;
         if has_room || is_keep_alive {
             self.push_ready(request);
@@ -184,9 +186,10 @@ impl RequestQueue {
     pub(in crate::core) fn resume_unblocked(&mut self, has_capacity: impl Fn(StreamId) -> bool) {
         let waiting = std::mem::take(&mut self.awaiting_capacity);
         for (stream, producer) in waiting {
-            match has_capacity(stream) {
-                true => self.resume_producer(producer),
-                false => self.awaiting_capacity.push((stream, producer)),
+            if has_capacity(stream) {
+                self.resume_producer(producer);
+            } else {
+                self.awaiting_capacity.push((stream, producer));
             }
         }
     }

@@ -82,6 +82,7 @@ impl TrackedDeadlines {
                 .filter(|id| !self.deadline_ms_by_session.contains_key(id))
                 .collect();
         });
+
         let mut tracked = sessions.tracked_ids_from(from);
         let examined = tracked.by_ref().take(EXTENSIONS_PER_ENTRY_MAX);
         let inherited: Vec<_> = examined.filter(|id| !self.deadline_ms_by_session.contains_key(id)).collect();

@@ -87,7 +87,8 @@ impl BackupReadTask {
             ChunkSource::Log(extraction) => {
                 let (extract, chunk) = &**extraction;
                 ChunkData::Log(extract.run().map(|(before, next, entries)| {
-                    let (term, chain) = (before.term, before.chained_crc);
+                    let term = before.term;
+                    let chain = before.chained_crc;
                     LogChunk { next, term, chain, entries, ..chunk.clone() }
                 }))
             }
@@ -97,7 +98,8 @@ impl BackupReadTask {
 }
 
 fn checkpoint_chunk(image: &Snapshot, at: u64) -> CheckpointChunk {
-    let (content, needs) = (&image.checkpoint_data, image.prev_entry.index + 1);
+    let content = &image.checkpoint_data;
+    let needs = image.prev_entry.index + 1;
     let begin = usize::try_from(at).unwrap_or(usize::MAX).min(content.len());
     let bytes = content.slice(begin..content.len().min(begin + CHUNK_BYTES));
     CheckpointChunk { index: image.last_index, first_needed_index: needs, total: content.len() as u64, bytes }
@@ -142,6 +144,7 @@ impl BackupSender {
         for (caller, request) in std::mem::take(&mut self.waiting_requests) {
             queue.push(caller, ReadRequest::Plain(request.into()), DiskReadRetries::default());
         }
+
         let response = match data {
             ChunkData::Checkpoint(image) => {
                 let chunk = image.as_ref().map(|image| checkpoint_chunk(image, 0));
@@ -191,6 +194,7 @@ impl BackupSender {
                 let from = from.min(last.min(log.durable_index()) + 1).max(first);
                 let until = last.min(until).saturating_add(1).clamp(from, from + CHUNK_ENTRIES_MAX);
                 let extract = log.serialize_task(from, until, CHUNK_BYTES);
+
                 let holds = applied.machine().log_bounds(timeline);
                 let chunk = LogChunk {
                     first,
@@ -204,11 +208,12 @@ impl BackupSender {
                 ChunkSource::Log(Box::new((extract, chunk)))
             }
         };
-        match self.is_reading {
-            true => self.waiting_requests.push((caller, request)),
-            false => {
-                (self.is_reading, self.pending_task) = (true, Some(BackupReadTask { caller, source: task }));
-            }
+
+        if self.is_reading {
+            self.waiting_requests.push((caller, request));
+        } else {
+            self.is_reading = true;
+            self.pending_task = Some(BackupReadTask { caller, source: task });
         }
         ReadResult::Pending
     }

@@ -211,6 +211,7 @@ impl ReaderRegistry {
         if self.watch_index.is_empty() {
             return;
         }
+
         let mut changed = KeyRanges::default();
         for written in change.key_writes {
             match written {
@@ -218,6 +219,7 @@ impl ReaderRegistry {
                 KeyWrite::Delete { keys, .. } => changed.add_keys(keys),
             }
         }
+
         for key in self.watch_index.affected_watchers(&changed) {
             if let Some(StreamingReader { source: ReaderSource::Keys(watcher), .. }) =
                 self.readers.get_mut(&key)
@@ -269,8 +271,11 @@ impl ReaderRegistry {
     /// [`ReaderRegistry::notify_watchers`] handle the writes that concern a reader.
     pub(super) fn wake_for_progress(&mut self, applied: AppliedView<'_>) {
         let state = applied.machine();
-        let (first, end, revision) = (state.first_offset(), state.end_offset(), state.kv().revision());
+        let first = state.first_offset();
+        let end = state.end_offset();
+        let revision = state.kv().revision();
         let next = applied.state.applied_index() + 1;
+
         let is_trimmed = std::mem::replace(&mut self.last_checked_first_offset, first) != first;
         let mut owed = self.subscription_index.readers_awaiting_offset(end);
         if self.handled_progress_round != self.progress_round {
@@ -281,10 +286,12 @@ impl ReaderRegistry {
                 self.idle_subscriptions(|it| it.topic().is_none() && it.needs_progress_notification(first)),
             );
         }
+
         owed.sort_unstable();
         owed.dedup();
         owed.into_iter()
             .for_each(|key| self.wake_subscription(key, next, |topic| state.readable_offsets(topic).end));
+
         if self.handled_progress_round != self.progress_round {
             self.handled_progress_round = self.progress_round;
             let owed = self.readers.iter_mut().filter_map(|(key, reader)| match &mut reader.source {
@@ -383,6 +390,7 @@ impl ReaderRegistry {
             }
             _ => {}
         }
+
         self.readers.insert(key, reader);
         self.schedule_delivery(key);
     }

@@ -69,8 +69,14 @@ pub(super) struct ReadService {
 
 impl ReadService {
     pub(super) fn new(timeline: Timeline) -> Self {
-        let (queue, readers, disk_reads, backups) = Default::default();
-        Self { timeline, queue, readers, disk_reads, backups, cached_delivery: None }
+        Self {
+            timeline,
+            queue: ReadQueue::default(),
+            readers: ReaderRegistry::default(),
+            disk_reads: PendingDiskReads::default(),
+            backups: BackupSender::default(),
+            cached_delivery: None,
+        }
     }
 
     /// Returns whether no read is queued or waiting for the disk.
@@ -129,6 +135,7 @@ impl ReadService {
             ReadRequest::TopicSearch(search) => search.resume(applied, self.timeline)?,
             ReadRequest::Rebatched(batch) => applied.compare_rebatched_retry(batch, wait)?,
         };
+
         Ok(match found {
             ReadResult::Ready(response) => Some(response),
             ReadResult::Pending => None,
@@ -157,6 +164,7 @@ impl ReadService {
         if !fetches.is_empty() {
             return Ok(ReadResult::NeedsDiskRead(fetches));
         }
+
         let source = match request {
             Request::Subscribe(subscribe) => {
                 let topic_id = applied
@@ -246,6 +254,7 @@ impl ReadService {
             {
                 return Ok(Some((reader.caller, Response::Rejected(rejection))));
             }
+
             let found = match reader.required_fetch(applied) {
                 Some(fetch) => ReadResult::NeedsDiskRead(vec![fetch]),
                 None => match catch(|| {
@@ -262,6 +271,7 @@ impl ReadService {
                     }
                 },
             };
+
             match found {
                 ReadResult::Ready(response) => {
                     let caller = reader.caller;

@@ -56,11 +56,13 @@ impl TimestampSearch {
         timeline: Timeline,
         wait: ReadBlockingPolicy,
     ) -> Result<ReadResult, HaltReason> {
-        let (log, positions, first) =
-            (applied.log(), applied.state.offset_index(), applied.machine().first_offset());
+        let log = applied.log();
+        let positions = applied.state.offset_index();
+        let first = applied.machine().first_offset();
         if let Some(offset) = self.found_offset {
             return applied.log_bounds_at(offset.max(first), timeline, wait);
         }
+
         let mut respond_at =
             |offset| applied.log_bounds_at(*self.found_offset.insert(offset), timeline, wait);
         self.lower_index = self.lower_index.max(positions.index_lower_bound(first.0)).max(log.first_index());
@@ -68,6 +70,7 @@ impl TimestampSearch {
             // The records up to `upper_index` were trimmed in the meantime.
             self.upper_index = Index::MAX;
         }
+
         while let Some(mark) = positions.middle_mark_between(self.lower_index, self.upper_index) {
             // This partial read skips the checksum. The entry at which the search ends is verified.
             match log.read_data_range(mark, WALL_TIME_RANGE, wait) {
@@ -79,7 +82,9 @@ impl TimestampSearch {
                 Err(error) => return Err(error.into()),
             }
         }
-        let (mut index, mut scanned_bytes) = (self.lower_index, 0);
+
+        let mut index = self.lower_index;
+        let mut scanned_bytes = 0;
         // All records up to the next sparse index mark are within `BYTES_PER_MARK` of the previous mark, so the scan
         // can stop there.
         while index < self.upper_index
@@ -89,6 +94,7 @@ impl TimestampSearch {
             let Some(data) = applied.entry_data_at(index, wait)? else {
                 return Ok(ReadResult::NeedsDiskRead(vec![applied.prefetch_for_search(index)]));
             };
+
             // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
             scanned_bytes += if index == self.lower_index { 0 } else { data.len() };
             if !data.is_empty() {
@@ -106,6 +112,7 @@ impl TimestampSearch {
             }
             index += 1;
         }
+
         respond_at(
             positions.first_number_from(self.upper_index).map_or(applied.machine().end_offset(), Offset),
         )
@@ -121,11 +128,13 @@ impl AppliedView<'_> {
         timeline: Timeline,
         wait: ReadBlockingPolicy,
     ) -> Result<ReadResult, HaltReason> {
-        let (first, end) = (self.machine().first_offset(), self.machine().end_offset());
+        let first = self.machine().first_offset();
+        let end = self.machine().end_offset();
         if offset > end || offset < first {
             let rejection = self.machine().out_of_range_rejection(None, offset);
             return Ok(ReadResult::Ready(Response::Rejected(rejection)));
         }
+
         let respond = |revision| {
             Ok(ReadResult::Ready(Response::GetEnd(LogBounds {
                 first,
@@ -138,7 +147,9 @@ impl AppliedView<'_> {
         if offset == end {
             return respond(self.machine().kv().revision());
         }
-        let (positions, revisions) = (self.state.offset_index(), self.state.revision_index());
+
+        let positions = self.state.offset_index();
+        let revisions = self.state.revision_index();
         let near = positions.index_lower_bound(offset.0).max(self.log().first_index());
         // If the sparse index has no earlier mark, the revision before `near` is unknown until the scan reaches the
         // next key change.
@@ -149,11 +160,15 @@ impl AppliedView<'_> {
             None => (is_untrimmed.then_some(Revision(1)), near),
         };
         let last = self.state.applied_index();
-        let (begin, mut scanned_bytes, mut is_past_record) = (index, 0, false);
+        let begin = index;
+
+        let mut scanned_bytes = 0;
+        let mut is_past_record = false;
         while index <= last {
             let Some((bytes, effects)) = self.effects_at(index, wait)? else {
                 return Ok(ReadResult::NeedsDiskRead(vec![self.prefetch_for_search(index)]));
             };
+
             // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
             scanned_bytes += if index == begin { 0 } else { bytes };
             for effect in effects {
@@ -164,6 +179,7 @@ impl AppliedView<'_> {
                     }
                     revision = Some(change.prev_revision.plus(1));
                 }
+
                 if let EntryEffect::Append(done) = &effect
                     && done.assignment.offset.plus(done.op.batch.record_count().into()) > offset
                 {
@@ -173,13 +189,16 @@ impl AppliedView<'_> {
                     }
                 }
             }
+
             // All revisions up to the next sparse index mark are within `BYTES_PER_MARK` of the previous mark, so the
             // scan can skip ahead to the next mark.
             index += 1;
+
             if scanned_bytes > BYTES_PER_MARK {
-                match is_past_record {
-                    true => index = revisions.first_entry_from(index).unwrap_or(last + 1),
-                    false => index = near.max(index),
+                if is_past_record {
+                    index = revisions.first_entry_from(index).unwrap_or(last + 1);
+                } else {
+                    index = near.max(index);
                 }
             }
         }

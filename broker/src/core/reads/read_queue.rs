@@ -40,9 +40,10 @@ impl ReadQueue {
         let stream = self.stream_order.remove(at)?;
         let of_stream = self.by_stream.get_mut(&stream)?;
         let next = of_stream.pop_front();
-        match of_stream.is_empty() {
-            true => _ = self.by_stream.remove(&stream),
-            false => self.stream_order.push_back(stream),
+        if of_stream.is_empty() {
+            _ = self.by_stream.remove(&stream);
+        } else {
+            self.stream_order.push_back(stream);
         }
         next
     }
@@ -72,12 +73,14 @@ mod tests {
         [(1, 1), (1, 2), (1, 3), (2, 4), (3, 5)]
             .into_iter()
             .for_each(|(stream, id)| enqueue(&mut queue, stream, id));
+
         let next = |queue: &mut ReadQueue, full: u64| {
             let item = queue.pop_servable(|stream| stream != StreamId(full));
             item.map(|(caller, ..)| caller.id.0)
         };
         assert_eq!([next(&mut queue, 0), next(&mut queue, 2)], [Some(1), Some(5)]);
         assert_eq!([next(&mut queue, 0), next(&mut queue, 1)], [Some(4), None]);
+
         enqueue(&mut queue, 2, 6);
         queue.remove_stream(StreamId(2));
         assert_eq!([next(&mut queue, 0), next(&mut queue, 0), next(&mut queue, 0)], [Some(2), Some(3), None]);

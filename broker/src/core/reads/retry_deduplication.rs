@@ -44,10 +44,12 @@ impl AppliedView<'_> {
             }
             Err(rejection) => return reject(rejection),
         };
+
         if state.is_original_batch_trimmed(batch) {
             // The records were written, but are trimmed and cannot be compared.
             return reject(Rejection::AlreadyCommitted { next: batch.end_sequence() });
         }
+
         let decompressed = match batch.decompressed() {
             Ok(decompressed) => decompressed,
             Err(rejection) => return reject(rejection),
@@ -83,23 +85,28 @@ impl AppliedView<'_> {
         let mut sent = (0..).zip(batch.encoded_records());
         let mut index = 0;
         for span in spans {
-            let (mut next, end) = (span.offset, span.offset.plus(span.count.into()));
+            let mut next = span.offset;
+            let end = span.offset.plus(span.count.into());
             let near = self.state.offset_index().index_lower_bound(next.0);
             index = near.max(self.log().first_index()).max(index);
+
             while next < end {
                 assert!(
                     index <= self.state.applied_index(),
                     "records known to the applied state are in applied entries"
                 );
+
                 let Some((_, effects)) = self.effects_at(index, wait)? else {
                     return Ok(Comparison::NeedsDiskRead(self.prefetches_for_spans(index, spans)));
                 };
+
                 for effect in effects {
                     let EntryEffect::Append(written) = effect? else { continue };
                     let skipped = next.0.saturating_sub(written.assignment.offset.0);
                     if skipped >= written.op.batch.record_count().into() || written.assignment.offset >= end {
                         continue;
                     }
+
                     let stored = written.op.batch.decompressed().map_err(unreadable_entry_error(index))?;
                     let contents = (written.assignment.offset.0..end.0).zip(stored.encoded_records());
                     for (offset, content) in contents.skip(skipped as usize) {
@@ -111,6 +118,7 @@ impl AppliedView<'_> {
                         next = Offset(offset + 1);
                     }
                 }
+
                 // The next range of offsets may start in the same entry, so advance only if this range is incomplete.
                 index += u64::from(next < end);
             }

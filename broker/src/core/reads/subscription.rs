@@ -138,7 +138,8 @@ impl Subscription {
     /// record.
     pub(super) fn advance_to(&mut self, offset: Offset, at: Index) {
         if offset >= self.next_offset {
-            (self.next_offset, self.scan_index) = (offset, Some(at));
+            self.next_offset = offset;
+            self.scan_index = Some(at);
         }
     }
 
@@ -168,7 +169,9 @@ impl Subscription {
         if self.announced_producers.len() > SENT_NAMES_MAX {
             self.announced_producers.clear();
         }
-        let (state, next) = (applied.machine(), self.next_offset);
+
+        let state = applied.machine();
+        let next = self.next_offset;
         let Range { start: first, end } = state.readable_offsets(self.topic());
         if let Some(name) = self.topic() {
             if self.is_topic_deleted(state) {
@@ -176,12 +179,15 @@ impl Subscription {
             }
             self.topic_id = state.topics().get(name).map(Topic::id);
         }
+
         if next < first {
             return Ok(ReadResult::Ready(Response::Rejected(
                 state.out_of_range_rejection(self.topic(), next),
             )));
         }
-        let (uses_index, index) = (self.follows_batch_chains(), self.next_entry_index(applied));
+
+        let uses_index = self.follows_batch_chains();
+        let index = self.next_entry_index(applied);
         let mut builder = DeliveryBuilder {
             applied,
             announced_producers: &mut self.announced_producers,
@@ -193,6 +199,7 @@ impl Subscription {
             has_batch: false,
             is_full: false,
         };
+
         if !uses_index {
             let index = self.scan_index.insert(index.unwrap_or(applied.state.applied_index() + 1));
             if !builder.scan_entries(index, wait)? && builder.delivery.next == next {
@@ -203,9 +210,11 @@ impl Subscription {
         {
             return Ok(ReadResult::NeedsDiskRead(vec![fetch]));
         }
+
         let DeliveryBuilder { delivery, .. } = builder;
         let has_moved = self.needs_progress_notification(delivery.next);
-        (self.next_offset, self.reported_offset) = (delivery.next, delivery.next);
+        self.next_offset = delivery.next;
+        self.reported_offset = delivery.next;
         Ok(if has_moved { ReadResult::Ready(Response::Delivery(delivery)) } else { ReadResult::Pending })
     }
 }
@@ -233,6 +242,7 @@ impl DeliveryBuilder<'_> {
             self.delivery.end = Offset(u64::MAX);
             self.applied.log().last_index()
         });
+
         while self.delivery.next < self.delivery.end && *index <= last && self.remaining_bytes > 0 {
             let Some(data) = self.applied.entry_data_at(*index, wait)? else { return Ok(false) };
             self.add_entry(*index, &data)?;
@@ -246,7 +256,8 @@ impl DeliveryBuilder<'_> {
 
     /// Adds the batches of the next chain of the filter's topic or producer.
     fn add_chain(&mut self, reader: &mut ChainReader) -> ChainRead<()> {
-        let (state, from) = (self.applied.machine(), self.delivery.next);
+        let state = self.applied.machine();
+        let from = self.delivery.next;
         let chain = match (&self.filter.topic, self.filter.single_producer_name()) {
             (Some(name), _) => {
                 let extent = state.topics().get(name).and_then(|topic| topic.extents_from(from).next());
@@ -261,6 +272,7 @@ impl DeliveryBuilder<'_> {
             self.delivery.next = self.delivery.end;
             return Ok(Ok(()));
         };
+
         Ok(reader.read(self.applied, kind, last, from)?.map(|batches| {
             for chained in batches {
                 if self.add_batch(&chained.batch, chained.first_offset, chained.encoded.len()) {
@@ -281,6 +293,7 @@ impl DeliveryBuilder<'_> {
         if after <= self.delivery.next {
             return false;
         }
+
         let is_wanted = self.filter.matches_all()
             || match self.applied.machine().producers().name(batch.producer()) {
                 Some(name) => self.filter.may_match(name, batch, first),
@@ -294,11 +307,13 @@ impl DeliveryBuilder<'_> {
             self.delivery.next = after;
             return false;
         }
+
         self.is_full =
             self.has_batch && (bytes > self.remaining_bytes || self.producer_names_bytes >= NAMES_BYTES_MAX);
         if self.is_full {
             return false;
         }
+
         self.add_producer_name(batch.producer());
         self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
         self.has_batch = true;
@@ -312,6 +327,7 @@ impl DeliveryBuilder<'_> {
         if data.is_empty() {
             return Ok(());
         }
+
         let mut effects = EntryEffectIter::from_entry_data(data.clone()).map_err(undecodable)?;
         let mut run = 0..0;
         while !self.is_full {
@@ -321,6 +337,7 @@ impl DeliveryBuilder<'_> {
             if written.assignment.offset > self.delivery.next {
                 return Err(missing_segment_error(self.applied, self.delivery.next));
             }
+
             let end = data.len() - effects.remaining_bytes();
             if self.add_batch(&written.op.batch, written.assignment.offset, end - begin) {
                 if run.end != begin {
@@ -330,6 +347,7 @@ impl DeliveryBuilder<'_> {
                 run.end = end;
             }
         }
+
         self.push_chunk(data.slice(run));
         Ok(())
     }
@@ -354,7 +372,8 @@ impl DeliveryBuilder<'_> {
 /// segment file is missing.
 fn missing_segment_error(applied: AppliedView<'_>, next: Offset) -> HaltReason {
     let before = sequor_wal::RepairPlan::segment_before_first(&*applied.log().disk()).ok().flatten();
-    let (expected, found) = (format!("the record at offset {next}"), "a log that starts later".into());
+    let expected = format!("the record at offset {next}");
+    let found = "a log that starts later".into();
     let file = before.unwrap_or_else(|| "the log".into());
     HaltReason::Log(sequor_wal::CorruptionDetails { file, offset: 0, expected, found }.into())
 }

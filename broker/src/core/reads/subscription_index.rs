@@ -60,8 +60,10 @@ impl SubscriptionIndex {
         state: &StateMachine,
     ) -> Vec<ReaderId> {
         let mut affected: Vec<_> = self.unfiltered.iter().copied().collect();
-        let (batch, position) = (&written.op.batch, &written.assignment);
+        let batch = &written.op.batch;
+        let position = &written.assignment;
         affected.extend(batch.topic().and_then(|topic| self.by_topic.get(topic)).into_iter().flatten());
+
         if !self.filtered.is_empty() {
             cpu_cost::charge_units(batch.record_count().into());
             affected.extend(match state.producers().name(batch.producer()) {

@@ -86,10 +86,8 @@ mod tests {
     #[test]
     fn change_finds_exactly_the_watchers_of_its_keys() {
         let one = |key: &'static str| KeyRange::one(key);
-        let (prefix, between) = (
-            |from: &'static str| KeyRange::prefix(from),
-            |from: &'static str, until: &'static str| KeyRange::between(from, until),
-        );
+        let prefix = |from: &'static str| KeyRange::prefix(from);
+        let between = |from: &'static str, until: &'static str| KeyRange::between(from, until);
         let all = [
             one("a"),
             one("a/1"),
@@ -107,9 +105,11 @@ mod tests {
             KeyRange::prefix(vec![255, 255]),
             KeyRange::one(vec![255, 255, 0]),
         ];
+
         let mut index = WatchIndex::default();
         let key = |at: usize| (StreamId(at as u64), RequestId(1));
         all.iter().enumerate().for_each(|(at, keys)| index.add(key(at), keys.clone()));
+
         let keys = ["a", "a/", "a/1", "a/10", "a/100", "a/2", "b", "c", "\0"].map(KeyRange::one);
         let far = [KeyRange::one(vec![255, 255, 0]), KeyRange::one(vec![255])];
         let intervals =
@@ -124,6 +124,7 @@ mod tests {
             found.sort();
             assert_eq!(found, expected.map(key).collect::<Vec<_>>(), "{both:?}");
         }
+
         all.iter().enumerate().for_each(|(at, keys)| index.remove(key(at), keys));
         assert!(index.is_empty());
     }

@@ -117,16 +117,16 @@ impl Watcher {
         inject_bug!(WatchGap, let next = kv.revision().plus(1));
         let WatchQuery { keys, previous, replay_from_log: replays, .. } = watch;
         let until = Revision(next.0.saturating_sub(1));
+
         // Revision 1 is the empty view, so a watch from there needs only the changes from revision 2 on.
         let next = if next == Revision(1) && kv.oldest_revision() == next { Revision(2) } else { next };
-        let (cursor, is_stuck) = Default::default();
         let mut watcher = Self {
             keys,
             wants_previous_values: previous,
             replay_from_log: replays,
-            needs_snapshot: is_stuck,
+            needs_snapshot: false,
             next_revision: next,
-            cursor,
+            cursor: RevisionCursor::default(),
             scan_index: None,
             snapshot: None,
             reported_revision: until,
@@ -139,15 +139,19 @@ impl Watcher {
     }
 
     fn restart_with_snapshot(&mut self, state: &StateMachine) {
-        let (at, kv) = (state.entry_index(), state.kv().clone());
+        let at = state.entry_index();
+        let kv = state.kv().clone();
         self.snapshot = Some(PendingWatchSnapshot {
             applied_index: at,
             kv: kv.clone(),
             remaining_keys: self.keys.clone(),
             is_first_page: true,
         });
-        (self.next_revision, self.cursor, self.scan_index, self.needs_snapshot) =
-            (kv.revision().plus(1), RevisionCursor::default(), None, false);
+
+        self.next_revision = kv.revision().plus(1);
+        self.cursor = RevisionCursor::default();
+        self.scan_index = None;
+        self.needs_snapshot = false;
     }
 
     /// Adds the undelivered part of a change to `items`, within the size and CPU limits of `reader`. Returns `false` if
@@ -159,7 +163,8 @@ impl Watcher {
         reader: &mut KvReader<'_>,
         items: &mut Vec<KeyChange>,
     ) -> bool {
-        let (mut begin, mut already_deleted) = (0, KeyRanges::default());
+        let mut begin = 0;
+        let mut already_deleted = KeyRanges::default();
         for (at, written) in change.key_writes.iter().enumerate() {
             let is_new = at >= self.cursor.delivered_writes;
             let is_added = match written {
@@ -168,8 +173,10 @@ impl Watcher {
                     begin = value.end;
                     let is_wanted = is_new && self.keys.contains(key);
                     !is_wanted || {
-                        let (key, value) = (key.clone(), Some(change.values.slice(value)));
-                        let (created, modified) = (*created, change.prev_revision.plus(1));
+                        let key = key.clone();
+                        let value = Some(change.values.slice(value));
+                        let created = *created;
+                        let modified = change.prev_revision.plus(1);
                         let now = KeyValue {
                             key,
                             value,
@@ -191,6 +198,7 @@ impl Watcher {
             if !is_added {
                 return false;
             }
+
             if is_new {
                 self.cursor = RevisionCursor { delivered_writes: at + 1, next_key: None };
             }
@@ -230,6 +238,7 @@ impl Watcher {
             KeyRange::One(key) => Box::new([(key.clone(), true)].into_iter()),
             KeyRange::Between { .. } => kv.scan_deleted_at(rest, at),
         };
+
         for (key, is_deleted) in rest.iter().flat_map(deleted) {
             reader.charge_history_read(&key);
             let is_delivered = !reader.is_budget_exhausted() && {
@@ -269,8 +278,9 @@ impl Watcher {
     pub(super) fn advance_to(&mut self, revision: Revision, at: Index) -> bool {
         let is_reached = revision >= self.next_revision;
         if is_reached {
-            (self.next_revision, self.cursor, self.scan_index) =
-                (revision, RevisionCursor::default(), Some(at));
+            self.next_revision = revision;
+            self.cursor = RevisionCursor::default();
+            self.scan_index = Some(at);
         }
         is_reached
     }
@@ -311,6 +321,7 @@ impl Watcher {
         } else {
             applied.first_watchable_revision()
         };
+
         if self.snapshot.as_ref().map_or(self.next_revision < first || self.needs_snapshot, is_trimmed) {
             self.restart_with_snapshot(applied.machine());
             inject_bug!(WatchSkipsCompactedChanges, {
@@ -318,6 +329,7 @@ impl Watcher {
                 self.next_revision = applied.machine().kv().oldest_revision();
             });
         }
+
         let newest = applied.machine().kv().revision();
         cached.take_if(|cached| self.snapshot.is_some() || !cached.applies_to(self, newest));
         let before = self.clone();
@@ -330,21 +342,24 @@ impl Watcher {
             }
             (None, None) => self.changes_from_log(applied, &values, bytes_max, wait, round)?,
         };
+
         let fetches = values.into_fetches()?;
         if !fetches.is_empty() {
             *self = before;
             return Ok(ReadResult::NeedsDiskRead(fetches));
         }
         let Some(changes) = changes else { return Ok(ReadResult::Pending) };
-        (self.progress_round, self.reported_revision) =
-            (round, changes.until.unwrap_or(self.reported_revision));
+
+        self.progress_round = round;
+        self.reported_revision = changes.until.unwrap_or(self.reported_revision);
         if cached.is_none()
             && !changes.starts_snapshot
             && self.snapshot.is_none()
             && before.next_revision <= newest
         {
             let from = (before.next_revision, before.cursor);
-            let (keys, previous) = (self.keys.clone(), self.wants_previous_values);
+            let keys = self.keys.clone();
+            let previous = self.wants_previous_values;
             let to = (self.next_revision, self.cursor.clone(), self.scan_index);
             *cached = Some(CachedDelivery {
                 latest_revision: newest,
@@ -366,7 +381,8 @@ impl Watcher {
         wait: ReadBlockingPolicy,
         round: u64,
     ) -> Result<Option<WatchBatch>, HaltReason> {
-        let (kv, last) = (applied.machine().kv(), applied.state.applied_index());
+        let kv = applied.machine().kv();
+        let last = applied.state.applied_index();
         // Skip the log scan if the single watched key is unchanged. There can be thousands of such watchers, because
         // every lock holder watches its own key.
         if let KeyRange::One(key) = &self.keys
@@ -374,6 +390,7 @@ impl Watcher {
         {
             self.advance_to(kv.revision().plus(1), last + 1);
         }
+
         let mut changes = WatchBatch::default();
         let mut reader = KvReader::for_page(kv, kv.revision(), values).with_response_limit(bytes_max);
         let mut scanned_bytes = 0;
@@ -387,6 +404,7 @@ impl Watcher {
                 scanned_bytes = SCAN_BYTES_MAX;
                 break;
             };
+
             scanned_bytes += bytes;
             for effect in effects {
                 let effect = effect?;
@@ -400,13 +418,16 @@ impl Watcher {
                     if self.needs_snapshot || !self.add_change(kv, &change, &mut reader, &mut changes.items) {
                         break 'log;
                     }
-                    (self.next_revision, self.cursor) = (revision.plus(1), RevisionCursor::default());
+                    self.next_revision = revision.plus(1);
+                    self.cursor = RevisionCursor::default();
                 }
             }
+
             if let ChangeLocation::Original(index) = location {
                 self.scan_index = Some(index + 1);
             }
         }
+
         let until = Revision(self.next_revision.0.saturating_sub(1));
         // A watcher that has received only part of a revision has no consistent state to report.
         changes.until = (self.cursor == RevisionCursor::default()).then_some(until);
@@ -429,6 +450,7 @@ fn next_snapshot_page(
         let reader = KvReader::for_page(&snapshot.kv, revision, values).with_response_limit(bytes_max);
         reader.into_key_page(&RangeQuery::new(snapshot.remaining_keys.clone()))
     };
+
     // Ignoring a read error here is safe, because `values` records it.
     let selection = read(bytes_max).ok()?;
     let selection = if selection.items.is_empty() && selection.rest.is_some() {
@@ -436,12 +458,14 @@ fn next_snapshot_page(
     } else {
         selection
     };
+
     let items = selection.items.into_iter().map(|now| KeyChange { current: now, previous: None });
     let mut changes =
         WatchBatch { starts_snapshot: snapshot.is_first_page, items: items.collect(), until: None };
     match selection.rest {
         Some(rest) => {
-            (snapshot.remaining_keys, snapshot.is_first_page) = (rest, false);
+            snapshot.remaining_keys = rest;
+            snapshot.is_first_page = false;
             watcher.snapshot = Some(snapshot);
         }
         None => changes.until = Some(revision),

@@ -57,11 +57,13 @@ impl CpuStarvation {
         if elapsed_us < WINDOW_US {
             return;
         }
+
         let is_starved = self.total_delay_us >= elapsed_us / DELAYED_SHARE_DIVISOR;
         self.starved_window_count = if is_starved { self.starved_window_count + 1 } else { 0 };
         self.mean_delay_us =
             std::mem::take(&mut self.total_delay_us) / std::mem::take(&mut self.delay_count).max(1);
         self.window_start = now;
+
         for delays_us in self.peer_delays_us.values_mut() {
             delays_us.rotate_right(1);
             delays_us[0] = 0;
@@ -102,6 +104,7 @@ impl Replica {
         {
             return;
         }
+
         let successor = members.voters().find(|peer| {
             self.starvation.is_peer_much_less_delayed(*peer)
                 && self.replication_lag(now, *peer).is_some()

@@ -39,6 +39,7 @@ impl DataLossEstimate {
             lost.first = marks.mark_at_or_before(first).map_or(0, |(number, _)| number);
             lost.end = marks.first_number_from(last + 1);
         }
+
         for entry in neighbours {
             let Ok(effects) = EntryEffectIter::from_entry_data(entry.data.clone()) else { continue };
             for effect in effects.flatten() {

@@ -126,6 +126,7 @@ impl Replica {
         if !self.is_leader() {
             self.peer_disks.clear();
         }
+
         let is_reachable = |id| self.replication_lag(now, id).is_some();
         let shortage = self.peer_disks.quorum_shortage(members.voters(), is_reachable);
         if self.disk_full_since.is_some_and(|since| now.micros_since(since) >= self.election_timeout_us()) {
@@ -135,6 +136,7 @@ impl Replica {
             let with_space: Vec<u64> = with_space.map(|id| id.0).collect();
             self.node.transfer_leadership_to_any(&with_space);
         }
+
         if self.quorum_shortage.is_some() && shortage.is_none() {
             self.defer_session_expiry(now + EXPIRY_GRACE_US);
         }
@@ -190,10 +192,12 @@ impl Replica {
                 | EvaluationResult::Commit(..)
                 | EvaluationResult::Reject(Rejection::SequenceGap { .. })
         );
+
         let is_essential = matches!(
             operation,
             Operation::KeepAlive(_) | Operation::Revoke(_) | Operation::Retire(_)
         ) || matches!(evaluation, EvaluationResult::Commit(effects, _) if effects.iter().all(is_deletion));
+
         let frees_space = matches!(
             operation,
             Operation::Trim(_)
@@ -203,11 +207,13 @@ impl Replica {
                     ..
                 })
         );
+
         // A keep-alive without an entry needs no space, but its response would wait for the stalled entry.
         let would_wait = self.is_disk_stalled() && matches!(operation, Operation::KeepAlive(_));
         if !would_write && !would_wait {
             return None;
         }
+
         let may_use_reserve =
             is_essential && self.has_spare_segment() || frees_space && self.usable_reserve_bytes() > 0;
         let shortage = self.disk_full_rejection().filter(|_| !may_use_reserve);

@@ -152,9 +152,10 @@ impl Replica {
 
     /// Records whether a peer reports that its disk is stalled.
     pub(super) fn record_peer_disk_stall(&mut self, now: MonotonicTime, peer: BrokerId, is_stalled: bool) {
-        match is_stalled {
-            true => self.peers_stalled_at.insert(peer, now),
-            false => self.peers_stalled_at.remove(&peer),
+        if is_stalled {
+            self.peers_stalled_at.insert(peer, now);
+        } else {
+            self.peers_stalled_at.remove(&peer);
         };
     }
 

@@ -105,7 +105,8 @@ impl ElectionTimeout {
     /// Records a tick that fired `late_us` microseconds late.
     pub(super) fn record_tick_delay(&mut self, now: MonotonicTime, late_us: u64) {
         if now.micros_since(self.window_start) >= DELAY_WINDOW_US {
-            (self.longest_delays_us, self.window_start) = ([0; 2], now);
+            self.longest_delays_us = [0; 2];
+            self.window_start = now;
         }
         let [longest, second] = self.longest_delays_us;
         if late_us <= DELAY_US_MAX {

@@ -126,6 +126,7 @@ impl Replica {
         if !self.is_leader() || commit < self.node.last_index() {
             return;
         }
+
         let mut notices = Vec::new();
         for (id, follower) in &mut self.subscriptions.followers {
             if follower.has_readers
@@ -152,7 +153,9 @@ impl Replica {
         if !self.is_leader() {
             return None;
         }
-        let (last_message_tick, recent_from) = (self.node.tick_count(), self.lag_window_start_tick());
+
+        let last_message_tick = self.node.tick_count();
+        let recent_from = self.lag_window_start_tick();
         members.iter().map(|entry| entry.member.id).filter(|id| *id != self.id).find(|id| {
             let unknown = FollowerState { last_message_tick, ..FollowerState::default() };
             let follower = self.subscriptions.followers.entry(*id).or_insert(unknown);

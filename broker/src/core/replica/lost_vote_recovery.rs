@@ -146,7 +146,8 @@ impl VoteRecovery {
         self.reports.insert(from, (report.term, EntryId { index, term, chained_crc }));
         self.has_peer_lost_vote |= !report.is_vote_intact;
         if report.applied_index > self.own_report.applied_index {
-            (self.own_report.applied_index, self.own_report.members) = (report.applied_index, report.members);
+            self.own_report.applied_index = report.applied_index;
+            self.own_report.members = report.members;
         }
     }
 
@@ -208,8 +209,8 @@ impl BrokerCore {
     }
 
     fn build_raft_state_report(&self, term: Term, is_vote_intact: bool) -> RaftStateReport {
-        let (last_entry, members) =
-            (self.log().last_entry_id(), ClusterMembership::clone(self.state.machine().members()));
+        let last_entry = self.log().last_entry_id();
+        let members = ClusterMembership::clone(self.state.machine().members());
         let last_entry = (last_entry.index, last_entry.term, last_entry.chained_crc);
         RaftStateReport {
             term,
@@ -250,7 +251,8 @@ mod tests {
         let genesis =
             InitialClusterConfig::new(ids.iter().map(member).collect(), ClusterWideSettings::default())
                 .unwrap();
-        let (last_entry, members) = ((applied_index, term, 0), ClusterMembership::initial(&genesis));
+        let last_entry = (applied_index, term, 0);
+        let members = ClusterMembership::initial(&genesis);
         RaftStateReport { term, last_entry, applied_index, members, is_vote_intact: true }
     }
 
@@ -276,8 +278,8 @@ mod tests {
 
     #[test]
     fn known_peers_must_report_unless_they_have_left() {
-        let (mut recovery, known_peers) =
-            (VoteRecovery::new(BrokerId(1), report(4, 10, &[1, 2, 3])), [2, 4, 5]);
+        let mut recovery = VoteRecovery::new(BrokerId(1), report(4, 10, &[1, 2, 3]));
+        let known_peers = [2, 4, 5];
         recovery = recovery.with_known_peers(known_peers.map(BrokerId));
         assert_eq!(recovery.missing_reports(), [2, 3, 4, 5].map(BrokerId));
         recovery.record_report(BrokerId(5), report(4, 20, &[1, 3, 5]));

@@ -137,6 +137,7 @@ impl Replica {
         let conf = conf_state(state.members());
         inject_bug!(MemberWithoutMembers if applied == 0 && state.members().get(settings.broker).is_none(),
             let conf = raft::eraftpb::ConfState::default());
+
         let storage = LogStorage::new(log, conf, commit.max(applied));
         let has_had_segment_reserve = storage.log.has_all_spares();
         let node = RaftNode::new(settings.broker.0, storage, applied, settings.timing, settings.seed);
@@ -186,6 +187,7 @@ impl Replica {
             self.election_timeout.record_tick_delay(now, late_us);
             self.starvation.record_tick_delay(now, late_us);
         }
+
         if !self.is_replaying() && !self.node.is_write_backlog_full() {
             if due > 0 && self.is_leader() {
                 self.extend_quorum_check(now);
@@ -193,17 +195,18 @@ impl Replica {
             let multiplier = self.election_timeout.multiplier();
             (0..self.ticks_to_apply(due, late_us)).for_each(|_| self.node.tick(multiplier));
         }
+
         if self.node.leader().is_some() && (!self.is_leader() || self.node.can_evaluate_requests()) {
             self.election_timeout.record_leader_elected();
         }
+
         if due > 0 {
             // After a delay, allow a full tick to process the messages that have arrived.
-            self.next_tick = match late_us < self.tick_us {
-                true => self.next_tick + due * self.tick_us,
-                false => now + self.tick_us,
-            };
+            self.next_tick =
+                if late_us < self.tick_us { self.next_tick + due * self.tick_us } else { now + self.tick_us };
             self.send_snapshot_notices(now);
         }
+
         if self.last_write_at.is_some_and(|at| now.micros_since(at) >= SYNC_MARKER_DELAY_US) {
             self.last_write_at = None;
             self.log_mut().request_sync_marker();
@@ -221,6 +224,7 @@ impl Replica {
             // The broker is not idle while the task runs, however long that takes.
             self.last_write_at = None;
         }
+
         // A write that cannot start for lack of a segment counts as a slow fsync.
         let is_blocked = || self.log().last_index() > self.log().durable_index();
         if self.pending_sync.is_none() && (task.is_some() || is_blocked()) {
@@ -389,9 +393,10 @@ impl Replica {
     /// Returns the highest feature level that a member supports. Returns 0 if it has sent no message yet, because it
     /// may run an older version.
     pub(super) fn feature_level_of(&self, member: BrokerId) -> u16 {
-        match member == self.id {
-            true => self.feature_level,
-            false => self.peer_feature_levels.get(&member).copied().unwrap_or_default(),
+        if member == self.id {
+            self.feature_level
+        } else {
+            self.peer_feature_levels.get(&member).copied().unwrap_or_default()
         }
     }
 

@@ -50,17 +50,21 @@ impl Replica {
         if kind == MessageType::MsgSnapshot {
             return self.handle_snapshot_notice(now, from, &message.raft);
         }
+
         self.check_log_matching(&message)?;
         if kind == MessageType::MsgTimeoutNow && self.is_replaying() {
             return Ok(());
         }
+
         self.peer_feature_levels.insert(from, message.feature_level);
         self.last_contact.insert(from, now);
         self.cluster_clock.record_broker_time(from, now, message.wall_ms);
-        let (log_time_ms, term) = (message.log_time_ms, message.raft.term);
+        let log_time_ms = message.log_time_ms;
+        let term = message.raft.term;
         let delay_us = u64::from(message.scheduling_delay_ms) * 1000;
         self.starvation.record_peer_delay(from, delay_us);
         self.record_peer_shortage(from, &mut message.raft);
+
         let is_stalled = disk_stall::is_heartbeat_response(&message.raft).then_some(message.raft.reject);
         let committed = (kind == MessageType::MsgHeartbeat).then_some(message.raft.index);
         let leader_commit = committed.or((kind == MessageType::MsgAppend).then_some(message.raft.commit));
@@ -71,6 +75,7 @@ impl Replica {
         if self.node.is_vote_from_same_last_term(&message.raft) {
             self.clock.catch_up_with_peer(log_time_ms, now);
         }
+
         if self.node.step(from.0, message.raft)? && term == self.node.term() {
             if self.leader() == Some(from) {
                 self.clock.sync_to_leader(log_time_ms, now);
@@ -193,8 +198,8 @@ impl Replica {
     pub(super) fn enqueue_message(&mut self, raft: Message, prev_log_checksum: u32, log_time_ms: u64) {
         let held_up_ms =
             u16::try_from(self.election_timeout.scheduling_delay_us() / 1000).unwrap_or(u16::MAX);
-        let (feature_level, wall_ms) =
-            (self.feature_level, self.cluster_clock.outgoing_wall_ms(self.is_leader()));
+        let feature_level = self.feature_level;
+        let wall_ms = self.cluster_clock.outgoing_wall_ms(self.is_leader());
         let message = PeerMessage {
             raft,
             prev_log_checksum,
@@ -229,10 +234,12 @@ impl Replica {
         {
             return Ok(());
         }
+
         // Raft ignores an append below its commit index, and the checksum of the next one covers this entry too.
         if before.index < self.commit_index() && !self.log().is_entry_id_in_memory(before.index) {
             return Ok(());
         }
+
         match self.node.log().entry_id(before.index)? {
             Some(own) if own.term == before.log_term && own.chained_crc != message.prev_log_checksum => {
                 Err(HaltReason::LogDiverged {

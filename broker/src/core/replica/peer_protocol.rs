@@ -172,6 +172,7 @@ impl PeerMessage {
         let mut out = BytesMut::with_capacity(heads);
         out.put_u32_le(0);
         out.put_u16_le(wire_code_of(raft.get_msg_type()));
+
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         out.put_u16_le(flag(raft.reject, FLAG_REJECT) | flag(self.has_readers, FLAG_HAS_READERS));
         out.put_u16_le(self.feature_level);
@@ -180,6 +181,7 @@ impl PeerMessage {
         for number in [raft.to, raft.from, raft.term, raft.log_term, raft.index] {
             out.put_u64_le(number);
         }
+
         for number in [raft.commit, raft.commit_term, raft.reject_hint, self.log_time_ms] {
             out.put_u64_le(number);
         }
@@ -187,6 +189,7 @@ impl PeerMessage {
         out.put_u32_le(self.prev_log_checksum);
         out.put_u32_le(len_u32(raft.context.len()));
         out.put_slice(&raft.context);
+
         for entry in &raft.entries {
             out.put_u32_le(len_u32(entry.data.len()));
             out.put_u8(match entry.get_entry_type() {
@@ -197,6 +200,7 @@ impl PeerMessage {
             out.put_u64_le(entry.index);
             out.put_u64_le(entry.term);
         }
+
         let crc = crc32fast::hash(&out[4..]);
         out[..4].copy_from_slice(&crc.to_le_bytes());
         interleave_headers_and_data(&out.freeze(), HEADER_BYTES + raft.context.len(), &raft.entries)
@@ -213,6 +217,7 @@ impl PeerMessage {
         if bytes.len() < HEADER_BYTES {
             return Err(PeerDecodeError::Malformed);
         }
+
         let mut crc = crc32fast::Hasher::new();
         crc.update(&bytes[4..HEADER_BYTES]);
         let mut head = bytes.split_to(HEADER_BYTES);
@@ -222,6 +227,7 @@ impl PeerMessage {
         let feature_level = head.get_u16_le();
         let scheduling_delay_ms = head.get_u16_le();
         let entries = head.get_u32_le();
+
         // Rust evaluates the fields of a struct expression in source order, which here is the order of the wire format.
         let mut raft = Message {
             to: head.get_u64_le(),
@@ -234,6 +240,7 @@ impl PeerMessage {
             reject_hint: head.get_u64_le(),
             ..Message::default()
         };
+
         let log_time_ms = head.get_u64_le();
         let wall_ms = head.get_i64_le();
         let prev_log_checksum = head.get_u32_le();
@@ -241,12 +248,14 @@ impl PeerMessage {
         if entries > ENTRIES_MAX || context_bytes > CONTEXT_BYTES_MAX {
             return Err(PeerDecodeError::OverLimit);
         }
+
         let context = take_bytes(&mut bytes, context_bytes as usize)?;
         crc.update(&context);
         raft.context = context;
         for _ in 0..entries {
             raft.entries.push(decode_entry(&mut bytes, &mut crc)?);
         }
+
         let found = crc.finalize();
         if found != expected {
             return Err(PeerDecodeError::BadChecksum { expected, found });
@@ -254,6 +263,7 @@ impl PeerMessage {
         if !bytes.is_empty() || flags & !(FLAG_REJECT | FLAG_HAS_READERS) != 0 {
             return Err(PeerDecodeError::Malformed);
         }
+
         raft.set_msg_type(message_type(kind).ok_or(PeerDecodeError::UnknownKind(kind))?);
         raft.reject = flags & FLAG_REJECT != 0;
         let has_readers = flags & FLAG_HAS_READERS != 0;
@@ -288,6 +298,7 @@ fn decode_entry(bytes: &mut Bytes, crc: &mut crc32fast::Hasher) -> Result<RaftEn
     if length > ENTRY_BYTES_MAX {
         return Err(PeerDecodeError::OverLimit);
     }
+
     let mut entry = RaftEntry::default();
     entry.set_entry_type(match head.get_u8() {
         ENTRY_NORMAL => EntryType::EntryNormal,
@@ -297,6 +308,7 @@ fn decode_entry(bytes: &mut Bytes, crc: &mut crc32fast::Hasher) -> Result<RaftEn
     if head.split_to(3)[..] != [0; 3] {
         return Err(PeerDecodeError::Malformed);
     }
+
     entry.index = head.get_u64_le();
     entry.term = head.get_u64_le();
     entry.data = take_bytes(bytes, length)?;

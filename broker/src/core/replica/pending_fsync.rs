@@ -56,6 +56,7 @@ impl PendingSync {
         if !is_replaceable || was_paused {
             self.peers_have_quorum_since = now;
         }
+
         self.action =
             match (now.micros_since(self.started_at), now.micros_since(self.peers_have_quorum_since)) {
                 (waited, _) if waited >= STALL_ELECTION_TIMEOUTS_MAX * election_us => {

@@ -30,6 +30,7 @@ pub(super) fn conf_change(members: &ClusterMembership, after: &ClusterMembership
         // An empty change leaves the joint configuration.
         return (!after.is_joint()).then_some(change);
     }
+
     let mut changes = Vec::new();
     for entry in after.iter() {
         let before = members.get(entry.member.id).map(|before| before.role);
@@ -43,17 +44,21 @@ pub(super) fn conf_change(members: &ClusterMembership, after: &ClusterMembership
         inject_bug!(MemberRemovedCounted if entry.role == MemberRole::Leaving, continue);
         changes.push((entry.member.id, kind));
     }
+
     let gone = members.iter().filter(|before| after.get(before.member.id).is_none());
     changes.extend(gone.map(|gone| (gone.member.id, ConfChangeType::RemoveNode)));
     inject_bug!(MemberRemovedCounted, changes.retain(|(id, _)| after.get(*id).is_some()));
     if changes.is_empty() {
         return None;
     }
+
     // Leave a joint configuration explicitly. Raft could do so automatically, but a leader change can lose that step.
-    change.set_transition(match after.is_joint() {
-        true => ConfChangeTransition::Explicit,
-        false => ConfChangeTransition::Auto,
+    change.set_transition(if after.is_joint() {
+        ConfChangeTransition::Explicit
+    } else {
+        ConfChangeTransition::Auto
     });
+
     let single = |(id, kind): (BrokerId, ConfChangeType)| {
         let mut single = ConfChangeSingle { node_id: id.0, ..ConfChangeSingle::default() };
         single.set_change_type(kind);

@@ -58,7 +58,9 @@ impl LogStorage {
     pub(super) fn new(log: Log, conf: ConfState, commit_index: Index) -> Self {
         let commit_index = commit_index.min(log.last_index());
         let commit_index = commit_index.max(inferred_commit_index(&log, commit_index));
-        let (failure, wanted, awaited) = (RefCell::default(), RefCell::default(), RefCell::default());
+        let failure = RefCell::default();
+        let wanted = RefCell::default();
+        let awaited = RefCell::default();
         Self {
             log,
             conf,
@@ -122,6 +124,7 @@ impl LogStorage {
         if is_append && !was_fetched && !self.log.is_entry_id_in_memory(low - 1) {
             return Ok(None);
         }
+
         match self.log.entries_with_policy(low..high, bytes_max, ReadBlockingPolicy::Never) {
             Err(ReadError::NotInMemory { .. }) if was_fetched => {
                 self.log.entries(low, high, bytes_max).map(Some)

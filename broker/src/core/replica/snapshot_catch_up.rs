@@ -37,9 +37,13 @@ impl Replica {
         if !self.is_leader() || now < self.next_snapshot_notice_at {
             return;
         }
+
         self.next_snapshot_notice_at = now + SNAPSHOT_NOTICE_INTERVAL_US;
-        let (from, term, index) = (self.id.0, self.node.term(), self.log().first_index());
+        let from = self.id.0;
+        let term = self.node.term();
+        let index = self.log().first_index();
         self.trimmed_log_bytes = if index > 1 { self.log().file_bytes() } else { 0 };
+
         for to in self.node.followers_needing_snapshot() {
             let mut message = Message { to, from, term, index, ..Message::default() };
             message.set_msg_type(MessageType::MsgSnapshot);
@@ -65,12 +69,14 @@ impl Replica {
         if !is_heartbeat || !self.is_reserve_exhausted() {
             return Ok(());
         }
+
         let settings = self.log().settings();
         let room_bytes =
             self.log().file_bytes().saturating_sub(settings.spare_segments as u64 * settings.segment_bytes);
-        match (1..=room_bytes).contains(&message.reject_hint) {
-            true => Err(HaltReason::NeedsSnapshot { leader }),
-            false => Ok(()),
+        if (1..=room_bytes).contains(&message.reject_hint) {
+            Err(HaltReason::NeedsSnapshot { leader })
+        } else {
+            Ok(())
         }
     }
 
@@ -89,7 +95,10 @@ impl Replica {
         if committed + 1 < message.index {
             return Err(HaltReason::NeedsSnapshot { leader });
         }
-        let (from, term, index) = (self.id.0, message.term, committed.min(self.log().durable_index()));
+
+        let from = self.id.0;
+        let term = message.term;
+        let index = committed.min(self.log().durable_index());
         let mut ack = Message { to: leader.0, from, term, index, commit: index, ..Message::default() };
         ack.set_msg_type(MessageType::MsgAppendResponse);
         self.send(now, vec![ack])

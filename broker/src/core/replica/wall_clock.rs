@@ -58,7 +58,8 @@ impl ClusterClock {
             Some(reported) => *reported,
             None => self.median_origin_ms(voters).unwrap_or(self.wall_origins_ms[&id]),
         };
-        (self.local_wall_ms, self.agreed_wall_ms) = (own_ms, reported.saturating_add(monotonic_ms(now)));
+        self.local_wall_ms = own_ms;
+        self.agreed_wall_ms = reported.saturating_add(monotonic_ms(now));
     }
 
     /// Returns the median clock, or the earlier of the two middle ones: a late action is safer than an early one.

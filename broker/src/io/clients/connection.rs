@@ -90,15 +90,19 @@ pub(in crate::io) async fn serve(broker: &Rc<Broker>, connection: Connection) {
     broker.spawn(async move {
         let _ended = request_stream::serve(&control, client, StreamKind::Control, frames, send).await;
     });
+
     // Each open stream holds a clone of `open`, so its reference count tracks the number of streams.
-    let (open, mut allowed) = (Rc::new(()), CLIENT_STREAMS);
+    let open = Rc::new(());
+    let mut allowed = CLIENT_STREAMS;
     while let Ok((send, recv)) = connection.accept_bi().await {
         let stream_guard = Rc::clone(&open);
         if Rc::strong_count(&open) > allowed as usize / 2 && allowed < CLIENT_STREAMS_MAX {
             allowed = (2 * allowed).min(CLIENT_STREAMS_MAX);
             connection.set_max_concurrent_bi_streams(allowed.into());
         }
-        let (task_broker, connection) = (Rc::clone(broker), connection.clone());
+
+        let task_broker = Rc::clone(broker);
+        let connection = connection.clone();
         broker.spawn(async move {
             let _held = stream_guard;
             if let Err(error) = serve_stream(&task_broker, &connection, client, recv, send).await {
@@ -107,6 +111,7 @@ pub(in crate::io) async fn serve(broker: &Rc<Broker>, connection: Connection) {
             }
         });
     }
+
     drop(connected);
     tracing::debug!(client = %connection.remote_address(), "client disconnected");
 }
@@ -122,6 +127,7 @@ async fn handshake(
     if kind != StreamKind::Control as u8 {
         return Err(HandshakeError::NotControl(kind));
     }
+
     // The caller applies the timeout to the whole handshake.
     let frame = frames.next().await?.ok_or(StreamError::Truncated)?;
     let ours = broker.server_hello();
@@ -142,6 +148,7 @@ async fn handshake(
         }
         Err(rejection) => Err(rejection),
     };
+
     let rejected = match hello {
         Ok((hello, connected)) => {
             let frame = encode_server_hello(&ours).map_err(HandshakeError::Rejected)?;
@@ -181,6 +188,7 @@ fn close_with_error(connection: &Connection, error: &HandshakeError) {
         | HandshakeError::Rejected(_) => CloseCode::Hello,
         HandshakeError::Timeout => CloseCode::TooSlow,
     };
+
     tracing::info!(client = %connection.remote_address(), error = format_error_chain(error),
         "rejected a client connection");
     close.close(connection, &format_error_chain(error));

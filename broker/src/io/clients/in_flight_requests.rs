@@ -169,12 +169,13 @@ impl InFlightRequests {
     /// Queues a response. The writer takes all queued responses at once. The request stays in flight until its final
     /// response.
     pub(in crate::io) fn respond(&self, id: RequestId, response: &Response) {
-        let held = match response.is_final() {
-            true => self.pending.borrow_mut().remove(&id).map(|request| {
+        let held = if response.is_final() {
+            self.pending.borrow_mut().remove(&id).map(|request| {
                 self.budget.record_latency(request);
                 request.bytes
-            }),
-            false => self.pending.borrow().get(&id).map(|_| 0),
+            })
+        } else {
+            self.pending.borrow().get(&id).map(|_| 0)
         };
         let Some(bytes) = held else { return };
         self.enqueue(id, response, bytes);
@@ -302,7 +303,8 @@ mod tests {
     #[test]
     fn stream_at_its_limit_does_not_block_other_streams() {
         let budget = InFlightBudget::new(usize::MAX, false);
-        let (full, other) = (new_stream(&budget, 100), new_stream(&budget, 2));
+        let full = new_stream(&budget, 100);
+        let other = new_stream(&budget, 2);
         assert!(full.register(RequestId(1), STREAM_IN_FLIGHT_BYTES_MAX));
         assert!(!has_capacity(&full), "its byte limit is reached");
         assert!(other.register(RequestId(1), 1) && has_capacity(&other));
@@ -314,9 +316,11 @@ mod tests {
     #[test]
     fn shared_budget_is_released_when_a_stream_ends() {
         let budget = InFlightBudget::new(1000, false);
-        let (one, two) = (new_stream(&budget, 100), new_stream(&budget, 100));
+        let one = new_stream(&budget, 100);
+        let two = new_stream(&budget, 100);
         assert!(one.register(RequestId(1), 1000 + LIGHT_STREAM_RESERVE_BYTES));
         assert!(!has_capacity(&two), "all streams share one budget");
+
         one.respond(RequestId(1), &REJECTED);
         assert!(!has_capacity(&two), "an unwritten response still counts");
         drop(one);
@@ -354,6 +358,7 @@ mod tests {
             total: 0,
             bytes: vec![0; STREAM_RESPONSES_BYTES_MAX / 2].into(),
         };
+
         for id in 1..=2 {
             assert!(in_flight.can_accept_response());
             assert!(in_flight.register(RequestId(id), 0));
@@ -362,6 +367,7 @@ mod tests {
                 &Response::BackupChunk(BackupChunkResponse::Checkpoint(chunk.clone())),
             );
         }
+
         assert!(!in_flight.can_accept_response());
         let is_notified =
             || pin!(driver_wakeup.notified()).poll(&mut Context::from_waker(Waker::noop())).is_ready();

@@ -59,6 +59,7 @@ async fn run_stream(
     let in_flight = InFlightRequests::new(broker.budget(kind), requests_max, broker.wakeup());
     let registration = broker.register_stream(ResponseSink::Requests(kind, Rc::clone(&in_flight)));
     let mut writer = pin!(in_flight.write_responses(send));
+
     let read = async {
         let reader =
             RequestReader { broker, in_flight: &in_flight, stream: registration.stream(), client, kind };
@@ -72,11 +73,13 @@ async fn run_stream(
         }
         read
     };
+
     tokio::select! {
         biased;
         ended = &mut writer => match ended? {},
         read = read => read?,
     }
+
     // The client has finished sending, but still gets the responses to its earlier requests.
     tokio::select! {
         biased;
@@ -115,10 +118,12 @@ impl RequestReader<'_> {
     }
 
     fn handle_frame(&self, frame: RawFrame) -> Result<(), StreamError> {
-        let (id, bytes) = (frame.id, frame.body.len() + frame.payload.len());
+        let id = frame.id;
+        let bytes = frame.body.len() + frame.payload.len();
         if !self.in_flight.register(id, bytes) {
             return Err(StreamError::IdInUse(id));
         }
+
         let allowed = self.charge_quota(&frame).and_then(|()| match frame.into_request() {
             Ok((_, context, request)) => self.check_stream_kind(&request).map(|()| (context, request)),
             Err((_, rejection)) => Err(rejection),
@@ -142,9 +147,10 @@ impl RequestReader<'_> {
 
     /// Charges a request against the client's quota, and rejects it if the quota is exceeded. Keep-alives are exempt.
     fn charge_quota(&self, frame: &RawFrame) -> Result<(), Rejection> {
-        match frame.kind == KeepAliveRequest::OPCODE {
-            true => Ok(()),
-            false => self.broker.charge_quota(self.client, frame.body.len() + frame.payload.len()),
+        if frame.kind == KeepAliveRequest::OPCODE {
+            Ok(())
+        } else {
+            self.broker.charge_quota(self.client, frame.body.len() + frame.payload.len())
         }
     }
 

@@ -65,6 +65,7 @@ pub(in crate::io) async fn serve(
             return Err(error);
         }
     };
+
     let id = frame.id;
     let rejection = match frame.into_request() {
         Ok((_, context, request @ (Request::Subscribe(_) | Request::Watch(_)))) => {
@@ -111,6 +112,7 @@ async fn forward_deliveries(
                 backlog.iter_mut().flatten().chain([&mut frame]).for_each(PendingFrame::copy_from_log);
             }
         }
+
         broker.handle_delivery_sent(caller);
         next = backlog.pop_front();
         if next.is_none() {

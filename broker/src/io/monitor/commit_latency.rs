@@ -24,6 +24,7 @@ impl CommitLatency {
             self.sampled_proposal = None;
             return;
         }
+
         if let Some((_, since)) = self.sampled_proposal.take_if(|(index, _)| *index <= status.commit) {
             self.histogram.record(since.elapsed());
         }

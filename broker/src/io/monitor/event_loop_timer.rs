@@ -59,14 +59,13 @@ impl OperationStartCallback for LoopTimer {
 
 impl LoopTimer {
     pub(in crate::io) fn new() -> Self {
-        let (now, activity_durations, histogram, last_logged, suppressed_warnings) = Default::default();
         Self(Mutex::new(LoopTimerState {
-            current_activity: now,
-            activity_durations,
+            current_activity: None,
+            activity_durations: Vec::new(),
             last_cpu_time: thread_cpu_time(),
-            histogram,
-            last_logged,
-            suppressed_warnings,
+            histogram: Histogram::default(),
+            last_logged: None,
+            suppressed_warnings: 0,
         }))
     }
 
@@ -87,6 +86,7 @@ impl LoopTimer {
         let took: Duration = state.activity_durations.iter().map(|(_, took)| *took).sum();
         let slowest = state.activity_durations.drain(..).max_by_key(|(_, took)| *took);
         state.histogram.record(took);
+
         let cpu_time = thread_cpu_time();
         let before = mem::replace(&mut state.last_cpu_time, cpu_time);
         let Some((slowest, slowest_time)) = slowest.filter(|_| took > heartbeat) else { return };
@@ -94,9 +94,11 @@ impl LoopTimer {
             state.suppressed_warnings += 1;
             return;
         }
+
         state.last_logged = Some(Instant::now());
         let suppressed = mem::take(&mut state.suppressed_warnings);
-        let (ms, cpu_ms) = (took.as_millis(), cpu_time.saturating_sub(before).min(took).as_millis());
+        let ms = took.as_millis();
+        let cpu_ms = cpu_time.saturating_sub(before).min(took).as_millis();
         if cpu_ms < ms / 2 {
             tracing::warn!(
                 ms,
@@ -143,6 +145,7 @@ mod tests {
         let durations: Vec<_> =
             timer.lock_state().activity_durations.iter().map(|(activity, _)| *activity).collect();
         assert_eq!(durations, ["a", "b"]);
+
         timer.end_iteration(Duration::ZERO);
         timer.end_iteration(Duration::ZERO);
         assert_eq!(timer.histogram().count, 2);

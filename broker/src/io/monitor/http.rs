@@ -123,9 +123,11 @@ async fn serve_connection<A: Future<Output = HttpResponse>>(
     });
     let mut http = http1::Builder::new();
     http.keep_alive(false).half_close(true).max_buf_size(HTTP_REQUEST_BYTES_MAX);
+
     // hyper has already responded to a malformed request with 400 or 431.
     let _malformed = http.serve_connection(TokioIo::new(&mut stream), service).await;
     stream.shutdown().await?;
+
     // Closing with unread bytes would reset the connection, and the response could be lost.
     io::copy(&mut stream, &mut io::sink()).await.map(drop)
 }

@@ -44,12 +44,14 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
         "The version of the broker. The value is always 1.",
         [(version, 1)],
     );
+
     let ready = u64::from(monitor_state.readiness().is_ok());
     families.add_unlabeled_gauge(
         "sequor_ready",
         "Whether this broker can take part in writes; the same as /readyz.",
         ready,
     );
+
     if let Some(disk_space) = *monitor_state.disk_space.borrow() {
         families.add_unlabeled_gauge(
             "sequor_disk_free_bytes",
@@ -62,6 +64,7 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
             disk_space.size,
         );
     }
+
     if let Some(snapshot) = monitor_state.snapshot() {
         families.add_raft_metrics(&snapshot);
         families.add_state_metrics(&snapshot);
@@ -72,6 +75,7 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
         families.add_network_metrics(&snapshot);
         families.add_relay_metrics(&monitor_state.relay);
     }
+
     families.add_process_metrics(monitor_state);
     families.into_text()
 }
@@ -140,7 +144,8 @@ impl MetricsBuilder {
     /// Encodes all metrics in the Prometheus text format 0.0.4.
     #[must_use]
     pub fn into_text(self) -> String {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
         text
@@ -154,6 +159,7 @@ impl MetricsBuilder {
             "The cluster and the id of this broker. The value is always 1.",
             [(labels, 1)],
         );
+
         let is_leader = u64::from(status.role == RaftRole::Leader);
         self.add_unlabeled_gauge(
             "sequor_has_leader",
@@ -187,6 +193,7 @@ impl MetricsBuilder {
             "The offset that the next committed record will get.",
             status.end.0,
         );
+
         let can_grow = u64::from(!matches!(snapshot.readiness, BrokerReadiness::Full(_)));
         self.add_unlabeled_gauge(
             "sequor_log_can_grow",
@@ -201,6 +208,7 @@ impl MetricsBuilder {
             "Absolute offset of the local clock from the time that the brokers agree on.",
             snapshot.clock.ahead_ms.unsigned_abs() / 1000,
         );
+
         let pinned = LogPinHolder::LABELS.map(|label| {
             let pins = snapshot.retention.pins.iter().filter(|pin| pin.holder.metric_label() == label);
             ([("holder", label.to_owned())], pins.map(|pin| pin.bytes).max().unwrap_or(0))
@@ -212,6 +220,7 @@ impl MetricsBuilder {
         );
         let mut usage = snapshot.state_and_log_time.0.resource_usage();
         usage.push(snapshot.checkpoint_usage.clone());
+
         let all = |value: fn(&ResourceUsage) -> u64| {
             let label = |usage: &ResourceUsage| {
                 let of = match usage.of {
@@ -231,6 +240,7 @@ impl MetricsBuilder {
             };
             usage.iter().map(label).collect::<Vec<_>>()
         };
+
         let help = "Current usage of each limited resource in the state machine.";
         self.add_gauge("sequor_state_used", help, all(|usage| usage.count));
         self.add_gauge(
@@ -245,6 +255,7 @@ impl MetricsBuilder {
         if snapshot.status.role != RaftRole::Leader {
             return;
         }
+
         let mut topics: Vec<_> = snapshot.state_and_log_time.0.topics().iter_from("").collect();
         topics.sort_by_key(|(_, topic)| Reverse(topic.stored_bytes()));
         topics.truncate(TOPICS_MAX);
@@ -255,6 +266,7 @@ impl MetricsBuilder {
                 topics.iter().map(|(name, topic)| ([("topic", name.to_string())], value(topic))),
             );
         };
+
         add_gauge("sequor_topic_first_offset", "Topic offset of the first readable record.", |topic| {
             topic.first_offset().0
         });
@@ -274,6 +286,7 @@ impl MetricsBuilder {
         if snapshot.status.role != RaftRole::Leader {
             return;
         }
+
         let (state, log_time_ms) = &snapshot.state_and_log_time;
         let lags: Vec<_> = state.group_lags(&kinds::GROUP_OFFSET.all(), *log_time_ms).collect();
         let mut add_gauge = |name, help, value: fn(&GroupLag) -> u64| {
@@ -289,6 +302,7 @@ impl MetricsBuilder {
             };
             self.add_gauge(name, help, lags.iter().map(labelled));
         };
+
         add_gauge("sequor_group_lag_records", "Records that the group still has to process.", |lag| {
             lag.records
         });
@@ -360,6 +374,7 @@ impl MetricsBuilder {
             "Panics in operations that this broker has caught.",
             panics,
         );
+
         let is_failing = snapshot.is_checkpoint_failing.into();
         self.add_unlabeled_gauge(
             "sequor_checkpoint_failing",
@@ -408,11 +423,13 @@ impl MetricsBuilder {
             "Bytes of segment files deleted from the start of the log.",
             counters.removed_bytes,
         );
+
         let help = "Time to write and fsync the log or the vote.";
         self.add_histogram("sequor_disk_sync_duration_seconds", help, [(None, &snapshot.fsync_latency)]);
         let help =
             "Duration of one event-loop iteration of the broker's thread, which also sends the heartbeats.";
         self.add_histogram("sequor_loop_duration_seconds", help, [(None, &snapshot.iteration_durations)]);
+
         let [control, requests] = &snapshot.request_latencies;
         self.add_histogram(
             "sequor_request_duration_seconds",
@@ -428,6 +445,7 @@ impl MetricsBuilder {
             help,
             relay.is_listening_on_tcp.load(Relaxed).into(),
         );
+
         let help = "Client connections that this broker relays to a member.";
         self.add_unlabeled_gauge("sequor_relay_tunnels", help, relay.open_tunnels.load(Relaxed));
         let help = "Bytes that this broker has relayed, in both directions.";
@@ -452,6 +470,7 @@ impl MetricsBuilder {
             "Number of tails and watches that this broker serves.",
             snapshot.reader_count,
         );
+
         let rejections = snapshot.rejection_totals.map(|(by, times)| {
             let by = match by {
                 ConnectionRejectReason::TooManyClients => "connections_max",
@@ -460,6 +479,7 @@ impl MetricsBuilder {
             };
             (vec![("reason", by.to_owned())], MetricValue::Integer(times))
         });
+
         let help = "Client connection attempts that this broker has rejected.";
         self.add_family("sequor_clients_rejected_total", help, MetricType::Counter, rejections);
         let rejected = snapshot.peer_link_states.iter().map(|(peer, _)| {
@@ -469,11 +489,13 @@ impl MetricsBuilder {
         });
         let help = "Whether this broker rejects the peer's certificate or data directory.";
         self.add_gauge("sequor_peer_rejected", help, rejected);
+
         let peers = snapshot
             .peer_link_states
             .iter()
             .map(|(peer, is_up)| ([("peer", peer.to_string())], u64::from(*is_up)));
         self.add_gauge("sequor_peer_connected", "Whether this broker has a connection to the peer.", peers);
+
         let counters = &snapshot.status.counters;
         self.add_counter(
             "sequor_network_sent_bytes_total",
@@ -495,6 +517,7 @@ impl MetricsBuilder {
             "UDP datagrams received.",
             counters.datagrams_received,
         );
+
         let certificates = snapshot.certificates.iter().map(|certificate| {
             let of = match certificate.kind {
                 CertificateKind::Broker => "broker",
@@ -504,6 +527,7 @@ impl MetricsBuilder {
             };
             ([("certificate", of.to_owned())], certificate.expires)
         });
+
         // A client can be connected with an old and a renewed certificate. Its one series has the earlier expiry.
         let mut names = BTreeSet::new();
         let clients = snapshot.client_certificates.iter().filter(|(_, name)| names.insert(name));
@@ -524,6 +548,7 @@ impl MetricsBuilder {
             MetricType::Gauge,
             [(vec![], MetricValue::Float(start_time))],
         );
+
         let used = clock_gettime(ClockId::ProcessCPUTime);
         let used = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
         self.add_family(
@@ -532,6 +557,7 @@ impl MetricsBuilder {
             MetricType::Counter,
             [(vec![], MetricValue::Float(used))],
         );
+
         if let Ok(pages) = procfs::process::Process::myself().and_then(|process| process.statm()) {
             let bytes = pages.resident * page_size() as u64;
             self.add_unlabeled_gauge(
@@ -540,6 +566,7 @@ impl MetricsBuilder {
                 bytes,
             );
         }
+
         if let Ok(files) = fs::read_dir("/proc/self/fd") {
             self.add_unlabeled_gauge(
                 "process_open_fds",
@@ -547,6 +574,7 @@ impl MetricsBuilder {
                 files.count() as u64,
             );
         }
+
         if let Some(limit) = getrlimit(Resource::Nofile).current {
             self.add_unlabeled_gauge("process_max_fds", "Maximum number of open file descriptors.", limit);
         }
@@ -619,6 +647,7 @@ mod tests {
             "A name of a user.",
             [([("of", "a\\b\"c\nd".to_owned()), ("n", "1".to_owned())], 7)],
         );
+
         let mut histogram = Histogram::default();
         histogram.record(Duration::from_millis(1500));
         families.add_histogram("took_seconds", "A time.", [(Some(("of", "x")), &histogram)]);
@@ -626,6 +655,7 @@ mod tests {
         let odd = "# HELP odd A name of a user.\n# TYPE odd gauge\nodd{of=\"a\\\\b\\\"c\\nd\",n=\"1\"} 7\n";
         let (start, took) = text.split_at(odd.len());
         assert_eq!(start, odd);
+
         let last = [
             r#"took_seconds_bucket{of="x",le="1"} 0"#,
             r#"took_seconds_bucket{of="x",le="2"} 1"#,

@@ -73,8 +73,10 @@ impl MonitorHandle {
     pub(super) fn start(data: &Path, http: Option<SocketAddr>) -> Result<Self, ServeError> {
         let system = |source| ServeError::System { what: "monitor", source };
         let listener = http.map(listen).transpose()?;
-        let (snapshot, activity) = (Mutex::default(), Mutex::new(READING_LOG.to_owned()));
-        let (disk_space, memory_bytes) = (watch::Sender::new(None), watch::Sender::new(None));
+        let snapshot = Mutex::default();
+        let activity = Mutex::new(READING_LOG.to_owned());
+        let disk_space = watch::Sender::new(None);
+        let memory_bytes = watch::Sender::new(None);
         let shared_state = Arc::new(MonitorState {
             start_time: SystemTime::now(),
             snapshot,
@@ -83,8 +85,11 @@ impl MonitorHandle {
             memory_bytes,
             relay: Arc::default(),
         });
+
         let (end, ended) = oneshot::channel();
-        let (thread_shared, data, runtime) = (Arc::clone(&shared_state), data.to_path_buf(), new_runtime()?);
+        let thread_shared = Arc::clone(&shared_state);
+        let data = data.to_path_buf();
+        let runtime = new_runtime()?;
         let http_shared = Arc::clone(&shared_state);
         let handler = move |path: String| ready(route(&path, &http_shared));
         let thread = thread::Builder::new().name("sequor-monitor".to_owned()).spawn(move || {
@@ -96,6 +101,7 @@ impl MonitorHandle {
                 }
             });
         });
+
         let thread = Some(thread.map_err(system)?);
         Ok(Self {
             shared_state,
@@ -229,7 +235,8 @@ mod tests {
 
     #[test]
     fn broker_is_behind_if_a_committed_entry_is_not_applied_within_a_second() {
-        let (mut lag, start) = (ApplyLag::default(), Instant::now());
+        let mut lag = ApplyLag::default();
+        let start = Instant::now();
         let mut at = |ms, commit, applied| lag.is_behind(start + Duration::from_millis(ms), commit, applied);
         assert!(!at(0, 10, 5) && !at(900, 90, 8), "one second of lag is allowed");
         assert!(at(1_000, 95, 9), "entry 10 is not applied yet");

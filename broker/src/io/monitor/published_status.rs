@@ -86,6 +86,7 @@ impl MonitorState {
         let Some(snapshot) = self.snapshot() else {
             return Err(self.activity.lock().unwrap_or_else(PoisonError::into_inner).clone());
         };
+
         let text = systemd_notify::status_text(&snapshot.status, snapshot.readiness);
         match (self.liveness_error(), snapshot.readiness, snapshot.is_apply_lagging) {
             (Some(fault), ..) => Err(fault),

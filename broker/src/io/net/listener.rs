@@ -42,13 +42,15 @@ pub(in crate::io) async fn listen(broker: Rc<Broker>, peers: Rc<PeerConnections>
             // `may_retry` returned true, so this cannot fail.
             let _retried = incoming.retry();
         } else if TunnelLayer::from_incoming(&incoming) == Some(TunnelLayer::Carrier) {
-            let (handshake, relay) = (broker.pending_handshakes.increment_scoped(), relay.clone());
+            let handshake = broker.pending_handshakes.increment_scoped();
+            let relay = relay.clone();
             broker.spawn(async move {
                 relay.accept(incoming).await;
                 drop(handshake);
             });
         } else {
-            let (task_broker, peers) = (Rc::clone(&broker), Rc::clone(&peers));
+            let task_broker = Rc::clone(&broker);
+            let peers = Rc::clone(&peers);
             broker.spawn(async move { handle_incoming(&task_broker, &peers, incoming).await });
         }
     }
@@ -64,6 +66,7 @@ async fn handle_incoming(broker: &Rc<Broker>, peers: &PeerConnections, incoming:
         Err(_) => return tracing::info!(%address, "a handshake timed out"),
     };
     drop(handshake);
+
     let credentials = broker.network().credentials();
     let now = credentials.tls.time_provider().now();
     let role = credentials.tls.connection_role(
@@ -71,6 +74,7 @@ async fn handle_incoming(broker: &Rc<Broker>, peers: &PeerConnections, incoming:
         &certificate_chain_of(&connection),
         now,
     );
+
     if role.is_ok() {
         broker.spawn(credentials::close_when_untrusted(
             broker.network().watch_credentials(),
@@ -78,6 +82,7 @@ async fn handle_incoming(broker: &Rc<Broker>, peers: &PeerConnections, incoming:
             now,
         ));
     }
+
     match role {
         Ok(ConnectionRole::Client) => accept_client(broker, connection).await,
         Ok(ConnectionRole::Peer(peer)) if broker.is_removed_peer(peer) => {
@@ -100,8 +105,8 @@ fn log_handshake_failure(
     address: SocketAddr,
     error: &ConnectionError,
 ) {
-    let (flaw, error_chain) =
-        (CertificateProblem::from_message(&error.to_string()), format_error_chain(error));
+    let flaw = CertificateProblem::from_message(&error.to_string());
+    let error_chain = format_error_chain(error);
     match (flaw, error) {
         (Some(flaw), ConnectionError::TransportError(_)) => {
             tracing::warn!(%address, %flaw, error = error_chain, "rejected a connection because of its certificate");
@@ -129,6 +134,7 @@ async fn accept_client(broker: &Rc<Broker>, connection: Connection) {
         );
         return CloseCode::Busy.close(&connection, "too many clients are connected");
     }
+
     let _slot = broker.connected_clients.increment_scoped();
     connection::serve(broker, connection).await;
 }

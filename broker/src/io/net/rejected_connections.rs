@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn rejected_clients_are_reported_for_a_minute_after_the_last_attempt() {
-        let (mut log, start) = (RejectionLog::default(), Instant::now());
+        let mut log = RejectionLog::default();
+        let start = Instant::now();
         let mut count_after_rejection_at = |seconds| {
             let now = start + Duration::from_secs(seconds);
             log.record_client(ConnectionRejectReason::TooManyClients, "10.0.0.7".to_owned(), now);

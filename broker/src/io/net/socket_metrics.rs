@@ -104,6 +104,7 @@ impl AsyncUdpSocket for CountedSocket {
         if !self.is_receiving.load(Ordering::Relaxed) {
             return Poll::Pending;
         }
+
         let received = self.inner.poll_recv(context, buffers, metas);
         if let Poll::Ready(Ok(count)) = received {
             let metas = &metas[..count];
@@ -145,19 +146,23 @@ mod tests {
             socket.set_nonblocking(true).unwrap();
             Arc::new(CountedSocket::new(TokioRuntime.wrap_udp_socket(socket).unwrap()))
         };
-        let (one, two) = (bind(), bind());
+        let one = bind();
+        let two = bind();
         let destination = two.local_addr().unwrap();
         let contents = &[7; 10];
         let transmit = Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None };
         let mut poller = Arc::clone(&one).create_io_poller();
         poll_fn(|context| poller.as_mut().poll_writable(context)).await.unwrap();
         one.try_send(&transmit).unwrap();
+
         let sent = one.traffic();
         assert_eq!(
             (sent.send_calls, sent.datagrams_sent, sent.bytes_sent, sent.receive_calls),
             (1, 1, 10, 0)
         );
-        let (mut memory, mut metas) = ([0; 64], [RecvMeta::default()]);
+
+        let mut memory = [0; 64];
+        let mut metas = [RecvMeta::default()];
         let buffers = &mut [IoSliceMut::new(&mut memory)];
         poll_fn(|context| two.poll_recv(context, buffers, &mut metas)).await.unwrap();
         let received = two.traffic();

@@ -68,6 +68,7 @@ fn load_or_create_secret(disk: &dyn Disk) -> Result<Vec<u8>, MultiSectionFileErr
     if let Some(stored) = stored.filter(|section| section.len() == SECRET_BYTES) {
         return Ok(stored.content().to_vec());
     }
+
     let mut generated = vec![0; SECRET_BYTES];
     crypto::random()
         .fill(&mut generated)

@@ -151,13 +151,15 @@ mod tests {
 
     #[tokio::test]
     async fn datagram_is_received_after_the_queue_was_drained() {
-        let (one, two) = (socket(), socket());
+        let one = socket();
+        let two = socket();
         for byte in 0..3 {
             let contents = &[byte; 10];
             let destination = two.local_addr().unwrap();
             one.try_send(&Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None })
                 .unwrap();
-            let (mut memory, mut metas) = ([[0; 64]; 2], [RecvMeta::default(); 2]);
+            let mut memory = [[0; 64]; 2];
+            let mut metas = [RecvMeta::default(); 2];
             let mut buffers = memory.each_mut().map(|memory| IoSliceMut::new(memory));
             let count = poll_fn(|context| two.poll_recv(context, &mut buffers, &mut metas)).await.unwrap();
             assert_eq!((count, memory[0][9]), (1, byte));

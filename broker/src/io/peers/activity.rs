@@ -31,13 +31,15 @@ impl PeerActivitySampler {
         if now.micros_since(self.sampled_at) < SAMPLE_INTERVAL_US {
             return;
         }
+
         let since = std::mem::replace(&mut self.sampled_at, now);
         let is_leader = core.leader() == Some(peers.broker.id());
         for (peer, link) in peers.links.borrow().iter() {
             // A follower whose heartbeats are stalled has nothing to respond to, so a leader counts its ACK frames.
-            let frames = match is_leader {
-                true => link.connection().map(|outbound| outbound.stats().frame_rx.acks),
-                false => peers.inbound.borrow().get(peer).map(|inbound| inbound.stats().frame_rx.stream),
+            let frames = if is_leader {
+                link.connection().map(|outbound| outbound.stats().frame_rx.acks)
+            } else {
+                peers.inbound.borrow().get(peer).map(|inbound| inbound.stats().frame_rx.stream)
             };
             if frames.is_some_and(|frames| {
                 self.frame_counts.insert(*peer, frames).is_some_and(|last| frames > last)

@@ -25,6 +25,7 @@ fn is_reachable(local_address: SocketAddr, advertised: &Address, mut resolved: V
         // reach them.
         resolved.retain(|target| !target.ip().is_loopback());
     }
+
     match resolved[..] {
         // This machine cannot resolve the name, but other machines may. Compare only the port.
         [] => {
@@ -54,6 +55,7 @@ pub(in crate::io) fn adapt_to_socket(local_address: SocketAddr, target: SocketAd
         local if local.is_ipv4() => ip.is_ipv4(),
         local => local.is_unspecified() || ip.is_ipv6(),
     };
+
     // Interface indexes are local to each machine. A socket on a link-local address reaches only its own link.
     if let (SocketAddr::V6(local), SocketAddr::V6(remote)) = (local_address, &mut target)
         && local.scope_id() != 0
@@ -107,6 +109,7 @@ mod tests {
                 "{listen} for {known}"
             );
         }
+
         assert!(is_reachable(socket_address("10.0.0.1:7400"), &"db1:7400".parse().unwrap(), vec![]));
         assert!(!is_reachable(socket_address("10.0.0.1:7499"), &"db1:7400".parse().unwrap(), vec![]));
     }

@@ -174,11 +174,14 @@ fn validate_hello(hello: &PeerHello, own: &PeerHello, peer: BrokerId) -> Result<
         return Err(PeerHandshakeError::Version { found: hello.protocol_versions });
     }
     if hello.cluster != own.cluster {
-        let (own, found) = (own.cluster.to_string(), hello.cluster.to_string());
+        let own = own.cluster.to_string();
+        let found = hello.cluster.to_string();
         return Err(PeerHandshakeError::Foreign { what: "cluster", own, found });
     }
+
     if hello.timeline != own.timeline {
-        let (own, found) = (own.timeline.to_string(), hello.timeline.to_string());
+        let own = own.timeline.to_string();
+        let found = hello.timeline.to_string();
         return Err(PeerHandshakeError::Foreign { what: "timeline", own, found });
     }
     if hello.broker != peer {

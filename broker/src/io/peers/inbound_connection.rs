@@ -61,12 +61,15 @@ pub(in crate::io) async fn serve(
             return error.close_code().close(&connection, &format_error_chain(&error));
         }
     };
+
     tracing::info!(%peer, address = %connection.remote_address(), "peer connected");
     broker.rejections().clear_peer(peer);
     peers.record_inbound(peer, boot_id, &connection);
     broker.spawn(repair_requests::serve(broker.clone(), broker.disk(), peer, connection.clone()));
+
     while let Ok(recv) = connection.accept_uni().await {
-        let (task_broker, connection) = (Rc::clone(broker), connection.clone());
+        let task_broker = Rc::clone(broker);
+        let connection = connection.clone();
         broker.spawn(async move {
             if let Err(error) = read_peer_stream(&task_broker, peer, recv).await
                 && !matches!(error, PeerLaneReadError::Stream(PeerStreamError::Read(_)))
@@ -76,6 +79,7 @@ pub(in crate::io) async fn serve(
             }
         });
     }
+
     if outbound_connection::is_closed_as_removed(&connection) {
         broker.handle_removal_notice();
     }

@@ -41,8 +41,12 @@ pub(super) struct PeerConnections {
 impl PeerConnections {
     /// Opens a link to each known member.
     pub(super) fn start(broker: &Rc<Broker>) -> Rc<Self> {
-        let (links, inbound, members) = Default::default();
-        let peers = Self { broker: Rc::clone(broker), links, inbound, members };
+        let peers = Self {
+            broker: Rc::clone(broker),
+            links: RefCell::default(),
+            inbound: RefCell::default(),
+            members: RefCell::default(),
+        };
         let members = Arc::clone(broker.core().state().members());
         peers.update_members(members);
         Rc::new(peers)
@@ -78,6 +82,7 @@ impl PeerConnections {
         if self.members.borrow().as_ref().is_some_and(|known| Arc::ptr_eq(known, &members)) {
             return;
         }
+
         let own = self.broker.id();
         for peer in members.iter().map(|entry| &entry.member).filter(|member| member.id != own) {
             let known = self.links.borrow().get(&peer.id).cloned();
@@ -86,6 +91,7 @@ impl PeerConnections {
                 None => self.open_link(peer.id, &peer.address),
             }
         }
+
         self.links.borrow_mut().retain(|peer, link| {
             let keep = !members.has_left(*peer);
             if !keep {
@@ -93,6 +99,7 @@ impl PeerConnections {
             }
             keep
         });
+
         self.inbound.borrow_mut().retain(|peer, connection| {
             let keep = !members.has_left(*peer);
             if !keep {
@@ -115,6 +122,7 @@ impl PeerConnections {
         if let Some(older) = self.inbound.borrow_mut().insert(peer, connection.clone()) {
             CloseCode::Replaced.close(&older, "replaced by a newer connection");
         }
+
         let from = connection.remote_address();
         if !self.links.borrow().contains_key(&peer) {
             self.open_link(peer, &from.to_string());

@@ -283,6 +283,7 @@ impl PeerLink {
                     () = self.wait_until_attempt_is_stale() => continue,
                 },
             };
+
             let address = self.address.borrow().clone();
             let (error, was_up) = match connected {
                 Ok(established) => {
@@ -299,6 +300,7 @@ impl PeerLink {
                 }
                 Err(error) => (error, false),
             };
+
             self.mark_down(&broker, was_up);
             if matches!(error, LinkError::SelfRemoved) {
                 broker.handle_removal_notice();
@@ -306,6 +308,7 @@ impl PeerLink {
             if let Some(reason) = local_rejection_reason(&error) {
                 broker.rejections().record_peer(self.peer, reason, Instant::now());
             }
+
             // Log each error only once, because an unreachable peer would flood the log. At shutdown all links end
             // anyway.
             let message = format_error_chain(&error);
@@ -319,6 +322,7 @@ impl PeerLink {
                 }
                 last_error = message;
             }
+
             backoff = next_backoff(backoff, was_up, &error);
             if !matches!(error, LinkError::PeerRestarted) {
                 // The backoff ends early as soon as the peer is up.
@@ -383,6 +387,7 @@ impl PeerLink {
                 candidate,
             ));
             let mut connecting = endpoint.connect_with(config, candidate, &name)?;
+
             // Only the first response must be quick. If it is an error, the handshake reports it below.
             let first_response =
                 timeout(self.extend_by_round_trips(PEER_CONNECT_TIMEOUT), connecting.handshake_data());
@@ -391,6 +396,7 @@ impl PeerLink {
             connected
                 .map_err(|error| certificate_error(error.clone()).unwrap_or(LinkError::Connection(error)))
         });
+
         let connection = address::first_success(attempts).await.map_err(|mut errors: Vec<LinkError>| {
             errors.pop().expect("there is at least one candidate address")
         })?;
@@ -412,6 +418,7 @@ impl PeerLink {
             }
             found => found.unwrap_or_default(),
         };
+
         let adapt = |candidate| connectivity::adapt_to_socket(local_address, candidate);
         let mut candidates: Vec<_> = found.into_iter().filter_map(adapt).collect();
         candidates
@@ -434,6 +441,7 @@ impl PeerLink {
         let connection = &established.connection;
         self.connection.replace(Some(connection.clone()));
         self.connected_boot_id.set(Some(established.boot_id));
+
         let broken = async {
             tokio::select! {
                 error = connection.closed() => error.into(),
@@ -444,19 +452,24 @@ impl PeerLink {
                 Err(error) = self.write_queued_messages(PeerStreamKind::Bulk, connection) => error,
             }
         };
+
         let mut replacement = pin!(self.reconnect_after_reload(broker, established));
         let ended = tokio::select! {
             biased;
             ended = &mut replacement => ended,
             // The peer closes this connection once it has the replacement, and that close may arrive first.
-            error = broken => match is_closed_as_replaced(connection) {
-                true => timeout(self.extend_by_round_trips(PEER_RESPONSE_GRACE), replacement).await.unwrap_or(Err(error)),
-                false => Err(error),
+            error = broken => if is_closed_as_replaced(connection) {
+                let grace = self.extend_by_round_trips(PEER_RESPONSE_GRACE);
+                timeout(grace, replacement).await.unwrap_or(Err(error))
+            } else {
+                Err(error)
             },
         };
+
         if is_closed_as_removed(connection) {
             return Err(LinkError::SelfRemoved);
         }
+
         match ended {
             Err(LinkError::PeerRemoved) => close_as_removed(connection),
             _ => CloseCode::Done.close(connection, "the link is closing"),
@@ -493,6 +506,7 @@ impl PeerLink {
                 &chain,
                 established.established_at,
             )?;
+
             let error = match self.connect(broker).await {
                 Err(error) if !matches!(error, LinkError::SelfRemoved) => format_error_chain(&error),
                 ended => return ended,
@@ -665,7 +679,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn inbound_connection_leaves_an_attempt_enough_round_trips_to_finish() {
         for (round_trip_ms, grace_ms) in [(0, 100), (400, 1700)] {
-            let (link, start) = (PeerLink::new(BrokerId(2), "localhost:1"), tokio::time::Instant::now());
+            let link = PeerLink::new(BrokerId(2), "localhost:1");
+            let start = tokio::time::Instant::now();
             let round_trip = Duration::from_millis(round_trip_ms);
             let inbound = async { link.record_inbound(8, "127.0.0.1:1".parse().unwrap(), round_trip) };
             tokio::join!(biased; link.wait_until_attempt_is_stale(), inbound);

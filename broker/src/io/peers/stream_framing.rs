@@ -103,6 +103,7 @@ impl<S: ByteSource> MessageReader<S> {
         if !self.fill_buffer().await? {
             return Ok(None);
         }
+
         let length = self.read_exact(LENGTH_BYTES).await?;
         let length =
             u32::from_le_bytes(length[..].try_into().expect("exactly four bytes were read")) as usize;
@@ -127,6 +128,7 @@ impl<S: ByteSource> MessageReader<S> {
         if self.buffered.len() >= bytes {
             return Ok(self.buffered.split_to(bytes));
         }
+
         let mut joined = BytesMut::with_capacity(bytes);
         while joined.len() < bytes {
             if !self.fill_buffer().await? {

@@ -97,7 +97,8 @@ impl SignalBridge {
             let _context = runtime.enter();
             SignalStreams::new()?
         };
-        let (thread_is_serving, thread_hangups) = (Arc::clone(&is_serving), Arc::clone(&hangups));
+        let thread_is_serving = Arc::clone(&is_serving);
+        let thread_hangups = Arc::clone(&hangups);
         let thread = thread::Builder::new().name("sequor-signals".to_owned());
         thread.spawn(move || {
             runtime.block_on(listeners.run(stop_sender, &thread_is_serving, &thread_hangups));
@@ -124,6 +125,7 @@ impl SignalStreams {
         let mut stop_sender = Some(stop_sender);
         let mut stop_requested_at = Instant::now();
         let service = NotifySocket::from_environment();
+
         loop {
             let kind = match timeout(TIMEOUT_EXTENSION_INTERVAL, self.next()).await {
                 Ok(kind) => kind,
@@ -135,6 +137,7 @@ impl SignalStreams {
                     continue;
                 }
             };
+
             match kind {
                 kind if kind == SignalKind::child() => {
                     if process::id() == 1 {
@@ -155,6 +158,7 @@ impl SignalStreams {
                 }
                 _ => {}
             }
+
             match stop_sender.take() {
                 Some(stop_sender) if is_serving.load(Ordering::Relaxed) => {
                     let _ended = stop_sender.send(());

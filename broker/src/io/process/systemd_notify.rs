@@ -119,6 +119,7 @@ impl ServiceNotifier {
         if self.socket.0.is_none() {
             return;
         }
+
         self.set_status(&status_text(status, readiness));
         if !self.is_ready.get() {
             let is_new = readiness == BrokerReadiness::NoLeader && status.last_index == 0;

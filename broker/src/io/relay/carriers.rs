@@ -75,6 +75,7 @@ async fn accept_tcp(tunnels: Rc<Tunnels>) {
                 continue;
             }
         };
+
         handshakes.retain(|handshake| !handshake.is_finished());
         if handshakes.len() >= handshakes_max
             && let Some(oldest) = handshakes.pop_front()
@@ -82,6 +83,7 @@ async fn accept_tcp(tunnels: Rc<Tunnels>) {
             oldest.abort();
             tunnels.context.metrics.rejections.fetch_add(1, Ordering::Relaxed);
         }
+
         let tunnels = Rc::clone(&tunnels);
         handshakes.push_back(spawn_local(async move {
             // The health checks of load balancers connect and close. They are not worth a log line.
@@ -93,6 +95,7 @@ async fn accept_tcp(tunnels: Rc<Tunnels>) {
                 open_tunnel(&tunnels, address, authenticate_tcp(&tunnels.context, stream)).await;
             }
         }));
+
         // Let the aborted handshake release its descriptor, and let the tunnels run.
         yield_now().await;
     }
@@ -100,7 +103,8 @@ async fn accept_tcp(tunnels: Rc<Tunnels>) {
 
 /// Binds the TCP port, and retries until that succeeds.
 async fn listen(context: &RelayContext) -> TcpListener {
-    let (address, mut has_failed) = (context.local_address, false);
+    let address = context.local_address;
+    let mut has_failed = false;
     loop {
         let bound = relay::tcp_listener(address);
         context.metrics.is_listening_on_tcp.store(bound.is_ok(), Ordering::Relaxed);
@@ -115,6 +119,7 @@ async fn listen(context: &RelayContext) -> TcpListener {
                 "cannot listen on TCP: clients without UDP cannot reach this broker until the port is free"),
             Err(_) => {}
         }
+
         has_failed = true;
         sleep(TCP_BIND_BACKOFF).await;
     }
@@ -141,6 +146,7 @@ async fn authenticate_tcp(context: &RelayContext, stream: TcpStream) -> io::Resu
     let acceptor = TlsAcceptor::from(context.tls.borrow().relay_config());
     let stream = acceptor.accept(stream).await?;
     let (_, session) = stream.get_ref();
+
     // Unlike QUIC, TLS over TCP accepts a client that offers no protocol at all.
     if session.alpn_protocol() != Some(ALPN_RELAY) {
         return Err(io::Error::other("the client did not request the relay protocol (ALPN)"));
@@ -158,6 +164,7 @@ async fn authenticate_quic(context: &RelayContext, incoming: Incoming) -> io::Re
         .transport_config(TunnelLayer::Carrier.transport_config(QuicEndpointRole::Broker, context.settings));
     let connection = incoming.accept_with(Arc::new(server))?.await?;
     let (writer, reader) = connection.accept_bi().await?;
-    let (chain, local_ip) = (certificate_chain_of(&connection), connection.local_ip());
+    let chain = certificate_chain_of(&connection);
+    let local_ip = connection.local_ip();
     Ok(AuthenticatedCarrier { carrier: Carrier::new(reader, writer), chain, local_ip })
 }

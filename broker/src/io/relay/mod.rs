@@ -183,7 +183,9 @@ fn spawn_thread(
     context: RelayContext,
     incoming: mpsc::Receiver<QuicCarrier>,
 ) -> Result<(oneshot::Sender<()>, thread::JoinHandle<()>), ServeError> {
-    let ((stop, stopped), runtime, span) = (oneshot::channel(), new_runtime()?, tracing::Span::current());
+    let (stop, stopped) = oneshot::channel();
+    let runtime = new_runtime()?;
+    let span = tracing::Span::current();
     let thread = thread::Builder::new().name("sequor-relay".to_owned()).spawn(move || {
         let _span = span.entered();
         LocalSet::new().block_on(&runtime, async {
@@ -219,7 +221,8 @@ async fn serve_relay_thread(
 
 /// Looks up a route. It leads only to this broker, or to an address at which a member has authenticated itself.
 fn look_up_route(broker: &Broker, peers: &PeerConnections, target: BrokerId, principal: &str) -> Route {
-    let (members, network) = (broker.server_hello().members, broker.network());
+    let members = broker.server_hello().members;
+    let network = broker.network();
     let destination = if !members.iter().any(|member| member.id == target) {
         Err(RelayRejection::NotAMember)
     } else if target != broker.id() {
@@ -227,6 +230,7 @@ fn look_up_route(broker: &Broker, peers: &PeerConnections, target: BrokerId, pri
     } else {
         Ok(network.local_address)
     };
+
     // A client that reaches only this broker has one tunnel to each member.
     let tunnels = |connections: usize| connections.saturating_mul(members.len());
     let quota = broker.core().connection_quota(principal).and_then(|quota| usize::try_from(quota).ok());

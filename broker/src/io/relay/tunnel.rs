@@ -76,18 +76,21 @@ impl Tunnels {
         let request = RouteRequest { target, principal: principal.clone(), reply };
         self.context.route_requests.send(request).await.map_err(io::Error::other)?;
         let mut route = route.await.map_err(io::Error::other)?;
+
         // This broker listens on all addresses. A firewall that admits only brokers would drop packets from 127.0.0.1.
         if let Ok(own) = &mut route.destination
             && own.ip().is_unspecified()
         {
             own.set_ip(local_ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
         }
+
         let tunnel = self.admit(principal, &route);
         let rejection = tunnel.as_ref().err().copied();
         carrier
             .writer
             .write_message(&RelayResponse { relay: self.context.id, members: route.members, rejection })
             .await?;
+
         let tunnel = match tunnel {
             Ok(tunnel) => tunnel,
             Err(rejection) => {
@@ -96,6 +99,7 @@ impl Tunnels {
                 return Err(io::Error::other(format!("cannot relay to broker {target}: {rejection}")));
             }
         };
+
         tracing::debug!(%client, principal = tunnel.principal, %target, "opened a tunnel");
         spawn_local(async move {
             let Err(error) = tokio::select! {
@@ -109,13 +113,15 @@ impl Tunnels {
     }
 
     fn admit(self: &Rc<Self>, principal: String, route: &Route) -> Result<Tunnel, RelayRejection> {
-        let (destination, mut by_principal) = (route.destination?, self.count_by_principal.borrow_mut());
+        let destination = route.destination?;
+        let mut by_principal = self.count_by_principal.borrow_mut();
         if by_principal.values().sum::<usize>() + route.admin_reserved_tunnels
             >= route.tunnels_max.min(self.context.sockets_max)
             || by_principal.get(&principal).copied().unwrap_or(0) >= route.principal_tunnels_max
         {
             return Err(RelayRejection::Busy);
         }
+
         let socket = connect(self.context.local_address, destination).map_err(|error| {
             tracing::debug!(%destination, %error, "cannot open the socket of a tunnel");
             RelayRejection::Unreachable
@@ -188,7 +194,8 @@ impl Drop for Tunnel {
 
 /// Connects a UDP socket to a member. The socket has the broker's IP address, which firewalls admit, and a new port.
 fn connect(local_address: SocketAddr, member: SocketAddr) -> io::Result<UdpSocket> {
-    let (mut source, member) = (canonical(local_address), canonical(member));
+    let mut source = canonical(local_address);
+    let member = canonical(member);
     if source.ip().is_unspecified() {
         source.set_ip(if member.is_ipv4() {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED)
@@ -196,6 +203,7 @@ fn connect(local_address: SocketAddr, member: SocketAddr) -> io::Result<UdpSocke
             Ipv6Addr::UNSPECIFIED.into()
         });
     }
+
     source.set_port(0);
     let socket = quic::bind_socket(source)?;
     socket.connect(member)?;

@@ -44,7 +44,8 @@ pub(in crate::io) struct ScrubScheduler {
 
 impl ScrubScheduler {
     pub(in crate::io) fn start(interval: Duration, on_failure: DiskFailurePolicy) -> io::Result<Self> {
-        let (due, should_stop) = (Some(Instant::now() + interval / FIRST_SCRUB_DIVISOR), Arc::default());
+        let due = Some(Instant::now() + interval / FIRST_SCRUB_DIVISOR);
+        let should_stop = Arc::default();
         Ok(Self {
             scrubber: WorkerThread::start(on_failure)?,
             interval,
@@ -83,7 +84,8 @@ impl ScrubScheduler {
             }
         }
         if self.next_scrub_at.take_if(|due| *due <= Instant::now()).is_some() {
-            let (interval, should_stop) = (self.interval, Arc::clone(&self.should_stop));
+            let interval = self.interval;
+            let should_stop = Arc::clone(&self.should_stop);
             self.scrubber.submit(ScrubTask {
                 scrubber: Mutex::new(core.log().scrubber()),
                 interval,
@@ -119,6 +121,7 @@ impl BlockingTask for ScrubTask {
         let required_rate =
             (2 * scrub.total_bytes()).checked_div(self.interval.as_secs()).unwrap_or_default();
         let bytes_per_second = SCRUB_BYTES_PER_SECOND.max(required_rate);
+
         while !self.should_stop.load(Ordering::Relaxed) {
             let read = match scrub.scrub_next_chunk() {
                 Ok(Some(read)) => read,

@@ -188,15 +188,18 @@ impl Checkpointer {
                 self.handle_outcome(now, core, outcome);
             }
         }
+
         if let Some((started, priority)) = &self.in_progress {
             // A throttled checkpoint must not let the log outgrow its size limit.
             let is_overtaken = core.retention_policy().keep_bytes.is_some()
                 && core.log().counters().block_bytes >= started.log_bytes + self.interval_bytes(core);
             priority.set_high(is_overtaken || self.is_urgent(core));
         }
+
         if self.is_worker_busy {
             return;
         }
+
         let deletion = if self.awaits_hold_renewals(now, core) { None } else { core.poll_segment_deletion() };
         let task = deletion.map(CheckpointTask::Remove);
         // A reserve that grows with each entry must not keep the thread from writing a checkpoint.
@@ -234,6 +237,7 @@ impl Checkpointer {
             }
             CheckpointOutcome::NoSpace => self.reserve_failed_at = Some(now),
         }
+
         let too_large =
             (self.checkpoint_sizes_bytes[0] >= self.bytes_max).then_some(SegmentResourceKind::Checkpoint);
         core.set_checkpoint_shortage(
@@ -253,6 +257,7 @@ impl Checkpointer {
         let next_bytes = self.checkpoint_sizes_bytes[0] + self.growth_bytes(core);
         let needed = next_bytes
             + self.checkpoint_sizes_bytes.iter().map(|size| next_bytes.saturating_sub(*size)).sum::<u64>();
+
         // A freed segment must have room for a new one, although the checkpoints have taken some of its space.
         let needs_segment = core.log().exhausted_resource().is_some() && !core.log().has_spare();
         let extra_bytes = if needs_segment { 0 } else { RESERVE_STEP_BYTES };
@@ -271,6 +276,7 @@ impl Checkpointer {
         if self.has_corrupt_checkpoint {
             return core.is_checkpoint_due(0, 1);
         }
+
         let current = CheckpointMark::from_core(core);
         let pause_us = self.checkpoint_sizes_bytes[0] * PAUSE_US_PER_BYTE;
         // Only a checkpoint shows whether the state is near its limit, or below it again.
@@ -295,6 +301,7 @@ impl Checkpointer {
                 return None;
             }
         };
+
         let priority = IoPriority::default();
         priority.set_high(self.is_urgent(core));
         self.in_progress = Some((CheckpointMark::from_core(core), priority.clone()));
@@ -365,6 +372,7 @@ impl BlockingTask for CheckpointTask {
                 return Ok(CheckpointOutcome::Removed);
             }
         };
+
         let save = || -> Result<CheckpointOutcome, SaveCheckpointError> {
             let (pins, bytes) = state.save(disk, priority)?;
             first
@@ -450,8 +458,10 @@ pub(in crate::io) fn load_newest(disk: &dyn Disk) -> Result<LoadedCheckpoint, Da
             Err(error) => return Err(error),
         }
     }
-    match has_log(disk).map_err(DataDirError::List)? {
-        true => Err(DataDirError::NoUsableCheckpoint("it has no checkpoint".into())),
-        false => Err(DataDirError::NoCheckpoint),
+
+    if has_log(disk).map_err(DataDirError::List)? {
+        Err(DataDirError::NoUsableCheckpoint("it has no checkpoint".into()))
+    } else {
+        Err(DataDirError::NoCheckpoint)
     }
 }

@@ -185,6 +185,7 @@ pub(in crate::io) async fn repair(
     if let Some(start) = &start {
         recovering.add_members(start.state().members().iter().map(|entry| &entry.member));
     }
+
     let settings = startup::log_settings(config, &*disk);
     let local_log = LocalLog { disk, identity, settings };
     let repairer = Repairer {
@@ -194,6 +195,7 @@ pub(in crate::io) async fn repair(
         known_peers,
         has_fetched_checkpoint: Cell::new(false),
     };
+
     let run =
         Box::pin(repairer.run(fault, detection, |activity| RepairRetries::new(monitor, host, activity)));
     let result = tokio::select! {

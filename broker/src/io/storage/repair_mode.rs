@@ -110,7 +110,10 @@ impl RecoveringBroker {
             first_index: 0,
             last_entry: (0, 0, 0),
         };
-        let (pins, raft_state, peer_connections) = (pins.into(), RefCell::default(), RefCell::default());
+
+        let pins = pins.into();
+        let raft_state = RefCell::default();
+        let peer_connections = RefCell::default();
         let recovering = Rc::new(Self {
             disk,
             hello,
@@ -171,6 +174,7 @@ impl RecoveringBroker {
         if let Some(open) = current.as_ref().filter(|connection| connection.close_reason().is_none()) {
             return Ok(open.clone());
         }
+
         let dialled = state.link.dial(&self.network, &self.network.credentials()).await;
         let connection = dialled.map_err(|error| format_error_chain(&error))?;
         let handshake = handshake::initiate(self, peer, &connection).await;
@@ -216,6 +220,7 @@ async fn send_snapshot_reports(recovering: Rc<RecoveringBroker>) {
     loop {
         sleep(SNAPSHOT_REPORT_INTERVAL).await;
         let Some(report) = recovering.snapshot_report.get() else { continue };
+
         let peers = recovering.peer_connections.borrow().clone();
         for (peer, state) in peers.into_iter().filter(|(_, state)| !state.is_report_in_flight.replace(true)) {
             let recovering = Rc::clone(&recovering);
@@ -238,6 +243,7 @@ async fn listen(recovering: Rc<RecoveringBroker>) {
             incoming.refuse();
             continue;
         }
+
         let recovering = Rc::clone(&recovering);
         spawn_local(async move {
             let Ok(Ok(connection)) =
@@ -245,6 +251,7 @@ async fn listen(recovering: Rc<RecoveringBroker>) {
             else {
                 return;
             };
+
             let credentials = recovering.network.credentials();
             let now = credentials.tls.time_provider().now();
             match credentials.tls.connection_role(
@@ -313,6 +320,7 @@ impl<'a> RepairRetries<'a> {
             [one] => format!("broker {one}"),
             all => format!("brokers {}", all.join(", ")),
         };
+
         let ids: Vec<BrokerId> = missing.keys().copied().collect();
         let is_old = |at: Instant| at.elapsed() >= REPAIR_LOG_INTERVAL;
         if self.last_logged.as_ref().is_none_or(|(at, logged)| is_old(*at) || *logged != ids) {
@@ -324,6 +332,7 @@ impl<'a> RepairRetries<'a> {
             );
             self.last_logged = Some((Instant::now(), ids));
         }
+
         let text = format!("{}, and waiting for {waiting_for}", self.repair_description);
         self.monitor.set_activity(&text);
         self.host.report_repair(&text);

@@ -83,11 +83,13 @@ pub(in crate::io) async fn fetch_entries(
     let frames =
         send_request(connection, request, REPAIR_RESPONSE_BYTES + CHUNK_BYTES + PEER_MESSAGE_BYTES_MAX)
             .await?;
+
     let entry = |(index, mut frame): (Index, Bytes)| {
         if frame.len() < ENTRY_HEADER_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let (term, kind) = (frame.get_u64_le(), frame.get_u8());
+        let term = frame.get_u64_le();
+        let kind = frame.get_u8();
         let kind =
             if kind == EntryKind::ConfChange as u8 { EntryKind::ConfChange } else { EntryKind::Normal };
         Ok(Entry { index, term, kind, data: frame })
@@ -139,7 +141,9 @@ async fn send_request(
     let request = postcard::to_stdvec(&request).map_err(invalid_data_error)?;
     send.write_all(&request).await?;
     send.finish().map_err(io::Error::other)?;
-    let (mut frames, mut bytes) = (Vec::new(), 0);
+
+    let mut frames = Vec::new();
+    let mut bytes = 0;
     let mut messages = MessageReader::new(recv, PEER_MESSAGE_BYTES_MAX);
     loop {
         let next = timeout(REPAIR_RESPONSE_TIMEOUT, messages.next()).await.map_err(timed_out)?;
@@ -194,6 +198,7 @@ async fn serve_request(
                 peer,
                 log_end.map(|(index, term)| LogEnd { index, term, commit_index: 0 }),
             );
+
             let load = move || Snapshot::load_newest_without_entry(&*disk, missing.unwrap_or(0));
             if let Some(snapshot) = spawn_blocking(load).await?? {
                 let head = CheckpointHeader {
@@ -235,6 +240,7 @@ async fn send_entries(
         if entries.is_empty() {
             return Ok(None);
         }
+
         // One buffer for the whole chunk, because QUIC searches its unacknowledged buffers for each packet.
         let mut chunk = BytesMut::with_capacity(entries.iter().map(Entry::encoded_bytes).sum());
         for entry in entries {
@@ -245,6 +251,7 @@ async fn send_entries(
             chunk.put_u8(entry.kind as u8);
             chunk.put_slice(&entry.data);
         }
+
         sent_bytes += chunk.len();
         send.write_chunk(chunk.freeze()).await?;
     }

@@ -56,6 +56,7 @@ impl Repairer {
             let found = inspection.corrupt_segments().map(|corruption| corruption.file.clone());
             files.extend(found.filter(|file| Some(file) > trimmed.as_ref()));
         }
+
         while let Some(file) = files.pop_first() {
             match self.repair_segment(&file, retries).await {
                 Ok(RepairOutcome::Rewritten) => {}
@@ -118,9 +119,11 @@ impl Repairer {
             }
             retries.report_and_back_off(&unfilled.awaited_peers).await;
         };
+
         let Some(snapshot) = adopted else {
             return self.execute_plan(plan, entries).await.map(|()| RepairOutcome::Rewritten);
         };
+
         let first = snapshot.prev_entry.index + 1;
         tracing::warn!(target: LOG_TARGET, first, "the corrupt entries are no longer needed; trimming the log");
         self.run_disk_task(move |local| snapshot.adopt_checkpoint(&*local.disk, &local.identity)).await?;
@@ -144,6 +147,7 @@ impl Repairer {
             }
             self.mark_tail_lost().await?;
         }
+
         for gap in plan.gaps() {
             tracing::warn!(
                 target: LOG_TARGET,
@@ -184,6 +188,7 @@ impl Repairer {
         {
             return Ok(Some((RepairFallback::TrimLog, BrokerId(self.local_log.identity.broker), own)));
         }
+
         let mut peers = self.broker.peers();
         peers.retain(|peer| !unfilled.awaited_peers.contains_key(peer));
         for peer in peers {
@@ -207,6 +212,7 @@ impl Repairer {
         if self.is_sole_member() {
             return RepairFailure::NoPeers;
         }
+
         let first = gap.prev_entry.index + 1;
         let last = gap.last_entry.index;
         let checkpoint = self.checkpoint.borrow();
@@ -250,6 +256,7 @@ impl Repairer {
                 rest.prev_entry = next.iter().fold(rest.prev_entry, EntryId::successor);
                 entries.extend(next);
             }
+
             if rest.prev_entry.is_same_entry(gap.last_entry) {
                 return Ok(entries);
             }

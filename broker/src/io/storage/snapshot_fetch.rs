@@ -53,6 +53,7 @@ impl Repairer {
                     Err(FetchFailure::Transient(reason)) => _ = awaited.insert(*peer, reason),
                 }
             }
+
             if awaited.is_empty() && !peers.is_empty() {
                 return Err(RepairFailure::NoCheckpoint);
             }
@@ -113,6 +114,7 @@ impl Repairer {
                 SnapshotInstallStep::Backfill { file } => file,
                 step => return self.continue_install(peer, step, retries).await,
             };
+
             match self
                 .with_snapshot_reports(Some(peer), self.backfill_segment(snapshot.prev_entry, file))
                 .await
@@ -183,9 +185,10 @@ impl Repairer {
         missing: Option<Index>,
     ) -> FetchResult<Snapshot> {
         // Ask for a later checkpoint only if the first was not sufficient, because an earlier one may let the log stay.
-        let end = match self.has_fetched_checkpoint.get() {
-            true => self.run_disk_task(|local| acknowledged_end(&*local.disk, &local.identity)).await?,
-            false => None,
+        let end = if self.has_fetched_checkpoint.get() {
+            self.run_disk_task(|local| acknowledged_end(&*local.disk, &local.identity)).await?
+        } else {
+            None
         };
         let request = self.broker.request(peer, async |connection| {
             repair_requests::fetch_checkpoint(connection, end, missing).await
@@ -228,9 +231,11 @@ impl Repairer {
                     progressed_at = Instant::now();
                 }
             }
+
             if matches!(step, SnapshotInstallStep::Done) {
                 break;
             }
+
             self.broker.snapshot_report.set(None);
             if matches!(step, SnapshotInstallStep::DiskFull) {
                 tracing::error!(
@@ -241,9 +246,11 @@ impl Repairer {
                 sleep(SNAPSHOT_DISK_FULL_BACKOFF).await;
                 step = SnapshotInstallStep::Unusable("its snapshot did not fit on the disk".into());
             }
+
             if let (Some(source), SnapshotInstallStep::Unusable(reason)) = (source, &step) {
                 retries.report_and_back_off(&BTreeMap::from([(source, reason.clone())])).await;
             }
+
             // After a restart, any of the unreachable peers may have been the source.
             let may_resume = source.map_or(!awaited.is_empty(), |source| awaited.contains_key(&source));
             if (!may_resume || progressed_at.elapsed() >= SNAPSHOT_RESUME_TIMEOUT)
@@ -254,6 +261,7 @@ impl Repairer {
             }
             retries.report_and_back_off(&awaited).await;
         }
+
         self.run_disk_task(|local| snapshot_install::finish(&local.disk)).await?;
         self.reload_checkpoint().await;
         self.broker.snapshot_report.set(None);
@@ -278,6 +286,7 @@ impl Repairer {
                     continue;
                 }
             };
+
             // Close the staged files, so that deleting them frees their space.
             *step = SnapshotInstallStep::Unusable(String::new());
             *step = self.start_transfer(peer, snapshot).await?;
@@ -305,16 +314,19 @@ impl Repairer {
             if !entries.is_empty() {
                 retries.report_progress(peer, progress);
             }
+
             let rest = MissingEntryRange {
                 prev_entry: entries.iter().fold(prev_entry, EntryId::successor),
                 last_entry,
             };
             let fetch = async {
-                match rest.prev_entry.index < last_entry.index {
-                    true => self.fetch_entries(peer, rest).await,
-                    false => Ok(Vec::new()),
+                if rest.prev_entry.index < last_entry.index {
+                    self.fetch_entries(peer, rest).await
+                } else {
+                    Ok(Vec::new())
                 }
             };
+
             let (written, fetched) = tokio::join!(run_blocking(move || receiver.append(entries)), fetch);
             step = written?;
             entries = fetched.unwrap_or_else(|reason| {

@@ -32,10 +32,12 @@ impl Repairer {
                     Err(reason) => _ = unreachable.insert(peer, reason),
                 }
             }
+
             // Check again, because a response may have named further members.
             if lost_vote.missing_reports().is_empty() {
                 return;
             }
+
             if !unreachable.is_empty() {
                 retries.report_and_back_off(&unreachable).await;
             }
@@ -56,6 +58,7 @@ impl Repairer {
             // too. Catch up from the peers before voting again.
             return self.catch_up_log(retries).await;
         }
+
         let vote = lost_vote.safe_vote().expect("all members have responded");
         let incarnation = self
             .local_log
@@ -84,6 +87,7 @@ impl Repairer {
             let mut lost_vote = VoteRecovery::from_state(BrokerId(self.local_log.identity.broker), &start)
                 .with_known_peers(self.known_peers.clone());
             self.collect_terms(&mut lost_vote, retries).await;
+
             let (peer, end) = lost_vote.most_up_to_date_log().ok_or(RepairFailure::NoPeers)?;
             let truncated = self.open_truncated_log(retries).await?;
             let reason = match self.extend_log(truncated, peer, end).await? {
@@ -98,6 +102,7 @@ impl Repairer {
                 }
                 Err(reason) => reason,
             };
+
             // The peer may have trimmed the next entries, and have a checkpoint that covers them.
             let mut missing = BTreeMap::from([(peer, reason)]);
             if let Err(reason) = self.fetch_snapshot(peer, retries).await? {
@@ -132,6 +137,7 @@ impl Repairer {
                 }
                 Err(error) => return Err(RepairError::from(error).into()),
             };
+
             match self.repair_segment(&file, retries).await {
                 Err(RepairFailure::Repair(RepairError::UnknownRange { .. })) => {
                     tracing::warn!(target: LOG_TARGET,
@@ -158,6 +164,7 @@ impl Repairer {
         if is_enough(truncated.last_entry_id()) {
             return Ok(Ok(truncated));
         }
+
         let mut last =
             truncated.last_committed_entry().map_err(OpenError::from).map_err(RepairError::from)?;
         while !is_enough(last) {
@@ -169,6 +176,7 @@ impl Repairer {
                 Ok(entries) => entries,
                 Err(reason) => return Ok(Err(reason)),
             };
+
             (truncated, last) = run_blocking(move || {
                 let last = truncated.append(last, entries)?;
                 Ok::<_, SyncError>((truncated, last))

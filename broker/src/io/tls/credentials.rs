@@ -101,7 +101,8 @@ impl CredentialSource {
         let ca_counts = (material.ca_peers.len(), material.ca_clients.len());
         let tls = BrokerTlsConfig::new(material, self.cluster, self.broker_id, self.time.clone())?;
         let links = ClientConfig::new(tls.outgoing_config());
-        let (source, reload_failed) = (self.clone(), Cell::new(false));
+        let source = self.clone();
+        let reload_failed = Cell::new(false);
         Ok(Credentials {
             tls: Arc::new(tls),
             peer_client_config: links,
@@ -139,7 +140,8 @@ pub(in crate::io) fn recently_changed(TlsFiles { ca_peers, ca_clients, cert, key
 
 /// Reloads the credentials when the files change, or when `reload` is notified. Runs until the broker stops.
 pub(in crate::io) async fn reload_on_change(in_use: watch::Sender<Rc<Credentials>>, reload: Arc<Notify>) {
-    let (source, mut last) = (in_use.borrow().source.clone(), in_use.borrow().contents.clone());
+    let source = in_use.borrow().source.clone();
+    let mut last = in_use.borrow().contents.clone();
     // The contents that were last loaded, or rejected with a warning.
     let mut processed = last.clone();
     loop {
@@ -152,6 +154,7 @@ pub(in crate::io) async fn reload_on_change(in_use: watch::Sender<Rc<Credentials
         if !is_stable || last == processed && !is_forced {
             continue;
         }
+
         processed.clone_from(&last);
         let files = source.clone();
         match spawn_blocking(move || files.load()).await.expect("reading certificates does not panic") {
@@ -188,6 +191,7 @@ pub(in crate::io) async fn close_when_untrusted(
             _ = connection.closed() => return,
             Ok(()) = changes.changed() => {}
         }
+
         let current = Rc::clone(&changes.borrow_and_update());
         if let Err(error) = current.tls.connection_role(
             alpn_protocol_of(&connection).as_deref(),

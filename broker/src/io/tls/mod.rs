@@ -246,6 +246,7 @@ impl BrokerTlsConfig {
         all_roots.extend(client_roots.roots.iter().cloned());
         let either = build_verifier("tls.ca_peers and tls.ca_clients", all_roots, &provider)?;
         let peer_verifier = build_verifier("tls.ca_peers", peer_roots.clone(), &provider)?;
+
         // Fail early: otherwise every peer would reject this broker for as long as it runs.
         let verified = verify_peer(&*peer_verifier, &name_verifier, &material.chain, time_provider.now())
             .and_then(|found| expect_broker(own, found));
@@ -253,6 +254,7 @@ impl BrokerTlsConfig {
             Some(flaw) => TlsError::Unusable { flaw, source: Box::new(source) },
             None => TlsError::IdentityMismatch { broker: own, cluster, source: Box::new(source) },
         })?;
+
         let client_verifier = build_verifier("tls.ca_clients", client_roots, &provider)?;
         Ok(Self {
             server_config: server_config(

@@ -110,6 +110,7 @@ fn handshake_outcome(fixture: &TlsFixture, alpn: &[&[u8]], issued: Option<&Issue
     else {
         return "no handshake".into();
     };
+
     match tls.connection_role(
         server.alpn_protocol(),
         server.peer_certificates().unwrap_or_default(),
@@ -123,10 +124,13 @@ fn handshake_outcome(fixture: &TlsFixture, alpn: &[&[u8]], issued: Option<&Issue
 /// The certificate expired in 2020. The brokers agree that it is 2019, while the local clock is later.
 #[test]
 fn certificates_are_validated_against_the_agreed_time() {
-    let (fixture, seconds_of_2019) = (TlsFixture::new(), 1_560_000_000);
+    let fixture = TlsFixture::new();
+    let seconds_of_2019 = 1_560_000_000;
     let client = fixture.client_ca.certify_client_until(2020).unwrap();
-    let (tls, caller) = (fixture.tls(1), client_config(&fixture, &[ALPN_CLIENT], Some(&client)));
+    let tls = fixture.tls(1);
+    let caller = client_config(&fixture, &[ALPN_CLIENT], Some(&client));
     assert!(handshake(&caller, &tls.server_config, BrokerId(1)).is_err());
+
     tls.time_provider().set_clock_skew((UnixTime::now().as_secs() as i64 - seconds_of_2019) * 1000);
     let (_, server) = handshake(&caller, &tls.server_config, BrokerId(1)).unwrap();
     let role = tls.connection_role(
@@ -164,6 +168,7 @@ fn role_depends_on_alpn_and_certificate() {
         (b"sequor-peer/2", Some(member), "no handshake"),
         (b"h3", Some(&client), "no handshake"),
     ];
+
     for (alpn, issued, expected) in table {
         let fingerprint = issued.map(IssuedCertificate::fingerprint);
         assert_eq!(
@@ -179,7 +184,8 @@ fn role_depends_on_alpn_and_certificate() {
 #[test]
 fn outgoing_link_accepts_only_the_expected_broker() {
     let fixture = TlsFixture::new();
-    let (one, two) = (fixture.tls(1), fixture.tls(2));
+    let one = fixture.tls(1);
+    let two = fixture.tls(2);
     let (client, server) = handshake(&one.outgoing_config, &two.server_config, BrokerId(2)).unwrap();
     one.check_peer(BrokerId(2), client.peer_certificates().unwrap()).unwrap();
     let role = two
@@ -203,7 +209,8 @@ fn outgoing_link_accepts_only_the_expected_broker() {
 #[test]
 fn session_resumption_and_early_data_are_disabled() {
     let fixture = TlsFixture::new();
-    let (one, two) = (fixture.tls(1), fixture.tls(2));
+    let one = fixture.tls(1);
+    let two = fixture.tls(2);
     for _ in 0..2 {
         let (client, server) = handshake(&one.outgoing_config, &two.server_config, BrokerId(2)).unwrap();
         assert_eq!(client.handshake_kind(), Some(rustls::HandshakeKind::Full));
@@ -222,6 +229,7 @@ fn a_broker_starts_only_with_its_own_certificate() {
         ..fixture.material(1)
     };
     fixture.build_tls_config(with(&renewed), 1).unwrap();
+
     let foreign = issue_broker_certificate(&fixture.foreign_ca, 1);
     for (case, material, id) in [
         ("another broker's", fixture.material(1), 2),
@@ -234,6 +242,7 @@ fn a_broker_starts_only_with_its_own_certificate() {
             "{case}: {rejected:?}"
         );
     }
+
     let mut mixed = fixture.material(1);
     mixed.key = key(&fixture.broker_certificates[1]);
     let mixed = fixture.build_tls_config(mixed, 1).unwrap_err();
@@ -248,6 +257,7 @@ fn unusable_own_certificate_is_rejected_with_its_reason() {
         let chain = vec![issued.certificate.der().clone()];
         fixture.build_tls_config(TlsMaterial { chain, key: key(&issued), ..fixture.material(1) }, 1)
     };
+
     for (tamper, flaw) in [
         (
             (|params| params.not_after = rcgen::date_time_ymd(2020, 1, 1)) as fn(&mut CertificateParams),

@@ -147,11 +147,14 @@ impl ConsumerGroupTable {
         for (group, progress) in all {
             groups.put(group.key(), TrackedGroup::new(group, progress));
         }
+
         for (filter, records, end) in counters {
             groups.update_counter(&filter, |counter| {
-                (counter.matching_records, counter.end_offset) = (records, end);
+                counter.matching_records = records;
+                counter.end_offset = end;
             });
         }
+
         groups.rebuild_filter_set();
         groups
     }
@@ -172,13 +175,14 @@ impl ConsumerGroupTable {
     /// Adds a group, or replaces one with the same filter.
     fn put(&mut self, key: Bytes, tracked: TrackedGroup) {
         cpu_cost::charge_units(8);
-        let (group, is_caught_up) =
-            (Arc::clone(&tracked.group), tracked.progress.first_unprocessed.is_none());
+        let group = Arc::clone(&tracked.group);
+        let is_caught_up = tracked.progress.first_unprocessed.is_none();
         if !self.counters.contains_key(&group.filter) {
             let counter = FilterCounter { filter_hash: hash_of(&group.filter), ..FilterCounter::default() };
             self.state_hash += counter.state_hash();
             self.counters.insert(Arc::new(group.filter.clone()), counter);
         }
+
         self.state_hash += tracked.state_hash();
         let before = self.groups.insert(key.clone(), tracked);
         self.state_hash -= before.as_ref().map(TrackedGroup::state_hash).unwrap_or_default();
@@ -234,7 +238,8 @@ impl ConsumerGroupTable {
         end_of: impl Fn(Option<&str>) -> Offset,
         now_ms: u64,
     ) {
-        let (mut values, mut filters_changed) = (&commit.values[..], false);
+        let mut values = &commit.values[..];
+        let mut filters_changed = false;
         for written in &commit.key_writes {
             match written {
                 KeyWrite::Put { key, bytes, version, lease, .. } => {
@@ -263,6 +268,7 @@ impl ConsumerGroupTable {
                 }
             }
         }
+
         if filters_changed {
             self.rebuild_filter_set();
         }
@@ -282,6 +288,7 @@ impl ConsumerGroupTable {
             .get(&group.filter)
             .map(|it| (it.matching_records, it.end_offset))
             .unwrap_or_default();
+
         let before =
             self.groups.get(&key).filter(|it| !group.is_reset && it.group.position <= group.position);
         let progress = if let Some(TrackedGroup { group: before, progress, .. }) = before {
@@ -346,6 +353,7 @@ impl ConsumerGroupTable {
                 counter.end_offset = matched.offsets.last().map_or(counter.end_offset, |last| last.plus(1));
                 counter.caught_up_groups.clone()
             });
+
             for (family, skipped) in &matched.skipped_by_group {
                 let number = filter.partition.map(|partition| format!("/{}", partition.number));
                 let name = format!("{}{}", String::from_utf8_lossy(family), number.unwrap_or_default());
@@ -358,6 +366,7 @@ impl ConsumerGroupTable {
                     self.put(key, tracked);
                 }
             }
+
             for key in caught_up.unwrap_or_default() {
                 let mut tracked = self.groups[&key].clone();
                 tracked.progress.first_unprocessed =
@@ -384,12 +393,11 @@ impl ConsumerGroupTable {
 
     fn lag(&self, tracked: &TrackedGroup, state: &StateMachine, log_time_ms: u64) -> GroupLag {
         let TrackedGroup { group, progress, .. } = tracked;
-        let (kv, log) = (state.kv(), state.readable_offsets(group.filter.topic.as_deref()));
+        let kv = state.kv();
+        let log = state.readable_offsets(group.filter.topic.as_deref());
         let counter = &self.counters[&group.filter];
-        let (earlier, later) = (
-            tracked.remaining_initial_backlog(),
-            counter.matching_records.saturating_sub(progress.processed_records),
-        );
+        let earlier = tracked.remaining_initial_backlog();
+        let later = counter.matching_records.saturating_sub(progress.processed_records);
         let open = match earlier {
             0 => progress.first_unprocessed.unwrap_or(log.end),
             _ => progress.initial_backlog.map_or(group.position, |counted| counted.first_unprocessed),
@@ -443,8 +451,8 @@ impl ConsumerGroupTable {
             self.groups.values().filter(reads).map(|it| self.lag(it, state, 0))
         {
             // `end_offset` is a log offset, so it is no bound for a group that reads a topic.
-            let (offset, until) =
-                (open.max(first), if group.filter.topic.is_some() { until } else { until.min(end_offset) });
+            let offset = open.max(first);
+            let until = if group.filter.topic.is_some() { until } else { until.min(end_offset) };
             // A group skips the output records that it appended itself.
             if records > 0 && offset < until && group.producer_name() != name {
                 return Err(Rejection::ProducerInUse {

@@ -138,7 +138,8 @@ mod tests {
     use super::*;
 
     fn window_entry(first_sequence: u64, sequence_count: u32) -> DedupWindowEntry {
-        let (first_sequence, offset) = (Sequence(first_sequence), Offset(100 + first_sequence));
+        let offset = Offset(100 + first_sequence);
+        let first_sequence = Sequence(first_sequence);
         DedupWindowEntry {
             first_sequence,
             sequence_count,
@@ -165,6 +166,7 @@ mod tests {
             [4, 5, 6, 7, 9, 10, 99].map(at),
             [None, Some(5), Some(5), Some(7), Some(7), Some(10), Some(10)]
         );
+
         let from = |sequence| {
             window.iter_from(Sequence(sequence)).map(|slot| slot.first_sequence.0).collect::<Vec<_>>()
         };

@@ -168,6 +168,7 @@ impl ProducerEntry {
         if self.is_written_by_later_epoch(range) {
             return Err(self.fenced_rejection());
         }
+
         match self.window.find_batch(first) {
             None => Err(Rejection::AlreadyCommitted { next: self.next_sequence }),
             Some(&DedupWindowEntry {
@@ -203,6 +204,7 @@ impl ProducerEntry {
         if end <= self.next_sequence {
             return Ok(false);
         }
+
         self.check_epoch(epoch)?;
         if first < self.next_sequence {
             return Err(Rejection::PartlyCommitted { up_to: self.next_sequence });
@@ -257,6 +259,7 @@ impl ProducerEntry {
         let Some(slot) = self.window.find_batch(first) else {
             return Err(Rejection::AlreadyCommitted { next: self.next_sequence });
         };
+
         let mut written = self.window.iter_from(first).take_while(|slot| slot.first_sequence < end);
         if let Some(commit) = written.find(|slot| slot.outcome.is_some()) {
             return Err(Rejection::SequenceReused {
@@ -264,6 +267,7 @@ impl ProducerEntry {
                 offset: commit.offset,
             });
         }
+
         if slot.first_sequence != first || slot.sequence_count != batch.record_count() {
             return Ok(AppendDedupResult::Rebatched { spans: self.offset_spans(first, end) });
         }
@@ -293,6 +297,7 @@ impl ProducerEntry {
                 _ => spans.push(span),
             }
         }
+
         debug_assert_eq!(spans.iter().map(|span| u64::from(span.count)).sum::<u64>(), end.0 - first.0);
         spans
     }
@@ -310,6 +315,7 @@ impl ProducerEntry {
             SequenceOutcome::Unwritten => {}
             known @ (SequenceOutcome::Committed { .. } | SequenceOutcome::Aborted) => return Ok(Err(known)),
         }
+
         self.check_epoch(epoch)?;
         if sequence.0 - self.next_sequence.0 >= ABORT_SEQUENCES_MAX {
             return Err(Rejection::SequenceGap { expected: self.next_sequence, found: sequence });
@@ -342,6 +348,7 @@ impl ProducerEntry {
         if self.first_aborted_overlap(sequence, sequence.plus(1)).is_some() {
             return Ok(SequenceOutcome::Aborted);
         }
+
         let slot = self.window.find_batch(sequence);
         Ok(SequenceOutcome::Committed {
             offset: slot
@@ -362,13 +369,17 @@ impl ProducerEntry {
     }
 
     pub(crate) fn apply_append(&mut self, batch: &Batch, settled: Sequence, position: &BatchPosition) {
-        let (first_sequence, sequence_count) = (batch.first_sequence(), batch.record_count());
+        let first_sequence = batch.first_sequence();
+        let sequence_count = batch.record_count();
         debug_assert_eq!(
             first_sequence, self.next_sequence,
             "an applied batch starts at the next sequence number"
         );
-        let (epoch, digest) = (batch.epoch(), batch.digest());
-        let (offset, topic_offset) = (position.offset, position.topic_offset());
+
+        let epoch = batch.epoch();
+        let digest = batch.digest();
+        let offset = position.offset;
+        let topic_offset = position.topic_offset();
         self.push_batch(
             DedupWindowEntry {
                 first_sequence,
@@ -439,6 +450,7 @@ impl ProducerEntry {
             epoch: slot.epoch,
             digest: slot.digest,
         });
+
         let omitted = self.aborted_ranges.len().saturating_sub(REPORTED_ABORTS_MAX);
         let aborted = self.aborted_ranges.iter().skip(omitted).map(|(&first, &end)| (first, end));
         wire::ProducerInfo {
@@ -467,6 +479,7 @@ impl ProducerEntry {
             self.next_sequence.0,
             self.is_retired.into(),
         ];
+
         let [epoch, opened_at, epoch_start, next, retired] = numbers;
         let [index, part, size] = self.chain.map(BatchChain::hash_input).unwrap_or_default();
         StateHash::of_numbers([
@@ -535,7 +548,9 @@ impl From<&ProducerEntry> for EncodedProducer {
             chain,
             ..
         } = *producer;
-        let (name, annotation) = (producer.name.to_string(), producer.annotation.to_string());
+
+        let name = producer.name.to_string();
+        let annotation = producer.annotation.to_string();
         Self {
             name,
             epoch,
@@ -557,10 +572,13 @@ impl From<EncodedProducer> for ProducerEntry {
         let mut producer = Self::new(encoded.name.into(), encoded.opened_at_offset);
         let EncodedProducer { epoch, instance, epoch_start_sequence, next_sequence, is_retired, .. } =
             encoded;
-        (producer.epoch, producer.chain) = (epoch, encoded.chain);
+        producer.epoch = epoch;
+        producer.chain = encoded.chain;
         producer.apply_annotation(&encoded.annotation);
-        (producer.instance, producer.epoch_start_sequence, producer.next_sequence, producer.is_retired) =
-            (instance, epoch_start_sequence, next_sequence, is_retired);
+        producer.instance = instance;
+        producer.epoch_start_sequence = epoch_start_sequence;
+        producer.next_sequence = next_sequence;
+        producer.is_retired = is_retired;
         encoded.dedup_entries.into_iter().for_each(|slot| producer.window.push(slot));
         encoded.aborted_ranges.into_iter().for_each(|(first, end)| producer.insert_aborted(first, end));
         producer

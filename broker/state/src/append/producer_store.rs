@@ -214,6 +214,7 @@ mod tests {
             store.update(id, |producer| producer.apply_abort(Sequence(0), Sequence(id.0))).unwrap();
         }
         assert!(store.remove(ProducerId(2)).is_some() && store.remove(ProducerId(COUNT)).is_some());
+
         let (checkpoint, blocks) = store.to_checkpoint();
         let store = ProducerStore::from_checkpoint(checkpoint, blocks.concat().into()).unwrap();
         assert!(store.active.is_empty());

@@ -89,10 +89,12 @@ impl ProducerTable {
                 Err(Rejection::Fenced { by: Epoch(0), at: Offset(0), next: Sequence(0) })
             };
         };
+
         producer.check_not_retired()?;
         if producer.instance == instance {
             return Ok(OpenProducerDecision::AlreadyOpen(producer.describe(id)));
         }
+
         producer.check_epoch(expected)?;
         inject_bug!(EpochReused, return Ok(OpenProducerDecision::BumpEpoch(id, producer.epoch)));
         Ok(OpenProducerDecision::BumpEpoch(id, producer.epoch.plus(1)))
@@ -198,8 +200,8 @@ impl ProducerTable {
         (checkpoint, chains): ProducerTableCheckpoint,
         blocks: Bytes,
     ) -> Option<Self> {
-        let (store, mut state_hash) =
-            (ProducerStore::from_checkpoint(checkpoint, blocks)?, StateHash::default());
+        let store = ProducerStore::from_checkpoint(checkpoint, blocks)?;
+        let mut state_hash = StateHash::default();
         store.iter().for_each(|(id, producer)| state_hash += producer.state_hash(id));
         Some(Self { store, index: ProducerIndex::from_checkpoint(chains), state_hash })
     }

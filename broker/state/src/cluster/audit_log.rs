@@ -187,12 +187,15 @@ impl StateMachine {
         if changes.is_empty() {
             return None;
         }
+
         let kv = &self.kv;
         let at = kv.revision();
-        let (mut written, mut values) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut values = Vec::new();
         for (number, (change, of)) in (0..).zip(&changes) {
-            let (client, change, of) =
-                (truncate_name(&principal.name), (*change).to_owned(), truncate_name(of));
+            let client = truncate_name(&principal.name);
+            let change = (*change).to_owned();
+            let of = truncate_name(of);
             let audited = AuditEntry {
                 at_ms,
                 client,
@@ -206,6 +209,7 @@ impl StateMachine {
             written.push(KeyWrite::Put { key, bytes, created: at.plus(1), version: 1, lease: None });
             values.extend(value);
         }
+
         let surplus =
             (kv.count_in_range(&kinds::AUDIT_ENTRY.all()) + changes.len()).saturating_sub(AUDIT_ENTRIES_MAX);
         let oldest = kv.iter_live(kinds::AUDIT_ENTRY).take(surplus).map(|(key, _)| key);

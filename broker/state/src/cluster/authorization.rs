@@ -192,12 +192,14 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
         FenceScope::Topic(name) => RequiredPermission::topic(TopicAccess::Append, name),
         FenceScope::Log => RequiredPermission::EVERYTHING,
     };
+
     // A transaction with an idempotency key has no producer.
     let mut needs = Vec::new();
     if request.idempotency_key.is_none() {
         needs.push(RequiredPermission::Producer(request.producer));
     }
     needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::read_keys));
+
     for (branch, batches) in [true, false].map(|holds| transaction.selected_branch(holds)) {
         needs.extend(batches.iter().flat_map(RequiredPermission::append_batch));
         for step in &branch.ops {
@@ -234,6 +236,7 @@ impl StateMachine {
             Err(Rejection::PermissionDenied { client: client.to_owned(), missing_rule: rule.to_string() })
         };
         let is_administrator = access.is_administrator(&principal.name);
+
         match principal.impersonator() {
             None if is_administrator => return Ok(()),
             None => {}
@@ -247,6 +250,7 @@ impl StateMachine {
             }
             Some(_) => {}
         }
+
         let grants = access.grants_of(&principal.name);
         match needs.iter().find_map(|need| self.missing_rule(principal, grants, need)) {
             Some(missing) => denied(&principal.name, &missing),

@@ -169,6 +169,7 @@ impl InitialClusterConfig {
         if members.len() > MEMBERS_MAX {
             return Err(InitialConfigError::TooManyMembers { found: members.len() });
         }
+
         members.sort_by_key(|member| member.id);
         for (at, member) in members.iter().enumerate() {
             if member.id == BrokerId(0) {
@@ -222,7 +223,8 @@ impl InitialClusterConfig {
     /// Returns [`InitialConfigError`] if a section is missing, unknown, malformed or of a newer version, or if
     /// [`InitialClusterConfig::new`] rejects the members.
     pub fn decode(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, InitialConfigError> {
-        let (mut members, mut settings) = (None, None);
+        let mut members = None;
+        let mut settings = None;
         for (id, content) in sections {
             match id {
                 MEMBERS => members = Some(decode_section(id, &content)?),
@@ -230,6 +232,7 @@ impl InitialClusterConfig {
                 _ => return Err(InitialConfigError::Unknown { id }),
             }
         }
+
         Self::new(
             members.ok_or(InitialConfigError::Missing { id: MEMBERS })?,
             settings.ok_or(InitialConfigError::Missing { id: SETTINGS })?,
@@ -327,8 +330,10 @@ mod tests {
         assert_eq!(new(vec![]), InitialConfigError::NoMembers);
         assert_eq!(new(vec![member(0)]), InitialConfigError::ReservedId);
         assert_eq!(new((1..=65).map(member).collect()), InitialConfigError::TooManyMembers { found: 65 });
+
         let same_certificate = Member { certificate_fingerprint: [1; 32], ..member(2) };
-        let (first, second) = (BrokerId(1), BrokerId(2));
+        let first = BrokerId(1);
+        let second = BrokerId(2);
         assert_eq!(
             new(vec![member(1), same_certificate]),
             InitialConfigError::Duplicate { what: "certificate", first, second }

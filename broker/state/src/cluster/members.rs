@@ -131,6 +131,7 @@ impl ClusterMembership {
         if self.is_changing() {
             return reject(MembershipError::ChangeInProgress);
         }
+
         let mut after = self.clone();
         match (&request.change, self.get(id)) {
             (MemberChange::Add { .. }, Some(_)) => return reject(MembershipError::Conflict { by: id }),
@@ -147,6 +148,7 @@ impl ClusterMembership {
                         reason: MembershipError::UnknownMember,
                     });
                 }
+
                 let member = Member { id, address: address.clone(), certificate_fingerprint: *certificate };
                 if let Some(by) = self.find_conflict(&member, *replaces) {
                     return reject(MembershipError::Conflict { by });
@@ -158,7 +160,8 @@ impl ClusterMembership {
             (MemberChange::Promote, Some(learner)) => {
                 let replaces = learner.replaces;
                 after.update_member(id, |learner| {
-                    (learner.role, learner.replaces) = (MemberRole::Joining, None);
+                    learner.role = MemberRole::Joining;
+                    learner.replaces = None;
                 });
                 if let Some(replaced) = replaces {
                     after.start_removal(replaced);
@@ -174,6 +177,7 @@ impl ClusterMembership {
                 after.update_member(id, |existing| existing.member = moved);
             }
         }
+
         if after.voters().next().is_none() {
             return reject(MembershipError::LastVoter);
         }
@@ -280,6 +284,7 @@ mod tests {
     #[test]
     fn new_member_replaces_a_voter_through_joint_consensus() {
         use MemberRole::{Joining, Learner, Leaving, Left, Voter};
+
         let learning = three_voters().with_change(&add_request(4, Some(2))).unwrap().unwrap();
         assert_eq!(roles(&learning), [(1, Voter), (2, Voter), (3, Voter), (4, Learner)]);
         assert!(!learning.is_joint());
@@ -289,6 +294,7 @@ mod tests {
             rejection_reason(joint.with_change(&change_request(3, MemberChange::Remove))),
             MembershipError::ChangeInProgress
         );
+
         let left = joint.after_leave_joint();
         assert_eq!(roles(&left), [(1, Voter), (2, Left), (3, Voter), (4, Voter)]);
         assert!(!left.is_joint() && !left.has_left(BrokerId(2)));
@@ -310,6 +316,7 @@ mod tests {
             change_request(1, MemberChange::Remove),
             change_request(2, MemberChange::SetAddress { address: "elsewhere:7400".into() }),
         ];
+
         for step in steps {
             let after = members.with_change(&step).unwrap().expect("it changes something");
             assert_eq!(after.with_change(&step), Ok(None), "{step:?}, before it is finalized");
@@ -334,16 +341,19 @@ mod tests {
             rejection_reason(members.with_change(&change_request(9, MemberChange::Remove))),
             MembershipError::UnknownMember
         );
+
         let stranger = ChangeMemberRequest { member: BrokerId(3), ..add_request(4, None) };
         assert_eq!(
             rejection_reason(members.with_change(&stranger)),
             MembershipError::Conflict { by: BrokerId(3) }
         );
+
         let moved = change_request(3, MemberChange::SetAddress { address: member(1).address });
         assert_eq!(
             rejection_reason(members.with_change(&moved)),
             MembershipError::Conflict { by: BrokerId(1) }
         );
+
         let without = |members: &ClusterMembership, id| {
             members
                 .with_change(&change_request(id, MemberChange::Remove))
@@ -357,6 +367,7 @@ mod tests {
             rejection_reason(two.with_change(&add_request(3, None))),
             MembershipError::IdAlreadyUsed { newest: BrokerId(3) }
         );
+
         let one = without(&two, 2);
         assert_eq!(
             rejection_reason(one.with_change(&change_request(1, MemberChange::Remove))),

@@ -48,6 +48,7 @@ impl StateMachine {
         else {
             return Ok(());
         };
+
         let max = limits[&QuotaKind::Keys];
         let mut after = self.kv().clone();
         for effect in effects {
@@ -55,6 +56,7 @@ impl StateMachine {
                 after.apply(key_writes, values, 0, 0);
             }
         }
+
         let bytes = after.quota_bytes_used(keys);
         if bytes <= max || bytes <= self.kv().quota_bytes_used(keys) {
             return Ok(());

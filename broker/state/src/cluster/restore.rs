@@ -55,6 +55,7 @@ impl StateMachine {
             let trimmed =
                 topic.extents_from(topic.first_offset()).take_while(|extent| extent.first_log_offset < first);
             let Some(last_trimmed) = trimmed.last() else { continue };
+
             let kept = later.topics.get(name).filter(|kept| kept.id() == topic.id());
             self.topics.update(name, |topic| {
                 topic.trim(kept.map_or(last_trimmed.end_offset, |kept| {
@@ -66,7 +67,9 @@ impl StateMachine {
                 }
             });
         }
-        (self.first_offset, self.trim_target) = (self.first_offset.max(first), self.trim_target.max(first));
+
+        self.first_offset = self.first_offset.max(first);
+        self.trim_target = self.trim_target.max(first);
     }
 
     /// Turns this state into the initial state of a new cluster with this configuration: ends all sessions, and
@@ -78,12 +81,15 @@ impl StateMachine {
             let op: EndSession = self.end_session_op(session, true);
             self.apply_unchecked(&EntryEffect::EndSession(LoggedOp { op, assignment: () }));
         }
+
         let bump = revision_bump(self.kv.revision().0, now_s);
         self.id_counter = self.id_counter.plus(bump);
         self.kv.bump_revision(bump);
         let first = Self::new(initial_config);
-        (self.initial_config, self.initial_config_hash) = (first.initial_config, first.initial_config_hash);
-        (self.members, self.members_hash) = (first.members, first.members_hash);
+        self.initial_config = first.initial_config;
+        self.initial_config_hash = first.initial_config_hash;
+        self.members = first.members;
+        self.members_hash = first.members_hash;
     }
 }
 
@@ -93,7 +99,8 @@ mod tests {
 
     #[test]
     fn later_restore_starts_above_the_revisions_of_an_earlier_restore() {
-        let (backup, now_s) = (1_000, BUMP_EPOCH_S + 200_000_000);
+        let backup = 1_000;
+        let now_s = BUMP_EPOCH_S + 200_000_000;
         let first = backup + revision_bump(backup, now_s);
         let second = backup + revision_bump(backup, now_s + 60);
         assert!(second - first >= 60 * 1_000_000, "more than any cluster can write in a minute");

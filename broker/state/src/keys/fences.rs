@@ -47,7 +47,8 @@ impl FenceTable {
     /// [`Rejection::TooMany`] if the limit on fences would be exceeded.
     pub(crate) fn validate(&self, scopes: &[&FenceScope]) -> Result<(), Rejection> {
         // The existing scopes, plus the new ones checked so far.
-        let (mut all, mut seen) = (self.by_scope.clone(), BTreeSet::new());
+        let mut all = self.by_scope.clone();
+        let mut seen = BTreeSet::new();
         for &scope in scopes {
             cpu_cost::charge_bytes(scope.name_bytes());
             let is_new = !all.contains_key(scope);
@@ -59,6 +60,7 @@ impl FenceTable {
             if is_new && all.len() >= FENCES_MAX {
                 return Err(Rejection::TooMany { of: LimitedResourceKind::Fences, limit: FENCES_MAX as u64 });
             }
+
             if is_new {
                 all.insert(scope.clone(), FenceHolder { token: Token(0), lease: ProducerId(0) });
             }
@@ -104,6 +106,7 @@ impl FenceTable {
             );
             fences.extend(self.scope_for_key(from).into_iter().chain(inside));
         }
+
         cpu_cost::charge_units(fences.len() as u64);
         fences
     }
@@ -122,7 +125,8 @@ impl FenceTable {
 
     /// Returns all fenced scopes that cover a key that the commit writes.
     pub(super) fn scopes_for_commit(&self, commit: &Commit) -> Vec<&FenceScope> {
-        let (mut fences, mut ranges) = (Vec::new(), Vec::new());
+        let mut fences = Vec::new();
+        let mut ranges = Vec::new();
         for written in &commit.key_writes {
             match written {
                 KeyWrite::Put { key, .. } | KeyWrite::Delete { keys: KeyRange::One(key), .. } => {
@@ -135,6 +139,7 @@ impl FenceTable {
                 KeyWrite::Delete { keys, .. } => ranges.extend(keys.intersection(&KeyRange::all())),
             }
         }
+
         if !ranges.is_empty() {
             fences.extend(self.scopes_for_ranges(&ranges));
         }
@@ -158,6 +163,7 @@ impl FenceTable {
             take_page(self.by_scope.range::<_, FenceScope>((from, Bound::Unbounded)), limit, |(scope, _)| {
                 scope.name_bytes()
             });
+
         let describe = |(scope, holder): (&FenceScope, &FenceHolder)| {
             let is_held = sessions.is_alive(holder.lease);
             FenceStatus { scope: scope.clone(), token: holder.token, lease: holder.lease.into(), is_held }
@@ -226,12 +232,14 @@ mod tests {
             fences.validate(&[&scope]).unwrap();
             fences.apply(&scope, Some(ProducerId(1)), Token(7));
         }
+
         for (key, fence) in [("a/", "a/"), ("a/b", "a/"), ("c", "c"), ("cc", "c")] {
             assert_eq!(fences.scope_for_key(key.as_bytes()), Some(&prefix(fence)), "{key}");
         }
         for key in ["", "a", "a0", "b", "d", "\0a/"] {
             assert_eq!(fences.scope_for_key(key.as_bytes()), None, "{key}");
         }
+
         let between = |from: &'static str, until: &'static str| {
             fences.scopes_for_ranges(&[KeyRange::between(from, until)])
         };

@@ -24,6 +24,7 @@ impl StateMachine {
         if self.fences.len() == 0 {
             return Ok(());
         }
+
         let granted = effects.iter().flat_map(|effect| match effect {
             EntryEffect::Commit(done) => &done.op.fences[..],
             _ => &[],
@@ -39,6 +40,7 @@ impl StateMachine {
                 return Err(Rejection::FencingTokenRequired { scope: scope.clone(), token, is_held: true });
             }
         }
+
         let granted: BTreeSet<_> = granted.into_iter().map(|(scope, _)| scope).collect();
         for scope in effects.iter().flat_map(|effect| self.fenced_scopes_written_by(effect)) {
             let FenceHolder { token, lease } = self.fences.holder(scope).expect("the scope is fenced");
@@ -75,6 +77,7 @@ impl StateMachine {
                     });
                 }
             }
+
             let EntryEffect::Commit(LoggedOp { op: commit, .. }) = effect else { continue };
             let of_keys = commit.key_writes.iter().filter_map(|written| match written {
                 KeyWrite::Put { lease, .. } => *lease,

@@ -26,11 +26,14 @@ impl KeyRanges {
         if until.is_some_and(|until| until <= from) {
             return;
         }
-        let (mut from, mut until) = (from.clone(), until.cloned());
+
+        let mut from = from.clone();
+        let mut until = until.cloned();
         while let Some((begin, end)) =
             self.last_range_up_to(until.as_ref()).filter(|(_, end)| range_end_reaches(*end, &from))
         {
-            let (begin, end) = (begin.clone(), end.cloned());
+            let begin = begin.clone();
+            let end = end.cloned();
             self.0.remove(&begin);
             until = until.and_then(|until| Some(until.max(end?)));
             from = from.min(begin);
@@ -121,6 +124,7 @@ mod tests {
         for (from, until) in [("b", Some("d")), ("f", Some("h")), ("m", None), ("x", Some("a"))] {
             intervals.add(&key(from), until.map(key).as_ref());
         }
+
         let held = |intervals: &KeyRanges| {
             "abcdefghijklmnop"
                 .chars()
@@ -128,7 +132,9 @@ mod tests {
                 .collect::<String>()
         };
         assert_eq!(held(&intervals), "bcfgmnop");
-        let (from, until) = (key("c"), key("n"));
+
+        let from = key("c");
+        let until = key("n");
         let within: Vec<_> = intervals
             .intersect(&from, Some(&until))
             .map(|(from, until)| (from.clone(), until.cloned()))
@@ -137,6 +143,7 @@ mod tests {
             within,
             [("m", "n"), ("f", "h"), ("c", "d")].map(|(from, until)| (key(from), Some(key(until))))
         );
+
         intervals.add(&key("d"), Some(&key("f")));
         assert_eq!((intervals.0.len(), &held(&intervals)[..]), (2, "bcdefgmnop"));
         intervals.add(&key("a"), None);

@@ -157,10 +157,12 @@ impl<'a> KvReader<'a> {
         if bytes > self.remaining_response_bytes && !is_first {
             return None;
         }
+
         let left = self.remaining_response_bytes.saturating_sub(bytes);
         if is_first {
             self.remaining_response_bytes = KV_BYTES_MAX.saturating_sub(now_bytes);
         }
+
         // Ignoring an error is safe here, because `values` records it. If two large values do not fit into one message,
         // the previous version is sent without its value.
         let mut item_for = |previous: &VisibleVersion<'_>, with_value| {
@@ -198,6 +200,7 @@ impl<'a> KvReader<'a> {
             KeyRange::Between { from, until } => (from, until),
         };
         let state = self.kv.scan_at_revision(keys, self.revision, descending);
+
         // A scan at an old revision merges all pending bulk deletions.
         let sources =
             if self.revision == self.kv.revision() { 1 } else { 1 + self.kv.pending_bulk_deletions() };
@@ -207,6 +210,7 @@ impl<'a> KvReader<'a> {
         if self.pending_versions.is_empty() && self.deleted_ranges.is_empty() {
             return Box::new(state);
         }
+
         let state = state.map(|(key, found)| {
             let is_changed = self.pending_versions.contains_key(&key) || self.deleted_ranges.contains(&key);
             (key, found.filter(|_| !is_changed))
@@ -238,12 +242,14 @@ impl<'a> KvReader<'a> {
                 return all.filter(|(_, found)| found.is_some()).count() as u64;
             }
         };
+
         let count = |from: &Bytes, until: Option<&Bytes>| {
             let count = self.kv.count_between(from, until.map(|until| &until[..]));
             self.budget.charge_read(from.len());
             self.budget.charge_key_count(count);
             count
         };
+
         let deleted_ranges: usize =
             self.deleted_ranges.intersect(from, until).map(|(from, until)| count(from, until)).sum();
         let mut found = count(from, until) - deleted_ranges;
@@ -280,6 +286,7 @@ impl<'a> KvReader<'a> {
         else {
             return Ok(None);
         };
+
         self.remaining_response_bytes = capacity;
         self.values.record_work(UNITS_PER_ITEM + value_bytes / BYTES_SENT_PER_UNIT);
         let value = with_value.then(|| self.value(found)).transpose()?;
@@ -299,13 +306,15 @@ impl<'a> KvReader<'a> {
         let limit = if query.limit == 0 { usize::MAX } else { query.limit as usize };
         let rest = |next: &Bytes| Some(query.keys.remaining_from(next, query.descending));
         let mut selection = KeyPage::default();
-        let (mut chosen, mut bytes) = (Vec::new(), 0);
+        let mut chosen = Vec::new();
+        let mut bytes = 0;
         for (key, found) in self.scan(&query.keys, query.descending) {
             if self.is_budget_exhausted() {
                 selection.rest = rest(&key);
                 break;
             }
             let Some(found) = found else { continue };
+
             // Stop on the limit or the response size alone. A retried transaction scans more deleted keys than the
             // original did, but must return the same page.
             if chosen.len() == limit || bytes > self.remaining_response_bytes {
@@ -315,6 +324,7 @@ impl<'a> KvReader<'a> {
             bytes += ITEM_BYTES + key.len();
             chosen.push((key, found));
         }
+
         for (key, found) in &chosen {
             let Some(item) = self.response_item(key, found, query.values)? else {
                 selection.rest = rest(key);
@@ -322,6 +332,7 @@ impl<'a> KvReader<'a> {
             };
             selection.items.push(item);
         }
+
         // At an old revision, counting examines each key, so the count is incomplete if the budget ran out.
         let count = query.count.then(|| self.count(&query.keys));
         selection.count =
@@ -373,6 +384,7 @@ impl<'a> KvReader<'a> {
                 break;
             }
         }
+
         if let Some((key, found)) = failing {
             // If the value does not fit into the response, return the key without it. The client can read the value
             // separately.
@@ -382,6 +394,7 @@ impl<'a> KvReader<'a> {
             };
             return Ok(Some(item));
         }
+
         let holds = !is_empty
             || match compare {
                 Compare::Value(..) | Compare::End(..) | Compare::TopicEnd(..) => false,
@@ -417,7 +430,8 @@ impl<'a> KvReader<'a> {
         ops: &[Op],
         failed_compare: Option<&FailedCompare>,
     ) -> Result<Vec<OpResult>, Rejection> {
-        let (mut results, mut bytes) = (Vec::with_capacity(ops.len()), encoded_size(&failed_compare));
+        let mut results = Vec::with_capacity(ops.len());
+        let mut bytes = encoded_size(&failed_compare);
         for op in ops {
             let result = self.execute(op)?;
             self.budget.check_not_exhausted()?;
@@ -438,12 +452,15 @@ impl<'a> KvReader<'a> {
         self.attached_bytes_by_lease
             .iter()
             .try_for_each(|(lease, bytes)| self.check_lease_size(*lease, *bytes))?;
+
         let DeletedRanges { key_by_key, bulk } = self.kv.deleted_ranges(&self.key_writes);
         for key in self.kv.keys_within(&key_by_key) {
             self.budget.charge_deletion(key.len());
             self.budget.check_not_exhausted()?;
         }
-        let (found, limit) = (bulk.len() as u64, BULK_DELETIONS_MAX as u64);
+
+        let found = bulk.len() as u64;
+        let limit = BULK_DELETIONS_MAX as u64;
         if found > limit {
             return Err(Rejection::TooLarge { what: InvalidRequestPart::BulkDeletions, found, limit });
         }
@@ -461,7 +478,9 @@ impl<'a> KvReader<'a> {
             bytes = keys.map(|key| deletion_bytes_max(&key)).sum::<usize>() + new_bytes;
             self.budget.check_not_exhausted()?;
         }
-        let (found, limit) = (bytes as u64, LEASE_KEYS_BYTES_MAX as u64);
+
+        let found = bytes as u64;
+        let limit = LEASE_KEYS_BYTES_MAX as u64;
         if found > limit {
             Err(Rejection::TooLarge { what: InvalidRequestPart::LeaseKeys, found, limit })
         } else {
@@ -506,17 +525,17 @@ impl<'a> KvReader<'a> {
                 Ok(OpResult::Added { sum })
             }
             Op::Delete { keys, previous } => {
-                let (count, previous) = match previous {
-                    true => {
-                        let selected = self.read_page(&RangeQuery::new(keys.clone()))?;
-                        if selected.rest.is_some() {
-                            self.budget.check_not_exhausted()?;
-                            return Err(response_too_large());
-                        }
-                        (selected.items.len() as u64, selected.items)
+                let (count, previous) = if *previous {
+                    let selected = self.read_page(&RangeQuery::new(keys.clone()))?;
+                    if selected.rest.is_some() {
+                        self.budget.check_not_exhausted()?;
+                        return Err(response_too_large());
                     }
-                    false => (self.count(keys), Vec::new()),
+                    (selected.items.len() as u64, selected.items)
+                } else {
+                    (self.count(keys), Vec::new())
                 };
+
                 if count > 0 {
                     match keys {
                         KeyRange::One(key) => _ = self.pending_versions.insert(key.clone(), None),
@@ -554,6 +573,7 @@ impl<'a> KvReader<'a> {
         if let Some(lease) = lease.filter(|lease| before.is_none_or(|found| found.lease != Some(*lease))) {
             *self.attached_bytes_by_lease.entry(lease).or_default() += deletion_bytes_max(key);
         }
+
         self.pending_versions.insert(
             key.clone(),
             Some(VisibleVersion {

@@ -74,7 +74,8 @@ impl<'a> CostBudget<'a> {
 
     /// Returns [`Rejection::TooLarge`] if the budget is exhausted.
     pub(super) fn check_not_exhausted(&self) -> Result<(), Rejection> {
-        let (found, limit) = (self.used_units.get() as u64, self.limit_units as u64);
+        let found = self.used_units.get() as u64;
+        let limit = self.limit_units as u64;
         if self.is_exhausted() {
             Err(Rejection::TooLarge { what: InvalidRequestPart::WorkUnits, found, limit })
         } else {

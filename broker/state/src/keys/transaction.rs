@@ -43,8 +43,8 @@ impl Transaction {
     /// Returns [`Rejection::Malformed`] if its producer fields or sequence numbers are inconsistent,
     /// [`Rejection::TooLarge`] if it exceeds the size limit, or the rejection for an invalid batch.
     pub(crate) fn from_request(request: TxnRequest) -> Result<Self, Rejection> {
-        let (then_batches, otherwise_batches) =
-            (read_batches(&request.then, &request)?, read_batches(&request.otherwise, &request)?);
+        let then_batches = read_batches(&request.then, &request)?;
+        let otherwise_batches = read_batches(&request.otherwise, &request)?;
         let records = record_count(&then_batches).max(record_count(&otherwise_batches));
         let has_no_producer =
             (request.producer, request.epoch, request.first) == (ProducerId(0), Epoch(0), Sequence(0));
@@ -53,25 +53,30 @@ impl Transaction {
         {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Transaction });
         }
+
         let ops = request.then.ops.len().max(request.otherwise.ops.len());
         let content = (&request.when, &request.then, &request.otherwise);
         let bytes = sequor_protocol::encoding::encoded_size(&content);
         crate::cpu_cost::charge_units(
             (request.when.len() + ops + bytes / crate::cpu_cost::BYTES_PER_UNIT) as u64,
         );
+
         let implicit_bytes = request.then.ops.iter().chain(&request.otherwise.ops).map(|op| match op {
             Op::Add { .. } => COUNTER_BYTES_MAX + LEASE_BYTES_MAX,
             Op::Put { keeps_lease: true, .. } => LEASE_BYTES_MAX,
             _ => 0,
         });
+
         // The margin of an entry has room for the prefix of one batch.
         let prefixes = TOPIC_PREFIX_BYTES * then_batches.len().max(otherwise_batches.len()).saturating_sub(1);
         let encoded_bytes_max =
             bytes + implicit_bytes.sum::<usize>() + WRITE_OVERHEAD_BYTES * (ops + 4) + prefixes + 80;
         if encoded_bytes_max > KV_BYTES_MAX {
-            let (found, limit) = (encoded_bytes_max as u64, KV_BYTES_MAX as u64);
+            let found = encoded_bytes_max as u64;
+            let limit = KV_BYTES_MAX as u64;
             return Err(Rejection::TooLarge { what: InvalidRequestPart::Transaction, found, limit });
         }
+
         let content = postcard::to_extend(&content, Vec::with_capacity(bytes))
             .expect("a decoded request is serializable");
         Ok(Self {
@@ -98,22 +103,24 @@ impl Transaction {
 
     /// Returns the `then` branch if all compares hold, and otherwise the `otherwise` branch, with its records.
     pub(crate) fn selected_branch(&self, holds: bool) -> (&TxnBranch, &[Batch]) {
-        match holds {
-            true => (&self.request.then, &self.then_batches),
-            false => (&self.request.otherwise, &self.otherwise_batches),
+        if holds {
+            (&self.request.then, &self.then_batches)
+        } else {
+            (&self.request.otherwise, &self.otherwise_batches)
         }
     }
 
     /// Builds the commit to log, after `reader` has executed the transaction with the response `response`.
     pub(crate) fn build_commit(&self, reader: KvReader<'_>, response: &TransactionResult) -> Commit {
-        let (request, (_, batches)) =
-            (&self.request, self.selected_branch(response.failed_compare.is_none()));
+        let request = &self.request;
+        let (_, batches) = self.selected_branch(response.failed_compare.is_none());
         let numeric_result = response.results.iter().find_map(|result| match result {
             OpResult::Deleted { count: numeric_result, .. } | OpResult::Added { sum: numeric_result } => {
                 Some(*numeric_result)
             }
             _ => None,
         });
+
         Commit {
             producer: request.producer,
             epoch: request.epoch,
@@ -136,8 +143,8 @@ impl Transaction {
         TxnOutcome { base_revision, failed_compare, has_writes, numeric_result }: TxnOutcome,
         end: Offset,
     ) -> TransactionResult {
-        let ((branch, batches), mut numeric_result) =
-            (self.selected_branch(failed_compare.is_none()), Some(numeric_result));
+        let (branch, batches) = self.selected_branch(failed_compare.is_none());
+        let mut numeric_result = Some(numeric_result);
         let mut result = |op: &Op| match op {
             Op::Put { previous: false, .. } => Some(OpResult::Put { previous: None }),
             Op::Delete { previous, .. } => {
@@ -149,6 +156,7 @@ impl Transaction {
             Op::Unfence(_) => Some(OpResult::Unfenced),
             Op::Put { .. } | Op::Get(_) => None,
         };
+
         TransactionResult {
             failed_compare: failed_compare.map(|compare| FailedCompare { compare, found: None }),
             results: branch.ops.iter().map(|op| result(op).unwrap_or(OpResult::Unavailable)).collect(),
@@ -169,7 +177,9 @@ pub(crate) fn record_count(batches: &[Batch]) -> u32 {
 /// Validates the batches of a branch. They must use the last of the transaction's sequence numbers, in order.
 fn read_batches(branch: &TxnBranch, request: &TxnRequest) -> Result<Vec<Batch>, Rejection> {
     let malformed = Rejection::Malformed { what: InvalidRequestPart::Transaction };
-    let (mut batches, mut end, mut bytes) = (Vec::new(), request.first.plus(request.count.into()), 0);
+    let mut batches = Vec::new();
+    let mut end = request.first.plus(request.count.into());
+    let mut bytes = 0;
     for batch in branch.batches.iter().rev() {
         let (batch, decompressed_bytes) = validate_batch(batch.clone())?;
         // Compression must not multiply the work of a request by the number of its batches.
@@ -183,6 +193,7 @@ fn read_batches(branch: &TxnBranch, request: &TxnRequest) -> Result<Vec<Batch>, 
         end = batch.first_sequence();
         batches.push(batch);
     }
+
     batches.reverse();
     Ok(batches)
 }

@@ -251,17 +251,19 @@ impl SessionTable {
     /// Adds a session to `hash`, and to `tracked_ids` or `by_deadline`.
     fn add_to_indexes(&mut self, id: ProducerId, session: &Session) {
         self.hash += session.state_hash(id);
-        match session.is_tracked {
-            true => _ = self.tracked_ids.insert(id),
-            false => _ = self.by_deadline.insert((session.deadline_ms, id)),
+        if session.is_tracked {
+            _ = self.tracked_ids.insert(id);
+        } else {
+            _ = self.by_deadline.insert((session.deadline_ms, id));
         }
     }
 
     fn remove_from_indexes(&mut self, id: ProducerId, session: &Session) {
         self.hash -= session.state_hash(id);
-        match session.is_tracked {
-            true => _ = self.tracked_ids.remove(&id),
-            false => _ = self.by_deadline.remove(&(session.deadline_ms, id)),
+        if session.is_tracked {
+            _ = self.tracked_ids.remove(&id);
+        } else {
+            _ = self.by_deadline.remove(&(session.deadline_ms, id));
         }
     }
 }
@@ -294,14 +296,17 @@ mod tests {
         open(&mut sessions, 2, 50, 0);
         assert_eq!(expired(&sessions, 49), []);
         assert_eq!(expired(&sessions, 100), [2, 1], "earliest deadline first");
+
         sessions.apply_keep_alive(ProducerId(2), 55);
         let mut sessions = SessionTable::from_checkpoint(sessions.to_checkpoint());
         assert_eq!(expired(&sessions, 1000), [1], "only the leader knows the deadline of a tracked session");
         assert_eq!(Vec::from_iter(sessions.tracked_ids_from(ProducerId(0))), [ProducerId(2)]);
+
         sessions.apply_extension(ProducerId(2), 60);
         assert_eq!(expired(&sessions, 109), [1]);
         assert_eq!(expired(&sessions, 110), [1, 2]);
         assert!(sessions.is_expired(ProducerId(2), 110) && !sessions.is_expired(ProducerId(2), 109));
+
         sessions.apply_expiry(ProducerId(1));
         assert_eq!((expired(&sessions, 200), sessions.len()), (vec![2], 1));
         let validated = |id| sessions.validate_open(instance(id), SessionPurpose::Writer);
@@ -312,7 +317,8 @@ mod tests {
     #[test]
     fn each_session_purpose_has_its_own_limit() {
         for full in SessionPurpose::ALL {
-            let (mut sessions, limit) = (SessionTable::default(), full.sessions_max() as u64);
+            let mut sessions = SessionTable::default();
+            let limit = full.sessions_max() as u64;
             for id in 1..=limit {
                 let request = OpenSessionRequest {
                     instance: instance(id),
@@ -323,16 +329,19 @@ mod tests {
                 assert_eq!(sessions.validate_open(request.instance, full), Ok(None));
                 sessions.apply_open(ProducerId(id), &request, 0);
             }
+
             for purpose in SessionPurpose::ALL {
                 let validated = sessions.validate_open(instance(0), purpose);
                 let rejected = Err(Rejection::TooMany { of: full.resource_kind(), limit });
                 assert_eq!(validated, if purpose == full { rejected } else { Ok(None) }, "{purpose:?}");
             }
+
             assert_eq!(
                 sessions.validate_open(instance(7), full),
                 Ok(Some(ProducerId(7))),
                 "the session already exists"
             );
+
             sessions.apply_expiry(ProducerId(7));
             assert_eq!(sessions.validate_open(instance(0), full), Ok(None), "the expiry frees capacity");
             let read = SessionTable::from_checkpoint(sessions.to_checkpoint());

@@ -52,7 +52,8 @@ fn entry_hash(
     IdempotencyKey { id, until_ms }: IdempotencyKey,
     CommittedTxn { request_digest, outcome, end_offset }: CommittedTxn,
 ) -> StateHash {
-    let ([a, b], [c, d]) = (split_u128(id), split_u128(request_digest));
+    let [a, b] = split_u128(id);
+    let [c, d] = split_u128(request_digest);
     StateHash::of_numbers([a, b, c, d, until_ms, outcome.state_hash().0, end_offset.0])
 }
 
@@ -73,10 +74,12 @@ impl IdempotencyKeys {
             self.committed.get(&(until_ms, id))
         {
             let is_same = *stored_digest == digest;
-            let (outcome, end) = (*outcome, *end);
+            let outcome = *outcome;
+            let end = *end;
             let reused = Rejection::SequenceReused { first: Sequence(0), offset: end };
             return if is_same { Ok(TxnDedupResult::Duplicate { outcome, end }) } else { Err(reused) };
         }
+
         if until_ms <= log_time_ms {
             return Err(Rejection::DeadlinePassed { log_time_ms });
         }
@@ -88,6 +91,7 @@ impl IdempotencyKeys {
                 limit: DEADLINE_AHEAD_MS_MAX,
             });
         }
+
         if self.committed.len() >= IDEMPOTENCY_KEYS_MAX {
             return Err(Rejection::TooMany {
                 of: LimitedResourceKind::IdempotencyKeys,
@@ -152,7 +156,8 @@ mod tests {
 
     #[test]
     fn retries_are_deduplicated_until_the_key_expires() {
-        let (key, mut done) = (IdempotencyKey { id: [1; 16], until_ms: 500 }, IdempotencyKeys::default());
+        let key = IdempotencyKey { id: [1; 16], until_ms: 500 };
+        let mut done = IdempotencyKeys::default();
         let outcome = TxnOutcome {
             base_revision: Revision(7),
             failed_compare: None,
@@ -161,6 +166,7 @@ mod tests {
         };
         let known = CommittedTxn { request_digest: [2; 16], outcome, end_offset: Offset(3) };
         assert_eq!(done.check_duplicate(key, known.request_digest, 100), Ok(TxnDedupResult::Next));
+
         done.insert(key, known);
         let again = Ok(TxnDedupResult::Duplicate { outcome, end: known.end_offset });
         assert_eq!(done.check_duplicate(key, known.request_digest, 499), again);
@@ -170,6 +176,7 @@ mod tests {
             Err(reused),
             "a different transaction reuses the id"
         );
+
         done.expire(499);
         assert_eq!((done.len(), done.check_duplicate(key, known.request_digest, 499)), (1, again));
         done.expire(500);
@@ -189,6 +196,7 @@ mod tests {
             has_writes: true,
             numeric_result: 0,
         };
+
         let mut done = IdempotencyKeys::default();
         for number in 0..IDEMPOTENCY_KEYS_MAX {
             assert!(done.accepts_new_txn(key(number), 0));
@@ -197,6 +205,7 @@ mod tests {
                 CommittedTxn { request_digest: [2; 16], outcome, end_offset: Offset(3) },
             );
         }
+
         let full = Rejection::TooMany {
             of: LimitedResourceKind::IdempotencyKeys,
             limit: IDEMPOTENCY_KEYS_MAX as u64,

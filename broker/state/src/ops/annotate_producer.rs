@@ -10,9 +10,10 @@ impl WriteOp for AnnotateRequest {
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let producer = state.producer(self.producer)?;
-        Ok(match *producer.annotation == *self.note {
-            true => WriteEvaluation::AlreadyApplied(Response::Annotate(())),
-            false => WriteEvaluation::Write(()),
+        Ok(if *producer.annotation == *self.note {
+            WriteEvaluation::AlreadyApplied(Response::Annotate(()))
+        } else {
+            WriteEvaluation::Write(())
         })
     }
 

@@ -122,17 +122,21 @@ impl WriteOp for AppendOp {
 
     fn apply(&self, position: BatchPosition, state: &mut StateMachine) -> Response {
         debug_assert_eq!(position.offset, state.end_offset, "offsets have no gaps");
-        let (offset, count, epoch) = (position.offset, self.batch.record_count(), self.batch.epoch());
+        let offset = position.offset;
+        let count = self.batch.record_count();
+        let epoch = self.batch.epoch();
         let bytes = position.prefix_bytes() + self.batch.bytes().len();
         let location = BatchLocation {
             index: state.entry_index,
             at: self.batch_byte_offset as u32,
             bytes: bytes as u32,
         };
+
         // A sequence number that is not written yet cannot have been acknowledged.
         let first_unacked = self.first_unacked.min(self.batch.first_sequence());
         let chain_bytes_max = state.initial_config.settings().chain_bytes_max;
         state.producers.apply_append(&self.batch, first_unacked, &position, location, chain_bytes_max);
+
         if let Some((name, TopicPosition { id, written_ms, .. })) = self.batch.topic().zip(position.topic) {
             if id == state.topics.next_id() {
                 state.topics.create(name, TopicRetention::Log);
@@ -146,11 +150,13 @@ impl WriteOp for AppendOp {
             };
             state.topics.update(name, |topic| topic.append(batch, chain_bytes_max));
         }
+
         if !state.groups.is_empty() {
             let id = self.batch.producer();
             let name = state.producers.name(id).map_or_else(|| format!("#{id}").into(), Cow::Borrowed);
             state.groups.apply_append(&name, &self.batch, &position, state.log_time_ms);
         }
+
         state.end_offset = state.end_offset.plus(count.into());
         let span = OffsetSpan { offset, topic_offset: position.topic_offset(), count, epoch };
         Response::Append(state.append_response(span, false, Vec::new()))

@@ -29,6 +29,7 @@ impl WriteOp for Commit {
             }
             KeyWrite::Delete { .. } => true,
         };
+
         let holders_live = self.fences.iter().all(|(_, lease)| is_alive(lease));
         if is_in_sequence
             && holders_live
@@ -53,7 +54,8 @@ impl WriteOp for Commit {
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
         let is_valid = self.key_writes.iter().map(KeyWrite::value_bytes).sum::<usize>() == tail.len();
-        (self.values, self.values_byte_offset) = (tail, at);
+        self.values = tail;
+        self.values_byte_offset = at;
         is_valid
     }
 }

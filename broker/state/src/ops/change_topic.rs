@@ -11,7 +11,8 @@ impl WriteOp for ChangeTopicRequest {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        let (name, topic) = (&self.name, state.topics.get(&self.name));
+        let name = &self.name;
+        let topic = state.topics.get(&self.name);
         let with_id = |id| {
             topic.filter(|topic| topic.id() == id).ok_or_else(|| TopicError::Deleted.into_rejection(name))
         };
@@ -34,6 +35,7 @@ impl WriteOp for ChangeTopicRequest {
             }
             TopicChange::Delete(_) => state.groups.check_topic_unused(name).map(|()| true)?,
         };
+
         Ok(if is_needed {
             WriteEvaluation::Write(())
         } else {
@@ -47,6 +49,7 @@ impl WriteOp for ChangeTopicRequest {
             // Only this topic may have kept the oldest segments.
             state.request_urgent_reclaim();
         }
+
         match self.change {
             TopicChange::Create(retention) => state.topics.create(&self.name, retention),
             TopicChange::SetRetention(_, retention) => {
@@ -55,6 +58,7 @@ impl WriteOp for ChangeTopicRequest {
             TopicChange::Trim(_, before) => state.topics.update(&self.name, |topic| topic.trim(before)),
             TopicChange::Delete(_) => state.topics.remove(&self.name),
         }
+
         state.advance_first_offset();
         topic_response(state, &self.name)
     }

@@ -60,13 +60,15 @@ impl WriteOp for EndSession {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        let ends = match self.is_revoked {
-            true => state.sessions.is_alive(self.session),
-            false => state.sessions.is_expired(self.session, state.log_time_ms),
+        let ends = if self.is_revoked {
+            state.sessions.is_alive(self.session)
+        } else {
+            state.sessions.is_expired(self.session, state.log_time_ms)
         };
-        match ends && (self.key_deletions.is_empty() || self.base_revision == state.kv.revision()) {
-            true => Ok(WriteEvaluation::Write(())),
-            false => Err(Rejection::UnknownProducer),
+        if ends && (self.key_deletions.is_empty() || self.base_revision == state.kv.revision()) {
+            Ok(WriteEvaluation::Write(()))
+        } else {
+            Err(Rejection::UnknownProducer)
         }
     }
 

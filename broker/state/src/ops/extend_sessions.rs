@@ -26,9 +26,10 @@ impl WriteOp for ExtendSessions {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        match self.sessions.iter().all(|session| state.sessions.is_alive(*session)) {
-            true => Ok(WriteEvaluation::Write(())),
-            false => Err(Rejection::UnknownProducer),
+        if self.sessions.iter().all(|session| state.sessions.is_alive(*session)) {
+            Ok(WriteEvaluation::Write(()))
+        } else {
+            Err(Rejection::UnknownProducer)
         }
     }
 

@@ -20,9 +20,10 @@ impl WriteOp for KeepAliveRequest {
         let is_untracked =
             |id: &ProducerId| state.sessions.is_alive(*id) && state.sessions.tracked_ttl_ms(*id).is_none();
         crate::cpu_cost::charge_units(4 * self.sessions.len() as u64);
-        Ok(match self.sessions.iter().any(is_untracked) {
-            true => WriteEvaluation::Write(()),
-            false => WriteEvaluation::AlreadyApplied(keep_alive_response(self, state)),
+        Ok(if self.sessions.iter().any(is_untracked) {
+            WriteEvaluation::Write(())
+        } else {
+            WriteEvaluation::AlreadyApplied(keep_alive_response(self, state))
         })
     }
 

@@ -12,7 +12,8 @@ impl ReadOp for ListLeasesRequest {
             // A request for zero keys must not reveal the first key through the page cursor.
             let keys = keys.take_while(|_| self.keys > 0);
             let (keys, next) = take_page(keys, self.keys, encoded_size);
-            let (ttl_ms, left_ms) = (session.ttl_ms, session.remaining_ms(view.log_time_ms));
+            let ttl_ms = session.ttl_ms;
+            let left_ms = session.remaining_ms(view.log_time_ms);
             LeaseInfo { session: id, ttl_ms, remaining_ms: left_ms, purpose: session.purpose, keys, next }
         });
         let (leases, next) = take_page(leases, self.limit, encoded_size);

@@ -15,6 +15,7 @@ impl ReadOp for ListMembersRequest {
             lag: None,
             snapshot: None,
         });
+
         // Include the initial configuration, which a joining broker needs. If that broker started without the initial
         // members, it could elect itself and bootstrap a separate cluster.
         let genesis =

@@ -199,7 +199,8 @@ where
 
     fn decode_body(body: &Bytes, end: usize) -> Result<Self, EntryDecodeError> {
         let ((op, assignment), tail) = decode_effect::<(C, C::Assignment)>(body)?;
-        let (mut done, at) = (Self { op, assignment }, end - tail.len());
+        let mut done = Self { op, assignment };
+        let at = end - tail.len();
         if done.op.set_payload(tail, at) { Ok(done) } else { Err(EntryDecodeError::Malformed) }
     }
 }

@@ -27,6 +27,7 @@ impl WriteOp for OpenSessionRequest {
                 })),
             };
         };
+
         let info = state.producers.describe_by_id(id);
         Ok(WriteEvaluation::AlreadyApplied(Response::OpenSession(info.expect("a session has its producer"))))
     }

@@ -11,7 +11,8 @@ const VERSIONS_MAX: usize = 16 << 10;
 
 impl ReadOp for RangeRequest {
     fn execute(&self, view: ReadContext<'_>) -> Result<RangeResult, Rejection> {
-        let (kv, query) = (&view.state.kv, &self.query);
+        let kv = &view.state.kv;
+        let query = &self.query;
         let page = match &query.keys {
             KeyRange::One(key) if self.history => key_history_page(key, query, view)?,
             _ => KvReader::for_page(kv, kv.resolve_revision(query.at)?, view.values).into_key_page(query)?,
@@ -26,6 +27,7 @@ fn key_history_page(key: &Bytes, query: &RangeQuery, view: ReadContext<'_>) -> R
     let mut page = KeyPage::default();
     let limit = if query.limit == 0 { VERSIONS_MAX } else { VERSIONS_MAX.min(query.limit as usize) };
     let before = query.at.map(|at| Revision(at.0.saturating_add(1)));
+
     for (revision, version) in kv.history(key, before, limit + 1) {
         let is_full = page.items.len() == limit;
         let item = match version {

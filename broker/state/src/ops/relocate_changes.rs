@@ -51,9 +51,10 @@ impl WriteOp for RelocateChanges {
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let last = Revision(self.prev_revision.0.saturating_add(self.writes_by_revision.len() as u64));
-        match last <= state.kv.revision() && self.scanned_index <= state.entry_index {
-            true => Ok(WriteEvaluation::Write(())),
-            false => Err(Rejection::Unavailable),
+        if last <= state.kv.revision() && self.scanned_index <= state.entry_index {
+            Ok(WriteEvaluation::Write(()))
+        } else {
+            Err(Rejection::Unavailable)
         }
     }
 
@@ -68,6 +69,7 @@ impl WriteOp for RelocateChanges {
                 start += value.len();
             }
         }
+
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }

@@ -33,7 +33,8 @@ impl RelocateRecords {
     /// Returns whether the batches are exactly those of `topic` from `first_offset` to the end of their extent.
     fn is_whole_extent(&self, topic: &Topic) -> Option<bool> {
         let extent = topic.extents_from(self.first_offset).next()?;
-        let (mut rest, mut next) = (self.batches.clone(), None);
+        let mut rest = self.batches.clone();
+        let mut next = None;
         while !rest.is_empty() {
             cpu_cost::charge_units(1);
             let stored = StoredBatch::take_unverified(&mut rest).ok()?;
@@ -43,6 +44,7 @@ impl RelocateRecords {
                 return Some(false);
             }
         }
+
         Some(
             self.first_offset == extent.start_offset.max(topic.first_offset())
                 && next == Some(extent.end_offset),
@@ -61,7 +63,8 @@ impl WriteOp for RelocateRecords {
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        let (at, bytes) = (self.batches_byte_offset as u32, self.batches.len() as u32);
+        let at = self.batches_byte_offset as u32;
+        let bytes = self.batches.len() as u32;
         let location = BatchLocation { index: state.entry_index, at, bytes };
         state.topics.update(&self.topic_name, |topic| topic.relocate_extent(self.first_offset, location));
         // No client waits for this response.
@@ -73,7 +76,8 @@ impl WriteOp for RelocateRecords {
     }
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
-        (self.batches, self.batches_byte_offset) = (tail, at);
+        self.batches = tail;
+        self.batches_byte_offset = at;
         true
     }
 }

@@ -89,7 +89,8 @@ impl WriteOp for RelocateValues {
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
         let is_valid = self.keys.iter().map(|relocated| u64::from(relocated.value_bytes)).sum::<u64>()
             == tail.len() as u64;
-        (self.values, self.values_byte_offset) = (tail, at);
+        self.values = tail;
+        self.values_byte_offset = at;
         is_valid
     }
 }

@@ -65,6 +65,7 @@ impl SplitExtent {
                 .saturating_add(since_first_ms)
                 .clamp(from_last_ms, extent.last_log_time_ms)
         };
+
         let size = |batches: &[ExtentBatch]| batches.iter().map(|batch| batch.bytes).sum::<u32>();
         let mut newer_bytes = topic.stored_bytes() - extent.bytes() + u64::from(size(batches));
         let excess = batches.iter().take_while(|batch| {
@@ -76,6 +77,7 @@ impl SplitExtent {
                     .is_some_and(|age_ms| time_ms(batch).saturating_add(age_ms) <= log_time_ms)
         });
         let (older, newer) = batches.split_at(excess.count().min(batches.len() - 1).max(1));
+
         let part = |batches: &[ExtentBatch]| {
             let first = batches.first()?;
             let last = batches.last()?;

@@ -20,20 +20,20 @@ impl WriteOp for TrimRequest {
             return Err(state.out_of_range_rejection(None, self.before));
         }
         // With `reclaim_now`, log an entry even if nothing is trimmed, so that the brokers free what they can by now.
-        Ok(match self.before > state.trim_target || self.reclaim_now {
-            true => WriteEvaluation::Write(()),
-            false => {
-                WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first: state.first_offset }))
-            }
+        Ok(if self.before > state.trim_target || self.reclaim_now {
+            WriteEvaluation::Write(())
+        } else {
+            WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first: state.first_offset }))
         })
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.trim_target = state.trim_target.max(self.before);
         state.advance_first_offset();
-        match self.reclaim_now {
-            true => state.request_urgent_reclaim(),
-            false => state.urgent_reclaim_until_ms = 0,
+        if self.reclaim_now {
+            state.request_urgent_reclaim();
+        } else {
+            state.urgent_reclaim_until_ms = 0;
         }
         Response::Trim(TrimResponse { first: state.first_offset })
     }

@@ -48,6 +48,7 @@ impl WriteOp for TrimTopic {
         });
         state.advance_first_offset();
         state.last_topic_expiry_index = state.entry_index;
+
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }

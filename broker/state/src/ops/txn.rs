@@ -46,7 +46,8 @@ impl StateMachine {
         values: &dyn ValueReader,
     ) -> Result<EvaluationResult, Rejection> {
         let request = &transaction.request;
-        let (sequences, digest) = ((request.first, transaction.end_sequence()), transaction.digest);
+        let sequences = (request.first, transaction.end_sequence());
+        let digest = transaction.digest;
         let status = match request.idempotency_key {
             Some(once) => self.idempotency_keys.check_duplicate(once, digest, self.log_time_ms)?,
             None => self.producer(request.producer)?.evaluate_commit(request.epoch, sequences, digest)?,
@@ -56,6 +57,7 @@ impl StateMachine {
         };
         let at = outcome.base_revision;
         inject_bug!(RetryReevaluated if at >= self.kv.oldest_revision(), let at = self.kv.revision());
+
         // Reading at an old revision costs more than the first attempt did, so a retry may exceed the CPU budget. The
         // transaction is committed and must not be rejected, so fall back to the stored outcome.
         let replayed = self.kv.resolve_revision(Some(at)).and_then(|at| {
@@ -70,6 +72,7 @@ impl StateMachine {
             }
             None => Vec::new(),
         };
+
         Ok(EvaluationResult::AlreadyApplied(Response::Txn(TransactionResult {
             duplicate: true,
             topic_offsets,
@@ -96,12 +99,14 @@ impl StateMachine {
             self.check_leases(ops)
         })?;
         reader.check_write_limits()?;
+
         let mut effects = vec![EntryEffect::Commit(LoggedOp {
             op: transaction.build_commit(reader, &response),
             assignment: (),
         })];
         let (_, batches) = transaction.selected_branch(response.failed_compare.is_none());
         let topic_offsets = self.next_topic_offsets(batches)?;
+
         // `StateMachine::assign_batch_position` completes these effects.
         effects.extend(batches.iter().map(|batch| {
             let op = AppendOp::new(batch.clone(), transaction.request.first_unacked);
@@ -113,7 +118,8 @@ impl StateMachine {
     /// Returns the topic offsets that these batches get if they are appended next, and checks that there is room for
     /// the topics that they create.
     fn next_topic_offsets(&self, batches: &[Batch]) -> Result<Vec<Offset>, Rejection> {
-        let (mut ends, mut offsets) = (BTreeMap::new(), Vec::new());
+        let mut ends = BTreeMap::new();
+        let mut offsets = Vec::new();
         for (name, count) in batches.iter().filter_map(|batch| Some((batch.topic()?, batch.record_count()))) {
             let end = ends.entry(name).or_insert_with(|| self.topics.readable_offsets(name).end);
             offsets.push(std::mem::replace(end, end.plus(count.into())));
@@ -156,6 +162,7 @@ fn execute_txn(
     inject_bug!(CommitNotCompared if !request.then.batches.is_empty(), let failed_compare = None);
     let (branch, batches) = transaction.selected_branch(failed_compare.is_none());
     check(&branch.ops)?;
+
     Ok(TransactionResult {
         results: reader.execute_all(&branch.ops, failed_compare.as_ref())?,
         failed_compare,

@@ -69,6 +69,7 @@ impl PackedMap {
             self.len = 1;
             return;
         };
+
         let block = KeyBlock::new(bytes);
         let at = block.binary_search(key);
         // A new version usually has the same length as the old one. Overwrite it in place, unless a clone shares the
@@ -80,6 +81,7 @@ impl PackedMap {
         {
             return bytes[position].copy_from_slice(content);
         }
+
         let block = KeyBlock::new(bytes);
         self.len += usize::from(at.is_err());
         if let Some(block) = is_within_capacity(block).then(|| block.with_entry(at, key, content)).flatten()
@@ -88,7 +90,9 @@ impl PackedMap {
             *bytes = block;
             return;
         }
-        let (separator, bytes) = (separator.clone(), Arc::clone(bytes));
+
+        let separator = separator.clone();
+        let bytes = Arc::clone(bytes);
         let mut entries: Vec<_> = KeyBlock::new(&bytes).entries().collect();
         match at {
             Ok(at) => entries[at].content = content,
@@ -98,6 +102,7 @@ impl PackedMap {
             self.blocks.insert(separator, encode_block(&entries));
             return;
         }
+
         // Keys often arrive in order, and a key with a different prefix is always the first or the last. Such an entry
         // therefore starts a new block, and the old block stays full.
         let middle = match at {
@@ -121,7 +126,9 @@ impl PackedMap {
             *bytes = block.without_entry(at);
             return true;
         }
-        let (separator, bytes) = (separator.clone(), Arc::clone(bytes));
+
+        let separator = separator.clone();
+        let bytes = Arc::clone(bytes);
         let mut entries: Vec<_> = KeyBlock::new(&bytes).entries().collect();
         entries.remove(at);
         self.replace_block(separator, &entries);
@@ -141,6 +148,7 @@ impl PackedMap {
                     changes.partition_point(|(key, _)| key.as_ref() < &separator[..])
                 }),
             };
+
             match content {
                 Some(content) if count == 1 => self.insert(key, content),
                 None if count == 1 => _ = self.remove(key),
@@ -153,7 +161,8 @@ impl PackedMap {
     /// Applies changes to keys that all belong to one block.
     fn apply_to_block<K: AsRef<[u8]>>(&mut self, changes: &[(K, Option<Vec<u8>>)]) {
         let (separator, bytes) = self.blocks.get_prev(changes[0].0.as_ref()).expect("the map has blocks");
-        let (separator, bytes) = (separator.clone(), Arc::clone(bytes));
+        let separator = separator.clone();
+        let bytes = Arc::clone(bytes);
         let block = KeyBlock::new(&bytes);
         let mut entries = Vec::with_capacity(block.len() + changes.len());
         let mut at = 0;
@@ -164,6 +173,7 @@ impl PackedMap {
             entries.extend(content.as_ref().map(|content| KeyBlockEntry::new(key.as_ref(), content)));
             at = until + usize::from(position.is_ok());
         }
+
         entries.extend((at..block.len()).map(|at| block.entry(at)));
         self.len = self.len + entries.len() - block.len();
         self.replace_block(separator, &entries);
@@ -183,7 +193,8 @@ impl PackedMap {
         let common = common_prefix_len(entries);
         let all = entries_bytes(entries, common);
         let each = all.div_ceil(all.div_ceil(block_capacity_bytes(common)));
-        let (mut rest, mut separator) = (entries, separator);
+        let mut rest = entries;
+        let mut separator = separator;
         while !rest.is_empty() {
             let mut bytes = 0;
             let fitting = rest.iter().take_while(|entry| {
@@ -192,6 +203,7 @@ impl PackedMap {
             });
             let (block, later) = rest.split_at(fitting.count().max(1));
             self.blocks.insert(separator, encode_block(block));
+
             let last = &block[block.len() - 1];
             separator = later
                 .first()
@@ -206,14 +218,17 @@ impl PackedMap {
         let owned =
             |(separator, block): (&BlockSeparator, &Arc<[u8]>)| (separator.clone(), Arc::clone(block));
         let blocks: Vec<_> = self.blocks_in_range(from, until).map(owned).collect();
-        let (mut taken, mut is_first_removed) = (Self::default(), false);
+        let mut taken = Self::default();
+        let mut is_first_removed = false;
         for (separator, bytes) in blocks {
             let block = KeyBlock::new(&bytes);
             let (begin, end) = block.index_range(from, until);
             if begin == end {
                 continue;
             }
-            (self.len, taken.len) = (self.len + begin - end, taken.len + end - begin);
+
+            self.len = self.len + begin - end;
+            taken.len = taken.len + end - begin;
             let own = if taken.blocks.is_empty() { BlockSeparator::new() } else { separator.clone() };
             if end - begin == block.len() {
                 is_first_removed |= separator.is_empty();
@@ -221,10 +236,12 @@ impl PackedMap {
                 taken.blocks.insert(own, bytes);
                 continue;
             }
+
             let entries: Vec<_> = block.entries().collect();
             taken.blocks.insert(own, encode_block(&entries[begin..end]));
             self.blocks.insert(separator, encode_block(&[&entries[..begin], &entries[end..]].concat()));
         }
+
         if is_first_removed && let Some((separator, block)) = self.blocks.get_min().cloned() {
             self.blocks.remove(&separator[..]);
             self.blocks.insert(BlockSeparator::new(), block);
@@ -235,7 +252,8 @@ impl PackedMap {
     /// Returns the number of keys from `from` up to, but not including, `until`. Visits each block, but not each key.
     pub(crate) fn count(&self, from: &[u8], until: Option<&[u8]>) -> usize {
         let blocks = self.blocks_in_range(from, until).map(|(_, block)| KeyBlock::new(block));
-        let (mut count, mut last) = (0, None);
+        let mut count = 0;
+        let mut last = None;
         for (number, block) in blocks.enumerate() {
             cpu_cost::charge_units((number % BLOCKS_COUNTED_PER_UNIT == 0).into());
             count += match last.replace(block) {
@@ -284,18 +302,21 @@ impl PackedMap {
             }
             return;
         }
+
         let merged = |neighbour: &[u8], is_after: bool| {
             let neighbour = KeyBlock::new(neighbour);
             // This cheap check avoids the exact measurement in most cases.
             if neighbour.bytes() - neighbour.prefix().len() + bytes > BLOCK_BYTES_MAX - BLOCK_BYTES_MIN {
                 return None;
             }
-            let all: Vec<_> = match is_after {
-                true => entries.iter().copied().chain(neighbour.entries()).collect(),
-                false => neighbour.entries().chain(entries.iter().copied()).collect(),
+            let all: Vec<_> = if is_after {
+                entries.iter().copied().chain(neighbour.entries()).collect()
+            } else {
+                neighbour.entries().chain(entries.iter().copied()).collect()
             };
             fits_in_block(&all, BLOCK_BYTES_MIN).then(|| encode_block(&all))
         };
+
         if let Some((upper, block)) = after.and_then(|(upper, block)| Some((upper, merged(&block, true)?))) {
             self.blocks.remove(&upper[..]);
             self.blocks.insert(separator, block);
@@ -316,7 +337,8 @@ impl PackedMap {
         until: Option<&[u8]>,
     ) -> impl DoubleEndedIterator<Item = KeyBlockEntry<'a>> + use<'a> {
         let blocks = self.blocks_in_range(from, until);
-        let (from, until) = (BlockSeparator::from_slice(from), until.map(BlockSeparator::from_slice));
+        let from = BlockSeparator::from_slice(from);
+        let until = until.map(BlockSeparator::from_slice);
         blocks.flat_map(move |(_, block)| {
             let block = KeyBlock::new(block);
             let (begin, end) = block.index_range(&from, until.as_deref());
@@ -412,7 +434,8 @@ mod tests {
             steps in prop::collection::vec((keys(), prop::option::weighted(0.6, 0..60u8)), 1..1500),
             bounds in prop::collection::vec((keys(), prop::option::of(keys())), 10),
         ) {
-            let (mut packed, mut model) = (PackedMap::default(), Model::new());
+            let mut packed = PackedMap::default();
+            let mut model = Model::new();
             for (key, content) in steps {
                 match content {
                     Some(length) => {

@@ -119,7 +119,9 @@ impl<'a> KeyBlock<'a> {
         let Some(suffix) = key.strip_prefix(prefix) else {
             return Err(if key < prefix { 0 } else { self.len() });
         };
-        let (mut low, mut high) = (0, self.len());
+
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             match self.entry(middle).suffix.cmp(suffix) {
@@ -165,7 +167,9 @@ impl<'a> KeyBlock<'a> {
         let ends = HEADER_BYTES + self.u16_at(2);
         let entries = &self.0[ends + 2 * self.len()..];
         let end = |count: usize| count.checked_sub(1).map_or(0, |last| self.u16_at(ends + 2 * last));
-        let (begin, rest, new) = (end(replaced.start), end(replaced.end), entry.unwrap_or_default());
+        let begin = end(replaced.start);
+        let rest = end(replaced.end);
+        let new = entry.unwrap_or_default();
         let count = self.len() + usize::from(entry.is_some()) - replaced.len();
         let mut out = Vec::with_capacity(self.bytes() + 2 + new.len());
         out.extend_from_slice(&u16_of(count).to_le_bytes());
@@ -176,6 +180,7 @@ impl<'a> KeyBlock<'a> {
         for later in replaced.end..self.len() {
             out.extend_from_slice(&u16_of(end(later + 1) - rest + begin + new.len()).to_le_bytes());
         }
+
         for part in [&entries[..begin], new, &entries[rest..]] {
             out.extend_from_slice(part);
         }
@@ -206,9 +211,11 @@ pub(super) fn common_prefix_len(entries: &[KeyBlockEntry<'_>]) -> usize {
 
 /// Encodes a block from these entries, which must be sorted by key and not empty.
 pub(super) fn encode_block(entries: &[KeyBlockEntry<'_>]) -> Arc<[u8]> {
-    let (first, common) = (&entries[0], common_prefix_len(entries));
+    let first = &entries[0];
+    let common = common_prefix_len(entries);
     let bytes = HEADER_BYTES + common + entries_bytes(entries, common);
     cpu_cost::charge_units((entries.len() / 8 + bytes / cpu_cost::BYTES_PER_UNIT) as u64);
+
     let mut out = Vec::with_capacity(bytes);
     out.extend_from_slice(&u16_of(entries.len()).to_le_bytes());
     out.extend_from_slice(&u16_of(common).to_le_bytes());
@@ -216,6 +223,7 @@ pub(super) fn encode_block(entries: &[KeyBlockEntry<'_>]) -> Arc<[u8]> {
     let ends = out.len();
     let begin = ends + 2 * entries.len();
     out.resize(begin, 0);
+
     for (at, entry) in entries.iter().enumerate() {
         let length = entry.key_len() - common;
         put_entry(&mut out, length, |out| entry.write_key_suffix(common, out), entry.content);
@@ -250,11 +258,13 @@ mod tests {
             assert_eq!(block.binary_search(key), Ok(at));
             assert_eq!((block.entry(at).key(), block.entry(at).content), (key.to_vec(), &b"content"[..]));
         }
+
         let positions = [(&b"pods"[..], 0), (b"pods/aa", 1), (b"pods/d", 4), (b"q", 4), (b"a", 0)];
         for (key, position) in positions {
             assert_eq!(block.binary_search(key), Err(position), "{key:?}");
         }
         assert_eq!(block.with_entry(Err(4), &long, b""), None, "the key has a different prefix");
+
         entries.push(KeyBlockEntry::new(&long, b""));
         let bytes = encode_block(&entries);
         assert_eq!(KeyBlock::new(&bytes).binary_search(&long), Ok(4));

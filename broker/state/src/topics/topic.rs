@@ -66,17 +66,16 @@ pub(super) struct EncodedTopic {
 
 impl Topic {
     pub(super) fn new(id: TopicId, retention: TopicRetention) -> Self {
-        let (first_offset, end_offset, older_extents, older_extents_hash) = Default::default();
         Self {
             id,
             retention,
-            first_offset,
-            end_offset,
+            first_offset: Offset::default(),
+            end_offset: Offset::default(),
             stored_bytes: 0,
             last_removed_record_index: 0,
-            older_extents,
+            older_extents: OrdMap::default(),
             newest_extent: None,
-            older_extents_hash,
+            older_extents_hash: StateHash::default(),
         }
     }
 
@@ -135,12 +134,15 @@ impl Topic {
 
     /// Returns the first extent for which `is_reached` holds, with a binary search. It must hold for all later ones.
     pub fn find_extent(&self, is_reached: impl Fn(&Extent) -> bool) -> Option<&Extent> {
-        let (mut offsets, mut found) = (self.first_offset.0..self.end_offset.0, None);
+        let mut offsets = self.first_offset.0..self.end_offset.0;
+        let mut found = None;
         while !offsets.is_empty() {
             let middle = self.extents_from(Offset(offsets.start.midpoint(offsets.end - 1))).next()?;
-            match is_reached(middle) {
-                true => (offsets.end, found) = (middle.start_offset.0, Some(middle)),
-                false => offsets.start = middle.end_offset.0,
+            if is_reached(middle) {
+                offsets.end = middle.start_offset.0;
+                found = Some(middle);
+            } else {
+                offsets.start = middle.end_offset.0;
             }
         }
         found
@@ -186,7 +188,8 @@ impl Topic {
     }
 
     pub(crate) fn append(&mut self, batch: AppendedBatch, chain_bytes_max: u32) {
-        let (start_offset, end_offset) = (self.end_offset, self.end_offset.plus(batch.record_count.into()));
+        let start_offset = self.end_offset;
+        let end_offset = self.end_offset.plus(batch.record_count.into());
         let alone = Extent {
             start_offset,
             end_offset,
@@ -198,6 +201,7 @@ impl Topic {
             last_written_at_ms: batch.written_at_ms,
             chain: BatchChain::new(batch.location),
         };
+
         let merged = self.newest_extent.and_then(|newest| {
             let Extent { start_offset, first_log_offset, first_index, first_log_time_ms, chain, .. } = newest;
             let chain = chain.with_batch_appended(batch.location, chain_bytes_max)?;
@@ -207,8 +211,8 @@ impl Topic {
             Some(merged) => self.newest_extent = Some(merged),
             None => self.push_extent(alone),
         }
-        (self.end_offset, self.stored_bytes) =
-            (end_offset, self.stored_bytes + u64::from(batch.location.bytes));
+        self.end_offset = end_offset;
+        self.stored_bytes += u64::from(batch.location.bytes);
         self.enforce_size_limit();
     }
 
@@ -249,6 +253,7 @@ impl Topic {
         self.last_removed_record_index = removed
             .map(|extent| extent.last_batch_location().index)
             .fold(self.last_removed_record_index, Index::max);
+
         while let Some(&oldest) = self.oldest_extent().filter(|oldest| oldest.end_offset <= before) {
             cpu_cost::charge_units(2);
             self.stored_bytes -= oldest.bytes();
@@ -265,14 +270,16 @@ impl Topic {
     /// Records the log offset of the first readable record and the entry that holds it.
     pub(crate) fn set_first_record_location(&mut self, log_offset: Offset, index: Index) {
         self.update_extent(self.first_offset, |oldest| {
-            (oldest.first_log_offset, oldest.first_index) = (log_offset, index);
+            oldest.first_log_offset = log_offset;
+            oldest.first_index = index;
         });
     }
 
     /// Records that the readable batches of the extent that contains `offset` were copied to this location.
     pub(crate) fn relocate_extent(&mut self, offset: Offset, location: BatchLocation) {
         self.update_extent(offset, |extent| {
-            (extent.chain, extent.first_index) = (BatchChain::new(location), location.index);
+            extent.chain = BatchChain::new(location);
+            extent.first_index = location.index;
         });
     }
 
@@ -282,6 +289,7 @@ impl Topic {
         let mut after = before;
         change(&mut after);
         self.stored_bytes = self.stored_bytes - before.bytes() + after.bytes();
+
         if after.end_offset == self.end_offset {
             self.newest_extent = Some(after);
         } else {
@@ -294,9 +302,11 @@ impl Topic {
     /// Returns the hash of everything but the name.
     pub(super) fn state_hash(&self) -> StateHash {
         let limit = |limit: Option<u64>| limit.map_or(0, |limit| limit.wrapping_add(1));
-        let (age, size) = (limit(self.retention.age_limit_ms()), limit(self.retention.size_limit_bytes()));
+        let age = limit(self.retention.age_limit_ms());
+        let size = limit(self.retention.size_limit_bytes());
         let mut extents = self.older_extents_hash;
         extents += self.newest_extent.as_ref().map(Extent::state_hash).unwrap_or_default();
+
         let is_own = u64::from(self.retention != TopicRetention::Log);
         let Self { id, first_offset, end_offset, stored_bytes, last_removed_record_index, .. } = *self;
         StateHash::of_numbers([

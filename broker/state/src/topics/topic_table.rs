@@ -121,7 +121,8 @@ impl TopicTable {
     pub(crate) fn update(&mut self, name: &str, change: impl FnOnce(&mut Topic)) {
         let Some((name, topic)) = self.by_name.get_key_value_mut(name) else { return };
         cpu_cost::charge_units(4);
-        let (topic, name_hash) = (Arc::make_mut(topic), StateHash::of_bytes(name.as_bytes()));
+        let topic = Arc::make_mut(topic);
+        let name_hash = StateHash::of_bytes(name.as_bytes());
         let deadline = topic.trim_deadline();
         self.topics_hash -= hash_of(name_hash, topic);
         change(topic);

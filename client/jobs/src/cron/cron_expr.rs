@@ -132,6 +132,7 @@ impl FieldSpec {
                 field.last_day = true;
                 continue;
             }
+
             let (range, step) = match part.split_once('/') {
                 Some((range, step)) => (range, Some(step)),
                 None => (part, None),
@@ -147,10 +148,13 @@ impl FieldSpec {
                     (value, value)
                 }
             };
+
             if from > to {
-                let (min, max) = (self.min, self.max);
+                let min = self.min;
+                let max = self.max;
                 return Err(invalid(format!("a range must be ascending; write {from}-{max},{min}-{to}")));
             }
+
             let step = match step {
                 None => 1,
                 Some(step) => match step.parse() {
@@ -192,6 +196,7 @@ impl CronExpr {
             word if word.starts_with('@') => return Err(CronExprError::UnsupportedNickname(text.to_owned())),
             _ => text,
         };
+
         let words: Vec<_> = expanded.split_whitespace().collect();
         let words = <[&str; 5]>::try_from(words).map_err(|_| CronExprError::FieldCount(text.to_owned()))?;
         let [minutes, hours, days, months, weekdays] =
@@ -199,7 +204,11 @@ impl CronExpr {
         let zone =
             TimeZoneDatabase::bundled().get(zone).map_err(|_| CronExprError::UnknownZone(zone.to_owned()))?;
         let text = text.trim().to_owned();
-        let (minutes, hours, days, months, weekdays) = (minutes?, hours?, days?, months?, weekdays?);
+        let minutes = minutes?;
+        let hours = hours?;
+        let days = days?;
+        let months = months?;
+        let weekdays = weekdays?;
         let calendar = Self { text, minutes, hours, days, months, weekdays, zone };
         match calendar.next(0) {
             Some(_) => Ok(calendar),
@@ -348,10 +357,12 @@ mod tests {
         assert_eq!(berlin, ["03-27 02:30 +0100", "03-28 03:00 +0200", "03-29 02:30 +0200"]);
         let new_york = fire_times("30 2 * * *", "America/New_York", "2027-03-14", 2);
         assert_eq!(new_york, ["03-14 03:00 -0400", "03-15 02:30 -0400"]);
+
         // Lord Howe skips half an hour, and Apia skipped a whole day.
         assert_eq!(fire_times("15 2 * * *", "Australia/Lord_Howe", "2027-10-02", 1), ["10-03 02:30 +1100"]);
         let apia = fire_times("0 12 * * *", "Pacific/Apia", "2011-12-29", 3);
         assert_eq!(apia, ["12-29 12:00 -1000", "12-31 00:00 +1400", "12-31 12:00 +1400"]);
+
         // Nuuk skips the last hour of a Saturday.
         assert_eq!(fire_times("30 23 * * 6", "America/Nuuk", "2027-03-27", 1), ["03-28 00:00 -0100"]);
     }
@@ -388,8 +399,10 @@ mod tests {
         };
         assert_eq!(dates("0 0 31 * *", "2026-12-18", 3), ["12-31", "01-31", "03-31"]);
         assert_eq!(dates("0 0 L * *", "2027-01-31", 2), ["02-28", "03-31"]);
+
         // With both day fields restricted, the expression fires on the 13th and on each Friday.
         assert_eq!(dates("0 0 13 * 5", "2026-12-10", 3), ["12-11", "12-13", "12-18"]);
+
         // If one of the day fields starts with `*`, both must match.
         assert_eq!(dates("0 0 */10 * 5", "2026-12-10", 1), ["12-11"]);
         assert_eq!(dates("0 0 * * 7", "2026-12-18", 1), ["12-20"]);

@@ -173,6 +173,7 @@ impl ScheduleClient {
         if !is_valid_name(name) {
             return Err(ScheduleError::InvalidName);
         }
+
         let schedule = self.validate(schedule, now_ms)?;
         let none = Transaction::new().when(Compare::absent(DEFINITION.key(name)));
         let created = self.kv.transact(put_schedule(none, name, &schedule)).await?;
@@ -216,6 +217,7 @@ impl ScheduleClient {
                 },
                 result => result?,
             };
+
             // If the expression is unchanged, keep the stored next fire time. Recomputing it with older time zone data
             // could repeat a run.
             let is_same = (&old.calendar, &old.zone) == (&new.calendar, &new.zone);
@@ -299,6 +301,7 @@ impl ScheduleClient {
             remove = remove.then(Op::delete(kind.range(name)));
         }
         remove = remove.then(Op::delete(KeyRange::One(active_key(self.client.config().cluster, name))));
+
         let remove = self.delete_restored_key(remove, name).await?;
         match self.kv.transact(remove).await?.failed_compare {
             None => Ok(()),

@@ -266,6 +266,7 @@ impl ScheduleClient {
             policy: run.schedule.retry.policy(),
             ..TaskOptions::default()
         };
+
         let is_claimed = Compare::Modified(KeyRange::One(run.key(CLAIM)), CompareOp::Equal, run.revision);
         let is_held = Box::new(Transaction::new().when(is_claimed));
         let lock = TaskLock::Borrowed { token: Token(run.revision.0), validity: lease.validity(), is_held };

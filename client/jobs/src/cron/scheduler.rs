@@ -134,6 +134,7 @@ impl ScheduleClient {
         if rejections.iter().all(|rejected| rejected.at_capacity || now_ms - rejected.since_ms < timeout_ms) {
             return Ok(());
         }
+
         let open = self.next_runs().await?.items;
         let running: BTreeSet<_> =
             open.iter().filter(|run| run.worker.is_some()).map(|run| &run.name).collect();
@@ -146,6 +147,7 @@ impl ScheduleClient {
             if is_recent || by.iter().any(|rejected| rejected.at_capacity) {
                 continue;
             }
+
             let rejected_by = by.into_iter().map(|rejected| rejected.worker.clone()).collect();
             Scheduler { schedules: self, lock: Some(lock), now_ms }
                 .close(run, SkipReason::Expired { rejected_by })
@@ -193,10 +195,12 @@ impl Scheduler<'_> {
                 if fire_time_ms > now_ms {
                     break;
                 }
+
                 schedule.next_ms = schedule.next_occurrence(fire_time_ms)?;
                 if started.contains(&fire_time_ms) {
                     continue;
                 }
+
                 let key = |kind| run_key(kind, name, fire_time_ms);
                 txn = txn.then(match schedule.skip_reason(fire_time_ms, now_ms, is_busy) {
                     Some(reason) => {
@@ -212,6 +216,7 @@ impl Scheduler<'_> {
                     }
                 });
             }
+
             let txn = last_skipped_ms.into_iter().fold(txn, |txn, at_ms| mark_failure(txn, name, at_ms));
             let txn = txn.then(Op::put(NEXT_FIRE_TIME.key(name), Timestamp(schedule.next_ms).encode()));
             // The compare fails if a client changed or removed the schedule. The next tick handles that.

@@ -102,12 +102,14 @@ impl RunOnceBuilder {
             RunOnceClaimResult::Done(done) => return Ok(done),
             RunOnceClaimResult::Acquired(attempt) => attempt,
         };
+
         let work: Work = Box::new(|token| {
             let working = work(token);
             Box::pin(async move { working.await.map(Into::into).map_err(Into::into) })
         });
         let mut enclosing = ENCLOSING_TASKS.try_with(Vec::clone).unwrap_or_default();
         enclosing.push(self.identity());
+
         let (caller, _caller_is_waiting) = oneshot::channel();
         let task = self.client.spawn(|_| {
             ENCLOSING_TASKS.scope(enclosing, async move {
@@ -117,6 +119,7 @@ impl RunOnceBuilder {
                 done
             })
         });
+
         match task.await {
             Ok(done) => done,
             Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
@@ -136,7 +139,8 @@ async fn follow_actions(
     work: Work,
     mut caller: oneshot::Sender<()>,
 ) -> Result<TaskOutput, TaskError> {
-    let (mut work, mut work_error) = (Some(work), None);
+    let mut work = Some(work);
+    let mut work_error = None;
     let mut action = attempt.next_action().await;
     loop {
         let lost = attempt.validity().lost_within(Duration::ZERO);

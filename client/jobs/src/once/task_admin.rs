@@ -115,6 +115,7 @@ async fn summaries(client: &Client, kind: KeyKind, prefix: &str) -> Result<Vec<T
     if items.is_empty() {
         return Ok(Vec::new());
     }
+
     let holders = client.locks().held(&NAMESPACE.lock_name(prefix)).await?;
     let tokens: BTreeSet<_> = holders.iter().filter_map(|(_, holder)| Some(holder.token?.0)).collect();
     // A task that has ended between the two reads has no lock either, but its worker is not lost.

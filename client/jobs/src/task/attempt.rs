@@ -256,6 +256,7 @@ impl TaskAttempt {
         if let Some(done) = self.options.stored_output(&self.store, &self.task).await? {
             return Ok(Some(done));
         }
+
         let now_ms = async || self.store.kv.client().time_ms().await.map_err(KvError::from);
         self.plan = match self.task.record.clone() {
             None | Some(TaskRecord { state: StoredState::Reset(_), .. }) => Some([RetryStep::Run].into()),
@@ -315,6 +316,7 @@ impl TaskAttempt {
                 written => break written?,
             }
         };
+
         self.task = match revision {
             Some(revision) => StoredTask { record: Some(record), revision },
             None => match self.store.read().await? {
@@ -395,6 +397,7 @@ impl TaskAttempt {
                 self.ended_ms = Some(at_ms);
                 return Ok(true);
             }
+
             let current = self.store.read().await?;
             match current.record.filter(|current| current.token == record.token) {
                 None => return Ok(false),

@@ -42,6 +42,7 @@ impl UnknownOutcome {
             ),
             (None, None) => "Find".to_owned(),
         };
+
         let resolve = format!("{program} {}", self.resolve_arguments);
         format!(
             "the outcome of {name} on {worker} is unknown: {reason}. {check} out whether it took effect. If it did, \

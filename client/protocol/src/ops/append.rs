@@ -40,7 +40,7 @@ pub enum Acks {
     /// When a quorum has the batch on stable storage.
     #[default]
     Quorum,
-    /// When the leader has the batch on stable storage ([`Response::Accepted`](crate::Response::Accepted)),
+    /// When the leader has the batch on stable storage,
     /// and again when a quorum has it.
     Leader,
 }

@@ -61,9 +61,10 @@ impl Rpc for ChangeMemberRequest {
             address.len() <= ADDRESS_BYTES_MAX
                 && (address.parse::<SocketAddr>().is_ok() || parse_host_name_and_port(address).is_some())
         };
-        match address.is_none_or(is_valid) {
-            true if self.member != BrokerId(0) => Ok(()),
-            _ => Err(Rejection::Malformed { what: InvalidRequestPart::Member }),
+        if address.is_none_or(is_valid) && self.member != BrokerId(0) {
+            Ok(())
+        } else {
+            Err(Rejection::Malformed { what: InvalidRequestPart::Member })
         }
     }
 }

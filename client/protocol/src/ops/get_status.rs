@@ -40,7 +40,8 @@ impl GetStatusResponse {
     /// not increase or a counter decreased, which indicates a restart.
     #[must_use]
     pub fn rates_since(&self, earlier: &Self) -> Option<BrokerRates> {
-        let (now, then) = (&self.activity, &earlier.activity);
+        let now = &self.activity;
+        let then = &earlier.activity;
         let ms = now.uptime_ms.checked_sub(then.uptime_ms).filter(|ms| *ms > 0)?;
         let rate = |now: u64, then: u64| Some(now.checked_sub(then)? as f64 * 1000.0 / ms as f64);
         Some(BrokerRates {

@@ -92,7 +92,9 @@ impl Rpc for OpenSessionRequest {
         {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Sessions });
         }
-        let (min, max) = (SESSION_TTL_MS_MIN, self.purpose.ttl_ms_max());
+
+        let min = SESSION_TTL_MS_MIN;
+        let max = self.purpose.ttl_ms_max();
         if (min..=max).contains(&self.ttl_ms) {
             return Ok(());
         }

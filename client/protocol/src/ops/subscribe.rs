@@ -214,12 +214,14 @@ mod tests {
                 .for_each(|key| builder.push(&Record::new("value").with_key((*key).to_owned())).unwrap());
             Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap()
         };
+
         let filter = |producer: Option<&str>, keys: Option<&'static str>| RecordFilter {
             producer: producer.map(str::to_owned),
             keys: keys.map(Bytes::from),
             partition: None,
             topic: None,
         };
+
         for codec in [CompressionCodec::None, CompressionCodec::Lz4] {
             let batch = batch(&["a/1", "b/1"], codec);
             let matches = |filter: RecordFilter| filter.may_match("p", &batch, Offset(0));
@@ -231,6 +233,7 @@ mod tests {
             assert!(!matches(filter(Some("q"), None)) && !matches(filter(None, Some("c"))));
             assert!(!matches(filter(Some("q"), Some("a/"))));
         }
+
         let keyless = RecordFilter { keys: Some(Bytes::new()), ..RecordFilter::default() };
         let matches = |key| keyless.matches("p", key, Offset(0));
         assert!(!matches(None) && matches(Some(b"")), "a record without a key matches no prefix");
@@ -254,6 +257,7 @@ mod tests {
                 (0..4).filter(|number| HashPartition { number: *number, of }.contains(key, Offset(offset)));
             all.collect::<Vec<_>>()
         };
+
         let mut sizes = [0; 4];
         for number in 0..1000 {
             let key = format!("order {number}");
@@ -262,6 +266,7 @@ mod tests {
             assert_eq!(partitions(None, number), [number as u32 % 4]);
             sizes[partition as usize] += 1;
         }
+
         assert!(sizes.iter().all(|size| (200..300).contains(size)), "{sizes:?}");
         assert_eq!(partitions(Some(b"customer 7"), 0), [1], "programs in other languages rely on it");
     }

@@ -347,10 +347,12 @@ impl TxnBranch {
                 Op::Fence { scope, .. } | Op::Unfence(scope) => scope.check()?,
             }
         }
+
         let has_fence_op = self.ops.iter().any(|op| matches!(op, Op::Fence { .. } | Op::Unfence(_)));
         if has_fence_op && written.is_empty() {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Fence });
         }
+
         for op in &self.ops {
             if let Op::Delete { keys, .. } = op
                 && let Some(key) = first_key_in_range(&written, keys)

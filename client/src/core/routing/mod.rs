@@ -142,18 +142,18 @@ impl BrokerState {
     /// Creates the state of a broker that has not been dialled yet.
     fn new(address: &str, is_from_config: bool) -> Self {
         let link = LinkState::Down { retry_at: MonotonicInstant(0) };
-        let (address, advertised_address) = (address.to_owned(), None);
-        let (is_address_verified, is_member, is_unresponsive) = (false, true, false);
+        let address = address.to_owned();
+        let advertised_address = None;
         Self {
             address,
             advertised_address,
-            is_address_verified,
+            is_address_verified: false,
             is_from_config,
-            is_member,
+            is_member: true,
             connection_failures: 0,
             failed_connects: 0,
             link,
-            is_unresponsive,
+            is_unresponsive: false,
             round_trip: None,
             avoided_until: MonotonicInstant(0),
         }
@@ -359,14 +359,17 @@ impl BrokerRouter {
     ) -> bool {
         let Some(broker) = self.brokers.get_mut(&id) else { return false };
         let LinkState::Connecting { started_at: since, .. } = broker.link else { return false };
+
         broker.is_address_verified |= broker.next_address() == broker.address;
-        (broker.link, broker.failed_connects) = (LinkState::Up, 0);
+        broker.link = LinkState::Up;
+        broker.failed_connects = 0;
         broker.round_trip = Some(since.until(now) / CONNECT_ROUND_TRIPS);
         if self.keep_standbys_from.is_none() && since.until(now) > HEDGE_DELAY {
             self.average_latency = since.until(now) / TIMEOUT_LATENCY_FACTOR;
         }
         self.update_members(members);
         self.mark_alive(id);
+
         if id == self.target {
             match leader.filter(|leader| self.is_usable_leader_hint(now, *leader)) {
                 Some(leader) => self.switch_to(now, leader),
@@ -424,11 +427,13 @@ impl BrokerRouter {
         if term < self.highest_leader_term || self.leader().is_some_and(|leader| leader != id) {
             return false;
         }
+
         if id != self.target {
             self.failed_switches = 0;
             self.switch_to(now, id);
         }
-        (self.is_target_confirmed, self.backoff_until) = (true, now);
+        self.is_target_confirmed = true;
+        self.backoff_until = now;
         true
     }
 
@@ -438,13 +443,16 @@ impl BrokerRouter {
         if members.is_empty() {
             return;
         }
+
         for Member { id, address } in members {
             let broker = self.brokers.entry(*id).or_insert_with(|| BrokerState::new(address, false));
-            match broker.is_from_config {
-                true => broker.advertised_address = (*address != broker.address).then(|| address.clone()),
-                false => broker.address.clone_from(address),
+            if broker.is_from_config {
+                broker.advertised_address = (*address != broker.address).then(|| address.clone());
+            } else {
+                broker.address.clone_from(address);
             }
         }
+
         let target = self.target;
         self.brokers.retain(|id, broker| {
             broker.is_member = members.iter().any(|member| member.id == *id);
@@ -469,6 +477,7 @@ impl BrokerRouter {
             LinkState::Up => self.backoff.reconnect_delay(broker.connection_failures, &mut self.rng),
             LinkState::Connecting { .. } => self.backoff.delay(broker.connection_failures, &mut self.rng),
         };
+
         broker.connection_failures = broker.connection_failures.saturating_add(1);
         broker.failed_connects =
             broker.failed_connects.saturating_add(u32::from(broker.link != LinkState::Up));
@@ -525,7 +534,8 @@ impl BrokerRouter {
     }
 
     fn reset_backoff(&mut self) {
-        (self.failed_switches, self.timeout_switches) = (0, 0);
+        self.failed_switches = 0;
+        self.timeout_switches = 0;
     }
 
     /// Handles a notification from broker `reporter` that there is a new leader. The leader is dialled immediately,
@@ -542,10 +552,12 @@ impl BrokerRouter {
         let Some(broker) = self.brokers.get_mut(&leader).filter(|_| term > self.highest_leader_term) else {
             return false;
         };
+
         let is_stale = broker.link == LinkState::Up && broker.is_unresponsive;
         if broker.link != LinkState::Up || is_stale {
             broker.link = LinkState::Down { retry_at: now };
         }
+
         self.highest_leader_term = term;
         self.mark_alive(leader);
         self.reset_backoff();
@@ -662,6 +674,7 @@ impl BrokerRouter {
             }
             LinkState::Down { .. } | LinkState::Up => MonotonicInstant::NEVER,
         };
+
         let links = self.brokers.iter().map(link);
         let own = [
             self.backoff_until,

@@ -56,9 +56,11 @@ fn advertised_address_is_tried_when_the_configured_one_fails() {
     let mut routing = new_router();
     let mut out = Vec::new();
     assert_eq!(routing.route(MonotonicInstant(0), &mut out), None);
+
     let Some(IoAction::Connect { broker, .. }) = out.pop() else { panic!("expected a connect") };
     let advertised = |id| Member { id: BrokerId(id), address: format!("10.0.0.{id}:7400") };
     routing.on_connected(MonotonicInstant(0), broker, &[1, 2, 3].map(advertised), None);
+
     let other = broker.0 % 3 + 1;
     for address in [format!("broker-{other}:1"), advertised(other).address, format!("broker-{other}:1")] {
         let now = MonotonicInstant(10_000_000);
@@ -70,18 +72,21 @@ fn advertised_address_is_tried_when_the_configured_one_fails() {
 
 #[test]
 fn removed_member_is_not_dialled() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let target = run_until_routed(&mut routing, &mut now, None).broker;
     routing.record_success(target);
     let staying = Member { id: target, address: "10.0.0.1:7400".into() };
     routing.update_members(&[]);
     routing.update_members(&[staying]);
+
     let mut out: Vec<IoAction> = Vec::new();
     for _ in 0..100 {
         now = now.after(Duration::from_secs(1));
         routing.connect_standbys(now, &mut out);
     }
     assert_eq!(out, []);
+
     routing.on_disconnected(now, target);
     routing.route(now, &mut out);
     assert_eq!(out.len(), 1, "only the remaining member is dialled");
@@ -89,7 +94,8 @@ fn removed_member_is_not_dialled() {
 
 #[test]
 fn only_the_first_redirect_of_a_generation_counts() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let route = run_until_routed(&mut routing, &mut now, None);
     let leader = BrokerId(route.broker.0 % 3 + 1);
     routing.redirect(now, route.generation, Some(leader));
@@ -101,7 +107,8 @@ fn only_the_first_redirect_of_a_generation_counts() {
 
 #[test]
 fn routing_backs_off_while_there_is_no_leader() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let mut switches = 0;
     while now < MonotonicInstant(10_000_000) {
         let route = run_until_routed(&mut routing, &mut now, None);
@@ -113,7 +120,8 @@ fn routing_backs_off_while_there_is_no_leader() {
 
 #[test]
 fn routing_backs_off_when_every_connection_fails() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let mut tries = 0;
     while now < MonotonicInstant(10_000_000) {
         let mut out = Vec::new();
@@ -132,14 +140,17 @@ fn routing_backs_off_when_every_connection_fails() {
 
 #[test]
 fn leader_hint_for_a_suspect_broker_is_ignored() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let unresponsive = run_until_routed(&mut routing, &mut now, None);
     routing.on_timeout(now, unresponsive.generation);
+
     for _ in 0..5 {
         let route = run_until_routed(&mut routing, &mut now, Some(unresponsive.broker));
         assert_ne!(route.broker, unresponsive.broker);
         routing.redirect(now, route.generation, Some(unresponsive.broker));
     }
+
     routing.mark_alive(unresponsive.broker);
     let route = run_until_routed(&mut routing, &mut now, None);
     routing.redirect(now, route.generation, Some(unresponsive.broker));
@@ -148,7 +159,8 @@ fn leader_hint_for_a_suspect_broker_is_ignored() {
 
 #[test]
 fn slow_connect_is_hedged_with_another_broker() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let mut out = Vec::new();
     assert_eq!(routing.route(now, &mut out), None);
     let Some(IoAction::Connect { broker: dead, .. }) = out.pop() else { panic!("expected a connect") };
@@ -170,11 +182,14 @@ fn response_timeout_grows_with_latency() {
 
 #[test]
 fn timeouts_grow_with_the_round_trip_of_the_handshake() {
-    let (mut routing, mut out) = (new_router(), Vec::new());
+    let mut routing = new_router();
+    let mut out = Vec::new();
     let round_trip = Duration::from_millis(400);
     assert_eq!(routing.route(MonotonicInstant(0), &mut out), None);
+
     let Some(IoAction::Connect { broker: follower, .. }) = out.pop() else { panic!("expected a connect") };
-    let (leader, now) = (BrokerId(follower.0 % 3 + 1), MonotonicInstant(0).after(2 * round_trip));
+    let leader = BrokerId(follower.0 % 3 + 1);
+    let now = MonotonicInstant(0).after(2 * round_trip);
     routing.on_connected(now, follower, &[], Some(leader));
     assert_eq!(routing.route(now, &mut out), None);
     assert_eq!(routing.next_wake(now, &[]), now.after(3 * round_trip), "a normal handshake is not hedged");
@@ -186,17 +201,20 @@ fn timeouts_grow_with_the_round_trip_of_the_handshake() {
 
 #[test]
 fn leader_notification_with_a_higher_term_resets_the_backoff() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     for _ in 0..10 {
         let route = run_until_routed(&mut routing, &mut now, None);
         routing.on_timeout(now, route.generation);
     }
     assert_eq!(routing.route(now, &mut Vec::new()), None, "the routing backs off");
+
     for leader in [1, 2, 3].map(BrokerId) {
         let term = 10 + leader.0;
         // Connections to brokers that timed out are closed and dialled again.
         let _stale = routing.on_leader_changed(now, leader, LeaderChanged { term, leader });
         assert_eq!(run_until_routed(&mut routing, &mut now, None).broker, leader);
+
         let min = Duration::from_millis(300);
         assert_eq!(
             routing.response_timeout(leader, min),
@@ -210,20 +228,24 @@ fn leader_notification_with_a_higher_term_resets_the_backoff() {
         ));
         assert_eq!(routing.target, leader, "a term has only one leader");
     }
+
     assert!(!routing.on_leader_changed(now, BrokerId(9), LeaderChanged { term: 100, leader: BrokerId(9) }));
     assert_eq!(routing.target, BrokerId(3), "an unknown broker cannot become the target");
 }
 
 #[test]
 fn active_client_opens_standby_connections_to_all_brokers() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let route = run_until_routed(&mut routing, &mut now, None);
     let mut out = Vec::new();
     routing.connect_standbys(now, &mut out);
     assert_eq!(out, [], "no standby connections before the first success");
+
     routing.record_success(route.broker);
     routing.connect_standbys(now, &mut out);
     assert_eq!(out, [], "no standby connections right after the first success");
+
     now = routing.next_wake(now, &[]);
     routing.connect_standbys(now, &mut out);
     assert_eq!(out.len(), 2, "{out:?}");
@@ -231,17 +253,21 @@ fn active_client_opens_standby_connections_to_all_brokers() {
 
 #[test]
 fn new_leader_is_redialled_if_its_connect_is_pending() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let route = run_until_routed(&mut routing, &mut now, None);
     routing.record_success(route.broker);
+
     let mut out = Vec::new();
     for _ in 0..2 {
         routing.connect_standbys(now, &mut out);
         now = now.after(STANDBY_DELAY);
     }
+
     assert_eq!(out.len(), 2, "both other brokers are being dialled, and neither has responded: {out:?}");
     let leader = BrokerId(route.broker.0 % 3 + 1);
     assert!(!routing.on_leader_changed(now, leader, LeaderChanged { term: 7, leader }));
+
     out.clear();
     assert_eq!(routing.route(now, &mut out), None);
     assert!(matches!(out[..], [IoAction::Connect { broker, .. }] if broker == leader), "{out:?}");
@@ -249,7 +275,8 @@ fn new_leader_is_redialled_if_its_connect_is_pending() {
 
 #[test]
 fn unresponsive_former_leader_is_redialled_when_reelected() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let first = run_until_routed(&mut routing, &mut now, None).broker;
     routing.record_success(first);
     let second = BrokerId(first.0 % 3 + 1);
@@ -296,9 +323,11 @@ fn unresponsive_former_leader_is_redialled_when_reelected() {
 
 #[test]
 fn restarted_broker_is_reconnected_quickly() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let route = run_until_routed(&mut routing, &mut now, None);
     routing.record_success(route.broker);
+
     for restart in 1..=10_u64 {
         let back = MonotonicInstant(restart * 5_000_000);
         loop {
@@ -306,11 +335,13 @@ fn restarted_broker_is_reconnected_quickly() {
             routing.connect_standbys(now, &mut out);
             for transmit in out {
                 let IoAction::Connect { broker, .. } = transmit else { panic!("{transmit:?}") };
-                match now < back {
-                    true => routing.on_disconnected(now, broker),
-                    false => _ = routing.on_connected(now, broker, &[], None),
+                if now < back {
+                    routing.on_disconnected(now, broker);
+                } else {
+                    _ = routing.on_connected(now, broker, &[], None);
                 }
             }
+
             if routing.brokers.values().all(|broker| broker.link == LinkState::Up)
                 || now > back.after(Duration::from_secs(1))
             {
@@ -318,6 +349,7 @@ fn restarted_broker_is_reconnected_quickly() {
             }
             now = routing.next_wake(now, &[]);
         }
+
         assert!(now < back.after(Duration::from_millis(600)), "restart {restart}: {now:?}");
         for broker in [1, 2, 3].map(BrokerId).into_iter().filter(|id| *id != route.broker) {
             routing.on_disconnected(now, broker);
@@ -327,9 +359,11 @@ fn restarted_broker_is_reconnected_quickly() {
 
 #[test]
 fn standby_connection_to_a_dead_broker_is_retried_rarely() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     let route = run_until_routed(&mut routing, &mut now, None);
     routing.record_success(route.broker);
+
     let mut tries = 0;
     while now < MonotonicInstant(60_000_000) {
         let mut out = Vec::new();
@@ -346,11 +380,13 @@ fn standby_connection_to_a_dead_broker_is_retried_rarely() {
 
 #[test]
 fn success_resets_the_switch_backoff() {
-    let (mut routing, mut now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
     for _ in 0..10 {
         let route = run_until_routed(&mut routing, &mut now, None);
         routing.redirect(now, route.generation, None);
     }
+
     let route = run_until_routed(&mut routing, &mut now, None);
     routing.record_success(route.broker);
     routing.redirect(now, route.generation, None);
@@ -359,9 +395,11 @@ fn success_resets_the_switch_backoff() {
 
 #[test]
 fn routing_switches_to_a_connected_leader_while_the_target_is_connecting() {
-    let (mut routing, now) = (new_router(), MonotonicInstant(0));
+    let mut routing = new_router();
+    let now = MonotonicInstant(0);
     let mut out = Vec::new();
     assert_eq!(routing.route(now, &mut out), None);
+
     let Some(IoAction::Connect { broker, .. }) = out.pop() else { panic!("expected a connect") };
     let leader = BrokerId(broker.0 % 3 + 1);
     routing.ensure_connected(now, leader, &mut out);
@@ -373,7 +411,9 @@ fn routing_switches_to_a_connected_leader_while_the_target_is_connecting() {
 /// An abandoned handshake costs the broker as much as a successful one.
 #[test]
 fn cold_start_limits_handshakes_with_overloaded_brokers() {
-    let (mut routing, mut now, mut out) = (new_router(), MonotonicInstant(0), Vec::new());
+    let mut routing = new_router();
+    let mut now = MonotonicInstant(0);
+    let mut out = Vec::new();
     while now < MonotonicInstant(60_000_000) {
         routing.expire_connects(now);
         assert_eq!(routing.route(now, &mut out), None);

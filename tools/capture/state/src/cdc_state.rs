@@ -205,7 +205,8 @@ impl CdcState {
         };
         let excluded: String =
             self.excluded_columns.iter().map(|it| format!(" --exclude-column {it}")).collect();
-        let (key, value) = (option("key", &self.key), option("value", &self.value));
+        let key = option("key", &self.key);
+        let value = option("value", &self.value);
         format!("{}{key}{value}{excluded}{}", self.source, option("topic-prefix", &self.topic_prefix))
     }
 

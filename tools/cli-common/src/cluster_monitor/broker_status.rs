@@ -141,10 +141,12 @@ impl BrokerTracker {
             let (base, rates) = self.rates.entry(id).or_insert_with(|| (report.clone(), None));
             let since_ms = report.activity.uptime_ms.checked_sub(base.activity.uptime_ms);
             if since_ms.is_none_or(|ms| ms >= RATE_WINDOW_MIN_MS) {
-                (*rates, *base) = (report.rates_since(base), report.clone());
+                *rates = report.rates_since(base);
+                *base = report.clone();
             }
             self.last_metrics.insert(id, BrokerMetrics::from_report(&report, *rates, at_ms));
         }
+
         let committed = self.last_metrics.values().map(|metrics| metrics.commit).max().unwrap_or_default();
         let broker = |row: &BrokerStatusRow| {
             let metrics = self.last_metrics.get(&row.id).cloned();

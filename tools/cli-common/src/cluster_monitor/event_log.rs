@@ -59,13 +59,13 @@ pub(super) struct EventLog {
 
 impl EventLog {
     pub(super) fn new(client: &Client) -> Self {
-        let ((event_tx, watched), mut watching) = (mpsc::channel(EVENTS_MAX), JoinSet::new());
+        let (event_tx, watched) = mpsc::channel(EVENTS_MAX);
+        let mut watching = JoinSet::new();
         watching.spawn(watch_locks(client.clone(), event_tx));
-        let (brokers, of_brokers, of_locks) = Default::default();
         Self {
-            brokers,
-            broker_events: of_brokers,
-            lock_events: of_locks,
+            brokers: BrokerEventTracker::default(),
+            broker_events: VecDeque::new(),
+            lock_events: VecDeque::new(),
             lock_event_rx: watched,
             _lock_watch_task: watching,
         }
@@ -88,6 +88,7 @@ impl EventLog {
         for events in [&mut self.broker_events, &mut self.lock_events] {
             events.drain(..events.len().saturating_sub(EVENTS_MAX));
         }
+
         let mut all: Vec<_> = self.broker_events.iter().chain(&self.lock_events).cloned().collect();
         all.sort_by_key(|event| event.at_ms);
         all
@@ -120,8 +121,9 @@ fn describe_lock_change(
     if Namespace::parse_lock_name(lock).is_some() {
         return None;
     }
-    let (LockParticipant { owner: who, fencing_token: token }, lock) =
-        (LockParticipant::from_entry(claimant), printable_excerpt(lock.as_bytes()));
+
+    let LockParticipant { owner: who, fencing_token: token } = LockParticipant::from_entry(claimant);
+    let lock = printable_excerpt(lock.as_bytes());
     let token = token.unwrap_or_default();
     Some(match kind {
         LockChangeKind::Enqueued => {
@@ -163,6 +165,7 @@ impl BrokerEventTracker {
         for now in brokers {
             self.diff_broker(now, leader.is_some(), &mut events);
         }
+
         let leading =
             brokers.iter().find(|broker| Some(broker.id) == leader).and_then(BrokerOverview::current_metrics);
         let led = leader.zip(leading.map(|metrics| metrics.term));
@@ -189,9 +192,11 @@ impl BrokerEventTracker {
                 "There is no leader. Writes wait until a quorum elects one.".into(),
             )),
         }
+
         self.catching_up_brokers
             .retain(|id| brokers.iter().any(|broker| broker.id == *id && broker.reachable));
-        (self.previous_brokers, self.last_leader_and_term) = (brokers.to_vec(), led);
+        self.previous_brokers = brokers.to_vec();
+        self.last_leader_and_term = led;
         events
     }
 
@@ -212,11 +217,13 @@ impl BrokerEventTracker {
             return;
         };
         let Some(before) = before else { return };
+
         let has_restarted = before.metrics.as_ref().is_some_and(|before| {
             // Allow the local clock and the broker's uptime to differ by one poll interval.
             let since_ms = u64::try_from(metrics.at_ms - before.at_ms).unwrap_or_default();
             metrics.uptime_ms < before.uptime_ms || metrics.uptime_ms + 1000 < since_ms
         });
+
         if has_restarted {
             events.push((
                 ClusterEventKind::Plain,
@@ -225,15 +232,18 @@ impl BrokerEventTracker {
         } else if !before.reachable {
             events.push((ClusterEventKind::Plain, format!("Broker {id} is reachable again.")));
         }
+
         if has_restarted || !before.reachable {
             self.catching_up_brokers.insert(id);
         }
+
         if has_leader && now.lag_entries == Some(0) && self.catching_up_brokers.remove(&id) {
             events.push((
                 ClusterEventKind::Good,
                 format!("Broker {id} has caught up: it has all committed entries."),
             ));
         }
+
         let earlier =
             before.metrics.as_ref().filter(|_| !has_restarted).map_or(metrics.fenced, |it| it.fenced);
         if metrics.fenced > earlier {
@@ -295,16 +305,21 @@ mod tests {
     #[test]
     fn failure_election_and_restart_each_produce_one_event() {
         let tracker = &mut BrokerEventTracker::default();
-        let (one, two) = (broker(1, 2, 7, 5000), broker(2, 2, 7, 5000));
-        let (dead, both) = (BrokerOverview { reachable: false, ..one.clone() }, [one, two.clone()]);
+        let one = broker(1, 2, 7, 5000);
+        let two = broker(2, 2, 7, 5000);
+        let dead = BrokerOverview { reachable: false, ..one.clone() };
+        let both = [one, two.clone()];
         assert_eq!(event_texts(tracker, Some(1), &both), ["Broker 1 is the leader in term 2."]);
         assert!(event_texts(tracker, Some(1), &both).is_empty());
-        let (unled, led) = ([dead.clone(), two], [dead, broker(2, 3, 7, 6000)]);
+
+        let unled = [dead.clone(), two];
+        let led = [dead, broker(2, 3, 7, 6000)];
         let death = event_texts(tracker, None, &unled);
         assert_eq!(death[0], "Broker 1 is unreachable. It was the leader.");
         assert!(death[1].starts_with("There is no leader.") && event_texts(tracker, None, &unled).is_empty());
         let elected = "Broker 2 was elected leader in term 3. It has every record that was committed before.";
         assert_eq!(event_texts(tracker, Some(2), &led), [elected]);
+
         let back = |lag| [BrokerOverview { lag_entries: Some(lag), ..broker(1, 3, 7, 100) }, led[1].clone()];
         assert_eq!(event_texts(tracker, Some(2), &back(4)), ["Broker 1 restarted with version 0.2.0."]);
         assert_eq!(

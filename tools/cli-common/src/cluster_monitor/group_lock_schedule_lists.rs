@@ -195,6 +195,7 @@ async fn fetch_group_rows(client: &Client) -> Result<Vec<ConsumerGroupRow>, CliE
     if lags.len() > ROWS_MAX {
         lags.sort_by_key(|lag| Reverse(lag.records));
     }
+
     let group = |lag: GroupLag| ConsumerGroupRow {
         name: printable_excerpt(lag.group.name.as_bytes()),
         position: lag.group.position.0,
@@ -211,9 +212,10 @@ async fn fetch_group_rows(client: &Client) -> Result<Vec<ConsumerGroupRow>, CliE
 
 impl LockParticipant {
     pub(super) fn from_entry(entry: &LockQueueEntry) -> Self {
-        let who = match entry.value.is_empty() {
-            true => format!("lease {}", entry.lease),
-            false => printable_excerpt(&entry.value),
+        let who = if entry.value.is_empty() {
+            format!("lease {}", entry.lease)
+        } else {
+            printable_excerpt(&entry.value)
         };
         Self { owner: who, fencing_token: entry.token.map(|token| token.0) }
     }
@@ -248,6 +250,7 @@ async fn fetch_schedule_rows(client: &Client) -> Result<Vec<ScheduleRow>, CliErr
     if statuses.is_empty() && undecodable.is_empty() {
         return Ok(Vec::new());
     }
+
     let waiting = PendingRuns::load(client, None).await?;
     let schedule = |status: &sequor_jobs::ScheduleStatus| {
         let last = status.recent.last().map(RunOutcomeJson::new);
@@ -261,6 +264,7 @@ async fn fetch_schedule_rows(client: &Client) -> Result<Vec<ScheduleRow>, CliErr
             state: waiting.describe_oldest_run(&status.name).map(|now| printable_excerpt(now.as_bytes())),
         }
     };
+
     let undecodable_row = |error: &DecodeError| ScheduleRow {
         name: printable_excerpt(ReservedKey::parse(&error.key).map_or("", |key| key.name).as_bytes()),
         when: String::new(),

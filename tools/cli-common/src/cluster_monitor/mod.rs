@@ -107,11 +107,12 @@ impl OverviewPoller {
     /// Polls the cluster once. Rates are available from the second poll on.
     pub async fn poll(&mut self) -> ClusterOverview {
         self.last_poll = (Instant::now(), self.client.health().borrow().leader);
-        let (at_ms, poll_timeout) =
-            (self.client.wall_clock_ms(), extend_by_round_trips(&self.client, POLL_TIMEOUT));
+        let at_ms = self.client.wall_clock_ms();
+        let poll_timeout = extend_by_round_trips(&self.client, POLL_TIMEOUT);
         if self.list_fetch.is_empty() && self.next_list_fetch_at <= self.last_poll.0 {
             self.list_fetch.spawn(FetchedOverviewLists::fetch(self.client.clone(), poll_timeout));
         }
+
         let (reports, read) = tokio::join!(
             self.members.fetch_status_reports(&self.client, POLL_TIMEOUT),
             timeout(poll_timeout, self.list_fetch.join_next())
@@ -123,16 +124,19 @@ impl OverviewPoller {
             }
             self.next_list_fetch_at = self.last_poll.0 + LIST_DELAY_PER_ROW * self.lists.total_rows();
         }
+
         let leader_result = cluster_status::find_quorum_leader(&rows);
         let brokers = self.brokers.update(&rows, reports, at_ms);
-        let (leader, failure) = (leader_result.as_ref().ok().copied(), leader_result.err());
+        let leader = leader_result.as_ref().ok().copied();
+        let failure = leader_result.err();
         let events = self.event_log.update(at_ms, leader, &brokers);
         ClusterOverview { at_ms, leader, brokers, lists: self.lists.clone(), events, failure }
     }
 
     /// Waits until the next poll is due: after a second, or sooner if the leader changes. Cancel safe.
     pub async fn wait_for_next_poll(&self) {
-        let ((started, leader), mut health) = (self.last_poll, self.client.health());
+        let (started, leader) = self.last_poll;
+        let mut health = self.client.health();
         let has_changed = async {
             if health.wait_for(|health| health.leader != leader).await.is_err() {
                 pending::<()>().await;

@@ -63,7 +63,9 @@ impl PendingRuns {
         let workers = |is_full| -> Vec<_> {
             of_due.clone().filter(|it| it.at_capacity == is_full).map(|it| it.worker.clone()).collect()
         };
-        let (full, rejected) = (workers(true), workers(false));
+        let full = workers(true);
+        let rejected = workers(false);
+
         match &due.worker {
             Some(worker) => format!("running on {worker}"),
             None if !self.has_worker => NO_WORKER.to_owned(),

@@ -159,6 +159,7 @@ mod tests {
             describe_outage(&health, &brokers, true),
             "lost the cluster, retrying: no leader is reachable at 127.0.0.1:7400, 127.0.0.1:7401"
         );
+
         health.leader = Some(BrokerId(1));
         health.rejection =
             Some(Rejection::ResourceExhausted { resource: SegmentResourceKind::Disk, segment_bytes: 7 });

@@ -176,6 +176,7 @@ impl StdStream {
                 || queued_bytes < ERR_BYTES_MAX / 2 && is_closed(pipe)
                 || queue.idle_time(self) >= DEFAULT_DRAIN_TIMEOUT.idle
         };
+
         let writer = self.writer();
         writer.wait_until(has_capacity).await;
         let mut queue = writer.lock();
@@ -186,8 +187,12 @@ impl StdStream {
 
 impl QueuedWriter {
     fn new() -> Self {
-        let (thread_wakeup, task_wakeup, has_thread) = Default::default();
-        Self { queue: Mutex::new(OutputQueue::new()), thread_wakeup, task_wakeup, has_thread }
+        Self {
+            queue: Mutex::new(OutputQueue::new()),
+            thread_wakeup: Condvar::new(),
+            task_wakeup: Notify::new(),
+            has_thread: OnceLock::new(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, OutputQueue> {
@@ -235,6 +240,7 @@ impl QueuedWriter {
         let is_line_ended = queue.stderr_ends_with_newline;
         queue.is_writing = true;
         drop(queue);
+
         let (stream, queued_bytes, bytes) = match chunk {
             OutputChunk::Bytes(stream, bytes) => (stream, bytes.len(), bytes),
             OutputChunk::Gap { lines, bytes } if !std::ptr::eq(self, StdStream::Err.writer()) => {
@@ -247,6 +253,7 @@ impl QueuedWriter {
                 (StdStream::Err, 0, format!("{line}{dropped}\n").into_bytes())
             }
         };
+
         let written = stream.with_fd(|fd| self.write(stream, fd, &bytes));
         let mut queue = self.lock();
         queue.queued_bytes[stream as usize] -= queued_bytes;
@@ -256,6 +263,7 @@ impl QueuedWriter {
             // A write error on stderr cannot be reported anywhere.
             StdStream::Err => queue.stderr_ends_with_newline = bytes.ends_with(b"\n"),
         }
+
         drop(queue);
         self.thread_wakeup.notify_all();
         self.task_wakeup.notify_waiters();
@@ -284,7 +292,8 @@ impl QueuedWriter {
 
 impl OutputQueue {
     fn new() -> Self {
-        let (chunks, last_progress) = (VecDeque::new(), Instant::now());
+        let chunks = VecDeque::new();
+        let last_progress = Instant::now();
         Self {
             chunks,
             queued_bytes: [0; 2],
@@ -305,19 +314,23 @@ impl OutputQueue {
         if new.is_empty() {
             return;
         }
+
         if self.is_empty() {
             self.last_progress = Instant::now();
         }
+
         if self.queued_bytes[stream as usize] >= max_bytes {
             let ends = new.iter().filter(|byte| **byte == b'\n').count();
             match self.chunks.back_mut() {
                 Some(OutputChunk::Gap { lines, bytes }) => {
-                    (*lines, *bytes) = (*lines + ends, *bytes + new.len());
+                    *lines += ends;
+                    *bytes += new.len();
                 }
                 _ => self.chunks.push_back(OutputChunk::Gap { lines: ends, bytes: new.len() }),
             }
             return;
         }
+
         self.queued_bytes[stream as usize] += new.len();
         match self.chunks.back_mut() {
             Some(OutputChunk::Bytes(last, bytes))
@@ -365,18 +378,17 @@ pub fn stdout_failure(error: io::Error) -> CliError {
 
 /// Returns the line that replaces dropped output.
 fn dropped_notice(lines: usize, bytes: usize, output: &str) -> String {
-    let (line_count, size) =
-        (format_plain_count(lines as u64, "line"), format_plain_count(bytes as u64, "byte"));
+    let line_count = format_plain_count(lines as u64, "line");
+    let size = format_plain_count(bytes as u64, "byte");
     let message = format!("dropped {line_count} ({size}) here: {output} was not read in time");
-    match IS_LOG_JSON.load(Ordering::Relaxed) {
-        true => {
-            let timestamp = jiff::Timestamp::now().to_string();
-            let line = serde_json::json!({
-                "timestamp": timestamp, "level": "WARN", "message": message, "lines": lines, "bytes": bytes,
-            });
-            line.to_string()
-        }
-        false => format!("sequor: {message}"),
+    if IS_LOG_JSON.load(Ordering::Relaxed) {
+        let timestamp = jiff::Timestamp::now().to_string();
+        let line = serde_json::json!({
+            "timestamp": timestamp, "level": "WARN", "message": message, "lines": lines, "bytes": bytes,
+        });
+        line.to_string()
+    } else {
+        format!("sequor: {message}")
     }
 }
 
@@ -430,7 +442,8 @@ pub(crate) fn flush_stderr_briefly() {
 }
 
 fn wait_for_stderr(timeout: DrainTimeout) {
-    let (writer, since) = (StdStream::Err.writer(), Instant::now());
+    let writer = StdStream::Err.writer();
+    let since = Instant::now();
     let mut queue = writer.lock();
     while !(queue.is_empty()
         || queue.is_timed_out_after_signal(StdStream::Err)
@@ -457,6 +470,7 @@ mod tests {
         }
         queue.push_or_drop(StdStream::Out, b"data\n", 8);
         queue.push_or_drop(StdStream::Err, b"last\n", 16);
+
         let rendered = queue.chunks.iter().map(|chunk| match chunk {
             OutputChunk::Bytes(stream, bytes) => format!("{stream:?} {}", bytes.escape_ascii()),
             OutputChunk::Gap { lines, bytes } => format!("{lines} lines, {bytes} bytes"),

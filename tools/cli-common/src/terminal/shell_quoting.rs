@@ -87,7 +87,8 @@ mod tests {
             fs::write(directory.join(PROGRAM), name).unwrap();
             directory
         };
-        let (mine, other) = (create_dir("mine"), create_dir("other"));
+        let mine = create_dir("mine");
+        let other = create_dir("other");
         let found = |directories: &[&Path]| {
             is_on_path(&mine.join(PROGRAM), Some(&env::join_paths(directories).unwrap()))
         };

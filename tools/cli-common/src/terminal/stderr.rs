@@ -75,9 +75,10 @@ impl io::Write for LogWriter {
 
 /// Returns a progress bar of this length, which is hidden unless stderr is a terminal.
 pub fn terminal_progress_bar(length: Option<u64>) -> ProgressBar {
-    let target = match is_ansi_terminal() {
-        true => ProgressDrawTarget::term_like_with_hz(Box::<FrameBuffer>::default(), REDRAW_HZ),
-        false => ProgressDrawTarget::hidden(),
+    let target = if is_ansi_terminal() {
+        ProgressDrawTarget::term_like_with_hz(Box::<FrameBuffer>::default(), REDRAW_HZ)
+    } else {
+        ProgressDrawTarget::hidden()
     };
     ProgressBar::with_draw_target(length, target)
 }

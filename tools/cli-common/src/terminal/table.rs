@@ -94,6 +94,7 @@ impl Table {
             if text.lines().next().is_some_and(|header| header.chars().count() <= width) {
                 return text;
             }
+
             if std::mem::replace(&mut self.is_compact, true) {
                 let Some(column) =
                     optional_columns.next().and_then(|at| self.leading_columns.column_mut(*at))
@@ -114,10 +115,12 @@ impl Table {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
+
         if numeric_columns.contains(&self.leading_columns.column_count()) {
             let width = self.last_column.iter().map(String::len).max().unwrap_or(0);
             self.last_column.iter_mut().for_each(|number| *number = format!("{number:>width$}"));
         }
+
         let sgr_codes =
             std::iter::once(Some(HEADER_SGR)).chain(self.styles.iter().map(|style| style.ansi_sgr_params()));
         let line = |(line, command): (String, Option<&str>)| match command.filter(|_| in_colour) {

@@ -65,7 +65,8 @@ fn id_from_name(name: &[u8]) -> u64 {
 impl GatewayMember {
     /// Registers a gateway that clients reach at `url`. Waits briefly for the registration to complete.
     pub(crate) async fn register(client: Client, timeline: u64, url: String) -> Arc<Self> {
-        let (cluster, id) = (id_from_name(&timeline.to_le_bytes()), id_from_name(url.as_bytes()));
+        let cluster = id_from_name(&timeline.to_le_bytes());
+        let id = id_from_name(url.as_bytes());
         let member = Arc::new(Self { client, url, cluster_id: cluster, id, term: AtomicU64::new(1) });
         tokio::spawn(Arc::clone(&member).track_raft_term());
         let joined = REGISTRY.register_gateway(member.client.clone(), member.url.clone());
@@ -117,6 +118,7 @@ impl GatewayMember {
             timeout(self.broker_timeout(), self.client.call(GetStatusRequest)),
         );
         let status = report.ok().and_then(std::result::Result::ok).map(|report| report.status);
+
         match (members, status) {
             (Ok(Ok(_)), status) => {
                 let is_full = status.is_some_and(|status| status.exhausted.is_some());
@@ -156,6 +158,7 @@ pub(super) async fn status(ctx: CallContext, Empty {}: Empty) -> Result<StatusRe
     };
     let leaderless = status.leader.is_none().then(|| no_leader().message().to_owned());
     let errors = leaderless.into_iter().chain(status.exhausted.map(|_| "alarm:NOSPACE".to_owned())).collect();
+
     // Keys and values are stored in the log, so there is no separate database size. Report the broker's used disk
     // space.
     let (db_size, quota) =
@@ -204,7 +207,8 @@ pub(super) fn is_http_endpoint(path: &str) -> bool {
 }
 
 pub(super) async fn serve_http_endpoint(ctx: CallContext, uri: &Uri) -> Response {
-    let (member, query) = (&ctx.member, uri.query().unwrap_or_default());
+    let member = &ctx.member;
+    let query = uri.query().unwrap_or_default();
     let code = |reason: Option<_>| reason.map_or(StatusCode::OK, |_| StatusCode::SERVICE_UNAVAILABLE);
     match uri.path() {
         "/version" => {
@@ -229,7 +233,8 @@ pub(super) async fn serve_http_endpoint(ctx: CallContext, uri: &Uri) -> Response
 
 /// Renders the gateway's metrics. The brokers export all other metrics.
 fn render_metrics(member: &GatewayMember) -> String {
-    let (stats, has_leader) = (member.client.stats(), member.client.health().borrow().leader.is_some());
+    let stats = member.client.stats();
+    let has_leader = member.client.health().borrow().leader.is_some();
     let all = [
         (
             "etcd_server_has_leader",
@@ -256,6 +261,7 @@ fn render_metrics(member: &GatewayMember) -> String {
             stats.rejections,
         ),
     ];
+
     all.iter().fold(String::new(), |mut text, (name, kind, help, value)| {
         writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}")
             .expect("writing to a String cannot fail");

@@ -109,6 +109,7 @@ impl WireEncoding {
         if self == Self::Grpc {
             return status.into_http();
         }
+
         let code = match status.code() {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
@@ -133,11 +134,15 @@ async fn decode_unary<Q: EtcdMessage>(body: Body) -> Result<Q> {
     let mut bytes = Limited::new(body, PREFIX_BYTES + REQUEST_BYTES_MAX)
         .collect()
         .await
-        .map_err(|error| match error.is::<LengthLimitError>() {
-            true => exceeds_limit(),
-            false => Status::cancelled(error.to_string()),
+        .map_err(|error| {
+            if error.is::<LengthLimitError>() {
+                exceeds_limit()
+            } else {
+                Status::cancelled(error.to_string())
+            }
         })?
         .to_bytes();
+
     match (bytes.try_get_u8(), bytes.try_get_u32()) {
         (Ok(0), Ok(length)) if length as usize == bytes.len() => {
             Q::decode(bytes).map_err(|error| Status::internal(error.to_string()))
@@ -182,6 +187,7 @@ async fn serve_grpc_stream<Q: EtcdMessage, A: EtcdMessage>(
             requests,
         ))))
     });
+
     let mut server = Grpc::new(Protobuf(PhantomData))
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(REQUEST_BYTES_MAX);
@@ -248,6 +254,7 @@ fn decode_json_stream<Q: EtcdMessage>(body: Body) -> EtcdMessageStream<Q> {
                 }
                 _ => {}
             }
+
             match chunks.try_next().await.map_err(|error| Status::cancelled(error.to_string()))? {
                 Some(chunk) => {
                     // Parse only if the chunk could end an object. Otherwise a long value would be parsed again for

@@ -87,6 +87,7 @@ pub(super) fn rejection_to_status(rejection: &Rejection) -> Status {
         // etcd has no equivalent error.
         _ => return Status::failed_precondition(format!("sequor: {rejection}")),
     };
+
     // etcd's fixed error texts cannot name the limit or the missing ACL rule, so log the details.
     tracing::warn!("etcd request rejected: {rejection}");
     status

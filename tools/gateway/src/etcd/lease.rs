@@ -55,14 +55,17 @@ pub(super) async fn grant(ctx: CallContext, request: LeaseGrantRequest) -> Resul
             ASSIGNED_BASE - 1
         )));
     }
+
     let ttl_ms = (request.ttl.max(TTL_MIN).cast_unsigned() * 1000).min(LEASE_TTL_MS_MAX);
-    let (instance, chosen) = (Instance(rand::random()), (request.id != 0).then(|| to_session_id(request.id)));
+    let instance = Instance(rand::random());
+    let chosen = (request.id != 0).then(|| to_session_id(request.id));
     let open = ctx.client().call(OpenSessionRequest {
         instance,
         ttl_ms,
         purpose: SessionPurpose::Lease,
         requested_id: chosen,
     });
+
     let (opened, header) = tokio::join!(open, ctx.current_header());
     Ok(LeaseResponse {
         id: to_lease_id(opened.or_status()?.id),
@@ -131,7 +134,8 @@ pub(super) async fn time_to_live(
     while let Some(lease) = found {
         all.extend(lease.keys);
         if lease.next.is_none() {
-            let (ttl, granted_ttl) = (ms_to_seconds(lease.remaining_ms), ms_to_seconds(lease.ttl_ms));
+            let ttl = ms_to_seconds(lease.remaining_ms);
+            let granted_ttl = ms_to_seconds(lease.ttl_ms);
             return Ok(LeaseResponse { header, id, ttl, granted_ttl, keys: all });
         }
         found = find_lease(&ctx, id, lease.next).await?;
@@ -140,7 +144,8 @@ pub(super) async fn time_to_live(
 }
 
 pub(super) async fn list(ctx: CallContext, Empty {}: Empty) -> Result<LeaseLeasesResponse> {
-    let (mut leases, mut next) = (Vec::new(), Some(ProducerId(0)));
+    let mut leases = Vec::new();
+    let mut next = Some(ProducerId(0));
     while let Some(from) = next {
         let page = ListLeasesRequest { from, limit: u32::MAX, keys_from: Bytes::new(), keys: 0 };
         let page = ctx.client().call(page).await.or_status()?;

@@ -43,7 +43,8 @@ fn to_unknown_status(status: Status) -> Status {
 
 /// Returns a request for the oldest or the newest key of a queue, depending on `sort_order`.
 fn queue_range_request(name: &[u8], sort_order: i32) -> RangeRequest {
-    let (key, range_end) = ([name, b"/"].concat().into(), [name, b"0"].concat().into());
+    let key = [name, b"/"].concat().into();
+    let range_end = [name, b"0"].concat().into();
     RangeRequest { key, range_end, sort_order, sort_target: CREATE, limit: 1, ..RangeRequest::default() }
 }
 
@@ -65,7 +66,8 @@ struct LockWaiterKey {
 impl Drop for LockWaiterKey {
     fn drop(&mut self) {
         if self.is_waiting {
-            let (kv, LeaderKey { key, rev, .. }) = (self.ctx.kv.clone(), &self.leader);
+            let kv = self.ctx.kv.clone();
+            let LeaderKey { key, rev, .. } = &self.leader;
             let leave = Transaction::new()
                 .when(create_revision_compare(key, *rev))
                 .then(Op::delete(KeyRange::One(key.clone())));
@@ -85,13 +87,15 @@ async fn join_queue(
     if lease == 0 {
         lease = lease::grant(ctx.clone(), LeaseGrantRequest { ttl: DEFAULT_LEASE_TTL_S, id: 0 }).await?.id;
     }
+
     let key: Bytes = [&name[..], format!("/{lease:x}").as_bytes()].concat().into();
     let put =
         EtcdOp::put(PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() })?;
     let own = EtcdOp::range(RangeRequest { key: key.clone(), ..RangeRequest::default() })?;
-    let same = match is_candidate {
-        true => Compare::Value(KeyRange::One(key.clone()), CompareOp::Equal, value),
-        false => Compare::Version(KeyRange::One(key.clone()), CompareOp::Greater, 0),
+    let same = if is_candidate {
+        Compare::Value(KeyRange::One(key.clone()), CompareOp::Equal, value)
+    } else {
+        Compare::Version(KeyRange::One(key.clone()), CompareOp::Greater, 0)
     };
     let mut response = txn::transact(&ctx, vec![same], vec![own.clone()], vec![put, own]).await?;
     let own = response.responses.pop().and_then(|read| read.response_range?.kvs.pop());
@@ -111,6 +115,7 @@ async fn join_and_wait_for_turn(
     let mut entry =
         joined.map_err(|error| Status::internal(error.to_string()))?.map_err(to_unknown_status)?;
     let LeaderKey { name, key, rev, .. } = &entry.leader;
+
     let mut permit = None;
     loop {
         // Read the caller's key and its predecessor.
@@ -124,15 +129,18 @@ async fn join_and_wait_for_turn(
         if kvs.iter().all(|own| (&own.key, own.create_revision) != (key, *rev)) {
             return Err(Status::unknown("mutex: session is expired"));
         }
+
         let Some(before) = kvs.into_iter().find(|other| other.create_revision < *rev) else {
             entry.is_waiting = false;
             return Ok((header, entry.leader.clone()));
         };
+
         // Only a waiter needs a watch permit. It keeps the permit as the queue advances, so that it never loses its
         // position by hitting the watch limit.
         if permit.is_none() {
             permit = Some(ctx.watches.acquire()?);
         }
+
         let next = Revision(header.unwrap_or_default().revision.cast_unsigned() + 1);
         let mut watcher =
             ctx.kv.watch(WatchQuery::new(KeyRange::One(before.key)).since(next)).await.or_status()?;
@@ -172,10 +180,9 @@ pub(super) async fn proclaim(
     ProclaimRequest { leader, value }: ProclaimRequest,
 ) -> Result<HeaderResponse> {
     let LeaderKey { key, rev, lease, .. } = required_leader_key(leader)?;
-    let (own, put) = (
-        create_revision_compare(&key, rev),
-        EtcdOp::put(PutRequest { key, value, lease, ..PutRequest::default() }).map_err(to_unknown_status)?,
-    );
+    let own = create_revision_compare(&key, rev);
+    let put =
+        EtcdOp::put(PutRequest { key, value, lease, ..PutRequest::default() }).map_err(to_unknown_status)?;
     let response = txn::transact(&ctx, vec![own], vec![put], Vec::new()).await.map_err(to_unknown_status)?;
     if response.succeeded {
         Ok(HeaderResponse { header: response.header })
@@ -252,11 +259,15 @@ impl ElectionObserver {
                 }
                 WatchEvent::Reset => None,
             };
+
             let first = self.candidate_keys.values().min_by_key(|item| item.created);
             let update =
                 complete_revision.zip(first.filter(|first| first.modified != self.last_sent).cloned());
             match event {
-                WatchEvent::Reset => (self.candidate_keys, self.last_change) = Default::default(),
+                WatchEvent::Reset => {
+                    self.candidate_keys.clear();
+                    self.last_change = None;
+                }
                 WatchEvent::Progress(until) => self.last_change = Some(until),
                 WatchEvent::Changed(changed) => {
                     self.last_change = self.last_change.map(|_| changed.current.modified);
@@ -266,6 +277,7 @@ impl ElectionObserver {
                     };
                 }
             }
+
             if let Some((revision, leader)) = update {
                 self.last_sent = leader.modified;
                 return Ok(LeaderResponse {

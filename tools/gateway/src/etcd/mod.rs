@@ -135,6 +135,7 @@ impl EtcdCall {
             let name = path.rsplit('.').next().unwrap_or_default();
             return Some(Self(Endpoint::Method(WireEncoding::Grpc, name.to_owned())));
         }
+
         if let Some(path) = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/")) {
             let matches_path = |known: &str| known == path || known.ends_with('/') && path.starts_with(known);
             let name = PATHS.iter().find(|(known, _)| matches_path(known)).map_or("", |(_, name)| name);
@@ -156,6 +157,7 @@ impl EtcdCall {
         if !is_grpc && let Err(rejection) = auth.check_origin(&mut request) {
             return rejection.into_response();
         }
+
         let needs_leader =
             ["hasleader", "grpc-metadata-hasleader"].iter().any(|name| request.headers().contains_key(*name));
         let own = CallContext {
@@ -165,9 +167,11 @@ impl EtcdCall {
             member: Arc::clone(&api.member),
             needs_leader,
         };
+
         let Endpoint::Method(encoding, name) = self.0 else {
             return Box::pin(cluster::serve_http_endpoint(own, request.uri())).await;
         };
+
         match &*name {
             "" => encoding.error_response(Status::not_found("Not Found")),
             _ if request.method() != Method::POST => {
@@ -177,7 +181,8 @@ impl EtcdCall {
                 Box::pin(encoding.serve_unary(request, |Empty {}| cluster::check_health(own))).await
             }
             "Auth/Authenticate" => {
-                let (auth, peer) = (auth.clone(), peer.clone());
+                let auth = auth.clone();
+                let peer = peer.clone();
                 Box::pin(encoding.serve_unary(request, |message| authenticate(own, auth, peer, message)))
                     .await
             }
@@ -205,6 +210,7 @@ async fn caller_context(
     if !auth.is_required() {
         return Ok(own);
     }
+
     let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
     let caller = match token.and_then(|token| token.to_str().ok()) {
         Some(token) => auth
@@ -273,7 +279,8 @@ impl CallContext {
     /// Returns the header of a response. The revision must be committed, because new watches start after it.
     fn response_header(&self, revision: Revision) -> Option<Header> {
         self.observe_revision(revision);
-        let (member, revision) = (&self.member, revision.0.cast_signed());
+        let member = &self.member;
+        let revision = revision.0.cast_signed();
         let raft_term = member.term.load(Ordering::Relaxed);
         Some(Header { cluster_id: member.cluster_id, member_id: member.id, revision, raft_term })
     }
@@ -390,6 +397,7 @@ impl AuthenticatedCall {
                     status = ctx.wait_until_leaderless() => return Err(status),
                 };
             }
+
             let leaderless = ctx.wait_until_leaderless();
             tokio::select! {
                 biased;

@@ -97,6 +97,7 @@ impl RangePlan<'_> {
         {
             return Err(invalid_argument("invalid sort option"));
         }
+
         let limit = if self.0.count_only { Some(1) } else { self.limit().filter(|_| self.can_push_down()) };
         Ok(RangeQuery {
             keys: to_required_key_range(&self.0.key, &self.0.range_end)?,
@@ -114,6 +115,7 @@ impl RangePlan<'_> {
         if self.0.count_only {
             return RangeResponse { count, ..RangeResponse::default() };
         }
+
         let mut kvs: Vec<_> =
             found.into_iter().map(to_etcd_key_value).filter(|kv| self.matches_filters(kv)).collect();
         let limit = self.limit().unwrap_or(usize::MAX);
@@ -121,14 +123,17 @@ impl RangePlan<'_> {
             // Match etcd, which in this case applies the limit before it sorts the keys.
             kvs.truncate(limit.saturating_add(1));
         }
+
         kvs.sort_by(|one, other| {
             if self.0.sort_order == DESCEND { self.order(other, one) } else { self.order(one, other) }
         });
         let more =
             if self.can_push_down() { count.cast_unsigned() > limit as u64 } else { kvs.len() > limit };
         kvs.truncate(limit);
+
         for kv in kvs.iter_mut().filter(|_| self.0.keys_only) {
-            (kv.value, kv.lease) = (Bytes::new(), if self.0.sort_target == VALUE { kv.lease } else { 0 });
+            kv.value = Bytes::new();
+            kv.lease = if self.0.sort_target == VALUE { kv.lease } else { 0 };
         }
         RangeResponse { header: None, kvs, more, count }
     }
@@ -155,7 +160,8 @@ impl RangePlan<'_> {
 }
 
 pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<RangeResponse> {
-    let (kv, query) = (RangePlan(&request).reader(&ctx), RangePlan(&request).query()?);
+    let kv = RangePlan(&request).reader(&ctx);
+    let query = RangePlan(&request).query()?;
     let known_count = ctx.user.range_counts.cached_count(&kv, &query).await;
     let query = RangeQuery { count: query.count && known_count.is_none(), ..query };
     let mut backoff = CasBackoff::new(ctx.client());
@@ -170,6 +176,7 @@ pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<Ran
             read => break read.or_status()?,
         }
     };
+
     let count = match known_count {
         Some(count) => count,
         None => count_matching_keys(&kv, &query, &read, read.page.items.len()).await?,
@@ -202,16 +209,21 @@ pub(super) fn range_stream(
         }
         first => first,
     };
+
     /// The next query, the number of keys sent so far, and the revision and count from the first page.
     type State = (Result<RangeQuery>, usize, Option<(Revision, Option<u64>)>);
+
     let next = move |state: Option<State>| {
-        let (ctx, request) = (ctx.clone(), request.clone());
+        let ctx = ctx.clone();
+        let request = request.clone();
         async move {
             let Some((query, sent, first)) = state else { return Ok(None) };
-            let (kv, query) = (RangePlan(&request).reader(&ctx), query?);
+            let kv = RangePlan(&request).reader(&ctx);
+            let query = query?;
             let mut page = kv.range(query.clone()).await.or_status()?;
             let (revision, counted) = first.unwrap_or((page.revision, page.page.count));
-            let (following, sent) = (query.next_page(&page), sent + page.page.items.len());
+            let following = query.next_page(&page);
+            let sent = sent + page.page.items.len();
             let chunk = if following.is_some() {
                 RangeResponse {
                     kvs: RangePlan(&request).build_response(page.page.items, 0).kvs,
@@ -238,8 +250,8 @@ pub(super) async fn oldest_revision(ctx: &CallContext) -> Result<Revision> {
 }
 
 pub(super) async fn compact(ctx: CallContext, request: AtRevision) -> Result<HeaderResponse> {
-    let (requested, oldest) =
-        (to_optional_revision(request.revision).unwrap_or_default(), oldest_revision(&ctx).await?);
+    let requested = to_optional_revision(request.revision).unwrap_or_default();
+    let oldest = oldest_revision(&ctx).await?;
     // Before the first compaction, the oldest revision is 1 (the empty state), so that value does not mean "compacted".
     if requested <= oldest && oldest > Revision(1) {
         return Err(revision_compacted());
@@ -252,7 +264,8 @@ pub(super) async fn compact(ctx: CallContext, request: AtRevision) -> Result<Hea
 /// one etcd would compute.
 pub(super) async fn hash_kv(ctx: CallContext, request: AtRevision) -> Result<HashResponse> {
     let newest = ctx.kv.revision().await.or_status()?.0;
-    let (at, mut hash) = (to_optional_revision(request.revision).unwrap_or(newest), Xxh3::new());
+    let at = to_optional_revision(request.revision).unwrap_or(newest);
+    let mut hash = Xxh3::new();
     let mut next = Some(RangeQuery::new(KeyRange::all()).at(at));
     while let Some(query) = next {
         let page = ctx.kv.range(query.clone()).await.or_status()?;
@@ -261,8 +274,9 @@ pub(super) async fn hash_kv(ctx: CallContext, request: AtRevision) -> Result<Has
             hash.update(&prost::Message::encode_length_delimited_to_vec(&to_etcd_key_value(item)));
         }
     }
-    let (compact_revision, hash_revision) =
-        (oldest_revision(&ctx).await?.0.cast_signed(), at.0.cast_signed());
+
+    let compact_revision = oldest_revision(&ctx).await?.0.cast_signed();
+    let hash_revision = at.0.cast_signed();
     Ok(HashResponse {
         header: ctx.response_header(newest),
         hash: hash.digest() as u32,

@@ -40,11 +40,14 @@ impl RangeCounts {
         else {
             return;
         };
-        let keys = match query.descending {
-            true => KeyRange::Between { from, until: Some(last.key.clone()) },
-            false => KeyRange::Between { from: [&last.key[..], &[0]].concat().into(), until },
+
+        let keys = if query.descending {
+            KeyRange::Between { from, until: Some(last.key.clone()) }
+        } else {
+            KeyRange::Between { from: [&last.key[..], &[0]].concat().into(), until }
         };
-        let (revision, count) = (query.at.unwrap_or(read.revision), count - read.page.items.len() as u64);
+        let revision = query.at.unwrap_or(read.revision);
+        let count = count - read.page.items.len() as u64;
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if counts.len() == COUNTS_MAX {
             counts.pop_front();
@@ -98,14 +101,17 @@ pub(super) async fn count_matching_keys(
     if let Some(count) = read.page.count {
         return Ok(count);
     }
-    let (at, mut count) = (query.at.or(Some(read.revision)), items as u64);
+
+    let at = query.at.or(Some(read.revision));
+    let mut count = items as u64;
     let mut rest = read.page.rest.clone();
     while let Some(keys) = rest {
         let page = kv
             .range(RangeQuery { keys, at, limit: 0, values: false, count: false, ..*query })
             .await
             .or_status()?;
-        (count, rest) = (count + page.page.items.len() as u64, page.page.rest);
+        count += page.page.items.len() as u64;
+        rest = page.page.rest;
     }
     Ok(count)
 }

@@ -35,6 +35,7 @@ fn check_response_size(bytes: usize, written: Option<Revision>) -> Result<()> {
     if bytes <= RESPONSE_BYTES_MAX {
         return Ok(());
     }
+
     let text =
         format!("its response exceeds the limit of {RESPONSE_BYTES_MAX} bytes. Read less per transaction");
     Err(match written {
@@ -168,6 +169,7 @@ fn convert_compare(compare: Compare) -> Result<protocol::Compare> {
         4 => (compare.lease, |keys, is, none| protocol::Compare::Lease(keys, is, LeaseId(none))),
         _ => return Err(unknown()),
     };
+
     Ok(match u64::try_from(number) {
         Ok(number) => make(keys, compare_op, number),
         // Every stored value is greater than a negative operand, so the compare is always true or always false.
@@ -215,6 +217,7 @@ pub(super) async fn transact(
         protocol::Rpc::check(&request).map_err(CallError::Rejected).or_status()?;
         return Box::pin(transact_optimistically(ctx, &when, &then, &otherwise)).await;
     }
+
     let committed = ctx.kv.transact(all).await.or_status()?;
     let succeeded = committed.failed_compare.is_none();
     build_response(ctx, succeeded, if succeeded { then } else { otherwise }, committed, is_only_op).await
@@ -258,7 +261,9 @@ async fn transact_optimistically(
                 (otherwise.to_vec(), vec![protocol::Compare::Version(keys.clone(), CompareOp::Equal, 0)])
             }
         };
-        let (mut states, mut bytes) = (probed.results.into_iter(), 0);
+
+        let mut states = probed.results.into_iter();
+        let mut bytes = 0;
         for op in &mut ops {
             // etcd returns the error of the first operation that fails.
             if let EtcdOp::Put(PutRequest { lease: id, .. }) = op
@@ -286,6 +291,7 @@ async fn transact_optimistically(
                 _ => {}
             }
         }
+
         let write = build_transaction(same, native_ops(&ops, false), std::iter::empty());
         let committed = ctx.kv.transact(write).await.or_status()?;
         if committed.failed_compare.is_none() {
@@ -305,12 +311,13 @@ async fn build_response(
 ) -> Result<TxnResponse> {
     let is_write =
         |result: &OpResult| matches!(result, OpResult::Put { .. } | OpResult::Deleted { count: 1.., .. });
-    let (after, before) = (
-        committed.revision,
-        Revision(committed.revision.0 - u64::from(committed.results.iter().any(is_write))),
-    );
-    let (mut results, mut responses, mut revision) = (committed.results.into_iter(), Vec::new(), before);
-    let (mut bytes, mut written) = (0, WriteSet::default());
+    let after = committed.revision;
+    let before = Revision(committed.revision.0 - u64::from(committed.results.iter().any(is_write)));
+    let mut results = committed.results.into_iter();
+    let mut responses = Vec::new();
+    let mut revision = before;
+    let mut bytes = 0;
+    let mut written = WriteSet::default();
     for (at, op) in ops.iter().enumerate() {
         if at > 0 {
             written.add(&ops[at - 1]);
@@ -318,6 +325,7 @@ async fn build_response(
         check_response_size(bytes, (after > before).then_some(after))?;
         let result = if matches!(op, EtcdOp::Read(_)) { None } else { results.next() };
         revision = if result.as_ref().is_some_and(is_write) { after } else { revision };
+
         let header = Some(Header { revision: revision.0.cast_signed(), ..Header::default() });
         let seen = |query| Box::pin(read_mid_transaction(ctx, &written, query, (before, after)));
         let mut response = ResponseOp::default();
@@ -352,8 +360,8 @@ async fn build_response(
                 if *wants_previous && previous.len() as u64 != count {
                     previous = seen(RangeQuery::new(keys.clone())).await?;
                 }
-                let (deleted, prev_kvs) =
-                    (count.cast_signed(), previous.into_iter().map(to_etcd_key_value).collect());
+                let deleted = count.cast_signed();
+                let prev_kvs = previous.into_iter().map(to_etcd_key_value).collect();
                 response.response_delete_range = Some(DeleteRangeResponse { header, deleted, prev_kvs });
             }
             _ => {
@@ -363,6 +371,7 @@ async fn build_response(
                 ));
             }
         }
+
         bytes += response.encoded_len();
         responses.push(response);
     }
@@ -383,16 +392,20 @@ async fn read_mid_transaction(
     for (at, wants_written) in [(before, false), (after, true)].into_iter().take(1 + usize::from(has_put)) {
         let all = ctx.kv.all(RangeQuery { at: Some(at), limit: 0, count: false, ..query.clone() }).await;
         // The transaction has committed, so the error must not suggest otherwise.
-        let all = all.map_err(|error| match after > before {
-            true => incomplete_response_error(
-                after,
-                &format!("its results cannot be read: {}", error_chain(&error)),
-            ),
-            false => timed_out(),
+        let all = all.map_err(|error| {
+            if after > before {
+                incomplete_response_error(
+                    after,
+                    &format!("its results cannot be read: {}", error_chain(&error)),
+                )
+            } else {
+                timed_out()
+            }
         })?;
         let all = all.page.items.into_iter();
         seen.extend(all.filter(|item| earlier.put_or_deleted_keys.contains(&item.key) == wants_written));
     }
+
     seen.sort_by(
         |one, other| if query.descending { other.key.cmp(&one.key) } else { one.key.cmp(&other.key) },
     );

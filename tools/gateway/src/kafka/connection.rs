@@ -105,20 +105,22 @@ pub(super) async fn serve_connection(
             None => Some(Arc::clone(&server.users.gateway_user)),
         };
         let Some(user) = user else { return Ok(()) };
-        let ((open, liveness), (producers, failed_batches, tails)) =
-            (Liveness::channel(), Default::default());
+
+        let (open, liveness) = Liveness::channel();
         let request_permits = Semaphore::new(IN_FLIGHT_MAX as usize);
         let connection = Connection {
             server,
             user,
             client_ip,
             liveness,
-            producers,
-            failed_batches,
-            tails,
+            producers: ProducerCache::default(),
+            failed_batches: FailedBatches::default(),
+            tails: OpenTails::default(),
             request_permits,
         };
-        let ((reader, writer), (queue, queued)) = (tokio::io::split(&mut socket), mpsc::unbounded_channel());
+
+        let (reader, writer) = tokio::io::split(&mut socket);
+        let (queue, queued) = mpsc::unbounded_channel();
         // The writer finishes the queued requests after the client has left: with `acks=0`, it does not wait for them.
         let read = async {
             let ended = connection.read_requests(reader, queue).await;
@@ -158,11 +160,13 @@ impl Connection {
                 }
             };
             let Some(length) = length else { return Ok(()) };
-            let large = match length > SMALL_REQUEST_BYTES_MAX {
-                true => Some(self.user.large_request_permits.acquire().await),
-                false => None,
+            let large = if length > SMALL_REQUEST_BYTES_MAX {
+                Some(self.user.large_request_permits.acquire().await)
+            } else {
+                None
             };
             let Some(frame) = read_frame(&mut socket, length).await else { return Ok(()) };
+
             // A stalled sender holds no memory permit. A request below 1 KiB, such as a heartbeat, needs none.
             let memory =
                 Arc::clone(&self.user.request_memory_budget).acquire_many_owned((length >> 10) as u32).await;
@@ -255,6 +259,7 @@ async fn authenticate(
                 let response = SaslAuthenticateResponse::default()
                     .with_error_code(name.error_code())
                     .with_error_message(name.error_message());
+
                 // Clients do not retry a failed authentication, so an unreachable cluster only closes the connection.
                 let user = match name {
                     Ok(name) => {

@@ -23,7 +23,9 @@ pub(super) async fn handle_request(
     let Some(request) = request else {
         return header.encode_response(&api_versions(Some(ResponseError::UnsupportedVersion)));
     };
-    let (version, client_id) = (header.version, &header.client_id);
+
+    let version = header.version;
+    let client_id = &header.client_id;
     match request {
         Request::ApiVersions(it) => {
             tracing::debug!(

@@ -160,24 +160,29 @@ impl PartitionRead<'_> {
                 }
                 Poll::Pending => return false,
             };
+
             let before = self.records.len_bytes();
             let room = limit.saturating_sub(*total_bytes).min(partition_limit.saturating_sub(before));
             if before == 0 {
                 self.records.reserve(cursor.estimate_buffer_bytes(&batch, room));
             }
+
             let max_bytes = if *total_bytes == 0 { usize::MAX } else { before + room };
             if !self.records.extend(batch.first_offset, batch.borrowed_records(), max_bytes) {
                 cursor.unsent_batch = Some(batch);
                 return true;
             }
+
             let added = self.records.len_bytes() - before;
-            (*total_bytes, cursor.next_offset) = (*total_bytes + added, batch.end_offset());
+            *total_bytes += added;
+            cursor.next_offset = batch.end_offset();
         }
     }
 }
 
 pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> FetchResponse {
-    let (client, started) = (&connection.user.client, Instant::now());
+    let client = &connection.user.client;
+    let started = Instant::now();
     let partitions =
         request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (&topic.topic, it)));
     let reads = partitions.map(async |(topic, request)| {
@@ -194,10 +199,8 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
     let mut reads = join_all(reads.collect::<Vec<_>>()).await;
     open_tails(&connection.user, &mut reads).await;
 
-    let (mut wait, mut min_bytes) = (
-        Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX),
-        usize::try_from(request.min_bytes).unwrap_or(0),
-    );
+    let mut wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX);
+    let mut min_bytes = usize::try_from(request.min_bytes).unwrap_or(0);
     // This request will not get the records of a topic without a tail, so it must not wait for them.
     for cursor in reads.iter().flat_map(|read| &read.cursor).filter(|cursor| cursor.tail.is_none()) {
         wait = wait.min(POLL_INTERVAL);
@@ -230,8 +233,10 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
 /// Opens the tails of a request. If too many topics have a backlog, it picks some of them at random, so that each gets
 /// its turn. Beyond the user's limit of watches, a topic without a backlog gets no tail, and each request polls it.
 async fn open_tails(user: &User, reads: &mut [PartitionRead<'_>]) {
-    let (mut reads, mut backlogs) = (Vec::from_iter(reads), 0);
+    let mut reads = Vec::from_iter(reads);
+    let mut backlogs = 0;
     reads.shuffle(&mut rand::rng());
+
     for read in reads {
         let Ok(cursor) = &mut read.cursor else { continue };
         let may_open = if cursor.has_backlog() {
@@ -241,8 +246,11 @@ async fn open_tails(user: &User, reads: &mut [PartitionRead<'_>]) {
             cursor.watch_permit = cursor.watch_permit.take().or_else(|| user.watches.try_acquire_many(1));
             cursor.watch_permit.is_some()
         };
+
         if !may_open {
-            (cursor.tail, cursor.watch_permit, cursor.unsent_batch) = (None, None, None);
+            cursor.tail = None;
+            cursor.watch_permit = None;
+            cursor.unsent_batch = None;
         } else if cursor.tail.is_none() {
             match user.client.tail_topic(read.topic.as_str(), cursor.next_offset).await {
                 Ok(tail) => cursor.tail = Some(tail),
@@ -266,6 +274,7 @@ fn finish_partition_read(connection: &Connection, read: PartitionRead<'_>) -> Fe
         .with_high_watermark(end)
         .with_last_stable_offset(end)
         .with_records(Some(read.records.finish()));
+
     // A polled topic needs a new cursor, which looks up its end offset again.
     if let Ok(cursor) = read.cursor
         && (cursor.tail.is_some() || cursor.has_backlog())

@@ -16,6 +16,7 @@ pub(crate) fn check(data: &[u8]) {
     let _request = request::decode(input.clone());
     let _embedded =
         (consumer_protocol::decode_subscription(&input), consumer_protocol::decode_assignment(&input));
+
     if let Some(stored) = fix_batch_header(data).and_then(to_native_batch) {
         let mut encoder = RecordEncoder::default();
         encoder.extend(Offset(0), stored.records().into_borrowed().map_while(Result::ok), usize::MAX);
@@ -65,6 +66,7 @@ mod tests {
                 .iter()
                 .any(|input| super::fix_batch_header(input).and_then(super::to_native_batch).is_some())
         );
+
         for input in inputs {
             for (at, change) in (0..input.len()).flat_map(|at| [(at, 0), (at, 1), (at, 0x80)]) {
                 let mut changed = input.clone();

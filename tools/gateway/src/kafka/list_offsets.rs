@@ -38,7 +38,8 @@ pub(super) async fn list_offsets(
 ) -> ListOffsetsResponse {
     let permits = &Semaphore::new(CONCURRENCY);
     let topics = request.topics.into_iter().map(|ListOffsetsTopic { name, partitions, .. }| async move {
-        let (_permit, mut responses) = (permits.acquire().await, Vec::new());
+        let _permit = permits.acquire().await;
+        let mut responses = Vec::new();
         for partition in partitions {
             let found = look_up_offset(&connection.user.client, &name, &partition).await;
             let (offset, timestamp) = *found.as_ref().unwrap_or(&(NONE, NONE));

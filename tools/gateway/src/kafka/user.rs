@@ -84,6 +84,7 @@ impl Users {
         let Some(name) = &user.name else {
             return Ok(Permissions { user: "".into(), granted: vec![AclPermission::Everything] });
         };
+
         let keys = kinds::ACL_RULE.range(name);
         let stored = self.gateway_user.kv.all(RangeQuery::new(keys).keys_only()).await?.page.items;
         let rules = stored.iter().filter_map(|item| Some(AclRule::from_key(&item.key)?.1));

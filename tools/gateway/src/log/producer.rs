@@ -146,6 +146,7 @@ pub(super) async fn append(
                 }
             }
         };
+
         let first = match (sequence + 1..=next).rev().zip(producer.batches.iter().rev()).last() {
             _ if !is_retry => producer.next,
             Some((after, stored))
@@ -162,11 +163,13 @@ pub(super) async fn append(
                 return Err(sequence_conflict(text, next, sequence));
             }
         };
+
         let append = AppendRequest {
             acks: Acks::Quorum,
             first_unacked: producer.batches.first().map_or(first, |oldest| oldest.first),
             batch: batch.clone().seal(producer.id, producer.epoch, first),
         };
+
         match client.call_with_tokens(append, tokens.to_vec()).await {
             Ok(written) => return Ok((written, sequence.max(next.saturating_sub(1)))),
             Err(CallError::Rejected(Rejection::SequenceReused { .. })) => {
@@ -181,6 +184,7 @@ pub(super) async fn append(
             Err(error) => return Err(HttpError::from_call_error(error)),
         }
     }
+
     Err(HttpError::unavailable(
         "other requests keep changing this producer: retry with the same Producer-Seq",
     ))

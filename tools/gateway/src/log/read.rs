@@ -132,6 +132,7 @@ impl ReadParams {
                 _ => {}
             }
         }
+
         if params.live.is_some() && params.start.is_none() {
             return Err(HttpError::malformed(
                 "a live read requires a start position: `offset=-1`, `offset=now` or an offset",

@@ -77,6 +77,7 @@ fn write_text(event: &mut Vec<u8>, mut rest: &[u8]) {
             // SSE clients strip one leading space.
             event.push(b' ');
         }
+
         event.extend_from_slice(line);
         event.push(b'\n');
         let Some(end) = end else { return };

@@ -58,6 +58,7 @@ impl SessionPool {
         let request = AppendRequest { acks: Acks::Quorum, first_unacked: session.next, batch };
         let result = client.call_with_tokens(request, tokens.to_vec()).await;
         session.next = session.next.plus(result.as_ref().map_or(0, |written| written.count.into()));
+
         // After any other error, the next sequence number is unknown, or the session has ended.
         if matches!(
             result,
@@ -76,7 +77,8 @@ impl SessionPool {
 }
 
 async fn open(client: &Client) -> Result<(ProducerInfo, Instant), CallError> {
-    let (instance, opened) = (Instance(rand::random()), Instant::now());
+    let instance = Instance(rand::random());
+    let opened = Instant::now();
     let request = OpenSessionRequest {
         instance,
         ttl_ms: SESSION_TTL_MS,

@@ -146,6 +146,7 @@ impl Authenticator {
                 _ => return Err(invalid("expected a name and a token")),
             }
         }
+
         if tokens.is_empty() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -168,6 +169,7 @@ impl Authenticator {
                 format!("the request headers exceed the limit of {HEADER_BYTES_MAX} bytes"),
             ));
         }
+
         if !self.is_required() {
             return self.check_local_request(headers).map(|()| None);
         }
@@ -176,11 +178,13 @@ impl Authenticator {
         {
             return Ok(Some(certified));
         }
+
         let rejected = |text| Err(HttpError::new(401, text).with_header("www-authenticate", "Bearer"));
         let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let Some((scheme, token)) = given.and_then(|value| value.split_once(' ')) else {
             return rejected("this gateway requires a bearer token: `Authorization: Bearer TOKEN`");
         };
+
         match self.find_principal(token) {
             Some(caller) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(caller)),
             _ => rejected("unknown bearer token"),
@@ -224,6 +228,7 @@ impl Authenticator {
                 ),
             ));
         }
+
         let is_foreign = match text(header::ORIGIN) {
             Some(origin) => !is_local_origin(origin),
             // Requests for images and scripts have no `Origin`. Top-level navigation, such as following a link, is
@@ -260,6 +265,7 @@ impl Authenticator {
         // A CORS preflight carries no token. Its response is the same for all paths.
         let is_preflight = request.method() == Method::OPTIONS;
         let has_producer_id = request.headers().contains_key("producer-id");
+
         let caller = self.authenticate(connection, request.headers());
         let name = caller.as_ref().ok().cloned().flatten();
         let mut response = match caller {
@@ -275,17 +281,20 @@ impl Authenticator {
                 handler(request, name.clone()).await
             }
         };
+
         // The ACL rejection of a caller is changed from 424 to 403 below, except for producer requests: the official
         // producer clients treat 403 as a stale epoch, and would keep bumping their epoch.
         let missing = response.extensions().get::<MissingPermission>().filter(|_| !has_producer_id);
         if missing.zip(name).is_some_and(|(missing, AuthenticatedUser(name))| missing.principal == *name) {
             *response.status_mut() = StatusCode::FORBIDDEN;
         }
+
         let headers = response.headers_mut();
         // A record may contain scripts, and its reader may have more permissions than its writer. Only the web UI sets
         // its own policy.
         let sandbox = HeaderValue::from_static("default-src 'none'; sandbox");
         headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(sandbox);
+
         let mut add = |name, value: &'static str| headers.insert(name, HeaderValue::from_static(value));
         add(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
         add(HeaderName::from_static("cross-origin-resource-policy"), "cross-origin");
@@ -294,6 +303,7 @@ impl Authenticator {
             add(header::ACCESS_CONTROL_ALLOW_HEADERS, CORS_ALLOWED_HEADERS);
             add(header::ACCESS_CONTROL_MAX_AGE, "600");
         }
+
         if let Some(origin) = origin.filter(|origin| self.allows_origin(origin)) {
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             headers.insert(
@@ -344,11 +354,13 @@ mod tests {
         {
             assert!(is_loopback(own), "{own}");
         }
+
         for other in
             ["", "example.com", "localhost.example.com:4437", "10.0.0.1", "127.0.0.1.nip.io", "[::2]"]
         {
             assert!(!is_loopback(other), "{other}");
         }
+
         assert!(
             is_local_origin("http://localhost:3000")
                 && !is_local_origin("null")
@@ -373,6 +385,7 @@ mod tests {
         for bad in ["Bearer fedcba987654321", "Basic fedcba9876543210", "fedcba9876543210", "Bearer "] {
             assert_eq!(authenticate(bad), Err(401), "{bad}");
         }
+
         for (bad, message) in [
             ("shop short", "line 1"),
             ("shop 0123456789abcdef\nweb 0123456789abcdef", "line 2: another name has this token"),

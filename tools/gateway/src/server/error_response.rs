@@ -82,6 +82,7 @@ impl HttpError {
         if let Some(missing) = broker_rejection(error).and_then(Self::from_permission_denied) {
             return missing;
         }
+
         tracing::warn!("cannot write: {}", error_chain(error));
         match broker_rejection(error) {
             Some(rejected @ BrokerRejection::FencingTokenRequired { .. }) => {

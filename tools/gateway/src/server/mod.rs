@@ -77,8 +77,10 @@ pub(crate) async fn serve(
     let files = getrlimit(Resource::Nofile).current.and_then(|max| usize::try_from(max).ok());
     let max =
         files.map_or(CONNECTIONS_MAX, |files| files.saturating_sub(RESERVED_FILES).min(CONNECTIONS_MAX));
-    let (permits, rejected) = (Arc::new(Semaphore::new(max)), Arc::new(Semaphore::new(REJECTED_MAX)));
+    let permits = Arc::new(Semaphore::new(max));
+    let rejected = Arc::new(Semaphore::new(REJECTED_MAX));
     let shutdown = watch::Sender::new(());
+
     let mut stop = pin!(stop);
     loop {
         let (accepted, index, _) = tokio::select! {
@@ -94,12 +96,14 @@ pub(crate) async fn serve(
                 continue;
             }
         };
+
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
             if let Some(response) = protocol.overload_response(max) {
                 reject_connection(socket, &response, &rejected);
             }
             continue;
         };
+
         // Responses are small and latency-sensitive.
         let _ignored = socket.set_nodelay(true);
         let tls = tls.as_mut().map(ReloadingAcceptor::current_acceptor);
@@ -120,6 +124,7 @@ pub(crate) async fn serve(
             drop(permit);
         });
     }
+
     drop(listeners);
     shutdown.send_replace(());
     let _timed_out = timeout(SHUTDOWN_TIMEOUT, shutdown.closed()).await;

@@ -41,13 +41,16 @@ impl Registry {
                     .allow_reserved_name()
                     .slots(GATEWAYS_MAX)
                     .ttl(self.ttl);
+
                 let slot = slot.value(address.clone()).acquire().await;
                 if let (Some(_), Err(error)) = (attempted.take(), &slot) {
-                    let (role, error) = (self.role_description, error_chain(error));
+                    let role = self.role_description;
+                    let error = error_chain(error);
                     tracing::warn!(
                         "cannot register this gateway, so others will not list it as {role}: {error}"
                     );
                 }
+
                 match slot {
                     Ok(slot) => slot.lost().await,
                     Err(_) => sleep(self.ttl / ATTEMPTS_PER_TTL).await,

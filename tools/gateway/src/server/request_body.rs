@@ -66,6 +66,7 @@ impl BodyMemory {
         let Some(coding) = coding.filter(|coding| !coding.eq_ignore_ascii_case(b"identity")) else {
             return Ok((body, permits));
         };
+
         let text = format!(
             "request rejected: compressed bodies are not supported (Content-Encoding: {}). Send the body uncompressed",
             coding.escape_ascii()
@@ -108,6 +109,7 @@ async fn read_to_end(mut body: Body) -> Result<Bytes, HttpError> {
                 .map_err(|error| HttpError::malformed(format!("the request body is incomplete: {error}")))?;
             let Ok(data) = frame.into_data() else { continue };
             bytes += data.len();
+
             // Drain an oversized body. Most clients send the whole request before they read the response, and would
             // otherwise see a connection error instead of the 413.
             if bytes <= BODY_BYTES_MAX {
@@ -120,6 +122,7 @@ async fn read_to_end(mut body: Body) -> Result<Bytes, HttpError> {
         }
         Ok::<_, HttpError>(())
     };
+
     let timed_out = |_| {
         let text = format!("the request body was not received within {} s", BODY_TIMEOUT.as_secs());
         HttpError::new(408, text).with_header("connection", "close")

@@ -38,7 +38,8 @@ impl ResponseBuilder {
 
     pub(crate) fn build(self, body: Body) -> Response {
         let mut response = Response::new(body);
-        (*response.status_mut(), *response.headers_mut()) = (self.status, self.headers);
+        *response.status_mut() = self.status;
+        *response.headers_mut() = self.headers;
         response
     }
 }

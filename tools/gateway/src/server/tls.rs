@@ -65,6 +65,7 @@ impl TlsPaths {
                 builder.allow_unauthenticated().build().map_err(|error| invalid_file_error(path, &error))?
             }
         };
+
         let chain = read_certificates(&self.cert)?;
         let key =
             PrivateKeyDer::from_pem_file(&self.key).map_err(|error| invalid_file_error(&self.key, &error))?;

@@ -44,6 +44,7 @@ pub(super) async fn publish_overviews(
         {
             panel = Some(response.panel);
         }
+
         let overview = poller.poll().await;
         sender.send_replace(json_line(&OverviewLine { overview, panel: panel.clone() }));
         tokio::select! {

@@ -35,6 +35,7 @@ pub(crate) async fn serve_console(client: &Client, request: Request) -> Result<R
     if request.method() != Method::GET {
         return Err(HttpError::new(405, "this endpoint supports only GET").with_header("allow", "GET"));
     }
+
     let query = request.uri().query().unwrap_or_default();
     let text = |name| query_parameter(query, name, TOPIC_NAME_BYTES_MAX);
     let number = |name| match text(name)? {
@@ -43,8 +44,13 @@ pub(crate) async fn serve_console(client: &Client, request: Request) -> Result<R
             digits.parse().map(Some).map_err(|_| HttpError::malformed(format!("`{name}` must be a number")))
         }
     };
-    let (view, prefix, from, topic) = (text("view")?, text("prefix")?, text("from")?, text("topic")?);
-    let (offset, time_ms): (Option<u64>, _) = (number("offset")?, number("time")?);
+
+    let view = text("view")?;
+    let prefix = text("prefix")?;
+    let from = text("from")?;
+    let topic = text("topic")?;
+    let offset: Option<u64> = number("offset")?;
+    let time_ms = number("time")?;
     let topic = Some(&*topic).filter(|topic| !topic.is_empty());
     let read = async {
         match &*view {
@@ -55,6 +61,7 @@ pub(crate) async fn serve_console(client: &Client, request: Request) -> Result<R
             _ => None,
         }
     };
+
     let page = timeout(READ_TIMEOUT, read)
         .await
         .map_err(|_| HttpError::unavailable("no response from a leader"))?
@@ -81,6 +88,7 @@ async fn list_groups(client: &Client, prefix: &str, from: &str) -> Result<Value,
     let mut lags = client.groups().lags().await?;
     lags.retain(|lag| lag.group.name.starts_with(prefix) && *lag.group.name >= *from);
     lags.sort_by(|one, other| one.group.name.cmp(&other.group.name));
+
     let rows = lags.iter().take(ROWS_MAX as usize).map(|lag| {
         let group = &lag.group;
         json!({
@@ -108,6 +116,7 @@ async fn read_record_page(
     let LogBounds { first, end, topic_id, .. } = client.bounds(topic).await?;
     let wanted = offset.or(time_ms.map(|_| at_time.0)).unwrap_or(end.0.saturating_sub(ROWS_MAX.into()));
     let from = Offset(wanted).clamp(first, end);
+
     let row = |record: TailRecord| {
         json!({
             "offset": record.offset.0,
@@ -126,7 +135,8 @@ async fn read_record_page(
 
 /// Returns a whole record, or null if there is none at this offset.
 async fn read_full_record(client: &Client, topic: Option<&str>, offset: u64) -> Result<Value, CliError> {
-    let (bounds, offset) = (client.bounds(topic).await?, Offset(offset));
+    let bounds = client.bounds(topic).await?;
+    let offset = Offset(offset);
     if !(bounds.first..bounds.end).contains(&offset) {
         return Ok(Value::Null);
     }

@@ -34,6 +34,7 @@ impl WebUi {
         if parts.method != Method::POST {
             return Err(HttpError::new(405, "this endpoint supports only POST").with_header("allow", "POST"));
         }
+
         if !is_same_origin(&parts.headers, self.is_secure) {
             return Err(HttpError::new(
                 403,
@@ -41,6 +42,7 @@ impl WebUi {
                  header",
             ));
         }
+
         let (body, _permits) = user.body_memory.read_body(&parts.headers, body).await?;
         if body.len() > PRESS_BYTES_MAX {
             return Err(HttpError::new(
@@ -48,6 +50,7 @@ impl WebUi {
                 format!("a button request must be at most {PRESS_BYTES_MAX} bytes long"),
             ));
         }
+
         let press: DemoUiCommand = serde_json::from_slice(&body)
             .map_err(|error| HttpError::malformed(format!("invalid button request: {error}")))?;
         let pressed = web_ui_demo_actions::send_command(dir, &press)

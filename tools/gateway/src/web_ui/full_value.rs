@@ -30,6 +30,7 @@ pub(crate) async fn serve_full_value(client: &Client, request: Request) -> Resul
     if request.method() != Method::GET {
         return Err(HttpError::new(405, "this endpoint supports only GET").with_header("allow", "GET"));
     }
+
     let query = request.uri().query().unwrap_or_default();
     let value = match decode_key_id(&query_parameter(query, "key", 2 * KEY_BYTES_MAX)?)? {
         Some(key) => {
@@ -47,6 +48,7 @@ pub(crate) async fn serve_full_value(client: &Client, request: Request) -> Resul
             .await
         }
     };
+
     let text = value
         .map_err(|_| HttpError::unavailable("no response from a leader"))?
         .map_err(|error| match error {
@@ -56,6 +58,7 @@ pub(crate) async fn serve_full_value(client: &Client, request: Request) -> Resul
         .ok_or_else(|| {
             HttpError::new(404, "there is no such value: it may have been trimmed or compacted")
         })?;
+
     let response =
         ResponseBuilder::new(StatusCode::OK).with_header("content-type", "text/plain; charset=utf-8");
     Ok(response.with_header("cache-control", "no-store").build(text.into()))

@@ -59,17 +59,22 @@ impl WebUiView for RecordsView {
         let LogBounds { first, end, .. } = client.end().await?;
         self.records.retain(|record| record.offset >= first.0);
         self.searched_from.take_if(|from| *from <= first.0);
+
         let scan_limit = if filter.matches_all() { ROWS_MAX as u64 } else { SCAN_MAX };
-        let (wanted, from) = (self.next.max(first), Offset(end.0.saturating_sub(scan_limit)));
+        let wanted = self.next.max(first);
+        let from = Offset(end.0.saturating_sub(scan_limit));
         if from > wanted {
             self.searched_from = Some(from.0);
         }
+
         let from = from.max(wanted);
         if from >= end {
             // Check the permission to read the log even when there is nothing to read.
             client.offset_at(i64::MAX).await?;
         }
-        let (mut tail, mut batches) = (client.tail_filtered(from, filter).await?, VecDeque::new());
+
+        let mut tail = client.tail_filtered(from, filter).await?;
+        let mut batches = VecDeque::new();
         while tail.position() < end
             && let Some(batch) = tail.next_batch_before(end).await?
         {
@@ -77,11 +82,13 @@ impl WebUiView for RecordsView {
             // Each batch has at least one record, so older batches cannot be shown.
             batches.drain(..batches.len().saturating_sub(ROWS_MAX));
         }
+
         self.next = tail.position();
         let mut found: Vec<_> = batches.iter().rev().flat_map(newest_record_rows).take(ROWS_MAX).collect();
         found.reverse();
         self.records.extend(found);
         self.records.drain(..self.records.len().saturating_sub(ROWS_MAX));
+
         // The result does not matter: the next refresh reads any new records.
         Ok(async move { drop(tail.next_batch().await) }.boxed())
     }

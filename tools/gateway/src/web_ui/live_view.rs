@@ -64,11 +64,13 @@ pub(super) async fn publish_view<S: WebUiView>(
         if let Err(CliError::Message { exit: CliExitCode::NotAllowed, .. }) = result {
             view = S::default();
         }
+
         let mut view_json = json!(view);
         view_json["error"] =
             result.as_ref().err().map(|failure| printable_excerpt(failure.to_string().as_bytes())).into();
         let next = json_line(&json!({ S::NAME: view_json }));
         sender.send_if_modified(|last| std::mem::replace(last, next) != *last);
+
         let pause = match result {
             Ok(change) => {
                 let _none = timeout(READ_TIMEOUT, change).await;

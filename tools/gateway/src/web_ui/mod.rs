@@ -74,8 +74,14 @@ pub(crate) struct WebUi {
 
 impl WebUi {
     pub(crate) fn new(dev: Option<PathBuf>, is_secure: bool) -> Self {
-        let (pressed, overview_feeds, record_feeds, key_feeds) = Default::default();
-        Self { dev_dir: dev, is_secure, button_pressed: pressed, overview_feeds, record_feeds, key_feeds }
+        Self {
+            dev_dir: dev,
+            is_secure,
+            button_pressed: Arc::default(),
+            overview_feeds: SharedFeeds::default(),
+            record_feeds: SharedFeeds::default(),
+            key_feeds: SharedFeeds::default(),
+        }
     }
 
     /// Serves the live update stream of one browser tab.
@@ -85,6 +91,7 @@ impl WebUi {
                 HttpError::new(405, "the live update stream supports only GET").with_header("allow", "GET")
             );
         }
+
         let query = request.uri().query().unwrap_or_default();
         let producers = query_parameter(query, "producer", NAME_BYTES_MAX - 1)?;
         let key = query_parameter(query, "key", 2 * KEY_BYTES_MAX)?;
@@ -98,7 +105,8 @@ impl WebUi {
         let keys = self
             .key_feeds
             .subscribe(feed_key, |sender| publish_view::<KeysView>(client.clone(), keys, sender))?;
-        let (dev, pressed) = (self.dev_dir.clone(), Arc::clone(&self.button_pressed));
+        let dev = self.dev_dir.clone();
+        let pressed = Arc::clone(&self.button_pressed);
         let overviews = self.overview_feeds.subscribe(name.clone(), |sender| {
             cluster_status_feed::publish_overviews(client.clone(), dev, pressed, sender)
         })?;
@@ -120,9 +128,10 @@ impl WebUi {
 fn query_parameter(query: &str, name: &str, bytes_max: usize) -> Result<String, HttpError> {
     let given = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     let given = percent_decode_str(given.unwrap_or_default()).decode_utf8_lossy().into_owned();
-    match given.len() <= bytes_max {
-        true => Ok(given),
-        false => Err(HttpError::malformed(format!("`{name}` must be at most {bytes_max} bytes long"))),
+    if given.len() <= bytes_max {
+        Ok(given)
+    } else {
+        Err(HttpError::malformed(format!("`{name}` must be at most {bytes_max} bytes long")))
     }
 }
 

@@ -43,6 +43,7 @@ impl<K: Clone + Eq + Hash + Send + 'static> SharedFeeds<K> {
         if let Some(sender) = all.get(&key) {
             return Ok(sender.subscribe());
         }
+
         if all.len() >= FEEDS_MAX {
             let text = format!(
                 "the web UI has reached its limit of {FEEDS_MAX} distinct filters or users on this gateway: close \
@@ -50,9 +51,11 @@ impl<K: Clone + Eq + Hash + Send + 'static> SharedFeeds<K> {
             );
             return Err(HttpError::new(503, text).with_header("retry-after", 5));
         }
+
         let (sender, receiver) = watch::channel(Bytes::new());
         all.insert(key.clone(), sender.clone());
-        let (all, mut reading) = (Arc::clone(&self.0), Box::pin(read(sender.clone())));
+        let all = Arc::clone(&self.0);
+        let mut reading = Box::pin(read(sender.clone()));
         tokio::spawn(async move {
             loop {
                 let abandoned = async {
@@ -63,6 +66,7 @@ impl<K: Clone + Eq + Hash + Send + 'static> SharedFeeds<K> {
                     () = &mut reading => true,
                     () = abandoned => false,
                 };
+
                 // The lock prevents a new subscriber from arriving between the check and the removal.
                 let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
                 if has_ended || sender.is_closed() {
@@ -92,7 +96,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn subscribers_share_one_task_that_stops_after_the_last_one_leaves() {
-        let (feeds, (alive, mut ended)) = (SharedFeeds::default(), oneshot::channel::<()>());
+        let feeds = SharedFeeds::default();
+        let (alive, mut ended) = oneshot::channel::<()>();
         let read = |sender: watch::Sender<Bytes>| async move {
             let _alive = alive;
             sender.send_replace("line".into());
@@ -104,10 +109,12 @@ mod tests {
         drop(first);
         assert_eq!(*second.wait_for(|line| !line.is_empty()).await.unwrap(), "line");
         assert_eq!(ended.try_recv(), Err(oneshot::error::TryRecvError::Empty));
+
         drop(second);
         sleep(LINGER / 2).await;
         drop(feeds.subscribe(0, |_| async { unreachable!("the feed is still running") }).unwrap());
         assert!(ended.await.is_err());
+
         let all: Vec<_> = (0..=FEEDS_MAX).map(|key| feeds.subscribe(key, |_| pending())).collect();
         assert_eq!(
             all.iter().position(Result::is_err),

@@ -58,6 +58,7 @@ pub(crate) fn serve_static_file(method: &Method, path: &str) -> Option<Response>
         let text = "this path serves the web UI: topics are at /v1/log/TOPIC";
         return Some(HttpError::new(405, text).with_header("allow", "GET, HEAD").into_response());
     }
+
     let kind = match path.rsplit('.').next() {
         Some("/") => "text/html",
         Some("js") => "text/javascript",
@@ -65,6 +66,7 @@ pub(crate) fn serve_static_file(method: &Method, path: &str) -> Option<Response>
         Some("svg") => "image/svg+xml",
         _ => "text/plain",
     };
+
     let response = ResponseBuilder::new(StatusCode::OK)
         .with_header("content-type", format!("{kind}; charset=utf-8"))
         .with_header("content-security-policy", POLICY)

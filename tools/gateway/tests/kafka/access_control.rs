@@ -28,6 +28,7 @@ async fn log_in(gateway: &Gateway, user: &str, password: &str) -> Result<KafkaCl
             .error_code,
         (),
     )?;
+
     let credentials =
         SaslAuthenticateRequest::default().with_auth_bytes(format!("\0{user}\0{password}").into());
     error_code_to_result(kafka.call(1, &credentials).await.error_code, kafka)

@@ -18,8 +18,11 @@ use crate::gateway_harness::Gateway;
 #[tokio::test]
 async fn kafka_clients_and_native_clients_read_each_others_records() {
     let (_cluster, gateway, native) = start().await;
-    let (mut kafka, mut sent) = (KafkaClient::connect(&gateway).await, records(ANONYMOUS, &["value", ""]));
-    (sent[0].key, sent[1].value, sent[1].timestamp) = (Some("key".into()), None, 7);
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let mut sent = records(ANONYMOUS, &["value", ""]);
+    sent[0].key = Some("key".into());
+    sent[1].value = None;
+    sent[1].timestamp = 7;
     sent[0].headers.insert(to_str_bytes("trace"), Some("17".into()));
     kafka.send(8, &produce_request("t", &sent)).await;
     assert_eq!(kafka.receive_offset().await, Ok(0));
@@ -43,20 +46,19 @@ async fn kafka_clients_and_native_clients_read_each_others_records() {
 #[tokio::test]
 async fn a_reader_of_many_topics_gets_each_record_once_in_small_responses() {
     let (_cluster, gateway, _) = start().await;
-    let (mut kafka, topics) =
-        (KafkaClient::connect(&gateway).await, Vec::from_iter((0..40).map(|it| format!("t{it}"))));
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let topics = Vec::from_iter((0..40).map(|it| format!("t{it}")));
     for topic in topics.iter().cycle().take(3 * topics.len()) {
         kafka.produce(topic, ANONYMOUS, &[&"x".repeat(100)]).await.unwrap();
     }
+
     let mut positions: BTreeMap<_, _> = topics.iter().map(|topic| (topic.as_str(), 0)).collect();
     while positions.values().any(|position| *position < 3) {
         let request = fetch_request(&Vec::from_iter(positions.clone()), 200).with_max_bytes(1000);
         let mut bytes = 0;
         for mut topic in kafka.call(11, &request).await.responses {
-            let (batches, position) = (
-                topic.partitions.remove(0).records.unwrap(),
-                positions.get_mut(topic.topic.as_str()).unwrap(),
-            );
+            let batches = topic.partitions.remove(0).records.unwrap();
+            let position = positions.get_mut(topic.topic.as_str()).unwrap();
             assert!(batches.len() <= 200);
             bytes += batches.len();
             for record in decode_records(batches) {
@@ -71,8 +73,8 @@ async fn a_reader_of_many_topics_gets_each_record_once_in_small_responses() {
 #[tokio::test]
 async fn a_request_does_not_wait_for_the_bytes_of_backlogs_that_it_does_not_read() {
     let (_cluster, gateway, _) = start().await;
-    let (mut kafka, topics) =
-        (KafkaClient::connect(&gateway).await, Vec::from_iter((0..40).map(|it| format!("t{it}"))));
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let topics = Vec::from_iter((0..40).map(|it| format!("t{it}")));
     for topic in &topics {
         kafka.produce(topic, ANONYMOUS, &[&"x".repeat(1000)]).await.unwrap();
     }
@@ -85,13 +87,14 @@ async fn a_request_does_not_wait_for_the_bytes_of_backlogs_that_it_does_not_read
 async fn topics_beyond_the_limit_of_watches_are_polled() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start_with_args(&cluster, &[&KAFKA_LISTEN[..], &["--max-watches", "1"]].concat());
-    let (mut first, mut second) =
-        (KafkaClient::connect(&gateway).await, KafkaClient::connect(&gateway).await);
+    let mut first = KafkaClient::connect(&gateway).await;
+    let mut second = KafkaClient::connect(&gateway).await;
     first.produce("t", ANONYMOUS, &["a"]).await.unwrap();
     let at_end = fetch_request(&[("t", 1)], 1 << 20);
     first.call(11, &at_end.clone().with_max_wait_ms(0)).await;
     let polled = second.call(11, &at_end.with_max_wait_ms(i32::MAX)).await;
     assert_eq!(polled.responses[0].partitions[0].error_code, 0);
+
     first.produce("t", ANONYMOUS, &["b"]).await.unwrap();
     for kafka in [&mut second, &mut first] {
         assert_eq!(kafka.fetch("t", 1).await.unwrap()[0].offset, 1);
@@ -118,11 +121,12 @@ async fn a_reader_is_told_to_reset_if_its_offset_is_gone() {
 #[tokio::test]
 async fn a_timestamp_finds_the_first_record_in_log_order_that_is_not_older() {
     let (_cluster, gateway, _) = start().await;
-    let (mut kafka, mut batch) =
-        (KafkaClient::connect(&gateway).await, records(ANONYMOUS, &["a", "b", "c", "d"]));
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let mut batch = records(ANONYMOUS, &["a", "b", "c", "d"]);
     batch.iter_mut().zip([10, 40, 20, 50]).for_each(|(record, timestamp)| record.timestamp = timestamp);
     kafka.send(8, &produce_request("t", &batch)).await;
     kafka.receive_offset().await.unwrap();
+
     for (timestamp, expected) in
         [(-2, (0, -1)), (-1, (4, -1)), (0, (0, 10)), (20, (1, 40)), (50, (3, 50)), (51, (-1, -1))]
     {

@@ -44,8 +44,8 @@ impl Member {
         error_code_to_result(joined.error_code, ())?;
         assert_eq!((joined.members.len(), &joined.leader), (1, &joined.member_id));
 
-        let (mut bytes, orders) =
-            (BytesMut::new(), TopicPartition::default().with_topic(to_topic_name("orders")));
+        let mut bytes = BytesMut::new();
+        let orders = TopicPartition::default().with_topic(to_topic_name("orders"));
         bytes.put_i16(0);
         let assignment = ConsumerProtocolAssignment::default()
             .with_assigned_partitions(vec![orders.with_partitions(vec![0])]);
@@ -81,10 +81,11 @@ async fn find_coordinator(kafka: &mut KafkaClient, group: &str) -> Option<String
 async fn a_member_is_replaced_when_its_connection_ends_and_can_then_no_longer_commit() {
     let (_cluster, gateway, native) = start().await;
     native.topics().create("orders", TopicRetention::Log).await.unwrap();
-    let (mut first, mut second) =
-        (KafkaClient::connect(&gateway).await, KafkaClient::connect(&gateway).await);
+    let mut first = KafkaClient::connect(&gateway).await;
+    let mut second = KafkaClient::connect(&gateway).await;
     let old = Member::join(&mut first, "billing").await.unwrap();
     first.commit("billing", old.id_and_generation(), 5).await.unwrap();
+
     let disconnect = async move {
         while old.heartbeat(&mut first, "billing").await != Err(RebalanceInProgress) {}
         old
@@ -101,13 +102,14 @@ async fn another_gateway_takes_over_a_group_without_a_rebalance() {
     let (cluster, survivor, native) = start().await;
     native.topics().create("orders", TopicRetention::Log).await.unwrap();
     let mut victim = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
-    let (mut at_victim, mut at_survivor) =
-        (KafkaClient::connect(&victim).await, KafkaClient::connect(&survivor).await);
+    let mut at_victim = KafkaClient::connect(&victim).await;
+    let mut at_survivor = KafkaClient::connect(&survivor).await;
     let mut group = String::from("g");
     while find_coordinator(&mut at_survivor, &group).await != victim.kafka_address {
         group = format!("g{}", rand::random::<u32>());
     }
     assert_eq!(Member::join(&mut at_survivor, &group).await.err(), Some(NotCoordinator));
+
     let member = Member::join(&mut at_victim, &group).await.unwrap();
     victim.kill();
     while find_coordinator(&mut at_survivor, &group).await != survivor.kafka_address {
@@ -130,9 +132,10 @@ async fn a_coordinator_with_an_outdated_copy_of_a_group_cannot_commit() {
         gateway.kafka_address = Some(address);
         gateway
     });
-    let (mut stale, mut current) =
-        (KafkaClient::connect(&gateways[0]).await, KafkaClient::connect(&gateways[1]).await);
+    let mut stale = KafkaClient::connect(&gateways[0]).await;
+    let mut current = KafkaClient::connect(&gateways[1]).await;
     stale.produce("orders", ANONYMOUS, &["a"]).await.unwrap();
+
     let old = Member::join(&mut stale, "g").await.unwrap();
     let leave =
         LeaveGroupRequest::default().with_group_id(group_id("g")).with_member_id(to_str_bytes(&old.id));
@@ -144,7 +147,8 @@ async fn a_coordinator_with_an_outdated_copy_of_a_group_cannot_commit() {
 #[tokio::test]
 async fn the_brokers_compute_the_lag_of_a_kafka_group() {
     let (_cluster, gateway, native) = start().await;
-    let (mut kafka, group) = (KafkaClient::connect(&gateway).await, "billing/eu *");
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let group = "billing/eu *";
     let lag = async || {
         let lag = native.groups().lags().await.unwrap().remove(0);
         assert_eq!(lag.group.name, "kafka/billing%2Feu%20%2A/orders");
@@ -153,6 +157,7 @@ async fn the_brokers_compute_the_lag_of_a_kafka_group() {
     kafka.produce("orders", ANONYMOUS, &["a"; 10]).await.unwrap();
     kafka.commit(group, ("", -1), 2).await.unwrap();
     assert_eq!(lag().await, (8, 0));
+
     let member = Member::join(&mut kafka, group).await.unwrap();
     kafka.produce("orders", ANONYMOUS, &["b"; 10]).await.unwrap();
     for offset in [7, 13, 13, 4, 19, 20] {
@@ -179,7 +184,8 @@ async fn the_command_line_changes_a_kafka_group_only_after_its_members_have_left
     let member = Member::join(&mut kafka, "g").await.unwrap();
     kafka.commit("g", member.id_and_generation(), 2).await.unwrap();
     assert!(sequor("consumer list").1.contains("a Kafka consumer"));
-    let (seek, delete) = ("consumer seek kafka/g/orders 1 --yes", "consumer delete kafka/g/orders --yes");
+    let seek = "consumer seek kafka/g/orders 1 --yes";
+    let delete = "consumer delete kafka/g/orders --yes";
     assert_eq!((sequor(seek).0, sequor(delete).0), (3, 3));
 
     let leave =
@@ -217,8 +223,9 @@ async fn a_group_holds_many_members_with_long_subscriptions() {
     try_join_all(topics.iter().map(|topic| native.topics().create(topic, TopicRetention::Log)))
         .await
         .unwrap();
-    let (mut kafka, names) =
-        (KafkaClient::connect(&gateway).await, topics.iter().map(|topic| to_topic_name(topic)).collect());
+
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let names = topics.iter().map(|topic| to_topic_name(topic)).collect();
     let request = ConsumerGroupHeartbeatRequest::default()
         .with_group_id(group_id("g"))
         .with_subscribed_topic_names(Some(names));
@@ -233,6 +240,7 @@ async fn a_pattern_subscribes_to_the_topics_whose_whole_name_it_matches() {
     for topic in ["orders", "orders-eu", "old-orders"] {
         native.topics().create(topic, TopicRetention::Log).await.unwrap();
     }
+
     let mut kafka = KafkaClient::connect(&gateway).await;
     let mut assigned = async |pattern: &str| {
         let request = ConsumerGroupHeartbeatRequest::default()

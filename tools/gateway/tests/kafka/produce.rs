@@ -18,8 +18,10 @@ use crate::gateway_harness::Gateway;
 async fn a_retry_through_another_gateway_gets_the_original_offset() {
     let (cluster, first, native) = start().await;
     let second = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
-    let (mut a, mut b) = (KafkaClient::connect(&first).await, KafkaClient::connect(&second).await);
+    let mut a = KafkaClient::connect(&first).await;
+    let mut b = KafkaClient::connect(&second).await;
     assert_eq!(a.produce("t", ANONYMOUS, &["other"]).await, Ok(0));
+
     for sequence in 0..7 {
         let gateway = if sequence % 2 == 0 { &mut a } else { &mut b };
         assert_eq!(
@@ -27,12 +29,14 @@ async fn a_retry_through_another_gateway_gets_the_original_offset() {
             Ok(1 + i64::from(sequence))
         );
     }
+
     for sequence in 2..7 {
         assert_eq!(
             b.produce("t", (9, 0, sequence), &[&sequence.to_string()]).await,
             Ok(1 + i64::from(sequence))
         );
     }
+
     assert_eq!(a.produce("u", (9, 0, 0), &["each topic counts from 0"]).await, Ok(0));
     assert_eq!(stored_values(&native, "t").await, ["other", "0", "1", "2", "3", "4", "5", "6"]);
 }
@@ -91,7 +95,8 @@ async fn an_expired_producer_resumes_with_the_earliest_batch_that_it_retries() {
 #[tokio::test]
 async fn a_newer_epoch_starts_at_zero_and_fences_the_older_one() {
     let (_cluster, gateway, native) = start().await;
-    let (mut old, mut new) = (KafkaClient::connect(&gateway).await, KafkaClient::connect(&gateway).await);
+    let mut old = KafkaClient::connect(&gateway).await;
+    let mut new = KafkaClient::connect(&gateway).await;
     assert_eq!(old.produce("t", (9, 0, 0), &["a", "b"]).await, Ok(0));
     assert_eq!(new.produce("t", (9, 1, 2), &["early"]).await, Err(OutOfOrderSequenceNumber));
     assert_eq!(new.produce("t", (9, 1, 0), &["c"]).await, Ok(2));
@@ -105,18 +110,24 @@ async fn pipelined_batches_of_many_producers_are_stored_once_and_in_order_across
     let cluster = Cluster::start(3).await.unwrap();
     let gateway = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
     let values: Vec<_> = (0..100).map(|number| number.to_string()).collect();
-    let (cluster, gateway, values) = (&cluster, &gateway, &values);
+    let cluster = &cluster;
+    let gateway = &gateway;
+    let values = &values;
     let produce = async |id: i64| {
-        let (mut kafka, topic, mut next) = (KafkaClient::connect(gateway).await, format!("t{id}"), 0);
+        let mut kafka = KafkaClient::connect(gateway).await;
+        let topic = format!("t{id}");
+        let mut next = 0;
         // Like a real client: five requests in flight, and after an error all are sent again from the failed one.
         while next < values.len() {
             let window = next..values.len().min(next + 5);
             for at in window.clone() {
                 kafka.send(8, &produce_request(&topic, &records((id, 0, at as i32), &[&values[at]]))).await;
             }
+
             if (id, next) == (0, 50) {
                 cluster.kill(cluster.leader().await.unwrap()).await.unwrap();
             }
+
             for at in window {
                 match kafka.receive_offset().await {
                     Ok(offset) => {
@@ -129,6 +140,7 @@ async fn pipelined_batches_of_many_producers_are_stored_once_and_in_order_across
         }
     };
     join_all((0..20).map(produce)).await;
+
     let native = Client::connect(&cluster.client_config()).await.unwrap();
     for id in 0..20 {
         assert_eq!(stored_values(&native, &format!("t{id}")).await, *values);
@@ -152,8 +164,10 @@ async fn batches_without_acknowledgement_are_stored_in_order_after_the_client_ha
 #[tokio::test]
 async fn a_batch_of_kafkas_default_maximum_is_stored_and_a_larger_one_is_rejected_whole() {
     let (_cluster, gateway, native) = start().await;
-    let (mut kafka, topic) = (KafkaClient::connect(&gateway).await, "t".repeat(249));
-    let (kilobyte, megabyte) = ("x".repeat(1000), "x".repeat(1 << 20));
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let topic = "t".repeat(249);
+    let kilobyte = "x".repeat(1000);
+    let megabyte = "x".repeat(1 << 20);
     assert_eq!(kafka.produce(&topic, (9, 0, 0), &[&*kilobyte; 1200]).await, Err(MessageTooLarge));
     assert_eq!(kafka.produce(&topic, (9, 0, 0), &[&*kilobyte; 1040]).await, Ok(0));
     assert_eq!(kafka.produce(&topic, (9, 0, 1040), &[&megabyte]).await, Ok(1040));
@@ -168,6 +182,7 @@ async fn transactions_are_refused_at_once() {
     let found =
         kafka.call(2, &FindCoordinatorRequest::default().with_key(to_str_bytes("tx")).with_key_type(1)).await;
     assert!(found.error_message.unwrap().contains("does not support Kafka transactions"));
+
     let request =
         InitProducerIdRequest::default().with_transactional_id(Some(TransactionalId(to_str_bytes("tx"))));
     let mut batch = records((9, 0, 0), &["a"]);
@@ -185,13 +200,14 @@ async fn transactions_are_refused_at_once() {
 async fn a_bad_request_ends_only_its_own_connection() {
     let (_cluster, gateway, _) = start().await;
     let mut healthy = KafkaClient::connect(&gateway).await;
-    let (truncated, unknown_api) =
-        (&[0, 0, 0, 3, 0, 3, 0][..], &[0, 0, 0, 10, 0x7f, 0, 0, 0, 0, 0, 0, 0, 0, 0][..]);
+    let truncated = &[0, 0, 0, 3, 0, 3, 0][..];
+    let unknown_api = &[0, 0, 0, 10, 0x7f, 0, 0, 0, 0, 0, 0, 0, 0, 0][..];
     for bytes in [truncated, unknown_api, b"GET / HTTP/1.1\r\n\r\n"] {
         let mut kafka = KafkaClient::connect(&gateway).await;
         kafka.0.write_all(bytes).await.unwrap();
         assert!(kafka.receive::<ProduceRequest>(8).await.is_none());
     }
+
     assert_eq!(healthy.produce("no spaces", ANONYMOUS, &["a"]).await, Err(InvalidTopicException));
     assert_eq!(healthy.call(0, &ApiVersionsRequest::default()).await.error_code, 0);
 }

@@ -38,7 +38,8 @@ pub(crate) type Result<T> = std::result::Result<T, ResponseError>;
 /// Starts one broker and a gateway, and connects a native client.
 pub(crate) async fn start() -> (Cluster, Gateway, Client) {
     let cluster = Cluster::start(1).await.unwrap();
-    let (gateway, config) = (Gateway::start_with_args(&cluster, &KAFKA_LISTEN), cluster.client_config());
+    let gateway = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
+    let config = cluster.client_config();
     (cluster, gateway, Client::connect(&config).await.unwrap())
 }
 
@@ -75,8 +76,8 @@ pub(crate) fn records((producer_id, producer_epoch, first): (i64, i16, i32), val
 }
 
 pub(crate) fn produce_request(topic: &str, records: &[Record]) -> ProduceRequest {
-    let (mut batch, options) =
-        (BytesMut::new(), RecordEncodeOptions { version: 2, compression: Compression::None });
+    let mut batch = BytesMut::new();
+    let options = RecordEncodeOptions { version: 2, compression: Compression::None };
     RecordBatchEncoder::encode(&mut batch, records, &options).unwrap();
     let partition = PartitionProduceData::default().with_records(Some(batch.freeze()));
     let topic =
@@ -206,7 +207,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KafkaClient<S> {
 
 /// Returns all values of a topic, as a native client reads them.
 pub(crate) async fn stored_values(client: &Client, topic: &str) -> Vec<String> {
-    let (bounds, mut values) = (client.bounds(Some(topic)).await.unwrap(), Vec::new());
+    let bounds = client.bounds(Some(topic)).await.unwrap();
+    let mut values = Vec::new();
     let mut tail = client.tail_topic(topic, bounds.first).await.unwrap();
     while let Some(record) = tail.next_before(bounds.end).await.unwrap() {
         values.push(record.text().unwrap().to_owned());

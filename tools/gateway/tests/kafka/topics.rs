@@ -68,6 +68,7 @@ async fn metadata_creates_a_topic_on_request_and_finds_it_in_every_version() {
     assert_eq!(partition_count(&mut kafka, "t", false).await, Err(UnknownTopicOrPartition));
     assert_eq!(partition_count(&mut kafka, "a*", true).await, Err(InvalidTopicException));
     assert_eq!(partition_count(&mut kafka, "t", true).await, Ok(1));
+
     for version in 0..=12 {
         let all =
             kafka.call(version, &MetadataRequest::default().with_topics((version == 0).then(Vec::new))).await;
@@ -83,9 +84,8 @@ async fn metadata_creates_a_topic_on_request_and_finds_it_in_every_version() {
 #[tokio::test]
 async fn the_configuration_of_a_topic_is_its_retention() {
     let (_cluster, gateway, native) = start().await;
-    let (kafka, retention) = (&mut KafkaClient::connect(&gateway).await, async |it| {
-        native.topics().get(it).await.unwrap().unwrap().retention
-    });
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    let retention = async |it| native.topics().get(it).await.unwrap().unwrap().retention;
     assert_eq!(create(kafka, "state", &[("retention.ms", "soon")]).await, Err(InvalidConfig));
     assert_eq!(
         create(kafka, "state", &[("cleanup.policy", "compact"), ("segment.bytes", "1")]).await,
@@ -117,6 +117,7 @@ async fn deleting_records_moves_the_first_offset() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
     kafka.produce("t", ANONYMOUS, &["a", "b", "c"]).await.unwrap();
+
     for (offset, expected) in [(4, Err(OffsetOutOfRange)), (2, Ok(2)), (1, Ok(2))] {
         let partitions = vec![DeleteRecordsPartition::default().with_offset(offset)];
         let topics =

@@ -53,7 +53,8 @@ pub(crate) enum SessionActivity {
 
 /// Removes the options that are meant for other clients from a URL. Returns the new URL and the removed option names.
 pub(super) fn strip_foreign_options(url: &str) -> (String, Vec<String>) {
-    let (mut url, mut ignored) = (url.to_owned(), Vec::new());
+    let mut url = url.to_owned();
+    let mut ignored = Vec::new();
     while let Err(UrlError::UnknownParameter { param }) = self::parse_url_options(&url)
         && is_ignorable_option(&param)
     {
@@ -88,6 +89,7 @@ fn parse_url_options(url: &str) -> Result<Opts, UrlError> {
         .tcp_keepalive(Some(TCP_KEEPALIVE))
         // Count matched rows, not only the rows whose value changed.
         .client_found_rows(true);
+
     // The `mysql` client also reads the password from this variable.
     let password =
         env::var("MYSQL_PWD").ok().filter(|_| Opts::from_url(&url).is_ok_and(|url| url.pass().is_none()));
@@ -107,6 +109,7 @@ impl MariadbConnection {
             .await
             .map_err(|elapsed| DatabaseError::connect_failed(display_name, elapsed))?;
         let connection = connected.map_err(|error| DatabaseError::connect_failed(display_name, error))?;
+
         // Lock names are global to the server and case-insensitive, so hash the database name into them.
         let lock =
             format!("sequor-{:016x}", xxh3_64(format!("{}\0{database}", mark.migration_set).as_bytes()));
@@ -140,6 +143,7 @@ impl MariadbConnection {
                 .rows
                 .extend(rows.into_iter().map(|row| row.unwrap().into_iter().map(value_to_text).collect()));
         }
+
         response.rows_affected = result.affected_rows();
         result.drop_result().await.map_err(convert_error)?;
         Ok(response)
@@ -159,6 +163,7 @@ impl MariadbConnection {
         let Some(session_id) = self.query_value(&format!("SELECT IS_USED_LOCK('{lock}')")).await? else {
             return Ok(Err(None));
         };
+
         let query = format!("SELECT info FROM information_schema.processlist WHERE id = {session_id}");
         let activity = match self.run(&query).await?.rows.into_iter().flatten().next() {
             None => SessionActivity::Hidden,

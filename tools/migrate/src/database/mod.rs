@@ -47,12 +47,14 @@ impl std::str::FromStr for DatabaseAddress {
             let display_name = sequor_postgres::libpq_options::check_url(text).map_err(invalid)?;
             return Ok(Self::Postgres { url: text.to_owned(), display_name });
         }
+
         if text.starts_with("mysql://") || text.starts_with("mariadb://") {
             let (url, ignored) = mariadb::strip_foreign_options(text);
             report_ignored_options(&ignored);
             let display_name = mariadb::display_name(&url).map_err(invalid)?;
             return Ok(Self::Mariadb { url, display_name });
         }
+
         let file = text.strip_prefix("sqlite:").map(|file| file.strip_prefix("//").unwrap_or(file));
         // Strip the query parameters that other tools add to an SQLite URL, such as `?mode=rwc`.
         let file = file.map(|file| file.split('?').next().unwrap_or_default());
@@ -270,10 +272,12 @@ mod tests {
         assert_eq!(of("mysql://me:secret@db.example/shop").unwrap().display_name(), "db.example/shop");
         assert_eq!(of("mariadb://me@db.example:3307/shop").unwrap().display_name(), "db.example:3307/shop");
         assert!(of("mysql://me@host").unwrap_err().to_string().contains("it names no database"));
+
         let rejected = of("oracle://me:secret@host/a").unwrap_err().to_string();
         assert!(rejected.contains("\"oracle://…@host/a\" is not a database URL"), "{rejected}");
         let rejected = of("postgres:/me:secret@host/a").unwrap_err().to_string();
         assert!(rejected.contains("\"…@host/a\" is not a database URL"), "{rejected}");
+
         for cut in [
             "postgres://shop:correct",
             "postgres://shop:corr/ect",

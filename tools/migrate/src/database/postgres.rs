@@ -58,6 +58,7 @@ impl PostgresConnection {
         {
             config.password(password);
         }
+
         config
             // The application name is visible to all users, unlike the query text.
             .application_name(tag.to_text(false))
@@ -66,6 +67,7 @@ impl PostgresConnection {
             .keepalives_interval(TCP_KEEPALIVE / 3)
             .keepalives_retries(3)
             .tcp_user_timeout(2 * TCP_KEEPALIVE);
+
         // Spawn the task that drives the connection. It ends when the client is dropped, and the next query reports any
         // connection error.
         let is_local = config.get_hosts().iter().all(|host| !matches!(host, Host::Tcp(_)));
@@ -106,6 +108,7 @@ impl PostgresConnection {
             Err(closed) if closed.is_closed() => return Err(self.connection_lost_error(closed).await),
             result => result.map_err(|error| convert_error(error, sql))?,
         };
+
         for message in messages {
             match message {
                 SimpleQueryMessage::Row(row) => {
@@ -134,12 +137,14 @@ impl PostgresConnection {
         &mut self,
         includes_other_clusters: bool,
     ) -> Result<(), DatabaseError> {
-        let (mut started, mut reported) = (Instant::now(), BTreeSet::new());
+        let mut started = Instant::now();
+        let mut reported = BTreeSet::new();
         let mut report_once = |message: String| {
             if reported.insert(message.clone()) {
                 print_progress(&message);
             }
         };
+
         loop {
             let mut timeout_message = None;
             for StaleSession { pid, user, activity } in self.stale_sessions(includes_other_clusters).await? {
@@ -177,6 +182,7 @@ impl PostgresConnection {
                     "{connection} is still open. An administrator can terminate it with {hint}"
                 ));
             }
+
             let Some(timeout_message) = timeout_message else { return Ok(()) };
             if started.elapsed() > TERMINATE_TIMEOUT {
                 return Err(DatabaseError::Rejected(timeout_message));
@@ -201,6 +207,7 @@ impl PostgresConnection {
              AND (query LIKE '/* sequor-%' OR application_name LIKE 'sequor-%')"
         );
         let rows = self.run(&others).await?.rows;
+
         let parse_session = |row: Vec<Option<String>>| {
             let row = <[Option<String>; 7]>::try_from(row).ok()?.map(Option::unwrap_or_default);
             let [pid, user, name, state, query, has_locks, writes_history] = row;
@@ -246,12 +253,13 @@ impl PostgresConnection {
             quote_literal(table)
         );
         let writers: Vec<_> = self.run(&writers).await?.rows.into_iter().flatten().flatten().collect();
-        Ok(match writers.is_empty() {
-            true => format!("An open transaction has written to {table}"),
-            false => format!(
+        Ok(if writers.is_empty() {
+            format!("An open transaction has written to {table}")
+        } else {
+            format!(
                 "These connections are writing to {table}, and can be terminated with `pg_terminate_backend`: {}",
                 writers.join(", ")
-            ),
+            )
         })
     }
 }
@@ -293,13 +301,13 @@ impl RunnerTag {
             None => (other, false),
         };
         let own = self.to_text(false);
-        let ((own_prefix, _), (other_prefix, token)) = (own.rsplit_once('-')?, other.rsplit_once('-')?);
+        let (own_prefix, _) = own.rsplit_once('-')?;
+        let (other_prefix, token) = other.rsplit_once('-')?;
         let token: u64 = token.parse().ok()?;
-        let is_earlier = match other_prefix == own_prefix {
-            true => token < self.fencing_token,
-            false => {
-                includes_other_clusters && other_prefix.rsplit_once('-')?.0 == own_prefix.rsplit_once('-')?.0
-            }
+        let is_earlier = if other_prefix == own_prefix {
+            token < self.fencing_token
+        } else {
+            includes_other_clusters && other_prefix.rsplit_once('-')?.0 == own_prefix.rsplit_once('-')?.0
         };
         (0 < token && is_earlier).then_some(is_standalone)
     }
@@ -375,6 +383,7 @@ mod tests {
         for other in [tag("shop", 7), tag("shop", 8), tag("shop", 0), tag("shop-admin", 5)] {
             assert_eq!(own.predecessor_is_standalone(&other.to_text(false), false), None, "{other:?}");
         }
+
         let other = RunnerTag { cluster: "another".into(), ..tag("shop", 9) };
         assert_eq!(
             own.predecessor_is_standalone(&other.to_text(true), false),

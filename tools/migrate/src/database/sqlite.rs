@@ -25,9 +25,10 @@ impl SqliteConnection {
     /// creating it.
     pub(super) fn open(file: &Path, inspect_only: bool) -> Result<Self, DatabaseError> {
         let open = || -> rusqlite::Result<Connection> {
-            let connection = match inspect_only && !file.exists() {
-                true => Connection::open_in_memory()?,
-                false => Connection::open(file)?,
+            let connection = if inspect_only && !file.exists() {
+                Connection::open_in_memory()?
+            } else {
+                Connection::open(file)?
             };
             connection.busy_timeout(BUSY_TIMEOUT)?;
             // With foreign keys enabled, recreating a table under its old name would delete the rows that reference it.
@@ -41,7 +42,8 @@ impl SqliteConnection {
     }
 
     pub(super) async fn run(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
-        let (connection, sql) = (self.connection.take(), sql.to_owned());
+        let connection = self.connection.take();
+        let sql = sql.to_owned();
         let connection = connection
             .ok_or_else(|| DatabaseError::ConnectionLost("an earlier statement panicked".into()))?;
         let task = spawn_blocking(move || {
@@ -56,7 +58,8 @@ impl SqliteConnection {
 }
 
 fn run(connection: &Connection, sql: &str) -> Result<QueryResult, rusqlite::Error> {
-    let (mut response, mut batch) = (QueryResult::default(), rusqlite::Batch::new(connection, sql));
+    let mut response = QueryResult::default();
+    let mut batch = rusqlite::Batch::new(connection, sql);
     while let Some(mut statement) = batch.next()? {
         let columns = statement.column_count();
         let mut rows = statement.raw_query();

@@ -105,6 +105,7 @@ fn alter_outcome_check(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
             if ["EXCHANGE", "TRUNCATE", "IMPORT", "DISCARD"].into_iter().any(has) {
                 return OutcomeCheck::Unverifiable;
             }
+
             let mut all: Vec<_> = parse_names(&tokens[at + 1..]).into_iter().take(1).collect();
             let renamed = words.iter().position(|word| *word == "RENAME").map(|at| at + 1);
             if let Some(to) =
@@ -127,11 +128,12 @@ fn tables_outcome_check(tokens: &[Token], word: &str, is_list: bool) -> OutcomeC
 }
 
 fn objects_outcome_check(kind: ObjectKind, names: Vec<(Option<String>, String)>) -> OutcomeCheck {
-    match names.is_empty() {
-        true => OutcomeCheck::Unverifiable,
-        false => OutcomeCheck::Definitions(
+    if names.is_empty() {
+        OutcomeCheck::Unverifiable
+    } else {
+        OutcomeCheck::Definitions(
             names.into_iter().map(|(schema, name)| SchemaObject { kind, schema, name }).collect(),
-        ),
+        )
     }
 }
 
@@ -143,6 +145,7 @@ fn parse_names(tokens: &[Token]) -> Vec<(Option<String>, String)> {
         Some(Token::Word(name) | Token::Quoted(name)) => Some(name.to_lowercase()),
         _ => None,
     };
+
     let mut all = Vec::new();
     while let Some(first) = name(rest.next()) {
         all.push(match rest.next_if_eq(&&Token::Symbol(b'.')) {
@@ -176,6 +179,7 @@ impl SessionState {
         if let Some((name, _)) = lost {
             return Err(SqlError::SessionStateLost { line, name: name.to_lowercase() });
         }
+
         let has = |word: &str| mentioned.iter().any(|name| name == word);
         let reads = (has("SELECT") && !has("INFORMATION_SCHEMA"))
             || ["LAST_INSERT_ID", "ROW_COUNT", "UUID", "RAND", "NOW"].into_iter().any(has);
@@ -311,6 +315,7 @@ mod tests {
             setting_statements(&all[..1], Dialect::Mariadb),
             ["/*!40101 SET @old = @@sql_mode, sql_mode = '' */"]
         );
+
         for lost in [
             "SELECT max(id) INTO @x FROM a; CREATE TABLE c (d int); INSERT INTO c VALUES (@x)",
             "CREATE TEMPORARY TABLE t (a int); DROP TABLE b; SELECT * FROM t",

@@ -165,8 +165,8 @@ pub(crate) fn split_script(
     dialect: Dialect,
 ) -> Result<Vec<ScriptPart>, SqlError> {
     let mut parts = Vec::new();
-    let (mut mariadb_session, mut postgres_session) =
-        (mariadb::SessionState::default(), postgres::SessionState::default());
+    let mut mariadb_session = mariadb::SessionState::default();
+    let mut postgres_session = postgres::SessionState::default();
     for Statement { text, line_number: line, tokens } in split_statements(script, dialect)? {
         let word = |at: usize| tokens.get(at).map_or("", unquoted_word);
         // In PostgreSQL, ABORT and END are synonyms of ROLLBACK and COMMIT. ROLLBACK TO a savepoint is allowed.
@@ -176,6 +176,7 @@ pub(crate) fn split_script(
         if is_txn_control || (dialect == Dialect::Mariadb && mariadb::controls_transactions(&tokens)) {
             return Err(SqlError::TransactionControl { line, word: word(0).to_owned() });
         }
+
         let reads_stdin = word(0) == "COPY" && tokens.contains(&Token::Word("STDIN".into()));
         if reads_stdin || tokens[0] == Token::Symbol(b'\\') {
             return Err(SqlError::Psql { line });
@@ -183,6 +184,7 @@ pub(crate) fn split_script(
         if word(0) == "DELIMITER" {
             return Err(SqlError::Delimiter { line });
         }
+
         let is_history_table = |token: &Token| match token {
             Token::Word(name) | Token::Quoted(name) => name.eq_ignore_ascii_case(HISTORY_TABLE),
             Token::Value | Token::Symbol(_) => false,
@@ -190,6 +192,7 @@ pub(crate) fn split_script(
         if tokens.iter().any(is_history_table) {
             return Err(SqlError::HistoryTable { line });
         }
+
         let standalone = match dialect {
             Dialect::Postgres => postgres::outcome_check(&tokens, no_transaction),
             Dialect::Mariadb => mariadb::outcome_check(&tokens),
@@ -197,6 +200,7 @@ pub(crate) fn split_script(
                 .then_some(OutcomeCheck::Idempotent),
         };
         let is_standalone = standalone.is_some();
+
         match (standalone, parts.last_mut()) {
             (Some(check), _) => parts.push(ScriptPart::Standalone(text.to_owned(), check)),
             (None, Some(ScriptPart::Transactional(last))) if !no_transaction => {
@@ -206,6 +210,7 @@ pub(crate) fn split_script(
             }
             (None, _) => parts.push(ScriptPart::Transactional(text.to_owned())),
         }
+
         match dialect {
             Dialect::Mariadb => mariadb_session.track_statement(&tokens, parts.len(), line)?,
             Dialect::Postgres => {
@@ -236,10 +241,15 @@ pub(crate) fn setting_statements(parts: &[ScriptPart], dialect: Dialect) -> Vec<
 
 /// Splits a script into statements, without their semicolons.
 fn split_statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>, SqlError> {
-    let (bytes, mut at) = (script.as_bytes(), 0);
-    let (mut all, mut tokens, mut begin) = (Vec::new(), Vec::new(), 0);
+    let bytes = script.as_bytes();
+    let mut at = 0;
+    let mut all = Vec::new();
+    let mut tokens = Vec::new();
+    let mut begin = 0;
     // Count lines incrementally: recounting from the start for each statement would take minutes for a long script.
-    let (mut line, mut counted) = (1, 0);
+    let mut line = 1;
+    let mut counted = 0;
+
     // The open BEGIN and CASE blocks in a trigger or function body, in which a semicolon does not end the statement.
     let mut open: Vec<&str> = Vec::new();
     while at < bytes.len() {
@@ -250,18 +260,21 @@ fn split_statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>
                 line += script[counted..begin].matches('\n').count();
                 counted = begin;
             }
+
             let has_body = || {
                 let kind = ["TRIGGER", "FUNCTION", "PROCEDURE", "EVENT"].map(|word| Token::Word(word.into()));
                 // In MariaDB, a DEFINER clause can precede the keyword.
                 let begin = if dialect == Dialect::Mariadb { 12 } else { 6 };
                 tokens.iter().take(begin).any(|token| kind.contains(token))
             };
+
             // `END IF` and similar keywords close kinds of block that `open` does not track.
             let ends_other = || {
                 let next = script[end..].trim_start().split(|ch: char| !ch.is_alphanumeric()).next();
                 let next = next.unwrap_or_default().to_ascii_uppercase();
                 dialect == Dialect::Mariadb && matches!(&*next, "IF" | "LOOP" | "WHILE" | "REPEAT" | "FOR")
             };
+
             match &token {
                 Token::Word(word) if word == "BEGIN" && !tokens.is_empty() && has_body() => {
                     open.push("BEGIN");
@@ -283,6 +296,7 @@ fn split_statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>
                 }
                 _ => {}
             }
+
             if token == Token::Symbol(b';') && open.is_empty() {
                 push_statement(&mut all, &script[begin..at], line, &mut tokens);
             } else {
@@ -291,6 +305,7 @@ fn split_statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>
         }
         at = end;
     }
+
     push_statement(&mut all, &script[begin..], line, &mut tokens);
     Ok(all)
 }
@@ -318,7 +333,8 @@ fn line_number_at(script: &str, at: usize) -> usize {
 
 /// Scans the token at the byte offset `at`. Returns its end offset, and `None` for whitespace and comments.
 fn next_token(script: &str, at: usize, dialect: Dialect) -> Result<(usize, Option<Token>), SqlError> {
-    let (bytes, rest) = (script.as_bytes(), &script[at..]);
+    let bytes = script.as_bytes();
+    let rest = &script[at..];
     let until = |what: &str, from: usize| {
         script[from..].find(what).map_or(bytes.len(), |found| from + found + what.len())
     };
@@ -401,7 +417,8 @@ fn dollar_quote_tag(rest: &str) -> Option<&str> {
 
 /// Returns the offset after the closing quote. A doubled quote is an escaped quote.
 fn end_of_quote(bytes: &[u8], at: usize, escapes: bool) -> usize {
-    let (quote, mut at) = (bytes[at], at + 1);
+    let quote = bytes[at];
+    let mut at = at + 1;
     while at < bytes.len() {
         match bytes[at] {
             b'\\' if escapes => at += 2,
@@ -418,9 +435,15 @@ fn end_of_comment(bytes: &[u8], mut at: usize, dialect: Dialect) -> Option<usize
     let mut depth = 0;
     while at < bytes.len() {
         match bytes.get(at..at + 2) {
-            Some(b"/*") if depth == 0 || dialect == Dialect::Postgres => (depth, at) = (depth + 1, at + 2),
+            Some(b"/*") if depth == 0 || dialect == Dialect::Postgres => {
+                depth += 1;
+                at += 2;
+            }
             Some(b"*/") if depth == 1 => return Some(at + 2),
-            Some(b"*/") => (depth, at) = (depth - 1, at + 2),
+            Some(b"*/") => {
+                depth -= 1;
+                at += 2;
+            }
             _ => at += 1,
         }
     }
@@ -487,12 +510,14 @@ mod tests {
         assert_eq!(split_parts(nested, false), Err(SqlError::UnterminatedComment { line: 1 }));
         assert_eq!(super::split_script(nested, false, Dialect::Sqlite).unwrap(), [transactional("SELECT 1")]);
         assert_eq!(split_parts("SELECT 1;\n\\connect other", false), Err(SqlError::Psql { line: 2 }));
+
         for own in ["DROP TABLE IF EXISTS sequor_migrations", "DELETE FROM public.\"sequor_migrations\""] {
             assert_eq!(
                 split_parts(&format!("SELECT 1;\n{own};"), false),
                 Err(SqlError::HistoryTable { line: 2 })
             );
         }
+
         assert!(split_parts("COPY a FROM stdin;", false).is_err());
         let dump = "--\n\n\\restrict dGhlIGtleQ\n\nSELECT 1;\n\n\\unrestrict dGhlIGtleQ\n\n";
         assert_eq!(split_parts(dump, false).unwrap(), [transactional("SELECT 1")]);

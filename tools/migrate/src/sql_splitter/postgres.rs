@@ -99,12 +99,14 @@ impl SessionState {
         if let Some(name) = self.settings.last().filter(|_| is_standalone) {
             return Err(SqlError::SettingNotApplied { line, name: name.to_lowercase() });
         }
+
         let names: Vec<&str> = tokens.iter().map(identifier_text).collect();
         let is_named = |created: &str| names.iter().any(|name| name.eq_ignore_ascii_case(created));
         let lost = self.temporary_objects.iter().find(|(created, since)| *since != part && is_named(created));
         if let Some((name, _)) = lost {
             return Err(SqlError::SessionStateLost { line, name: name.to_lowercase() });
         }
+
         let at = |number: usize| names.get(number).copied().unwrap_or("");
         let position = |word: &str| names.iter().position(|name| *name == word);
         match at(0) {
@@ -117,6 +119,7 @@ impl SessionState {
                     _ => "search_path",
                 };
                 self.settings.retain(|known| known != set);
+
                 let is_harmless = set.ends_with("_TIMEOUT")
                     || set.ends_with("WORK_MEM")
                     || matches!(set, "CLIENT_MIN_MESSAGES" | "MAX_PARALLEL_MAINTENANCE_WORKERS");
@@ -175,6 +178,7 @@ mod tests {
             setting_statements(&split_parts(script).unwrap()[..1], Dialect::Postgres),
             ["SET search_path = a", "RESET search_path"]
         );
+
         for (lost, name) in [
             ("SET search_path = a;\nVACUUM t", "search_path"),
             ("SELECT set_config('search_path', '', false);\nVACUUM t", "search_path"),
@@ -186,6 +190,7 @@ mod tests {
                 "{lost}"
             );
         }
+
         assert!(split_parts("SET lock_timeout = '5s'; CREATE INDEX CONCURRENTLY i ON t (a)").is_ok());
         assert!(split_parts("SET ROLE me; CREATE TABLE t (a int); RESET ALL; VACUUM t").is_ok());
     }

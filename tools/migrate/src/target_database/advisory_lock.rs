@@ -31,15 +31,18 @@ impl TargetDatabase {
     /// Takes the advisory lock, waiting until no previous runner is still executing. A standalone statement is allowed
     /// to finish.
     pub(super) async fn acquire_advisory_lock(&mut self) -> Result<(), ApplyScriptError> {
-        let (mut started, mut last_reported) = (Instant::now(), String::new());
+        let mut started = Instant::now();
+        let mut last_reported = String::new();
         loop {
             let DatabaseConnection::Mariadb(mariadb) = &mut self.connection else { return Ok(()) };
             let Err(holder) = mariadb.try_lock().await? else { return Ok(()) };
+
             self.raise_fencing_token().await?;
             let is_hidden = holder.as_ref().is_some_and(|holder| holder.activity == SessionActivity::Hidden);
             let may_be_standalone =
                 is_hidden && self.read_script_states().await?.values().any(|state| state.is_in_doubt);
             let DatabaseConnection::Mariadb(mariadb) = &mut self.connection else { return Ok(()) };
+
             let id = holder.as_ref().map_or("", |holder| &holder.session_id);
             let (what, report_now) = match holder.as_ref().map(|holder| (holder, &holder.activity)) {
                 Some((_, SessionActivity::Standalone(sql))) => {
@@ -67,6 +70,7 @@ impl TargetDatabase {
             if started.elapsed() > KILL_TIMEOUT {
                 return Err(DatabaseError::Rejected(format!("timed out waiting for {what}")).into());
             }
+
             if (report_now || started.elapsed() > REPORT_DELAY) && last_reported != what {
                 print_progress(&format!("waiting for {what}"));
                 last_reported = what;

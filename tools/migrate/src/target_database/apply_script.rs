@@ -84,6 +84,7 @@ impl TargetDatabase {
         if state.is_some_and(|state| !self.matches_state(script, state)) {
             return Err(ApplyScriptError::AppliedPartChanged);
         }
+
         let plan = ScriptPlan { script: &script.name, digest: script.digest(), parts };
         let first = state.map_or(0, |state| state.applied_parts);
         self.execute_plan(
@@ -125,13 +126,14 @@ impl TargetDatabase {
                 self.connection.run(&setting).await?;
             }
         }
+
         // Only PostgreSQL needs the settings replayed in each transaction. MariaDB keeps them in the session.
         let dialect = self.dialect();
         let settings_to_replay = |parts| {
             if dialect == Dialect::Postgres { setting_statements(parts, dialect) } else { Vec::new() }
         };
-        let (mut replayed, mut resolution) =
-            (settings_to_replay(plan.parts.get(..first).unwrap_or_default()), None);
+        let mut replayed = settings_to_replay(plan.parts.get(..first).unwrap_or_default());
+        let mut resolution = None;
         for (at, part) in plan.parts.iter().enumerate().skip(first) {
             let done = self.progress_sql(plan, at + 1, None);
             match self.as_standalone(part, evidence_before.is_some()).await? {
@@ -148,6 +150,7 @@ impl TargetDatabase {
             }
             replayed.extend(settings_to_replay(&plan.parts[at..=at]));
         }
+
         if first >= plan.parts.len() {
             self.run_fenced("", &self.progress_sql(plan, plan.parts.len(), None)).await?;
         }
@@ -175,9 +178,10 @@ impl TargetDatabase {
         state: &ScriptState,
         is_done: bool,
     ) -> Result<(), ApplyScriptError> {
-        let (text, digest, before) = match state.is_reverting {
-            true => (script.down.as_deref().unwrap_or_default(), String::new(), state.reverted_parts),
-            false => (&*script.up, script.digest(), state.applied_parts),
+        let (text, digest, before) = if state.is_reverting {
+            (script.down.as_deref().unwrap_or_default(), String::new(), state.reverted_parts)
+        } else {
+            (&*script.up, script.digest(), state.applied_parts)
         };
         let plan = ScriptPlan { script: &script.name, digest, parts: self.split_into_parts(text)? };
         self.run_fenced("", &self.progress_sql(&plan, before + usize::from(is_done), None)).await
@@ -191,7 +195,8 @@ impl TargetDatabase {
         parts: usize,
         evidence_before: Option<&str>,
     ) -> String {
-        let (table, token) = (&self.history_table, self.tag.fencing_token);
+        let table = &self.history_table;
+        let token = self.tag.fencing_token;
         let [name, script] =
             [&self.tag.migration_set, plan.script].map(|text| self.connection.quote_literal(text));
         let own = format!("name = {name} AND script = {script}");
@@ -207,13 +212,14 @@ impl TargetDatabase {
                 "UPDATE {table} SET alone = -{parts}, evidence = {evidence}, done_at = NULL WHERE {own}"
             );
         }
+
         let started = plan.parts.get(..parts + usize::from(evidence_before.is_some())).unwrap_or(&plan.parts);
         let digest =
             self.connection.quote_literal(&if is_done { plan.digest.clone() } else { digest(started) });
         let evidence = evidence_before
             .map_or("NULL".to_owned(), |evidence_before| self.connection.quote_literal(evidence_before));
-        let (alone, done_at) =
-            (u8::from(evidence_before.is_some()), if is_done { "CONCAT(CURRENT_TIMESTAMP)" } else { "NULL" });
+        let alone = u8::from(evidence_before.is_some());
+        let done_at = if is_done { "CONCAT(CURRENT_TIMESTAMP)" } else { "NULL" };
         format!(
             "DELETE FROM {table} WHERE {own}; \
              INSERT INTO {table} (name, script, digest, token, parts, alone, evidence, done_at) \

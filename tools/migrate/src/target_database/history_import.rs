@@ -33,7 +33,8 @@ impl ForeignMigrationHistory {
 }
 
 fn is_listed(numbers: &[String], script: &MigrationScript) -> bool {
-    let (version, digest) = (migration_files::script_version(&script.name), script.digest());
+    let version = migration_files::script_version(&script.name);
+    let digest = script.digest();
     numbers.iter().any(|done| match done.strip_prefix("<=") {
         Some(last) => version
             .as_ref()
@@ -131,22 +132,25 @@ impl TargetDatabase {
     }
 
     async fn foreign_histories(&mut self) -> Result<Vec<ForeignMigrationHistory>, DatabaseError> {
-        let (mut all, mut last) = (Vec::new(), "");
+        let mut all = Vec::new();
+        let mut last = "";
         for (table, column, tool, done, failed_versions) in KNOWN_TOOLS {
             // Two tools have a table of the same name.
             if last == *table || !self.connection.column_names(table).await?.iter().any(|name| name == column)
             {
                 continue;
             }
+
             last = table;
-            let [done, failed_versions] =
-                [self.query_versions(done).await?, self.query_versions(failed_versions).await?];
+            let done = self.query_versions(done).await?;
+            let failed_versions = self.query_versions(failed_versions).await?;
             all.push(ForeignMigrationHistory {
                 tool: (*tool).to_owned(),
                 applied_versions: done,
                 failed_versions,
             });
         }
+
         if !self.history_table_columns().await?.is_empty() {
             let own = self.connection.quote_literal(&self.tag.migration_set);
             let done = format!(
@@ -159,6 +163,7 @@ impl TargetDatabase {
                     names.entry(name).or_default().push(digest);
                 }
             }
+
             let tool = |name: &str| format!("`sequor migrate` under the name {name}");
             let named = |(name, done): (String, _)| ForeignMigrationHistory {
                 tool: tool(&name),

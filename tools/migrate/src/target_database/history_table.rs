@@ -22,12 +22,14 @@ pub(super) async fn find_history_table(
         DatabaseConnection::Sqlite(_) => return Ok(HISTORY_TABLE.to_owned()),
         DatabaseConnection::Postgres(postgres) => postgres.url_sets_schema,
     };
+
     let tables = format!(
         "SELECT quote_ident(n.nspname), pg_table_is_visible(c.oid) FROM pg_class c \
          JOIN pg_namespace n ON n.oid = c.relnamespace \
          WHERE c.relname = '{HISTORY_TABLE}' AND c.relkind IN ('r', 'p') AND has_schema_privilege(n.oid, 'USAGE') \
          AND has_table_privilege(c.oid, 'SELECT') ORDER BY 2 DESC"
     );
+
     let found = if has_schema { Vec::new() } else { database.run(&tables).await?.rows };
     for row in found {
         let [Some(schema), Some(is_visible)] = &row[..] else { continue };
@@ -40,6 +42,7 @@ pub(super) async fn find_history_table(
             return Err(ApplyScriptError::HistoryNotOnSearchPath { table, name: name.to_owned() });
         }
     }
+
     let schema = database.query_value("SELECT quote_ident(current_schema())").await?;
     schema.map(|schema| format!("{schema}.{HISTORY_TABLE}")).ok_or(ApplyScriptError::NoSchema)
 }

@@ -280,6 +280,7 @@ impl TargetDatabase {
                 target.supersedes_other_clusters = true;
             }
         }
+
         target.check_owning_cluster().await?;
         target.identity_seed = target.choose_identity_seed(holder, known).await?;
         target.fence_previous_runners().await?;
@@ -290,11 +291,14 @@ impl TargetDatabase {
 
     /// Terminates the sessions of previous runners, and raises the fencing token.
     async fn fence_previous_runners(&mut self) -> Result<(), ApplyScriptError> {
-        let (started, mut rejections, mut has_reported) = (Instant::now(), 0, false);
+        let started = Instant::now();
+        let mut rejections = 0;
+        let mut has_reported = false;
         loop {
             self.connection.terminate_stale_sessions(self.supersedes_other_clusters).await?;
             let Err(error) = self.raise_fencing_token().await else { return Ok(()) };
             self.rollback().await;
+
             match error {
                 // Two runners may be creating the table concurrently.
                 ApplyScriptError::Database(DatabaseError::Rejected(_))
@@ -354,6 +358,7 @@ impl TargetDatabase {
         if self.history_table_columns().await?.is_empty() {
             return Ok(None);
         }
+
         let holder = format!(
             "SELECT digest, token, evidence FROM {} WHERE {}",
             self.history_table,
@@ -395,7 +400,8 @@ impl TargetDatabase {
             Some(FenceRow { cluster, .. })
                 if cluster != self.tag.cluster && !self.supersedes_other_clusters =>
             {
-                let (database, name) = (self.display_name.clone(), self.tag.migration_set.clone());
+                let database = self.display_name.clone();
+                let name = self.tag.migration_set.clone();
                 Err(ApplyScriptError::OtherCluster { database, name, cluster })
             }
             _ => Ok(()),
@@ -405,9 +411,11 @@ impl TargetDatabase {
     /// Creates the history table if necessary, and writes the fencing token and the seed to the fence row.
     async fn raise_fencing_token(&mut self) -> Result<(), ApplyScriptError> {
         let columns = self.history_table_columns().await?;
-        let (table, token) = (&self.history_table, self.tag.fencing_token);
+        let table = &self.history_table;
+        let token = self.tag.fencing_token;
         let [name, cluster, seed] = [&self.tag.migration_set, &self.tag.cluster, &self.identity_seed]
             .map(|text| self.connection.quote_literal(text));
+
         if columns.is_empty() {
             let (text, more) = self.connection.key_type_and_table_options();
             let create = format!(
@@ -417,6 +425,7 @@ impl TargetDatabase {
             );
             self.connection.run(&create).await?;
         }
+
         let (insert, more) = match self.connection {
             DatabaseConnection::Mariadb(_) => ("INSERT IGNORE", ""),
             _ => ("INSERT", "ON CONFLICT (name, script) DO NOTHING"),
@@ -425,9 +434,11 @@ impl TargetDatabase {
             "{insert} INTO {table} (name, script, digest, token, parts, alone) \
              VALUES ({name}, '', {cluster}, {token}, 0, 0) {more}"
         );
-        let is_predecessor = match self.supersedes_other_clusters {
-            true => format!("(digest <> {cluster} OR token <= {token})"),
-            false => format!("digest = {cluster} AND token <= {token}"),
+
+        let is_predecessor = if self.supersedes_other_clusters {
+            format!("(digest <> {cluster} OR token <= {token})")
+        } else {
+            format!("digest = {cluster} AND token <= {token}")
         };
         let update = format!(
             "UPDATE {table} SET token = {token}, digest = {cluster}, evidence = {seed} WHERE {} AND {is_predecessor}",
@@ -438,12 +449,14 @@ impl TargetDatabase {
         if is_mariadb {
             self.connection.run(&format!("SET innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}")).await?;
         }
+
         self.connection.run(&first).await?;
         if self.connection.run(&update).await?.rows_affected != 1 {
             self.rollback().await;
             self.check_owning_cluster().await?;
             return Err(ApplyScriptError::Superseded);
         }
+
         self.connection.run("COMMIT").await?;
         if is_mariadb {
             self.connection.run("SET innodb_lock_wait_timeout = DEFAULT").await?;
@@ -461,15 +474,18 @@ impl TargetDatabase {
         if self.history_table_columns().await?.is_empty() {
             return Ok(BTreeMap::new());
         }
+
         let rows = format!(
             "SELECT script, digest, parts, alone, evidence, done_at FROM {} WHERE name = {} AND script <> ''",
             self.history_table,
             self.connection.quote_literal(&self.tag.migration_set)
         );
+
         let state = |row: Vec<Option<String>>| {
             let [script, digest, parts, alone, evidence, done_at] =
                 <[Option<String>; 6]>::try_from(row).ok()?;
-            let (alone, evidence) = (alone?.parse::<i64>().ok()?, evidence.unwrap_or_default());
+            let alone = alone?.parse::<i64>().ok()?;
+            let evidence = evidence.unwrap_or_default();
             let back = evidence.strip_prefix(REVERT_PREFIX);
             let state = ScriptState {
                 digest: digest?,
@@ -482,6 +498,7 @@ impl TargetDatabase {
             };
             Some((script?, state))
         };
+
         // Skipping an unreadable row would run its script again.
         let unreadable = || {
             let text = format!(
@@ -498,7 +515,8 @@ impl TargetDatabase {
     /// `history_sql`. If a statement waits too long for a lock, rolls back and retries, because readers of the table
     /// would queue behind it.
     async fn run_fenced(&mut self, sql: &str, history_sql: &str) -> Result<(), ApplyScriptError> {
-        let (started, mut has_reported) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut has_reported = false;
         loop {
             let ended = self.try_run_fenced(sql, history_sql).await;
             if ended.is_err() {
@@ -515,8 +533,9 @@ impl TargetDatabase {
 
     async fn try_run_fenced(&mut self, sql: &str, history_sql: &str) -> Result<(), ApplyScriptError> {
         self.begin().await?;
-        let (table, token, own) =
-            (&self.history_table, self.tag.fencing_token, self.own_fence_row_condition());
+        let table = &self.history_table;
+        let token = self.tag.fencing_token;
+        let own = self.own_fence_row_condition();
         let is_ours = match self.connection {
             // Only read the fence row, without locking it. The next runner raises the token before it gets the advisory
             // lock, and must not block on this transaction.
@@ -533,6 +552,7 @@ impl TargetDatabase {
         if !is_ours {
             return Err(ApplyScriptError::Superseded);
         }
+
         let count_violations = "SELECT count(*) FROM pragma_foreign_key_check";
         let before = match self.connection {
             DatabaseConnection::Sqlite(_) if !sql.is_empty() => {
@@ -540,6 +560,7 @@ impl TargetDatabase {
             }
             _ => None,
         };
+
         if !sql.is_empty() {
             self.connection.run(sql).await?;
             match self.connection {
@@ -561,6 +582,7 @@ impl TargetDatabase {
                 }
             }
         }
+
         if !history_sql.is_empty() {
             self.connection.run(history_sql).await?;
         }

@@ -48,9 +48,11 @@ impl TargetDatabase {
             let line = sql.lines().next().unwrap_or_default();
             return Ok(Some(format!("applied by the previous runner: {line}")));
         }
+
         let before = self.definition_hashes(check).await?;
         let started = self.progress_sql(plan, at, Some(&before));
         self.run_fenced("", &started).await?;
+
         let ran = self.execute_standalone(sql, check).await;
         if let Err(ApplyScriptError::Database(DatabaseError::Rejected(_) | DatabaseError::Locked(_))) = ran {
             // The statement failed. If it changed nothing, clear the in-doubt mark. Otherwise keep the mark but clear
@@ -92,6 +94,7 @@ impl TargetDatabase {
         if words.is_empty() {
             return Ok(None);
         }
+
         let words = words.join(", ");
         let found = format!(
             "SELECT table_name FROM information_schema.tables t JOIN information_schema.engines e ON e.engine = \
@@ -105,6 +108,7 @@ impl TargetDatabase {
     async fn execute_standalone(&mut self, sql: &str, check: &OutcomeCheck) -> Result<(), ApplyScriptError> {
         // With IF NOT EXISTS, PostgreSQL would accept an existing invalid index.
         self.drop_invalid_index(check).await?;
+
         // A statement that waits for a table lock blocks all queries behind it, so it gets a lock timeout. A concurrent
         // index build must wait for other transactions, so it gets none.
         let uses_lock_timeout = match self.connection {
@@ -112,11 +116,15 @@ impl TargetDatabase {
             DatabaseConnection::Mariadb(_) => *check != OutcomeCheck::NonAtomic,
             DatabaseConnection::Sqlite(_) => false,
         };
-        let (mut seconds, first, mut has_reported) = (LOCK_WAIT_SECONDS, Instant::now(), false);
+
+        let mut seconds = LOCK_WAIT_SECONDS;
+        let first = Instant::now();
+        let mut has_reported = false;
         for tries in 1.. {
             if uses_lock_timeout {
                 self.connection.set_lock_timeout(seconds).await?;
             }
+
             let started = Instant::now();
             let done = self.connection.run_standalone(sql).await;
             if matches!(self.connection, DatabaseConnection::Postgres(_))
@@ -124,6 +132,7 @@ impl TargetDatabase {
             {
                 self.connection.run("RESET ALL").await?;
             }
+
             match done {
                 Err(DatabaseError::Locked(text)) if uses_lock_timeout => {
                     // Always retry at least once, and let the retry wait for the lock as long as this attempt ran.
@@ -232,11 +241,12 @@ impl TargetDatabase {
                  WHERE LOWER({kind}_schema) = LOWER({schema}) AND LOWER({kind}_name) = {name}"
             )
         };
+
         let sql = match object.kind {
             ObjectKind::Table => {
                 let named = "CONCAT('`', REPLACE(table_schema, '`', '``'), '`.`', REPLACE(table_name, '`', '``'), '`')";
-                let (tables, mut all) =
-                    (self.connection.run(&found(named, "tables", "table")).await?.rows, String::new());
+                let tables = self.connection.run(&found(named, "tables", "table")).await?.rows;
+                let mut all = String::new();
                 for table in tables.into_iter().flatten().flatten() {
                     let rows = self.connection.run(&format!("SHOW CREATE TABLE {table}")).await?.rows;
                     all.extend(rows.into_iter().filter_map(|row| row.into_iter().nth(1).flatten()));

@@ -88,6 +88,7 @@ impl TargetDatabase {
                 "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)".to_owned(),
             ],
         };
+
         let mut values = Vec::new();
         for query in queries {
             values.push(match self.connection.query_value(&query).await {

@@ -27,7 +27,9 @@ impl Migrator {
         if !is_valid_name(&self.name) {
             return Err(MigratorError::InvalidName);
         }
-        let (kv, lease) = (self.client.kv(), self.client.lease_for(SessionPurpose::Lock, ttl).await?);
+
+        let kv = self.client.kv();
+        let lease = self.client.lease_for(SessionPurpose::Lock, ttl).await?;
         loop {
             let (min_version, unchanged) = self.read_min_app_version(&kv).await?;
             if version < min_version {
@@ -66,7 +68,8 @@ impl Migrator {
     /// since.
     async fn read_min_app_version(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
         let keys = MIN_VERSION.range(&self.name);
-        let (all, mut min_version) = (kv.all(RangeQuery::new(keys.clone())).await?, 0);
+        let all = kv.all(RangeQuery::new(keys.clone())).await?;
+        let mut min_version = 0;
         for item in all.page.items {
             min_version = min_version.max(MinVersion::decode(&item)?.0);
         }

@@ -78,6 +78,7 @@ impl EventWriter {
         // The timestamp is informational only.
         let now_ms = lock.kv().client().wall_clock_ms();
         let value = TimedEvent { at_ms: now_ms, event: event.encode() }.encode();
+
         // Compare 0 checks that the lock is held. The response names the first compare that fails.
         let write = async || {
             let Some(ops) = chunked_value::put(lock.kv(), &lock.transaction(), &key, &value).await? else {
@@ -86,6 +87,7 @@ impl EventWriter {
             let txn = ops.into_iter().fold(extend_txn(lock.transaction()), Transaction::then);
             Ok(lock.kv().transact(txn).await?.failed_compare.map(|failed| failed.compare))
         };
+
         loop {
             match write().await {
                 Ok(None) => {

@@ -168,7 +168,9 @@ impl Migrator {
         if !is_valid_name(&self.name) || scripts.iter().any(|script| !is_valid_name(&script.name)) {
             return Err(MigratorError::InvalidName);
         }
-        let (kv, mut added) = (self.client.kv(), 0);
+
+        let kv = self.client.kv();
+        let mut added = 0;
         // Read the script counter before the list of scripts. If the counter is unchanged at commit, the list was
         // complete.
         let mut next = self.read_next_rank(&kv).await?;
@@ -178,6 +180,7 @@ impl Migrator {
             if value.len() > CHUNKED_VALUE_BYTES_MAX {
                 return Err(MigratorError::TooLong { script: script.name.clone(), bytes: value.len() });
             }
+
             while let Some(ScriptPublishPlan { rank, conditions, counter_increment }) =
                 self.plan_publication(&published, &next, script)
             {
@@ -191,8 +194,10 @@ impl Migrator {
                     ),
                     None => None,
                 };
+
                 if let Some(done) = done.filter(|done| done.failed_compare.is_none()) {
-                    let (script, revision) = (script.clone(), done.revision);
+                    let script = script.clone();
+                    let revision = done.revision;
                     let now = Migration { rank, script, revision };
                     match published.iter_mut().find(|existing| existing.rank == rank) {
                         Some(existing) => *existing = now,
@@ -205,17 +210,19 @@ impl Migrator {
                     }
                     break;
                 }
+
                 // Another client has published a script, or started this one, concurrently.
                 next = self.read_next_rank(&kv).await?;
                 published = self.migrations().await?;
+
                 let existing = published.iter().find(|existing| existing.script.name == script.name);
                 if let Some(existing) =
                     existing.filter(|existing| existing.script.digest() != script.digest())
                 {
                     let databases = self.databases_that_started(existing).await?;
                     if !databases.is_empty() {
-                        let (published, changed) =
-                            (Box::new(existing.script.clone()), Box::new(script.clone()));
+                        let published = Box::new(existing.script.clone());
+                        let changed = Box::new(script.clone());
                         return Err(MigratorError::Changed { published, changed, databases });
                     }
                 }
@@ -240,15 +247,18 @@ impl Migrator {
                 counter_increment,
             });
         };
+
         if existing.script == *script {
             return None;
         }
+
         let same = Compare::Modified(
             KeyRange::One(self.script_key(existing.rank)),
             CompareOp::Equal,
             existing.revision,
         );
         let mut conditions = Transaction::new().when(same);
+
         // The down script may change at any time. The up script may change only if no runner has started it.
         if existing.script.digest() != script.digest() {
             conditions = conditions.when(Compare::Version(

@@ -75,8 +75,8 @@ impl MigrationRunner {
         database: &RegisteredDatabase,
         reason: &str,
     ) -> Result<Vec<Migration>, MigratorError> {
-        let (mut applied, ranks) =
-            (self.migrator.migrations().await?, self.migrator.started_ranks(Some(database)).await?);
+        let mut applied = self.migrator.migrations().await?;
+        let ranks = self.migrator.started_ranks(Some(database)).await?;
         applied.retain(|migration| ranks.contains(&migration.rank));
         for migration in &applied {
             self.record_undo(migration, database, reason).await?;
@@ -93,7 +93,8 @@ impl MigrationRunner {
     /// Fails under the same conditions as [`MigrationRunner::record_event`]. After an error, some scripts may already be
     /// withdrawn.
     pub async fn withdraw(&self, migrations: &[&Migration]) -> Result<Vec<String>, MigratorError> {
-        let (used, mut withdrawn) = (self.migrator.started_ranks(None).await?, Vec::new());
+        let used = self.migrator.started_ranks(None).await?;
+        let mut withdrawn = Vec::new();
         for Migration { rank, script, .. } in migrations.iter().filter(|it| !used.contains(&it.rank)) {
             let key = self.migrator.script_key(*rank);
             self.write_fenced(Op::delete(KeyRange::between(key.clone(), key_after(&key)))).await?;
@@ -129,7 +130,8 @@ impl MigrationRunner {
             migration.revision,
         );
         let start_ops = self.mark_started_ops(migration, database, min_version);
-        let (script, database) = (migration.script.name.clone(), database.to_string());
+        let script = migration.script.name.clone();
+        let database = database.to_string();
         let event = MigrationEvent::Started { script, database, runner: self.runner_name.clone() };
         let extend = |note: Transaction| {
             let no_older_version =
@@ -137,6 +139,7 @@ impl MigrationRunner {
             let note = no_older_version.into_iter().fold(note.when(same.clone()), Transaction::when);
             start_ops.iter().cloned().fold(note, Transaction::then)
         };
+
         match self.event_writer.append(&self.lock, &event, extend).await? {
             None => Ok(()),
             Some(0) => Err(MigratorError::Republished),
@@ -159,7 +162,8 @@ impl MigrationRunner {
         database: &RegisteredDatabase,
         min_version: Option<u64>,
     ) -> Vec<Op> {
-        let (migrator, rank) = (&self.migrator, migration.rank);
+        let migrator = &self.migrator;
+        let rank = migration.rank;
         let marks = [migrator.applied_key(rank, database), migrator.started_key(rank, database)];
         let needs = min_version.map(|min_version| {
             Op::put(migrator.min_version_key(rank, database), MinVersion(min_version).encode())
@@ -232,7 +236,8 @@ impl MigrationRunner {
         source: &str,
         min_version: Option<u64>,
     ) -> Result<(), MigratorError> {
-        let (script, source) = (migration.script.name.clone(), source.to_owned());
+        let script = migration.script.name.clone();
+        let source = source.to_owned();
         let event = MigrationEvent::Adopted { script, database: database.to_string(), source };
         self.record_event_with_ops(&event, &self.mark_started_ops(migration, database, min_version)).await
     }
@@ -250,13 +255,15 @@ impl MigrationRunner {
         database: &RegisteredDatabase,
         reason: &str,
     ) -> Result<(), MigratorError> {
-        let (migrator, rank) = (&self.migrator, migration.rank);
+        let migrator = &self.migrator;
+        let rank = migration.rank;
         let keys = [
             migrator.applied_key(rank, database),
             migrator.started_key(rank, database),
             migrator.min_version_key(rank, database),
         ];
-        let (script, database) = (migration.script.name.clone(), database.to_string());
+        let script = migration.script.name.clone();
+        let database = database.to_string();
         let event = MigrationEvent::Undone { script, database, reason: reason.to_owned() };
         self.record_event_with_ops(&event, &keys.map(|key| Op::delete(KeyRange::One(key)))).await
     }

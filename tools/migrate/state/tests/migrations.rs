@@ -42,12 +42,15 @@ fn event_reader_returns_each_event_once() {
 fn each_new_script_costs_one_transaction() {
     simulate(1, 3, |cluster| async move {
         let client = cluster.client().await.unwrap();
-        let (kv, count) = (client.kv(), 100);
+        let kv = client.kv();
+        let count = 100;
         let started = Instant::now();
         for number in 0..count {
             kv.put(format!("{number}"), "SELECT 1").await.unwrap();
         }
-        let (puts, started) = (started.elapsed(), Instant::now());
+
+        let puts = started.elapsed();
+        let started = Instant::now();
         let scripts: Vec<_> = (0..count).map(|number| script(number, "SELECT 1")).collect();
         assert_eq!(Migrator::new(&client, "shop").publish(&scripts).await.unwrap(), count);
         let took = started.elapsed();
@@ -102,13 +105,16 @@ fn script_can_change_after_it_is_reverted_in_all_databases() {
         let client = cluster.client().await.unwrap();
         let migrator = Migrator::new(&client, "shop");
         migrator.publish(&[script(1, "SELECT 1")]).await.unwrap();
+
         let mut run = migrator.acquire_runner("host", TTL).await.unwrap();
         let migration = migrator.migrations().await.unwrap().remove(0);
         for database in [database(1), database(2)] {
             run.record_start(&migration, &database, None).await.unwrap();
-            let (script, database) = ("0001".to_owned(), database.to_string());
+            let script = "0001".to_owned();
+            let database = database.to_string();
             run.record_event(MigrationEvent::Done { script, database, took_ms: 1 }).await.unwrap();
         }
+
         let changed = [script(1, "SELECT 2")];
         run.record_undo(&migration, &database(1), "reverted").await.unwrap();
         let rejected = migrator.publish(&changed).await.unwrap_err().to_string();
@@ -116,6 +122,7 @@ fn script_can_change_after_it_is_reverted_in_all_databases() {
             rejected.ends_with("changed after it had been run in db/shop (0000000000000002)"),
             "{rejected}"
         );
+
         run.record_undo(&migration, &database(2), "the database is gone").await.unwrap();
         assert_eq!(migrator.publish(&changed).await.unwrap(), 0);
         assert_eq!(migrator.migrations().await.unwrap()[0].script, changed[0]);
@@ -146,7 +153,8 @@ fn script_can_exceed_the_transaction_size_limit() {
         // Ten hosts publish the same script concurrently, as in a deployment.
         let scripts = [script(3, &long("c"))];
         let publishing = (0..10).map(|_| {
-            let (migrator, scripts) = (migrator.clone(), scripts.clone());
+            let migrator = migrator.clone();
+            let scripts = scripts.clone();
             tokio::spawn(async move { migrator.publish(&scripts).await.unwrap() })
         });
         let mut added = 0;

@@ -216,6 +216,7 @@ async fn revoke(connected: &Client, client: &str, rules: Vec<AclRule>, all: bool
         return Err(CliExitCode::Precondition
             .with_message(format!("nothing was revoked: {client} has no rules. See `sequor access list`")));
     }
+
     let remaining: Vec<_> = granted.iter().filter(|rule| !revoked.contains(rule)).cloned().collect();
     for rule in revoked.iter().filter(|rule| !matches!(rule, AclRule::Limit(..))) {
         if let Some(by) = covering_rules(&remaining, rule) {
@@ -249,6 +250,7 @@ async fn list_acls(connected: &Client, only: Option<&str>, format: OutputFormat)
             }
         }
     }
+
     if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(2..2).as_bytes());
     }
@@ -261,7 +263,8 @@ async fn print_acl_history(
     since: Option<TimeArg>,
     format: OutputFormat,
 ) -> Result<(), CliError> {
-    let (mut output, mut table) = (BufferedStdout::new(), Table::new(["time", "client", "change", "target"]));
+    let mut output = BufferedStdout::new();
+    let mut table = Table::new(["time", "client", "change", "target"]);
     let changes = match since {
         None => connected.acls().audit_log(limit).await?,
         Some(since) => {
@@ -270,6 +273,7 @@ async fn print_acl_history(
             all.into_iter().filter(|audited| audited.at_ms >= since_ms).collect()
         }
     };
+
     for audited in changes {
         match format {
             OutputFormat::Json => output.push_json(&audited),
@@ -283,6 +287,7 @@ async fn print_acl_history(
             }
         }
     }
+
     if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }
@@ -299,6 +304,7 @@ async fn explain_access(connected: &Client, client: &str, wanted: &AclRule) -> R
     if client == ADMINISTRATOR {
         return buffered_stdout::print(&format!("yes: {ADMINISTRATOR} may do everything\n"));
     }
+
     let rules = connected.acls().list().await?.remove(client).unwrap_or_default();
     match covering_rules(&rules, wanted) {
         Some(by) => {

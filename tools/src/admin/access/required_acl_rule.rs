@@ -42,11 +42,13 @@ pub(super) fn required_rule(program: clap::Command, command: &[OsString]) -> Res
     let line = [OsString::from("sequor")].into_iter().chain(command.iter().cloned());
     let matches = program.try_get_matches_from(line);
     let matches = matches.map_err(|error| CliExitCode::Usage.with_message(error.to_string().trim_end()))?;
-    let (mut name, mut arguments) = (String::new(), &matches);
+    let mut name = String::new();
+    let mut arguments = &matches;
     while let Some((word, below)) = arguments.subcommand() {
         name = format!("{name} {word}");
         arguments = below;
     }
+
     let name = name.trim_start();
     // A command with `--fence` needs a second ACL rule, and so does a named producer that appends to a topic.
     let has = |argument| arg_value(arguments, argument).is_some();

@@ -54,6 +54,7 @@ pub(super) fn run(args: &ShowCertsArgs) -> Result<(), CliError> {
             table.add_row(RowStyle::Faint, [file, "not in this directory".to_owned(), String::new()]);
             continue;
         };
+
         let found: Vec<CertificateDer<'static>> = found;
         for certificate in found {
             let (when, expires_soon) = describe_expiry(expiry_unix_secs(&certificate), now_s());
@@ -65,9 +66,11 @@ pub(super) fn run(args: &ShowCertsArgs) -> Result<(), CliError> {
             table.add_row(style, [file.clone(), when, fingerprint[..FINGERPRINT_CHARACTERS].to_owned()]);
         }
     }
+
     let mut text = table.render_text(0..0);
     if !expiring.is_empty() {
-        let (dir, expiring) = (shell_quoting::quote_path(&args.dir), expiring.join(" "));
+        let dir = shell_quoting::quote_path(&args.dir);
+        let expiring = expiring.join(" ");
         text +=
             &format!("\nRenew the certificates that expire soon:\n\n  sequor certs renew {dir} {expiring}\n");
     }
@@ -101,6 +104,7 @@ mod tests {
         ] {
             assert_eq!(describe_expiry(Some(now + days * DAY_S), now), (expected.to_owned(), expires_soon));
         }
+
         assert_eq!(describe_expiry(Some(now - 1), now), ("2026-12-31: expired".to_owned(), true));
         assert!(describe_expiry(None, now).1);
     }

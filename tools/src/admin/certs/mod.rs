@@ -146,7 +146,8 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), CliError> {
                 .map_err(to_failure)?
                 .add_client(&args.name, validity(Some(args.days)))
                 .map_err(to_failure)?;
-            let (dir, name) = (sanitize_path(&args.dir), &args.name);
+            let dir = sanitize_path(&args.dir);
+            let name = &args.name;
             buffered_stdout::print(&format!(
                 "The client's files are in {dir}: {name}.toml, {name}.pem, {name}.key and ca-peers.pem. Copy all \
                  four \
@@ -189,19 +190,21 @@ pub(crate) fn describe_new_cluster(created: &ClusterDir) -> String {
     }
     text += "\nThe private keys of the two CAs, ca-peers.key and ca-clients.key, are needed only to add a client or to \
          renew certificates: store them somewhere safe.\n\n";
+
     let is_loopback =
         |address: &Address| address.as_socket_addr().is_some_and(|address| address.ip().is_loopback());
-    text += match created.brokers().iter().all(|(_, address)| is_loopback(address)) {
-        true => "Next, run each command in its own terminal:\n\n",
-        false => {
-            "Next, copy each broker's files (broker-N*), ca-peers.pem and ca-clients.pem to its machine, open its \
+    text += if created.brokers().iter().all(|(_, address)| is_loopback(address)) {
+        "Next, run each command in its own terminal:\n\n"
+    } else {
+        "Next, copy each broker's files (broker-N*), ca-peers.pem and ca-clients.pem to its machine, open its \
              port for UDP and TCP, and start it there:\n\n"
-        }
     };
+
     for (id, _) in created.brokers() {
         text +=
             &format!("  sequor serve --config {}\n", shell_quoting::quote_path(&created.config_path(*id)));
     }
+
     let context = shell_quoting::quote_path(&created.context_path());
     for command in ["status", "append --producer import/1 lines.txt", "tail"] {
         text += &format!("  sequor --context {context} {command}\n");

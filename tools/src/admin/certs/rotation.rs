@@ -78,6 +78,7 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), CliError> {
     let Some(round) = args.round.map(RotationRoundArg::to_phase) else {
         return buffered_stdout::print(&describe_progress(&cluster, &args.dir)?);
     };
+
     let mut unchanged = Vec::new();
     for kind in kinds {
         match cluster.rotate_ca(*kind, round, validity(args.days)) {
@@ -86,12 +87,15 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), CliError> {
             rotated => _ = rotated.map_err(to_failure)?,
         }
     }
+
     if unchanged.len() == kinds.len() {
         return Err(to_failure(unchanged.remove(0)));
     }
+
     let mut text = format!("{}\n\n{}", describe_round(round), copy_instructions(&cluster, kinds, round)?);
     text += "\nRunning brokers and clients reload the files within 15 seconds. A broker then logs: reloaded \
          the certificates.\n";
+
     text += &match next_phase(round) {
         Some(next) => {
             format!(
@@ -108,16 +112,14 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), CliError> {
 
 /// Describes the progress of the rotation of each CA, and the next command to run.
 fn describe_progress(cluster: &ClusterDir, dir: &Path) -> Result<String, CliError> {
-    let (peers, clients) = (
-        cluster.next_rotation_phase(CaKind::Peers).map_err(to_failure)?,
-        cluster.next_rotation_phase(CaKind::Clients).map_err(to_failure)?,
-    );
-    let parts = match peers == clients {
-        true => vec![(peers, "broker and client CAs", None)],
-        false => {
-            vec![(peers, "broker CA", Some(CaName::Brokers)), (clients, "client CA", Some(CaName::Clients))]
-        }
+    let peers = cluster.next_rotation_phase(CaKind::Peers).map_err(to_failure)?;
+    let clients = cluster.next_rotation_phase(CaKind::Clients).map_err(to_failure)?;
+    let parts = if peers == clients {
+        vec![(peers, "broker and client CAs", None)]
+    } else {
+        vec![(peers, "broker CA", Some(CaName::Brokers)), (clients, "client CA", Some(CaName::Clients))]
     };
+
     let mut text = String::new();
     for (round, ca, only) in parts {
         let status = match round {
@@ -166,7 +168,8 @@ fn copy_instructions(
     round: CaRotationPhase,
 ) -> Result<String, CliError> {
     let mut text = format!("Copy from {}:\n", sanitize_path(cluster.path()));
-    let (peers, clients) = (kinds.contains(&CaKind::Peers), kinds.contains(&CaKind::Clients));
+    let peers = kinds.contains(&CaKind::Peers);
+    let clients = kinds.contains(&CaKind::Clients);
     if round == CaRotationPhase::Renew {
         for name in cluster.certificate_names().map_err(to_failure)? {
             let is_broker = name.starts_with("broker-");
@@ -177,6 +180,7 @@ fn copy_instructions(
         }
         return Ok(text);
     }
+
     let files = match (peers, clients) {
         (true, true) => "ca-peers.pem and ca-clients.pem",
         (true, false) => "ca-peers.pem",

@@ -14,13 +14,15 @@ pub(super) const ADVICE_CONNECTION_LIMIT: &str = "raise `connections_max` in the
 /// Reports a broker that is close to its connection limit, and the clients that it has rejected.
 pub(super) fn check_client_connections(id: u64, connections: &ConnectionStats) -> Vec<Finding> {
     // Do not count the connection of this command.
-    let (count, limit) = (connections.clients.saturating_sub(1), connections.clients_max);
+    let count = connections.clients.saturating_sub(1);
+    let limit = connections.clients_max;
     // A broker that has just started reports a limit of 0.
     let used = usage_severity(count, limit).filter(|_| limit > 0).map(|level| {
         let message =
             format!("broker {id} has {}; the limit is {limit}", format_plain_count(count, "client"));
         Finding::new(level, message, ADVICE_CONNECTION_LIMIT)
     });
+
     let rejected =
         connections.clients_rejected.iter().map(|RejectedClientStats { reason: by, count: times, last }| {
             let (reason, advice) = match by {
@@ -34,6 +36,7 @@ pub(super) fn check_client_connections(id: u64, connections: &ConnectionStats) -
                     ("because of their certificates", "see docs/access.md")
                 }
             };
+
             let times = format_plain_count(*times, "time");
             let message = format!("broker {id} has rejected clients {reason}: {times}, most recently {last}");
             Finding::new(Severity::Warning, message, advice)
@@ -52,6 +55,7 @@ pub(super) fn check_rejected_peers(
             rejected_by.entry(rejected.peer.0).or_default().push((*id, &rejected.reason));
         }
     }
+
     let rejection_count = |id: &u64| rejected_by.get(id).map_or(0, Vec::len);
     let finding = |row: &BrokerStatusRow| {
         // A broker from another cluster also rejects all the others. Report only the broker with the most rejections.

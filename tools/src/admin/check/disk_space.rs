@@ -46,6 +46,7 @@ pub(super) fn check_write_quorum(
     };
     let voters: Vec<_> = rows.iter().filter(|row| row.voter).collect();
     let writable = voters.iter().filter(|row| row.reachable && !has_failing_disk(row.id)).count();
+
     // A voter that only this client cannot reach still counts for the leader.
     let is_disk_involved = voters.iter().any(|row| has_failing_disk(row.id));
     (2 * writable <= voters.len() && is_disk_involved && !has_failing_disk(leader)).then(|| {

@@ -25,7 +25,8 @@ pub(super) async fn check_groups(client: &Client, wait: Duration) -> Result<Vec<
 
 /// Checks one group, given the status of each of its partitions.
 fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Finding> {
-    let (name, quoted) = (sanitize(group_name), shell_quoting::quote_path(group_name.as_ref()));
+    let name = sanitize(group_name);
+    let quoted = shell_quoting::quote_path(group_name.as_ref());
     let mut findings = Vec::new();
     let mut report = |level, message: String, advice: String| {
         findings.push(Finding::new(level, format!("the consumer group {name} {message}"), advice));
@@ -35,6 +36,7 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
         let sum = all.iter().map(count).sum();
         (sum > 0).then(|| format!("{bound}{}", format_plain_count(sum, "record")))
     };
+
     let missed = records(|it| it.missed_records, |it| it.is_missed_count_exact);
     if let Some(missed) = &missed {
         let topic = all[0].lag.group.filter.topic.as_deref();
@@ -44,16 +46,19 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
         let advice = format!("`sequor consumer seek {quoted} --skip-trimmed` continues without them");
         report(Severity::Critical, message, advice);
     }
+
     if let Some(dead_letters) = records(|it| it.lag.dead_letters, |_| true) {
         let advice =
             format!("`sequor consumer dead-letters {quoted}` shows the reasons, and --retry retries them");
         report(Severity::Warning, format!("has dead-lettered {dead_letters}"), advice);
     }
+
     let lags = || all.iter().map(|status| &status.lag);
     let has_members = lags().any(|lag| lag.members > 0);
     let delete = format!("`sequor consumer delete {quoted}` removes a group that is no longer needed");
     let waiting_ms = lags().map(|lag| lag.waiting_ms).max().unwrap_or_default();
-    let (waits, waited) = (Duration::from_millis(waiting_ms), format_ms(waiting_ms));
+    let waits = Duration::from_millis(waiting_ms);
+    let waited = format_ms(waiting_ms);
     if let Some(group) = lags().map(|lag| &lag.group).find(|it| it.last_error.is_some() || it.failures > 0) {
         let cause = match &group.last_error {
             Some(fault) => sanitize(fault),
@@ -61,11 +66,11 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
                 format!("its next record has failed {}", format_plain_count(group.failures.into(), "time"))
             }
         };
-        let advice = match has_members {
-            true => "check the output of its command. Its member retries automatically".to_owned(),
-            false => {
-                format!("check the output of its command, and run the group again after fixing it; {delete}")
-            }
+
+        let advice = if has_members {
+            "check the output of its command. Its member retries automatically".to_owned()
+        } else {
+            format!("check the output of its command, and run the group again after fixing it; {delete}")
         };
         report(Severity::Warning, format!("is stuck at offset {}: {cause}", group.position), advice);
     } else if let Some(pending) =

@@ -70,6 +70,7 @@ fn check_tasks(unknown: &[TaskSummary]) -> Vec<Finding> {
         );
         warning_finding(format!("the outcome of the task {name} on {worker} is unknown"), advice)
     };
+
     let more = (!rest.is_empty()).then(|| {
         let count = format_plain_count(rest.len() as u64, "more task");
         warning_finding(format!("the outcome of {count} is unknown"), "see `sequor once --list`")
@@ -79,7 +80,8 @@ fn check_tasks(unknown: &[TaskSummary]) -> Vec<Finding> {
 
 /// Reports a job run that is stalled or interrupted, and needs an operator.
 fn check_run(run: &JobRunSummary) -> Option<Finding> {
-    let (job, id) = (&run.job, &run.id);
+    let job = &run.job;
+    let id = &run.id;
     let advice = format!(
         "see `sequor run why {job} {id}`; run it again, or abandon it with `sequor run cancel {job} {id}`"
     );
@@ -98,6 +100,7 @@ fn check_workers(health: &ScheduleHealth, has_worker: bool) -> Vec<Finding> {
         let advice = "start `sequor cron run` on each machine that may run their commands";
         warning_finding(format!("no worker is running for {schedules}"), advice)
     });
+
     let restored = schedules(health.restored).map(|schedules| {
         let advice = "`sequor cron list` shows them, and `sequor cron resume --restored` resumes them";
         warning_finding(format!("the restore has paused {schedules}"), advice)
@@ -109,8 +112,10 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
     let ScheduleStatus { name, schedule, recent, .. } = status;
     let mut findings = Vec::new();
     if let Some(last) = recent.iter().rfind(|past| past.outcome.is_failure()) {
-        let (times, last) = (format_plain_count(status.failures() as u64, "time"), RunOutcomeJson::new(last));
-        let (at, description) = (format_timestamp(last.fire_time_ms), last.describe());
+        let times = format_plain_count(status.failures() as u64, "time");
+        let last = RunOutcomeJson::new(last);
+        let at = format_timestamp(last.fire_time_ms);
+        let description = last.describe();
         let message =
             format!("the schedule {name} has failed {times} since its last success; at {at}: {description}");
         let advice = format!(
@@ -119,22 +124,26 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
         );
         findings.push(warning_finding(message, advice));
     }
+
     if schedule.pause.is_some() {
         return findings;
     }
+
     let skipped: Vec<_> = status.skipped().collect();
     // Tolerate a single run that was skipped because of an overlap: some commands occasionally take longer than their
     // interval.
     if let Some(last) = skipped.last()
         && (skipped.len() > 1 || last.outcome != ScheduledRunOutcome::Skipped(SkipReason::Overlapped))
     {
-        let (times, last) = (format_plain_count(skipped.len() as u64, "run"), RunOutcomeJson::new(last));
+        let times = format_plain_count(skipped.len() as u64, "run");
+        let last = RunOutcomeJson::new(last);
         let message = format!(
             "{times} of the schedule {name} did not start since its last success: {}",
             last.describe()
         );
         findings.push(warning_finding(message, format!("see `sequor cron history {name}`")));
     }
+
     if let Some(PendingRunJson { fire_time_ms: due_ms, state }) =
         open.iter().find(|open| open.state.contains("not allowed"))
     {
@@ -143,6 +152,7 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
              `sequor cron add --replace`";
         findings.push(warning_finding(message, advice));
     }
+
     if let Some(PendingRunJson { fire_time_ms: due_ms, state }) =
         open.iter().find(|open| open.state.contains("--max-commands"))
     {
@@ -153,11 +163,12 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
             advice,
         ));
     }
+
     // A schedule that queues overlapping runs builds a backlog instead of skipping them.
     let waiting: Vec<_> = open.iter().filter(|open| open.state.starts_with("waiting for")).collect();
     if let [first, _, ..] = &waiting[..] {
-        let (times, since) =
-            (format_plain_count(waiting.len() as u64, "run"), format_timestamp(first.fire_time_ms));
+        let times = format_plain_count(waiting.len() as u64, "run");
+        let since = format_timestamp(first.fire_time_ms);
         let message = format!("the schedule {name} is behind: {times} are waiting, the oldest since {since}");
         let advice = format!(
             "see `sequor cron list`. If its command hangs, `sequor cron cancel {name}` stops it. If the \

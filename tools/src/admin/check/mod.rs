@@ -104,6 +104,7 @@ pub(crate) async fn run(args: CheckArgs, global: &GlobalArgs) -> Result<(), CliE
         }
         Err(other) => return Err(other),
     };
+
     let printed = buffered_stdout::print_best_effort(&match args.output {
         OutputFormat::Table => report.render_text(),
         OutputFormat::Json => serde_json::to_string(&report).expect("all map keys are strings") + "\n",
@@ -114,6 +115,7 @@ pub(crate) async fn run(args: CheckArgs, global: &GlobalArgs) -> Result<(), CliE
         let _reported = failure.print_to_stderr("sequor");
         return Err(CliError::Code(UNKNOWN));
     }
+
     match report.level {
         Severity::Ok => Ok(()),
         level => Err(CliError::Code(level as u8)),
@@ -130,11 +132,13 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
             let rows = members.fetch_status_rows(&client, timeout).await;
             let healths = fetch_health(&client, &members.brokers, timeout).await;
             findings.extend(check_brokers(&rows));
+
             // A client falls back to TCP on a path that is too small, but the brokers cannot.
             let has_leader = cluster_status::find_quorum_leader(&rows).is_ok();
             let suspects = rows.iter().filter(|row| !has_leader || row.leader.is_none());
             findings.extend(path_mtu::check_path_mtus(suspects.map(|row| &row.address)).await);
             findings.extend(check_health_reports(&rows, &healths, client.wall_clock_ms(), args));
+
             if let Some(commit_index) = leader_commit_index(&rows)
                 .filter(|commit_index| rows.iter().any(|row| has_not_applied(row, *commit_index)))
             {
@@ -144,6 +148,7 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
                 later.retain(|row| !rejected.contains_key(&row.id));
                 findings.extend(check_apply_lag(&later, commit_index));
             }
+
             // Stored state can only be read from a leader.
             if has_leader {
                 let result = check_stored_state(&client, args, &mut findings).await;
@@ -235,7 +240,8 @@ pub(crate) async fn fetch_health(
     brokers: &[Member],
     timeout: Duration,
 ) -> BTreeMap<u64, BrokerHealth> {
-    let (mut requests, timeout) = (JoinSet::new(), extend_by_round_trips(client, timeout));
+    let mut requests = JoinSet::new();
+    let timeout = extend_by_round_trips(client, timeout);
     for BrokerId(id) in brokers.iter().map(|broker| broker.id) {
         let client = client.clone();
         requests.spawn(async move {
@@ -279,20 +285,19 @@ fn check_brokers(rows: &[BrokerStatusRow]) -> Vec<Finding> {
         }
         Err(error) => {
             let voters = rows.iter().filter(|row| row.voter);
-            let (unreachable, all) = (voters.clone().filter(|row| !row.reachable).count(), voters.count());
-            let advice = match unreachable > (all - 1) / 2 {
-                true => {
-                    "the cluster needs a majority to accept writes: start brokers until a majority is running, or \
+            let unreachable = voters.clone().filter(|row| !row.reachable).count();
+            let all = voters.count();
+            let advice = if unreachable > (all - 1) / 2 {
+                "the cluster needs a majority to accept writes: start brokers until a majority is running, or \
                      check that they reach each other over UDP, and that this machine reaches them"
-                }
-                false => {
-                    "the cluster cannot accept writes, although a majority is running: check that the brokers can \
+            } else {
+                "the cluster cannot accept writes, although a majority is running: check that the brokers can \
                      reach each other over UDP"
-                }
             };
             findings.push(Finding::new(Severity::Critical, error.to_string(), advice));
         }
     }
+
     for row in rows.iter().filter(|row| !row.reachable && Some(row.id) != unreachable_leader) {
         if let Some(progress) = row.snapshot {
             let message = format!("broker {} is receiving a snapshot ({progress})", row.id);
@@ -303,6 +308,7 @@ fn check_brokers(rows: &[BrokerStatusRow]) -> Vec<Finding> {
         let message = format!("broker {} is unreachable at {}", row.id, row.address);
         findings.push(Finding::new(Severity::Warning, message, ADVICE_UNREACHABLE));
     }
+
     if let Err(error) = cluster_status::compare_state_hashes(rows) {
         findings.push(Finding::new(Severity::Critical, error.to_string(), "see docs/operations.md"));
     }
@@ -330,11 +336,13 @@ fn check_health_reports(
         if !rows.iter().any(|row| row.id == *id && !row.reachable) && !rejected.contains_key(id) {
             findings.extend(check_readiness(*id, health.readiness, severity_for_broker, leader.is_some()));
         }
+
         let is_full = matches!(health.readiness, BrokerReadiness::Full(_));
         let low_space = health.disk_space.filter(|space| {
             u128::from(space.free) * 100 < u128::from(space.size) * u128::from(args.disk_free)
         });
         findings.extend(disk_space::check_pins(*id, health, is_full || low_space.is_some()));
+
         if let Some(disk_space) = low_space.filter(|_| !is_full) {
             let free = u128::from(disk_space.free) * 100 / u128::from(disk_space.size.max(1));
             let message =
@@ -342,6 +350,7 @@ fn check_health_reports(
             let advice = "free space or enlarge the disk: a broker with a full disk accepts no writes";
             findings.push(Finding::new(Severity::Warning, message, advice));
         }
+
         for certificate in &health.certificates {
             let (subject, advice) = match certificate.kind {
                 CertificateKind::Broker => {
@@ -382,6 +391,7 @@ fn check_failures(id: u64, health: &BrokerHealth) -> impl Iterator<Item = Findin
              from the broker's log. Restarting the broker resets the count";
         Finding::new(Severity::Critical, message, advice)
     });
+
     let checkpoint = health.checkpoint_error.iter().map(move |error| {
         let advice = "until a checkpoint succeeds, the broker cannot free its log, and startup takes longer: see \
              docs/limits.md";
@@ -486,6 +496,7 @@ fn check_own_certificates(chain: &Path, ca: &Path, days: u64) -> Vec<Finding> {
         ),
         ("the broker CA that this client trusts", ca_expiry_unix_secs(&read(ca)), "see docs/access.md"),
     ];
+
     let check_file = |(subject, expires_s, advice): (_, Option<u64>, _)| {
         check_expiry(subject, expires_s?, now_s(), days, advice)
     };
@@ -566,6 +577,7 @@ mod tests {
         assert_eq!(lost[0].level, Severity::Critical);
         assert!(lost[0].advice.contains("start brokers until a majority is running"), "{lost:?}");
         assert_eq!(messages(check_brokers(&rows(&[1, 2, 3]))), ["CRITICAL none of 3 brokers responds"]);
+
         let leaderless = rows(&[1]).into_iter().map(|row| BrokerStatusRow { leader: None, ..row });
         let split = check_brokers(&leaderless.collect::<Vec<_>>());
         assert!(split[0].advice.contains("reach each other over UDP"), "a majority runs: {split:?}");

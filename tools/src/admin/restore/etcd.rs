@@ -64,6 +64,7 @@ pub(super) fn parse_snapshot(file: &Bytes) -> Result<EtcdSnapshot, &'static str>
              new one with `etcdctl snapshot save`",
         );
     }
+
     BoltDb::open(database)
         .and_then(|database| database.to_etcd_snapshot())
         .ok_or("its format is not supported by this version")
@@ -122,7 +123,8 @@ impl BoltDb {
 
     /// Returns the keys and values of the tree at `root_page_id`, in order.
     fn tree_entries(&self, root: Bytes) -> Option<Vec<(Bytes, Bytes)>> {
-        let (mut pairs, mut pages) = (Vec::new(), vec![root]);
+        let mut pairs = Vec::new();
+        let mut pages = vec![root];
         // Bound the traversal: a valid tree has no more pages than the file.
         for _ in 0..=self.file.len() / self.page_bytes {
             let Some(page) = pages.pop() else { return Some(pairs) };
@@ -170,6 +172,7 @@ impl BoltDb {
                 keys.remove(&stored.key);
                 continue;
             }
+
             let item = KeyValue {
                 key: stored.key.clone(),
                 value: Some(stored.value),
@@ -181,11 +184,13 @@ impl BoltDb {
             };
             keys.insert(stored.key, item);
         }
+
         let mut lease_ttls_ms = BTreeMap::new();
         for (_, stored) in self.bucket_entries("lease")? {
             let EtcdLease { id, ttl_s } = EtcdLease::decode(stored).ok()?;
             lease_ttls_ms.extend(lease_to_session_id(id).map(|id| (id, ttl_s.saturating_mul(1000))));
         }
+
         let kv_data = ImportedKvData { revision: newest, keys: keys.into_values().collect(), lease_ttls_ms };
         Some(EtcdSnapshot {
             kv_data,

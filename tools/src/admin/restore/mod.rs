@@ -82,6 +82,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
     if args.etcd {
         return restore_from_etcd(args);
     }
+
     let backup = BackupFile::open(&args.file).map_err(to_failure)?;
     let (cluster, restored) = restore_cluster(
         &args.dir,
@@ -89,6 +90,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
         backup.restore_source().map_err(to_failure)?,
         args.until,
     )?;
+
     let cut = match args.until {
         Some(until) if restored.is_truncated_early => format!(
             "The records from offset {} to {} are also omitted: they were written in the same request as the record \
@@ -101,6 +103,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
         }
         _ => String::new(),
     };
+
     buffered_stdout::print(&format!(
         "{}{cut}\n{}",
         describe_contents(&restored),
@@ -109,20 +112,19 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
 }
 
 fn restore_from_etcd(RestoreArgs { file, dir, cluster_args, .. }: &RestoreArgs) -> Result<(), CliError> {
-    let (addresses, error_context) =
-        (cluster_args.addresses().map_err(to_failure)?, || format!("cannot import {}", file.display()));
+    let addresses = cluster_args.addresses().map_err(to_failure)?;
+    let error_context = || format!("cannot import {}", file.display());
     let read = etcd::parse_snapshot(&fs::read(file).context(error_context)?.into());
     let etcd::EtcdSnapshot { kv_data, user_count } =
         read.map_err(|reason| CliExitCode::Error.with_message(reason)).context(error_context)?;
     warn_about_leftovers(dir);
+
     let cluster =
         ClusterDir::import(dir, &addresses, validity(cluster_args.days), &kv_data, progress_callback())
             .map_err(to_failure)
             .context(error_context)?;
-    let (keys, leases) = (
-        format_count(kv_data.keys.len() as u64, "key"),
-        format_count(kv_data.lease_ttls_ms.len() as u64, "lease"),
-    );
+    let keys = format_count(kv_data.keys.len() as u64, "key");
+    let leases = format_count(kv_data.lease_ttls_ms.len() as u64, "lease");
     let user_count = match user_count {
         0 => String::new(),
         user_count => format!(
@@ -130,6 +132,7 @@ fn restore_from_etcd(RestoreArgs { file, dir, cluster_args, .. }: &RestoreArgs) 
             format_count(user_count as u64, "user")
         ),
     };
+
     buffered_stdout::print(&format!(
         "{keys} and {leases}, at revision {}\n{user_count}\n{}",
         kv_data.revision,

@@ -70,12 +70,14 @@ impl LogComparator {
         if self.first_difference.is_some() {
             return;
         }
+
         let committed: Vec<_> =
             entries.iter().filter(|(directory, _)| self.commit_indexes[*directory] >= index).collect();
         let Some(((_, first), others)) = committed.split_first() else { return };
         if others.iter().all(|(_, other)| comparable_fields(other) == comparable_fields(first)) {
             return;
         }
+
         let entries =
             committed.iter().map(|(directory, entry)| (*directory, EntrySummary::new(entry))).collect();
         self.first_difference = Some(LogComparisonResult::Differs { index, entries });
@@ -152,7 +154,8 @@ mod tests {
     #[test]
     fn entries_are_compared_only_where_two_logs_have_committed_them() {
         let mut comparator = comparator(&[9, 3, 7]);
-        let (same, other) = (raw_entry(5, 1, "a"), raw_entry(5, 1, "b"));
+        let same = raw_entry(5, 1, "a");
+        let other = raw_entry(5, 1, "b");
         comparator.compare(5, &[(0, &same), (1, &other), (2, &same)]);
         comparator.compare(8, &[(0, &raw_entry(8, 1, "a")), (2, &raw_entry(8, 1, "b"))]);
         assert_eq!(
@@ -171,6 +174,7 @@ mod tests {
             comparator.compare(4, &[(0, &raw_entry(4, 1, "x")), (1, &raw_entry(4, 1, "x"))]);
             comparator.compare(5, &[(0, &same), (1, &other), (2, &same)]);
             comparator.compare(6, &[(0, &raw_entry(6, 1, "x")), (1, &raw_entry(6, 1, "y"))]);
+
             let LogComparisonResult::Differs { index, entries } = comparator.finish() else {
                 panic!("{other:?}")
             };

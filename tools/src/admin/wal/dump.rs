@@ -94,6 +94,7 @@ pub(super) async fn run(args: &DumpArgs) -> Result<(), CliError> {
             Err(_) => findings += 1,
         }
     }
+
     output.flush().await?;
     match findings {
         0 => Ok(()),

@@ -115,6 +115,7 @@ impl<'a> EntryJson<'a> {
             effects: Vec::new(),
             error: None,
         };
+
         if !entry.data.is_empty() {
             printed.error =
                 printed.decode(entry.data.clone(), values).err().map(|error| describe_error(&error));
@@ -135,7 +136,9 @@ impl<'a> EntryJson<'a> {
 
 impl<'a> FaultJson<'a> {
     fn new(RawInvalidBlock { corruption, is_hidden_by_truncation, .. }: &'a RawInvalidBlock) -> Self {
-        let (file, expected, found) = (&corruption.file, &corruption.expected, &corruption.found);
+        let file = &corruption.file;
+        let expected = &corruption.expected;
+        let found = &corruption.found;
         Self { file, offset: corruption.offset, expected, found, hidden: *is_hidden_by_truncation }
     }
 }
@@ -157,7 +160,8 @@ impl<'a> DumpLine<'a> {
             Self::Block(block) => block.write_text(&mut text),
             Self::Entry(entry) => entry.write_text(&mut text),
             Self::Fault(FaultJson { file, offset, expected, found, hidden }) => {
-                let (expected, found) = (sanitize(expected), sanitize(found));
+                let expected = sanitize(expected);
+                let found = sanitize(found);
                 writeln!(
                     text,
                     "fault {file} offset={offset} expected={expected:?} found={found:?}{}",

@@ -31,11 +31,13 @@ struct RecordDump {
 impl EvaluatedOpDump {
     /// Converts an effect for printing. Includes the keys and values of its records if `values` is true.
     pub(super) fn new(effect: &EntryEffect, values: bool) -> Self {
-        let (name, mut fields) = (snake_case(effect.name()), Map::new());
+        let name = snake_case(effect.name());
+        let mut fields = Map::new();
         let parts = serde_json::to_value(effect).expect("an effect serializes to JSON");
         for part in parts.as_array().into_iter().flatten().filter_map(Value::as_object) {
             fields.extend(part.iter().map(|(name, value)| (name.clone(), bytes_as_hex(value))));
         }
+
         let records = match effect {
             EntryEffect::Append(written) if values => Some(decode_records(written)),
             _ => None,
@@ -82,8 +84,10 @@ impl fmt::Display for EvaluatedOpDump {
             write!(f, " {name}={field}")?;
         }
         f.write_str("\n")?;
+
         for RecordDump { offset, sequence, record } in self.records.iter().flatten() {
-            let (timestamp, content) = (record.timestamp, RecordJsonFields::new(record));
+            let timestamp = record.timestamp;
+            let content = RecordJsonFields::new(record);
             writeln!(f, "      record offset={offset} sequence={sequence} timestamp={timestamp} {content}")?;
         }
         Ok(())
@@ -114,8 +118,11 @@ impl Serialize for RecordDump {
             #[serde(flatten)]
             content: RecordJsonFields<'a>,
         }
+
         let Self { offset, sequence, record } = self;
-        let (offset, sequence, timestamp) = (*offset, *sequence, record.timestamp);
+        let offset = *offset;
+        let sequence = *sequence;
+        let timestamp = record.timestamp;
         DumpFields { offset, sequence, timestamp, content: RecordJsonFields::new(record) }
             .serialize(serializer)
     }

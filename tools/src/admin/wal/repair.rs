@@ -72,7 +72,8 @@ pub(super) async fn run(args: &RepairArgs) -> Result<(), CliError> {
 fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError> {
     let disk = MmapDisk::open(&args.directory).map_err(to_failure)?;
     let copies: Result<_, OpenDirError> = args.from.iter().map(ReadOnlyDisk::open).collect();
-    let (mut copies, identity) = (RepairSourceDirs(copies.map_err(to_failure)?), BrokerIdentity::load(&disk));
+    let mut copies = RepairSourceDirs(copies.map_err(to_failure)?);
+    let identity = BrokerIdentity::load(&disk);
     let identity = identity.map_err(|error| {
         CliExitCode::Error.with_message("cannot read the identity of the data directory").caused_by(&error)
     })?;
@@ -80,6 +81,7 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
     let state = states.filter_map(|index| Checkpoint::load(&disk, index).ok()?).next();
     let table = state.as_ref().and_then(SegmentTable::from_checkpoint);
     let start = state.map_or(EntryId::before_first_entry(&identity.cluster), |state| state.last_entry());
+
     let mut repaired: Vec<CorruptionDetails> = Vec::new();
     loop {
         let inspection = inspect(&disk).map_err(|error| {
@@ -93,10 +95,12 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
             }
             break;
         };
+
         if repaired.contains(&corruption) {
             return Err(CliExitCode::Error
                 .with_message(format!("{corruption}; rewriting the segment did not fix it")));
         }
+
         let before =
             table.as_ref().and_then(|table| table.entry_before_segment(&corruption.file)).unwrap_or(start);
         let fetched = RepairPlan::for_segment(&disk, &identity, before, &corruption.file).and_then(|plan| {
@@ -105,6 +109,7 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
             }
             plan.execute(&disk, &mut copies)
         });
+
         match fetched {
             Ok(entries) => {
                 output.push_line(&format!("{}: {entries} entries restored from a copy", corruption.file));
@@ -115,6 +120,7 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
         }
         repaired.push(corruption);
     }
+
     if repaired.is_empty() {
         output.push_line("no segment of the log is corrupt");
     }

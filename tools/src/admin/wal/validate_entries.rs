@@ -74,7 +74,8 @@ impl<'a> EntryChecker<'a> {
         start: Option<&CoreStartupState>,
         findings: &'a mut CorruptionFindings,
     ) -> Self {
-        let (counts, walk) = (LogStats::default(), inspection.iter_raw(0));
+        let counts = LogStats::default();
+        let walk = inspection.iter_raw(0);
         let state = start.map(|start| (start.state().clone(), start.last_index()));
         Self { items: walk, stats: counts, findings, log_time_ms: 0, end_offset: Some(0), state }
     }
@@ -117,11 +118,13 @@ impl<'a> EntryChecker<'a> {
         self.stats.first_index.get_or_insert(entry.index);
         self.stats.last_index = Some(entry.index);
         self.stats.last_term = Some(entry.term);
+
         // The no-op entry of a new leader has no data to validate.
         let problems = if entry.data.is_empty() { Vec::new() } else { self.validate_entry(entry) };
         if !problems.is_empty() {
             self.state.take_if(|(_, applied)| *applied < entry.index);
         }
+
         for (at, expected, found) in problems.into_iter().chain(self.apply(entry)) {
             let offset = raw.file_offset + (ENTRY_HEADER_BYTES + at) as u64;
             self.findings.push(CorruptionDetails { file: raw.file.to_string(), offset, expected, found });
@@ -143,6 +146,7 @@ impl<'a> EntryChecker<'a> {
                 state.apply(&effect).map(drop).map_err(differs)
             })
         });
+
         match applied.unwrap_or_else(|panic| Err(panic.to_string())) {
             Ok(()) => {
                 self.state = Some((state, entry.index));
@@ -164,6 +168,7 @@ impl<'a> EntryChecker<'a> {
                 describe_error(error),
             )
         };
+
         let effects = match EntryEffectIter::from_entry_data(entry.data.clone()) {
             Ok(effects) => effects,
             Err(error) => {
@@ -177,6 +182,7 @@ impl<'a> EntryChecker<'a> {
             problems.push((0, expected, format!("{log_time_ms} ms")));
         }
         self.log_time_ms = self.log_time_ms.max(log_time_ms);
+
         let mut at = ENTRY_DATA_HEADER_BYTES;
         for effect in effects {
             match effect {
@@ -226,6 +232,7 @@ fn verify_batch_bytes(batch: &Batch) -> Option<(String, String)> {
         }
         Ok(_) => {}
     }
+
     let batch = match batch.decompressed() {
         Ok(batch) => batch,
         Err(rejection) => {
@@ -233,6 +240,7 @@ fn verify_batch_bytes(batch: &Batch) -> Option<(String, String)> {
             return Some((expected, rejection.to_string()));
         }
     };
+
     if let Err(rejection) = batch.check_records() {
         return Some((
             format!("records that fill the batch of sequences {sequences}"),

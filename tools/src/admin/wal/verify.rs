@@ -78,6 +78,7 @@ fn verify(directories: Vec<InspectedDir>) -> (Vec<DirVerification>, Option<LogCo
             EntryChecker::new(&directory.inspection, directory.startup_state.as_ref(), findings)
         })
         .collect();
+
     let comparator = (directories.len() > 1).then(|| match find_unrelated_dirs(&directories) {
         Some(unrelated) => Err(unrelated),
         None => Ok(LogComparator::new(&inspections)),
@@ -89,6 +90,7 @@ fn verify(directories: Vec<InspectedDir>) -> (Vec<DirVerification>, Option<LogCo
             other.and_then(Result::err)
         }
     };
+
     let counts: Vec<_> = checkers.into_iter().map(|checker| checker.stats).collect();
     let verified = directories.into_iter().zip(counts).zip(findings);
     let verified = verified.map(|((directory, counts), findings)| DirVerification {
@@ -142,11 +144,12 @@ fn to_exit_result(
         }
         Some(LogComparisonResult::Same(_)) | None => {}
     }
+
     match verified.iter().find(|verified| !verified.findings.is_empty()) {
         None => Ok(()),
         Some(DirVerification { directory, findings, .. }) => {
-            let (path, findings) =
-                (sanitize_path(&directory.path), format_plain_count(findings.total_count(), "finding"));
+            let path = sanitize_path(&directory.path);
+            let findings = format_plain_count(findings.total_count(), "finding");
             Err(CliExitCode::Error.with_message(format!(
                 "verification failed with {findings} in {path}: start its broker while the others are running. The \
                  broker repairs the directory, or logs why it cannot"

@@ -35,9 +35,11 @@ pub(super) fn render_text(verified: &[DirVerification], comparison: Option<&LogC
             text += &format!("\n{}: and {more} more\n", sanitize_path(&directory.path));
         }
     }
+
     if verified.iter().all(|verified| verified.findings.is_empty()) {
         text += "\nno corruption\n";
     }
+
     match comparison {
         None | Some(LogComparisonResult::Unrelated { .. }) => {}
         Some(LogComparisonResult::Same(CommonPrefix {
@@ -86,6 +88,7 @@ fn render_table(verified: &[DirVerification]) -> String {
         "term",
         "commit",
     ]);
+
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     for DirVerification { directory, stats: counts, findings, .. } in verified {
         let inspection = &directory.inspection;
@@ -119,6 +122,7 @@ fn describe_unproven_tail(directory: &InspectedDir, counts: &LogStats) -> String
             entries => format!("entries {first} to {}", block.prev_entry.index + u64::from(entries)),
         }
     });
+
     let torn = directory.inspection.torn_write().map(|_| "a torn write".to_owned());
     match [unproven, torn].into_iter().flatten().collect::<Vec<_>>() {
         nothing if nothing.is_empty() => "none".into(),

@@ -65,7 +65,8 @@ struct TaskJson<'a> {
 }
 
 pub(super) async fn print_tasks(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
-    let (mut output, mut table) = (BufferedStdout::new(), Table::new(["name", "state", "since", "worker"]));
+    let mut output = BufferedStdout::new();
+    let mut table = Table::new(["name", "state", "since", "worker"]);
     for TaskSummary { name, state, at_ms, worker, expires_ms, .. } in &list_tasks(client, prefix).await? {
         let style = match state {
             TaskState::Done => RowStyle::Plain,
@@ -73,6 +74,7 @@ pub(super) async fn print_tasks(client: &Client, prefix: &str, format: OutputFor
             TaskState::Failed(_) => RowStyle::Faint,
             TaskState::Unknown(_) => RowStyle::Bad,
         };
+
         if format == OutputFormat::Json {
             output.push_json(&TaskJson {
                 name,
@@ -84,9 +86,11 @@ pub(super) async fn print_tasks(client: &Client, prefix: &str, format: OutputFor
             });
             continue;
         }
+
         let state = state.to_string();
         table.add_row(style, [sanitize(name), sanitize(&state), format_timestamp(*at_ms), sanitize(worker)]);
     }
+
     if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }

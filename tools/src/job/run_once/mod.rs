@@ -138,6 +138,7 @@ pub(crate) async fn run(args: RunOnceArgs, global: &GlobalArgs) -> Result<(), Cl
         return Err(CliExitCode::Usage.with_message("--result requires `--resolve done`"));
     }
     let name = args.name.as_deref().unwrap_or_default();
+
     // A library can start a task with such a name, so the other actions accept it. Here it is a mistyped flag.
     if name.starts_with('-') && (!args.command.is_empty() || args.list) {
         return Err(CliExitCode::Usage.with_message(format!("unexpected flag {}", sanitize(name))));
@@ -146,6 +147,7 @@ pub(crate) async fn run(args: RunOnceArgs, global: &GlobalArgs) -> Result<(), Cl
     if !args.command.is_empty() {
         return Box::pin(run_task(client, name, &args, global)).await;
     }
+
     let action = async {
         match args.resolve {
             Some(resolution) => admin::resolve_task(&client, name, resolution, args.result.as_deref()).await,

@@ -100,7 +100,8 @@ pub(crate) async fn run(args: BenchArgs, global: &GlobalArgs) -> Result<(), CliE
     args.report.as_deref().map(bench_report::prepare_report_dir).transpose()?;
     let logs_dir = (!args.existing).then(|| args.keep.clone().unwrap_or_else(env::temp_dir));
     let machine = HostInfo::read(logs_dir.as_deref());
-    let (command, setup) = (command_line(), args.describe());
+    let command = command_line();
+    let setup = args.describe();
     let mut report = BenchReport { warnings: Vec::new(), command, setup, machine, results: Vec::new() };
     report.machine.warnings().into_iter().try_for_each(|warning| args.warn(&mut report, warning))?;
     // A signal cancels the measurement. Dropping its future stops and removes the cluster.
@@ -137,6 +138,7 @@ async fn measure(args: &BenchArgs, global: &GlobalArgs, report: &mut BenchReport
         };
         report.results.extend(rows);
     }
+
     progress.finish_and_clear();
     Ok(())
 }

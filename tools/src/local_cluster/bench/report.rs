@@ -74,11 +74,13 @@ impl BenchReport {
         // The page already starts with the warnings.
         page.add_chart(&Chart { warnings: Vec::new(), ..self.throughput_chart() });
         page.add_heading("Results");
+
         let by_rtt = if self.has_rtt() { tables::throughput_tables(&self.results) } else { Vec::new() };
         for table in by_rtt.into_iter().chain([self.latency_table()]) {
             page.add_paragraph(&table.caption);
             page.add_table(&table.header, table.rows);
         }
+
         page.add_heading("Command and machine");
         page.add_key_value_table(
             &[vec![("command", self.command.clone())], self.machine.labelled_values()].concat(),
@@ -101,6 +103,7 @@ impl BenchReport {
             lines.push(line(format!("{rtt}{} in flight", first.in_flight), false, |row| {
                 Some(row.records_per_second)
             }));
+
             if let Some(limit) = first.limit_records_per_second
                 && first.in_flight == curves[0][0].in_flight
             {
@@ -110,6 +113,7 @@ impl BenchReport {
                 lines.push(line(name, true, |row| row.limit_records_per_second));
             }
         }
+
         let ticks = curves[0].iter().map(|row| (row.batch as f64, format_thousands(row.batch))).collect();
         let mut title = "Append throughput by batch size".to_owned();
         let mut host = format!("Host: {}, {} CPUs", self.machine.processor, self.machine.processors);
@@ -117,6 +121,7 @@ impl BenchReport {
             title += " and round-trip time (RTT)";
             host += "; a proxy emulates the network";
         }
+
         Chart {
             warnings: self.warnings.clone(),
             title,
@@ -134,11 +139,10 @@ mod tests {
     use super::*;
 
     fn report(results: Vec<BenchRow>) -> BenchReport {
-        let (command, setup) = Default::default();
         BenchReport {
             warnings: vec!["busy".to_owned()],
-            command,
-            setup,
+            command: String::new(),
+            setup: String::new(),
             machine: HostInfo::read(None),
             results,
         }
@@ -172,7 +176,8 @@ mod tests {
     #[test]
     fn page_and_chart_start_with_the_warnings() {
         let report = report(tables::example_rows(&[1], false, &[1], &[1]));
-        let (page, chart) = (report.render_html(), report.throughput_chart().render_svg());
+        let page = report.render_html();
+        let chart = report.throughput_chart().render_svg();
         assert!(page.find("Warning: busy").unwrap() < page.find("<svg").unwrap(), "{page}");
         assert!(chart.split("<text").nth(1).unwrap().contains("Warning: busy"), "{chart}");
     }

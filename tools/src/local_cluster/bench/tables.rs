@@ -42,6 +42,7 @@ pub(super) fn latency_table(caption: String, rows: &[BenchRow]) -> ResultTable {
         ];
         cells[usize::from(!has_rtt)..].to_vec()
     };
+
     let header = ["RTT", "batch", "in flight", "records/s", "MB/s", "p50 ms", "p99 ms"].map(String::from);
     ResultTable {
         caption,
@@ -75,6 +76,7 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
             header.extend(
                 columns[shown.clone()].iter().map(|row| format!("batch {}", format_thousands(row.batch))),
             );
+
             if has_limit {
                 insert_limit_cells(
                     &mut header,
@@ -82,6 +84,7 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
                     "of limit".to_owned(),
                 );
             }
+
             let cells = |curve: &&[BenchRow]| {
                 let mut cells = vec![format_rtt(&curve[0])];
                 cells.extend(curve[shown.clone()].iter().map(|row| format_number(row.records_per_second)));
@@ -92,9 +95,11 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
                 }
                 cells
             };
-            let caption = match has_limit {
-                true => format!("Committed records/s with {in_flight} in flight; the limit is in batches/s:"),
-                false => format!("Committed records/s with {in_flight} in flight, continued:"),
+
+            let caption = if has_limit {
+                format!("Committed records/s with {in_flight} in flight; the limit is in batches/s:")
+            } else {
+                format!("Committed records/s with {in_flight} in flight, continued:")
             };
             tables.push(ResultTable { caption, header, rows: curves.iter().map(cells).collect() });
         }

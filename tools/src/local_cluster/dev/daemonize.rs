@@ -74,12 +74,14 @@ pub(super) async fn start_in_background(dir: &Path) -> Result<Value, CliError> {
     if let Some((ready, _)) = find_running_dev(dir).map_err(failed)? {
         return Ok(ready);
     }
+
     let parent_dir = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let log = tempfile::NamedTempFile::new_in(parent_dir).map_err(failed)?;
     let mut command = std::process::Command::new(env::current_exe().map_err(failed)?);
     command
         .args(env::args_os().skip(1).filter(|arg| arg != OsStr::new("--detach")))
         .args(["--output", "json"]);
+
     // Use a separate process group, so that Ctrl-C does not reach the background process.
     command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped());
     command.stderr(log.reopen().map_err(failed)?);
@@ -87,6 +89,7 @@ pub(super) async fn start_in_background(dir: &Path) -> Result<Value, CliError> {
     let mut ready_line = String::new();
     let out = child.stdout.take().expect("stdout is piped");
     BufReader::new(out).read_line(&mut ready_line).await.map_err(failed)?;
+
     match serde_json::from_str(&ready_line) {
         Ok(ready) => {
             log.persist(dir.join("dev.log")).map_err(|error| failed(error.error))?;
@@ -108,17 +111,20 @@ pub(super) async fn stop_running_dev(dir: &Path, stop_timeout: Duration) -> Resu
             format!("there is no cluster in {}: use --data to select another directory", dir.display());
         return Err(CliExitCode::Precondition.with_message(text));
     }
+
     let failed = start_error(dir);
     let Some((ready, file)) = find_running_dev(dir).map_err(failed)? else { return Ok(false) };
     let pid = ready["pid"].as_i64().and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
     let pid = pid.ok_or_else(|| failed(io::Error::other(format!("dev.json has no valid pid: {ready}"))))?;
     kill_process(pid, Signal::TERM).map_err(|error| failed(error.into()))?;
+
     let ended = async {
         while !has_dev_exited(&file)? {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };
+
     match timeout(stop_timeout, ended).await {
         Ok(ended) => ended.map(|()| true).map_err(failed),
         Err(_elapsed) => Err(CliExitCode::Unreachable.with_message(format!(

@@ -48,8 +48,14 @@ pub(super) struct DemoController<'a> {
 
 impl<'a> DemoController<'a> {
     pub(super) fn new(cluster: &'a Cluster) -> Self {
-        let (halted_brokers, broker_mutex, clients, writer, won) = Default::default();
-        Self { cluster, halted_brokers, broker_mutex, clients, writer, held_lock: won }
+        Self {
+            cluster,
+            halted_brokers: RefCell::default(),
+            broker_mutex: Mutex::default(),
+            clients: Default::default(),
+            writer: RefCell::default(),
+            held_lock: RefCell::default(),
+        }
     }
 
     pub(super) async fn execute(&self, command: DemoUiCommand) -> DemoUiResponse {
@@ -68,15 +74,18 @@ impl<'a> DemoController<'a> {
             DemoUiCommand::Contest => with_action_timeout(self.race_for_lock()).await,
             DemoUiCommand::Release => with_action_timeout(self.release_demo_lock()).await,
         };
+
         let won = self.held_lock.borrow();
-        let describe = |(lock, outcome): &(Lock, String)| match lock.validity().remaining().is_zero() {
-            true => {
+        let describe = |(lock, outcome): &(Lock, String)| {
+            if lock.validity().remaining().is_zero() {
                 "The worker that holds the lock has not reached a leader for a while. It does not act as the \
                  holder until a leader confirms its lease."
                     .to_owned()
+            } else {
+                outcome.clone()
             }
-            false => outcome.clone(),
         };
+
         let panel = DemoClusterState {
             halted: self.halted_brokers.borrow().clone(),
             writer: self.writer.borrow().as_ref().map(DemoWriter::stats),
@@ -91,7 +100,8 @@ impl<'a> DemoController<'a> {
         broker: u64,
         wanted: Option<BrokerDownReason>,
     ) -> Result<String, CliError> {
-        let (_turn, id) = (self.broker_mutex.lock().await, BrokerId(broker));
+        let _turn = self.broker_mutex.lock().await;
+        let id = BrokerId(broker);
         let now = self.halted_brokers.borrow().get(&broker).copied();
         let message = match (now, wanted) {
             (_, Some(BrokerDownReason::Stopped)) => {
@@ -113,6 +123,7 @@ impl<'a> DemoController<'a> {
                 format!("You resumed broker {broker}.")
             }
         };
+
         match wanted {
             Some(halt) => self.halted_brokers.borrow_mut().insert(broker, halt),
             None => self.halted_brokers.borrow_mut().remove(&broker),
@@ -145,8 +156,8 @@ impl<'a> DemoController<'a> {
                 CliExitCode::Usage.with_message("keys that start with a zero byte are reserved for sequor")
             );
         }
-        let (shown_key, shown_value) =
-            (printable_excerpt(key.as_bytes()), printable_excerpt(value.as_bytes()));
+        let shown_key = printable_excerpt(key.as_bytes());
+        let shown_value = printable_excerpt(value.as_bytes());
         let revision = self.client(0).await?.kv().put(key, value).await?;
         Ok(format!("You set the key “{shown_key}” to “{shown_value}” at revision {revision}."))
     }
@@ -159,13 +170,15 @@ impl<'a> DemoController<'a> {
             Box::pin(lock.wait(Duration::ZERO).acquire())
         };
         let taken: [_; 2] = tokio::join!(take(workers[0]), take(workers[1])).into();
-        let (mut won, mut outcomes) = (None, Vec::new());
+        let mut won = None;
+        let mut outcomes = Vec::new();
         for ((name, client), taken) in workers.into_iter().zip(taken) {
             let got = match taken {
                 Ok(lock) => format!("acquired the lock with fencing token {}", won.insert(lock).token()),
                 Err(LockError::Held { .. }) => "did not get the lock".to_owned(),
                 Err(error) => return Err(error.into()),
             };
+
             let write = match client.kv().put(LOCK.1, name).await {
                 Ok(_) => "accepted",
                 Err(error) if matches!(error.rejection(), Some(Rejection::FencingTokenRequired { .. })) => {
@@ -175,6 +188,7 @@ impl<'a> DemoController<'a> {
             };
             outcomes.push(format!("“{name}” {got}, and its write to a key was {write}."));
         }
+
         self.held_lock.replace(won.map(|lock| (lock, outcomes.join(" "))));
         Ok(format!("Two workers raced for the lock “{}”. Then both tried to write.", LOCK.0))
     }

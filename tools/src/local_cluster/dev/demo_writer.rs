@@ -41,9 +41,10 @@ pub(super) struct DemoWriter {
 
 impl DemoWriter {
     pub(super) fn start(config: Config) -> Self {
-        let ((record_tx, record_rx), (until, until_rx)) =
-            (mpsc::channel(QUEUE_CAPACITY), watch::channel(Instant::now()));
-        let (stats, mut task) = (watch::Sender::new(DemoWriterStats::default()), JoinSet::new());
+        let (record_tx, record_rx) = mpsc::channel(QUEUE_CAPACITY);
+        let (until, until_rx) = watch::channel(Instant::now());
+        let stats = watch::Sender::new(DemoWriterStats::default());
+        let mut task = JoinSet::new();
         let work = DemoWriterTask { record_rx, continuous_mode_deadline: until_rx, stats: stats.clone() };
         let own = stats.clone();
         task.spawn(async move {
@@ -94,7 +95,8 @@ impl DemoWriterTask {
         let client = Client::connect(&config).await?;
         let producer = client.producer(PRODUCER_NAME).open().await?;
         let own = RecordFilter { producer: Some(PRODUCER_NAME.to_owned()), ..RecordFilter::default() };
-        let (tail, stats) = (client.tail_filtered(client.end().await?.end, own).await?, self.stats.clone());
+        let tail = client.tail_filtered(client.end().await?.end, own).await?;
+        let stats = self.stats.clone();
         tokio::select! {
             failed = self.write_records(&producer) => failed,
             failed = read_back(tail, producer.initial_state().next, &stats) => failed,
@@ -114,6 +116,7 @@ impl DemoWriterTask {
                     Record::new(format!("tick {generated}")).with_key("clock")
                 }
             };
+
             let started = Instant::now();
             producer.append(record).await?;
             let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -133,7 +136,11 @@ async fn read_back(
     loop {
         let sequence = tail.recv().await?.sequence;
         stats.send_modify(|stats| {
-            *if sequence == expected { &mut stats.found } else { &mut stats.misplaced } += 1;
+            if sequence == expected {
+                stats.found += 1;
+            } else {
+                stats.misplaced += 1;
+            }
         });
         expected = sequence.plus(1);
     }

@@ -151,18 +151,21 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
     if args.detach {
         return start_detached(&args, global).await;
     }
+
     let mut stop = ShutdownSignalListener::listen()?;
     let (cluster, leader) = tokio::select! {
         biased;
         _ = stop.next() => return Ok(()),
         started = start(&args, request_timeout) => started?,
     };
+
     // Only the cluster at the default address gets a gateway at the default address. For other clusters, the gateway
     // address must be set explicitly.
     let is_default =
         cluster.dir().brokers().first().is_some_and(|(_, address)| *address == DEFAULT_LISTEN.into());
     let (mut gateway, gateway_warning) = DevGateway::start(cluster.dir(), is_default, global).await?;
     gateway_warning.iter().for_each(|warning| buffered_stdout::print_notice("sequor", warning));
+
     // Only warn if the control socket cannot be created: the cluster is still useful on a file system without Unix
     // sockets.
     let warn_no_controls = |error: &io::Error| {
@@ -172,6 +175,7 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
             &format!("the web UI has no controls: cannot create a socket in {dir}: {error}"),
         );
     };
+
     let socket = gateway
         .as_ref()
         .and_then(|_| ControlSocket::listen(cluster.dir().path()).inspect_err(warn_no_controls).ok());
@@ -179,6 +183,7 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
     let written = daemonize::write_ready_file(cluster.dir().path(), &ready);
     let _running = written.map_err(cannot_error("write dev.json in the cluster's directory"))?;
     announce_ready(&args, global, cluster.dir(), leader, &ready)?;
+
     let failure = tokio::select! {
         biased;
         _ = stop.next() => None,
@@ -187,6 +192,7 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
         Some(never) = async { Some(socket.as_ref()?.serve(&DemoController::new(&cluster)).await) } => match never {},
     };
     drop(socket);
+
     let failed = |error| cluster_failure(&args.data, error);
     match failure {
         None => tokio::select! {
@@ -207,6 +213,7 @@ async fn start_detached(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliEr
         ClusterDir::find(&args.data).map_err(to_failure)?.expect("a cluster is running in the directory");
     drop(waiting);
     let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
+
     // Print the gateway's URLs. In the foreground, the gateway prints them itself.
     if let Some(url) = ready["gateway"].as_str().filter(|_| args.output == OutputFormat::Table) {
         buffered_stdout::print_notice("sequor gateway", &format!("topics are at {url}/v1/log/TOPIC"));
@@ -217,6 +224,7 @@ async fn start_detached(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliEr
         }
         buffered_stdout::print_notice("sequor gateway", &format!("the web UI is at {url}/"));
     }
+
     ready["gateway_warning"]
         .as_str()
         .into_iter()
@@ -242,6 +250,7 @@ async fn start(args: &DevArgs, request_timeout: Duration) -> Result<(Cluster, Br
     if let Some(http) = args.http {
         builder = builder.http(http);
     }
+
     let cluster = builder.start().await.map_err(failed)?;
     let leader = match cluster.ready().await {
         // A script that waits for the JSON line expects to write, so only text mode accepts a read-only cluster.
@@ -277,6 +286,7 @@ fn shared_broker_settings(args: &DevArgs) -> Result<PartialConfig, CliError> {
             .set(key, value)
             .map_err(|reason| CliExitCode::Usage.with_message(format!("--set {key}: the value {reason}")))?;
     }
+
     let is_shared = |name: &OsString| !PER_BROKER_KEYS.iter().any(|key| *name == *config::env_var_name(key));
     let environment =
         PartialConfig::from_environment(std::env::vars_os().filter(|(name, _)| is_shared(name)));
@@ -286,9 +296,10 @@ fn shared_broker_settings(args: &DevArgs) -> Result<PartialConfig, CliError> {
 
 fn parse_shared_override(text: &str) -> Result<(String, String), String> {
     let (key, value) = serve::parse_config_override(text)?;
-    match PER_BROKER_KEYS.contains(&&*key) {
-        true => Err(format!("`{key}` differs between the brokers: set it in their configuration files")),
-        false => Ok((key, value)),
+    if PER_BROKER_KEYS.contains(&&*key) {
+        Err(format!("`{key}` differs between the brokers: set it in their configuration files"))
+    } else {
+        Ok((key, value))
     }
 }
 
@@ -412,15 +423,19 @@ impl ReadyBanner<'_> {
         } else {
             format!(" --data {}", shell_quoting::quote_path(self.dir))
         };
-        let context = match is_default && !self.has_explicit_context {
-            true => String::new(),
-            false => format!(" --context {}", shell_quoting::quote_path(self.context_path)),
+
+        let context = if is_default && !self.has_explicit_context {
+            String::new()
+        } else {
+            format!(" --context {}", shell_quoting::quote_path(self.context_path))
         };
         let program = self.program;
-        let (location, end) = match self.is_detached {
-            true => ("In this directory", format!("`{program} dev --stop{again}` stops it")),
-            false => ("In another terminal, in this directory", "Ctrl-C stops it".to_owned()),
+        let (location, end) = if self.is_detached {
+            ("In this directory", format!("`{program} dev --stop{again}` stops it"))
+        } else {
+            ("In another terminal, in this directory", "Ctrl-C stops it".to_owned())
         };
+
         format!(
             "
 Ready. {location}:
@@ -472,8 +487,11 @@ mod tests {
     /// Returns the commands that are suggested for a cluster in `dir`.
     fn suggested_commands(dir: &str, has_explicit_context: bool) -> Vec<String> {
         let brokers = [(BrokerId(1), DEFAULT_LISTEN.into())];
-        let (dir, context_path) = (Path::new(dir), Path::new(dir).join("context.toml"));
-        let (context_path, leader, program) = (&*context_path, BrokerId(1), "sequor");
+        let dir = Path::new(dir);
+        let context_path = dir.join("context.toml");
+        let context_path = &*context_path;
+        let leader = BrokerId(1);
+        let program = "sequor";
         let is_detached = false;
         let text = ReadyBanner {
             dir,

@@ -50,11 +50,13 @@ impl ClientRoutes {
             }
             return Ok(*key);
         }
+
         if self.routes.len() >= ROUTES_MAX {
             let idle = self.routes.iter().min_by_key(|(_, route)| route.last_active).map(|(key, _)| *key);
             idle.into_iter().for_each(|key| self.evict(key));
         }
         self.last_route_key += 1;
+
         let route = ClientRoute {
             socket: BatchedUdpSocket::bind(ANY_PORT)?,
             frontend_index: front,

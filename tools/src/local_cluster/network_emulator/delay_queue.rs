@@ -78,6 +78,7 @@ mod tests {
         }
         assert_eq!(line.time_until_next(now), Some(Duration::from_millis(2)));
         assert_eq!(line.pop_due(at(1)), None);
+
         let out: String = std::iter::from_fn(|| line.pop_due(at(3))).collect();
         assert_eq!(out, "abc");
         assert_eq!(

@@ -165,10 +165,12 @@ impl IoThread {
             for socket_id in self.poll_readable() {
                 self.drain_socket(socket_id, &mut buffer);
             }
+
             let now = Instant::now();
             while let Some(packet) = self.delay_line.pop_due(now) {
                 self.deliver(&packet);
             }
+
             if now >= self.next_eviction {
                 self.next_eviction = now + EVICTION_INTERVAL;
                 self.client_routes.evict_idle(now);
@@ -187,6 +189,7 @@ impl IoThread {
         let sleep =
             self.delay_line.time_until_next(Instant::now()).map_or(SLEEP_MAX, |wait| wait.min(SLEEP_MAX));
         let sleep = Timespec { tv_sec: 0, tv_nsec: i64::from(sleep.subsec_nanos()) };
+
         // If a signal interrupts the poll, the caller's loop polls again.
         let _count = poll(&mut fds, Some(&sleep));
         let ready = socket_ids.iter().zip(&fds).filter(|(_, fd)| !fd.revents().is_empty());
@@ -228,8 +231,8 @@ impl IoThread {
     ) -> Option<(LinkEndpoints, SocketId, SocketAddr)> {
         match socket_id {
             SocketId::Frontend(at) => {
-                let (to, broker) =
-                    (LinkEnd::Broker(self.frontends[at].id), self.frontends[at].broker_address);
+                let to = LinkEnd::Broker(self.frontends[at].id);
+                let broker = self.frontends[at].broker_address;
                 if let Some(peer) = self.frontend_by_broker_address.get(&from) {
                     let from = LinkEnd::Broker(self.frontends[*peer].id);
                     return Some((LinkEndpoints { from, to }, SocketId::Frontend(*peer), broker));
@@ -271,6 +274,7 @@ impl IoThread {
                 &Packet { route, socket_id, to, bytes, datagram_bytes },
             );
         }
+
         for bytes in bytes.chunks(chunk_bytes) {
             self.apply_link_conditions(
                 now,
@@ -292,6 +296,7 @@ impl IoThread {
         };
         self.traffic.reordered += u64::from(delivery.is_reordered);
         self.traffic.duplicated += u64::from(delivery.duplicate_due_at.is_some());
+
         for due in [Some(delivery.due_at), delivery.duplicate_due_at].into_iter().flatten() {
             if due <= now {
                 self.send(packet);
@@ -338,7 +343,8 @@ mod tests {
                 socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
                 socket
             };
-            let (brokers, client) = ([bind(), bind()], bind());
+            let brokers = [bind(), bind()];
+            let client = bind();
             let addresses = [brokers[0].local_addr().unwrap(), brokers[1].local_addr().unwrap()];
             Self { brokers, client, proxy: UdpProxy::start(&addresses, 1).unwrap() }
         }
@@ -400,6 +406,7 @@ mod tests {
         }
         network.brokers[1].send_to(b"heard", network.frontend_address(0)).unwrap();
         assert_eq!(receive(&network.brokers[0]).0, b"heard");
+
         network.proxy.clear_link_faults();
         network.brokers[0].send_to(b"healed", network.frontend_address(1)).unwrap();
         assert_eq!(receive(&network.brokers[1]).0, b"healed");
@@ -414,6 +421,7 @@ mod tests {
             jitter: delay,
             ..LinkConditions::default()
         });
+
         let mut took = Vec::new();
         for round in 0..50_u8 {
             let start = Instant::now();
@@ -425,8 +433,10 @@ mod tests {
             }
             took.push(start.elapsed());
         }
+
         took.sort_unstable();
         assert!(took[0] >= delay, "{took:?}");
+
         // Check only the fastest round, because a busy machine may delay the others.
         assert!(took[0] < delay * 10, "{took:?}");
     }
@@ -457,8 +467,10 @@ mod tests {
         const DATAGRAM_BYTES: usize = 6500;
         const BURST: usize = 16;
         const BURSTS: usize = 600;
+
         // The test's sockets have the kernel's default buffers of 200 KiB.
         const AHEAD: usize = 1;
+
         for delay in [Duration::ZERO, Duration::from_micros(100)] {
             let network = TestNetwork::new();
             network.proxy.set_all_link_conditions(LinkConditions { delay, ..LinkConditions::default() });
@@ -470,6 +482,7 @@ mod tests {
                 });
             };
             let start = Instant::now();
+
             // Keep some bursts in flight, as a connection would, but never more than the socket buffers hold.
             (0..AHEAD).for_each(|_| send());
             for _ in AHEAD..BURSTS {
@@ -478,6 +491,7 @@ mod tests {
                     assert_eq!(receive_into(&network.brokers[1], &mut buffer).0, DATAGRAM_BYTES);
                 }
             }
+
             let bytes = DATAGRAM_BYTES * BURST * (BURSTS - AHEAD);
             println!("{delay:?}: {:.0} MB/s", bytes as f64 / start.elapsed().as_secs_f64() / 1e6);
         }
@@ -511,13 +525,15 @@ mod tests {
         let network = TestNetwork::new();
         let slow = LinkConditions { delay: Duration::from_millis(2), ..LinkConditions::default() };
         // More segments than one GSO send allows, and the largest possible datagram.
-        let (many, largest) = (vec![7; 100 * 100 - 1], vec![7; 65_507]);
+        let many = vec![7; 100 * 100 - 1];
+        let largest = vec![7; 65_507];
         let batches =
             [(&b"one  two  three"[..], 5), (b"one  two  four", 5), (&many, 100), (&largest, 65_507)];
         for conditions in [LinkConditions::default(), slow] {
             network.proxy.set_all_link_conditions(conditions);
             for (bytes, stride) in batches {
-                let (count, before) = (datagram_count(bytes.len(), stride), network.proxy.traffic());
+                let count = datagram_count(bytes.len(), stride);
+                let before = network.proxy.traffic();
                 assert_eq!(gso_socket().send(network.frontend_address(1), bytes, stride), count);
                 for datagram in bytes.chunks(stride) {
                     assert!(
@@ -564,6 +580,7 @@ mod tests {
         };
         let doubled = send_with(LinkConditions { duplicated: 1000, ..LinkConditions::default() });
         assert_eq!((doubled.received, doubled.duplicated, doubled.forwarded), (64, 64, 128));
+
         let cut = send_with(LinkConditions::CUT);
         assert_eq!((cut.received, cut.lost, cut.forwarded), (64, 64, 0));
         let bad = send_with(LinkConditions { lost: 500, ..LinkConditions::default() });
@@ -590,11 +607,13 @@ mod tests {
         for number in 0..200_u8 {
             network.brokers[0].send_to(&[number], network.frontend_address(1)).unwrap();
         }
+
         while network.proxy.traffic().received < 200 {
             std::thread::yield_now();
         }
         network.proxy.clear_link_faults();
         network.brokers[0].send_to(b"end", network.frontend_address(1)).unwrap();
+
         let mut seen = [0; 200];
         let mut arrived = 0;
         let traffic = loop {
@@ -608,6 +627,7 @@ mod tests {
                 break traffic;
             }
         };
+
         let count = |times| seen.iter().filter(|seen| **seen == times).count() as u64;
         assert!(traffic.lost > 20 && traffic.duplicated > 20, "{traffic:?}");
         assert_eq!((count(0), count(2)), (traffic.lost, traffic.duplicated), "{traffic:?}");

@@ -98,12 +98,14 @@ impl LinkDirectionState {
         if self.bytes_in_flight + bytes > IN_FLIGHT_BYTES_MAX {
             return Err(DropReason::Overflowed);
         }
+
         let jitter = conditions.jitter.mul_f64(f64::from(jitter_draw) / f64::from(u32::MAX));
         let in_order = (now + conditions.delay + jitter).max(self.last_in_order_due_at.unwrap_or(now));
         let is_reordered = draws[2] < conditions.reordered;
-        let due_at = match is_reordered {
-            true => in_order + conditions.reorder_delay,
-            false => *self.last_in_order_due_at.insert(in_order),
+        let due_at = if is_reordered {
+            in_order + conditions.reorder_delay
+        } else {
+            *self.last_in_order_due_at.insert(in_order)
         };
         let duplicate_due_at = (draws[1] < conditions.duplicated).then(|| due_at + conditions.reorder_delay);
         Ok(DeliverySchedule { due_at, duplicate_due_at, is_reordered })
@@ -169,6 +171,7 @@ mod tests {
         assert_eq!(first, send_hundred_datagrams(&mut link(7, 1), now, &bad));
         assert_ne!(first, send_hundred_datagrams(&mut link(8, 1), now, &bad));
         assert_ne!(first, send_hundred_datagrams(&mut link(7, 2), now, &bad));
+
         let lost = first.iter().filter(|result| **result == Err(DropReason::Lost)).count();
         let doubled = first.iter().flatten().filter(|delivery| delivery.duplicate_due_at.is_some()).count();
         let reordered = first.iter().flatten().filter(|delivery| delivery.is_reordered).count();

@@ -76,7 +76,8 @@ async fn run_demo(args: QuickstartArgs, global: &GlobalArgs) -> Result<(), CliEr
     let mut config = Config::load(cluster.context_path())?;
     // The brokers have just been started, and may not be listening yet.
     let request_timeout = global.request_timeout.get()?;
-    (config.request_timeout, config.unreachable_timeout) = (request_timeout, request_timeout);
+    config.request_timeout = request_timeout;
+    config.unreachable_timeout = request_timeout;
 
     let mut report = QuickstartReport::default();
     let lines = format_count(input.lines.len() as u64, "line");

@@ -26,6 +26,7 @@ pub(super) fn suggested_commands(work_dir: &WorkDir, has_other_context: bool) ->
             (listen.unwrap_or_default(), has_other_context.then(context_file::dev_context_path))
         }
     };
+
     let context =
         context.map(|path| format!(" --context {}", shell_quoting::quote_path(&path))).unwrap_or_default();
     format!(

@@ -41,6 +41,7 @@ impl QuickstartReport {
         if self.failed_checks.is_empty() {
             return Ok(self.passed_checks);
         }
+
         let all = format_count((self.passed_checks + self.failed_checks.len()) as u64, "check");
         let failed = self.failed_checks;
         Err(CliExitCode::Error.with_message(format!(

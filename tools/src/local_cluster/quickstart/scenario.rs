@@ -119,7 +119,8 @@ impl Scenario<'_> {
         let start = Instant::now();
         let mut rest = &lines[..];
         let mut in_flight: VecDeque<AckFuture> = VecDeque::new();
-        let (mut receipts, mut ack_times): (Vec<AppendAck>, Vec<Instant>) = (Vec::new(), Vec::new());
+        let mut receipts: Vec<AppendAck> = Vec::new();
+        let mut ack_times: Vec<Instant> = Vec::new();
         let mut acknowledged = 0;
         let mut kill_state = LeaderKillState::NotYet;
         loop {
@@ -128,12 +129,14 @@ impl Scenario<'_> {
                 rest = &rest[batch.record_count()..];
                 in_flight.push_back(producer.send_batch(batch).await?);
             }
+
             let Some(next) = in_flight.pop_front() else { break };
             let receipt = next.await?;
             ack_times.push(Instant::now());
             acknowledged += u64::from(receipt.records);
             self.progress.set_position(acknowledged);
             receipts.push(receipt);
+
             match kill_state {
                 LeaderKillState::NotYet if acknowledged >= lines.len() as u64 / 2 => {
                     // The in-flight window drains during the status request. Let it refill before killing the leader.
@@ -148,6 +151,7 @@ impl Scenario<'_> {
                 _ => {}
             }
         }
+
         let took = start.elapsed();
         self.progress.finish_and_clear();
         let LeaderKillState::Done { leader: killed, batches, records: killed_after } = kill_state else {
@@ -155,6 +159,7 @@ impl Scenario<'_> {
                 "half of {BATCHES_MIN} batches and a window of {IN_FLIGHT} come before the last one"
             );
         };
+
         let gaps = ack_times[batches - 1..].windows(2).map(|pair| pair[1] - pair[0]);
         let blocked = gaps.max().unwrap_or_default();
         let written = AppendPhase {
@@ -183,6 +188,7 @@ impl Scenario<'_> {
             killed_broker: killed,
             longest_stall: blocked,
         } = written;
+
         let records: u64 = receipts.iter().map(|receipt| u64::from(receipt.records)).sum();
         let batches = receipts.len() as u64;
         self.report.print_event(
@@ -194,12 +200,14 @@ impl Scenario<'_> {
                 format_elapsed(*took)
             ),
         )?;
+
         self.report.print_event("leader killed", &describe_kill(*first, *killed, *killed_after))?;
         let leader = self.wait_for_leader(client).await?;
         self.report.print_event(
             "",
             &format!("broker {leader} took over; writes were blocked for {}", format_elapsed(*blocked)),
         )?;
+
         let again = receipts.iter().filter(|receipt| receipt.duplicate).count() as u64;
         if again > 0 {
             let them = format_count(again, "batch");
@@ -210,6 +218,7 @@ impl Scenario<'_> {
                 ),
             )?;
         }
+
         let mut next = 0;
         let is_contiguous = receipts.iter().all(|receipt| {
             let follows = receipt.first_offset.0 == next && receipt.first_sequence.0 == next;
@@ -228,7 +237,10 @@ impl Scenario<'_> {
         let before = client.end().await?.end;
         let again = Client::connect(self.config).await?;
         let (first, rest) = written.acks.split_at(RESENT_BATCHES);
-        let (mut sent, mut duplicates, mut already_committed, mut other) = (0, 0, 0, 0);
+        let mut sent = 0;
+        let mut duplicates = 0;
+        let mut already_committed = 0;
+        let mut other = 0;
         for receipts in [first, &rest[rest.len() - RESENT_BATCHES..]] {
             let producer = again.producer(PRODUCER).from_sequence(receipts[0].first_sequence).open().await?;
             for receipt in receipts {
@@ -244,6 +256,7 @@ impl Scenario<'_> {
                 }
             }
         }
+
         again.close_without_flush().await;
         self.report.print_event(
             "replay",
@@ -253,6 +266,7 @@ impl Scenario<'_> {
                 format_count(sent, "acknowledged batch")
             ),
         )?;
+
         let end = client.end().await?.end;
         self.report.record_check(
             other == 0 && end == before,
@@ -275,6 +289,7 @@ impl Scenario<'_> {
                 if rejected { "rejected" } else { "NOT rejected" }
             ),
         )?;
+
         let end = client.end().await?.end;
         self.report.record_check(rejected && end == before, "it was fenced, and the log has not grown")?;
         let next = newer.initial_state().next;
@@ -305,6 +320,7 @@ impl Scenario<'_> {
                 sleep(POLL_INTERVAL).await;
             }
         };
+
         timeout(LEADER_TIMEOUT, caught_up).await.unwrap_or_else(|_| {
             let text = format!("broker {dead} did not catch up within {} s", LEADER_TIMEOUT.as_secs());
             Err(CliExitCode::Unhealthy.with_message(text))
@@ -319,8 +335,11 @@ impl Scenario<'_> {
         let end = client.end().await?.end;
         self.progress.set_length(end.0);
         let start = Instant::now();
-        let (mut bytes, mut records, mut ordered) = (Vec::with_capacity(self.input.bytes.len()), 0, true);
+        let mut bytes = Vec::with_capacity(self.input.bytes.len());
+        let mut records = 0;
+        let mut ordered = true;
         let form = RecordFraming::plain_lines();
+
         let mut writer = FramedWriter::new(&form, true);
         let mut tail = client.tail(Offset(0)).await?;
         while tail.position() < end {
@@ -334,6 +353,7 @@ impl Scenario<'_> {
             }
             self.progress.set_position(records);
         }
+
         let took = format_elapsed(start.elapsed());
         client.close_without_flush().await;
         self.progress.finish_and_clear();
@@ -341,6 +361,7 @@ impl Scenario<'_> {
             "tail",
             &format!("{} over another connection in {took}", format_count(records, "record")),
         )?;
+
         let lines = self.input.lines.len() as u64;
         self.report.record_check(records == lines, "there are as many records as the file has lines")?;
         self.report.record_check(ordered, "they are in file order, with no gaps or duplicates")?;
@@ -364,11 +385,10 @@ fn build_batch(lines: &[Record], max_records: usize) -> BatchBuilder {
 /// Describes which broker was killed and when, noting if the leadership had moved since the start.
 fn describe_kill(first: BrokerId, killed: BrokerId, after: u64) -> String {
     let after = format_count(after, "acknowledged record");
-    match first == killed {
-        true => format!("broker {killed}, with SIGKILL, after {after}"),
-        false => {
-            format!("broker {killed}, which had taken over from broker {first}, with SIGKILL, after {after}")
-        }
+    if first == killed {
+        format!("broker {killed}, with SIGKILL, after {after}")
+    } else {
+        format!("broker {killed}, which had taken over from broker {first}, with SIGKILL, after {after}")
     }
 }
 

@@ -34,6 +34,7 @@ pub(crate) async fn append_at_expected_offset<R: AsyncBufRead + Unpin>(
             ))
         })?;
     }
+
     let kv = client.kv();
     let writing = async { Ok(kv.transact(transaction).await?) };
     let done =
@@ -45,6 +46,7 @@ pub(crate) async fn append_at_expected_offset<R: AsyncBufRead + Unpin>(
             Some(client.bounds(topic).await.context(|| "nothing was written".to_owned())?.end)
         }
     };
+
     client.close_without_flush().await;
     end.map_or(Ok(()), |end| {
         Err(CliExitCode::Precondition.with_message(format!(

@@ -93,7 +93,8 @@ impl WrittenRecords {
         entry.unmatched_records += 1;
         self.has_complete_record |= !is_partial_line(record);
         entry.has_late_header |= record.headers.iter().any(|header| header.name == LATE_HEADER.0);
-        (self.records_read, self.unmatched_count) = (self.records_read + 1, self.unmatched_count + 1);
+        self.records_read += 1;
+        self.unmatched_count += 1;
     }
 
     /// Returns the number of records read from the log.
@@ -122,12 +123,14 @@ impl WrittenRecords {
         if !self.has_complete_record {
             return Ok(());
         }
+
         while input.bytes_read() < LOOKAHEAD_BYTES_MAX
             && let Some(input_record) = input.next().await?
         {
             let Some(record) = self.record_to_append(input_record) else { return Ok(()) };
             self.read_ahead.push_back(record);
         }
+
         Err(CliExitCode::Precondition.with_message(format!(
             "nothing was written: producer {producer:?} has written none of the first {} of this input. Check that \
              it is the same input, with the same line endings and the same flags. If all of it is new, use --continue",
@@ -199,6 +202,7 @@ impl WrittenRecords {
                 _ => break,
             }
         }
+
         Err(CliExitCode::Precondition.with_message(format!(
             "nothing was written: the log no longer holds the first {} of producer {producer:?}, and the input \
              has changed in or right after those records. {}",
@@ -250,12 +254,14 @@ mod tests {
                 record
             });
         }
+
         let input = input.replace(' ', "\n") + "\n";
-        let (mut input, mut missing) =
-            (InputReader::new(input.as_bytes(), RecordFraming::plain_lines()), Vec::new());
+        let mut input = InputReader::new(input.as_bytes(), RecordFraming::plain_lines());
+        let mut missing = Vec::new();
         if trimmed > 0 {
             written.skip_trimmed(&mut input, trimmed, "p").await.ok()?;
         }
+
         while let Some(input_record) = input.next().await.unwrap() {
             if let Some(record) = written.record_to_append(input_record) {
                 let star = if record.headers.is_empty() { "" } else { "*" };

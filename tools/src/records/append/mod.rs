@@ -287,6 +287,7 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
              cat {words} | sequor append"
         )));
     }
+
     let name = args.producer.as_ref().map(FlagOrEnvValue::get).transpose()?;
     // Reject an empty environment variable instead of falling back to an anonymous producer, with which the next run
     // would write every record again.
@@ -297,6 +298,7 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
             "the value is empty. Unset the variable, or set it to a producer name",
         ));
     }
+
     let (input, bytes) = open_input(args.input_file()).await?;
     let mut input_records = InputReader::new(BufReader::with_capacity(READ_BYTES, input), args.form.clone())
         .with_policy(args.input_policy())
@@ -312,10 +314,12 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
         )
         .await;
     }
+
     let opening = prepare_append(&args, (name.as_deref(), global), &client, &mut input_records);
     let PreparedAppend { producer, records_compared, written_records: mut written } =
         cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, opening).await?;
     let record_noun = input_records.record_noun();
+
     let run = AppendInvocation {
         producer: name.clone().unwrap_or_else(|| format!("#{}", producer.initial_state().id)),
         record_noun: input_records.record_noun(),
@@ -332,6 +336,7 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
             Some(_) => AppendMode::Resumable,
         },
     };
+
     let ack_tracker = AckTracker::new(run.clone(), bytes, args.output);
     let mut interruptions = ShutdownSignalListener::listen()?;
     let (stop, stopped) = watch::channel(None);
@@ -345,6 +350,7 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
         written = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, writing) => written?,
         abandoned = handle_signals(&mut interruptions, &stop, record_noun) => return Err(abandoned),
     }
+
     if let Some(left @ 1..) = written.as_ref().map(WrittenRecords::unmatched_count) {
         buffered_stdout::print_notice(
             "sequor",
@@ -354,6 +360,7 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
             ),
         );
     }
+
     client.close_without_flush().await;
     Ok(())
 }
@@ -373,19 +380,22 @@ async fn append_input<R: AsyncBufRead + Unpin>(
         ack_tracker.run(in_flight_rx, client)
     );
     ack_tracker.print_summary(source.written_records.map_or(0, |written| written.unmatched_count()));
+
     let BatchSender { producer, sent_in_earlier_sessions: earlier, .. } = writer;
     if args.acks != Acks::Quorum {
         // With `--acks leader` or `none`, only `flush` reports the final outcome. Its lost-batch error is more specific
         // than a general failure.
         let flushed = producer.flush().await;
         if let Some(lost) = producer.take_lost().await?.into_iter().next() {
-            let (first, last) = (lost.first.plus(earlier), lost.last.plus(earlier));
+            let first = lost.first.plus(earlier);
+            let last = lost.last.plus(earlier);
             return Err(AckTracker::lost_records_error(&run, LostRecordRange { first, last, ..lost }));
         }
         if confirmed.is_ok() {
             flushed?;
         }
     }
+
     // A failed batch takes precedence over a read error, because its outcome may be unknown.
     confirmed?;
     match sent.map_err(|failure| ack_tracker.add_progress_to_error(failure))? {
@@ -460,10 +470,12 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
         let producer = args.configure_producer(client.anonymous_producer(SESSION_TTL)).open().await?;
         return Ok(PreparedAppend { producer, records_compared: 0, written_records: None });
     };
+
     let request_timeout = global.request_timeout.get()?;
     let history = (args.verify || args.missing).then(|| ProducerRecordReader::new(client, request_timeout));
-    let (record_noun, skipped, written_records) =
-        (input_records.record_noun(), input_records.skipped(), args.missing.then(WrittenRecords::default));
+    let record_noun = input_records.record_noun();
+    let skipped = input_records.skipped();
+    let written_records = args.missing.then(WrittenRecords::default);
     let mut checker = ResumeCheck {
         client,
         producer: name,
@@ -474,6 +486,7 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
         history,
         written_records,
     };
+
     let mut compared_from = None;
     if !args.continues
         && let Some(producer_info) = client.producers().get(name).await?
@@ -481,11 +494,13 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
         checker.match_input_against_log(input_records, &producer_info).await?;
         compared_from = Some(producer_info.batches.first().map_or(producer_info.next, |batch| batch.first).0);
     }
+
     let opened = args.configure_producer(client.producer(name)).keep_sequence().open().await;
     let producer = opened.context(|| format!("cannot write as producer {name:?}"))?;
     if !args.continues {
         checker.match_input_against_log(input_records, producer.initial_state()).await?;
     }
+
     if let Some(mut written_records) = checker.written_records {
         match written_records.trimmed_count(producer.initial_state()) {
             0 => written_records.verify_same_input(input_records, name).await?,
@@ -497,6 +512,7 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
             written_records: Some(written_records),
         });
     }
+
     let already_written = producer.initial_state().next.0;
     let from = if args.verify { 0 } else { compared_from.unwrap_or(0) };
     Ok(PreparedAppend {
@@ -512,6 +528,7 @@ async fn open_input(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, 
         hint_if_interactive();
         return Ok((Box::new(stdin()), None));
     };
+
     let open_error = |error: io::Error| match error.kind() {
         // The argument may be text that the user wants to append.
         io::ErrorKind::NotFound => CliExitCode::Error.with_message(format!(
@@ -521,6 +538,7 @@ async fn open_input(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, 
         )),
         _ => CliExitCode::Error.with_message(format!("cannot open {}", path.display())).caused_by(&error),
     };
+
     let file = File::open(path).await.map_err(open_error)?;
     let metadata = file.metadata().await.map_err(open_error)?;
     if metadata.is_dir() {
@@ -564,13 +582,15 @@ impl ResumeCheck<'_> {
         if producer_info.retired {
             return Ok(());
         }
+
         if let (Some(written), Some(history)) = (&mut self.written_records, &mut self.history) {
             written.read_new_records(history, producer_info).await?;
             if written.read_count() > 0 || written.trimmed_count(producer_info) == 0 {
                 return Ok(());
             }
             // All of the producer's records were trimmed, but the brokers still have the digests of its newest batches.
-            (self.written_records, self.history) = (None, None);
+            self.written_records = None;
+            self.history = None;
         }
         self.skip_written(input_records, producer_info).await
     }
@@ -581,7 +601,8 @@ impl ResumeCheck<'_> {
         input_records: &mut InputReader<R>,
         producer_info: &ProducerInfo,
     ) -> Result<(), CliError> {
-        let (noun, producer) = (self.record_noun, self.producer);
+        let noun = self.record_noun;
+        let producer = self.producer;
         let from = protocol::Sequence(input_records.next_sequence());
         let mut input_check = ResumeVerifier::new(producer_info, from).map_err(|aborted| {
             CliExitCode::Precondition.with_message(format!(
@@ -592,6 +613,7 @@ impl ResumeCheck<'_> {
                 aborted.end
             ))
         })?;
+
         while input_records.next_sequence() < producer_info.next.0 {
             let Some(input_record) = input_records.next().await? else {
                 return Err(CliExitCode::Precondition.with_message(format!(
@@ -602,6 +624,7 @@ impl ResumeCheck<'_> {
                     self.changed_input_hint()
                 )));
             };
+
             let number = input_records.next_sequence() - 1;
             let Some(history) = &mut self.history else {
                 match input_check.push(input_record) {
@@ -611,6 +634,7 @@ impl ResumeCheck<'_> {
                     _ => continue,
                 }
             };
+
             let written = history.next(producer_info).await?.filter(|written| written.sequence.0 == number);
             match written.map(|written| (written.offset, to_original_record(written))) {
                 Some((_, written)) if is_same_record(&input_record, &written) => {}
@@ -629,7 +653,8 @@ impl ResumeCheck<'_> {
 
     /// Reads the mismatching batch from the log, and returns an error that names the first input record that differs.
     async fn locate_mismatch(&self, mismatch: &BatchMismatch) -> Result<CliError, CliError> {
-        let (BatchMetadata { first, offset, count, .. }, noun) = (mismatch.batch, self.record_noun);
+        let BatchMetadata { first, offset, count, .. } = mismatch.batch;
+        let noun = self.record_noun;
         if offset < self.client.end().await?.first {
             return Ok(CliExitCode::Precondition.with_message(format!(
                 "the input has changed: between {noun} {} and {noun} {} it differs from what producer {:?} wrote, \
@@ -640,6 +665,7 @@ impl ResumeCheck<'_> {
                 trimmed_input_hint(noun)
             )));
         }
+
         let mut tail = self.client.tail(offset).await?;
         let mut written = Vec::new();
         while written.len() < count as usize {
@@ -647,6 +673,7 @@ impl ResumeCheck<'_> {
                 connection::with_timeout(self.request_timeout, tail.recv()).await??,
             ));
         }
+
         // If all keys and values match, the difference must be in a timestamp or a header.
         let at = (first_difference(&mismatch.records, &written) as u64).min(u64::from(count) - 1);
         Ok(self.mismatch_error(first.0 + at, offset.plus(at), &written[at as usize]))
@@ -730,8 +757,10 @@ async fn send_batches<R: AsyncBufRead + Unpin>(
                 Ok(FillOutcome::EndOfInput)
             }
         };
+
         if !builder.is_empty() {
-            let (read, record_count) = (source.input_records.bytes_read(), builder.record_count() as u32);
+            let read = source.input_records.bytes_read();
+            let record_count = builder.record_count() as u32;
             let acknowledgement = Some(writer.send(args, builder).await?).filter(|_| args.acks != Acks::None);
             if in_flight_tx
                 .send(InFlightBatch { acknowledgement, record_count, input_bytes_read: read })
@@ -741,6 +770,7 @@ async fn send_batches<R: AsyncBufRead + Unpin>(
                 return Ok(None);
             }
         }
+
         if fill_result? == FillOutcome::EndOfInput {
             return Ok(interruption);
         }
@@ -768,6 +798,7 @@ async fn fill_batch<R: AsyncBufRead + Unpin>(
             () = ready(()), if !builder.is_empty() => return Ok(FillOutcome::NothingReady),
         };
         let Some(input_record) = read else { return Ok(FillOutcome::EndOfInput) };
+
         match builder.push(&input_record) {
             Ok(()) => {}
             Err(BatchPushError::Full) => {

@@ -53,7 +53,8 @@ impl ClusterModel {
     }
 
     pub(super) fn claim(&mut self, job: usize, lease: u64) {
-        (self.lock_holder_leases[job], self.job_wait_times[job]) = (Some(lease), Duration::ZERO);
+        self.lock_holder_leases[job] = Some(lease);
+        self.job_wait_times[job] = Duration::ZERO;
     }
 
     pub(super) fn unlock(&mut self, job: usize, lease: u64) {

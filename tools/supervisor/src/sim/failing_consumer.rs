@@ -32,33 +32,42 @@ pub(super) fn run(seed: u64) -> CheckResult {
     };
     let outage_start = random_duration_ms(&mut random, 0..5000);
     let outage = outage_start..outage_start + random_duration_ms(&mut random, 0..3_600_000);
+
     // The outage never overlaps a bad record: at the consecutive dead-letter limit, the two are indistinguishable.
     let bad = [random.random_range(150..170), random.random_range(180..RECORDS)];
-    let (mut now, mut group, mut restarts) =
-        (Duration::ZERO, Group::default(), RestartBackoffState::new(false));
+    let mut now = Duration::ZERO;
+    let mut group = Group::default();
+    let mut restarts = RestartBackoffState::new(false);
     while group.position < RECORDS {
         if now > outage.end + RECOVERY_TIMEOUT {
             return Err(format!("NO PROGRESS on record {} at {now:?}", group.position));
         }
+
         if random.random_ratio(1, 20) {
             // Simulate a takeover by another group member, which starts with a fresh restart state.
             restarts = RestartBackoffState::new(group.failures > 0);
         }
         now += START_TIME;
+
         let end = group.position.saturating_add(restarts.max_records_per_process()).min(RECORDS);
         while group.position < end && !outage.contains(&now) && !bad.contains(&group.position) {
-            (group.position, group.failures, group.consecutive_dead_letters) = (group.position + 1, 0, 0);
+            group.position += 1;
+            group.failures = 0;
+            group.consecutive_dead_letters = 0;
             now += TIME_PER_RECORD;
         }
+
         match end - group.position {
             0 => restarts.on_success(),
             remaining => now += group.handle_command_failure(&mut restarts, policy, remaining),
         }
     }
+
     let good = group.dead_letters.iter().filter(|record| !bad.contains(record)).count();
-    match good > policy.max_consecutive as usize {
-        true => Err(format!("DEAD LETTERS: {good} good records")),
-        false => Ok(()),
+    if good > policy.max_consecutive as usize {
+        Err(format!("DEAD LETTERS: {good} good records"))
+    } else {
+        Ok(())
     }
 }
 
@@ -78,6 +87,7 @@ impl Group {
                 consecutive_dead_letters: self.consecutive_dead_letters,
             };
         }
+
         match restarts.on_failure(cause, policy) {
             restart_policy::RestartDecision::Retry | restart_policy::RestartDecision::Outage => {
                 restarts.next_backoff()
@@ -85,8 +95,9 @@ impl Group {
             restart_policy::RestartDecision::DeadLetter => {
                 restarts.reset_backoff();
                 self.dead_letters.push(self.position);
-                (self.position, self.failures, self.consecutive_dead_letters) =
-                    (self.position + 1, 0, self.consecutive_dead_letters + 1);
+                self.position += 1;
+                self.failures = 0;
+                self.consecutive_dead_letters += 1;
                 Duration::ZERO
             }
         }

@@ -86,6 +86,7 @@ pub(super) fn run(seed: u64) -> CheckResult {
     let share = random.random_range(0..=4);
     let faults: Vec<_> = ALL_FAULTS.into_iter().filter(|_| random.random_ratio(share, 4)).collect();
     let cluster = ClusterModel::new(random_duration_ms(&mut random, 2000..5000), faults.is_empty());
+
     let mut world = World { now: TimeSinceBoot::ZERO, random, config, cluster, machines: Default::default() };
     while world.now < RUN_DURATION {
         world.now += STEP;
@@ -104,13 +105,16 @@ pub(super) fn run(seed: u64) -> CheckResult {
 
 impl World {
     fn inject(&mut self, fault: Fault) {
-        let (now, until) = (self.now, self.now + random_duration_ms(&mut self.random, 0..FAULT_MS_MAX));
-        let (at, pick) = (self.random.random_range(0..MACHINES), self.random.random_range(0..JOBS));
+        let now = self.now;
+        let until = self.now + random_duration_ms(&mut self.random, 0..FAULT_MS_MAX);
+        let at = self.random.random_range(0..MACHINES);
+        let pick = self.random.random_range(0..JOBS);
         let machine = &mut self.machines[at];
-        let (is_watched, is_connected) =
-            (machine.has_working_watchdogs(now), machine.is_connected(now, &self.cluster));
+        let is_watched = machine.has_working_watchdogs(now);
+        let is_connected = machine.is_connected(now, &self.cluster);
         let is_awake = now >= machine.frozen_until.max(machine.suspended_until);
         let tree = machine.process_trees.get_mut(pick).filter(|tree| is_awake && !tree.is_reaped);
+
         match (fault, tree) {
             (Fault::StopWatchdog, Some(tree)) => tree.is_watchdog_stopped = true,
             // Back-to-back hangs would act as one fault that is too long (seed 32280).
@@ -146,7 +150,8 @@ impl World {
     }
 
     fn check_invariants(&mut self) -> CheckResult {
-        let (now, mut running) = (self.now, [0; JOBS]);
+        let now = self.now;
+        let mut running = [0; JOBS];
         for machine in &mut self.machines {
             for tree in machine.process_trees.iter_mut().filter(|tree| tree.is_running()) {
                 // A suspended command does not count as running. But if it no longer holds its lock, its exit code
@@ -155,9 +160,11 @@ impl World {
                 tree.is_exit_code_invalid |= self.cluster.lock_holder_leases[tree.job] != Some(tree.lease);
             }
         }
+
         if let Some(job) = running.iter().position(|commands| *commands > 1) {
             return Err(format!("TWO COMMANDS under the lock of job {job} at {now:?}"));
         }
+
         if self.machines.iter().any(|machine| machine.can_start_job(now, &self.cluster, self.config)) {
             self.cluster.job_wait_times.iter_mut().for_each(|waited| *waited += STEP);
         }

@@ -91,6 +91,7 @@ impl SimMachine {
         if now < self.suspended_until {
             return Ok(());
         }
+
         if now >= self.frozen_until {
             if self.is_connected(now, cluster) {
                 self.sync_with_cluster(now, cluster, config);
@@ -98,6 +99,7 @@ impl SimMachine {
             self.reap_watchdogs(now);
             self.drive_supervisor(now, cluster, config)?;
         }
+
         self.process_trees.iter_mut().try_for_each(|tree| tree.step(now, random))?;
         self.process_trees.retain(|tree| !tree.is_reaped || tree.is_running() || tree.has_watchdog());
         Ok(())
@@ -122,6 +124,7 @@ impl SimMachine {
             });
             return;
         };
+
         let mut events = Vec::new();
         if now >= holder.renew_at {
             holder.renew_at = now + ttl / 3;
@@ -131,6 +134,7 @@ impl SimMachine {
                 SupervisorEvent::Lost
             });
         }
+
         if self.is_access_revoked {
             events.push(SupervisorEvent::Rejected);
         } else {
@@ -188,6 +192,7 @@ impl SimMachine {
                 }
             }
         }
+
         holder.supervisor.tick(now);
         holder.next_tick = holder.supervisor.next_tick();
         while let Some(action) = self.holder.as_mut().and_then(|holder| holder.supervisor.poll_action()) {
@@ -196,6 +201,7 @@ impl SimMachine {
             }
             self.execute(action, now, cluster)?;
         }
+
         match &self.holder {
             Some(holder) if is_full && !holder.has_warned_slots_full => {
                 Err(format!("MISSING WARNING at {now:?}"))
@@ -210,10 +216,12 @@ impl SimMachine {
         now: TimeSinceBoot,
         cluster: &mut ClusterModel,
     ) -> CheckResult {
-        let (is_connected, is_watched) = (self.is_connected(now, cluster), self.has_working_watchdogs(now));
+        let is_connected = self.is_connected(now, cluster);
+        let is_watched = self.has_working_watchdogs(now);
         let holder = self.holder.as_mut().expect("the holder emitted the action");
         let lease = holder.lease;
         let is_at = |slot| move |tree: &&mut ProcessTree| (tree.lease, tree.slot) == (lease, slot);
+
         match action {
             SupervisorAction::Send(slot, message) => {
                 self.process_trees.iter_mut().filter(is_at(slot)).for_each(|tree| tree.send(message));

@@ -101,15 +101,17 @@ impl ProcessTree {
     }
 
     pub(super) fn orphan_watchdog(&mut self) {
-        (self.is_watchdog_stopped, self.is_reaped) = (false, true);
+        self.is_watchdog_stopped = false;
+        self.is_reaped = true;
         // A former bug with `gzip`: a helper process without a watchdog kept running after its holder died.
         inject_bug!(HelperWithoutWatchdog, self.watchdog = None);
         self.events.push_back(WatchdogEvent::Orphaned);
     }
 
     pub(super) fn kill_watchdog(&mut self) {
-        (self.watchdog, self.is_watchdog_stopped, self.watchdog_hangs_until) =
-            (None, false, TimeSinceBoot::ZERO);
+        self.watchdog = None;
+        self.is_watchdog_stopped = false;
+        self.watchdog_hangs_until = TimeSinceBoot::ZERO;
     }
 
     /// Kills the processes that a dead watchdog left behind, as the real lease holder does.
@@ -123,16 +125,19 @@ impl ProcessTree {
             return Ok(());
         }
         let Some(watchdog) = &mut self.watchdog else { return Ok(()) };
+
         let is_before_next_tick = self.events.is_empty() && now < self.next_tick;
         self.events.drain(..).for_each(|event| watchdog.handle(now, event));
         watchdog.tick(now);
         self.next_tick = watchdog.next_tick();
+
         while let Some(action) = self.watchdog.as_mut().and_then(Watchdog::poll_action) {
             if is_before_next_tick {
                 return Err(format!("MISSED TICK: a watchdog emitted {action:?} at {now:?}"));
             }
             self.execute(action, now, random);
         }
+
         self.end_processes(now);
         Ok(())
     }
@@ -152,7 +157,10 @@ impl ProcessTree {
                 self.processes.iter_mut().for_each(|it| it.ends_at = now);
             }
             WatchdogAction::ContinueAll => self.is_exit_code_invalid = true,
-            WatchdogAction::Report(report) => (self.exit_message, self.watchdog) = (Some(report), None),
+            WatchdogAction::Report(report) => {
+                self.exit_message = Some(report);
+                self.watchdog = None;
+            }
             WatchdogAction::Signal(_) | WatchdogAction::Warn(_) => {}
         }
     }

@@ -123,6 +123,7 @@ impl MemoryDisk {
         for file in &mut state.files {
             file.crash(&mut random);
         }
+
         let unsynced = std::mem::take(&mut state.unsynced_directory_changes);
         for group in unsynced.into_iter().rev() {
             if random.next_bool() {
@@ -147,6 +148,7 @@ impl MemoryDisk {
         let at = usize::try_from(position).expect("a position in memory");
         let file = state.file_named(name);
         assert!(at < file.size_bytes, "{name} has no byte {at}");
+
         let number = at / SECTOR_BYTES;
         for sector in file.synced_content.get_mut(&number).into_iter().chain([&mut file.live_sectors[number]])
         {
@@ -191,8 +193,10 @@ impl MemoryDisk {
             .iter()
             .rev()
             .for_each(|group| revert_directory_changes(&mut kept, group));
+
         let files = kept.values().map(|&id| state.files[id].durable_copy());
-        let (files, file_ids_by_name) = (files.collect(), kept.into_keys().zip(0..).collect());
+        let files = files.collect();
+        let file_ids_by_name = kept.into_keys().zip(0..).collect();
         Self { state: Arc::new(Mutex::new(DiskState { file_ids_by_name, files, ..DiskState::default() })) }
     }
 
@@ -233,7 +237,8 @@ impl MemoryDisk {
     /// Clears the scheduled faults that have not fired yet.
     pub fn clear_faults(&self) {
         let mut state = self.lock();
-        (state.writes_until_failure, state.syncs_until_failure) = (None, None);
+        state.writes_until_failure = None;
+        state.syncs_until_failure = None;
     }
 
     /// Returns the counters of one file since its creation, or zeros if the file does not exist.
@@ -268,13 +273,16 @@ impl MemoryDisk {
 impl DiskState {
     fn advance_crash_generation(&mut self) {
         self.crash_generation += 1;
-        (self.writes_until_failure, self.syncs_until_failure, self.has_fault_fired) = (None, None, false);
+        self.writes_until_failure = None;
+        self.syncs_until_failure = None;
+        self.has_fault_fired = false;
     }
 
     fn check_alive(&self, generation: u64) -> io::Result<()> {
-        match self.has_fault_fired || generation != self.crash_generation {
-            true => Err(io::Error::other("this disk is down")),
-            false => Ok(()),
+        if self.has_fault_fired || generation != self.crash_generation {
+            Err(io::Error::other("this disk is down"))
+        } else {
+            Ok(())
         }
     }
 
@@ -313,6 +321,7 @@ impl DiskState {
         if self.unsynced_directory_changes.is_empty() {
             return Ok(());
         }
+
         let fails = count_down_to_fault(&mut self.syncs_until_failure);
         self.counters.syncs += 1;
         self.fail_if(fails, "injected sync failure")?;
@@ -376,9 +385,11 @@ fn count_down_to_fault(left: &mut Option<u64>) -> bool {
 /// Returns a copy of `sector` with `content` written at offset `at`.
 fn patched_sector(sector: &[u8], at: usize, content: &[u8]) -> Sector {
     const ZEROS: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
+
     let mut whole = ZEROS;
     whole[..sector.len()].copy_from_slice(sector);
     whole[at..at + content.len()].copy_from_slice(content);
+
     // Strip trailing zeros in large steps, because a byte-by-byte loop is slow in debug builds.
     let mut end = SECTOR_BYTES;
     for step in [512, 256, 128, 64, 32, 16] {
@@ -394,7 +405,8 @@ fn patched_sector(sector: &[u8], at: usize, content: &[u8]) -> Sector {
 fn split_by_sector(position: usize, bytes: usize) -> impl Iterator<Item = (usize, usize, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
-        let (from, at) = (done, position + done);
+        let from = done;
+        let at = position + done;
         done = bytes.min(done + SECTOR_BYTES - at % SECTOR_BYTES);
         (from < done).then_some((at / SECTOR_BYTES, at % SECTOR_BYTES, from..done))
     })
@@ -502,6 +514,7 @@ impl Disk for MemoryDisk {
         if state.is_full {
             return Err(io::ErrorKind::StorageFull.into());
         }
+
         let id = state.new_file();
         state.set_directory_entry(name, Some(id));
         state.write(id, 0, &vec![0; usize::try_from(bytes).expect("a file in memory")])?;

@@ -32,6 +32,7 @@ fn append_at_zeroes_the_rest_of_the_page() {
     region.append_at(512, &[Bytes::from(vec![1; 512])]).unwrap();
     let image = disk.file_content("file").unwrap();
     assert_eq!((image[1023], image[1024], image[3000], &image[4096..4101]), (1, 0, 0, &b"there"[..]));
+
     disk.crash(1);
     let kept = disk.file_content("file").unwrap()[1024];
     assert!(kept == 0 || kept == b't', "a crash keeps either the zeros or the old data");
@@ -54,9 +55,11 @@ fn durable_image_holds_only_synced_data() {
     let disk = MemoryDisk::new();
     let region = file_with_unsynced_writes(&disk);
     assert_eq!(disk.durable_file_content("file").unwrap(), vec![0; 4096]);
+
     region.sync().unwrap();
     assert_eq!(disk.durable_file_content("file"), disk.file_content("file"));
     assert_eq!(disk.durable_file_content("another"), None);
+
     region.write_at(0, &[Bytes::from(vec![3; 512])]).unwrap();
     let kept = disk.durable_copy();
     assert_eq!(kept.file_content("file"), disk.durable_file_content("file"));
@@ -71,6 +74,7 @@ fn crash_after_kill_can_still_lose_unsynced_writes() {
     file_with_unsynced_writes(&disk);
     disk.simulate_process_kill();
     assert_eq!(disk.file_content("file").unwrap()[512], 1);
+
     let lost = (0..32).any(|seed| {
         let disk = MemoryDisk::new();
         file_with_unsynced_writes(&disk);
@@ -143,6 +147,7 @@ fn rename_is_atomic_across_a_crash() {
         disk.fail_nth_sync(1);
         disk.rename("old", "new").unwrap_err();
         disk.crash(seed);
+
         let [old, new] = ["old", "new"].map(|name| disk.read(name).unwrap());
         match &old {
             Some(content) => {

@@ -25,20 +25,25 @@ async fn round(etcd: &mut Client, changes: &mut WatchStream, lease: i64, name: &
     while etcd.get(KEY, None).await.is_err() {
         sleep(Duration::from_millis(200)).await;
     }
+
     let mut line = "ok";
     if let Ok(message) = timeout(Duration::from_millis(500), changes.message()).await {
         check(!matches!(message, Ok(Some(_))), "the watch delivered an unexpected message")?;
-        (*changes, line) = (watch(etcd).await?, "ok, after a new watch");
+        *changes = watch(etcd).await?;
+        line = "ok, after a new watch";
     }
+
     etcd.put(KEY, "draft", None).await?;
     let txn = Txn::new().when([Compare::value(KEY, CompareOp::Equal, "draft")]);
     check(etcd.txn(txn.and_then([TxnOp::put(KEY, name, None)])).await?.succeeded(), "the txn failed")?;
     check(etcd.get(KEY, None).await?.kvs()[0].value_str()? == name, "a wrong value")?;
+
     let mut seen = Vec::new();
     while seen.len() < 2 {
         let message = changes.message().await?.ok_or("the watch has ended")?;
         seen.extend(message.events().iter().filter_map(|it| it.kv()).map(|it| it.value().to_vec()));
     }
+
     check(seen == [b"draft", name.as_bytes()], "the watch delivered unexpected events")?;
     check(etcd.lease_time_to_live(lease, None).await?.ttl() > 0, "the lease is lost")?;
     check(
@@ -55,6 +60,7 @@ async fn main() -> Result<()> {
     let mut changes = watch(&mut etcd).await?;
     let lease = etcd.lease_grant(30, None).await?.id();
     etcd.lock(LOCK, Some(LockOptions::new().with_lease(lease))).await?;
+
     let mut lease_client = etcd.clone();
     tokio::spawn(async move {
         loop {
@@ -63,6 +69,7 @@ async fn main() -> Result<()> {
             sleep(RENEWAL_PAUSE).await;
         }
     });
+
     for name in std::io::stdin().lines() {
         match timeout(Duration::from_secs(60), round(&mut etcd, &mut changes, lease, &name?)).await {
             Ok(Ok(line)) => println!("{line}"),

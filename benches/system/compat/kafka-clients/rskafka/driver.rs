@@ -12,7 +12,8 @@ use rskafka::{
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let (name, brokers) = (env::var("NAME")?, env::var("KAFKA_BROKERS")?);
+    let name = env::var("NAME")?;
+    let brokers = env::var("KAFKA_BROKERS")?;
     let builder = ClientBuilder::new(brokers.split(',').map(String::from).collect());
     let client = builder.client_id(name.as_str()).build().await?;
     let partition = client.partition_client(name, 0, UnknownTopicHandling::Retry).await?;

@@ -18,13 +18,13 @@ impl HistoryChecker {
                 end: self.reference_log.end_offset(),
             });
         }
+
         let Some(reference) = self.reference_broker else { return };
-        let (expected, batches, markers) = (
-            self.reference_log.end_offset(),
-            self.reference_log.batches.len(),
-            self.reference_log.markers.len(),
-        );
+        let expected = self.reference_log.end_offset();
+        let batches = self.reference_log.batches.len();
+        let markers = self.reference_log.markers.len();
         let others: Vec<_> = std::mem::take(&mut self.log_comparisons).into_iter().collect();
+
         for (broker, comparison) in others {
             match comparison.end_offset {
                 None => self.report_malformed(format!("the log of broker {broker} was not read to its end")),
@@ -56,7 +56,8 @@ impl HistoryChecker {
         for at in 0..self.reference_log.batches.len() {
             let batch = self.reference_log.batches[at];
             let attempts = &self.attempts[batch.producer as usize];
-            let (mut next, mut rejected) = (batch.first_sequence, None);
+            let mut next = batch.first_sequence;
+            let mut rejected = None;
             for attempt in attempts.overlapping(batch.epoch, batch.first_sequence, batch.end_sequence()) {
                 if attempt.first_sequence > next {
                     break;
@@ -66,8 +67,10 @@ impl HistoryChecker {
                 }
                 next = next.max(attempt.end_sequence());
             }
+
             let content = attempts.compare_content(batch.first_sequence, batch.end_sequence(), batch.digest);
-            let (producer, epoch) = (attempts.name.clone(), batch.epoch);
+            let producer = attempts.name.clone();
+            let epoch = batch.epoch;
             let offset_of = |sequence: u64| batch.offset + (sequence - batch.first_sequence);
             if next < batch.end_sequence() {
                 let offset = offset_of(next);
@@ -109,6 +112,7 @@ impl HistoryChecker {
                         self.check_sequences_written(id, attempt.first_sequence, attempt.end_sequence());
                     }
                 }
+
                 if matches!(
                     attempt.outcome,
                     AppendAttemptOutcome::Written(_) | AppendAttemptOutcome::AlreadyWritten
@@ -131,7 +135,8 @@ impl HistoryChecker {
         while sequence < end {
             let Some(batch) = self.reference_log.batch_of(producer, sequence).copied() else { return };
             if batch.epoch != epoch {
-                let (offset, by) = (batch.offset + (sequence - batch.first_sequence), batch.epoch);
+                let offset = batch.offset + (sequence - batch.first_sequence);
+                let by = batch.epoch;
                 let producer = self.producer_name(producer);
                 return self.report_violation(GuaranteeViolation::WrongWriter {
                     producer,
@@ -151,9 +156,11 @@ impl HistoryChecker {
         for range in ranges {
             let end = range.end_offset();
             if end - range.offset != u64::from(range.count) {
-                let (producer, offset) = (self.producer_name(producer), range.offset);
+                let producer = self.producer_name(producer);
+                let offset = range.offset;
                 return self.report_violation(GuaranteeViolation::Lost { producer, sequence, offset });
             }
+
             let mut offset = range.offset;
             while offset < end {
                 let batch = self.reference_log.batch_at_offset(offset).filter(|batch| {
@@ -170,8 +177,10 @@ impl HistoryChecker {
                         None => GuaranteeViolation::Lost { producer, sequence, offset },
                     });
                 };
+
                 let records = batch.end_offset().min(end) - offset;
-                (offset, sequence) = (offset + records, sequence + records);
+                offset += records;
+                sequence += records;
             }
         }
     }

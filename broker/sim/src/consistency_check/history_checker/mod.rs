@@ -160,7 +160,9 @@ impl HistoryChecker {
             }
             HistoryEvent::Committed { producer, sequence, offset, epoch } => {
                 let producer = self.mark_used_up_to(producer, sequence.saturating_add(1));
-                let (sequence, offset, epoch) = (*sequence, *offset, *epoch);
+                let sequence = *sequence;
+                let offset = *offset;
+                let epoch = *epoch;
                 self.sequence_reports.push(ObservedSequenceState::Committed {
                     producer,
                     sequence,
@@ -225,6 +227,7 @@ impl HistoryChecker {
             }
             Some(_) => {}
         }
+
         self.stats.log_records = self.reference_log.end_offset();
         self.stats.records = self.attempts.iter().map(ProducerAttempts::acknowledged_record_count).sum();
         for producer in 0..self.attempts.len() {
@@ -233,6 +236,7 @@ impl HistoryChecker {
                 self.report_malformed(format!("sequence numbers of {name} were sent twice in epoch {epoch}"));
             }
         }
+
         self.check_end_offsets();
         self.check_log();
         self.check_attempts();
@@ -277,7 +281,8 @@ impl HistoryChecker {
     fn on_append_invoked(&mut self, event: &HistoryEvent) {
         let HistoryEvent::Invoked { id, producer, epoch, first, count, digest } = event else { return };
         self.stats.requests += 1;
-        let (log_end, number) = (self.known_end_offset, self.producer_id(producer));
+        let log_end = self.known_end_offset;
+        let number = self.producer_id(producer);
         let attempts = &mut self.attempts[number as usize];
         let index = attempts.count();
         let same = attempts.add(*epoch, *first, *count, *digest, log_end);
@@ -286,6 +291,7 @@ impl HistoryChecker {
                 "attempt {id}: {producer}/{first} was sent with different content before, or is empty"
             ));
         }
+
         if self.pending_attempts.insert(*id, (number, index)).is_some() {
             self.report_malformed(format!("attempt {id} starts twice"));
         }
@@ -313,16 +319,20 @@ impl HistoryChecker {
         else {
             return;
         };
+
         let AppendAttempt { min_offset, first_sequence: mut first, record_count, .. } = attempt;
         if acknowledged != u64::from(record_count) {
             self.report_malformed(format!(
                 "attempt {id} has {record_count} records, but {acknowledged} were acknowledged"
             ));
         }
+
         self.attempts[producer as usize].mark_used_up_to(attempt.end_sequence());
         for range in ranges {
             if range.offset < min_offset {
-                let (producer, sequence, offset) = (self.producer_name(producer), first, range.offset);
+                let producer = self.producer_name(producer);
+                let sequence = first;
+                let offset = range.offset;
                 self.report_violation(GuaranteeViolation::RealTimeOrder {
                     producer,
                     sequence,
@@ -330,6 +340,7 @@ impl HistoryChecker {
                     end: min_offset,
                 });
             }
+
             first = first.saturating_add(range.count.into());
             self.known_end_offset = self.known_end_offset.max(range.end_offset());
         }
@@ -381,6 +392,7 @@ impl HistoryChecker {
         self.stats.ends += 1;
         self.known_end_offset = self.known_end_offset.max(reported);
         self.max_reported_end = self.max_reported_end.max((reported, id));
+
         match self.pending_end_queries.remove(&id) {
             Some(end) if reported < end => {
                 self.report_violation(GuaranteeViolation::StaleEnd { id, reported, end });
@@ -421,6 +433,7 @@ impl HistoryChecker {
                 reference.batches.get(comparison.compared_batches - 1) == Some(&batch)
             });
         }
+
         let expected = self.reference_log.end_offset();
         if batch.offset != expected {
             self.report_violation(GuaranteeViolation::NotContiguous {
@@ -429,6 +442,7 @@ impl HistoryChecker {
                 found: batch.offset,
             });
         }
+
         let continuity = self.reference_log.push(batch);
         self.check_continuity(continuity, producer, batch.epoch, batch.first_sequence, batch.offset);
     }
@@ -443,6 +457,7 @@ impl HistoryChecker {
                 reference.markers.get(comparison.compared_markers - 1) == Some(&mark)
             });
         }
+
         let continuity = self.reference_log.push_marker(producer, kind);
         let (epoch, sequence) = match kind {
             ProducerMarkerKind::Skip { first, .. } => (0, first),

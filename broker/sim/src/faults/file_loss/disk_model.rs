@@ -80,10 +80,12 @@ impl DiskModel {
             .iter()
             .find(|found| !found.file.starts_with(CHECKPOINT_PREFIX));
         assert_eq!(found, None, "the disk was corrupt before the loss");
+
         let ids = names.iter().filter_map(|name| segment_id(name));
         let mut segments: BTreeMap<u64, Vec<Block>> = ids.map(|id| (id, Vec::new())).collect();
         let mut torn = BTreeMap::new();
-        let (mut last, mut last_index) = (0, 0);
+        let mut last = 0;
+        let mut last_index = 0;
         for item in inspection.iter_raw(0).filter_map(Result::ok) {
             match item {
                 RawLogItem::Block(block) => {
@@ -95,7 +97,8 @@ impl DiskModel {
                     blocks.push(Block { truncates_after, entries: Vec::new() });
                 }
                 RawLogItem::Entry(walked) => {
-                    let (index, term) = (walked.entry.index, walked.entry.term);
+                    let index = walked.entry.index;
+                    let term = walked.entry.term;
                     last_index = index;
                     let block = segments.get_mut(&last).and_then(|blocks| blocks.last_mut());
                     let block = block.expect("an entry comes after its block");
@@ -107,6 +110,7 @@ impl DiskModel {
                 }
             }
         }
+
         let has_identity = inspection.identity().is_some();
         Self {
             has_identity,
@@ -144,10 +148,13 @@ impl DiskModel {
         if let Some(file) = self.inconsistent_file(after) {
             return FileLossImpact::Inconsistent { file };
         }
-        let (old, new) = (self.visible_log(), after.visible_log());
+
+        let old = self.visible_log();
+        let new = after.visible_log();
         if old == new && self.vote == after.vote {
             return FileLossImpact::Nothing;
         }
+
         let remaining = old.iter().zip(&new).take_while(|(old, new)| old == new).count() as Index;
         let expected = DurableState { last_entry: new.last().copied(), vote: after.vote.unwrap_or_default() };
         FileLossImpact::Undetectable { remaining_index: remaining, expected }
@@ -167,6 +174,7 @@ impl DiskModel {
         {
             return Some(segment_file_name(next_index));
         }
+
         if let Some(id) =
             self.segments.iter().find_map(|(id, blocks)| after.segment_revealing_gap(*id, blocks))
         {
@@ -176,6 +184,7 @@ impl DiskModel {
             });
             return Some(segment_file_name(torn.map_or(id, |(torn, _)| *torn)));
         }
+
         let is_outdated = match after.vote {
             None => !after.segments.is_empty(),
             Some(vote) => vote.term < after.latest_term(),
@@ -272,6 +281,7 @@ mod tests {
             loss_impact_of(|after| after.segments.retain(|id, _| *id < 3)),
             inconsistent_at(segment_file_name(3))
         );
+
         let last_two = |after: &mut DiskModel| {
             after.segments.retain(|id, _| *id < 3);
             after.newest_segment = 2;
@@ -305,6 +315,7 @@ mod tests {
             loss_impact_of(keep(3, 0)),
             FileLossImpact::Undetectable { remaining_index: 7, .. }
         ));
+
         let mut before = intact_disk();
         before.segments.get_mut(&2).unwrap()[1] = block_with_entries(7, 7, 1);
         before.segments.get_mut(&2).unwrap()[2] = block_with_entries(8, 9, 1);
@@ -337,6 +348,7 @@ mod tests {
             loss_impact_of(|after| after.vote = vote(2)),
             FileLossImpact::Undetectable { remaining_index: 11, expected }
         );
+
         let hidden = |after: &mut DiskModel| {
             after.segments.get_mut(&2).unwrap()[2] = block_with_entries(10, 10, 4);
         };

@@ -219,6 +219,7 @@ impl SimWorld {
         {
             return Ok(());
         }
+
         self.crash_broker(broker, crash_kind, Some(down_us))?;
         let machine = &self.machines[machine_index(broker)];
         let before = DiskCopy::from_disk(machine.disk(), MemoryDisk::file_content);
@@ -226,6 +227,7 @@ impl SimWorld {
             // The disk has no file of this kind to lose yet. A broker that was running still restarts.
             return Ok(());
         };
+
         replace_files(&after.files, machine.disk());
         self.coverage.record(Fault::LoseFiles { broker, kind, crash_kind, down_us }.name());
         let loss = before.model.classify_loss(&after.model);
@@ -260,6 +262,7 @@ impl SimWorld {
                     self.start_log_tail_recovery(broker);
                     return Ok(());
                 }
+
                 replace_files(&rejoin.disk_before_loss.files, self.machine(broker).disk());
                 self.schedule_after(RESTART_AFTER_RESTORE_US, SimEvent::Start { broker });
                 Ok(())
@@ -270,10 +273,12 @@ impl SimWorld {
                     self.schedule_after(REJOIN_CHECK_INTERVAL_US, SimEvent::Rejoin { broker });
                     return Ok(());
                 };
+
                 // Discard the disk copies: the broker's log may diverge from them from now on.
                 self.file_losses.disk_copies.clear();
                 self.file_losses.last_rejoin = Some((broker, self.now));
                 self.machine(broker).set_expected_durable_state(expected);
+
                 let acked_index =
                     self.file_losses.acked_indexes.get(&(leader.term, broker)).copied().unwrap_or_default();
                 if acked_index > left {
@@ -289,6 +294,7 @@ impl SimWorld {
                         rejoin.kind.undetected_label(left < rejoin.disk_before_loss.model.last_index()),
                     );
                 }
+
                 self.start_broker(broker)?;
                 if acked_index > left {
                     self.schedule_after(RECOVERY_TIMEOUT_US, SimEvent::CheckLossDetected { broker });
@@ -306,7 +312,8 @@ impl SimWorld {
         file: &str,
         rejoin: &PendingRejoin,
     ) -> Result<(), InvariantViolation> {
-        let (kind, remains) = (rejoin.kind, &rejoin.disk_before_loss.model);
+        let kind = rejoin.kind;
+        let remains = &rejoin.disk_before_loss.model;
         let left = files_of(self.machine(broker).disk(), MemoryDisk::file_content);
         for _ in 0..2 {
             match self.machines[machine_index(broker)].start(&mut self.random, self.now) {
@@ -322,6 +329,7 @@ impl SimWorld {
                     ));
                 }
             }
+
             let found = files_of(self.machine(broker).disk(), MemoryDisk::file_content);
             if let Some(changed) = first_illegal_change(remains, &left, &found) {
                 return violation_error(format!(
@@ -329,6 +337,7 @@ impl SimWorld {
                 ));
             }
         }
+
         self.coverage.record(kind.start_failed_label());
         Ok(())
     }
@@ -354,13 +363,15 @@ impl SimWorld {
             last_entry,
         });
         let before = std::mem::replace(&mut rejoin.previous_leader, leader);
-        let (leader, before) = (leader?, before?);
+        let leader = leader?;
+        let before = before?;
         let has_all = |core: &&BrokerCore| {
             core.leader().is_some_and(|followed| followed.0 == leader.id)
                 && core.status().term == leader.term
                 && core.log().durable_index() >= before.last_entry.index
                 && core.log().entry_id(before.last_entry.index).ok().flatten() == Some(before.last_entry)
         };
+
         let is_safe = cores.len() == others.len()
             && (before.id, before.term) == (leader.id, leader.term)
             && leader.term >= rejoin.voted_term
@@ -391,6 +402,7 @@ impl SimWorld {
         else {
             return Ok(());
         };
+
         let leads = |core: &BrokerCore| core.is_leader() && core.status().term == leader.term;
         if !self.core(leader.id).is_some_and(|core| leads(core)) {
             // The broker has acknowledged nothing to the new leader yet, so that leader simply repairs its log.
@@ -398,6 +410,7 @@ impl SimWorld {
             self.file_losses.pending_detection = None;
             return Ok(());
         }
+
         if self.file_losses.last_fault > since || !self.is_broker_awake(broker) {
             self.file_losses.pending_detection = Some(PendingLossDetection {
                 leader,
@@ -408,6 +421,7 @@ impl SimWorld {
             self.schedule_after(RECOVERY_TIMEOUT_US, SimEvent::CheckLossDetected { broker });
             return Ok(());
         }
+
         let status = self.core(broker).map(|core| core.status());
         violation_error(format!(
             "broker {broker} has lost its entries after {left}, had acknowledged {acked_index} to its leader {}, \
@@ -447,7 +461,8 @@ impl DiskCopy {
             }
             FileLossKind::Vote => {
                 after.files.remove(VOTE_FILE)?;
-                (after.model.vote, after.model.newest_segment) = (None, 0);
+                after.model.vote = None;
+                after.model.newest_segment = 0;
                 return Some(after);
             }
             FileLossKind::Identity => {
@@ -460,16 +475,18 @@ impl DiskCopy {
             | FileLossKind::OlderIdentity
             | FileLossKind::OlderDirectory => {}
         }
+
         if copies.is_empty() {
             return None;
         }
+
         let older = pick(random, copies);
         match kind {
             FileLossKind::OlderDirectory => return Some(older.clone()),
             FileLossKind::OlderVote => {
                 after.files.insert(VOTE_FILE.into(), older.files.get(VOTE_FILE)?.clone());
-                (after.model.vote, after.model.newest_segment) =
-                    (older.model.vote, older.model.newest_segment);
+                after.model.vote = older.model.vote;
+                after.model.newest_segment = older.model.newest_segment;
             }
             FileLossKind::OlderIdentity => {
                 after.files.insert(IDENTITY_FILE.into(), older.files.get(IDENTITY_FILE)?.clone());
@@ -499,7 +516,8 @@ impl DiskCopy {
 
     /// Picks a segment that also exists in the older copy.
     fn pick_common_segment(&self, older: &Self, random: &mut ChaCha8Rng) -> Option<u64> {
-        let (now, then) = (&self.model.segments, &older.model.segments);
+        let now = &self.model.segments;
+        let then = &older.model.segments;
         let common: Vec<u64> = now.keys().copied().filter(|id| then.contains_key(id)).collect();
         let changed: Vec<u64> = common.iter().copied().filter(|id| now.get(id) != then.get(id)).collect();
         let wants_change = chance_per_mille(random, CHANGED_PER_MILLE);

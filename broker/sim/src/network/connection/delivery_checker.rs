@@ -37,16 +37,19 @@ impl DeliveryChecker {
             };
             let stored = stored.map_err(invalid)?;
             let batch = Batch::parse(stored.batch).map_err(invalid)?;
+
             let offset = match (&self.topic, stored.position.topic) {
                 (None, _) => stored.position.offset,
                 (Some(_), Some(topic)) if *self.topic_id.get_or_insert(topic.id) == topic.id => topic.offset,
                 (Some(name), found) => {
-                    let (expected, found) = (self.topic_id, found.map(|topic| topic.id));
+                    let expected = self.topic_id;
+                    let found = found.map(|topic| topic.id);
                     return Err(InvariantViolation(format!(
                         "a reader of topic {name} with the id {expected:?} got a batch with the id {found:?}"
                     )));
                 }
             };
+
             let after = offset.plus(batch.record_count().into());
             let follows = offset == self.next_offset
                 || (self.is_first_delivery && offset < self.next_offset && self.next_offset < after);
@@ -56,8 +59,10 @@ impl DeliveryChecker {
                     offset, self.next_offset
                 )));
             }
-            (self.next_offset, self.is_first_delivery) = (after, false);
+            self.next_offset = after;
+            self.is_first_delivery = false;
         }
+
         if delivery.next != self.next_offset {
             return Err(InvariantViolation(format!(
                 "a delivery ends at offset {}, but reports {}",

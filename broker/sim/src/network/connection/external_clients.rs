@@ -65,6 +65,7 @@ impl SimWorld {
             return Ok(());
         }
         let ClientEnd::Program(sink) = &mut open.client_end else { return Ok(()) };
+
         match message {
             MessageToClient::Hello(hello) => sink.on_hello(hello),
             MessageToClient::Frame(bytes) => {
@@ -119,6 +120,7 @@ impl SimWorld {
         if self.now.micros_since(since) > IDLE_TIMEOUT_US {
             return self.break_connections_of_broker(broker);
         }
+
         for (connection, message) in messages {
             self.send_to_client(connection, message);
         }

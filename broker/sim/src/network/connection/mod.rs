@@ -196,6 +196,7 @@ impl SimWorld {
             }
             return self.drop_message(connection, is_first_loss);
         }
+
         open.last_arrival_at_broker = (open.last_arrival_at_broker + 1).max(self.now + delay);
         let at = open.last_arrival_at_broker;
         self.schedule_at(at, SimEvent::ToBroker { connection, message });
@@ -210,6 +211,7 @@ impl SimWorld {
             let is_first_loss = !mem::replace(&mut open.has_lost_message_to_client, true);
             return self.drop_message(connection, is_first_loss);
         }
+
         open.last_arrival_at_client = (open.last_arrival_at_client + 1).max(self.now + delay);
         let at = open.last_arrival_at_client;
         self.schedule_at(at, SimEvent::ToClient { connection, message });
@@ -296,7 +298,8 @@ impl SimWorld {
         message: MessageToBroker,
     ) -> Result<(), InvariantViolation> {
         let Some(open) = self.connections.open_by_id.get(&connection) else { return Ok(()) };
-        let (broker, hung_up) = (open.broker, open.closed_by_broker);
+        let broker = open.broker;
+        let hung_up = open.closed_by_broker;
         match message {
             MessageToBroker::Closed => {
                 self.connections.open_by_id.remove(&connection);
@@ -346,6 +349,7 @@ impl SimWorld {
         if let (Some(reader), Some(open)) = (reader, self.connections.open_by_id.get_mut(&connection)) {
             open.subscriptions.insert(id, reader);
         }
+
         let now = self.local_time(broker);
         let caller = RequestOrigin { stream: StreamId(connection), id, ..RequestOrigin::default() };
         self.response_checker.check_not_resent(caller.stream, &request)?;
@@ -356,6 +360,7 @@ impl SimWorld {
             core.handle_request(now, caller, &context, request);
             self.charge_cpu_time(broker);
         }
+
         self.schedule_iteration(broker);
         Ok(())
     }
@@ -374,6 +379,7 @@ impl SimWorld {
             .filter_map(|machine| machine.core.as_ref())
             .map(BrokerCore::commit_index)
             .max();
+
         let applied = self.core(broker).map(|core| core.applied_index());
         if let Some(&ClientEnd::Client { number, .. }) = self.client_end_of(caller.stream.0)
             && let Some(checker) = &mut self.flow_control_checker
@@ -382,6 +388,7 @@ impl SimWorld {
         {
             checker.on_small_write(caller, self.now);
         }
+
         if let (Some(ClientEnd::Client { .. }), Some(applied), Some(committed)) =
             (self.client_end_of(caller.stream.0), applied, committed)
         {
@@ -411,6 +418,7 @@ impl SimWorld {
             self.coverage.record("garbage decoded as a request");
             return self.receive_request(connection, broker, frame);
         }
+
         self.coverage.record("broker closed the connection on garbage");
         if let Some(open) = self.connections.open_by_id.get_mut(&connection) {
             open.close_by_broker();
@@ -442,14 +450,18 @@ impl SimWorld {
             self.response_checker.record_response(reply, commit, log_time_ms);
             self.session_expiry.on_response(reply, self.now);
         }
+
         if let Some(checker) = &mut self.flow_control_checker {
             checker.on_response(reply.caller, self.now);
         }
-        let (connection, id) = (reply.caller.stream.0, reply.caller.id);
+
+        let connection = reply.caller.stream.0;
+        let id = reply.caller.id;
         let mine = |open: &&mut Connection| open.broker == broker && !open.closed_by_broker;
         let Some(open) = self.connections.open_by_id.get_mut(&connection).filter(mine) else {
             return self.handle_client_left(broker, connection);
         };
+
         let has_unsubscribed = starts_subscription(&reply.response) && !open.subscriptions.contains_key(&id);
         if matches!(reply.response, Response::Rejected(_)) {
             open.subscriptions.remove(&id);
@@ -488,6 +500,7 @@ impl SimWorld {
                     self.recorder.topics.check_delivery(core, name, records, &mut self.coverage)?;
                 }
             }
+
             if self.core(broker).is_some_and(|core| !core.is_leader()) {
                 self.coverage.record(match delivery.response {
                     Response::Delivery(_) => "follower delivered records",
@@ -518,12 +531,14 @@ impl SimWorld {
         if open.closed_by_client {
             return Ok(());
         }
+
         let broker = open.broker;
         let (client, generation) = match open.client_end {
             ClientEnd::Client { number, generation } => (number, generation),
             #[cfg(feature = "virtual")]
             ClientEnd::Program(_) => return self.deliver_to_external(connection, message),
         };
+
         match message {
             MessageToClient::Hello(hello) => self.handle_client_connected(client, generation, &hello),
             MessageToClient::Frame(bytes) => {
@@ -535,6 +550,7 @@ impl SimWorld {
                 {
                     reader.check(delivery)?;
                 }
+
                 let is_chunk = matches!(response, Response::Delivery(_) | Response::Changes(_));
                 if is_chunk || starts_subscription(&response) {
                     self.acknowledge_delivery(connection, id);
@@ -562,10 +578,11 @@ fn random_garbage(random: &mut ChaCha8Rng) -> Bytes {
     if chance_per_mille(random, 500) {
         return noise.into();
     }
+
     let mut builder = BatchBuilder::new();
     builder.push_value(None, &noise, 0).expect("it is small");
-    let (producer, epoch) =
-        (ProducerId(random_in_range(random, (0, 4))), Epoch(random_in_range(random, (0, 3))));
+    let producer = ProducerId(random_in_range(random, (0, 4)));
+    let epoch = Epoch(random_in_range(random, (0, 3)));
     let sealed = builder.seal(producer, epoch, Sequence(random_in_range(random, (0, 1000))));
     let mut batch = sealed.to_vec();
     let at = usize::try_from(random.next_u64() % batch.len() as u64).expect("an index fits a usize");

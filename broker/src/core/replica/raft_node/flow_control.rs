@@ -54,7 +54,8 @@ impl InFlightAppends {
 impl RaftNode {
     /// Passes a valid message to Raft, and applies flow control if it is a follower's response.
     pub(super) fn step_with_flow_control(&mut self, message: Message) {
-        let (peer, index) = (message.from, message.index);
+        let peer = message.from;
+        let index = message.index;
         let is_current = self.is_leader() && message.term == self.term();
         match (message.get_msg_type(), message.reject) {
             (MessageType::MsgHeartbeatResponse, _) if is_current && self.must_wait_for_peer(peer) => {
@@ -111,7 +112,10 @@ impl RaftNode {
             // The next heartbeat response causes another attempt.
             return;
         }
-        let (from, term, commit) = (self.raw.raft.id, self.term(), self.commit_index());
+
+        let from = self.raw.raft.id;
+        let term = self.term();
+        let commit = self.commit_index();
         let mut append = Message { to, from, term, index, log_term, commit, ..Message::default() };
         append.set_msg_type(MessageType::MsgAppend);
         self.raw.raft.msgs.push(append);
@@ -132,13 +136,15 @@ impl RaftNode {
     /// Adjusts the limit of in-flight messages for each peer. The limit is lower until the leader has sent the peer all
     /// entries, and while the peer is far behind.
     pub(in crate::core::replica) fn adjust_in_flight_limits(&mut self) {
-        let (raft, last) = (&self.raw.raft, self.last_index());
+        let raft = &self.raw.raft;
+        let last = self.last_index();
         self.in_flight.0.retain(|peer, appends| {
             let Some(progress) = raft.prs().get(*peer) else { return false };
             let is_replicating = progress.state == ProgressState::Replicate;
             appends.retain(|(index, _)| is_replicating && *index > progress.matched);
             true
         });
+
         let peers = raft.prs().iter().filter(|(id, _)| **id != raft.id);
         let bounds = peers.filter_map(|(id, progress)| match progress.state {
             ProgressState::Replicate if self.in_flight.bytes(*id) <= IN_FLIGHT_BYTES_MAX => {

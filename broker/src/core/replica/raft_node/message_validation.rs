@@ -14,6 +14,7 @@ impl RaftNode {
         let last = raft.raft_log.last_index();
         let addressed = message.from == from && message.to == raft.id;
         let is_read_index = message.get_msg_type() == MessageType::MsgReadIndex;
+
         // ReadIndex requests carry no term. Any current leader may respond to them.
         let is_term_valid =
             (message.term == 0) == is_read_index && message.term <= raft.term.saturating_add(TERM_JUMP_MAX);
@@ -89,14 +90,16 @@ impl RaftNode {
         }
         let acknowledged = self.match_index(message.from);
         if message.reject_hint < acknowledged {
-            (message.reject_hint, message.log_term) = (acknowledged, 0);
+            message.reject_hint = acknowledged;
+            message.log_term = 0;
         }
     }
 
     /// Returns the index of the first entry in an append that conflicts with a committed entry. Trimmed entries, which
     /// a delayed append may contain, cannot be compared and are skipped.
     fn first_committed_conflict(&self, message: &Message) -> Option<Index> {
-        let (raft, first) = (&self.raw.raft, self.log().first_index());
+        let raft = &self.raw.raft;
+        let first = self.log().first_index();
         let current = message.term >= raft.term;
         let committed =
             message.entries.iter().take_while(|entry| current && entry.index <= self.commit_index());

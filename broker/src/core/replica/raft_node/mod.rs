@@ -133,6 +133,7 @@ impl RaftNode {
             max_committed_size_per_ready: COMMITTED_BYTES_PER_READY_MAX,
             ..Config::default()
         };
+
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw =
             RawNode::new(&config, storage, &logger).expect("the configuration is checked by `Settings`");
@@ -306,6 +307,7 @@ impl RaftNode {
         if !self.is_valid_message(from, &message)? {
             return Ok(false);
         }
+
         self.clamp_reject_hint(&mut message);
         if self.should_yield_to_candidate(&message) {
             self.raw.raft.become_follower(self.term(), raft::INVALID_ID);
@@ -359,7 +361,8 @@ impl RaftNode {
 
     /// Returns whether a peer is responding to this leader, but lacks entries that are committed and durable here.
     pub(super) fn is_catching_up(&self, peer: u64) -> bool {
-        let (raft, stored) = (&self.raw.raft, self.commit_index().min(self.log().durable_index()));
+        let raft = &self.raw.raft;
+        let stored = self.commit_index().min(self.log().durable_index());
         let progress = raft.prs().get(peer).filter(|_| self.is_leader() && peer != raft.id);
         progress.is_some_and(|progress| progress.recent_active && progress.matched < stored)
     }
@@ -385,12 +388,14 @@ impl RaftNode {
         if !self.is_leader() || self.is_changing_members() {
             return None;
         }
+
         let raft = &mut self.raw.raft;
         let mut entry = RaftEntry { data, ..RaftEntry::default() };
         entry.set_entry_type(EntryType::EntryConfChangeV2);
         if !raft.append_entry(&mut [entry]) {
             return None;
         }
+
         raft.pending_conf_index = raft.raft_log.last_index();
         raft.bcast_append();
         Some((raft.pending_conf_index, raft.term))
@@ -429,7 +434,9 @@ impl RaftNode {
     /// Returns a message that tells a follower the commit index: a ReadIndex response that belongs to no round. Unlike
     /// an append or a heartbeat, it gets no response. Only valid on the leader.
     pub(super) fn commit_notice(&self, to: u64) -> Message {
-        let (from, term, index) = (self.raw.raft.id, self.term(), self.commit_index());
+        let from = self.raw.raft.id;
+        let term = self.term();
+        let index = self.commit_index();
         let mut notice = Message { to, from, term, index, ..Message::default() };
         notice.set_msg_type(MessageType::MsgReadIndexResp);
         let data = Bytes::from_static(&[0; READ_INDEX_CONTEXT_BYTES]);
@@ -463,6 +470,7 @@ impl RaftNode {
         if !self.is_leader() || raft.lead_transferee.is_some() {
             return;
         }
+
         // Raft ignores a transfer to a learner, and an outgoing voter would have to transfer leadership again.
         let conf = raft.prs().conf().to_conf_state();
         let may_lead = |id: &u64| *id != raft.id && conf.get_voters().contains(id);
@@ -554,10 +562,13 @@ impl RaftNode {
         if !self.has_output() {
             return Ok(None);
         }
+
         let mut ready = self.raw.ready();
-        let (mut messages, mut after_persist) = (ready.take_messages(), ready.take_persisted_messages());
+        let mut messages = ready.take_messages();
+        let mut after_persist = ready.take_persisted_messages();
         messages.extend(after_persist.extract_if(.., |message| can_send_before_persist(message)));
         self.in_flight.record(&messages);
+
         let reads = ready.take_read_states().into_iter();
         let reads =
             reads.filter_map(|read| Some((self.parse_read_index_round(&read.request_ctx)?, read.index)));
@@ -569,6 +580,7 @@ impl RaftNode {
         if let Some(error) = self.storage_mut().take_failure() {
             return Err(error);
         }
+
         self.stage_ready(&ready)?;
         let number = ready.number();
         self.unpersisted.push_back(UnpersistedReady {
@@ -587,6 +599,7 @@ impl RaftNode {
         if !ready.entries().is_empty() {
             log.append(ready.entries().iter().map(from_raft).collect())?;
         }
+
         if let Some(hard_state) = ready.hs() {
             let vote = Vote { term: hard_state.term, voted_for: hard_state.vote };
             if vote != log.vote() {

@@ -55,6 +55,7 @@ impl PackedList {
             }
             self.blocks.push_back(Arc::default());
         }
+
         let block = Arc::make_mut(self.blocks.back_mut().expect("the last block exists"));
         block.extend_from_slice(&length_prefix(item));
         block.extend_from_slice(item);

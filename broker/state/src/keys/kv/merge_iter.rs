@@ -28,10 +28,7 @@ impl<T> Iterator for MergeIter<'_, T> {
         let heads = self.sources.iter_mut().enumerate();
         let heads = heads.filter_map(|(at, source)| Some((source.peek()?.0.clone(), at)));
         let first = heads.reduce(|first, head| {
-            match head.0.cmp(&first.0).is_gt() == descending && head.0 != first.0 {
-                true => head,
-                false => first,
-            }
+            if head.0.cmp(&first.0).is_gt() == descending && head.0 != first.0 { head } else { first }
         });
         self.sources[first?.1].next()
     }

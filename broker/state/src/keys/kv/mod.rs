@@ -321,6 +321,7 @@ impl KvView {
             }
             KeyRange::Between { from, until } => (from, until.as_deref()),
         };
+
         fn directed<'a, T>(
             all: impl DoubleEndedIterator<Item = (Vec<u8>, T)> + 'a,
             descending: bool,
@@ -328,6 +329,7 @@ impl KvView {
             let all = all.map(|(key, newest)| (Bytes::from(key), newest));
             if descending { Box::new(all.rev()) } else { Box::new(all) }
         }
+
         let live = self.live_keys.range(from, until);
         let live = live.map(|entry| (entry.key(), KeyState::Live(KeyVersion::decode(entry.content))));
         let deleted =
@@ -365,17 +367,20 @@ impl KvView {
             all.extend(deletion.into_iter().chain(stored).filter(|(revision, _)| *revision < before));
             all.len() < limit && until > self.oldest_revision
         };
+
         let (chain, has_more) = match self.newest_key_state(key) {
             None => return all,
             Some(KeyState::Live(version)) => (version.chain, visit(version, Revision(u64::MAX), false)),
             Some(KeyState::BulkDeleted(version, at)) => (version.chain, visit(version, at, true)),
             Some(KeyState::Deleted(chain)) => (chain, true),
         };
+
         if has_more {
             let (_, chain) = self.history.seek_back_while(chain, |old| old.version.mod_revision >= before);
             let mut older = self.history.iter_chain(chain);
             while older.next().is_some_and(|old| visit(old.version, old.end_revision, old.is_deleted())) {}
         }
+
         all.truncate(limit);
         all
     }
@@ -402,16 +407,19 @@ impl KvView {
         if written.is_empty() {
             return;
         }
+
         self.revision = self.revision.plus(1);
         let mut begin = 0;
         inject_bug!(HalfTransaction, let written = &written[..written.len().min(1)]);
+
         let mut changes = Vec::with_capacity(written.len());
         for written in written {
             match written {
                 KeyWrite::Put { key, bytes, created, version, lease } => {
                     let end = begin + *bytes as usize;
                     let value = StoredValueRef::new(&values[begin..end], index, at + begin);
-                    let (mod_revision, lease) = (self.revision, *lease);
+                    let mod_revision = self.revision;
+                    let lease = *lease;
                     let version = KeyVersion {
                         create_revision: *created,
                         mod_revision,
@@ -427,6 +435,7 @@ impl KvView {
                 KeyWrite::Delete { keys: KeyRange::Between { .. }, .. } => {}
             }
         }
+
         let DeletedRanges { key_by_key, bulk } = self.deleted_ranges(written);
         changes.extend(self.keys_within(&key_by_key).map(|key| (key.into(), None)));
         self.apply_changes(changes);
@@ -442,9 +451,10 @@ impl KvView {
         let mut ranges = DeletedRanges::default();
         for written in written {
             let KeyWrite::Delete { keys: KeyRange::Between { from, until }, .. } = written else { continue };
-            match self.live_keys.has_more_than(BULK_DELETION_KEYS, from, until.as_deref()) {
-                true => ranges.bulk.push((from, until.as_deref())),
-                false => ranges.key_by_key.add(from, until.as_ref()),
+            if self.live_keys.has_more_than(BULK_DELETION_KEYS, from, until.as_deref()) {
+                ranges.bulk.push((from, until.as_deref()));
+            } else {
+                ranges.key_by_key.add(from, until.as_ref());
             }
         }
         ranges
@@ -489,6 +499,7 @@ impl KvView {
         changes.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         // Two ops may have deleted the same key.
         changes.dedup_by(|(a, _), (b, _)| a == b);
+
         let mut live = Vec::with_capacity(changes.len());
         for (key, version) in changes {
             let chain = match self.live_keys.get(&key).map(<[u8]>::to_vec) {
@@ -510,6 +521,7 @@ impl KvView {
                     self.recreate_bulk_deleted(&key).unwrap_or_else(|| self.history.take_deleted_chain(&key))
                 }
             };
+
             let version = version.map(|version| KeyVersion { chain, ..version });
             if let Some(version) = &version {
                 self.state_hash += version.state_hash(&key);
@@ -518,6 +530,7 @@ impl KvView {
             }
             live.push((key, version.map(|version| version.encode())));
         }
+
         self.history.compact(self.oldest_revision, 2 * live.len());
         self.live_keys.apply_batch(&live);
     }
@@ -538,13 +551,15 @@ impl KvView {
         let Some(mut deletion) = self.bulk_deletions.pop_front() else { return };
         self.state_hash -= deletion.state_hash();
         for entry in deletion.take_batch(self.bulk_deletions.len()).range(&[], None) {
-            let (key, version) = (entry.key(), KeyVersion::decode(entry.content));
+            let key = entry.key();
+            let version = KeyVersion::decode(entry.content);
             self.release_bulk_deleted(&key, version);
             // Drop versions that are already compacted.
             if deletion.revision >= self.oldest_revision {
                 self.history.push_deleted((&key, version), deletion.revision);
             }
         }
+
         if deletion.remaining_keys.len() > 0 {
             self.state_hash += deletion.state_hash();
             self.bulk_deletions.push_front(deletion);
@@ -558,10 +573,12 @@ impl KvView {
         let mut found = found.filter_map(|(at, deletion)| Some((at, deletion.get(key)?.to_vec())));
         let (at, version) = found.next()?;
         drop(found);
-        let (mut deletion, version) = (self.bulk_deletions.remove(at), KeyVersion::decode(&version));
+        let mut deletion = self.bulk_deletions.remove(at);
+        let version = KeyVersion::decode(&version);
         self.state_hash -= deletion.state_hash();
         deletion.remaining_keys.remove(key);
         self.release_bulk_deleted(key, version);
+
         let is_readable = deletion.revision >= self.oldest_revision;
         let chain = is_readable.then(|| self.history.push((key, version), deletion.revision, true));
         if deletion.remaining_keys.len() > 0 {
@@ -591,6 +608,7 @@ impl KvView {
         else {
             return self.history.relocate_value(chain, modified, copy);
         };
+
         let deletion =
             deleted_at.and_then(|_| self.bulk_deletions.iter_mut().find(|it| it.get(key).is_some()));
         deletion.map_or(&mut self.live_keys, |deletion| &mut deletion.remaining_keys).insert(key, &relocated);
@@ -675,7 +693,8 @@ impl KvView {
         session: ProducerId,
         from: &[u8],
     ) -> impl Iterator<Item = Bytes> + use<'_> {
-        let (begin, end) = (lease_index_key(session, from), lease_index_key(session.plus(1), &[]));
+        let begin = lease_index_key(session, from);
+        let end = lease_index_key(session.plus(1), &[]);
         let all = self.lease_index.range(&begin, Some(&end));
         let all = all.map(|entry| Bytes::from(entry.key()).slice(size_of::<u64>()..));
         all.filter(move |key| {
@@ -736,12 +755,14 @@ impl KvView {
             self.revision_samples.remove(&at);
             self.compact(revision);
         }
+
         let last = self.revision_samples.get_max().copied();
         if last.is_none_or(|(at, revision)| {
             revision < self.revision && at + self.history_retention_ms / AGE_BUCKETS <= log_time_ms
         }) {
             self.revision_samples.insert(log_time_ms, self.revision);
         }
+
         self.drain_bulk_deletion();
         self.history.compact(self.oldest_revision, COMPACTION_BATCH);
     }
@@ -778,12 +799,14 @@ impl KvView {
         for entry in self.live_keys.range(&[], None) {
             state_hash += KeyVersion::decode(entry.content).state_hash(&entry.key());
         }
+
         for deletion in &self.bulk_deletions {
             state_hash += deletion.state_hash();
             for entry in deletion.remaining_keys.range(&[], None) {
                 state_hash += KeyVersion::decode(entry.content).state_hash(&entry.key());
             }
         }
+
         let sizes = QuotaUsage::compute(
             self.acl.key_quotas().map(|(_, keys, _)| keys),
             &self.live_keys,
@@ -804,6 +827,7 @@ impl KvView {
             history_retention_ms,
             revision_samples,
         } = checkpoint;
+
         let live = PackedMap::from_checkpoint_blocks(&mut blocks, live)?;
         let past = past.into_iter().map(|length| (length <= blocks.len()).then(|| blocks.split_to(length)));
         let past = PackedList::from_blocks(past.collect::<Option<Vec<_>>>()?, past_numbers);
@@ -818,8 +842,9 @@ impl KvView {
         if !blocks.is_empty() {
             return None;
         }
-        let ([revision, oldest_revision], revision_samples) =
-            (newest_and_oldest_revision, revision_samples.into_iter().collect());
+
+        let [revision, oldest_revision] = newest_and_oldest_revision;
+        let revision_samples = revision_samples.into_iter().collect();
         let mut kv = Self {
             live_keys: live,
             history: past,
@@ -828,6 +853,7 @@ impl KvView {
             oldest_revision,
             ..Self::default()
         };
+
         let all: Vec<_> = kv
             .bulk_deletions
             .iter()
@@ -837,6 +863,7 @@ impl KvView {
         for entry in all.iter().flat_map(|packed| packed.range(&[], None)) {
             kv.attach_to_lease(&entry.key(), KeyVersion::decode(entry.content).lease);
         }
+
         let access = Arc::new(AclTable::from_rule_keys(kv.iter_live(kinds::ACL_RULE).map(|(key, _)| key)));
         Some(
             Self { history_retention_ms, revision_samples, acl: access, ..kv }

@@ -79,6 +79,7 @@ impl QuotaUsage {
             counted.add(from, until);
             sizes.0.extend([from].into_iter().chain(until).map(|bound| (bound.clone(), None)));
         }
+
         let bounds: Vec<_> = sizes.0.keys().cloned().collect();
         for (at, from) in bounds.iter().enumerate().filter(|(_, from)| counted.contains(from)) {
             let until = bounds.get(at + 1);

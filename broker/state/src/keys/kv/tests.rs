@@ -51,20 +51,25 @@ fn assert_matches_model(kv: &KvView, model: &RevisionModel) {
     assert_eq!(tally, rebuilt.state_hash.0, "the incremental hash matches the recomputed hash");
     assert_eq!(kv.history.state_hash(), kv.history.recompute_hash().state_hash());
     assert_eq!(kv.quota_usage, rebuilt.quota_usage, "the incremental sizes match the recomputed sizes");
-    let (from, until) = (key(700), key(3100));
+
+    let from = key(700);
+    let until = key(3100);
     let some = KeyRange::between(from.clone(), until.clone());
     for (revision, live_keys) in model.range(kv.oldest_revision.0..) {
         let at = Revision(*revision);
         let expected: Vec<_> =
             live_keys.range(from.clone()..until.clone()).map(|(key, at)| (key.clone(), *at)).collect();
         assert_eq!(collect_keys(kv.scan_at_revision(&some, at, false)), expected, "at {revision}");
+
         let mut backwards = collect_keys(kv.scan_at_revision(&some, at, true));
         backwards.reverse();
         assert_eq!(backwards, expected);
+
         for number in (0..4000).step_by(371) {
             let found = kv.get(&key(number), at).map(|version| version.mod_revision);
             assert_eq!(found, live_keys.get(&key(number)).copied(), "{number} at {revision}");
         }
+
         if let Some(before) = model.get(&(revision - 1)).filter(|_| at > kv.oldest_revision) {
             let gone = before.range(from.clone()..until.clone()).map(|(key, _)| key);
             let gone: Vec<_> = gone.filter(|key| !live_keys.contains_key(*key)).cloned().collect();
@@ -73,6 +78,7 @@ fn assert_matches_model(kv: &KvView, model: &RevisionModel) {
             assert_eq!(actual.collect::<Vec<_>>(), gone);
         }
     }
+
     let (_, now) = model.last_key_value().expect("the model has the first revision");
     assert_eq!(
         (kv.len(), kv.count_between(&from, Some(&until))),
@@ -84,7 +90,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
     fn every_revision_is_readable_after_bulk_deletions(steps in actions()) {
-        let (mut kv, mut model, mut index) = (KvView::default(), RevisionModel::from([(1, BTreeMap::new())]), 0);
+        let mut kv = KvView::default();
+        let mut model = RevisionModel::from([(1, BTreeMap::new())]);
+        let mut index = 0;
         for step in steps {
             index += 1;
             kv.advance_time(0);
@@ -98,7 +106,8 @@ proptest! {
                     KeyWrite::Put { key, bytes: number % 7, created, version, lease: None }
                 }).collect(),
                 TestAction::SetQuota(number) => {
-                    let (all, below) = (format!("write keys:key/{number:02}"), format!("write keys:key/{number:02}7"));
+                    let all = format!("write keys:key/{number:02}");
+                    let below = format!("write keys:key/{number:02}7");
                     let rules = [("a", &all[..]), ("a", "limit keys:1B"), ("b", &below), ("b", "limit keys:1B")];
                     rules.into_iter().map(|(client, rule)| {
                         let key = rule.parse::<AclRule>().unwrap().storage_key(client);
@@ -137,19 +146,20 @@ proptest! {
 /// Writes thousands of versions of one key and deletes it periodically. Each version is readable until it is compacted.
 #[test]
 fn hot_key_is_readable_at_every_revision() {
-    let (mut kv, key) = (KvView::default(), key(0));
+    let mut kv = KvView::default();
+    let key = key(0);
     let is_deletion = |revision: u64| revision.is_multiple_of(1500);
     for revision in 2..=10_000 {
         kv.advance_time(0);
-        let written = match is_deletion(revision) {
-            true => KeyWrite::Delete { keys: KeyRange::One(key.clone()), count: 1 },
-            false => {
-                let (created, version) = kv.next_version(&key);
-                KeyWrite::Put { key: key.clone(), bytes: 0, created, version, lease: None }
-            }
+        let written = if is_deletion(revision) {
+            KeyWrite::Delete { keys: KeyRange::One(key.clone()), count: 1 }
+        } else {
+            let (created, version) = kv.next_version(&key);
+            KeyWrite::Put { key: key.clone(), bytes: 0, created, version, lease: None }
         };
         kv.apply(&[written], &[], 1, 0);
     }
+
     for oldest in [1, 4_000] {
         kv.compact(Revision(oldest));
         for revision in (oldest..=10_000).step_by(97) {
@@ -197,6 +207,7 @@ fn bulk_deleted_key_keeps_its_history() {
     put(&mut kv);
     kv.apply(&[KeyWrite::Delete { keys: KeyRange::prefix("key/"), count: 2000 }], &[], 2, 0);
     assert_eq!(kv.lease_keys(ProducerId(7), &[]).count(), 0);
+
     put(&mut kv);
     let load = 2000 * deletion_bytes_max(&key(0));
     for entries in [0, 3, 9] {

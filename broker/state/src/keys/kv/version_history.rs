@@ -124,13 +124,16 @@ impl VersionHistory {
         until: Revision,
         is_deleted: bool,
     ) -> VersionChain {
-        let end_reason = match is_deleted {
-            true => VersionEndReason::Deleted(key),
-            false => VersionEndReason::Replaced(StateHash::of_bytes(key).0.to_le_bytes()),
+        let end_reason = if is_deleted {
+            VersionEndReason::Deleted(key)
+        } else {
+            VersionEndReason::Replaced(StateHash::of_bytes(key).0.to_le_bytes())
         };
         let old = OldVersion { version, end_revision: until, end_reason };
         self.state_hash += old.state_hash();
-        let (len, newest_id) = (version.chain.len + 1, self.versions.push(&old.encode()));
+
+        let len = version.chain.len + 1;
+        let newest_id = self.versions.push(&old.encode());
         let milestone =
             if version.chain.len.is_multiple_of(STRIDE) { newest_id } else { version.chain.jump_target_id };
         let jump_of = |id| {
@@ -138,10 +141,11 @@ impl VersionHistory {
                 .map(|older| older.version.chain.jump_target_id)
                 .filter(|jump_target_id| *jump_target_id > 0)
         };
-        let jump_target_id = match len.is_multiple_of(STRIDE) && jump_distance(len / STRIDE) > 1 {
+        let jump_target_id = if len.is_multiple_of(STRIDE) && jump_distance(len / STRIDE) > 1 {
             // Two milestone groups of the same size merge, so the new jump pointer skips both.
-            true => jump_of(milestone).and_then(jump_of).unwrap_or(milestone),
-            false => milestone,
+            jump_of(milestone).and_then(jump_of).unwrap_or(milestone)
+        } else {
+            milestone
         };
         VersionChain { len, newest_id, jump_target_id }
     }
@@ -222,6 +226,7 @@ impl VersionHistory {
                 if let VersionEndReason::Deleted(key) = old.end_reason { Some(key.to_vec()) } else { None };
             (id, old.state_hash(), key)
         });
+
         for (id, state_hash, key) in compacted.collect::<Vec<_>>() {
             self.state_hash -= state_hash;
             self.versions.trim_before(id + 1);
@@ -272,14 +277,18 @@ mod tests {
 
     #[test]
     fn finding_an_old_version_takes_logarithmic_time() {
-        let (mut history, mut chain, newest) = (VersionHistory::default(), VersionChain::default(), 5000);
+        let mut history = VersionHistory::default();
+        let mut chain = VersionChain::default();
+        let newest = 5000;
         for revision in 1..newest {
-            let (create_revision, mod_revision, value) =
-                (Revision(1), Revision(revision), StoredValueRef::Inline(b""));
+            let create_revision = Revision(1);
+            let mod_revision = Revision(revision);
+            let value = StoredValueRef::Inline(b"");
             let version =
                 KeyVersion { create_revision, mod_revision, version: revision, value, lease: None, chain };
             chain = history.push((b"key", version), Revision(revision + 1), false);
         }
+
         for at in 1..newest {
             let visits = Cell::new(0);
             let is_later = |old: &OldVersion<'_>| {

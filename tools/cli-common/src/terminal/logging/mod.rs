@@ -37,6 +37,7 @@ pub fn init(global: &GlobalArgs, default_level: LevelFilter) -> Result<(), CliEr
             ["sequor_client::outage", "sequor_client::usage"].map(|target| (target, LevelFilter::OFF)),
         ),
     };
+
     let is_terminal = io::stderr().is_terminal();
     let format = match &global.log_format {
         Some(format) => format.get()?,
@@ -44,6 +45,7 @@ pub fn init(global: &GlobalArgs, default_level: LevelFilter) -> Result<(), CliEr
         None => LogFormat::Json,
     };
     output_queue::IS_LOG_JSON.store(format == LogFormat::Json, Ordering::Relaxed);
+
     // `log_internal_errors` would bypass the output queue.
     let log = fmt::layer().with_writer(|| stderr::LogWriter).log_internal_errors(false);
     let log = match format {
@@ -51,6 +53,7 @@ pub fn init(global: &GlobalArgs, default_level: LevelFilter) -> Result<(), CliEr
         LogFormat::Text => log.with_target(false).with_ansi(false).boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
     };
+
     // Only events that pass the filter are counted as repeats.
     registry()
         .with(log)

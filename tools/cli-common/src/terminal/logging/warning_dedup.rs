@@ -55,7 +55,8 @@ pub(super) struct DedupLayer;
 
 impl<S: Subscriber> Layer<S> for DedupLayer {
     fn event_enabled(&self, event: &Event<'_>, context: Context<'_, S>) -> bool {
-        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        let level = *event.metadata().level();
+        let target = event.metadata().target();
         let special = DEDUP_OVERRIDES.get().copied().unwrap_or_default();
         let is_counted =
             level == Level::WARN || level == Level::INFO && special.deduplicated_at_info.contains(&target);
@@ -63,9 +64,11 @@ impl<S: Subscriber> Layer<S> for DedupLayer {
             return true;
         }
         static SUMMARY_THREAD: Once = Once::new();
+
         // If the thread cannot be spawned, the counts are logged when the program exits.
         SUMMARY_THREAD
             .call_once(|| drop(thread::Builder::new().name("sequor-repeats".to_owned()).spawn(summary_loop)));
+
         // Each broker of `sequor dev` has its own span.
         let span_id = context.current_span().id().map(tracing::Id::into_u64);
         let mut warning = Warning { span_id, ..Warning::default() };
@@ -129,6 +132,7 @@ impl RepeatTracker {
             *times += 1;
             return false;
         }
+
         if self.0.len() < 2 * WARNINGS_MAX {
             self.0.insert(warning, (now, 0));
         }
@@ -157,7 +161,8 @@ mod tests {
     #[test]
     fn warning_is_logged_immediately_then_summarized_once_a_minute() {
         let warning = |message: &str| Warning { message: message.to_owned(), ..Warning::default() };
-        let (mut seen, start) = (RepeatTracker::default(), Instant::now());
+        let mut seen = RepeatTracker::default();
+        let start = Instant::now();
         let new = ["a", "a", "b", "a"].map(|message| seen.should_log(warning(message), start));
         assert_eq!(new, [true, false, true, false]);
         assert_eq!(seen.take_due(start + SUPPRESS_INTERVAL / 2), []);

@@ -81,7 +81,8 @@ impl BrokerWatch {
             match self.watcher.recv().await.or_status()? {
                 WatchEvent::Changed(mut changed) => {
                     fill_previous_value(&self.kv, &mut changed).await?;
-                    let (revision, event) = (changed.current.modified, to_event(changed));
+                    let revision = changed.current.modified;
+                    let event = to_event(changed);
                     let is_next =
                         self.pending_events.events.last().is_some_and(|last| last.revision() < revision);
                     let is_full = bytes >= RESPONSE_BYTES && is_next;

@@ -98,7 +98,8 @@ impl EventSource {
                         Ok(()) = self.awaited_revision.changed() => continue,
                     };
                     if is_detached_from_feed {
-                        (self.feed, self.was_detached_from_feed) = (FeedState::Detached, true);
+                        self.feed = FeedState::Detached;
+                        self.was_detached_from_feed = true;
                     }
                     return Ok(Some(batch));
                 }
@@ -116,8 +117,8 @@ impl EventSource {
     async fn catch_up(&mut self) -> Result<Option<EventBatch>> {
         // The log does not contain previous values. A resumed watch replays it nevertheless, because the revision of an
         // idle feed is up to a second old, and a compaction since then must not cancel a watch that has missed nothing.
-        let (previous, replay_from_log) =
-            (self.wants_previous_values, !self.wants_previous_values || self.was_detached_from_feed);
+        let previous = self.wants_previous_values;
+        let replay_from_log = !self.wants_previous_values || self.was_detached_from_feed;
         let watch = match &mut self.catch_up {
             Some(watch) => watch,
             none => {
@@ -126,6 +127,7 @@ impl EventSource {
                 none.insert(Box::new(BrokerWatch::start(&self.ctx.kv, request).await?))
             }
         };
+
         let is_compacted = |batch: &EventBatch| {
             previous && replay_from_log && batch.events.iter().any(|it| it.lacks_previous())
         };

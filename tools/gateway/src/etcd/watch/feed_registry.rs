@@ -70,7 +70,8 @@ impl Subscriber {
 
     /// Leaves a feed that has dispatched all events up to `revision`.
     fn detach(&mut self, revision: Revision) {
-        (self.feed, self.queue.revision) = (None, self.queue.revision.max(revision));
+        self.feed = None;
+        self.queue.revision = self.queue.revision.max(revision);
         self.wake();
     }
 }
@@ -123,7 +124,8 @@ impl FeedRegistry {
     /// Returns the longest prefix of `keys` that has enough feeds to merge them. Feeds without a common prefix are
     /// merged only if there is no room for another feed, because the merged feed receives every write.
     pub(super) fn prefix_to_merge(&self, keys: &KeyRange) -> Option<Bytes> {
-        let (prefix, is_full) = (enclosing_prefix(keys), self.feeds.len() == FEEDS_MAX);
+        let prefix = enclosing_prefix(keys);
+        let is_full = self.feeds.len() == FEEDS_MAX;
         let mut lengths: Vec<_> =
             self.feeds.values().map(|feed| common_prefix_len(&prefix, &feed.enclosing_prefix)).collect();
         lengths.sort_unstable();
@@ -137,6 +139,7 @@ impl FeedRegistry {
         if self.feeds.len() == FEEDS_MAX {
             return None;
         }
+
         self.last_id += 1;
         let (sender, progress_requests) = watch::channel(());
         let feed = Feed {
@@ -158,6 +161,7 @@ impl FeedRegistry {
             .into_iter()
             .partition(|(_, feed)| feed.enclosing_prefix.starts_with(prefix));
         self.feeds = others;
+
         let after = merged.values().map(|feed| feed.dispatched_revision).fold(after, Revision::min);
         let new = self.add_feed(KeyRange::prefix(prefix.clone()), after)?;
         for feed in merged.into_values() {
@@ -179,7 +183,8 @@ impl FeedRegistry {
         after: Revision,
     ) -> (SubscriberId, Revision) {
         self.last_id += 1;
-        let (id, revision) = (self.last_id, after.max(self.feeds[&feed].dispatched_revision));
+        let id = self.last_id;
+        let revision = after.max(self.feeds[&feed].dispatched_revision);
         let queue = EventBatch { events: Vec::new(), revision };
         self.attach(
             feed,
@@ -205,6 +210,7 @@ impl FeedRegistry {
     fn leave_feed(&mut self, id: SubscriberId) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let Some(feed_id) = subscriber.feed else { return };
+
         let feed = self.feeds.get_mut(&feed_id).expect("the feed of an attached subscriber exists");
         subscriber.detach(feed.dispatched_revision);
         feed.subscribers.remove(&subscriber.keys, id);
@@ -241,17 +247,20 @@ impl FeedRegistry {
                 }
             }
         }
+
         // Detach before the feed advances, because a detached subscriber resumes after the feed's revision.
         for id in matches.keys() {
             if self.subscribers[id].queued_bytes >= QUEUE_BYTES_MAX {
                 self.leave_feed(*id);
             }
         }
+
         let Some(feed) = self.feeds.get_mut(&id) else { return };
         feed.dispatched_revision = feed.dispatched_revision.max(batch.revision);
         for id in mem::take(&mut feed.awaiting_progress) {
             matches.entry(id).or_default();
         }
+
         for (id, (events, bytes)) in matches {
             if let Some(subscriber) = self.subscribers.get_mut(&id).filter(|it| it.feed.is_some()) {
                 subscriber.queue.events.extend(events);
@@ -282,6 +291,7 @@ impl FeedRegistry {
         let revision =
             subscriber.queue.revision.max(feed.as_ref().map_or(Revision(0), |feed| feed.dispatched_revision));
         let is_detached_from_feed = feed.is_none() && subscriber.error.is_none();
+
         if subscriber.queue.events.is_empty() {
             if let Some(error) = &subscriber.error {
                 return Poll::Ready(Err(error.clone()));
@@ -294,6 +304,7 @@ impl FeedRegistry {
                 return Poll::Pending;
             }
         }
+
         subscriber.queued_bytes = 0;
         let batch = EventBatch { events: mem::take(&mut subscriber.queue.events), revision };
         Poll::Ready(Ok(Delivery { batch, is_detached_from_feed }))
@@ -323,7 +334,8 @@ mod tests {
 
     fn put_event_batch(key: &'static str, revisions: &[u64], value_bytes: usize) -> EventBatch {
         let put = |revision: &u64| {
-            let (mod_revision, value) = (revision.cast_signed(), vec![0; value_bytes].into());
+            let mod_revision = revision.cast_signed();
+            let value = vec![0; value_bytes].into();
             let kv = KeyValue { key: key.into(), mod_revision, value, ..KeyValue::default() };
             Arc::new(Event { kv: Some(kv), ..Event::default() })
         };
@@ -353,7 +365,8 @@ mod tests {
 
     #[test]
     fn many_watches_share_a_feed_for_their_prefix_until_few_remain() {
-        let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
+        let mut registry = FeedRegistry::default();
+        let mut started = Vec::new();
         watch(&mut registry, &mut started, KeyRange::one("other"), 1);
         let ids: Vec<_> = (0..8000)
             .map(|at| watch(&mut registry, &mut started, KeyRange::one(format!("w/{at:04}")), 1))
@@ -370,7 +383,8 @@ mod tests {
 
     #[test]
     fn feeds_without_a_common_prefix_are_merged_only_at_the_limit() {
-        let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
+        let mut registry = FeedRegistry::default();
+        let mut started = Vec::new();
         for byte in 1..=FEEDS_MAX as u8 {
             watch(&mut registry, &mut started, KeyRange::one(vec![byte]), 1);
         }
@@ -382,7 +396,8 @@ mod tests {
 
     #[test]
     fn merging_feeds_at_different_revisions_neither_skips_nor_repeats_events() {
-        let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
+        let mut registry = FeedRegistry::default();
+        let mut started = Vec::new();
         let ahead = watch(&mut registry, &mut started, KeyRange::one("a/1"), 1);
         registry.dispatch(started[0].id, &put_event_batch("a/1", &[2, 3], 0));
         let behind = registry.add_feed(KeyRange::prefix("a/1"), Revision(1)).unwrap();
@@ -399,7 +414,8 @@ mod tests {
 
     #[test]
     fn a_slow_subscriber_is_detached_with_a_bounded_queue_and_the_others_continue() {
-        let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
+        let mut registry = FeedRegistry::default();
+        let mut started = Vec::new();
         let [slow, fast] = [(); 2].map(|()| watch(&mut registry, &mut started, KeyRange::one("a"), 1));
         for revision in 2..10 {
             registry.dispatch(started[0].id, &put_event_batch("a", &[revision], QUEUE_BYTES_MAX / 2));

@@ -82,6 +82,7 @@ pub(super) fn serve(
         queued_progress_requests: 0,
         awaited_revision: watch::Sender::default(),
     };
+
     tokio::spawn(async move {
         tokio::select! {
             () = responses.closed() => {}
@@ -143,10 +144,9 @@ struct WatchStream {
 impl WatchStream {
     /// Serves the stream. Keeps running after the client's last request, because a JSON client sends only one.
     async fn serve(mut self, requests: EtcdMessageStream<WatchRequest>) -> Result<()> {
-        let (mut requests, mut notify_timer) = (
-            requests.ready_chunks(READY_REQUESTS_MAX),
-            interval_at(Instant::now() + PROGRESS_NOTIFY_INTERVAL, PROGRESS_NOTIFY_INTERVAL),
-        );
+        let mut requests = requests.ready_chunks(READY_REQUESTS_MAX);
+        let mut notify_timer =
+            interval_at(Instant::now() + PROGRESS_NOTIFY_INTERVAL, PROGRESS_NOTIFY_INTERVAL);
         loop {
             tokio::select! {
                 Some(ready) = requests.next() => {
@@ -166,6 +166,7 @@ impl WatchStream {
                 },
                 _ = notify_timer.tick() => self.send_progress_notifications().await?,
             }
+
             self.send_progress_if_ready().await?;
             if self.progress.is_none() && self.queued_progress_requests > 0 {
                 self.request_progress().await?;
@@ -192,8 +193,8 @@ impl WatchStream {
                 }
                 Err(status) if status.code() == Code::Unavailable => Err(status),
                 Err(status) => {
-                    let (header, cancel_reason) =
-                        (self.ctx.current_header().await.unwrap_or_default(), watch_cancel_reason(&status));
+                    let header = self.ctx.current_header().await.unwrap_or_default();
+                    let cancel_reason = watch_cancel_reason(&status);
                     let rejected =
                         WatchResponse { created: true, canceled: true, ..WatchResponse::default() };
                     self.send(WatchResponse { header, watch_id: NO_WATCH, cancel_reason, ..rejected }).await
@@ -217,6 +218,7 @@ impl WatchStream {
         if !matches!(request.range_end[..], [] | [0]) && request.range_end <= request.key {
             return Err(Status::unknown("mvcc: watcher range is empty"));
         }
+
         if self.watches.len() == WATCHES_MAX {
             return Err(Status::resource_exhausted(format!(
                 "sequor: this stream has reached its limit of {WATCHES_MAX} watches. Cancel some, or open another \
@@ -228,6 +230,7 @@ impl WatchStream {
         {
             return Err(Status::unknown("mvcc: duplicate watch ID provided on the WatchStream"));
         }
+
         let _permit = self.ctx.watches.acquire()?;
         let (source, current) = EventSource::start(
             self.ctx.clone(),
@@ -237,8 +240,10 @@ impl WatchStream {
             self.awaited_revision.subscribe(),
         )
         .await?;
+
         let id = if request.watch_id == 0 { self.allocate_id() } else { request.watch_id };
-        let (sent_revision, abort) = (source.revision(), AbortHandle::new_pair().0);
+        let sent_revision = source.revision();
+        let abort = AbortHandle::new_pair().0;
         let state =
             WatchState { request, sent_revision, is_idle: true, is_notification_due: false, abort, _permit };
         self.watches.insert(id, state);
@@ -302,20 +307,24 @@ impl WatchStream {
         let events = batch.take_until(until).events.into_iter();
         let events = events.filter(|event| !state.request.filters.contains(&event.kind));
         let mut events: Vec<_> = events.map(Arc::unwrap_or_clone).collect();
-        (state.sent_revision, state.is_idle) =
-            (state.sent_revision.max(until), state.is_idle && events.is_empty());
+        state.sent_revision = state.sent_revision.max(until);
+        state.is_idle = state.is_idle && events.is_empty();
+
         let size_limit = if state.request.fragment { RESPONSE_BYTES } else { usize::MAX };
         if mem::take(&mut state.is_notification_due) && state.is_idle && !state.is_before_start_revision() {
             let revision = state.sent_revision;
             self.send(self.empty_response(id, revision)).await?;
         }
+
         while !events.is_empty() {
             let sizes =
                 events.iter().scan(0, |sum, event| Some(mem::replace(sum, *sum + event.encoded_len())));
             let rest = events.split_off(sizes.take_while(|before| *before < size_limit).count());
-            let (events, fragment) = (mem::replace(&mut events, rest), !events.is_empty());
+            let fragment = !rest.is_empty();
+            let events = mem::replace(&mut events, rest);
             self.send(WatchResponse { events, fragment, ..self.empty_response(id, until) }).await?;
         }
+
         if let Some(progress) = self.progress.as_mut().filter(|progress| progress.revision == until) {
             progress.lagging_watch_ids.remove(&id);
             if until < batch.revision {
@@ -323,6 +332,7 @@ impl WatchStream {
                 return Ok(());
             }
         }
+
         self.poll_source(id, source);
         Ok(())
     }
@@ -347,6 +357,7 @@ impl WatchStream {
             .take()
             .map(|pending| (pending.request_count, pending.paused_watches))
             .unwrap_or_default();
+
         // As in etcd, no response is sent if there is no watch, or while a watch waits for a future revision.
         if !self.watches.is_empty() && self.watches.values().all(|state| state.sent_revision <= revision) {
             let lagging = self.watches.iter().filter(|(_, state)| state.sent_revision < revision);
@@ -392,7 +403,8 @@ impl WatchStream {
     /// Notifies the idle watches that have asked for it. An idle watch does not follow the revision of its feed, so a
     /// watch that is behind is notified when its source has reported.
     async fn send_progress_notifications(&mut self) -> Result<()> {
-        let (known, mut up_to_date) = (self.ctx.known_revision(), Vec::new());
+        let known = self.ctx.known_revision();
+        let mut up_to_date = Vec::new();
         for (id, state) in self.watches.iter_mut().filter(|(_, state)| state.request.progress_notify) {
             let was_idle = mem::replace(&mut state.is_idle, true);
             state.is_notification_due = was_idle && state.sent_revision < known;
@@ -400,6 +412,7 @@ impl WatchStream {
                 up_to_date.push((*id, state.sent_revision));
             }
         }
+
         if self.watches.values().any(|state| state.is_notification_due) {
             self.set_awaited_revision(known);
         }

@@ -73,6 +73,7 @@ mod tests {
             ranges.extend([KeyRange::one(key), KeyRange::prefix(key), KeyRange::starting_at(key)]);
             ranges.extend(keys.map(|until| KeyRange::between(key, until)));
         }
+
         let mut index = PrefixIndex::default();
         iter::zip(&ranges, 0..).for_each(|(range, id)| index.insert(range, id));
         for key in keys.into_iter().chain(["0", "a/11", "a/3", "c"]).map(str::as_bytes) {
@@ -83,6 +84,7 @@ mod tests {
                 assert!(times == 1 || !range.contains(key), "{range:?}");
             }
         }
+
         iter::zip(&ranges, 0..).for_each(|(range, id)| index.remove(range, id));
         assert_eq!(index.prefix_count(), 0);
     }

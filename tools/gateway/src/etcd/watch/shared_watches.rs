@@ -57,10 +57,12 @@ impl FeedSubscription {
     /// Holds no lock while it waits, because a stream does not poll its watches while its client is slow.
     pub(super) async fn start(ctx: &CallContext, keys: &KeyRange, previous: bool) -> Result<Option<Self>> {
         let shared = &ctx.user.shared_watches.0[usize::from(previous)];
-        let (mut readable, mut may_merge) = (None, true);
+        let mut readable = None;
+        let mut may_merge = true;
         loop {
             let unchecked = {
-                let (mut registry, start_after) = (shared.lock(), ctx.known_revision());
+                let mut registry = shared.lock();
+                let start_after = ctx.known_revision();
                 let subscribe = |registry: &mut FeedRegistry, feed| {
                     let (id, start_after) = registry.subscribe(feed, keys.clone(), start_after);
                     Self { registry: shared.clone(), id, start_after }
@@ -68,6 +70,7 @@ impl FeedSubscription {
                 if let Some(feed) = registry.find_feed(keys) {
                     return Ok(Some(subscribe(&mut registry, feed)));
                 }
+
                 let prefix = registry.prefix_to_merge(keys).filter(|_| may_merge);
                 let range = prefix.clone().map_or_else(|| keys.clone(), KeyRange::prefix);
                 if readable.as_ref().is_some_and(|readable| covers(readable, &range)) {

@@ -48,12 +48,15 @@ pub(in crate::kafka) async fn list(
 
 /// Returns the groups that this gateway coordinates and that the user may see. Clients ask every gateway.
 async fn coordinated_groups(connection: &Connection) -> Result<Vec<ListedGroup>> {
-    let (server, permissions) = (&connection.server, connection.permissions().await?);
-    let (kv, live) = (&server.users.gateway_user.kv, server.gateways.subscribe().borrow().clone());
+    let server = &connection.server;
+    let permissions = connection.permissions().await?;
+    let kv = &server.users.gateway_user.kv;
+    let live = server.gateways.subscribe().borrow().clone();
     let with_members: BTreeSet<_> = stored_groups(kv).await?.into_iter().collect();
     let lags = kv.client().groups().lags_within(GroupId::keys_of_all_groups(kinds::GROUP_OFFSET)).await?;
     let with_offsets =
         lags.iter().filter_map(|lag| Some(GroupId::split_group_and_topic(&lag.group.name)?.0)).collect();
+
     let mut listed = Vec::new();
     for id in with_members.union(&with_offsets) {
         let is_visible = permissions.allows(&AclRule::ReadState) || permissions.allows(&id.acl_rule());
@@ -84,6 +87,7 @@ pub(in crate::kafka) async fn describe(
             .with_member_metadata(member.metadata)
             .with_member_assignment(member.assignment)
     };
+
     let mut groups = Vec::new();
     for name in request.groups {
         let summary = summarize_group(connection, &name).await.map_err(KafkaError::into_coordinator_error);
@@ -103,7 +107,8 @@ pub(in crate::kafka) async fn describe(
 
 /// Returns `None` if the group has neither members nor offsets.
 async fn summarize_group(connection: &Connection, name: &str) -> Result<Option<GroupSummary>> {
-    let (id, permissions) = (GroupId::new(name)?, connection.permissions().await?);
+    let id = GroupId::new(name)?;
+    let permissions = connection.permissions().await?;
     if !permissions.allows(&AclRule::ReadState) {
         permissions.require(&id.acl_rule())?;
     }
@@ -127,7 +132,8 @@ pub(in crate::kafka) async fn delete(
 }
 
 async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
-    let ((id, _), kv) = (authorize(connection, name).await?, &connection.user.kv);
+    let (id, _) = authorize(connection, name).await?;
+    let kv = &connection.user.kv;
     let (is_empty, revision) =
         connection.server.coordinator.update_group(&id, |group| group.is_empty()).await?;
     if !is_empty {
@@ -136,6 +142,7 @@ async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
     if offset_store::read_offsets(kv, &id).await?.is_empty() {
         return Err(ResponseError::GroupIdNotFound.into());
     }
+
     let deletions = OWNED_KINDS.map(|kind| Op::delete(id.keys_of_all_topics(kind)));
     let transaction = deletions
         .into_iter()

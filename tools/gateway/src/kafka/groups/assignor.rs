@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Each topic goes to one of its subscribers, and none of those has two topics fewer than the owner.
 pub(super) fn assign_topics(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) -> Vec<BTreeSet<String>> {
     let mut subscribers: BTreeMap<&String, Vec<usize>> = BTreeMap::new();
-    let (mut owners, mut loads) = (BTreeMap::new(), vec![0_usize; members.len()]);
+    let mut owners = BTreeMap::new();
+    let mut loads = vec![0_usize; members.len()];
     for (member, (subscribed, current)) in members.iter().enumerate() {
         for &topic in subscribed {
             subscribers.entry(topic).or_default().push(member);
@@ -17,9 +18,11 @@ pub(super) fn assign_topics(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) 
             }
         }
     }
+
     // Unowned topics come first, so that fewer others move. Each move lowers the sum of the squared loads.
     let mut topics: Vec<_> = subscribers.into_iter().collect();
     topics.sort_by_key(|(topic, _)| owners.contains_key(topic));
+
     let mut has_moved = true;
     while std::mem::take(&mut has_moved) {
         for (topic, subscribers) in &topics {
@@ -32,6 +35,7 @@ pub(super) fn assign_topics(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) 
             }
         }
     }
+
     let mut assigned = vec![BTreeSet::new(); members.len()];
     owners.into_iter().for_each(|(topic, owner)| _ = assigned[owner].insert(topic.clone()));
     assigned

@@ -95,11 +95,13 @@ impl ClassicGroup {
     }
 
     pub(super) fn join(&mut self, join: &Join) -> Poll<Result<Joined>> {
-        let (id, instance_id, now) =
-            (&join.member_id, join.session.instance_id.as_deref(), join.session.last_contact.at);
+        let id = &join.member_id;
+        let instance_id = join.session.instance_id.as_deref();
+        let now = join.session.last_contact.at;
         if !join.is_new_member {
             self.check_member(id, instance_id)?;
         }
+
         // A new static member replaces the one with its instance id.
         let previous_id = self.static_member_id(instance_id).unwrap_or(id).clone();
         let others =
@@ -113,10 +115,12 @@ impl ClassicGroup {
         if others().count() >= MEMBERS_MAX {
             return Poll::Ready(Err(ResponseError::GroupMaxSizeReached));
         }
+
         let previous = self.members.remove(&previous_id);
         let (assignment, owned) =
             previous.as_ref().map(|it| (it.assignment.clone(), it.owned.clone())).unwrap_or_default();
-        let (session, protocols) = (join.session.clone(), join.protocols.clone());
+        let session = join.session.clone();
+        let protocols = join.protocols.clone();
         let member = Member { session, protocols, assignment, owned, is_waiting: false };
         let keeps_generation = previous.is_some_and(|previous| match self.phase {
             Phase::Stable if join.is_new_member => previous.subscriptions() == member.subscriptions(),
@@ -134,6 +138,7 @@ impl ClassicGroup {
             self.has_changed = true;
             return Poll::Ready(Ok(joined));
         }
+
         if !keeps_generation {
             self.start_rebalance(now);
         }
@@ -162,6 +167,7 @@ impl ClassicGroup {
             }
             self.enter_phase(Phase::Stable, now);
         }
+
         let member = self.members.get_mut(caller.member_id).expect("the caller is a member");
         member.is_waiting = self.phase == Phase::Syncing;
         if member.is_waiting { Poll::Pending } else { Poll::Ready(Ok(member.assignment.clone())) }
@@ -253,6 +259,7 @@ impl ClassicGroup {
         else {
             return self.enter_phase(Phase::Stable, now);
         };
+
         let is_common = |name: &&String| self.members.values().all(|member| member.metadata(name).is_some());
         let protocol = leader.protocols.iter().map(|(name, _)| name).find(is_common);
         self.protocol =
@@ -263,9 +270,12 @@ impl ClassicGroup {
     }
 
     fn enter_phase(&mut self, phase: Phase, now: Instant) {
-        (self.phase, self.phase_started, self.has_changed) = (phase, Some(now), true);
+        self.phase = phase;
+        self.phase_started = Some(now);
+        self.has_changed = true;
         for member in self.members.values_mut().filter(|member| member.is_waiting) {
-            (member.is_waiting, member.session.last_contact.at) = (false, now);
+            member.is_waiting = false;
+            member.session.last_contact.at = now;
         }
     }
 
@@ -311,7 +321,8 @@ mod tests {
 
     #[test]
     fn a_topic_changes_hands_after_all_members_have_joined_again() {
-        let (mut group, now) = (single_member_group(&session(None, None)), Instant::now());
+        let mut group = single_member_group(&session(None, None));
+        let now = Instant::now();
         let rejoin = |id| Join { is_new_member: false, ..join(id, session(None, None)) };
         assert!(group.join(&join("b", session(None, None))).is_pending());
         assert_eq!(
@@ -322,6 +333,7 @@ mod tests {
         assert_eq!(generation(group.join(&rejoin("a"))), Poll::Ready(2));
         assert_eq!(generation(group.join(&rejoin("b"))), Poll::Ready(2));
         assert!(group.sync(caller("b", 2), &BTreeMap::new(), Contact::default()).is_pending());
+
         assign(&mut group, "b", Contact::default());
         for generation in [1, 2] {
             let commit = group.check_commit(caller("a", generation), "orders", now);
@@ -332,12 +344,14 @@ mod tests {
 
     #[test]
     fn a_dynamic_member_is_gone_with_the_connection_of_its_latest_heartbeat() {
-        let ((of_join, first), (of_heartbeat, second)) = (Liveness::channel(), Liveness::channel());
+        let (of_join, first) = Liveness::channel();
+        let (of_heartbeat, second) = Liveness::channel();
         let mut group = single_member_group(&session(None, Some(first)));
         group.heartbeat(caller("a", 1), Contact { connection: Some(second), ..Contact::default() }).unwrap();
         drop(of_join);
         group.expire_members(Instant::now());
         assert_eq!(group.state_name(), "Stable");
+
         drop(of_heartbeat);
         group.expire_members(Instant::now());
         assert_eq!(group.state_name(), "Empty");

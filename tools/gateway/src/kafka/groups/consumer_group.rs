@@ -81,20 +81,18 @@ struct Member {
 
 impl Member {
     fn new(session: MemberSession, is_classic: bool) -> Self {
-        let (subscription, subscribed, target, assigned, owned) = Default::default();
-        let (epoch, previous_epoch, resolved_at, revoking_since) = (JOIN_EPOCH, JOIN_EPOCH, None, None);
         Self {
             session,
             is_classic,
-            epoch,
-            previous_epoch,
-            subscription,
-            subscribed,
-            target,
-            assigned,
-            owned,
-            resolved_at,
-            revoking_since,
+            epoch: JOIN_EPOCH,
+            previous_epoch: JOIN_EPOCH,
+            subscription: Subscription::default(),
+            subscribed: TopicIds::default(),
+            target: BTreeSet::new(),
+            assigned: TopicIds::default(),
+            owned: TopicIds::default(),
+            resolved_at: None,
+            revoking_since: None,
         }
     }
 
@@ -124,8 +122,10 @@ impl ConsumerGroup {
         let convert = |it: MemberSummary| {
             let subscription =
                 decode_subscription(&it.metadata).filter(|_| classic.protocol_type == PROTOCOL_TYPE)?;
-            let (epoch, owned) = (classic.generation, topics_without_ids(it.owned_topics.clone()));
-            let (subscribed, assigned) = (topics_without_ids(subscription.topics), owned.clone());
+            let epoch = classic.generation;
+            let owned = topics_without_ids(it.owned_topics.clone());
+            let subscribed = topics_without_ids(subscription.topics);
+            let assigned = owned.clone();
             Some((
                 it.id,
                 Member {
@@ -177,11 +177,14 @@ impl ConsumerGroup {
         if epoch == JOIN_EPOCH {
             self.add_member(&id, &session, false)?;
         }
+
         let member = self.members.get_mut(&id).ok_or(ResponseError::UnknownMemberId)?;
         if epoch == STATIC_LEAVE_EPOCH && member.session.instance_id.is_some() {
-            (member.epoch, self.has_changed) = (epoch, true);
+            member.epoch = epoch;
+            self.has_changed = true;
             return Ok((epoch, TopicIds::new()));
         }
+
         if [LEAVE_EPOCH, STATIC_LEAVE_EPOCH].contains(&epoch) {
             self.remove_members(|other, _| other == id);
             return Ok((epoch, TopicIds::new()));
@@ -189,18 +192,22 @@ impl ConsumerGroup {
         if member.epoch == STATIC_LEAVE_EPOCH || ![member.epoch, member.previous_epoch].contains(&epoch) {
             return Err(ResponseError::FencedMemberEpoch);
         }
+
         if let Some(reported) = owned_topic_ids {
             let before = member.owned.len();
             member.owned.retain(|topic, id| reported.contains(id) || member.assigned.contains_key(topic));
             self.has_changed |= member.owned.len() < before;
         }
+
         let now = contact.at;
         member.session.last_contact = contact;
         if let Some((subscription, topics)) = subscription {
             self.has_changed |= member.subscription != subscription;
-            (member.subscription, member.resolved_at) = (subscription, Some(now));
+            member.subscription = subscription;
+            member.resolved_at = Some(now);
             self.subscribe(&id, topics);
         }
+
         let member = self.reconcile_assignment(&id);
         Ok((member.epoch, member.assigned.clone()))
     }
@@ -214,6 +221,7 @@ impl ConsumerGroup {
         if join.is_new_member {
             self.add_member(&join.member_id, &join.session, true)?;
         }
+
         let member = self.members.get_mut(&join.member_id).ok_or(ResponseError::UnknownMemberId)?;
         member.session = join.session.clone();
         member.owned.retain(|topic, _| subscription.owned_topics.contains(topic));
@@ -234,10 +242,10 @@ impl ConsumerGroup {
     /// Handles `Heartbeat`. The member is told to join again whenever its assignment has to change.
     pub(super) fn heartbeat_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
         self.record_classic_contact(caller, contact)?;
-        match self.assignable_topics(caller.member_id).keys().eq(self.members[caller.member_id].owned.keys())
-        {
-            true => Ok(()),
-            false => Err(ResponseError::RebalanceInProgress),
+        if self.assignable_topics(caller.member_id).keys().eq(self.members[caller.member_id].owned.keys()) {
+            Ok(())
+        } else {
+            Err(ResponseError::RebalanceInProgress)
         }
     }
 
@@ -254,12 +262,10 @@ impl ConsumerGroup {
     /// member owns.
     pub(super) fn check_commit(&self, caller: Caller<'_>, topic: &str) -> Result<()> {
         let member = self.members.get(caller.member_id).ok_or(ResponseError::UnknownMemberId)?;
-        let is_allowed = match member.owned.contains_key(topic) {
-            true => caller.generation <= member.epoch,
-            false => {
-                caller.generation == member.epoch
-                    && !self.members.values().any(|it| it.owned.contains_key(topic))
-            }
+        let is_allowed = if member.owned.contains_key(topic) {
+            caller.generation <= member.epoch
+        } else {
+            caller.generation == member.epoch && !self.members.values().any(|it| it.owned.contains_key(topic))
         };
         is_allowed.then_some(()).ok_or(member.stale_epoch_error())
     }
@@ -291,12 +297,14 @@ impl ConsumerGroup {
         if self.members.len() - previous.len() >= MEMBERS_MAX {
             return Err(ResponseError::GroupMaxSizeReached);
         }
+
         let mut member = Member::new(session.clone(), is_classic);
         for other in previous.into_iter().map(|(other, _)| other.clone()).collect::<Vec<_>>() {
             let replaced = self.members.remove(&other).expect("it is a member");
             member.subscribed.extend(replaced.subscribed);
             member.target.extend(replaced.target);
         }
+
         self.members.insert(id.to_owned(), member);
         self.has_changed = true;
         Ok(())
@@ -353,9 +361,11 @@ impl ConsumerGroup {
         let member = self.members.get_mut(id).expect("the caller is a member");
         if member.assigned != available || member.epoch == JOIN_EPOCH {
             self.epoch += 1;
-            (member.previous_epoch, member.epoch) = (member.epoch, self.epoch);
+            member.previous_epoch = member.epoch;
+            member.epoch = self.epoch;
             member.owned.extend(available.clone());
-            (member.assigned, self.has_changed) = (available, true);
+            member.assigned = available;
+            self.has_changed = true;
         }
         member
     }
@@ -372,8 +382,8 @@ mod tests {
     impl Consumer {
         fn new(id: &str, instance_id: Option<&str>) -> Self {
             let topics = [("a".to_owned(), 1), ("orders".to_owned(), 2)].into();
-            let (session, subscription) =
-                (session(instance_id, None), Some((Subscription::default(), topics)));
+            let session = session(instance_id, None);
+            let subscription = Some((Subscription::default(), topics));
             Self(Heartbeat {
                 member_id: id.into(),
                 epoch: JOIN_EPOCH,
@@ -386,15 +396,17 @@ mod tests {
         /// Sends a heartbeat, and returns the ids of the assigned topics. The next heartbeat reports those as owned.
         fn heartbeat(&mut self, group: &mut ConsumerGroup) -> Result<Vec<u128>> {
             let (epoch, assigned) = group.heartbeat(self.0.clone())?;
-            (self.0.epoch, self.0.owned_topic_ids) = (epoch, Some(assigned.values().copied().collect()));
+            self.0.epoch = epoch;
+            self.0.owned_topic_ids = Some(assigned.values().copied().collect());
             Ok(assigned.into_values().collect())
         }
     }
 
     #[test]
     fn a_topic_moves_only_after_its_owner_has_given_it_up() {
-        let (mut group, mut old, mut new) =
-            (ConsumerGroup::default(), Consumer::new("x", None), Consumer::new("y", None));
+        let mut group = ConsumerGroup::default();
+        let mut old = Consumer::new("x", None);
+        let mut new = Consumer::new("y", None);
         assert_eq!(old.heartbeat(&mut group), Ok(vec![1, 2]));
         assert_eq!(new.heartbeat(&mut group), Ok(vec![]));
         assert_eq!(old.heartbeat(&mut group), Ok(vec![2]));
@@ -408,8 +420,9 @@ mod tests {
 
     #[test]
     fn a_member_that_keeps_a_revoked_topic_is_removed_after_its_rebalance_timeout() {
-        let (mut group, mut old, mut new) =
-            (ConsumerGroup::default(), Consumer::new("x", None), Consumer::new("y", None));
+        let mut group = ConsumerGroup::default();
+        let mut old = Consumer::new("x", None);
+        let mut new = Consumer::new("y", None);
         old.heartbeat(&mut group).unwrap();
         new.heartbeat(&mut group).unwrap();
         group.expire_members(Instant::now());
@@ -421,7 +434,8 @@ mod tests {
     #[test]
     fn a_static_member_is_replaced_only_after_it_has_left() {
         let mut group = ConsumerGroup::default();
-        let (mut old, mut new) = (Consumer::new("x", Some("pod")), Consumer::new("y", Some("pod")));
+        let mut old = Consumer::new("x", Some("pod"));
+        let mut new = Consumer::new("y", Some("pod"));
         old.heartbeat(&mut group).unwrap();
         assert_eq!(new.heartbeat(&mut group), Err(ResponseError::UnreleasedInstanceId));
         old.0.epoch = STATIC_LEAVE_EPOCH;
@@ -435,8 +449,9 @@ mod tests {
         assert!(classic.join(&join("old", session(None, None))).is_ready());
         let assignments = [("old".to_owned(), encode_assignment(["orders".to_owned()].iter()))].into();
         assert!(classic.sync(caller("old", 1), &assignments, Contact::default()).is_ready());
-        let (mut group, mut new) =
-            (ConsumerGroup::from_classic(&classic).unwrap(), Consumer::new("new", None));
+
+        let mut group = ConsumerGroup::from_classic(&classic).unwrap();
+        let mut new = Consumer::new("new", None);
         assert_eq!(new.heartbeat(&mut group), Ok(vec![1]));
         assert_eq!(group.heartbeat_classic(caller("old", 1), Contact::default()), Ok(()));
         group.leave("old", None).unwrap();

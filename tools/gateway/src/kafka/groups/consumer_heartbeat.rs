@@ -46,10 +46,12 @@ pub(in crate::kafka) async fn heartbeat(
         .with_error_code(handled.error_code())
         .with_error_message(handled.error_message());
     let Ok((epoch, assigned)) = handled else { return response };
+
     let partition =
         |id| TopicPartitions::default().with_topic_id(Uuid::from_u128(id)).with_partitions(vec![0]);
     let assignment =
         Assignment::default().with_topic_partitions(assigned.into_values().map(partition).collect());
+
     // Each change of the assignment starts a new epoch. After an error, a client repeats all fields.
     let needs_assignment = epoch != request.member_epoch || request.rebalance_timeout_ms >= 0;
     response
@@ -65,14 +67,15 @@ async fn apply_heartbeat(
     member_id: &str,
     client_id: &str,
 ) -> Result<(i32, TopicIds)> {
-    let ((id, permissions), coordinator) =
-        (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
+    let (id, permissions) = authorize(connection, &request.group_id).await?;
+    let coordinator = &connection.server.coordinator;
     if request.server_assignor.as_deref().is_some_and(|name| !ASSIGNORS.contains(&name)) {
         return Err(KafkaError::new(
             ResponseError::UnsupportedAssignor,
             "use the assignor `uniform` or `range`",
         ));
     }
+
     let timeouts = (SESSION_TIMEOUT_MS, request.rebalance_timeout_ms);
     let session = new_member_session(connection, client_id, request.instance_id.as_deref(), timeouts);
     let (known, _) =
@@ -85,10 +88,12 @@ async fn apply_heartbeat(
         names: names.unwrap_or_else(|| known.names.clone()),
         pattern: request.subscribed_topic_regex.as_deref().unwrap_or(&known.pattern).to_owned(),
     };
-    let subscription = match request.member_epoch >= JOIN_EPOCH && (is_due || wanted != known) {
-        true => Some((wanted.clone(), resolve_subscription(connection, &permissions, &wanted).await?)),
-        false => None,
+    let subscription = if request.member_epoch >= JOIN_EPOCH && (is_due || wanted != known) {
+        Some((wanted.clone(), resolve_subscription(connection, &permissions, &wanted).await?))
+    } else {
+        None
     };
+
     let owned_topic_ids = request.topic_partitions.as_ref().map(|owned_topic_ids| {
         owned_topic_ids
             .iter()
@@ -96,6 +101,7 @@ async fn apply_heartbeat(
             .map(|topic| topic.topic_id.as_u128())
             .collect()
     });
+
     let heartbeat = Heartbeat {
         member_id: member_id.into(),
         epoch: request.member_epoch,
@@ -112,9 +118,10 @@ async fn resolve_subscription(
     permissions: &Permissions,
     subscription: &Subscription,
 ) -> Result<TopicIds> {
-    let (server, unavailable) =
-        (&connection.server, |error| KafkaError::from(error).into_coordinator_error());
+    let server = &connection.server;
+    let unavailable = |error| KafkaError::from(error).into_coordinator_error();
     subscription.names.iter().try_for_each(|name| permissions.require_describe(name))?;
+
     let names = subscription.names.iter().filter(|name| check_topic_name(name).is_ok());
     let lookups: Vec<_> = names.map(|name| connection.user.client.topics().get(name)).collect();
     let mut topics: Vec<_> =
@@ -130,6 +137,7 @@ async fn resolve_subscription(
             pattern.is_match(&it.name) && permissions.allows_topic(TopicAccess::Read, &it.name)
         }));
     }
+
     Ok(topics
         .into_iter()
         .map(|topic| (topic.name, topic_uuid(server.timeline, topic.id).as_u128()))

@@ -56,9 +56,10 @@ impl StoredGroup {
     async fn store(&mut self, kv: &Kv, id: &GroupId) -> Result<()> {
         let owned = owned_topics(&self.group);
         // Members repeat the same long lists of topics, so a group is compressed to fit into one value.
-        let members = match self.group.is_empty() {
-            true => Op::delete(KeyRange::One(id.members_key())),
-            false => Op::put(id.members_key(), Compressed::new(&self.group).encode()),
+        let members = if self.group.is_empty() {
+            Op::delete(KeyRange::One(id.members_key()))
+        } else {
+            Op::put(id.members_key(), Compressed::new(&self.group).encode())
         };
         let gained = owned.difference(&self.owned_topics).map(|topic| Op::put(id.owner_key(topic), ""));
         let lost =
@@ -68,8 +69,9 @@ impl StoredGroup {
         if done.failed_compare.is_some() {
             return Err(ResponseError::NotCoordinator.into());
         }
-        (self.revision, self.owned_topics) =
-            (if self.group.is_empty() { Revision(0) } else { done.revision }, owned);
+
+        self.revision = if self.group.is_empty() { Revision(0) } else { done.revision };
+        self.owned_topics = owned;
         Ok(())
     }
 }
@@ -136,11 +138,13 @@ impl Coordinator {
         {
             return Err(ResponseError::NotCoordinator.into());
         }
+
         let mut stored = match cached {
             Some(stored) => stored,
             None => StoredGroup::load(&self.kv, id).await.map_err(KafkaError::into_coordinator_error)?,
         };
         stored.group.expire_members(Instant::now());
+
         let result = change(&mut stored.group);
         if stored.group.take_dirty_flag() {
             stored.store(&self.kv, id).await.map_err(KafkaError::into_coordinator_error)?;

@@ -58,9 +58,10 @@ impl MemberSession {
             _ => self.session_timeout,
         };
         let has_timed_out = now.saturating_duration_since(self.last_contact.at) > timeout;
-        match self.is_disconnected() {
-            true => self.instance_id.is_none() || has_timed_out,
-            false => has_timed_out && !is_waiting,
+        if self.is_disconnected() {
+            self.instance_id.is_none() || has_timed_out
+        } else {
+            has_timed_out && !is_waiting
         }
     }
 }

@@ -91,6 +91,7 @@ pub(in crate::kafka) async fn join(
         protocol_type: request.protocol_type.to_string(),
         protocols: request.protocols.into_iter().map(|it| (it.name.to_string(), it.metadata)).collect(),
     };
+
     let joined = async {
         let (id, _) = authorize(connection, &request.group_id).await?;
         if !SESSION_TIMEOUTS_MS.contains(&request.session_timeout_ms) {
@@ -104,11 +105,13 @@ pub(in crate::kafka) async fn join(
         };
         connection.server.coordinator.poll_group_until_ready(&id, &connection.liveness, attempt).await
     };
+
     let joined: Result<Joined> = joined.await;
     let response = JoinGroupResponse::default().with_error_code(joined.error_code());
     let Ok(Joined { generation, protocol, leader_member_id, members }) = joined else {
         return response.with_member_id(request.member_id);
     };
+
     let describe = |(id, instance_id, metadata): (String, Option<String>, _)| {
         let member = JoinGroupResponseMember::default().with_member_id(id.into());
         member.with_group_instance_id(instance_id.map(StrBytes::from)).with_metadata(metadata)
@@ -122,13 +125,14 @@ pub(in crate::kafka) async fn join(
 }
 
 pub(in crate::kafka) async fn sync(connection: &Connection, request: SyncGroupRequest) -> SyncGroupResponse {
-    let (member_id, instance_id) = (request.member_id.as_str(), request.group_instance_id.as_deref());
+    let member_id = request.member_id.as_str();
+    let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id };
     let assignments =
         request.assignments.iter().map(|it| (it.member_id.to_string(), it.assignment.clone())).collect();
     let assignment = async {
-        let ((id, _), coordinator) =
-            (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
+        let (id, _) = authorize(connection, &request.group_id).await?;
+        let coordinator = &connection.server.coordinator;
         coordinator
             .poll_group_until_ready(&id, &connection.liveness, |group| {
                 group.sync(caller, &assignments, contact_now(connection))
@@ -145,11 +149,12 @@ pub(in crate::kafka) async fn heartbeat(
     connection: &Connection,
     request: HeartbeatRequest,
 ) -> HeartbeatResponse {
-    let (member_id, instance_id) = (request.member_id.as_str(), request.group_instance_id.as_deref());
+    let member_id = request.member_id.as_str();
+    let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id };
     let handled = async {
-        let ((id, _), coordinator) =
-            (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
+        let (id, _) = authorize(connection, &request.group_id).await?;
+        let coordinator = &connection.server.coordinator;
         Ok(coordinator.update_group(&id, |group| group.heartbeat(caller, contact_now(connection))).await?.0?)
     };
     HeartbeatResponse::default().with_error_code(handled.await.error_code())
@@ -161,17 +166,19 @@ pub(in crate::kafka) async fn leave(
     version: i16,
 ) -> LeaveGroupResponse {
     let remove = async |member_id: &str, instance_id: Option<&str>| -> Result<Result<()>> {
-        let ((id, _), coordinator) =
-            (authorize(connection, &request.group_id).await?, &connection.server.coordinator);
+        let (id, _) = authorize(connection, &request.group_id).await?;
+        let coordinator = &connection.server.coordinator;
         let (left, _) = coordinator
             .update_group(&id, |group| group.leave(member_id, instance_id, Instant::now()))
             .await?;
         Ok(left.map_err(KafkaError::from))
     };
+
     let mut response = LeaveGroupResponse::default();
     if version < 3 {
         return response.with_error_code(remove(&request.member_id, None).await.flatten().error_code());
     }
+
     for member in &request.members {
         let left = match remove(&member.member_id, member.group_instance_id.as_deref()).await {
             Ok(left) => left,

@@ -35,8 +35,8 @@ use super::{
 
 /// Parses a group's name, and checks that the user may use the group.
 async fn authorize(connection: &Connection, name: &str) -> Result<(GroupId, Permissions)> {
-    let (id, permissions) =
-        (GroupId::new(name)?, connection.permissions().await.map_err(KafkaError::into_coordinator_error)?);
+    let id = GroupId::new(name)?;
+    let permissions = connection.permissions().await.map_err(KafkaError::into_coordinator_error)?;
     permissions.require(&id.acl_rule()).map_err(KafkaError::into_coordinator_error)?;
     Ok((id, permissions))
 }

@@ -66,6 +66,7 @@ pub(super) fn commit_ops(
     let Ok(position) = u64::try_from(offset).map(Offset) else {
         return before.map(|_| delete_ops(id, topic).to_vec()).unwrap_or_default();
     };
+
     let mut ops = Vec::new();
     if before.is_none_or(|before| before.offset() != offset) {
         // The brokers compute the lag from the number of records that were passed since the offset was last reset.
@@ -78,6 +79,7 @@ pub(super) fn commit_ops(
                 later: later + (position.0 - boundary),
             }
         });
+
         let state = ConsumerGroupState {
             name: id.native_group_name(topic),
             position,
@@ -89,6 +91,7 @@ pub(super) fn commit_ops(
         };
         ops.push(Op::put(state.key(), state.encode()));
     }
+
     match metadata {
         _ if metadata == before.map_or("", |before| &before.metadata) => {}
         "" => ops.push(Op::delete(KeyRange::One(id.metadata_key(topic)))),
@@ -122,6 +125,7 @@ pub(in crate::kafka) async fn delete_topic_offsets(kv: &Kv, topic: &str) -> Resu
         };
         ops.extend(delete_ops(&id, topic));
     }
+
     for part in ops.chunks(128) {
         kv.transact(part.iter().cloned().fold(Transaction::new(), Transaction::then)).await?;
     }

@@ -60,12 +60,15 @@ async fn commit_all(
     request: &OffsetCommitRequest,
     partitions: &[(&str, &OffsetCommitRequestPartition)],
 ) -> Result<Vec<Result<()>>> {
-    let (user, coordinator) = (&connection.user, &connection.server.coordinator);
+    let user = &connection.user;
+    let coordinator = &connection.server.coordinator;
     let (id, permissions) = authorize(connection, &request.group_id).await?;
-    let (member_id, instance_id) = (request.member_id.as_str(), request.group_instance_id.as_deref());
+    let member_id = request.member_id.as_str();
+    let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id_or_member_epoch };
-    let (before, mut validated) =
-        (offset_store::read_offsets_with_metadata(&user.kv, &id).await?, Vec::new());
+
+    let before = offset_store::read_offsets_with_metadata(&user.kv, &id).await?;
+    let mut validated = Vec::new();
     for &(topic, partition) in partitions {
         let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
         let validate = async {
@@ -83,6 +86,7 @@ async fn commit_all(
         };
         validated.push((topic, validate.await));
     }
+
     for _ in 0..ATTEMPTS_MAX {
         let mut ops_by_topic = BTreeMap::new();
         let (results, revision) = coordinator
@@ -99,6 +103,7 @@ async fn commit_all(
         if ops_by_topic.values().all(Vec::is_empty) {
             return Ok(results);
         }
+
         let fenced = Transaction::new().when(group_unchanged_compare(&id, revision));
         let done =
             user.kv.transact(ops_by_topic.into_values().flatten().fold(fenced, Transaction::then)).await?;
@@ -116,16 +121,19 @@ pub(in crate::kafka) async fn fetch(
     request: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
     let committed = async {
-        let (id, permissions, kv) =
-            (GroupId::new(&request.group_id)?, connection.permissions().await?, &connection.user.kv);
+        let id = GroupId::new(&request.group_id)?;
+        let permissions = connection.permissions().await?;
+        let kv = &connection.user.kv;
         if permissions.allows(&AclRule::ReadState) && !permissions.allows(&id.acl_rule()) {
             return offset_store::read_offsets(kv, &id).await;
         }
         permissions.require(&id.acl_rule())?;
         offset_store::read_offsets_with_metadata(kv, &id).await
     };
+
     let committed = committed.await.map_err(KafkaError::into_coordinator_error);
-    let (error_code, committed) = (committed.error_code(), committed.unwrap_or_default());
+    let error_code = committed.error_code();
+    let committed = committed.unwrap_or_default();
     let wanted: Vec<_> = match request.topics {
         Some(topics) => topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)).collect(),
         None => committed.keys().map(|topic| (TopicName(topic.clone().into()), vec![0])).collect(),

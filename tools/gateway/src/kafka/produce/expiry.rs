@@ -57,13 +57,16 @@ async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
     if !first.iter().any(|producer| producer.name.starts_with(NAME_PREFIX)) {
         return Ok(());
     }
-    let (kv, end) = (client.kv(), client.end().await?.end);
+
+    let kv = client.kv();
+    let end = client.end().await?.end;
     let key = PRODUCER_SWEEP.key("last");
     let stored = kv.get(key.clone()).await?;
     let last = stored.as_ref().map(ProducerSweep::decode).transpose()?;
     if last.is_some_and(|last| now_ms - last.at_ms < SWEEP_INTERVAL_MS) {
         return Ok(());
     }
+
     let value = ProducerSweep { at_ms: now_ms, log_end: end }.encode();
     let replaced = match stored {
         Some(stored) => kv.update(key, value, stored.modified).await?,
@@ -82,6 +85,7 @@ async fn delete_idle_producers(client: &Client, idle_before: Offset) -> Result<(
             && EpochStart::from_producer_info(producer).is_some()
             && producer.batches.last().is_none_or(|newest| newest.offset < idle_before)
     };
+
     let mut next = Some(NAME_PREFIX.to_owned());
     while let Some(from) = next.filter(|from| from.starts_with(NAME_PREFIX)) {
         let page = client.producers().list(from, u32::MAX).await?;
@@ -122,21 +126,24 @@ mod tests {
         let cluster = Cluster::start(1).await.unwrap();
         let client = &Client::connect(&cluster.client_config()).await.unwrap();
         let append = async |name, sequence| {
-            let (mut batch, sequence) =
-                (BatchBuilder::new(), ProducerSequence { producer_id: 1, epoch: 0, sequence });
+            let mut batch = BatchBuilder::new();
+            let sequence = ProducerSequence { producer_id: 1, epoch: 0, sequence };
             batch.push(&Record::new("x")).unwrap();
             append_with_current_state(client, name, sequence, batch, Ok(())).await.unwrap();
         };
+
         let names_after_sweep = async |now_ms| {
             sweep_if_due(client, now_ms).await.unwrap();
             Vec::from_iter(
                 client.producers().list("", 10).await.unwrap().producers.into_iter().map(|it| it.name),
             )
         };
+
         client.producer("kafka/native").open().await.unwrap();
         append("kafka/busy", 0).await;
         append("kafka/idle", 0).await;
         assert_eq!(names_after_sweep(0).await.len(), 3);
+
         append("kafka/busy", 1).await;
         assert_eq!(names_after_sweep(SWEEP_INTERVAL_MS - 1).await.len(), 3);
         assert_eq!(names_after_sweep(SWEEP_INTERVAL_MS).await, ["kafka/busy", "kafka/native"]);

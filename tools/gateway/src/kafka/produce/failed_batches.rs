@@ -63,14 +63,17 @@ impl FailedBatches {
 
     /// Checks that an unknown producer may start with this batch.
     pub(super) fn check_first_batch(&self, topic: &str, batch: ProducerSequence, now_ms: i64) -> Result<()> {
-        match may_have_expired(batch.producer_id, now_ms) {
-            _ if batch.sequence == 0 => Ok(()),
-            false => Err(ResponseError::UnknownProducerId.into()),
-            true if self.is_retry(topic, batch) => Ok(()),
-            true => Err(KafkaError::new(
+        if batch.sequence == 0 {
+            Ok(())
+        } else if !may_have_expired(batch.producer_id, now_ms) {
+            Err(ResponseError::UnknownProducerId.into())
+        } else if self.is_retry(topic, batch) {
+            Ok(())
+        } else {
+            Err(KafkaError::new(
                 ResponseError::NotEnoughReplicas,
                 "the producer has expired: retry to resume it",
-            )),
+            ))
         }
     }
 

@@ -70,7 +70,8 @@ impl EpochStart {
     /// Returns `None` if no gateway opened the producer.
     pub(super) fn from_producer_info(producer: &ProducerInfo) -> Option<Self> {
         let bits = u128::from_le_bytes(producer.instance.0);
-        let (fields, base_sequence) = (bits >> BASE_BITS, Sequence(bits as u64 % (1 << BASE_BITS)));
+        let fields = bits >> BASE_BITS;
+        let base_sequence = Sequence(bits as u64 % (1 << BASE_BITS));
         (fields >> 48 == INSTANCE_TAG).then_some(Self {
             kafka_epoch: (fields >> 32) as i16,
             first_kafka_sequence: fields as i32,
@@ -153,7 +154,8 @@ pub(super) async fn submit<'a>(
     sequence: ProducerSequence,
     batch: BatchBuilder,
 ) -> Result<PendingAppend<'a>> {
-    let (client, cache) = (&connection.user.client, &connection.producers);
+    let client = &connection.user.client;
+    let cache = &connection.producers;
     let name = producer_name(connection.user.name.as_deref(), sequence.producer_id, topic);
     let cached =
         cache.lock().get(&name).filter(|state| state.epoch_start.kafka_epoch == sequence.epoch).cloned();
@@ -173,6 +175,7 @@ pub(super) async fn submit<'a>(
     let mut attempt = Box::pin(maybe_done(client.call(state.append_request(first, batch.clone()))));
     // The first poll queues the request in the client, so batches reach the leader in the order of their arrival.
     unconstrained(&mut attempt).now_or_never();
+
     Ok(Box::pin(async move {
         attempt.as_mut().await;
         let result = Pin::as_mut(&mut attempt).take_output().expect("the attempt has completed");
@@ -182,6 +185,7 @@ pub(super) async fn submit<'a>(
         } else if let Some(state) = cache.lock().get_mut(&name).filter(|it| it.id == state.id) {
             state.record_write(first);
         }
+
         match result {
             Err(CallError::Rejected(rejection))
                 if is_stale_producer_state(&rejection) || is_out_of_order(&rejection) =>
@@ -223,6 +227,7 @@ pub(super) async fn append_with_current_state(
             Err(CallError::Rejected(rejection)) => rejection,
             result => return Ok(result?),
         };
+
         let code = match rejection {
             // Clients treat this code as a success without an offset. Any other code makes them resend the batch.
             Rejection::AlreadyCommitted { .. } => ResponseError::DuplicateSequenceNumber,
@@ -270,6 +275,7 @@ async fn load_or_open_producer(
                         recent_batch_sequences,
                     });
                 }
+
                 // The previous epoch wrote a batch just before it was fenced, so the base is too low.
                 epoch_start.first_kafka_sequence
             }
@@ -277,6 +283,7 @@ async fn load_or_open_producer(
             Some(_) => 0,
             None => may_start.clone().map(|()| sequence.sequence)?,
         };
+
         let (expected_epoch, base_sequence) =
             current.map_or((Epoch(0), Sequence(0)), |it| (it.epoch, it.next));
         let instance = EpochStart { kafka_epoch: sequence.epoch, first_kafka_sequence, base_sequence }
@@ -299,8 +306,9 @@ mod tests {
         let epoch_start =
             EpochStart { kafka_epoch: 0, first_kafka_sequence: 0, base_sequence: Sequence(100) };
         let sequence = |newest: u64, kafka_sequence| {
-            let (id, epoch, recent_batch_sequences) =
-                (ProducerId(1), Epoch(1), [Sequence(100 + newest)].into());
+            let id = ProducerId(1);
+            let epoch = Epoch(1);
+            let recent_batch_sequences = [Sequence(100 + newest)].into();
             ProducerState { id, epoch, epoch_start, recent_batch_sequences }
                 .to_native_sequence(kafka_sequence)
                 .0

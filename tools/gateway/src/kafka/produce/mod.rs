@@ -51,8 +51,8 @@ pub(super) async fn submit(
             for partition in partition_data {
                 // Decompression takes CPU time, and a request can have thousands of batches.
                 tokio::task::consume_budget().await;
-                let (index, producer) =
-                    (partition.index, partition.records.as_deref().and_then(record_batch::producer_sequence));
+                let index = partition.index;
+                let producer = partition.records.as_deref().and_then(record_batch::producer_sequence);
                 let append = submit_batch(connection, &name, partition, acks).await;
                 partitions.push((
                     index,
@@ -62,6 +62,7 @@ pub(super) async fn submit(
             }
             (name, partitions)
         });
+
     let topics = join_all(topics).await;
     Box::pin(async move {
         let topics = topics.into_iter().map(|(name, partitions)| async move {
@@ -94,6 +95,7 @@ fn partition_response(
     if let Some(producer) = producer {
         failed.record_outcome(topic, producer, result.is_ok());
     }
+
     let offset = result.as_ref().ok().and_then(|written| written.topic_offset);
     PartitionProduceResponse::default()
         .with_base_offset(offset.map_or(-1, |offset| offset.0 as i64))
@@ -111,12 +113,15 @@ async fn submit_batch<'a>(
     if !(-1..=1).contains(&acks) {
         return Err(ResponseError::InvalidRequiredAcks.into());
     }
+
     check_topic_name(topic)?;
     check_partition(partition.index)?;
-    let (user, records) = (&connection.user, partition.records.unwrap_or_default());
+    let user = &connection.user;
+    let records = partition.records.unwrap_or_default();
     let received_bytes = records.len();
     let producer = record_batch::producer_sequence(&records);
     let batch = record_batch::decode(records, topic.into(), user.client.wall_clock_ms())?;
+
     // The request holds permits for its own size. Waiting for more could deadlock with other requests.
     let decompressed_kib = batch.uncompressed_bytes().saturating_sub(received_bytes) >> 10;
     let memory = user.request_memory_budget.try_acquire_many(decompressed_kib as u32);

@@ -60,7 +60,8 @@ pub(in crate::kafka) async fn create_topics(
 }
 
 async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_only: bool) -> Result<()> {
-    let (client, name) = (&connection.user.client, topic.name.as_str());
+    let client = &connection.user.client;
+    let name = topic.name.as_str();
     require_manage_permission(connection, name).await?;
     if client.topics().get(name).await?.is_some() {
         return Err(KafkaError::new(
@@ -68,21 +69,25 @@ async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_
             format!("topic {name} already exists"),
         ));
     }
+
     if topic.num_partitions == 0 || topic.num_partitions < -1 {
         return Err(ResponseError::InvalidPartitions.into());
     }
     if topic.replication_factor == 0 || topic.replication_factor < -1 {
         return Err(ResponseError::InvalidReplicationFactor.into());
     }
+
     let mut config = TopicConfig::default();
     for setting in &topic.configs {
         if !config.set(&setting.name, setting.value.as_deref())? {
             tracing::info!("topic {name} ignores the setting {}", setting.name.escape_debug());
         }
     }
+
     if validate_only {
         return Ok(());
     }
+
     let created = client.topics().create(name, config.retention()).await?;
     let partitions = topic.num_partitions.max(topic.assignments.len() as i32);
     if partitions > 1 {
@@ -100,7 +105,8 @@ pub(in crate::kafka) async fn create_partitions(
 ) -> CreatePartitionsResponse {
     let mut results = Vec::new();
     for topic in request.topics {
-        let (name, count) = (topic.name.as_str(), topic.count);
+        let name = topic.name.as_str();
+        let count = topic.count;
         let checked = async {
             require_manage_permission(connection, name).await?;
             existing_topic(&connection.user.client, name).await?;
@@ -210,6 +216,7 @@ async fn describe_config(
     if resource.resource_type != TOPIC_RESOURCE {
         return Ok(Vec::new());
     }
+
     connection.permissions().await?.require_describe(&resource.resource_name)?;
     let topic = existing_topic(&connection.user.client, &resource.resource_name).await?;
     let config = TopicConfig::load(&connection.server.users.gateway_user.kv, &topic).await?;
@@ -218,6 +225,7 @@ async fn describe_config(
         .entries()
         .into_iter()
         .filter(|(name, ..)| wanted.is_empty() || wanted.contains(&(*name).into()));
+
     let describe = |(name, value, is_set): (&'static str, String, bool)| {
         DescribeConfigsResourceResult::default()
             .with_name(name.into())
@@ -250,8 +258,9 @@ async fn alter_config(
     resource: &AlterConfigsResource,
     validate_only: bool,
 ) -> Result<()> {
-    let (client, kv, name) =
-        (&connection.user.client, &connection.server.users.gateway_user.kv, &resource.resource_name);
+    let client = &connection.user.client;
+    let kv = &connection.server.users.gateway_user.kv;
+    let name = &resource.resource_name;
     let unsupported = || {
         let text =
             "sequor can only set or delete `retention.ms`, `retention.bytes` and `cleanup.policy` of a topic";
@@ -260,6 +269,7 @@ async fn alter_config(
     if resource.resource_type != TOPIC_RESOURCE {
         return Err(unsupported());
     }
+
     require_manage_permission(connection, name).await?;
     let mut config = TopicConfig::load(kv, &existing_topic(client, name).await?).await?;
     for change in &resource.configs {
@@ -268,6 +278,7 @@ async fn alter_config(
             return Err(unsupported());
         }
     }
+
     if validate_only {
         return Ok(());
     }

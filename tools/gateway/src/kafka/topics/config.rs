@@ -78,6 +78,7 @@ impl TopicConfig {
             let parse = |text: &str| text.trim().parse().ok().filter(|limit| *limit >= -1);
             value.map(|text| parse(text).ok_or_else(|| invalid("a number of at least -1"))).transpose()
         };
+
         match name {
             "retention.ms" => self.retention_ms = limit()?,
             "retention.bytes" => self.retention_bytes = limit()?,

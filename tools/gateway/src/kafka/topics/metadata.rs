@@ -36,6 +36,7 @@ pub(in crate::kafka) async fn metadata(
         Some(topics) => requested_topics(connection, topics, request.allow_auto_topic_creation).await,
         None => all_topics(connection).await.map_err(|error| ProtocolError::Failed(error.message))?,
     };
+
     let live = server.gateways.subscribe().borrow().clone();
     let describe_topic = |(name, id, error): TopicLookup| {
         let leader =
@@ -50,6 +51,7 @@ pub(in crate::kafka) async fn metadata(
             .with_error_code(error.map_or(0, |error| error.code()))
             .with_partitions(partition.into_iter().collect())
     };
+
     let describe_broker = |address: &AdvertisedAddress| {
         let broker = MetadataResponseBroker::default().with_node_id(address.id());
         broker.with_host(address.host.clone().into()).with_port(address.port.into())
@@ -63,7 +65,8 @@ pub(in crate::kafka) async fn metadata(
 
 /// Returns the topics that the user may describe.
 async fn all_topics(connection: &Connection) -> Result<Vec<TopicLookup>> {
-    let (server, permissions) = (&connection.server, connection.permissions().await?);
+    let server = &connection.server;
+    let permissions = connection.permissions().await?;
     let topics = server.users.gateway_user.client.topics().list("").await?.into_iter();
     let visible = topics.filter(|topic| permissions.can_describe(&topic.name));
     Ok(visible
@@ -93,6 +96,7 @@ async fn requested_topics(
             let found = all.as_ref().map_err(Clone::clone)?.iter().find(|(_, id, _)| *id == topic_id);
             found.cloned().ok_or(KafkaError::from(ResponseError::UnknownTopicId))
         };
+
         let error = match found.await {
             Ok(found) => return found,
             Err(error) if error.code.is_retriable() && !is_unknown_topic(error.code) => {

@@ -33,6 +33,7 @@ pub(super) fn decompress(codec: i16, data: Bytes, limit: usize) -> Result<Bytes>
             return Err(KafkaError::new(ResponseError::UnsupportedCompressionType, text));
         }
     };
+
     match records {
         Some(records) if records.len() <= limit => Ok(records.into()),
         Some(_) => Err(super::record_batch::too_large_error()),
@@ -47,7 +48,8 @@ fn decompress_snappy(data: &[u8], limit: usize) -> Option<Vec<u8>> {
     let mut records = Vec::new();
     while !rest.is_empty() && records.len() <= limit {
         let length = if framed.is_some() { rest.try_get_u32().ok()? as usize } else { rest.len() };
-        let (block, start) = (rest.split_off(..length)?, records.len());
+        let block = rest.split_off(..length)?;
+        let start = records.len();
         records.resize(start.saturating_add(snap::raw::decompress_len(block).ok()?).min(limit + 1), 0);
         if records.len() <= limit {
             snap::raw::Decoder::new().decompress(block, &mut records[start..]).ok()?;
@@ -82,6 +84,7 @@ mod tests {
         for block in data.chunks(300).map(block) {
             xerial.extend([&(block.len() as u32).to_be_bytes()[..], &block].concat());
         }
+
         let mut lz4 = lz4_flex::frame::FrameEncoder::new(Vec::new());
         lz4.write_all(data).unwrap();
         let frame =

@@ -70,16 +70,18 @@ impl<'a> LayoutChecker<'a> {
         let count = if self.is_flexible_version { self.read_varint()? } else { 0 };
         self.elements_left = self.elements_left.checked_sub(count)?;
         (0..count).try_for_each(|_| {
-            let (_tag, length) = (self.read_varint()?, self.read_varint()?);
+            let _tag = self.read_varint()?;
+            let length = self.read_varint()?;
             self.advance(length)
         })
     }
 
     /// Reads the length of an array. Null counts as empty.
     fn read_array_length(&mut self) -> Option<usize> {
-        Some(match self.is_flexible_version {
-            true => self.read_varint()?.saturating_sub(1),
-            false => usize::try_from(self.unread_bytes.try_get_i32().ok()?).unwrap_or(0),
+        Some(if self.is_flexible_version {
+            self.read_varint()?.saturating_sub(1)
+        } else {
+            usize::try_from(self.unread_bytes.try_get_i32().ok()?).unwrap_or(0)
         })
     }
 

@@ -69,7 +69,9 @@ fn invalid_batch_error(text: impl Into<String>) -> KafkaError {
 /// Returns the producer of a batch without validating the batch, or `None` if the producer is not idempotent.
 pub(in crate::kafka) fn producer_sequence(batch: &[u8]) -> Option<ProducerSequence> {
     let mut fields = batch.get(PRODUCER_ID_OFFSET..HEADER_BYTES)?;
-    let (producer_id, epoch, sequence) = (fields.get_i64(), fields.get_i16(), fields.get_i32());
+    let producer_id = fields.get_i64();
+    let epoch = fields.get_i16();
+    let sequence = fields.get_i32();
     (producer_id >= 0).then_some(ProducerSequence { producer_id, epoch, sequence })
 }
 
@@ -83,22 +85,32 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
     if total_bytes < HEADER_BYTES || batch[16] != MAGIC {
         return Err(invalid_batch_error("expected a record batch in message format 2"));
     }
-    let (checksum, producer) = (crc32c::crc32c(&batch[CRC_END..]), producer_sequence(&batch));
-    let (_base_offset, length, _leader_epoch, _magic) =
-        (batch.get_i64(), batch.get_u32(), batch.get_i32(), batch.get_u8());
+
+    let checksum = crc32c::crc32c(&batch[CRC_END..]);
+    let producer = producer_sequence(&batch);
+    let _base_offset = batch.get_i64();
+    let length = batch.get_u32();
+    let _leader_epoch = batch.get_i32();
+    let _magic = batch.get_u8();
     if length as usize != total_bytes - LENGTH_END {
         return Err(invalid_batch_error("expected exactly one record batch for the partition"));
     }
     if batch.get_u32() != checksum {
         return Err(KafkaError::new(ResponseError::CorruptMessage, "the checksum of the batch is wrong"));
     }
-    let (attributes, last_offset_delta) = (batch.get_i16(), batch.get_i32());
-    let (base_timestamp, _max_timestamp) = (batch.get_i64(), batch.get_i64());
-    let (_producer_id, _epoch, _sequence, count) =
-        (batch.get_i64(), batch.get_i16(), batch.get_i32(), batch.get_i32());
+
+    let attributes = batch.get_i16();
+    let last_offset_delta = batch.get_i32();
+    let base_timestamp = batch.get_i64();
+    let _max_timestamp = batch.get_i64();
+    let _producer_id = batch.get_i64();
+    let _epoch = batch.get_i16();
+    let _sequence = batch.get_i32();
+    let count = batch.get_i32();
     if attributes & TRANSACTION_MASK != 0 {
         return Err(KafkaError::transactions_unsupported());
     }
+
     if count < 1
         || last_offset_delta != count - 1
         || producer.is_some_and(|it| it.epoch < 0 || it.sequence < 0)
@@ -107,8 +119,10 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
             "the record count, epoch or sequence number of the batch is invalid",
         ));
     }
+
     let records = decompress(attributes & CODEC_MASK, batch, RECORDS_BYTES_MAX)?;
-    let (mut builder, mut rest) = (BatchBuilder::new().with_topic(Some(topic)), &records[..]);
+    let mut builder = BatchBuilder::new().with_topic(Some(topic));
+    let mut rest = &records[..];
     for index in 0..count {
         let record = take_record(&mut rest).ok_or_else(|| {
             invalid_batch_error(format!(
@@ -121,6 +135,7 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
                 format!("the timestamp {timestamp} of record {index} is more than an hour in the future");
             return Err(KafkaError::new(ResponseError::InvalidTimestamp, text));
         }
+
         record.push_to(&mut builder, timestamp, &records).map_err(|error| match error {
             BatchPushError::Record(
                 rejection @ Rejection::TooLarge {
@@ -131,6 +146,7 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
             _ => too_large_error(),
         })?;
     }
+
     if !rest.is_empty() {
         return Err(invalid_batch_error("the batch has more records than its header says"));
     }
@@ -157,6 +173,7 @@ impl KafkaRecord<'_> {
         if let (Some(value), []) = (self.value, &self.headers[..]) {
             return batch.push_value(self.key, value, timestamp);
         }
+
         let share = |part| source.slice_ref(part);
         batch.push(&Record {
             timestamp,
@@ -174,9 +191,11 @@ impl KafkaRecord<'_> {
 
 fn take_record<'a>(rest: &mut &'a [u8]) -> Option<KafkaRecord<'a>> {
     let body = &mut take_bytes(rest)??;
-    let (_attributes, timestamp_delta, _offset_delta) =
-        (body.try_get_u8().ok()?, take_varint(body)?, take_varint(body)?);
-    let (key, value) = (take_bytes(body)?, take_bytes(body)?);
+    let _attributes = body.try_get_u8().ok()?;
+    let timestamp_delta = take_varint(body)?;
+    let _offset_delta = take_varint(body)?;
+    let key = take_bytes(body)?;
+    let value = take_bytes(body)?;
     let count = usize::try_from(take_varint(body)?).ok().filter(|count| *count <= HEADERS_MAX)?;
     let headers = (0..count).map(|_| Some((take_bytes(body)??, take_bytes(body)?.unwrap_or_default())));
     let headers = headers.collect::<Option<_>>()?;
@@ -209,7 +228,8 @@ mod tests {
     }
 
     fn to_kafka(records: &[Record]) -> Vec<u8> {
-        let (mut builder, mut encoder) = (BatchBuilder::new(), RecordEncoder::default());
+        let mut builder = BatchBuilder::new();
+        let mut encoder = RecordEncoder::default();
         records.iter().for_each(|record| builder.push(record).unwrap());
         encoder.extend(Offset(7), seal(builder).records().into_borrowed().map(Result::unwrap), usize::MAX);
         encoder.finish().into()

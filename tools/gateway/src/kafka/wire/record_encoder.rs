@@ -54,7 +54,8 @@ impl RecordEncoder {
         records: impl Iterator<Item = RecordRef<'a>>,
         limit: usize,
     ) -> bool {
-        let (len, open) = (self.bytes.len(), self.open_batch);
+        let len = self.bytes.len();
+        let open = self.open_batch;
         for (offset, record) in (first.0..).zip(records) {
             self.push(Offset(offset), &record);
             if self.bytes.len() > limit {
@@ -76,6 +77,7 @@ impl RecordEncoder {
         if !self.open_batch.is_some_and(|batch| batch.can_hold_record(offset, timestamp)) {
             self.close_batch();
         }
+
         let batch = self.open_batch.get_or_insert_with(|| {
             let header_position = self.bytes.len();
             self.bytes.put_bytes(0, HEADER_BYTES);
@@ -88,8 +90,8 @@ impl RecordEncoder {
             }
         });
         put_record(&mut self.bytes, record, timestamp - batch.base_timestamp, batch.record_count.into());
-        (batch.record_count, batch.max_timestamp) =
-            (batch.record_count + 1, batch.max_timestamp.max(timestamp));
+        batch.record_count += 1;
+        batch.max_timestamp = batch.max_timestamp.max(timestamp);
     }
 
     fn close_batch(&mut self) {
@@ -98,16 +100,19 @@ impl RecordEncoder {
         else {
             return;
         };
+
         let batch = &mut self.bytes[header_position..];
         let mut covered = &mut batch[CRC_END..];
         covered.put_i16(0);
         covered.put_u32(record_count - 1);
         covered.put_i64(base_timestamp);
         covered.put_i64(max_timestamp);
+
         // The producer id, its epoch and the sequence number are all -1.
         covered.put_bytes(0xff, 14);
         covered.put_u32(record_count);
-        let (length, checksum) = (batch.len() - LENGTH_END, crc32c::crc32c(&batch[CRC_END..]));
+        let length = batch.len() - LENGTH_END;
+        let checksum = crc32c::crc32c(&batch[CRC_END..]);
         let mut prefix = &mut batch[..CRC_END];
         prefix.put_u64(first_offset.0);
         prefix.put_u32(length as u32);
@@ -132,6 +137,7 @@ fn put_record(out: &mut Vec<u8>, record: &RecordRef<'_>, timestamp_delta: i64, o
     put_bytes(out, record.key);
     put_bytes(out, record.value);
     put_varint(out, header_count);
+
     for (name, value) in record.headers() {
         put_bytes(out, Some(name));
         put_bytes(out, Some(value));
@@ -193,7 +199,8 @@ mod tests {
 
     #[test]
     fn records_share_a_batch_until_a_timestamp_is_distant_or_changes_its_sign() {
-        let (mut encoder, distant) = (RecordEncoder::default(), 1 << 40);
+        let mut encoder = RecordEncoder::default();
+        let distant = 1 << 40;
         assert!(extend(&mut encoder, 7, &[10, 5], usize::MAX));
         assert!(extend(&mut encoder, 9, &[20, distant], usize::MAX));
         assert!(extend(&mut encoder, 11, &[-1, 5], usize::MAX));

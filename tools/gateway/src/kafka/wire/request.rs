@@ -142,7 +142,9 @@ impl RequestHeader {
 /// response in version 0 (KIP-511).
 pub(in crate::kafka) fn decode(mut frame: Bytes) -> Result<(RequestHeader, Option<Request>), ProtocolError> {
     LayoutChecker::new(&frame, 0, false).skip(&Struct(&[Fixed(8), Text])).ok_or(ProtocolError::Malformed)?;
-    let (key, version, correlation_id) = (frame.get_i16(), frame.get_i16(), frame.get_i32());
+    let key = frame.get_i16();
+    let version = frame.get_i16();
+    let correlation_id = frame.get_i32();
     let client_id_bytes = usize::try_from(frame.get_i16()).unwrap_or(0);
     let client_id = String::from_utf8_lossy(&frame.split_to(client_id_bytes)).into_owned();
     let header = RequestHeader { version, correlation_id, client_id };
@@ -154,10 +156,12 @@ pub(in crate::kafka) fn decode(mut frame: Bytes) -> Result<(RequestHeader, Optio
         None => return Err(unsupported()),
     };
     let mut checker = LayoutChecker::new(&frame, version, api.request_header_version(version) == 2);
+
     // The tagged fields of the header.
     checker.skip(&Struct(&[])).ok_or(ProtocolError::Malformed)?;
     let mut body = frame.slice(frame.len() - checker.remaining_bytes()..);
     checker.skip(layout).ok_or(ProtocolError::Malformed)?;
+
     let request = decode_body(api, version, &mut body).ok_or(ProtocolError::Malformed)?;
     debug_assert_eq!(
         body.len(),
