@@ -418,3 +418,29 @@ fn rule_of_one_schedule_is_enough_to_manage_it() {
         assert_eq!(output.status.code(), Some(code), "{command}: {output:?}");
     }
 }
+
+#[test]
+fn pause_ends_the_retries_of_a_run() {
+    let cluster = Cluster::start();
+    cluster.wait_for_leader();
+    let retried = schedule_with(|schedule| {
+        schedule.retry.retry_on = "75".parse().ok();
+        schedule.retry.retries = 100;
+        schedule.retry.backoff = Duration::from_secs(600);
+    });
+    add_due_schedule(&cluster, "mail", &["sh", "-c", "echo tried >> attempts; exit 75"], retried);
+    let mut worker =
+        cluster.command(&["cron", "run", "--allow-any"]).current_dir(cluster.path("")).spawn().unwrap();
+    wait_for("the first attempt", || cluster.path("attempts").exists().then_some(()));
+
+    cluster.run_ok(&["cron", "pause", "mail"]);
+    wait_for("the run to end as failed", || {
+        String::from_utf8(cluster.run_ok(&["cron", "history", "mail"]))
+            .unwrap()
+            .contains("code 75")
+            .then_some(())
+    });
+    worker.kill().unwrap();
+    worker.wait().unwrap();
+    assert_eq!(fs::read_to_string(cluster.path("attempts")).unwrap(), "tried\n");
+}

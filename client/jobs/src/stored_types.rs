@@ -93,7 +93,11 @@ mod tests {
             })
             .with(&cron::PendingRunRecord {
                 next_ms: AT_MS,
-                last_claim: Some((worker(), ClusterId::default())),
+                last_claim: Some(cron::RunClaim {
+                    worker: worker(),
+                    cluster: ClusterId::default(),
+                    recovery_digest: 7,
+                }),
             })
             .with(&cron::RejectionRecord { since_ms: AT_MS, at_capacity: true })
             .with(&cron::HistoryRecord::Started);

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use sequor_client::{Client, KeyRange, KvError, Lease, Lock, LockError, RangeQuery};
 use sequor_jobs::{
-    CheckOutcome, MissedRunPolicy, Schedule, ScheduleClient, ScheduleError, ScheduledRun,
-    SchedulerTickResult, TaskAction, TaskError, TaskResolution, TaskResult, TaskUpdateError,
+    CheckOutcome, MissedRunPolicy, RetryOn, Schedule, ScheduleClient, ScheduleError, ScheduledRun,
+    SchedulerTickResult, TaskAction, TaskError, TaskResolution, TaskResult, TaskUpdateError, WorkOutcome,
 };
-use sequor_sim::simulate;
+use sequor_sim::{SimulatedCluster, simulate};
 
 use crate::schedules::{HOUR_MS, START_MS, execute, interrupt};
 
@@ -41,12 +41,16 @@ impl Worker {
 }
 
 fn with_worker(test: impl AsyncFnOnce(&Worker)) {
+    with_cluster_and_worker(async |_, worker| test(worker).await);
+}
+
+fn with_cluster_and_worker(test: impl AsyncFnOnce(&SimulatedCluster, &Worker)) {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
         let schedules = ScheduleClient::new(&client);
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
         let lease = schedules.lease(Duration::from_secs(30)).await.unwrap();
-        test(&Worker { client, schedules, lock, lease }).await;
+        test(&cluster, &Worker { client, schedules, lock, lease }).await;
     });
 }
 
@@ -127,6 +131,7 @@ fn undecodable_value_is_reported_and_stops_only_its_own_schedule() {
 
             worker.add("intact", &[]).await;
             execute(schedules, &worker.claim_first().await.unwrap(), lease, 0).await;
+            assert!(schedules.next_runs().await.unwrap().items.iter().all(|run| run.name == "intact"));
             assert_eq!(worker.tick().await.undecodable[0].key, key);
             let pending = schedules.pending_runs(Some("newer")).await.unwrap().into_complete();
             assert!(matches!(pending, Err(KvError::Decode(error)) if error.key == key));
@@ -136,4 +141,52 @@ fn undecodable_value_is_reported_and_stops_only_its_own_schedule() {
             assert_eq!(keys("\0cron\0".to_owned()).await, []);
         });
     }
+}
+
+#[test]
+fn success_is_recorded_after_an_outage_of_ten_minutes() {
+    with_cluster_and_worker(async |cluster, worker @ Worker { schedules, lease, .. }| {
+        worker.add("bill", &[]).await;
+        let mut attempt = schedules.attempt(&worker.claim_first().await.unwrap(), lease);
+        assert_eq!(attempt.next_action().await.unwrap(), TaskAction::Work);
+
+        let broker = cluster.kill_leader().await.unwrap();
+        let restart = async {
+            tokio::time::sleep(Duration::from_secs(600)).await;
+            cluster.restart(broker).unwrap();
+        };
+        let (recorded, ()) =
+            tokio::join!(attempt.report_work(WorkOutcome::Done(TaskResult::Absent)), restart);
+        assert!(matches!(recorded, Ok(TaskAction::Return(_))), "{recorded:?}");
+    });
+}
+
+#[test]
+fn replaced_schedule_does_not_make_an_earlier_command_safe_to_repeat() {
+    with_worker(async |worker @ Worker { schedules, lease, .. }| {
+        worker.add("bill", &[]).await;
+        let first = worker.claim_first().await.unwrap();
+        let mut idempotent = first.schedule.clone();
+        idempotent.retry.retry_on = Some(RetryOn::Any);
+        schedules.replace("bill", idempotent, START_MS + 2 * HOUR_MS).await.unwrap();
+
+        interrupt(schedules, &first, lease).await;
+        assert_ne!(worker.claim_first().await.unwrap().fire_time_ms, first.fire_time_ms);
+    });
+}
+
+#[test]
+fn late_failure_does_not_undo_the_decision_to_run_again() {
+    with_worker(async |worker @ Worker { schedules, lease, .. }| {
+        worker.add("bill", &[]).await;
+        let run = worker.claim_first().await.unwrap();
+        let mut frozen = schedules.attempt(&run, lease);
+        assert_eq!(frozen.next_action().await.unwrap(), TaskAction::Work);
+        schedules.abandon(&run).await.unwrap();
+        schedules.resolve("bill", run.fire_time_ms, TaskResolution::Again).await.unwrap();
+
+        let failure = WorkOutcome::Failed { reason: "killed".into(), is_declared_safe: false };
+        frozen.report_work(failure).await.unwrap_err();
+        assert_eq!(worker.claim_first().await.unwrap().fire_time_ms, run.fire_time_ms);
+    });
 }

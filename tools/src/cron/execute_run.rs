@@ -1,6 +1,6 @@
 //! Executes the command of one scheduled run, and records its outcome.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use sequor_cli_common::{
@@ -8,7 +8,7 @@ use sequor_cli_common::{
     terminal::{buffered_stdout, humanize::format_timestamp, sanitize::sanitize},
 };
 use sequor_jobs::{ScheduleClient, ScheduledRun, TaskAttempt};
-use tokio::time::sleep;
+use tokio::{sync::Notify, time::sleep};
 
 use crate::{
     job::task_executor::{OutputMode, TaskEnd, TaskExecutor},
@@ -61,12 +61,14 @@ pub(super) struct ClaimedRun {
     pub(super) scheduled_run: ScheduledRun,
     pub(super) schedules: ScheduleClient,
     pub(super) supervisor: Supervisor,
+    /// Is notified if the schedule is paused, or this machine no longer allows it.
+    pub(super) retries_revoked: Arc<Notify>,
 }
 
 impl ClaimedRun {
     /// Executes the run's task, and then finishes or abandons the run.
     pub(super) async fn run(self, mut attempt: TaskAttempt, mut slot: CommandSlot) {
-        let Self { scheduled_run: run, schedules, supervisor } = &self;
+        let Self { scheduled_run: run, schedules, supervisor, .. } = &self;
         let error_context = format!("{}: cannot record the outcome", run.name);
         let written = if Box::pin(self.execute(&mut attempt, &mut slot)).await {
             retry_until_ok(&error_context, || schedules.finish(run)).await.map(drop)
@@ -96,12 +98,19 @@ impl ClaimedRun {
             environment: vec![("SEQUOR_FIRE_TIME", fire_time)],
             input_files: Vec::new(),
             cancellation: Some(self.cancelled().boxed().shared()),
+            retries_revoked: Some(&self.retries_revoked),
             supervisor: &self.supervisor,
         };
 
         match executor.execute(attempt, slot).await {
             Ok(TaskEnd::Succeeded(_) | TaskEnd::FoundDone(_)) => return true,
-            Ok(TaskEnd::Failed(failure)) => log(&format!("{task_name} failed: {}", failure.reason)),
+            Ok(TaskEnd::Failed(failure)) => {
+                log(&format!("{task_name} failed: {}", failure.reason));
+                // The command has exited by itself and has no retry left, even if this worker is stopping.
+                if matches!(failure.error, CliError::Code(code) if schedule.retry.is_safe_exit_code(code)) {
+                    return true;
+                }
+            }
             Ok(TaskEnd::Unknown(outcome, _)) => {
                 let check = outcome.check_error.map(|error| format!(". Its check failed: {error}"));
                 log(&format!(

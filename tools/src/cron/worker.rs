@@ -9,6 +9,7 @@ use std::{
     net::{SocketAddr, TcpListener},
     panic::resume_unwind,
     path::PathBuf,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -23,6 +24,7 @@ use sequor_cli_common::{
 use sequor_client::{Client, KvError, Lease, Lock, LockError, Watcher};
 use sequor_jobs::{Listing, OverlappingRunPolicy, ScheduleClient, ScheduleError, ScheduledRun};
 use tokio::{
+    sync::Notify,
     task::{self, JoinSet},
     time::{sleep, timeout},
 };
@@ -279,7 +281,7 @@ struct WorkerSession<'a> {
     supervisor: &'a Supervisor,
     command_tasks: JoinSet<()>,
     /// The schedule name and fire time of each task in `commands`.
-    claimed_runs: HashMap<task::Id, (String, i64)>,
+    claimed_runs: HashMap<task::Id, (String, i64, Arc<Notify>)>,
     /// The runs that this worker cannot claim, each with the time since which it has been unclaimed.
     unclaimed_since: BTreeMap<(String, i64), Instant>,
 }
@@ -337,7 +339,13 @@ impl WorkerSession<'_> {
         for due in &open {
             let is_first = tried.insert(&due.name) && !running.contains(&due.name);
             if due.worker.is_some() {
-                self.release_stray_claim(due).await?;
+                let may_retry =
+                    due.schedule.pause.is_none() && allowed.borrow().allows_schedule(&due.schedule);
+                match self.retry_revoker(due) {
+                    Some(_) if may_retry => {}
+                    Some(revoker) => revoker.notify_one(),
+                    None => self.release_stray_claim(due).await?,
+                }
             } else if !allowed.borrow().allows_schedule(&due.schedule) {
                 self.worker
                     .log_once(format!("{}: its command or check is not allowed on this machine", due.name));
@@ -360,12 +368,17 @@ impl WorkerSession<'_> {
         self.report_unclaimed(unclaimed).await
     }
 
+    /// Returns the signal that ends the retries of a run, if this worker is executing that run.
+    fn retry_revoker(&self, due: &ScheduledRun) -> Option<&Notify> {
+        let mut claimed = self.claimed_runs.values();
+        let (.., revoker) =
+            claimed.find(|(name, fire_time_ms, _)| *name == due.name && *fire_time_ms == due.fire_time_ms)?;
+        Some(revoker)
+    }
+
     /// Releases a claim of this worker whose response was lost, so that the run can be claimed again.
     async fn release_stray_claim(&self, due: &ScheduledRun) -> Result<(), KvError> {
-        let is_known =
-            |(name, fire_time_ms): &(String, i64)| (name, *fire_time_ms) == (&due.name, due.fire_time_ms);
         if due.worker.as_ref() == Some(&self.worker.name)
-            && !self.claimed_runs.values().any(is_known)
             && self.worker.schedules.lease_of(due).await? == Some(self.lease.id())
         {
             self.worker.schedules.abandon(due).await?;
@@ -374,14 +387,16 @@ impl WorkerSession<'_> {
     }
 
     fn start_run(&mut self, due: ScheduledRun, slot: CommandSlot) {
-        let run_key = (due.name.clone(), due.fire_time_ms);
+        let retries_revoked = Arc::new(Notify::new());
+        let claimed = (due.name.clone(), due.fire_time_ms, Arc::clone(&retries_revoked));
         let attempt = self.worker.schedules.attempt(&due, self.lease);
         let job = ClaimedRun {
             scheduled_run: due,
+            retries_revoked,
             schedules: self.worker.schedules.clone(),
             supervisor: self.supervisor.clone(),
         };
-        self.claimed_runs.insert(self.command_tasks.spawn(job.run(attempt, slot)).id(), run_key);
+        self.claimed_runs.insert(self.command_tasks.spawn(job.run(attempt, slot)).id(), claimed);
     }
 
     /// Reports to the cluster the runs that this worker cannot claim, once they have been unclaimed for

@@ -302,6 +302,7 @@ impl JobRunner<'_> {
             ],
             input_files: self.needed_results(step).await?,
             cancellation: None,
+            retries_revoked: None,
             supervisor: self.supervisor,
         };
 

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, Shared};
+use futures_util::future::{BoxFuture, OptionFuture, Shared};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot_error},
     terminal::{
@@ -24,7 +24,7 @@ use sequor_jobs::{
     WorkOutcome,
 };
 use tempfile::TempDir;
-use tokio::{process::ChildStdout, time::sleep};
+use tokio::{process::ChildStdout, sync::Notify, time::sleep};
 
 use super::output_tail::OutputTail;
 use crate::supervisor::{
@@ -62,6 +62,8 @@ pub(crate) struct TaskExecutor<'a> {
     pub(crate) input_files: Vec<(String, Bytes)>,
     /// Completes when a user cancels the task.
     pub(crate) cancellation: Option<Shared<BoxFuture<'a, ()>>>,
+    /// Is notified if no further attempt may start. A command that is running continues.
+    pub(crate) retries_revoked: Option<&'a Notify>,
     pub(crate) supervisor: &'a Supervisor,
 }
 
@@ -111,6 +113,7 @@ impl TaskExecutor<'_> {
                         Some(failure) => format!("{} failed ({}). Retrying", self.name, failure.reason),
                         None => format!("the check of {} reports not done. Checking again", self.name),
                     };
+                    let revoked = OptionFuture::from(self.retries_revoked.map(Notify::notified));
                     let wait = async {
                         (self.log)(&format!("{reason} in {}", format_elapsed(rest)));
                         sleep(rest).await;
@@ -119,6 +122,7 @@ impl TaskExecutor<'_> {
                         biased;
                         () = self.supervisor.stopping() => return Ok(TaskEnd::Stopped),
                         () = self.cancelled() => return Ok(TaskEnd::Stopped),
+                        Some(()) = revoked => return Ok(TaskEnd::Stopped),
                         () = wait => attempt.next_action().await,
                     }
                 }

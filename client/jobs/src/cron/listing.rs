@@ -1,6 +1,11 @@
 //! The result of a read across schedules, in which one undecodable value must not hide the other schedules.
 
-use sequor_client::{KvError, stored::DecodeError};
+use std::collections::BTreeSet;
+
+use sequor_client::{
+    KvError,
+    stored::{DecodeError, ReservedKey},
+};
 
 /// The items that could be decoded, and an error for each key that could not.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +30,14 @@ impl<T> Listing<T> {
     /// Returns [`KvError::Decode`] for the first undecodable key.
     pub fn into_complete(self) -> Result<Vec<T>, KvError> {
         self.undecodable.into_iter().next().map_or(Ok(self.items), |error| Err(error.into()))
+    }
+
+    /// Returns the names of the schedules that have an undecodable key. Nothing may be decided about them.
+    pub(super) fn incomplete_schedules(&self) -> BTreeSet<String> {
+        self.undecodable
+            .iter()
+            .filter_map(|error| Some(ReservedKey::parse(&error.key)?.name.to_owned()))
+            .collect()
     }
 
     /// Adds an item, if any, or the error of its key. Returns all other errors.

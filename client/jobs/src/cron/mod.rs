@@ -36,6 +36,8 @@ use self::keys::{
     CANCELLATION, CLAIM, DEFINITION, HISTORY, LAST_FAILURE, LAST_SUCCESS, NAMESPACE, NEXT_FIRE_TIME,
     PENDING_RUN, REJECTION, TASKS, active_key, keys_of, none_exists, unchanged,
 };
+#[cfg(test)]
+pub(crate) use self::scheduled_run::RunClaim;
 pub use self::{
     cron_expr::{CronExpr, CronExprError},
     history::{ScheduleHistoryEntry, ScheduledRunOutcome, SkipReason},

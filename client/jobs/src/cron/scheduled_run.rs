@@ -19,6 +19,7 @@ use sequor_client::{
     stored::{KeyKind, StoredValue},
 };
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     HistoryRecord, Listing, OverlappingRunPolicy, PauseReason, Schedule, ScheduleClient, ScheduleError,
@@ -53,6 +54,9 @@ pub struct ScheduledRun {
     pub(super) task: StoredTask,
     /// Whether the last worker left the run after its cancellation was requested.
     is_cancelled: bool,
+    /// Whether the schedule's check or `retry_on` was replaced after the last claim. The new ones say nothing about
+    /// the command that ran.
+    is_recovery_replaced: bool,
     pub(super) revision: Revision,
     /// The revision at which the run was read. Its schedule was read at this revision or later.
     read_revision: Revision,
@@ -61,7 +65,7 @@ pub struct ScheduledRun {
 impl ScheduledRun {
     /// Returns whether the run needs no further worker.
     pub(super) fn is_over(&self) -> bool {
-        let needs_operator = self.schedule.retry.policy().needs_operator();
+        let needs_operator = self.is_recovery_replaced || self.schedule.retry.policy().needs_operator();
         self.is_cancelled
             || self
                 .task
@@ -90,8 +94,32 @@ impl ScheduledRun {
 pub(crate) struct PendingRunRecord {
     /// The fire time that follows this run's.
     pub(crate) next_ms: i64,
-    /// The last worker that claimed the run, and its cluster. Without one, the run has no task.
-    pub(crate) last_claim: Option<(String, ClusterId)>,
+    /// Without a claim, the run has no task.
+    pub(crate) last_claim: Option<RunClaim>,
+}
+
+/// Who claimed a run, and on which terms.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RunClaim {
+    pub(crate) worker: String,
+    pub(crate) cluster: ClusterId,
+    /// The [`recovery_digest`] of the schedule at that time.
+    pub(crate) recovery_digest: u64,
+}
+
+impl RunClaim {
+    fn new(worker: &str, schedule: &Schedule) -> Self {
+        Self {
+            worker: worker.to_owned(),
+            cluster: schedule.cluster,
+            recovery_digest: recovery_digest(schedule),
+        }
+    }
+}
+
+/// Returns a digest of the options that let a worker continue after an unknown outcome.
+fn recovery_digest(Schedule { retry, .. }: &Schedule) -> u64 {
+    xxh3_64_with_seed(retry.check.join("\0").as_bytes(), retry.policy().retries_any.into())
 }
 
 impl StoredValue for PendingRunRecord {
@@ -165,6 +193,9 @@ impl ScheduleClient {
         for item in items {
             runs.push(self.load_run(item, &schedules, &claims, read_revision).await)?;
         }
+
+        let incomplete = runs.incomplete_schedules();
+        runs.items.retain(|run| run.worker.is_some() || !incomplete.contains(&run.name));
         Ok(runs)
     }
 
@@ -185,17 +216,19 @@ impl ScheduleClient {
             worker: None,
             task: StoredTask::default(),
             is_cancelled: false,
+            is_recovery_replaced: false,
             revision: item.modified,
             read_revision,
         };
-        let Some((worker, cluster)) = last_claim else { return Ok(Some(run)) };
+        let Some(claim) = last_claim else { return Ok(Some(run)) };
+        run.is_recovery_replaced = claim.recovery_digest != recovery_digest(schedule);
 
         // A run that was claimed before a backup may have finished since, even if its schedule has been resumed.
-        if cluster != self.client.config().cluster {
+        if claim.cluster != self.client.config().cluster {
             run.schedule.pause.get_or_insert(PauseReason::Restored);
         }
         if claims.contains(&run.key(CLAIM)) {
-            run.worker = Some(worker);
+            run.worker = Some(claim.worker);
         } else {
             run.task = task_store(&self.kv, name, fire_time_ms).read().await?;
             run.is_cancelled = self.kv.get(run.key(CANCELLATION)).await?.is_some();
@@ -230,7 +263,7 @@ impl ScheduleClient {
             return Ok(None);
         }
 
-        let last_claim = Some((worker.to_owned(), self.client.config().cluster));
+        let last_claim = Some(RunClaim::new(worker, &run.schedule));
         let record = PendingRunRecord { next_ms: run.schedule.next_ms, last_claim };
         // Any client with write access can create a run, but the command always comes from the schedule.
         let definition = KeyRange::One(DEFINITION.key(&run.name));
@@ -264,6 +297,7 @@ impl ScheduleClient {
             resolve_arguments: format!("cron resolve {} {fire_time} ", quote_for_shell(&run.name)),
             worker: run.worker.clone().unwrap_or_default(),
             policy: run.schedule.retry.policy(),
+            outlasts_outages: true,
             ..TaskOptions::default()
         };
 
@@ -365,7 +399,7 @@ impl ScheduleClient {
             }
             let record = PendingRunRecord {
                 next_ms: schedule.next_ms,
-                last_claim: Some((OPERATOR.to_owned(), schedule.cluster)),
+                last_claim: Some(RunClaim::new(OPERATOR, &schedule)),
             };
             requeue.push(Op::put(store.key(PENDING_RUN), record.encode()));
             requeue.extend([HISTORY, CANCELLATION].map(|kind| Op::delete(KeyRange::One(store.key(kind)))));

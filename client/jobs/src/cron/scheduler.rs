@@ -77,6 +77,7 @@ impl ScheduleClient {
         let scheduler = Scheduler { schedules: self, lock: Some(lock), now_ms };
         let schedules = self.read_schedules(None).await?;
         let pending = self.next_runs().await?;
+        let incomplete = pending.incomplete_schedules();
         let undecodable = [schedules.undecodable, pending.undecodable].concat();
         let mut result = SchedulerTickResult { undecodable, ..SchedulerTickResult::default() };
         for runs in pending.items.chunk_by(|one, other| one.name == other.name) {
@@ -87,6 +88,9 @@ impl ScheduleClient {
 
         let busy: BTreeSet<_> = self.next_runs().await?.items.into_iter().map(|run| run.name).collect();
         for (name, mut schedule, revision) in schedules.items {
+            if incomplete.contains(&name) {
+                continue;
+            }
             if let Err(error) =
                 scheduler.create_runs(&name, &mut schedule, revision, busy.contains(&name)).await
             {
@@ -130,7 +134,9 @@ impl ScheduleClient {
     /// Returns [`ScheduleError::Lock`] if the scheduler lock was lost, and [`ScheduleError::Kv`] if a read or write
     /// fails.
     pub async fn expire(&self, lock: &Lock, now_ms: i64, timeout_ms: i64) -> Result<(), ScheduleError> {
-        let rejections = self.rejections(None).await?.items;
+        let listing = self.rejections(None).await?;
+        let incomplete = listing.incomplete_schedules();
+        let rejections = listing.items;
         if rejections.iter().all(|rejected| rejected.at_capacity || now_ms - rejected.since_ms < timeout_ms) {
             return Ok(());
         }
@@ -138,7 +144,7 @@ impl ScheduleClient {
         let open = self.next_runs().await?.items;
         let running: BTreeSet<_> =
             open.iter().filter(|run| run.worker.is_some()).map(|run| &run.name).collect();
-        for run in open.iter().filter(|run| !running.contains(&run.name)) {
+        for run in open.iter().filter(|run| !running.contains(&run.name) && !incomplete.contains(&run.name)) {
             let is_of_run = |rejected: &&DeclinedRunNotice| {
                 rejected.name == run.name && rejected.fire_time_ms == run.fire_time_ms
             };

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sequor_client::{
     Client, Compare, CompareOp, KeyRange, KvError, Op, RangeQuery, Transaction,
     protocol::Revision,
-    stored::{KeyKind, StoredValue},
+    stored::{KeyKind, StoredValue, kinds::LOCK_ENTRY},
 };
 use serde::{Deserialize, Serialize};
 
@@ -137,6 +137,7 @@ pub async fn purge_runs(client: &Client, job: &str, kept: usize) -> Result<u64, 
         let key = RUN.subkey(job, &run.id);
         let txn = Transaction::new()
             .when(Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, run.revision))
+            .when(Compare::Version(LOCK_ENTRY.range(&lock_name(job, &run.id)), CompareOp::Equal, 0))
             .then(Op::delete(step_keys(HISTORY, job, &run.id)))
             .then(Op::delete(step_keys(TASKS.result, job, &run.id)))
             .then(Op::put(key, record.encode()));

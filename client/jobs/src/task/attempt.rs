@@ -164,6 +164,7 @@ impl TaskAttempt {
     /// Reports how the work ended after a [`TaskAction::Work`]. Returns the next action, which is `Wait` if a retry
     /// follows. The outcome is recorded even if the lock was lost, unless another attempt has started. If the cluster
     /// is unreachable, this method keeps trying to record a success for a minute, and for as long as it has the lock.
+    /// A scheduled run keeps trying until the outage ends.
     ///
     /// # Errors
     ///
@@ -368,7 +369,11 @@ impl TaskAttempt {
         let deadline = Instant::now() + RECORD_TIMEOUT.max(self.validity().remaining());
         loop {
             match self.try_record_end(state, result).await {
-                Err(error) if error.is_outage() && Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                Err(error)
+                    if error.is_outage() && (self.options.outlasts_outages || Instant::now() < deadline) =>
+                {
+                    sleep(RETRY_DELAY).await;
+                }
                 recorded => return recorded,
             }
         }
@@ -405,6 +410,8 @@ impl TaskAttempt {
                 Some(TaskRecord { state: StoredState::Done(_), .. }) => {
                     return Ok(is_done);
                 }
+                // A late failure does not undo an operator's decision.
+                Some(TaskRecord { state: StoredState::Reset(_), .. }) if !is_done => return Ok(false),
                 Some(_) => revision = current.revision,
             }
         }

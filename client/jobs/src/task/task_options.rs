@@ -30,6 +30,8 @@ pub(crate) struct TaskOptions {
     pub(crate) wait_deadline: Option<Instant>,
     /// Whether the call returns the result of an earlier call.
     pub(crate) reads_result: bool,
+    /// Whether the worker tries to record a success for as long as an outage lasts, because no caller waits for it.
+    pub(crate) outlasts_outages: bool,
     pub(crate) work: String,
     /// Identifies the work and its arguments. 0 if the task is not bound to them.
     pub(crate) fingerprint: u128,

@@ -223,6 +223,7 @@ async fn run_task(
         environment,
         input_files: Vec::new(),
         cancellation: None,
+        retries_revoked: None,
         supervisor: &supervisor,
     };
     let work = async {
