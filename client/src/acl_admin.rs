@@ -147,6 +147,19 @@ impl Acls<'_> {
         }
     }
 
+    /// Removes all rules of a client, including those that only a newer version understands. Returns their number.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AclError::Administrator`] if `client` is the administrator, and [`AclError::Kv`] if the caller is not
+    /// an administrator, or if the write fails or has an unknown outcome.
+    pub async fn revoke_all(self, client: &str) -> Result<u64, AclError> {
+        if client == ADMINISTRATOR {
+            return Err(AclError::Administrator);
+        }
+        Ok(self.client.kv().delete(kinds::ACL_RULE.range(client)).await?)
+    }
+
     /// Returns the ACL rules of all clients that have any, by client name.
     ///
     /// # Errors

@@ -162,3 +162,16 @@ fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
     let report = stdout_of(&cluster, &["check", "--all-values"]);
     assert!(report.starts_with("OK") || report.starts_with("WARNING"), "{report}");
 }
+
+#[test]
+fn unknown_rule_is_reported_and_does_not_prevent_a_revocation() {
+    let cluster = Cluster::start();
+    let (runtime, client) = connect(&cluster, "admin, read log");
+    runtime.block_on(client.kv().put(stored::kinds::ACL_RULE.subkey("billing", "read future"), "")).unwrap();
+    let (code, _, stderr) = cluster.run_with_input(&["access", "list"], b"");
+    assert!(code != 0 && stderr.contains("read future"), "{stderr}");
+
+    cluster.run_ok(&["access", "revoke", "billing", "admin"]);
+    cluster.run_ok(&["access", "revoke", "billing", "--all"]);
+    assert_eq!(cluster.run_ok(&["access", "list", "-o", "json"]), b"");
+}

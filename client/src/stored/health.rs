@@ -128,10 +128,11 @@ pub struct ObjectHealth {
 }
 
 /// Returns the health of the objects that have a report, in one namespace or in all, sorted by namespace and name.
+/// A report, heartbeat or gauge that cannot be decoded becomes a critical problem of its object.
 ///
 /// # Errors
 ///
-/// Returns [`KvError::Read`] if a read is rejected or times out, and [`KvError::Decode`] if a value cannot be decoded.
+/// Returns [`KvError::Read`] if a read is rejected or times out, and [`KvError::Decode`] if a lock cannot be decoded.
 pub async fn read(client: &Client, namespace: Option<Namespace>) -> Result<Vec<ObjectHealth>, KvError> {
     let prefix = namespace.map(|namespace| namespace.lock_name("")).unwrap_or_default();
     let kv = client.kv();
@@ -148,22 +149,30 @@ pub async fn read(client: &Client, namespace: Option<Namespace>) -> Result<Vec<O
     let mut holders_by_namespace = BTreeMap::new();
     for item in &reports {
         let qualified_name = REPORT.parse(&item.key).unwrap_or_default().0;
-        let (namespace, name) =
-            Namespace::parse_lock_name(qualified_name).ok_or_else(|| DecodeError::malformed(&item.key))?;
+        let (namespace, name) = Namespace::parse_lock_name(qualified_name).unwrap_or(("", qualified_name));
         if !holders_by_namespace.contains_key(namespace) {
             let holders = client.locks().held(&format!("@{namespace}/")).await?;
             holders_by_namespace.insert(namespace, BTreeMap::from_iter(holders));
         }
         let holder = holders_by_namespace[namespace].get(qualified_name);
 
-        let heartbeats =
-            decode_by_suffix::<Heartbeat>(&heartbeats.page.items, &kinds::HEARTBEAT.key(qualified_name))?;
-        let heartbeat = heartbeats.into_values().next().unwrap_or_default();
-        let gauges = decode_by_suffix(&gauges.page.items, &kinds::GAUGE.key(qualified_name))?;
+        let decode = || {
+            let heartbeats =
+                decode_by_suffix::<Heartbeat>(&heartbeats.page.items, &kinds::HEARTBEAT.key(qualified_name))?;
+            let gauges = decode_by_suffix(&gauges.page.items, &kinds::GAUGE.key(qualified_name))?;
+            Ok((HealthReport::decode(item)?, heartbeats.into_values().next().unwrap_or_default(), gauges))
+        };
+        let (report, heartbeat, gauges) = decode().unwrap_or_else(|error: DecodeError| {
+            (
+                HealthReport { problem: Some(error.into()), liveness: None },
+                Heartbeat::default(),
+                BTreeMap::new(),
+            )
+        });
         objects.push(ObjectHealth {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
-            report: HealthReport::decode(item)?,
+            report,
             heartbeat_ms: heartbeat.at_ms,
             heartbeat_age_s: heartbeat.age_s(now_ms),
             gauges: gauges.into_iter().map(|(name, Gauge(value))| (name, value)).collect(),

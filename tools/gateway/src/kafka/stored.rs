@@ -2,22 +2,21 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use sequor_client::{
     Client, KvError, Offset, Transaction,
     protocol::TopicId,
     stored::{
-        DecodeErrorKind, KeyKind, Namespace, StoredType, StoredValue, find_undecodable,
+        KeyKind, Namespace, StoredType, StoredValue, find_undecodable,
         health::{self, HealthKeys, HealthReport, Problem},
     },
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::topics::config::TopicConfig;
+use super::{groups::GROUP_TYPE, topics::config::TopicConfig};
 use crate::server::{error_response::error_chain, registry::NAMESPACE};
 
-/// The [`Compressed`] members of a group. The group's ACL rule covers the key, so that a commit can compare it.
+/// The members of a group. The group's ACL rule covers the key, so that a commit can compare it.
 pub(super) const GROUP_MEMBERS: KeyKind = Namespace::GROUP.kind("kafka-members");
 /// A [`StoredTopicConfig`].
 pub(super) const TOPIC_CONFIG: KeyKind = NAMESPACE.kind("kafka-topic-config");
@@ -25,34 +24,13 @@ pub(super) const TOPIC_CONFIG: KeyKind = NAMESPACE.kind("kafka-topic-config");
 pub(super) const PRODUCER_SWEEP: KeyKind = NAMESPACE.kind("kafka-producer-sweep");
 
 const STORED_TYPES: &[StoredType] = &[
-    StoredType::new::<Compressed>(GROUP_MEMBERS),
+    GROUP_TYPE,
     StoredType::new::<StoredTopicConfig>(TOPIC_CONFIG),
     StoredType::new::<ProducerSweep>(PRODUCER_SWEEP),
 ];
 
 /// Interval at which a gateway checks that it can decode the stored values.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(600);
-
-/// Another stored value as an LZ4 block, after its length.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Compressed(Bytes);
-
-impl StoredValue for Compressed {
-    const FORMAT: u8 = 1;
-}
-
-impl Compressed {
-    pub(super) fn new(value: &impl StoredValue) -> Self {
-        Self(lz4_flex::block::compress_prepend_size(&value.encode()).into())
-    }
-
-    pub(super) fn decompress<T: StoredValue>(&self) -> Result<T, DecodeErrorKind> {
-        // LZ4 cannot expand its input more than 255 times.
-        let content = lz4_flex::block::uncompressed_size(&self.0)
-            .and_then(|(length, block)| lz4_flex::block::decompress(block, length.min(255 * block.len())));
-        T::from_bytes(&content.map_err(|_| DecodeErrorKind::Malformed)?)
-    }
-}
 
 /// The settings that a client has given for a topic.
 #[derive(Debug, Serialize, Deserialize)]
@@ -101,6 +79,7 @@ async fn verify(client: &Client) -> Result<(), KvError> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use sequor_broker::testing::Cluster;
     use sequor_client::stored::GoldenSamples;
 
@@ -113,7 +92,6 @@ mod tests {
     fn stored_values_match_their_golden_bytes() {
         golden_samples(GoldenSamples::default())
             .with(&SWEEP)
-            .with(&Compressed::new(&SWEEP))
             .with(&StoredTopicConfig { topic: TopicId(7), config: TopicConfig::default() })
             .assert_match(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
     }

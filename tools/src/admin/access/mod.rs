@@ -1,4 +1,4 @@
-//! `sequor access`: manages ACL rules and quotas. `client/protocol/src/acl.rs` documents the rules.
+//! `sequor access`: manages ACL rules and quotas. `client/protocol/src/acl` documents the rules.
 
 mod required_acl_rule;
 
@@ -209,16 +209,20 @@ pub(crate) async fn run(
 }
 
 async fn revoke(connected: &Client, client: &str, rules: Vec<AclRule>, all: bool) -> Result<(), CliError> {
-    let granted = connected.acls().list().await?.remove(client).unwrap_or_default();
-    let revoked = if all { &granted } else { &rules };
-    connected.acls().revoke(client, revoked).await?;
-    if revoked.is_empty() {
-        return Err(CliExitCode::Precondition
-            .with_message(format!("nothing was revoked: {client} has no rules. See `sequor access list`")));
+    if all {
+        if connected.acls().revoke_all(client).await? == 0 {
+            return Err(CliExitCode::Precondition.with_message(format!(
+                "nothing was revoked: {client} has no rules. See `sequor access list`"
+            )));
+        }
+        return Ok(());
     }
 
-    let remaining: Vec<_> = granted.iter().filter(|rule| !revoked.contains(rule)).cloned().collect();
-    for rule in revoked.iter().filter(|rule| !matches!(rule, AclRule::Limit(..))) {
+    // Only the notices need the other rules, so a failed listing must not prevent the revocation.
+    let mut remaining = connected.acls().list().await.unwrap_or_default().remove(client).unwrap_or_default();
+    connected.acls().revoke(client, &rules).await?;
+    remaining.retain(|rule| !rules.contains(rule));
+    for rule in rules.iter().filter(|rule| !matches!(rule, AclRule::Limit(..))) {
         if let Some(by) = covering_rules(&remaining, rule) {
             let text = format!("{client} still has `{rule}` through {by}");
             buffered_stdout::print_notice("sequor access", &sanitize(&text));

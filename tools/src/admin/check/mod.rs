@@ -14,7 +14,7 @@ mod jobs;
 mod path_mtu;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::Path,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -195,9 +195,25 @@ async fn check_stored_state(
         groups::check_groups(client, args.group_wait),
         extensions::check_health(client),
     );
-    let results = <[_; 4]>::from(results).map(|result| result.map(|found| findings.extend(found)));
 
-    match results.into_iter().collect() {
+    let mut first_error = Ok(());
+    for result in <[_; 4]>::from(results) {
+        let found = match result {
+            Ok(found) => found,
+            // A value beyond the sample cannot be decoded.
+            Err(CliError::Message { exit: CliExitCode::Precondition, text, .. }) => {
+                vec![Finding::new(Severity::Critical, text, "`sequor check --all-values` finds others")]
+            }
+            Err(error) => {
+                first_error = first_error.and(Err(error));
+                continue;
+            }
+        };
+        let known: BTreeSet<_> = findings.iter().map(|finding| finding.message.clone()).collect();
+        findings.extend(found.into_iter().filter(|finding| !known.contains(&finding.message)));
+    }
+
+    match first_error {
         // Replace the brokers' error, which names only the ACL rule that the first request lacks, with one that names
         // the rule for the whole check.
         Err(CliError::Message { exit: CliExitCode::NotAllowed, .. }) => Err(CliExitCode::NotAllowed.with_message(

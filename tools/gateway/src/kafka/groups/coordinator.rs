@@ -14,9 +14,8 @@ use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
 
 use sequor_client::{
-    Compare, CompareOp, KeyRange, Kv, Op, RangeQuery, Transaction,
-    protocol::Revision,
-    stored::{DecodeError, StoredValue as _},
+    Compare, CompareOp, KeyRange, Kv, Op, RangeQuery, Transaction, protocol::Revision,
+    stored::StoredValue as _,
 };
 use tokio::{
     sync::{self, Notify},
@@ -28,7 +27,7 @@ use crate::kafka::{
     connection::Liveness,
     error::{KafkaError, Result},
     gateways::{Gateways, responsible_gateway},
-    stored::{Compressed, GROUP_MEMBERS},
+    stored::GROUP_MEMBERS,
 };
 
 /// Interval at which members are expired in a group without requests.
@@ -48,18 +47,16 @@ pub(super) struct StoredGroup {
 impl StoredGroup {
     pub(super) async fn load(kv: &Kv, id: &GroupId) -> Result<Self> {
         let Some(item) = kv.get(id.members_key()).await? else { return Ok(Self::default()) };
-        let group =
-            Compressed::decode(&item)?.decompress().map_err(|kind| DecodeError { key: item.key, kind })?;
+        let group = Group::decode(&item)?;
         Ok(Self { owned_topics: owned_topics(&group), group, revision: item.modified })
     }
 
     async fn store(&mut self, kv: &Kv, id: &GroupId) -> Result<()> {
         let owned = owned_topics(&self.group);
-        // Members repeat the same long lists of topics, so a group is compressed to fit into one value.
         let members = if self.group.is_empty() {
             Op::delete(KeyRange::One(id.members_key()))
         } else {
-            Op::put(id.members_key(), Compressed::new(&self.group).encode())
+            Op::put(id.members_key(), self.group.encode())
         };
         let gained = owned.difference(&self.owned_topics).map(|topic| Op::put(id.owner_key(topic), ""));
         let lost =

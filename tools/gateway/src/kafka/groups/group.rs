@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, mem::take, task::Poll, time::Instant};
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
-use sequor_client::stored::StoredValue;
+use sequor_client::{
+    protocol::encoding::decode_exact,
+    stored::{DecodeErrorKind, StoredType, StoredValue},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -13,7 +16,7 @@ use super::{
     consumer_group::{ConsumerGroup, Heartbeat, JOIN_EPOCH, Subscription, TopicIds},
     member::{Caller, Contact, Join, Joined, MemberSummary},
 };
-use crate::kafka::wire::consumer_protocol::PROTOCOL_TYPE;
+use crate::kafka::{stored::GROUP_MEMBERS, wire::consumer_protocol::PROTOCOL_TYPE};
 
 type Result<T> = std::result::Result<T, ResponseError>;
 
@@ -32,8 +35,28 @@ pub(super) struct GroupSummary {
     pub(super) members: Vec<MemberSummary>,
 }
 
+pub(in crate::kafka) const GROUP_TYPE: StoredType = StoredType::new::<Group>(GROUP_MEMBERS);
+
+/// Members repeat the same long lists of topics, so a group is compressed to fit into one value.
 impl StoredValue for Group {
     const FORMAT: u8 = 1;
+
+    fn encode(&self) -> Bytes {
+        let fields = postcard::to_stdvec(self).expect("a group is serializable");
+        [vec![Self::FORMAT], lz4_flex::block::compress_prepend_size(&fields)].concat().into()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, DecodeErrorKind> {
+        let (&format, compressed) = bytes.split_first().ok_or(DecodeErrorKind::Malformed)?;
+        if format != Self::FORMAT {
+            return Err(DecodeErrorKind::UnknownFormat(format));
+        }
+
+        // LZ4 cannot expand its input more than 255 times.
+        let fields = lz4_flex::block::uncompressed_size(compressed)
+            .and_then(|(length, block)| lz4_flex::block::decompress(block, length.min(255 * block.len())));
+        fields.ok().and_then(|fields| decode_exact(&fields).ok()).ok_or(DecodeErrorKind::Malformed)
+    }
 }
 
 impl Default for Group {

@@ -23,6 +23,7 @@ pub(super) mod membership;
 pub(super) mod offset_store;
 pub(super) mod offsets;
 
+pub(super) use group::GROUP_TYPE;
 #[cfg(test)]
 pub(super) use group::golden_samples;
 use group_id::GroupId;
