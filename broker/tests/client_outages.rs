@@ -222,7 +222,9 @@ fn late_response_does_not_delay_the_next_lease_renewal() {
 
         tokio::select! {
             biased;
-            () = lease.validity().lost_within(ms(2500)) => panic!("the lease is about to expire, so a command under it would get SIGTERM"),
+            () = lease.validity().lost_within(ms(2500)) => {
+                panic!("the lease is about to expire, so a command under it would get SIGTERM")
+            }
             () = all_outages => {}
         }
     });

@@ -192,8 +192,8 @@ impl Client {
     /// # Errors
     ///
     /// Fails like [`Client::call`]. In addition, the request is rejected with
-    /// [`TooLarge`](crate::protocol::Rejection::TooLarge) if there are more than [`TOKENS_MAX`](crate::protocol::limits::TOKENS_MAX)
-    /// tokens in total.
+    /// [`TooLarge`](crate::protocol::Rejection::TooLarge) if there are more than
+    /// [`TOKENS_MAX`](crate::protocol::limits::TOKENS_MAX) tokens in total.
     #[doc(hidden)]
     pub async fn call_with_tokens<O: Rpc>(
         &self,
@@ -456,8 +456,8 @@ impl Client {
     ///
     /// Returns [`CallError::Closed`] if the client is closed. The token is rejected with
     /// [`TooLarge`](crate::protocol::Rejection::TooLarge) if the client already has
-    /// [`UNSCOPED_TOKENS_MAX`](crate::protocol::limits::UNSCOPED_TOKENS_MAX) such tokens, which stay in use. For more tokens,
-    /// use [`Client::call_with_tokens`] or another client.
+    /// [`UNSCOPED_TOKENS_MAX`](crate::protocol::limits::UNSCOPED_TOKENS_MAX) such tokens, which stay in use. For more
+    /// tokens, use [`Client::call_with_tokens`] or another client.
     pub async fn add_fencing_token(&self, token: Token) -> Result<(), CallError> {
         self.add_scoped_token(token, Vec::new()).await
     }

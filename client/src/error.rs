@@ -139,8 +139,8 @@ pub enum AppendError {
     },
     /// The batch may be written, now or later. To find out, reopen the producer, which fences all in-flight attempts.
     /// If the batch's sequence numbers are not below the new `next` sequence number, it is not written. Otherwise
-    /// [`Producers::resolve`](crate::Producers::resolve) reports for each whether it was committed or aborted, and by which
-    /// epoch, as long as the brokers keep that information.
+    /// [`Producers::resolve`](crate::Producers::resolve) reports for each whether it was committed or aborted, and by
+    /// which epoch, as long as the brokers keep that information.
     #[error("the outcome is unknown: the batch may have been written{}", last_error_suffix(.last.as_ref()))]
     Unknown {
         /// The last rejection of this batch, if any.

@@ -379,7 +379,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn log_matches_the_vector_model_across_restarts(scripts in prop::collection::vec(prop::collection::vec(arbitrary_step(), 1..40), 1..5)) {
+    fn log_matches_the_vector_model_across_restarts(
+        scripts in prop::collection::vec(prop::collection::vec(arbitrary_step(), 1..40), 1..5)) {
         let disk = MemoryDisk::new();
         for script in &scripts {
             let mut model = ModelCheck::new(disk.clone());

@@ -247,7 +247,10 @@ fn torn_tail_is_not_a_finding() {
         inspection.findings().is_empty() && inspection.torn_write().is_none(),
         "the truncation hides the torn tail"
     );
-    let faults = |item: &RawLogItem| matches!(item, RawLogItem::Fault(fault) if fault.is_hidden_by_truncation && !fault.is_followed_by_valid_block);
+    let faults = |item: &RawLogItem| {
+        matches!(item, RawLogItem::Fault(fault)
+        if fault.is_hidden_by_truncation && !fault.is_followed_by_valid_block)
+    };
     assert_eq!(raw_items(&inspection).iter().filter(|item| faults(item)).count(), 1);
 }
 

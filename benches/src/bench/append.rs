@@ -70,23 +70,28 @@ Examples:
   sequor-lab --context demo/context.toml bench append --existing --batch 1,100")]
 pub(super) struct AppendArgs {
     /// Records per request.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,10,100,1000", value_parser = integer_in_range(1..=65_536))]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,10,100,1000")]
+    #[arg(value_parser = integer_in_range(1..=65_536))]
     batch: Vec<u64>,
 
     /// Requests in flight (closed loop).
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,16", value_parser = integer_in_range(1..=4096))]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,16")]
+    #[arg(value_parser = integer_in_range(1..=4096))]
     in_flight: Vec<u64>,
 
     /// Records per second, sent regardless of responses (open loop).
-    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "in_flight", value_parser = integer_in_range(1..=100_000_000))]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "in_flight")]
+    #[arg(value_parser = integer_in_range(1..=100_000_000))]
     rate: Vec<u64>,
 
     /// Size of a record's value in bytes.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "256", value_parser = integer_in_range(0..=900_000))]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "256")]
+    #[arg(value_parser = integer_in_range(0..=900_000))]
     size: Vec<u64>,
 
     /// Number of brokers.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "3", value_parser = integer_in_range(1..=9))]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "3")]
+    #[arg(value_parser = integer_in_range(1..=9))]
     brokers: Vec<u64>,
 
     /// Round-trip time between the brokers: 0, 500us, 5ms, up to 400ms.

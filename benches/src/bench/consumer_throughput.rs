@@ -58,11 +58,13 @@ Examples:
   sequor-lab --context demo/context.toml bench tail --existing --consumers 1")]
 pub(super) struct TailArgs {
     /// Number of simultaneous consumers.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,4", value_parser = integer_in_range(1..=256))]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,4")]
+    #[arg(value_parser = integer_in_range(1..=256))]
     consumers: Vec<u64>,
 
     /// Bytes of record values to write before reading. An existing cluster's log is read as it is.
-    #[arg(long, default_value = "100000000", value_parser = integer_in_range(1..=1_000_000_000_000), conflicts_with = "existing")]
+    #[arg(long, default_value = "100000000")]
+    #[arg(value_parser = integer_in_range(1..=1_000_000_000_000), conflicts_with = "existing")]
     bytes: u64,
 
     /// Records in each batch of the log.

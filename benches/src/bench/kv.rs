@@ -81,7 +81,8 @@ pub(super) struct KvArgs {
     op: Vec<KvOp>,
 
     /// Requests in flight.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,256", value_parser = integer_in_range(1..=4096))]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,256")]
+    #[arg(value_parser = integer_in_range(1..=4096))]
     in_flight: Vec<u64>,
 
     /// Number of keys to write before measuring.

@@ -131,7 +131,9 @@ async fn run_point(args: &GrowthArgs, load_size: u64, global: &GlobalArgs) -> Re
     let mut sink = io::sink();
     let value = tokio::select! {
         value = signals.run_until_signal(loads::measure_point(args.only[0], &settings)) => value?,
-        _ = io::copy(&mut stdin, &mut sink) => return Err(CliExitCode::Error.with_message("the parent process has exited")),
+        _ = io::copy(&mut stdin, &mut sink) => {
+            return Err(CliExitCode::Error.with_message("the parent process has exited"));
+        }
     };
     buffered_stdout::print(&format!("{}\n", serde_json::json!(value)))
 }

@@ -25,8 +25,8 @@
 //! exchange the same bytes as on a real network, and use the real log on an in-memory disk. The simulator does not test
 //! the I/O layer: sockets, threads and files.
 //!
-//! A failed run prints its seed. The same seed reproduces the run, event by event, which [`SimulationSummary::trace_checksum`]
-//! verifies.
+//! A failed run prints its seed. The same seed reproduces the run, event by event, which
+//! [`SimulationSummary::trace_checksum`] verifies.
 
 mod boundary_values;
 mod brokers;

@@ -14,9 +14,9 @@
 //! 3. Raft asks for the entry to be stored and replicated (`replica/raft_node/`). The core stages it in the log. The
 //!    messages to the followers are available immediately from [`BrokerCore::poll_peer_message`].
 //!    [`BrokerCore::poll_write_task`] gives the driver a task that writes and fsyncs the entry.
-//! 4. The driver runs the task and passes its result to [`BrokerCore::handle_write_completion`]. The followers do the same, and
-//!    their acknowledgements arrive through [`BrokerCore::handle_peer_message`]. Raft commits the entry once it is durable on a
-//!    quorum.
+//! 4. The driver runs the task and passes its result to [`BrokerCore::handle_write_completion`]. The followers do the
+//!    same, and their acknowledgements arrive through [`BrokerCore::handle_peer_message`]. Raft commits the entry once
+//!    it is durable on a quorum.
 //! 5. The leader computed the result when it proposed the entry, so the response is now available from
 //!    [`BrokerCore::poll_response`].
 //! 6. Every broker applies the entry: it re-evaluates the entry, checks that its results match the leader's, and
@@ -44,8 +44,8 @@
 //!
 //! A broker must not continue after certain faults: its state cannot reproduce an entry's results, the disk returns
 //! corrupt data, or the log has lost entries that the broker acknowledged. The core then *halts*: it stops responding,
-//! and [`BrokerCore::halt_reason`] returns the reason. A panic in an operation before its commit does not stop the broker
-//! (`panic_counts.rs`).
+//! and [`BrokerCore::halt_reason`] returns the reason. A panic in an operation before its commit does not stop the
+//! broker (`panic_counts.rs`).
 
 pub mod applied_state;
 mod client_principals;

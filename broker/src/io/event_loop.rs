@@ -179,7 +179,9 @@ impl<'a> BrokerEventLoop<'a> {
                 done = self.log_writer.next_result() => self.handle_write_completion(done?),
                 spare = self.preallocator.next_result() => self.handle_preallocated(spare?),
                 read = self.disk_reader.next_result() => self.broker.core().handle_disk_read(&read?),
-                returned = self.backup_reader.next_result() => self.broker.core().handle_backup_read(self.broker.now(), returned?),
+                returned = self.backup_reader.next_result() => {
+                    self.broker.core().handle_backup_read(self.broker.now(), returned?);
+                }
                 () = &mut tick => {}
                 () = &mut stop, if self.phase == ShutdownPhase::Serving => self.start_shutdown(),
                 () = yield_now(), if self.has_pending_work => {}

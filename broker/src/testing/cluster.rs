@@ -151,8 +151,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails like [`Cluster::wait_for_leader`]. Also returns [`ClusterError::Full`] immediately if the log of a broker cannot
-    /// grow.
+    /// Fails like [`Cluster::wait_for_leader`]. Also returns [`ClusterError::Full`] immediately if the log of a broker
+    /// cannot grow.
     pub async fn ready(&self) -> Result<BrokerId, ClusterError> {
         let ready = |states: &BrokerStates| match (
             broker_statuses::find_failed_broker(states),

@@ -190,7 +190,8 @@ proptest! {
                     let values: Vec<String> = contents.iter().map(u8::to_string).collect();
                     let values: Vec<&str> = values.iter().map(String::as_str).collect();
                     let end = model.log.len() as u64;
-                    let evaluation = run_operation(&mut machine, &append_op(model.producer_id(name), epoch, first, &values));
+                    let evaluation =
+                        run_operation(&mut machine, &append_op(model.producer_id(name), epoch, first, &values));
                     prop_assert_eq!(outcome(&evaluation), model.append(name, epoch, first, &contents), "{:?}", evaluation);
                     if let EvaluationResult::Write(_) = evaluation {
                         prop_assert_eq!(written_offset(&evaluation), Offset(end));
@@ -211,7 +212,8 @@ proptest! {
         }
         for producer in &model.producers {
             let info = machine.producers().describe(&format!("p{}", producer.name)).unwrap();
-            prop_assert_eq!((info.next, info.retired), (Sequence(producer.offset_by_sequence.len() as u64), producer.is_retired));
+            prop_assert_eq!((info.next, info.retired),
+                (Sequence(producer.offset_by_sequence.len() as u64), producer.is_retired));
             let in_intervals = |at: u64| info.aborted.iter().any(|(first, end)| (first.0..end.0).contains(&at));
             for (at, outcome_of_sequence) in (0..).zip(&producer.offset_by_sequence).filter(|_| !producer.is_retired) {
                 prop_assert_eq!(in_intervals(at), outcome_of_sequence.is_none(), "number {} of {:?}", at, info.aborted);

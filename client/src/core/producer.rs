@@ -73,7 +73,8 @@ pub(super) struct ProducerOutput {
 ///
 /// Invariants:
 /// - the sequence numbers in the window are contiguous and end at `next_sequence`, and the first batch is not done;
-/// - each batch before index `first_unsent_index` is done, is pending at the target of `generation`, or will never be resent;
+/// - each batch before index `first_unsent_index` is done, is pending at the target of `generation`, or will never be
+///   resent;
 /// - no batch from index `in_flight_max` on is sent, because a broker must keep every batch that may be retried;
 /// - each batch leaves the window with exactly one event (one per part, if it is split);
 /// - no batch after `aborting_through` is sent, and `aborting_through` is `None` once the producer is fenced or broken.
@@ -328,8 +329,8 @@ impl Producer {
     }
 
     /// Returns whether `appended` can be the response to the batch at index `at`. For sequence numbers from
-    /// `next_sequence_at_open` on, the records must have been written by this epoch. Identical records from another epoch are a
-    /// different write.
+    /// `next_sequence_at_open` on, the records must have been written by this epoch. Identical records from another
+    /// epoch are a different write.
     fn matches_response(&self, at: usize, appended: &AppendResponse) -> bool {
         let batch = &self.window[at];
         let is_own =

@@ -27,7 +27,8 @@ pub(super) enum RequestLane {
 
 /// The ready queues and timers. Items are identified by the core's handles, which are unique across lanes.
 ///
-/// Invariant: `ready_handles` and `timers` refer only to keys of `lane_and_timer_by_handle`, with the lane and the time that are stored there.
+/// Invariant: `ready_handles` and `timers` refer only to keys of `lane_and_timer_by_handle`, with the lane and the time
+/// that are stored there.
 #[derive(Debug, Default)]
 pub(super) struct RequestScheduler {
     lane_and_timer_by_handle: BTreeMap<u64, (RequestLane, MonotonicInstant)>,

@@ -364,8 +364,8 @@ impl Consumer {
         self.membership.is_revoked()
     }
 
-    /// Returns the next dead letter that is queued for retry ([`DeadLetters::retry`](crate::DeadLetters::retry)), or `None` if there is
-    /// none. Until all records returned by this method are committed, commits apply only to them.
+    /// Returns the next dead letter that is queued for retry ([`DeadLetters::retry`](crate::DeadLetters::retry)), or
+    /// `None` if there is none. Until all records returned by this method are committed, commits apply only to them.
     ///
     /// # Errors
     ///
@@ -775,8 +775,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Returns whether the stored group is unchanged since this member last read or wrote it. [`Groups::seek`](crate::Groups::seek) may have
-    /// moved its position.
+    /// Returns whether the stored group is unchanged since this member last read or wrote it.
+    /// [`Groups::seek`](crate::Groups::seek) may have moved its position.
     ///
     /// # Errors
     ///

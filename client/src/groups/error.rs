@@ -63,7 +63,8 @@ pub enum ConsumerError {
         offsets: Range<Offset>,
     },
     /// The log was not trimmed, because these groups have not processed all of the records. The group that is furthest
-    /// behind comes first. [`ClusterAdmin::trim_log_with`](crate::ClusterAdmin::trim_log_with) keeps or deletes such records.
+    /// behind comes first. [`ClusterAdmin::trim_log_with`](crate::ClusterAdmin::trim_log_with) keeps or deletes such
+    /// records.
     #[error("nothing was trimmed: {}", describe_unprocessed(.0))]
     Unprocessed(Vec<UnprocessedRecords>),
     /// The group name is empty or too long, or contains a control character.

@@ -1,7 +1,7 @@
 //! Consumer group lag, and the detection of records that were trimmed before a group processed them.
 //!
-//! The brokers count the records of each group (`client/protocol/src/stored/consumer_group_state.rs`), so getting the lag
-//! takes one request. A client scans the log in only two cases, and then once for all groups of a topic:
+//! The brokers count the records of each group (`client/protocol/src/stored/consumer_group_state.rs`), so getting the
+//! lag takes one request. A client scans the log in only two cases, and then once for all groups of a topic:
 //!
 //! - A group starts before the end of the log, or is moved. The brokers have not counted the existing records for it,
 //!   so the client counts them and stores the count.

@@ -87,8 +87,8 @@ impl ClusterAdmin<'_> {
         Ok(self.trim_log_with(before, UnprocessedPolicy::Reject).await?.first)
     }
 
-    /// Like [`ClusterAdmin::trim_log`], but with a policy for the records that a consumer group has not processed. The policy
-    /// does not protect a group that is created or moved back during the call.
+    /// Like [`ClusterAdmin::trim_log`], but with a policy for the records that a consumer group has not processed. The
+    /// policy does not protect a group that is created or moved back during the call.
     ///
     /// # Errors
     ///
@@ -179,8 +179,8 @@ impl Topics<'_> {
     ///
     /// # Errors
     ///
-    /// Fails like [`ClusterAdmin::trim_log_with`], and with [`TopicError::NotFound`](crate::protocol::TopicError) if the topic
-    /// does not exist.
+    /// Fails like [`ClusterAdmin::trim_log_with`], and with [`TopicError::NotFound`](crate::protocol::TopicError) if
+    /// the topic does not exist.
     pub async fn trim(
         self,
         name: &str,

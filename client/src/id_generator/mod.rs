@@ -60,7 +60,8 @@ pub struct IdGenerator {
     kv: Kv,
     name: String,
     start_value: u64,
-    /// Set once the cluster has a start value of at least `start_value`, so that later allocations do not read it again.
+    /// Set once the cluster has a start value of at least `start_value`, so that later allocations do not read it
+    /// again.
     start_value_stored: Arc<OnceCell<()>>,
 }
 

@@ -8,8 +8,8 @@ use super::{IdAllocationError, IdGenerator};
 use crate::error::CallError;
 
 impl IdGenerator {
-    /// Returns an allocator that prefetches `ids_per_block` ids at a time (1 to 2^40), for applications that need millions of
-    /// ids.
+    /// Returns an allocator that prefetches `ids_per_block` ids at a time (1 to 2^40), for applications that need
+    /// millions of ids.
     #[must_use]
     pub fn allocator(&self, ids_per_block: u64) -> PrefetchingIdGenerator {
         PrefetchingIdGenerator {

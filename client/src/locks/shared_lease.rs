@@ -108,7 +108,8 @@ pub struct SharedLeaseLock {
 
 impl SharedLeaseLock {
     /// Commits `txn` and acquires the lock `name`, or does neither. The release applies `undo`, unless
-    /// [`clear_undo_ops`](Self::clear_undo_ops) was called or the lock is lost. Cancel safe. `value` describes the holder.
+    /// [`clear_undo_ops`](Self::clear_undo_ops) was called or the lock is lost. Cancel safe. `value` describes the
+    /// holder.
     ///
     /// Returns `None` if the name is invalid, the lock is not free, a compare of `txn` fails, or a request fails. A
     /// write with an unknown outcome is undone in the background.

@@ -275,7 +275,9 @@ impl ConnectionTask {
             result = self.serve_requests(&connection, bulk_rx) => result,
             result = self.watch_credentials(connector, &connection, tls, since) => result,
             () = direct_path, if is_relayed => Err(BrokerConnectionError::DirectPathFound),
-            () = silent_path::replace_when_silent(self, connector, &connection) => Err(BrokerConnectionError::PathFailed),
+            () = silent_path::replace_when_silent(self, connector, &connection) => {
+                Err(BrokerConnectionError::PathFailed)
+            }
         }
     }
 

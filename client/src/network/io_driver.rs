@@ -149,8 +149,8 @@ pub(crate) fn spawn_driver(
 /// The state of the client's background task.
 ///
 /// Invariants: `links` has an entry for each broker that the core considers connecting or connected. Each entry of
-/// `pending_opens`, `call_replies` and `subscriptions` belongs to a producer, call or subscription whose final event is still
-/// pending.
+/// `pending_opens`, `call_replies` and `subscriptions` belongs to a producer, call or subscription whose final event is
+/// still pending.
 struct ClientDriver {
     core: ClientCore,
     config: Config,

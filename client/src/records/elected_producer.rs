@@ -73,8 +73,9 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// The election uses the [lock](Client::lock) with the same name, so [`Locks::watch_holder`](crate::Locks::watch_holder) reports the leader. From
-    /// the first election on, the brokers reject all other writers of the name, until [`Fences::remove`](crate::Fences::remove).
+    /// The election uses the [lock](Client::lock) with the same name, so
+    /// [`Locks::watch_holder`](crate::Locks::watch_holder) reports the leader. From the first election on, the brokers
+    /// reject all other writers of the name, until [`Fences::remove`](crate::Fences::remove).
     #[doc(alias = "election", alias = "leader")]
     pub fn elected_producer(&self, name: impl Into<String>) -> ElectedProducerBuilder {
         let name = name.into();
@@ -102,7 +103,8 @@ impl ElectedProducerBuilder {
         Self { lock: self.lock.ttl(ttl), ..self }
     }
 
-    /// Sets a description of this candidate, such as its address. [`Locks::watch_holder`](crate::Locks::watch_holder) reports that of the leader.
+    /// Sets a description of this candidate, such as its address. [`Locks::watch_holder`](crate::Locks::watch_holder)
+    /// reports that of the leader.
     pub fn value(self, value: impl Into<Bytes>) -> Self {
         Self { lock: self.lock.value(value), ..self }
     }

@@ -73,7 +73,8 @@ pub(super) struct DeleteArgs {
     name: String,
 
     /// The capture's database: postgres://USER@HOST/NAME.
-    #[arg(long, env = super::env_unless_empty("DATABASE_URL"), value_name = "URL", value_parser = PostgresUrlParser, hide_env_values = true)]
+    #[arg(long, env = super::env_unless_empty("DATABASE_URL"), value_name = "URL")]
+    #[arg(value_parser = PostgresUrlParser, hide_env_values = true)]
     #[arg(required_unless_present = "without_database")]
     database: Option<(String, String)>,
 
@@ -179,7 +180,8 @@ pub(super) async fn list_captures(args: ListArgs, global: &GlobalArgs) -> Result
                 format!("{more}{}", format_bytes(unread)),
                 format!("{more}{}", format_bytes(retained)),
             ];
-            table.add_row(if own.is_empty() { RowStyle::Good } else { RowStyle::Bad }, cells.map(|cell| sanitize(&cell)));
+            table.add_row(if own.is_empty() { RowStyle::Good } else { RowStyle::Bad },
+                cells.map(|cell| sanitize(&cell)));
             problems.extend(own.iter().map(|what| format!("{}: {what}", capture.name)));
         }
 

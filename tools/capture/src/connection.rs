@@ -495,8 +495,8 @@ impl Connection {
         into_column_array(self.query(sql).await?.into_iter().next().unwrap_or_default())
     }
 
-    /// Returns the next replication message, if it has been received completely. [`Connection::fill_receive_buffer`] waits for more
-    /// data.
+    /// Returns the next replication message, if it has been received completely. [`Connection::fill_receive_buffer`]
+    /// waits for more data.
     pub(super) fn try_recv_copy_data(&mut self) -> Result<Option<Bytes>> {
         loop {
             match self.try_parse_message()? {

@@ -103,7 +103,8 @@ enum Command {
 struct DatabaseArgs {
     /// The database: postgres://USER@HOST/NAME. With several hosts, the primary is used. The password comes from
     /// PGPASSWORD or --password-file.
-    #[arg(long, env = env_unless_empty("DATABASE_URL"), value_name = "URL", value_parser = PostgresUrlParser, hide_env_values = true)]
+    #[arg(long, env = env_unless_empty("DATABASE_URL"), value_name = "URL")]
+    #[arg(value_parser = PostgresUrlParser, hide_env_values = true)]
     database: (String, String),
 
     /// A file that contains the password. It is read again for each connection.

@@ -159,7 +159,8 @@ impl RecordMapping {
         }
     }
 
-    /// Returns the `unfit` record for a change that [`RecordMapping::map_to_records`] rejected. It has the small values.
+    /// Returns the `unfit` record for a change that [`RecordMapping::map_to_records`] rejected. It has the small
+    /// values.
     pub(super) fn unfit_placeholder(&self, table: &CdcSchema, change: &RowChange, reason: &str) -> Record {
         let ChangedRow { op, row, old_row, .. } = self.select_cells(table, change);
         let key =

@@ -460,7 +460,9 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 () = sleep_until(self.next_heartbeat) => self.check_and_queue_heartbeat().await?,
                 () = sleep_until(self.next_confirm), if self.confirmed_lsn < self.writer.durable_lsn => {}
                 () = sleep_until(self.linger_until), if should_linger => {}
-                filled = self.stream.fill_receive_buffer() => filled.context(|| "the replication stream has ended".to_owned())?,
+                filled = self.stream.fill_receive_buffer() => {
+                    filled.context(|| "the replication stream has ended".to_owned())?;
+                }
             }
         }
     }

@@ -77,7 +77,8 @@ fn only_committed_transactional_messages_are_captured() {
 
 #[test]
 fn table_changes_are_captured_across_schema_changes() {
-    let tables = "CREATE TABLE orders (id int, region text, note text, PRIMARY KEY (id, region)) PARTITION BY LIST (region);
+    let tables =
+        "CREATE TABLE orders (id int, region text, note text, PRIMARY KEY (id, region)) PARTITION BY LIST (region);
                   CREATE TABLE north PARTITION OF orders FOR VALUES IN ('n/w'); CREATE TABLE rest PARTITION OF \
 orders DEFAULT;
                   CREATE TABLE notes (id int PRIMARY KEY, long text, n int); ALTER TABLE notes ALTER long SET \

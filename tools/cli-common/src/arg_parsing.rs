@@ -22,8 +22,8 @@ pub fn parse_args<C: Parser>() -> Result<C, ExitCode> {
     parse_args_with_hooks(identity, |error| render_usage_error(error))
 }
 
-/// Like [`parse_args`], with two hooks: `help` customizes the command before its help is printed, and `usage` renders a usage
-/// error.
+/// Like [`parse_args`], with two hooks: `help` customizes the command before its help is printed, and `usage` renders a
+/// usage error.
 ///
 /// # Errors
 /// Returns the exit code after it has printed the help, the version or a usage error.

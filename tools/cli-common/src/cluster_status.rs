@@ -17,8 +17,8 @@ use crate::{
     terminal::humanize::format_plain_count,
 };
 
-/// Timeout for a broker's status response, before [`extend_by_round_trips`]. A slower broker counts as unreachable, so that
-/// it does not delay the output.
+/// Timeout for a broker's status response, before [`extend_by_round_trips`]. A slower broker counts as unreachable, so
+/// that it does not delay the output.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the first connection of a status command. A connection over TCP takes up to eight round trips.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);

@@ -34,7 +34,8 @@ pub struct GlobalArgs {
     /// Log level on stderr: error, warn, info, debug, trace, or a filter such as `warn,sequor_broker=debug`.
     ///
     /// Default: info for `serve`, warn for other commands.
-    #[arg(long, global = true, env = env_unless_empty("SEQUOR_LOG"), value_name = "LEVEL", value_parser = FlagOrEnvParser(parse_log_filter))]
+    #[arg(long, global = true, env = env_unless_empty("SEQUOR_LOG"), value_name = "LEVEL")]
+    #[arg(value_parser = FlagOrEnvParser(parse_log_filter))]
     pub log: Option<FlagOrEnvValue<Targets>>,
 
     /// Log format: text or json. Default: text on a terminal, otherwise json.
@@ -73,7 +74,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 
 const TTL_MIN: Duration = Duration::from_millis(SESSION_TTL_MS_MIN);
 
-/// Parses a session TTL, in the format of [`parse_duration`]. The TTL is how long other clients wait after a process dies.
+/// Parses a session TTL, in the format of [`parse_duration`]. The TTL is how long other clients wait after a process
+/// dies.
 ///
 /// # Errors
 /// Returns a message for the user if `text` is not a duration, or is outside the range allowed for sessions.

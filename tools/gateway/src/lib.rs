@@ -85,7 +85,8 @@ struct Cli {
 
     /// The URL to advertise to etcd clients, such as `https://gw1.example:2379`. Default: the last listen address, with
     /// this machine's host name in place of 0.0.0.0.
-    #[arg(long, env = env_unless_empty("SEQUOR_GATEWAY_ADVERTISE"), value_name = "URL", value_parser = parse_advertise_url)]
+    #[arg(long, env = env_unless_empty("SEQUOR_GATEWAY_ADVERTISE"), value_name = "URL")]
+    #[arg(value_parser = parse_advertise_url)]
     advertise: Option<String>,
 
     /// Address to listen on for Kafka clients, such as 127.0.0.1:9092. With bearer tokens, they use SASL PLAIN.

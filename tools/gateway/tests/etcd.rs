@@ -228,7 +228,8 @@ async fn paging_at_an_old_revision_counts_the_keys_once_per_gateway() {
     client.kv().delete(KeyRange::one(key(8000))).await.unwrap();
     let count = async |etcd: &Etcd, from: &str, until: &str, order: &str, revision: u64| {
         let range = json!({
-            "key": to_base64(from), "range_end": to_base64(until), "limit": PAGE, "sort_order": order, "revision": revision
+            "key": to_base64(from), "range_end": to_base64(until), "limit": PAGE,
+            "sort_order": order, "revision": revision
         });
         number(&etcd.call("kv/range", range).await.unwrap()["count"])
     };

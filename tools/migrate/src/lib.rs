@@ -12,9 +12,9 @@
 //! | `options.rs`, `progress_messages.rs` | the flags that the commands share; progress output |
 //! | `publish_scripts.rs`, `up.rs`, `down.rs`, `mark_applied.rs`, `status.rs` | the commands |
 //!
-//! The cluster stores the scripts, their order (`sequor_migrate_state::Migrator`) and the lock. A connection pooler therefore
-//! cannot break the lock, and a runner that crashes leaves nothing to clean up. The database records each applied
-//! script, in the transaction that applies it.
+//! The cluster stores the scripts, their order (`sequor_migrate_state::Migrator`) and the lock. A connection pooler
+//! therefore cannot break the lock, and a runner that crashes leaves nothing to clean up. The database records each
+//! applied script, in the transaction that applies it.
 
 mod database;
 mod down;

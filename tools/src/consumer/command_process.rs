@@ -119,8 +119,10 @@ fn state_input_line(consumer: &Consumer, initial: &str) -> Result<String, CliErr
     let Some(state) = consumer.state() else { return Ok(format!("{{\"state\":{initial}}}\n")) };
     let state: &RawValue = serde_json::from_slice(state).map_err(|error| {
         CliExitCode::Error
-            .with_message("cannot pass the group's stored state to the command: the state is not JSON, so another program \
-             must have written it")
+            .with_message(
+                "cannot pass the group's stored state to the command: the state is not JSON, so another \
+             program must have written it",
+            )
             .caused_by(&error)
     })?;
     Ok(format!("{{\"state\":{state}}}\n"))
@@ -286,9 +288,13 @@ impl CommandAttempt<'_> {
         tokio::select! {
             biased;
             line = await_or_pending(self.ack_reader.as_mut().map(AckReader::next_line)) => AttemptEvent::Line(line),
-            written = await_or_pending(stdin.map(|stdin| stdin.write(&self.unwritten_input))) => AttemptEvent::Written(written),
+            written = await_or_pending(stdin.map(|stdin| stdin.write(&self.unwritten_input))) => {
+                AttemptEvent::Written(written)
+            }
             end = self.slot.wait() => AttemptEvent::Ended(end),
-            () = await_or_pending(timeout.map(|timeout| sleep_until(self.last_progress_at + timeout))) => AttemptEvent::AckTimeout,
+            () = await_or_pending(timeout.map(|timeout| sleep_until(self.last_progress_at + timeout))) => {
+                AttemptEvent::AckTimeout
+            }
             () = await_or_pending(self.next_poll_at.map(sleep_until)) => AttemptEvent::Poll,
             record = self.consumer.next_before(end), if has_capacity => AttemptEvent::Record(record),
         }

@@ -62,7 +62,9 @@ pub(super) async fn process_partitions(
                 Ok(None) => partitions = None,
                 Err(error) => {
                     failure.get_or_insert(match error {
-                        error if error.is_outage() && error.exit_code() != CliExitCode::Unreachable => options.session_expired_error(),
+                        error if error.is_outage() && error.exit_code() != CliExitCode::Unreachable => {
+                            options.session_expired_error()
+                        }
                         error => consumer_failure(error),
                     });
                     partitions = None;

@@ -529,8 +529,8 @@ mod tests {
         }
     }
 
-    /// Returns the summary of a run that found `records_already_written` lines in the log and appended `acked_batches` single-record
-    /// batches.
+    /// Returns the summary of a run that found `records_already_written` lines in the log and appended `acked_batches`
+    /// single-record batches.
     fn summary_for(
         producer: &str,
         already_written: u64,

@@ -109,7 +109,8 @@ pub(crate) struct TailArgs {
     follow: bool,
 
     /// Where to start: an offset, start, end, or -N for the newest N records.
-    #[arg(long, value_name = "OFFSET", value_parser = parse_start_position, group = "begin", allow_hyphen_values = true)]
+    #[arg(long, value_name = "OFFSET")]
+    #[arg(value_parser = parse_start_position, group = "begin", allow_hyphen_values = true)]
     from: Option<StartPosition>,
 
     /// Start at the first record written at or after this time: a duration ago, such as 10m or 2h, or a timestamp with

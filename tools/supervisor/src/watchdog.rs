@@ -111,8 +111,8 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// Creates a watchdog for a lease with the given `lease_ttl` that is guaranteed valid until `until`. If `leaves_descendants_running`,
-    /// it does not wait for descendants after the command exits.
+    /// Creates a watchdog for a lease with the given `lease_ttl` that is guaranteed valid until `until`. If
+    /// `leaves_descendants_running`, it does not wait for descendants after the command exits.
     #[must_use]
     pub fn new(lease_ttl: Duration, until: TimeSinceBoot, leaves_descendants_running: bool) -> Self {
         let stage = WatchdogStage::Waiting;

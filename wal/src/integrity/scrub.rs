@@ -25,7 +25,8 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// Granularity of page cache eviction, in bytes.
 const PAGE_BYTES: u64 = 4096;
 
-/// An incremental verification of the checksums of a log's segments. Call [`Self::scrub_next_chunk`] until it returns `None`.
+/// An incremental verification of the checksums of a log's segments. Call [`Self::scrub_next_chunk`] until it returns
+/// `None`.
 #[derive(Debug)]
 pub struct Scrubber {
     disk: Arc<dyn Disk>,

@@ -86,7 +86,8 @@ impl SegmentRanges {
         Ok(Self { used_segments, spares })
     }
 
-    /// Returns the position in `used_segments` of the newest segment whose first block follows entry `index` or an earlier one.
+    /// Returns the position in `used_segments` of the newest segment whose first block follows entry `index` or an
+    /// earlier one.
     pub(crate) fn newest_starting_at_or_before(&self, index: Index) -> Option<usize> {
         self.used_segments
             .iter()

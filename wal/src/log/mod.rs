@@ -6,8 +6,9 @@
 //!   |        extents           |               tail               |
 //! ```
 //!
-//! The log has three watermarks. Entries above `durable_index` are in the in-memory tail. Entries at or below `durable_index` are
-//! read from disk. `last_entry` is the end of the block in flight, if there is one; the next block starts there.
+//! The log has three watermarks. Entries above `durable_index` are in the in-memory tail. Entries at or below
+//! `durable_index` are read from disk. `last_entry` is the end of the block in flight, if there is one; the next block
+//! starts there.
 //!
 //! No block is ever overwritten. Raft may replace a suffix of the log (Ongaro and Ousterhout 2014, section 5.3). If
 //! part of that suffix was already written, the next block starts a new segment and is marked as a *truncation*, which
@@ -81,8 +82,8 @@ pub struct Log {
     written_index: Index,
     commit_index: Index,
     active_segment: Option<ActiveSegment>,
-    /// Whether the active segment holds bytes after `last_entry` that are not part of the log. The next block must then be
-    /// a truncation that hides them.
+    /// Whether the active segment holds bytes after `last_entry` that are not part of the log. The next block must then
+    /// be a truncation that hides them.
     truncation_pending: bool,
     /// Whether the next block with entries should start a new segment.
     roll_requested: bool,
@@ -308,8 +309,8 @@ impl Log {
         }
     }
 
-    /// Returns a task that loads a range that [`Log::read_data_range`] did not find in the page cache. The task can run on
-    /// any thread.
+    /// Returns a task that loads a range that [`Log::read_data_range`] did not find in the page cache. The task can run
+    /// on any thread.
     ///
     /// # Panics
     /// Panics if the entry at `index` is not on disk.
@@ -558,8 +559,8 @@ impl Log {
         self.durability.durable_generation()
     }
 
-    /// Returns a task that preallocates a spare segment, if fewer than [`LogSettings::spare_segments`] are ready. At most one
-    /// such task is in flight, so that segments are used in id order.
+    /// Returns a task that preallocates a spare segment, if fewer than [`LogSettings::spare_segments`] are ready. At
+    /// most one such task is in flight, so that segments are used in id order.
     pub fn poll_preallocate(&mut self) -> Option<PreallocateTask> {
         self.spares.next_task(&self.settings)
     }

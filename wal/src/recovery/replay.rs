@@ -136,8 +136,8 @@ impl LogReplay {
         }
     }
 
-    /// Resumes a replay after the segments of a segment table, which hold the entries after `entry_before_first` up to `last_entry`. The
-    /// third id is the last entry of the highest term.
+    /// Resumes a replay after the segments of a segment table, which hold the entries after `entry_before_first` up to
+    /// `last_entry`. The third id is the last entry of the highest term.
     pub(crate) fn resume(
         trimmed_to: EntryId,
         (entry_before_first, last_entry, latest): (EntryId, EntryId, EntryId),

@@ -50,15 +50,18 @@ pub(crate) struct HolBlockingArgs {
     pub(super) keys: u64,
 
     /// Number of transactions.
-    #[arg(long, default_value = "100", default_value_if("quick", "true", "5"), value_parser = integer_in_range(1..=100_000))]
+    #[arg(long, default_value = "100", default_value_if("quick", "true", "5"))]
+    #[arg(value_parser = integer_in_range(1..=100_000))]
     pub(super) transactions: u64,
 
     /// Number of watchers.
-    #[arg(long, default_value = "170", default_value_if("quick", "true", "20"), value_parser = integer_in_range(1..=1000))]
+    #[arg(long, default_value = "170", default_value_if("quick", "true", "20"))]
+    #[arg(value_parser = integer_in_range(1..=1000))]
     pub(super) watchers: u64,
 
     /// Number of 100 kB values that the `watchers` case writes. `large-values` writes a fifth as many, of 900 kB each.
-    #[arg(long, default_value = "300", default_value_if("quick", "true", "20"), value_parser = integer_in_range(5..=100_000))]
+    #[arg(long, default_value = "300", default_value_if("quick", "true", "20"))]
+    #[arg(value_parser = integer_in_range(5..=100_000))]
     pub(super) values: u64,
 
     /// Amount of data that the restarted follower must catch up on, in MB.
@@ -67,11 +70,13 @@ pub(crate) struct HolBlockingArgs {
     pub(super) missed: u64,
 
     /// Number of reads in flight.
-    #[arg(long, default_value = "2000", default_value_if("quick", "true", "100"), value_parser = integer_in_range(1..=16_000))]
+    #[arg(long, default_value = "2000", default_value_if("quick", "true", "100"))]
+    #[arg(value_parser = integer_in_range(1..=16_000))]
     pub(super) reads: u64,
 
     /// Number of clients that wait for a semaphore.
-    #[arg(long, default_value = "400", default_value_if("quick", "true", "40"), value_parser = integer_in_range(1..=10_000))]
+    #[arg(long, default_value = "400", default_value_if("quick", "true", "40"))]
+    #[arg(value_parser = integer_in_range(1..=10_000))]
     pub(super) waiters: u64,
 
     /// Timeout for the workload of each case, in seconds.

@@ -231,7 +231,9 @@ async fn shrink_faults(
 ) -> FailingSeed {
     let unshrunk = FailingSeed::unshrunk(seed, profile, &violation);
     tokio::select! {
-        shrunk = task::spawn_blocking(move || FailingSeed::shrunk(seed, profile, &violation)) => shrunk.unwrap_or(unshrunk),
+        shrunk = task::spawn_blocking(move || FailingSeed::shrunk(seed, profile, &violation)) => {
+            shrunk.unwrap_or(unshrunk)
+        }
         _ = signals.next() => unshrunk,
     }
 }

@@ -37,8 +37,8 @@ impl<'a> RandomChoices<'a> {
         (limit + self.number_below(3)).saturating_sub(1)
     }
 
-    /// Returns a random size of at least 1. One result in three is [near](Self::number_near) the limit. The others are spread
-    /// evenly over the orders of magnitude below it.
+    /// Returns a random size of at least 1. One result in three is [near](Self::number_near) the limit. The others are
+    /// spread evenly over the orders of magnitude below it.
     pub(crate) fn random_size(&mut self, limit: usize) -> usize {
         if self.one_in(3) {
             return self.number_near(limit).max(1);

@@ -178,7 +178,8 @@ mod tests {
             let mut model = [None; 40];
             for (index, (prev, count)) in (1..).zip(copies) {
                 let revisions = vec![Vec::new(); count];
-                let copy = RelocateChanges { prev_revision: Revision(prev as u64), writes_by_revision: revisions, ..Default::default() };
+                let copy = RelocateChanges { prev_revision: Revision(prev as u64), writes_by_revision: revisions,
+                    ..Default::default() };
                 changes.record_copy(index, &copy, 100);
                 model[prev + 1..][..count].fill(Some(index));
             }

@@ -51,8 +51,8 @@ pub(in crate::core) struct OutgoingSnapshot {
 }
 
 impl BrokerCore {
-    /// Holds the whole log for a peer whose log ends at `receiver_log_end`. The driver calls this before it chooses a checkpoint
-    /// for that peer.
+    /// Holds the whole log for a peer whose log ends at `receiver_log_end`. The driver calls this before it chooses a
+    /// checkpoint for that peer.
     pub fn handle_snapshot_request(
         &mut self,
         now: MonotonicTime,

@@ -94,7 +94,8 @@ impl Snapshot {
         Ok(None)
     }
 
-    /// Loads the checkpoint at `last_index`. Returns `None` if it is corrupt, or if the log lacks entries that it needs.
+    /// Loads the checkpoint at `last_index`. Returns `None` if it is corrupt, or if the log lacks entries that it
+    /// needs.
     fn load(disk: &dyn Disk, last_index: Index) -> io::Result<Option<Self>> {
         let Ok(Some(checkpoint_data)) = Checkpoint::read_raw(disk, last_index) else { return Ok(None) };
         let start = Checkpoint::decode(last_index, &checkpoint_data)

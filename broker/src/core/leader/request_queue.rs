@@ -169,8 +169,8 @@ impl RequestQueue {
         self.ready.is_empty() && self.throttled.is_empty()
     }
 
-    /// Parks a request until [`RequestQueue::resume_producer`] is called for its producer. The producer's later writes wait
-    /// behind it.
+    /// Parks a request until [`RequestQueue::resume_producer`] is called for its producer. The producer's later writes
+    /// wait behind it.
     pub(in crate::core) fn park(&mut self, producer: ProducerId, request: QueuedRequest) {
         self.total_bytes += request.request.queued_bytes();
         self.parked_by_producer.entry(producer).or_default().push_back(request);

@@ -50,7 +50,8 @@ pub(in crate::io) struct InFlightBudget {
 /// The in-flight requests and the unwritten responses of one stream.
 ///
 /// Invariants:
-/// - `held_bytes` is the size of the requests in `pending`, plus the bytes that the responses in `queued_responses` will release;
+/// - `held_bytes` is the size of the requests in `pending`, plus the bytes that the responses in `queued_responses`
+///   will release;
 /// - a request ID is in `pending` at most once, from the request to its final response;
 /// - `responses_bytes` is the size of the responses in `queued_responses`, plus those that are being written.
 pub(in crate::io) struct InFlightRequests {

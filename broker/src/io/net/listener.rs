@@ -91,7 +91,8 @@ async fn handle_incoming(broker: &Rc<Broker>, peers: &PeerConnections, incoming:
         }
         Ok(ConnectionRole::Peer(peer)) => inbound_connection::serve(broker, peers, peer, connection).await,
         Err(error) => {
-            tracing::warn!(%address, error = format_error_chain(&error), "rejected a connection whose certificate does not \
+            tracing::warn!(%address, error = format_error_chain(&error),
+                "rejected a connection whose certificate does not \
                 allow the requested role");
             CloseCode::WrongRole.close(&connection, &format_error_chain(&error));
         }

@@ -98,7 +98,8 @@ pub(in crate::io) async fn fetch_entries(
 }
 
 /// Fetches the peer's newest checkpoint, if it has a readable one. The peer writes a new one for the next request if
-/// necessary to supersede `log_end`. `missing` is an entry that no peer has supplied: see [`Snapshot::load_newest_without_entry`].
+/// necessary to supersede `log_end`. `missing` is an entry that no peer has supplied: see
+/// [`Snapshot::load_newest_without_entry`].
 pub(in crate::io) async fn fetch_checkpoint(
     connection: &Connection,
     log_end: Option<LogEnd>,

@@ -16,9 +16,9 @@
 //! accepted, because a new broker does not know the current members until it has read the log.
 //!
 //! TLS chooses its verifier before it knows the ALPN protocol, so the handshake accepts a certificate from either CA.
-//! Then [`BrokerTlsConfig::connection_role`] verifies the certificate against the CA for the requested role. The broker reads
-//! nothing from the connection until this check succeeds. An outgoing peer connection is also checked in two steps: the
-//! name `broker-<id>.sequor` in the handshake, and the cluster name afterwards.
+//! Then [`BrokerTlsConfig::connection_role`] verifies the certificate against the CA for the requested role. The broker
+//! reads nothing from the connection until this check succeeds. An outgoing peer connection is also checked in two
+//! steps: the name `broker-<id>.sequor` in the handshake, and the cluster name afterwards.
 //!
 //! The broker never resumes a TLS session and never accepts early data. An attacker can replay early data, and a
 //! resumed session would rely on an old certificate check.

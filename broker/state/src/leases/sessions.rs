@@ -75,8 +75,8 @@ impl Session {
 
 /// All live sessions. A clone is O(1).
 ///
-/// Invariants: `by_instance` holds exactly the sessions of `by_id`. `tracked_ids` holds the tracked ones, and `by_deadline`
-/// all others. `count_by_purpose` has their number for each purpose. `hash` is the sum of their hashes.
+/// Invariants: `by_instance` holds exactly the sessions of `by_id`. `tracked_ids` holds the tracked ones, and
+/// `by_deadline` all others. `count_by_purpose` has their number for each purpose. `hash` is the sum of their hashes.
 #[derive(Clone, Debug, Default)]
 pub struct SessionTable {
     by_id: OrdMap<ProducerId, Session>,

@@ -321,7 +321,9 @@ macro_rules! operations {
                     Self::Txn(transaction) => transaction.encoded_bytes_max,
                     Self::Revoke(_) => LEASE_KEYS_BYTES_MAX + 2 * ASSIGNMENT_BYTES_MAX,
                     $(Self::$op(op) => EFFECT_HEADER_BYTES + encoded_size(op) + ASSIGNMENT_BYTES_MAX,)+
-                    $(Self::$internal(op) => EFFECT_HEADER_BYTES + encoded_size(op) + op.payload().len() + ASSIGNMENT_BYTES_MAX,)+
+                    $(Self::$internal(op) => {
+                        EFFECT_HEADER_BYTES + encoded_size(op) + op.payload().len() + ASSIGNMENT_BYTES_MAX
+                    })+
                 }
             }
 
@@ -414,8 +416,12 @@ macro_rules! operations {
             pub(crate) fn encode(&self, out: &mut BytesMut) {
                 match self {
                     Self::Append(logged) => logged.encode(out),
-                    $(Self::$op(logged) => encode_effect($request::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out),)+
-                    $(Self::$internal(logged) => encode_effect($internal::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out),)+
+                    $(Self::$op(logged) => {
+                        encode_effect($request::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out);
+                    })+
+                    $(Self::$internal(logged) => {
+                        encode_effect($internal::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out);
+                    })+
                 }
             }
 

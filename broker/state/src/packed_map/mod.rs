@@ -21,8 +21,8 @@ use self::prefix_compressed_block::{
 };
 use crate::cpu_cost;
 
-/// Maximum size of a block in bytes, unless it holds a single larger entry or has a long prefix: see [`block_capacity_bytes`]. With
-/// its `Arc` reference counts, a full block matches a size class of common allocators.
+/// Maximum size of a block in bytes, unless it holds a single larger entry or has a long prefix: see
+/// [`block_capacity_bytes`]. With its `Arc` reference counts, a full block matches a size class of common allocators.
 const BLOCK_BYTES_MAX: usize = 2032;
 /// A block below this size in bytes is merged with a neighbour, if the merged block can still grow.
 const BLOCK_BYTES_MIN: usize = BLOCK_BYTES_MAX / 4;

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{append::batch_chain::BatchChain, state_hash::StateHash};
 
-/// Consecutive batches of a topic. Its first records may be trimmed: see [`Topic::first_offset`](super::topic::Topic::first_offset).
+/// Consecutive batches of a topic. Its first records may be trimmed: see
+/// [`Topic::first_offset`](super::topic::Topic::first_offset).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The topic offset of the first record.

@@ -46,7 +46,8 @@ pub fn key_without_kind(key: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Returns a range that contains [`key_without_kind`] of each of `keys`, or `None` unless all of them are in one namespace.
+/// Returns a range that contains [`key_without_kind`] of each of `keys`, or `None` unless all of them are in one
+/// namespace.
 #[must_use]
 pub fn range_without_kind(keys: &KeyRange) -> Option<KeyRange> {
     let convert = |bound: &[u8]| Bytes::from(key_without_kind(bound).into_owned());
@@ -85,7 +86,8 @@ mod tests {
             keys.sort();
             let [from, inner, until] = keys;
             let keys = KeyRange::between(from, until);
-            if let Some(converted) = range_without_kind(&keys).filter(|_| keys.contains(&inner) && kind_prefix(&inner).is_some()) {
+            let is_selected = keys.contains(&inner) && kind_prefix(&inner).is_some();
+            if let Some(converted) = range_without_kind(&keys).filter(|_| is_selected) {
                 prop_assert!(converted.contains(&key_without_kind(&inner)));
             }
         }

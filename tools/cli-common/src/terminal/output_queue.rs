@@ -98,7 +98,8 @@ enum OutputChunk {
 #[derive(Debug)]
 struct QueuedWriter {
     queue: Mutex<OutputQueue>,
-    /// Notifies waiters that a chunk was queued or written: `thread_wakeup` wakes threads, and `emptied` wakes async tasks.
+    /// Notifies waiters that a chunk was queued or written: `thread_wakeup` wakes threads, and `emptied` wakes async
+    /// tasks.
     thread_wakeup: Condvar,
     task_wakeup: Notify,
     /// Whether the writer thread could be spawned.

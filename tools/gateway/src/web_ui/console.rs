@@ -79,7 +79,8 @@ pub(crate) async fn serve_console(client: &Client, request: Request) -> Result<R
 async fn list_topics(client: &Client, prefix: &str, from: String) -> Result<Value, CliError> {
     let page = client.call(ListTopicsRequest { from: from.max(prefix.to_owned()), limit: ROWS_MAX }).await?;
     let rows = page.topics.iter().filter(|topic| topic.name.starts_with(prefix)).map(|topic| {
-        json!({ "name": topic.name, "records": topic.record_count(), "end": topic.end.0, "written_ms": topic.last_write_ms })
+        json!({ "name": topic.name, "records": topic.record_count(), "end": topic.end.0,
+            "written_ms": topic.last_write_ms })
     });
     Ok(json!({ "rows": rows.collect::<Vec<_>>(), "next": page.next.filter(|next| next.starts_with(prefix)) }))
 }

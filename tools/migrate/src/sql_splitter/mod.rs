@@ -222,8 +222,8 @@ pub(crate) fn split_script(
     Ok(parts)
 }
 
-/// Returns the statements in `split_parts` that change session settings. A runner that resumes after these parts must replay
-/// them first.
+/// Returns the statements in `split_parts` that change session settings. A runner that resumes after these parts must
+/// replay them first.
 pub(crate) fn setting_statements(parts: &[ScriptPart], dialect: Dialect) -> Vec<String> {
     let mut all = Vec::new();
     for part in parts {

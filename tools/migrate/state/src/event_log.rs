@@ -4,8 +4,8 @@
 //!   PREFIX TOKEN INDEX -> TimedEvent   16 and 8 hexadecimal digits; a large event is chunked (`chunked_value.rs`)
 //! ```
 //!
-//! Only the holder of the migration lock writes to the event log. Fencing tokens increase with each holder and indexes with
-//! each event, so the keys sort chronologically. Events are immutable.
+//! Only the holder of the migration lock writes to the event log. Fencing tokens increase with each holder and indexes
+//! with each event, so the keys sort chronologically. Events are immutable.
 
 use std::time::Duration;
 

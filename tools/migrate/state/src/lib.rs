@@ -333,8 +333,8 @@ impl Migrator {
         Ok(all.iter().filter(|claimant| claimant.token.is_none()).count())
     }
 
-    /// Waits for the migration lock and returns the runner. Other clients see `runner_name` as the holder's name. If the
-    /// runner sends no keep-alive for `ttl` (500 ms to one hour), the next waiter takes over.
+    /// Waits for the migration lock and returns the runner. Other clients see `runner_name` as the holder's name. If
+    /// the runner sends no keep-alive for `ttl` (500 ms to one hour), the next waiter takes over.
     ///
     /// # Errors
     ///

@@ -68,8 +68,8 @@ impl MigrationRunner {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`MigrationRunner::record_event`]. After an error, some scripts may already be
-    /// recorded as reverted.
+    /// Fails under the same conditions as [`MigrationRunner::record_event`]. After an error, some scripts may already
+    /// be recorded as reverted.
     pub async fn unregister_database(
         &mut self,
         database: &RegisteredDatabase,
@@ -90,8 +90,8 @@ impl MigrationRunner {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`MigrationRunner::record_event`]. After an error, some scripts may already be
-    /// withdrawn.
+    /// Fails under the same conditions as [`MigrationRunner::record_event`]. After an error, some scripts may already
+    /// be withdrawn.
     pub async fn withdraw(&self, migrations: &[&Migration]) -> Result<Vec<String>, MigratorError> {
         let used = self.migrator.started_ranks(None).await?;
         let mut withdrawn = Vec::new();

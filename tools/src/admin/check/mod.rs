@@ -402,7 +402,8 @@ fn check_health_reports(
 /// Reports the operations that panicked in a broker, and a failed checkpoint.
 fn check_failures(id: u64, health: &BrokerHealth) -> impl Iterator<Item = Finding> {
     let panics = health.panics.iter().map(move |OperationPanicCount { operation, count }| {
-        let message = format!("the operation {operation} has caused {} in broker {id}", format_plain_count(*count, "panic"));
+        let message =
+            format!("the operation {operation} has caused {} in broker {id}", format_plain_count(*count, "panic"));
         let advice = "this is a bug in sequor, and the operation changed nothing. Please report it with the details \
              from the broker's log. Restarting the broker resets the count";
         Finding::new(Severity::Critical, message, advice)

@@ -132,7 +132,8 @@ Examples:
 pub(crate) struct AppendArgs {
     /// Name of the producer, 1 to 255 bytes. Use one name per input: a later run with the same name resumes where this
     /// one stopped. Default: an anonymous producer for this run only.
-    #[arg(long, env = env_unless_empty(PRODUCER_ENV_VAR), value_name = "NAME", value_parser = FlagOrEnvParser(parse_name))]
+    #[arg(long, env = env_unless_empty(PRODUCER_ENV_VAR), value_name = "NAME")]
+    #[arg(value_parser = FlagOrEnvParser(parse_name))]
     producer: Option<FlagOrEnvValue<String>>,
 
     /// Append to this topic, and create it if it does not exist. Printed offsets are then the topic's own.

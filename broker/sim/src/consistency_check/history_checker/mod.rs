@@ -97,8 +97,8 @@ enum ObservedSequenceState {
     UsedUpTo { producer: u32, next: u64 },
 }
 
-/// Checks a history against sequor's guarantees. Feed it the events in order with [`HistoryChecker::process_event`], and then
-/// call [`HistoryChecker::finish`] for the result.
+/// Checks a history against sequor's guarantees. Feed it the events in order with [`HistoryChecker::process_event`],
+/// and then call [`HistoryChecker::finish`] for the result.
 #[derive(Debug, Default)]
 pub struct HistoryChecker {
     /// Number of brokers, or `None` until a history event has given it.

@@ -4,8 +4,8 @@
 //!
 //! * *Ordered persistence.* Raft yields its work as numbered `Ready` values. The node stages the entries of each
 //!   `Ready` in the log immediately. Messages that acknowledge those entries are sent only when everything staged up to
-//!   that point is durable, and only then is the `Ready` reported as persisted ([`RaftNode::on_log_persisted`]). A `Ready`
-//!   that stores nothing still waits for the earlier ones.
+//!   that point is durable, and only then is the `Ready` reported as persisted ([`RaftNode::on_log_persisted`]). A
+//!   `Ready` that stores nothing still waits for the earlier ones.
 //! * *Early messages.* Messages that imply nothing about durability are sent without waiting: the leader's messages, a
 //!   follower's ReadIndex requests, and heartbeat responses. A broker with a stalled disk therefore does not look dead.
 //!   (etcd's raft with asynchronous storage does not delay heartbeat responses either.)

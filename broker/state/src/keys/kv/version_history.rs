@@ -90,8 +90,8 @@ impl<'a> OldVersion<'a> {
 
 /// The old versions of all keys, and an index of the deleted keys. A clone is O(1).
 ///
-/// Invariants: `deleted_keys` has the version chain of each deleted key whose last version is still stored. `state_hash` is
-/// the sum of the hashes of the items in `versions` and `deleted_keys`.
+/// Invariants: `deleted_keys` has the version chain of each deleted key whose last version is still stored.
+/// `state_hash` is the sum of the hashes of the items in `versions` and `deleted_keys`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VersionHistory {
     versions: PackedList,
