@@ -162,6 +162,21 @@ fn log_that_cannot_grow_rejects_writes_with_the_reason_and_recovers() {
 }
 
 #[test]
+fn broker_that_cannot_start_a_thread_still_reloads_its_certificates() {
+    let mut service = Service::start(1, "");
+    service.expect_notification("READY=1");
+
+    // Leave 1 MiB of address space, which is less than the stack of a thread.
+    let status = fs::read_to_string(format!("/proc/{}/status", service.broker.id())).unwrap();
+    let used_kib = status.split_whitespace().skip_while(|word| *word != "VmSize:").nth(1).unwrap();
+    let current = Some((used_kib.parse::<u64>().unwrap() + 1024) * 1024);
+    prlimit(Some(service.pid()), Resource::As, Rlimit { current, ..getrlimit(Resource::As) }).unwrap();
+
+    fs::write(service.path("made/broker-1.key"), "not a key").unwrap();
+    wait_for("the reload", || service.read_log().contains("cannot use the new certificates").then_some(()));
+}
+
+#[test]
 fn unrelated_signals_are_harmless() {
     let mut service = Service::start(1, "");
     service.expect_notification("READY=1");

@@ -45,10 +45,14 @@ pub(crate) fn new_paced_runtime(
 ) -> Result<(Runtime, Arc<IterationPacer>), ServeError> {
     let pacer = Arc::new(IterationPacer::new(commit_delay));
     let on_park = Arc::clone(&pacer);
-    Ok((
-        build_runtime(runtime::Builder::new_current_thread().on_thread_park(move || on_park.on_idle()))?,
-        pacer,
-    ))
+    let mut builder = runtime::Builder::new_current_thread();
+    builder.on_thread_park(move || on_park.on_idle()).thread_keep_alive(Duration::MAX);
+    let runtime = build_runtime(&mut builder)?;
+
+    // If a limit on memory or tasks prevents a new thread, tokio queues blocking work for an existing one, and panics
+    // if there is none. The first blocking thread therefore starts now, and never exits.
+    runtime.spawn_blocking(|| ());
+    Ok((runtime, pacer))
 }
 
 fn build_runtime(builder: &mut runtime::Builder) -> Result<Runtime, ServeError> {
