@@ -46,6 +46,19 @@ fn invalid_job_name_run_id_or_step_name_is_rejected() {
 }
 
 #[test]
+fn runs_with_slashes_in_their_names_have_separate_locks() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let mut runners = Vec::new();
+        for (job, run) in [("a/b", "c"), ("a", "b/c"), ("a", "b%2Fc")] {
+            let handle = JobRunHandle::new(&client, job, run);
+            assert_eq!(handle.worker().await.unwrap(), None, "{job} {run}");
+            runners.push(handle.run("host-1", TTL).await.unwrap());
+        }
+    });
+}
+
+#[test]
 fn step_that_is_done_starts_again_only_after_a_resolution() {
     with_runner(async |runner| {
         start(&runner, "bill").await.report_work(done("")).await.unwrap();

@@ -27,7 +27,9 @@ pub(super) fn step_keys(kind: KeyKind, job: &str, run: &str) -> KeyRange {
     KeyRange::prefix(kind.subkey(job, format!("{run}\0")))
 }
 
+/// Returns the name of a run's lock. The run id is percent-encoded, because a job name can also contain slashes.
 pub(super) fn lock_name(job: &str, run: &str) -> String {
+    let run = run.replace('%', "%25").replace('/', "%2F");
     NAMESPACE.lock_name(&format!("{job}/{run}"))
 }
 

@@ -30,6 +30,7 @@ use crate::{
 };
 
 /// Maximum length in bytes of a job name and a run ID together, so that the lock name `@job/JOB/RUN` is valid.
+/// Each `/` or `%` in the run ID counts as three bytes.
 pub const RUN_NAME_BYTES_MAX: usize = NAME_BYTES_MAX - "@job//".len();
 
 /// A handle to one run of a job. Inspects or cancels the run, and acquires it for execution.

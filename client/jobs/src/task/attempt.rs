@@ -223,7 +223,7 @@ impl TaskAttempt {
         }
     }
 
-    /// Returns the wait before this call's next attempt, if it has a retry left. The task is then planned anew.
+    /// Returns the wait before this call's next attempt, if it has a retry left. Discards the current plan.
     fn retry(&mut self) -> Option<TaskAction> {
         let backoff = self.options.policy.take_retry()?;
         self.plan = None;
