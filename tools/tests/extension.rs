@@ -153,7 +153,14 @@ fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
             format!("{}: its value has the unknown format version 9", key.as_bytes().escape_ascii());
         assert!(report.contains(&finding), "{finding} is missing in {report}");
     }
-    for command in ["consumer list", "lock newer --show", "ids newer"] {
+    cluster.run_ok(&["topic", "create", "t"]);
+    for command in [
+        "consumer list",
+        "lock newer --show",
+        "ids newer",
+        "topic delete t --yes",
+        "producer retire p --delete",
+    ] {
         let (code, _, stderr) = cluster.run_with_input(&command.split(' ').collect::<Vec<_>>(), b"");
         assert!(code != 0 && stderr.contains(r"\x00newer\x00"), "{command}: {stderr}");
     }

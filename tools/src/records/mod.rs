@@ -19,3 +19,14 @@ pub(crate) mod record_table;
 pub mod tail;
 pub(crate) mod topic;
 pub(crate) mod trim;
+
+use sequor_client::{Client, KvError};
+
+/// Fails if a consumer group cannot be decoded, because the brokers do not know which records such a group needs.
+/// Ignores a rejection: a deletion does not need the right to list groups.
+async fn require_decodable_groups(client: &Client) -> Result<(), KvError> {
+    match client.groups().lags().await {
+        Err(error) if error.rejection().is_none() => Err(error),
+        _ => Ok(()),
+    }
+}

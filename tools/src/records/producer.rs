@@ -363,6 +363,7 @@ pub(crate) fn delete_failure(error: CallError) -> CliError {
 
 async fn retire(client: &Client, name: &str, delete: bool) -> Result<(), CliError> {
     if delete {
+        super::require_decodable_groups(client).await?;
         if client.producers().delete(name).await.map_err(delete_failure)? {
             return buffered_stdout::print_best_effort(&format!(
                 "{} is deleted: the name is free\n",

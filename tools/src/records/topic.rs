@@ -285,6 +285,7 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
                 if !yes {
                     return Err(confirmation_required_error("deleted: that would remove", &topic));
                 }
+                super::require_decodable_groups(&client).await?;
                 // Succeed even if the topic no longer exists: another client may have deleted it first.
                 Ok(client.topics().delete(&name).await.map(drop)?)
             }
