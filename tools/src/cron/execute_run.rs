@@ -121,7 +121,9 @@ impl ClaimedRun {
             }
             Ok(TaskEnd::Stopped) => log(&format!("{task_name} was stopped before its next attempt")),
             Err(error) => {
-                log(&format!("{task_name}: {}", CliError::from(error)));
+                let message = CliError::from(error).to_string();
+                let names_task = message.starts_with(&task_name);
+                log(&if names_task { message } else { format!("{task_name}: {message}") });
                 sleep(RETRY_DELAY).await;
                 return false;
             }

@@ -132,6 +132,10 @@ impl TaskExecutor<'_> {
                         return Ok(TaskEnd::Succeeded(process.passed_through));
                     }
                     Err((outcome, command_failure)) => {
+                        // A worker that is stopping may exit before it has recorded the outcome.
+                        if self.output == OutputMode::Logged && self.supervisor.stop_reason().is_some() {
+                            (self.log)(&format!("{} has ended: {}", self.name, command_failure.reason));
+                        }
                         failure = Some(command_failure);
                         attempt.report_work(outcome).await
                     }
