@@ -105,10 +105,10 @@ fn backup_taken_during_writes_restores_a_complete_cluster() {
     assert_eq!(list.matches("paused by the restore").count(), 1, "{list}");
     assert_eq!(text(&cluster.run_ok(&["cron", "resume", "--restored"])), "report resumed\n");
     let audit = text(&cluster.run_ok(&["access", "history"]));
-    let changes: Vec<_> = audit.lines().filter_map(|line| line.split_once("schedule ")).collect();
-    let changes: Vec<_> = changes.into_iter().map(|(_, change)| change.replace(' ', "")).collect();
+    let changes: Vec<_> = audit.lines().filter_map(|line| line.split_once("definition ")).collect();
+    let changes: Vec<_> = changes.into_iter().map(|(_, change)| change.replace("  cron", "")).collect();
     // The first three audit entries come from the backup.
-    assert_eq!(changes, ["addedreport", "addedold", "changedold", "changedreport"], "{audit}");
+    assert_eq!(changes, ["created report", "created old", "changed old", "changed report"], "{audit}");
     let list = text(&cluster.run_ok(&["cron", "list"]));
     assert_eq!(list.matches("paused").count(), 1, "the other schedule was already paused: {list}");
 

@@ -168,7 +168,7 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     let run = ["cron", "run", "--allow-any", "--http", "127.0.0.1:0"];
     let mut worker = cluster.command(&run).stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
     wait_for("a success", || {
-        output_text(&cluster.run(&["cron", "history", "well"])).contains("  ran ").then_some(())
+        output_text(&cluster.run(&["cron", "history", "well"])).contains("  done").then_some(())
     });
     let of_client = "sequor_certificate_expiry_timestamp_seconds{certificate=\"client admin\"}";
     wait_for("the certificate of a connected client", || {

@@ -116,7 +116,7 @@ fn rejected_hellos(cluster: &Cluster) -> Vec<(&'static str, Vec<u8>, Option<Reje
             Some(Rejection::Unsupported { what: ProtocolFeature::Version(4) }),
             closed(
                 HELLO,
-                "the client supports protocol versions 2 to 3, but this broker supports 1: upgrade the older side"
+                "the client supports protocol versions 3 to 4, but this broker supports 2: upgrade the older side"
                     .into(),
             ),
         ),

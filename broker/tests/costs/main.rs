@@ -109,7 +109,7 @@ const BASELINES: [Baseline; 5] = [
             messages_from_followers: 2.035,
             log_bytes_per_byte: 1.297,
             peer_bytes_per_byte: 2.586,
-            leader_allocations: 27.0,
+            leader_allocations: 24.901,
             follower_allocations: 12.396,
         },
     },

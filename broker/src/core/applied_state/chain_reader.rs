@@ -21,7 +21,7 @@ use crate::core::{reads::DiskReadRetries, replica::SCAN_READ_AHEAD_BYTES};
 const WORK_PER_LOCATION: usize = 16;
 /// The disk reads at least one page of this many bytes for a batch.
 const PAGE_BYTES: u64 = 4096;
-/// The density of a sparse chain is measured anew after this many bytes of log.
+/// The density of a sparse chain is measured again after this many bytes of log.
 const DENSITY_SPAN_BYTES_MAX: u64 = 16 << 20;
 
 /// The links that a chain follows, and the offsets that it is ordered by.

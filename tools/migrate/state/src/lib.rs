@@ -126,7 +126,7 @@ pub enum MigratorError {
 /// migrator.publish(&[MigrationScript { name: "0007_paid_at".into(), up, down: None }]).await?;
 ///
 /// let database = RegisteredDatabase { id: 0x5f3a, address: "db/orders".into() }; // store a random ID in the database
-/// let mut runner = migrator.acquire("host-7", std::time::Duration::from_secs(10)).await?;
+/// let mut runner = migrator.acquire_runner("host-7", std::time::Duration::from_secs(10)).await?;
 /// for migration in migrator.migrations().await? {
 ///     let script = migration.script.name.clone();
 ///     runner.record_start(&migration, &database, None).await?;
