@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
 use sequor_state::{
-    entry_effects::{EntryDataHeader, EntryEffectIter, FEATURE_LEVEL, encode},
+    entry_effects::{EntryDataHeader, EntryEffectIter, FEATURE_LEVEL, encode_entry_data},
     state_machine::StateMachine,
 };
 
@@ -21,10 +21,10 @@ pub(crate) fn bench(criterion: &mut Criterion) {
         let next = apply_appends(&mut state, producer, requests * records as u64, requests, records);
         group.throughput(Throughput::Elements(requests));
         group.bench_function(format!("encode/{requests} x {records}"), |bencher| {
-            bencher.iter(|| encode(HEADER, &next));
+            bencher.iter(|| encode_entry_data(HEADER, &next));
         });
 
-        let entry = encode(HEADER, &next);
+        let entry = encode_entry_data(HEADER, &next);
         group.bench_function(format!("apply/{requests} x {records}"), |bencher| {
             bencher.iter_batched(
                 || applied.clone(),

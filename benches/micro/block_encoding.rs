@@ -15,7 +15,7 @@ use sequor_wal::{
 };
 
 const IDENTITY: BrokerIdentity =
-    BrokerIdentity { cluster: [1; 16], timeline: [2; 16], broker: 1, incarnation: None };
+    BrokerIdentity { cluster_id: [1; 16], timeline_id: [2; 16], broker_id: 1, incarnation: None };
 
 /// Number of blocks per measurement. Each measurement uses a new log, because a log keeps an index of all its blocks.
 const BLOCKS: u64 = 64;

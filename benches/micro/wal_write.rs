@@ -45,21 +45,21 @@ pub(crate) fn bench(criterion: &mut Criterion) {
         let name = format!("file-{bytes}");
         let path = dir.path().join(&name);
 
-        let region = preallocate(&disk, &name);
+        let region = create_zeroed_file(&disk, &name);
         let chunks = [Bytes::copy_from_slice(block.bytes())];
         let mut at = 0;
         group.bench_function(format!("write and fdatasync/{bytes}"), |bencher| {
             bencher.iter(|| {
-                region.append_at(next_position(&mut at, bytes), &chunks).expect(WRITE_SUCCEEDS);
+                region.append_at(next_block_position(&mut at, bytes), &chunks).expect(WRITE_SUCCEEDS);
                 region.sync().expect(WRITE_SUCCEEDS);
             });
         });
 
-        drop(preallocate(&disk, &name));
+        drop(create_zeroed_file(&disk, &name));
         let mut map = map_for_writing(&open_read_write(&path)).expect("the file exists");
         group.bench_function(format!("map and msync/{bytes}"), |bencher| {
             bencher.iter(|| {
-                let from = usize::try_from(next_position(&mut at, bytes)).expect("within the file");
+                let from = usize::try_from(next_block_position(&mut at, bytes)).expect("within the file");
                 map[from..from + bytes].copy_from_slice(block.bytes());
                 map.flush_range(from, bytes).expect(WRITE_SUCCEEDS);
             });
@@ -67,14 +67,14 @@ pub(crate) fn bench(criterion: &mut Criterion) {
 
         // A log block may start at any sector, but direct I/O is only guaranteed to work with whole pages.
         if bytes.is_multiple_of(DIRECT_ALIGNMENT) {
-            drop(preallocate(&disk, &name));
+            drop(create_zeroed_file(&disk, &name));
             let flags = OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
             match rustix::fs::open(&path, flags, Mode::empty()).map(File::from) {
                 Ok(direct) => {
                     group.bench_function(format!("direct write and fdatasync/{bytes}"), |bencher| {
                         bencher.iter(|| {
                             direct
-                                .write_all_at(block.bytes(), next_position(&mut at, bytes))
+                                .write_all_at(block.bytes(), next_block_position(&mut at, bytes))
                                 .expect(WRITE_SUCCEEDS);
                             direct.sync_data().expect(WRITE_SUCCEEDS);
                         });
@@ -89,13 +89,13 @@ pub(crate) fn bench(criterion: &mut Criterion) {
     group.sample_size(10);
     group.bench_function("fill a segment with zeros", |bencher| {
         let gone = || remove_file(&disk, "fill");
-        bencher.iter_batched(gone, |()| preallocate(&disk, "fill"), BatchSize::PerIteration);
+        bencher.iter_batched(gone, |()| create_zeroed_file(&disk, "fill"), BatchSize::PerIteration);
     });
     group.finish();
 }
 
 /// Returns the position for the next block, wrapping around at the end of the file.
-fn next_position(at: &mut usize, bytes: usize) -> u64 {
+fn next_block_position(at: &mut usize, bytes: usize) -> u64 {
     let from = if *at + bytes > FILE_BYTES { 0 } else { *at };
     *at = from + bytes;
     from as u64
@@ -110,7 +110,7 @@ fn bench_dir() -> tempfile::TempDir {
 }
 
 /// Creates a zero-filled file the way the log creates a segment, replacing any file with that name.
-fn preallocate(disk: &MmapDisk, name: &str) -> Arc<dyn FixedSizeFile> {
+fn create_zeroed_file(disk: &MmapDisk, name: &str) -> Arc<dyn FixedSizeFile> {
     remove_file(disk, name);
     disk.create(name, FILE_BYTES as u64, &IoPriority::high()).expect("the disk has space for a segment")
 }
@@ -129,7 +129,7 @@ fn open_read_write(path: &Path) -> File {
 /// A buffer that is aligned for direct I/O.
 struct AlignedBuffer {
     memory: Vec<u8>,
-    start: usize,
+    aligned_start: usize,
     bytes: usize,
 }
 
@@ -137,10 +137,10 @@ impl AlignedBuffer {
     fn new(bytes: usize) -> Self {
         let memory = vec![0x5a; bytes + DIRECT_ALIGNMENT];
         let from = memory.as_ptr().align_offset(DIRECT_ALIGNMENT);
-        Self { memory, start: from, bytes }
+        Self { memory, aligned_start: from, bytes }
     }
 
     fn bytes(&self) -> &[u8] {
-        &self.memory[self.start..self.start + self.bytes]
+        &self.memory[self.aligned_start..self.aligned_start + self.bytes]
     }
 }

@@ -15,7 +15,7 @@ use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     io::Errno,
 };
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, wrap_action_error};
 
 /// Timeout for a child process to become ready. It is long enough for three nodes of a system under comparison to start
 /// and elect a leader.
@@ -26,8 +26,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the error for a program that cannot be started.
-fn start_error(program: &str, error: io::Error) -> CliError {
-    cannot_error(format_args!("start {program}: is it installed and in PATH?"))(error)
+fn spawn_error(program: &str, error: io::Error) -> CliError {
+    wrap_action_error(format_args!("start {program}: is it installed and in PATH?"))(error)
 }
 
 /// A child process that exits when it is dropped, or when this process exits.
@@ -55,7 +55,7 @@ impl ChildProcess {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn();
-        let mut child = started.map_err(|error| start_error(&name, error))?;
+        let mut child = started.map_err(|error| spawn_error(&name, error))?;
         let output = BufReader::new(child.stdout.take().expect("stdout is piped"));
         Ok(Self { child, output, program: name })
     }
@@ -73,7 +73,8 @@ impl ChildProcess {
         let mut line = Vec::new();
         while line.last() != Some(&b'\n') {
             let program = &self.program;
-            if !is_readable(self.output.get_ref(), deadline.saturating_duration_since(Instant::now())) {
+            if !is_readable_within(self.output.get_ref(), deadline.saturating_duration_since(Instant::now()))
+            {
                 let text = format!("{program} was not ready within {} s", limit.as_secs());
                 return Err(CliExitCode::Error.with_message(text));
             }
@@ -117,7 +118,7 @@ impl Drop for ChildProcess {
 }
 
 /// Returns whether the pipe has data or reaches end-of-file within the timeout.
-fn is_readable(pipe: &ChildStdout, limit: Duration) -> bool {
+fn is_readable_within(pipe: &ChildStdout, limit: Duration) -> bool {
     let limit = Timespec::try_from(limit).expect("the timeout is a few minutes at most");
     loop {
         match poll(&mut [PollFd::new(pipe, PollFlags::IN)], Some(&limit)) {

@@ -63,13 +63,13 @@ pub(crate) struct Measurement {
 #[derive(Debug)]
 pub(crate) struct LatencyStats {
     latencies: Histogram<u64>,
-    requests: u64,
+    request_count: u64,
 }
 
 impl Default for LatencyStats {
     fn default() -> Self {
         let latencies = Histogram::new_with_max(LATENCY_US_MAX, DIGITS);
-        Self { latencies: latencies.expect("the bounds are valid"), requests: 0 }
+        Self { latencies: latencies.expect("the bounds are valid"), request_count: 0 }
     }
 }
 
@@ -77,20 +77,20 @@ impl LatencyStats {
     /// Records a completed request with its latency in microseconds.
     pub(crate) fn record(&mut self, latency_us: u64) {
         self.latencies.saturating_record(latency_us);
-        self.requests += 1;
+        self.request_count += 1;
     }
 
     /// Returns the number of completed requests.
     #[must_use]
-    pub(crate) fn requests(&self) -> u64 {
-        self.requests
+    pub(crate) fn request_count(&self) -> u64 {
+        self.request_count
     }
 
     /// Returns the result of this run, which took `seconds` and used records of `size` bytes.
     #[must_use]
     #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
     pub(crate) fn to_measurement(&self, point: LoadPoint, size: u64, seconds: f64) -> Measurement {
-        let records_per_s = (self.requests * point.batch) as f64 / seconds;
+        let records_per_s = (self.request_count * point.batch) as f64 / seconds;
         Measurement {
             point,
             size,

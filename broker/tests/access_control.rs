@@ -70,7 +70,7 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (RetainRequest { oldest: None, history_ms: Some(1000) }.into(), "admin"),
         (ListFencesRequest { from: None, limit: 9 }.into(), "read log"),
         (SubscribeRequest::all(Offset(0)).into(), "read log"),
-        (GetEndRequest::now().into(), "read log"),
+        (GetEndRequest::current().into(), "read log"),
         (TrimRequest { before: Offset(0), reclaim_now: false }.into(), "admin"),
         (GetStatusRequest.into(), "read log"),
         (ListMembersRequest.into(), "read log"),
@@ -149,7 +149,7 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
         let is_unknown = matches!(allowed, Some(Response::Rejected(Rejection::Unsupported { .. })));
         assert!(!is_unknown, "{name}: no part of the broker handles the request");
 
-        change(&mut cluster, Op::delete(kinds::ACL_RULE.all()));
+        change(&mut cluster, Op::delete(kinds::ACL_RULE.all_keys()));
         assert_eq!(
             is_rejected(&send_as(&mut cluster, client)),
             !is_unrestricted,
@@ -179,7 +179,7 @@ fn client_without_rules_cannot_write_entries_or_renew_leases() {
     let keep_alive = || Request::from(KeepAliveRequest { sessions: vec![own.id] });
     assert!(!is_rejected(&Some(cluster.call_as(client, keep_alive()))));
 
-    cluster.call(txn_request(3, vec![Op::delete(kinds::ACL_RULE.all())]));
+    cluster.call(txn_request(3, vec![Op::delete(kinds::ACL_RULE.all_keys())]));
     assert!(
         is_rejected(&Some(cluster.call_as(client, keep_alive()))),
         "a revoked client cannot keep its lock"
@@ -394,7 +394,7 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
 /// Returns the audit log as principal, action and object.
 fn read_audit_log(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
     let mut all = Vec::new();
-    let mut next = Some(RangeQuery::new(kinds::AUDIT_ENTRY.all()));
+    let mut next = Some(RangeQuery::new(kinds::AUDIT_ENTRY.all_keys()));
     while let Some(query) = next {
         let request = RangeRequest { query: query.clone(), history: false };
         let Response::Range(page) = cluster.call(request.into()) else {
@@ -445,7 +445,7 @@ fn audit_log_records_each_change_once() {
     cluster.call(txn_request(5, vec![Op::put("cron *".parse::<AclRule>().unwrap().storage_key("shop"), "")]));
     let through_gateway = cluster.core(1).register_client("admin", Some("shop")).unwrap();
     cluster.call_as(through_gateway, txn_request(6, vec![Op::put(&schedule[..], "a command")]));
-    cluster.call(txn_request(7, vec![Op::delete(kinds::ACL_RULE.all())]));
+    cluster.call(txn_request(7, vec![Op::delete(kinds::ACL_RULE.all_keys())]));
     let rejected = cluster.call_as(billing, TrimRequest { before: Offset(1), reclaim_now: true }.into());
     assert!(is_rejected(&Some(rejected)));
 

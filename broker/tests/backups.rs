@@ -80,12 +80,12 @@ fn stalled_backup_survives_trims_another_backup_and_the_loss_of_its_source() {
     simulate(1, 3, async |cluster| {
         let client = client_of_trimmed_log(&cluster).await;
         let mut backup = client.cluster().backup().await.unwrap();
-        assert_ne!(backup.source(), cluster.leader().await.unwrap());
+        assert_ne!(backup.source_broker(), cluster.leader().await.unwrap());
         read_and_verify_backup(&mut client.cluster().backup().await.unwrap()).await.unwrap();
         cluster.break_connections();
         sleep(LONGER_THAN_THE_LEASE).await;
         replace_records(&client).await;
-        cluster.kill(backup.source()).unwrap();
+        cluster.kill(backup.source_broker()).unwrap();
         read_and_verify_backup(&mut backup).await.unwrap();
     });
 }
@@ -133,7 +133,7 @@ fn large_checkpoint_comes_from_one_broker_whenever_a_broker_stops() {
 
         append_three_segments(&client).await;
         for delay_ms in [2, 3, 4] {
-            let source = client.cluster().backup().await.unwrap().source();
+            let source = client.cluster().backup().await.unwrap().source_broker();
             let kill = async {
                 sleep(Duration::from_millis(delay_ms)).await;
                 cluster.kill(source).unwrap();

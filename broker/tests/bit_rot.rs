@@ -94,7 +94,7 @@ async fn run_corruption_round(cluster: &Cluster, number: u64, random: &mut ChaCh
     let repaired = async {
         tokio::select! {
             () = wait_until_repaired(cluster, id) => {}
-            failure = cluster.failure() => panic!("{description}: {}", error_chain(&failure)),
+            failure = cluster.wait_for_failure() => panic!("{description}: {}", error_chain(&failure)),
         }
     };
     let repaired = timeout(REPAIRED_WITHIN, repaired).await;
@@ -114,7 +114,7 @@ async fn run_corruption_round(cluster: &Cluster, number: u64, random: &mut ChaCh
 fn read_log_entries(cluster: &Cluster, broker: BrokerId) -> Vec<Entry> {
     let disk = ReadOnlyDisk::open(data_dir(cluster, broker)).unwrap();
     let inspection = sequor_wal::inspect(&disk).unwrap();
-    let entries = inspection.iter_raw(0).filter_map(|item| match item.unwrap() {
+    let entries = inspection.iter_blocks_and_entries(0).filter_map(|item| match item.unwrap() {
         RawLogItem::Entry(walked) if !walked.is_hidden_by_truncation => Some(walked.entry),
         _ => None,
     });

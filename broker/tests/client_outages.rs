@@ -79,7 +79,7 @@ fn delayed_reboot_lock_release_keeps_the_slot_of_another_host_with_the_same_name
         let mut release = pin!(fleet.release(&old));
         timeout(Duration::ZERO, &mut release).await.unwrap_err();
         sleep(SECOND).await;
-        assert!(fleet.remove("web-1").await.unwrap());
+        assert!(fleet.force_release("web-1").await.unwrap());
         fleet.acquire(&new, 1, None).await.unwrap();
         assert!(!release.await.unwrap());
         assert_eq!(fleet.holders().await.unwrap()[0].host, new);

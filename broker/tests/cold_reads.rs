@@ -163,7 +163,7 @@ fn lagging_follower_gets_cold_entries_without_blocking_the_leader() {
             run_disk_reads(&mut cluster);
         }
     }
-    assert_eq!(cluster.disks[0].cold_reads().page_faults, 0);
+    assert_eq!(cluster.disks[0].cold_read_counters().page_faults, 0);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn tails_and_watches_wait_for_cold_data_and_miss_nothing() {
     let mut records = 0;
     let mut changes = 0;
     while records < 10 || changes == 0 {
-        match cluster.core(1).poll_delivery(1 << 20).map(|reply| (reply.caller, reply.response)) {
+        match cluster.core(1).poll_subscriber_delivery(1 << 20).map(|reply| (reply.caller, reply.response)) {
             Some((caller, Response::Delivery(delivery))) => {
                 records = delivery.next.0;
                 cluster.core(1).handle_delivery_consumed(caller.stream, caller.id);

@@ -56,13 +56,13 @@ fn serve_cold(
         cluster.run_until_idle();
         let core = cluster.core(1);
         if let Some(OutgoingResponse { response, .. }) =
-            core.poll_response().or_else(|| core.poll_delivery(256 << 10))
+            core.poll_response().or_else(|| core.poll_subscriber_delivery(256 << 10))
         {
             assert!(!matches!(response, Response::Rejected(_)), "{response:?}");
             core.handle_delivery_consumed(caller.stream, caller.id);
             if is_last(response) {
                 core.handle_stream_closed(caller.stream);
-                assert_eq!(cluster.disks[0].cold_reads().page_faults, 0);
+                assert_eq!(cluster.disks[0].cold_read_counters().page_faults, 0);
                 assert!(disk_reads > 0);
                 return disk_reads;
             }
@@ -100,7 +100,7 @@ fn scans_and_dense_topics_read_ahead_and_a_sparse_topic_does_not() {
     }
 
     assert_eq!(subscribe_cold(&mut cluster, RecordFilter::topic("sparse"), Offset(ROUNDS)).0, ROUNDS);
-    let loaded_bytes = cluster.disks[0].cold_reads().loaded_bytes;
+    let loaded_bytes = cluster.disks[0].cold_read_counters().loaded_bytes;
     assert!(loaded_bytes <= ROUNDS * 2 * 4096, "{loaded_bytes}");
 }
 
@@ -151,7 +151,7 @@ fn deleting_segments_and_starting_a_scrub_cause_no_page_fault() {
     (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
     assert!(cluster.core(1).log().first_index() > 1);
     drop(cluster.core(1).log().scrubber());
-    assert_eq!(cluster.disks[0].cold_reads().page_faults, 0);
+    assert_eq!(cluster.disks[0].cold_read_counters().page_faults, 0);
 }
 
 #[test]
@@ -169,5 +169,5 @@ fn follower_replicates_while_the_entries_to_apply_wait_for_the_disk() {
         cluster.run_until_idle();
     }
     assert_eq!(cluster.core(3).end_offset(), END);
-    assert_eq!(cluster.disks[2].cold_reads().page_faults, 0);
+    assert_eq!(cluster.disks[2].cold_read_counters().page_faults, 0);
 }

@@ -66,7 +66,7 @@ async fn consume_some(
         .written_by_group
         .is_none()
         .then(|| Record::new("result").with_key("eu/result"));
-    let producer = consumer.group().producer_name();
+    let producer = consumer.group().output_producer_name();
     log.extend(results.iter().map(|_| ModelRecord {
         producer: producer.clone(),
         key: Some("eu/result"),
@@ -143,7 +143,7 @@ fn reported_lag_and_missed_records_match_the_model() {
                     _ => {
                         let missed = client
                             .groups()
-                            .missed_records(&client.groups().lags_of(group).await.unwrap())
+                            .count_trimmed_unprocessed(&client.groups().lags_of(group).await.unwrap())
                             .await
                             .unwrap();
                         let trimmed = run_group(&client, group, &mut log, &mut rng).await;
@@ -160,10 +160,12 @@ fn reported_lag_and_missed_records_match_the_model() {
                 }
 
                 let lags = client.groups().lags().await.unwrap();
-                for (lag, missed) in lags.iter().zip(client.groups().missed_records(&lags).await.unwrap()) {
+                for (lag, missed) in
+                    lags.iter().zip(client.groups().count_trimmed_unprocessed(&lags).await.unwrap())
+                {
                     let unprocessed = unprocessed_offsets(
                         &log,
-                        lag.group.base_name(),
+                        lag.group.parent_or_own_name(),
                         &lag.group.filter,
                         lag.group.position,
                     );

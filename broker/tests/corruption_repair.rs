@@ -34,7 +34,7 @@ pub(crate) async fn start() -> Cluster {
         scrub_minutes: Some(0),
         ..PartialConfig::default()
     };
-    Cluster::builder().brokers(3).settings(settings).start().await.unwrap()
+    Cluster::builder().broker_count(3).config_overrides(settings).start().await.unwrap()
 }
 
 /// Appends the records from `from` up to `to`, and waits until all brokers have them.
@@ -229,7 +229,7 @@ fn brokers_halt_if_no_replica_of_a_record_is_intact() {
         };
         let failure = tokio::select! {
             () = restarted => unreachable!("this future never completes"),
-            failure = cluster.failure() => error_chain(&failure),
+            failure = cluster.wait_for_failure() => error_chain(&failure),
         };
         for expected in [
             "segment-00000000000000000001 is corrupt",

@@ -568,7 +568,7 @@ impl SingleVoter {
             self.core.handle_tick(self.now);
             self.core.run_iteration(self.now, 0);
             while let Some(task) = self.core.poll_preallocate_task(self.now) {
-                self.core.handle_preallocated(self.now, task.run().unwrap());
+                self.core.handle_segment_preallocated(self.now, task.run().unwrap());
             }
             self.write_task = self.write_task.take().or_else(|| self.core.poll_write_task(self.now));
             if let Some(write_task) = self.write_task.take_if(|_| disk_works) {

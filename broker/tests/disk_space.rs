@@ -49,7 +49,8 @@ fn retention_trims_by_size_and_by_age() {
             (PartialConfig { keep_bytes: Some(20 << 20), ..settings.clone() }, (20 << 20)..=(34 << 20)),
             (PartialConfig { keep_hours: Some(0), ..settings }, 0..=(10 << 20)),
         ] {
-            let cluster = Cluster::builder().brokers(1).settings(settings).start().await.unwrap();
+            let cluster =
+                Cluster::builder().broker_count(1).config_overrides(settings).start().await.unwrap();
             let client = Client::connect(&cluster.client_config()).await.unwrap();
             let producer = client.producer("p").open().await.unwrap();
             for _ in 0..120 {
@@ -81,7 +82,7 @@ fn trimmed_files_are_deleted_and_a_lagging_broker_gets_a_snapshot() {
             segment_bytes: Some(8 << 20),
             ..PartialConfig::default()
         };
-        let cluster = Cluster::builder().brokers(3).settings(settings).start().await.unwrap();
+        let cluster = Cluster::builder().broker_count(3).config_overrides(settings).start().await.unwrap();
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         client.kv().put("mode", "a value that is too long to lie in the state itself").await.unwrap();
         let lagging = BrokerId(3);
@@ -121,7 +122,7 @@ fn deleted_mappings(dir: &Path) -> usize {
 fn deleted_segments_are_closed_although_a_reader_has_stalled_in_them() {
     run_with_timeout(async {
         let settings = PartialConfig { segment_bytes: Some(8 << 20), ..PartialConfig::default() };
-        let cluster = Cluster::builder().brokers(1).settings(settings).start().await.unwrap();
+        let cluster = Cluster::builder().broker_count(1).config_overrides(settings).start().await.unwrap();
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         let producer = client.producer("p").open().await.unwrap();
         for _ in 0..120 {

@@ -33,7 +33,7 @@ fn subscribe(cluster: &mut ManualCluster, from: u64, reads: ReadConsistency) -> 
 
 /// Consumes the next delivery of broker 2. Returns its next offset, or the rejection that ends the subscription.
 fn next_delivery(cluster: &mut ManualCluster) -> Option<Result<u64, Rejection>> {
-    let response = cluster.core(2).poll_delivery(1 << 20)?.response;
+    let response = cluster.core(2).poll_subscriber_delivery(1 << 20)?.response;
     cluster.core(2).handle_delivery_consumed(READER, RequestId(1));
     match response {
         Response::Delivery(delivery) => Some(Ok(delivery.next.0)),

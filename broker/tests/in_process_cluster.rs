@@ -56,13 +56,13 @@ fn explicit_data_directory_is_kept_and_reused() {
     run_with_timeout(async {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("kept");
-        let cluster = Cluster::builder().brokers(1).data(&path).start().await.unwrap();
+        let cluster = Cluster::builder().broker_count(1).data_dir(&path).start().await.unwrap();
         let client = connect(&cluster).await;
         append(&open_producer(&client).await, "a").await;
         cluster.stop().await.unwrap();
         client.close_without_flush().await;
 
-        let cluster = Cluster::builder().data(&path).start().await.unwrap();
+        let cluster = Cluster::builder().data_dir(&path).start().await.unwrap();
         assert_eq!(cluster.brokers(), [BrokerId(1)]);
         let client = connect(&cluster).await;
         assert_eq!(append(&open_producer(&client).await, "b").await, 1);
@@ -70,9 +70,10 @@ fn explicit_data_directory_is_kept_and_reused() {
         drop(cluster);
         assert!(path.join("context.toml").exists());
 
-        let other = Cluster::builder().brokers(3).data(&path).start().await.unwrap_err();
+        let other = Cluster::builder().broker_count(3).data_dir(&path).start().await.unwrap_err();
         assert!(matches!(other, ClusterError::SettingsMismatch { .. }), "{other}");
-        let other = Cluster::builder().listen(localhost(1)).data(&path).start().await.unwrap_err();
+        let other =
+            Cluster::builder().first_listen_address(localhost(1)).data_dir(&path).start().await.unwrap_err();
         assert!(matches!(other, ClusterError::SettingsMismatch { .. }), "{other}");
     });
 }
@@ -82,14 +83,20 @@ fn error_names_a_directory_or_port_that_is_in_use() {
     run_with_timeout(async {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("kept");
-        let cluster = Cluster::builder().brokers(1).data(&path).start().await.unwrap();
+        let cluster = Cluster::builder().broker_count(1).data_dir(&path).start().await.unwrap();
         let busy = cluster.dir().brokers()[0].1.clone();
-        let again = Cluster::builder().data(&path).start().await.unwrap_err();
+        let again = Cluster::builder().data_dir(&path).start().await.unwrap_err();
         let ClusterError::Broker { id: BrokerId(1), source } = &again else { panic!("{again}") };
         assert!(matches!(&**source, ServeError::Directory(OpenDirError::InUse { .. })), "{source}");
 
         let new = dir.path().join("new");
-        let taken = Cluster::builder().brokers(1).data(&new).listen(busy.clone()).start().await.unwrap_err();
+        let taken = Cluster::builder()
+            .broker_count(1)
+            .data_dir(&new)
+            .first_listen_address(busy.clone())
+            .start()
+            .await
+            .unwrap_err();
         assert!(matches!(&taken, ClusterError::Listen { address, .. } if *address == busy), "{taken}");
         assert!(!new.exists(), "no files are created");
     });
@@ -130,7 +137,7 @@ fn cluster_and_its_futures_are_send() {
         cluster.resume(broker).unwrap();
         assert_send(cluster.kill(broker)).await.unwrap();
         assert_send(cluster.restart(broker)).await.unwrap();
-        drop(assert_send(cluster.failure()));
+        drop(assert_send(cluster.wait_for_failure()));
         assert_send(cluster.stop()).await.unwrap();
     });
 }
@@ -169,7 +176,7 @@ fn operations_on_unknown_or_stopped_brokers_fail() {
 fn wait_times_out_and_reports_the_broker_states() {
     run_with_timeout(async {
         let deadline = Duration::from_secs(5);
-        let cluster = Cluster::builder().brokers(3).timeout(deadline).start().await.unwrap();
+        let cluster = Cluster::builder().broker_count(3).timeout(deadline).start().await.unwrap();
         let leader = cluster.leader().await.unwrap();
         for id in cluster.brokers().into_iter().filter(|id| *id != leader) {
             cluster.pause(id).await.unwrap();
@@ -200,7 +207,7 @@ fn disk_failure_stops_only_the_affected_broker() {
                 append(&producer, "x".repeat(512 << 10)).await;
             }
         };
-        let (failure, ()) = tokio::join!(cluster.failure(), appended);
+        let (failure, ()) = tokio::join!(cluster.wait_for_failure(), appended);
         let ClusterError::Broker { id, source } = &failure else { panic!("{failure}") };
         assert!(*id == leader && matches!(&**source, ServeError::Disk(_)), "{failure}: {source}");
         assert!(source.source().is_some(), "the error names the file");
@@ -238,7 +245,7 @@ fn delete_identity(data: &Path) {
 fn builder_settings_override_the_config_files() {
     run_with_timeout(async {
         let settings = PartialConfig { segment_bytes: Some(16 << 20), ..PartialConfig::default() };
-        let cluster = Cluster::builder().brokers(1).settings(settings).start().await.unwrap();
+        let cluster = Cluster::builder().broker_count(1).config_overrides(settings).start().await.unwrap();
         cluster.leader().await.unwrap();
         let files = fs::read_dir(cluster.dir().path().join("broker-1")).unwrap();
         let sizes: Vec<_> = files.map(|file| file.unwrap().metadata().unwrap().len()).collect();
@@ -260,7 +267,7 @@ fn checkpoint_indexes(data: &Path) -> Vec<u64> {
 fn restart_uses_the_newest_readable_checkpoint() {
     run_with_timeout(async {
         let settings = PartialConfig { checkpoint_entries: Some(10), ..PartialConfig::default() };
-        let cluster = Cluster::builder().brokers(3).settings(settings).start().await.unwrap();
+        let cluster = Cluster::builder().broker_count(3).config_overrides(settings).start().await.unwrap();
         let client = connect(&cluster).await;
         let producer = open_producer(&client).await;
         client.kv().put("a", "1").await.unwrap();

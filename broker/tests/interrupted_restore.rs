@@ -4,7 +4,7 @@
 use std::{fs, net::UdpSocket, path::Path, process::Command};
 
 use sequor_broker::{
-    setup::{BackupFile, CertificateValidity, ClusterDir, SetupError, check_finished},
+    setup::{BackupFile, CertificateValidity, ClusterDir, SetupError, check_cluster_complete},
     testing::{Cluster, ClusterError},
 };
 use sequor_client::{Client, Record, protocol::Offset};
@@ -65,13 +65,13 @@ async fn killed_restore_leaves_no_usable_directory_and_can_be_repeated() {
     )
     .unwrap();
     assert!(copies.len() >= 2, "expected copies with a part of the log and with all of it: {copies:?}");
-    check_finished(&target.join("broker-1")).unwrap();
+    check_cluster_complete(&target.join("broker-1")).unwrap();
 
     for copy in copies {
         let data = copy.join("broker-1");
-        let rejected = check_finished(&data).unwrap_err();
+        let rejected = check_cluster_complete(&data).unwrap_err();
         assert!(rejected.to_string().contains("is incomplete"), "{rejected}");
-        let rejected = Cluster::builder().data(&copy).start().await.unwrap_err();
+        let rejected = Cluster::builder().data_dir(&copy).start().await.unwrap_err();
         assert!(matches!(rejected, ClusterError::Setup(SetupError::Unfinished { .. })), "{rejected}");
         let identity = BrokerIdentity::load(&ReadOnlyDisk::open(&data).unwrap());
         assert!(
@@ -89,7 +89,7 @@ async fn killed_restore_leaves_no_usable_directory_and_can_be_repeated() {
         )
         .unwrap();
         assert_eq!(restored.end_offset, Offset(RECORDS));
-        let cluster = Cluster::builder().data(&copy).start().await.unwrap();
+        let cluster = Cluster::builder().data_dir(&copy).start().await.unwrap();
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         let mut tail = client.tail(Offset(0)).await.unwrap();
         let mut next = 0;

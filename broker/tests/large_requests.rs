@@ -15,7 +15,7 @@ use sequor_client::{
         },
     },
 };
-use sequor_state::{cpu_cost::CostMeter, keys::kv::deletion_bytes_max};
+use sequor_state::{cpu_cost::CostMeter, keys::kv::encoded_deletion_bytes_max};
 
 use crate::{
     manual_cluster::ManualCluster,
@@ -161,7 +161,7 @@ fn the_deletions_in_the_history_of_a_long_key_count_towards_its_pages() {
 fn a_key_of_a_full_lease_can_be_written_again() {
     let mut cluster = ManualCluster::with_leader();
     let lease = cluster.grant_lease(3_600_000);
-    let count = LEASE_KEYS_BYTES_MAX / deletion_bytes_max(&key(0, 1016));
+    let count = LEASE_KEYS_BYTES_MAX / encoded_deletion_bytes_max(&key(0, 1016));
     cluster.commit_ops(puts_with_lease(lease, (0..count).map(|number| key(number, 1016))));
     cluster.commit_ops(puts_with_lease(lease, [key(0, 1016)].into_iter()));
     let response = cluster.transact(Transaction::new().then(Op::put("one more", "").with_lease(lease)));
@@ -255,7 +255,7 @@ fn a_bulk_deletion_waits_while_too_many_are_pending() {
     );
     assert_eq!(rejection.retry_class(), RetryClass::Backoff, "the client retries");
     assert_eq!(
-        cluster.core(1).state().kv().pending_bulk_deletions(),
+        cluster.core(1).state().kv().bulk_deletion_count(),
         0,
         "the leader has finished them by itself"
     );
@@ -269,7 +269,7 @@ fn replay_from_revision_zero_may_start_with_a_partial_revision() {
     cluster.call(
         WatchQuery { replay_from_log: true, ..WatchQuery::new(KeyRange::all()).since(Revision(0)) }.into(),
     );
-    let delivery = cluster.core(1).poll_delivery(1000).unwrap().response;
+    let delivery = cluster.core(1).poll_subscriber_delivery(1000).unwrap().response;
     let Response::Changes(changes) = delivery else { panic!("{delivery:?}") };
     assert_eq!((changes.starts_snapshot, changes.items.len(), changes.until), (false, 1, None));
 }

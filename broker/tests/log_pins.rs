@@ -34,7 +34,7 @@ fn read_history(
 
     let mut changes = Vec::new();
     let mut watcher = None;
-    while let Some(delivery) = cluster.core(1).poll_delivery(1 << 20) {
+    while let Some(delivery) = cluster.core(1).poll_subscriber_delivery(1 << 20) {
         let Response::Changes(batch) = delivery.response else { panic!("{delivery:?}") };
         assert!(!batch.starts_snapshot, "the history is lost");
         changes.extend(batch.items);
@@ -139,7 +139,7 @@ fn hold_keeps_trimmed_segments_up_to_its_size_limit_and_until_its_lease_expires(
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("p");
     let now = cluster.now;
-    cluster.core(2).hold_log(now, TransferId::Backup(7), 1);
+    cluster.core(2).hold_log_for_transfer(now, TransferId::Backup(7), 1);
     let mut next = 0;
     for is_within_limit in [true, false] {
         next = fill_segments(&mut cluster, producer, next);

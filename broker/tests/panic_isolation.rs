@@ -73,7 +73,7 @@ fn cluster_with_failing_expiry() -> (ManualCluster, ProducerId) {
         cluster.advance_ticks(1);
         cluster.core(1).poll_panic()
     });
-    assert_eq!(report.unwrap().lease, Some(lease));
+    assert_eq!(report.unwrap().expiring_lease, Some(lease));
     (cluster, lease)
 }
 

@@ -41,7 +41,7 @@ fn rate_limit_admits_the_quota_and_reports_when_to_retry() {
     let (mut cluster, client) = cluster_with_rules(&["limit requests:10/s", "limit bytes:1MB/s"]);
     let start = cluster.now;
     let mut charge =
-        |after_ms: u64, bytes| cluster.core(1).charge_request(start + after_ms * 1000, client, bytes);
+        |after_ms: u64, bytes| cluster.core(1).charge_rate_limits(start + after_ms * 1000, client, bytes);
     // After an idle period, the client may burst one second's quota. A retry at the reported time is admitted.
     let rejected: Vec<_> =
         (0..20).filter_map(|_| charge(0, 100).err()).map(|rejected| retry_after_ms(&rejected)).collect();
@@ -62,11 +62,11 @@ fn rate_limit_admits_the_quota_and_reports_when_to_retry() {
     for _ in 0..100 {
         cluster
             .core(1)
-            .charge_request(start, foreign, 100)
+            .charge_rate_limits(start, foreign, 100)
             .expect("an unauthorized impersonation is not charged to billing");
         cluster
             .core(1)
-            .charge_request(start, ClientId::default(), 100)
+            .charge_rate_limits(start, ClientId::default(), 100)
             .expect("the administrator has no limit");
     }
 }

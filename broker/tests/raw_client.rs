@@ -117,7 +117,7 @@ pub(crate) fn hello(cluster: &Cluster) -> ClientHello {
     ClientHello {
         version_min: VERSION,
         version_max: VERSION,
-        cluster: cluster.dir().cluster(),
+        cluster: cluster.dir().cluster_id(),
         timeline: None,
         software: "raw".into(),
         impersonates: None,

@@ -3,7 +3,7 @@
 use raft::eraftpb::{Entry, MessageType};
 use sequor_broker::core::{CoreStartupState, Subscription, time::MonotonicTime};
 use sequor_client::protocol::{BrokerId, Offset, RaftRole};
-use sequor_state::entry_effects::{EntryDataHeader, FEATURE_LEVEL, encode};
+use sequor_state::entry_effects::{EntryDataHeader, FEATURE_LEVEL, encode_entry_data};
 use sequor_wal::{BrokerIdentity, Checkpoint, disk::memory::MemoryDisk};
 
 use crate::manual_cluster::*;
@@ -12,7 +12,8 @@ use crate::manual_cluster::*;
 fn broker_replaying_a_long_log_does_not_campaign() {
     let disk = MemoryDisk::new();
     let genesis = genesis();
-    let identity = BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 2, incarnation: None };
+    let identity =
+        BrokerIdentity { cluster_id: CLUSTER.0, timeline_id: TIMELINE.0, broker_id: 2, incarnation: None };
     BrokerIdentity::create(&disk, &identity).unwrap();
     BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [1; 16]).unwrap();
     let mut cluster = ManualCluster::start();
@@ -23,7 +24,7 @@ fn broker_replaying_a_long_log_does_not_campaign() {
     for first in 0..8000 {
         cluster.call(append_request(producer, first, "x"));
     }
-    cluster.core(2).prepare_to_stop();
+    cluster.core(2).prepare_clean_shutdown();
     cluster.run_until_idle();
     *cluster.core(2) = restart(&disk, 2, &genesis);
 
@@ -42,18 +43,20 @@ fn broker_replaying_a_long_log_does_not_campaign() {
 fn halt_in_the_middle_of_a_long_log_reports_its_cause_and_is_permanent() {
     let disk = MemoryDisk::new();
     let genesis = genesis();
-    let identity = BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 2, incarnation: None };
+    let identity =
+        BrokerIdentity { cluster_id: CLUSTER.0, timeline_id: TIMELINE.0, broker_id: 2, incarnation: None };
     BrokerIdentity::create(&disk, &identity).unwrap();
     BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [1; 16]).unwrap();
     let mut core = restart(&disk, 2, &genesis);
     while let Some(task) = core.poll_preallocate_task(MonotonicTime(1)) {
-        core.handle_preallocated(MonotonicTime(1), task.run().unwrap());
+        core.handle_segment_preallocated(MonotonicTime(1), task.run().unwrap());
     }
 
     // The log time of the second entry is earlier than that of the first. Thousands of valid entries follow.
     let times = [9, 1].into_iter().chain(std::iter::repeat_n(9, 4000));
     let entry = |(index, log_time_ms)| {
-        let data = encode(EntryDataHeader { feature_level: FEATURE_LEVEL, log_time_ms, wall_ms: 0 }, &[]);
+        let data =
+            encode_entry_data(EntryDataHeader { feature_level: FEATURE_LEVEL, log_time_ms, wall_ms: 0 }, &[]);
         Entry { index, term: 1, data, ..Entry::default() }
     };
     let entries: Vec<Entry> = (1..).zip(times).map(entry).collect();
@@ -107,7 +110,7 @@ fn checkpoint_does_not_match_a_log_with_another_history() {
     let checkpoint = cluster.core(1).checkpoint().unwrap();
     let other = Checkpoint { chained_crc: checkpoint.chained_crc ^ 1, ..checkpoint.clone() };
     let fits = |checkpoint| {
-        CoreStartupState::from_checkpoint(checkpoint).unwrap().matches_log(cluster.cores[0].log())
+        CoreStartupState::from_checkpoint(checkpoint).unwrap().is_last_entry_in_log(cluster.cores[0].log())
     };
     assert!(fits(&checkpoint) && !fits(&other));
 }

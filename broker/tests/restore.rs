@@ -101,7 +101,7 @@ fn point_in_time_restore_cuts_an_entry_between_requests() {
     let offsets = |entry: &Entry| -> Vec<u64> {
         let effects = EntryEffectIter::from_entry_data(entry.data.clone()).unwrap().map(Result::unwrap);
         let offset = |effect| {
-            if let EntryEffect::Append(done) = effect { Some(done.assignment.offset.0) } else { None }
+            if let EntryEffect::Append(done) = effect { Some(done.leader_assignment.offset.0) } else { None }
         };
         effects.filter_map(offset).collect()
     };

@@ -57,9 +57,9 @@ pub(crate) fn fill_segments(cluster: &mut ManualCluster, producer: ProducerId, f
 pub(crate) fn write_checkpoint(cluster: &mut ManualCluster, id: u64) {
     let disk = cluster.disks[usize::try_from(id - 1).unwrap()].clone();
     let state = cluster.core(id).capture_state().unwrap();
-    state.save(&disk, &IoPriority::high()).unwrap();
+    state.write_verified_checkpoint(&disk, &IoPriority::high()).unwrap();
     Checkpoint::prune(&disk, CHECKPOINTS_KEPT).unwrap();
-    cluster.core(id).handle_checkpoint(state.log_requirements());
+    cluster.core(id).handle_checkpoint_durable(state.compute_log_pins());
     if let Some(removal) = cluster.core(id).poll_segment_deletion() {
         let segments = removal.run().unwrap();
         assert!(segments > 0);
@@ -94,7 +94,7 @@ fn trim_removes_only_the_records_before_its_offset() {
     let late = cluster.core(1).read_subscription(&mut Subscription::new(Offset(6)), 1 << 20);
     assert_eq!(late.unwrap_err(), expected, "a lagging subscription is rejected too");
     assert!(cluster.core(1).read_subscription(&mut Subscription::new(Offset(7)), 1 << 20).unwrap().is_some());
-    let end = cluster.call(Request::GetEnd(GetEndRequest::now()));
+    let end = cluster.call(Request::GetEnd(GetEndRequest::current()));
     assert!(matches!(end, Response::GetEnd(LogBounds { first: Offset(7), end: Offset(10), .. })), "{end:?}");
     assert_eq!(
         offset_of(&cluster.call(append_request(producer, 9, "x"))),
@@ -218,7 +218,7 @@ fn immediate_trim_frees_disk_space_without_further_writes() {
     let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next - 1);
-    assert!(!cluster.core(1).is_reclaim_urgent(), "no immediate trim was requested");
+    assert!(!cluster.core(1).is_disk_reclaim_urgent(), "no immediate trim was requested");
 
     cluster.call(Request::Trim(TrimRequest { before: Offset(next), reclaim_now: true }));
     wait_for_space(&mut cluster);
@@ -251,7 +251,7 @@ fn watcher_whose_changes_are_compacted_gets_a_snapshot() {
     }
     assert!(cluster.core(1).log().first_index() > 10);
 
-    let delivery = cluster.core(1).poll_delivery(1 << 20).expect("the watcher has a delivery");
+    let delivery = cluster.core(1).poll_subscriber_delivery(1 << 20).expect("the watcher has a delivery");
     let Response::Changes(changes) = delivery.response else { panic!("{delivery:?}") };
     assert!(changes.starts_snapshot, "it gets a snapshot");
     assert_eq!(changes.items[0].current.value.as_deref(), Some(VALUE.as_bytes()));
@@ -301,10 +301,10 @@ fn follower_whose_next_entry_is_trimmed_gets_a_snapshot() {
     disk.simulate_process_kill();
     let shared: std::sync::Arc<dyn Disk> = std::sync::Arc::new(disk.clone());
     transfer_snapshot(&cluster.disks[0], &shared);
-    assert!(snapshot_install::finish(&shared).unwrap());
+    assert!(snapshot_install::finish_pending_install(&shared).unwrap());
 
     let blocks = sequor_wal::inspect(&disk).unwrap();
-    let blocks = blocks.iter_raw(0).filter_map(|item| match item.unwrap() {
+    let blocks = blocks.iter_blocks_and_entries(0).filter_map(|item| match item.unwrap() {
         RawLogItem::Block(block) => Some(block),
         _ => None,
     });

@@ -167,14 +167,16 @@ fn read_sees_everything_committed_before_it_arrived() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("a");
     cluster.call(append_request(producer, 0, "x"));
-    let Response::GetEnd(end) = cluster.call(Request::GetEnd(GetEndRequest::now())) else { panic!("no end") };
+    let Response::GetEnd(end) = cluster.call(Request::GetEnd(GetEndRequest::current())) else {
+        panic!("no end")
+    };
     assert_eq!(end.end, Offset(1));
 
     let lookup = |name: &str| Request::ListProducers(ListProducersRequest { from: name.into(), limit: 1 });
     let Response::ListProducers(found) = cluster.call(lookup("a")) else {
         panic!("expected a list of producers")
     };
-    let found = found.named("a").expect("it was opened");
+    let found = found.into_first_if_named("a").expect("it was opened");
     assert_eq!((found.next, found.epoch), (Sequence(1), Epoch(1)));
     assert_eq!(
         cluster.call(lookup("b")),
@@ -235,7 +237,7 @@ fn follower_redirects_clients_to_the_leader() {
     let now = cluster.now;
     let caller = RequestOrigin { stream: StreamId(1), id: RequestId(1), ..RequestOrigin::default() };
     let context = RequestMetadata { timeout_ms: 1000, ..RequestMetadata::default() };
-    cluster.core(2).handle_request(now, caller, &context, Request::GetEnd(GetEndRequest::now()));
+    cluster.core(2).handle_request(now, caller, &context, Request::GetEnd(GetEndRequest::current()));
     cluster.run_iteration(2);
     let response = cluster.core(2).poll_response().unwrap().response;
     assert_eq!(response, Response::Rejected(Rejection::NotLeader { leader: Some(BrokerId(1)) }));
@@ -476,7 +478,7 @@ fn broker_rejects_a_client_that_has_seen_newer_data() {
     let context = RequestMetadata { timeout_ms: 1000, seen, ..RequestMetadata::default() };
     let now = cluster.now;
     let caller = RequestOrigin { stream: StreamId(1), id: RequestId(77), ..RequestOrigin::default() };
-    cluster.core(1).handle_request(now, caller, &context, Request::GetEnd(GetEndRequest::now()));
+    cluster.core(1).handle_request(now, caller, &context, Request::GetEnd(GetEndRequest::current()));
     assert_eq!(cluster.poll_response(), Some((RequestId(77), Response::Rejected(Rejection::ReplicaBehind))));
 }
 
@@ -484,14 +486,15 @@ fn broker_rejects_a_client_that_has_seen_newer_data() {
 fn vote_survives_a_power_cut() {
     let disk = MemoryDisk::new();
     let genesis = genesis();
-    let identity = BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 2, incarnation: None };
+    let identity =
+        BrokerIdentity { cluster_id: CLUSTER.0, timeline_id: TIMELINE.0, broker_id: 2, incarnation: None };
     BrokerIdentity::create(&disk, &identity).unwrap();
     BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [1; 16]).unwrap();
     let mut cluster = ManualCluster::start();
     *cluster.core(2) = restart(&disk, 2, &genesis);
     assert_eq!(request_vote(&mut cluster, 1), Some(true), "the first candidate of term 5 gets the vote");
 
-    disk.crash(3);
+    disk.simulate_power_failure(3);
     *cluster.core(2) = restart(&disk, 2, &genesis);
     assert_eq!(request_vote(&mut cluster, 3), Some(false), "broker 2 has already voted in term 5");
     assert_eq!(request_vote(&mut cluster, 1), Some(true), "the same candidate gets the vote again");
@@ -572,7 +575,8 @@ fn slow_disk_is_not_mistaken_for_an_idle_one() {
 fn bit_rot_found_while_running_halts_the_broker() {
     let disk = MemoryDisk::new();
     let genesis = genesis();
-    let identity = BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 1, incarnation: None };
+    let identity =
+        BrokerIdentity { cluster_id: CLUSTER.0, timeline_id: TIMELINE.0, broker_id: 1, incarnation: None };
     BrokerIdentity::create(&disk, &identity).unwrap();
     BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [1; 16]).unwrap();
     let mut cluster = ManualCluster::start();

@@ -128,7 +128,7 @@ fn age_based_retention_trims_an_idle_log() {
 
 #[test]
 fn age_based_retention_keeps_recent_records_of_a_slow_log() {
-    SimulationBuilder::new(1).brokers(1).limit(21 * DAY).retention(DAY).run(async |cluster| {
+    SimulationBuilder::new(1).brokers(1).time_limit(21 * DAY).retention(DAY).run(async |cluster| {
         let client = cluster.client().await.unwrap();
         let producer = open_producer(&client).await;
         let per_day = 144;
@@ -221,7 +221,7 @@ fn day_with_hourly_appends_and_leader_crashes_loses_nothing() {
 fn run_with_faults(seed: u64) -> (u32, Duration, Vec<(String, i64)>) {
     simulate(seed, 3, |cluster| async move {
         cluster.set_network_profile(
-            &NetworkProfile::default().lost(50).delay(Duration::ZERO..=20 * SECOND / 1000),
+            &NetworkProfile::default().message_loss(50).delay(Duration::ZERO..=20 * SECOND / 1000),
         );
         let client = cluster.client().await.unwrap();
         let producer = open_producer(&client).await;
@@ -257,7 +257,7 @@ fn run_with_faults(seed: u64) -> (u32, Duration, Vec<(String, i64)>) {
             "seed {seed}: a tail has no gaps or duplicates"
         );
         let records = read_with_times(&client).await;
-        (cluster.trace(), cluster.elapsed(), records)
+        (cluster.trace_checksum(), cluster.elapsed(), records)
     })
 }
 
@@ -500,7 +500,7 @@ fn operations_on_unknown_or_stopped_brokers_fail() {
 #[test]
 #[should_panic(expected = "seed 5: the program has not finished after 3600s of virtual time")]
 fn stuck_program_panics_at_the_time_limit() {
-    SimulationBuilder::new(5).limit(HOUR).run(|_| std::future::pending::<()>());
+    SimulationBuilder::new(5).time_limit(HOUR).run(|_| std::future::pending::<()>());
 }
 
 #[test]

@@ -80,7 +80,7 @@ fn invariants_hold_under_random_faults() {
 
     total.coverage.iter().for_each(|(label, count_of)| eprintln!("{count_of:>10}  {label}"));
     if count >= SEEDS_FOR_FULL_COVERAGE {
-        let missing: Vec<_> = total.coverage.missing_states(FaultProfile::Swarm).collect();
+        let missing: Vec<_> = total.coverage.unreached_required_states(FaultProfile::Swarm).collect();
         assert!(missing.is_empty(), "never reached: {missing:?}");
         assert!(total.acknowledged_batches > 500 * count, "the clients make too little progress: {total:?}");
         assert!(total.time_to_quiescence_us > 60_000_000 * count, "the runs are too short: {total:?}");
@@ -102,7 +102,7 @@ fn invariants_hold_during_membership_changes() {
     assert!(total.acknowledged_batches > 0, "{total:?}");
     total.coverage.iter().for_each(|(label, count_of)| eprintln!("{count_of:>10}  {label}"));
     if seeds.end - seeds.start >= SEEDS_FOR_FULL_COVERAGE {
-        let missing: Vec<_> = total.coverage.missing_states(FaultProfile::Members).collect();
+        let missing: Vec<_> = total.coverage.unreached_required_states(FaultProfile::Members).collect();
         assert!(missing.is_empty(), "never reached: {missing:?}");
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sequor_broker::core::{
     SnapshotReport,
-    applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver, acknowledged_end},
+    applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver, acknowledged_log_end},
 };
 use sequor_client::protocol::{BrokerId, ListMembersRequest, Response};
 use sequor_state::entry_effects::FEATURE_LEVEL;
@@ -56,7 +56,7 @@ fn transfer_survives_trims_and_crashes_and_needs_no_second_snapshot() {
         assert!(snapshot_install::is_log_discarded(&*disk).unwrap());
         let gap = receiver.missing_entries();
         let progress = receiver.progress();
-        let report = SnapshotReport { source: Some(BrokerId(1)), next_index, progress };
+        let report = SnapshotReport { source_broker: Some(BrokerId(1)), next_index, progress };
         cluster.core(1).handle_snapshot_report(now, RECEIVER, report);
         let Response::ListMembers(list) = cluster.call(ListMembersRequest.into()) else {
             panic!("no members")
@@ -71,7 +71,7 @@ fn transfer_survives_trims_and_crashes_and_needs_no_second_snapshot() {
         let entries = read_gap_entries(&cluster.disks[0], gap, 1 << 20).unwrap();
         let last = entries.last().expect("the leader holds the entries").index;
         step = receiver.append(entries).unwrap();
-        cluster.disks[2].crash(next);
+        cluster.disks[2].simulate_power_failure(next);
         if last < snapshot.last_index {
             step = SnapshotReceiver::resume(&disk, &identity, settings()).unwrap();
             assert!(
@@ -79,7 +79,7 @@ fn transfer_survives_trims_and_crashes_and_needs_no_second_snapshot() {
             );
         }
     }
-    assert!(snapshot_install::finish(&disk).unwrap());
+    assert!(snapshot_install::finish_pending_install(&disk).unwrap());
     assert!(!snapshot_install::is_log_discarded(&*disk).unwrap());
     cluster.cores[2] = restart_from(load_newest_checkpoint(&cluster, 3), &cluster.disks[2], 3, FEATURE_LEVEL);
     assert_eq!(cluster.core(3).log().vote(), vote);
@@ -106,13 +106,13 @@ fn only_a_snapshot_with_all_acknowledged_entries_replaces_a_log() {
     // The request makes the source write a sufficient checkpoint.
     let now = cluster.now;
     assert!(!cluster.core(1).is_checkpoint_due(old.last_index, u64::MAX));
-    cluster.core(1).handle_snapshot_request(now, RECEIVER, acknowledged_end(&*disk, &identity).unwrap());
+    cluster.core(1).handle_snapshot_request(now, RECEIVER, acknowledged_log_end(&*disk, &identity).unwrap());
     assert!(cluster.core(1).is_checkpoint_due(old.last_index, u64::MAX));
     write_checkpoint(&mut cluster, 1);
     let new = Snapshot::load_newest(&cluster.disks[0]).unwrap().unwrap();
     assert!(matches!(replace(&new), SnapshotInstallStep::Receive(_)));
 
-    cluster.disks[2].crash(1);
+    cluster.disks[2].simulate_power_failure(1);
     assert!(
         matches!(replace(&old), SnapshotInstallStep::Unusable(_)),
         "the broker remembers its discarded log"
@@ -130,7 +130,7 @@ fn snapshot_may_start_after_the_entry_that_the_leader_last_saw_acknowledged() {
     let step = snapshot.replace_log(&disk, &identity, settings()).unwrap();
     assert!(matches!(step, SnapshotInstallStep::Done), "the checkpoint needs no entries");
 
-    snapshot_install::finish(&disk).unwrap();
+    snapshot_install::finish_pending_install(&disk).unwrap();
     cluster.cores[2] = restart_from(load_newest_checkpoint(&cluster, 3), &cluster.disks[2], 3, FEATURE_LEVEL);
     cluster.partitioned_broker = None;
     cluster.advance_ticks(10);

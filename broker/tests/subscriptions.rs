@@ -128,7 +128,7 @@ fn subscribe(cluster: &mut ManualCluster) -> RequestId {
 
 /// Takes all pending deliveries of broker 1, one batch each. Returns the subscription and the next offset of each.
 fn poll_deliveries(cluster: &mut ManualCluster) -> Vec<(RequestId, u64)> {
-    let deliveries = std::iter::from_fn(|| cluster.core(1).poll_delivery(1));
+    let deliveries = std::iter::from_fn(|| cluster.core(1).poll_subscriber_delivery(1));
     let seen = deliveries.map(|reply| match reply.response {
         Response::Delivery(delivery) => (reply.caller.id, delivery.next.0),
         other => panic!("no delivery: {other:?}"),
@@ -175,10 +175,10 @@ fn subscribers_of_a_deposed_leader_are_redirected() {
     let now = cluster.now;
     cluster.core(1).handle_peer_message(now, BrokerId(2), forged_message(MessageType::MsgHeartbeat, 2, 1, 9));
     cluster.run_iteration(1);
-    let reply = cluster.core(1).poll_delivery(1).expect("the subscriber must be redirected");
+    let reply = cluster.core(1).poll_subscriber_delivery(1).expect("the subscriber must be redirected");
     let rejection = Rejection::NotLeader { leader: Some(BrokerId(2)) };
     assert_eq!((reply.caller.id, reply.response), (reader, Response::Rejected(rejection)));
-    assert_eq!(cluster.core(1).poll_delivery(1), None, "the redirect is sent once");
+    assert_eq!(cluster.core(1).poll_subscriber_delivery(1), None, "the redirect is sent once");
 }
 
 fn producer_filter(name: &str) -> RecordFilter {
@@ -226,7 +226,8 @@ fn append_wakes_only_the_readers_whose_filters_match_and_the_others_get_one_deli
     cluster.send(append_request(busy, 20, "x"));
     cluster.send(append_request(rare, 0, "x"));
     cluster.run_until_idle();
-    let Response::Delivery(delivery) = cluster.core(1).poll_delivery(1 << 20).unwrap().response else {
+    let Response::Delivery(delivery) = cluster.core(1).poll_subscriber_delivery(1 << 20).unwrap().response
+    else {
         panic!()
     };
     assert_eq!(
@@ -248,7 +249,7 @@ fn reader_that_has_caught_up_in_a_busy_log_is_idle() {
     let producer = cluster.open_producer("busy");
     cluster.call(append_request(producer, 0, "x"));
     start_subscription(&mut cluster, SubscribeRequest::filtered(Offset(0), producer_filter("idle")));
-    assert!(cluster.core(1).poll_delivery(1).is_some());
+    assert!(cluster.core(1).poll_subscriber_delivery(1).is_some());
     cluster.call(append_request(producer, 1, "x"));
     assert_eq!(consume_deliveries(&mut cluster), []);
 }

@@ -102,9 +102,9 @@ fn topic_that_fills_most_of_the_trimmed_segments_is_not_relocated() {
     let producer = cluster.open_producer("p");
     (0..20).for_each(|sequence| _ = cluster.call(append_to("big", producer, sequence, 900_000)));
     trim(&mut cluster, 20);
-    let written = cluster.core(1).log().counters().block_bytes;
+    let written = cluster.core(1).log().counters().synced_block_bytes;
     reclaim_space(&mut cluster);
-    assert!(cluster.core(1).log().counters().block_bytes < written + 900_000, "no record is copied");
+    assert!(cluster.core(1).log().counters().synced_block_bytes < written + 900_000, "no record is copied");
 
     let pins = cluster.core(1).retention_status().pins;
     assert_eq!(

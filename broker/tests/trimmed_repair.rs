@@ -82,7 +82,7 @@ fn single_broker_drops_a_corrupt_entry_that_it_no_longer_needs() {
             scrub_minutes: Some(0),
             ..PartialConfig::default()
         };
-        let cluster = Cluster::builder().brokers(1).settings(settings).start().await.unwrap();
+        let cluster = Cluster::builder().broker_count(1).config_overrides(settings).start().await.unwrap();
         append_with_one_broker_down(&cluster, 0, 10).await;
         trim(&cluster, 7).await;
         append_with_one_broker_down(&cluster, 10, 11).await;

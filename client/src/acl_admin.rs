@@ -157,7 +157,7 @@ impl Acls<'_> {
         if client == ADMINISTRATOR {
             return Err(AclError::Administrator);
         }
-        Ok(self.client.kv().delete(kinds::ACL_RULE.range(client)).await?)
+        Ok(self.client.kv().delete(kinds::ACL_RULE.range_for_name(client)).await?)
     }
 
     /// Returns the ACL rules of all clients that have any, by client name.
@@ -167,7 +167,7 @@ impl Acls<'_> {
     /// Returns [`KvError::Read`] if the caller may not read the ACLs, or if the read times out, and
     /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn list(self) -> Result<BTreeMap<String, Vec<AclRule>>, KvError> {
-        let all = self.client.kv().all(RangeQuery::new(kinds::ACL_RULE.all()).keys_only()).await?;
+        let all = self.client.kv().all(RangeQuery::new(kinds::ACL_RULE.all_keys()).keys_only()).await?;
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for item in &all.page.items {
             let (client, rule) =
@@ -186,7 +186,7 @@ impl Acls<'_> {
     /// Returns [`KvError::Read`] if the caller may not read the audit log, or if the read times out, and
     /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn audit_log(self, limit: u32) -> Result<Vec<AuditEntry>, KvError> {
-        let newest = RangeQuery::new(kinds::AUDIT_ENTRY.all()).descending().limit(limit);
+        let newest = RangeQuery::new(kinds::AUDIT_ENTRY.all_keys()).descending().limit(limit);
         let items = self.client.kv().all(newest).await?.page.items;
         Ok(items.iter().rev().map(AuditEntry::decode).collect::<Result<_, _>>()?)
     }

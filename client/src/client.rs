@@ -74,7 +74,7 @@ struct ClientInner {
     /// One permit per open watch or tail.
     subscription_permits: Arc<Semaphore>,
     /// Number of dropped leases and backup holds whose revocation is still pending.
-    pending_revokes: watch::Sender<usize>,
+    pending_revoke_count: watch::Sender<usize>,
     lease_renewer: LeaseRenewer,
     shared_leases: SharedLeases,
     /// At most one value of each type: see [`Client::extension_state`].
@@ -82,7 +82,7 @@ struct ClientInner {
     /// The last result of [`Client::time_ms`], and the time since it was received.
     cached_cluster_time: Mutex<Option<(i64, Stopwatch)>>,
     /// The highest fencing token that this client has held.
-    newest_token: AtomicU64,
+    highest_fencing_token: AtomicU64,
 }
 
 impl Client {
@@ -109,7 +109,7 @@ impl Client {
         let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
         let (released, released_queue) = mpsc::unbounded_channel();
         let (health_tx, health) = watch::channel(ConnectionHealth::default());
-        let (pending_revokes, _) = watch::channel(0);
+        let (pending_revoke_count, _) = watch::channel(0);
         io_driver::spawn_driver(&config, network, command_queue, released_queue, health_tx);
 
         let subscription_permits = Arc::new(Semaphore::new(config.subscriptions));
@@ -119,25 +119,25 @@ impl Client {
             dropped_handles: released,
             health,
             subscription_permits,
-            pending_revokes,
+            pending_revoke_count,
             lease_renewer: LeaseRenewer::default(),
             shared_leases: SharedLeases::default(),
             extension_states: Mutex::default(),
             cached_cluster_time: Mutex::default(),
-            newest_token: AtomicU64::new(0),
+            highest_fencing_token: AtomicU64::new(0),
         };
         let client = Self { shared: Arc::new(shared) };
-        client.wait_for_a_broker().await?;
+        client.wait_for_any_broker().await?;
         Ok(client)
     }
 
-    async fn wait_for_a_broker(&self) -> Result<(), ConnectError> {
+    async fn wait_for_any_broker(&self) -> Result<(), ConnectError> {
         let config = &self.shared.config;
         let mut health = self.shared.health.clone();
         let started = Instant::now();
         let is_decided = |health: &ConnectionHealth| {
             health.has_ever_connected
-                || match health.failure_kind(&config.brokers) {
+                || match health.mildest_connect_failure(&config.brokers) {
                     ConnectFailureKind::Transient | ConnectFailureKind::NoResponse => false,
                     ConnectFailureKind::Unreachable => started.elapsed() >= config.unreachable_timeout,
                     ConnectFailureKind::Permanent => true,
@@ -171,7 +171,7 @@ impl Client {
     /// # async fn example(client: &sequor_client::Client) -> Result<(), sequor_client::CallError> {
     /// use sequor_client::protocol::GetEndRequest;
     ///
-    /// println!("the next record gets offset {}", client.call(GetEndRequest::now()).await?.end);
+    /// println!("the next record gets offset {}", client.call(GetEndRequest::current()).await?.end);
     /// # Ok(())
     /// # }
     /// ```
@@ -256,7 +256,7 @@ impl Client {
     /// Returns [`CallError::TimedOut`] if no leader responds within the request timeout. See [`CallError`] for the
     /// other errors.
     pub async fn end(&self) -> Result<LogBounds, CallError> {
-        self.call(GetEndRequest::now()).await
+        self.call(GetEndRequest::current()).await
     }
 
     /// Returns the offset of the first record that was written at or after `time_ms`, in milliseconds since the Unix
@@ -297,8 +297,8 @@ impl Client {
     /// extend short timeouts: a connection takes two round trips, and so does a request that needs a quorum of brokers
     /// that are equally far apart.
     #[must_use]
-    pub fn round_trip(&self) -> Duration {
-        self.shared.health.borrow().round_trip
+    pub fn max_round_trip_time(&self) -> Duration {
+        self.shared.health.borrow().longest_round_trip
     }
 
     /// Flushes all producers, releases all locks and leases, and closes the connections. All handles of this client
@@ -322,7 +322,7 @@ impl Client {
     /// Like [`Client::close`], but does not wait for writes in flight, whose outcomes are then unknown. Use it if the
     /// program has awaited all its writes, or must exit quickly.
     pub async fn close_without_flush(self) {
-        let mut pending_revokes = self.shared.pending_revokes.subscribe();
+        let mut pending_revokes = self.shared.pending_revoke_count.subscribe();
         let all_revoked = async {
             // The release of a lock with a shared lease may undo a write, which it can do only while the lease lasts.
             let _never_closed = pending_revokes.wait_for(|count| *count == 0).await.is_ok();
@@ -354,7 +354,7 @@ impl Client {
     /// # Errors
     ///
     /// Fails under the same conditions as [`Client::time_ms`].
-    pub async fn estimated_time_ms(&self) -> Result<i64, CallError> {
+    pub async fn estimated_cluster_time_ms(&self) -> Result<i64, CallError> {
         let last = self.cached_cluster_time().map(|(now_ms, received)| (now_ms, received.elapsed()));
         match last.filter(|(_, age)| *age < Duration::from_secs(1)) {
             Some((now_ms, age)) => Ok(now_ms + i64::from(age.subsec_millis())),
@@ -445,8 +445,10 @@ impl Client {
     }
 
     /// Increments the number of pending lease revocations, or decrements it if `is_finished` is set.
-    pub(crate) fn track_pending_revoke(&self, is_finished: bool) {
-        self.shared.pending_revokes.send_modify(|count| if is_finished { *count -= 1 } else { *count += 1 });
+    pub(crate) fn update_pending_revoke_count(&self, is_finished: bool) {
+        self.shared
+            .pending_revoke_count
+            .send_modify(|count| if is_finished { *count -= 1 } else { *count += 1 });
     }
 
     /// Adds a fencing token to all later writes of this client. Use it for a token that a lock holder has passed to
@@ -459,28 +461,28 @@ impl Client {
     /// [`UNSCOPED_TOKENS_MAX`](crate::protocol::limits::UNSCOPED_TOKENS_MAX) such tokens, which stay in use. For more
     /// tokens, use [`Client::call_with_tokens`] or another client.
     pub async fn add_fencing_token(&self, token: Token) -> Result<(), CallError> {
-        self.add_scoped_token(token, Vec::new()).await
+        self.add_scoped_fencing_token(token, Vec::new()).await
     }
 
     /// Adds a fencing token to all later writes to these scopes. With no scopes, it behaves like
     /// [`Client::add_fencing_token`].
-    pub(crate) async fn add_scoped_token(
+    pub(crate) async fn add_scoped_fencing_token(
         &self,
         token: Token,
         scopes: Vec<FenceScope>,
     ) -> Result<(), CallError> {
-        self.shared.newest_token.fetch_max(token.0, Ordering::Relaxed);
+        self.shared.highest_fencing_token.fetch_max(token.0, Ordering::Relaxed);
         let added = self.send_command(|reply| DriverCommand::AddToken { token, scopes, reply }).await;
         added.ok_or(CallError::Closed)?.map_err(CallError::Rejected)
     }
 
     /// Returns the highest fencing token that this client has held.
-    pub(crate) fn newest_token(&self) -> Token {
-        Token(self.shared.newest_token.load(Ordering::Relaxed))
+    pub(crate) fn highest_fencing_token(&self) -> Token {
+        Token(self.shared.highest_fencing_token.load(Ordering::Relaxed))
     }
 
     /// Stops sending a fencing token.
-    pub(crate) fn remove_token(&self, token: Token) {
+    pub(crate) fn remove_fencing_token(&self, token: Token) {
         self.notify_handle_dropped(DroppedHandle::Token(token));
     }
 

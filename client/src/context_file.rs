@@ -46,7 +46,7 @@ impl Config {
         #[cfg(unix)]
         if explicit.is_none() && path == Path::new(Self::DEV) {
             let owner = path.metadata().map_or(0, |file| std::os::unix::fs::MetadataExt::uid(&file));
-            if is_foreign_owner(owner, rustix::process::geteuid().as_raw()) {
+            if is_owned_by_other_user(owner, rustix::process::geteuid().as_raw()) {
                 return Err(ContextFileError::ForeignOwner { path });
             }
         }
@@ -56,7 +56,7 @@ impl Config {
 
 /// Returns whether `owner` is neither root nor the current user.
 #[cfg(unix)]
-fn is_foreign_owner(owner: u32, own: u32) -> bool {
+fn is_owned_by_other_user(owner: u32, own: u32) -> bool {
     ![0, own].contains(&owner)
 }
 
@@ -100,8 +100,8 @@ mod tests {
 
     #[test]
     fn root_and_the_user_are_trusted() {
-        assert!(!is_foreign_owner(1000, 1000) && !is_foreign_owner(0, 1000));
-        assert!(is_foreign_owner(1001, 1000) && is_foreign_owner(1000, 0));
+        assert!(!is_owned_by_other_user(1000, 1000) && !is_owned_by_other_user(0, 1000));
+        assert!(is_owned_by_other_user(1001, 1000) && is_owned_by_other_user(1000, 0));
     }
 
     #[test]

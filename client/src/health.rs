@@ -20,7 +20,7 @@ pub struct ConnectionHealth {
     pub leader: Option<BrokerId>,
     /// The reason if the leader temporarily rejects requests, for example because its disk is full. `None` once a
     /// request succeeds again.
-    pub rejection: Option<Rejection>,
+    pub transient_rejection: Option<Rejection>,
     /// The brokers whose latest connection is relayed, because the direct path does not work.
     pub relays: BTreeMap<BrokerId, RelayRoute>,
     /// The last connection error of each disconnected broker.
@@ -30,14 +30,14 @@ pub struct ConnectionHealth {
     /// The client's counters. Changes to them do not notify the watchers.
     pub(crate) stats: crate::ClientStats,
     /// The round-trip time to the most distant broker. Changes to it do not notify the watchers.
-    pub(crate) round_trip: Duration,
+    pub(crate) longest_round_trip: Duration,
 }
 
 impl ConnectionHealth {
     /// Returns whether there is a leader that accepts requests.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.leader.is_some() && self.rejection.is_none()
+        self.leader.is_some() && self.transient_rejection.is_none()
     }
 
     /// Returns the most serious connection error of the disconnected brokers.
@@ -48,7 +48,7 @@ impl ConnectionHealth {
 
     /// Returns the most optimistic [`ConnectFailureKind`] among `brokers`. If one broker rejects the client
     /// permanently, unresponsive brokers are treated as unreachable, which has a shorter timeout.
-    pub(crate) fn failure_kind(&self, brokers: &[Member]) -> ConnectFailureKind {
+    pub(crate) fn mildest_connect_failure(&self, brokers: &[Member]) -> ConnectFailureKind {
         let of = |broker: &Member| {
             self.link_errors
                 .get(&broker.id)
@@ -68,7 +68,7 @@ impl ConnectionHealth {
         let changed = self.leader != leader;
         if changed {
             self.leader = leader;
-            self.rejection = None;
+            self.transient_rejection = None;
         }
         changed
     }
@@ -90,9 +90,9 @@ impl ConnectionHealth {
             _ => None,
         };
 
-        let changed = self.rejection.as_ref() != rejection;
+        let changed = self.transient_rejection.as_ref() != rejection;
         if changed {
-            self.rejection = rejection.cloned();
+            self.transient_rejection = rejection.cloned();
         }
         changed
     }
@@ -121,7 +121,7 @@ mod tests {
             let brokers = [1, 2].map(|id| Member { id: BrokerId(id), address: address() });
             let link_errors = (1..).map(BrokerId).zip(link_errors.into_iter().map(Arc::new)).collect();
             let health = ConnectionHealth { link_errors, ..ConnectionHealth::default() };
-            assert_eq!(health.failure_kind(&brokers), outlook, "{health:?}");
+            assert_eq!(health.mildest_connect_failure(&brokers), outlook, "{health:?}");
         }
     }
 

@@ -520,12 +520,12 @@ fn fenced_producer_still_resolves_the_records_that_it_resent() {
 #[test]
 fn queued_batch_is_not_sent_with_a_later_fencing_token() {
     let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
-    let in_flight = ProducerOptions::default().in_flight_batches;
+    let in_flight = ProducerOptions::default().in_flight_batches_max;
     (0..=in_flight).for_each(|_| _ = harness.append(&["a"], TIMEOUT).unwrap());
     let sent: Vec<_> = (0..in_flight).map(|_| harness.next_batch().0).collect();
     assert_eq!(harness.core.poll_transmit(), None, "the in-flight limit is reached");
 
-    harness.core.add_token(Token(5), Vec::new()).unwrap();
+    harness.core.add_fencing_token(Token(5), Vec::new()).unwrap();
     harness.respond(sent[0], written_response(10, 1, false));
     let Some(IoAction::Request { request: Request::Append(_), context, .. }) = harness.core.poll_transmit()
     else {
@@ -538,9 +538,10 @@ fn queued_batch_is_not_sent_with_a_later_fencing_token() {
 fn producers_share_the_in_flight_limit_round_robin() {
     let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     let window = WRITES_IN_FLIGHT_MAX / 2;
-    let options = ProducerOptions { in_flight_batches: window, ..ProducerOptions::default() };
+    let options = ProducerOptions { in_flight_batches_max: window, ..ProducerOptions::default() };
     let keys = [1, 2, 3].map(|producer| {
-        let key = harness.core.open_session(harness.now, TIMEOUT, options, MonotonicInstant::NEVER);
+        let key =
+            harness.core.open_anonymous_producer(harness.now, TIMEOUT, options, MonotonicInstant::NEVER);
         let (id, _) = harness.next_request();
         harness.respond(
             id,

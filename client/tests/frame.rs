@@ -68,7 +68,7 @@ fn rejected_hello_decodes_as_the_rejection() {
 #[test]
 fn request_with_trailing_bytes_is_rejected() {
     let frame = decode_one(frame_to_bytes(
-        encode_request(RequestId(5), &RequestMetadata::default(), &Request::GetEnd(GetEndRequest::now()))
+        encode_request(RequestId(5), &RequestMetadata::default(), &Request::GetEnd(GetEndRequest::current()))
             .unwrap(),
     ));
     let longer = RawFrame { body: [&frame.body[..], b"!"].concat().into(), ..frame };
@@ -148,7 +148,7 @@ fn encoder_enforces_request_limits() {
 
     let context = RequestMetadata { tokens: vec![Token(1); TOKENS_MAX + 1], ..RequestMetadata::default() };
     let rejection =
-        encode_request(RequestId(1), &context, &Request::GetEnd(GetEndRequest::now())).unwrap_err();
+        encode_request(RequestId(1), &context, &Request::GetEnd(GetEndRequest::current())).unwrap_err();
     assert!(matches!(rejection, Rejection::TooLarge { what: InvalidRequestPart::Tokens, .. }));
 
     let batch = Bytes::from(vec![0; BATCH_BYTES_MAX + 1]);
@@ -215,7 +215,7 @@ proptest! {
         let requests = sample_messages::requests();
         let (_, context, request) = &requests[which.index(requests.len())];
         let frame = encode_request(RequestId(3), context, request).unwrap();
-        let head = frame.head.len();
+        let head = frame.first_chunk.len();
         let mut bytes = frame_to_bytes(frame).to_vec();
         bytes[at.index(head)] ^= 1u8 << bit;
         let mut decoder = FrameDecoder::new();

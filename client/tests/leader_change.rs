@@ -59,7 +59,7 @@ impl Harness {
     }
 
     fn request_end_offset(&mut self) {
-        self.core.call(self.now, GetEndRequest::now(), self.now.after(Duration::from_secs(60)));
+        self.core.call(self.now, GetEndRequest::current(), self.now.after(Duration::from_secs(60)));
     }
 
     fn respond(&mut self, broker: BrokerId, id: RequestId) {

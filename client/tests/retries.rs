@@ -131,7 +131,7 @@ fn transaction_expired_by_stale_log_time_is_retried_with_a_new_deadline() {
     let mut harness = Harness::connected();
     let transaction = Transaction::new().then(Op::put("key", "value"));
     let deadline = harness.now.after(Duration::from_secs(30));
-    let call = harness.core.transact_once(harness.now, transaction, deadline);
+    let call = harness.core.transact_idempotent(harness.now, transaction, deadline);
     let (id, before) = harness.next_txn_attempt();
     assert!(before.until_ms < log_time_ms);
     assert_eq!(harness.reject(id, Rejection::DeadlinePassed { log_time_ms }), None);
@@ -155,7 +155,7 @@ fn retry_does_not_use_the_fencing_token_of_a_later_lock() {
     let write = |harness: &mut Harness| {
         let transaction = Transaction::new().then(Op::put("key", "value"));
         let deadline = harness.now.after(Duration::from_secs(30));
-        harness.core.transact_once(harness.now, transaction, deadline);
+        harness.core.transact_idempotent(harness.now, transaction, deadline);
     };
 
     let tokens = |harness: &mut Harness| {
@@ -165,12 +165,12 @@ fn retry_does_not_use_the_fencing_token_of_a_later_lock() {
         })
     };
 
-    harness.core.add_token(Token(5), vec![FenceScope::Prefix("k".into())]).unwrap();
+    harness.core.add_fencing_token(Token(5), vec![FenceScope::Prefix("k".into())]).unwrap();
     write(&mut harness);
     assert_eq!(tokens(&mut harness), [Token(5)]);
 
-    harness.core.remove_token(Token(5));
-    harness.core.add_token(Token(9), vec![FenceScope::Prefix("k".into())]).unwrap();
+    harness.core.remove_fencing_token(Token(5));
+    harness.core.add_fencing_token(Token(9), vec![FenceScope::Prefix("k".into())]).unwrap();
     harness.core.handle_disconnected(harness.now, BROKER);
     harness.connect();
     assert_eq!(tokens(&mut harness), [], "the retry carries no token");

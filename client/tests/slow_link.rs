@@ -48,7 +48,8 @@ impl Harness {
         let member = |id| Member { id: BrokerId(id), address: format!("broker-{id}:7400") };
         let now = MonotonicInstant(0);
         let mut core = ClientCore::new(Config::new(CLUSTER, (1..=3).map(member).collect()), 1, now);
-        let producer = core.open_session(now, 100 * TIMEOUT, ProducerOptions::default(), now.after(TIMEOUT));
+        let producer =
+            core.open_anonymous_producer(now, 100 * TIMEOUT, ProducerOptions::default(), now.after(TIMEOUT));
         let mut harness = Self {
             core,
             now,
@@ -87,7 +88,7 @@ impl Harness {
     /// Starts two batches and a call.
     fn start_batches_and_call(&mut self) {
         (0..2).for_each(|_| self.append());
-        self.core.transact_once(
+        self.core.transact_idempotent(
             self.now,
             Transaction::new().then(Op::put("k", "v")),
             self.now.after(TIMEOUT),
@@ -220,7 +221,7 @@ fn read_for_any_broker_is_hedged_once_per_broker() {
     let mut harness = Harness::new(Duration::ZERO);
     let target = TargetBroker::Any { stale: false };
     let deadline = harness.now.after(TIMEOUT);
-    harness.core.call_to(harness.now, target, GetEndRequest::now(), deadline);
+    harness.core.call_to(harness.now, target, GetEndRequest::current(), deadline);
     harness.run_for(Duration::from_secs(10));
     let mut destinations = harness.destinations();
     destinations.sort_unstable();
@@ -232,7 +233,7 @@ fn read_is_not_hedged_while_its_response_arrives() {
     let mut harness = Harness::new(Duration::ZERO);
     let target = TargetBroker::Any { stale: false };
     let deadline = harness.now.after(TIMEOUT);
-    harness.core.call_to(harness.now, target, GetEndRequest::now(), deadline);
+    harness.core.call_to(harness.now, target, GetEndRequest::current(), deadline);
 
     for _ in 0..100 {
         harness.run_for(Duration::from_millis(100));

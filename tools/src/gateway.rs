@@ -11,7 +11,7 @@ use std::{
 
 use sequor_broker::setup::ClusterDir;
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot_error},
+    exit_codes::{CliError, wrap_action_error},
     global_flags::GlobalArgs,
     terminal::{buffered_stdout, logging},
 };
@@ -60,7 +60,7 @@ pub(crate) struct DevGateway {
     command: Vec<OsString>,
     /// The gateway's listen addresses. The first is meant for HTTP clients and the last for etcd clients, but each
     /// serves both.
-    addresses: Vec<String>,
+    listen_addresses: Vec<String>,
     /// The address for Kafka clients, if the gateway serves them.
     pub(crate) kafka_address: Option<String>,
     process: Child,
@@ -88,10 +88,11 @@ impl DevGateway {
             return Ok((None, Some(warning)));
         };
 
-        let mut addresses = Vec::new();
+        let mut listen_addresses = Vec::new();
         let mut in_use = Vec::new();
         for address in wanted.split(',') {
-            if is_in_use(address).await { &mut in_use } else { &mut addresses }.push(address.to_owned());
+            if is_in_use(address).await { &mut in_use } else { &mut listen_addresses }
+                .push(address.to_owned());
         }
 
         let mut warning = (!in_use.is_empty()).then(|| {
@@ -101,11 +102,11 @@ impl DevGateway {
                 LISTEN.1
             )
         });
-        if addresses.is_empty() {
+        if listen_addresses.is_empty() {
             return Ok((None, warning.map(|warning| format!("the gateway was not started: {warning}"))));
         }
 
-        let listen = addresses.join(",").into();
+        let listen = listen_addresses.join(",").into();
         let context = absolute(dir.context_path())?.into();
         let program = program.into_os_string();
         let dev = absolute(dir.path())?.into();
@@ -127,9 +128,9 @@ impl DevGateway {
             }
         }
 
-        let mut process = launch(&command, global)?;
+        let mut process = spawn_gateway(&command, global)?;
         let listens = async {
-            while TcpStream::connect(&addresses[addresses.len() - 1]).await.is_err() {
+            while TcpStream::connect(&listen_addresses[listen_addresses.len() - 1]).await.is_err() {
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -138,21 +139,21 @@ impl DevGateway {
             // The gateway has printed its own error.
             _ = process.wait() => true,
         };
-        Ok(((!has_exited).then_some(Self { command, addresses, kafka_address, process }), warning))
+        Ok(((!has_exited).then_some(Self { command, listen_addresses, kafka_address, process }), warning))
     }
 
     /// Returns the URL for etcd clients.
     pub(crate) fn etcd_url(&self) -> String {
-        format!("http://{}", self.addresses[self.addresses.len() - 1])
+        format!("http://{}", self.listen_addresses[self.listen_addresses.len() - 1])
     }
 
     /// Returns the URL for HTTP clients.
     pub(crate) fn url(&self) -> String {
-        format!("http://{}", self.addresses[0])
+        format!("http://{}", self.listen_addresses[0])
     }
 
     /// Restarts the gateway with backoff whenever it exits.
-    pub(crate) async fn supervise(&mut self, global: &GlobalArgs) -> Infallible {
+    pub(crate) async fn restart_on_exit(&mut self, global: &GlobalArgs) -> Infallible {
         let mut pause = RESTART_BACKOFF_MIN;
         loop {
             let started = Instant::now();
@@ -169,7 +170,7 @@ impl DevGateway {
                 &format!("the gateway has exited: restarting it in {again}"),
             );
             sleep(pause).await;
-            match launch(&self.command, global) {
+            match spawn_gateway(&self.command, global) {
                 Ok(process) => self.process = process,
                 Err(failure) => buffered_stdout::print_notice("sequor", &failure.to_string()),
             }
@@ -182,10 +183,14 @@ async fn is_in_use(address: &str) -> bool {
     timeout(STARTUP_TIMEOUT, TcpStream::connect(address)).await.is_ok_and(|connected| connected.is_ok())
 }
 
-fn launch(argv: &[OsString], global: &GlobalArgs) -> Result<Child, CliError> {
+fn spawn_gateway(argv: &[OsString], global: &GlobalArgs) -> Result<Child, CliError> {
     let mut command =
-        Command::from(command_with_death_signal(argv, true).map_err(cannot_error("start the gateway"))?);
+        Command::from(command_with_death_signal(argv, true).map_err(wrap_action_error("start the gateway"))?);
     // Stdout is reserved for the cluster's single line of JSON.
-    command.stdin(Stdio::null()).stdout(Stdio::null()).envs(logging::env_vars(global)?);
-    command.env_remove(KAFKA_LISTEN.1).kill_on_drop(true).spawn().map_err(cannot_error("start the gateway"))
+    command.stdin(Stdio::null()).stdout(Stdio::null()).envs(logging::subcommand_env_vars(global)?);
+    command
+        .env_remove(KAFKA_LISTEN.1)
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(wrap_action_error("start the gateway"))
 }

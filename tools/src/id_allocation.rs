@@ -12,7 +12,7 @@ use sequor_cli_common::{
     terminal::{
         buffered_stdout::BufferedStdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{format_count, format_range},
+        humanize::{format_count_with_noun, format_range},
     },
 };
 use sequor_client::{IdGeneratorStatus, IdReservation};
@@ -130,7 +130,7 @@ pub(crate) async fn run(args: IdsArgs, global: &GlobalArgs) -> Result<(), CliErr
         } else if let Some(reservation) = &args.release {
             ids.release(reservation).await?;
         } else if args.audit {
-            print_audit(ids.stats().await?, args.output, &mut output);
+            print_generator_status(ids.stats().await?, args.output, &mut output);
         } else if args.gapless {
             let reservation = ids.reserve(count, args.ttl).await?;
             print_allocation(&reservation.range, Some(reservation.to_string()), &args, &mut output);
@@ -159,7 +159,7 @@ fn print_allocation(
     output.push_line(&fields.into_iter().flatten().collect::<Vec<_>>().join(" "));
 }
 
-fn print_audit(status: IdGeneratorStatus, format: IdsFormat, output: &mut BufferedStdout) {
+fn print_generator_status(status: IdGeneratorStatus, format: IdsFormat, output: &mut BufferedStdout) {
     let IdGeneratorStatus {
         start,
         next,
@@ -178,7 +178,10 @@ fn print_audit(status: IdGeneratorStatus, format: IdsFormat, output: &mut Buffer
     output.push_line(&format!("next      {next}"));
     output.push_line(&match verified {
         0 => "verified  nothing: the key history has no allocation".to_owned(),
-        _ => format!("verified  {} from ID {verified_from} on: no overlaps", format_count(verified, "range")),
+        _ => format!(
+            "verified  {} from ID {verified_from} on: no overlaps",
+            format_count_with_noun(verified, "range")
+        ),
     });
 
     for (state, ranges) in [("reserved", reserved), ("free", free)] {

@@ -71,7 +71,7 @@ pub fn main() -> ExitCode {
     let cli = match cli::parse() {
         Ok(cli) => cli,
         // Nagios would interpret the exit code for a usage error as "critical", so `check` uses another code.
-        Err(exit) if exit == CliExitCode::Usage.into() && cli::is_invoked("check") => {
+        Err(exit) if exit == CliExitCode::Usage.into() && cli::is_subcommand_invoked("check") => {
             return check::UNKNOWN.into();
         }
         Err(exit) => return exit,
@@ -82,8 +82,11 @@ pub fn main() -> ExitCode {
 /// Sets up logging for a process that may run brokers. Call it before [`run_program`].
 pub fn prepare_broker_logging() {
     set_exit_hook(flush_before_exit);
-    LogDedupOverrides { never_deduplicated: STATE_LOG_TARGETS, deduplicated_at_info: CONNECTION_LOG_TARGETS }
-        .install();
+    LogDedupOverrides {
+        exempt_targets: STATE_LOG_TARGETS,
+        deduplicated_info_targets: CONNECTION_LOG_TARGETS,
+    }
+    .install();
 }
 
 fn run(cli: Cli) -> Result<(), CliError> {
@@ -98,7 +101,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::Kv(args) => block_on(kv::run(args, &global)),
         Command::Lock(args) => block_on(lock::run(args, &global)),
         Command::RebootLock(args) => block_on(reboot_lock::run(args, &global)),
-        Command::Elect(args) => block_on(lock::elect(args, &global)),
+        Command::Elect(args) => block_on(lock::run_elect_command(args, &global)),
         Command::Lease(args) => block_on(lease::run(args, &global)),
         Command::Topic(args) => block_on(topic::run(args, &global)),
         Command::Trim(args) => block_on(trim::run(args, &global)),

@@ -57,7 +57,7 @@ pub(crate) async fn run(args: InstanceArgs, global: &GlobalArgs) -> Result<(), C
     let Some(version) = args.version else {
         let versions =
             cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, async {
-                Ok(migrator.running_app_versions().await?)
+                Ok(migrator.instance_counts_by_version().await?)
             })
             .await?;
         let lines = versions.iter().map(|(version, count)| format!("version {version}: {count}\n"));
@@ -69,7 +69,7 @@ pub(crate) async fn run(args: InstanceArgs, global: &GlobalArgs) -> Result<(), C
         args.wait.with_timeout(async { Ok(migrator.register_app_instance(version, args.ttl).await?) });
     let lease =
         cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, register).await?;
-    let command = (args.supervision.command(&args.command), global);
+    let command = (args.supervision.build_command(&args.command), global);
     match supervisor::run_under_lease((client, lease.validity()), command, &mut interruptions, lease.revoke()).await {
         Err(failure) if failure == supervisor::lock_lost_error() => Err(CliExitCode::Precondition.with_message(
             "the command was terminated: the lease of this instance was not renewed, so migrations no longer wait \

@@ -9,7 +9,7 @@ use std::{
 };
 
 use rustix::process::Signal;
-use sequor_cli_common::free_ports::free_addresses;
+use sequor_cli_common::free_ports::reserve_free_addresses;
 use serde_json::Value;
 
 use crate::cluster::{interrupt_signal, send_signal, sequor, wait_for};
@@ -93,7 +93,7 @@ fn tail(working_dir: &Path) -> String {
 
 /// Returns the first of three consecutive free ports.
 fn free_ports() -> SocketAddr {
-    free_addresses(3).unwrap()[0]
+    reserve_free_addresses(3).unwrap()[0]
 }
 
 fn count_files(dir: &Path) -> usize {

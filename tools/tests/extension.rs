@@ -59,10 +59,11 @@ fn extension_has_its_own_keys_acl_rule_and_health_report() {
 
     // The rule covers the keys of its own object, and no others.
     let ledger = Ledger { currency: "EUR".into() };
-    write(vec![Op::put(LEDGER.key("eu"), ledger.encode()), Op::put(INVOICE.subkey("eu", "7"), "")]).unwrap();
+    write(vec![Op::put(LEDGER.key("eu"), ledger.encode()), Op::put(INVOICE.key_with_suffix("eu", "7"), "")])
+        .unwrap();
     let item = runtime.block_on(client.kv().get(LEDGER.key("eu"))).unwrap().unwrap();
     assert_eq!(Ledger::decode(&item), Ok(ledger));
-    for foreign in [Op::put(LEDGER.key("us"), ""), HealthKeys::new(BILLING, "us").put_heartbeat(0)] {
+    for foreign in [Op::put(LEDGER.key("us"), ""), HealthKeys::new(BILLING, "us").put_heartbeat_op(0)] {
         let denied = write(vec![foreign]).unwrap_err().rejection().unwrap().to_string();
         assert!(denied.contains("sequor access grant billing 'example.billing us'"), "{denied}");
     }
@@ -74,8 +75,12 @@ fn extension_has_its_own_keys_acl_rule_and_health_report() {
     let liveness =
         Liveness { timeout_s: 600, impact: "Invoices wait".into(), start_advice: "start it".into() };
     let mut report = HealthReport { problem: None, liveness: Some(liveness) };
-    write(vec![health.put_report(&report), health.put_heartbeat(0), health.put_gauge("unpaid_cents", 950)])
-        .unwrap();
+    write(vec![
+        health.put_report_op(&report),
+        health.put_heartbeat_op(0),
+        health.put_gauge_op("unpaid_cents", 950),
+    ])
+    .unwrap();
     let stopped =
         "the example.billing eu has not been running since 1970-01-01T00:00:00Z. Invoices wait: start it";
     assert!(check().contains(stopped), "{}", check());
@@ -84,11 +89,11 @@ fn extension_has_its_own_keys_acl_rule_and_health_report() {
     let lock = runtime.block_on(lock.acquire()).unwrap();
     assert!(check().contains("Invoices wait: check the output of host-7"), "{}", check());
 
-    write(vec![health.put_heartbeat(runtime.block_on(client.time_ms()).unwrap())]).unwrap();
+    write(vec![health.put_heartbeat_op(runtime.block_on(client.time_ms()).unwrap())]).unwrap();
     assert!(!check().contains("Invoices"), "{}", check());
 
     report.problem = Some(Problem::critical("the ledger eu is full", "archive it"));
-    write(vec![health.put_report(&report)]).unwrap();
+    write(vec![health.put_report_op(&report)]).unwrap();
     assert!(check().contains("CRITICAL the ledger eu is full: archive it"), "{}", check());
 
     let gauge = r#"sequor_extension_value{extension="example.billing",name="eu",gauge="unpaid_cents"} 950"#;
@@ -99,7 +104,7 @@ fn extension_has_its_own_keys_acl_rule_and_health_report() {
             .then_some(())
     });
 
-    write(health.delete_all().into()).unwrap();
+    write(health.delete_all_ops().into()).unwrap();
     runtime.block_on(lock.release()).unwrap();
     assert!(!check().contains("ledger") && !check().contains("Invoices"), "{}", check());
 }
@@ -121,7 +126,7 @@ fn key_quota_counts_all_kinds_of_an_extension() {
     put(INVOICE, "eu").unwrap();
     assert!(put(BILLING.kind("refund"), "eu/7").is_err_and(exceeds_quota));
 
-    runtime.block_on(client.kv().delete(LEDGER.range("eu"))).unwrap();
+    runtime.block_on(client.kv().delete(LEDGER.range_for_name("eu"))).unwrap();
     put(BILLING.kind("refund"), "eu/7").unwrap();
 }
 
@@ -174,7 +179,9 @@ fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
 fn unknown_rule_is_reported_and_does_not_prevent_a_revocation() {
     let cluster = Cluster::start();
     let (runtime, client) = connect(&cluster, "admin, read log");
-    runtime.block_on(client.kv().put(stored::kinds::ACL_RULE.subkey("billing", "read future"), "")).unwrap();
+    runtime
+        .block_on(client.kv().put(stored::kinds::ACL_RULE.key_with_suffix("billing", "read future"), ""))
+        .unwrap();
     let (code, _, stderr) = cluster.run_with_input(&["access", "list"], b"");
     assert!(code != 0 && stderr.contains("read future"), "{stderr}");
 

@@ -57,8 +57,8 @@ fn payment_is_made_once_whichever_process_is_killed() {
     let mut brokers_killed = 0;
     let mut interrupted = 0;
     for name in databases.names() {
-        databases.try_run(&name, "CREATE TABLE payments (round integer);").unwrap();
-        let database = databases.path().join(&name);
+        databases.try_execute_in(&name, "CREATE TABLE payments (round integer);").unwrap();
+        let database = databases.scripts_dir().join(&name);
         for file in ["exported", "told"] {
             fs::write(dir.join(file), "").unwrap();
         }
@@ -115,7 +115,8 @@ fn payment_is_made_once_whichever_process_is_killed() {
             );
         }
 
-        let paid = databases.try_run(&name, "SELECT count(*), count(DISTINCT round) FROM payments;").unwrap();
+        let paid =
+            databases.try_execute_in(&name, "SELECT count(*), count(DISTINCT round) FROM payments;").unwrap();
         assert_eq!(paid.trim(), format!("{rounds}|{rounds}"), "{name}: each round has paid once");
         for file in ["exported", "told"] {
             let text = fs::read_to_string(dir.join(file)).unwrap();

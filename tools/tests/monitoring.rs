@@ -106,8 +106,8 @@ fn write_stale_capture(cluster: &Cluster) {
     let progress =
         CdcProgress { last_read_at_ms: 60_000, retained_wal_bytes: 2048, ..CdcProgress::default() };
     let keys = capture.health_keys();
-    let report = Transaction::new().then(keys.put_report(&progress.health_report(&capture)));
-    let health = progress.put_ops(&keys).fold(report, Transaction::then);
+    let report = Transaction::new().then(keys.put_report_op(&progress.health_report(&capture)));
+    let health = progress.heartbeat_put_ops(&keys).fold(report, Transaction::then);
 
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {

@@ -295,11 +295,14 @@ fn entry_that_a_broker_cannot_apply_is_found() {
             let written = w.append_effect(&["a"]);
             let envelope =
                 sequor_state::entry_effects::EntryDataHeader { feature_level: 1, log_time_ms: 1, wall_ms: 0 };
-            sequor_state::entry_effects::encode(envelope, &[EntryEffect::Append(written)])
+            sequor_state::entry_effects::encode_entry_data(envelope, &[EntryEffect::Append(written)])
         }),
         ("an offset that leaves a gap", 24, "a batch at offset 1", |w| {
             let written = w.append_effect(&["a"]);
-            w.encode_entry(&[EntryEffect::Append(LoggedOp { assignment: Offset(7).into(), ..written })])
+            w.encode_entry(&[EntryEffect::Append(LoggedOp {
+                leader_assignment: Offset(7).into(),
+                ..written
+            })])
         }),
         ("a digest of other records", 24, "records with digest", |w| {
             entry_with_invalid_batch(w, |batch| {
@@ -411,7 +414,7 @@ fn dump_prints_effects_and_omits_payloads_unless_requested() {
     builder.open_producer();
     builder.append(&["first value", "second value"]);
     let op = ChangeMemberRequest { member: BrokerId(1), change: MemberChange::Promote };
-    let promoted = builder.encode_entry(&[EntryEffect::ChangeMember(LoggedOp { op, assignment: () })]);
+    let promoted = builder.encode_entry(&[EntryEffect::ChangeMember(LoggedOp { op, leader_assignment: () })]);
     builder.write_entry(EntryKind::ConfChange, promoted);
     builder.save();
 
@@ -485,7 +488,7 @@ fn compressed_batches_are_decompressed_and_verified() {
     let data = builder.encode_entry(&[EntryEffect::Append(valid.clone())]);
     builder.write_entry(EntryKind::Normal, data);
     let op = AppendOp { batch: garbage, ..valid.op };
-    let bad = LoggedOp { op, assignment: Offset(2).into() };
+    let bad = LoggedOp { op, leader_assignment: Offset(2).into() };
     let data = builder.encode_entry(&[EntryEffect::Append(bad)]);
     builder.write_entry(EntryKind::Normal, data);
     builder.write_sync_marker();

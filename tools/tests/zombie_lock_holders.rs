@@ -135,8 +135,8 @@ fn no_write_of_a_hundred_frozen_holders_is_accepted() {
     let databases = Databases::start();
     let (_, recipe) = RECIPE.split_once("```sql\n").unwrap();
     let (table, transaction) = recipe.split_once("```").unwrap().0.split_once("\n\n").unwrap();
-    databases.run(table);
-    databases.run("CREATE TABLE work (name TEXT, who TEXT);");
+    databases.execute_in_all(table);
+    databases.execute_in_all("CREATE TABLE work (name TEXT, who TEXT);");
     let own = [
         ("42", "$SEQUOR_FENCING_TOKEN"),
         ("orders", "$name"),
@@ -148,7 +148,7 @@ fn no_write_of_a_hundred_frozen_holders_is_accepted() {
     });
     let script = HOLDER.replace("TRANSACTION", &transaction);
     let targets = 1 + databases.names().len();
-    let start = |name: &str| Holder::start(&cluster, name, &script, databases.path());
+    let start = |name: &str| Holder::start(&cluster, name, &script, databases.scripts_dir());
 
     let mut locks: Vec<_> = (0..LOCKS).map(|lock| (format!("{lock:02}"), None)).collect();
     for holder in 0..=SUCCESSORS {
@@ -176,7 +176,7 @@ fn no_write_of_a_hundred_frozen_holders_is_accepted() {
     let ok = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     let keys = ok(&["kv", "range", "--prefix", "work/", "-o", "json"]);
     assert_eq!(keys.matches(&format!("holder {SUCCESSORS}")).count(), LOCKS, "{keys}");
-    for rows in databases.run("SELECT who, count(*) FROM work GROUP BY who ORDER BY who;") {
+    for rows in databases.execute_in_all("SELECT who, count(*) FROM work GROUP BY who ORDER BY who;") {
         let expected: String = (0..=SUCCESSORS).map(|holder| format!("holder {holder}|{LOCKS}\n")).collect();
         assert_eq!(rows, expected);
     }

@@ -83,7 +83,7 @@ pub use recovery::{
     RecoveredLog,
     detect_lost_segments::{has_log, mark_log_end_lost},
     log_end::LogEnd,
-    open, open_trimmed, open_with_table,
+    open, open_trimmed, open_with_segment_table,
     restore_lost_segments::LogRestorer,
     snapshot_install,
 };
@@ -108,7 +108,7 @@ pub use self::{
         inspection::{CorruptionFindings, FINDINGS_MAX, InspectError, InspectionReport, inspect},
         repair::{MissingEntryRange, RepairError, RepairPlan, RepairSource},
         scrub::Scrubber,
-        segment_ranges::{log_start, remove_spare_segments},
+        segment_ranges::{entry_before_first_segment, remove_spare_segments},
         serve_repair_requests::{EntryLookupResult, SequentialReader, find_entry, read_gap_entries},
     },
 };

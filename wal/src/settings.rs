@@ -15,12 +15,12 @@ pub struct LogSettings {
     /// Block alignment in bytes: the physical sector size. Must be a power of two from 512 to 65536.
     pub alignment: u32,
     /// Number of preallocated spare segments to keep ready. Must be at least 1.
-    pub spare_segments: usize,
+    pub spare_segment_count: usize,
 }
 
 impl Default for LogSettings {
     fn default() -> Self {
-        Self { segment_bytes: 64 << 20, block_bytes_max: 4 << 20, alignment: 512, spare_segments: 2 }
+        Self { segment_bytes: 64 << 20, block_bytes_max: 4 << 20, alignment: 512, spare_segment_count: 2 }
     }
 }
 
@@ -37,7 +37,7 @@ impl LogSettings {
 
     /// Returns why these settings are invalid, or `None` if they are valid.
     pub(crate) fn validation_error(&self) -> Option<String> {
-        let Self { segment_bytes, block_bytes_max, alignment, spare_segments } = self;
+        let Self { segment_bytes, block_bytes_max, alignment, spare_segment_count } = self;
         if !segment::is_valid_alignment(*alignment) {
             return Some(format!("an alignment of {alignment} is not a power of two from 512 to 65536"));
         }
@@ -48,7 +48,7 @@ impl LogSettings {
             ));
         }
 
-        if self.entry_data_bytes_max() == 0 || *block_bytes_max == 0 || *spare_segments == 0 {
+        if self.entry_data_bytes_max() == 0 || *block_bytes_max == 0 || *spare_segment_count == 0 {
             return Some(
                 "a segment must fit at least one entry, and the block size and the number of spare segments \
                  must not be 0"

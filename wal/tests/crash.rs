@@ -10,7 +10,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use sequor_wal::{
     Entry, EntryId, Index, RecoveredLog, SegmentTable, SyncError, Vote, WriteTask, disk::memory::MemoryDisk,
-    open, open_with_table,
+    open, open_with_segment_table,
 };
 
 use crate::{
@@ -214,7 +214,7 @@ impl ModelCheck {
             self.entries.iter().skip(log.durable_index() as usize).map(Entry::encoded_bytes).sum();
         assert_eq!(log.unsynced_bytes(), durable_bytes);
 
-        if self.task.is_none() && log.durable_generation() == log.generation() {
+        if self.task.is_none() && log.durable_generation() == log.write_generation() {
             assert_eq!(self.synced, DurableState { entries: self.entries.clone(), vote: log.vote() });
         }
     }
@@ -242,11 +242,11 @@ fn schedule_fault(disk: &MemoryDisk, fault: Fault) {
 
 fn terminate(disk: &MemoryDisk, end: Termination) {
     match end {
-        Termination::Crash(seed) => disk.crash(seed),
+        Termination::Crash(seed) => disk.simulate_power_failure(seed),
         Termination::Kill => disk.simulate_process_kill(),
         Termination::KillThenCrash(seed) => {
             disk.simulate_process_kill();
-            disk.crash(seed);
+            disk.simulate_power_failure(seed);
         }
     }
 }
@@ -265,7 +265,8 @@ const AFTER_RECOVERY: [Step; 7] = [
 fn recover_with_table(table: &SegmentTable, disk: &MemoryDisk) -> RecoveredLog {
     let start = EntryId::before_first_entry(&harness::CLUSTER);
     let disk = Arc::new(disk.clone());
-    open_with_table(Some(table), start, disk, &harness::identity(), small_settings(), |_, _| {}).unwrap()
+    open_with_segment_table(Some(table), start, disk, &harness::identity(), small_settings(), |_, _| {})
+        .unwrap()
 }
 
 /// Runs the script until the fault fires, terminates the process, and checks the recovered log.
@@ -288,7 +289,7 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
             if let Ok(opened) = open(Arc::new(disk.clone()), &harness::identity(), small_settings()) {
                 allowed = vec![assert_allowed_state(&opened, &allowed)];
             }
-            disk.crash(n);
+            disk.simulate_power_failure(n);
         }
     }
     let opened = open(Arc::new(disk.clone()), &harness::identity(), small_settings()).unwrap();
@@ -296,7 +297,7 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
     drop(opened);
 
     // A state that recovery returned once must be durable.
-    disk.crash(4);
+    disk.simulate_power_failure(4);
     assert_allowed_state(
         &open(Arc::new(disk.clone()), &harness::identity(), small_settings()).unwrap(),
         std::slice::from_ref(&state),
@@ -308,14 +309,14 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
     {
         let disk = disk.durable_copy();
         assert_allowed_state(&recover_with_table(table, &disk), std::slice::from_ref(&state));
-        disk.crash(5);
+        disk.simulate_power_failure(5);
         let mut model =
             ModelCheck::from_harness(Harness::from_recovered(disk.clone(), recover_with_table(table, &disk)));
         model.run(&AFTER_RECOVERY).unwrap();
         assert!(model.synced.entries.len() >= state.entries.len());
 
         let synced = model.synced;
-        disk.crash(0);
+        disk.simulate_power_failure(0);
         assert_allowed_state(
             &open(Arc::new(disk), &harness::identity(), small_settings()).unwrap(),
             &[synced],
@@ -327,7 +328,7 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
     model.run(&AFTER_RECOVERY).unwrap();
     assert!(model.synced.entries.len() >= state.entries.len());
     let synced = model.synced;
-    disk.crash(0);
+    disk.simulate_power_failure(0);
     assert_allowed_state(&open(Arc::new(disk), &harness::identity(), small_settings()).unwrap(), &[synced]);
 }
 
@@ -352,8 +353,8 @@ fn run_with_every_fault(script: &[Step], seeds: &[u64]) {
     model.run(script).unwrap();
 
     let after = disk.total_counters();
-    let writes = (1..=after.writes - before.writes).map(Fault::Write);
-    let syncs = (1..=after.syncs - before.syncs).map(Fault::Sync);
+    let writes = (1..=after.write_count - before.write_count).map(Fault::Write);
+    let syncs = (1..=after.sync_count - before.sync_count).map(Fault::Sync);
     for fault in writes.chain(syncs).chain([Fault::Sync(u64::MAX)]) {
         run_with_fault(script, fault, Termination::Kill);
         for &seed in seeds {

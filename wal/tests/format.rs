@@ -74,7 +74,7 @@ fn disk_from_hex_dump(text: &str) -> MemoryDisk {
                 let (position, bytes) = line.split_once("  ").unwrap();
                 let bytes: Vec<u8> =
                     bytes.split(' ').map(|hex| u8::from_str_radix(hex, 16).unwrap()).collect();
-                disk.overwrite(name, u64::from_str_radix(position, 16).unwrap(), &bytes);
+                disk.overwrite_durably(name, u64::from_str_radix(position, 16).unwrap(), &bytes);
             }
             None => {
                 let (file, bytes) = line.split_once(' ').unwrap();
@@ -145,7 +145,7 @@ fn sections_file_reports_corruption_duplicates_and_newer_formats() {
         Err(MultiSectionFileError::Rejected { .. })
     ));
     disk.flip_bit("pins", 16 + 12 + 3 + 12, 0);
-    disk.overwrite("pins", 4, &[2]);
+    disk.overwrite_durably("pins", 4, &[2]);
     assert!(
         matches!(MultiSectionFile::load(&disk, "pins"), Err(MultiSectionFileError::Corrupt(corruption)) if corruption.offset == 4)
     );
@@ -154,7 +154,7 @@ fn sections_file_reports_corruption_duplicates_and_newer_formats() {
     let crc_at = later.len() - 4;
     let crc = crc32fast::hash(&later[..crc_at]);
     later[crc_at..].copy_from_slice(&crc.to_le_bytes());
-    disk.overwrite("pins", 0, &later);
+    disk.overwrite_durably("pins", 0, &later);
     assert!(matches!(
         MultiSectionFile::load(&disk, "pins"),
         Err(MultiSectionFileError::NewerFormat { found: 2, .. })
@@ -203,7 +203,7 @@ proptest! {
         let length = disk.file_content(&name).unwrap().len() as u64;
         let position = position.min(length);
         let bytes = &bytes[..bytes.len().min(usize::try_from(length - position).unwrap())];
-        disk.overwrite(&name, position, bytes);
+        disk.overwrite_durably(&name, position, bytes);
         let _result = open_and_read(&disk);
     }
 
@@ -214,7 +214,7 @@ proptest! {
         at in 0..124u64,
     ) {
         let disk = disk_from_hex_dump(GOLDEN);
-        disk.overwrite("identity", at, &noise[..noise.len().min(124 - usize::try_from(at).unwrap())]);
+        disk.overwrite_durably("identity", at, &noise[..noise.len().min(124 - usize::try_from(at).unwrap())]);
         flips.iter().for_each(|&(position, bit)| disk.flip_bit("identity", position, bit));
         if let Ok(read) = BrokerIdentity::load(&disk) {
             prop_assert_eq!(read, identity());

@@ -59,7 +59,7 @@ fn finding_locations(inspection: &InspectionReport) -> Vec<(String, u64)> {
 }
 
 fn raw_items(inspection: &InspectionReport) -> Vec<RawLogItem> {
-    inspection.iter_raw(0).map(Result::unwrap).collect()
+    inspection.iter_blocks_and_entries(0).map(Result::unwrap).collect()
 }
 
 fn blocks(inspection: &InspectionReport) -> Vec<RawBlock> {
@@ -159,7 +159,7 @@ fn iterator_yields_every_block_and_entry_with_its_offset() {
 fn iterator_can_start_at_a_later_segment() {
     let harness = harness_with_entries(20);
     let inspection = inspect_read_only(&harness.disk);
-    let first = |from| match inspection.iter_raw(from).next() {
+    let first = |from| match inspection.iter_blocks_and_entries(from).next() {
         Some(Ok(RawLogItem::Block(block))) => Some(block.prev_entry.index + 1),
         None => None,
         other => panic!("{other:?}"),
@@ -216,8 +216,8 @@ fn every_corrupt_block_is_a_finding() {
 #[test]
 fn zeroed_block_is_a_finding() {
     let harness = harness_with_entries(20);
-    harness.disk.overwrite(&segment_file_name(2), 7 * SECTOR, &[0; 512]);
-    harness.disk.overwrite(&segment_file_name(1), 4 * SECTOR, &[0; 512]);
+    harness.disk.overwrite_durably(&segment_file_name(2), 7 * SECTOR, &[0; 512]);
+    harness.disk.overwrite_durably(&segment_file_name(1), 4 * SECTOR, &[0; 512]);
     let inspection = inspect_read_only(&harness.disk);
     assert_eq!(
         finding_locations(&inspection),
@@ -300,14 +300,18 @@ fn missing_segment_is_one_finding_and_later_segments_are_checked() {
 #[test]
 fn segment_of_another_cluster_or_format_is_a_finding() {
     let harness = harness_with_entries(20);
-    let other = BrokerIdentity { cluster: [9; 16], ..identity() };
+    let other = BrokerIdentity { cluster_id: [9; 16], ..identity() };
     let disk = MemoryDisk::new();
     let mut log = open(Arc::new(disk.clone()), &other, small_settings()).unwrap().log;
     while let Some(task) = log.poll_preallocate() {
         log.handle_preallocated(task.run().unwrap());
     }
 
-    harness.disk.overwrite(&segment_file_name(2), 0, &disk.file_content(&segment_file_name(2)).unwrap());
+    harness.disk.overwrite_durably(
+        &segment_file_name(2),
+        0,
+        &disk.file_content(&segment_file_name(2)).unwrap(),
+    );
     harness.set_segment_format(&segment_file_name(3), 7);
     let inspection = inspect_read_only(&harness.disk);
     assert_eq!(finding_locations(&inspection), [(segment_file_name(2), 32), (segment_file_name(3), 4)]);
@@ -462,7 +466,7 @@ fn run_steps(mut harness: Harness, steps: &[Step]) -> Harness {
                 harness.log.append(vec![entry(next, term, vec![9; usize::from(*bytes)])]).unwrap();
                 harness.preallocate_spares().unwrap();
                 harness.write_without_sync();
-                harness.disk.crash(term);
+                harness.disk.simulate_power_failure(term);
                 harness = Harness::open(harness.disk, small_settings()).unwrap();
             }
             Step::Restart => harness = harness.restart().unwrap(),
@@ -491,7 +495,7 @@ fn apply_fault(disk: &MemoryDisk, fault: &DiskFault) {
             let name = file.get(&names);
             let sector = sector.index(used(name).div_ceil(512)) as u64;
             let left = disk.file_content(name).unwrap().len() as u64 - sector * SECTOR;
-            disk.overwrite(name, sector * SECTOR, &vec![0; left.min(SECTOR) as usize]);
+            disk.overwrite_durably(name, sector * SECTOR, &vec![0; left.min(SECTOR) as usize]);
         }
         DiskFault::Remove(file) => disk.remove(file.get(&names).as_str()).unwrap(),
     }

@@ -31,11 +31,16 @@ fn write_task_costs_one_write_and_one_sync() {
     harness.log.append((2..6).map(|index| entry(index, 1, "some")).collect()).unwrap();
     harness.flush().unwrap();
     let after = harness.disk.file_counters(&segment_file_name(1));
-    assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (1, 1));
+    assert_eq!((after.write_count - before.write_count, after.sync_count - before.sync_count), (1, 1));
 
     let counters = harness.log.counters();
     assert_eq!(
-        (counters.synced_blocks, counters.log_syncs, counters.vote_syncs, counters.block_bytes),
+        (
+            counters.synced_block_count,
+            counters.segment_sync_count,
+            counters.vote_sync_count,
+            counters.synced_block_bytes
+        ),
         (2, 2, 1, 1024)
     );
 }
@@ -72,7 +77,7 @@ fn entries_wait_for_a_spare_and_votes_do_not() {
 
     harness.log.handle_synced(task.run().unwrap());
     assert_eq!(
-        (harness.log.generation(), harness.log.durable_generation()),
+        (harness.log.write_generation(), harness.log.durable_generation()),
         (2, 0),
         "the entries came first"
     );
@@ -199,9 +204,9 @@ fn setting_the_same_vote_again_is_a_no_op() {
     let mut harness = Harness::new();
     harness.log.set_vote(Vote { term: 1, voted_for: 1 });
     harness.flush().unwrap();
-    let generation = harness.log.generation();
+    let generation = harness.log.write_generation();
     harness.log.set_vote(Vote { term: 1, voted_for: 1 });
-    assert_eq!(harness.log.generation(), generation);
+    assert_eq!(harness.log.write_generation(), generation);
     assert!(harness.log.poll_write().is_none());
 }
 
@@ -209,18 +214,22 @@ fn setting_the_same_vote_again_is_a_no_op() {
 fn sync_marker_is_written_once_and_only_when_needed() {
     let mut harness = Harness::new();
     harness.write_sync_marker();
-    assert_eq!(harness.log.counters().synced_blocks, 0, "nothing to prove");
+    assert_eq!(harness.log.counters().synced_block_count, 0, "nothing to prove");
 
     harness.append_synced(1, "one");
     harness.write_sync_marker();
     harness.write_sync_marker();
-    assert_eq!(harness.log.counters().synced_blocks, 2);
+    assert_eq!(harness.log.counters().synced_block_count, 2);
 
     harness.append_synced(1, "two");
-    assert_eq!(harness.log.counters().synced_blocks, 3);
+    assert_eq!(harness.log.counters().synced_block_count, 3);
     let mut harness = harness.restart().unwrap();
     harness.write_sync_marker();
-    assert_eq!(harness.log.counters().synced_blocks, 1, "the last block before the restart needs a marker");
+    assert_eq!(
+        harness.log.counters().synced_block_count,
+        1,
+        "the last block before the restart needs a marker"
+    );
 }
 
 #[test]
@@ -230,7 +239,7 @@ fn a_sync_marker_waits_until_nothing_else_is_staged() {
     harness.log.request_sync_marker();
     harness.log.append(vec![entry(2, 1, "two")]).unwrap();
     harness.flush().unwrap();
-    assert_eq!(harness.log.counters().synced_blocks, 3);
+    assert_eq!(harness.log.counters().synced_block_count, 3);
     harness.disk.flip_bit(&segment_file_name(1), 2 * 512 + 70, 0);
     harness.restart_err();
 }
@@ -244,7 +253,7 @@ fn only_a_single_entry_may_exceed_the_block_size_limit() {
         .append(vec![entry(1, 1, "small"), entry(2, 1, vec![1; largest]), entry(3, 1, "small")])
         .unwrap();
     harness.flush().unwrap();
-    assert_eq!(harness.log.counters().synced_blocks, 3);
+    assert_eq!(harness.log.counters().synced_block_count, 3);
     assert_eq!(harness.segment_names().len(), 5, "three in use, two spare");
     assert_eq!(harness.restart().unwrap().log.entry(2).unwrap().data, vec![1; largest]);
 }
@@ -301,7 +310,8 @@ fn extract_task_is_unaffected_by_later_appends_and_trims() {
 
     // Cases: from the first entry, a middle range, a size-limited range across segments, and an empty range.
     let tasks = [(1, 3, 9000), (5, 6, 9000), (2, 13, 5000), (13, 13, 9000)];
-    let tasks = tasks.map(|(from, to, bytes_max)| (from, harness.log.serialize_task(from, to, bytes_max)));
+    let tasks =
+        tasks.map(|(from, to, bytes_max)| (from, harness.log.serialize_entries_task(from, to, bytes_max)));
     harness.log.append(vec![entry(13, 1, "not durable yet")]).unwrap();
     let delete_task = harness.log.drop_segments_before(9).expect("there are several segments");
     assert!(delete_task.run().unwrap() > 0);
@@ -323,6 +333,6 @@ fn segment_that_exceeds_a_lowered_size_is_closed_and_reported_with_its_real_size
     harness.write_sync_marker();
     let mut harness = Harness::open(harness.disk.durable_copy(), small.clone()).unwrap();
     harness.append_synced(1, "next");
-    assert_eq!(Vec::from_iter(harness.log.closed_segments()), [(11, large.segment_bytes)]);
-    assert_eq!(harness.log.file_bytes(), large.segment_bytes + small.segment_bytes);
+    assert_eq!(Vec::from_iter(harness.log.closed_segment_ends_and_sizes()), [(11, large.segment_bytes)]);
+    assert_eq!(harness.log.total_segment_bytes(), large.segment_bytes + small.segment_bytes);
 }

@@ -69,7 +69,7 @@ fn zeroed_newest_segment_is_not_mistaken_for_a_spare() {
     for is_last in [false, true] {
         let disk =
             if is_last { without_segments_from(&harness, SEGMENTS + 1) } else { harness.disk.durable_copy() };
-        disk.overwrite(&file, 0, &vec![0; harness.file_content(&file).len()]);
+        disk.overwrite_durably(&file, 0, &vec![0; harness.file_content(&file).len()]);
         match open_log(&disk) {
             Err(OpenError::EndLost(corruption)) if is_last => assert_eq!(corruption.file, file),
             Err(OpenError::Corrupt(corruption)) if !is_last => assert_eq!(corruption.file, file),
@@ -79,7 +79,7 @@ fn zeroed_newest_segment_is_not_mistaken_for_a_spare() {
         let plan = RepairPlan::for_segment(
             &disk,
             &identity(),
-            EntryId::before_first_entry(&identity().cluster),
+            EntryId::before_first_entry(&identity().cluster_id),
             &file,
         );
         assert!(matches!(plan, Err(RepairError::UnknownRange { .. })), "{plan:?}");
@@ -99,11 +99,11 @@ fn repair_plan_reports_whether_the_end_of_the_log_is_known() {
         let plan = RepairPlan::for_segment(
             &disk,
             &identity(),
-            EntryId::before_first_entry(&identity().cluster),
+            EntryId::before_first_entry(&identity().cluster_id),
             &file,
         )
         .unwrap();
-        assert_eq!(plan.is_end_known(), is_end_known, "{file}");
+        assert_eq!(plan.is_log_end_known(), is_end_known, "{file}");
     }
 }
 
@@ -116,7 +116,7 @@ fn log_is_rejected_until_its_lost_end_is_restored() {
         let mut last = open_restorer(&disk).last_committed_entry().unwrap();
         while last != harness.log.last_entry_id() {
             // Interrupt the restore with a crash in every round.
-            disk.crash(last.index);
+            disk.simulate_power_failure(last.index);
             assert!(matches!(open_log(&disk), Err(OpenError::EndLost(_))), "after entry {}", last.index);
             let mut truncated = open_restorer(&disk);
             let entries = harness.log.entries(last.index + 1, harness.log.last_index() + 1, 1000).unwrap();
@@ -124,7 +124,7 @@ fn log_is_rejected_until_its_lost_end_is_restored() {
             assert!(truncated.last_entry_id().index >= last.index);
         }
 
-        open_restorer(&disk).finish(&identity(), VOTE).unwrap();
+        open_restorer(&disk).finish_with_vote(&identity(), VOTE).unwrap();
         let restored = open_log(&disk).unwrap();
         assert_eq!(
             (all_entries(&restored), restored.vote()),
@@ -133,7 +133,7 @@ fn log_is_rejected_until_its_lost_end_is_restored() {
         );
 
         let inspection = sequor_wal::inspect(&disk).unwrap();
-        let blocks = inspection.iter_raw(0).filter_map(|item| match item.unwrap() {
+        let blocks = inspection.iter_blocks_and_entries(0).filter_map(|item| match item.unwrap() {
             RawLogItem::Block(block) => Some(block.entry_count),
             _ => None,
         });
@@ -186,6 +186,6 @@ fn has_log_is_true_after_the_first_open() {
     assert!(has_log(&disk).unwrap());
     assert_eq!(
         open_restorer(&disk).last_committed_entry().unwrap(),
-        EntryId::before_first_entry(&identity().cluster)
+        EntryId::before_first_entry(&identity().cluster_id)
     );
 }

@@ -139,7 +139,7 @@ fn corrupt_sync_marker_loses_no_entries() {
 #[test]
 fn lost_write_is_detected() {
     let harness = harness_with_entries(3);
-    harness.disk.overwrite(&segment_file_name(1), 2 * SECTOR, &[0; 512]);
+    harness.disk.overwrite_durably(&segment_file_name(1), 2 * SECTOR, &[0; 512]);
     let CorruptionDetails { offset, found, .. } = expect_corruption(harness.restart_err());
     assert_eq!((offset, found.as_str()), (2 * SECTOR, "zeros"));
 }
@@ -148,7 +148,7 @@ fn lost_write_is_detected() {
 fn misdirected_write_is_detected() {
     let harness = harness_with_entries(3);
     let stray = harness.file_content(&segment_file_name(1))[512..1024].to_vec();
-    harness.disk.overwrite(&segment_file_name(1), 2 * SECTOR, &stray);
+    harness.disk.overwrite_durably(&segment_file_name(1), 2 * SECTOR, &stray);
     assert_eq!(expect_corruption(harness.restart_err()).offset, 2 * SECTOR);
 }
 
@@ -180,7 +180,7 @@ fn stale_copy_of_a_segment_is_detected_as_a_gap() {
     for _ in 0..5 {
         harness.append_synced(1, "more");
     }
-    harness.disk.overwrite(&segment_file_name(1), 0, &older);
+    harness.disk.overwrite_durably(&segment_file_name(1), 0, &older);
     assert!(expect_corruption(harness.restart_err()).found.starts_with("Roll after entry 7 "));
 }
 
@@ -250,7 +250,7 @@ fn zeroed_segment_is_detected() {
     for lost in 1..=3 {
         let harness = harness_with_entries(20);
         let bytes = harness.disk.file_content(&segment_file_name(lost)).unwrap().len();
-        harness.disk.overwrite(&segment_file_name(lost), 0, &vec![0; bytes]);
+        harness.disk.overwrite_durably(&segment_file_name(lost), 0, &vec![0; bytes]);
         let CorruptionDetails { file, found, .. } = expect_corruption(harness.restart_err());
         assert_eq!((file, found.as_str()), (segment_file_name(lost), "zeros"));
     }
@@ -270,7 +270,7 @@ fn a_spare_whose_header_was_not_synced_is_synced_before_it_is_used() {
 
         harness.log.append(vec![entry(1, 1, "first")]).unwrap();
         harness.write_without_sync();
-        harness.disk.crash(seed);
+        harness.disk.simulate_power_failure(seed);
         Harness::open(harness.disk, small_settings()).unwrap();
     }
 }
@@ -293,7 +293,7 @@ fn deleted_segment_does_not_reappear_after_a_later_crash() {
         while let Some(task) = harness.log.poll_write() {
             harness.log.handle_synced(task.run().unwrap());
         }
-        harness.disk.crash(seed);
+        harness.disk.simulate_power_failure(seed);
         let harness = Harness::open(harness.disk, small_settings()).unwrap();
         assert_eq!(harness.log.last_index(), 8, "sync {nth} failed, seed {seed}");
     }
@@ -335,7 +335,7 @@ fn segments_of_another_cluster_incarnation_or_format_are_rejected() {
         open(Arc::new(disk.clone()), identity, small_settings()).unwrap_err()
     };
     let harness = harness_with_entries(1);
-    let other = BrokerIdentity { cluster: [1; 16], ..identity() };
+    let other = BrokerIdentity { cluster_id: [1; 16], ..identity() };
     assert!(
         matches!(opened(&harness.disk, &other), OpenError::WrongCluster { file } if file == segment_file_name(1))
     );
@@ -362,7 +362,7 @@ fn invalid_settings_are_rejected() {
         LogSettings { segment_bytes: 4000, ..small_settings() },
         LogSettings { segment_bytes: 512, ..small_settings() },
         LogSettings { segment_bytes: 2 << 30, ..small_settings() },
-        LogSettings { spare_segments: 0, ..small_settings() },
+        LogSettings { spare_segment_count: 0, ..small_settings() },
     ] {
         let opened = open(Arc::new(MemoryDisk::new()), &identity(), settings.clone());
         assert!(matches!(opened, Err(OpenError::Settings { .. })), "{settings:?}");
@@ -391,7 +391,7 @@ fn entries_recovered_after_a_kill_survive_a_power_failure() {
         harness.write_without_sync();
         let harness = harness.restart().unwrap();
         assert_eq!(harness.log.last_index(), 3);
-        harness.disk.crash(seed);
+        harness.disk.simulate_power_failure(seed);
         assert_eq!(Harness::open(harness.disk, small_settings()).unwrap().log.last_index(), 3, "seed {seed}");
     }
 }
@@ -451,9 +451,9 @@ mod vote {
     fn zeroed_page_is_repaired_on_recovery() {
         for page in 0..4 {
             let harness = harness_with_vote();
-            harness.disk.overwrite("vote", page * PAGE, &[0; 512]);
+            harness.disk.overwrite_durably("vote", page * PAGE, &[0; 512]);
             assert_eq!(reopen_log(&harness).vote, RecoveredVote::Known(VOTE));
-            harness.disk.overwrite("vote", (page + 2) % 4 * PAGE, &[0; 512]);
+            harness.disk.overwrite_durably("vote", (page + 2) % 4 * PAGE, &[0; 512]);
             assert_eq!(reopen_log(&harness).vote, RecoveredVote::Known(VOTE), "page {page} was rewritten");
         }
     }
@@ -477,7 +477,7 @@ mod vote {
     #[should_panic(expected = "must not vote")]
     fn broker_with_a_corrupt_vote_file_cannot_vote() {
         let harness = harness_with_vote();
-        harness.disk.overwrite("vote", 0, &[0; 4 * 4096]);
+        harness.disk.overwrite_durably("vote", 0, &[0; 4 * 4096]);
         reopen_log(&harness).log.set_vote(Vote { term: 9, voted_for: 1 });
     }
 
@@ -505,7 +505,7 @@ mod vote {
             assert_eq!((file.as_str(), offset, found.as_str()), ("vote", 0, "one of term 7"));
             assert_eq!(expected, "a vote of term 8 or later, because entry 2 has that term");
             assert_eq!(harness.file_content("vote"), older, "nothing was changed");
-            harness.disk.crash(1);
+            harness.disk.simulate_power_failure(1);
         }
     }
 
@@ -530,7 +530,7 @@ mod vote {
             let opened = open(Arc::new(disk.clone()), &identity(), small_settings()).unwrap();
             assert!(matches!(opened.vote, RecoveredVote::Corrupt(_)), "{:?}", opened.vote);
             assert_eq!(disk.list().unwrap(), ["vote"], "a segment without a header is removed");
-            disk.crash(1);
+            disk.simulate_power_failure(1);
         }
     }
 

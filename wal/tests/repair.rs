@@ -111,7 +111,7 @@ fn check_repair_of_each_sector(harness: &Harness, state: EntryId) {
             for lose in [true, false] {
                 let disk = intact.durable_copy();
                 if lose {
-                    disk.overwrite(&name, at as u64, &[0; 512]);
+                    disk.overwrite_durably(&name, at as u64, &[0; 512]);
                 } else {
                     disk.flip_bit(&name, at as u64 + 100, 2);
                 }
@@ -172,7 +172,11 @@ fn later_block_at_the_start_of_a_segment_is_not_taken_for_its_first() {
     }
 
     let disk = harness.disk.durable_copy();
-    disk.overwrite(&segment_file_name(2), 512, &harness.file_content(&segment_file_name(2))[1536..2048]);
+    disk.overwrite_durably(
+        &segment_file_name(2),
+        512,
+        &harness.file_content(&segment_file_name(2))[1536..2048],
+    );
     let plan =
         RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(2)).unwrap();
     plan.execute(&disk, &mut peer(&harness)).unwrap();
@@ -218,7 +222,7 @@ fn replicas_corrupt_in_different_places_repair_each_other() {
     let used = u64::try_from(harness.segment_names().len()).unwrap() - 3;
     for id in 1..=used {
         for (n, disk) in disks.iter().enumerate() {
-            disk.overwrite(&segment_file_name(id), 512 * (1 + 2 * n as u64), &[0; 512]);
+            disk.overwrite_durably(&segment_file_name(id), 512 * (1 + 2 * n as u64), &[0; 512]);
         }
     }
 
@@ -230,7 +234,7 @@ fn replicas_corrupt_in_different_places_repair_each_other() {
     }
 
     // Destroy the last valid copy of one entry.
-    disks.iter().for_each(|disk| disk.overwrite(&segment_file_name(1), 512 * 2, &[0; 512]));
+    disks.iter().for_each(|disk| disk.overwrite_durably(&segment_file_name(1), 512 * 2, &[0; 512]));
     let error = repair_all(&disks[0], &mut PeerDisks(&disks)).unwrap_err();
     assert!(matches!(error, RepairError::Source { index: 2, .. }), "{error}");
 }
@@ -306,26 +310,26 @@ fn crash_during_repair_leaves_the_old_or_the_new_segment() {
     let before = corrupted.total_counters();
     plan(&corrupted).unwrap().execute(&corrupted, &mut peer).unwrap();
     let after = corrupted.total_counters();
-    let faults = (after.writes - before.writes) + (after.syncs - before.syncs);
+    let faults = (after.write_count - before.write_count) + (after.sync_count - before.sync_count);
     assert!(faults > 5);
 
     for n in 1..=faults {
         for seed in 0..6 {
             let disk = harness.disk.durable_copy();
-            if n <= after.writes - before.writes {
+            if n <= after.write_count - before.write_count {
                 disk.fail_nth_write(n);
             } else {
-                disk.fail_nth_sync(n - (after.writes - before.writes));
+                disk.fail_nth_sync(n - (after.write_count - before.write_count));
             }
 
             let result = plan(&disk).unwrap().execute(&disk, &mut peer);
             assert!(matches!(result, Err(RepairError::Write(_))), "{result:?}");
-            disk.crash(seed);
+            disk.simulate_power_failure(seed);
             if let Ok(log) = open_log(&disk) {
                 assert_eq!(all_entries(&log), original);
             }
             assert_eq!(all_entries(&repair_all(&disk, &mut peer).unwrap()), original);
-            disk.crash(seed);
+            disk.simulate_power_failure(seed);
             assert_eq!(all_entries(&open_log(&disk).unwrap()), original, "the repair is durable");
         }
     }
@@ -340,7 +344,7 @@ fn first_block_is_repaired_even_with_a_later_checkpoint() {
     let state = harness.log.entry_id(25).unwrap().unwrap();
     for id in [1, 2] {
         let disk = harness.disk.durable_copy();
-        disk.overwrite(&segment_file_name(id), 512, &[0; 512]);
+        disk.overwrite_durably(&segment_file_name(id), 512, &[0; 512]);
         RepairPlan::for_segment(&disk, &identity(), state, &segment_file_name(id))
             .unwrap()
             .execute(&disk, &mut peer)
@@ -357,11 +361,11 @@ fn plan_reports_the_positions_around_each_gap() {
 
     // Each entry has its own sector, and the first sector holds the segment header.
     harness.disk.flip_bit(&segment_file_name(1), 3 * 512 + 95, 1);
-    harness.disk.overwrite(&segment_file_name(1), 5 * 512, &[0; 1024]);
+    harness.disk.overwrite_durably(&segment_file_name(1), 5 * 512, &[0; 1024]);
     let repair =
         RepairPlan::for_segment(&harness.disk, &identity(), initial_entry_id(), &segment_file_name(1))
             .unwrap();
-    let gaps: Vec<MissingEntryRange> = repair.gaps().collect();
+    let gaps: Vec<MissingEntryRange> = repair.missing_ranges().collect();
     assert_eq!(
         gaps,
         [
@@ -444,10 +448,10 @@ fn long_log() -> Harness {
 #[test]
 fn sequential_reader_reads_the_log_once() {
     let harness = long_log();
-    let before = harness.disk.copied_bytes();
+    let before = harness.disk.bytes_copied_by_reads();
     let mut reader = SequentialReader::new(&harness.disk, initial_entry_id()).unwrap();
-    let entries: Vec<Entry> = (0..80).flat_map(|_| reader.read(&harness.disk, 80, 1)).collect();
-    let read = harness.disk.copied_bytes() - before;
+    let entries: Vec<Entry> = (0..80).flat_map(|_| reader.read_next_entries(&harness.disk, 80, 1)).collect();
+    let read = harness.disk.bytes_copied_by_reads() - before;
     assert_eq!(entries, all_entries(&harness.log));
     assert!(read <= 80 * 15_200 * 11 / 10, "{read} bytes");
 }
@@ -457,14 +461,14 @@ fn repair_of_one_entry_reads_no_other_segment() {
     let harness = long_log();
     let disk = harness.disk.durable_copy();
     disk.flip_bit(&segment_file_name(3), 20_000, 0);
-    let before = disk.copied_bytes() + harness.disk.copied_bytes();
+    let before = disk.bytes_copied_by_reads() + harness.disk.bytes_copied_by_reads();
     let plan =
         RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(3)).unwrap();
-    let entries = read_gap_entries(&harness.disk, plan.gaps().next().unwrap(), usize::MAX).unwrap();
+    let entries = read_gap_entries(&harness.disk, plan.missing_ranges().next().unwrap(), usize::MAX).unwrap();
     assert_eq!(plan.execute(&disk, &mut entries.into_iter()).unwrap(), 1);
 
     // The corrupt segment, its copy, the new file, and a few first blocks.
-    let read = disk.copied_bytes() + harness.disk.copied_bytes() - before;
+    let read = disk.bytes_copied_by_reads() + harness.disk.bytes_copied_by_reads() - before;
     assert!(read <= 4 * LONG_SEGMENT_BYTES, "{read} bytes");
 }
 
@@ -478,7 +482,7 @@ fn repair_can_trim_the_log_at_any_entry_after_the_corrupt_one() {
             let mut plan =
                 RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(id))
                     .unwrap();
-            plan.trim_to(harness.log.entry_id(index).unwrap().unwrap());
+            plan.skip_entries_through(harness.log.entry_id(index).unwrap().unwrap());
             plan.execute(&disk, &mut Vec::new().into_iter()).unwrap();
             let log = open_log_after(harness.log.last_entry_id(), &disk).unwrap();
             let rest = |log: &Log| log.entries(index + 1, 81, u64::MAX).unwrap();

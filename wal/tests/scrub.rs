@@ -57,7 +57,7 @@ fn scrub_detects_a_misplaced_block_and_a_missing_segment() {
     let harness = long_log();
     let table = harness.log.segment_table(30);
     let second = harness.file_content(&segment_file_name(2));
-    harness.disk.overwrite(&segment_file_name(3), 512, &second[512..1024]);
+    harness.disk.overwrite_durably(&segment_file_name(3), 512, &second[512..1024]);
     assert_eq!(scrub(&harness, table.clone()).unwrap_err().file, segment_file_name(3));
     harness.disk.remove(&segment_file_name(2)).unwrap();
     assert_eq!(scrub(&harness, table).unwrap_err().file, segment_file_name(2));

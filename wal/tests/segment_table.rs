@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sequor_wal::{
     Checkpoint, Disk, EntryId, IoPriority, OpenError, ReadError, RecoveredLog, SegmentTable,
-    disk::memory::MemoryDisk, open_with_table,
+    disk::memory::MemoryDisk, open_with_segment_table,
 };
 
 use crate::{
@@ -42,7 +42,7 @@ fn open_counting_reads(
     disk.simulate_process_kill();
     let mut read = 0;
     let disk = Arc::new(disk.clone());
-    open_with_table(Some(table), trimmed_to, disk, &identity(), small_settings(), |_, _| read += 1)
+    open_with_segment_table(Some(table), trimmed_to, disk, &identity(), small_settings(), |_, _| read += 1)
         .map(|opened| (opened, read))
 }
 
@@ -156,7 +156,8 @@ fn mismatched_table_falls_back_to_a_full_scan() {
     let moved = sequor_wal::BrokerIdentity { incarnation: Some([7; 16]), ..identity() };
     let disk = Arc::new(MemoryDisk::new());
     let empty =
-        open_with_table(Some(&table), initial_entry_id(), disk, &moved, small_settings(), |_, _| {}).unwrap();
+        open_with_segment_table(Some(&table), initial_entry_id(), disk, &moved, small_settings(), |_, _| {})
+            .unwrap();
     assert_eq!(empty.log.last_index(), 0);
     reads_all(&empty.log.segment_table(0), &harness.disk);
 

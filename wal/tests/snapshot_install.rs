@@ -58,18 +58,19 @@ fn committed_installation_completes_after_a_crash_at_any_step() {
     // Inject the failure one operation later in each round, until the installation succeeds.
     for failing in 1.. {
         let (memory, disk, state) = disk_with_staged_snapshot();
-        snapshot_install::commit(&*disk).unwrap();
+        snapshot_install::commit_install(&*disk).unwrap();
         memory.fail_nth_sync(failing);
-        let is_done = snapshot_install::finish(&disk).is_ok();
-        memory.crash(failing);
+        let is_done = snapshot_install::finish_pending_install(&disk).is_ok();
+        memory.simulate_power_failure(failing);
         if !is_done {
             // The next start resumes the installation.
             assert!(
-                snapshot_install::finish(&disk).unwrap() || !disk.list().unwrap().contains(&"install".into())
+                snapshot_install::finish_pending_install(&disk).unwrap()
+                    || !disk.list().unwrap().contains(&"install".into())
             );
         }
 
-        assert_eq!(Checkpoint::list(&*disk).unwrap(), [120, 0], "the genesis stays");
+        assert_eq!(Checkpoint::list_indexes(&*disk).unwrap(), [120, 0], "the genesis stays");
         let mut log = open_log(&disk, state);
         assert_eq!((log.first_index(), log.last_entry_id()), (101, state));
         assert_eq!(log.entry(110).unwrap().data, "received 110");
@@ -87,11 +88,11 @@ fn committed_installation_completes_after_a_crash_at_any_step() {
 fn uncommitted_snapshot_is_discarded() {
     let (memory, disk, _) = disk_with_staged_snapshot();
     memory.simulate_process_kill();
-    assert!(!snapshot_install::finish(&disk).unwrap());
+    assert!(!snapshot_install::finish_pending_install(&disk).unwrap());
     snapshot_install::discard_staged_files(&disk).unwrap();
     assert!(!disk.list().unwrap().iter().any(|name| name.starts_with("incoming-")));
 
-    let own = open_log(&disk, EntryId::before_first_entry(&identity().cluster));
+    let own = open_log(&disk, EntryId::before_first_entry(&identity().cluster_id));
     let entries = own.entries(1, 21, u64::MAX).unwrap();
     assert_eq!(
         (entries[0].data.clone(), entry_ids(&entries)[19]),

@@ -183,7 +183,7 @@ fn predecessor_of_a_truncation_may_have_been_trimmed() {
 fn truncation_does_not_hide_a_lost_header_in_the_first_segment() {
     let (harness, state) = log_with_truncation();
     harness.disk.simulate_process_kill();
-    harness.disk.overwrite(&segment_file_name(1), 0, &[0; 512]);
+    harness.disk.overwrite_durably(&segment_file_name(1), 0, &[0; 512]);
     assert_eq!(expect_corruption(open_log(state, &harness.disk)).file, segment_file_name(1));
 }
 

@@ -34,7 +34,7 @@ use super::{
     hardware_limits::HardwareLimits,
     latency_recorder::LoadMeter,
     output_format::ResultFormat,
-    parameter_sweep::{ClusterSetup, LoadMode, ParameterSweep, SweepPoint, integer_in_range},
+    parameter_sweep::{ClusterSetup, LoadMode, ParameterSweep, SweepPoint, bounded_integer_parser},
     progress_bar::{SweepProgress, print_line},
     report,
     sweep_results::{SweepResults, SweepSettings},
@@ -71,27 +71,27 @@ Examples:
 pub(super) struct AppendArgs {
     /// Records per request.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,10,100,1000")]
-    #[arg(value_parser = integer_in_range(1..=65_536))]
+    #[arg(value_parser = bounded_integer_parser(1..=65_536))]
     batch: Vec<u64>,
 
     /// Requests in flight (closed loop).
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,16")]
-    #[arg(value_parser = integer_in_range(1..=4096))]
+    #[arg(value_parser = bounded_integer_parser(1..=4096))]
     in_flight: Vec<u64>,
 
     /// Records per second, sent regardless of responses (open loop).
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "in_flight")]
-    #[arg(value_parser = integer_in_range(1..=100_000_000))]
+    #[arg(value_parser = bounded_integer_parser(1..=100_000_000))]
     rate: Vec<u64>,
 
     /// Size of a record's value in bytes.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "256")]
-    #[arg(value_parser = integer_in_range(0..=900_000))]
+    #[arg(value_parser = bounded_integer_parser(0..=900_000))]
     size: Vec<u64>,
 
     /// Number of brokers.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "3")]
-    #[arg(value_parser = integer_in_range(1..=9))]
+    #[arg(value_parser = bounded_integer_parser(1..=9))]
     brokers: Vec<u64>,
 
     /// Round-trip time between the brokers: 0, 500us, 5ms, up to 400ms.
@@ -189,7 +189,7 @@ async fn run_sweep(
     let work_dir = create_work_dir(args.dir.as_ref())?;
     let machine = HostInfo::read((!args.existing).then(|| work_dir.path()));
     let mut progress = SweepProgress::new(sweep.measurement_count());
-    machine.warnings().iter().chain(&skipped).for_each(|warning| progress.print(warning));
+    machine.reliability_warnings().iter().chain(&skipped).for_each(|warning| progress.print(warning));
 
     let mut limits = None;
     if args.raw_limits || args.report.is_some() {
@@ -218,8 +218,9 @@ async fn run_sweep(
         advice: Vec::new(),
         warnings: Vec::new(),
     });
-    for setup in &sweep.setups {
-        measure_setup(args, global, &work_dir, (setup, &sweep.points), &mut progress, results).await?;
+    for setup in &sweep.cluster_setups {
+        measure_cluster_setup(args, global, &work_dir, (setup, &sweep.points), &mut progress, results)
+            .await?;
     }
     progress.finish();
     Ok(())
@@ -239,7 +240,7 @@ fn plan_sweep(args: &AppendArgs) -> Result<(ParameterSweep, Vec<String>), CliErr
     let mut sweep = ParameterSweep::new((&args.brokers, &latencies), (&args.size, &args.batch), &modes);
     let mut skipped = Vec::new();
     let mut last = None;
-    sweep.points.retain(|point| match build_batch(point.batch_records, point.record_bytes) {
+    sweep.points.retain(|point| match build_batch(point.records_per_batch, point.record_bytes) {
         Ok(_) => true,
         Err(error) => {
             skipped.push(format!("skipped: {error}"));
@@ -258,7 +259,7 @@ fn plan_sweep(args: &AppendArgs) -> Result<(ParameterSweep, Vec<String>), CliErr
 }
 
 /// Runs every load of the sweep on one cluster setup (broker count and round-trip time).
-async fn measure_setup(
+async fn measure_cluster_setup(
     args: &AppendArgs,
     global: &GlobalArgs,
     work_dir: &WorkDir,
@@ -285,7 +286,7 @@ async fn measure_setup(
             }
         };
 
-        progress.show_activity(&AppendBenchResult::load_title(point));
+        progress.show_activity(&AppendBenchResult::sweep_point_label(point));
         let length = Duration::from_secs(args.seconds);
         let trial = TrialResult::run(&mut at, point, length, progress, |window| {
             LoadMeter::new(window, point.load_mode)
@@ -294,7 +295,7 @@ async fn measure_setup(
         let outcome = AppendBenchResult::new(&at, point, length, &trial);
         progress.finish_measurement(&format!(
             "{}: {}",
-            AppendBenchResult::load_title(point),
+            AppendBenchResult::sweep_point_label(point),
             outcome.summary()
         ));
         log_bytes += outcome.records * point.record_bytes;

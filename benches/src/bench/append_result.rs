@@ -111,29 +111,29 @@ impl AppendBenchResult {
         }: &TrialResult<LoadMeter>,
     ) -> Self {
         let seconds = length.as_secs_f64();
-        let per_s = |count: u64| (meter.requests() > 0).then(|| count as f64 / seconds);
+        let per_s = |count: u64| (meter.request_count() > 0).then(|| count as f64 / seconds);
         let (mode, in_flight, rate) = match point.load_mode {
             LoadMode::InFlight(count) => ("closed", Some(count), None),
             LoadMode::Rate(rate) => ("open", None, Some(rate)),
         };
         Self {
             brokers: target.setup.broker_count,
-            rtt_us: target.rtt_us(),
+            rtt_us: target.broker_rtt_us(),
             client_rtt_us: target.client_rtt_us(),
             heartbeat_ms: target.timeouts().map(|timing| timing.heartbeat_ms),
             election_ms: target.timeouts().map(|timing| timing.election_ms),
             mode,
-            batch: point.batch_records,
+            batch: point.records_per_batch,
             in_flight,
             rate,
             size: point.record_bytes,
             seconds,
-            requests: meter.requests(),
-            records: meter.records(),
-            requests_per_s: per_s(meter.requests()),
-            records_per_s: per_s(meter.records()),
-            bytes_per_s: per_s(meter.records() * point.record_bytes),
-            latency: meter.latency(*unsent_requests),
+            requests: meter.request_count(),
+            records: meter.record_count(),
+            requests_per_s: per_s(meter.request_count()),
+            records_per_s: per_s(meter.record_count()),
+            bytes_per_s: per_s(meter.record_count() * point.record_bytes),
+            latency: meter.latency_percentiles(*unsent_requests),
             costs: *costs,
             relay_overflowed: *overflowed,
             unsent_requests: rate.map(|_| *unsent_requests),
@@ -141,13 +141,13 @@ impl AppendBenchResult {
     }
 
     /// Returns a label that describes a load.
-    pub(super) fn load_title(point: &SweepPoint) -> String {
-        let SweepPoint { batch_records, record_bytes, load_mode } = point;
+    pub(super) fn sweep_point_label(point: &SweepPoint) -> String {
+        let SweepPoint { records_per_batch, record_bytes, load_mode } = point;
         let how = match load_mode {
             LoadMode::InFlight(count) => format!("{count} in flight"),
             LoadMode::Rate(rate) => format!("{} records/s", format_thousands(*rate)),
         };
-        format!("batch {batch_records} of {record_bytes} bytes, {how}")
+        format!("batch {records_per_batch} of {record_bytes} bytes, {how}")
     }
 
     /// Returns a one-line summary of the result.
@@ -175,7 +175,11 @@ impl AppendBenchResult {
             (Some(count), _) => LoadMode::InFlight(count),
             (None, rate) => LoadMode::Rate(rate.unwrap_or(0)),
         };
-        Self::load_title(&SweepPoint { batch_records: self.batch, record_bytes: self.size, load_mode })
+        Self::sweep_point_label(&SweepPoint {
+            records_per_batch: self.batch,
+            record_bytes: self.size,
+            load_mode,
+        })
     }
 }
 

@@ -24,12 +24,12 @@ use sequor_cli::{
 };
 use sequor_cli_common::{
     connection,
-    exit_codes::{CliError, CliExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, wrap_action_error},
     global_flags::GlobalArgs,
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout,
-        humanize::{format_count, format_number, format_thousands},
+        humanize::{format_count_with_noun, format_number, format_thousands},
         table::{RowStyle, Table},
     },
 };
@@ -39,7 +39,7 @@ use tokio::{runtime, task::JoinSet};
 
 use super::{
     output_format::{ResultFormat, format_micros},
-    parameter_sweep::integer_in_range,
+    parameter_sweep::bounded_integer_parser,
     progress_bar::SweepProgress,
     target_cluster::{ClusterArgs, ClusterUnderTest, create_work_dir},
 };
@@ -59,20 +59,20 @@ Examples:
 pub(super) struct TailArgs {
     /// Number of simultaneous consumers.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,4")]
-    #[arg(value_parser = integer_in_range(1..=256))]
+    #[arg(value_parser = bounded_integer_parser(1..=256))]
     consumers: Vec<u64>,
 
     /// Bytes of record values to write before reading. An existing cluster's log is read as it is.
     #[arg(long, default_value = "100000000")]
-    #[arg(value_parser = integer_in_range(1..=1_000_000_000_000), conflicts_with = "existing")]
+    #[arg(value_parser = bounded_integer_parser(1..=1_000_000_000_000), conflicts_with = "existing")]
     bytes: u64,
 
     /// Records in each batch of the log.
-    #[arg(long, default_value = "100", value_parser = integer_in_range(1..=65_536), conflicts_with = "existing")]
+    #[arg(long, default_value = "100", value_parser = bounded_integer_parser(1..=65_536), conflicts_with = "existing")]
     batch: u64,
 
     /// Size of a record's value in bytes.
-    #[arg(long, default_value = "256", value_parser = integer_in_range(1..=900_000), conflicts_with = "existing")]
+    #[arg(long, default_value = "256", value_parser = bounded_integer_parser(1..=900_000), conflicts_with = "existing")]
     size: u64,
 
     #[command(flatten)]
@@ -86,7 +86,7 @@ pub(super) struct TailArgs {
 /// The totals and timing of one consumer.
 #[derive(Clone, Copy, Debug)]
 struct ConsumerStats {
-    records: u64,
+    record_count: u64,
     value_bytes: u64,
     batch_bytes: u64,
     started_at: Instant,
@@ -154,12 +154,12 @@ async fn measure(args: &TailArgs, global: &GlobalArgs) -> Result<TailResults, Cl
     let work_dir = create_work_dir(args.cluster.dir.as_ref())?;
     let machine = HostInfo::read((!args.cluster.existing).then(|| work_dir.path()));
     let mut progress = SweepProgress::new(args.consumers.len());
-    machine.warnings().iter().for_each(|warning| progress.print(warning));
+    machine.reliability_warnings().iter().for_each(|warning| progress.print(warning));
     let mut target = args.cluster.start_or_connect(&work_dir, global, &progress).await?;
     if !args.cluster.existing {
         progress.show_activity("filling the log");
         fill_log(args, &target).await?;
-        target.wait_until_idle(&progress).await;
+        target.wait_until_disks_idle(&progress).await;
     }
 
     let end = target.client.end().await?;
@@ -169,12 +169,12 @@ async fn measure(args: &TailArgs, global: &GlobalArgs) -> Result<TailResults, Cl
 
     let mut results = Vec::new();
     for consumers in &args.consumers {
-        progress.show_activity(&format_count(*consumers, "consumer"));
+        progress.show_activity(&format_count_with_noun(*consumers, "consumer"));
         let outcome = measure_consumers(&target, *consumers, end.first, end.end).await?;
         target.check_running()?;
         progress.finish_measurement(&format!(
             "{}: {} records/s",
-            format_count(*consumers, "consumer"),
+            format_count_with_noun(*consumers, "consumer"),
             format_number(outcome.records_per_s)
         ));
         results.push(outcome);
@@ -219,7 +219,7 @@ async fn measure_consumers(
             let runtime = runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(cannot_error("start the runtime"))?;
+                .map_err(wrap_action_error("start the runtime"))?;
             runtime.block_on(run_consumer(&config, &barrier, from, to))
         });
     }
@@ -248,14 +248,14 @@ async fn run_consumer(
     let started_at = Instant::now();
 
     let mut tail = client.tail(from).await?;
-    let mut records = 0;
+    let mut record_count = 0;
     let mut value_bytes = 0;
     let mut batch_bytes = 0;
     while tail.position() < to {
         let batch = connection::with_timeout(config.request_timeout, tail.next_batch()).await??;
         batch_bytes += batch.batch.bytes().len() as u64;
         for record in batch.borrowed_records() {
-            records += 1;
+            record_count += 1;
             value_bytes += record.value.map_or(0, |value| value.len() as u64);
         }
     }
@@ -263,7 +263,7 @@ async fn run_consumer(
     let finished_at = Instant::now();
     drop(tail);
     client.close_without_flush().await;
-    Ok(ConsumerStats { records, value_bytes, batch_bytes, started_at, finished_at })
+    Ok(ConsumerStats { record_count, value_bytes, batch_bytes, started_at, finished_at })
 }
 
 impl TailMeasurement {
@@ -284,16 +284,17 @@ impl TailMeasurement {
         Self {
             consumers: reads.len() as u64,
             brokers: target.setup.broker_count,
-            rtt_us: target.rtt_us(),
+            rtt_us: target.broker_rtt_us(),
             client_rtt_us: target.client_rtt_us(),
-            records: reads.first().map_or(0, |read| read.records),
+            records: reads.first().map_or(0, |read| read.record_count),
             seconds: total_seconds,
-            records_per_s: per_s(|read| read.records),
+            records_per_s: per_s(|read| read.record_count),
             bytes_per_s: per_s(|read| read.value_bytes),
             batch_bytes_per_s: per_s(|read| read.batch_bytes),
             fastest_s: seconds(took().min()),
             slowest_s: seconds(took().max()),
-            broker_cpu_us_per_record: cpu_us.map(|cpu| cpu as f64 / sum(|read| read.records).max(1) as f64),
+            broker_cpu_us_per_record: cpu_us
+                .map(|cpu| cpu as f64 / sum(|read| read.record_count).max(1) as f64),
         }
     }
 }

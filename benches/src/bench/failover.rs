@@ -24,7 +24,9 @@ use std::{
 use clap::ValueHint;
 use hdrhistogram::Histogram;
 use sequor_cli::local_cluster::{
-    cluster::{LEADER_TIMEOUT, LocalCluster, POLL_INTERVAL, STATUS_TIMEOUT, connect, wait_for_leader},
+    cluster::{
+        LEADER_TIMEOUT, LocalCluster, POLL_INTERVAL, STATUS_TIMEOUT, connect_with_retry, wait_for_leader,
+    },
     load_generator,
     work_dir::WorkDir,
 };
@@ -35,7 +37,7 @@ use sequor_cli_common::{
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout,
-        humanize::format_count,
+        humanize::format_count_with_noun,
         table::{RowStyle, Table},
     },
 };
@@ -125,17 +127,17 @@ async fn measure(args: FailoverArgs, global: &GlobalArgs) -> Result<(), CliError
     let FailoverArgs { batch, size, .. } = args;
     let batch = load_generator::build_batch(batch, size)?;
     let work_dir = WorkDir::new(args.keep.clone(), "sequor-bench-")?;
-    let addresses = sequor_cli_common::free_ports::free_addresses(args.brokers as usize)?;
+    let addresses = sequor_cli_common::free_ports::reserve_free_addresses(args.brokers as usize)?;
     let mut cluster = LocalCluster::create(work_dir.path(), &addresses)?;
     for id in cluster.broker_ids() {
         cluster.set_config_override(id, "segment_bytes", SEGMENT_BYTES.to_string());
         args.set.iter().for_each(|(key, value)| cluster.set_config_override(id, key, value));
     }
-    cluster.launch_all()?;
+    cluster.start_all_brokers()?;
     let mut config = Config::load(cluster.context_path())?;
     config.request_timeout = global.request_timeout.get()?;
 
-    let status_client = connect(&mut cluster, &config).await?;
+    let status_client = connect_with_retry(&mut cluster, &config).await?;
     wait_for_leader(&mut cluster, &status_client, &config).await?;
     let load = BackgroundLoad::start(&config, args.in_flight as usize, batch).await?;
     let probe_client = Client::connect(&config).await?;
@@ -151,7 +153,7 @@ async fn measure(args: FailoverArgs, global: &GlobalArgs) -> Result<(), CliError
 
     let mut each = Vec::new();
     for _ in 0..args.kills {
-        each.push(bench.kill_leader().await?);
+        each.push(bench.measure_failover().await?);
     }
     let batches = bench.load.stop().await?;
     print_report(&args, batches, &each)
@@ -169,24 +171,24 @@ struct FailoverBench {
 
 impl FailoverBench {
     /// Kills the leader and returns the time until the next append is acknowledged.
-    async fn kill_leader(&mut self) -> Result<Duration, CliError> {
+    async fn measure_failover(&mut self) -> Result<Duration, CliError> {
         self.load.wait_until_warm().await?;
         // Make sure that the probe is connected to the current leader, as an active client would be.
-        self.append_probe().await?;
+        self.append_probe_record().await?;
         let leader = wait_for_leader(&mut self.cluster, &self.status_client, &self.config).await?;
 
         // Start the clock first: `kill` waits for the process to exit, and the cluster already has no leader during
         // that wait.
         let start = Instant::now();
         self.cluster.kill(leader)?;
-        self.append_probe().await?;
+        self.append_probe_record().await?;
         let took = start.elapsed();
-        self.cluster.launch(leader)?;
+        self.cluster.start_broker(leader)?;
         self.wait_until_caught_up().await?;
         Ok(took)
     }
 
-    async fn append_probe(&self) -> Result<(), AppendError> {
+    async fn append_probe_record(&self) -> Result<(), AppendError> {
         self.probe_producer.append(Record::new(self.record_value.clone())).await.map(drop)
     }
 
@@ -195,7 +197,7 @@ impl FailoverBench {
         let start = Instant::now();
         let mut wanted = None;
         loop {
-            self.cluster.check_running()?;
+            self.cluster.check_brokers_running()?;
             let rows =
                 cluster_status::fetch_status_rows(&self.status_client, &self.config.brokers, STATUS_TIMEOUT)
                     .await;
@@ -223,28 +225,29 @@ impl FailoverBench {
 struct BackgroundLoad {
     task: JoinHandle<Result<(), AppendError>>,
     stop: Arc<AtomicBool>,
-    acked_batches: watch::Receiver<u64>,
+    acked_batch_count: watch::Receiver<u64>,
 }
 
 impl BackgroundLoad {
     async fn start(config: &Config, in_flight: usize, batch: BatchBuilder) -> Result<Self, CliError> {
         let client = Client::connect(config).await?;
         let producer = client.producer("bench/failover/load").in_flight(in_flight).open().await?;
-        let (acknowledged, acked_batches) = watch::channel(0);
+        let (acknowledged, acked_batch_count) = watch::channel(0);
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let work = async move {
             let keep_running = |_| !stopped.load(Ordering::Relaxed);
-            let on_ack = |_| acknowledged.send_modify(|acked_batches| *acked_batches += 1);
+            let on_ack = |_| acknowledged.send_modify(|acked_batch_count| *acked_batch_count += 1);
             load_generator::send_batches(&producer, &batch, in_flight, keep_running, on_ack).await
         };
-        Ok(Self { task: tokio::spawn(work), stop, acked_batches })
+        Ok(Self { task: tokio::spawn(work), stop, acked_batch_count })
     }
 
     /// Waits until the background load has warmed up: `WARM_BATCHES` more batches are acknowledged.
     async fn wait_until_warm(&mut self) -> Result<(), CliError> {
-        let wanted = *self.acked_batches.borrow() + WARM_BATCHES;
-        let warm = timeout(LEADER_TIMEOUT, self.acked_batches.wait_for(|batches| *batches >= wanted)).await;
+        let wanted = *self.acked_batch_count.borrow() + WARM_BATCHES;
+        let warm =
+            timeout(LEADER_TIMEOUT, self.acked_batch_count.wait_for(|batches| *batches >= wanted)).await;
         match warm {
             Ok(Ok(_)) => Ok(()),
             // The load task has failed or stalled.
@@ -262,7 +265,7 @@ impl BackgroundLoad {
     async fn stop(self) -> Result<u64, CliError> {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
-        Ok(*self.acked_batches.borrow())
+        Ok(*self.acked_batch_count.borrow())
     }
 }
 
@@ -302,8 +305,8 @@ fn format_text(results: &FailoverResults) -> String {
     );
     format!(
         "SIGKILL of the leader to the next acknowledged append, under a load of {} of {} in flight:\n\n{}",
-        format_count(*in_flight, "batch"),
-        format_count(*batch, "record"),
+        format_count_with_noun(*in_flight, "batch"),
+        format_count_with_noun(*batch, "record"),
         table.render_text(..),
     )
 }

@@ -40,7 +40,7 @@ use super::{
     latency_recorder::{micros, new_latency_histogram},
     load_generator::MeasurementWindow,
     output_format::{ResultFormat, format_latency},
-    parameter_sweep::integer_in_range,
+    parameter_sweep::bounded_integer_parser,
     progress_bar::SweepProgress,
     report,
     target_cluster::{ClusterArgs, ClusterUnderTest, create_work_dir},
@@ -82,19 +82,19 @@ pub(super) struct KvArgs {
 
     /// Requests in flight.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,256")]
-    #[arg(value_parser = integer_in_range(1..=4096))]
+    #[arg(value_parser = bounded_integer_parser(1..=4096))]
     in_flight: Vec<u64>,
 
     /// Number of keys to write before measuring.
-    #[arg(long, default_value = "10000", value_parser = integer_in_range(2..=100_000_000))]
+    #[arg(long, default_value = "10000", value_parser = bounded_integer_parser(2..=100_000_000))]
     keys: u64,
 
     /// Size of a value in bytes.
-    #[arg(long, default_value = "256", value_parser = integer_in_range(1..=500_000))]
+    #[arg(long, default_value = "256", value_parser = bounded_integer_parser(1..=500_000))]
     size: u64,
 
     /// Number of watchers of all keys.
-    #[arg(long, default_value = "0", value_parser = integer_in_range(0..=100_000))]
+    #[arg(long, default_value = "0", value_parser = bounded_integer_parser(0..=100_000))]
     watchers: u64,
 
     /// How long to measure each load after its warm-up, in seconds.
@@ -192,12 +192,12 @@ async fn run_all(args: &KvArgs, global: &GlobalArgs) -> Result<KvResults, CliErr
     let work_dir = create_work_dir(args.cluster.dir.as_ref())?;
     let machine = HostInfo::read((!args.cluster.existing).then(|| work_dir.path()));
     let mut progress = SweepProgress::new(args.op.len() * args.in_flight.len());
-    machine.warnings().iter().for_each(|warning| progress.print(warning));
+    machine.reliability_warnings().iter().for_each(|warning| progress.print(warning));
     let mut target = args.cluster.start_or_connect(&work_dir, global, &progress).await?;
     let memory_before = broker_memory_bytes(&target)?;
     progress.show_activity(&format!("writing {} keys", format_thousands(args.keys)));
     populate_keys(&target.client, args.keys, args.size).await?;
-    target.wait_until_idle(&progress).await;
+    target.wait_until_disks_idle(&progress).await;
     let memory_filled = broker_memory_bytes(&target)?;
 
     let mut results = Vec::new();
@@ -205,7 +205,7 @@ async fn run_all(args: &KvArgs, global: &GlobalArgs) -> Result<KvResults, CliErr
         for in_flight in &args.in_flight {
             let title = format!("{op:?} with {in_flight} in flight").to_lowercase();
             progress.show_activity(&title);
-            let outcome = measure(&target, args, *op, *in_flight).await?;
+            let outcome = measure_operation(&target, args, *op, *in_flight).await?;
             target.check_running()?;
             progress.finish_measurement(&format!("{title}: {} ops/s", format_number(outcome.ops_per_s)));
             results.push(outcome);
@@ -244,7 +244,7 @@ fn broker_memory_bytes(target: &ClusterUnderTest) -> Result<Option<u64>, CliErro
         .broker_pids()
         .map(|processes| ProcessStats::read(&processes))
         .transpose()?
-        .map(|all| all.memory_bytes))
+        .map(|all| all.largest_process_memory_bytes))
 }
 
 /// Returns a 32-byte key.
@@ -287,7 +287,7 @@ async fn join_next<T: 'static>(tasks: &mut JoinSet<Result<T, KvError>>) -> Resul
     Ok(next.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?)
 }
 
-async fn measure(
+async fn measure_operation(
     target: &ClusterUnderTest,
     args: &KvArgs,
     op: KvOp,

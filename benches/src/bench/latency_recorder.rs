@@ -27,9 +27,9 @@ pub(super) trait AckRecorder: Send + 'static {
 pub(super) struct LoadMeter {
     window: MeasurementWindow,
     load_mode: LoadMode,
-    requests: u64,
-    records: u64,
-    histogram: Histogram<u64>,
+    request_count: u64,
+    record_count: u64,
+    latency_histogram: Histogram<u64>,
 }
 
 /// Latency statistics in microseconds. A value is `None` if it depends on a request that was never sent, or if there
@@ -46,20 +46,26 @@ pub(super) struct LatencyPercentiles {
 
 impl LoadMeter {
     pub(super) fn new(window: MeasurementWindow, load_mode: LoadMode) -> Self {
-        Self { window, load_mode, requests: 0, records: 0, histogram: new_latency_histogram() }
+        Self {
+            window,
+            load_mode,
+            request_count: 0,
+            record_count: 0,
+            latency_histogram: new_latency_histogram(),
+        }
     }
 
-    pub(super) fn requests(&self) -> u64 {
-        self.requests
+    pub(super) fn request_count(&self) -> u64 {
+        self.request_count
     }
 
-    pub(super) fn records(&self) -> u64 {
-        self.records
+    pub(super) fn record_count(&self) -> u64 {
+        self.record_count
     }
 
     /// Returns the latency statistics, given the number of requests that were never sent.
-    pub(super) fn latency(&self, unsent: u64) -> LatencyPercentiles {
-        latency_percentiles(&self.histogram, unsent)
+    pub(super) fn latency_percentiles(&self, unsent: u64) -> LatencyPercentiles {
+        latency_percentiles(&self.latency_histogram, unsent)
     }
 }
 
@@ -67,8 +73,8 @@ impl AckRecorder for LoadMeter {
     fn record(&mut self, ack: BatchAck) {
         let in_window = self.window.contains(ack.acked_at);
         if in_window {
-            self.requests += 1;
-            self.records += ack.record_count;
+            self.request_count += 1;
+            self.record_count += ack.record_count;
         }
 
         let is_timed = match self.load_mode {
@@ -76,7 +82,7 @@ impl AckRecorder for LoadMeter {
             LoadMode::Rate(_) => self.window.contains(ack.sent_at),
         };
         if is_timed {
-            self.histogram.saturating_record(micros(ack.latency()));
+            self.latency_histogram.saturating_record(micros(ack.latency()));
         }
     }
 }
@@ -142,8 +148,8 @@ mod tests {
     fn closed_loop_counts_only_responses_in_the_window() {
         let meter =
             meter_with_responses(LoadMode::InFlight(1), &[(0, 99), (90, 100), (110, 191), (150, 200)]);
-        assert_eq!((meter.requests(), meter.records()), (2, 20));
-        let latency = meter.latency(0);
+        assert_eq!((meter.request_count(), meter.record_count()), (2, 20));
+        let latency = meter.latency_percentiles(0);
         assert_eq!((us_to_ms(latency.p50_us), us_to_ms(latency.max_us)), (Some(10), Some(81)));
     }
 
@@ -153,8 +159,12 @@ mod tests {
         // after.
         let meter =
             meter_with_responses(LoadMode::Rate(10), &[(90, 150), (110, 120), (190, 900), (200, 210)]);
-        assert_eq!((meter.requests(), meter.records()), (2, 20), "throughput counts only the window");
-        let latency = meter.latency(0);
+        assert_eq!(
+            (meter.request_count(), meter.record_count()),
+            (2, 20),
+            "throughput counts only the window"
+        );
+        let latency = meter.latency_percentiles(0);
         assert_eq!((us_to_ms(latency.p50_us), us_to_ms(latency.p99_us)), (Some(10), Some(710)));
     }
 
@@ -162,7 +172,7 @@ mod tests {
     fn unsent_requests_rank_slowest_and_missing_latency_is_none() {
         let responses: Vec<_> = (0..90).map(|at| (101, 102 + at)).collect();
         let meter = meter_with_responses(LoadMode::Rate(10), &responses);
-        let latency = meter.latency(10);
+        let latency = meter.latency_percentiles(10);
         assert_eq!(
             (us_to_ms(latency.p50_us), us_to_ms(latency.p90_us)),
             (Some(50), Some(90)),
@@ -171,11 +181,11 @@ mod tests {
         assert_eq!((latency.p99_us, latency.p999_us, latency.max_us), (None, None, None));
         assert_eq!(latency.mean_us, None, "the mean is unknown if requests were not sent");
         assert_eq!(
-            self::meter_with_responses(LoadMode::Rate(10), &[]).latency(5),
+            self::meter_with_responses(LoadMode::Rate(10), &[]).latency_percentiles(5),
             LatencyPercentiles::default()
         );
         assert_eq!(
-            self::meter_with_responses(LoadMode::InFlight(1), &[]).latency(0),
+            self::meter_with_responses(LoadMode::InFlight(1), &[]).latency_percentiles(0),
             LatencyPercentiles::default()
         );
     }

@@ -48,7 +48,7 @@ impl MeasurementWindow {
 pub(super) struct AppendLoad {
     producer: Producer,
     batch: BatchBuilder,
-    point: SweepPoint,
+    sweep_point: SweepPoint,
 }
 
 impl AppendLoad {
@@ -60,9 +60,9 @@ impl AppendLoad {
             // flight.
             LoadMode::Rate(_) => IN_FLIGHT_BATCHES_MAX,
         };
-        let batch = load_generator::build_batch(point.batch_records, point.record_bytes)?;
+        let batch = load_generator::build_batch(point.records_per_batch, point.record_bytes)?;
         let producer = client.anonymous_producer(SESSION_TTL).in_flight(in_flight).open().await?;
-        Ok(Self { producer, batch, point: *point })
+        Ok(Self { producer, batch, sweep_point: *point })
     }
 
     /// Writes until the window ends and all requests have completed, calling `on_ack` for each. Returns the number of
@@ -72,7 +72,7 @@ impl AppendLoad {
         window: MeasurementWindow,
         mut on_ack: impl FnMut(BatchAck),
     ) -> Result<u64, CliError> {
-        match self.point.load_mode {
+        match self.sweep_point.load_mode {
             LoadMode::InFlight(count) => {
                 let in_flight = usize::try_from(count).expect("the count is bounded");
                 load_generator::send_batches(
@@ -89,16 +89,16 @@ impl AppendLoad {
         }
     }
 
-    async fn send(&self) -> Result<AckFuture, AppendError> {
+    async fn send_batch(&self) -> Result<AckFuture, AppendError> {
         self.producer.send_batch(self.batch.clone()).await
     }
 
     /// Sends one batch, or returns `None` if that is not possible before the deadline.
-    async fn send_before(&self, instant: Instant) -> Result<Option<AckFuture>, AppendError> {
+    async fn send_batch_before(&self, instant: Instant) -> Result<Option<AckFuture>, AppendError> {
         if Instant::now() >= instant {
             return Ok(None);
         }
-        timeout_at(instant.into(), self.send()).await.ok().transpose()
+        timeout_at(instant.into(), self.send_batch()).await.ok().transpose()
     }
 
     /// Runs an open loop, which sends each request at its scheduled time.
@@ -110,14 +110,14 @@ impl AppendLoad {
     ) -> Result<u64, CliError> {
         let timer = Timer::new()?;
         let (sent_tx, mut sent_rx) = mpsc::unbounded_channel();
-        let pace = SendSchedule::new(Instant::now(), self.point.batch_records, rate);
+        let pace = SendSchedule::new(Instant::now(), self.sweep_point.records_per_batch, rate);
         let send = async move {
-            let first = pace.requests_before(window.start);
-            let end = pace.requests_before(window.end);
+            let first = pace.request_count_before(window.start);
+            let end = pace.request_count_before(window.end);
             for request in 0..end {
                 let intended_at = pace.scheduled_time(request);
                 timer.sleep_until(intended_at).await?;
-                let Some(sent) = self.send_before(window.end + GRACE).await? else {
+                let Some(sent) = self.send_batch_before(window.end + GRACE).await? else {
                     return Ok(end - request.max(first));
                 };
                 // The channel is closed only if the code that awaits the acknowledgements has failed. That code reports
@@ -135,7 +135,7 @@ impl AppendLoad {
                 on_ack(BatchAck {
                     sent_at: intended_at,
                     acked_at: Instant::now(),
-                    record_count: self.point.batch_records,
+                    record_count: self.sweep_point.records_per_batch,
                 });
             }
             Ok::<(), CliError>(())
@@ -152,7 +152,7 @@ mod tests {
 
     /// Returns a load whose producer has buffer capacity for only one request at a time.
     async fn backpressured_load(pressure: LoadMode) -> (Cluster, AppendLoad) {
-        let point = SweepPoint { batch_records: 1, record_bytes: 100_000, load_mode: pressure };
+        let point = SweepPoint { records_per_batch: 1, record_bytes: 100_000, load_mode: pressure };
         let cluster = Cluster::start(1).await.unwrap();
         let config = cluster.client_config().with_in_flight_bytes(
             load_generator::build_batch(1, point.record_bytes).unwrap().uncompressed_bytes(),

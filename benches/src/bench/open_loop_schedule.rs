@@ -31,28 +31,28 @@ const EXPIRATIONS_BYTES: usize = 8;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SendSchedule {
     start: Instant,
-    batch_records: u64,
+    records_per_batch: u64,
     records_per_s: u64,
 }
 
 impl SendSchedule {
-    pub(super) fn new(start: Instant, batch_records: u64, records_per_s: u64) -> Self {
-        Self { start, batch_records, records_per_s }
+    pub(super) fn new(start: Instant, records_per_batch: u64, records_per_s: u64) -> Self {
+        Self { start, records_per_batch, records_per_s }
     }
 
     /// Returns the scheduled time of a request, numbered from 0. It is computed from the start, so rounding errors do
     /// not accumulate.
     pub(super) fn scheduled_time(&self, request: u64) -> Instant {
-        let since =
-            u128::from(request) * u128::from(self.batch_records) * SECOND_NS / u128::from(self.records_per_s);
+        let since = u128::from(request) * u128::from(self.records_per_batch) * SECOND_NS
+            / u128::from(self.records_per_s);
         self.start + Duration::from_nanos(u64::try_from(since).unwrap_or(u64::MAX))
     }
 
     /// Returns the number of requests that are scheduled before an instant.
-    pub(super) fn requests_before(&self, instant: Instant) -> u64 {
+    pub(super) fn request_count_before(&self, instant: Instant) -> u64 {
         let since = instant.saturating_duration_since(self.start).as_nanos();
         let requests =
-            (since * u128::from(self.records_per_s)).div_ceil(u128::from(self.batch_records) * SECOND_NS);
+            (since * u128::from(self.records_per_s)).div_ceil(u128::from(self.records_per_batch) * SECOND_NS);
         u64::try_from(requests).unwrap_or(u64::MAX)
     }
 }
@@ -116,10 +116,10 @@ mod tests {
         let start = Instant::now();
         for (batch, rate) in [(10, 3000), (1, 1), (7, 1_000_000), (1, 3)] {
             let schedule = SendSchedule::new(start, batch, rate);
-            assert_eq!(schedule.requests_before(start), 0);
+            assert_eq!(schedule.request_count_before(start), 0);
             for ms in [1, 3, 4, 999, 1000, 1001] {
                 let instant = start + Duration::from_millis(ms);
-                let count = schedule.requests_before(instant);
+                let count = schedule.request_count_before(instant);
                 assert!(schedule.scheduled_time(count) >= instant, "{batch}, {rate}, {ms}");
                 assert!(schedule.scheduled_time(count - 1) < instant, "{batch}, {rate}, {ms}");
             }

@@ -5,7 +5,9 @@ use std::ops::RangeInclusive;
 use sequor_cli::local_cluster::network_latency::NetworkLatency;
 
 /// Returns a parser for an integer within `bounds`.
-pub(super) fn integer_in_range(bounds: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
+pub(super) fn bounded_integer_parser(
+    bounds: RangeInclusive<u64>,
+) -> impl Fn(&str) -> Result<u64, String> + Clone {
     move |text| match text.parse() {
         Ok(number) if bounds.contains(&number) => Ok(number),
         _ => Err(format!("must be an integer from {} to {}", bounds.start(), bounds.end())),
@@ -23,7 +25,7 @@ pub(super) struct ClusterSetup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SweepPoint {
     /// Number of records per request.
-    pub(super) batch_records: u64,
+    pub(super) records_per_batch: u64,
     /// Size of a record in bytes.
     pub(super) record_bytes: u64,
     pub(super) load_mode: LoadMode,
@@ -42,7 +44,7 @@ pub(super) enum LoadMode {
 /// once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ParameterSweep {
-    pub(super) setups: Vec<ClusterSetup>,
+    pub(super) cluster_setups: Vec<ClusterSetup>,
     pub(super) points: Vec<SweepPoint>,
 }
 
@@ -55,25 +57,25 @@ impl ParameterSweep {
         let setup = |broker_count: u64| {
             latencies.iter().map(move |latency| ClusterSetup { broker_count, latency: *latency })
         };
-        let setups = broker_count.iter().flat_map(|broker_count| setup(*broker_count)).collect();
+        let cluster_setups = broker_count.iter().flat_map(|broker_count| setup(*broker_count)).collect();
 
         let mut points = Vec::new();
         for size in sizes {
             for load_mode in modes {
                 let point = |batch: &u64| SweepPoint {
-                    batch_records: *batch,
+                    records_per_batch: *batch,
                     record_bytes: *size,
                     load_mode: *load_mode,
                 };
                 points.extend(batches.iter().map(point));
             }
         }
-        Self { setups, points }
+        Self { cluster_setups, points }
     }
 
     /// Returns the number of measurements.
     pub(super) fn measurement_count(&self) -> usize {
-        self.setups.len() * self.points.len()
+        self.cluster_setups.len() * self.points.len()
     }
 }
 
@@ -86,10 +88,10 @@ mod tests {
         let modes = [LoadMode::InFlight(1), LoadMode::Rate(1000)];
         let sweep =
             ParameterSweep::new((&[1, 3], &[NetworkLatency::default()]), (&[256], &[1, 10, 100]), &modes);
-        assert_eq!((sweep.setups.len(), sweep.points.len(), sweep.measurement_count()), (2, 6, 12));
+        assert_eq!((sweep.cluster_setups.len(), sweep.points.len(), sweep.measurement_count()), (2, 6, 12));
         assert_eq!(
             sweep.points[3],
-            SweepPoint { batch_records: 1, record_bytes: 256, load_mode: LoadMode::Rate(1000) }
+            SweepPoint { records_per_batch: 1, record_bytes: 256, load_mode: LoadMode::Rate(1000) }
         );
     }
 }

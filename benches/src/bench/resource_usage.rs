@@ -25,8 +25,8 @@ const SECOND_US: u64 = 1_000_000;
 #[derive(Clone, Debug)]
 pub(super) struct ResourceSample {
     /// The counters summed over all brokers, or `None` if a broker did not respond.
-    counters: Option<BrokerCounters>,
-    processes: Option<ProcessStats>,
+    summed_broker_counters: Option<BrokerCounters>,
+    process_stats: Option<ProcessStats>,
     client_cpu_us: u64,
 }
 
@@ -36,18 +36,18 @@ impl ResourceSample {
         client: &Client,
         config: &Config,
         rtt: Duration,
-        processes: Option<&[u32]>,
+        process_stats: Option<&[u32]>,
     ) -> Result<Self, CliError> {
         // Read the process statistics first, because querying the brokers adds to their CPU time.
-        let processes = processes.map(ProcessStats::read).transpose()?;
+        let process_stats = process_stats.map(ProcessStats::read).transpose()?;
         let cpu = clock_gettime(ClockId::ThreadCPUTime);
         let rows =
             cluster_status::fetch_status_rows(client, &config.brokers, RESPONSE_TIMEOUT + rtt * 2).await;
-        let counters = rows
+        let summed_broker_counters = rows
             .iter()
             .try_fold(BrokerCounters::default(), |sum, row| Some(add_counters(sum, row.counters?)));
         let client_cpu_us = cpu.tv_sec.unsigned_abs() * SECOND_US + cpu.tv_nsec.unsigned_abs() / 1000;
-        Ok(Self { counters, processes, client_cpu_us })
+        Ok(Self { summed_broker_counters, process_stats, client_cpu_us })
     }
 }
 
@@ -111,8 +111,8 @@ pub(super) struct BrokerResourceUsage {
 impl BrokerResourceUsage {
     /// Computes the usage between two samples, for a load with records of `size` bytes.
     pub(super) fn between(before: &ResourceSample, after: &ResourceSample, brokers: u64, size: u64) -> Self {
-        let rss_bytes = after.processes.map(|processes| processes.memory_bytes);
-        let (Some(from), Some(to)) = (before.counters, after.counters) else {
+        let rss_bytes = after.process_stats.map(|processes| processes.largest_process_memory_bytes);
+        let (Some(from), Some(to)) = (before.summed_broker_counters, after.summed_broker_counters) else {
             return Self { rss_bytes, ..Self::default() };
         };
 
@@ -121,7 +121,7 @@ impl BrokerResourceUsage {
         let cycles = delta.proposals;
         let payload = delta.records * size;
         let syncs = delta.log_syncs + delta.vote_syncs;
-        let processes = before.processes.zip(after.processes);
+        let processes = before.process_stats.zip(after.process_stats);
         let increase = |of: fn(&ProcessStats) -> u64| {
             processes.map(|(before, after)| of(&after).saturating_sub(of(&before)))
         };
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn costs_are_ratios_of_counter_deltas() {
         let sample = |scale: u64, cpu: u64| ResourceSample {
-            counters: Some(BrokerCounters {
+            summed_broker_counters: Some(BrokerCounters {
                 log_syncs: 30 * scale,
                 proposals: 10 * scale,
                 records: 1000 * scale,
@@ -167,10 +167,10 @@ mod tests {
                 bytes_sent: 250_000 * scale,
                 ..BrokerCounters::default()
             }),
-            processes: Some(ProcessStats {
+            process_stats: Some(ProcessStats {
                 cpu_us: cpu,
                 written_bytes: 660_000 * scale,
-                memory_bytes: 1 << 20,
+                largest_process_memory_bytes: 1 << 20,
             }),
             client_cpu_us: cpu / 2,
         };
@@ -188,12 +188,15 @@ mod tests {
 
     #[test]
     fn unavailable_metrics_are_none() {
-        let foreign =
-            ResourceSample { counters: Some(BrokerCounters::default()), processes: None, client_cpu_us: 0 };
+        let foreign = ResourceSample {
+            summed_broker_counters: Some(BrokerCounters::default()),
+            process_stats: None,
+            client_cpu_us: 0,
+        };
         let costs = BrokerResourceUsage::between(&foreign, &foreign, 3, 100);
         assert_eq!((costs.rss_bytes, costs.broker_cpu_us_per_record), (None, None));
         assert_eq!((costs.cycles, costs.records_per_sync), (Some(0), None));
-        let silent = ResourceSample { counters: None, ..foreign.clone() };
+        let silent = ResourceSample { summed_broker_counters: None, ..foreign.clone() };
         assert_eq!(BrokerResourceUsage::between(&foreign, &silent, 3, 100), BrokerResourceUsage::default());
     }
 }

@@ -1,6 +1,6 @@
 //! Interprets benchmark results: one sentence of advice per cluster setup, and warnings about unreliable results.
 
-use sequor_cli_common::terminal::humanize::{format_count, format_number, format_thousands};
+use sequor_cli_common::terminal::humanize::{format_count_with_noun, format_number, format_thousands};
 
 use super::{append_result::AppendBenchResult, load_generator::GRACE, output_format::format_micros};
 
@@ -22,28 +22,28 @@ pub(super) fn warnings(outcome: &AppendBenchResult) -> Vec<String> {
     let elections = elections.map(|elections| {
         format!(
             "{label}: {} during the measurement, so the load was not steady",
-            format_count(elections, "election")
+            format_count_with_noun(elections, "election")
         )
     });
 
     let overflowed = (outcome.relay_overflowed > 0).then(|| {
-        let dropped = format_count(outcome.relay_overflowed, "datagram");
+        let dropped = format_count_with_noun(outcome.relay_overflowed, "datagram");
         format!("{label}: the proxy dropped {dropped}, which the emulated network would not have lost")
     });
 
     let few = (1..P999_REQUESTS_MIN).contains(&outcome.requests).then(|| {
-        let requests = format_count(outcome.requests, "request");
+        let requests = format_count_with_noun(outcome.requests, "request");
         format!("{label}: {requests} are too few for a p99.9; measure for longer (--seconds)")
     });
-    load_warning(outcome).into_iter().chain(elections).chain(overflowed).chain(few).collect()
+    missed_load_warning(outcome).into_iter().chain(elections).chain(overflowed).chain(few).collect()
 }
 
 /// Returns a warning if the intended load was not achieved.
-pub(super) fn load_warning(outcome: &AppendBenchResult) -> Option<String> {
+pub(super) fn missed_load_warning(outcome: &AppendBenchResult) -> Option<String> {
     let label = outcome.load_label();
     let seconds = outcome.seconds;
     let scheduled = outcome.rate.map(|rate| rate as f64 * seconds / outcome.batch as f64);
-    let reason = rate_warning(scheduled, outcome.requests, outcome.unsent_requests.unwrap_or(0));
+    let reason = missed_rate_warning(scheduled, outcome.requests, outcome.unsent_requests.unwrap_or(0));
     if outcome.requests == 0 && reason.is_none() {
         return Some(format!("{label}: no request completed in {seconds} s; measure for longer (--seconds)"));
     }
@@ -52,7 +52,7 @@ pub(super) fn load_warning(outcome: &AppendBenchResult) -> Option<String> {
 
 /// Returns a warning if an open loop fell behind its rate. `scheduled` is the number of requests scheduled in the
 /// window, and `completed` the number that completed.
-pub(super) fn rate_warning(scheduled: Option<f64>, completed: u64, unsent: u64) -> Option<String> {
+pub(super) fn missed_rate_warning(scheduled: Option<f64>, completed: u64, unsent: u64) -> Option<String> {
     let scheduled = scheduled?;
     let is_achieved = completed as f64 + EDGE_REQUESTS >= scheduled * ACHIEVED_PERCENT / 100.0;
     if is_achieved && unsent == 0 {
@@ -66,7 +66,7 @@ pub(super) fn rate_warning(scheduled: Option<f64>, completed: u64, unsent: u64) 
     if unsent > 0 {
         warning.push_str(&format!(
             "; {} scheduled in the window had not been sent {} s after its end, and count as slower than all others",
-            format_count(unsent, "request"),
+            format_count_with_noun(unsent, "request"),
             GRACE.as_secs()
         ));
     }
@@ -74,7 +74,7 @@ pub(super) fn rate_warning(scheduled: Option<f64>, completed: u64, unsent: u64) 
 }
 
 /// Returns one sentence of advice for each cluster setup and record size that was measured in a closed loop.
-pub(super) fn advice(outcomes: &[AppendBenchResult]) -> Vec<String> {
+pub(super) fn tuning_advice(outcomes: &[AppendBenchResult]) -> Vec<String> {
     let mut groups: Vec<Vec<&AppendBenchResult>> = Vec::new();
     for outcome in outcomes.iter().filter(|outcome| outcome.mode == "closed" && outcome.requests > 0) {
         let key = |outcome: &AppendBenchResult| (outcome.brokers, outcome.rtt_us, outcome.size);
@@ -116,13 +116,13 @@ fn advice_for_group(group: &[&AppendBenchResult]) -> Option<String> {
         Some(one) => format!(
             "With {} {location} and records of {} bytes, sequential single-record appends reach {}/s; \
              {recommendation}.",
-            format_count(one.brokers, "broker"),
+            format_count_with_noun(one.brokers, "broker"),
             one.size,
             format_number(records_per_s(one))
         ),
         None => format!(
             "With {} {location} and records of {} bytes, {recommendation}.",
-            format_count(best.brokers, "broker"),
+            format_count_with_noun(best.brokers, "broker"),
             best.size
         ),
     })
@@ -142,7 +142,7 @@ mod tests {
             sample_result(64, 16, 190_000.0),
             sample_result(1024, 16, 200_000.0),
         ];
-        let text = advice(&outcomes);
+        let text = tuning_advice(&outcomes);
         let expected = "With 3 brokers on this machine and records of 256 bytes, sequential single-record appends \
                         reach 2,000/s; batches of 64, 16 in flight, give 190,000/s at p99 1.24 ms.";
         assert_eq!(text, [expected]);
@@ -160,14 +160,17 @@ mod tests {
         };
 
         // 1,000 records/s in batches of 10 for 3 s: 300 requests.
-        assert_eq!([300, 297, 296].map(|requests| load_warning(&open(requests, 0))), [None, None, None]);
-        let behind = load_warning(&open(225, 0)).unwrap();
+        assert_eq!(
+            [300, 297, 296].map(|requests| missed_load_warning(&open(requests, 0))),
+            [None, None, None]
+        );
+        let behind = missed_load_warning(&open(225, 0)).unwrap();
         assert!(
             behind.starts_with("batch 10 of 256 bytes, 1,000 records/s: only 75.0 % of the target rate"),
             "{behind}"
         );
 
-        let unsent = load_warning(&open(225, 40)).unwrap();
+        let unsent = missed_load_warning(&open(225, 40)).unwrap();
         assert!(
             unsent.contains("40 requests scheduled in the window had not been sent 5 s after its end"),
             "{unsent}"
@@ -177,9 +180,9 @@ mod tests {
     #[test]
     fn window_without_responses_produces_a_warning_and_no_advice() {
         let silent = AppendBenchResult { requests: 0, records_per_s: None, ..sample_result(1024, 4096, 0.0) };
-        assert!(load_warning(&silent).unwrap().contains("no request completed in 3 s"));
-        assert!(advice(&[silent]).is_empty());
-        assert_eq!(load_warning(&sample_result(1, 1, 2000.0)), None);
+        assert!(missed_load_warning(&silent).unwrap().contains("no request completed in 3 s"));
+        assert!(tuning_advice(&[silent]).is_empty());
+        assert_eq!(missed_load_warning(&sample_result(1, 1, 2000.0)), None);
     }
 
     #[test]
@@ -204,9 +207,11 @@ mod tests {
         let open =
             AppendBenchResult { mode: "open", in_flight: None, rate: Some(5), ..sample_result(64, 16, 9e9) };
         let others = AppendBenchResult { rtt_us: None, ..sample_result(64, 16, 9000.0) };
-        assert!(advice(&[others])[0].starts_with("With 3 brokers in the existing cluster and records"));
+        assert!(
+            tuning_advice(&[others])[0].starts_with("With 3 brokers in the existing cluster and records")
+        );
 
-        let text = advice(&[sample_result(1, 1, 2000.0), far, open]);
+        let text = tuning_advice(&[sample_result(1, 1, 2000.0), far, open]);
         assert_eq!(text.len(), 2);
         assert!(
             text[1].contains("at a round trip of 5.00 ms and records of 256 bytes, batches of 64"),

@@ -11,7 +11,7 @@ use super::{
     append_result::AppendBenchResult,
     hardware_limits::HardwareLimits,
     output_format::format_micros,
-    result_interpretation::{advice, load_warning, warnings},
+    result_interpretation::{missed_load_warning, tuning_advice, warnings},
 };
 
 /// The settings that the sweep ran with.
@@ -44,7 +44,7 @@ pub(super) struct SweepResults {
 impl SweepResults {
     /// Derives the advice and the warnings from the results.
     pub(super) fn derive_advice_and_warnings(&mut self, is_complete: bool) {
-        self.advice = advice(&self.results);
+        self.advice = tuning_advice(&self.results);
         self.warnings = self.results.iter().flat_map(warnings).collect();
         if !is_complete {
             self.warnings.push("the results are incomplete: the sweep ended early".to_owned());
@@ -62,7 +62,7 @@ impl SweepResults {
 
         text.push_str(&format_table(&self.results));
         text.push('\n');
-        let shares = self.limits.iter().flat_map(|limits| limits.describe_bound_comparisons(&self.results));
+        let shares = self.limits.iter().flat_map(|limits| limits.describe_results_vs_limits(&self.results));
         for sentence in shares.chain(self.advice.iter().chain(&self.warnings).cloned()) {
             text.push_str(&(sentence + "\n"));
         }
@@ -100,7 +100,7 @@ fn format_table(outcomes: &[AppendBenchResult]) -> String {
         };
         let is_steady = costs.elections.unwrap_or(0) == 0
             && outcome.relay_overflowed == 0
-            && load_warning(outcome).is_none();
+            && missed_load_warning(outcome).is_none();
         table.add_row(
             if is_steady { RowStyle::Plain } else { RowStyle::Bad },
             [
@@ -133,7 +133,7 @@ mod tests {
     fn advice_and_progress_show_the_same_rate_as_the_table() {
         let outcomes = [sample_result(1, 1, 38.5), sample_result(100, 1, 3849.5)];
         let table = format_table(&outcomes);
-        let advice = advice(&outcomes).concat();
+        let advice = tuning_advice(&outcomes).concat();
         for (outcome, rate) in outcomes.iter().zip(["38.5", "3,850"]) {
             assert!(table.contains(&format!(" {rate} ")), "{table}");
             assert!(advice.contains(&format!(" {rate}/s")), "{advice}");

@@ -8,13 +8,13 @@ use std::{
 
 use clap::ValueHint;
 use sequor_cli::local_cluster::{
-    bench_cluster::{BenchCluster, client_config},
+    bench_cluster::{BenchCluster, bench_client_config},
     network_latency::{NetworkLatency, RaftTimeouts, parse_rtt},
     work_dir::WorkDir,
 };
 use sequor_cli_common::{
     connection,
-    exit_codes::{CliError, CliExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, wrap_action_error},
     global_flags::GlobalArgs,
 };
 use sequor_client::{Client, Config};
@@ -24,7 +24,7 @@ use super::{
     latency_recorder::micros,
     load_generator::MeasurementWindow,
     output_format::format_micros,
-    parameter_sweep::{ClusterSetup, integer_in_range},
+    parameter_sweep::{ClusterSetup, bounded_integer_parser},
     progress_bar::SweepProgress,
     resource_usage::{BrokerResourceUsage, ResourceSample},
 };
@@ -36,7 +36,7 @@ const CLUSTER: &str = "cluster";
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct ClusterArgs {
     /// Number of brokers.
-    #[arg(long, default_value = "3", value_parser = integer_in_range(1..=9))]
+    #[arg(long, default_value = "3", value_parser = bounded_integer_parser(1..=9))]
     pub(super) brokers: u64,
 
     /// Round-trip time between the brokers: 0, 500us, 5ms, up to 400ms.
@@ -89,7 +89,7 @@ pub(super) fn create_work_dir(dir: Option<&PathBuf>) -> Result<WorkDir, CliError
     }
 
     let own = tempfile::Builder::new().prefix("sequor-bench-").tempdir_in(dir);
-    let own = own.map_err(cannot_error(format_args!("create a directory for clusters in {named}")))?;
+    let own = own.map_err(wrap_action_error(format_args!("create a directory for clusters in {named}")))?;
     Ok(WorkDir::Temporary(own))
 }
 
@@ -99,7 +99,7 @@ pub(super) struct ClusterUnderTest {
     pub(super) client: Client,
     pub(super) config: Config,
     /// `None` for an existing cluster.
-    cluster: Option<BenchCluster>,
+    spawned_cluster: Option<BenchCluster>,
     pub(super) setup: ClusterSetup,
 }
 
@@ -121,42 +121,42 @@ impl ClusterUnderTest {
                 "round trip {rtt}: heartbeats every {heartbeat_ms} ms, election timeout of at least {election_ms} ms"
             ));
         }
-        Ok(Self { client, config: cluster.client_config.clone(), cluster: Some(cluster), setup })
+        Ok(Self { client, config: cluster.client_config.clone(), spawned_cluster: Some(cluster), setup })
     }
 
     /// Connects to the running cluster of the current context.
     pub(super) async fn connect_to_existing(global: &GlobalArgs) -> Result<Self, CliError> {
-        let config = client_config(connection::load_client_config(global)?, global)?;
+        let config = bench_client_config(connection::load_client_config(global)?, global)?;
         let client = Client::connect(&config).await?;
         let setup =
             ClusterSetup { broker_count: config.brokers.len() as u64, latency: NetworkLatency::default() };
-        Ok(Self { client, config, cluster: None, setup })
+        Ok(Self { client, config, spawned_cluster: None, setup })
     }
 
     /// Returns the emulated round-trip time between the brokers in microseconds, or `None` for an existing cluster.
-    pub(super) fn rtt_us(&self) -> Option<u64> {
-        self.cluster.is_some().then(|| micros(self.setup.latency.rtt))
+    pub(super) fn broker_rtt_us(&self) -> Option<u64> {
+        self.spawned_cluster.is_some().then(|| micros(self.setup.latency.rtt))
     }
 
     /// Returns the emulated round-trip time of the client in microseconds, or `None` for an existing cluster.
     pub(super) fn client_rtt_us(&self) -> Option<u64> {
-        self.cluster.is_some().then(|| micros(self.setup.latency.client_rtt()))
+        self.spawned_cluster.is_some().then(|| micros(self.setup.latency.client_rtt()))
     }
 
     /// Returns the brokers' timeouts, or `None` for an existing cluster.
     pub(super) fn timeouts(&self) -> Option<RaftTimeouts> {
-        self.cluster.as_ref().map(|cluster| cluster.timeouts)
+        self.spawned_cluster.as_ref().map(|cluster| cluster.timeouts)
     }
 
     /// Returns the brokers' process IDs, or `None` for an existing cluster.
     pub(super) fn broker_pids(&self) -> Option<Vec<u32>> {
-        self.cluster.as_ref().map(BenchCluster::broker_pids)
+        self.spawned_cluster.as_ref().map(BenchCluster::broker_pids)
     }
 
     /// Waits until the brokers stop writing to disk, and prints a warning on timeout. Does nothing for an existing
     /// cluster.
-    pub(super) async fn wait_until_idle(&self, progress: &SweepProgress) {
-        if let Some(cluster) = &self.cluster
+    pub(super) async fn wait_until_disks_idle(&self, progress: &SweepProgress) {
+        if let Some(cluster) = &self.spawned_cluster
             && let Some(warning) = cluster.wait_until_disks_idle().await
         {
             progress.print(&warning);
@@ -188,19 +188,19 @@ impl ClusterUnderTest {
 
     /// Checks that all broker processes are still running.
     pub(super) fn check_running(&mut self) -> Result<(), CliError> {
-        self.cluster.as_mut().map_or(Ok(()), BenchCluster::check_running)
+        self.spawned_cluster.as_mut().map_or(Ok(()), BenchCluster::check_brokers_running)
     }
 
     /// Returns the number of datagrams that the latency-injecting UDP proxy dropped because of overflow. These losses
     /// are an artefact of the emulation.
     pub(super) fn proxy_overflow_drops(&self) -> u64 {
-        self.cluster.as_ref().map_or(0, BenchCluster::proxy_overflow_drops)
+        self.spawned_cluster.as_ref().map_or(0, BenchCluster::proxy_overflow_drops)
     }
 
     /// Stops the cluster and removes its data.
     pub(super) async fn shutdown(self) {
         self.client.close_without_flush().await;
-        if let Some(cluster) = self.cluster {
+        if let Some(cluster) = self.spawned_cluster {
             let dir = cluster.dir().to_owned();
             drop(cluster);
             // Ignore errors: any remaining files are in a temporary directory, or in one that the user chose.

@@ -36,7 +36,7 @@ impl<R: AckRecorder> TrialResult<R> {
         progress: &SweepProgress,
         recorder: impl FnOnce(MeasurementWindow) -> R,
     ) -> Result<Self, CliError> {
-        target.wait_until_idle(progress).await;
+        target.wait_until_disks_idle(progress).await;
         let load = AppendLoad::prepare(&target.client, point).await?;
         let start = Instant::now();
         let from = start + WARM_UP + target.setup.latency.slow_start_duration();

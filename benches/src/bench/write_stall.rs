@@ -21,7 +21,7 @@ use sequor_cli_common::{
     signals::ShutdownSignalListener,
     terminal::{
         buffered_stdout,
-        humanize::{format_count, format_number, format_thousands},
+        humanize::{format_count_with_noun, format_number, format_thousands},
         table::{RowStyle, Table},
     },
 };
@@ -31,10 +31,10 @@ use super::{
     latency_recorder::{AckRecorder, LatencyPercentiles, latency_percentiles, micros, new_latency_histogram},
     load_generator::MeasurementWindow,
     output_format::{ResultFormat, format_latency, format_micros},
-    parameter_sweep::{LoadMode, SweepPoint, integer_in_range},
+    parameter_sweep::{LoadMode, SweepPoint, bounded_integer_parser},
     progress_bar::SweepProgress,
     resource_usage::BrokerResourceUsage,
-    result_interpretation::rate_warning,
+    result_interpretation::missed_rate_warning,
     target_cluster::{ClusterArgs, ClusterUnderTest, create_work_dir},
     warm_up_and_measure::TrialResult,
 };
@@ -57,19 +57,19 @@ Examples:
   sequor-lab bench stall --rate 1000 --batch 1 --set segment_bytes=8388608")]
 pub(super) struct StallArgs {
     /// Records per second.
-    #[arg(long, default_value = "10000", value_parser = integer_in_range(1..=100_000_000))]
+    #[arg(long, default_value = "10000", value_parser = bounded_integer_parser(1..=100_000_000))]
     rate: u64,
 
     /// Records per request.
-    #[arg(long, default_value = "10", value_parser = integer_in_range(1..=65_536))]
+    #[arg(long, default_value = "10", value_parser = bounded_integer_parser(1..=65_536))]
     batch: u64,
 
     /// Size of a record's value in bytes.
-    #[arg(long, default_value = "1024", value_parser = integer_in_range(0..=900_000))]
+    #[arg(long, default_value = "1024", value_parser = bounded_integer_parser(0..=900_000))]
     size: u64,
 
     /// Duration of the run in seconds.
-    #[arg(long, value_name = "S", default_value = "30", value_parser = integer_in_range(1..=86_400))]
+    #[arg(long, value_name = "S", default_value = "30", value_parser = bounded_integer_parser(1..=86_400))]
     seconds: u64,
 
     #[command(flatten)]
@@ -93,13 +93,13 @@ struct WindowStats {
 #[derive(Debug)]
 struct StallRecorder {
     window: MeasurementWindow,
-    histogram: Histogram<u64>,
-    windows: Vec<WindowStats>,
+    latency_histogram: Histogram<u64>,
+    window_stats: Vec<WindowStats>,
     last_ack_at: Instant,
     /// Number of requests that completed within the measurement window.
-    completed_in_window: u64,
+    completed_request_count: u64,
     /// The duration and the start of the longest gap between acknowledgements.
-    longest_gap: (Duration, Instant),
+    longest_ack_gap: (Duration, Instant),
 }
 
 impl StallRecorder {
@@ -107,22 +107,22 @@ impl StallRecorder {
         let slots = (window.end - window.start).as_millis().div_ceil(WINDOW.as_millis());
         Self {
             window,
-            histogram: new_latency_histogram(),
-            windows: vec![
+            latency_histogram: new_latency_histogram(),
+            window_stats: vec![
                 WindowStats::default();
                 usize::try_from(slots).expect("the run lasts at most a day")
             ],
             last_ack_at: window.start,
-            completed_in_window: 0,
-            longest_gap: (Duration::ZERO, window.start),
+            completed_request_count: 0,
+            longest_ack_gap: (Duration::ZERO, window.start),
         }
     }
 
     /// Records the gap from the previous acknowledgement to the given instant.
-    fn record_gap(&mut self, instant: Instant) {
+    fn record_ack_gap(&mut self, instant: Instant) {
         let gap = instant.saturating_duration_since(self.last_ack_at);
-        if gap > self.longest_gap.0 {
-            self.longest_gap = (gap, self.last_ack_at);
+        if gap > self.longest_ack_gap.0 {
+            self.longest_ack_gap = (gap, self.last_ack_at);
         }
         self.last_ack_at = instant;
     }
@@ -135,13 +135,13 @@ impl AckRecorder for StallRecorder {
         let at = ack.acked_at.min(self.window.end);
         let Some(since) = at.checked_duration_since(self.window.start) else { return };
 
-        self.record_gap(ack.acked_at);
-        self.completed_in_window += u64::from(self.window.contains(ack.acked_at));
+        self.record_ack_gap(ack.acked_at);
+        self.completed_request_count += u64::from(self.window.contains(ack.acked_at));
         let took = micros(ack.latency());
-        self.histogram.saturating_record(took);
+        self.latency_histogram.saturating_record(took);
         let slot = (since.as_millis() / WINDOW.as_millis()) as usize;
-        let last = self.windows.len() - 1;
-        let slot = &mut self.windows[slot.min(last)];
+        let last = self.window_stats.len() - 1;
+        let slot = &mut self.window_stats[slot.min(last)];
         slot.requests += 1;
         slot.max_us = slot.max_us.max(took);
     }
@@ -217,10 +217,10 @@ async fn measure(args: &StallArgs, global: &GlobalArgs) -> Result<StallResults, 
     let work_dir = create_work_dir(args.cluster.dir.as_ref())?;
     let machine = HostInfo::read((!args.cluster.existing).then(|| work_dir.path()));
     let progress = SweepProgress::new(1);
-    machine.warnings().iter().for_each(|warning| progress.print(warning));
+    machine.reliability_warnings().iter().for_each(|warning| progress.print(warning));
 
     let point = SweepPoint {
-        batch_records: args.batch,
+        records_per_batch: args.batch,
         record_bytes: args.size,
         load_mode: LoadMode::Rate(args.rate),
     };
@@ -249,16 +249,16 @@ impl StallResults {
             proxy_overflow_drops: overflowed,
         } = trial;
         let scheduled = args.rate as f64 * args.seconds as f64 / args.batch as f64;
-        let warning = rate_warning(Some(scheduled), stalls.completed_in_window, unsent_requests);
+        let warning = missed_rate_warning(Some(scheduled), stalls.completed_request_count, unsent_requests);
 
         // Count a gap that lasts until the end of the window.
-        stalls.record_gap(stalls.last_ack_at.max(stalls.window.end));
-        let (gap, started) = stalls.longest_gap;
-        let requests = stalls.histogram.len();
+        stalls.record_ack_gap(stalls.last_ack_at.max(stalls.window.end));
+        let (gap, started) = stalls.longest_ack_gap;
+        let requests = stalls.latency_histogram.len();
         Self {
             machine,
             brokers: target.setup.broker_count,
-            rtt_us: target.rtt_us(),
+            rtt_us: target.broker_rtt_us(),
             client_rtt_us: target.client_rtt_us(),
             rate: args.rate,
             batch: args.batch,
@@ -266,13 +266,13 @@ impl StallResults {
             seconds: args.seconds,
             requests,
             records: requests * args.batch,
-            latency: latency_percentiles(&stalls.histogram, unsent_requests),
+            latency: latency_percentiles(&stalls.latency_histogram, unsent_requests),
             longest_gap_us: micros(gap),
             longest_gap_at_ms: micros(started - stalls.window.start) / 1000,
-            stalled_windows: stalls.windows.iter().filter(|slot| slot.requests == 0).count() as u64,
+            stalled_windows: stalls.window_stats.iter().filter(|slot| slot.requests == 0).count() as u64,
             window_ms: WINDOW.as_millis() as u64,
-            histogram: bucket_by_max_latency(&stalls.windows),
-            windows: stalls.windows,
+            histogram: bucket_by_max_latency(&stalls.window_stats),
+            windows: stalls.window_stats,
             costs,
             relay_overflowed: overflowed,
             unsent_requests,
@@ -292,7 +292,7 @@ fn format_text(results: &StallResults) -> String {
     let StallResults { latency, rate, batch, size, seconds, unsent_requests: unsent, .. } = results;
     let mut text = format!(
         "{} per second of {size} bytes, {batch} per request, for {seconds} s; {} brokers\n\n",
-        format_count(*rate, "record"),
+        format_count_with_noun(*rate, "record"),
         results.brokers
     );
     let mut table = Table::new(["p50", "p99", "p99.9", "longest", "longest gap", "at s", "stalled windows"]);
@@ -353,13 +353,13 @@ mod tests {
         complete(1040, 1250);
         complete(1240, 1260);
         complete(1490, 1510);
-        assert_eq!(stalls.longest_gap, (MS * 250, start + MS * 1260), "the gap extends past the window");
+        assert_eq!(stalls.longest_ack_gap, (MS * 250, start + MS * 1260), "the gap extends past the window");
 
-        let requests: Vec<_> = stalls.windows.iter().map(|slot| slot.requests).collect();
+        let requests: Vec<_> = stalls.window_stats.iter().map(|slot| slot.requests).collect();
         assert_eq!(requests, [2, 0, 2, 0, 1], "responses before the window do not count");
-        assert_eq!(stalls.windows[2].max_us, 210_000);
+        assert_eq!(stalls.window_stats[2].max_us, 210_000);
         assert_eq!(
-            (stalls.histogram.len(), stalls.completed_in_window),
+            (stalls.latency_histogram.len(), stalls.completed_request_count),
             (5, 4),
             "one response came after the window"
         );

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use procfs::process::Process;
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 
 /// A running measurement of the CPU time of some processes. It omits threads that exit before the measurement ends; the
 /// servers do their work on long-lived threads.
@@ -17,12 +17,12 @@ pub(super) struct CpuMeter {
 
 impl CpuMeter {
     pub(super) fn start(processes: &[u32]) -> Result<Self, CliError> {
-        Ok(Self { pids: processes.to_vec(), start_cpu_ns_by_thread: thread_times_ns(processes)? })
+        Ok(Self { pids: processes.to_vec(), start_cpu_ns_by_thread: read_cpu_ns_by_thread(processes)? })
     }
 
     /// Returns the CPU time in milliseconds that the processes have used since the start.
     pub(super) fn used_cpu_ms(&self) -> Result<f64, CliError> {
-        let now = thread_times_ns(&self.pids)?;
+        let now = read_cpu_ns_by_thread(&self.pids)?;
         let used = now
             .iter()
             .map(|(thread, ns)| ns.saturating_sub(*self.start_cpu_ns_by_thread.get(thread).unwrap_or(&0)));
@@ -30,12 +30,12 @@ impl CpuMeter {
     }
 }
 
-fn thread_times_ns(processes: &[u32]) -> Result<BTreeMap<i32, u64>, CliError> {
+fn read_cpu_ns_by_thread(processes: &[u32]) -> Result<BTreeMap<i32, u64>, CliError> {
     let mut times = BTreeMap::new();
     for process in processes {
         let threads = Process::new(process.cast_signed()).and_then(|process| process.tasks());
         let threads =
-            threads.map_err(cannot_error(format_args!("read the CPU time of process {process}")))?;
+            threads.map_err(wrap_action_error(format_args!("read the CPU time of process {process}")))?;
         times.extend(
             threads
                 .flatten()
@@ -44,7 +44,7 @@ fn thread_times_ns(processes: &[u32]) -> Result<BTreeMap<i32, u64>, CliError> {
     }
 
     if times.is_empty() {
-        return Err(cannot_error("measure CPU time")("this kernel has no /proc/PID/schedstat"));
+        return Err(wrap_action_error("measure CPU time")("this kernel has no /proc/PID/schedstat"));
     }
     Ok(times)
 }

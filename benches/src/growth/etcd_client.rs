@@ -9,7 +9,7 @@ use hyper_util::{
     rt::TokioExecutor,
 };
 use prost::Message;
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 use sequor_etcd_messages::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest,
     WatchRequest, WatchResponse,
@@ -51,7 +51,7 @@ impl EtcdClient {
     ) -> Result<R, CliError> {
         let call =
             self.grpc.unary(Request::new(request), PathAndQuery::from_static(path), ProstCodec::default());
-        Ok(call.await.map_err(cannot_error(format_args!("call {path}")))?.into_inner())
+        Ok(call.await.map_err(wrap_action_error(format_args!("call {path}")))?.into_inner())
     }
 
     /// Writes a key, and returns the new revision.
@@ -80,7 +80,7 @@ impl EtcdClient {
             stream::poll_fn(move |context| receiver.poll_recv(context).map(|key| key.map(watch_request)));
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let call = self.grpc.streaming(Request::new(requests), path, ProstCodec::default());
-        let responses = call.await.map_err(cannot_error("open a watch stream"))?.into_inner();
+        let responses = call.await.map_err(wrap_action_error("open a watch stream"))?.into_inner();
         let mut watches = WatchStream { keys_to_watch, responses };
         watches.wait_for(|response| response.created).await?;
         Ok(watches)
@@ -99,7 +99,7 @@ impl WatchStream {
     pub(super) async fn add_watches(&mut self, keys: impl Iterator<Item = String>) -> Result<(), CliError> {
         let mut count = 0;
         for key in keys {
-            self.keys_to_watch.send(key).map_err(cannot_error("create a watch"))?;
+            self.keys_to_watch.send(key).map_err(wrap_action_error("create a watch"))?;
             count += 1;
         }
         for _ in 0..count {
@@ -115,10 +115,10 @@ impl WatchStream {
 
     async fn wait_for(&mut self, is_expected: fn(&WatchResponse) -> bool) -> Result<(), CliError> {
         loop {
-            match self.responses.message().await.map_err(cannot_error("read a watch stream"))? {
-                None => return Err(cannot_error("read a watch stream")("the server has closed it")),
+            match self.responses.message().await.map_err(wrap_action_error("read a watch stream"))? {
+                None => return Err(wrap_action_error("read a watch stream")("the server has closed it")),
                 Some(response) if response.canceled => {
-                    return Err(cannot_error("watch a key")(response.cancel_reason));
+                    return Err(wrap_action_error("watch a key")(response.cancel_reason));
                 }
                 Some(response) if is_expected(&response) => return Ok(()),
                 Some(_) => {}

@@ -10,14 +10,14 @@ use std::{
 
 use sequor_cli::local_cluster::cluster::{LEADER_TIMEOUT, POLL_INTERVAL};
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot_error},
-    free_ports::free_addresses,
+    exit_codes::{CliError, wrap_action_error},
+    free_ports::reserve_free_addresses,
 };
 use tokio::time::{sleep, timeout};
 
 use super::{
     cpu_meter::CpuMeter, etcd_client::EtcdClient, loads::PointSettings, measured_cluster::MeasuredCluster,
-    sibling_program,
+    sibling_binary_path,
 };
 use crate::child_process::ChildProcess;
 
@@ -33,7 +33,7 @@ pub(super) struct EtcdApiServers {
     pids: Vec<u32>,
     wrapper_processes: Vec<ChildProcess>,
     /// The file with the output of the server that was started last.
-    last_log_path: PathBuf,
+    last_server_log_path: PathBuf,
 }
 
 impl EtcdApiServers {
@@ -42,19 +42,23 @@ impl EtcdApiServers {
         cluster: &MeasuredCluster,
         settings: &PointSettings<'_>,
     ) -> Result<Self, CliError> {
-        let address = free_addresses(1)?[0];
+        let address = reserve_free_addresses(1)?[0];
         let mut servers = Self::new(address, cluster.broker_pids());
         let flags =
-            [format!("--listen={address}"), format!("--context={}", cluster.context_path()?.display())];
-        servers.launch(&sibling_program("sequor-gateway")?, &flags, settings.dir.join("gateway.log"))?;
+            [format!("--listen={address}"), format!("--context={}", cluster.context_file_path()?.display())];
+        servers.spawn_server(
+            &sibling_binary_path("sequor-gateway")?,
+            &flags,
+            settings.dir.join("gateway.log"),
+        )?;
         servers.wait_until_ready().await?;
         Ok(servers)
     }
 
     /// Starts an etcd cluster with default settings.
     pub(super) async fn start_etcd(program: &Path, settings: &PointSettings<'_>) -> Result<Self, CliError> {
-        let clients = free_addresses(settings.server_count())?;
-        let peers = free_addresses(settings.server_count())?;
+        let clients = reserve_free_addresses(settings.server_count())?;
+        let peers = reserve_free_addresses(settings.server_count())?;
         let members: Vec<_> =
             peers.iter().map(|peer| format!("etcd-{}=http://{peer}", peer.port())).collect();
         let mut servers = Self::new(clients[clients.len() - 1], Vec::new());
@@ -72,7 +76,7 @@ impl EtcdApiServers {
             if settings.is_short_run {
                 flags.extend(["--heartbeat-interval=10", "--election-timeout=100"].map(str::to_owned));
             }
-            servers.launch(program, &flags, settings.dir.join(format!("{name}.log")))?;
+            servers.spawn_server(program, &flags, settings.dir.join(format!("{name}.log")))?;
         }
 
         servers.wait_until_ready().await?;
@@ -84,18 +88,19 @@ impl EtcdApiServers {
             client: EtcdClient::new(address),
             pids,
             wrapper_processes: Vec::new(),
-            last_log_path: PathBuf::new(),
+            last_server_log_path: PathBuf::new(),
         }
     }
 
-    fn launch(&mut self, program: &Path, flags: &[String], log: PathBuf) -> Result<(), CliError> {
+    fn spawn_server(&mut self, program: &Path, flags: &[String], log: PathBuf) -> Result<(), CliError> {
         let command = [OsStr::new("-c"), OsStr::new(WRAPPER_SCRIPT), log.as_os_str(), program.as_os_str()];
         let mut wrapper =
             ChildProcess::start("sh", command.into_iter().chain(flags.iter().map(OsStr::new)), [])?;
-        self.pids
-            .push(wrapper.wait_until_ready()?.parse().map_err(cannot_error("read a server's process ID"))?);
+        self.pids.push(
+            wrapper.wait_until_ready()?.parse().map_err(wrap_action_error("read a server's process ID"))?,
+        );
         self.wrapper_processes.push(wrapper);
-        self.last_log_path = log;
+        self.last_server_log_path = log;
         Ok(())
     }
 
@@ -105,9 +110,9 @@ impl EtcdApiServers {
         while !timeout(LEADER_TIMEOUT, self.client.put("ready")).await.is_ok_and(|put| put.is_ok()) {
             let has_exited = |process| !Path::new(&format!("/proc/{process}")).exists();
             if start.elapsed() > LEADER_TIMEOUT || self.pids.iter().any(has_exited) {
-                let output = fs::read_to_string(&self.last_log_path).unwrap_or_default();
+                let output = fs::read_to_string(&self.last_server_log_path).unwrap_or_default();
                 let last_line = output.lines().last().unwrap_or("it printed nothing");
-                return Err(cannot_error("start a server of etcd's API")(last_line));
+                return Err(wrap_action_error("start a server of etcd's API")(last_line));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -115,7 +120,7 @@ impl EtcdApiServers {
     }
 
     /// Starts measuring the CPU time of all servers.
-    pub(super) fn cpu_meter(&self) -> Result<CpuMeter, CliError> {
+    pub(super) fn start_cpu_meter(&self) -> Result<CpuMeter, CliError> {
         CpuMeter::start(&self.pids)
     }
 }

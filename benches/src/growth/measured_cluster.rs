@@ -83,7 +83,7 @@ impl MeasuredCluster {
     }
 
     /// Returns the path of the context file.
-    pub(super) fn context_path(&self) -> Result<PathBuf, CliError> {
+    pub(super) fn context_file_path(&self) -> Result<PathBuf, CliError> {
         Ok(ClusterDir::open(self.brokers.dir()).map_err(to_failure)?.context_path())
     }
 
@@ -102,7 +102,7 @@ impl MeasuredCluster {
     }
 
     /// Starts measuring the CPU time of all brokers.
-    pub(super) fn cpu_meter(&self) -> Result<CpuMeter, CliError> {
+    pub(super) fn start_cpu_meter(&self) -> Result<CpuMeter, CliError> {
         CpuMeter::start(&self.broker_pids())
     }
 
@@ -118,7 +118,7 @@ impl MeasuredCluster {
 
     /// Fails if a broker has exited or an election has taken place, because either distorts the measurement.
     pub(super) async fn check_no_exit_or_election(&mut self) -> Result<(), CliError> {
-        self.brokers.check_running()?;
+        self.brokers.check_brokers_running()?;
         if fetch_leader_and_term(&self.client).await? != self.initial_leader_and_term {
             let text = "an election disturbed the measurement: repeat it on an idle machine";
             return Err(CliExitCode::Error.with_message(text));

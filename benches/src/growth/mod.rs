@@ -34,7 +34,7 @@ use sequor_cli::{
     local_cluster::work_dir::WorkDir,
 };
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, wrap_action_error},
     global_flags::{GlobalArgs, OutputFormat, parse_duration},
     process_lifecycle::print_progress,
     signals::ShutdownSignalListener,
@@ -87,7 +87,7 @@ pub(crate) struct GrowthArgs {
 
 pub(crate) async fn run(args: &GrowthArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let Some(size) = args.point {
-        return run_point(args, size, global).await;
+        return measure_and_print_point(args, size, global).await;
     }
 
     args.report.as_deref().map(bench_report::prepare_report_dir).transpose()?;
@@ -98,7 +98,7 @@ pub(crate) async fn run(args: &GrowthArgs, global: &GlobalArgs) -> Result<(), Cl
         rows.push(runner.measure_row(row).await?);
     }
 
-    let mut warnings = machine.warnings();
+    let mut warnings = machine.reliability_warnings();
     warnings.extend(args.short.then(|| "the loads of --short are too small to measure anything".to_owned()));
     warnings.extend(runner.failures.iter().cloned());
     let report = GrowthReport { warnings, machine, rows };
@@ -115,7 +115,11 @@ pub(crate) async fn run(args: &GrowthArgs, global: &GlobalArgs) -> Result<(), Cl
 }
 
 /// Measures one point in this process, and prints its value.
-async fn run_point(args: &GrowthArgs, load_size: u64, global: &GlobalArgs) -> Result<(), CliError> {
+async fn measure_and_print_point(
+    args: &GrowthArgs,
+    load_size: u64,
+    global: &GlobalArgs,
+) -> Result<(), CliError> {
     let mut signals = ShutdownSignalListener::listen()?;
     let dir = WorkDir::new(None, "sequor-growth-")?;
     let settings = PointSettings {
@@ -139,9 +143,10 @@ async fn run_point(args: &GrowthArgs, load_size: u64, global: &GlobalArgs) -> Re
 }
 
 /// Returns the path of a program of this build.
-fn sibling_program(name: &str) -> Result<PathBuf, CliError> {
-    let path =
-        env::current_exe().map_err(cannot_error("find the path of this executable"))?.with_file_name(name);
+fn sibling_binary_path(name: &str) -> Result<PathBuf, CliError> {
+    let path = env::current_exe()
+        .map_err(wrap_action_error("find the path of this executable"))?
+        .with_file_name(name);
     if !path.exists() {
         let text = format!("{} does not exist: run `cargo build --release --workspace`", path.display());
         return Err(CliExitCode::Error.with_message(text));
@@ -167,7 +172,7 @@ impl PointRunner<'_> {
         sizes.sort_unstable();
         sizes.dedup();
 
-        let own = env::current_exe().map_err(cannot_error("find the path of this executable"))?;
+        let own = env::current_exe().map_err(wrap_action_error("find the path of this executable"))?;
         let mut points = Vec::new();
         for &size in &sizes {
             let divisor = if Some(&size) == sizes.last() { 1 } else { SMALLER_SIZE_IDLE_DIVISOR };
@@ -176,7 +181,7 @@ impl PointRunner<'_> {
                 command.args(["growth", "--only", &row.name(), "--point", &size.to_string()]).args(flags);
                 command.arg("--idle-time").arg(format!("{}ms", (args.idle_time / divisor).as_millis()));
                 command.arg("--etcd").arg(&args.etcd).args(args.short.then_some("--short"));
-                self.run_process(command, &format!("{} at {size}, {system}", row.name())).await
+                self.measure_in_subprocess(command, &format!("{} at {size}, {system}", row.name())).await
             };
 
             let mut point = Point { size, ..Point::default() };
@@ -195,10 +200,14 @@ impl PointRunner<'_> {
     }
 
     /// Runs the process of a point, and returns the value that it prints, or `None` if it fails.
-    async fn run_process(&mut self, mut command: Command, label: &str) -> Result<Option<f64>, CliError> {
+    async fn measure_in_subprocess(
+        &mut self,
+        mut command: Command,
+        label: &str,
+    ) -> Result<Option<f64>, CliError> {
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = child
-            .map_err(cannot_error(format_args!("start {}", command.as_std().get_program().display())))?;
+            .map_err(wrap_action_error(format_args!("start {}", command.as_std().get_program().display())))?;
         // The pipe closes when this process exits. The child then stops its servers and deletes their files.
         let _stdin = child.stdin.take();
         let output = child.wait_with_output().await?;

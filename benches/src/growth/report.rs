@@ -103,9 +103,9 @@ fn chart(row: &RowResult) -> Chart {
     ];
     lines.retain(|line| !line.points.is_empty());
 
-    let mut subtitle = vec![format!("Target: {}", row.target)];
+    let mut subtitle_lines = vec![format!("Target: {}", row.target)];
     if lines.iter().flat_map(|line| &line.points).any(|(_, value)| *value <= 0.0) {
-        subtitle.push("Values of zero are not drawn, because the scale is logarithmic.".to_owned());
+        subtitle_lines.push("Values of zero are not drawn, because the scale is logarithmic.".to_owned());
     }
 
     let ticks = row.points.iter().map(|point| (point.size as f64, format_thousands(point.size))).collect();
@@ -114,10 +114,10 @@ fn chart(row: &RowResult) -> Chart {
     Chart {
         warnings: Vec::new(),
         title: definition.title.to_owned(),
-        subtitle,
-        x_axis: XAxis { title: definition.size_unit.to_owned(), scale, ticks },
+        subtitle_lines,
+        x_axis: XAxis { title: definition.load_size_unit.to_owned(), scale, ticks },
         y_title: row.unit.to_owned(),
-        format_y: format_axis_count,
+        format_y_tick: format_axis_count,
         lines,
     }
 }

@@ -49,7 +49,7 @@ pub(super) struct RowDefinition {
     /// The unit of the measured value.
     pub(super) value_unit: &'static str,
     /// What the sizes count.
-    pub(super) size_unit: &'static str,
+    pub(super) load_size_unit: &'static str,
     pub(super) load_sizes: [u64; 3],
     pub(super) target: Target,
 }
@@ -61,7 +61,7 @@ impl Row {
     }
 
     pub(super) fn definition(self) -> RowDefinition {
-        let (title, value_unit, size_unit, load_sizes, target) = match self {
+        let (title, value_unit, load_size_unit, load_sizes, target) = match self {
             Self::IdleLeases => (
                 "Log written by an idle broker, extrapolated to a day",
                 "MB a day",
@@ -175,7 +175,7 @@ impl Row {
                 Target::AtMost(100.0),
             ),
         };
-        RowDefinition { title, value_unit, size_unit, load_sizes, target }
+        RowDefinition { title, value_unit, load_size_unit, load_sizes, target }
     }
 }
 
@@ -200,7 +200,7 @@ impl Target {
     }
 
     /// Returns the figure of one build that the limit applies to, or `None` if a value that it needs is missing.
-    fn value_to_compare(self, points: &[Point], build: fn(&Point) -> Option<f64>) -> Option<f64> {
+    fn value_for_limit_check(self, points: &[Point], build: fn(&Point) -> Option<f64>) -> Option<f64> {
         let (largest, smaller) = points.split_last()?;
         let value = build(largest)?;
         Some(match self {
@@ -258,8 +258,8 @@ impl RowResult {
     /// Evaluates points, which must be in ascending order of size.
     pub(super) fn new(row: Row, points: Vec<Point>) -> Self {
         let RowDefinition { value_unit: unit, target, .. } = row.definition();
-        let baseline = target.value_to_compare(&points, |point| point.baseline);
-        let this_build = target.value_to_compare(&points, |point| point.this_build);
+        let baseline = target.value_for_limit_check(&points, |point| point.baseline);
+        let this_build = target.value_for_limit_check(&points, |point| point.this_build);
         // The verdict follows the printed figure: one lease renewal among 1,000 calls does not fail `once-entries`.
         let met =
             this_build.map(|it| it <= target.limit() || format_number(it) == format_number(target.limit()));
@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     /// Returns both builds' figures and the verdict. The baseline's values are ten times as high, and etcd's are 4.
-    fn evaluate(row: Row, values: [f64; 3]) -> (Option<f64>, Option<f64>, Option<bool>) {
+    fn evaluate_row_target(row: Row, values: [f64; 3]) -> (Option<f64>, Option<f64>, Option<bool>) {
         let point = |(size, value): (u64, f64)| Point {
             size,
             baseline: Some(value * 10.0),
@@ -286,15 +286,18 @@ mod tests {
 
     #[test]
     fn each_kind_of_target_compares_with_its_own_reference() {
-        assert_eq!(evaluate(Row::OnceCpu, [1.0, 2.0, 6.0]), (Some(60.0), Some(6.0), Some(true)));
-        assert_eq!(evaluate(Row::FilteredReaders, [2.0, 9.0, 4.0]), (Some(2.0), Some(2.0), Some(false)));
-        assert_eq!(evaluate(Row::Clients, [1.0, 2.0, 5.0]), (Some(1.0), Some(0.1), Some(true)));
-        assert_eq!(evaluate(Row::Paging, [1.0, 2.0, 5.0]), (Some(12.5), Some(1.25), Some(false)));
+        assert_eq!(evaluate_row_target(Row::OnceCpu, [1.0, 2.0, 6.0]), (Some(60.0), Some(6.0), Some(true)));
+        assert_eq!(
+            evaluate_row_target(Row::FilteredReaders, [2.0, 9.0, 4.0]),
+            (Some(2.0), Some(2.0), Some(false))
+        );
+        assert_eq!(evaluate_row_target(Row::Clients, [1.0, 2.0, 5.0]), (Some(1.0), Some(0.1), Some(true)));
+        assert_eq!(evaluate_row_target(Row::Paging, [1.0, 2.0, 5.0]), (Some(12.5), Some(1.25), Some(false)));
     }
 
     #[test]
     fn extrapolation_does_not_multiply_the_fixed_cost() {
-        let (_, megabytes, met) = evaluate(Row::ProducerNames, [0.0, 50.0, 70.0]);
+        let (_, megabytes, met) = evaluate_row_target(Row::ProducerNames, [0.0, 50.0, 70.0]);
         assert_eq!((megabytes.map(f64::round), met), (Some(240.0), Some(true)));
     }
 

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, wrap_action_error};
 use tokio::time::timeout;
 
 use super::node::COUNT_BYTES;
@@ -68,7 +68,7 @@ impl ClosedLoopLoad {
             let read = timeout(ACK_TIMEOUT, self.ack_stream.read_exact(&mut count)).await;
             let text = || format!("nothing was acknowledged for {} s", ACK_TIMEOUT.as_secs());
             read.map_err(|_late| CliExitCode::Unreachable.with_message(text()))?
-                .map_err(cannot_error("read from the leader"))?;
+                .map_err(wrap_action_error("read from the leader"))?;
 
             let done = u64::from_le_bytes(count) / self.request_bytes;
             let now = Instant::now();
@@ -97,7 +97,7 @@ impl ClosedLoopLoad {
             self.request_stream
                 .write_chunk(self.prebuilt_requests.slice(..end))
                 .await
-                .map_err(cannot_error("write to the leader"))?;
+                .map_err(wrap_action_error("write to the leader"))?;
         }
     }
 }

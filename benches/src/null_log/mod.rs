@@ -35,7 +35,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use clap::Subcommand;
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot_error},
+    exit_codes::{CliError, wrap_action_error},
     signals::ShutdownSignalListener,
 };
 
@@ -100,9 +100,9 @@ pub(crate) async fn run(args: NullLogArgs) -> Result<(), CliError> {
 
 async fn run_node(args: NodeArgs, is_leader: bool) -> Result<(), CliError> {
     exit_on_stdin_eof();
-    let identity =
-        quic_endpoints::SelfSignedCert::load(&args.certs).map_err(cannot_error("read the certificate"))?;
-    let endpoint = quic_endpoints::endpoint(args.listen, Some(&identity))?;
+    let identity = quic_endpoints::SelfSignedCert::load(&args.certs)
+        .map_err(wrap_action_error("read the certificate"))?;
+    let endpoint = quic_endpoints::bind_endpoint(args.listen, Some(&identity))?;
     let segments = if args.in_place {
         preallocated_segments::SegmentAllocator::open_single_segment(&args.data, args.segment_bytes)?
     } else {

@@ -27,7 +27,7 @@ pub(crate) async fn run_follower(
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let leader = endpoint.accept().await.ok_or("the endpoint is closed")?.await?;
     let (acks, mut data) = leader.accept_bi().await?;
-    tokio::spawn(send_acks(acks, writer.durable_bytes(), 0));
+    tokio::spawn(send_acks(acks, writer.watch_durable_bytes(), 0));
     while let Some(chunks) = read_available_chunks(&mut data).await? {
         chunks.into_iter().for_each(|chunk| writer.queue_chunk(chunk));
     }
@@ -47,7 +47,7 @@ pub(crate) async fn run_leader(
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mut connections = Vec::new();
     let mut streams = Vec::new();
-    let mut counts = vec![writer.durable_bytes()];
+    let mut counts = vec![writer.watch_durable_bytes()];
     for follower in followers {
         let connection =
             quic_endpoints::connect(endpoint, *follower, identity, QuicEndpointRole::Peer).await?;
@@ -60,7 +60,7 @@ pub(crate) async fn run_leader(
     }
 
     let (quorum, committed) = watch::channel(0);
-    tokio::spawn(track_quorum_bytes(counts, quorum));
+    tokio::spawn(track_quorum_durable_bytes(counts, quorum));
     let mut stored = 0;
     loop {
         let client = endpoint.accept().await.ok_or("the endpoint is closed")?.await?;
@@ -115,7 +115,7 @@ async fn receive_acks(mut stream: RecvStream, count: watch::Sender<u64>) -> Resu
 }
 
 /// Tracks the number of bytes that a quorum has stored.
-async fn track_quorum_bytes(mut counts: Vec<watch::Receiver<u64>>, quorum: watch::Sender<u64>) {
+async fn track_quorum_durable_bytes(mut counts: Vec<watch::Receiver<u64>>, quorum: watch::Sender<u64>) {
     loop {
         let mut sorted: Vec<u64> = counts.iter_mut().map(|count| *count.borrow_and_update()).collect();
         sorted.sort_unstable();

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 use sequor_wal::{Disk, FixedSizeFile, IoPriority, LogSettings, PageCacheTracker, disk::mmap::MmapDisk};
 
 /// Number of recently written bytes that stay in the page cache, as on sequor's followers.
@@ -27,11 +27,11 @@ const WARM_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct SegmentAllocator {
     /// The preallocated spare segments. `None` in in-place mode.
-    spares: Option<mpsc::Receiver<Arc<dyn FixedSizeFile>>>,
+    spare_segments_rx: Option<mpsc::Receiver<Arc<dyn FixedSizeFile>>>,
     active_segment: Arc<dyn FixedSizeFile>,
     write_position: u64,
     alignment: u64,
-    zeros: Bytes,
+    zero_padding: Bytes,
     /// Tracks written pages in order to evict them from the page cache, as on a sequor follower. The data is never
     /// read.
     page_cache: PageCacheTracker,
@@ -44,21 +44,21 @@ impl SegmentAllocator {
     /// # Errors
     /// Fails if the directory cannot be used, or a thread or segment cannot be created.
     pub(crate) fn open(directory: &Path, bytes: u64) -> Result<Self, CliError> {
-        let disk = MmapDisk::open(directory).map_err(cannot_error("use the directory of the log"))?;
-        let spares = LogSettings::default().spare_segments;
+        let disk = MmapDisk::open(directory).map_err(wrap_action_error("use the directory of the log"))?;
+        let spares = LogSettings::default().spare_segment_count;
         // The preallocation thread holds one spare segment while it blocks on the channel, and the channel holds the
         // rest.
         let (segment_tx, ready) = mpsc::sync_channel(spares - 1);
         let (created, filled) = mpsc::channel();
-        let fill = move || preallocate(&disk, bytes, &created, &segment_tx);
+        let fill = move || run_preallocation_loop(&disk, bytes, &created, &segment_tx);
         let filler = thread::Builder::new().name("null-filler".into()).spawn(fill);
-        filler.map_err(cannot_error("start a thread"))?;
+        filler.map_err(wrap_action_error("start a thread"))?;
 
         let active =
-            ready.recv().map_err(cannot_error("get a segment: the preallocation thread has exited"))?;
+            ready.recv().map_err(wrap_action_error("get a segment: the preallocation thread has exited"))?;
         (0..=spares)
             .try_for_each(|_| filled.recv())
-            .map_err(cannot_error("get a segment: the preallocation thread has exited"))?;
+            .map_err(wrap_action_error("get a segment: the preallocation thread has exited"))?;
         Ok(Self::new(active, Some(ready)))
     }
 
@@ -68,10 +68,10 @@ impl SegmentAllocator {
     /// Fails if the segment cannot be created or read.
     pub(crate) fn open_single_segment(directory: &Path, bytes: u64) -> Result<Self, CliError> {
         let created = MmapDisk::open(directory)
-            .map_err(cannot_error("use the directory of the log"))?
-            .create(&file_name(1), bytes, &IoPriority::high());
-        let active = created.map_err(cannot_error("create a segment"))?;
-        load_into_page_cache(&*active).map_err(cannot_error("read a segment"))?;
+            .map_err(wrap_action_error("use the directory of the log"))?
+            .create(&segment_file_name(1), bytes, &IoPriority::high());
+        let active = created.map_err(wrap_action_error("create a segment"))?;
+        load_into_page_cache(&*active).map_err(wrap_action_error("read a segment"))?;
         Ok(Self::new(active, None))
     }
 
@@ -80,15 +80,15 @@ impl SegmentAllocator {
         ready: Option<mpsc::Receiver<Arc<dyn FixedSizeFile>>>,
     ) -> Self {
         let alignment = LogSettings::default().alignment;
-        let zeros = vec![0; usize::try_from(alignment).expect("a few sectors")].into();
+        let zero_padding = vec![0; usize::try_from(alignment).expect("a few sectors")].into();
         let mut page_cache = PageCacheTracker::default();
         page_cache.set_limit(ready.is_some().then_some(CACHED_BYTES));
         Self {
-            spares: ready,
+            spare_segments_rx: ready,
             active_segment,
             write_position: 0,
             alignment: alignment.into(),
-            zeros,
+            zero_padding,
             page_cache,
         }
     }
@@ -97,16 +97,16 @@ impl SegmentAllocator {
     ///
     /// # Errors
     /// Fails on an I/O error, after which the state of the block is unknown.
-    pub(crate) fn append(&mut self, mut chunks: Vec<Bytes>) -> Result<(), CliError> {
+    pub(crate) fn write_and_sync_block(&mut self, mut chunks: Vec<Bytes>) -> Result<(), CliError> {
         let bytes: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         let padded = bytes.next_multiple_of(self.alignment);
-        chunks.push(self.zeros.slice(..usize::try_from(padded - bytes).expect("less than a sector")));
+        chunks.push(self.zero_padding.slice(..usize::try_from(padded - bytes).expect("less than a sector")));
 
         if padded > self.active_segment.bytes() - self.write_position {
-            if let Some(ready) = &self.spares {
+            if let Some(ready) = &self.spare_segments_rx {
                 self.active_segment = ready
                     .recv()
-                    .map_err(cannot_error("get a segment: the preallocation thread has exited"))?;
+                    .map_err(wrap_action_error("get a segment: the preallocation thread has exited"))?;
             }
             self.write_position = 0;
         }
@@ -115,7 +115,7 @@ impl SegmentAllocator {
             stale.evict();
         }
 
-        let written = match self.spares {
+        let written = match self.spare_segments_rx {
             Some(_) => {
                 self.page_cache
                     .record_write(&self.active_segment, self.write_position..self.write_position + padded);
@@ -124,7 +124,7 @@ impl SegmentAllocator {
             None => self.active_segment.write_at(self.write_position, &chunks),
         };
         let synced = written.and_then(|()| self.active_segment.sync());
-        synced.map_err(cannot_error("write to the log"))?;
+        synced.map_err(wrap_action_error("write to the log"))?;
         self.write_position += padded;
         Ok(())
     }
@@ -141,19 +141,19 @@ fn load_into_page_cache(region: &dyn FixedSizeFile) -> io::Result<()> {
     Ok(())
 }
 
-fn file_name(number: u64) -> String {
+fn segment_file_name(number: u64) -> String {
     format!("segment-{number:020}")
 }
 
 /// Preallocates segments until the receiver is dropped. Signals on `created` before it hands over each one.
-fn preallocate(
+fn run_preallocation_loop(
     disk: &MmapDisk,
     bytes: u64,
     created: &mpsc::Sender<()>,
     segment_tx: &mpsc::SyncSender<Arc<dyn FixedSizeFile>>,
 ) {
     for number in 1_u64.. {
-        match disk.create(&file_name(number), bytes, &IoPriority::high()) {
+        match disk.create(&segment_file_name(number), bytes, &IoPriority::high()) {
             Ok(region) => {
                 // The receiver waits only for the first few signals.
                 let _ignored = created.send(());
@@ -175,10 +175,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let _segments = SegmentAllocator::open(dir.path(), 1 << 20).unwrap();
         let is_complete = |number: usize| {
-            let file = dir.path().join(file_name(number as u64));
+            let file = dir.path().join(segment_file_name(number as u64));
             std::fs::metadata(file).is_ok_and(|file| file.len() == 1 << 20)
         };
-        let spares = LogSettings::default().spare_segments;
+        let spares = LogSettings::default().spare_segment_count;
         assert!((1..=1 + spares).all(is_complete) && !is_complete(2 + spares));
     }
 
@@ -187,24 +187,26 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut segments = SegmentAllocator::open_single_segment(dir.path(), 2048).unwrap();
         for byte in [1, 2, 3] {
-            segments.append(vec![Bytes::from(vec![byte; 1100])]).unwrap();
+            segments.write_and_sync_block(vec![Bytes::from(vec![byte; 1100])]).unwrap();
             assert_eq!(segments.write_position, 1536);
         }
-        let only = std::fs::read(dir.path().join(file_name(1))).unwrap();
+        let only = std::fs::read(dir.path().join(segment_file_name(1))).unwrap();
         assert!(only.len() == 2048 && only[..1100].iter().all(|byte| *byte == 3));
-        assert!(!dir.path().join(file_name(2)).exists());
+        assert!(!dir.path().join(segment_file_name(2)).exists());
     }
 
     #[test]
     fn blocks_are_padded_and_roll() {
         let dir = tempfile::tempdir().unwrap();
         let mut segments = SegmentAllocator::open(dir.path(), 2048).unwrap();
-        segments.append(vec![Bytes::from_static(&[1; 700]), Bytes::from_static(&[2; 700])]).unwrap();
+        segments
+            .write_and_sync_block(vec![Bytes::from_static(&[1; 700]), Bytes::from_static(&[2; 700])])
+            .unwrap();
         assert_eq!(segments.write_position, 1536);
-        segments.append(vec![Bytes::from_static(&[3; 512])]).unwrap();
+        segments.write_and_sync_block(vec![Bytes::from_static(&[3; 512])]).unwrap();
         assert_eq!(segments.write_position, 2048);
 
-        segments.append(vec![Bytes::from_static(&[4; 513])]).unwrap();
+        segments.write_and_sync_block(vec![Bytes::from_static(&[4; 513])]).unwrap();
         assert_eq!(segments.write_position, 1024);
         let first = std::fs::read(dir.path().join(format!("segment-{:020}", 1))).unwrap();
         assert_eq!(first.len(), 2048);

@@ -4,7 +4,7 @@ use std::{fs, io, net::SocketAddr, path::Path, sync::Arc};
 
 use quinn::{ClientConfig, Endpoint, ServerConfig, TokioRuntime};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 use sequor_transport::quic::{self, MTU, QuicEndpointRole, QuicSettings};
 
 /// The server name in the TLS certificate.
@@ -22,17 +22,17 @@ impl SelfSignedCert {
     ///
     /// # Errors
     /// Fails if the certificate cannot be generated or written.
-    pub(crate) fn create(directory: &Path) -> Result<Self, CliError> {
+    pub(crate) fn generate_and_save(directory: &Path) -> Result<Self, CliError> {
         let generated = rcgen::generate_simple_self_signed([NAME.to_owned()])
-            .map_err(cannot_error("generate a certificate"))?;
+            .map_err(wrap_action_error("generate a certificate"))?;
         fs::write(directory.join("cert.der"), generated.cert.der())
-            .map_err(cannot_error("read or write the certificate"))?;
+            .map_err(wrap_action_error("read or write the certificate"))?;
         fs::write(directory.join("key.der"), generated.signing_key.serialize_der())
-            .map_err(cannot_error("read or write the certificate"))?;
-        Self::load(directory).map_err(cannot_error("read or write the certificate"))
+            .map_err(wrap_action_error("read or write the certificate"))?;
+        Self::load(directory).map_err(wrap_action_error("read or write the certificate"))
     }
 
-    /// Loads the files that [`SelfSignedCert::create`] wrote.
+    /// Loads the files that [`SelfSignedCert::generate_and_save`] wrote.
     ///
     /// # Errors
     /// Fails if a file cannot be read.
@@ -47,14 +47,17 @@ impl SelfSignedCert {
 ///
 /// # Errors
 /// Fails if the socket cannot be bound or the certificate is invalid.
-pub(crate) fn endpoint(address: SocketAddr, identity: Option<&SelfSignedCert>) -> Result<Endpoint, CliError> {
-    let bind = |error| cannot_error(format_args!("listen on {address}"))(error);
+pub(crate) fn bind_endpoint(
+    address: SocketAddr,
+    identity: Option<&SelfSignedCert>,
+) -> Result<Endpoint, CliError> {
+    let bind = |error| wrap_action_error(format_args!("listen on {address}"))(error);
     let socket = quic::bind_socket(address).map_err(bind)?;
     let server = match identity {
         Some(SelfSignedCert { certificate, key }) => {
             let mut server =
                 ServerConfig::with_single_cert(vec![certificate.clone()], key.clone_key().into())
-                    .map_err(cannot_error("use the certificate"))?;
+                    .map_err(wrap_action_error("use the certificate"))?;
             server.transport_config(quic::direct_transport_config(
                 QuicEndpointRole::Broker,
                 QuicSettings::default(),
@@ -79,10 +82,10 @@ pub(crate) async fn connect(
     profile: QuicEndpointRole,
 ) -> Result<quinn::Connection, CliError> {
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(identity.certificate.clone()).map_err(cannot_error("use the certificate"))?;
+    roots.add(identity.certificate.clone()).map_err(wrap_action_error("use the certificate"))?;
     let mut config = ClientConfig::with_root_certificates(Arc::new(roots))
-        .map_err(cannot_error("trust the certificate"))?;
+        .map_err(wrap_action_error("trust the certificate"))?;
     config.transport_config(quic::direct_transport_config(profile, QuicSettings::default(), to));
-    let connecting = endpoint.connect_with(config, to, NAME).map_err(cannot_error("connect"))?;
-    connecting.await.map_err(cannot_error("connect"))
+    let connecting = endpoint.connect_with(config, to, NAME).map_err(wrap_action_error("connect"))?;
+    connecting.await.map_err(wrap_action_error("connect"))
 }

@@ -11,8 +11,8 @@ use std::{
 use clap::ValueEnum;
 use sequor_cli::bench_report::host_info::HostInfo;
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot_error},
-    free_ports::free_addresses,
+    exit_codes::{CliError, wrap_action_error},
+    free_ports::reserve_free_addresses,
 };
 use sequor_transport::quic::QuicEndpointRole;
 use sequor_wal::LogSettings;
@@ -78,7 +78,7 @@ pub(crate) struct RunArgs {
 /// # Errors
 /// Fails if a load cannot be measured.
 pub(crate) async fn run(args: RunArgs) -> Result<(), CliError> {
-    for warning in HostInfo::read(None).warnings() {
+    for warning in HostInfo::read(None).reliability_warnings() {
         eprintln!("sequor-lab: {warning}");
     }
 
@@ -115,15 +115,15 @@ async fn measure(args: &RunArgs, point: LoadPoint) -> Result<Measurement, CliErr
         Some(data) => fs::create_dir_all(data).and_then(|()| tempfile::tempdir_in(data)),
         None => tempfile::tempdir(),
     };
-    let dir = dir.map_err(cannot_error("create a directory for the logs"))?;
-    let identity = SelfSignedCert::create(dir.path())?;
-    let addresses = free_addresses(NODES)?;
+    let dir = dir.map_err(wrap_action_error("create a directory for the logs"))?;
+    let identity = SelfSignedCert::generate_and_save(dir.path())?;
+    let addresses = reserve_free_addresses(NODES)?;
     let nodes = start_nodes(args, dir.path(), &addresses)?;
-    let endpoint = quic_endpoints::endpoint((Ipv4Addr::LOCALHOST, 0).into(), None)?;
+    let endpoint = quic_endpoints::bind_endpoint((Ipv4Addr::LOCALHOST, 0).into(), None)?;
     let leader =
         quic_endpoints::connect(&endpoint, addresses[0], &identity, QuicEndpointRole::Client).await?;
     let mut load = ClosedLoopLoad::new(
-        leader.open_bi().await.map_err(cannot_error("reach the leader"))?,
+        leader.open_bi().await.map_err(wrap_action_error("reach the leader"))?,
         point,
         args.size,
     );
@@ -137,7 +137,7 @@ async fn measure(args: &RunArgs, point: LoadPoint) -> Result<Measurement, CliErr
     let own = cpu_us_between(before.0, after.0);
     let nodes_us = cpu_us_between(before.1, after.1);
     let measurement = stats.to_measurement(point, args.size, seconds);
-    let each = |us: Option<u64>| us_per_record(us?, stats.requests() * point.batch);
+    let each = |us: Option<u64>| us_per_record(us?, stats.request_count() * point.batch);
     Ok(Measurement {
         client_cpu_us_per_record: each(own),
         broker_cpu_us_per_record: each(nodes_us),
@@ -147,12 +147,12 @@ async fn measure(args: &RunArgs, point: LoadPoint) -> Result<Measurement, CliErr
 
 /// Starts the followers, then the leader. Returns their processes, the leader's first.
 fn start_nodes(args: &RunArgs, dir: &Path, addresses: &[SocketAddr]) -> Result<Vec<ChildProcess>, CliError> {
-    let program = std::env::current_exe().map_err(cannot_error("find the current executable"))?;
+    let program = std::env::current_exe().map_err(wrap_action_error("find the current executable"))?;
     let followers: Vec<_> = addresses[1..].iter().map(ToString::to_string).collect();
     let mut nodes = Vec::new();
     for at in (0..NODES).rev() {
         let data = dir.join(format!("node-{at}"));
-        fs::create_dir(&data).map_err(cannot_error("create a directory for the logs"))?;
+        fs::create_dir(&data).map_err(wrap_action_error("create a directory for the logs"))?;
         let mut argv: Vec<OsString> =
             vec!["null-log".into(), if at == 0 { "leader" } else { "follower" }.into()];
         argv.extend(["--listen".into(), addresses[at].to_string().into()]);

@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let processor_time = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
     for (name, has_leases) in [("no lease", false), ("a lock, a waiter and a group", true)] {
         let before = processor_time()?;
-        let simulation = SimulationBuilder::new(1).limit(HOUR * 24 * (days + 1));
+        let simulation = SimulationBuilder::new(1).time_limit(HOUR * 24 * (days + 1));
         let entries = simulation.run(|cluster| run_workload(cluster, days * 24, has_leases))?;
         let took = (processor_time()? - before).as_secs_f64();
         println!("{days} days, {name}: {took:.1} s of CPU time, {entries} entries");

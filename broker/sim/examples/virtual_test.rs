@@ -70,7 +70,7 @@ async fn inject_faults(cluster: SimulatedCluster) {
     let all = cluster.brokers();
     for &victim in all.iter().cycle() {
         // Inject the faults around each full hour, when the job writes.
-        cluster.set_network_profile(&NetworkProfile::default().lost(100));
+        cluster.set_network_profile(&NetworkProfile::default().message_loss(100));
         let dead = cluster.kill_leader().await.expect("two of three brokers are always running");
         sleep(OUTAGE).await;
         cluster.restart(dead).expect("the broker was killed");

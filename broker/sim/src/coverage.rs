@@ -13,7 +13,7 @@ use sequor_state::ops::EntryEffect;
 use super::faults::FaultProfile;
 
 /// Returns the states that a thousand seeds of this profile must together reach at least once each.
-const fn expected_states(profile: FaultProfile) -> &'static [&'static str] {
+const fn required_coverage_states(profile: FaultProfile) -> &'static [&'static str] {
     match profile {
         FaultProfile::Quiet => QUIET,
         FaultProfile::Swarm => SWARM,
@@ -240,8 +240,8 @@ impl StateCoverageCounters {
     }
 
     /// Returns the states that a thousand seeds of this profile should reach, but that this run has missed.
-    pub fn missing_states(&self, profile: FaultProfile) -> impl Iterator<Item = &'static str> {
-        expected_states(profile).iter().copied().filter(|state| !self.0.contains_key(state))
+    pub fn unreached_required_states(&self, profile: FaultProfile) -> impl Iterator<Item = &'static str> {
+        required_coverage_states(profile).iter().copied().filter(|state| !self.0.contains_key(state))
     }
 
     /// Returns all reached states with their counts.

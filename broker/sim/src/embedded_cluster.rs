@@ -98,7 +98,7 @@ impl EmbeddedCluster {
         let machines =
             (1..=broker_count).map(|id| SimMachine::new(id, &genesis, config, SimClock::exact())).collect();
         let mut world = SimWorld::without_clients(machines, ChaCha8Rng::seed_from_u64(seed));
-        world.checker.skips_entry_payloads = true;
+        world.invariant_checker.skips_entry_payloads = true;
         world.network.conditions = network;
         for broker in world.broker_ids() {
             world.schedule_at(MonotonicTime(0), SimEvent::Start { broker });
@@ -173,7 +173,7 @@ impl EmbeddedCluster {
     }
 
     /// Returns the cluster ID.
-    pub(crate) fn cluster(&self) -> ClusterId {
+    pub(crate) fn cluster_id(&self) -> ClusterId {
         CLUSTER
     }
 
@@ -257,7 +257,7 @@ impl EmbeddedCluster {
 
     /// Stalls a broker's disk for this many microseconds.
     pub(crate) fn stall_disk(&mut self, broker: u64, for_us: u64) {
-        self.world.machine(broker).disk_hangs_until = self.world.now + for_us;
+        self.world.machine(broker).high_disk_latency_until = self.world.now + for_us;
     }
 
     /// Sets whether a broker's disk is full.
@@ -273,16 +273,16 @@ impl EmbeddedCluster {
     }
 
     /// Sets whether all messages from a broker to programs are held back.
-    pub(crate) fn set_muted(&mut self, broker: u64, is_muted: bool) {
+    pub(crate) fn set_client_responses_held(&mut self, broker: u64, is_muted: bool) {
         if is_muted {
-            self.world.mute_broker(broker);
+            self.world.hold_client_responses(broker);
         } else {
-            self.world.unmute_broker(broker);
+            self.world.release_client_responses(broker);
         }
     }
 
     /// Breaks all connections of all programs. The programs notice it at once.
-    pub(crate) fn break_connections(&mut self) {
+    pub(crate) fn break_client_connections(&mut self) {
         self.world.break_external_connections();
     }
 
@@ -292,7 +292,7 @@ impl EmbeddedCluster {
     }
 
     /// Sends a request from an external client to its broker.
-    pub(crate) fn send(&mut self, connection: u64, frame: Frame) {
+    pub(crate) fn send_request(&mut self, connection: u64, frame: Frame) {
         self.world.send_external_request(connection, frame);
     }
 
@@ -307,7 +307,7 @@ impl EmbeddedCluster {
     }
 
     /// Closes a connection of an external client.
-    pub(crate) fn close(&mut self, connection: u64) {
+    pub(crate) fn close_connection(&mut self, connection: u64) {
         self.world.close_external_connection(connection);
     }
 }

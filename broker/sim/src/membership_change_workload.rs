@@ -39,8 +39,8 @@ const OPERATOR_STREAM: StreamId = StreamId(u64::MAX);
 #[derive(Debug, Default)]
 pub(super) struct SimOperator {
     pending_change: Option<Request>,
-    in_flight: Option<(RequestId, MonotonicTime)>,
-    next_id: u64,
+    in_flight_request: Option<(RequestId, MonotonicTime)>,
+    next_request_id: u64,
 }
 
 impl SimOperator {
@@ -58,7 +58,7 @@ impl SimOperator {
         }
 
         let voters: Vec<_> = members.voters().collect();
-        let next = members.highest_id().0 + 1;
+        let next = members.highest_id_ever().0 + 1;
         let one = *pick(random, &voters);
         let has_next = next <= machine_count;
         let add = |replaces| {
@@ -85,20 +85,24 @@ impl SimWorld {
     pub(super) fn run_membership_operator(&mut self) -> Result<(), InvariantViolation> {
         let pause = 1000 * random_in_range(&mut self.random, ACTION_INTERVAL_MS);
         self.schedule_after(pause, SimEvent::RunOperator);
-        let Some(members) = self.checker.members().cloned() else { return Ok(()) };
-        if self.operator.in_flight.is_some_and(|(_, at)| self.now.micros_since(at) < RETRY_AFTER_US) {
+        let Some(members) = self.invariant_checker.members().cloned() else { return Ok(()) };
+        if self
+            .membership_operator
+            .in_flight_request
+            .is_some_and(|(_, at)| self.now.micros_since(at) < RETRY_AFTER_US)
+        {
             return Ok(());
         }
 
-        if self.operator.pending_change.is_none() {
+        if self.membership_operator.pending_change.is_none() {
             let machine_count = self.machines.len() as u64;
-            self.operator.pending_change =
+            self.membership_operator.pending_change =
                 SimOperator::random_change(&members, machine_count, &mut self.random);
         }
 
-        let is_leader = |broker: &u64| self.is_awake_and(*broker, BrokerCore::is_leader);
+        let is_leader = |broker: &u64| self.is_unpaused_and(*broker, BrokerCore::is_leader);
         let awake: Vec<u64> =
-            self.broker_ids().filter(|broker| self.is_awake_and(*broker, |_| true)).collect();
+            self.broker_ids().filter(|broker| self.is_unpaused_and(*broker, |_| true)).collect();
         let leader = self.broker_ids().filter(is_leader).max_by_key(|broker| {
             self.machines[super::brokers::cluster::machine_index(*broker)]
                 .core
@@ -114,18 +118,18 @@ impl SimWorld {
             Some(leader) if !chance_per_mille(&mut self.random, RANDOM_BROKER_PER_MILLE) => leader,
             _ => *pick(&mut self.random, &awake),
         };
-        let Some(request) = self.operator.pending_change.clone() else { return Ok(()) };
+        let Some(request) = self.membership_operator.pending_change.clone() else { return Ok(()) };
 
-        self.operator.next_id += 1;
-        let id = RequestId(self.operator.next_id);
-        self.operator.in_flight = Some((id, self.now));
+        self.membership_operator.next_request_id += 1;
+        let id = RequestId(self.membership_operator.next_request_id);
+        self.membership_operator.in_flight_request = Some((id, self.now));
         let now = self.local_time(broker);
         let caller = RequestOrigin { stream: OPERATOR_STREAM, id, ..RequestOrigin::default() };
         let context = RequestMetadata { timeout_ms: 2_000, ..RequestMetadata::default() };
         if let Some(core) = self.core(broker) {
             core.handle_request(now, caller, &context, request);
         }
-        self.schedule_iteration(broker);
+        self.schedule_loop_iteration(broker);
         Ok(())
     }
 
@@ -134,15 +138,15 @@ impl SimWorld {
         if reply.caller.stream != OPERATOR_STREAM {
             return false;
         }
-        if self.operator.in_flight.is_none_or(|(id, _)| id != reply.caller.id) {
+        if self.membership_operator.in_flight_request.is_none_or(|(id, _)| id != reply.caller.id) {
             return true;
         }
 
-        self.operator.in_flight = None;
+        self.membership_operator.in_flight_request = None;
         let is_finished = match &reply.response {
             Response::Rejected(rejection) => rejection.retry_class() == RetryClass::Permanent,
             _ => {
-                self.coverage.record(match &self.operator.pending_change {
+                self.coverage.record(match &self.membership_operator.pending_change {
                     Some(Request::ChangeMember(request)) => match &request.change {
                         MemberChange::Add { replaces: None, .. } => "member added",
                         MemberChange::Add { .. } => "member added to replace another",
@@ -157,19 +161,19 @@ impl SimWorld {
             }
         };
         if is_finished {
-            self.operator.pending_change = None;
+            self.membership_operator.pending_change = None;
         }
         true
     }
 
     /// Starts the brokers that have become members, and updates the bootstrap brokers of the clients.
     pub(super) fn handle_membership_change(&mut self) {
-        let Some(members) = self.checker.take_new_members() else { return };
+        let Some(members) = self.invariant_checker.take_members_if_changed() else { return };
         let ids: Vec<u64> = members.iter().map(|member| member.member.id.0).collect();
         for id in &ids {
             let machine = self.machine(*id);
-            if machine.awaits_join {
-                machine.awaits_join = false;
+            if machine.is_waiting_to_join {
+                machine.is_waiting_to_join = false;
                 let start = 1000 * random_in_range(&mut self.random, START_DELAY_MS);
                 self.schedule_after(start, SimEvent::Start { broker: *id });
             }
@@ -179,15 +183,15 @@ impl SimWorld {
 
     /// After the last fault, restarts the clients that know no current member. All brokers that such a client knew were
     /// replaced while it was frozen or partitioned, so it cannot discover the new members.
-    pub(super) fn restart_stranded_clients(&mut self) -> Result<(), InvariantViolation> {
-        let Some(members) = self.checker.members().cloned() else { return Ok(()) };
+    pub(super) fn restart_clients_without_members(&mut self) -> Result<(), InvariantViolation> {
+        let Some(members) = self.invariant_checker.members().cloned() else { return Ok(()) };
         for number in 0..self.clients.len() {
             let is_member = |id| members.get(id).is_some();
             let knows_a_member = self.clients[number].core.brokers().any(|broker| is_member(broker.id));
             if !knows_a_member {
                 self.coverage.record("client knew no current member");
                 self.restart_client(number)?;
-                self.clients[number].end_faults(self.now);
+                self.clients[number].end_fault_phase(self.now);
             }
         }
         Ok(())
@@ -195,6 +199,6 @@ impl SimWorld {
 
     /// Returns whether a broker is a member of the cluster.
     pub(super) fn is_member(&self, broker: u64) -> bool {
-        self.checker.members().is_none_or(|members| members.get(BrokerId(broker)).is_some())
+        self.invariant_checker.members().is_none_or(|members| members.get(BrokerId(broker)).is_some())
     }
 }

@@ -30,12 +30,13 @@ fn is_periodic(event: &SimEvent) -> bool {
 impl SimWorld {
     /// Returns for how many microseconds the cluster will stay idle, or `None` if it is not idle.
     pub(super) fn remaining_idle_us(&self) -> Option<u64> {
-        if !self.network.is_healthy() || self.is_any_broker_muted() || !self.is_converged() {
+        if !self.network.is_healthy() || self.are_client_responses_held() || !self.is_converged() {
             return None;
         }
 
-        let leader =
-            self.awake_machines().find(|machine| machine.core.as_ref().is_some_and(BrokerCore::is_leader))?;
+        let leader = self
+            .running_unpaused_machines()
+            .find(|machine| machine.core.as_ref().is_some_and(BrokerCore::is_leader))?;
         let until_own_entry =
             leader.core.as_ref()?.time_to_internal_entry_us(leader.clock.local_time(self.now));
         let mut others = self.events.iter().filter(|(_, event)| !is_periodic(event));
@@ -51,14 +52,14 @@ impl SimWorld {
     }
 
     /// Returns the machines whose brokers are running and not paused.
-    fn awake_machines(&self) -> impl Iterator<Item = &SimMachine> {
-        self.machines.iter().filter(|machine| machine.is_awake())
+    fn running_unpaused_machines(&self) -> impl Iterator<Item = &SimMachine> {
+        self.machines.iter().filter(|machine| machine.is_running_unpaused())
     }
 
     /// Returns whether a quorum is running, and all running brokers follow one leader and have the same log.
     fn is_converged(&self) -> bool {
         let running: Vec<&BrokerCore> =
-            self.awake_machines().filter_map(|machine| machine.core.as_ref()).collect();
+            self.running_unpaused_machines().filter_map(|machine| machine.core.as_ref()).collect();
         let Some(leader) = running.iter().find(|core| core.is_leader()) else { return false };
         let own = leader.status();
         let last = leader.log().last_entry_id();
@@ -72,12 +73,12 @@ impl SimWorld {
 
         // The readers of a stopped or paused follower wait for the leader to announce it.
         let is_unannounced = |machine: &SimMachine| {
-            !machine.is_awake() && leader.may_announce_unreachable(BrokerId(machine.id))
+            !machine.is_running_unpaused() && leader.may_announce_unreachable(BrokerId(machine.id))
         };
         !self.machines.iter().any(is_unannounced)
             && running.len() * 2 > self.machines.len()
             && running.iter().all(follows)
-            && !self.awake_machines().any(SimMachine::is_writing)
+            && !self.running_unpaused_machines().any(SimMachine::is_writing)
     }
 
     /// Fast-forwards an idle cluster to `now`.
@@ -87,9 +88,9 @@ impl SimWorld {
             if is_periodic(&event) { ((at + by_us, tie), event) } else { ((at, tie), event) }
         };
         self.events = std::mem::take(&mut self.events).into_iter().map(later).collect();
-        let awake = self.machines.iter_mut().filter(|machine| machine.is_awake());
+        let awake = self.machines.iter_mut().filter(|machine| machine.is_running_unpaused());
         let cores = awake.filter_map(|machine| machine.core.as_mut());
-        cores.for_each(|core| core.handle_suspension(by_us));
+        cores.for_each(|core| core.handle_cluster_pause(by_us));
         self.now = self.now.max(now);
     }
 }

@@ -130,7 +130,7 @@ pub struct SimulationSummary {
     /// Number of duplicate batches that the brokers detected. Each broker counts only since its last restart.
     pub duplicate_batches: u64,
     /// Number of broker crashes.
-    pub crashes: u64,
+    pub crash_count: u64,
     /// Virtual time until the cluster was quiescent, in microseconds.
     pub time_to_quiescence_us: u64,
     /// Checksum of everything that happened: the time of each event, the number of random draws before it,
@@ -147,7 +147,7 @@ impl SimulationSummary {
         self.acknowledged_batches += other.acknowledged_batches;
         self.delivered_records += other.delivered_records;
         self.duplicate_batches += other.duplicate_batches;
-        self.crashes += other.crashes;
+        self.crash_count += other.crash_count;
         self.time_to_quiescence_us += other.time_to_quiescence_us;
         self.coverage.merge(&other.coverage);
     }
@@ -159,19 +159,19 @@ pub(super) struct SimWorld {
     pub(super) now: MonotonicTime,
     pub(super) random: ChaCha8Rng,
     pub(super) events: BTreeMap<(MonotonicTime, u64), SimEvent>,
-    event_sequence: u64,
+    scheduled_event_count: u64,
     pub(super) machines: Vec<SimMachine>,
     pub(super) clients: Vec<SimClient>,
     pub(super) connections: Connections,
     pub(super) network: SimNetwork,
-    pub(super) checker: InvariantChecker,
+    pub(super) invariant_checker: InvariantChecker,
     /// The end of the fault phase.
     pub(super) fault_phase_end: MonotonicTime,
     /// The time after which an election is a violation.
-    stable_leader_from: Option<MonotonicTime>,
+    elections_forbidden_from: Option<MonotonicTime>,
     pub(super) recorder: HistoryRecorder,
     pub(super) response_checker: ResponseChecker,
-    pub(super) session_expiry: SessionExpiryChecker,
+    pub(super) session_expiry_checker: SessionExpiryChecker,
     /// When a leader last sent a heartbeat.
     #[cfg(feature = "virtual")]
     pub(super) last_heartbeat_at: MonotonicTime,
@@ -179,17 +179,17 @@ pub(super) struct SimWorld {
     pub(super) flow_control_checker: Option<FlowControlChecker>,
     pub(super) coverage: StateCoverageCounters,
     pub(super) file_losses: FileLossTracker,
-    pub(super) operator: SimOperator,
+    pub(super) membership_operator: SimOperator,
     /// Events that are queued for paused brokers, in order.
-    pub(super) deferred_for_brokers: BTreeMap<u64, Vec<SimEvent>>,
+    pub(super) deferred_events_by_broker: BTreeMap<u64, Vec<SimEvent>>,
     /// Events that are queued for frozen clients.
-    deferred_for_clients: BTreeMap<usize, Vec<SimEvent>>,
+    deferred_events_by_client: BTreeMap<usize, Vec<SimEvent>>,
     pub(super) trace_hasher: crc32fast::Hasher,
     /// Maximum number of events. A run that exceeds it is considered livelocked.
     events_max: u64,
     pub(super) summary: SimulationSummary,
     /// Counts the work units of the broker that is currently running.
-    pub(super) meter: CostMeter,
+    pub(super) cpu_cost_meter: CostMeter,
 }
 
 /// Runs the simulation for a seed to its end, and checks all invariants.
@@ -267,7 +267,7 @@ impl SimWorld {
         };
 
         let settings =
-            ClusterWideSettings { chain_bytes_max: CHAIN_BYTES_MAX, ..ClusterWideSettings::default() };
+            ClusterWideSettings { batch_chain_bytes_max: CHAIN_BYTES_MAX, ..ClusterWideSettings::default() };
         let initial = initial_config_with_settings(brokers, settings);
         let new_brokers = if profile == FaultProfile::Members { NEW_BROKERS } else { 0 };
         let has_import = matches!(profile, FaultProfile::Narrow | FaultProfile::Congested);
@@ -279,7 +279,7 @@ impl SimWorld {
         let mut machine =
             |id| SimMachine::new(id, &initial, config, SimClock::with_random_drift(&mut random));
         let mut machines: Vec<SimMachine> = (1..=brokers + new_brokers).map(&mut machine).collect();
-        machines.iter_mut().for_each(|machine| machine.awaits_join = machine.id > brokers);
+        machines.iter_mut().for_each(|machine| machine.is_waiting_to_join = machine.id > brokers);
 
         // Disable checkpoints in these runs. The expectations of `FaultProfile::Loss` assume an untrimmed log. A
         // checkpoint would also mask most recovery bugs, because it records how long the log must be. In
@@ -311,7 +311,7 @@ impl SimWorld {
             machines
                 .iter_mut()
                 .for_each(|machine| machine.checkpoint_interval_entries = Some(LIMITS_CHECKPOINT_ENTRIES));
-            clients[0].enable_limit_probe();
+            clients[0].enable_size_limit_probe();
         }
 
         if has_import {
@@ -336,11 +336,11 @@ impl SimWorld {
             ..Self::without_clients(machines, random)
         };
         if profile == FaultProfile::Members {
-            world.checker.track_membership(&initial);
+            world.invariant_checker.track_membership(&initial);
             world.schedule_at(MonotonicTime::from_ms(1_000), SimEvent::RunOperator);
         }
 
-        world.stable_leader_from = match profile {
+        world.elections_forbidden_from = match profile {
             FaultProfile::Busy => Some(STABLE_LEADER_FROM),
             FaultProfile::Narrow => Some(NARROW_STABLE_LEADER_FROM),
             _ => None,
@@ -355,29 +355,29 @@ impl SimWorld {
             now: MonotonicTime(0),
             random,
             events: BTreeMap::new(),
-            event_sequence: 0,
+            scheduled_event_count: 0,
             machines,
             clients: Vec::new(),
             connections: Connections::default(),
             network: SimNetwork::new(NetworkConditions::HEALTHY, None),
-            checker: InvariantChecker::default(),
+            invariant_checker: InvariantChecker::default(),
             fault_phase_end: FAULT_PHASE_END,
-            stable_leader_from: None,
+            elections_forbidden_from: None,
             recorder: HistoryRecorder::default(),
             response_checker: ResponseChecker::default(),
-            session_expiry: SessionExpiryChecker::default(),
+            session_expiry_checker: SessionExpiryChecker::default(),
             #[cfg(feature = "virtual")]
             last_heartbeat_at: MonotonicTime(0),
             flow_control_checker: None,
             coverage: StateCoverageCounters::default(),
             file_losses: FileLossTracker::default(),
-            operator: SimOperator::default(),
-            deferred_for_brokers: BTreeMap::new(),
-            deferred_for_clients: BTreeMap::new(),
+            membership_operator: SimOperator::default(),
+            deferred_events_by_broker: BTreeMap::new(),
+            deferred_events_by_client: BTreeMap::new(),
             trace_hasher: crc32fast::Hasher::new(),
             events_max: u64::MAX,
             summary: SimulationSummary::default(),
-            meter: CostMeter::start(),
+            cpu_cost_meter: CostMeter::start(),
         }
     }
 
@@ -421,9 +421,9 @@ impl SimWorld {
             self.schedule_at(at, SimEvent::Fault(fault));
         }
 
-        if let Some(from) = self.stable_leader_from {
+        if let Some(from) = self.elections_forbidden_from {
             self.run_until(from)?;
-            self.checker.forbid_elections();
+            self.invariant_checker.forbid_elections();
         }
 
         while self.now < self.fault_phase_end {
@@ -431,25 +431,25 @@ impl SimWorld {
             self.check_disks()?;
         }
 
-        self.flow_control_checker.take().map_or(Ok(()), FlowControlChecker::check)?;
+        self.flow_control_checker.take().map_or(Ok(()), FlowControlChecker::into_result)?;
         self.clear_faults()?;
-        self.response_checker.require_responses();
-        self.recorder.topics.require_trims();
+        self.response_checker.require_responses_to_pending();
+        self.recorder.topic_checker.record_due_trims();
         let committed = self.statuses().map(|status| status.commit).max().unwrap_or_default();
         while self.now < self.fault_phase_end + healthy_within_us {
-            self.run_recovery_slice()?;
+            self.run_post_fault_time_slice()?;
         }
 
         let is_settled =
-            |id| self.file_losses.is_stable_since(id, self.fault_phase_end) && self.is_member(id);
+            |id| self.file_losses.has_no_data_loss_since(id, self.fault_phase_end) && self.is_member(id);
         let settled = self.machines.iter().filter(|machine| is_settled(machine.id));
         let cores: Vec<_> = settled.filter_map(|machine| machine.core.as_ref()).collect();
-        self.checker.check_cluster_recovered(&cores, committed)?;
+        self.invariant_checker.check_cluster_recovered(&cores, committed)?;
         if !self.clients.iter().any(SimClient::has_written_after_faults) {
             let clients: Vec<_> = self.clients.iter().map(SimClient::describe_state).collect();
             return Err(InvariantViolation(format!(
                 "nothing was written in the ten election timeouts after the last fault: {clients:?}, members {:?}",
-                self.checker.members()
+                self.invariant_checker.members()
             )));
         }
 
@@ -466,8 +466,8 @@ impl SimWorld {
     pub(super) fn schedule_at(&mut self, at: MonotonicTime, event: SimEvent) {
         // The tie-breaker for simultaneous events is random but unique: the upper half is random, the lower half is a
         // counter.
-        self.event_sequence += 1;
-        let tie = (self.random.next_u64() << 32) | self.event_sequence;
+        self.scheduled_event_count += 1;
+        let tie = (self.random.next_u64() << 32) | self.scheduled_event_count;
         self.events.insert((at.max(self.now), tie), event);
     }
 
@@ -524,7 +524,7 @@ impl SimWorld {
         }
 
         for client in 0..self.clients.len() {
-            self.clients[client].end_faults(self.now);
+            self.clients[client].end_fault_phase(self.now);
             self.schedule_at(self.now, SimEvent::Wake { client });
         }
         Ok(())
@@ -540,15 +540,15 @@ impl SimWorld {
                     self.statuses().collect::<Vec<_>>()
                 )));
             }
-            self.run_recovery_slice()?;
+            self.run_post_fault_time_slice()?;
         }
         Ok(())
     }
 
     /// Runs for 50 ms. First restarts stranded clients, because a membership change may still complete after the last
     /// fault and leave a client that knows only removed brokers.
-    fn run_recovery_slice(&mut self) -> Result<(), InvariantViolation> {
-        self.restart_stranded_clients()?;
+    fn run_post_fault_time_slice(&mut self) -> Result<(), InvariantViolation> {
+        self.restart_clients_without_members()?;
         self.run_until(self.now + 50_000)
     }
 
@@ -573,9 +573,9 @@ impl SimWorld {
         let all_running = members.into_iter().all(|machine| machine.core.is_some() || machine.is_halted);
         all_running
             && self.file_losses.all_losses_detected()
-            && !self.is_leader_reclaiming()
+            && !self.is_leader_reclaiming_disk()
             && self.statuses().all(|status| status.applied == commit)
-            && self.clients.iter().all(|client| client.is_done(end, newest, &self.recorder.topics))
+            && self.clients.iter().all(|client| client.is_done(end, newest, &self.recorder.topic_checker))
     }
 
     /// Returns the running members that write checkpoints. The others never free space.
@@ -587,7 +587,7 @@ impl SimWorld {
         machines.filter_map(|machine| Some((machine, machine.core.as_ref()?)))
     }
 
-    fn is_leader_reclaiming(&self) -> bool {
+    fn is_leader_reclaiming_disk(&self) -> bool {
         self.checkpointing_members()
             .any(|(_, core)| core.is_leader() && core.retention_status().is_reclaiming)
     }
@@ -597,7 +597,7 @@ impl SimWorld {
     fn check_disks(&mut self) -> Result<(), InvariantViolation> {
         let mut quiet = Vec::new();
         for (machine, core) in self.checkpointing_members() {
-            if machine.corruption().is_empty()
+            if machine.corrupted_files().is_empty()
                 && !machine.disk().has_fault_fired()
                 && self.file_losses.all_losses_detected()
             {
@@ -610,7 +610,7 @@ impl SimWorld {
 
         let Some(leader) = quiet.iter().find(|core| core.is_leader()) else { return Ok(()) };
         for core in quiet.iter().filter(|core| core.applied_index() == leader.applied_index()) {
-            disk_usage::check_disk_bound(core, self.checker.entry_payloads())?;
+            disk_usage::check_space_amplification(core, self.invariant_checker.entry_payloads())?;
         }
 
         if self.now < self.fault_phase_end {
@@ -622,18 +622,23 @@ impl SimWorld {
     fn run_final_checks(mut self) -> Result<SimulationSummary, InvariantViolation> {
         self.check_disks()?;
         self.check_removed_brokers_stopped()?;
-        self.response_checker.check_responded(|stream| self.connections.broker_of(stream.0).is_some())?;
+        self.response_checker
+            .check_required_responses(|stream| self.connections.broker_of(stream.0).is_some())?;
         let members = self.machines.iter().filter(|machine| {
-            self.checker.members().is_none_or(|members| members.get(BrokerId(machine.id)).is_some())
+            self.invariant_checker.members().is_none_or(|members| members.get(BrokerId(machine.id)).is_some())
         });
         let cores: Vec<&BrokerCore> = members.filter_map(|machine| machine.core.as_ref()).collect();
-        self.checker.check_states_equal(&cores)?;
+        self.invariant_checker.check_states_equal(&cores)?;
 
-        let archive = self.checker.entry_payloads();
+        let archive = self.invariant_checker.entry_payloads();
         if let Some(core) = cores.first() {
             let initial = sequor_state::state_machine::StateMachine::new(core.state().initial_config());
-            self.session_expiry.check(applied_payloads(core, archive), self.now)?;
-            let replayed = self.response_checker.check(initial, TIMELINE, applied_payloads(core, archive))?;
+            self.session_expiry_checker.check_session_lifetimes(applied_payloads(core, archive), self.now)?;
+            let replayed = self.response_checker.check_against_log(
+                initial,
+                TIMELINE,
+                applied_payloads(core, archive),
+            )?;
             if replayed.hash() != core.state().hash() {
                 return violation_error(
                     "the broker's state differs from a replay of the log: restoring a checkpoint changed it"
@@ -642,7 +647,7 @@ impl SimWorld {
             }
         }
 
-        let stats = self.recorder.finish(&cores, archive, &mut self.coverage)?;
+        let stats = self.recorder.verify_history(&cores, archive, &mut self.coverage)?;
         self.summary.duplicate_batches = cores.iter().map(|core| core.status().counters.duplicates).sum();
         self.summary.acknowledged_batches = stats.written;
         self.summary.delivered_records = stats.read;
@@ -684,7 +689,7 @@ impl SimWorld {
 
         if let SimEvent::ToClient { connection, .. } = event {
             match self.client_end_of(connection) {
-                Some(&ClientEnd::Client { number, .. }) => self.thaw_client(number)?,
+                Some(&ClientEnd::Client { number, .. }) => self.deliver_deferred_client_events(number)?,
                 #[cfg(feature = "virtual")]
                 Some(ClientEnd::Program(_)) => {}
                 None => return Ok(()),
@@ -700,7 +705,7 @@ impl SimWorld {
     pub(super) fn dispatch(&mut self, event: SimEvent) -> Result<(), InvariantViolation> {
         match event {
             SimEvent::Tick { broker, boot } => self.tick_broker(broker, boot),
-            SimEvent::LoopIteration { broker, boot } => self.run_iteration(broker, boot),
+            SimEvent::LoopIteration { broker, boot } => self.run_loop_iteration(broker, boot),
             SimEvent::Written { broker, boot } => self.handle_disk_written(broker, boot),
             SimEvent::Synced { broker, boot } => self.handle_disk_synced(broker, boot),
             SimEvent::BackgroundTasks { broker, boot } => self.handle_background_tasks(broker, boot),
@@ -717,8 +722,8 @@ impl SimWorld {
             SimEvent::ToBroker { connection, message } => self.arrive_at_broker(connection, message),
             SimEvent::ToClient { connection, message } => self.arrive_at_client(connection, message),
             SimEvent::Wake { client } => {
-                self.thaw_client(client)?;
-                self.wake_client(client)
+                self.deliver_deferred_client_events(client)?;
+                self.run_client_until_idle(client)
             }
             SimEvent::Fault(fault) => self.inject_fault(fault),
             SimEvent::RunOperator => self.run_membership_operator(),
@@ -737,7 +742,7 @@ impl SimWorld {
             }
             SimEvent::Drain { broker, boot, down_us } => self.drain_broker(broker, boot, down_us),
             SimEvent::Stop { broker, boot, down_us } => self.stop_broker(broker, boot, down_us),
-            SimEvent::Rejoin { broker } => self.try_rejoin(broker),
+            SimEvent::Rejoin { broker } => self.try_rejoin_after_loss(broker),
             SimEvent::RecoverVote { broker } => self.recover_vote(broker),
             SimEvent::RecoverLogTail { broker } if self.machine(broker).is_halted => {
                 self.recover_log_tail(broker)
@@ -748,11 +753,11 @@ impl SimWorld {
     }
 
     /// If a client is no longer frozen, delivers the events that were queued for it.
-    fn thaw_client(&mut self, client: usize) -> Result<(), InvariantViolation> {
+    fn deliver_deferred_client_events(&mut self, client: usize) -> Result<(), InvariantViolation> {
         if self.client_frozen_until(client).is_some() {
             return Ok(());
         }
-        for event in self.deferred_for_clients.remove(&client).unwrap_or_default() {
+        for event in self.deferred_events_by_client.remove(&client).unwrap_or_default() {
             self.dispatch(event)?;
         }
         Ok(())
@@ -781,14 +786,14 @@ impl SimWorld {
                     ClientEnd::Program(_) => return Some(event),
                 };
                 let Some(until) = self.client_frozen_until(number) else { return Some(event) };
-                self.deferred_for_clients.entry(number).or_default().push(event);
+                self.deferred_events_by_client.entry(number).or_default().push(event);
                 self.schedule_at(until, SimEvent::Wake { client: number });
                 return None;
             }
             _ => return Some(event),
         };
         if self.machine(broker).is_paused {
-            self.deferred_for_brokers.entry(broker).or_default().push(event);
+            self.deferred_events_by_broker.entry(broker).or_default().push(event);
             return None;
         }
         Some(event)

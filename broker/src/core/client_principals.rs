@@ -35,13 +35,13 @@ pub(super) struct ClientRegistry {
     principals: BTreeMap<ClientId, Principal>,
     last_id: u64,
     /// The principal used for clients that have disconnected. It has no ACL, so all their requests are rejected.
-    disconnected_principal: Principal,
+    fallback_principal: Principal,
 }
 
 impl Default for ClientRegistry {
     fn default() -> Self {
         let askers = [(ClientId::ADMINISTRATOR, Principal::administrator())].into();
-        Self { principals: askers, last_id: 0, disconnected_principal: Principal::default() }
+        Self { principals: askers, last_id: 0, fallback_principal: Principal::default() }
     }
 }
 
@@ -70,11 +70,11 @@ impl ClientRegistry {
 
     /// Returns a client's principal.
     pub(super) fn principal(&self, client: ClientId) -> &Principal {
-        self.principals.get(&client).unwrap_or(&self.disconnected_principal)
+        self.principals.get(&client).unwrap_or(&self.fallback_principal)
     }
 
     /// Returns a client's principal if ACLs apply to it, or `None` for the administrator.
-    pub(super) fn restricted_principal(&self, client: ClientId) -> Option<&Principal> {
+    pub(super) fn non_admin_principal(&self, client: ClientId) -> Option<&Principal> {
         (client != ClientId::ADMINISTRATOR).then(|| self.principal(client))
     }
 }

@@ -23,7 +23,7 @@ impl BrokerCore {
     /// Advances the core's timers. Call this at [`BrokerCore::next_timeout`], or as soon after as possible.
     pub fn handle_tick(&mut self, now: MonotonicTime) {
         if self.replica.tick(now) {
-            self.reads.tick(now);
+            self.read_service.tick(now);
             self.update_outgoing_snapshots(now);
         }
     }
@@ -37,23 +37,23 @@ impl BrokerCore {
     }
 
     /// Records that all brokers were suspended for `micros` microseconds. That time does not count towards their ticks.
-    pub fn handle_suspension(&mut self, micros: u64) {
-        self.replica.handle_suspension(micros);
+    pub fn handle_cluster_pause(&mut self, micros: u64) {
+        self.replica.handle_cluster_pause(micros);
     }
 
     /// Returns the next response to a client.
     pub fn poll_response(&mut self) -> Option<OutgoingResponse> {
-        self.poll_response_with_capacity(|_| true)
+        self.poll_sendable_response(|_| true)
     }
 
     /// Returns the next response to a client. Serves reads only on streams for which `has_capacity` reports capacity,
     /// and only within the CPU budget of the event-loop iteration.
-    pub fn poll_response_with_capacity(
+    pub fn poll_sendable_response(
         &mut self,
         has_capacity: impl Fn(StreamId) -> bool,
     ) -> Option<OutgoingResponse> {
-        while self.responses.is_empty() && self.halt.is_none() && !self.budget.is_exhausted() {
-            let read = self.reads.next_request(&has_capacity)?;
+        while self.responses.is_empty() && self.halt.is_none() && !self.work_budget.is_exhausted() {
+            let read = self.read_service.next_request(&has_capacity)?;
             self.report_operation_start(read.1.name());
             self.serve_read(read);
         }
@@ -68,19 +68,19 @@ impl BrokerCore {
             ReadRequest::Plain(Request::BackupChunk(request)) => Some(*request),
             _ => None,
         };
-        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
-        let measurement = self.budget.start_measurement();
+        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.work_budget };
+        let measurement = self.work_budget.start_measurement();
 
         let result = catch_panic::catch(|| {
-            if let Some(principal) = self.clients.restricted_principal(caller.client)
+            if let Some(principal) = self.clients.non_admin_principal(caller.client)
                 && let Err(rejection) =
                     applied.machine().check_access(principal, &read.1.required_permissions())
             {
                 return Ok(Some(Response::Rejected(rejection)));
             }
-            self.reads.serve((now, self.replica.log_time_ms(now)), applied, read)
+            self.read_service.serve((now, self.replica.log_time_ms(now)), applied, read)
         });
-        self.budget.charge_measured(measurement);
+        self.work_budget.charge_measured(measurement);
 
         let internal = |panic| Ok(Some(Response::Rejected(self.panics.record_request_panic(name, panic))));
         match result.unwrap_or_else(internal) {
@@ -88,7 +88,7 @@ impl BrokerCore {
                 if let Response::ListTopics(page) = &mut response
                     && let [topic] = &page.topics[..]
                 {
-                    page.erasure = self.estimate_erasure(now, &topic.name);
+                    page.erasure = self.estimate_topic_erasure(now, &topic.name);
                 }
 
                 if let (Response::BackupChunk(_), Some(request)) = (&response, backup_request) {
@@ -100,7 +100,7 @@ impl BrokerCore {
                 if let Response::ListLeases(listing) = &mut response
                     && let Some(leader) = &self.leader
                 {
-                    leader.proposer().correct_lease_listing(listing, self.replica.log_time_ms(now));
+                    leader.proposer().update_remaining_ttls(listing, self.replica.log_time_ms(now));
                 }
                 self.responses.push(caller, response);
             }
@@ -117,7 +117,7 @@ impl BrokerCore {
     /// Returns the current leader if the leader or its term has changed since the last call. The driver notifies all
     /// connected clients.
     pub fn poll_leader_change(&mut self) -> Option<LeaderChanged> {
-        let leadership = self.replica.leadership()?;
+        let leadership = self.replica.leader_and_term()?;
         (self.announced_leader.replace(leadership) != Some(leadership)).then_some(leadership)
     }
 
@@ -132,15 +132,15 @@ impl BrokerCore {
     /// Returns the next delivery for a subscription or watch: about `bytes_max` bytes of records or key changes, or the
     /// rejection that ends it. The driver calls [`BrokerCore::handle_delivery_consumed`] once the reader has consumed
     /// it.
-    pub fn poll_delivery(&mut self, bytes_max: usize) -> Option<OutgoingResponse> {
-        if let Some(caller) = self.reads.evict_next_reader() {
+    pub fn poll_subscriber_delivery(&mut self, bytes_max: usize) -> Option<OutgoingResponse> {
+        if let Some(caller) = self.read_service.evict_next_reader() {
             let rejection = Rejection::NotLeader { leader: self.leader() };
             return Some(OutgoingResponse { caller, response: Response::Rejected(rejection) });
         }
 
         self.report_operation_start("deliveries to readers and watchers");
-        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
-        match self.reads.next_delivery(applied, &self.clients, &mut self.panics, bytes_max) {
+        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.work_budget };
+        match self.read_service.next_delivery(applied, &self.clients, &mut self.panics, bytes_max) {
             Ok(delivery) => delivery.map(|(caller, response)| OutgoingResponse { caller, response }),
             Err(halt) => {
                 self.halt(halt);
@@ -150,7 +150,8 @@ impl BrokerCore {
     }
 
     /// Returns the next records for a subscription that the caller owns: about `bytes_max` bytes, but at least one
-    /// batch. Returns `None` if there are none yet. Unlike [`BrokerCore::poll_delivery`], it may block on the disk.
+    /// batch. Returns `None` if there are none yet. Unlike [`BrokerCore::poll_subscriber_delivery`], it may block on
+    /// the disk.
     ///
     /// # Errors
     ///
@@ -166,7 +167,7 @@ impl BrokerCore {
             return Err(Rejection::NotLeader { leader: self.leader() });
         }
 
-        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
+        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.work_budget };
         match subscription.read(applied, bytes_max, ReadBlockingPolicy::Block) {
             Ok(ReadResult::Ready(Response::Delivery(delivery))) => Ok(Some(delivery)),
             Ok(ReadResult::Ready(Response::Rejected(rejection))) => Err(rejection),
@@ -181,19 +182,19 @@ impl BrokerCore {
     /// Records that a reader has consumed a delivery or its initial response, which frees capacity for another
     /// delivery.
     pub fn handle_delivery_consumed(&mut self, stream: StreamId, id: RequestId) {
-        self.reads.handle_delivery_consumed(stream, id);
+        self.read_service.handle_delivery_consumed(stream, id);
     }
 
     /// Ends a subscription that its client has cancelled.
     pub fn handle_unsubscribed(&mut self, stream: StreamId, id: RequestId) {
-        self.reads.handle_unsubscribed(stream, id);
+        self.read_service.handle_unsubscribed(stream, id);
     }
 
     /// Ends all subscriptions and reads of a closed stream. The driver must call this again if it later polls a message
     /// for that stream, because another of the stream's requests may have been served since.
     pub fn handle_stream_closed(&mut self, stream: StreamId) {
-        self.queue.handle_stream_closed(stream);
-        self.reads.handle_stream_closed(stream);
+        self.request_queue.handle_stream_closed(stream);
+        self.read_service.handle_stream_closed(stream);
     }
 }
 
@@ -215,8 +216,8 @@ impl BrokerCore {
     }
 
     /// Handles the result of preallocating a segment.
-    pub fn handle_preallocated(&mut self, now: MonotonicTime, prepared: PreallocateResult) {
-        self.replica.handle_preallocated(now, prepared);
+    pub fn handle_segment_preallocated(&mut self, now: MonotonicTime, prepared: PreallocateResult) {
+        self.replica.handle_segment_preallocated(now, prepared);
     }
 
     /// Makes the running segment preallocation finish at full speed, because a caller is waiting for it.
@@ -226,16 +227,16 @@ impl BrokerCore {
 
     /// Returns the next disk read. The driver runs it on a thread that may block.
     pub fn poll_disk_read(&mut self) -> Option<DiskReadTask> {
-        while let Some((wanted, fetches)) = self.replica.take_fetch_request() {
-            self.reads.wait_for_disk(DiskReadWaiter::Entries(wanted), fetches);
+        while let Some((wanted, fetches)) = self.replica.take_entry_fetch_request() {
+            self.read_service.wait_for_disk(DiskReadWaiter::Entries(wanted), fetches);
         }
-        self.reads.next_disk_read()
+        self.read_service.next_disk_read()
     }
 
     /// Handles a completed disk read, and resumes the operations that waited for it.
     pub fn handle_disk_read(&mut self, read: &DiskReadCompletion) {
-        match self.reads.handle_disk_read(read) {
-            Some(DiskReadWaiter::Producer(producer)) => self.queue.resume_producer(producer),
+        match self.read_service.handle_disk_read(read) {
+            Some(DiskReadWaiter::Producer(producer)) => self.request_queue.resume_producer(producer),
             Some(DiskReadWaiter::Entries(wanted)) => self.replica.handle_fetched_entries(wanted),
             Some(DiskReadWaiter::TopicTrim) => self.topic_trimmer.resume_after_disk_read(),
             Some(DiskReadWaiter::Relocation) => self.retention.resume_relocation(),
@@ -245,20 +246,20 @@ impl BrokerCore {
 
     /// Returns the next read of a backup chunk. The driver runs it on a thread that may block.
     pub fn poll_backup_read(&mut self) -> Option<BackupReadTask> {
-        self.reads.next_backup_read()
+        self.read_service.next_backup_read()
     }
 
     /// Handles a completed read of a backup chunk, and queues the response.
     pub fn handle_backup_read(&mut self, now: MonotonicTime, returned: BackupReadResult) {
-        match self.reads.handle_backup_read(now, returned) {
+        match self.read_service.handle_backup_read(now, returned) {
             Ok((caller, response)) => self.responses.push(caller, response),
             Err(halt) => self.halt(halt),
         }
     }
 
     /// Rewrites the vote file after corruption was found in it.
-    pub fn rewrite_vote(&mut self) {
-        self.replica.log_mut().rewrite_vote();
+    pub fn rewrite_vote_file(&mut self) {
+        self.replica.log_mut().schedule_vote_rewrite();
     }
 
     /// Halts the core after corruption was found in the log. The broker must stop and repair the log.
@@ -267,7 +268,7 @@ impl BrokerCore {
     }
 
     /// Prepares for a clean stop: requests a sync marker, which records that the log's last block was fsynced.
-    pub fn prepare_to_stop(&mut self) {
+    pub fn prepare_clean_shutdown(&mut self) {
         self.replica.log_mut().request_sync_marker();
     }
 
@@ -285,15 +286,15 @@ impl BrokerCore {
 
     /// Returns the resource that this broker lacks, or a follower without which it cannot commit as the leader.
     #[must_use]
-    pub fn limiting_resource(&self) -> Option<SegmentResourceKind> {
-        self.replica.limiting_resource()
+    pub fn local_or_quorum_shortage(&self) -> Option<SegmentResourceKind> {
+        self.replica.local_or_quorum_shortage()
     }
 
     /// Returns the shortest recent fsync latency in microseconds, if the disk is slow enough to extend the election
     /// timeout.
     #[must_use]
-    pub fn slow_sync_us(&self) -> Option<u64> {
-        self.replica.slow_sync_us()
+    pub fn slow_fsync_latency_us(&self) -> Option<u64> {
+        self.replica.slow_fsync_latency_us()
     }
 }
 
@@ -339,7 +340,7 @@ impl BrokerCore {
 
     /// Reports the current round-trip time to a peer, in microseconds. The driver calls this when it has connected to
     /// the peer, and then every few seconds or more often.
-    pub fn handle_round_trip(&mut self, now: MonotonicTime, peer: BrokerId, micros: u64) {
+    pub fn record_peer_rtt(&mut self, now: MonotonicTime, peer: BrokerId, micros: u64) {
         self.replica.record_round_trip(now, peer, micros, self.state.machine().members().voters());
     }
 

@@ -34,11 +34,11 @@ impl BrokerCore {
     /// Handles the queued requests on a broker that is not the leader.
     pub(super) fn serve_as_follower(&mut self, now: MonotonicTime) {
         let leader = self.leader();
-        let leadership = self.replica.leadership();
+        let leadership = self.replica.leader_and_term();
         let mut reads = Vec::new();
-        self.queue.resume_all();
+        self.request_queue.resume_all();
 
-        while let Some(request) = self.queue.pop() {
+        while let Some(request) = self.request_queue.pop() {
             match request.request {
                 DecodedRequest::Read(read)
                     if request.read_consistency != ReadConsistency::Leader
@@ -47,7 +47,7 @@ impl BrokerCore {
                         && (!read.is_subscription() || self.replica.can_serve_subscriptions()) =>
                 {
                     if read.is_subscription() {
-                        self.replica.record_reader_activity();
+                        self.replica.record_subscriber_activity();
                     }
                     reads.push((request.caller, PendingResponse::Read(read)));
                 }
@@ -55,13 +55,16 @@ impl BrokerCore {
             }
         }
 
-        let is_due = self.pending_responses.has_unconfirmed_round()
-            && self.read_index_request.is_none_or(|(_, retry_at)| now >= retry_at);
+        let is_due = self.pending_responses.has_pending_read_index()
+            && self.pending_read_index.is_none_or(|(_, retry_at)| now >= retry_at);
         if let Some(leadership) = leadership.filter(|_| is_due || !reads.is_empty()) {
             let expected_us = READ_INDEX_ROUND_TRIPS * self.replica.round_trip_us(leadership.leader);
-            self.read_index_request = Some((leadership, now + expected_us + READ_INDEX_RETRY_US));
-            let round = self.pending_responses.wait_for_read_index(0, reads);
-            inject_bug!(FollowerSkipsReadIndex, return self.pending_responses.confirm_round(round, 0));
+            self.pending_read_index = Some((leadership, now + expected_us + READ_INDEX_RETRY_US));
+            let round = self.pending_responses.hold_until_read_index(0, reads);
+            inject_bug!(
+                FollowerSkipsReadIndex,
+                return self.pending_responses.confirm_read_index_round(round, 0)
+            );
             self.replica.request_read_index(round);
         }
     }
@@ -69,8 +72,8 @@ impl BrokerCore {
     /// Rejects the reads that wait for a ReadIndex response from a former leader.
     pub(super) fn reject_reads_on_leader_change(&mut self) {
         if self
-            .read_index_request
-            .take_if(|(leadership, _)| Some(*leadership) != self.replica.leadership())
+            .pending_read_index
+            .take_if(|(leadership, _)| Some(*leadership) != self.replica.leader_and_term())
             .is_some()
         {
             self.fail_pending_requests();
@@ -80,23 +83,23 @@ impl BrokerCore {
     /// Ends all subscriptions and watches if the leader has changed, or if this follower has fallen behind. Their
     /// clients then choose a broker again.
     pub(super) fn end_stale_subscriptions(&mut self) {
-        let leadership = self.replica.leadership();
-        let has_changed = std::mem::replace(&mut self.subscriptions_leader, leadership) != leadership;
-        if self.reads.reader_count() == 0 {
+        let leadership = self.replica.leader_and_term();
+        let has_changed = std::mem::replace(&mut self.leader_at_subscribe, leadership) != leadership;
+        if self.read_service.subscriber_count() == 0 {
             return;
         }
 
         if has_changed || !self.replica.can_serve_subscriptions() {
-            self.reads.start_reader_eviction();
+            self.read_service.start_reader_eviction();
         } else {
-            self.replica.record_reader_activity();
+            self.replica.record_subscriber_activity();
         }
     }
 
     /// Returns whether this broker can serve a read from its current state without a ReadIndex round. The client must
     /// accept stale reads, and this broker must have applied everything that the client has seen and everything that
     /// was known to be committed at startup.
-    pub(super) fn can_serve_stale(&self, context: &RequestMetadata, read: &ReadRequest) -> bool {
+    pub(super) fn can_serve_stale_read(&self, context: &RequestMetadata, read: &ReadRequest) -> bool {
         let seen = context.seen.unwrap_or_default();
         context.reads == ReadConsistency::Stale
             && read.can_serve_on_follower()

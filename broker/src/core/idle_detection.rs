@@ -12,9 +12,9 @@ impl BrokerCore {
     /// written the sync marker for its last block.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        let has_no_requests = self.queue.is_empty()
+        let has_no_requests = self.request_queue.is_empty()
             && self.pending_responses.is_empty()
-            && self.reads.is_idle()
+            && self.read_service.is_idle()
             && self.responses.is_empty();
         self.halt.is_none()
             && self.replica.is_idle(self.state.applied_index())
@@ -34,12 +34,12 @@ impl BrokerCore {
     pub fn time_to_internal_entry_us(&self, now: MonotonicTime) -> Option<u64> {
         let state = self.state.machine();
         let log_time_ms = self.replica.log_time_ms(now);
-        let tracked_ms = self.leader.as_ref().and_then(|leader| leader.proposer().next_session_entry_ms());
+        let tracked_ms = self.leader.as_ref().and_then(|leader| leader.proposer().next_session_deadline_ms());
         let deadlines_ms = tracked_ms
             .into_iter()
-            .chain(state.sessions().first_deadline_ms())
-            .chain(state.topics().next_expiry_ms());
+            .chain(state.sessions().earliest_deadline_ms())
+            .chain(state.topics().next_retention_expiry_ms());
         let until_ms = deadlines_ms.map(|deadline_ms| deadline_ms.saturating_sub(log_time_ms));
-        Some(until_ms.fold(self.retention.time_to_no_op_ms(state, log_time_ms)?, u64::min) * 1000)
+        Some(until_ms.fold(self.retention.time_to_no_op_entry_ms(state, log_time_ms)?, u64::min) * 1000)
     }
 }

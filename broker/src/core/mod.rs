@@ -93,9 +93,9 @@ use self::{
     client_principals::ClientRegistry,
     leader::{Leader, pending_responses::PendingResponses, request_queue::RequestQueue},
     panic_counts::CaughtPanics,
-    rate_limit::{RateLimiter, check_connections, connection_quota},
+    rate_limit::{RateLimiter, check_connection_quota, connection_quota},
     reads::ReadService,
-    replica::{RaftOutput, Replica, from_raft},
+    replica::{RaftOutput, Replica, from_raft_entry},
     response_queue::ResponseQueue,
     stats::RequestCounters,
     time::MonotonicTime,
@@ -155,22 +155,22 @@ pub struct BrokerCore {
     state: AppliedState,
     /// `None` unless this broker is the leader.
     leader: Option<Leader>,
-    reads: ReadService,
+    read_service: ReadService,
     clients: ClientRegistry,
     rate_limiter: RateLimiter,
-    queue: RequestQueue,
+    request_queue: RequestQueue,
     pending_responses: PendingResponses,
     /// The leader to which this follower has sent a ReadIndex request, and when to retry.
-    read_index_request: Option<(LeaderChanged, MonotonicTime)>,
+    pending_read_index: Option<(LeaderChanged, MonotonicTime)>,
     /// The leader under which the current subscriptions and watches started.
-    subscriptions_leader: Option<LeaderChanged>,
+    leader_at_subscribe: Option<LeaderChanged>,
     responses: ResponseQueue,
     retention: RetentionScheduler,
-    pins: LogPins,
+    log_pins: LogPins,
     is_deleting_segments: bool,
     topic_trimmer: TopicTrimmer,
     outgoing_snapshots: OutgoingSnapshots,
-    budget: WorkBudget,
+    work_budget: WorkBudget,
     counters: BrokerCounters,
     request_counters: RequestCounters,
     panics: CaughtPanics,
@@ -184,14 +184,14 @@ pub struct BrokerCore {
     /// The members that were last announced to clients.
     announced_members: Arc<ClusterMembership>,
     halt: Option<HaltReason>,
-    operation_callback: Option<Arc<dyn OperationStartCallback>>,
+    operation_start_callback: Option<Arc<dyn OperationStartCallback>>,
 }
 
 impl BrokerCore {
     /// Creates a core from a recovered log and the state `start`. The entries up to `commit` are known to be committed.
     ///
     /// # Panics
-    /// Panics if `start` does not [match](CoreStartupState::matches_log) the log.
+    /// Panics if `start` does not [match](CoreStartupState::is_last_entry_in_log) the log.
     #[must_use]
     pub fn new(
         settings: CoreSettings,
@@ -200,28 +200,32 @@ impl BrokerCore {
         commit: Index,
         now: MonotonicTime,
     ) -> Self {
-        assert!(start.matches_log(&log), "the log does not contain the last entry of the start state");
-        let pins = LogPins::new(settings.retention, start.log_requirements(), start.state().log_time_ms());
+        assert!(
+            start.is_last_entry_in_log(&log),
+            "the log does not contain the last entry of the start state"
+        );
+        let log_pins =
+            LogPins::new(settings.retention, start.compute_log_pins(), start.state().log_time_ms());
         let state = AppliedState::new(start, log.first_index(), settings.feature_level);
         let members = Arc::clone(state.machine().members());
         Self {
             replica: Replica::new(&settings, log, state.machine(), (state.applied_index(), commit), now),
             state,
             leader: None,
-            reads: ReadService::new(settings.timeline),
+            read_service: ReadService::new(settings.timeline),
             clients: ClientRegistry::default(),
             rate_limiter: RateLimiter::default(),
-            queue: RequestQueue::default(),
+            request_queue: RequestQueue::default(),
             pending_responses: PendingResponses::default(),
-            read_index_request: None,
-            subscriptions_leader: None,
+            pending_read_index: None,
+            leader_at_subscribe: None,
             responses: ResponseQueue::default(),
             retention: RetentionScheduler::new(settings.retention),
-            pins,
+            log_pins,
             is_deleting_segments: false,
             topic_trimmer: TopicTrimmer::default(),
             outgoing_snapshots: OutgoingSnapshots::new(),
-            budget: WorkBudget::default(),
+            work_budget: WorkBudget::default(),
             counters: BrokerCounters::default(),
             request_counters: RequestCounters::default(),
             panics: CaughtPanics::default(),
@@ -232,7 +236,7 @@ impl BrokerCore {
             announced_leader: None,
             announced_members: members,
             halt: None,
-            operation_callback: None,
+            operation_start_callback: None,
             settings,
         }
     }
@@ -249,7 +253,7 @@ impl BrokerCore {
         impersonates: Option<&str>,
     ) -> Result<ClientId, Rejection> {
         let principal = Principal::new(certificate, impersonates);
-        check_connections(&self.clients, self.state.machine().kv().acl(), &principal)?;
+        check_connection_quota(&self.clients, self.state.machine().kv().acl(), &principal)?;
         Ok(self.clients.register(principal))
     }
 
@@ -265,13 +269,13 @@ impl BrokerCore {
     /// # Errors
     ///
     /// Returns [`Rejection::QuotaExceeded`] if the client has exceeded a rate limit. The request is then not charged.
-    pub fn charge_request(
+    pub fn charge_rate_limits(
         &mut self,
         now: MonotonicTime,
         client: ClientId,
         bytes: usize,
     ) -> Result<(), Rejection> {
-        let Some(principal) = self.clients.restricted_principal(client) else { return Ok(()) };
+        let Some(principal) = self.clients.non_admin_principal(client) else { return Ok(()) };
         self.rate_limiter.charge(now, self.state.machine().kv().acl(), principal, bytes)
     }
 
@@ -291,7 +295,7 @@ impl BrokerCore {
     /// check for new events and then call [`BrokerCore::run_iteration`] again.
     #[must_use]
     pub fn needs_iteration(&self) -> bool {
-        self.halt.is_none() && (self.replica.has_raft_output() || self.budget.is_exhausted())
+        self.halt.is_none() && (self.replica.has_raft_output() || self.work_budget.is_exhausted())
     }
 
     /// Runs one event-loop iteration, which processes the events that the driver has submitted. The CPU budget limits
@@ -310,30 +314,30 @@ impl BrokerCore {
         has_capacity: &dyn Fn(StreamId) -> bool,
     ) {
         inject_bug!(ExpiryByWallClock, self.replica.clock_mut().sync_to_leader(wall_ms, now));
-        self.budget.reset();
-        self.update_holds(now);
+        self.work_budget.reset();
+        self.expire_or_suspend_log_holds(now);
         self.replica.log_mut().expire_page_cache_residency(now.0);
         let members = self.state.machine().members();
         self.replica.update_wall_clock(now, i64::try_from(wall_ms).unwrap_or(i64::MAX), members.voters());
-        self.replica.check_disk_stall(now, members);
-        self.replica.check_cpu_starvation(now, members);
-        self.replica.check_disk_space(now, members);
+        self.replica.handle_slow_fsync(now, members);
+        self.replica.hand_off_if_cpu_starved(now, members);
+        self.replica.check_quorum_disk_space(now, members);
         self.drain_raft_output(now);
 
         if self.halt.is_none() {
             self.process_queued_requests(now, has_capacity);
             // A leader always sends the entries that it has just proposed, even if it is over budget. A follower can
             // wait for the next iteration.
-            if self.is_leader() || !self.budget.is_exhausted() {
+            if self.is_leader() || !self.work_budget.is_exhausted() {
                 self.drain_raft_output(now);
             }
         }
 
         if self.halt.is_none() {
-            let ready = self.pending_responses.take_confirmed(self.state.applied_index());
+            let ready = self.pending_responses.take_read_index_responses(self.state.applied_index());
             self.dispatch_responses(ready);
-            self.replica.send_commit_notices(now);
-            self.plan_retention();
+            self.replica.broadcast_commit_index(now);
+            self.plan_disk_reclaim();
         }
         self.end_stale_subscriptions();
     }
@@ -397,12 +401,12 @@ impl BrokerCore {
     }
 
     /// Sets the callback that is called whenever a request or an internal operation starts.
-    pub fn set_operation_callback(&mut self, observer: Arc<dyn OperationStartCallback>) {
-        self.operation_callback = Some(observer);
+    pub fn set_operation_start_callback(&mut self, observer: Arc<dyn OperationStartCallback>) {
+        self.operation_start_callback = Some(observer);
     }
 
     fn report_operation_start(&self, what: &'static str) {
-        if let Some(observer) = &self.operation_callback {
+        if let Some(observer) = &self.operation_start_callback {
             observer.on_operation_start(what);
         }
     }
@@ -424,7 +428,7 @@ impl BrokerCore {
             }
 
             self.on_log_persisted(now);
-            if self.budget.is_exhausted() {
+            if self.work_budget.is_exhausted() {
                 break;
             }
         }
@@ -435,7 +439,7 @@ impl BrokerCore {
         if self.halt.is_some() {
             return;
         }
-        self.send_early_acks();
+        self.send_leader_only_acks();
         if let Err(halt) = self.replica.on_log_persisted(now) {
             self.halt(halt);
         }
@@ -445,14 +449,14 @@ impl BrokerCore {
         self.replica.send(now, work.messages)?;
         self.send_committed_responses();
         for (round, commit) in work.read_states {
-            self.pending_responses.confirm_round(round, commit);
+            self.pending_responses.confirm_read_index_round(round, commit);
         }
 
         if !work.committed_entries.is_empty() {
             self.report_operation_start("applying entries");
         }
         for entry in work.committed_entries {
-            self.apply_entry(now, &from_raft(&entry))?;
+            self.apply_entry(now, &from_raft_entry(&entry))?;
         }
         self.replica.set_applied_index(self.state.applied_index());
         Ok(())
@@ -465,17 +469,17 @@ impl BrokerCore {
         let keys = self.leader.as_mut().and_then(|leader| leader.take_speculative_kv(index));
         let is_new = keys.is_none();
         let mut writes = 0;
-        let measurement = self.budget.start_measurement();
+        let measurement = self.work_budget.start_measurement();
         self.state.apply(entry, keys, |effect, state| {
             writes += if is_new { effect.key_write_count() } else { 0 };
-            self.reads.notify_readers(effect, state, index);
+            self.read_service.notify_readers(effect, state, index);
         })?;
 
         // Advance the log time clock with each applied entry, so that it continues from the latest log time if this
         // broker becomes the leader.
         self.replica.clock_mut().observe_entry(self.state.machine().log_time_ms(), now);
-        self.budget.charge(WORK_PER_ENTRY + (entry.data.len() / 1024 + writes) * WORK_PER_WRITE);
-        self.budget.charge_measured(measurement);
+        self.work_budget.charge(WORK_PER_ENTRY + (entry.data.len() / 1024 + writes) * WORK_PER_WRITE);
+        self.work_budget.charge_measured(measurement);
         inject_bug!(ProducersLostAtRestart if index == self.replica.commit_at_startup(), self.state.clear_producers());
         if let Some(leader) = &mut self.leader {
             leader.reconcile_speculative_state(&self.state);
@@ -488,7 +492,7 @@ impl BrokerCore {
     }
 
     fn applied_view(&self) -> AppliedView<'_> {
-        AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget }
+        AppliedView { state: &self.state, replica: &self.replica, budget: &self.work_budget }
     }
 
     /// Makes the next `count` operations with this name panic after they have modified the leader's draft. The name is

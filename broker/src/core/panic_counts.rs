@@ -17,7 +17,7 @@ pub struct PanicReport {
     /// The name of the request, or of an internal operation of the leader such as `LeaseExpiry`.
     pub operation: &'static str,
     /// The lease, if the operation was its expiry.
-    pub lease: Option<ProducerId>,
+    pub expiring_lease: Option<ProducerId>,
     /// The message of the panic.
     pub panic: CaughtPanic,
 }
@@ -25,19 +25,19 @@ pub struct PanicReport {
 /// The panics caught since the broker started.
 #[derive(Debug, Default)]
 pub(super) struct CaughtPanics {
-    counts: BTreeMap<&'static str, u64>,
+    counts_by_operation: BTreeMap<&'static str, u64>,
     reports: VecDeque<PanicReport>,
 }
 
 impl CaughtPanics {
     /// Records a panic in a request. Returns the rejection for the client.
     pub(super) fn record_request_panic(&mut self, operation: &'static str, panic: CaughtPanic) -> Rejection {
-        self.record(PanicReport { operation, lease: None, panic });
+        self.record(PanicReport { operation, expiring_lease: None, panic });
         Rejection::Internal { operation: operation.to_owned() }
     }
 
     pub(super) fn record(&mut self, report: PanicReport) {
-        *self.counts.entry(report.operation).or_default() += 1;
+        *self.counts_by_operation.entry(report.operation).or_default() += 1;
         if self.reports.len() < REPORTS_MAX {
             self.reports.push_back(report);
         }
@@ -47,8 +47,8 @@ impl CaughtPanics {
         self.reports.pop_front()
     }
 
-    pub(super) fn counts(&self) -> Vec<OperationPanicCount> {
-        let counts = self.counts.iter();
+    pub(super) fn counts_by_operation(&self) -> Vec<OperationPanicCount> {
+        let counts = self.counts_by_operation.iter();
         counts
             .map(|(operation, &count)| OperationPanicCount { operation: (*operation).to_owned(), count })
             .collect()

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use sequor_protocol::{QuotaKind, Rejection};
 use sequor_state::cluster::{
     authorization::{AclTable, Principal},
-    quotas::{RETRY_AFTER_MS, quota_exceeded},
+    quotas::{RETRY_AFTER_MS, quota_exceeded_rejection},
 };
 
 use super::{client_principals::ClientRegistry, time::MonotonicTime};
@@ -90,7 +90,7 @@ impl RateLimiter {
             if let Some(limit) = limit
                 && let Some(wait_us) = bucket.retry_after_us(now, cost_us)
             {
-                return Err(quota_exceeded(name, quota, limit, wait_us.div_ceil(1000)));
+                return Err(quota_exceeded_rejection(name, quota, limit, wait_us.div_ceil(1000)));
             }
         }
 
@@ -110,7 +110,7 @@ pub(super) fn connection_quota(access: &AclTable, principal: &Principal) -> Opti
 }
 
 /// Checks that a principal may open another connection to this broker.
-pub(super) fn check_connections(
+pub(super) fn check_connection_quota(
     clients: &ClientRegistry,
     access: &AclTable,
     principal: &Principal,
@@ -121,6 +121,6 @@ pub(super) fn check_connections(
     if (count as u64) < limit {
         Ok(())
     } else {
-        Err(quota_exceeded(name, QuotaKind::Connections, limit, RETRY_AFTER_MS))
+        Err(quota_exceeded_rejection(name, QuotaKind::Connections, limit, RETRY_AFTER_MS))
     }
 }

@@ -1,7 +1,7 @@
 //! Validates and queues client requests, and passes the queue to the leader or serves it as a follower.
 
 use sequor_protocol::{Acks, GetStatusResponse, Rejection, Request, RequestMetadata, Response};
-use sequor_state::{catch_panic, cluster::authorization::bind_to_principal};
+use sequor_state::{catch_panic, cluster::authorization::bind_session_to_principal};
 
 use super::{
     BrokerCore, RequestOrigin, StreamId,
@@ -23,11 +23,11 @@ impl BrokerCore {
         context: &RequestMetadata,
         request: Request,
     ) {
-        let request = bind_to_principal(self.clients.principal(caller.client), request);
+        let request = bind_session_to_principal(self.clients.principal(caller.client), request);
         if matches!(request, Request::GetStatus(_)) {
             let report = GetStatusResponse {
                 status: self.status(),
-                hashes: self.state.recent_hashes().to_vec(),
+                hashes: self.state.recent_state_hashes().to_vec(),
                 health: self.health(),
                 activity: self.activity_stats(now),
             };
@@ -41,19 +41,20 @@ impl BrokerCore {
         }
 
         let deadline = now + u64::from(context.timeout_ms) * 1000;
-        let wants_early_ack = matches!(&request, Request::Append(append) if append.acks == Acks::Leader);
+        let wants_leader_only_ack =
+            matches!(&request, Request::Append(append) if append.acks == Acks::Leader);
         let type_name = request.name();
         let queued = context
             .check()
-            .and_then(|()| self.check_seen(context))
+            .and_then(|()| self.check_client_not_ahead(context))
             .and_then(|()| {
                 let decoded =
                     catch_panic::catch(|| request.check().and_then(|()| DecodedRequest::decode(request)));
                 decoded.map_err(|panic| self.panics.record_request_panic(type_name, panic))?
             })
             .and_then(|decoded| match decoded {
-                DecodedRequest::Read(read) if self.can_serve_stale(context, &read) => {
-                    self.reads.enqueue(caller, read);
+                DecodedRequest::Read(read) if self.can_serve_stale_read(context, &read) => {
+                    self.read_service.enqueue(caller, read);
                     Ok(())
                 }
                 decoded => {
@@ -62,12 +63,12 @@ impl BrokerCore {
                         deadline,
                         read_consistency: context.reads,
                         fencing_tokens: context.tokens.clone(),
-                        retries: DiskReadRetries::default(),
-                        wants_early_ack,
+                        disk_read_retries: DiskReadRetries::default(),
+                        wants_leader_only_ack,
                         type_name,
                         request: decoded,
                     };
-                    self.queue.push(queued_request, self.window_bytes())
+                    self.request_queue.push(queued_request, self.free_commit_window_bytes())
                 }
             });
         if let Err(rejection) = queued {
@@ -77,7 +78,7 @@ impl BrokerCore {
 
     /// Rejects a client that has seen a different timeline, or a later end offset than the leader's speculative state
     /// has. That state includes every committed entry, unless the leader was deposed and does not know it yet.
-    fn check_seen(&self, context: &RequestMetadata) -> Result<(), Rejection> {
+    fn check_client_not_ahead(&self, context: &RequestMetadata) -> Result<(), Rejection> {
         let timeline = self.settings.timeline;
         let speculative = self.leader.as_ref().and_then(|leader| leader.proposer().speculative_machine());
         match (context.seen, speculative) {
@@ -90,8 +91,8 @@ impl BrokerCore {
     }
 
     /// Returns the free bytes of the commit window. A follower has no window, because it proposes nothing.
-    fn window_bytes(&self) -> usize {
-        self.leader.as_ref().map_or(usize::MAX, |leader| leader.proposer().window_bytes())
+    fn free_commit_window_bytes(&self) -> usize {
+        self.leader.as_ref().map_or(usize::MAX, |leader| leader.proposer().free_commit_window_bytes())
     }
 
     /// Handles the queued requests according to this broker's role.
@@ -105,19 +106,19 @@ impl BrokerCore {
 
         let mut context = LeaderContext {
             now,
-            operation_callback: self.operation_callback.as_deref(),
+            operation_start_callback: self.operation_start_callback.as_deref(),
             settings: &self.settings,
             state: &self.state,
             clients: &self.clients,
-            pins: &self.pins,
+            log_pins: &self.log_pins,
             outgoing_snapshots: &self.outgoing_snapshots,
-            budget: &self.budget,
+            work_budget: &self.work_budget,
             injected_panics: &self.injected_panics,
             replica: &mut self.replica,
-            queue: &mut self.queue,
+            request_queue: &mut self.request_queue,
             pending_responses: &mut self.pending_responses,
             responses: &mut self.responses,
-            reads: &mut self.reads,
+            read_service: &mut self.read_service,
             retention: &mut self.retention,
             topic_trimmer: &mut self.topic_trimmer,
             counters: &mut self.counters,

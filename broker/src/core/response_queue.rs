@@ -19,16 +19,16 @@ pub struct OutgoingResponse {
 #[derive(Debug, Default)]
 pub(super) struct ResponseQueue {
     responses: VecDeque<OutgoingResponse>,
-    duplicate_count: u64,
-    fenced_count: u64,
+    duplicate_append_count: u64,
+    fenced_request_count: u64,
 }
 
 impl ResponseQueue {
     pub(super) fn push(&mut self, caller: RequestOrigin, response: Response) {
         match response {
-            Response::Append(AppendResponse { duplicate: true, .. }) => self.duplicate_count += 1,
+            Response::Append(AppendResponse { duplicate: true, .. }) => self.duplicate_append_count += 1,
             Response::Rejected(Rejection::FencingTokenRequired { .. } | Rejection::Fenced { .. }) => {
-                self.fenced_count += 1;
+                self.fenced_request_count += 1;
             }
             _ => {}
         }
@@ -44,12 +44,12 @@ impl ResponseQueue {
     }
 
     /// Returns how many appends were acknowledged as duplicates since the broker started.
-    pub(super) fn duplicate_count(&self) -> u64 {
-        self.duplicate_count
+    pub(super) fn duplicate_append_count(&self) -> u64 {
+        self.duplicate_append_count
     }
 
     /// Returns how many requests were rejected by fencing since the broker started.
-    pub(super) fn fenced_count(&self) -> u64 {
-        self.fenced_count
+    pub(super) fn fenced_request_count(&self) -> u64 {
+        self.fenced_request_count
     }
 }

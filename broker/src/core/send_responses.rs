@@ -19,7 +19,7 @@ impl BrokerCore {
     }
 
     /// Sends the early acknowledgements for the entries that are now durable on this leader.
-    pub(super) fn send_early_acks(&mut self) {
+    pub(super) fn send_leader_only_acks(&mut self) {
         if self.replica.is_leader() {
             let durable = self.replica.log().durable_index();
             for (caller, response) in
@@ -39,7 +39,7 @@ impl BrokerCore {
                 PendingResponse::Write(response) | PendingResponse::NoWrite(response) => {
                     self.responses.push(caller, response);
                 }
-                PendingResponse::Read(read) => self.reads.enqueue(caller, read),
+                PendingResponse::Read(read) => self.read_service.enqueue(caller, read),
             }
         }
     }

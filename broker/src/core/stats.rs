@@ -27,7 +27,7 @@ pub struct IoDriverStats {
     /// The size and free space of the log's disk.
     pub disk_space: Option<DiskSpace>,
     /// The certificates that the broker uses.
-    pub certificates: Vec<CertificateExpiry>,
+    pub certificate_expiries: Vec<CertificateExpiry>,
     /// The connected clients, and the connections that the broker has rejected.
     pub connections: ConnectionStats,
     /// The memory usage of the process in bytes, excluding the log's mapped pages.
@@ -39,7 +39,7 @@ pub struct IoDriverStats {
     /// The error of the last checkpoint, or `None` if it succeeded.
     pub checkpoint_error: Option<String>,
     /// The size of the last checkpoint, and its limit.
-    pub checkpoint_usage: Option<ResourceUsage>,
+    pub checkpoint_size_usage: Option<ResourceUsage>,
 }
 
 /// The number of requests that a broker has received since it started. `BrokerActivityStats` documents the fields.

@@ -29,11 +29,16 @@ impl BrokerCore {
     /// Returns this broker's readiness, and the conditions that could soon stop it.
     #[must_use]
     pub fn health(&self) -> BrokerHealth {
-        let IoDriverStats { disk_space, certificates, connections: callers, checkpoint_error, .. } =
-            self.host_stats.clone();
+        let IoDriverStats {
+            disk_space,
+            certificate_expiries: certificates,
+            connections: callers,
+            checkpoint_error,
+            ..
+        } = self.host_stats.clone();
         let readiness = self.readiness();
-        let usage = self.highest_usage();
-        let panics = self.panics.counts();
+        let usage = self.limit_and_quota_usage();
+        let panics = self.panics.counts_by_operation();
         BrokerHealth {
             readiness,
             disk_space,
@@ -53,7 +58,7 @@ impl BrokerCore {
         let IoDriverStats { memory_bytes: memory, fsync_latency: syncs, commit_latency: commits, .. } =
             self.host_stats;
         let RequestCounters { writes, reads } = self.request_counters;
-        let fenced = self.responses.fenced_count();
+        let fenced = self.responses.fenced_request_count();
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let uptime_ms = now.micros_since(self.started_at) / 1000;
         BrokerActivityStats { version, uptime_ms, memory, writes, reads, fenced, syncs, commits }
@@ -62,14 +67,18 @@ impl BrokerCore {
     /// Returns the wall-clock time that the brokers agree on, and the offset of this machine's clock from it.
     #[must_use]
     pub fn clock_status(&self) -> ClockStatus {
-        self.replica.wall_clock()
+        self.replica.clock_status()
     }
 
     /// Returns the usage of the cluster's limits, and of the quotas that are closest to their limits. The list is
     /// capped because a status is not paginated.
-    fn highest_usage(&self) -> Vec<ResourceUsage> {
-        let all =
-            self.state.machine().resource_usage().into_iter().chain(self.host_stats.checkpoint_usage.clone());
+    fn limit_and_quota_usage(&self) -> Vec<ResourceUsage> {
+        let all = self
+            .state
+            .machine()
+            .resource_usage()
+            .into_iter()
+            .chain(self.host_stats.checkpoint_size_usage.clone());
         let (mut of_clients, mut usage): (Vec<_>, Vec<_>) = all.partition(|usage| usage.client.is_some());
         let per_mille =
             |usage: &ResourceUsage| u128::from(usage.count) * 1000 / u128::from(usage.limit.max(1));
@@ -88,14 +97,14 @@ impl BrokerCore {
 
     /// Returns the number of subscriptions and watches that this broker serves.
     #[must_use]
-    pub fn reader_count(&self) -> usize {
-        self.reads.reader_count()
+    pub fn subscriber_count(&self) -> usize {
+        self.read_service.subscriber_count()
     }
 
     /// Returns the number of panics caught since the broker started, by operation.
     #[must_use]
     pub fn panics(&self) -> Vec<OperationPanicCount> {
-        self.panics.counts()
+        self.panics.counts_by_operation()
     }
 
     /// Returns a copy of the applied state machine, and the current log time. The copy shares memory with the core, and
@@ -120,17 +129,17 @@ impl BrokerCore {
             end: self.end_offset(),
             exhausted: self.exhausted_resource(),
             counters: BrokerCounters {
-                log_syncs: log.log_syncs,
-                vote_syncs: log.vote_syncs,
-                blocks: log.synced_blocks,
-                block_bytes: log.block_bytes,
+                log_syncs: log.segment_sync_count,
+                vote_syncs: log.vote_sync_count,
+                blocks: log.synced_block_count,
+                block_bytes: log.synced_block_bytes,
                 sends: self.socket_stats.send_calls,
                 datagrams_sent: self.socket_stats.datagrams_sent,
                 bytes_sent: self.socket_stats.bytes_sent,
                 receives: self.socket_stats.receive_calls,
                 datagrams_received: self.socket_stats.datagrams_received,
                 bytes_received: self.socket_stats.bytes_received,
-                duplicates: self.responses.duplicate_count(),
+                duplicates: self.responses.duplicate_append_count(),
                 ..self.counters
             },
         }

@@ -56,21 +56,27 @@ const DRIFT_MARGIN_DIVISOR: u64 = 8;
 /// shorter.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
-    base_ms: u64,
+    base_log_time_ms: u64,
     base_at: MonotonicTime,
     /// The log time of the latest entry, which is a lower bound for the clock.
     last_entry_time_ms: u64,
     /// Whether this broker is the leader, whose clock the others follow.
     is_leader: bool,
     /// Whether this broker has led or followed a leader since it started.
-    is_synced: bool,
+    has_synced_with_leader: bool,
 }
 
 impl LogClock {
-    /// Creates a clock that reads `base_ms` at `now`.
+    /// Creates a clock that reads `base_log_time_ms` at `now`.
     #[must_use]
-    pub fn new(base_ms: u64, now: MonotonicTime) -> Self {
-        Self { base_ms, base_at: now, last_entry_time_ms: base_ms, is_leader: false, is_synced: false }
+    pub fn new(base_log_time_ms: u64, now: MonotonicTime) -> Self {
+        Self {
+            base_log_time_ms,
+            base_at: now,
+            last_entry_time_ms: base_log_time_ms,
+            is_leader: false,
+            has_synced_with_leader: false,
+        }
     }
 
     /// Returns the current log time in milliseconds.
@@ -79,24 +85,24 @@ impl LogClock {
         let elapsed_ms = now.micros_since(self.base_at) / 1000;
         let counted_ms =
             if self.is_leader { elapsed_ms } else { elapsed_ms - elapsed_ms / DRIFT_MARGIN_DIVISOR };
-        self.base_ms.saturating_add(counted_ms)
+        self.base_log_time_ms.saturating_add(counted_ms)
     }
 
     /// Records that this broker has gained or lost leadership.
     pub fn set_leader(&mut self, is_leader: bool, now: MonotonicTime) {
-        self.base_ms = self.now_ms(now);
-        inject_bug!(ExpiryAtElection if is_leader, self.base_ms += 3_600_000);
+        self.base_log_time_ms = self.now_ms(now);
+        inject_bug!(ExpiryAtElection if is_leader, self.base_log_time_ms += 3_600_000);
         self.base_at = now;
         self.is_leader = is_leader;
-        self.is_synced |= is_leader;
+        self.has_synced_with_leader |= is_leader;
     }
 
     /// Sets the clock to the leader's log time, but never below the latest log time in the log.
     pub fn sync_to_leader(&mut self, ms: u64, now: MonotonicTime) {
         inject_bug!(ClockNeverFalls if ms < self.now_ms(now), return);
-        self.base_ms = ms.max(self.last_entry_time_ms);
+        self.base_log_time_ms = ms.max(self.last_entry_time_ms);
         self.base_at = now;
-        self.is_synced = true;
+        self.has_synced_with_leader = true;
     }
 
     /// Advances the clock of a broker that has had no leader since it started to that of a peer. The broker knows only
@@ -106,8 +112,8 @@ impl LogClock {
     /// The last entries of both must have the same term. The peer may otherwise track the clock of an earlier leader,
     /// which is ahead if log time has stopped since.
     pub fn catch_up_with_peer(&mut self, ms: u64, now: MonotonicTime) {
-        if !self.is_synced && ms > self.now_ms(now) {
-            self.base_ms = ms;
+        if !self.has_synced_with_leader && ms > self.now_ms(now) {
+            self.base_log_time_ms = ms;
             self.base_at = now;
         }
     }
@@ -116,7 +122,7 @@ impl LogClock {
     /// the leader's heartbeats had confirmed that time.
     pub fn advance_without_drift_margin(&mut self, micros: u64) {
         let ms = micros / 1000;
-        self.base_ms += ms;
+        self.base_log_time_ms += ms;
         self.base_at = self.base_at + ms * 1000;
     }
 
@@ -124,7 +130,7 @@ impl LogClock {
     pub fn observe_entry(&mut self, ms: u64, now: MonotonicTime) {
         self.last_entry_time_ms = self.last_entry_time_ms.max(ms);
         if ms > self.now_ms(now) {
-            self.base_ms = ms;
+            self.base_log_time_ms = ms;
             self.base_at = now;
         }
     }

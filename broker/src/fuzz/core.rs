@@ -78,11 +78,15 @@ pub fn core(data: &[u8]) {
 
 fn start_core() -> BrokerCore {
     let disk = MemoryDisk::new();
-    let identity =
-        BrokerIdentity { cluster: CLUSTER, timeline: [8; 16], broker: 1, incarnation: Some([1; 16]) };
+    let identity = BrokerIdentity {
+        cluster_id: CLUSTER,
+        timeline_id: [8; 16],
+        broker_id: 1,
+        incarnation: Some([1; 16]),
+    };
     let sizes = sequor_wal::LogSettings {
         segment_bytes: 64 << 10,
-        spare_segments: 1,
+        spare_segment_count: 1,
         ..sequor_wal::LogSettings::default()
     };
     let opened = sequor_wal::open(Arc::new(disk), &identity, sizes);
@@ -156,7 +160,7 @@ impl CoreHarness {
             wall_ms: 0,
             feature_level: 1,
             scheduling_delay_ms: 0,
-            has_readers: false,
+            has_subscribers: false,
         };
         self.core.handle_peer_message(self.now, BrokerId(from), message);
     }
@@ -179,7 +183,7 @@ impl CoreHarness {
             self.core.run_iteration(self.now, 0);
             while self.core.poll_peer_message().is_some() || self.core.poll_response().is_some() {}
             while let Some(task) = self.core.poll_preallocate_task(self.now) {
-                self.core.handle_preallocated(self.now, task.run().expect("this disk does not fail"));
+                self.core.handle_segment_preallocated(self.now, task.run().expect("this disk does not fail"));
             }
 
             let write_task = self.core.poll_write_task(self.now);
@@ -231,7 +235,7 @@ fn append_request(first: u64) -> Request {
 
 fn read_request(argument: u64) -> Request {
     match argument % 4 {
-        0 => Request::GetEnd(GetEndRequest::now()),
+        0 => Request::GetEnd(GetEndRequest::current()),
         1 => Request::ListProducers(ListProducersRequest { from: "name".into(), limit: 1 }),
         2 => Request::GetStatus(GetStatusRequest),
         _ => Request::OpenProducer(OpenProducerRequest {

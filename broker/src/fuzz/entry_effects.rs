@@ -29,7 +29,11 @@ fn decode_entry(
     let effects = EntryEffectIter::from_entry_data(data.clone())?;
     let header = effects.header;
     let effects = effects.collect::<Result<Vec<_>, _>>()?;
-    assert_eq!(&entry_effects::encode(header, &effects), data, "an entry has exactly one encoding");
+    assert_eq!(
+        &entry_effects::encode_entry_data(header, &effects),
+        data,
+        "an entry has exactly one encoding"
+    );
     Ok((header, effects))
 }
 

@@ -92,7 +92,7 @@ pub(super) struct BrokerEventLoop<'a> {
     scrubs: ScrubScheduler,
     monitor: &'a mut MonitorHandle,
     /// When the fsync in flight started.
-    sync_started_at: Option<Instant>,
+    fsync_started_at: Option<Instant>,
     /// Histogram of fsync latencies.
     fsync_latency: Histogram,
     commit_latency: CommitLatency,
@@ -103,16 +103,16 @@ pub(super) struct BrokerEventLoop<'a> {
     /// When the last time slice for readers and watchers ended.
     last_delivery: Instant,
     /// The term and the leader that this process has last logged.
-    logged_leader: (u64, Option<BrokerId>),
+    logged_term_and_leader: (u64, Option<BrokerId>),
     /// When the disk stall started, and whether it has been logged.
-    disk_stall: Option<(Instant, bool)>,
+    disk_stall_start_and_logged: Option<(Instant, bool)>,
     /// Whether the slow-disk warning has been logged.
     has_logged_slow_disk: bool,
     /// Whether the clock skew warning has been logged.
     has_logged_clock_skew: bool,
     /// The first readable offset, as last logged.
     logged_first_offset: Offset,
-    logged_exhaustion: Option<SegmentResourceKind>,
+    logged_exhausted_resource: Option<SegmentResourceKind>,
     phase: ShutdownPhase,
 }
 
@@ -141,18 +141,18 @@ impl<'a> BrokerEventLoop<'a> {
             checkpoints: Checkpointer::start(checkpoints, on_failure)?,
             scrubs,
             monitor,
-            sync_started_at: None,
+            fsync_started_at: None,
             fsync_latency: Histogram::default(),
             commit_latency: CommitLatency::default(),
             has_pending_work: false,
             time_spent_delivering: Duration::ZERO,
             last_delivery: Instant::now(),
-            logged_leader: (0, None),
-            disk_stall: None,
+            logged_term_and_leader: (0, None),
+            disk_stall_start_and_logged: None,
             has_logged_slow_disk: false,
             has_logged_clock_skew: false,
             logged_first_offset: first,
-            logged_exhaustion: None,
+            logged_exhausted_resource: None,
             phase: ShutdownPhase::Serving,
         })
     }
@@ -177,7 +177,7 @@ impl<'a> BrokerEventLoop<'a> {
                 biased;
                 () = self.broker.wait_for_wakeup() => {}
                 done = self.log_writer.next_result() => self.handle_write_completion(done?),
-                spare = self.preallocator.next_result() => self.handle_preallocated(spare?),
+                spare = self.preallocator.next_result() => self.handle_segment_preallocated(spare?),
                 read = self.disk_reader.next_result() => self.broker.core().handle_disk_read(&read?),
                 returned = self.backup_reader.next_result() => {
                     self.broker.core().handle_backup_read(self.broker.now(), returned?);
@@ -222,7 +222,7 @@ impl<'a> BrokerEventLoop<'a> {
         }
 
         while let Some(spare) = self.preallocator.try_next_result() {
-            self.handle_preallocated(spare?);
+            self.handle_segment_preallocated(spare?);
         }
 
         while let Some(read) = self.disk_reader.try_next_result() {
@@ -234,7 +234,7 @@ impl<'a> BrokerEventLoop<'a> {
         let now = broker.now();
         broker.pacer.start_iteration(broker.to_instant(now));
         core.handle_tick(now);
-        self.peer_activity.sample(now, &self.peers, &mut core);
+        self.peer_activity.report_active_peers(now, &self.peers, &mut core);
         core.set_socket_stats(broker.network().socket.traffic());
         core.run_iteration_with_backpressure(now, wall_ms(), &|stream| broker.can_accept_response(stream));
 
@@ -249,7 +249,7 @@ impl<'a> BrokerEventLoop<'a> {
             error => error,
         })?;
 
-        self.execute_output(&mut core);
+        self.execute_core_output(&mut core);
         self.peers.update_members(Arc::clone(core.state().members()));
         let has_served_all =
             self.send_responses(&mut core) & (should_deliver && self.send_deliveries(&mut core));
@@ -264,7 +264,7 @@ impl<'a> BrokerEventLoop<'a> {
 
     /// Executes the core's output. Disk writes go first, because they take longest. Messages to peers go next, because
     /// the peers must fsync too. Clients are served afterwards.
-    fn execute_output(&mut self, core: &mut BrokerCore) {
+    fn execute_core_output(&mut self, core: &mut BrokerCore) {
         self.submit_write_task(core);
         let mut lost = BTreeSet::new();
         while let Some((peer, message)) = core.poll_peer_message() {
@@ -278,13 +278,13 @@ impl<'a> BrokerEventLoop<'a> {
         }
 
         if let Some(leader) = core.poll_leader_change() {
-            self.broker.broadcast(&Response::LeaderChanged(leader));
+            self.broker.broadcast_to_clients(&Response::LeaderChanged(leader));
         }
         if let Some(members) = core.poll_membership_change() {
-            self.broker.broadcast(&Response::MembersChanged(members));
+            self.broker.broadcast_to_clients(&Response::MembersChanged(members));
         }
         while let Some(follower) = core.poll_unreachable_follower() {
-            self.broker.broadcast(&Response::FollowerUnreachable(follower));
+            self.broker.broadcast_to_clients(&Response::FollowerUnreachable(follower));
         }
 
         let status = core.status();
@@ -308,7 +308,7 @@ impl<'a> BrokerEventLoop<'a> {
         self.checkpoints.poll(self.broker.now(), core);
         self.log_resource_exhaustion(core);
 
-        while let Some(PanicReport { operation, lease, panic }) = core.poll_panic() {
+        while let Some(PanicReport { operation, expiring_lease: lease, panic }) = core.poll_panic() {
             let lease = lease.map(|lease| lease.0);
             tracing::error!(operation, lease, error = %panic, "an operation panicked; it changed nothing");
         }
@@ -317,7 +317,7 @@ impl<'a> BrokerEventLoop<'a> {
 
     fn submit_write_task(&mut self, core: &mut BrokerCore) {
         if let Some(task) = core.poll_write_task(self.broker.now()) {
-            self.sync_started_at = Some(Instant::now());
+            self.fsync_started_at = Some(Instant::now());
             self.log_writer.submit(task);
         }
     }
@@ -326,16 +326,16 @@ impl<'a> BrokerEventLoop<'a> {
         let broker = &self.broker;
         let credentials = broker.network().credentials();
         let callers = broker.connection_stats();
-        let (disk_space, memory_bytes) = self.monitor.resource_usage();
+        let (disk_space, memory_bytes) = self.monitor.disk_and_memory_usage();
         core.set_host_stats(IoDriverStats {
             disk_space,
-            certificates: credentials.certificates(),
+            certificate_expiries: credentials.certificate_expiries(),
             connections: callers.clone(),
             memory_bytes,
             fsync_latency: self.fsync_latency.summary(),
             commit_latency: self.commit_latency.histogram.summary(),
             checkpoint_error: self.checkpoints.last_error.clone(),
-            checkpoint_usage: Some(self.checkpoints.size_usage()),
+            checkpoint_size_usage: Some(self.checkpoints.checkpoint_size_usage()),
         });
 
         self.monitor.publish(StatusSnapshot {
@@ -345,18 +345,18 @@ impl<'a> BrokerEventLoop<'a> {
             readiness: core.readiness(),
             first_offset: core.first_offset(),
             clock: core.clock_status(),
-            panics: core.panics(),
-            checkpoint_usage: self.checkpoints.size_usage(),
+            panic_counts: core.panics(),
+            checkpoint_size_usage: self.checkpoints.checkpoint_size_usage(),
             retention: core.retention_status(),
             is_checkpoint_failing: self.checkpoints.last_error.is_some(),
             state_and_log_time: core.state_and_log_time(),
             is_apply_lagging: false,
             connections: callers,
-            reader_count: core.reader_count() as u64,
-            rejection_totals: broker.rejections().totals(),
-            peer_link_states: self.peers.link_states(),
-            certificates: credentials.certificates(),
-            client_certificates: broker.client_certificates(),
+            subscriber_count: core.subscriber_count() as u64,
+            rejected_connection_counts: broker.rejected_connections().counts_by_reason(),
+            is_connected_by_peer: self.peers.is_connected_by_peer(),
+            certificate_expiries: credentials.certificate_expiries(),
+            client_cert_expiries: broker.client_cert_expiries(),
             fsync_latency: self.fsync_latency,
             iteration_durations: broker.loop_timer().histogram(),
             request_latencies: broker.request_latencies(),
@@ -366,8 +366,7 @@ impl<'a> BrokerEventLoop<'a> {
     /// Sends responses to the clients that can accept them. Returns `false` if more may be pending.
     fn send_responses(&self, core: &mut BrokerCore) -> bool {
         let start = Instant::now();
-        while let Some(reply) =
-            core.poll_response_with_capacity(|stream| self.broker.can_accept_response(stream))
+        while let Some(reply) = core.poll_sendable_response(|stream| self.broker.can_accept_response(stream))
         {
             self.dispatch_response(core, reply);
             if start.elapsed() >= SERVING_TIME_PER_ITERATION_MAX {
@@ -384,8 +383,8 @@ impl<'a> BrokerEventLoop<'a> {
         let mut bytes = 0;
         let slice = (start - self.last_delivery).clamp(DELIVERY_SLICE, SERVING_TIME_PER_ITERATION_MAX);
         let delivering = self.time_spent_delivering;
-        while let Some(delivery) = core.poll_delivery(DELIVERY_BYTES) {
-            bytes += content_bytes(&delivery.response);
+        while let Some(delivery) = core.poll_subscriber_delivery(DELIVERY_BYTES) {
+            bytes += delivery_payload_bytes(&delivery.response);
             self.dispatch_response(core, delivery);
             self.last_delivery = Instant::now();
             let took = self.last_delivery - start;
@@ -414,17 +413,17 @@ impl<'a> BrokerEventLoop<'a> {
     /// Logs one line for each change of leader: operators look for this first.
     fn log_leader_change(&mut self, status: &BrokerStatus, core: &BrokerCore) {
         let now = (status.term, status.leader);
-        if now == self.logged_leader {
+        if now == self.logged_term_and_leader {
             return;
         }
 
-        if core.is_disk_stalled() && self.logged_leader.1 == Some(status.id) {
+        if core.is_disk_stalled() && self.logged_term_and_leader.1 == Some(status.id) {
             tracing::warn!("this broker is stepping down as leader because its disk is stalled or full");
-        } else if core.is_cpu_starved() && self.logged_leader.1 == Some(status.id) {
+        } else if core.is_cpu_starved() && self.logged_term_and_leader.1 == Some(status.id) {
             tracing::warn!("this broker is starved of CPU, and is no longer the leader");
         }
 
-        self.logged_leader = now;
+        self.logged_term_and_leader = now;
         match status.leader {
             Some(leader) if leader == status.id => {
                 tracing::info!(term = status.term, "this broker is the leader");
@@ -438,8 +437,8 @@ impl<'a> BrokerEventLoop<'a> {
     fn log_disk_stall(&mut self, core: &BrokerCore) {
         // If the disk is full, the broker has already logged that.
         let is_stalled = core.is_disk_stalled() && core.exhausted_resource().is_none();
-        match self.disk_stall {
-            None if is_stalled => self.disk_stall = Some((Instant::now(), false)),
+        match self.disk_stall_start_and_logged {
+            None if is_stalled => self.disk_stall_start_and_logged = Some((Instant::now(), false)),
             Some((since, false)) if is_stalled && since.elapsed() >= STALL_LOG_THRESHOLD => {
                 if core.is_leader() {
                     tracing::warn!(
@@ -450,13 +449,13 @@ impl<'a> BrokerEventLoop<'a> {
                         "the disk is stalled: this broker stores no entries until the disk responds"
                     );
                 }
-                self.disk_stall = Some((since, true));
+                self.disk_stall_start_and_logged = Some((since, true));
             }
             Some((since, was_logged)) if !is_stalled => {
                 if was_logged {
                     tracing::warn!(seconds = since.elapsed().as_secs(), "the disk is responding again");
                 }
-                self.disk_stall = None;
+                self.disk_stall_start_and_logged = None;
             }
             _ => {}
         }
@@ -464,7 +463,7 @@ impl<'a> BrokerEventLoop<'a> {
 
     /// Logs once if fsyncs are slow enough to extend the election timeout.
     fn log_slow_disk(&mut self, core: &BrokerCore) {
-        if let Some(sync_us) = core.slow_sync_us().filter(|_| !self.has_logged_slow_disk) {
+        if let Some(sync_us) = core.slow_fsync_latency_us().filter(|_| !self.has_logged_slow_disk) {
             self.has_logged_slow_disk = true;
             tracing::warn!(
                 sync_ms = sync_us / 1000,
@@ -507,16 +506,16 @@ impl<'a> BrokerEventLoop<'a> {
 
     fn handle_write_completion(&mut self, done: WriteCompletion) {
         self.fsync_latency
-            .record(self.sync_started_at.take().map_or(Duration::ZERO, |since| since.elapsed()));
+            .record(self.fsync_started_at.take().map_or(Duration::ZERO, |since| since.elapsed()));
         self.broker.core().handle_write_completion(self.broker.now(), done);
     }
 
-    fn handle_preallocated(&mut self, prepared: PreallocateResult) {
-        self.broker.core().handle_preallocated(self.broker.now(), prepared);
+    fn handle_segment_preallocated(&mut self, prepared: PreallocateResult) {
+        self.broker.core().handle_segment_preallocated(self.broker.now(), prepared);
     }
 
     fn log_resource_exhaustion(&mut self, core: &BrokerCore) {
-        let before = std::mem::replace(&mut self.logged_exhaustion, core.exhausted_resource());
+        let before = std::mem::replace(&mut self.logged_exhausted_resource, core.exhausted_resource());
         match core.exhausted_resource() {
             now if now == before => {}
             Some(lacking) => {
@@ -548,7 +547,7 @@ impl<'a> BrokerEventLoop<'a> {
         if let ShutdownPhase::TransferringLeadership { deadline: until } = self.phase
             && (!core.is_leader() || Instant::now() >= until)
         {
-            core.prepare_to_stop();
+            core.prepare_clean_shutdown();
             self.submit_write_task(core);
             self.phase = ShutdownPhase::Draining { deadline: Instant::now() + LAST_SYNC_TIMEOUT };
         }
@@ -558,7 +557,7 @@ impl<'a> BrokerEventLoop<'a> {
         match self.phase {
             ShutdownPhase::Serving | ShutdownPhase::TransferringLeadership { .. } => false,
             ShutdownPhase::Draining { deadline: until } => {
-                let drained = self.sync_started_at.is_none() && self.broker.all_responses_written();
+                let drained = self.fsync_started_at.is_none() && self.broker.all_responses_written();
                 drained || Instant::now() >= until
             }
         }
@@ -592,7 +591,7 @@ fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
             "this broker has halted; it acknowledges nothing more"
         );
         if halt.forbids_restart() {
-            broker.mark_do_not_start(&halt.to_string());
+            broker.write_do_not_start_marker(&halt.to_string());
         }
         if let HaltReason::Log(ReadError::Corrupt(corruption)) = halt {
             return Err(ServeError::Corrupt(vec![corruption.clone()]));
@@ -607,7 +606,7 @@ fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
 }
 
 /// Returns the size of the records or values in a delivery, in bytes.
-fn content_bytes(delivery: &Response) -> usize {
+fn delivery_payload_bytes(delivery: &Response) -> usize {
     match delivery {
         Response::Delivery(delivery) => delivery.chunks.iter().map(Bytes::len).sum(),
         Response::Changes(changes) => {

@@ -27,7 +27,7 @@ impl ByteSource for ChunkSource {
 }
 
 /// Runs a future that is always ready.
-pub(super) fn poll_ready<T>(future: impl Future<Output = T>) -> T {
+pub(super) fn expect_ready_future<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
         Poll::Pending => panic!("an in-memory list of chunks is always ready"),
@@ -42,9 +42,9 @@ type StreamContents = (Vec<Bytes>, Result<(), String>);
 pub fn fuzz_peer_stream(data: &[u8]) {
     let Some((&chunk_size, stream)) = data.split_first() else { return };
     for limit in [PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX] {
-        let whole = poll_ready(read_in_chunks(stream, stream.len().max(1), limit));
+        let whole = expect_ready_future(read_in_chunks(stream, stream.len().max(1), limit));
         assert_eq!(
-            poll_ready(read_in_chunks(stream, usize::from(chunk_size) + 1, limit)),
+            expect_ready_future(read_in_chunks(stream, usize::from(chunk_size) + 1, limit)),
             whole,
             "the result does not depend on chunk boundaries"
         );

@@ -46,7 +46,7 @@ pub(crate) fn new_paced_runtime(
     let pacer = Arc::new(IterationPacer::new(commit_delay));
     let on_park = Arc::clone(&pacer);
     let mut builder = runtime::Builder::new_current_thread();
-    builder.on_thread_park(move || on_park.on_idle()).thread_keep_alive(Duration::MAX);
+    builder.on_thread_park(move || on_park.sleep_rest_of_interval()).thread_keep_alive(Duration::MAX);
     let runtime = build_runtime(&mut builder)?;
 
     // If a limit on memory or tasks prevents a new thread, tokio queues blocking work for an existing one, and panics
@@ -102,20 +102,20 @@ pub(crate) enum DiskFailurePolicy {
 /// The host for a standalone broker, which has its own process.
 #[derive(Debug)]
 pub(super) struct StandaloneEnvironment {
-    service: ServiceNotifier,
+    service_notifier: ServiceNotifier,
     /// Set to `true` at the broker's first event-loop iteration.
     is_serving: Arc<AtomicBool>,
     /// Notified on SIGHUP, which requests a certificate reload.
-    reload_requests: Arc<Notify>,
+    tls_reload_signal: Arc<Notify>,
 }
 
 impl StandaloneEnvironment {
     /// Creates the host. It sets `is_serving` once its broker is serving. `hangups` triggers certificate reloads.
     pub(super) fn new(is_serving: Arc<AtomicBool>, hangups: Arc<Notify>) -> Self {
         Self {
-            service: ServiceNotifier::new(NotifySocket::from_environment()),
+            service_notifier: ServiceNotifier::new(NotifySocket::from_environment()),
             is_serving,
-            reload_requests: hangups,
+            tls_reload_signal: hangups,
         }
     }
 }
@@ -131,20 +131,20 @@ impl HostEnvironment for StandaloneEnvironment {
 
     fn observe(&self, status: &BrokerStatus, readiness: BrokerReadiness) {
         self.is_serving.store(true, Ordering::Relaxed);
-        self.service.report_status(status, readiness);
+        self.service_notifier.report_status(status, readiness);
     }
 
     fn report_repair(&self, progress: &str) {
         self.is_serving.store(true, Ordering::Relaxed);
-        self.service.report_repair(progress);
+        self.service_notifier.report_repair(progress);
     }
 
     fn report_stopping(&self) {
-        self.service.report_stopping();
+        self.service_notifier.report_stopping();
     }
 
     fn reload_signal(&self) -> Arc<Notify> {
-        Arc::clone(&self.reload_requests)
+        Arc::clone(&self.tls_reload_signal)
     }
 
     fn disk_failure_policy(&self) -> DiskFailurePolicy {

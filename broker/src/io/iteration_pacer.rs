@@ -38,14 +38,14 @@ const GATHERED_BYTES_MAX: f64 = 65_536.0;
 struct WriteLoad {
     /// A client sends its small writes on one stream, so the streams count the clients.
     streams: BTreeSet<StreamId>,
-    writes: u64,
+    write_count: u64,
     bytes: usize,
 }
 
 impl WriteLoad {
     /// Returns the interval between iterations for this load, which has arrived within `window`.
     fn iteration_interval(&self, window: Duration, interval_max: Duration) -> Duration {
-        let writes = self.writes.max(1) as f64;
+        let writes = self.write_count.max(1) as f64;
         let by_clients = self.streams.len() as f64 / writes / WRITE_PERIOD_DIVISOR;
         let by_bytes = GATHERED_BYTES_MAX / self.bytes.max(1) as f64;
         let share_of_window = by_clients.min(by_bytes).min(interval_max.div_duration_f64(window));
@@ -99,7 +99,7 @@ impl IterationPacer {
     pub(super) fn record_write(&self, stream: StreamId, bytes: usize) {
         let load = &mut self.lock_state().load;
         load.streams.insert(stream);
-        load.writes += 1;
+        load.write_count += 1;
         load.bytes += bytes;
     }
 
@@ -130,7 +130,7 @@ impl IterationPacer {
 
     /// Blocks the thread for the rest of the interval. The runtime calls this when no task can run, before it waits for
     /// I/O.
-    pub(super) fn on_idle(&self) {
+    pub(super) fn sleep_rest_of_interval(&self) {
         let mut state = self.lock_state();
         if !state.interval.is_zero() {
             let rest = state.interval.saturating_sub(state.last_iteration.elapsed());
@@ -149,7 +149,12 @@ mod tests {
     const INTERVAL_MAX: Duration = Duration::from_millis(3);
 
     /// Records a load for one window, and starts an iteration at its end.
-    fn apply_load(pacer: &IterationPacer, clients: u64, writes_per_second: u64, bytes_per_write: usize) {
+    fn simulate_write_load(
+        pacer: &IterationPacer,
+        clients: u64,
+        writes_per_second: u64,
+        bytes_per_write: usize,
+    ) {
         let writes = writes_per_second * WINDOW.as_millis() as u64 / 1000;
         (0..writes).for_each(|write| pacer.record_write(StreamId(write % clients), bytes_per_write));
         let now = Instant::now();
@@ -171,7 +176,7 @@ mod tests {
             (256, 8000, 1 << 20, 0.0),
             (256, 0, 0, 0.0),
         ] {
-            apply_load(&pacer, clients, writes_per_second, bytes_per_write);
+            simulate_write_load(&pacer, clients, writes_per_second, bytes_per_write);
             let interval_us = pacer.lock_state().interval.as_secs_f64() * 1e6;
             assert!(
                 (interval_us - expected_us).abs() < 1.0,
@@ -192,7 +197,7 @@ mod tests {
                 });
             }
             let start = Instant::now();
-            apply_load(&pacer, 256, 8000, 200);
+            simulate_write_load(&pacer, 256, 8000, 200);
             runtime.block_on(pacer.wait_for_next_iteration());
             assert!(start.elapsed() >= INTERVAL_MAX.mul_f64(0.99), "{is_busy}");
         }

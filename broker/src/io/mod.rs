@@ -110,7 +110,7 @@ pub const CONNECTION_LOG_TARGETS: &[&str] = &[self::net::listener::LOG_TARGET, r
 pub fn run(config: &Config) -> Result<(), ServeError> {
     let signals =
         SignalBridge::install().map_err(|source| ServeError::System { what: "signal handlers", source })?;
-    let host = Rc::new(StandaloneEnvironment::new(signals.is_serving, signals.hangups));
+    let host = Rc::new(StandaloneEnvironment::new(signals.is_serving, signals.sighup_notify));
     self::storage::log_capacity_message::report_log_capacity(config);
 
     let stop = Box::pin(async {
@@ -205,7 +205,7 @@ pub(crate) async fn run_on_host(
                 });
             }
         }
-        monitor.set_activity(monitor::READING_LOG);
+        monitor.set_not_serving_reason(monitor::READING_LOG);
     }
 }
 
@@ -225,7 +225,7 @@ impl ServeError {
     /// certificate files have just changed and may be only partly replaced.
     fn may_be_transient(&self, config: &Config) -> bool {
         self.is_resource_in_use()
-            || matches!(self, Self::Tls(_)) && tls::credentials::recently_changed(&config.tls)
+            || matches!(self, Self::Tls(_)) && tls::credentials::have_files_just_changed(&config.tls)
     }
 }
 

@@ -75,10 +75,10 @@ pub(super) struct BrokerEndpoint {
     pub(super) socket: Arc<CountedSocket>,
     pub(super) local_address: SocketAddr,
     /// The base configuration for incoming connections. [`BrokerEndpoint::accept`] adds the TLS and transport settings.
-    pub(super) server: ServerConfig,
+    pub(super) quic_server_config: ServerConfig,
     pub(super) settings: QuicSettings,
     /// Whether the host allows further sockets for outgoing connections.
-    pub(super) may_open_sockets: bool,
+    pub(super) may_open_extra_sockets: bool,
     pub(super) credentials: watch::Sender<Rc<Credentials>>,
     /// Maximum number of clients connected at once.
     pub(super) clients_max: usize,
@@ -107,7 +107,7 @@ impl BrokerEndpoint {
     /// Opens an endpoint for outgoing connections, with the broker's IP address and a new port. It is closed after
     /// its last connection. Returns `None` if that is not possible.
     pub(super) fn open_with_new_port(&self) -> Option<Endpoint> {
-        let mut address = self.may_open_sockets.then_some(self.local_address)?;
+        let mut address = self.may_open_extra_sockets.then_some(self.local_address)?;
         address.set_port(0);
         let config = quic::endpoint_config(self.settings.mtu);
         open_endpoint(config, quic::bind_socket(address).ok()?).ok()
@@ -124,7 +124,7 @@ impl BrokerEndpoint {
     /// # Errors
     /// Fails if the initial packet is invalid.
     pub(super) fn accept(&self, incoming: Incoming) -> Result<Connecting, ConnectionError> {
-        let mut server = self.server.clone();
+        let mut server = self.quic_server_config.clone();
         server.crypto = self.credentials().tls.server_config();
         server.transport_config(match TunnelLayer::from_incoming(&incoming) {
             Some(layer) => layer.transport_config(QuicEndpointRole::Broker, self.settings),
@@ -144,14 +144,14 @@ pub(super) struct Broker {
     core: RefCell<BrokerCore>,
     started_at: Instant,
     boot_id: u64,
-    wakeup: Rc<Notify>,
+    event_loop_wakeup: Rc<Notify>,
     pub(super) pacer: Arc<IterationPacer>,
     loop_timer: Arc<LoopTimer>,
-    sinks: RefCell<HashMap<StreamId, ResponseSink>>,
+    response_sinks: RefCell<HashMap<StreamId, ResponseSink>>,
     next_stream_id: Cell<u64>,
-    request_budget: Rc<InFlightBudget>,
-    control_budget: Rc<InFlightBudget>,
-    pins: RefCell<IncarnationPins>,
+    request_stream_budget: Rc<InFlightBudget>,
+    control_stream_budget: Rc<InFlightBudget>,
+    incarnation_pins: RefCell<IncarnationPins>,
     network: BrokerEndpoint,
     is_stopping: Cell<bool>,
     has_panicked: Cell<bool>,
@@ -159,9 +159,9 @@ pub(super) struct Broker {
     pub(super) pending_handshakes: Gauge,
     /// Connected clients.
     pub(super) connected_clients: Gauge,
-    rejections: RefCell<RejectionLog>,
+    rejected_connections: RefCell<RejectionLog>,
     /// The number of connections that use each client certificate, keyed by its expiry time and common name.
-    connections_by_certificate: RefCell<BTreeMap<(u64, String), usize>>,
+    connection_count_by_cert: RefCell<BTreeMap<(u64, String), usize>>,
 }
 
 impl Broker {
@@ -176,27 +176,27 @@ impl Broker {
         pacer: Arc<IterationPacer>,
     ) -> Rc<Self> {
         let loop_timer = Arc::new(LoopTimer::new());
-        core.set_operation_callback(Arc::clone(&loop_timer) as Arc<dyn OperationStartCallback>);
+        core.set_operation_start_callback(Arc::clone(&loop_timer) as Arc<dyn OperationStartCallback>);
         Rc::new(Self {
             id: core.status().id,
             core: RefCell::new(core),
             started_at,
             boot_id,
-            wakeup: Rc::default(),
+            event_loop_wakeup: Rc::default(),
             pacer,
             loop_timer,
-            sinks: RefCell::default(),
+            response_sinks: RefCell::default(),
             next_stream_id: Cell::new(0),
-            request_budget: InFlightBudget::new(TOTAL_IN_FLIGHT_BYTES_MAX, network.metrics_enabled),
-            control_budget: InFlightBudget::new(usize::MAX, network.metrics_enabled),
-            pins: RefCell::new(pins),
+            request_stream_budget: InFlightBudget::new(TOTAL_IN_FLIGHT_BYTES_MAX, network.metrics_enabled),
+            control_stream_budget: InFlightBudget::new(usize::MAX, network.metrics_enabled),
+            incarnation_pins: RefCell::new(pins),
             network,
             is_stopping: Cell::new(false),
             has_panicked: Cell::new(false),
             pending_handshakes: Gauge::default(),
             connected_clients: Gauge::default(),
-            rejections: RefCell::default(),
-            connections_by_certificate: RefCell::default(),
+            rejected_connections: RefCell::default(),
+            connection_count_by_cert: RefCell::default(),
         })
     }
 
@@ -248,12 +248,12 @@ impl Broker {
 
     /// Waits until a task wakes the driver.
     pub(super) async fn wait_for_wakeup(&self) {
-        self.wakeup.notified().await;
+        self.event_loop_wakeup.notified().await;
     }
 
     /// Returns the `Notify` that wakes the driver.
-    pub(super) fn wakeup(&self) -> Rc<Notify> {
-        Rc::clone(&self.wakeup)
+    pub(super) fn event_loop_wakeup(&self) -> Rc<Notify> {
+        Rc::clone(&self.event_loop_wakeup)
     }
 
     /// Registers a newly connected client under the name in its certificate, or under the name that it impersonates.
@@ -266,14 +266,17 @@ impl Broker {
         chain: &[CertificateDer<'_>],
         impersonates: Option<&str>,
     ) -> Result<ConnectedClient, Rejection> {
-        let name = certificate_name(chain);
+        let name = certificate_common_name(chain);
         let registered = self.core().register_client(&name, impersonates);
         let id = registered.inspect_err(|_| {
-            self.record_rejection(ConnectionRejectReason::QuotaExceeded, impersonates.unwrap_or(&name));
+            self.record_rejected_connection(
+                ConnectionRejectReason::QuotaExceeded,
+                impersonates.unwrap_or(&name),
+            );
         })?;
         let certificate_expiry_and_name = (chain_expiry_unix_secs(chain).unwrap_or(0), name);
         *self
-            .connections_by_certificate
+            .connection_count_by_cert
             .borrow_mut()
             .entry(certificate_expiry_and_name.clone())
             .or_default() += 1;
@@ -285,35 +288,39 @@ impl Broker {
         let free = (self.network.clients_max + ADMIN_RESERVED_CONNECTIONS)
             .saturating_sub(self.connected_clients.count());
         free > ADMIN_RESERVED_CONNECTIONS
-            || free > 0 && self.core().is_administrator(&certificate_name(chain))
+            || free > 0 && self.core().is_administrator(&certificate_common_name(chain))
     }
 
     /// Borrows the log of rejected connections.
-    pub(super) fn rejections(&self) -> std::cell::RefMut<'_, RejectionLog> {
-        self.rejections.borrow_mut()
+    pub(super) fn rejected_connections(&self) -> std::cell::RefMut<'_, RejectionLog> {
+        self.rejected_connections.borrow_mut()
     }
 
     /// Records a rejected client connection.
-    pub(super) fn record_rejection(&self, reason: ConnectionRejectReason, client: impl fmt::Display) {
-        self.rejections().record_client(reason, client.to_string(), Instant::now());
+    pub(super) fn record_rejected_connection(
+        &self,
+        reason: ConnectionRejectReason,
+        client: impl fmt::Display,
+    ) {
+        self.rejected_connections().record_client(reason, client.to_string(), Instant::now());
     }
 
     /// Returns the number of connected clients, and the recently rejected clients and peers.
     pub(super) fn connection_stats(&self) -> ConnectionStats {
-        let rejections = self.rejections();
+        let rejections = self.rejected_connections();
         let now = Instant::now();
         ConnectionStats {
             clients: self.connected_clients.count() as u64,
             clients_max: self.network.clients_max as u64,
-            clients_rejected: rejections.clients(now),
-            peers_rejected: rejections.peers(now),
+            clients_rejected: rejections.recent_rejected_clients(now),
+            peers_rejected: rejections.recent_rejected_peers(now),
         }
     }
 
     /// Returns the certificates of connected clients, soonest expiry first, as pairs of expiry time (Unix seconds) and
     /// client name.
-    pub(super) fn client_certificates(&self) -> Vec<(u64, String)> {
-        self.connections_by_certificate.borrow().keys().take(REPORTED_CERTIFICATES_MAX).cloned().collect()
+    pub(super) fn client_cert_expiries(&self) -> Vec<(u64, String)> {
+        self.connection_count_by_cert.borrow().keys().take(REPORTED_CERTIFICATES_MAX).cloned().collect()
     }
 
     /// Charges a request against the client's quota, before the request is decoded.
@@ -322,38 +329,38 @@ impl Broker {
     ///
     /// Returns [`Rejection::QuotaExceeded`] if the quota is exceeded.
     pub(super) fn charge_quota(&self, client: ClientId, bytes: usize) -> Result<(), Rejection> {
-        self.core().charge_request(self.now(), client, bytes)
+        self.core().charge_rate_limits(self.now(), client, bytes)
     }
 
     /// Passes a client's request to the core.
     pub(super) fn handle_request(&self, caller: RequestOrigin, context: &RequestMetadata, request: Request) {
         self.core().handle_request(self.now(), caller, context, request);
-        self.wakeup.notify_one();
+        self.event_loop_wakeup.notify_one();
     }
 
     /// Passes a peer's message to the core.
     pub(super) fn handle_peer_message(&self, peer: BrokerId, message: PeerMessage) {
         self.core().handle_peer_message(self.now(), peer, message);
         self.loop_timer.pause();
-        self.wakeup.notify_one();
+        self.event_loop_wakeup.notify_one();
     }
 
     /// Notifies the core that messages to this peer were lost.
     pub(super) fn handle_peer_lost(&self, peer: BrokerId) {
         self.core().handle_peer_lost(peer);
-        self.wakeup.notify_one();
+        self.event_loop_wakeup.notify_one();
     }
 
     /// Notifies the core that a subscription has sent a chunk of the log and can accept the next one.
     pub(super) fn handle_delivery_sent(&self, caller: RequestOrigin) {
         self.core().handle_delivery_consumed(caller.stream, caller.id);
-        self.wakeup.notify_one();
+        self.event_loop_wakeup.notify_one();
     }
 
     /// Routes a response to the stream that waits for it. Returns `false` if the stream has ended.
     pub(super) fn dispatch_response(&self, reply: OutgoingResponse) -> bool {
         let RequestOrigin { stream, id, .. } = reply.caller;
-        let sinks = self.sinks.borrow();
+        let sinks = self.response_sinks.borrow();
         let sink = sinks.get(&stream);
         match sink {
             Some(ResponseSink::Requests(_, exchange)) => exchange.respond(id, &reply.response),
@@ -371,15 +378,15 @@ impl Broker {
 
     /// Returns whether a stream can accept another response now. A stream that has ended accepts and discards all.
     pub(super) fn can_accept_response(&self, stream: StreamId) -> bool {
-        match self.sinks.borrow().get(&stream) {
+        match self.response_sinks.borrow().get(&stream) {
             Some(ResponseSink::Requests(_, exchange)) => exchange.can_accept_response(),
             Some(ResponseSink::Subscription(_)) | None => true,
         }
     }
 
     /// Sends an unsolicited event to all connected clients.
-    pub(super) fn broadcast(&self, event: &Response) {
-        for sink in self.sinks.borrow().values() {
+    pub(super) fn broadcast_to_clients(&self, event: &Response) {
+        for sink in self.response_sinks.borrow().values() {
             if let ResponseSink::Requests(StreamKind::Control, exchange) = sink {
                 exchange.send_event(event);
             }
@@ -390,13 +397,13 @@ impl Broker {
     pub(super) fn register_stream(self: &Rc<Self>, sink: ResponseSink) -> StreamRegistration {
         let stream = StreamId(self.next_stream_id.get());
         self.next_stream_id.set(stream.0 + 1);
-        self.sinks.borrow_mut().insert(stream, sink);
+        self.response_sinks.borrow_mut().insert(stream, sink);
         StreamRegistration { broker: Rc::clone(self), stream }
     }
 
     /// Returns whether all queued responses are written.
     pub(super) fn all_responses_written(&self) -> bool {
-        self.sinks.borrow().values().all(|sink| match sink {
+        self.response_sinks.borrow().values().all(|sink| match sink {
             ResponseSink::Requests(_, exchange) => exchange.all_responses_written(),
             ResponseSink::Subscription(_) => true,
         })
@@ -404,13 +411,17 @@ impl Broker {
 
     /// Returns the in-flight budget for a stream of this kind. Control streams have their own budget, so small and
     /// urgent requests never wait behind large ones.
-    pub(super) fn budget(&self, kind: StreamKind) -> Rc<InFlightBudget> {
-        Rc::clone(if kind == StreamKind::Control { &self.control_budget } else { &self.request_budget })
+    pub(super) fn in_flight_budget(&self, kind: StreamKind) -> Rc<InFlightBudget> {
+        Rc::clone(if kind == StreamKind::Control {
+            &self.control_stream_budget
+        } else {
+            &self.request_stream_budget
+        })
     }
 
     /// Returns the request latency histograms of the control streams and of the other streams.
     pub(super) fn request_latencies(&self) -> [Histogram; 2] {
-        [self.control_budget.latencies(), self.request_budget.latencies()]
+        [self.control_stream_budget.request_latencies(), self.request_stream_budget.request_latencies()]
     }
 
     /// Returns the handshake message that this broker sends to clients.
@@ -425,8 +436,10 @@ impl Broker {
     }
 
     /// Writes the do-not-start marker, so that no broker runs on this data directory again.
-    pub(super) fn mark_do_not_start(&self, reason: &str) {
-        if let Err(error) = data_loss_marker::write_marker(self.pins.borrow().disk(), reason) {
+    pub(super) fn write_do_not_start_marker(&self, reason: &str) {
+        if let Err(error) =
+            data_loss_marker::write_do_not_start_marker(self.incarnation_pins.borrow().disk(), reason)
+        {
             tracing::error!(
                 error = format_error_chain(&error),
                 "cannot write the do-not-start marker; do not start this broker again"
@@ -436,7 +449,7 @@ impl Broker {
 
     /// Returns the disk that stores the log.
     pub(super) fn disk(&self) -> Arc<dyn Disk> {
-        self.pins.borrow().shared_disk()
+        self.incarnation_pins.borrow().shared_disk()
     }
 
     /// Returns whether a peer was removed from the cluster.
@@ -447,7 +460,7 @@ impl Broker {
     /// Handles a peer's report that this broker was removed from the cluster.
     pub(super) fn handle_removal_notice(&self) {
         self.core().handle_removal_notice();
-        self.wakeup.notify_one();
+        self.event_loop_wakeup.notify_one();
     }
 
     pub(super) fn network(&self) -> &BrokerEndpoint {
@@ -476,7 +489,7 @@ impl LocalPeer for Broker {
     }
 
     fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError> {
-        self.pins.borrow_mut().check_or_pin(peer, incarnation)
+        self.incarnation_pins.borrow_mut().check_or_pin(peer, incarnation)
     }
 
     fn raft_state_report(&self) -> Option<RaftStateReport> {
@@ -508,7 +521,7 @@ pub(super) struct ConnectedClient {
 
 impl Drop for ConnectedClient {
     fn drop(&mut self) {
-        let mut certificates = self.broker.connections_by_certificate.borrow_mut();
+        let mut certificates = self.broker.connection_count_by_cert.borrow_mut();
         if let Some(count) = certificates.get_mut(&self.certificate_expiry_and_name) {
             *count -= 1;
         }
@@ -522,7 +535,7 @@ impl Drop for ConnectedClient {
 
 /// Returns the common name in a client's certificate. TLS has already rejected clients without a certificate. A client
 /// without a name matches no ACL, and may do nothing.
-fn certificate_name(chain: &[CertificateDer<'_>]) -> String {
+fn certificate_common_name(chain: &[CertificateDer<'_>]) -> String {
     chain.first().and_then(common_name).unwrap_or_default()
 }
 
@@ -541,7 +554,7 @@ impl StreamRegistration {
 
 impl Drop for StreamRegistration {
     fn drop(&mut self) {
-        self.broker.sinks.borrow_mut().remove(&self.stream);
+        self.broker.response_sinks.borrow_mut().remove(&self.stream);
         // If a task panicked while it used the core, the core stays borrowed and need not be notified.
         if let Ok(mut core) = self.broker.core.try_borrow_mut() {
             core.handle_stream_closed(self.stream);
@@ -582,7 +595,7 @@ impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.has_panicked.set(true);
-            self.0.wakeup.notify_one();
+            self.0.event_loop_wakeup.notify_one();
         }
     }
 }

@@ -19,7 +19,7 @@ use sequor_transport::{
 };
 use sequor_wal::{
     BrokerIdentity, CorruptionDetails, Disk, Index, OpenError, RecoveredLog, RecoveredVote, RepairPlan,
-    disk::mmap::MmapDisk, has_log, log_start, mark_log_end_lost, snapshot_install,
+    disk::mmap::MmapDisk, entry_before_first_segment, has_log, mark_log_end_lost, snapshot_install,
 };
 use tokio::sync::watch;
 
@@ -56,7 +56,7 @@ pub(super) struct StartupResources {
     pub(super) identity: BrokerIdentity,
     /// The newest readable checkpoint.
     pub(super) checkpoint: Result<LoadedCheckpoint, DataDirError>,
-    pub(super) pins: IncarnationPins,
+    pub(super) incarnation_pins: IncarnationPins,
     pub(super) credentials: Credentials,
     pub(super) endpoint_config: EndpointConfig,
     pub(super) socket: Arc<dyn AsyncUdpSocket>,
@@ -75,22 +75,26 @@ pub(super) fn acquire_resources(
 ) -> Result<StartupResources, ServeError> {
     let disk: Arc<dyn Disk> = Arc::new(MmapDisk::open(&config.data)?);
     let unusable = |source| ServeError::Data { dir: config.data.clone(), source };
-    if snapshot_install::finish(&disk).map_err(|error| unusable(OpenError::from(error).into()))? {
+    if snapshot_install::finish_pending_install(&disk)
+        .map_err(|error| unusable(OpenError::from(error).into()))?
+    {
         tracing::info!("finished installing the checkpoint and the log received from another broker");
     }
 
     let mut identity = BrokerIdentity::load(&*disk).map_err(|error| unusable(error.into()))?;
-    if let Some(reason) = data_loss_marker::read_marker(&*disk).map_err(|error| unusable(error.into()))? {
+    if let Some(reason) =
+        data_loss_marker::read_do_not_start_marker(&*disk).map_err(|error| unusable(error.into()))?
+    {
         return Err(unusable(DataDirError::MarkedDoNotStart { reason }));
     }
 
     let start = checkpoints::load_newest(&*disk);
-    let own = BrokerId(identity.broker);
+    let own = BrokerId(identity.broker_id);
     if start.as_ref().is_ok_and(|newest| newest.startup_state.state().members().has_left(own)) {
         return Err(ServeError::Halted { reason: HaltReason::Removed.to_string() });
     }
 
-    let credentials = CredentialSource::new(config, ClusterId(identity.cluster), own).load()?;
+    let credentials = CredentialSource::new(config, ClusterId(identity.cluster_id), own).load()?;
     let mut endpoint_config = quic::endpoint_config(config.mtu);
     stateless_reset::configure_reset_key(&mut endpoint_config, &*disk)
         .map_err(|error| unusable(error.into()))?;
@@ -99,13 +103,22 @@ pub(super) fn acquire_resources(
         identity.set_incarnation(&*disk, incarnation).map_err(|error| unusable(error.into()))?;
     }
 
-    let pins = IncarnationPins::load(Arc::clone(&disk)).map_err(|error| unusable(error.into()))?;
+    let incarnation_pins =
+        IncarnationPins::load(Arc::clone(&disk)).map_err(|error| unusable(error.into()))?;
     // Bind the socket before reading the log, which may take long. If nothing listens, clients conclude that
     // the broker is gone.
     let socket = bound.get().cloned().map_or_else(|| host.socket(&config.listen), Ok);
     let socket = socket.map_err(|source| ServeError::Bind { address: config.listen.clone(), source })?;
     let socket = Arc::clone(bound.get_or_init(|| socket));
-    Ok(StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket })
+    Ok(StartupResources {
+        disk,
+        identity,
+        checkpoint: start,
+        incarnation_pins,
+        credentials,
+        endpoint_config,
+        socket,
+    })
 }
 
 /// Opens the data directory and its log, and binds the socket. Reads the part of the log that the newest checkpoint
@@ -125,7 +138,7 @@ pub(super) fn open_broker(
         disk,
         identity,
         checkpoint: startup_state,
-        pins,
+        incarnation_pins,
         credentials,
         endpoint_config,
         socket,
@@ -138,23 +151,23 @@ pub(super) fn open_broker(
     }
 
     snapshot_install::discard_staged_files(&disk).map_err(failed)?;
-    let LoadedCheckpoint { startup_state, bytes, has_corrupt_checkpoint } =
+    let LoadedCheckpoint { startup_state, size_bytes, has_newer_corrupt_checkpoint: has_corrupt_checkpoint } =
         startup_state.map_err(unusable)?;
     let missing_segment =
-        RepairPlan::segment_before_first(&*disk).map_err(|error| unusable(DataDirError::List(error)))?;
+        RepairPlan::segment_name_before_first(&*disk).map_err(|error| unusable(DataDirError::List(error)))?;
 
     let every = config.checkpoint_entries;
     let schedule = CheckpointSchedule {
         disk: Arc::clone(&disk),
         interval_entries: every,
-        bytes_max: config.checkpoint_bytes_max,
-        newest_index: startup_state.last_index(),
-        newest_checkpoint_bytes: bytes,
-        has_size_limit: config.keep_bytes.is_some(),
+        checkpoint_bytes_max: config.checkpoint_bytes_max,
+        newest_checkpoint_index: startup_state.last_index(),
+        newest_checkpoint_bytes: size_bytes,
+        has_size_based_retention: config.keep_bytes.is_some(),
         has_corrupt_checkpoint,
     };
 
-    if pins.peers().next().is_some()
+    if incarnation_pins.known_peers().next().is_some()
         && !has_log(&*disk).map_err(|error| unusable(DataDirError::List(error)))?
     {
         // Record that the end of the log is lost. A broker without a vote and a log looks new, but this one has
@@ -162,7 +175,7 @@ pub(super) fn open_broker(
         mark_log_end_lost(&*disk).map_err(|error| unusable(OpenError::from(error).into()))?;
     }
 
-    let starts_after_checkpoint = || match log_start(&*disk) {
+    let starts_after_checkpoint = || match entry_before_first_segment(&*disk) {
         Ok(Some(before)) => before.index > startup_state.last_index(),
         Ok(None) | Err(_) => startup_state.last_index() == 0 && missing_segment.is_some(),
     };
@@ -174,7 +187,7 @@ pub(super) fn open_broker(
             error => error,
         });
     let RecoveredLog { log, commit_index, vote } = opened.map_err(unusable)?;
-    if !startup_state.matches_log(&log) {
+    if !startup_state.is_last_entry_in_log(&log) {
         return Err(unusable(DataDirError::CheckpointMismatch { index: startup_state.last_index() }));
     }
 
@@ -182,7 +195,7 @@ pub(super) fn open_broker(
     {
         // The missing segment can be repaired only if the segment table records the entry that precedes it.
         return Err(unusable(
-            match startup_state.segments().and_then(|table| table.entry_before_segment(&file)) {
+            match startup_state.segment_table().and_then(|table| table.entry_before_segment(&file)) {
                 Some(_) => {
                     OpenError::Corrupt(missing_segments_error(file, startup_state.log_start_upper_bound()))
                         .into()
@@ -203,14 +216,14 @@ pub(super) fn open_broker(
     );
 
     if let RecoveredVote::Corrupt(damage) = vote {
-        let broker = BrokerId(identity.broker);
+        let broker = BrokerId(identity.broker_id);
         let lost_vote = core.into_vote_recovery().into();
         return Err(unusable(DataDirError::VoteCorrupt { broker, damage, lost_vote }));
     }
 
     let network = create_endpoint(config, host, socket, endpoint_config, credentials)?;
     let boot_id = u64::from_le_bytes(random_bytes()?);
-    Ok((Broker::new(core, Instant::now(), boot_id, pins, network, pacer), schedule))
+    Ok((Broker::new(core, Instant::now(), boot_id, incarnation_pins, network, pacer), schedule))
 }
 
 /// Describes the loss of the first segments of a log. `file` is the last of the missing segments.
@@ -239,9 +252,9 @@ fn open_log(
         }
     };
 
-    let known = start.segments();
+    let known = start.segment_table();
     let state = start.last_entry();
-    Ok(sequor_wal::open_with_table(known, state, disk, identity, settings, log_progress)?)
+    Ok(sequor_wal::open_with_segment_table(known, state, disk, identity, settings, log_progress)?)
 }
 
 /// Returns the WAL settings for this data directory.
@@ -257,9 +270,9 @@ fn core_settings(config: &Config, identity: &BrokerIdentity) -> Result<CoreSetti
     let ticks = |ms: u64| u32::try_from(ms / config.tick_ms).expect("the configuration bounds it");
     let seed = u64::from_le_bytes(random_bytes()?);
     Ok(CoreSettings {
-        cluster: ClusterId(identity.cluster),
-        timeline: Timeline(identity.timeline),
-        broker: BrokerId(identity.broker),
+        cluster: ClusterId(identity.cluster_id),
+        timeline: Timeline(identity.timeline_id),
+        broker: BrokerId(identity.broker_id),
         incarnation: Incarnation(incarnation),
         tick_us: config.tick_ms * 1000,
         timing: RaftTiming {
@@ -283,14 +296,18 @@ pub(super) fn create_endpoint(
     credentials: Credentials,
 ) -> Result<BrokerEndpoint, ServeError> {
     let bound = |source| ServeError::Bind { address: config.listen.clone(), source };
-    let mut server = ServerConfig::with_crypto(credentials.tls.server_config());
-    server.max_incoming(INCOMING_MAX).incoming_buffer_size_total(INCOMING_BYTES_MAX);
+    let mut quic_server_config = ServerConfig::with_crypto(credentials.tls.server_config());
+    quic_server_config.max_incoming(INCOMING_MAX).incoming_buffer_size_total(INCOMING_BYTES_MAX);
 
     let socket = Arc::new(CountedSocket::new(socket));
     let buffered = with_small_buffer(&endpoint_config, Arc::clone(&socket) as Arc<dyn AsyncUdpSocket>);
     let runtime = Arc::new(TokioRuntime);
-    let endpoint =
-        Endpoint::new_with_abstract_socket(endpoint_config, Some(server.clone()), buffered, runtime);
+    let endpoint = Endpoint::new_with_abstract_socket(
+        endpoint_config,
+        Some(quic_server_config.clone()),
+        buffered,
+        runtime,
+    );
     let endpoint = endpoint.map_err(bound)?;
     let local_address = endpoint.local_addr().map_err(bound)?;
     let clients_max = usize::try_from(config.connections_max).expect("the configuration bounds it");
@@ -298,9 +315,9 @@ pub(super) fn create_endpoint(
         endpoint,
         socket,
         local_address,
-        server,
+        quic_server_config,
         settings: QuicSettings { mtu: config.mtu, congestion_control: config.congestion_control },
-        may_open_sockets: host.allows_further_sockets(),
+        may_open_extra_sockets: host.allows_further_sockets(),
         credentials: watch::Sender::new(Rc::new(credentials)),
         clients_max,
         metrics_enabled: config.http.is_some(),

@@ -130,7 +130,7 @@ fn address_per_broker(listen: &[Address], brokers: u64) -> Result<Vec<Address>, 
 mod tests {
     use super::*;
 
-    fn addresses_of(list: &str, brokers: u64) -> Result<Vec<Address>, AddressError> {
+    fn parse_broker_addresses(list: &str, brokers: u64) -> Result<Vec<Address>, AddressError> {
         broker_addresses(&parse(list), brokers)
     }
 
@@ -141,22 +141,28 @@ mod tests {
     #[test]
     fn ports_are_consecutive_unless_all_addresses_are_given() {
         assert_eq!(
-            addresses_of("127.0.0.1:7400", 3).unwrap(),
+            parse_broker_addresses("127.0.0.1:7400", 3).unwrap(),
             parse("127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402")
         );
-        assert_eq!(addresses_of("db1.example:7400", 2).unwrap(), parse("db1.example:7400,db1.example:7401"));
-        assert_eq!(addresses_of("[::1]:9,127.0.0.1:9", 2).unwrap(), parse("[::1]:9,127.0.0.1:9"));
-        assert_eq!(addresses_of("[fe80::1%2]:7595", 2).unwrap(), parse("[fe80::1%2]:7595,[fe80::1%2]:7596"));
-        assert!(matches!(addresses_of("[fe80::1]:7595", 2), Err(AddressError::NoInterface { .. })));
-        assert_eq!(addresses_of("127.0.0.1:65535", 1).unwrap(), parse("127.0.0.1:65535"));
-        assert!(matches!(addresses_of("127.0.0.1:65534", 3), Err(AddressError::Ports { .. })));
-        assert!(matches!(addresses_of("127.0.0.1:0", 1), Err(AddressError::Ports { .. })));
+        assert_eq!(
+            parse_broker_addresses("db1.example:7400", 2).unwrap(),
+            parse("db1.example:7400,db1.example:7401")
+        );
+        assert_eq!(parse_broker_addresses("[::1]:9,127.0.0.1:9", 2).unwrap(), parse("[::1]:9,127.0.0.1:9"));
+        assert_eq!(
+            parse_broker_addresses("[fe80::1%2]:7595", 2).unwrap(),
+            parse("[fe80::1%2]:7595,[fe80::1%2]:7596")
+        );
+        assert!(matches!(parse_broker_addresses("[fe80::1]:7595", 2), Err(AddressError::NoInterface { .. })));
+        assert_eq!(parse_broker_addresses("127.0.0.1:65535", 1).unwrap(), parse("127.0.0.1:65535"));
+        assert!(matches!(parse_broker_addresses("127.0.0.1:65534", 3), Err(AddressError::Ports { .. })));
+        assert!(matches!(parse_broker_addresses("127.0.0.1:0", 1), Err(AddressError::Ports { .. })));
         assert!(matches!(
-            addresses_of("127.0.0.1:1,127.0.0.1:0", 2),
+            parse_broker_addresses("127.0.0.1:1,127.0.0.1:0", 2),
             Err(AddressError::Ports { brokers: 1, .. })
         ));
         assert!(matches!(
-            addresses_of("127.0.0.1:1,127.0.0.1:2", 3),
+            parse_broker_addresses("127.0.0.1:1,127.0.0.1:2", 3),
             Err(AddressError::Count { found: 2, .. })
         ));
     }
@@ -166,19 +172,22 @@ mod tests {
         for address in
             ["0.0.0.0:7400", "[::]:7400", "[::ffff:0.0.0.0]:7400", "224.0.0.1:7400", "255.255.255.255:7400"]
         {
-            assert!(matches!(addresses_of(address, 3), Err(AddressError::NotUnicast { .. })), "{address}");
+            assert!(
+                matches!(parse_broker_addresses(address, 3), Err(AddressError::NotUnicast { .. })),
+                "{address}"
+            );
         }
         for twice in
             ["10.0.0.1:7400,10.0.0.1:7400", "10.0.0.1:7400,[::ffff:10.0.0.1]:7400", "db1:7400,DB1:7400"]
         {
-            let rejected = addresses_of(twice, 2).unwrap_err();
+            let rejected = parse_broker_addresses(twice, 2).unwrap_err();
             assert!(matches!(rejected, AddressError::Duplicate { .. }), "{rejected}");
         }
     }
 
     #[test]
     fn count_error_message_uses_correct_plurals() {
-        let message = |list, brokers| addresses_of(list, brokers).unwrap_err().to_string();
+        let message = |list, brokers| parse_broker_addresses(list, brokers).unwrap_err().to_string();
         assert_eq!(
             message("127.0.0.1:1,127.0.0.1:2", 3),
             "wrong number of addresses: for 3 brokers, give one address, or 3; 2 were given"

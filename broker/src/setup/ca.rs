@@ -22,7 +22,7 @@ use rcgen::{
 use sequor_protocol::ADMINISTRATOR;
 use sequor_protocol::{BrokerId, ClusterId};
 
-use crate::io::tls::{CertFingerprint, cluster_name, server_name};
+use crate::io::tls::{CertFingerprint, cluster_dns_name, server_name};
 
 /// The allowed uses of a broker's certificate.
 const BROKER_KEY_USAGES: [ExtendedKeyUsagePurpose; 2] =
@@ -109,29 +109,29 @@ impl CertificateAuthority {
 
     /// Issues a certificate for a broker of another cluster, as a CA shared by two clusters would.
     #[cfg(test)]
-    pub(crate) fn certify_broker_of_cluster(
+    pub(crate) fn issue_foreign_broker_cert(
         &self,
         cluster: ClusterId,
         id: BrokerId,
     ) -> Result<IssuedCertificate, rcgen::Error> {
-        self.certify(&self.leaf_params(
+        self.issue_cert(&self.leaf_cert_params(
             "sequor broker",
-            &[server_name(id), cluster_name(cluster)],
+            &[server_name(id), cluster_dns_name(cluster)],
             &BROKER_KEY_USAGES,
         )?)
     }
 
     /// Issues a broker certificate after `tamper` has changed its parameters to make it invalid.
     #[cfg(test)]
-    pub(crate) fn certify_invalid_broker(
+    pub(crate) fn issue_invalid_broker_cert(
         &self,
         id: BrokerId,
         tamper: impl FnOnce(&mut CertificateParams),
     ) -> Result<IssuedCertificate, rcgen::Error> {
-        let names = [server_name(id), cluster_name(self.cluster)];
-        let mut params = self.leaf_params("sequor broker", &names, &BROKER_KEY_USAGES)?;
+        let names = [server_name(id), cluster_dns_name(self.cluster)];
+        let mut params = self.leaf_cert_params("sequor broker", &names, &BROKER_KEY_USAGES)?;
         tamper(&mut params);
-        self.certify(&params)
+        self.issue_cert(&params)
     }
 
     /// Returns the CA certificate.
@@ -151,28 +151,28 @@ impl CertificateAuthority {
     }
 
     /// Issues a broker certificate that is valid for `days` days, or indefinitely.
-    pub(crate) fn certify_broker(
+    pub(crate) fn issue_broker_cert(
         &self,
         id: BrokerId,
         days: Option<u32>,
     ) -> Result<IssuedCertificate, rcgen::Error> {
-        let names = [server_name(id), cluster_name(self.cluster)];
-        self.certify_with_lifetime(
-            self.leaf_params(&format!("sequor broker {id}"), &names, &BROKER_KEY_USAGES)?,
+        let names = [server_name(id), cluster_dns_name(self.cluster)];
+        self.issue_cert_with_lifetime(
+            self.leaf_cert_params(&format!("sequor broker {id}"), &names, &BROKER_KEY_USAGES)?,
             days,
         )
     }
 
     /// Issues a certificate for the named client that is valid for `days` days, or indefinitely.
-    pub(crate) fn certify_client(
+    pub(crate) fn issue_client_cert(
         &self,
         name: &str,
         days: Option<u32>,
     ) -> Result<IssuedCertificate, rcgen::Error> {
-        self.certify_with_lifetime(self.client_params(name)?, days)
+        self.issue_cert_with_lifetime(self.client_cert_params(name)?, days)
     }
 
-    fn certify_with_lifetime(
+    fn issue_cert_with_lifetime(
         &self,
         mut params: CertificateParams,
         days: Option<u32>,
@@ -182,23 +182,23 @@ impl CertificateAuthority {
             params.not_after =
                 rcgen::date_time_ymd(1970, 1, 1) + now + Duration::from_secs(u64::from(days) * DAY_S);
         }
-        self.certify(&params)
+        self.issue_cert(&params)
     }
 
     /// Issues a client certificate that expires on the first day of the given year.
     #[cfg(test)]
-    pub(crate) fn certify_client_until(&self, year: i32) -> Result<IssuedCertificate, rcgen::Error> {
-        let mut params = self.client_params(ADMINISTRATOR)?;
+    pub(crate) fn issue_client_cert_until(&self, year: i32) -> Result<IssuedCertificate, rcgen::Error> {
+        let mut params = self.client_cert_params(ADMINISTRATOR)?;
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
-        self.certify(&params)
+        self.issue_cert(&params)
     }
 
-    fn client_params(&self, name: &str) -> Result<CertificateParams, rcgen::Error> {
+    fn client_cert_params(&self, name: &str) -> Result<CertificateParams, rcgen::Error> {
         let names = [format!("client.{}.cluster.sequor", self.cluster)];
-        self.leaf_params(name, &names, &[ExtendedKeyUsagePurpose::ClientAuth])
+        self.leaf_cert_params(name, &names, &[ExtendedKeyUsagePurpose::ClientAuth])
     }
 
-    fn leaf_params(
+    fn leaf_cert_params(
         &self,
         common_name: &str,
         names: &[String],
@@ -212,7 +212,7 @@ impl CertificateAuthority {
         Ok(params)
     }
 
-    fn certify(&self, params: &CertificateParams) -> Result<IssuedCertificate, rcgen::Error> {
+    fn issue_cert(&self, params: &CertificateParams) -> Result<IssuedCertificate, rcgen::Error> {
         let key = new_key()?;
         Ok(IssuedCertificate { certificate: params.signed_by(&key, &self.issuer)?, key })
     }

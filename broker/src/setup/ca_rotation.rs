@@ -56,15 +56,15 @@ impl ClusterDir {
     ///
     /// Returns [`SetupError::Read`] or [`SetupError::InvalidCaFile`] if a CA file cannot be read or parsed.
     pub fn next_rotation_phase(&self, kind: CaKind) -> Result<CaRotationPhase, SetupError> {
-        let new = self.ca_path(kind, "new.pem");
+        let new = self.ca_file_path(kind, "new.pem");
         if !new.exists() {
             return Ok(CaRotationPhase::Trust);
         }
 
         let new = read_certificate(&new)?;
         let trusts_new =
-            read_certificates(&self.ca_path(kind, "pem"))?.iter().any(|found| found.der == new.der);
-        Ok(if !self.ca_path(kind, "new.key").exists() {
+            read_certificates(&self.ca_file_path(kind, "pem"))?.iter().any(|found| found.der == new.der);
+        Ok(if !self.ca_file_path(kind, "new.key").exists() {
             CaRotationPhase::Finish
         } else if !trusts_new {
             CaRotationPhase::Trust
@@ -85,7 +85,7 @@ impl ClusterDir {
         round: CaRotationPhase,
         validity: CertificateValidity,
     ) -> Result<Vec<String>, SetupError> {
-        let _lock = self.lock()?;
+        let _lock = self.lock_certificates()?;
         let next = self.next_rotation_phase(kind)?;
         match (round, next) {
             (CaRotationPhase::Trust, CaRotationPhase::Trust) => {
@@ -106,19 +106,19 @@ impl ClusterDir {
     }
 
     fn trust_both_cas(&self, kind: CaKind) -> Result<(), SetupError> {
-        let new_pem = self.ca_path(kind, "new.pem");
-        let new_key = self.ca_path(kind, "new.key");
+        let new_pem = self.ca_file_path(kind, "new.pem");
+        let new_key = self.ca_file_path(kind, "new.key");
         let new = match fs::read_to_string(&new_key) {
-            Ok(pem) => CertificateAuthority::from_key_pem(self.cluster(), kind, &pem)?,
+            Ok(pem) => CertificateAuthority::from_key_pem(self.cluster_id(), kind, &pem)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                CertificateAuthority::new(self.cluster(), kind)?
+                CertificateAuthority::new(self.cluster_id(), kind)?
             }
             Err(source) => return Err(SetupError::Read { path: new_key, source }),
         };
         replace_file(&new_key, &new.key_pem(), FileReadAccess::Owner)?;
         replace_file(&new_pem, &new.certificate_pem(), FileReadAccess::Everybody)?;
 
-        let both = self.ca_path(kind, "pem");
+        let both = self.ca_file_path(kind, "pem");
         let text = read_certificates(&both)?.into_iter().map(|old| old.pem).collect::<String>()
             + &new.certificate_pem();
         replace_file(&both, &text, FileReadAccess::Everybody)
@@ -129,17 +129,17 @@ impl ClusterDir {
         kind: CaKind,
         validity: CertificateValidity,
     ) -> Result<Vec<String>, SetupError> {
-        let new_key = self.ca_path(kind, "new.key");
-        let key = self.ca_path(kind, "key");
+        let new_key = self.ca_file_path(kind, "new.key");
+        let key = self.ca_file_path(kind, "key");
         let names = self.names_signed_by(kind)?;
-        self.certify_all(&names, validity, &new_key)?;
+        self.reissue_certificates(&names, validity, &new_key)?;
         fs::rename(&new_key, &key).map_err(|source| SetupError::Write { path: key, source })?;
         Ok(names)
     }
 
     fn trust_only_new_ca(&self, kind: CaKind) -> Result<(), SetupError> {
-        let new_pem = self.ca_path(kind, "new.pem");
-        let both = self.ca_path(kind, "pem");
+        let new_pem = self.ca_file_path(kind, "new.pem");
+        let both = self.ca_file_path(kind, "pem");
         let new = read_certificate(&new_pem)?;
         // Keep the new CA, and any CA with a different subject name: that one was added by hand, and is not part of
         // this rotation.
@@ -151,7 +151,7 @@ impl ClusterDir {
     }
 
     /// Returns the path of this CA's file with the given extension.
-    pub(super) fn ca_path(&self, kind: CaKind, extension: &str) -> PathBuf {
+    pub(super) fn ca_file_path(&self, kind: CaKind, extension: &str) -> PathBuf {
         self.path().join(format!("ca-{}.{extension}", kind.name()))
     }
 }
@@ -207,7 +207,7 @@ mod tests {
 
     const KIND: CaKind = CaKind::Peers;
 
-    fn cluster(dir: &tempfile::TempDir) -> ClusterDir {
+    fn create_cluster_dir(dir: &tempfile::TempDir) -> ClusterDir {
         let address: SocketAddr = "127.0.0.1:7400".parse().unwrap();
         ClusterDir::create(&dir.path().join("new"), &[address]).unwrap()
     }
@@ -215,14 +215,14 @@ mod tests {
     /// Returns the number of trusted CAs, and whether one of them signed the broker's current certificate.
     fn ca_trust_state(cluster_dir: &ClusterDir) -> (usize, bool) {
         let leaf = read_certificate(&cluster_dir.path().join("broker-1.pem")).unwrap().der;
-        let is_trusted = tls::check_signature(&cluster_dir.ca_path(KIND, "pem"), &leaf).is_ok();
-        (read_certificates(&cluster_dir.ca_path(KIND, "pem")).unwrap().len(), is_trusted)
+        let is_trusted = tls::check_signed_by_ca(&cluster_dir.ca_file_path(KIND, "pem"), &leaf).is_ok();
+        (read_certificates(&cluster_dir.ca_file_path(KIND, "pem")).unwrap().len(), is_trusted)
     }
 
     #[test]
     fn certificates_stay_trusted_during_rotation_and_old_ones_are_revoked() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster_dir = cluster(&dir);
+        let cluster_dir = create_cluster_dir(&dir);
         let old = read_certificate(&cluster_dir.path().join("broker-1.pem")).unwrap().der;
         for (round, ca_count) in
             [(CaRotationPhase::Trust, 2), (CaRotationPhase::Renew, 2), (CaRotationPhase::Finish, 1)]
@@ -245,7 +245,7 @@ mod tests {
             assert_eq!(files().map(|path| fs::read(path).unwrap()), before);
         }
 
-        assert!(tls::check_signature(&cluster_dir.ca_path(KIND, "pem"), &old).is_err());
+        assert!(tls::check_signed_by_ca(&cluster_dir.ca_file_path(KIND, "pem"), &old).is_err());
         cluster_dir.renew_certificates(&[], CertificateValidity::default()).unwrap();
         assert_eq!(ca_trust_state(&cluster_dir), (1, true));
         cluster_dir.rotate_ca(KIND, CaRotationPhase::Trust, CertificateValidity::default()).unwrap();
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn rounds_cannot_be_skipped() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster_dir = cluster(&dir);
+        let cluster_dir = create_cluster_dir(&dir);
         let out_of_turn = |round| {
             matches!(
                 cluster_dir.rotate_ca(KIND, round, CertificateValidity::default()),
@@ -280,8 +280,8 @@ mod tests {
     #[test]
     fn manually_added_ca_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster_dir = cluster(&dir);
-        let path = cluster_dir.ca_path(KIND, "pem");
+        let cluster_dir = create_cluster_dir(&dir);
+        let path = cluster_dir.ca_file_path(KIND, "pem");
         let company = CertificateAuthority::new(sequor_protocol::ClusterId([9; 16]), KIND).unwrap();
         fs::write(&path, fs::read_to_string(&path).unwrap() + &company.certificate_pem()).unwrap();
         for round in [CaRotationPhase::Trust, CaRotationPhase::Renew, CaRotationPhase::Finish] {

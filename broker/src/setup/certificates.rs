@@ -45,7 +45,7 @@ impl ClusterDir {
         names: &[String],
         validity: CertificateValidity,
     ) -> Result<Vec<String>, SetupError> {
-        let _lock = self.lock()?;
+        let _lock = self.lock_certificates()?;
         let known = self.certificate_names()?;
         if let Some(name) = names.iter().find(|name| !known.contains(name)) {
             return Err(SetupError::UnknownName {
@@ -60,28 +60,30 @@ impl ClusterDir {
         let (brokers, clients): (Vec<_>, Vec<_>) =
             names.iter().cloned().partition(|name| name.starts_with(BROKER_FILE_PREFIX));
         for (kind, names) in [(CaKind::Peers, brokers), (CaKind::Clients, clients)] {
-            self.certify_all(&names, validity, &self.ca_path(kind, "key"))?;
+            self.reissue_certificates(&names, validity, &self.ca_file_path(kind, "key"))?;
         }
         Ok(names)
     }
 
     /// Takes an exclusive lock for changing certificates. Without it, two concurrent processes could leave a private
     /// key from one next to a certificate from the other.
-    pub(super) fn lock(&self) -> Result<File, SetupError> {
+    pub(super) fn lock_certificates(&self) -> Result<File, SetupError> {
         let path = self.context_path();
         let locked = File::options().write(true).open(&path).and_then(|file| file.lock().map(|()| file));
         locked.map_err(|source| SetupError::Write { path, source })
     }
 
     /// Issues new keys and certificates, signed with the CA key at `key`.
-    pub(super) fn certify_all(
+    pub(super) fn reissue_certificates(
         &self,
         names: &[String],
         validity: CertificateValidity,
         key: &Path,
     ) -> Result<(), SetupError> {
-        let issued =
-            names.iter().map(|name| self.certify(name, validity, key)).collect::<Result<Vec<_>, _>>()?;
+        let issued = names
+            .iter()
+            .map(|name| self.issue_certificate(name, validity, key))
+            .collect::<Result<Vec<_>, _>>()?;
         let files = names.iter().zip(&issued).flat_map(|(name, certified)| {
             let path = |kind| self.path().join(format!("{name}.{kind}"));
             [
@@ -100,7 +102,7 @@ impl ClusterDir {
     /// client CA's key cannot be read, and [`SetupError::Write`] if a file cannot be written. The client's partial
     /// files are then deleted. If the process is killed, the next call starts over.
     pub fn add_client(&self, name: &str, validity: CertificateValidity) -> Result<PathBuf, SetupError> {
-        let _lock = self.lock()?;
+        let _lock = self.lock_certificates()?;
         let [context, pem, key] =
             ["toml", "pem", "key"].map(|kind| self.path().join(format!("{name}.{kind}")));
         // The context file is written first under this temporary name, and renamed last. If the temporary file exists,
@@ -116,17 +118,17 @@ impl ClusterDir {
             });
         }
 
-        let certified = self.certify(name, validity, &self.ca_path(CaKind::Clients, "key"))?;
-        let roll_back = || [&pem, &key, &pending].into_iter().try_for_each(|path| remove(path));
+        let certified = self.issue_certificate(name, validity, &self.ca_file_path(CaKind::Clients, "key"))?;
+        let roll_back = || [&pem, &key, &pending].into_iter().try_for_each(|path| remove_file(path));
         roll_back()?;
         let result = write_new_file(
             &pending,
-            &config_templates::context_toml(self.cluster(), self.brokers(), name),
+            &config_templates::context_toml(self.cluster_id(), self.brokers(), name),
             FileReadAccess::Everybody,
         )
         .and_then(|()| sync_parent_dir(&pending))
         .and_then(|()| write_certificate_and_key(self.path(), name, &certified))
-        .and_then(|()| rename(&pending, &context));
+        .and_then(|()| rename_file(&pending, &context));
 
         if result.is_err() {
             // Ignore cleanup errors: the next call deletes any leftover files.
@@ -159,11 +161,11 @@ impl ClusterDir {
     }
 
     /// Issues a key and a certificate for a broker.
-    pub(super) fn certify_broker(&self, id: BrokerId) -> Result<IssuedCertificate, SetupError> {
+    pub(super) fn issue_broker_certificate(&self, id: BrokerId) -> Result<IssuedCertificate, SetupError> {
         self.sign_certificate(
             CertificateSubject::Broker(id),
             CertificateValidity::default(),
-            &self.ca_path(CaKind::Peers, "key"),
+            &self.ca_file_path(CaKind::Peers, "key"),
         )
     }
 
@@ -173,7 +175,7 @@ impl ClusterDir {
         Ok(self.certificate_names()?.into_iter().filter(is_ours).collect())
     }
 
-    fn certify(
+    fn issue_certificate(
         &self,
         name: &str,
         validity: CertificateValidity,
@@ -200,12 +202,12 @@ impl ClusterDir {
             if matches!(subject, CertificateSubject::Broker(_)) { CaKind::Peers } else { CaKind::Clients };
         let pem = fs::read_to_string(key)
             .map_err(|source| SetupError::MissingCaKey { path: key.to_path_buf(), source })?;
-        let ca = CertificateAuthority::from_key_pem(self.cluster(), kind, &pem)?;
+        let ca = CertificateAuthority::from_key_pem(self.cluster_id(), kind, &pem)?;
         let certified = match subject {
-            CertificateSubject::Broker(id) => ca.certify_broker(id, validity.broker_days)?,
-            CertificateSubject::Client(name) => ca.certify_client(name, validity.client_days)?,
+            CertificateSubject::Broker(id) => ca.issue_broker_cert(id, validity.broker_days)?,
+            CertificateSubject::Client(name) => ca.issue_client_cert(name, validity.client_days)?,
         };
-        tls::check_signature(&self.ca_path(kind, "pem"), certified.certificate.der())
+        tls::check_signed_by_ca(&self.ca_file_path(kind, "pem"), certified.certificate.der())
             .map_err(|source| SetupError::CaKeyMismatch { path: key.to_path_buf(), source })?;
         Ok(certified)
     }
@@ -221,16 +223,16 @@ fn replace_files(files: &[(PathBuf, String, FileReadAccess)]) -> Result<(), Setu
     let written = files.iter().try_for_each(|(path, content, readers)| {
         let new = temp_path(path);
         // Remove the temporary file that an earlier crash may have left behind.
-        remove(&new)?;
+        remove_file(&new)?;
         write_new_file(&new, content, *readers)?;
-        copy_owner_and_mode(path, &new).map_err(write_error(path))
+        copy_owner_and_mode(path, &new).map_err(map_write_error(path))
     });
     if written.is_err() {
         // Ignore cleanup errors: the next call deletes any leftover files.
-        files.iter().for_each(|(path, ..)| drop(remove(&temp_path(path))));
+        files.iter().for_each(|(path, ..)| drop(remove_file(&temp_path(path))));
     }
     written?;
-    files.iter().try_for_each(|(path, ..)| rename(&temp_path(path), path))?;
+    files.iter().try_for_each(|(path, ..)| rename_file(&temp_path(path), path))?;
     files.first().map_or(Ok(()), |(path, ..)| sync_parent_dir(path))
 }
 
@@ -239,25 +241,25 @@ fn temp_path(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
-fn write_error(path: &Path) -> impl FnOnce(io::Error) -> SetupError {
+fn map_write_error(path: &Path) -> impl FnOnce(io::Error) -> SetupError {
     |source| SetupError::Write { path: path.to_path_buf(), source }
 }
 
-fn remove(path: &Path) -> Result<(), SetupError> {
+fn remove_file(path: &Path) -> Result<(), SetupError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(write_error(path)),
+        removed => removed.map_err(map_write_error(path)),
     }
 }
 
-fn rename(from: &Path, to: &Path) -> Result<(), SetupError> {
-    fs::rename(from, to).map_err(write_error(to))
+fn rename_file(from: &Path, to: &Path) -> Result<(), SetupError> {
+    fs::rename(from, to).map_err(map_write_error(to))
 }
 
 /// Fsyncs the parent directory of a file.
 fn sync_parent_dir(path: &Path) -> Result<(), SetupError> {
     let directory = path.parent().unwrap_or(Path::new("."));
-    File::open(directory).and_then(|directory| directory.sync_all()).map_err(write_error(path))
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(map_write_error(path))
 }
 
 /// Gives the new file the owner and the permissions of the old one, so that a broker can still read files that root has

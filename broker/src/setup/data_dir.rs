@@ -5,7 +5,7 @@
 //! never used.
 //!
 //! A package or a container keeps the output of `certs init` in a read-only place, such as `/etc`. The broker then
-//! starts from a copy of that output: see [`bootstrap`].
+//! starts from a copy of that output: see [`init_from_bootstrap_dir`].
 
 use std::{
     fs::{self, File},
@@ -21,7 +21,7 @@ use sequor_wal::{
     disk::{mmap::MmapDisk, read_only::ReadOnlyDisk},
 };
 
-use super::{SetupError, check_finished};
+use super::{SetupError, check_cluster_complete};
 
 /// The file that marks a directory as a broker's data directory.
 const IDENTITY_FILE: &str = "identity";
@@ -36,7 +36,7 @@ pub(crate) fn create(
     identity: &BrokerIdentity,
     initial_config: &InitialClusterConfig,
 ) -> Result<(), SetupError> {
-    let disk = create_without_identity(dir, ClusterId(identity.cluster), initial_config)?;
+    let disk = create_without_identity(dir, ClusterId(identity.cluster_id), initial_config)?;
     Ok(BrokerIdentity::create(&disk, identity)?)
 }
 
@@ -53,7 +53,7 @@ pub(super) fn create_without_identity(
     let write_error = |source| SetupError::Write { path: dir.to_path_buf(), source };
     fs::DirBuilder::new().mode(0o700).create(dir).map_err(write_error)?;
     let disk = MmapDisk::open(dir)?;
-    initial_config.checkpoint(cluster).save(&disk, &IoPriority::high())?;
+    initial_config.to_checkpoint(cluster).save(&disk, &IoPriority::high())?;
     Ok(disk)
 }
 
@@ -68,15 +68,15 @@ pub(super) fn create_without_identity(
 ///
 /// Returns [`SetupError::AlreadyUsed`] if a broker has run on `bootstrap_dir`, because a copy would give two brokers
 /// the same identity. Returns another variant if a directory cannot be read or written.
-pub fn bootstrap(bootstrap_dir: &Path, data: &Path) -> Result<bool, SetupError> {
+pub fn init_from_bootstrap_dir(bootstrap_dir: &Path, data: &Path) -> Result<bool, SetupError> {
     if data.join(IDENTITY_FILE).exists() || !bootstrap_dir.join(IDENTITY_FILE).exists() {
         return Ok(false);
     }
-    check_finished(bootstrap_dir)?;
+    check_cluster_complete(bootstrap_dir)?;
     let source = ReadOnlyDisk::open(bootstrap_dir)?;
     let identity = BrokerIdentity::load(&source)?;
     if identity.incarnation.is_some() {
-        return Err(SetupError::AlreadyUsed { dir: bootstrap_dir.to_path_buf(), broker: identity.broker });
+        return Err(SetupError::AlreadyUsed { dir: bootstrap_dir.to_path_buf(), broker: identity.broker_id });
     }
     let mut names =
         source.list().map_err(|source| SetupError::Read { path: bootstrap_dir.to_path_buf(), source })?;
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn bootstrap_directory_is_copied_only_once() {
         let (_dir, bootstrap_dir, data) = new_cluster();
-        assert!(bootstrap(&bootstrap_dir, &data).unwrap());
+        assert!(init_from_bootstrap_dir(&bootstrap_dir, &data).unwrap());
         assert_eq!(read_dir_files(&data), read_dir_files(&bootstrap_dir));
         assert!(read_dir_files(&data).len() > 1, "an identity and a genesis");
 
@@ -147,9 +147,9 @@ mod tests {
         BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [7; 16]).unwrap();
         drop(disk);
         let before = read_dir_files(&data);
-        assert!(!bootstrap(&bootstrap_dir, &data).unwrap());
+        assert!(!init_from_bootstrap_dir(&bootstrap_dir, &data).unwrap());
         assert!(
-            !bootstrap(Path::new("/nowhere"), &data).unwrap(),
+            !init_from_bootstrap_dir(Path::new("/nowhere"), &data).unwrap(),
             "the bootstrap directory is no longer needed"
         );
         assert_eq!(read_dir_files(&data), before);
@@ -162,7 +162,7 @@ mod tests {
         let (name, complete) =
             read_dir_files(&bootstrap_dir).into_iter().find(|(name, _)| name != IDENTITY_FILE).unwrap();
         fs::write(data.join(name), &complete[..complete.len() / 2]).unwrap();
-        assert!(bootstrap(&bootstrap_dir, &data).unwrap());
+        assert!(init_from_bootstrap_dir(&bootstrap_dir, &data).unwrap());
         assert_eq!(read_dir_files(&data), read_dir_files(&bootstrap_dir));
     }
 
@@ -170,8 +170,8 @@ mod tests {
     fn missing_bootstrap_directory_copies_nothing() {
         let (_dir, bootstrap_dir, data) = new_cluster();
         fs::remove_file(bootstrap_dir.join(IDENTITY_FILE)).unwrap();
-        assert!(!bootstrap(&bootstrap_dir, &data).unwrap());
-        assert!(!bootstrap(Path::new("/nowhere"), &data).unwrap());
+        assert!(!init_from_bootstrap_dir(&bootstrap_dir, &data).unwrap());
+        assert!(!init_from_bootstrap_dir(Path::new("/nowhere"), &data).unwrap());
         assert!(!data.exists());
     }
 
@@ -181,7 +181,7 @@ mod tests {
         let disk = MmapDisk::open(&bootstrap_dir).unwrap();
         BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [7; 16]).unwrap();
         drop(disk);
-        let rejected = bootstrap(&bootstrap_dir, &data).unwrap_err();
+        let rejected = init_from_bootstrap_dir(&bootstrap_dir, &data).unwrap_err();
         assert!(matches!(rejected, SetupError::AlreadyUsed { broker: 1, .. }), "{rejected}");
         assert!(!data.exists());
     }
@@ -191,7 +191,7 @@ mod tests {
         let (_dir, bootstrap_dir, data) = new_cluster();
         fs::create_dir(&data).unwrap();
         fs::write(data.join("vote"), "x").unwrap();
-        assert!(!bootstrap(&bootstrap_dir, &data).unwrap());
+        assert!(!init_from_bootstrap_dir(&bootstrap_dir, &data).unwrap());
         assert_eq!(read_dir_files(&data), [("vote".to_owned(), b"x".to_vec())]);
     }
 
@@ -203,7 +203,7 @@ mod tests {
         for (name, _) in read_dir_files(&bootstrap_dir) {
             symlink(bootstrap_dir.join(&name), mounted.join(&name)).unwrap();
         }
-        assert!(bootstrap(&mounted, &data).unwrap());
+        assert!(init_from_bootstrap_dir(&mounted, &data).unwrap());
         assert_eq!(read_dir_files(&data), read_dir_files(&bootstrap_dir));
     }
 }

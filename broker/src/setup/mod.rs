@@ -58,14 +58,14 @@ pub use self::{
     addresses::{AddressError, broker_addresses},
     ca::{CaKind, CertificateValidity},
     ca_rotation::CaRotationPhase,
-    data_dir::bootstrap as bootstrap_data,
+    data_dir::init_from_bootstrap_dir as bootstrap_data,
     error::SetupError,
     new_member::NewMemberDir,
     restore::{RestoreError, RestoreSummary},
     restore_source::{
         BackupFile, RestoreSource, RestoreSourceError, SurvivingDataDir, SurvivingDataDirError,
     },
-    staging_dir::{check_finished, has_unfinished_cluster},
+    staging_dir::{check_cluster_complete, has_unfinished_cluster},
 };
 use self::{
     ca::{CertificateAuthority, IssuedCertificate},
@@ -78,7 +78,7 @@ use self::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterDir {
     path: PathBuf,
-    cluster: ClusterId,
+    cluster_id: ClusterId,
     brokers: Vec<(BrokerId, Address)>,
 }
 
@@ -135,27 +135,28 @@ impl ClusterDir {
     {
         let staging = StagingDir::create_and_lock(path, origin)?;
         let build = || {
-            let cluster = ClusterId(random_bytes()?);
+            let cluster_id = ClusterId(random_bytes()?);
             let timeline = Timeline(random_bytes()?);
             let brokers: Vec<_> =
                 (1..).map(BrokerId).zip(addresses.iter().cloned().map(Into::into)).collect();
-            let (initial_config, directories) = write_files(path, cluster, timeline, &brokers, validity)?;
+            let (initial_config, directories) =
+                write_certs_and_configs(path, cluster_id, timeline, &brokers, validity)?;
             fill(&initial_config, &directories)?;
             write_new_file(
                 &path.join(CONTEXT),
-                &config_templates::context_toml(cluster, &brokers, CLIENT),
+                &config_templates::context_toml(cluster_id, &brokers, CLIENT),
                 FileReadAccess::Everybody,
             )?;
-            Ok(Self { path: path.to_path_buf(), cluster, brokers })
+            Ok(Self { path: path.to_path_buf(), cluster_id, brokers })
         };
 
         match build() {
             Ok(cluster_dir) => {
-                staging.finish()?;
+                staging.mark_complete()?;
                 Ok(cluster_dir)
             }
             Err(error) => {
-                staging.abandon();
+                staging.delete_partial_cluster();
                 Err(error)
             }
         }
@@ -169,8 +170,8 @@ impl ClusterDir {
     /// Returns [`SetupError::NoCluster`] if the directory contains something else, [`SetupError::Unfinished`] if a
     /// restore into it was interrupted, [`SetupError::Read`] if it cannot be read, and [`SetupError::Context`] if its
     /// context file is invalid.
-    pub fn find(path: &Path) -> Result<Option<Self>, SetupError> {
-        match staging_dir::read_marker(path) {
+    pub fn open_if_exists(path: &Path) -> Result<Option<Self>, SetupError> {
+        match staging_dir::read_staging_marker(path) {
             Some(InitialClusterData::Empty) => return Ok(None),
             Some(InitialClusterData::Restored) => {
                 return Err(SetupError::Unfinished { dir: path.to_path_buf() });
@@ -194,16 +195,17 @@ impl ClusterDir {
         };
         let mut brokers: Vec<_> = config.brokers.iter().map(address).collect();
         brokers.sort_unstable();
-        Ok(Some(Self { path: path.to_path_buf(), cluster: config.cluster, brokers }))
+        Ok(Some(Self { path: path.to_path_buf(), cluster_id: config.cluster, brokers }))
     }
 
     /// Opens the existing cluster in `path`.
     ///
     /// # Errors
     ///
-    /// Returns [`SetupError::NotFound`] if there is no cluster, and otherwise fails like [`ClusterDir::find`].
+    /// Returns [`SetupError::NotFound`] if there is no cluster, and otherwise fails like
+    /// [`ClusterDir::open_if_exists`].
     pub fn open(path: &Path) -> Result<Self, SetupError> {
-        Self::find(path)?.ok_or_else(|| SetupError::NotFound { dir: path.to_path_buf() })
+        Self::open_if_exists(path)?.ok_or_else(|| SetupError::NotFound { dir: path.to_path_buf() })
     }
 
     /// Returns the path of the directory.
@@ -214,8 +216,8 @@ impl ClusterDir {
 
     /// Returns the cluster ID.
     #[must_use]
-    pub fn cluster(&self) -> ClusterId {
-        self.cluster
+    pub fn cluster_id(&self) -> ClusterId {
+        self.cluster_id
     }
 
     /// Returns the brokers and their addresses, in ascending order of ID.
@@ -239,7 +241,7 @@ impl ClusterDir {
 
 /// Writes the certificates and the configuration of all brokers and of the first client. Returns the initial cluster
 /// configuration, and for each broker the path of its data directory and its identity.
-fn write_files(
+fn write_certs_and_configs(
     path: &Path,
     cluster: ClusterId,
     timeline: Timeline,
@@ -250,7 +252,7 @@ fn write_files(
     let clients = CertificateAuthority::generate_client_ca(cluster)?;
     let issued = brokers
         .iter()
-        .map(|(id, _)| peers.certify_broker(*id, validity.broker_days))
+        .map(|(id, _)| peers.issue_broker_cert(*id, validity.broker_days))
         .collect::<Result<Vec<_>, _>>()?;
     let initial_config = build_initial_config(brokers, &issued)?;
 
@@ -263,7 +265,11 @@ fn write_files(
         write_new_file(&path.join(format!("{name}.key")), &authority.key_pem(), FileReadAccess::Owner)?;
     }
 
-    write_certificate_and_key(path, CLIENT, &clients.certify_client(ADMINISTRATOR, validity.client_days)?)?;
+    write_certificate_and_key(
+        path,
+        CLIENT,
+        &clients.issue_client_cert(ADMINISTRATOR, validity.client_days)?,
+    )?;
     let mut directories = Vec::new();
     for ((id, address), issued) in brokers.iter().zip(&issued) {
         write_certificate_and_key(path, &format!("broker-{id}"), issued)?;
@@ -272,8 +278,12 @@ fn write_files(
             &config_templates::broker_toml(*id, address),
             FileReadAccess::Everybody,
         )?;
-        let identity =
-            BrokerIdentity { cluster: cluster.0, timeline: timeline.0, broker: id.0, incarnation: None };
+        let identity = BrokerIdentity {
+            cluster_id: cluster.0,
+            timeline_id: timeline.0,
+            broker_id: id.0,
+            incarnation: None,
+        };
         directories.push((data_dir_path(path, *id), identity));
     }
     Ok((initial_config, directories))
@@ -335,7 +345,7 @@ mod tests {
     use super::*;
     use crate::config;
 
-    fn parse(list: &str) -> Vec<Address> {
+    fn parse_addresses(list: &str) -> Vec<Address> {
         list.split(',').map(|address| address.parse().unwrap()).collect()
     }
 
@@ -343,9 +353,9 @@ mod tests {
     fn created_cluster_is_found_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new");
-        assert_eq!(ClusterDir::find(&path).unwrap(), None);
-        let cluster_dir = ClusterDir::create(&path, &parse("127.0.0.1:7400,[::1]:7401")).unwrap();
-        assert_eq!(ClusterDir::find(&path).unwrap(), Some(cluster_dir.clone()));
+        assert_eq!(ClusterDir::open_if_exists(&path).unwrap(), None);
+        let cluster_dir = ClusterDir::create(&path, &parse_addresses("127.0.0.1:7400,[::1]:7401")).unwrap();
+        assert_eq!(ClusterDir::open_if_exists(&path).unwrap(), Some(cluster_dir.clone()));
 
         for (id, address) in cluster_dir.brokers() {
             let config =
@@ -359,9 +369,9 @@ mod tests {
     fn non_empty_directory_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("precious"), "x").unwrap();
-        let rejected = ClusterDir::create(dir.path(), &parse("127.0.0.1:7400")).unwrap_err();
+        let rejected = ClusterDir::create(dir.path(), &parse_addresses("127.0.0.1:7400")).unwrap_err();
         assert!(matches!(rejected, SetupError::NotEmpty { .. }), "{rejected}");
-        let rejected = ClusterDir::find(dir.path()).unwrap_err();
+        let rejected = ClusterDir::open_if_exists(dir.path()).unwrap_err();
         assert!(matches!(rejected, SetupError::NoCluster { .. }), "{rejected}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
@@ -370,19 +380,19 @@ mod tests {
     fn directory_with_only_lost_and_found_counts_as_empty() {
         let disk = tempfile::tempdir().unwrap();
         fs::create_dir(disk.path().join("lost+found")).unwrap();
-        assert_eq!(ClusterDir::find(disk.path()).unwrap(), None);
-        ClusterDir::create(disk.path(), &parse("127.0.0.1:7400")).unwrap();
-        assert!(ClusterDir::find(disk.path()).unwrap().is_some());
+        assert_eq!(ClusterDir::open_if_exists(disk.path()).unwrap(), None);
+        ClusterDir::create(disk.path(), &parse_addresses("127.0.0.1:7400")).unwrap();
+        assert!(ClusterDir::open_if_exists(disk.path()).unwrap().is_some());
     }
 
     #[test]
     fn broker_with_a_host_name_listens_on_all_addresses() {
         let dir = tempfile::tempdir().unwrap();
-        let names = parse("db1.example:7400,localhost:7401");
+        let names = parse_addresses("db1.example:7400,localhost:7401");
         let cluster_dir = ClusterDir::create(&dir.path().join("new"), &names).unwrap();
         let reached: Vec<_> = cluster_dir.brokers().iter().map(|(_, address)| address.clone()).collect();
         assert_eq!(reached, names);
-        assert_eq!(ClusterDir::find(cluster_dir.path()).unwrap(), Some(cluster_dir.clone()));
+        assert_eq!(ClusterDir::open_if_exists(cluster_dir.path()).unwrap(), Some(cluster_dir.clone()));
 
         for (id, listen) in [(1, "[::]:7400"), (2, "127.0.0.1:7401")] {
             let config = config::Config::load(
@@ -398,7 +408,8 @@ mod tests {
     fn private_keys_are_readable_only_by_their_owner() {
         let dir = tempfile::tempdir().unwrap();
         let cluster_dir =
-            ClusterDir::create(&dir.path().join("new"), &parse("127.0.0.1:7400,127.0.0.1:7401")).unwrap();
+            ClusterDir::create(&dir.path().join("new"), &parse_addresses("127.0.0.1:7400,127.0.0.1:7401"))
+                .unwrap();
         let mut keys = 0;
         for entry in fs::read_dir(cluster_dir.path()).unwrap() {
             let path = entry.unwrap().path();

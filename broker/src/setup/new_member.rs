@@ -65,7 +65,7 @@ impl ClusterDir {
     /// Returns [`SetupError::MemberDirConflict`] if the directory exists with different contents,
     /// [`SetupError::MissingCaKey`] if the peer CA's key cannot be read, and another variant if a file cannot be read
     /// or written. An incomplete directory is deleted.
-    pub fn add_broker(
+    pub fn create_broker_files(
         &self,
         id: BrokerId,
         address: &Address,
@@ -109,7 +109,7 @@ impl ClusterDir {
         encoded_config: &protocol::EncodedInitialConfig,
     ) -> Result<(), SetupError> {
         let initial = InitialClusterConfig::decode(encoded_config.sections.iter().cloned())?;
-        let issued = self.certify_broker(id)?;
+        let issued = self.issue_broker_certificate(id)?;
         let write_error = |source| SetupError::Write { path: dir.to_path_buf(), source };
         DirBuilder::new().mode(0o700).create(dir).map_err(write_error)?;
         write_certificate_and_key(dir, &format!("broker-{id}"), &issued)?;
@@ -127,9 +127,9 @@ impl ClusterDir {
         )?;
 
         let identity = BrokerIdentity {
-            cluster: self.cluster().0,
-            timeline: encoded_config.timeline.0,
-            broker: id.0,
+            cluster_id: self.cluster_id().0,
+            timeline_id: encoded_config.timeline.0,
+            broker_id: id.0,
             incarnation: None,
         };
         data_dir::create(&super::data_dir_path(dir, id), &identity, &initial)
@@ -141,8 +141,8 @@ impl ClusterDir {
     /// # Errors
     ///
     /// Returns [`SetupError::Write`] if the file cannot be replaced.
-    pub fn update_context(&self, brokers: &[(BrokerId, Address)]) -> Result<(), SetupError> {
-        let text = |brokers| config_templates::context_toml(self.cluster(), brokers, CLIENT);
+    pub fn update_context_brokers(&self, brokers: &[(BrokerId, Address)]) -> Result<(), SetupError> {
+        let text = |brokers| config_templates::context_toml(self.cluster_id(), brokers, CLIENT);
         if fs::read_to_string(self.context_path()).is_ok_and(|found| found == text(self.brokers())) {
             certificates::replace_file(&self.context_path(), &text(brokers), FileReadAccess::Everybody)?;
         }

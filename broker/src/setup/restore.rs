@@ -50,7 +50,7 @@ pub struct RestoreSummary {
     pub end_offset: Offset,
     /// Whether the restored log ends before the requested end offset, because that offset falls inside a batch and the
     /// whole batch was dropped.
-    pub is_truncated_early: bool,
+    pub ends_before_requested: bool,
     /// The current revision of the key-value view.
     pub revision: Revision,
     /// When the newest entry was written, by the leader's clock, in milliseconds since the Unix epoch.
@@ -185,7 +185,7 @@ impl ClusterDir {
     ///
     /// Returns [`RestoreError::Import`] if the data cannot be imported, [`RestoreError::Full`] if the disk is full, and
     /// another variant if a file cannot be written. The partial cluster is then deleted.
-    pub fn import<A: Clone + Into<Address>>(
+    pub fn create_from_import<A: Clone + Into<Address>>(
         path: &Path,
         addresses: &[A],
         validity: CertificateValidity,
@@ -198,7 +198,7 @@ impl ClusterDir {
             validity,
             InitialClusterData::Restored,
             |initial_config, directories| {
-                let cluster = directories[0].1.cluster;
+                let cluster = directories[0].1.cluster_id;
                 let (entries, start) =
                     import.build_log(ClusterId(cluster), initial_config, unix_time().as_secs() * 1000)?;
                 let log_bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
@@ -247,19 +247,19 @@ impl RestoreTarget {
         log_bytes: u64,
     ) -> Result<Self, RestoreError> {
         let disk: Arc<dyn Disk> =
-            Arc::new(data_dir::create_without_identity(dir, ClusterId(identity.cluster), initial_config)?);
+            Arc::new(data_dir::create_without_identity(dir, ClusterId(identity.cluster_id), initial_config)?);
 
         // Log blocks are tied to an incarnation, so generate it now instead of at the broker's first start.
         let incarnation = random_bytes()?;
         let identity = BrokerIdentity { incarnation: Some(incarnation), ..identity.clone() };
-        Vote { term: before.term, voted_for: 0 }.create(&*disk, incarnation)?;
+        Vote { term: before.term, voted_for: 0 }.create_vote_file(&*disk, incarnation)?;
 
         // A small log gets small segments, because its brokers may have small disks.
         let segment_bytes = crate::config::default_segment_bytes(Some(log_bytes));
         let settings = LogSettings {
             segment_bytes,
             alignment: disk.sector_bytes(),
-            spare_segments: 1,
+            spare_segment_count: 1,
             ..LogSettings::default()
         };
         let opened = open_trimmed(before, Arc::clone(&disk), &identity, settings, |_, _| {})?;
@@ -267,7 +267,7 @@ impl RestoreTarget {
     }
 
     /// Appends and fsyncs these entries. Returns `false` if the disk is full.
-    fn write(&mut self, entries: &[Entry]) -> Result<bool, RestoreError> {
+    fn try_append_and_sync(&mut self, entries: &[Entry]) -> Result<bool, RestoreError> {
         let log = &mut self.log;
         let term = entries.last().map_or(log.last_entry_id().term, |last| last.term);
         // The persisted Raft term must not be lower than the term of the log's last entry.
@@ -301,7 +301,7 @@ fn write_data_dirs(
             start = start.after_empty_entry(before);
         }
     }
-    let initial_config = start.state().initial_config_for(initial_config.members().to_vec())?;
+    let initial_config = start.state().restored_cluster_config(initial_config.members().to_vec())?;
     let copies = directories
         .iter()
         .map(|(dir, identity)| RestoreTarget::create(dir, identity, &initial_config, before, log_bytes));
@@ -342,7 +342,7 @@ fn write_data_dirs(
         }
 
         for copy in &mut copies {
-            if !copy.write(&chunk)? {
+            if !copy.try_append_and_sync(&chunk)? {
                 return Err(RestoreError::Full { brokers });
             }
         }
@@ -362,7 +362,7 @@ fn write_data_dirs(
     Ok(RestoreSummary {
         first_offset,
         end_offset: end,
-        is_truncated_early: is_truncated && end_offset > Some(end),
+        ends_before_requested: is_truncated && end_offset > Some(end),
         revision,
         last_entry_time_ms: newest_ms,
     })
@@ -378,20 +378,22 @@ fn finish_restore(
     let brokers = copies.len();
     for copy in &mut copies {
         copy.log.request_sync_marker();
-        if !copy.write(&[])? {
+        if !copy.try_append_and_sync(&[])? {
             return Err(RestoreError::Full { brokers });
         }
     }
 
     let RestoreTarget { disk, identity, log } = copies.remove(0);
-    if !start.matches_log(&log) {
+    if !start.is_last_entry_in_log(&log) {
         return Err(RestoreSourceError::NoCheckpoint.into());
     }
     let first = into_new_cluster(start.replay(&log)?)?;
-    first.save(&*disk, &IoPriority::high())?;
+    first.write_verified_checkpoint(&*disk, &IoPriority::high())?;
     let mut completed = vec![(disk, identity)];
     for RestoreTarget { disk, identity, log } in copies {
-        first.with_segments(log.segment_table(first.last_index())).save(&*disk, &IoPriority::high())?;
+        first
+            .with_segment_table(log.segment_table(first.last_index()))
+            .write_verified_checkpoint(&*disk, &IoPriority::high())?;
         completed.push((disk, identity));
     }
     for (disk, identity) in completed {

@@ -23,7 +23,7 @@ use sequor_wal::{
 };
 use thiserror::Error;
 
-use super::{ClusterDir, SetupError, check_finished, data_dir_path};
+use super::{ClusterDir, SetupError, check_cluster_complete, data_dir_path};
 use crate::core::{CoreStartupState, StateDecodeError};
 
 /// Buffer size for reading a backup, in bytes.
@@ -295,13 +295,13 @@ impl SurvivingDataDir {
         })?;
 
         if let Some((id, _)) =
-            ClusterDir::find(dir).ok().flatten().and_then(|found| found.brokers().first().cloned())
+            ClusterDir::open_if_exists(dir).ok().flatten().and_then(|found| found.brokers().first().cloned())
         {
             return Err(SurvivingDataDirError::Cluster { data: data_dir_path(dir, id) });
         }
 
-        check_finished(dir)?;
-        if snapshot_install::is_pending(&disk)? {
+        check_cluster_complete(dir)?;
+        if snapshot_install::is_install_pending(&disk)? {
             return Err(SurvivingDataDirError::SnapshotInstallPending);
         }
         if snapshot_install::is_log_discarded(&disk)? {
@@ -314,18 +314,18 @@ impl SurvivingDataDir {
         }
 
         // Only corrupt segments matter here: the old vote is not needed, and the checkpoint is read below.
-        if let Some(damage) = inspection.corrupt_segments().next() {
+        if let Some(damage) = inspection.segment_findings().next() {
             return Err(SurvivingDataDirError::Corrupt { damage: damage.clone() });
         }
 
         let last = inspection.last_entry().index;
-        let checkpoints = Checkpoint::list(&disk)?;
+        let checkpoints = Checkpoint::list_indexes(&disk)?;
         if last == 0 {
             return Err(SurvivingDataDirError::Empty);
         }
 
-        let has_lost_tail =
-            inspection.lost_log_end().is_some() || checkpoints.first().is_some_and(|newest| *newest > last);
+        let has_lost_tail = inspection.lost_log_end_finding().is_some()
+            || checkpoints.first().is_some_and(|newest| *newest > last);
         let mut usable = checkpoints.into_iter().filter(|index| *index <= last);
         let start = usable
             .find_map(|index| CoreStartupState::from_checkpoint(&Checkpoint::load(&disk, index).ok()??).ok());
@@ -353,7 +353,7 @@ impl SurvivingDataDir {
     /// the restore.
     pub fn restore_source(&self) -> Result<RestoreSource<'_>, RestoreSourceError> {
         let mut before = self.checkpoint.last_entry();
-        for item in self.inspection.iter_raw(0) {
+        for item in self.inspection.iter_blocks_and_entries(0) {
             match item.map_err(|damage| self.corruption_error(damage))? {
                 RawLogItem::Block(block) => before = block.prev_entry,
                 RawLogItem::Entry(walked) if walked.is_hidden_by_truncation => {
@@ -365,7 +365,7 @@ impl SurvivingDataDir {
             }
         }
 
-        let entries = self.inspection.iter_raw(0).filter_map(move |item| match item {
+        let entries = self.inspection.iter_blocks_and_entries(0).filter_map(move |item| match item {
             Ok(RawLogItem::Entry(walked)) => (!walked.is_hidden_by_truncation).then_some(Ok(walked.entry)),
             Ok(RawLogItem::Block(_) | RawLogItem::Fault(_)) => None,
             Err(damage) => Some(Err(self.corruption_error(damage))),

@@ -7,7 +7,7 @@
 //! The creating process can be killed at any moment. So a marker file is written first and deleted last. While the
 //! marker exists:
 //!
-//! - no broker serves from a data directory next to it: [`check_finished`];
+//! - no broker serves from a data directory next to it: [`check_cluster_complete`];
 //! - a new attempt to create a cluster there first deletes the contents. No client can have written to that cluster.
 //!
 //! A user may copy a data directory elsewhere, without the marker. So each data directory gets its identity last: see
@@ -40,7 +40,7 @@ pub(super) enum InitialClusterData {
 
 impl InitialClusterData {
     /// Returns the contents of the marker file.
-    fn marker_text(self) -> &'static str {
+    fn marker_file_contents(self) -> &'static str {
         match self {
             Self::Empty => "A new cluster is not finished. Run the command that makes it again.\n",
             Self::Restored => "A restored cluster is not finished. Run the command that restores it again.\n",
@@ -53,7 +53,7 @@ impl InitialClusterData {
 pub(super) struct StagingDir {
     path: PathBuf,
     /// Whether this process created the directory.
-    is_new: bool,
+    created_by_this_process: bool,
     /// The open directory, which holds the file lock.
     _lock: File,
 }
@@ -65,7 +65,7 @@ impl StagingDir {
     /// Fails if the directory contains something else, is locked by another process, or cannot be written.
     pub(super) fn create_and_lock(path: &Path, initial_data: InitialClusterData) -> Result<Self, SetupError> {
         let write_error = |source| SetupError::Write { path: path.to_path_buf(), source };
-        let is_new = !path.exists();
+        let created_by_this_process = !path.exists();
         fs::create_dir_all(path).map_err(write_error)?;
         let lock = File::open(path).map_err(write_error)?;
         // Some network file systems cannot lock directories. A concurrent process goes undetected there.
@@ -73,17 +73,17 @@ impl StagingDir {
             return Err(SetupError::Busy { dir: path.to_path_buf() });
         }
 
-        if read_marker(path).is_some() {
+        if read_staging_marker(path).is_some() {
             remove_unfinished_cluster(path)?;
         } else if !is_empty(path)? {
             return Err(SetupError::NotEmpty { dir: path.to_path_buf() });
         }
 
-        let staging = Self { path: path.to_path_buf(), is_new, _lock: lock };
+        let staging = Self { path: path.to_path_buf(), created_by_this_process, _lock: lock };
         match staging.write_marker(initial_data) {
             Ok(()) => Ok(staging),
             Err(source) => {
-                staging.abandon();
+                staging.delete_partial_cluster();
                 Err(write_error(source))
             }
         }
@@ -91,7 +91,7 @@ impl StagingDir {
 
     fn write_marker(&self, initial_data: InitialClusterData) -> io::Result<()> {
         let mut mark = File::create(self.path.join(MARKER_FILE))?;
-        mark.write_all(initial_data.marker_text().as_bytes())?;
+        mark.write_all(initial_data.marker_file_contents().as_bytes())?;
         mark.sync_all()?;
         self.sync()
     }
@@ -104,14 +104,14 @@ impl StagingDir {
     ///
     /// # Errors
     /// Fails if the marker cannot be deleted. The cluster then stays unfinished.
-    pub(super) fn finish(self) -> Result<(), SetupError> {
+    pub(super) fn mark_complete(self) -> Result<(), SetupError> {
         let finished = self.sync().and_then(|()| fs::remove_file(self.path.join(MARKER_FILE)));
         finished.and_then(|()| self.sync()).map_err(|source| SetupError::Write { path: self.path, source })
     }
 
     /// Deletes the partial cluster. If that fails, the marker file stays, so no broker uses the cluster.
-    pub(super) fn abandon(self) {
-        if remove_unfinished_cluster(&self.path).is_ok() && self.is_new {
+    pub(super) fn delete_partial_cluster(self) {
+        if remove_unfinished_cluster(&self.path).is_ok() && self.created_by_this_process {
             let _left = fs::remove_dir(&self.path);
         }
     }
@@ -119,9 +119,9 @@ impl StagingDir {
 
 /// Returns whether the unfinished cluster in this directory was to start empty or with restored data, or `None` if
 /// there is no unfinished cluster.
-pub(super) fn read_marker(dir: &Path) -> Option<InitialClusterData> {
+pub(super) fn read_staging_marker(dir: &Path) -> Option<InitialClusterData> {
     let text = fs::read(dir.join(MARKER_FILE)).ok()?;
-    Some(if text == InitialClusterData::Restored.marker_text().as_bytes() {
+    Some(if text == InitialClusterData::Restored.marker_file_contents().as_bytes() {
         InitialClusterData::Restored
     } else {
         InitialClusterData::Empty
@@ -132,17 +132,17 @@ pub(super) fn read_marker(dir: &Path) -> Option<InitialClusterData> {
 /// deletes it.
 #[must_use]
 pub fn has_unfinished_cluster(dir: &Path) -> bool {
-    read_marker(dir).is_some()
+    read_staging_marker(dir).is_some()
 }
 
 /// Checks that the cluster to which this data directory belongs was created completely.
 ///
 /// # Errors
 /// Returns [`SetupError::Unfinished`] if the cluster is still being created, or its creation was interrupted.
-pub fn check_finished(data: &Path) -> Result<(), SetupError> {
+pub fn check_cluster_complete(data: &Path) -> Result<(), SetupError> {
     let data =
         path::absolute(data).map_err(|source| SetupError::Read { path: data.to_path_buf(), source })?;
-    match data.parent().filter(|dir| read_marker(dir).is_some()) {
+    match data.parent().filter(|dir| read_staging_marker(dir).is_some()) {
         Some(dir) => Err(SetupError::Unfinished { dir: dir.to_path_buf() }),
         None => Ok(()),
     }
@@ -150,10 +150,10 @@ pub fn check_finished(data: &Path) -> Result<(), SetupError> {
 
 /// Returns whether the directory is empty. A missing directory counts as empty.
 pub(super) fn is_empty(dir: &Path) -> Result<bool, SetupError> {
-    Ok(entries(dir)?.is_empty())
+    Ok(list_dir_entries(dir)?.is_empty())
 }
 
-fn entries(dir: &Path) -> Result<Vec<DirEntry>, SetupError> {
+fn list_dir_entries(dir: &Path) -> Result<Vec<DirEntry>, SetupError> {
     let read = |source| SetupError::Read { path: dir.to_path_buf(), source };
     let listed = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -166,7 +166,7 @@ fn entries(dir: &Path) -> Result<Vec<DirEntry>, SetupError> {
 
 /// Deletes an unfinished cluster, the marker last. Deletes nothing if the directory also contains unrelated files.
 fn remove_unfinished_cluster(dir: &Path) -> Result<(), SetupError> {
-    let mut parts = entries(dir)?;
+    let mut parts = list_dir_entries(dir)?;
     if let Some(foreign) = parts.iter().find(|entry| !is_cluster_file(&entry.file_name().to_string_lossy())) {
         return Err(SetupError::UnrelatedFile { path: foreign.path() });
     }
@@ -206,26 +206,26 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = ClusterDir::create(dir.path(), &addresses()).unwrap();
         let data = dir.path().join("broker-2");
-        check_finished(&data).unwrap();
+        check_cluster_complete(&data).unwrap();
 
-        fs::write(dir.path().join(MARKER_FILE), InitialClusterData::Empty.marker_text()).unwrap();
-        assert!(matches!(check_finished(&data), Err(SetupError::Unfinished { .. })));
+        fs::write(dir.path().join(MARKER_FILE), InitialClusterData::Empty.marker_file_contents()).unwrap();
+        assert!(matches!(check_cluster_complete(&data), Err(SetupError::Unfinished { .. })));
         assert_eq!(
-            ClusterDir::find(dir.path()).unwrap(),
+            ClusterDir::open_if_exists(dir.path()).unwrap(),
             None,
             "an unfinished empty cluster counts as absent"
         );
-        fs::write(dir.path().join(MARKER_FILE), InitialClusterData::Restored.marker_text()).unwrap();
-        let rejected = ClusterDir::find(dir.path()).unwrap_err();
+        fs::write(dir.path().join(MARKER_FILE), InitialClusterData::Restored.marker_file_contents()).unwrap();
+        let rejected = ClusterDir::open_if_exists(dir.path()).unwrap_err();
         assert!(
             matches!(rejected, SetupError::Unfinished { .. }),
             "an unfinished restore must not count as an empty directory: {rejected}"
         );
 
         let again = ClusterDir::create(dir.path(), &addresses()[..1]).unwrap();
-        assert_ne!(again.cluster(), first.cluster());
+        assert_ne!(again.cluster_id(), first.cluster_id());
         assert!(!data.exists(), "nothing is left of the first one");
-        assert_eq!(ClusterDir::find(dir.path()).unwrap(), Some(again));
+        assert_eq!(ClusterDir::open_if_exists(dir.path()).unwrap(), Some(again));
     }
 
     #[test]
@@ -248,7 +248,7 @@ mod tests {
         let staging = StagingDir::create_and_lock(dir.path(), InitialClusterData::Empty).unwrap();
         let rejected = ClusterDir::create(dir.path(), &addresses()).unwrap_err();
         assert!(matches!(rejected, SetupError::Busy { .. }), "{rejected}");
-        staging.abandon();
+        staging.delete_partial_cluster();
         ClusterDir::create(dir.path(), &addresses()).unwrap();
     }
 }

@@ -78,7 +78,7 @@ impl BrokerStateMap {
 }
 
 /// Returns the statuses of all serving brokers.
-pub(super) fn statuses(states: &BrokerStates) -> BTreeMap<BrokerId, BrokerStatus> {
+pub(super) fn serving_statuses(states: &BrokerStates) -> BTreeMap<BrokerId, BrokerStatus> {
     let serving = states.iter().filter_map(|(id, state)| match state {
         BrokerState::Serving(status, _) => Some((*id, BrokerStatus::clone(status))),
         BrokerState::Opening | BrokerState::Exited(_) => None,

@@ -78,7 +78,7 @@ pub(super) struct BrokerThreadConfig {
 #[derive(Debug)]
 pub(super) struct BrokerThread {
     commands: mpsc::UnboundedSender<ThreadCommand>,
-    gate: Arc<PauseGate>,
+    pause_gate: Arc<PauseGate>,
     /// A channel that disconnects when the broker's thread is about to exit.
     exit_receiver: blocking::Receiver<()>,
     thread: thread::JoinHandle<()>,
@@ -93,8 +93,8 @@ impl BrokerThread {
     pub(super) fn start(start: BrokerThreadConfig) -> io::Result<Self> {
         let (commands, receiver) = mpsc::unbounded_channel();
         let (alive_sender, exit_receiver) = blocking::channel();
-        let gate = Arc::new(PauseGate::default());
-        let thread_gate = Arc::clone(&gate);
+        let pause_gate = Arc::new(PauseGate::default());
+        let thread_gate = Arc::clone(&pause_gate);
         start.status_map.set(start.id, BrokerState::Opening);
 
         let name = format!("sequor-broker-{}", start.id);
@@ -102,7 +102,7 @@ impl BrokerThread {
             let _held_until_exit: blocking::Sender<()> = alive_sender;
             thread_main(start, receiver, &thread_gate);
         })?;
-        Ok(Self { commands, gate, exit_receiver, thread })
+        Ok(Self { commands, pause_gate, exit_receiver, thread })
     }
 
     /// Signals the broker to stop, even if it is paused.
@@ -110,26 +110,26 @@ impl BrokerThread {
         let command = if mode == StopMode::Graceful { ThreadCommand::Stop } else { ThreadCommand::Kill };
         // Sending fails only if the thread has already exited.
         let _ended = self.commands.send(command);
-        self.gate.open();
+        self.pause_gate.open();
     }
 
     /// Signals the thread to pause. The returned receiver completes when the thread blocks, and fails if the thread
     /// exits first.
     pub(super) fn pause(&self) -> oneshot::Receiver<()> {
         let (paused_sender, paused) = oneshot::channel();
-        self.gate.close();
+        self.pause_gate.close();
         let _ended = self.commands.send(ThreadCommand::Pause(paused_sender));
         paused
     }
 
     /// Resumes a paused thread.
     pub(super) fn resume(&self) {
-        self.gate.open();
+        self.pause_gate.open();
     }
 
     /// Returns whether the thread is paused, or will pause as soon as it can.
     pub(super) fn is_paused(&self) -> bool {
-        *self.gate.closed()
+        *self.pause_gate.is_closed()
     }
 
     /// Blocks until a stopping thread has exited, for at most `timeout`.
@@ -153,28 +153,28 @@ pub(super) struct JoinTimeout;
 /// Blocks a broker's thread for as long as the broker is paused.
 #[derive(Debug, Default)]
 struct PauseGate {
-    closed: Mutex<bool>,
+    is_closed: Mutex<bool>,
     changed: Condvar,
 }
 
 impl PauseGate {
     fn close(&self) {
-        *self.closed() = true;
+        *self.is_closed() = true;
     }
 
     fn open(&self) {
-        *self.closed() = false;
+        *self.is_closed() = false;
         self.changed.notify_all();
     }
 
     /// Blocks the calling thread until the broker is resumed.
     fn wait_until_open(&self) {
-        let passed = self.changed.wait_while(self.closed(), |closed| *closed);
+        let passed = self.changed.wait_while(self.is_closed(), |closed| *closed);
         drop(passed.unwrap_or_else(PoisonError::into_inner));
     }
 
-    fn closed(&self) -> MutexGuard<'_, bool> {
-        self.closed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn is_closed(&self) -> MutexGuard<'_, bool> {
+        self.is_closed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

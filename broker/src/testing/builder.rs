@@ -38,12 +38,12 @@ const ELECTION_MS: u64 = 500;
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens before `start`"]
 pub struct ClusterBuilder {
-    brokers: Option<u64>,
-    data: Option<PathBuf>,
-    listen: Option<Address>,
-    http: Option<SocketAddr>,
-    settings: PartialConfig,
-    defaults: PartialConfig,
+    broker_count: Option<u64>,
+    data_dir: Option<PathBuf>,
+    first_listen_address: Option<Address>,
+    first_http_address: Option<SocketAddr>,
+    config_overrides: PartialConfig,
+    config_defaults: PartialConfig,
     timeout: Duration,
 }
 
@@ -57,68 +57,68 @@ pub(super) struct PreparedCluster {
     /// Bound sockets of a new cluster, in the order of its brokers. They keep the ports reserved.
     pub(super) sockets: Vec<UdpSocket>,
     pub(super) client_config: sequor_client::Config,
-    pub(super) timeout: Duration,
+    pub(super) wait_timeout: Duration,
 }
 
 impl ClusterBuilder {
     pub(super) fn new() -> Self {
-        let settings = PartialConfig {
+        let config_overrides = PartialConfig {
             segment_bytes: Some(SEGMENT_BYTES),
             heartbeat_ms: Some(HEARTBEAT_MS),
             election_ms: Some(ELECTION_MS),
             ..PartialConfig::default()
         };
         Self {
-            brokers: None,
-            data: None,
-            listen: None,
-            http: None,
-            settings,
-            defaults: PartialConfig::default(),
+            broker_count: None,
+            data_dir: None,
+            first_listen_address: None,
+            first_http_address: None,
+            config_overrides,
+            config_defaults: PartialConfig::default(),
             timeout: DEFAULT_TIMEOUT,
         }
     }
 
     /// Sets the number of brokers. Default: 3, or the number in the existing directory. A cluster of 1 starts faster,
     /// but has no replication.
-    pub fn brokers(mut self, brokers: u64) -> Self {
-        self.brokers = Some(brokers);
+    pub fn broker_count(mut self, brokers: u64) -> Self {
+        self.broker_count = Some(brokers);
         self
     }
 
     /// Stores the cluster's files in `dir`, and keeps them afterwards. An existing cluster in the directory is reused.
     /// If the directory is empty or missing, a new cluster is created. Default: a temporary directory, which is deleted
     /// when the cluster is dropped.
-    pub fn data(mut self, dir: impl Into<PathBuf>) -> Self {
-        self.data = Some(dir.into());
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.data_dir = Some(dir.into());
         self
     }
 
     /// Sets the address of the first broker. The other brokers use the following ports. Default: free ports of
     /// 127.0.0.1, or the addresses in the existing directory.
-    pub fn listen(mut self, first: impl Into<Address>) -> Self {
-        self.listen = Some(first.into());
+    pub fn first_listen_address(mut self, first: impl Into<Address>) -> Self {
+        self.first_listen_address = Some(first.into());
         self
     }
 
     /// Sets the TCP address of the first broker's HTTP monitoring endpoint. The other brokers use the following ports.
     /// With port 0, each broker picks a free port. Default: no HTTP endpoint.
-    pub fn http(mut self, first: SocketAddr) -> Self {
-        self.http = Some(first);
+    pub fn first_http_address(mut self, first: SocketAddr) -> Self {
+        self.first_http_address = Some(first);
         self
     }
 
     /// Overrides the configuration files of the brokers, key by key. Default: segments of 8 MiB, a heartbeat every 50
     /// ms, and an election timeout of 500 ms. [`PartialConfig::default`] overrides nothing, so the brokers run as with
     /// `sequor serve`.
-    pub fn settings(mut self, settings: PartialConfig) -> Self {
-        self.settings = settings;
+    pub fn config_overrides(mut self, settings: PartialConfig) -> Self {
+        self.config_overrides = settings;
         self
     }
 
     /// Sets fallback values for the configuration keys that are in neither the settings nor the configuration files.
-    pub fn defaults(mut self, defaults: PartialConfig) -> Self {
-        self.defaults = defaults;
+    pub fn config_defaults(mut self, defaults: PartialConfig) -> Self {
+        self.config_defaults = defaults;
         self
     }
 
@@ -146,7 +146,7 @@ impl ClusterBuilder {
     }
 
     fn prepare(self) -> Result<PreparedCluster, ClusterError> {
-        let (temporary, path) = match &self.data {
+        let (temporary, path) = match &self.data_dir {
             Some(path) => (None, path.clone()),
             None => {
                 let temp_dir = tempfile::Builder::new().prefix("sequor-testing-").tempdir();
@@ -156,7 +156,7 @@ impl ClusterBuilder {
             }
         };
 
-        let (dir, sockets) = match ClusterDir::find(&path)? {
+        let (dir, sockets) = match ClusterDir::open_if_exists(&path)? {
             Some(dir) => {
                 self.check_matches_existing(&dir)?;
                 (dir, Vec::new())
@@ -171,13 +171,13 @@ impl ClusterBuilder {
         };
 
         let config = |(id, _): &(BrokerId, Address)| {
-            let http = self.http.map(|first| http_address(first, *id));
+            let http = self.first_http_address.map(|first| http_address(first, *id));
             let own = PartialConfig { http, ..PartialConfig::default() };
             let config = PartialConfig::from_file(&dir.config_path(*id)).and_then(|file| {
                 Config::from_partial(
-                    own.with_fallback(self.settings.clone())
+                    own.with_fallback(self.config_overrides.clone())
                         .with_fallback(file)
-                        .with_fallback(self.defaults.clone()),
+                        .with_fallback(self.config_defaults.clone()),
                 )
             });
             config.map(|config| (*id, config)).map_err(|source| ClusterError::Config { id: *id, source })
@@ -191,7 +191,7 @@ impl ClusterBuilder {
             configs,
             sockets,
             client_config,
-            timeout: self.timeout,
+            wait_timeout: self.timeout,
         })
     }
 
@@ -201,13 +201,15 @@ impl ClusterBuilder {
             Err(ClusterError::SettingsMismatch { dir: dir.path().to_path_buf(), found, requested })
         };
         let count = dir.brokers().len();
-        if let Some(requested) = self.brokers.filter(|requested| usize::try_from(*requested) != Ok(count)) {
+        if let Some(requested) =
+            self.broker_count.filter(|requested| usize::try_from(*requested) != Ok(count))
+        {
             let brokers = |count: u64| format!("{count} broker{}", if count == 1 { "" } else { "s" });
             return mismatch(brokers(count as u64), brokers(requested));
         }
 
         let first = dir.brokers().first().map(|(_, address)| address);
-        if let (Some(requested), Some(first)) = (&self.listen, first)
+        if let (Some(requested), Some(first)) = (&self.first_listen_address, first)
             && requested != first
         {
             return mismatch(format!("its first broker on {first}"), requested.to_string());
@@ -218,11 +220,11 @@ impl ClusterBuilder {
     /// Checks that the disk has space for a new cluster. Otherwise the cluster would start and elect a leader, but
     /// reject all writes.
     fn check_disk_space(&self, path: &Path) -> Result<(), ClusterError> {
-        let segment_bytes = self.settings.segment_bytes.or(self.defaults.segment_bytes);
+        let segment_bytes = self.config_overrides.segment_bytes.or(self.config_defaults.segment_bytes);
         let segment_bytes = segment_bytes.unwrap_or(config::SEGMENT_BYTES);
         // The active segment, and the preallocated ones.
-        let segments = 1 + sequor_wal::LogSettings::default().spare_segments as u64;
-        let needed = self.brokers.unwrap_or(DEFAULT_BROKERS) * segments * segment_bytes;
+        let segments = 1 + sequor_wal::LogSettings::default().spare_segment_count as u64;
+        let needed = self.broker_count.unwrap_or(DEFAULT_BROKERS) * segments * segment_bytes;
 
         // The directory may not exist yet, so look at its nearest existing parent.
         let found = path.ancestors().find_map(|path| {
@@ -239,8 +241,8 @@ impl ClusterBuilder {
 
     /// Binds the sockets of a new cluster. All are bound at the same time, so that their ports differ.
     fn bind_sockets(&self) -> Result<Vec<(Address, UdpSocket)>, ClusterError> {
-        let brokers = self.brokers.unwrap_or(DEFAULT_BROKERS);
-        let requested = match &self.listen {
+        let brokers = self.broker_count.unwrap_or(DEFAULT_BROKERS);
+        let requested = match &self.first_listen_address {
             Some(first) => broker_addresses(std::slice::from_ref(first), brokers)?,
             None => (0..brokers).map(|_| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).collect(),
         };

@@ -41,7 +41,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Cluster {
     threads: Mutex<BTreeMap<BrokerId, BrokerThreadSlot>>,
     /// The sockets that reserve the ports. Empty for a reused cluster, whose brokers bind their own sockets.
-    sockets: BTreeMap<BrokerId, Arc<UdpSocket>>,
+    reserved_sockets: BTreeMap<BrokerId, Arc<UdpSocket>>,
     configs: BTreeMap<BrokerId, Config>,
     network: Arc<TestClusterNetwork>,
     status_map: Arc<BrokerStateMap>,
@@ -68,7 +68,7 @@ impl Cluster {
     ///
     /// Fails if the files cannot be created, or a broker does not start: see [`ClusterBuilder::start`].
     pub async fn start(brokers: u64) -> Result<Self, ClusterError> {
-        Self::builder().brokers(brokers).start().await
+        Self::builder().broker_count(brokers).start().await
     }
 
     /// Returns a builder for a cluster with custom settings.
@@ -77,11 +77,11 @@ impl Cluster {
     }
 
     pub(super) async fn start_prepared(plan: PreparedCluster) -> Result<Self, ClusterError> {
-        let PreparedCluster { temp_dir, dir, configs, sockets, client_config, timeout: wait_timeout } = plan;
+        let PreparedCluster { temp_dir, dir, configs, sockets, client_config, wait_timeout } = plan;
         let configs: BTreeMap<_, _> = configs.into_iter().collect();
         let cluster = Self {
             threads: Mutex::default(),
-            sockets: configs.keys().copied().zip(sockets.into_iter().map(Arc::new)).collect(),
+            reserved_sockets: configs.keys().copied().zip(sockets.into_iter().map(Arc::new)).collect(),
             configs,
             network: Arc::new(TestClusterNetwork::new(dir.brokers())),
             status_map: Arc::default(),
@@ -182,7 +182,7 @@ impl Cluster {
     }
 
     /// Waits, without a timeout, until a broker fails. Returns [`ClusterError::Broker`] with the broker and the cause.
-    pub async fn failure(&self) -> ClusterError {
+    pub async fn wait_for_failure(&self) -> ClusterError {
         let mut lifecycle = self.status_map.watch_lifecycle();
         loop {
             let failure = broker_statuses::find_failed_broker(&self.status_map.watch().borrow());
@@ -230,7 +230,7 @@ impl Cluster {
                 return Err(ClusterError::Running { id });
             }
             // Discard the datagrams that were sent to the stopped broker.
-            if let Some(socket) = self.sockets.get(&id) {
+            if let Some(socket) = self.reserved_sockets.get(&id) {
                 while socket.recv(&mut [0]).is_ok() {}
             }
             *slot = BrokerThreadSlot::Taken(self.spawn_broker(id)?);
@@ -297,7 +297,7 @@ impl Cluster {
         if !self.configs.contains_key(&id) {
             return Err(self.no_such_broker_error(id));
         }
-        self.network.set_muted(id, enabled);
+        self.network.set_muted_to_clients(id, enabled);
         Ok(())
     }
 
@@ -357,7 +357,7 @@ impl Cluster {
     ) -> Result<T, ClusterError> {
         let check = |states: &BrokerStates| match broker_statuses::find_failed_broker(states) {
             Some((id, source)) => Some(Err(ClusterError::Broker { id, source })),
-            None => check(&broker_statuses::statuses(states)).map(Ok),
+            None => check(&broker_statuses::serving_statuses(states)).map(Ok),
         };
         self.wait_for_states(what, check).await
     }
@@ -388,7 +388,7 @@ impl Cluster {
             config: self.configs[&id].clone(),
             network: Arc::clone(&self.network),
             status_map: Arc::clone(&self.status_map),
-            socket: self.sockets.get(&id).cloned(),
+            socket: self.reserved_sockets.get(&id).cloned(),
         };
         BrokerThread::start(start).map_err(|source| ClusterError::Thread { id, source })
     }

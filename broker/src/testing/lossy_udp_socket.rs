@@ -85,7 +85,7 @@ mod tests {
     const TWO: BrokerId = BrokerId(2);
 
     /// Sends a datagram from `sender`, and returns the lengths of the datagrams that `socket` receives.
-    async fn receive(socket: &LossySocket, sender: &UdpSocket) -> Vec<usize> {
+    async fn send_and_receive_lengths(socket: &LossySocket, sender: &UdpSocket) -> Vec<usize> {
         sender.send_to(b"datagram", socket.local_addr().unwrap()).unwrap();
         let mut memory = [0; 64];
         let mut metas = [RecvMeta::default()];
@@ -106,9 +106,13 @@ mod tests {
         let inner = TokioRuntime.wrap_udp_socket(own).unwrap();
         let socket = LossySocket { broker: ONE, network: Arc::clone(&network), inner };
 
-        assert_eq!(receive(&socket, &peer).await, [8]);
+        assert_eq!(send_and_receive_lengths(&socket, &peer).await, [8]);
         network.set_partition(&[ONE]);
-        assert_eq!(receive(&socket, &peer).await, [0]);
-        assert_eq!(receive(&socket, &client).await, [8], "a partition does not affect clients");
+        assert_eq!(send_and_receive_lengths(&socket, &peer).await, [0]);
+        assert_eq!(
+            send_and_receive_lengths(&socket, &client).await,
+            [8],
+            "a partition does not affect clients"
+        );
     }
 }

@@ -37,8 +37,8 @@
 //!
 //! Each broker has its own thread and runtime, and runs the same code as `sequor serve`. The brokers communicate over
 //! free ports of 127.0.0.1. The directory of a cluster is temporary, its segments are small, and its timeouts are
-//! longer than the defaults (see [`ClusterBuilder::settings`]). Clusters share nothing, so tests with one cluster each
-//! can run in parallel. Three brokers need 72 MiB of disk space, and elect a leader within about a second.
+//! longer than the defaults (see [`ClusterBuilder::config_overrides`]). Clusters share nothing, so tests with one
+//! cluster each can run in parallel. Three brokers need 72 MiB of disk space, and elect a leader within about a second.
 //!
 //! | method | like | effect |
 //! |---|---|---|

@@ -27,7 +27,7 @@ pub(super) struct TestClusterNetwork {
 #[derive(Debug, Default)]
 struct PacketDropRules {
     partitioned: BTreeSet<BrokerId>,
-    muted: BTreeSet<BrokerId>,
+    muted_to_clients: BTreeSet<BrokerId>,
 }
 
 impl TestClusterNetwork {
@@ -48,12 +48,12 @@ impl TestClusterNetwork {
     }
 
     /// Sets whether all datagrams from this broker to clients are dropped.
-    pub(super) fn set_muted(&self, broker: BrokerId, muted: bool) {
+    pub(super) fn set_muted_to_clients(&self, broker: BrokerId, muted: bool) {
         let mut rules = self.rules_mut();
         if muted {
-            rules.muted.insert(broker);
+            rules.muted_to_clients.insert(broker);
         } else {
-            rules.muted.remove(&broker);
+            rules.muted_to_clients.remove(&broker);
         }
     }
 
@@ -67,7 +67,7 @@ impl TestClusterNetwork {
         let rules = self.rules();
         match self.brokers_by_address.get(&canonical_address(to)) {
             Some(peer) => rules.are_connected(from, *peer),
-            None => !rules.muted.contains(&from),
+            None => !rules.muted_to_clients.contains(&from),
         }
     }
 
@@ -130,11 +130,11 @@ mod tests {
     #[test]
     fn muting_drops_only_datagrams_to_clients() {
         let network = network();
-        network.set_muted(ONE, true);
+        network.set_muted_to_clients(ONE, true);
         assert!(!network.allows_outgoing(ONE, address(9)));
         assert!(network.allows_incoming(ONE, address(9)) && network.allows_outgoing(ONE, address(2)));
         assert!(network.allows_outgoing(TWO, address(9)), "the other brokers are not muted");
-        network.set_muted(ONE, false);
+        network.set_muted_to_clients(ONE, false);
         assert!(network.allows_outgoing(ONE, address(9)));
     }
 }

@@ -85,7 +85,7 @@ pub struct EntryDataHeader {
 
 /// Encodes the data of one entry.
 #[must_use]
-pub fn encode(header: EntryDataHeader, effects: &[EntryEffect]) -> Bytes {
+pub fn encode_entry_data(header: EntryDataHeader, effects: &[EntryEffect]) -> Bytes {
     let bytes = ENTRY_DATA_HEADER_BYTES + effects.iter().map(EntryEffect::encoded_bytes).sum::<usize>();
     let mut out = BytesMut::with_capacity(bytes);
     out.put_u16_le(FORMAT);
@@ -131,7 +131,7 @@ pub struct EntryEffectIter {
     pub header: EntryDataHeader,
     /// Total size of the entry's data in bytes.
     entry_bytes: usize,
-    remaining_effects: u32,
+    remaining_effect_count: u32,
     remaining_data: Bytes,
 }
 
@@ -156,7 +156,7 @@ impl EntryEffectIter {
 
         let header =
             EntryDataHeader { feature_level, log_time_ms: u64_at(&data, 8), wall_ms: u64_at(&data, 16) };
-        Ok(Self { header, entry_bytes, remaining_effects: u32_at(&data, 4), remaining_data })
+        Ok(Self { header, entry_bytes, remaining_effect_count: u32_at(&data, 4), remaining_data })
     }
 
     /// Returns the number of bytes that are not decoded yet.
@@ -167,7 +167,7 @@ impl EntryEffectIter {
 
     /// Ends the iteration: after an error, the rest of the entry cannot be trusted.
     fn stop_with_error(&mut self) -> EntryDecodeError {
-        self.remaining_effects = 0;
+        self.remaining_effect_count = 0;
         self.remaining_data = Bytes::new();
         EntryDecodeError::Malformed
     }
@@ -192,10 +192,10 @@ impl Iterator for EntryEffectIter {
     type Item = Result<EntryEffect, EntryDecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.remaining_effects == 0 {
+        if self.remaining_effect_count == 0 {
             return if self.remaining_data.is_empty() { None } else { Some(Err(self.stop_with_error())) };
         }
-        self.remaining_effects -= 1;
+        self.remaining_effect_count -= 1;
         let effect = self.decode_next();
         if effect.is_err() {
             self.stop_with_error();

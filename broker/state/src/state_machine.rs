@@ -90,7 +90,7 @@ pub struct StateMachine {
     /// Raft index of the last entry in which retention removed records of a topic. It is not in a checkpoint either.
     pub(crate) last_topic_expiry_index: Index,
     /// Until this log time, a client may be waiting for the disk space of a trim.
-    pub(crate) urgent_reclaim_until_ms: u64,
+    pub(crate) urgent_reclaim_deadline_ms: u64,
     /// Raft index of the entry that is being applied, or was applied last.
     pub(crate) entry_index: Index,
     /// The wall-clock time of that entry, in milliseconds since the Unix epoch. It is only recorded, never compared.
@@ -121,7 +121,7 @@ impl StateMachine {
                 StateHash::of_bytes(&first).0,
                 initial_config.settings().producers_max,
                 initial_config.settings().topics_max,
-                initial_config.settings().chain_bytes_max.into(),
+                initial_config.settings().batch_chain_bytes_max.into(),
             ]),
             feature_level: initial_config.settings().feature_level,
             initial_config: Arc::new(initial_config.clone()),
@@ -142,7 +142,7 @@ impl StateMachine {
             idempotency_keys: IdempotencyKeys::default(),
             last_reclaim_index: 0,
             last_topic_expiry_index: 0,
-            urgent_reclaim_until_ms: 0,
+            urgent_reclaim_deadline_ms: 0,
             entry_index: 0,
         }
     }
@@ -185,8 +185,8 @@ impl StateMachine {
         self.entry_index = index;
         self.entry_wall_ms = wall_ms;
         self.producers.remove_trimmed_chains(self.first_offset);
-        self.kv.advance_time(self.log_time_ms);
-        self.idempotency_keys.expire(self.log_time_ms);
+        self.kv.compact_expired_versions(self.log_time_ms);
+        self.idempotency_keys.remove_expired(self.log_time_ms);
         follows
     }
 
@@ -248,7 +248,7 @@ impl StateMachine {
     }
 
     /// Checks that there is room for this many new topics.
-    pub(crate) fn check_topics_max(&self, new: usize) -> Result<(), Rejection> {
+    pub(crate) fn check_room_for_topics(&self, new: usize) -> Result<(), Rejection> {
         let limit = self.initial_config.settings().topics_max;
         if (self.topics.len() + new) as u64 > limit {
             return Err(Rejection::TooMany { of: LimitedResourceKind::Topics, limit });
@@ -311,22 +311,22 @@ impl StateMachine {
     /// Returns whether a recent trim asked for its disk space to be reclaimed immediately.
     #[must_use]
     pub fn is_reclaim_urgent(&self) -> bool {
-        self.log_time_ms < self.urgent_reclaim_until_ms
+        self.log_time_ms < self.urgent_reclaim_deadline_ms
     }
 
     /// Asks all brokers to free the disk space that they can, immediately.
     pub(crate) fn request_urgent_reclaim(&mut self) {
         self.last_reclaim_index = self.entry_index;
-        self.urgent_reclaim_until_ms = self.log_time_ms.saturating_add(URGENT_RECLAIM_MS);
+        self.urgent_reclaim_deadline_ms = self.log_time_ms.saturating_add(URGENT_RECLAIM_MS);
     }
 
     /// Returns the first `limit` keys of a kind with their values. Omits values that are not in memory or not a `T`.
-    pub fn inline_values<T: StoredValue>(
+    pub fn decode_inline_values<T: StoredValue>(
         &self,
         kind: KeyKind,
         limit: usize,
     ) -> impl Iterator<Item = (bytes::Bytes, T)> {
-        self.kv.iter_live(kind).take(limit).filter_map(|(key, version)| {
+        self.kv.iter_live_of_kind(kind).take(limit).filter_map(|(key, version)| {
             let StoredValueRef::Inline(value) = version.value else { return None };
             Some((key, T::from_bytes(value).ok()?))
         })
@@ -358,7 +358,7 @@ impl StateMachine {
             IDEMPOTENCY_KEYS_MAX as u64,
         );
 
-        let keys = self.kv.acl().key_quotas().map(|(client, keys, limit)| {
+        let keys = self.kv.acl().key_size_quotas().map(|(client, keys, limit)| {
             let client = Some(client.to_owned());
             ResourceUsage {
                 of: LimitedResourceKind::KeyBytes,
@@ -429,7 +429,7 @@ impl StateMachine {
     }
 
     /// Applies everything that a transaction does, except its writes to keys.
-    pub(crate) fn apply_commit(&mut self, commit: &Commit) {
+    pub(crate) fn apply_commit_except_keys(&mut self, commit: &Commit) {
         match commit.idempotency_key {
             Some(once) => {
                 let recorded = CommittedTxn {
@@ -448,12 +448,15 @@ impl StateMachine {
         };
         self.groups.apply_commit(commit, end_of, self.log_time_ms);
         let token = next_fencing_token(commit.base_revision);
-        commit.fences.iter().for_each(|(scope, lease)| self.fences.apply(scope, *lease, token));
+        commit
+            .fence_changes
+            .iter()
+            .for_each(|(scope, lease)| self.fences.set_or_remove(scope, *lease, token));
     }
 
     /// Builds the response to an append. `start` is the first contiguous offset range of the records, and `rest` holds
     /// any further ranges.
-    pub fn append_response(
+    pub fn build_append_response(
         &self,
         start: OffsetSpan,
         duplicate: bool,
@@ -493,9 +496,9 @@ impl StateMachine {
     /// Returns [`DivergenceError`] if the result differs from the leader's. The broker must stop.
     pub fn apply_except_keys(&mut self, effect: &EntryEffect) -> Result<(), DivergenceError> {
         match effect {
-            EntryEffect::Commit(done) => self.apply_commit(&done.op),
+            EntryEffect::Commit(done) => self.apply_commit_except_keys(&done.op),
             EntryEffect::EndSession(done) => self.end_session(done.op.session),
-            EntryEffect::RelocateValues(done) => done.op.request_reclaim(self),
+            EntryEffect::RelocateValues(done) => done.op.request_segment_reclaim(self),
             EntryEffect::Retain(_) | EntryEffect::RelocateChanges(_) => {}
             other => _ = self.apply(other)?,
         }

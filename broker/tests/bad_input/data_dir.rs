@@ -199,7 +199,7 @@ fn stale_copy_of_a_directory_starts_at_most_once() {
         remove(&data);
         copy(&original, &data);
         cluster.restart(target).await.unwrap();
-        let halt = cluster.failure().await;
+        let halt = cluster.wait_for_failure().await;
         let rejected = cluster.restart(target).await.unwrap_err();
         for (error, expected) in
             [(halt, "has lost entries that it had acknowledged"), (rejected, "must not run again")]

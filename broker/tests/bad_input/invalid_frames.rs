@@ -101,7 +101,7 @@ fn undecodable_stream_is_reset_and_other_streams_continue() {
 fn rejected_hellos(cluster: &Cluster) -> Vec<(&'static str, Vec<u8>, Option<Rejection>, CloseReason)> {
     let valid = hello(cluster);
     let encoded = |hello: ClientHello| bytes_of(encode_client_hello(&hello).unwrap());
-    let own = cluster.dir().cluster();
+    let own = cluster.dir().cluster_id();
     let other = ClusterId([9; 16]);
     let frame = encoded(valid.clone());
     let huge = with_changed_header(frame.clone(), |header| header[..4].fill(0xff));

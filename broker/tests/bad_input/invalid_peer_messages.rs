@@ -153,7 +153,7 @@ fn heartbeat_response(from: BrokerId, to: BrokerId) -> Vec<u8> {
         wall_ms: 0,
         feature_level: 1,
         scheduling_delay_ms: 0,
-        has_readers: false,
+        has_subscribers: false,
     };
     message.encode().into_iter().flat_map(Bytes::into_iter).collect()
 }

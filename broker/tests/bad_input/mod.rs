@@ -45,7 +45,7 @@ async fn start(brokers: u64) -> Cluster {
         connections_max: Some(CONNECTIONS_MAX),
         ..PartialConfig::default()
     };
-    Cluster::builder().brokers(brokers).settings(settings).start().await.unwrap()
+    Cluster::builder().broker_count(brokers).config_overrides(settings).start().await.unwrap()
 }
 
 /// Returns the peak virtual memory of this process, in bytes.

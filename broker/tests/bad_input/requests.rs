@@ -154,7 +154,7 @@ fn rejected_requests(id: ProducerId) -> Vec<(&'static str, Vec<u8>, Rejection)> 
         ),
         (
             "a response instead of a request",
-            with_changed_header(request(7, &Request::GetEnd(GetEndRequest::now())), |header| {
+            with_changed_header(request(7, &Request::GetEnd(GetEndRequest::current())), |header| {
                 header[4..6].copy_from_slice(&0x8014_u16.to_le_bytes());
             }),
             unsupported(ProtocolFeature::Kind(0x8014)),
@@ -280,7 +280,7 @@ fn followers_redirect_and_a_leader_without_quorum_times_out() {
             format!("this broker is not the leader; the leader is broker {leader}")
         );
         for (kind, query) in [
-            (StreamKind::Requests, Request::GetEnd(GetEndRequest::now())),
+            (StreamKind::Requests, Request::GetEnd(GetEndRequest::current())),
             (StreamKind::Requests, Request::Append(append_request(batch(ProducerId(1))))),
             (StreamKind::Subscription, Request::Subscribe(SubscribeRequest::all(Offset(0)))),
         ] {

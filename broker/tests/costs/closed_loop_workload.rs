@@ -278,7 +278,7 @@ impl ClosedLoop {
 
         self.encoded_responses.take_chunks();
         while let Some(task) = core.poll_preallocate_task(now) {
-            core.handle_preallocated(now, task.run().unwrap());
+            core.handle_segment_preallocated(now, task.run().unwrap());
         }
 
         let mut write_task = None;

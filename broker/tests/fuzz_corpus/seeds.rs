@@ -145,12 +145,18 @@ fn peer_seeds() -> Vec<Seed> {
     let entries = log.entries(1, log.last_index() + 1, u64::MAX).unwrap();
     let entries: Vec<u8> = entries.iter().flat_map(|entry| op_body(&entry.data)).collect();
     seeds.push(("broker_effects", "log".into(), entries));
-    let alive = entry_effects::LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, assignment: () };
-    let expire = entry_effects::LoggedOp { op: entry_effects::EndSession::for_expiry(id), assignment: () };
+    let alive =
+        entry_effects::LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, leader_assignment: () };
+    let expire =
+        entry_effects::LoggedOp { op: entry_effects::EndSession::for_expiry(id), leader_assignment: () };
     let renew =
         [entry_effects::EntryEffect::KeepAlive(alive), entry_effects::EntryEffect::EndSession(expire)];
     let envelope = entry_effects::EntryDataHeader { feature_level: 1, log_time_ms: 5000, wall_ms: 0 };
-    seeds.push(("broker_effects", "expiry".into(), op_body(&entry_effects::encode(envelope, &renew))));
+    seeds.push((
+        "broker_effects",
+        "expiry".into(),
+        op_body(&entry_effects::encode_entry_data(envelope, &renew)),
+    ));
     seeds
 }
 

@@ -122,7 +122,7 @@ impl ManualCluster {
 
         let messages: Vec<_> = std::iter::from_fn(|| core.poll_peer_message()).collect();
         while let Some(task) = core.poll_preallocate_task(now) {
-            core.handle_preallocated(now, task.run().unwrap());
+            core.handle_segment_preallocated(now, task.run().unwrap());
         }
 
         let write_task = core.poll_write_task(now);
@@ -331,7 +331,8 @@ pub(crate) fn genesis() -> InitialClusterConfig {
 /// Creates a broker on a new disk.
 pub(crate) fn core(id: u64, genesis: &InitialClusterConfig) -> (BrokerCore, MemoryDisk) {
     let disk = MemoryDisk::new();
-    let identity = BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: id, incarnation: None };
+    let identity =
+        BrokerIdentity { cluster_id: CLUSTER.0, timeline_id: TIMELINE.0, broker_id: id, incarnation: None };
     BrokerIdentity::create(&disk, &identity).unwrap();
     BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [1; 16]).unwrap();
     (restart(&disk, id, genesis), disk)
@@ -413,6 +414,6 @@ pub(crate) fn forged_message(kind: MessageType, from: u64, to: u64, term: u64) -
         wall_ms: 0,
         feature_level: 1,
         scheduling_delay_ms: 0,
-        has_readers: false,
+        has_subscribers: false,
     }
 }

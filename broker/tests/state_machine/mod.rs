@@ -72,7 +72,7 @@ fn run_operation(machine: &mut StateMachine, operation: &Operation) -> Evaluatio
     let evaluation = machine.evaluate(operation);
     if let EvaluationResult::Write(effect) = &evaluation {
         let envelope = EntryDataHeader { feature_level: FEATURE_LEVEL, log_time_ms: 1, wall_ms: 2 };
-        let data = entry_effects::encode(envelope, std::slice::from_ref(effect));
+        let data = entry_effects::encode_entry_data(envelope, std::slice::from_ref(effect));
         for effect in EntryEffectIter::from_entry_data(data).unwrap() {
             machine.apply(&effect.unwrap()).unwrap();
         }
@@ -89,7 +89,7 @@ fn rejection(evaluation: EvaluationResult) -> Rejection {
 
 fn written_offset(evaluation: &EvaluationResult) -> Offset {
     match evaluation {
-        EvaluationResult::Write(EntryEffect::Append(written)) => written.assignment.offset,
+        EvaluationResult::Write(EntryEffect::Append(written)) => written.leader_assignment.offset,
         other => panic!("not written: {other:?}"),
     }
 }
@@ -442,8 +442,10 @@ fn premature_expiry_is_a_mismatch() {
     let mut machine = machine();
     run_operation_at(&mut machine, 1000, &open_session_op(7, 500));
     assert!(machine.begin_entry(1, 1499, 0));
-    let expire =
-        EntryEffect::EndSession(LoggedOp { op: EndSession::for_expiry(ProducerId(1)), assignment: () });
+    let expire = EntryEffect::EndSession(LoggedOp {
+        op: EndSession::for_expiry(ProducerId(1)),
+        leader_assignment: (),
+    });
     assert!(machine.apply(&expire).is_err());
     assert!(machine.begin_entry(1, 1500, 0));
     assert!(machine.apply(&expire).is_ok());
@@ -519,7 +521,7 @@ fn effect_with_a_wrong_offset_is_a_mismatch() {
     else {
         panic!("the batch is the next one");
     };
-    written.assignment.offset = Offset(7);
+    written.leader_assignment.offset = Offset(7);
     let mismatch = machine.apply(&EntryEffect::Append(written)).unwrap_err().to_string();
     assert!(mismatch.contains("Offset(7)") && mismatch.contains("Offset(0)"), "{mismatch}");
     assert_eq!(machine.end_offset(), Offset(0), "nothing was applied");
@@ -568,19 +570,19 @@ proptest! {
         let open = OpenProducerRequest { name, instance, expected_epoch: Epoch(2) };
         let abort_request = ResolveRequest { producer: id, epoch, sequence: Sequence(8), abort: true };
         let mut effects = [
-            EntryEffect::OpenProducer(LoggedOp { op: open, assignment: entry_effects::AssignedProducerEpoch { id, epoch } }),
+            EntryEffect::OpenProducer(LoggedOp { op: open, leader_assignment: entry_effects::AssignedProducerEpoch { id, epoch } }),
             EntryEffect::Append(LoggedOp {
                 op: AppendOp::new(batch, Sequence(2)),
-                assignment: Offset(5).into(),
+                leader_assignment: Offset(5).into(),
             }),
-            EntryEffect::Resolve(LoggedOp { op: abort_request, assignment: entry_effects::FirstAbortedSequence { first: Sequence(7) } }),
-            EntryEffect::Retire(LoggedOp { op: RetireRequest { producer: id, epoch, delete: false }, assignment: () }),
+            EntryEffect::Resolve(LoggedOp { op: abort_request, leader_assignment: entry_effects::FirstAbortedSequence { first: Sequence(7) } }),
+            EntryEffect::Retire(LoggedOp { op: RetireRequest { producer: id, epoch, delete: false }, leader_assignment: () }),
             EntryEffect::OpenSession(LoggedOp {
                 op: OpenSessionRequest { instance, ttl_ms: time, purpose: SessionPurpose::Writer, requested_id: None },
-                assignment: entry_effects::AssignedSessionId { id },
+                leader_assignment: entry_effects::AssignedSessionId { id },
             }),
-            EntryEffect::KeepAlive(LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, assignment: () }),
-            EntryEffect::EndSession(LoggedOp { op: EndSession::for_expiry(id), assignment: () }),
+            EntryEffect::KeepAlive(LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, leader_assignment: () }),
+            EntryEffect::EndSession(LoggedOp { op: EndSession::for_expiry(id), leader_assignment: () }),
         ];
         let mut end = entry_effects::ENTRY_DATA_HEADER_BYTES;
         for effect in &mut effects {
@@ -588,7 +590,7 @@ proptest! {
             effect.set_end_byte_offset(end);
         }
         let envelope = EntryDataHeader { feature_level: level, log_time_ms: time, wall_ms: wall };
-        let data = entry_effects::encode(envelope, &effects);
+        let data = entry_effects::encode_entry_data(envelope, &effects);
         let read = EntryEffectIter::from_entry_data(data).unwrap();
         prop_assert_eq!(read.header, envelope);
         let read: Result<Vec<_>, _> = read.collect();

@@ -49,7 +49,7 @@ fn chunk_prefix(key: &[u8], digest: u128) -> Vec<u8> {
 ///
 /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. [`KvError::outcome`]
 /// reports whether the write may have been applied.
-pub async fn put(
+pub async fn write_chunks(
     kv: &Kv,
     conditions: &Transaction,
     key: &Bytes,

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use sequor_client::{
     CallError, Client, KeyValue, KvError, Lock, LockError, TailError, Transaction, WatchEvent, WriteOutcome,
     protocol::{Compare, CompareOp, KeyRange, Op, OpResult, RangeQuery, WatchQuery, limits::LOCK_SLOTS_MAX},
-    stored::{KeyKind, Namespace, StoredValue, is_valid_name},
+    stored::{KeyKind, Namespace, StoredValue, is_valid_object_name},
 };
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -56,7 +56,7 @@ impl StoredValue for RebootSlot {
 #[non_exhaustive]
 pub enum RebootLockError {
     /// All slots are taken.
-    #[error("no reboot slot is free: the slots are held by {}, which may still be rebooting", names(.down))]
+    #[error("no reboot slot is free: the slots are held by {}, which may still be rebooting", format_host_names(.down))]
     Full {
         /// The slots and the hosts that hold them.
         down: Vec<RebootSlot>,
@@ -95,7 +95,7 @@ impl RebootLockError {
     }
 }
 
-fn names(down: &[RebootSlot]) -> String {
+fn format_host_names(down: &[RebootSlot]) -> String {
     let names: Vec<_> = down.iter().map(|down| down.host.name.escape_debug().to_string()).collect();
     names.join(", ")
 }
@@ -144,7 +144,7 @@ impl RebootLock {
         slots: u32,
         wait: Option<Duration>,
     ) -> Result<(), RebootLockError> {
-        if !is_valid_name(&self.fleet) || !is_valid_name(&host.name) {
+        if !is_valid_object_name(&self.fleet) || !is_valid_object_name(&host.name) {
             return Err(LockError::InvalidName.into());
         }
         if !(1..=LOCK_SLOTS_MAX).contains(&(slots as usize)) {
@@ -152,7 +152,7 @@ impl RebootLock {
         }
 
         let down = self.holders().await?;
-        if has_slot(&down, host)? {
+        if host_holds_slot(&down, host)? {
             return Ok(());
         }
         let may_wait = wait != Some(Duration::ZERO);
@@ -200,15 +200,15 @@ impl RebootLock {
         may_wait: bool,
     ) -> Result<(), RebootLockError> {
         loop {
-            let read = lock.kv().all(RangeQuery::new(self.keys())).await?;
+            let read = lock.kv().all(RangeQuery::new(self.slot_key_range())).await?;
             let down = decode_slots(&read.page.items)?;
-            if has_slot(&down, host)? {
+            if host_holds_slot(&down, host)? {
                 return Ok(());
             }
 
             if has_free_slot(&down, slots)? {
                 let down = RebootSlot { host: host.clone(), since_ms: self.client.time_ms().await?, slots };
-                let put = lock.transaction().then(Op::put(self.key(&host.name), down.encode()));
+                let put = lock.transaction().then(Op::put(self.slot_key(&host.name), down.encode()));
                 let done = lock.kv().transact(put).await?;
                 return done.failed_compare.map_or(Ok(()), |_| Err(LockError::Lost.into()));
             }
@@ -217,7 +217,7 @@ impl RebootLock {
             }
 
             let mut watcher =
-                lock.kv().watch(WatchQuery::new(self.keys()).since(read.revision.plus(1))).await?;
+                lock.kv().watch(WatchQuery::new(self.slot_key_range()).since(read.revision.plus(1))).await?;
             loop {
                 let event = tokio::select! {
                     event = watcher.recv() => event?,
@@ -241,9 +241,9 @@ impl RebootLock {
     /// [`RebootLockError::Kv`] if a request is rejected or times out.
     pub async fn release(&self, host: &HostIdentity) -> Result<bool, RebootLockError> {
         let kv = self.client.kv();
-        let key = self.key(&host.name);
+        let key = self.slot_key(&host.name);
         let Some(item) = kv.get(key.clone()).await? else { return Ok(false) };
-        if !has_slot(&decode_slots(slice::from_ref(&item))?, host)? {
+        if !host_holds_slot(&decode_slots(slice::from_ref(&item))?, host)? {
             return Ok(false);
         }
 
@@ -260,8 +260,8 @@ impl RebootLock {
     ///
     /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. [`KvError::outcome`]
     /// reports whether the write may have been applied.
-    pub async fn remove(&self, host: &str) -> Result<bool, KvError> {
-        let delete = Op::delete(KeyRange::One(self.key(host)));
+    pub async fn force_release(&self, host: &str) -> Result<bool, KvError> {
+        let delete = Op::delete(KeyRange::One(self.slot_key(host)));
         let done = self.client.kv().transact(Transaction::new().then(delete)).await?;
         Ok(matches!(done.results.first(), Some(OpResult::Deleted { count: 1.., .. })))
     }
@@ -273,7 +273,7 @@ impl RebootLock {
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
     /// [`KvError::Decode`] if a stored value cannot be decoded.
     pub async fn holders(&self) -> Result<Vec<RebootSlot>, KvError> {
-        let read = self.client.kv().all(RangeQuery::new(self.keys())).await?;
+        let read = self.client.kv().all(RangeQuery::new(self.slot_key_range())).await?;
         decode_slots(&read.page.items)
     }
 
@@ -292,12 +292,12 @@ impl RebootLock {
         NAMESPACE.lock_name(&self.fleet)
     }
 
-    fn keys(&self) -> KeyRange {
-        SLOT.range(&self.fleet)
+    fn slot_key_range(&self) -> KeyRange {
+        SLOT.range_for_name(&self.fleet)
     }
 
-    fn key(&self, host: &str) -> Bytes {
-        SLOT.subkey(&self.fleet, host)
+    fn slot_key(&self, host: &str) -> Bytes {
+        SLOT.key_with_suffix(&self.fleet, host)
     }
 }
 
@@ -306,7 +306,7 @@ fn decode_slots(items: &[KeyValue]) -> Result<Vec<RebootSlot>, KvError> {
 }
 
 /// Returns whether a host holds a slot.
-fn has_slot(down: &[RebootSlot], host: &HostIdentity) -> Result<bool, RebootLockError> {
+fn host_holds_slot(down: &[RebootSlot], host: &HostIdentity) -> Result<bool, RebootLockError> {
     match down.iter().find(|down| down.host.name == host.name) {
         None => Ok(false),
         Some(RebootSlot { host: HostIdentity { id, .. }, .. })

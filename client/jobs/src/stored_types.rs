@@ -13,19 +13,19 @@ use crate::{chunked_value::ValuePart, job, once, reboot_lock, task::TaskRecord};
 
 /// Every kind of key of this crate that has a value, with the type of that value.
 pub const STORED_TYPES: &[StoredType] = &[
-    StoredType::new::<TaskRecord>(once::keys::TASKS.record),
-    StoredType::new::<ValuePart>(once::keys::TASKS.result),
+    StoredType::new::<TaskRecord>(once::keys::TASKS.record_kind),
+    StoredType::new::<ValuePart>(once::keys::TASKS.result_kind),
     StoredType::new::<TaskRecord>(once::keys::OPEN_TASK),
     StoredType::new::<Timestamp>(once::keys::EXPIRY),
-    StoredType::new::<TaskRecord>(job::keys::TASKS.record),
-    StoredType::new::<ValuePart>(job::keys::TASKS.result),
+    StoredType::new::<TaskRecord>(job::keys::TASKS.record_kind),
+    StoredType::new::<ValuePart>(job::keys::TASKS.result_kind),
     StoredType::new::<TaskRecord>(job::keys::HISTORY),
     StoredType::new::<job::JobRunRecord>(job::keys::RUN),
     StoredType::new::<reboot_lock::RebootSlot>(reboot_lock::SLOT),
     #[cfg(feature = "cron")]
-    StoredType::new::<TaskRecord>(cron::keys::TASKS.record),
+    StoredType::new::<TaskRecord>(cron::keys::TASKS.record_kind),
     #[cfg(feature = "cron")]
-    StoredType::new::<ValuePart>(cron::keys::TASKS.result),
+    StoredType::new::<ValuePart>(cron::keys::TASKS.result_kind),
     #[cfg(feature = "cron")]
     StoredType::new::<cron::Schedule>(cron::keys::DEFINITION),
     #[cfg(feature = "cron")]
@@ -49,14 +49,14 @@ impl StoredValue for Timestamp {
 }
 
 /// Returns the name and the suffix of a reserved key. All suffixes of this crate are text.
-pub(crate) fn parse_key(item: &KeyValue) -> Result<(&str, &str), DecodeError> {
+pub(crate) fn parse_name_and_suffix(item: &KeyValue) -> Result<(&str, &str), DecodeError> {
     let parts =
         ReservedKey::parse(&item.key).and_then(|key| Some((key.name, str::from_utf8(key.suffix).ok()?)));
     parts.ok_or_else(|| DecodeError::malformed(&item.key))
 }
 
 /// Returns the operation that stores a value, or that deletes the key if there is none.
-pub(crate) fn set_or_delete(key: Bytes, value: Option<&impl StoredValue>) -> Op {
+pub(crate) fn put_or_delete_op(key: Bytes, value: Option<&impl StoredValue>) -> Op {
     match value {
         Some(value) => Op::put(key, value.encode()),
         None => Op::delete(KeyRange::One(key)),
@@ -150,7 +150,7 @@ mod tests {
             samples = samples.with(&schedule);
         }
 
-        samples.assert_match(
+        samples.assert_matches_file(
             STORED_TYPES,
             concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/stored-values.txt"),
         );

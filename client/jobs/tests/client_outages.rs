@@ -237,13 +237,13 @@ async fn run_scheduler(harness: Harness, client: Client) {
 async fn run_cron_worker(harness: Harness, client: Client) {
     let schedules = ScheduleClient::new(&client);
     loop {
-        let Ok(lease) = schedules.lease(harness.ttl()).await else { continue };
+        let Ok(lease) = schedules.grant_worker_lease(harness.ttl()).await else { continue };
         let _over: Result<(), TaskError> = async {
             while !lease.remaining().is_zero() {
                 if let Some(run) = schedules.pending_runs(None).await?.items.first()
                     && let Some(run) = schedules.claim(run, "worker", &lease).await?
                 {
-                    let mut attempt = schedules.attempt(&run, &lease);
+                    let mut attempt = schedules.task_attempt(&run, &lease);
                     if attempt.next_action().await? == TaskAction::Work {
                         for _ in 0..3 {
                             harness
@@ -252,7 +252,7 @@ async fn run_cron_worker(harness: Harness, client: Client) {
                         }
                         attempt.report_work(WorkOutcome::Done(TaskResult::Absent)).await?;
                     }
-                    schedules.finish(&run).await?;
+                    schedules.finish_run(&run).await?;
                 } else {
                     sleep(2 * SECOND).await;
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sequor_client::{KvError, LockError};
 use sequor_jobs::{
     CHUNKED_VALUE_BYTES_MAX, CheckOutcome, JobRunHandle, JobStepRunner, RetryPolicy, TaskAction, TaskAttempt,
-    TaskError, TaskResolution, TaskResult, TaskState, WorkOutcome, runs,
+    TaskError, TaskResolution, TaskResult, TaskState, WorkOutcome, list_runs,
 };
 use sequor_sim::simulate;
 
@@ -19,11 +19,11 @@ fn with_runner(test: impl AsyncFnOnce(JobStepRunner)) {
 }
 
 async fn first_action(runner: &JobStepRunner, step: &str) -> Result<TaskAction, TaskError> {
-    runner.attempt(step, RetryPolicy::default())?.next_action().await
+    runner.step_attempt(step, RetryPolicy::default())?.next_action().await
 }
 
 async fn start(runner: &JobStepRunner, step: &str) -> TaskAttempt {
-    let mut attempt = runner.attempt(step, RetryPolicy::default()).unwrap();
+    let mut attempt = runner.step_attempt(step, RetryPolicy::default()).unwrap();
     assert_eq!(attempt.next_action().await.unwrap(), TaskAction::Work);
     attempt
 }
@@ -52,7 +52,7 @@ fn runs_with_slashes_in_their_names_have_separate_locks() {
         let mut runners = Vec::new();
         for (job, run) in [("a/b", "c"), ("a", "b/c"), ("a", "b%2Fc")] {
             let handle = JobRunHandle::new(&client, job, run);
-            assert_eq!(handle.worker().await.unwrap(), None, "{job} {run}");
+            assert_eq!(handle.current_worker().await.unwrap(), None, "{job} {run}");
             runners.push(handle.run("host-1", TTL).await.unwrap());
         }
     });
@@ -81,8 +81,8 @@ fn interrupted_step_starts_again_only_after_a_check_and_the_grace_period() {
         let mut policy = RetryPolicy::default();
         policy.has_check = true;
         for grace in [Duration::from_secs(3600), Duration::ZERO] {
-            policy.grace = grace;
-            let mut attempt = runner.attempt("bill", policy).unwrap();
+            policy.grace_period = grace;
+            let mut attempt = runner.step_attempt("bill", policy).unwrap();
             assert_eq!(attempt.next_action().await.unwrap(), TaskAction::Check);
             let action = attempt.report_check(CheckOutcome::NotDone).await.unwrap();
             assert_eq!(action == TaskAction::Work, grace.is_zero(), "{action:?}");
@@ -94,16 +94,18 @@ fn interrupted_step_starts_again_only_after_a_check_and_the_grace_period() {
 fn retries_back_off_until_they_are_used_up() {
     with_runner(async |runner| {
         let mut policy = RetryPolicy::default();
-        policy.retries = 2;
-        let mut attempt = runner.attempt("bill", policy).unwrap();
-        for expected in
-            [TaskAction::Wait(policy.backoff), TaskAction::Wait(2 * policy.backoff), TaskAction::Fail]
-        {
+        policy.retries_max = 2;
+        let mut attempt = runner.step_attempt("bill", policy).unwrap();
+        for expected in [
+            TaskAction::Wait(policy.initial_backoff),
+            TaskAction::Wait(2 * policy.initial_backoff),
+            TaskAction::Fail,
+        ] {
             assert_eq!(attempt.next_action().await.unwrap(), TaskAction::Work);
             let failure = WorkOutcome::Failed { reason: "busy".into(), is_declared_safe: true };
             assert_eq!(attempt.report_work(failure).await.unwrap(), expected);
         }
-        assert_eq!(runner.handle().steps().await.unwrap()[0].attempts, 3);
+        assert_eq!(runner.handle().started_steps().await.unwrap()[0].attempt_count, 3);
     });
 }
 
@@ -112,12 +114,12 @@ fn runner_without_its_lock_records_an_outcome_but_starts_no_step() {
     with_runner(async |runner| {
         let run = runner.handle().clone();
         let mut running = start(&runner, "bill").await;
-        let mut next = runner.attempt("send", RetryPolicy::default()).unwrap();
-        runner.release().await.unwrap();
-        assert!(matches!(run.steps().await.unwrap()[0].state, TaskState::Unknown(_)));
+        let mut next = runner.step_attempt("send", RetryPolicy::default()).unwrap();
+        runner.release_lock().await.unwrap();
+        assert!(matches!(run.started_steps().await.unwrap()[0].state, TaskState::Unknown(_)));
 
         running.report_work(done("")).await.unwrap();
-        assert_eq!(run.steps().await.unwrap()[0].state, TaskState::Done);
+        assert_eq!(run.started_steps().await.unwrap()[0].state, TaskState::Done);
         assert!(matches!(next.next_action().await, Err(TaskError::Lock(LockError::Lost))));
     });
 }
@@ -133,8 +135,8 @@ fn step_result_can_exceed_the_transaction_size_limit() {
             .await
             .unwrap();
 
-        assert_eq!(runner.handle().result("list-all").await.unwrap().unwrap().bytes, large);
-        assert!(!runner.handle().result("list").await.unwrap().unwrap().is_complete);
+        assert_eq!(runner.handle().step_result("list-all").await.unwrap().unwrap().bytes, large);
+        assert!(!runner.handle().step_result("list").await.unwrap().unwrap().is_complete);
     });
 }
 
@@ -149,6 +151,6 @@ fn undecodable_step_or_run_is_an_error_that_names_its_key() {
 
         let key = "\0job\0run\0job\0one";
         client.kv().put(key, "\x09").await.unwrap();
-        assert!(matches!(runs(&client, None).await, Err(KvError::Decode(error)) if error.key == key));
+        assert!(matches!(list_runs(&client, None).await, Err(KvError::Decode(error)) if error.key == key));
     });
 }

@@ -35,7 +35,7 @@ impl Worker {
 
     async fn claim_first(&self) -> Option<ScheduledRun> {
         self.tick().await;
-        let run = self.schedules.next_runs().await.unwrap().items.remove(0);
+        let run = self.schedules.oldest_pending_runs().await.unwrap().items.remove(0);
         self.schedules.claim(&run, "worker", &self.lease).await.unwrap()
     }
 }
@@ -49,7 +49,7 @@ fn with_cluster_and_worker(test: impl AsyncFnOnce(&SimulatedCluster, &Worker)) {
         let client = cluster.client().await.unwrap();
         let schedules = ScheduleClient::new(&client);
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
-        let lease = schedules.lease(Duration::from_secs(30)).await.unwrap();
+        let lease = schedules.grant_worker_lease(Duration::from_secs(30)).await.unwrap();
         test(&cluster, &Worker { client, schedules, lock, lease }).await;
     });
 }
@@ -62,12 +62,12 @@ fn next_worker_checks_an_interrupted_run_even_after_the_history_is_pruned() {
         schedules.prune_history("bill", 0).await.unwrap();
 
         let run = worker.claim_first().await.unwrap();
-        let mut attempt = schedules.attempt(&run, lease);
+        let mut attempt = schedules.task_attempt(&run, lease);
         assert_eq!(attempt.next_action().await.unwrap(), TaskAction::Check);
         attempt.report_check(CheckOutcome::Done(TaskResult::Absent)).await.unwrap();
 
         // The worker dies before it finishes the run.
-        schedules.abandon(&run).await.unwrap();
+        schedules.release_claim(&run).await.unwrap();
         worker.tick().await;
         assert!(schedules.history("bill", 9).await.unwrap()[0].outcome.is_done());
     });
@@ -78,13 +78,13 @@ fn run_whose_claim_was_lost_before_its_start_executes_only_on_the_next_worker() 
     with_worker(async |worker @ Worker { schedules, lease, .. }| {
         worker.add("bill", &[]).await;
         let lost = worker.claim_first().await.unwrap();
-        schedules.abandon(&lost).await.unwrap();
+        schedules.release_claim(&lost).await.unwrap();
         let run = worker.claim_first().await.unwrap();
         assert_eq!(run.fire_time_ms, lost.fire_time_ms);
 
-        let action = schedules.attempt(&lost, lease).next_action().await;
+        let action = schedules.task_attempt(&lost, lease).next_action().await;
         assert!(matches!(action, Err(TaskError::Lock(LockError::Lost))), "{action:?}");
-        assert!(!schedules.finish(&lost).await.unwrap());
+        assert!(!schedules.finish_run(&lost).await.unwrap());
         execute(schedules, &run, lease, 0).await;
     });
 }
@@ -94,7 +94,7 @@ fn resolved_run_is_done_or_runs_again_without_an_overlap() {
     with_worker(async |worker @ Worker { schedules, lease, .. }| {
         worker.add("bill", &[]).await;
         let resolve =
-            |run: &ScheduledRun, resolution| schedules.resolve("bill", run.fire_time_ms, resolution);
+            |run: &ScheduledRun, resolution| schedules.resolve_run("bill", run.fire_time_ms, resolution);
         let first = worker.claim_first().await.unwrap();
         interrupt(schedules, &first, lease).await;
         let second = worker.claim_first().await.unwrap();
@@ -113,7 +113,10 @@ fn resolved_run_is_done_or_runs_again_without_an_overlap() {
         assert!(matches!(resolve(&second, TaskResolution::Again).await, Err(ScheduleError::Paused(_))));
         resolve(&second, TaskResolution::Done(None)).await.unwrap();
         let status = schedules.statuses().await.unwrap().items.remove(0);
-        assert_eq!((status.failures(), status.success_ms), (0, Some(second.fire_time_ms)));
+        assert_eq!(
+            (status.failure_count_since_success(), status.last_success_fire_time_ms),
+            (0, Some(second.fire_time_ms))
+        );
     });
 }
 
@@ -131,9 +134,17 @@ fn undecodable_value_is_reported_and_stops_only_its_own_schedule() {
 
             worker.add("intact", &[]).await;
             execute(schedules, &worker.claim_first().await.unwrap(), lease, 0).await;
-            assert!(schedules.next_runs().await.unwrap().items.iter().all(|run| run.name == "intact"));
-            assert_eq!(worker.tick().await.undecodable[0].key, key);
-            let pending = schedules.pending_runs(Some("newer")).await.unwrap().into_complete();
+            assert!(
+                schedules
+                    .oldest_pending_runs()
+                    .await
+                    .unwrap()
+                    .items
+                    .iter()
+                    .all(|run| run.schedule_name == "intact")
+            );
+            assert_eq!(worker.tick().await.decode_errors[0].key, key);
+            let pending = schedules.pending_runs(Some("newer")).await.unwrap().try_into_items();
             assert!(matches!(pending, Err(KvError::Decode(error)) if error.key == key));
 
             schedules.remove("newer").await.unwrap();
@@ -147,7 +158,7 @@ fn undecodable_value_is_reported_and_stops_only_its_own_schedule() {
 fn success_is_recorded_after_an_outage_of_ten_minutes() {
     with_cluster_and_worker(async |cluster, worker @ Worker { schedules, lease, .. }| {
         worker.add("bill", &[]).await;
-        let mut attempt = schedules.attempt(&worker.claim_first().await.unwrap(), lease);
+        let mut attempt = schedules.task_attempt(&worker.claim_first().await.unwrap(), lease);
         assert_eq!(attempt.next_action().await.unwrap(), TaskAction::Work);
 
         let broker = cluster.kill_leader().await.unwrap();
@@ -180,10 +191,10 @@ fn late_failure_does_not_undo_the_decision_to_run_again() {
     with_worker(async |worker @ Worker { schedules, lease, .. }| {
         worker.add("bill", &[]).await;
         let run = worker.claim_first().await.unwrap();
-        let mut frozen = schedules.attempt(&run, lease);
+        let mut frozen = schedules.task_attempt(&run, lease);
         assert_eq!(frozen.next_action().await.unwrap(), TaskAction::Work);
-        schedules.abandon(&run).await.unwrap();
-        schedules.resolve("bill", run.fire_time_ms, TaskResolution::Again).await.unwrap();
+        schedules.release_claim(&run).await.unwrap();
+        schedules.resolve_run("bill", run.fire_time_ms, TaskResolution::Again).await.unwrap();
 
         let failure = WorkOutcome::Failed { reason: "killed".into(), is_declared_safe: false };
         frozen.report_work(failure).await.unwrap_err();

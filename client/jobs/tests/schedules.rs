@@ -35,20 +35,20 @@ fn schedule(
 
 /// Executes a claimed run whose command exits with `code`, and finishes the run.
 pub(crate) async fn execute(schedules: &ScheduleClient, run: &ScheduledRun, lease: &Lease, code: u8) {
-    let mut attempt = schedules.attempt(run, lease);
+    let mut attempt = schedules.task_attempt(run, lease);
     assert_eq!(attempt.next_action().await.unwrap(), TaskAction::Work);
     let outcome = match code {
         0 => WorkOutcome::Done(TaskResult::Absent),
         _ => WorkOutcome::Failed { reason: format!("exit code {code}"), is_declared_safe: true },
     };
     attempt.report_work(outcome).await.unwrap();
-    assert!(schedules.finish(run).await.unwrap());
+    assert!(schedules.finish_run(run).await.unwrap());
 }
 
 /// Starts a claimed run, and abandons it without an outcome.
 pub(crate) async fn interrupt(schedules: &ScheduleClient, run: &ScheduledRun, lease: &Lease) {
-    assert_eq!(schedules.attempt(run, lease).next_action().await.unwrap(), TaskAction::Work);
-    schedules.abandon(run).await.unwrap();
+    assert_eq!(schedules.task_attempt(run, lease).next_action().await.unwrap(), TaskAction::Work);
+    schedules.release_claim(run).await.unwrap();
 }
 
 fn is_unknown(outcome: &ScheduledRunOutcome) -> bool {
@@ -79,8 +79,11 @@ fn missed_runs_follow_the_catch_up_policy() {
         let minute = |fire_time_ms: i64| (fire_time_ms - START_MS) / MINUTE_MS;
         let pending = schedules.pending_runs(None).await.unwrap().items;
         for (name, _, runs, skipped) in cases {
-            let run: Vec<_> =
-                pending.iter().filter(|run| run.name == name).map(|run| minute(run.fire_time_ms)).collect();
+            let run: Vec<_> = pending
+                .iter()
+                .filter(|run| run.schedule_name == name)
+                .map(|run| minute(run.fire_time_ms))
+                .collect();
             assert_eq!(run, runs, "{name}");
 
             let past = schedules.history(name, 100).await.unwrap();
@@ -116,14 +119,14 @@ fn catch_up_policy_takes_precedence_over_overlap_policy() {
     simulate(1, 1, |cluster| async move {
         let schedules = ScheduleClient::new(&cluster.client().await.unwrap());
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
-        let lease = schedules.lease(std::time::Duration::from_secs(30)).await.unwrap();
+        let lease = schedules.grant_worker_lease(std::time::Duration::from_secs(30)).await.unwrap();
         for (name, policy, minute, outcome) in cases {
             schedules
                 .add(name, schedule(name, "1,2 * * * *", "UTC", policy, OverlappingRunPolicy::Skip), START_MS)
                 .await
                 .unwrap();
             schedules.tick(&lock, START_MS + MINUTE_MS).await.unwrap();
-            let first = schedules.next_runs().await.unwrap().items.remove(0);
+            let first = schedules.oldest_pending_runs().await.unwrap().items.remove(0);
             let first = schedules.claim(&first, "worker", &lease).await.unwrap().unwrap();
             for _ in 0..2 {
                 schedules.tick(&lock, START_MS + minute * MINUTE_MS).await.unwrap();
@@ -131,7 +134,7 @@ fn catch_up_policy_takes_precedence_over_overlap_policy() {
 
             let past = schedules.history(name, 10).await.unwrap().pop();
             assert_eq!(past.map(|past| past.outcome), outcome, "{name}");
-            let pending = schedules.next_runs().await.unwrap().items;
+            let pending = schedules.oldest_pending_runs().await.unwrap().items;
             assert_eq!(pending.len(), 1 + usize::from(outcome.is_none()), "{name}");
             for waiting in &pending[1..] {
                 assert_eq!(schedules.claim(waiting, "worker", &lease).await.unwrap(), None, "{name}");
@@ -147,18 +150,18 @@ fn started_run_is_never_recorded_as_skipped() {
     simulate(1, 1, |cluster| async move {
         let schedules = ScheduleClient::new(&cluster.client().await.unwrap());
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
-        let lease = schedules.lease(std::time::Duration::from_secs(30)).await.unwrap();
+        let lease = schedules.grant_worker_lease(std::time::Duration::from_secs(30)).await.unwrap();
         let daily = schedule("a", "0 1 * * *", "UTC", MissedRunPolicy::None, OverlappingRunPolicy::Skip);
         schedules.add("a", daily, START_MS).await.unwrap();
         schedules.tick(&lock, START_MS + HOUR_MS).await.unwrap();
 
-        let run = schedules.next_runs().await.unwrap().items.remove(0);
+        let run = schedules.oldest_pending_runs().await.unwrap().items.remove(0);
         interrupt(&schedules, &schedules.claim(&run, "worker", &lease).await.unwrap().unwrap(), &lease).await;
         for _ in 0..2 {
             schedules.tick(&lock, START_MS + 2 * HOUR_MS).await.unwrap();
         }
         assert_eq!(
-            schedules.next_runs().await.unwrap().items.len(),
+            schedules.oldest_pending_runs().await.unwrap().items.len(),
             1,
             "the run is late, but is retried anyway"
         );
@@ -175,24 +178,24 @@ fn queued_run_does_not_expire_and_cancelled_run_is_not_retried() {
     simulate(1, 1, |cluster| async move {
         let schedules = ScheduleClient::new(&cluster.client().await.unwrap());
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
-        let lease = schedules.lease(std::time::Duration::from_secs(30)).await.unwrap();
+        let lease = schedules.grant_worker_lease(std::time::Duration::from_secs(30)).await.unwrap();
         let hourly = schedule("a", "0 * * * *", "UTC", MissedRunPolicy::All, OverlappingRunPolicy::Wait);
         schedules.add("a", hourly, START_MS).await.unwrap();
         let now_ms = START_MS + 2 * HOUR_MS;
         schedules.tick(&lock, now_ms).await.unwrap();
-        let pending = schedules.next_runs().await.unwrap().items;
+        let pending = schedules.oldest_pending_runs().await.unwrap().items;
         let first = schedules.claim(&pending[0], "worker", &lease).await.unwrap().unwrap();
-        schedules.reject(&pending[1], "another machine", START_MS).await.unwrap();
-        schedules.expire(&lock, now_ms, HOUR_MS).await.unwrap();
+        schedules.decline_as_forbidden(&pending[1], "another machine", START_MS).await.unwrap();
+        schedules.expire_declined_runs(&lock, now_ms, HOUR_MS).await.unwrap();
         execute(&schedules, &first, &lease, 0).await;
-        schedules.expire(&lock, now_ms, HOUR_MS).await.unwrap();
+        schedules.expire_declined_runs(&lock, now_ms, HOUR_MS).await.unwrap();
 
         let second =
             schedules.claim(&pending[1], "worker", &lease).await.unwrap().expect("it has not expired");
-        schedules.cancel("a").await.unwrap();
+        schedules.cancel_active_runs("a").await.unwrap();
         interrupt(&schedules, &second, &lease).await;
         schedules.tick(&lock, now_ms).await.unwrap();
-        assert_eq!(schedules.next_runs().await.unwrap().items, []);
+        assert_eq!(schedules.oldest_pending_runs().await.unwrap().items, []);
     });
 }
 
@@ -201,15 +204,15 @@ fn unclaimed_run_records_the_workers_that_were_at_capacity() {
     simulate(1, 1, |cluster| async move {
         let schedules = ScheduleClient::new(&cluster.client().await.unwrap());
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
-        let lease = schedules.lease(std::time::Duration::from_secs(30)).await.unwrap();
+        let lease = schedules.grant_worker_lease(std::time::Duration::from_secs(30)).await.unwrap();
         let hourly = schedule("a", "0 * * * *", "UTC", MissedRunPolicy::Last, OverlappingRunPolicy::Skip);
         schedules.add("a", hourly, START_MS).await.unwrap();
         schedules.tick(&lock, START_MS + HOUR_MS).await.unwrap();
 
-        let run = schedules.next_runs().await.unwrap().items.remove(0);
-        schedules.defer(&run, "busy", &lease).await.unwrap();
-        schedules.reject(&run, "another machine", START_MS).await.unwrap();
-        schedules.expire(&lock, START_MS + HOUR_MS, 1).await.unwrap();
+        let run = schedules.oldest_pending_runs().await.unwrap().items.remove(0);
+        schedules.decline_at_capacity(&run, "busy", &lease).await.unwrap();
+        schedules.decline_as_forbidden(&run, "another machine", START_MS).await.unwrap();
+        schedules.expire_declined_runs(&lock, START_MS + HOUR_MS, 1).await.unwrap();
         for hours in [2, 3] {
             schedules.tick(&lock, START_MS + hours * HOUR_MS).await.unwrap();
         }
@@ -238,7 +241,7 @@ fn worker_reads_a_bounded_prefix_of_a_large_backlog() {
         let now_ms = START_MS + 5 * HOUR_MS;
         schedules.tick(&lock, now_ms).await.unwrap();
         let pending = schedules.pending_runs(None).await.unwrap().items;
-        let next = schedules.next_runs().await.unwrap().items;
+        let next = schedules.oldest_pending_runs().await.unwrap().items;
         assert_eq!(pending.len(), 601);
         assert_eq!(next, [&pending[..64], &pending[300..365]].concat());
 
@@ -268,7 +271,8 @@ fn forged_run_executes_the_command_of_its_schedule() {
         kv.put(pending("backup"), of_other.clone()).await.unwrap();
         kv.put(pending("no schedule"), of_other).await.unwrap();
         let run = schedules.pending_runs(None).await.unwrap().items;
-        let commands: Vec<_> = run.iter().map(|run| (&*run.name, &*run.schedule.command[0])).collect();
+        let commands: Vec<_> =
+            run.iter().map(|run| (&*run.schedule_name, &*run.schedule.command[0])).collect();
         assert_eq!(commands, [("backup", "backup"), ("other", "other")]);
 
         // A run that was read before its schedule changed cannot be claimed with the old command.
@@ -357,15 +361,18 @@ fn schedule_can_be_replaced_but_not_removed_during_a_run() {
 
         execute(&schedules, &running, &lease, 1).await;
         assert!(schedules.history("sync", 10).await.unwrap()[0].outcome.is_failure());
-        assert_eq!(schedules.statuses().await.unwrap().items[0].failures(), 1);
+        assert_eq!(schedules.statuses().await.unwrap().items[0].failure_count_since_success(), 1);
         assert_eq!(
-            schedules.health().await.unwrap().statuses.items,
+            schedules.health().await.unwrap().pending_or_failing.items,
             schedules.statuses().await.unwrap().items
         );
         let next = schedules.claim(&pending[1], "other", &lease).await.unwrap().unwrap();
         execute(&schedules, &next, &lease, 0).await;
         let status = schedules.statuses().await.unwrap().items.remove(0);
-        assert_eq!((status.failures(), status.success_ms), (0, Some(pending[1].fire_time_ms)));
+        assert_eq!(
+            (status.failure_count_since_success(), status.last_success_fire_time_ms),
+            (0, Some(pending[1].fire_time_ms))
+        );
         schedules.remove("sync").await.unwrap();
         assert_eq!(schedules.pending_runs(None).await.unwrap().items, []);
     });
@@ -442,7 +449,7 @@ fn each_fire_time_in_a_year_has_exactly_one_outcome() {
             let lease = client.lease(std::time::Duration::from_secs(10)).await.unwrap();
             for run in schedules.pending_runs(None).await.unwrap().items {
                 let run = schedules.claim(&run, "worker", &lease).await.unwrap().unwrap();
-                *start_counts.entry((run.name.clone(), run.fire_time_ms)).or_default() += 1;
+                *start_counts.entry((run.schedule_name.clone(), run.fire_time_ms)).or_default() += 1;
                 execute(&schedules, &run, &lease, 0).await;
             }
 
@@ -454,7 +461,9 @@ fn each_fire_time_in_a_year_has_exactly_one_outcome() {
             let calendar = CronExpr::new(calendar, zone).unwrap();
             let mut expected = Vec::new();
             let mut at = START_MS;
-            while let Some(next) = calendar.next(at).filter(|next| *next < START_MS + YEAR_MS) {
+            while let Some(next) =
+                calendar.first_fire_time_after(at).filter(|next| *next < START_MS + YEAR_MS)
+            {
                 expected.push(next);
                 at = next;
             }
@@ -487,7 +496,7 @@ fn clock_jump_is_rolled_back_and_no_run_executes_twice() {
             for run in schedules.pending_runs(None).await.unwrap().items {
                 let run = schedules.claim(&run, "worker", &lease).await.unwrap().unwrap();
                 execute(&schedules, &run, &lease, 0).await;
-                ran.push((run.name.clone(), run.fire_time_ms - START_MS));
+                ran.push((run.schedule_name.clone(), run.fire_time_ms - START_MS));
             }
             ran
         };
@@ -536,7 +545,7 @@ fn fire_time_occurs_once_when_workers_have_different_tzdb_versions() {
             for run in schedules.pending_runs(None).await.unwrap().items {
                 let run = schedules.claim(&run, "worker", &lease).await.unwrap().unwrap();
                 execute(&schedules, &run, &lease, 0).await;
-                ran.push((run.name.clone(), run.fire_time_ms - START_MS));
+                ran.push((run.schedule_name.clone(), run.fire_time_ms - START_MS));
             }
         }
 
@@ -568,11 +577,11 @@ fn health_has_only_the_schedules_that_may_need_attention() {
 
         schedules.pause("paused").await.unwrap();
         let lock = schedules.scheduler_lock().acquire().await.unwrap();
-        let lease = schedules.lease(Duration::from_secs(30)).await.unwrap();
+        let lease = schedules.grant_worker_lease(Duration::from_secs(30)).await.unwrap();
         let reported = async || {
             let health = schedules.health().await.unwrap();
-            assert_eq!((health.active, health.restored), (2, 0));
-            health.statuses.items.into_iter().map(|status| status.name).collect::<Vec<_>>()
+            assert_eq!((health.active_count, health.paused_by_restore_count), (2, 0));
+            health.pending_or_failing.items.into_iter().map(|status| status.name).collect::<Vec<_>>()
         };
         let run = async |minute, code| {
             schedules.tick(&lock, START_MS + minute * MINUTE_MS + 1).await.unwrap();
@@ -587,6 +596,6 @@ fn health_has_only_the_schedules_that_may_need_attention() {
         schedules.prune_history("due", 0).await.unwrap();
         assert_eq!(reported().await, [""; 0]);
         schedules.remove("idle").await.unwrap();
-        assert_eq!(schedules.health().await.unwrap().active, 1);
+        assert_eq!(schedules.health().await.unwrap().active_count, 1);
     });
 }

@@ -71,14 +71,14 @@ impl WeekendFault {
                 suspended = cluster.brokers();
             }
             Self::CertificateExpiry => {
-                server.expire_certificate(true);
+                server.set_certificate_expired(true);
                 sleep(30 * HOUR).await;
                 client.end().await.expect("an established connection keeps working");
                 cluster.break_connections();
                 sleep(3 * HOUR).await;
                 let link_error = client.health().borrow().most_serious_link_error().unwrap().to_string();
                 assert!(link_error.contains("it has expired"), "{link_error}");
-                server.expire_certificate(false);
+                server.set_certificate_expired(false);
             }
         }
 
@@ -105,16 +105,16 @@ async fn execute_pending_runs(
     let schedules = ScheduleClient::new(client);
     let now_ms = client.time_ms().await?;
     let lock = schedules.scheduler_lock().acquire().await?;
-    let next_ms = schedules.tick(&lock, now_ms).await?.next_ms.unwrap();
+    let next_ms = schedules.tick(&lock, now_ms).await?.next_fire_time_ms.unwrap();
 
     for due in schedules.pending_runs(None).await?.items {
         let due = schedules.claim(&due, "worker", lock.lease()).await?.unwrap();
-        let mut attempt = schedules.attempt(&due, lock.lease());
+        let mut attempt = schedules.task_attempt(&due, lock.lease());
         assert_eq!(attempt.next_action().await?, TaskAction::Work);
-        runs.lock().unwrap().push((due.name.clone(), due.fire_time_ms, client.wall_clock_ms()));
+        runs.lock().unwrap().push((due.schedule_name.clone(), due.fire_time_ms, client.wall_clock_ms()));
         client.producer("reports").open().await?.append(Record::new(vec![b'x'; 100_000])).await?;
         attempt.report_work(WorkOutcome::Done(TaskResult::Absent)).await?;
-        schedules.finish(&due).await?;
+        schedules.finish_run(&due).await?;
     }
     Ok(Duration::from_millis((next_ms - now_ms) as u64))
 }
@@ -209,6 +209,6 @@ fn check_runs(zone: &str, runs: &[(String, i64, i64)]) {
 #[test]
 fn each_night_of_five_months_has_one_run_and_each_report_is_counted_once() {
     for seed in super::seeds(0..1) {
-        SimulationBuilder::new(seed).limit(WEEK * (WEEKS + 1)).retention(WEEK).run(run_scenario);
+        SimulationBuilder::new(seed).time_limit(WEEK * (WEEKS + 1)).retention(WEEK).run(run_scenario);
     }
 }

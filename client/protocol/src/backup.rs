@@ -112,7 +112,7 @@ pub enum BackupFileError {
 /// Encodes a backup file, one part at a time.
 #[derive(Debug)]
 pub struct BackupFileWriter {
-    crc: u32,
+    previous_crc: u32,
 }
 
 impl BackupFileWriter {
@@ -122,7 +122,7 @@ impl BackupFileWriter {
         file.put_u32_le(MAGIC);
         file.put_u16_le(FORMAT);
         file.put_u16_le(0);
-        let mut writer = Self { crc: crc32fast::hash(&file) };
+        let mut writer = Self { previous_crc: crc32fast::hash(&file) };
         let metadata = postcard::to_stdvec(metadata).expect("integers always serialize with postcard");
         file.extend_from_slice(&writer.encode_raw_part(METADATA, &metadata));
         (writer, file.freeze())
@@ -144,11 +144,11 @@ impl BackupFileWriter {
     fn encode_raw_part(&mut self, kind: u32, content: &[u8]) -> Bytes {
         assert!(content.len() <= PART_BYTES_MAX, "a part never exceeds the size of a broker response");
         let length = content.len() as u32;
-        self.crc = checksum(self.crc, kind, length, content);
+        self.previous_crc = checksum(self.previous_crc, kind, length, content);
         let mut part = BytesMut::with_capacity(PART_HEADER_BYTES + content.len());
         part.put_u32_le(kind);
         part.put_u32_le(length);
-        part.put_u32_le(self.crc);
+        part.put_u32_le(self.previous_crc);
         part.put_slice(content);
         part.freeze()
     }
@@ -163,7 +163,7 @@ fn checksum(prev_crc: u32, kind: u32, length: u32, content: &[u8]) -> u32 {
 
 /// Encodes a complete backup file.
 #[must_use]
-pub fn write_parts(metadata: &BackupMetadata, parts: &[BackupFilePart]) -> Vec<u8> {
+pub fn encode_backup_file(metadata: &BackupMetadata, parts: &[BackupFilePart]) -> Vec<u8> {
     let (mut writer, begin) = BackupFileWriter::start(metadata);
     let parts: Vec<Bytes> = parts.iter().map(|part| writer.encode_part(part)).collect();
     [vec![begin], parts, vec![writer.encode_end_part()]].concat().concat()
@@ -333,7 +333,7 @@ mod tests {
     }
 
     fn sample_file() -> Vec<u8> {
-        write_parts(&sample_metadata(), &sample_parts())
+        encode_backup_file(&sample_metadata(), &sample_parts())
     }
 
     fn read(file: &[u8]) -> Result<(BackupMetadata, Vec<BackupFilePart>), BackupFileError> {

@@ -108,7 +108,7 @@ impl Batch {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Batch });
         }
 
-        check_versions(&bytes)?;
+        check_format_supported(&bytes)?;
         if u32_at(&bytes, LENGTH_OFFSET) as usize != len {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Batch });
         }
@@ -162,8 +162,8 @@ impl Batch {
             return Ok(self.clone());
         }
 
-        let records = compression::decompress(&self.bytes[HEADER_BYTES..self.records_end()])?;
-        let trailer = &self.bytes[self.records_end()..];
+        let records = compression::decompress(&self.bytes[HEADER_BYTES..self.records_end_position()])?;
+        let trailer = &self.bytes[self.records_end_position()..];
         let length = HEADER_BYTES + records.len() + trailer.len();
         let mut bytes = BytesMut::with_capacity(length);
         bytes.put_slice(&self.bytes[..HEADER_BYTES]);
@@ -184,10 +184,10 @@ impl Batch {
         let plain = self.decompressed().ok()?;
         let removed = plain.encoded_records().take(count as usize);
         let removed_bytes = removed.map(|content| content.ok().map(<[u8]>::len)).sum::<Option<usize>>()?;
-        let records = &plain.bytes[HEADER_BYTES + removed_bytes..plain.records_end()];
+        let records = &plain.bytes[HEADER_BYTES + removed_bytes..plain.records_end_position()];
         let compressed = self.is_compressed().then(|| compression::compress(records)).flatten();
         let trailer_start =
-            plain.records_end() + count as usize * plain.timestamp_encoding().bytes_per_record();
+            plain.records_end_position() + count as usize * plain.timestamp_encoding().bytes_per_record();
 
         let header = if compressed.is_some() { &self.bytes } else { &plain.bytes };
         let mut bytes = [
@@ -212,7 +212,7 @@ impl Batch {
         &self,
         mut is_wanted: impl FnMut(u32, Option<&[u8]>) -> bool,
     ) -> Result<bool, Rejection> {
-        let records = &self.bytes[..self.records_end()];
+        let records = &self.bytes[..self.records_end_position()];
         let mut at = HEADER_BYTES;
         for index in 0..self.record_count() {
             let layout = RecordLayout::parse(records, at)?;
@@ -282,7 +282,7 @@ impl Batch {
     /// Returns the encoded records, without the header and the timestamps.
     #[must_use]
     pub fn records_bytes(&self) -> Bytes {
-        self.bytes.slice(HEADER_BYTES..self.records_end())
+        self.bytes.slice(HEADER_BYTES..self.records_end_position())
     }
 
     /// Iterates over the records without copying them. The iterator ends after the first error. A compressed batch
@@ -303,7 +303,7 @@ impl Batch {
     /// Iterates over the encoded bytes of each record (see `record.rs`). Equal records have equal bytes. The iterator
     /// ends after the first error. A compressed batch yields an error.
     pub fn encoded_records(&self) -> impl Iterator<Item = Result<&[u8], Rejection>> {
-        let records = &self.bytes[..self.records_end()];
+        let records = &self.bytes[..self.records_end_position()];
         let mut at = Some(HEADER_BYTES);
         let codec = self.check_codec();
         (0..self.record_count()).map_while(move |_| {
@@ -325,7 +325,7 @@ impl Batch {
     /// Returns the rejection for the first invalid record, or [`Rejection::Unsupported`] if the batch is compressed.
     pub fn check_records(&self) -> Result<(), Rejection> {
         self.check_codec()?;
-        let end = self.records_end();
+        let end = self.records_end_position();
         let mut at = HEADER_BYTES;
         for _ in 0..self.record_count() {
             at = RecordLayout::parse(&self.bytes[..end], at)?.end_position;
@@ -341,7 +341,7 @@ impl Batch {
     /// [`Rejection::Unsupported`] if the batch is compressed.
     pub fn verify_digest(&self) -> Result<(), Rejection> {
         self.check_codec()?;
-        if digest(&self.bytes[HEADER_BYTES..self.records_end()], self.topic()) == self.digest() {
+        if digest(&self.bytes[HEADER_BYTES..self.records_end_position()], self.topic()) == self.digest() {
             return Ok(());
         }
         Err(Rejection::Malformed { what: InvalidRequestPart::Digest })
@@ -367,7 +367,7 @@ impl Batch {
     fn timestamp(&self, index: u32) -> i64 {
         self.timestamp_encoding().decode(
             self.base_timestamp(),
-            &self.bytes[self.records_end()..],
+            &self.bytes[self.records_end_position()..],
             index as usize,
         )
     }
@@ -393,13 +393,13 @@ impl Batch {
         timestamps + self.topic_len().map_or(0, |len| len + 1)
     }
 
-    fn records_end(&self) -> usize {
+    fn records_end_position(&self) -> usize {
         self.bytes.len() - self.trailer_bytes()
     }
 }
 
 /// Checks that the format, flags, codec and digest hash in the first four bytes are supported.
-fn check_versions(bytes: &[u8]) -> Result<(), Rejection> {
+fn check_format_supported(bytes: &[u8]) -> Result<(), Rejection> {
     let what = match (bytes[0], bytes[1], bytes[2], bytes[3]) {
         (format, ..) if format != FORMAT => ProtocolFeature::BatchFormat(format),
         (_, flags, ..) if TimestampEncoding::from_flags(flags & !TOPIC_FLAG).is_none() => {
@@ -437,7 +437,7 @@ impl<'a> BatchRecordIter<'a> {
 
     /// Returns the layout and the timestamp of the next record.
     fn next_layout(&mut self) -> Option<Result<(RecordLayout, i64), Rejection>> {
-        let end = self.batch.records_end();
+        let end = self.batch.records_end_position();
         if self.has_failed {
             return None;
         }
@@ -594,7 +594,7 @@ impl BatchBuilder {
             self.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(BatchPushError::Record)?;
         }
 
-        let len = parts.encoded_len().map_err(BatchPushError::Record)? + self.topic_bytes();
+        let len = parts.encoded_len().map_err(BatchPushError::Record)? + self.encoded_topic_len();
         if HEADER_BYTES + len > BATCH_BYTES_MAX {
             let rejection =
                 too_large_rejection(InvalidRequestPart::Batch, HEADER_BYTES + len, BATCH_BYTES_MAX);
@@ -612,12 +612,12 @@ impl BatchBuilder {
 
     /// Sets the timestamp of the records that have none, in milliseconds since the Unix epoch.
     pub fn set_default_timestamp(&mut self, timestamp: i64) {
-        let room = self.bytes_max.saturating_sub(self.buffer.len() + self.topic_bytes());
+        let room = self.bytes_max.saturating_sub(self.buffer.len() + self.encoded_topic_len());
         self.timestamps.replace_unset(timestamp, room);
     }
 
     /// Returns the encoded size of the topic in bytes.
-    fn topic_bytes(&self) -> usize {
+    fn encoded_topic_len(&self) -> usize {
         self.topic.as_ref().map_or(0, |topic| topic.len() + 1)
     }
 
@@ -636,7 +636,7 @@ impl BatchBuilder {
     /// Returns the uncompressed size in bytes that the batch would have if it were sealed now.
     #[must_use]
     pub fn uncompressed_bytes(&self) -> usize {
-        self.buffer.len() + self.timestamps.encoded_bytes() + self.topic_bytes()
+        self.buffer.len() + self.timestamps.encoded_bytes() + self.encoded_topic_len()
     }
 
     /// Compresses the records in place, if a codec is set and the result is smaller. Returns the codec that was used.

@@ -131,7 +131,7 @@ pub enum Rejection {
     #[error("no such producer")]
     UnknownProducer,
     /// The cluster has reached its limit for a kind of resource.
-    #[error("the limit of {limit} {of} is reached: {}", .of.advice())]
+    #[error("the limit of {limit} {of} is reached: {}", .of.cleanup_advice())]
     TooMany {
         /// The kind of resource.
         of: LimitedResourceKind,

@@ -39,7 +39,7 @@ impl FenceScope {
 
     /// Returns the length of the scope's name or prefix in bytes.
     #[must_use]
-    pub fn name_bytes(&self) -> usize {
+    pub fn name_len(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
             Self::Producer(name) | Self::Topic(name) => name.len(),

@@ -56,16 +56,16 @@ pub const SERVER_HELLO: u16 = RESPONSE_BIT | 1;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     /// The header, and the body unless it has large values.
-    pub head: Bytes,
+    pub first_chunk: Bytes,
     /// The chunks that follow `head`: the body if it has large values, and the payload. Empty for most frame kinds.
-    pub payload: Vec<Bytes>,
+    pub remaining_chunks: Vec<Bytes>,
 }
 
 impl Frame {
     /// Returns the total length of the frame in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.head.len() + self.payload.iter().map(Bytes::len).sum::<usize>()
+        self.first_chunk.len() + self.remaining_chunks.iter().map(Bytes::len).sum::<usize>()
     }
 
     /// Returns false, because a frame always has a header.
@@ -76,18 +76,18 @@ impl Frame {
 
     /// Returns the chunks to write, in order.
     pub fn into_chunks(self) -> impl Iterator<Item = Bytes> {
-        std::iter::once(self.head).chain(self.payload)
+        std::iter::once(self.first_chunk).chain(self.remaining_chunks)
     }
 
     pub(super) fn build(
         kind: u16,
         id: RequestId,
-        payload: Vec<Bytes>,
+        remaining_chunks: Vec<Bytes>,
         body: impl FnOnce(&mut BytesMut),
     ) -> Result<Self, Rejection> {
         let mut head = BytesMut::with_capacity(HEAD_BYTES_TYPICAL);
-        put_head(&mut head, kind, id, payload.iter().map(Bytes::len).sum(), body)?;
-        Ok(Self { head: head.freeze(), payload })
+        put_header_and_body(&mut head, kind, id, remaining_chunks.iter().map(Bytes::len).sum(), body)?;
+        Ok(Self { first_chunk: head.freeze(), remaining_chunks })
     }
 }
 
@@ -122,7 +122,7 @@ pub(super) fn encode_header<'a>(
 ///
 /// # Errors
 /// Returns [`Rejection::TooLarge`] if the body or the payload exceeds the limit for `kind`. Nothing is appended then.
-pub(super) fn put_head(
+pub(super) fn put_header_and_body(
     into: &mut BytesMut,
     kind: u16,
     id: RequestId,
@@ -153,15 +153,15 @@ const COALESCE_BUFFER_BYTES: usize = 8 << 10;
 pub struct WriteBuffer {
     chunks: Vec<Bytes>,
     /// Total size of `chunks` in bytes.
-    chunks_bytes: usize,
-    pub(super) coalesced: BytesMut,
+    total_chunk_bytes: usize,
+    pub(super) coalescing_buffer: BytesMut,
 }
 
 impl WriteBuffer {
     /// Appends a chunk. Small chunks are copied into the shared buffer.
     pub fn push(&mut self, chunk: Bytes) {
         if chunk.len() <= COALESCE_BYTES_MAX {
-            self.coalesced.extend_from_slice(&chunk);
+            self.coalescing_buffer.extend_from_slice(&chunk);
         } else {
             self.flush_coalesced();
             self.push_uncoalesced(chunk);
@@ -169,13 +169,13 @@ impl WriteBuffer {
     }
 
     fn push_uncoalesced(&mut self, chunk: Bytes) {
-        self.chunks_bytes += chunk.len();
+        self.total_chunk_bytes += chunk.len();
         self.chunks.push(chunk);
     }
 
     fn flush_coalesced(&mut self) {
-        if !self.coalesced.is_empty() {
-            let small = self.coalesced.split().freeze();
+        if !self.coalescing_buffer.is_empty() {
+            let small = self.coalescing_buffer.split().freeze();
             self.push_uncoalesced(small);
         }
     }
@@ -183,7 +183,7 @@ impl WriteBuffer {
     /// Returns the total size of all chunks in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.chunks_bytes + self.coalesced.len()
+        self.total_chunk_bytes + self.coalescing_buffer.len()
     }
 
     /// Returns whether the buffer is empty.
@@ -195,10 +195,10 @@ impl WriteBuffer {
     /// Removes and returns all chunks. Keeps the unused capacity for later chunks.
     pub fn take_chunks(&mut self) -> Vec<Bytes> {
         self.flush_coalesced();
-        if self.coalesced.capacity() == 0 {
-            self.coalesced.reserve(COALESCE_BUFFER_BYTES);
+        if self.coalescing_buffer.capacity() == 0 {
+            self.coalescing_buffer.reserve(COALESCE_BUFFER_BYTES);
         }
-        self.chunks_bytes = 0;
+        self.total_chunk_bytes = 0;
         std::mem::take(&mut self.chunks)
     }
 }
@@ -485,9 +485,12 @@ mod tests {
         let large = Bytes::from(vec![3; COALESCE_BYTES_MAX + 1]);
         let head = |byte: u8| Bytes::from(vec![byte; 3]);
         let frames = [
-            Frame { head: head(4), payload: vec![small.to_vec().into(), most.to_vec().into()] },
-            Frame { head: head(5), payload: vec![large.clone()] },
-            Frame { head: head(6), payload: vec![] },
+            Frame {
+                first_chunk: head(4),
+                remaining_chunks: vec![small.to_vec().into(), most.to_vec().into()],
+            },
+            Frame { first_chunk: head(5), remaining_chunks: vec![large.clone()] },
+            Frame { first_chunk: head(6), remaining_chunks: vec![] },
         ];
         let chunks = coalesce(frames.into_iter());
         let first = [&[4; 3][..], &small, &most, &[5; 3]].concat();

@@ -23,7 +23,7 @@ use super::{
     encoding::{ALWAYS_SERIALIZES, decode_exact, decode_prefix, encode_into, encoded_size},
     frame::{
         CLIENT_HELLO, COALESCE_BYTES_MAX, Frame, FrameError, RawFrame, SERVER_HELLO, WriteBuffer,
-        encode_header, payload_bytes_max, put_head,
+        encode_header, payload_bytes_max, put_header_and_body,
     },
     kv::{KeyPage, KeyValue},
     limits::{CLIENT_NAME_BYTES_MAX, SOFTWARE_BYTES_MAX, check_limit},
@@ -80,7 +80,7 @@ pub fn encode_request(
 pub fn encode_response(id: RequestId, response: &Response) -> Result<Frame, Rejection> {
     if let Some(body) = encode_with_large_values(response) {
         let head = encode_header(response.frame_kind(), id, body.iter().map(|chunk| &chunk[..]), 0)?;
-        return Ok(Frame { head: Bytes::copy_from_slice(&head), payload: body });
+        return Ok(Frame { first_chunk: Bytes::copy_from_slice(&head), remaining_chunks: body });
     }
     let payload = match response {
         Response::Delivery(delivery) => delivery.chunks.clone(),
@@ -112,8 +112,10 @@ pub fn put_response(into: &mut WriteBuffer, id: RequestId, response: &Response) 
         return Ok(());
     }
 
-    put_head(&mut into.coalesced, response.frame_kind(), id, 0, |body| response.encode(body))
-        .map_err(too_large)
+    put_header_and_body(&mut into.coalescing_buffer, response.frame_kind(), id, 0, |body| {
+        response.encode(body);
+    })
+    .map_err(too_large)
 }
 
 /// Encodes a response that has large values as chunks, without copying the values. A broker can have thousands of such
@@ -167,23 +169,24 @@ fn encode_chunks<'a, T: Serialize>(
     values: impl Iterator<Item = &'a Bytes>,
 ) -> Option<Vec<Bytes>> {
     let large: VecDeque<_> = values.filter(|value| value.len() > COALESCE_BYTES_MAX).cloned().collect();
-    let writer = ChunkWriter { large_values: large, chunks: Vec::new(), coalesced: BytesMut::new() };
-    (!writer.large_values.is_empty())
+    let writer =
+        ChunkWriter { pending_large_values: large, chunks: Vec::new(), coalescing_buffer: BytesMut::new() };
+    (!writer.pending_large_values.is_empty())
         .then(|| postcard::serialize_with_flavor(message, writer).expect(ALWAYS_SERIALIZES))
 }
 
 /// A postcard output that keeps large values as separate, uncopied chunks.
 struct ChunkWriter {
     /// The large values that have not been written yet.
-    large_values: VecDeque<Bytes>,
+    pending_large_values: VecDeque<Bytes>,
     chunks: Vec<Bytes>,
-    coalesced: BytesMut,
+    coalescing_buffer: BytesMut,
 }
 
 impl ChunkWriter {
     fn flush_coalesced(&mut self) {
-        if !self.coalesced.is_empty() {
-            self.chunks.push(self.coalesced.split().freeze());
+        if !self.coalescing_buffer.is_empty() {
+            self.chunks.push(self.coalescing_buffer.split().freeze());
         }
     }
 }
@@ -192,18 +195,18 @@ impl Flavor for ChunkWriter {
     type Output = Vec<Bytes>;
 
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.coalesced.put_u8(byte);
+        self.coalescing_buffer.put_u8(byte);
         Ok(())
     }
 
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
         let is_next = |value: &mut Bytes| value.as_ptr() == bytes.as_ptr() && value.len() == bytes.len();
-        match self.large_values.pop_front_if(is_next) {
+        match self.pending_large_values.pop_front_if(is_next) {
             Some(value) => {
                 self.flush_coalesced();
                 self.chunks.push(value);
             }
-            None => self.coalesced.put_slice(bytes),
+            None => self.coalescing_buffer.put_slice(bytes),
         }
         Ok(())
     }

@@ -56,13 +56,13 @@ impl KeyRange {
     /// Selects the keys from `from` (inclusive) to `until` (exclusive). An empty `from` starts after the reserved keys.
     #[must_use]
     pub fn between(from: impl Into<Bytes>, until: impl Into<Bytes>) -> Self {
-        Self::Between { from: range_start(from.into()), until: Some(until.into()) }
+        Self::Between { from: start_or_first_user_key(from.into()), until: Some(until.into()) }
     }
 
     /// Selects the keys from `from` (inclusive) on. An empty `from` is the same as [`KeyRange::all`].
     #[must_use]
     pub fn starting_at(from: impl Into<Bytes>) -> Self {
-        Self::Between { from: range_start(from.into()), until: None }
+        Self::Between { from: start_or_first_user_key(from.into()), until: None }
     }
 
     /// Returns whether `key` is selected.
@@ -126,7 +126,7 @@ impl KeyRange {
 }
 
 /// Returns `from`, or the first key after the reserved keys if `from` is empty.
-fn range_start(from: Bytes) -> Bytes {
+fn start_or_first_user_key(from: Bytes) -> Bytes {
     if from.is_empty() { Bytes::from_static(&[1]) } else { from }
 }
 

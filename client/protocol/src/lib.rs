@@ -55,7 +55,7 @@ pub use kv::{KeyPage, KeyRange, KeyValue, RangeQuery};
 pub use limited_resources::{LimitedResourceKind, ResourceUsage};
 pub use message::*;
 pub use ops::*;
-pub use record_filter_index::{FilterSet, MatchedRecordOffsets, entries_at_prefixes};
+pub use record_filter_index::{FilterSet, MatchedRecordOffsets, entries_prefixing};
 pub use stored::{
     AUDIT_ENTRIES_MAX, AuditEntry, ConsumerGroupState, GROUP_HEADER, InitialBacklogCount,
     ProcessedRecordCounts,

@@ -36,7 +36,7 @@ pub enum LimitedResourceKind {
 impl LimitedResourceKind {
     /// Returns advice on how to free resources of this kind.
     #[must_use]
-    pub fn advice(self) -> &'static str {
+    pub fn cleanup_advice(self) -> &'static str {
         match self {
             Self::Leases => {
                 "`sequor lease list` shows them, and `sequor lease revoke --unused --yes` revokes those without keys"

@@ -145,7 +145,7 @@ impl RecordParts<'_> {
         let mut len = 1;
         if let Some(key) = self.key {
             check_limit(InvalidRequestPart::Key, key.len(), KEY_BYTES_MAX)?;
-            len += prefixed_len(key);
+            len += length_prefixed_size(key);
         }
         if !self.headers.is_empty() {
             check_limit(InvalidRequestPart::Headers, self.headers.len(), HEADERS_MAX)?;
@@ -155,12 +155,12 @@ impl RecordParts<'_> {
         for header in self.headers {
             check_limit(InvalidRequestPart::Headers, header.name.len(), HEADER_NAME_BYTES_MAX)?;
             check_limit(InvalidRequestPart::Headers, header.value.len(), BATCH_BYTES_MAX)?;
-            len += prefixed_len(&header.name) + prefixed_len(&header.value);
+            len += length_prefixed_size(&header.name) + length_prefixed_size(&header.value);
         }
 
         if let Some(value) = self.value {
             check_limit(InvalidRequestPart::Records, value.len(), BATCH_BYTES_MAX)?;
-            len += prefixed_len(value);
+            len += length_prefixed_size(value);
         }
         Ok(len)
     }
@@ -337,7 +337,7 @@ impl RecordCursor<'_> {
     }
 }
 
-fn prefixed_len(bytes: &[u8]) -> usize {
+fn length_prefixed_size(bytes: &[u8]) -> usize {
     varint_len(bytes.len()) + bytes.len()
 }
 

@@ -41,7 +41,7 @@ struct FiltersByKeyPrefix<Id> {
 type FiltersByPartition<Id> = BTreeMap<NonZeroU32, BTreeMap<u32, BTreeSet<Id>>>;
 
 /// Returns the entries of a map whose keys are prefixes of `text`, longest first.
-pub fn entries_at_prefixes<'a, K: Borrow<[u8]> + Ord, V>(
+pub fn entries_prefixing<'a, K: Borrow<[u8]> + Ord, V>(
     map: &'a BTreeMap<K, V>,
     text: &[u8],
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
@@ -66,7 +66,7 @@ pub fn entries_at_prefixes<'a, K: Borrow<[u8]> + Ord, V>(
 }
 
 /// Returns the prefix that all terminated names of a filter's producers have.
-fn producer_prefix(filter: &RecordFilter) -> Vec<u8> {
+fn producer_name_prefix(filter: &RecordFilter) -> Vec<u8> {
     let producer = filter.producer.as_deref().unwrap_or("*");
     match producer.strip_suffix('*') {
         Some(prefix) => prefix.into(),
@@ -97,13 +97,13 @@ pub struct MatchedRecordOffsets {
     pub offsets: Vec<Offset>,
     /// For each consumer group, the offsets of the matching records that were derived from that group's own output. The
     /// group skips them, so that it does not loop.
-    pub skipped_by_group: BTreeMap<Vec<u8>, Vec<Offset>>,
+    pub own_output_by_group: BTreeMap<Vec<u8>, Vec<Offset>>,
 }
 
 impl MatchedRecordOffsets {
     /// Returns the offsets of the matching records that the given group must process.
     pub fn offsets_for_group(&self, group_name: &str) -> impl Iterator<Item = Offset> {
-        let skipped = self.skipped_by_group.get(group_name.as_bytes()).map_or(&[][..], Vec::as_slice);
+        let skipped = self.own_output_by_group.get(group_name.as_bytes()).map_or(&[][..], Vec::as_slice);
         self.offsets.iter().copied().filter(|offset| skipped.binary_search(offset).is_err())
     }
 }
@@ -133,7 +133,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
     /// Adds a filter.
     pub fn insert(&mut self, id: Id, filter: &RecordFilter) {
         let by_producer = self.by_topic.entry(filter.topic.clone().unwrap_or_default()).or_default();
-        let by_key = by_producer.entry(producer_prefix(filter)).or_insert_with(|| FiltersByKeyPrefix {
+        let by_key = by_producer.entry(producer_name_prefix(filter)).or_insert_with(|| FiltersByKeyPrefix {
             without_key_prefix: BTreeMap::new(),
             by_key_prefix: BTreeMap::new(),
         });
@@ -164,7 +164,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
         remove_nested_and_prune(
             &mut self.by_topic,
             filter.topic.as_deref().unwrap_or_default(),
-            |by_producer| remove_nested_and_prune(by_producer, &producer_prefix(filter), from_keys),
+            |by_producer| remove_nested_and_prune(by_producer, &producer_name_prefix(filter), from_keys),
         );
     }
 
@@ -185,7 +185,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
                     let matches = all.entry(*id).or_default();
                     matches.offsets.push(offset);
                     for (_, group) in record.headers().filter(|(name, _)| *name == GROUP_HEADER) {
-                        let skipped = matches.skipped_by_group.entry(group.to_vec()).or_default();
+                        let skipped = matches.own_output_by_group.entry(group.to_vec()).or_default();
                         if skipped.last() != Some(&offset) {
                             skipped.push(offset);
                         }
@@ -231,7 +231,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
                 .by_topic
                 .get(topic)
                 .into_iter()
-                .flat_map(|by_producer| entries_at_prefixes(by_producer, &name));
+                .flat_map(|by_producer| entries_prefixing(by_producer, &name));
             candidates.extend(by_keys.map(|(_, by_key)| (by_key, first)));
         }
 
@@ -243,7 +243,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
 impl<Id> FiltersByKeyPrefix<Id> {
     /// Returns the sets of equal filters that match a record with this key and offset.
     fn matching_filters(&self, key: Option<&[u8]>, offset: Offset) -> impl Iterator<Item = &BTreeSet<Id>> {
-        let with_prefix = key.into_iter().flat_map(|key| entries_at_prefixes(&self.by_key_prefix, key));
+        let with_prefix = key.into_iter().flat_map(|key| entries_prefixing(&self.by_key_prefix, key));
         let by_partition = self.without_key_prefix.iter().chain(with_prefix.flat_map(|(_, filters)| filters));
         by_partition.filter_map(move |(of, by_number)| {
             by_number.get(&HashPartition::number_for_record(key, offset, *of))

@@ -90,7 +90,7 @@ pub struct TopicPosition {
 impl BatchPosition {
     /// Returns the size in bytes of the prefix that stores this position.
     #[must_use]
-    pub fn prefix_bytes(&self) -> usize {
+    pub fn encoded_prefix_len(&self) -> usize {
         if self.topic.is_some() { TOPIC_PREFIX_BYTES } else { PREFIX_BYTES }
     }
 
@@ -126,7 +126,7 @@ impl StoredBatch {
     /// Panics if the batch is 4 GiB or larger.
     pub fn encode_into(out: &mut BytesMut, position: &BatchPosition, first_unacked: Sequence, batch: &[u8]) {
         let start = out.len();
-        let length = position.prefix_bytes() - ITEM_HEADER_BYTES + batch.len();
+        let length = position.encoded_prefix_len() - ITEM_HEADER_BYTES + batch.len();
         out.put_u32_le(if position.topic.is_some() { TOPIC_KIND } else { KIND }.into());
         out.put_u32_le(u32::try_from(length).expect("a batch is below 4 GiB"));
         out.put_u32_le(0);
@@ -175,7 +175,7 @@ impl StoredBatch {
         let whole = chunk.clone();
         let stored = Self::take_unverified(chunk)?;
         let expected = (&whole[ITEM_HEADER_BYTES..]).get_u32_le();
-        let found = crc32fast::hash(&whole[CHECKED_OFFSET..stored.position.prefix_bytes()]);
+        let found = crc32fast::hash(&whole[CHECKED_OFFSET..stored.position.encoded_prefix_len()]);
         if expected != found {
             return Err(Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected, found });
         }

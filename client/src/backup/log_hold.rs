@@ -45,14 +45,14 @@ impl LogHold {
     }
 
     /// Lets the brokers delete the entries before `first_index`, from the next renewal on.
-    pub(super) fn advance(&self, first_index: u64) {
+    pub(super) fn release_before(&self, first_index: u64) {
         self.first_needed_index.send_replace(first_index);
     }
 }
 
 impl Drop for LogHold {
     fn drop(&mut self) {
-        self.client.track_pending_revoke(false);
+        self.client.update_pending_revoke_count(false);
     }
 }
 
@@ -64,7 +64,7 @@ async fn renew_until_dropped(
 ) {
     join_all(brokers.iter().map(|broker| renew_on_broker(&client, *broker, backup, first_index.clone())))
         .await;
-    client.track_pending_revoke(true);
+    client.update_pending_revoke_count(true);
 }
 
 /// Renews the hold on one broker until the sender of `first_index` is dropped, and then releases it. The requests are

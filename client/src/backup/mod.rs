@@ -76,11 +76,11 @@ pub enum BackupError {
 pub struct BackupStream {
     sources: SourceBrokers,
     /// `None` after the end of the file.
-    hold: Option<LogHold>,
+    log_hold: Option<LogHold>,
     metadata: BackupMetadata,
     writer: BackupFileWriter,
     /// Encoded parts that have not been returned yet.
-    encoded_parts: VecDeque<Bytes>,
+    pending_parts: VecDeque<Bytes>,
     /// The index of the next log entry to copy.
     next_index: u64,
 }
@@ -111,7 +111,7 @@ impl ClusterAdmin<'_> {
 
         sources.prefer_follower();
         let log = sources.fetch_log(checkpoint.first_needed_index, end.last).await?;
-        hold.advance(log.next);
+        hold.release_before(log.next);
 
         let metadata = BackupMetadata {
             cluster: self.client.config().cluster,
@@ -124,14 +124,21 @@ impl ClusterAdmin<'_> {
         };
 
         let (mut writer, header) = BackupFileWriter::start(&metadata);
-        let mut encoded_parts = VecDeque::from([header]);
-        encoded_parts.extend(
+        let mut pending_parts = VecDeque::from([header]);
+        pending_parts.extend(
             checkpoint.chunks.into_iter().map(|chunk| writer.encode_part(&BackupFilePart::State(chunk))),
         );
         if !log.entries.is_empty() {
-            encoded_parts.push_back(writer.encode_part(&BackupFilePart::Log(log.entries)));
+            pending_parts.push_back(writer.encode_part(&BackupFilePart::Log(log.entries)));
         }
-        Ok(BackupStream { sources, hold: Some(hold), metadata, writer, encoded_parts, next_index: log.next })
+        Ok(BackupStream {
+            sources,
+            log_hold: Some(hold),
+            metadata,
+            writer,
+            pending_parts,
+            next_index: log.next,
+        })
     }
 }
 
@@ -144,14 +151,14 @@ impl BackupStream {
 
     /// Returns the number of log entries copied so far, and the total number.
     #[must_use]
-    pub fn progress(&self) -> (u64, u64) {
+    pub fn copied_and_total_entries(&self) -> (u64, u64) {
         let before = self.metadata.prev_entry.0;
         (self.next_index - 1 - before, self.metadata.last_index - before)
     }
 
     /// Returns the broker from which the backup is being copied.
     #[must_use]
-    pub fn source(&self) -> BrokerId {
+    pub fn source_broker(&self) -> BrokerId {
         self.sources.current()
     }
 
@@ -165,18 +172,18 @@ impl BackupStream {
     ///
     /// After an error, another call tries again at the same position.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupError> {
-        if let Some(bytes) = self.encoded_parts.pop_front() {
+        if let Some(bytes) = self.pending_parts.pop_front() {
             return Ok(Some(bytes));
         }
-        let Some(hold) = &self.hold else { return Ok(None) };
+        let Some(hold) = &self.log_hold else { return Ok(None) };
         if self.next_index > self.metadata.last_index {
-            self.hold = None;
+            self.log_hold = None;
             return Ok(Some(self.writer.encode_end_part()));
         }
 
         let chunk = self.sources.fetch_log(self.next_index, self.metadata.last_index).await?;
         self.next_index = chunk.next;
-        hold.advance(chunk.next);
+        hold.release_before(chunk.next);
         Ok(Some(self.writer.encode_part(&BackupFilePart::Log(chunk.entries))))
     }
 }

@@ -30,12 +30,12 @@ pub(super) struct ReadAhead {
     client: Client,
     broker: BrokerId,
     /// The last index and the task of each requested range, by its first index. The ranges do not overlap.
-    requested_ranges: BTreeMap<u64, (u64, ChunkTask)>,
+    requests_by_first_index: BTreeMap<u64, (u64, ChunkTask)>,
     /// Number of ranges to request ahead. It grows by one with each chunk that arrives quickly.
-    ranges_ahead: usize,
+    prefetch_depth: usize,
     /// Decaying sums over the recent chunks.
-    recent_entries: u64,
-    recent_bytes: u64,
+    decayed_entry_count: u64,
+    decayed_byte_count: u64,
 }
 
 impl ReadAhead {
@@ -43,39 +43,46 @@ impl ReadAhead {
         Self {
             client: client.clone(),
             broker,
-            requested_ranges: BTreeMap::new(),
-            ranges_ahead: 0,
-            recent_entries: 0,
-            recent_bytes: 0,
+            requests_by_first_index: BTreeMap::new(),
+            prefetch_depth: 0,
+            decayed_entry_count: 0,
+            decayed_byte_count: 0,
         }
     }
 
     /// Fetches the first entries of `from..=until`, and requests the following ones.
-    pub(super) async fn fetch(&mut self, from: u64, until: u64) -> Result<BackupChunkResponse, CallError> {
+    pub(super) async fn fetch_entries(
+        &mut self,
+        from: u64,
+        until: u64,
+    ) -> Result<BackupChunkResponse, CallError> {
         let range_entries =
-            (self.recent_entries * RANGE_BYTES).checked_div(self.recent_bytes).unwrap_or(u64::MAX);
+            (self.decayed_entry_count * RANGE_BYTES).checked_div(self.decayed_byte_count).unwrap_or(u64::MAX);
         let range_end = |first: u64| until.min(first.saturating_add(range_entries.saturating_sub(1)));
-        let (mut last, task) =
-            self.requested_ranges.remove(&from).unwrap_or_else(|| self.request_range(from, range_end(from)));
+        let (mut last, task) = self
+            .requests_by_first_index
+            .remove(&from)
+            .unwrap_or_else(|| self.request_range(from, range_end(from)));
 
-        for _ in 0..self.ranges_ahead {
-            if last >= until || self.requested_ranges.len() + 1 >= CHUNKS_MAX {
+        for _ in 0..self.prefetch_depth {
+            if last >= until || self.requests_by_first_index.len() + 1 >= CHUNKS_MAX {
                 break;
             }
             let first = last + 1;
             let range = self
-                .requested_ranges
+                .requests_by_first_index
                 .remove(&first)
                 .unwrap_or_else(|| self.request_range(first, range_end(first)));
             last = range.0;
-            self.requested_ranges.insert(first, range);
+            self.requests_by_first_index.insert(first, range);
         }
         task.await.unwrap_or(Err(CallError::Closed))
     }
 
     /// Requests the entries `from..=until`, or those before the next requested range.
     fn request_range(&self, from: u64, until: u64) -> (u64, ChunkTask) {
-        let until = self.requested_ranges.range(from..).next().map_or(until, |(next, _)| until.min(next - 1));
+        let until =
+            self.requests_by_first_index.range(from..).next().map_or(until, |(next, _)| until.min(next - 1));
         let target = TargetBroker::Broker(self.broker);
         let task = self.client.spawn(|client| async move {
             let timeout = client.config().request_timeout;
@@ -85,14 +92,15 @@ impl ReadAhead {
     }
 
     /// Adapts the read-ahead to a chunk that starts at index `from`, and for which the caller has `waited`.
-    pub(super) fn adapt_to_chunk(&mut self, from: u64, chunk: &LogChunk, waited: Duration) {
+    pub(super) fn adjust_prefetch(&mut self, from: u64, chunk: &LogChunk, waited: Duration) {
         let bytes = chunk.entries.len() as u64;
-        self.recent_entries += chunk.next.saturating_sub(from).min(bytes);
-        self.recent_bytes += bytes;
-        if self.recent_bytes > 2 * CHUNKS_MAX as u64 * RANGE_BYTES {
-            self.recent_entries /= 2;
-            self.recent_bytes /= 2;
+        self.decayed_entry_count += chunk.next.saturating_sub(from).min(bytes);
+        self.decayed_byte_count += bytes;
+        if self.decayed_byte_count > 2 * CHUNKS_MAX as u64 * RANGE_BYTES {
+            self.decayed_entry_count /= 2;
+            self.decayed_byte_count /= 2;
         }
-        self.ranges_ahead = if waited < SLOW_CHUNK { (self.ranges_ahead + 1).min(CHUNKS_MAX / 2) } else { 0 };
+        self.prefetch_depth =
+            if waited < SLOW_CHUNK { (self.prefetch_depth + 1).min(CHUNKS_MAX / 2) } else { 0 };
     }
 }

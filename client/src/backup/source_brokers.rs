@@ -28,7 +28,7 @@ const ROUND_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Returns how long a broker that is up may take to accept a connection and respond from its memory.
 pub(super) fn liveness_timeout(client: &Client) -> Duration {
-    Duration::from_secs(1) + 4 * client.round_trip()
+    Duration::from_secs(1) + 4 * client.max_round_trip_time()
 }
 
 /// The chunks of one broker's checkpoint.
@@ -52,10 +52,10 @@ impl FetchedCheckpoint {
 pub(super) struct SourceBrokers {
     client: Client,
     /// The current source, followed by the other brokers in failover order. Never empty.
-    brokers: VecDeque<BrokerId>,
+    failover_order: VecDeque<BrokerId>,
     read_ahead: ReadAhead,
     /// The broker that was the leader at the start.
-    leader: Option<BrokerId>,
+    initial_leader: Option<BrokerId>,
     /// Doubles each time that no broker responds, because the cause may be a congested link.
     probe_timeout: Duration,
     /// Why each broker has failed in the current round of attempts.
@@ -69,15 +69,15 @@ impl SourceBrokers {
     pub(super) fn new(
         client: &Client,
         mut brokers: Vec<BrokerId>,
-        leader: Option<BrokerId>,
+        initial_leader: Option<BrokerId>,
         first_indexes: &BTreeMap<BrokerId, u64>,
     ) -> Self {
-        brokers.sort_by_key(|broker| (Reverse(first_indexes.get(broker)), leader == Some(*broker)));
+        brokers.sort_by_key(|broker| (Reverse(first_indexes.get(broker)), initial_leader == Some(*broker)));
         Self {
             client: client.clone(),
             read_ahead: ReadAhead::new(client, brokers[0]),
-            brokers: brokers.into(),
-            leader,
+            failover_order: brokers.into(),
+            initial_leader,
             probe_timeout: liveness_timeout(client),
             failures: Vec::new(),
             failing_since: None,
@@ -85,12 +85,12 @@ impl SourceBrokers {
     }
 
     pub(super) fn current(&self) -> BrokerId {
-        self.brokers[0]
+        self.failover_order[0]
     }
 
     /// Moves on from the leader, which has more load than a follower.
     pub(super) fn prefer_follower(&mut self) {
-        if self.leader == Some(self.current()) {
+        if self.initial_leader == Some(self.current()) {
             self.switch_to_next();
         }
     }
@@ -144,7 +144,7 @@ impl SourceBrokers {
         loop {
             let broker = self.current();
             let started = Instant::now();
-            let response = self.read_ahead.fetch(from, until);
+            let response = self.read_ahead.fetch_entries(from, until);
             let failure =
                 match await_while_broker_alive(&self.client, broker, self.probe_timeout, response).await {
                     Ok(BackupChunkResponse::Log(chunk)) if chunk.first > from => {
@@ -152,7 +152,7 @@ impl SourceBrokers {
                     }
                     Ok(BackupChunkResponse::Log(chunk)) if chunk.next > from.min(until) => {
                         self.record_progress();
-                        self.read_ahead.adapt_to_chunk(from, &chunk, started.elapsed());
+                        self.read_ahead.adjust_prefetch(from, &chunk, started.elapsed());
                         return Ok(chunk);
                     }
                     // The broker lags behind.
@@ -164,7 +164,7 @@ impl SourceBrokers {
     }
 
     fn switch_to_next(&mut self) {
-        self.brokers.rotate_left(1);
+        self.failover_order.rotate_left(1);
         self.read_ahead = ReadAhead::new(&self.client, self.current());
     }
 
@@ -182,7 +182,7 @@ impl SourceBrokers {
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
         self.failures.push(failure);
         self.switch_to_next();
-        if self.failures.len() < self.brokers.len() {
+        if self.failures.len() < self.failover_order.len() {
             return Ok(());
         }
 

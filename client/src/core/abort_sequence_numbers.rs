@@ -32,30 +32,30 @@ use crate::protocol::{
 
 impl Producer {
     /// Stops retrying a batch. Its sequence numbers are aborted, if that is allowed, before the failure is reported.
-    pub(super) fn set_pending_failure(&mut self, at: usize, reason: NotAppliedError) {
-        self.window[at].pending_failure = Some(reason);
+    pub(super) fn stop_retrying_batch(&mut self, at: usize, reason: NotAppliedError) {
+        self.in_flight_window[at].pending_failure = Some(reason);
         self.has_pending_failures = true;
-        if self.window[at].abort_at == MonotonicInstant::NEVER {
-            self.mark_broken_at(at);
+        if self.in_flight_window[at].abort_at == MonotonicInstant::NEVER {
+            self.mark_broken_from_batch(at);
         }
     }
 
     /// Remembers the sequence numbers of a batch that has reached its deadline, so that they are aborted later.
-    pub(super) fn abort_later(&mut self, at: usize) {
+    pub(super) fn defer_sequence_abort(&mut self, at: usize) {
         let expired = self
             .expired_sequences
-            .get_or_insert(self.window[0].first_sequence..self.window[at].end_sequence());
-        expired.end = expired.end.max(self.window[at].end_sequence());
+            .get_or_insert(self.in_flight_window[0].first_sequence..self.in_flight_window[at].end_sequence());
+        expired.end = expired.end.max(self.in_flight_window[at].end_sequence());
     }
 
     /// Returns whether the producer can abort sequence numbers: it is neither fenced nor broken.
-    pub(super) fn can_abort(&self) -> bool {
-        self.fencing_rejection.is_none() && self.broken_at.is_none()
+    pub(super) fn can_abort_sequences(&self) -> bool {
+        self.fencing_rejection.is_none() && self.broken_from_sequence.is_none()
     }
 
     /// Returns the next abort request to send, if any, and its deadline.
     pub(super) fn next_abort_request(&mut self) -> Option<(Request, MonotonicInstant)> {
-        if self.aborting_through.is_some() || !self.can_abort() {
+        if self.aborting_through.is_some() || !self.can_abort_sequences() {
             return None;
         }
         let (through, deadline) =
@@ -69,7 +69,7 @@ impl Producer {
     /// for it.
     fn next_expired_sequence_to_abort(&self) -> Option<(Sequence, MonotonicInstant)> {
         let expired = self.expired_sequences.as_ref()?;
-        let waiting = self.window.iter().find(|batch| !batch.has_outcome)?;
+        let waiting = self.in_flight_window.iter().find(|batch| !batch.has_outcome)?;
         let end = expired.end.min(expired.start.plus(ABORT_SEQUENCES_MAX));
         Some((Sequence(end.0 - 1), waiting.attempts.deadline()))
     }
@@ -81,9 +81,9 @@ impl Producer {
             return None;
         }
 
-        let mut waiting = self.window.iter().filter(|batch| !batch.has_outcome);
+        let mut waiting = self.in_flight_window.iter().filter(|batch| !batch.has_outcome);
         let is_first = |batch: &InFlightWrite| {
-            self.window.iter().find(|b| !b.has_outcome).map(|b| b.first_sequence)
+            self.in_flight_window.iter().find(|b| !b.has_outcome).map(|b| b.first_sequence)
                 == Some(batch.first_sequence)
         };
         let failing = waiting.find(|batch| match &batch.pending_failure {
@@ -104,16 +104,16 @@ impl Producer {
             }
             CallOutcome::Rejected(rejection @ Rejection::Fenced { .. }) => {
                 // Resend the failing batches to learn their outcomes. No attempt of them can be written from now on.
-                self.window.iter_mut().for_each(|batch| batch.pending_failure = None);
+                self.in_flight_window.iter_mut().for_each(|batch| batch.pending_failure = None);
                 self.mark_fenced(rejection);
             }
             // The abort had the deadline of a batch, which ends now too. The next batch repeats the abort.
             CallOutcome::TimedOut => {}
             CallOutcome::Rejected(rejection) => {
                 self.abort_rejection = Some(rejection);
-                self.mark_broken_from(through);
+                self.mark_broken_from_sequence(through);
             }
-            CallOutcome::Success(_) => self.mark_broken_from(through),
+            CallOutcome::Success(_) => self.mark_broken_from_sequence(through),
         }
         self.advance_window(output);
     }
@@ -127,29 +127,29 @@ impl Producer {
         output: &mut ProducerOutput,
     ) {
         self.first_unsent_index = 0;
-        self.resume_after_gap(0);
+        self.resend_after_sequence_gap(0);
         let left =
             self.expired_sequences.take().map(|expired| expired.start.max(through.plus(1))..expired.end);
         self.expired_sequences = left.filter(|left| !left.is_empty());
 
         let Some(at) = self
-            .window
+            .in_flight_window
             .iter()
             .position(|batch| !batch.has_outcome && batch.end_sequence().0 == through.0 + 1)
         else {
             return;
         };
 
-        match (resolved, self.window[at].pending_failure.take()) {
-            (SequenceOutcome::Aborted, Some(reason)) => self.finish_failed(at, reason, output),
+        match (resolved, self.in_flight_window[at].pending_failure.take()) {
+            (SequenceOutcome::Aborted, Some(reason)) => self.finish_batch_as_failed(at, reason, output),
             // The sequence numbers are committed, by this batch or by a newer writer. Only the digest can tell, so
             // resend the batch and let the broker compare it.
             (
                 SequenceOutcome::Committed { .. } | SequenceOutcome::Aborted | SequenceOutcome::Unwritten,
                 _,
             ) => {
-                self.window[at].abort_at = MonotonicInstant::NEVER;
-                self.window[at].attempts.reset_backoff();
+                self.in_flight_window[at].abort_at = MonotonicInstant::NEVER;
+                self.in_flight_window[at].attempts.reset_backoff();
             }
         }
     }

@@ -30,7 +30,7 @@ pub struct ProducerOptions {
     pub acks: Acks,
     /// Maximum number of batches in flight. Further batches are queued in the producer. At most
     /// [`IN_FLIGHT_BATCHES_MAX`](crate::protocol::limits::IN_FLIGHT_BATCHES_MAX).
-    pub in_flight_batches: usize,
+    pub in_flight_batches_max: usize,
 }
 
 impl Default for ProducerOptions {
@@ -39,7 +39,7 @@ impl Default for ProducerOptions {
             first_sequence: None,
             sequence_mode: SequenceMode::Internal,
             acks: Acks::Quorum,
-            in_flight_batches: 16,
+            in_flight_batches_max: 16,
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct BatchSizer {
     sample_start: Option<MonotonicInstant>,
     sample_bytes: usize,
     /// The bytes and the duration of the last complete sample.
-    last_sample: (usize, Duration),
+    last_throughput_sample: (usize, Duration),
 }
 
 impl BatchSizer {
@@ -33,14 +33,14 @@ impl BatchSizer {
         let Some(start) = self.sample_start else { return self.sample_start = Some(now) };
         self.sample_bytes += bytes;
         if start.until(now) >= BATCH_TIME || self.sample_bytes >= SAMPLE_BYTES_MAX {
-            self.last_sample = (std::mem::take(&mut self.sample_bytes), start.until(now));
+            self.last_throughput_sample = (std::mem::take(&mut self.sample_bytes), start.until(now));
             self.sample_start = Some(now);
         }
     }
 
     /// Returns the limit for the next batch, in bytes.
-    pub(super) fn batch_bytes(&self, round_trip: Duration) -> usize {
-        let (bytes, duration) = self.last_sample;
+    pub(super) fn batch_bytes_limit(&self, round_trip: Duration) -> usize {
+        let (bytes, duration) = self.last_throughput_sample;
         let limit = bytes as u128 * (BATCH_TIME + 2 * round_trip).as_micros() / duration.as_micros().max(1);
         usize::try_from(limit).unwrap_or(usize::MAX).clamp(INITIAL_BATCH_BYTES, BATCH_BYTES_MAX)
     }
@@ -56,11 +56,11 @@ mod tests {
         let mut now = MonotonicInstant(0);
         let mut size_at = |bytes_per_ms: usize| {
             for _ in 0..10 {
-                let bytes = sizer.batch_bytes(Duration::ZERO);
+                let bytes = sizer.batch_bytes_limit(Duration::ZERO);
                 now = now.after(Duration::from_micros((1000 * bytes / bytes_per_ms) as u64));
                 sizer.on_ack(now, bytes);
             }
-            sizer.batch_bytes(Duration::ZERO)
+            sizer.batch_bytes_limit(Duration::ZERO)
         };
         let sizes = [100, 100_000, 1_000, 100].map(&mut size_at);
         assert_eq!(sizes, [INITIAL_BATCH_BYTES, BATCH_BYTES_MAX, 200_000, INITIAL_BATCH_BYTES]);
@@ -74,8 +74,8 @@ mod tests {
         for _ in 0..12 {
             // One round trip to the leader, and one from there to a quorum.
             now = now.after(2 * round_trip);
-            sizer.on_ack(now, sizer.batch_bytes(round_trip));
+            sizer.on_ack(now, sizer.batch_bytes_limit(round_trip));
         }
-        assert_eq!(sizer.batch_bytes(round_trip), BATCH_BYTES_MAX);
+        assert_eq!(sizer.batch_bytes_limit(round_trip), BATCH_BYTES_MAX);
     }
 }

@@ -45,14 +45,14 @@ pub struct Config {
     /// The id of the cluster.
     pub cluster: ClusterId,
     /// The bootstrap brokers, at least one. The client discovers the others from them.
-    pub brokers: Vec<Member>,
+    pub bootstrap_brokers: Vec<Member>,
     /// The minimum timeout for connecting, including the hellos. It grows with the round-trip time, and is doubled
     /// before the client's first success.
-    pub connect_timeout: Duration,
+    pub connect_timeout_min: Duration,
     /// The minimum time for which a broker may send nothing while a request waits for it, before the client tries
     /// another broker. It grows with the round-trip time, the average latency and consecutive timeouts. A good value is
     /// slightly longer than an election.
-    pub response_timeout: Duration,
+    pub response_timeout_min: Duration,
     /// The initial retry backoff. It doubles with each retry.
     pub backoff_min: Duration,
     /// The maximum retry backoff.
@@ -62,12 +62,12 @@ pub struct Config {
 impl Config {
     /// Creates a configuration with the default timeouts.
     #[must_use]
-    pub fn new(cluster: ClusterId, brokers: Vec<Member>) -> Self {
+    pub fn new(cluster: ClusterId, bootstrap_brokers: Vec<Member>) -> Self {
         Self {
             cluster,
-            brokers,
-            connect_timeout: Duration::from_secs(2),
-            response_timeout: Duration::from_millis(350),
+            bootstrap_brokers,
+            connect_timeout_min: Duration::from_secs(2),
+            response_timeout_min: Duration::from_millis(350),
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_millis(500),
         }
@@ -76,8 +76,8 @@ impl Config {
 
 /// The sans-io state machine of one client of a cluster.
 ///
-/// Calls, producers and subscriptions are identified by *handles* from one counter (`last_handle`). Fencing tokens draw
-/// from the same counter, which orders them relative to requests.
+/// Calls, producers and subscriptions are identified by *handles* from one counter (`last_allocated_handle`). Fencing
+/// tokens draw from the same counter, which orders them relative to requests.
 ///
 /// Invariants:
 /// - each id in `in_flight` is an attempt whose response its owner still needs;
@@ -88,25 +88,25 @@ impl Config {
 pub struct ClientCore {
     pub(super) config: Config,
     pub(super) rng: ChaCha8Rng,
-    pub(super) routing: BrokerRouter,
+    pub(super) router: BrokerRouter,
     pub(super) response_timer: Option<ResponseTimer>,
     pub(super) timeline: Option<Timeline>,
-    pub(super) last_seen: Option<LastSeenLogPosition>,
+    pub(super) last_seen_position: Option<LastSeenLogPosition>,
     /// The last log time in milliseconds that a broker reported, and when it was received.
-    pub(super) log_time_ms: (u64, MonotonicInstant),
-    pub(super) tokens: FencingTokens,
-    pub(super) pending_opens: BTreeMap<LocalProducerId, PendingProducerOpen>,
+    pub(super) last_reported_log_time_ms: (u64, MonotonicInstant),
+    pub(super) fencing_tokens: FencingTokens,
+    pub(super) pending_producer_opens: BTreeMap<LocalProducerId, PendingProducerOpen>,
     pub(super) producers: BTreeMap<LocalProducerId, Producer>,
     pub(super) keep_alives: KeepAliveSchedule,
     /// The pending calls. They are boxed, because each removal from the map moves the neighbouring entries.
     pub(super) calls: BTreeMap<CallId, Box<PendingCall>>,
     /// The calls that open a producer or abort its sequence numbers.
-    pub(super) calls_of_producers: BTreeSet<(LocalProducerId, CallId)>,
+    pub(super) producer_control_calls: BTreeSet<(LocalProducerId, CallId)>,
     pub(super) subscriptions: BTreeMap<LocalSubscriptionId, Subscription>,
     /// The routes to which the streams of the subscriptions were last moved.
     pub(super) subscription_routes: Option<SubscriptionRoutes>,
     /// The time by which the follower must accept another stream, if one waits for that.
-    pub(super) subscribe_deadline: MonotonicInstant,
+    pub(super) follower_accept_deadline: MonotonicInstant,
     pub(super) in_flight: InFlightRequests,
     pub(super) scheduler: RequestScheduler,
     /// The routing generation at the last flush, and whether its target was confirmed as the leader.
@@ -114,7 +114,7 @@ pub struct ClientCore {
     /// The handle of the producer at which the round-robin resumes when there is capacity again.
     pub(super) next_producer_to_flush: u64,
     pub(super) last_request_id: u64,
-    pub(super) last_handle: u64,
+    pub(super) last_allocated_handle: u64,
     pub(super) wake_at: MonotonicInstant,
     /// The time of the last input that has not been flushed yet.
     unflushed_input_at: Option<MonotonicInstant>,
@@ -133,30 +133,31 @@ impl ClientCore {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let backoff = ExponentialBackoff { min: config.backoff_min, max: config.backoff_max };
         let routing_rng = ChaCha8Rng::from_rng(&mut rng);
-        let routing = BrokerRouter::new(&config.brokers, backoff, config.connect_timeout, routing_rng);
+        let router =
+            BrokerRouter::new(&config.bootstrap_brokers, backoff, config.connect_timeout_min, routing_rng);
         let mut core = Self {
             config,
             rng,
-            routing,
+            router,
             response_timer: None,
             timeline: None,
-            last_seen: None,
-            log_time_ms: (0, now),
-            tokens: FencingTokens::default(),
-            pending_opens: BTreeMap::new(),
+            last_seen_position: None,
+            last_reported_log_time_ms: (0, now),
+            fencing_tokens: FencingTokens::default(),
+            pending_producer_opens: BTreeMap::new(),
             producers: BTreeMap::new(),
             keep_alives: KeepAliveSchedule::default(),
             calls: BTreeMap::new(),
-            calls_of_producers: BTreeSet::new(),
+            producer_control_calls: BTreeSet::new(),
             subscriptions: BTreeMap::new(),
             subscription_routes: None,
-            subscribe_deadline: MonotonicInstant::NEVER,
+            follower_accept_deadline: MonotonicInstant::NEVER,
             in_flight: InFlightRequests::default(),
             scheduler: RequestScheduler::default(),
             last_flush_route: (0, false),
             next_producer_to_flush: 0,
             last_request_id: 0,
-            last_handle: 0,
+            last_allocated_handle: 0,
             wake_at: now,
             unflushed_input_at: None,
             pending_io_actions: VecDeque::new(),
@@ -176,7 +177,7 @@ impl ClientCore {
         options: ProducerOptions,
         deadline: MonotonicInstant,
     ) -> LocalProducerId {
-        let key = LocalProducerId(self.next_handle());
+        let key = LocalProducerId(self.allocate_handle());
         let instance = Instance(self.rng.random());
         self.start_opening_producer(
             now,
@@ -190,14 +191,14 @@ impl ClientCore {
     /// Opens an anonymous producer with a session of the given TTL. The client renews the session until the producer is
     /// closed. Its sequence numbers start at 0 and have no external meaning. Ends with [`ClientCoreEvent::Opened`] or
     /// [`ClientCoreEvent::OpenFailed`].
-    pub fn open_session(
+    pub fn open_anonymous_producer(
         &mut self,
         now: MonotonicInstant,
         ttl: Duration,
         options: ProducerOptions,
         deadline: MonotonicInstant,
     ) -> LocalProducerId {
-        let key = LocalProducerId(self.next_handle());
+        let key = LocalProducerId(self.allocate_handle());
         let instance = Instance(self.rng.random());
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let options =
@@ -224,7 +225,7 @@ impl ClientCore {
             opening.current_request(),
             RequestAttempts::new(deadline),
         );
-        self.pending_opens.insert(key, opening);
+        self.pending_producer_opens.insert(key, opening);
         self.schedule_flush(now);
     }
 
@@ -247,8 +248,8 @@ impl ClientCore {
             return Err(EnqueueError::Empty);
         }
         let open = self.producers.get_mut(&producer).ok_or(EnqueueError::NotOpen)?;
-        let first = open.append(now, self.last_handle, batch, deadline)?;
-        self.reschedule(now, producer.0);
+        let first = open.append(now, self.last_allocated_handle, batch, deadline)?;
+        self.reschedule_handle(now, producer.0);
         self.schedule_flush(now);
         Ok(first)
     }
@@ -266,44 +267,46 @@ impl ClientCore {
         transaction: Transaction,
         deadline: MonotonicInstant,
     ) -> Result<Sequence, EnqueueError> {
-        let token_cutoff = self.token_cutoff(&transaction);
+        let token_cutoff = self.fencing_token_cutoff(&transaction);
         let open = self.producers.get_mut(&producer).ok_or(EnqueueError::NotOpen)?;
         let first = open.transact(now, token_cutoff, transaction, deadline)?;
-        self.reschedule(now, producer.0);
+        self.reschedule_handle(now, producer.0);
         self.schedule_flush(now);
         Ok(first)
     }
 
     /// Sends a transaction with an idempotency key instead of a producer, so that it is applied at most once. It must
     /// not append records, and the client must have connected before. Ends as [`ClientCore::call`] does.
-    pub fn transact_once(
+    pub fn transact_idempotent(
         &mut self,
         now: MonotonicInstant,
         transaction: Transaction,
         deadline: MonotonicInstant,
     ) -> CallId {
-        let idempotency_key = self.idempotency_key(now, deadline);
-        let token_cutoff = self.token_cutoff(&transaction);
+        let idempotency_key = self.new_idempotency_key(now, deadline);
+        let token_cutoff = self.fencing_token_cutoff(&transaction);
         let call = self.call(now, transaction.into_idempotent_request(idempotency_key), deadline);
-        self.calls.entry(call).and_modify(|pending| pending.token_cutoff = token_cutoff);
+        self.calls.entry(call).and_modify(|pending| pending.fencing_token_cutoff = token_cutoff);
         call
     }
 
     /// Returns the cutoff for a transaction's fencing tokens, as a value of the handle counter. Tokens added after it
     /// are not sent. The cutoff can be in the past, because the transaction may have been queued before it reached the
     /// core.
-    fn token_cutoff(&self, transaction: &Transaction) -> u64 {
-        let before = transaction.newest_token.and_then(|newest| self.tokens.cutoff_excluding_newer(newest));
-        before.unwrap_or(self.last_handle)
+    fn fencing_token_cutoff(&self, transaction: &Transaction) -> u64 {
+        let before = transaction
+            .newest_token_at_submit
+            .and_then(|newest| self.fencing_tokens.cutoff_excluding_newer(newest));
+        before.unwrap_or(self.last_allocated_handle)
     }
 
     /// Creates an idempotency key that stays valid until the deadline.
-    pub(super) fn idempotency_key(
+    pub(super) fn new_idempotency_key(
         &mut self,
         now: MonotonicInstant,
         deadline: MonotonicInstant,
     ) -> IdempotencyKey {
-        let (reported_ms, reported_at) = self.log_time_ms;
+        let (reported_ms, reported_at) = self.last_reported_log_time_ms;
         // The margin covers clock drift between the broker and this machine.
         let ahead = reported_at.until(now) + now.until(deadline).min(TIMEOUT_MAX) + IDEMPOTENCY_MARGIN;
         let until_ms = reported_ms + u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX);
@@ -312,11 +315,11 @@ impl ClientCore {
 
     /// Closes a producer and abandons its in-flight writes. It gets no further events.
     pub fn close_producer(&mut self, producer: LocalProducerId) {
-        self.pending_opens.remove(&producer);
+        self.pending_producer_opens.remove(&producer);
         self.scheduler.remove(producer.0);
-        self.cancel_calls_of(producer);
+        self.cancel_producer_calls(producer);
         let open = self.producers.remove(&producer);
-        self.cancel_attempts(open.into_iter().flat_map(|open| open.request_ids()));
+        self.cancel_attempts(open.into_iter().flat_map(|open| open.pending_request_ids()));
     }
 
     /// Sends a request to the leader. Ends with [`ClientCoreEvent::CallSucceeded`], [`ClientCoreEvent::CallFailed`] or,
@@ -342,7 +345,7 @@ impl ClientCore {
         let request = request.into();
         let to = if request.is_write() { TargetBroker::Leader } else { target };
         let call = self.start_call(CallOrigin::Caller, to, request, RequestAttempts::new(deadline));
-        if let Some(broker) = target.broker().filter(|broker| !self.routing.is_known_broker(*broker)) {
+        if let Some(broker) = target.broker().filter(|broker| !self.router.is_known_broker(*broker)) {
             self.remove_call(call);
             self.events.push_back(ClientCoreEvent::CallFailed {
                 call,
@@ -353,9 +356,9 @@ impl ClientCore {
     }
 
     /// Sets additional fencing tokens for one call.
-    pub fn set_call_tokens(&mut self, call: CallId, tokens: Vec<Token>) {
+    pub fn set_call_fencing_tokens(&mut self, call: CallId, tokens: Vec<Token>) {
         if let Some(pending) = self.calls.get_mut(&call) {
-            pending.tokens = tokens;
+            pending.extra_fencing_tokens = tokens;
         }
     }
 
@@ -366,19 +369,19 @@ impl ClientCore {
     ///
     /// Returns [`Rejection::TooLarge`] if `scopes` is empty and the client already has
     /// [`UNSCOPED_TOKENS_MAX`](crate::protocol::limits::UNSCOPED_TOKENS_MAX) unscoped tokens.
-    pub fn add_token(&mut self, token: Token, scopes: Vec<FenceScope>) -> Result<(), Rejection> {
-        let key = self.next_handle();
-        self.tokens.insert(token, scopes, key)
+    pub fn add_fencing_token(&mut self, token: Token, scopes: Vec<FenceScope>) -> Result<(), Rejection> {
+        let key = self.allocate_handle();
+        self.fencing_tokens.insert(token, scopes, key)
     }
 
     /// Returns the fencing tokens that may belong to a scope: those for this scope, and the unscoped ones.
-    pub fn tokens(&self, scope: &FenceScope) -> impl Iterator<Item = Token> {
-        self.tokens.candidates_for_scope(scope)
+    pub fn fencing_tokens(&self, scope: &FenceScope) -> impl Iterator<Item = Token> {
+        self.fencing_tokens.candidates_for_scope(scope)
     }
 
     /// Stops sending a fencing token.
-    pub fn remove_token(&mut self, token: Token) {
-        self.tokens.remove(token);
+    pub fn remove_fencing_token(&mut self, token: Token) {
+        self.fencing_tokens.remove(token);
     }
 
     /// Subscribes to the log from an offset. Emits [`ClientCoreEvent::Records`] until the caller unsubscribes, or
@@ -399,8 +402,13 @@ impl ClientCore {
 
     /// Makes a filtered subscription emit [`ClientCoreEvent::Records`] as soon as the log has reached this offset. It
     /// otherwise reports skipped records only about once per second.
-    pub fn await_offset(&mut self, now: MonotonicInstant, subscription: LocalSubscriptionId, offset: Offset) {
-        if self.subscriptions.get_mut(&subscription).is_some_and(|state| state.await_offset(offset)) {
+    pub fn request_progress_at(
+        &mut self,
+        now: MonotonicInstant,
+        subscription: LocalSubscriptionId,
+        offset: Offset,
+    ) {
+        if self.subscriptions.get_mut(&subscription).is_some_and(|state| state.request_progress_at(offset)) {
             self.reopen_stream(now, subscription);
             self.schedule_flush(now);
         }
@@ -413,7 +421,7 @@ impl ClientCore {
     }
 
     fn add_subscription(&mut self, now: MonotonicInstant, state: Subscription) -> LocalSubscriptionId {
-        let key = LocalSubscriptionId(self.next_handle());
+        let key = LocalSubscriptionId(self.allocate_handle());
         self.subscriptions.insert(key, state);
         self.scheduler.insert(key.0, RequestLane::Subscriptions, MonotonicInstant::NEVER);
         self.schedule_flush(now);
@@ -423,7 +431,7 @@ impl ClientCore {
     /// Cancels a subscription. It gets no further events.
     pub fn unsubscribe(&mut self, subscription: LocalSubscriptionId) {
         self.scheduler.remove(subscription.0);
-        let stream = self.subscriptions.remove(&subscription).and_then(|state| state.stream());
+        let stream = self.subscriptions.remove(&subscription).and_then(|state| state.active_stream());
         if let Some((id, broker)) = stream {
             self.in_flight.remove(id);
             self.pending_io_actions.push_back(IoAction::Unsubscribe { broker, id });
@@ -438,9 +446,9 @@ impl ClientCore {
             return self.handle_disconnected(now, broker);
         }
 
-        if self.routing.on_connected(now, broker, &hello.members, hello.leader) {
+        if self.router.on_connected(now, broker, &hello.members, hello.leader) {
             self.timeline = Some(hello.timeline);
-            self.log_time_ms = (hello.log_time_ms, now);
+            self.last_reported_log_time_ms = (hello.log_time_ms, now);
             self.events.push_back(ClientCoreEvent::Connected { broker });
         }
         self.schedule_flush(now);
@@ -464,14 +472,14 @@ impl ClientCore {
 
     /// Reports the round-trip time that the transport has measured on the connection to a broker. Without that, the
     /// core derives it from the duration of the handshake, which includes any other delay.
-    pub fn handle_round_trip(&mut self, broker: BrokerId, round_trip: Duration) {
-        self.routing.record_round_trip(broker, round_trip);
+    pub fn handle_rtt_sample(&mut self, broker: BrokerId, round_trip: Duration) {
+        self.router.record_round_trip(broker, round_trip);
     }
 
     /// Reports the members that a broker of the cluster has named.
-    pub fn handle_members(&mut self, now: MonotonicInstant, members: &[Member]) {
-        self.routing.update_members(members);
-        self.routing.switch_if_slow_to_connect(now);
+    pub fn handle_member_list(&mut self, now: MonotonicInstant, members: &[Member]) {
+        self.router.update_members(members);
+        self.router.switch_if_slow_to_connect(now);
         self.schedule_flush(now);
     }
 
@@ -488,22 +496,22 @@ impl ClientCore {
 
     /// Reports that a connection was lost or could not be established.
     pub fn handle_disconnected(&mut self, now: MonotonicInstant, broker: BrokerId) {
-        self.routing.on_disconnected(now, broker);
-        self.fail_in_flight(now, broker);
+        self.router.on_disconnected(now, broker);
+        self.mark_in_flight_lost(now, broker);
         self.schedule_flush(now);
     }
 
     /// Closes a connection that the router no longer uses.
     pub(super) fn drop_connection(&mut self, now: MonotonicInstant, broker: BrokerId) {
         self.pending_io_actions.push_back(IoAction::Disconnect { broker });
-        self.fail_in_flight(now, broker);
+        self.mark_in_flight_lost(now, broker);
     }
 
     /// Marks all attempts that were sent to this broker as lost.
-    fn fail_in_flight(&mut self, now: MonotonicInstant, broker: BrokerId) {
+    fn mark_in_flight_lost(&mut self, now: MonotonicInstant, broker: BrokerId) {
         // Return early if nothing was in flight. A broker that is down fails every reconnect, which must not trigger a
         // scan of all calls, producers and subscriptions.
-        if !self.in_flight.remove_broker(broker) {
+        if !self.in_flight.remove_all_sent_to(broker) {
             return;
         }
 
@@ -513,7 +521,7 @@ impl ClientCore {
 
         for state in self.subscriptions.values_mut() {
             if state.on_disconnected(broker) {
-                let pause = self.routing.reconnect_delay(state.attempts.retries());
+                let pause = self.router.resubscribe_delay(state.attempts.backoff_count());
                 state.attempts.back_off(now, pause);
             }
         }
@@ -532,22 +540,22 @@ impl ClientCore {
     ) {
         // A delivery may have been buffered for a long time, so it does not prove that the broker is alive.
         if !matches!(response, Response::Delivery(_) | Response::Changes(_)) {
-            self.routing.mark_alive(broker);
+            self.router.mark_alive(broker);
             self.stop_response_timer(broker);
         }
 
         if let Response::LeaderChanged(changed) = response {
-            if self.routing.on_leader_changed(now, broker, changed) {
+            if self.router.on_leader_changed(now, broker, changed) {
                 self.drop_connection(now, changed.leader);
             }
             return self.schedule_flush(now);
         }
 
         if let Response::MembersChanged(members) = &response {
-            return self.handle_members(now, members);
+            return self.handle_member_list(now, members);
         }
         if let Response::FollowerUnreachable(follower) = response {
-            self.routing.avoid_follower(now, follower);
+            self.router.avoid_follower(now, follower);
             return self.schedule_flush(now);
         }
         self.dispatch_response(now, broker, id, response);
@@ -591,11 +599,11 @@ impl ClientCore {
 
     /// Processes the timers that have expired at `now`.
     pub fn handle_timeout(&mut self, now: MonotonicInstant) {
-        for broker in self.routing.expire_connects(now) {
+        for broker in self.router.expire_connect_attempts(now) {
             self.drop_connection(now, broker);
         }
         self.expire_response_timer(now);
-        self.expire_subscribe_timer(now);
+        self.expire_follower_accept_timer(now);
 
         let mut output = ProducerOutput::default();
         let expired = self.scheduler.expired_handles(now);
@@ -607,8 +615,8 @@ impl ClientCore {
 
         self.apply_producer_output(output);
         for key in expired {
-            self.expire_call(now, CallId(key));
-            self.reschedule(now, key);
+            self.expire_call_if_overdue(now, CallId(key));
+            self.reschedule_handle(now, key);
         }
         self.schedule_flush(now);
     }
@@ -616,7 +624,7 @@ impl ClientCore {
     /// Returns the next I/O action, if any. Requests to one broker must be sent in this order.
     pub fn poll_transmit(&mut self) -> Option<IoAction> {
         if let Some(now) = self.unflushed_input_at.take() {
-            self.flush(now);
+            self.flush_ready_requests(now);
         }
         self.pending_io_actions.pop_front()
     }
@@ -636,20 +644,20 @@ impl ClientCore {
 
     /// Returns the known brokers of the cluster, ordered by id.
     pub fn brokers(&self) -> impl Iterator<Item = Member> {
-        self.routing.members()
+        self.router.members()
     }
 
     /// Returns the leader, or `None` if it is unknown or not connected.
     #[must_use]
     pub fn leader(&self) -> Option<BrokerId> {
-        self.routing.leader()
+        self.router.leader()
     }
 
     /// Returns the round-trip time to the most distant broker that the client has connected to, or zero before the
     /// first connection.
     #[must_use]
-    pub fn round_trip(&self) -> Duration {
-        self.routing.longest_round_trip()
+    pub fn longest_round_trip(&self) -> Duration {
+        self.router.longest_round_trip()
     }
 
     /// Returns the subscription that owns the stream with this request id.
@@ -674,7 +682,7 @@ impl ClientCore {
     /// briefly. The size follows the rate at which the producer's batches are acknowledged.
     #[must_use]
     pub fn batch_bytes_limit(&self, producer: LocalProducerId) -> Option<usize> {
-        Some(self.producers.get(&producer)?.batch_sizer.batch_bytes(self.round_trip()))
+        Some(self.producers.get(&producer)?.batch_sizer.batch_bytes_limit(self.longest_round_trip()))
     }
 
     /// Returns whether a request belongs to a producer of large batches. The driver sends such requests on a stream of
@@ -713,8 +721,8 @@ impl ClientCore {
         self.unflushed_input_at = Some(now);
     }
 
-    pub(super) fn next_handle(&mut self) -> u64 {
-        self.last_handle += 1;
-        self.last_handle
+    pub(super) fn allocate_handle(&mut self) -> u64 {
+        self.last_allocated_handle += 1;
+        self.last_allocated_handle
     }
 }

@@ -100,7 +100,7 @@ impl FencingTokens {
     /// Returns the fencing tokens that a request needs, in ascending order. `as_of` is the core's handle counter when
     /// the request was submitted, and `producer` is the scope of the named producer that sends it. The search stops
     /// once it has found more than [`TOKENS_MAX`].
-    pub(super) fn required_for(
+    pub(super) fn required_for_request(
         &self,
         request: &Request,
         producer: Option<&FenceScope>,
@@ -116,12 +116,12 @@ impl FencingTokens {
             found.extend(self.newest_for_scope(scope, as_of));
             (found.len() <= TOKENS_MAX).then_some(())
         };
-        let _is_complete = self.visit_scopes(request, producer, &mut add);
+        let _is_complete = self.visit_request_scopes(request, producer, &mut add);
         found.into_iter().collect()
     }
 
     /// Calls `visit` with each scope that can cover the request, until it returns `None`.
-    fn visit_scopes(
+    fn visit_request_scopes(
         &self,
         request: &Request,
         producer: Option<&FenceScope>,
@@ -131,12 +131,14 @@ impl FencingTokens {
         let transaction = match request {
             Request::Txn(transaction) => transaction,
             Request::OpenProducer(open) => return visit(&FenceScope::Producer(open.name.clone())),
-            Request::Append(append) => return self.topic_scope(&append.batch).iter().try_for_each(visit),
+            Request::Append(append) => {
+                return self.batch_topic_scope(&append.batch).iter().try_for_each(visit);
+            }
             Request::ChangeTopic(change) => return visit(&FenceScope::Topic(change.name.clone())),
             _ => return Some(()),
         };
         let batches = transaction.then.batches.iter().chain(&transaction.otherwise.batches);
-        batches.filter_map(|batch| self.topic_scope(batch)).try_for_each(|scope| visit(&scope))?;
+        batches.filter_map(|batch| self.batch_topic_scope(batch)).try_for_each(|scope| visit(&scope))?;
 
         for op in transaction.then.ops.iter().chain(&transaction.otherwise.ops) {
             match op {
@@ -159,7 +161,7 @@ impl FencingTokens {
     }
 
     /// Returns the scope of a batch's topic, if the client holds a token for any topic.
-    fn topic_scope(&self, batch: &Bytes) -> Option<FenceScope> {
+    fn batch_topic_scope(&self, batch: &Bytes) -> Option<FenceScope> {
         self.by_scope.range(FenceScope::Topic(String::new())..).next()?;
         Some(FenceScope::Topic(Batch::parse_trusted(batch.clone()).ok()?.topic()?.to_owned()))
     }
@@ -222,7 +224,8 @@ mod tests {
     }
 
     fn required_tokens(tokens: &FencingTokens, op: Op) -> Vec<u64> {
-        let needed = tokens.required_for(&txn_request(Transaction::new().otherwise(op)), None, u64::MAX);
+        let needed =
+            tokens.required_for_request(&txn_request(Transaction::new().otherwise(op)), None, u64::MAX);
         needed.into_iter().map(|token| token.0).collect()
     }
 
@@ -254,9 +257,9 @@ mod tests {
         tokens.insert(Token(7), Vec::new(), 1).unwrap();
         assert_eq!(required_tokens(&tokens, Op::put("a", "")), [0, 7]);
         for request in
-            [GetEndRequest::now().into(), KeepAliveRequest { sessions: vec![ProducerId(1)] }.into()]
+            [GetEndRequest::current().into(), KeepAliveRequest { sessions: vec![ProducerId(1)] }.into()]
         {
-            assert_eq!(tokens.required_for(&request, None, u64::MAX), []);
+            assert_eq!(tokens.required_for_request(&request, None, u64::MAX), []);
         }
     }
 
@@ -264,8 +267,8 @@ mod tests {
     fn write_gets_the_newest_token_that_predates_it() {
         let mut tokens = tokens_for_scopes([prefix_scope("a"), prefix_scope("a"), prefix_scope("a")]);
         let put = txn_request(Transaction::new().then(Op::put("a", "")));
-        assert_eq!(tokens.required_for(&put, None, 1), [Token(1)]);
-        assert_eq!(tokens.required_for(&put, None, 2), [Token(2)]);
+        assert_eq!(tokens.required_for_request(&put, None, 1), [Token(1)]);
+        assert_eq!(tokens.required_for_request(&put, None, 2), [Token(2)]);
         (0..3).for_each(|n| tokens.remove(Token(n)));
         assert!(tokens.held.is_empty() && tokens.by_scope.is_empty());
     }

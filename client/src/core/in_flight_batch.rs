@@ -16,9 +16,9 @@ pub(super) struct InFlightWrite {
     pub(super) payload: WritePayload,
     /// The value of the core's handle counter when the write was enqueued. Fencing tokens that were added later are not
     /// sent with the write.
-    pub(super) token_cutoff: u64,
-    /// The total [`WritePayload::dedup_entries`] of the producer's earlier writes.
-    pub(super) dedup_entries_before: u64,
+    pub(super) fencing_token_cutoff: u64,
+    /// The total [`WritePayload::dedup_entry_count`] of the producer's earlier writes.
+    pub(super) prior_dedup_entry_count: u64,
     pub(super) has_outcome: bool,
     /// Whether a leader has reported the batch as stored on its own disk, and the event was emitted.
     pub(super) is_acked_by_leader: bool,
@@ -39,7 +39,7 @@ pub(super) enum WritePayload {
 
 impl WritePayload {
     /// Returns how many entries the write can take in a broker's deduplication window.
-    pub(super) fn dedup_entries(&self) -> u64 {
+    pub(super) fn dedup_entry_count(&self) -> u64 {
         match self {
             Self::Batch(_) => 1,
             Self::Transaction(txn) => 1 + txn.then.batches.len().max(txn.otherwise.batches.len()) as u64,
@@ -66,7 +66,7 @@ impl InFlightWrite {
         first_sequence: Sequence,
         sequence_count: u32,
         payload: WritePayload,
-        (key, dedup_entries_before): (u64, u64),
+        (key, prior_dedup_entry_count): (u64, u64),
         (abort_at, deadline): (MonotonicInstant, MonotonicInstant),
     ) -> Self {
         let attempts = RequestAttempts::new(deadline);
@@ -74,8 +74,8 @@ impl InFlightWrite {
             first_sequence,
             sequence_count,
             payload,
-            token_cutoff: key,
-            dedup_entries_before,
+            fencing_token_cutoff: key,
+            prior_dedup_entry_count,
             has_outcome: false,
             is_acked_by_leader: false,
             pending_failure: None,
@@ -131,7 +131,7 @@ impl InFlightWrite {
                 first,
                 count,
                 payload,
-                (self.token_cutoff, self.dedup_entries_before),
+                (self.fencing_token_cutoff, self.prior_dedup_entry_count),
                 (self.abort_at, deadline),
             )
         };

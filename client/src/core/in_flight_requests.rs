@@ -37,7 +37,7 @@ pub(super) struct SentRequest {
 
 impl SentRequest {
     /// Returns whether the request was sent directly to a broker, instead of being routed to the leader.
-    pub(super) fn is_direct(&self) -> bool {
+    pub(super) fn bypasses_leader_routing(&self) -> bool {
         self.routing_generation == 0
     }
 }
@@ -68,7 +68,7 @@ impl InFlightRequests {
     }
 
     /// Removes all attempts that were sent to a broker. Returns whether there were any.
-    pub(super) fn remove_broker(&mut self, broker: BrokerId) -> bool {
+    pub(super) fn remove_all_sent_to(&mut self, broker: BrokerId) -> bool {
         let before = self.by_id.len();
         self.by_id.retain(|_, request| request.broker != broker);
         self.counts_by_lane.retain(|(at, _), _| *at != broker);
@@ -76,7 +76,7 @@ impl InFlightRequests {
     }
 
     /// Returns whether a call or batch for the leader awaits a response from a broker that `is_included` selects.
-    pub(super) fn has_leader_request(&self, is_included: impl Fn(BrokerId) -> bool) -> bool {
+    pub(super) fn awaits_leader_response(&self, is_included: impl Fn(BrokerId) -> bool) -> bool {
         use RequestLane::{Calls, Producers, Renewals};
         self.counts_by_lane.iter().any(|((broker, lane), count)| {
             *count > 0
@@ -86,7 +86,7 @@ impl InFlightRequests {
     }
 
     /// Returns whether this class of requests has reached its in-flight limit at this broker.
-    pub(super) fn is_full(&self, broker: BrokerId, lane: RequestLane) -> bool {
+    pub(super) fn is_lane_full(&self, broker: BrokerId, lane: RequestLane) -> bool {
         let limit = match lane {
             RequestLane::Renewals | RequestLane::Calls(_) => CALLS_IN_FLIGHT_MAX,
             RequestLane::Producers => WRITES_IN_FLIGHT_MAX,

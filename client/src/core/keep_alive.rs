@@ -19,12 +19,12 @@ const COALESCE_DIVISOR: u32 = 4;
 
 /// The keep-alive schedule of all sessions.
 ///
-/// Invariant: each session is either in `due` or in one renewal of `in_flight`, as its `state` says.
+/// Invariant: each session is either in `due` or in one renewal of `in_flight_renewals`, as its `state` says.
 #[derive(Debug, Default)]
 pub(super) struct KeepAliveSchedule {
-    sessions: BTreeMap<LocalProducerId, RenewedSession>,
+    sessions_by_producer: BTreeMap<LocalProducerId, RenewedSession>,
     by_due_time: BTreeSet<(MonotonicInstant, LocalProducerId)>,
-    in_flight: BTreeMap<CallId, Renewal>,
+    in_flight_renewals: BTreeMap<CallId, Renewal>,
 }
 
 #[derive(Debug)]
@@ -45,7 +45,7 @@ struct Renewal {
     /// The producers whose sessions this request renews, in request order.
     producers: Vec<LocalProducerId>,
     /// Number of these producers that are still open.
-    open_producers: usize,
+    open_producer_count: usize,
 }
 
 impl KeepAliveSchedule {
@@ -58,20 +58,21 @@ impl KeepAliveSchedule {
         ttl: Duration,
     ) {
         let due = now.after(ttl / RENEWALS_PER_TTL);
-        self.sessions.insert(producer, RenewedSession { session, ttl, state: RenewalState::Due(due) });
+        self.sessions_by_producer
+            .insert(producer, RenewedSession { session, ttl, state: RenewalState::Due(due) });
         self.by_due_time.insert((due, producer));
     }
 
     /// Stops renewing a session. Returns the keep-alive call in flight if it renews no other session and can be
     /// cancelled.
     pub(super) fn remove(&mut self, producer: LocalProducerId) -> Option<CallId> {
-        match self.sessions.remove(&producer)?.state {
+        match self.sessions_by_producer.remove(&producer)?.state {
             RenewalState::Due(due) => _ = self.by_due_time.remove(&(due, producer)),
             RenewalState::InFlight(call) => {
-                let renewal = self.in_flight.get_mut(&call)?;
-                renewal.open_producers -= 1;
-                if renewal.open_producers == 0 {
-                    return self.in_flight.remove(&call).map(|_| call);
+                let renewal = self.in_flight_renewals.get_mut(&call)?;
+                renewal.open_producer_count -= 1;
+                if renewal.open_producer_count == 0 {
+                    return self.in_flight_renewals.remove(&call).map(|_| call);
                 }
             }
         }
@@ -79,7 +80,7 @@ impl KeepAliveSchedule {
     }
 
     /// Returns the time at which the next renewal is due.
-    pub(super) fn next_due(&self) -> MonotonicInstant {
+    pub(super) fn next_renewal_at(&self) -> MonotonicInstant {
         self.by_due_time.first().map_or(MonotonicInstant::NEVER, |(due, _)| *due)
     }
 
@@ -94,7 +95,7 @@ impl KeepAliveSchedule {
         let mut ttl = Duration::ZERO;
         while sessions.len() < RENEWALS_MAX
             && let Some(&(due, producer)) = self.by_due_time.first()
-            && let Some(entry) = self.sessions.get_mut(&producer)
+            && let Some(entry) = self.sessions_by_producer.get_mut(&producer)
             && due <= now.after(entry.ttl / RENEWALS_PER_TTL / COALESCE_DIVISOR)
         {
             self.by_due_time.pop_first();
@@ -104,15 +105,15 @@ impl KeepAliveSchedule {
             ttl = ttl.max(entry.ttl);
         }
 
-        self.in_flight.insert(call, Renewal { open_producers: producers.len(), producers });
+        self.in_flight_renewals.insert(call, Renewal { open_producer_count: producers.len(), producers });
         (KeepAliveRequest { sessions }, ttl)
     }
 
     /// Finishes a renewal with the TTLs from its response. A session without a TTL is not renewed again.
     pub(super) fn finish_renewal(&mut self, now: MonotonicInstant, call: CallId, ttls_ms: &[u64]) {
-        let Some(renewal) = self.in_flight.remove(&call) else { return };
+        let Some(renewal) = self.in_flight_renewals.remove(&call) else { return };
         for (at, producer) in renewal.producers.into_iter().enumerate() {
-            if let Some(RenewedSession { session, ttl, .. }) = self.sessions.remove(&producer)
+            if let Some(RenewedSession { session, ttl, .. }) = self.sessions_by_producer.remove(&producer)
                 && ttls_ms.get(at).is_some_and(|ttl_ms| *ttl_ms != 0)
             {
                 self.insert(now, producer, session, ttl);

@@ -36,16 +36,17 @@ impl ClientCore {
     /// Starts the response timer if requests wait for the target, and sends a probe if one is needed.
     pub(super) fn send_probe_if_needed(&mut self, now: MonotonicInstant, route: Route) {
         let broker = route.broker;
-        self.response_timer.take_if(|timer| timer.route.generation != route.generation);
-        let needs_confirmation = !route.is_confirmed && self.in_flight.has_leader_request(|at| at != broker);
+        self.response_timer.take_if(|timer| timer.route.routing_generation != route.routing_generation);
+        let needs_confirmation =
+            !route.is_broker_confirmed && self.in_flight.awaits_leader_response(|at| at != broker);
         if self.response_timer.is_none()
-            && (needs_confirmation || self.in_flight.has_leader_request(|at| at == broker))
+            && (needs_confirmation || self.in_flight.awaits_leader_response(|at| at == broker))
         {
             self.start_response_timer(now, route, false);
         }
 
         let needs_probe = needs_confirmation || self.response_timer.is_some_and(|timer| timer.is_probing);
-        if needs_probe && !self.in_flight.is_full(broker, RequestLane::Probes) {
+        if needs_probe && !self.in_flight.is_lane_full(broker, RequestLane::Probes) {
             let id = self.register_attempt(now, route, RequestLane::Probes, RequestOwner::Probe);
             let context = self.request_metadata(now, MonotonicInstant::NEVER);
             let request = GetStatusRequest.into();
@@ -69,7 +70,9 @@ impl ClientCore {
             Some(ResponseTimer { route, is_probing: false, .. }) => {
                 self.start_response_timer(now, route, true);
             }
-            Some(ResponseTimer { route, .. }) => self.routing.on_timeout(now, route.generation),
+            Some(ResponseTimer { route, .. }) => {
+                self.router.on_response_timeout(now, route.routing_generation);
+            }
             None => {}
         }
     }
@@ -90,15 +93,15 @@ impl ClientCore {
             Response::GetStatus(report) => {
                 let status = &report.status;
                 if status.role != RaftRole::Leader
-                    || !self.routing.confirm_leader(now, probe.broker, status.term)
+                    || !self.router.confirm_leader_from_probe(now, probe.broker, status.term)
                 {
-                    self.routing.redirect(now, probe.routing_generation, status.leader);
+                    self.router.redirect(now, probe.routing_generation, status.leader);
                 }
             }
             // A rejection, such as for a quota, shows only that the broker is alive. The router's backoff delays the
             // next probe for an unconfirmed target.
-            _ if self.routing.has_confirmed_leader() => {}
-            _ => self.routing.redirect(now, probe.routing_generation, None),
+            _ if self.router.has_confirmed_leader() => {}
+            _ => self.router.redirect(now, probe.routing_generation, None),
         }
     }
 }

@@ -92,10 +92,14 @@ impl PendingProducerOpen {
     }
 
     /// Handles the outcome of the current phase's request, and returns the next action.
-    pub(super) fn advance(&mut self, outcome: CallOutcome, attempts: &RequestAttempts) -> OpenProducerAction {
+    pub(super) fn on_phase_outcome(
+        &mut self,
+        outcome: CallOutcome,
+        attempts: &RequestAttempts,
+    ) -> OpenProducerAction {
         match (self.phase, outcome) {
             (OpenProducerPhase::Lookup, CallOutcome::Success(Response::ListProducers(page))) => {
-                match page.named(&self.name) {
+                match page.into_first_if_named(&self.name) {
                     Some(existing) => self.enter_open_phase(existing.epoch, existing.next),
                     None => self.enter_open_phase(Epoch::default(), Sequence(0)),
                 }
@@ -108,7 +112,7 @@ impl PendingProducerOpen {
             (_, CallOutcome::Success(Response::OpenSession(producer))) => {
                 OpenProducerAction::Opened(producer)
             }
-            (_, CallOutcome::Rejected(Rejection::Fenced { .. })) if !attempts.is_in_doubt() => {
+            (_, CallOutcome::Rejected(Rejection::Fenced { .. })) if !attempts.may_be_applied() => {
                 self.phase = OpenProducerPhase::Lookup;
                 OpenProducerAction::Send { request: self.current_request(), backs_off: true }
             }

@@ -72,10 +72,10 @@ pub(super) struct PendingCall {
     pub(super) target: TargetBroker,
     pub(super) request: Request,
     /// Fencing tokens to send in addition to those of the client.
-    pub(super) tokens: Vec<Token>,
+    pub(super) extra_fencing_tokens: Vec<Token>,
     /// The cutoff for fencing tokens, as a value of the core's handle counter. Tokens that were added later are not
     /// sent with the request.
-    pub(super) token_cutoff: u64,
+    pub(super) fencing_token_cutoff: u64,
     pub(super) attempts: RequestAttempts,
 }
 
@@ -108,7 +108,7 @@ impl PendingCall {
             // Only a faulty broker sends a response of the wrong kind.
             _ => {
                 self.attempts.mark_lost(id);
-                self.attempts.back_off(now, backoff(self.attempts.retries()));
+                self.attempts.back_off(now, backoff(self.attempts.backoff_count()));
                 return None;
             }
         };
@@ -122,7 +122,8 @@ impl PendingCall {
         }
 
         if class == RetryClass::Backoff || was_late || self.target != TargetBroker::Leader {
-            self.attempts.back_off(now, retry_after.unwrap_or_else(|| backoff(self.attempts.retries())));
+            self.attempts
+                .back_off(now, retry_after.unwrap_or_else(|| backoff(self.attempts.backoff_count())));
         }
         None
     }

@@ -73,9 +73,10 @@ pub(super) struct ProducerOutput {
 ///
 /// Invariants:
 /// - the sequence numbers in the window are contiguous and end at `next_sequence`, and the first batch is not done;
-/// - each batch before index `first_unsent_index` is done, is pending at the target of `generation`, or will never be
-///   resent;
-/// - no batch from index `in_flight_max` on is sent, because a broker must keep every batch that may be retried;
+/// - each batch before index `first_unsent_index` is done, is pending at the target of `routing_generation`, or will
+///   never be resent;
+/// - no batch from index `in_flight_batches_max` on is sent, because a broker must keep every batch that may be
+///   retried;
 /// - each batch leaves the window with exactly one event (one per part, if it is split);
 /// - no batch after `aborting_through` is sent, and `aborting_through` is `None` once the producer is fenced or broken.
 #[derive(Debug)]
@@ -84,11 +85,11 @@ pub(super) struct Producer {
     pub(super) id: ProducerId,
     pub(super) epoch: Epoch,
     /// The fence scope of the producer's name. `None` for an anonymous producer.
-    pub(super) scope: Option<FenceScope>,
+    pub(super) fence_scope: Option<FenceScope>,
     next_sequence: Sequence,
-    pub(super) window: VecDeque<InFlightWrite>,
-    in_flight_max: usize,
-    /// The total [`WritePayload::dedup_entries`] of all writes so far.
+    pub(super) in_flight_window: VecDeque<InFlightWrite>,
+    in_flight_batches_max: usize,
+    /// The total [`WritePayload::dedup_entry_count`] of all writes so far.
     total_dedup_entries: u64,
     pub(super) first_unsent_index: usize,
     routing_generation: u64,
@@ -104,14 +105,14 @@ pub(super) struct Producer {
     /// False if no batch in the window has a pending failure, so the window need not be scanned for one to abort.
     pub(super) has_pending_failures: bool,
     pub(super) fencing_rejection: Option<Rejection>,
-    pub(super) broken_at: Option<Sequence>,
+    pub(super) broken_from_sequence: Option<Sequence>,
     /// The rejection of an abort, if that has broken the producer.
     pub(super) abort_rejection: Option<Rejection>,
     /// The longest timeout with which a batch was enqueued. Others have spent a part of theirs before that.
-    batch_timeout: Duration,
-    /// One `batch_timeout` after the last acknowledgement. No batch expires earlier. Deadlines are extended lazily, so
-    /// an acknowledgement scans no window.
-    earliest_deadline: MonotonicInstant,
+    longest_batch_timeout: Duration,
+    /// One `longest_batch_timeout` after the last acknowledgement. No batch expires earlier. Deadlines are extended
+    /// lazily, so an acknowledgement scans no window.
+    batch_deadline_floor: MonotonicInstant,
     pub(super) batch_sizer: BatchSizer,
     /// Whether the producer has sent a write of at least [`BULK_BYTES_MIN`] since its window was last empty.
     pub(super) has_sent_bulk_write: bool,
@@ -126,10 +127,10 @@ impl Producer {
             handle: key,
             id: opened.id,
             epoch: opened.epoch,
-            scope: (!opened.name.is_empty()).then(|| FenceScope::Producer(opened.name.clone())),
+            fence_scope: (!opened.name.is_empty()).then(|| FenceScope::Producer(opened.name.clone())),
             next_sequence: options.first_sequence.unwrap_or(opened.next),
-            window: VecDeque::new(),
-            in_flight_max: options.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX),
+            in_flight_window: VecDeque::new(),
+            in_flight_batches_max: options.in_flight_batches_max.clamp(1, IN_FLIGHT_BATCHES_MAX),
             total_dedup_entries: 0,
             first_unsent_index: 0,
             routing_generation: 0,
@@ -140,10 +141,10 @@ impl Producer {
             expired_sequences: None,
             has_pending_failures: false,
             fencing_rejection: None,
-            broken_at: None,
+            broken_from_sequence: None,
             abort_rejection: None,
-            batch_timeout: Duration::ZERO,
-            earliest_deadline: MonotonicInstant(0),
+            longest_batch_timeout: Duration::ZERO,
+            batch_deadline_floor: MonotonicInstant(0),
             batch_sizer: BatchSizer::default(),
             has_sent_bulk_write: false,
             wake_at: MonotonicInstant::NEVER,
@@ -154,7 +155,7 @@ impl Producer {
     pub(super) fn check_writable(&self) -> Result<(), EnqueueError> {
         match self.fencing_rejection {
             Some(Rejection::Fenced { by, .. }) => Err(EnqueueError::Fenced { by }),
-            _ if self.broken_at.is_some() => Err(EnqueueError::Broken),
+            _ if self.broken_from_sequence.is_some() => Err(EnqueueError::Broken),
             _ => Ok(()),
         }
     }
@@ -170,8 +171,8 @@ impl Producer {
         self.check_writable()?;
         let count = builder.record_count() as u32;
         let batch = builder.seal(self.id, self.epoch, self.next_sequence);
-        self.batch_timeout = self.batch_timeout.max(now.until(deadline));
-        Ok(self.enqueue(now, key, count, WritePayload::Batch(batch), deadline.max(self.earliest_deadline)))
+        self.longest_batch_timeout = self.longest_batch_timeout.max(now.until(deadline));
+        Ok(self.enqueue(now, key, count, WritePayload::Batch(batch), deadline.max(self.batch_deadline_floor)))
     }
 
     /// Assigns sequence numbers to a transaction, and adds it to the window.
@@ -204,10 +205,10 @@ impl Producer {
         };
         let batch =
             InFlightWrite::new(first, count, payload, (key, self.total_dedup_entries), (abort_at, deadline));
-        self.total_dedup_entries += batch.payload.dedup_entries();
+        self.total_dedup_entries += batch.payload.dedup_entry_count();
         self.next_sequence = batch.end_sequence();
         self.wake_at = self.wake_at.min(deadline).min(abort_at);
-        self.window.push_back(batch);
+        self.in_flight_window.push_back(batch);
         first
     }
 
@@ -222,32 +223,33 @@ impl Producer {
         if self.fencing_rejection.is_some() {
             return Sequence(0);
         }
-        self.window.front().map_or(self.next_sequence, |batch| batch.first_sequence)
+        self.in_flight_window.front().map_or(self.next_sequence, |batch| batch.first_sequence)
     }
 
     /// Returns the next request to send on this route, with its fencing token cutoff and its deadline.
     /// Returns `None` if there is none, or if it must wait.
-    pub(super) fn next_to_send(
+    pub(super) fn next_request_to_send(
         &mut self,
         now: MonotonicInstant,
         route: Route,
     ) -> Option<(Request, u64, MonotonicInstant)> {
-        if self.routing_generation != route.generation {
-            self.routing_generation = route.generation;
+        if self.routing_generation != route.routing_generation {
+            self.routing_generation = route.routing_generation;
             self.first_unsent_index = 0;
         }
 
-        while self.first_unsent_index < self.in_flight_max
-            && let Some(batch) = self.window.get(self.first_unsent_index)
+        while self.first_unsent_index < self.in_flight_batches_max
+            && let Some(batch) = self.in_flight_window.get(self.first_unsent_index)
             && self.fits_dedup_window(batch)
         {
             if !batch.has_outcome && self.may_send(batch) && !batch.attempts.is_pending_at(route.broker) {
-                let would_overtake = self.starts_bulk_mode(batch) && self.has_batch_pending_at(route.broker);
-                let deadline = batch.extended_deadline(self.earliest_deadline);
-                return (batch.attempts.is_due(now)
+                let would_overtake =
+                    self.is_first_bulk_write(batch) && self.has_batch_pending_at(route.broker);
+                let deadline = batch.extended_deadline(self.batch_deadline_floor);
+                return (batch.attempts.has_backoff_elapsed(now)
                     && batch.attempts.needs_attempt(route)
                     && !would_overtake)
-                    .then(|| (self.build_request(batch), batch.token_cutoff, deadline));
+                    .then(|| (self.build_request(batch), batch.fencing_token_cutoff, deadline));
             }
             self.first_unsent_index += 1;
         }
@@ -256,17 +258,17 @@ impl Producer {
 
     /// Returns whether a broker can remember this write and all earlier ones that may be retried.
     fn fits_dedup_window(&self, batch: &InFlightWrite) -> bool {
-        let earlier = batch.dedup_entries_before - self.window[0].dedup_entries_before;
-        earlier + batch.payload.dedup_entries() <= IN_FLIGHT_BATCHES_MAX as u64
+        let earlier = batch.prior_dedup_entry_count - self.in_flight_window[0].prior_dedup_entry_count;
+        earlier + batch.payload.dedup_entry_count() <= IN_FLIGHT_BATCHES_MAX as u64
     }
 
-    fn starts_bulk_mode(&self, batch: &InFlightWrite) -> bool {
+    fn is_first_bulk_write(&self, batch: &InFlightWrite) -> bool {
         !self.has_sent_bulk_write && batch.payload.data_bytes() >= BULK_BYTES_MIN
     }
 
     fn may_send(&self, batch: &InFlightWrite) -> bool {
         let alive = self.fencing_rejection.is_some()
-            || self.broken_at.is_none_or(|broken| batch.first_sequence < broken);
+            || self.broken_from_sequence.is_none_or(|broken| batch.first_sequence < broken);
         let after_abort = self.aborting_through.is_some_and(|through| batch.first_sequence > through);
         alive && !after_abort && batch.pending_failure.is_none()
     }
@@ -285,13 +287,13 @@ impl Producer {
 
     /// Returns whether a batch awaits a response from this broker.
     pub(super) fn has_batch_pending_at(&self, broker: BrokerId) -> bool {
-        self.window.iter().any(|batch| !batch.has_outcome && batch.attempts.is_pending_at(broker))
+        self.in_flight_window.iter().any(|batch| !batch.has_outcome && batch.attempts.is_pending_at(broker))
     }
 
-    /// Records that the request from `next_to_send` was sent. Returns its first sequence number.
-    pub(super) fn record_sent(&mut self, id: RequestId, broker: BrokerId) -> Sequence {
-        self.has_sent_bulk_write |= self.starts_bulk_mode(&self.window[self.first_unsent_index]);
-        let batch = &mut self.window[self.first_unsent_index];
+    /// Records that the request from `next_request_to_send` was sent. Returns its first sequence number.
+    pub(super) fn mark_batch_sent(&mut self, id: RequestId, broker: BrokerId) -> Sequence {
+        self.has_sent_bulk_write |= self.is_first_bulk_write(&self.in_flight_window[self.first_unsent_index]);
+        let batch = &mut self.in_flight_window[self.first_unsent_index];
         batch.attempts.record_sent(id, broker);
         self.first_unsent_index += 1;
         batch.first_sequence
@@ -309,21 +311,23 @@ impl Producer {
     ) {
         let Some(at) = self.find_window_index(first) else { return };
         match response {
-            Response::Append(appended) if self.matches_response(at, &appended) => {
-                self.earliest_deadline = now.after(self.batch_timeout);
-                self.batch_sizer.on_ack(now, self.window[at].payload.data_bytes());
+            Response::Append(appended) if self.batch_matches_response(at, &appended) => {
+                self.batch_deadline_floor = now.after(self.longest_batch_timeout);
+                self.batch_sizer.on_ack(now, self.in_flight_window[at].payload.data_bytes());
                 self.finish_batch(at, BatchOutcome::Written(appended), output);
-                self.resume_after_gap(self.first_unsent_index);
+                self.resend_after_sequence_gap(self.first_unsent_index);
             }
-            Response::Accepted(appended) if self.matches_response(at, &appended) => {
+            Response::Accepted(appended) if self.batch_matches_response(at, &appended) => {
                 self.on_leader_ack(at, appended, output);
             }
-            Response::Txn(transacted) if matches!(self.window[at].payload, WritePayload::Transaction(_)) => {
+            Response::Txn(transacted)
+                if matches!(self.in_flight_window[at].payload, WritePayload::Transaction(_)) =>
+            {
                 self.finish_batch(at, BatchOutcome::TxnCommitted(transacted), output);
-                self.resume_after_gap(self.first_unsent_index);
+                self.resend_after_sequence_gap(self.first_unsent_index);
             }
             Response::Rejected(rejection) => self.on_rejection(now, at, id, rejection, backoff, output),
-            _ => self.window[at].attempts.mark_lost(id),
+            _ => self.in_flight_window[at].attempts.mark_lost(id),
         }
         self.advance_window(output);
     }
@@ -331,8 +335,8 @@ impl Producer {
     /// Returns whether `appended` can be the response to the batch at index `at`. For sequence numbers from
     /// `next_sequence_at_open` on, the records must have been written by this epoch. Identical records from another
     /// epoch are a different write.
-    fn matches_response(&self, at: usize, appended: &AppendResponse) -> bool {
-        let batch = &self.window[at];
+    fn batch_matches_response(&self, at: usize, appended: &AppendResponse) -> bool {
+        let batch = &self.in_flight_window[at];
         let is_own =
             appended.epoch == self.epoch && appended.rest.iter().all(|span| span.epoch == self.epoch);
         let is_plausible = is_own || batch.first_sequence < self.next_sequence_at_open;
@@ -343,8 +347,8 @@ impl Producer {
     }
 
     fn find_window_index(&self, first: Sequence) -> Option<usize> {
-        let at = self.window.partition_point(|batch| batch.first_sequence < first);
-        self.window
+        let at = self.in_flight_window.partition_point(|batch| batch.first_sequence < first);
+        self.in_flight_window
             .get(at)
             .is_some_and(|batch| batch.first_sequence == first && !batch.has_outcome)
             .then_some(at)
@@ -352,7 +356,7 @@ impl Producer {
 
     /// Reports, once, that the leader has stored the batch. The batch stays in the window until a quorum has it.
     fn on_leader_ack(&mut self, at: usize, response: AppendResponse, output: &mut ProducerOutput) {
-        let batch = &mut self.window[at];
+        let batch = &mut self.in_flight_window[at];
         if !std::mem::replace(&mut batch.is_acked_by_leader, true) {
             output.events.push(ClientCoreEvent::Accepted {
                 producer: self.handle,
@@ -363,8 +367,8 @@ impl Producer {
     }
 
     /// Resets the backoff of the batches from index `from` on that were rejected for a sequence gap.
-    pub(super) fn resume_after_gap(&mut self, from: usize) {
-        for batch in self.window.iter_mut().take(self.in_flight_max).skip(from) {
+    pub(super) fn resend_after_sequence_gap(&mut self, from: usize) {
+        for batch in self.in_flight_window.iter_mut().take(self.in_flight_batches_max).skip(from) {
             if matches!(batch.attempts.last_rejection(), Some(Rejection::SequenceGap { .. })) {
                 batch.attempts.reset_backoff();
             }
@@ -380,7 +384,7 @@ impl Producer {
         backoff: impl FnOnce(u32) -> Duration,
         output: &mut ProducerOutput,
     ) {
-        let attempts = &mut self.window[at].attempts;
+        let attempts = &mut self.in_flight_window[at].attempts;
         attempts.on_rejection(id, rejection.clone());
         match rejection {
             Rejection::Fenced { .. } => {
@@ -388,20 +392,20 @@ impl Producer {
                 // Sequence numbers from before the producer was opened may be written, and later ones are not. Split
                 // the batch between them.
                 if !self.split_batch(at, &[self.next_sequence_at_open], output) {
-                    self.finish_rejected(at, rejection, output);
+                    self.finish_batch_as_rejected(at, rejection, output);
                 }
             }
             Rejection::Aborted { first, end } => {
                 if !self.split_batch(at, &[first, end], output) {
                     if self.sequence_mode == SequenceMode::External {
-                        self.mark_broken_at(at);
+                        self.mark_broken_from_batch(at);
                     }
-                    self.finish_rejected(at, rejection, output);
+                    self.finish_batch_as_rejected(at, rejection, output);
                 }
             }
             Rejection::SequenceReused { .. } => {
-                self.mark_broken_at(at);
-                self.finish_rejected(at, rejection, output);
+                self.mark_broken_from_batch(at);
+                self.finish_batch_as_rejected(at, rejection, output);
             }
             // Split off the committed prefix. If `up_to` is not inside the batch, the response is invalid, and the
             // batch is left to time out.
@@ -409,25 +413,25 @@ impl Producer {
             Rejection::AlreadyCommitted { .. } => self.on_already_committed(at, output),
             // The gap closes when the previous batch is resent, or that batch fails. So back off and retry.
             Rejection::SequenceGap { .. } | Rejection::DeadlinePassed { .. } => {
-                attempts.back_off(now, backoff(attempts.retries()));
+                attempts.back_off(now, backoff(attempts.backoff_count()));
                 self.schedule_resend(now, at);
             }
             _ => match rejection.retry_class() {
                 RetryClass::Backoff => {
                     attempts.back_off(
                         now,
-                        rejection.retry_after().unwrap_or_else(|| backoff(attempts.retries())),
+                        rejection.retry_after().unwrap_or_else(|| backoff(attempts.backoff_count())),
                     );
                     self.schedule_resend(now, at);
                 }
                 RetryClass::OtherBroker | RetryClass::Unknown => self.schedule_resend(now, at),
-                RetryClass::Permanent => self.set_pending_failure(at, NotAppliedError::Rejected(rejection)),
+                RetryClass::Permanent => self.stop_retrying_batch(at, NotAppliedError::Rejected(rejection)),
             },
         }
     }
 
     fn schedule_resend(&mut self, now: MonotonicInstant, at: usize) {
-        self.wake_at = self.wake_at.min(self.window[at].attempts.next_wake(now));
+        self.wake_at = self.wake_at.min(self.in_flight_window[at].attempts.next_wake(now));
         self.first_unsent_index = self.first_unsent_index.min(at);
     }
 
@@ -441,11 +445,11 @@ impl Producer {
         if self.split_batch(at, &[self.next_sequence_at_open], output) {
             return;
         }
-        if self.window[at].first_sequence < self.next_sequence_at_open {
+        if self.in_flight_window[at].first_sequence < self.next_sequence_at_open {
             return self.finish_batch(at, BatchOutcome::AlreadyCommitted, output);
         }
-        self.mark_broken_at(at);
-        self.finish_unknown(at, output);
+        self.mark_broken_from_batch(at);
+        self.finish_batch_as_unknown(at, output);
     }
 
     pub(super) fn mark_fenced(&mut self, rejection: Rejection) {
@@ -457,43 +461,48 @@ impl Producer {
     /// Splits a batch at the bounds where the outcome of its sequence numbers changes. No attempt of the whole batch
     /// can be written any more. Returns false if no bound is inside the batch.
     fn split_batch(&mut self, at: usize, bounds: &[Sequence], output: &mut ProducerOutput) -> bool {
-        let Some(parts) = self.window[at].split(bounds, self.id, self.epoch) else { return false };
-        output.cancelled_attempts.extend(self.window[at].attempts.request_ids());
-        self.window.remove(at);
-        (at..).zip(parts).for_each(|(index, part)| self.window.insert(index, part));
+        let Some(parts) = self.in_flight_window[at].split(bounds, self.id, self.epoch) else { return false };
+        output.cancelled_attempts.extend(self.in_flight_window[at].attempts.pending_request_ids());
+        self.in_flight_window.remove(at);
+        (at..).zip(parts).for_each(|(index, part)| self.in_flight_window.insert(index, part));
         self.first_unsent_index = self.first_unsent_index.min(at);
         true
     }
 
-    pub(super) fn mark_broken_at(&mut self, at: usize) {
-        self.mark_broken_from(self.window[at].first_sequence);
+    pub(super) fn mark_broken_from_batch(&mut self, at: usize) {
+        self.mark_broken_from_sequence(self.in_flight_window[at].first_sequence);
     }
 
-    pub(super) fn mark_broken_from(&mut self, first: Sequence) {
+    pub(super) fn mark_broken_from_sequence(&mut self, first: Sequence) {
         self.aborting_through = None;
-        self.broken_at = Some(self.broken_at.map_or(first, |broken| broken.min(first)));
+        self.broken_from_sequence = Some(self.broken_from_sequence.map_or(first, |broken| broken.min(first)));
     }
 
-    fn finish_rejected(&mut self, at: usize, rejection: Rejection, output: &mut ProducerOutput) {
-        self.finish_failed(at, NotAppliedError::Rejected(rejection), output);
+    fn finish_batch_as_rejected(&mut self, at: usize, rejection: Rejection, output: &mut ProducerOutput) {
+        self.finish_batch_as_failed(at, NotAppliedError::Rejected(rejection), output);
     }
 
-    pub(super) fn finish_failed(&mut self, at: usize, reason: NotAppliedError, output: &mut ProducerOutput) {
+    pub(super) fn finish_batch_as_failed(
+        &mut self,
+        at: usize,
+        reason: NotAppliedError,
+        output: &mut ProducerOutput,
+    ) {
         self.finish_batch(at, BatchOutcome::Failed(reason), output);
     }
 
-    fn finish_unknown(&mut self, at: usize, output: &mut ProducerOutput) {
-        let last = self.window[at].attempts.last_rejection().cloned();
+    fn finish_batch_as_unknown(&mut self, at: usize, output: &mut ProducerOutput) {
+        let last = self.in_flight_window[at].attempts.last_rejection().cloned();
         self.finish_batch(at, BatchOutcome::Unknown { last }, output);
     }
 
     fn finish_batch(&mut self, at: usize, outcome: BatchOutcome, output: &mut ProducerOutput) {
         let producer = self.handle;
-        let batch = &mut self.window[at];
+        let batch = &mut self.in_flight_window[at];
         assert!(!batch.has_outcome, "a batch has one outcome");
 
         batch.has_outcome = true;
-        output.cancelled_attempts.extend(batch.attempts.request_ids());
+        output.cancelled_attempts.extend(batch.attempts.pending_request_ids());
         output.events.push(ClientCoreEvent::WriteFinished {
             producer,
             first: batch.first_sequence,
@@ -504,7 +513,7 @@ impl Producer {
 
     /// Marks the attempts on a lost connection as lost.
     pub(super) fn on_disconnected(&mut self, broker: BrokerId, output: &mut ProducerOutput) {
-        self.window.iter_mut().for_each(|batch| batch.attempts.on_disconnected(broker));
+        self.in_flight_window.iter_mut().for_each(|batch| batch.attempts.on_disconnected(broker));
         self.advance_window(output);
     }
 
@@ -514,20 +523,23 @@ impl Producer {
             return;
         }
 
-        for at in 0..self.window.len() {
-            let batch = &mut self.window[at];
+        for at in 0..self.in_flight_window.len() {
+            let batch = &mut self.in_flight_window[at];
             if batch.has_outcome {
                 continue;
             }
 
-            batch.extend_deadline(self.earliest_deadline);
+            batch.extend_deadline(self.batch_deadline_floor);
             let deadline = batch.attempts.deadline();
             let abort_at = batch.abort_at;
             if deadline <= now {
-                self.on_deadline(at, output);
-            } else if abort_at <= now && self.window[at].pending_failure.is_none() && self.can_abort() {
-                let last = self.window[at].attempts.last_rejection().cloned();
-                self.set_pending_failure(at, NotAppliedError::TimedOut { last });
+                self.on_batch_deadline(at, output);
+            } else if abort_at <= now
+                && self.in_flight_window[at].pending_failure.is_none()
+                && self.can_abort_sequences()
+            {
+                let last = self.in_flight_window[at].attempts.last_rejection().cloned();
+                self.stop_retrying_batch(at, NotAppliedError::TimedOut { last });
             }
         }
 
@@ -536,60 +548,60 @@ impl Producer {
     }
 
     fn next_wake(&self, now: MonotonicInstant) -> MonotonicInstant {
-        let batches = self.window.iter().filter(|batch| !batch.has_outcome).map(|batch| {
+        let batches = self.in_flight_window.iter().filter(|batch| !batch.has_outcome).map(|batch| {
             let abort_at = if batch.abort_at > now { batch.abort_at } else { MonotonicInstant::NEVER };
             batch.attempts.next_wake(now).min(abort_at)
         });
         batches.min().unwrap_or(MonotonicInstant::NEVER)
     }
 
-    fn on_deadline(&mut self, at: usize, output: &mut ProducerOutput) {
-        if self.is_abortable(self.window[at].first_sequence) && self.can_abort() {
-            self.abort_later(at);
+    fn on_batch_deadline(&mut self, at: usize, output: &mut ProducerOutput) {
+        if self.is_abortable(self.in_flight_window[at].first_sequence) && self.can_abort_sequences() {
+            self.defer_sequence_abort(at);
         } else {
-            self.mark_broken_at(at);
+            self.mark_broken_from_batch(at);
         }
-        if self.window[at].attempts.is_in_doubt() {
-            self.finish_unknown(at, output);
+        if self.in_flight_window[at].attempts.may_be_applied() {
+            self.finish_batch_as_unknown(at, output);
         } else {
-            let last = self.window[at].attempts.last_rejection().cloned();
-            self.finish_failed(at, NotAppliedError::TimedOut { last }, output);
+            let last = self.in_flight_window[at].attempts.last_rejection().cloned();
+            self.finish_batch_as_failed(at, NotAppliedError::TimedOut { last }, output);
         }
     }
 
     /// Finishes the batches whose outcome is now determined, and removes finished batches from the front of the window.
     pub(super) fn advance_window(&mut self, output: &mut ProducerOutput) {
-        if self.fencing_rejection.is_some() || self.broken_at.is_some() {
-            for at in 0..self.window.len() {
-                self.finish_if_determined(at, output);
+        if self.fencing_rejection.is_some() || self.broken_from_sequence.is_some() {
+            for at in 0..self.in_flight_window.len() {
+                self.finish_batch_if_decided(at, output);
             }
         }
 
-        while self.window.pop_front_if(|batch| batch.has_outcome).is_some() {
+        while self.in_flight_window.pop_front_if(|batch| batch.has_outcome).is_some() {
             self.first_unsent_index = self.first_unsent_index.saturating_sub(1);
         }
-        self.has_sent_bulk_write &= !self.window.is_empty();
-        self.has_pending_failures =
-            self.has_pending_failures && self.window.iter().any(|batch| batch.pending_failure.is_some());
+        self.has_sent_bulk_write &= !self.in_flight_window.is_empty();
+        self.has_pending_failures = self.has_pending_failures
+            && self.in_flight_window.iter().any(|batch| batch.pending_failure.is_some());
     }
 
     /// Finishes a batch of a fenced or broken producer. It has failed if it is not in doubt. Its outcome is unknown if
     /// it is in doubt, no response can arrive, and it will not be resent.
-    fn finish_if_determined(&mut self, at: usize, output: &mut ProducerOutput) {
-        let batch = &self.window[at];
+    fn finish_batch_if_decided(&mut self, at: usize, output: &mut ProducerOutput) {
+        let batch = &self.in_flight_window[at];
         if batch.has_outcome {
             return;
         }
 
         let predates_open = batch.first_sequence < self.next_sequence_at_open;
-        let reason = match (&batch.pending_failure, &self.fencing_rejection, self.broken_at) {
+        let reason = match (&batch.pending_failure, &self.fencing_rejection, self.broken_from_sequence) {
             (Some(failure), ..) => failure.clone(),
             // A batch with sequence numbers from before the producer was opened may already be committed. Send it to
             // find out, even though it cannot be written now.
             (None, Some(_), _) if predates_open => return,
             (None, Some(fenced), _) => NotAppliedError::Rejected(fenced.clone()),
             (None, None, Some(broken)) if broken < batch.first_sequence && predates_open => {
-                return self.finish_unknown(at, output);
+                return self.finish_batch_as_unknown(at, output);
             }
             (None, None, Some(broken)) if broken < batch.first_sequence => self
                 .abort_rejection
@@ -598,10 +610,10 @@ impl Producer {
             (None, None, _) => return,
         };
 
-        if !batch.attempts.is_in_doubt() {
-            self.finish_failed(at, reason, output);
+        if !batch.attempts.may_be_applied() {
+            self.finish_batch_as_failed(at, reason, output);
         } else if !batch.attempts.is_awaiting_response() && !self.may_send(batch) {
-            self.finish_unknown(at, output);
+            self.finish_batch_as_unknown(at, output);
         }
     }
 
@@ -612,11 +624,11 @@ impl Producer {
 
     /// Returns whether every batch has an outcome.
     pub(super) fn is_idle(&self) -> bool {
-        self.window.is_empty()
+        self.in_flight_window.is_empty()
     }
 
     /// Returns the ids of the attempts that may still get a response, so that they can be cancelled with the producer.
-    pub(super) fn request_ids(&self) -> Vec<RequestId> {
-        self.window.iter().flat_map(|batch| batch.attempts.request_ids()).collect()
+    pub(super) fn pending_request_ids(&self) -> Vec<RequestId> {
+        self.in_flight_window.iter().flat_map(|batch| batch.attempts.pending_request_ids()).collect()
     }
 }

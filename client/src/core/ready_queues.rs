@@ -80,7 +80,7 @@ impl RequestScheduler {
     }
 
     /// Returns the first ready item of a lane whose handle is at least `from`.
-    pub(super) fn first_ready(&self, lane: RequestLane, from: u64) -> Option<u64> {
+    pub(super) fn first_ready_handle(&self, lane: RequestLane, from: u64) -> Option<u64> {
         self.ready_handles.range((lane, from)..=(lane, u64::MAX)).next().map(|(_, key)| *key)
     }
 

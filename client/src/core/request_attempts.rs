@@ -34,7 +34,7 @@ pub(super) struct RequestAttempts {
     pending: Vec<RequestAttempt>,
     has_lost_attempt: bool,
     backoff_until: MonotonicInstant,
-    retries: u32,
+    backoff_count: u32,
     last_rejection: Option<Rejection>,
 }
 
@@ -45,7 +45,7 @@ impl RequestAttempts {
             pending: Vec::new(),
             has_lost_attempt: false,
             backoff_until: MonotonicInstant(0),
-            retries: 0,
+            backoff_count: 0,
             last_rejection: None,
         }
     }
@@ -56,7 +56,7 @@ impl RequestAttempts {
         let fresh = Self::new(self.deadline);
         Self {
             backoff_until: self.backoff_until,
-            retries: self.retries,
+            backoff_count: self.backoff_count,
             last_rejection: self.last_rejection.take(),
             ..fresh
         }
@@ -81,18 +81,18 @@ impl RequestAttempts {
     }
 
     /// Returns whether the backoff has ended.
-    pub(super) fn is_due(&self, now: MonotonicInstant) -> bool {
+    pub(super) fn has_backoff_elapsed(&self, now: MonotonicInstant) -> bool {
         self.backoff_until <= now
     }
 
     /// Returns whether an attempt on this route can achieve more than the pending ones. An unconfirmed target would
     /// probably reject it, after it has used the same slow link.
     pub(super) fn needs_attempt(&self, route: Route) -> bool {
-        !self.is_awaiting_response() || (route.is_confirmed && !self.is_pending_at(route.broker))
+        !self.is_awaiting_response() || (route.is_broker_confirmed && !self.is_pending_at(route.broker))
     }
 
     /// Returns whether any attempt may have been applied, or may still be.
-    pub(super) fn is_in_doubt(&self) -> bool {
+    pub(super) fn may_be_applied(&self) -> bool {
         inject_bug!(RejectionWhileInDoubt, return self.is_awaiting_response());
         self.is_awaiting_response() || self.has_lost_attempt
     }
@@ -146,17 +146,17 @@ impl RequestAttempts {
 
     /// Returns the number of unsuccessful attempts, which is used to rotate through the brokers.
     pub(super) fn unsuccessful_count(&self) -> usize {
-        self.retries as usize + self.pending.len()
+        self.backoff_count as usize + self.pending.len()
     }
 
     /// Returns the number of consecutive backoffs, which determines the length of the next one.
-    pub(super) fn retries(&self) -> u32 {
-        self.retries
+    pub(super) fn backoff_count(&self) -> u32 {
+        self.backoff_count
     }
 
     /// Delays the next attempt by `pause`.
     pub(super) fn back_off(&mut self, now: MonotonicInstant, pause: Duration) {
-        self.retries = self.retries.saturating_add(1);
+        self.backoff_count = self.backoff_count.saturating_add(1);
         self.backoff_until = now.after(pause);
     }
 
@@ -167,17 +167,17 @@ impl RequestAttempts {
 
     /// Resets the backoff, so that the request can be sent immediately.
     pub(super) fn reset_backoff(&mut self) {
-        self.retries = 0;
+        self.backoff_count = 0;
         self.backoff_until = MonotonicInstant(0);
     }
 
     /// Returns the request's next timer: the end of its backoff, or its deadline.
     pub(super) fn next_wake(&self, now: MonotonicInstant) -> MonotonicInstant {
-        if self.is_due(now) { self.deadline } else { self.deadline.min(self.backoff_until) }
+        if self.has_backoff_elapsed(now) { self.deadline } else { self.deadline.min(self.backoff_until) }
     }
 
     /// Returns the ids of the attempts whose responses may still arrive.
-    pub(super) fn request_ids(&self) -> impl Iterator<Item = RequestId> {
+    pub(super) fn pending_request_ids(&self) -> impl Iterator<Item = RequestId> {
         self.pending.iter().map(|attempt| attempt.id)
     }
 }
@@ -193,9 +193,9 @@ mod tests {
     fn request_is_not_in_doubt_after_its_only_attempt_is_rejected() {
         let mut attempts = RequestAttempts::new(MonotonicInstant(100));
         attempts.record_sent(RequestId(1), BROKER);
-        assert!(attempts.is_in_doubt());
+        assert!(attempts.may_be_applied());
         attempts.mark_answered(RequestId(1));
-        assert!(!attempts.is_in_doubt());
+        assert!(!attempts.may_be_applied());
     }
 
     #[test]
@@ -204,9 +204,9 @@ mod tests {
         attempts.record_sent(RequestId(1), BROKER);
         attempts.record_sent(RequestId(2), BrokerId(2));
         attempts.mark_answered(RequestId(2));
-        assert!(attempts.is_in_doubt() && attempts.is_awaiting_response());
+        assert!(attempts.may_be_applied() && attempts.is_awaiting_response());
         attempts.mark_answered(RequestId(1));
-        assert!(!attempts.is_in_doubt());
+        assert!(!attempts.may_be_applied());
     }
 
     #[test]
@@ -216,7 +216,7 @@ mod tests {
         attempts.on_disconnected(BROKER);
         attempts.record_sent(RequestId(2), BROKER);
         attempts.mark_answered(RequestId(2));
-        assert!(attempts.is_in_doubt() && !attempts.is_awaiting_response());
+        assert!(attempts.may_be_applied() && !attempts.is_awaiting_response());
     }
 
     #[test]
@@ -237,6 +237,6 @@ mod tests {
         attempts.record_sent(RequestId(1), BROKER);
         attempts.on_disconnected(BrokerId(2));
         attempts.mark_answered(RequestId(1));
-        assert!(!attempts.is_in_doubt());
+        assert!(!attempts.may_be_applied());
     }
 }

@@ -21,11 +21,11 @@ use crate::protocol::{BrokerId, RequestId, RequestMetadata, limits::DEADLINE_MS_
 
 impl ClientCore {
     /// Queues all requests that can be sent now, and sets the next wake-up time.
-    pub(super) fn flush(&mut self, now: MonotonicInstant) {
-        self.scheduler.expired_handles(now).into_iter().for_each(|key| self.reschedule(now, key));
+    pub(super) fn flush_ready_requests(&mut self, now: MonotonicInstant) {
+        self.scheduler.expired_handles(now).into_iter().for_each(|key| self.reschedule_handle(now, key));
         self.start_session_renewals(now);
-        let wanted = self.flush_direct_calls(now);
-        if let Some(route) = self.routing.route(now, &mut self.pending_io_actions) {
+        let wanted = self.flush_non_leader_calls(now);
+        if let Some(route) = self.router.try_route_to_leader(now, &mut self.pending_io_actions) {
             self.on_route_change(now, route);
             self.flush_calls(now, RequestLane::Renewals, Some(route));
             self.flush_calls(now, RequestLane::Calls(TargetBroker::Leader), Some(route));
@@ -34,19 +34,19 @@ impl ClientCore {
             self.send_probe_if_needed(now, route);
         }
 
-        self.routing.connect_standbys(now, &mut self.pending_io_actions);
+        self.router.connect_standbys(now, &mut self.pending_io_actions);
         self.wake_at = self
-            .routing
+            .router
             .next_wake(now, &wanted)
             .min(self.scheduler.next_timer())
             .min(self.response_timer_expiry())
-            .min(self.subscribe_deadline)
-            .min(self.keep_alives.next_due());
+            .min(self.follower_accept_deadline)
+            .min(self.keep_alives.next_renewal_at());
     }
 
     /// Marks a call, producer or subscription as ready, sets its timer, and starts a producer's pending abort. Call
     /// this after every change to the item.
-    pub(super) fn reschedule(&mut self, now: MonotonicInstant, key: u64) {
+    pub(super) fn reschedule_handle(&mut self, now: MonotonicInstant, key: u64) {
         let Some(lane) = self.scheduler.lane(key) else { return };
         let timer = match lane {
             RequestLane::Renewals | RequestLane::Calls(_) => {
@@ -76,20 +76,20 @@ impl ClientCore {
     }
 
     pub(super) fn reschedule_all(&mut self, now: MonotonicInstant) {
-        self.scheduler.handles().into_iter().for_each(|key| self.reschedule(now, key));
+        self.scheduler.handles().into_iter().for_each(|key| self.reschedule_handle(now, key));
     }
 
     /// Reschedules all calls, producers and subscriptions if the router has switched brokers or confirmed its target as
     /// the leader.
     fn on_route_change(&mut self, now: MonotonicInstant, route: Route) {
-        let current = (route.generation, route.is_confirmed);
+        let current = (route.routing_generation, route.is_broker_confirmed);
         if std::mem::replace(&mut self.last_flush_route, current) != current {
             self.reschedule_all(now);
         }
     }
 
     /// Sends the calls that do not go to the leader. Returns the specific brokers that these calls target.
-    fn flush_direct_calls(&mut self, now: MonotonicInstant) -> Vec<BrokerId> {
+    fn flush_non_leader_calls(&mut self, now: MonotonicInstant) -> Vec<BrokerId> {
         let mut lane = RequestLane::Calls(TargetBroker::Leader);
         let mut wanted = Vec::new();
         while let Some(next @ RequestLane::Calls(target)) = self.scheduler.ready_lane_after(lane) {
@@ -104,17 +104,17 @@ impl ClientCore {
     fn flush_producers(&mut self, now: MonotonicInstant, route: Route) {
         let lane = RequestLane::Producers;
         let mut producers = std::mem::take(&mut self.producers);
-        while !self.in_flight.is_full(route.broker, lane)
+        while !self.in_flight.is_lane_full(route.broker, lane)
             && let Some(key) = self
                 .scheduler
-                .first_ready(lane, self.next_producer_to_flush)
-                .or(self.scheduler.first_ready(lane, 0))
+                .first_ready_handle(lane, self.next_producer_to_flush)
+                .or(self.scheduler.first_ready_handle(lane, 0))
         {
             if let Some(producer) = producers.get_mut(&LocalProducerId(key)) {
                 self.flush_producer(now, route, producer);
                 self.scheduler.set_timer(key, producer.wake_at());
             }
-            let is_full = self.in_flight.is_full(route.broker, lane);
+            let is_full = self.in_flight.is_lane_full(route.broker, lane);
             self.scheduler.set_ready(key, lane, is_full);
             self.next_producer_to_flush = if is_full { key + 1 } else { self.next_producer_to_flush };
         }
@@ -122,11 +122,11 @@ impl ClientCore {
     }
 
     fn flush_producer(&mut self, now: MonotonicInstant, route: Route, producer: &mut Producer) {
-        while !self.in_flight.is_full(route.broker, RequestLane::Producers)
-            && let Some((request, as_of, deadline)) = producer.next_to_send(now, route)
-            && (route.is_confirmed || !producer.has_batch_pending_at(route.broker))
+        while !self.in_flight.is_lane_full(route.broker, RequestLane::Producers)
+            && let Some((request, as_of, deadline)) = producer.next_request_to_send(now, route)
+            && (route.is_broker_confirmed || !producer.has_batch_pending_at(route.broker))
         {
-            let first = producer.record_sent(RequestId(self.last_request_id + 1), route.broker);
+            let first = producer.mark_batch_sent(RequestId(self.last_request_id + 1), route.broker);
             let id = self.register_attempt(
                 now,
                 route,
@@ -134,7 +134,8 @@ impl ClientCore {
                 RequestOwner::Batch(producer.handle, first),
             );
 
-            let tokens = self.tokens.required_for(&request, producer.scope.as_ref(), as_of);
+            let tokens =
+                self.fencing_tokens.required_for_request(&request, producer.fence_scope.as_ref(), as_of);
             let context = RequestMetadata { tokens, ..self.request_metadata(now, deadline) };
             self.pending_io_actions.push_back(IoAction::Request {
                 broker: route.broker,
@@ -161,7 +162,7 @@ impl ClientCore {
                 owner,
                 lane,
                 broker: route.broker,
-                routing_generation: route.generation,
+                routing_generation: route.routing_generation,
                 sent_at: now,
             },
         );
@@ -170,7 +171,7 @@ impl ClientCore {
 
     /// Returns how long this broker may send nothing while a request waits for it.
     pub(super) fn response_timeout(&self, broker: BrokerId) -> Duration {
-        self.routing.response_timeout(broker, self.config.response_timeout)
+        self.router.response_timeout(broker, self.config.response_timeout_min)
     }
 
     /// Builds the request metadata of an attempt, without fencing tokens.
@@ -182,7 +183,7 @@ impl ClientCore {
         let remaining = u32::try_from(now.until(deadline).as_millis()).unwrap_or(u32::MAX);
         RequestMetadata {
             timeout_ms: remaining.clamp(1, DEADLINE_MS_MAX),
-            seen: self.last_seen,
+            seen: self.last_seen_position,
             ..RequestMetadata::default()
         }
     }

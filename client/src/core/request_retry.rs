@@ -27,21 +27,27 @@ impl ClientCore {
         request: Request,
         attempts: RequestAttempts,
     ) -> CallId {
-        let call = CallId(self.next_handle());
+        let call = CallId(self.allocate_handle());
         let is_renewal = matches!(request, Request::KeepAlive(_));
         let lane = if is_renewal { RequestLane::Renewals } else { RequestLane::Calls(target) };
         self.scheduler.insert(call.0, lane, attempts.deadline());
-        self.calls_of_producers.extend(origin.producer().map(|producer| (producer, call)));
-        let pending =
-            PendingCall { origin, target, request, tokens: Vec::new(), token_cutoff: call.0, attempts };
+        self.producer_control_calls.extend(origin.producer().map(|producer| (producer, call)));
+        let pending = PendingCall {
+            origin,
+            target,
+            request,
+            extra_fencing_tokens: Vec::new(),
+            fencing_token_cutoff: call.0,
+            attempts,
+        };
         self.calls.insert(call, pending.into());
         call
     }
 
     /// Starts the renewals of sessions that are due.
     pub(super) fn start_session_renewals(&mut self, now: MonotonicInstant) {
-        while self.keep_alives.next_due() <= now {
-            let (request, ttl) = self.keep_alives.start_renewal(now, CallId(self.last_handle + 1));
+        while self.keep_alives.next_renewal_at() <= now {
+            let (request, ttl) = self.keep_alives.start_renewal(now, CallId(self.last_allocated_handle + 1));
             self.start_call(
                 CallOrigin::KeepAlive(ttl),
                 TargetBroker::Leader,
@@ -54,25 +60,25 @@ impl ClientCore {
     /// Sends the due calls of one queue (`lane`), oldest first, until one must wait for a connection or for capacity.
     /// Calls that do not go to the leader have their own routes, with generation 0.
     pub(super) fn flush_calls(&mut self, now: MonotonicInstant, lane: RequestLane, to_leader: Option<Route>) {
-        while let Some(call) = self.scheduler.first_ready(lane, 0).map(CallId) {
+        while let Some(call) = self.scheduler.first_ready_handle(lane, 0).map(CallId) {
             let PendingCall { target, ref attempts, .. } = *self.calls[&call];
-            if attempts.is_due(now) {
+            if attempts.has_backoff_elapsed(now) {
                 let route = match target {
                     TargetBroker::Leader => to_leader,
                     TargetBroker::Broker(broker) => {
-                        let is_up = self.routing.ensure_connected(now, broker, &mut self.pending_io_actions);
+                        let is_up = self.router.ensure_connected(now, broker, &mut self.pending_io_actions);
                         is_up.then_some(Route::direct(broker))
                     }
                     TargetBroker::Any { .. } => {
                         let has_copy = |broker| attempts.is_pending_at(broker);
-                        self.routing
+                        self.router
                             .pick_read_broker(attempts.unsuccessful_count(), has_copy)
                             .map(Route::direct)
                     }
                 };
                 let Some(route) = route else { return };
                 if attempts.needs_attempt(route) {
-                    if self.in_flight.is_full(route.broker, lane) {
+                    if self.in_flight.is_lane_full(route.broker, lane) {
                         return;
                     }
                     self.send_call(now, route, lane, call);
@@ -97,12 +103,14 @@ impl ClientCore {
         } else {
             pending.attempts.deadline()
         };
-        let producer = pending.origin.producer().and_then(|key| self.producers.get(&key)?.scope.as_ref());
+        let producer =
+            pending.origin.producer().and_then(|key| self.producers.get(&key)?.fence_scope.as_ref());
         let request = pending.request.clone();
         let mut context = self.request_metadata(now, until);
         context.reads = pending.target.read_consistency();
-        context.tokens = self.tokens.required_for(&request, producer, pending.token_cutoff);
-        context.tokens.extend_from_slice(&pending.tokens);
+        context.tokens =
+            self.fencing_tokens.required_for_request(&request, producer, pending.fencing_token_cutoff);
+        context.tokens.extend_from_slice(&pending.extra_fencing_tokens);
 
         let id = self.register_attempt(now, route, lane, RequestOwner::Call(call));
         self.pending_io_actions.push_back(IoAction::Request { broker: route.broker, id, context, request });
@@ -125,14 +133,14 @@ impl ClientCore {
         // rejection, and retries if it already held the fencing token for that name when the call started.
         if let Response::Rejected(Rejection::FencingTokenRequired { scope, token, is_held: true }) = &response
             && matches!(scope, FenceScope::Producer(_))
-            && self.tokens.newest_for_scope(scope, pending.token_cutoff) == Some(*token)
-            && !pending.tokens.contains(token)
+            && self.fencing_tokens.newest_for_scope(scope, pending.fencing_token_cutoff) == Some(*token)
+            && !pending.extra_fencing_tokens.contains(token)
         {
-            pending.tokens.push(*token);
+            pending.extra_fencing_tokens.push(*token);
             return pending.attempts.mark_answered(id);
         }
 
-        let routing = &mut self.routing;
+        let routing = &mut self.router;
         let expired_at = match (&response, &pending.request) {
             (Response::Rejected(Rejection::DeadlinePassed { log_time_ms }), _) => Some(*log_time_ms),
             // The idempotency key expires too far in the future: log time stood still during an outage, while this
@@ -151,7 +159,7 @@ impl ClientCore {
         }
 
         if let Some(log_time_ms) = expired_at {
-            self.log_time_ms = (log_time_ms, now);
+            self.last_reported_log_time_ms = (log_time_ms, now);
             self.renew_idempotency_key(now, call);
         }
     }
@@ -169,14 +177,14 @@ impl ClientCore {
             return;
         };
 
-        if attempts.is_in_doubt() {
+        if attempts.may_be_applied() {
             if !attempts.is_awaiting_response() {
                 self.end_call(now, call, CallOutcome::TimedOut);
             }
             return;
         }
 
-        let new_key = self.idempotency_key(now, attempts.deadline());
+        let new_key = self.new_idempotency_key(now, attempts.deadline());
         if let Some(PendingCall { request: Request::Txn(TxnRequest { idempotency_key, .. }), .. }) =
             self.calls.get_mut(&call).map(|pending| &mut **pending)
         {
@@ -185,7 +193,7 @@ impl ClientCore {
     }
 
     /// Ends a call if its deadline has passed.
-    pub(super) fn expire_call(&mut self, now: MonotonicInstant, call: CallId) {
+    pub(super) fn expire_call_if_overdue(&mut self, now: MonotonicInstant, call: CallId) {
         if self.calls.get(&call).is_some_and(|pending| pending.attempts.deadline() <= now) {
             self.end_call(now, call, CallOutcome::TimedOut);
         }
@@ -196,9 +204,9 @@ impl ClientCore {
         let pending = self.calls.remove(&call)?;
         self.scheduler.remove(call.0);
         if let Some(producer) = pending.origin.producer() {
-            self.calls_of_producers.remove(&(producer, call));
+            self.producer_control_calls.remove(&(producer, call));
         }
-        self.cancel_attempts(pending.attempts.request_ids());
+        self.cancel_attempts(pending.attempts.pending_request_ids());
         Some(pending)
     }
 
@@ -221,7 +229,7 @@ impl ClientCore {
                     producer.on_abort_finished(outcome, &mut output);
                 }
                 self.apply_producer_output(output);
-                self.reschedule(now, key.0);
+                self.reschedule_handle(now, key.0);
             }
         }
     }
@@ -233,28 +241,28 @@ impl ClientCore {
         previous_attempts: &mut RequestAttempts,
         outcome: CallOutcome,
     ) {
-        let Some(opening) = self.pending_opens.get_mut(&key) else { return };
-        match opening.advance(outcome, previous_attempts) {
+        let Some(opening) = self.pending_producer_opens.get_mut(&key) else { return };
+        match opening.on_phase_outcome(outcome, previous_attempts) {
             OpenProducerAction::Send { request, backs_off: pauses } => {
                 let mut attempts = previous_attempts.for_next_request();
                 if pauses {
-                    let pause = self.routing.retry_delay(attempts.retries());
+                    let pause = self.router.retry_delay(attempts.backoff_count());
                     attempts.back_off(now, pause);
                 }
                 let call = self.start_call(CallOrigin::Opening(key), TargetBroker::Leader, request, attempts);
-                self.reschedule(now, call.0);
+                self.reschedule_handle(now, call.0);
             }
             OpenProducerAction::Opened(state) => self.on_producer_opened(now, key, state),
             OpenProducerAction::Failed(reason) => {
-                self.pending_opens.remove(&key);
+                self.pending_producer_opens.remove(&key);
                 self.events.push_back(ClientCoreEvent::OpenFailed { producer: key, reason });
             }
         }
     }
 
     /// Cancels all calls of a producer.
-    pub(super) fn cancel_calls_of(&mut self, producer: LocalProducerId) {
-        let own = self.calls_of_producers.range((producer, CallId(0))..=(producer, CallId(u64::MAX)));
+    pub(super) fn cancel_producer_calls(&mut self, producer: LocalProducerId) {
+        let own = self.producer_control_calls.range((producer, CallId(0))..=(producer, CallId(u64::MAX)));
         let calls: Vec<_> = own.map(|(_, call)| *call).chain(self.keep_alives.remove(producer)).collect();
         calls.into_iter().for_each(|call| _ = self.remove_call(call));
     }
@@ -263,7 +271,7 @@ impl ClientCore {
 /// Converts the outcome of a call into an event. A rejection applies to one attempt, so an earlier attempt may still
 /// have been applied.
 fn outcome_event(call: CallId, pending: &PendingCall, outcome: CallOutcome) -> ClientCoreEvent {
-    let may_be_applied = pending.request.is_write() && pending.attempts.is_in_doubt();
+    let may_be_applied = pending.request.is_write() && pending.attempts.may_be_applied();
     match outcome {
         CallOutcome::Success(response) => ClientCoreEvent::CallSucceeded { call, response },
         // Unlike other rejections, `AlreadyCommitted` proves that the producer's sequence numbers were written.

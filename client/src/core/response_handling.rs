@@ -30,14 +30,14 @@ impl ClientCore {
             self.update_routing(now, attempt, &response);
         }
         if !matches!(attempt.owner, RequestOwner::Subscription(_)) {
-            self.routing.record_latency(attempt.broker, attempt.sent_at.until(now));
+            self.router.record_latency(attempt.broker, attempt.sent_at.until(now));
         }
 
         match attempt.owner {
             RequestOwner::Batch(key, first) => self.on_batch_response(now, (key, first), id, response),
             RequestOwner::Call(call) => {
                 self.on_call_response(now, call, id, response);
-                self.reschedule(now, call.0);
+                self.reschedule_handle(now, call.0);
             }
             RequestOwner::Subscription(key) => self.on_subscription_response(now, key, attempt, id, response),
             RequestOwner::Probe => {
@@ -60,40 +60,48 @@ impl ClientCore {
 
         let mut output = ProducerOutput::default();
         if let Some(producer) = self.producers.get_mut(&key) {
-            let routing = &mut self.routing;
+            let routing = &mut self.router;
             producer.on_response(now, first, id, response, |pauses| routing.retry_delay(pauses), &mut output);
         }
         self.apply_producer_output(output);
-        self.reschedule(now, key.0);
+        self.reschedule_handle(now, key.0);
     }
 
     /// Updates the router, and the last seen log position (for monotonic reads), from a response.
     fn update_routing(&mut self, now: MonotonicInstant, attempt: SentRequest, response: &Response) {
         match response {
             Response::Rejected(Rejection::NotLeader { leader }) => {
-                self.routing.redirect(now, attempt.routing_generation, *leader);
+                self.router.redirect(now, attempt.routing_generation, *leader);
             }
             Response::Rejected(rejection) => match rejection.retry_class() {
                 RetryClass::OtherBroker | RetryClass::Unknown => {
-                    self.routing.redirect(now, attempt.routing_generation, None);
+                    self.router.redirect(now, attempt.routing_generation, None);
                 }
                 RetryClass::Backoff => {}
-                RetryClass::Permanent => self.routing.confirm_target(attempt.routing_generation),
+                RetryClass::Permanent => self.router.confirm_presumed_leader(attempt.routing_generation),
             },
-            Response::Append(appended) => self.advance_last_seen(attempt, appended.end, Revision(0)),
-            Response::Txn(done) => self.advance_last_seen(attempt, done.end, done.revision),
-            Response::Range(read) => self.advance_last_seen(attempt, read.end, read.revision),
+            Response::Append(appended) => self.advance_last_seen_position(attempt, appended.end, Revision(0)),
+            Response::Txn(done) => self.advance_last_seen_position(attempt, done.end, done.revision),
+            Response::Range(read) => self.advance_last_seen_position(attempt, read.end, read.revision),
             Response::GetEnd(end) | Response::Subscribe(end) => {
-                self.advance_last_seen(attempt, end.end, end.revision);
+                self.advance_last_seen_position(attempt, end.end, end.revision);
             }
             Response::Delivery(delivery) => {
                 // `next` may be a topic offset, which is only a lower bound for the end of the log.
                 let last = delivery.batches().flatten().last().map(|stored| stored.position.offset.plus(1));
-                self.advance_last_seen(attempt, delivery.next.max(last.unwrap_or_default()), Revision(0));
+                self.advance_last_seen_position(
+                    attempt,
+                    delivery.next.max(last.unwrap_or_default()),
+                    Revision(0),
+                );
             }
             Response::Changes(changes) => {
                 let last = changes.items.iter().map(|changed| changed.current.modified).max();
-                self.advance_last_seen(attempt, Offset(0), changes.until.or(last).unwrap_or_default());
+                self.advance_last_seen_position(
+                    attempt,
+                    Offset(0),
+                    changes.until.or(last).unwrap_or_default(),
+                );
             }
             _ => self.record_success(attempt),
         }
@@ -102,18 +110,19 @@ impl ClientCore {
     /// Records a successful response. A request that was sent directly to a broker (generation 0) says nothing about
     /// the leader.
     fn record_success(&mut self, attempt: SentRequest) {
-        if attempt.is_direct() {
-            self.routing.mark_alive(attempt.broker);
+        if attempt.bypasses_leader_routing() {
+            self.router.mark_alive(attempt.broker);
         } else {
-            self.routing.record_success(attempt.broker);
+            self.router.record_success(attempt.broker);
         }
     }
 
-    fn advance_last_seen(&mut self, attempt: SentRequest, end: Offset, revision: Revision) {
+    fn advance_last_seen_position(&mut self, attempt: SentRequest, end: Offset, revision: Revision) {
         self.record_success(attempt);
         let Some(timeline) = self.timeline else { return };
-        let seen =
-            self.last_seen.get_or_insert(LastSeenLogPosition { timeline, ..LastSeenLogPosition::default() });
+        let seen = self
+            .last_seen_position
+            .get_or_insert(LastSeenLogPosition { timeline, ..LastSeenLogPosition::default() });
         seen.end = seen.end.max(end);
         seen.revision = seen.revision.max(revision);
     }
@@ -125,7 +134,7 @@ impl ClientCore {
         key: LocalProducerId,
         state: protocol::ProducerInfo,
     ) {
-        let Some(opening) = self.pending_opens.remove(&key) else { return };
+        let Some(opening) = self.pending_producer_opens.remove(&key) else { return };
         if let Some(ttl) = opening.session_ttl() {
             self.keep_alives.insert(now, key, state.id, ttl);
         }
@@ -142,8 +151,10 @@ impl ClientCore {
         id: RequestId,
         response: Response,
     ) {
-        if attempt.is_direct() && matches!(response, Response::Subscribe(_) | Response::Watch(_)) {
-            self.restart_subscribe_timer(now, attempt.broker);
+        if attempt.bypasses_leader_routing()
+            && matches!(response, Response::Subscribe(_) | Response::Watch(_))
+        {
+            self.restart_follower_accept_timer(now, attempt.broker);
         }
         let Some(consumer) = self.subscriptions.get_mut(&subscription) else { return };
         consumer.is_stream_accepted = true;
@@ -167,7 +178,7 @@ impl ClientCore {
                 match retry {
                     None => {}
                     Some(Ok(())) => {
-                        self.routing.on_disconnected(now, attempt.broker);
+                        self.router.on_disconnected(now, attempt.broker);
                         self.drop_connection(now, attempt.broker);
                     }
                     Some(Err(reason)) => {
@@ -198,7 +209,7 @@ impl ClientCore {
                     }
                     // Only a faulty broker repeats or omits a change.
                     None => {
-                        self.routing.on_disconnected(now, attempt.broker);
+                        self.router.on_disconnected(now, attempt.broker);
                         self.drop_connection(now, attempt.broker);
                     }
                 }
@@ -215,8 +226,8 @@ impl ClientCore {
         attempt: SentRequest,
         id: RequestId,
     ) {
-        if attempt.is_direct() {
-            self.routing.avoid_follower(now, attempt.broker);
+        if attempt.bypasses_leader_routing() {
+            self.router.avoid_follower(now, attempt.broker);
         }
         self.on_subscription_closed(now, subscription, id);
     }
@@ -243,9 +254,9 @@ impl ClientCore {
         if let Some(consumer) = self.subscriptions.get_mut(&subscription)
             && consumer.on_stream_closed(id)
         {
-            let pause = self.routing.reconnect_delay(consumer.attempts.retries());
+            let pause = self.router.resubscribe_delay(consumer.attempts.backoff_count());
             consumer.attempts.back_off(now, pause);
-            self.reschedule(now, subscription.0);
+            self.reschedule_handle(now, subscription.0);
         }
     }
 }

@@ -41,10 +41,10 @@ pub(super) struct Subscription {
     /// The offset that the application waits for: see [`SubscribeRequest::progress_at`].
     awaited_offset: Option<Offset>,
     /// The active stream reports its progress without delay up to this offset, because it has not caught up before.
-    catch_up_end: Offset,
+    catch_up_end_offset: Offset,
     /// The position of the watch, if this subscription watches keys. `position` is then unused.
     pub(super) watch: Option<WatchCursor>,
-    stream: Option<(RequestId, BrokerId)>,
+    active_stream: Option<(RequestId, BrokerId)>,
     /// Whether the broker has responded on the active stream.
     pub(super) is_stream_accepted: bool,
     /// The position at which an earlier stream delivered invalid data.
@@ -61,9 +61,9 @@ impl Subscription {
             filter: RecordFilter::default(),
             topic_id: None,
             awaited_offset: None,
-            catch_up_end: from,
+            catch_up_end_offset: from,
             watch: None,
-            stream: None,
+            active_stream: None,
             is_stream_accepted: false,
             invalid_data_offset: None,
             attempts,
@@ -94,9 +94,9 @@ impl Subscription {
 
     /// Records that the application waits for this offset. Returns whether the active stream may report it late, and
     /// must be replaced.
-    pub(super) fn await_offset(&mut self, offset: Offset) -> bool {
+    pub(super) fn request_progress_at(&mut self, offset: Offset) -> bool {
         self.awaited_offset = Some(offset);
-        !self.filter.matches_all() && offset > self.position.max(self.catch_up_end)
+        !self.filter.matches_all() && offset > self.position.max(self.catch_up_end_offset)
     }
 
     /// Returns the first offset that has not been delivered.
@@ -117,30 +117,30 @@ impl Subscription {
 
     /// Whether a stream should be opened now.
     pub(super) fn should_open_stream(&self, now: MonotonicInstant) -> bool {
-        self.stream.is_none() && self.attempts.is_due(now)
+        self.active_stream.is_none() && self.attempts.has_backoff_elapsed(now)
     }
 
     /// Records that a stream was opened, at a time when the log had reached `seen_end`.
     pub(super) fn on_stream_opened(&mut self, id: RequestId, broker: BrokerId, seen_end: Offset) {
         let seen_end = if self.filter.topic.is_some() { self.position } else { seen_end };
-        self.stream = Some((id, broker));
+        self.active_stream = Some((id, broker));
         self.is_stream_accepted = false;
-        self.catch_up_end = seen_end;
+        self.catch_up_end_offset = seen_end;
     }
 
     /// Returns the active stream.
-    pub(super) fn stream(&self) -> Option<(RequestId, BrokerId)> {
-        self.stream
+    pub(super) fn active_stream(&self) -> Option<(RequestId, BrokerId)> {
+        self.active_stream
     }
 
     /// Records that a stream was closed. Returns whether it was the active stream.
     pub(super) fn on_stream_closed(&mut self, id: RequestId) -> bool {
-        self.stream.take_if(|(stream, _)| *stream == id).is_some()
+        self.active_stream.take_if(|(stream, _)| *stream == id).is_some()
     }
 
     /// Records that a connection was lost. Returns whether the active stream was on it.
     pub(super) fn on_disconnected(&mut self, broker: BrokerId) -> bool {
-        self.stream.take_if(|(_, at)| *at == broker).is_some()
+        self.active_stream.take_if(|(_, at)| *at == broker).is_some()
     }
 
     /// Validates a delivery. Returns the batches before the first invalid one, and the error, if any.
@@ -149,7 +149,7 @@ impl Subscription {
         delivery: &SubscriptionBatches,
     ) -> (Vec<DeliveredBatch>, Result<(), DeliveryError>) {
         let before = self.position;
-        self.catch_up_end = self.catch_up_end.max(delivery.end);
+        self.catch_up_end_offset = self.catch_up_end_offset.max(delivery.end);
         let mut batches = Vec::new();
         let mut validity = Ok(());
         for stored in delivery.batches() {

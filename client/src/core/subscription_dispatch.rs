@@ -37,34 +37,34 @@ impl ClientCore {
             return;
         }
 
-        let routes = SubscriptionRoutes { to_leader, follower: self.routing.subscription_follower(now) };
+        let routes = SubscriptionRoutes { to_leader, follower: self.router.subscription_follower(now) };
         if self.subscription_routes.replace(routes) != Some(routes) {
-            self.move_streams(now, routes);
+            self.reroute_subscriptions(now, routes);
         }
 
         let lane = RequestLane::Subscriptions;
-        while let Some(key) = self.scheduler.first_ready(lane, 0).map(LocalSubscriptionId) {
+        while let Some(key) = self.scheduler.first_ready_handle(lane, 0).map(LocalSubscriptionId) {
             if let Some(subscription) = self.subscriptions.get(&key).filter(|it| it.should_open_stream(now)) {
                 if subscription.may_start_with_bulk_data()
-                    && self.routing.wait_for_follower(now, &mut self.pending_io_actions)
+                    && self.router.start_or_check_follower_wait(now, &mut self.pending_io_actions)
                 {
                     return;
                 }
-                self.open_stream(now, key, routes.route(subscription));
+                self.open_subscription_stream(now, key, routes.route(subscription));
             }
             self.scheduler.set_ready(key.0, lane, false);
         }
     }
 
-    fn open_stream(&mut self, now: MonotonicInstant, key: LocalSubscriptionId, route: Route) {
+    fn open_subscription_stream(&mut self, now: MonotonicInstant, key: LocalSubscriptionId, route: Route) {
         let broker = route.broker;
         let is_follower = route == Route::direct(route.broker);
         let id =
             self.register_attempt(now, route, RequestLane::Subscriptions, RequestOwner::Subscription(key));
         let reads = if is_follower { ReadConsistency::Any } else { ReadConsistency::Leader };
         let context = RequestMetadata { reads, ..self.request_metadata(now, MonotonicInstant::NEVER) };
-        if is_follower && self.subscribe_deadline == MonotonicInstant::NEVER {
-            self.restart_subscribe_timer(now, broker);
+        if is_follower && self.follower_accept_deadline == MonotonicInstant::NEVER {
+            self.restart_follower_accept_timer(now, broker);
         }
         if let Some(subscription) = self.subscriptions.get_mut(&key) {
             subscription.on_stream_opened(id, broker, context.seen.unwrap_or_default().end);
@@ -75,14 +75,14 @@ impl ClientCore {
 
     /// Closes each stream that is not on the broker of its confirmed route, so that it is reopened there. A stream on a
     /// dead broker would otherwise stall until its connection times out.
-    fn move_streams(&mut self, now: MonotonicInstant, routes: SubscriptionRoutes) {
+    fn reroute_subscriptions(&mut self, now: MonotonicInstant, routes: SubscriptionRoutes) {
         let misplaced = self.subscriptions.iter().filter_map(|(key, subscription)| {
             let route = routes.route(subscription);
-            let (id, broker) = subscription.stream()?;
-            (route.is_confirmed && route.broker != broker).then_some((*key, id, broker))
+            let (id, broker) = subscription.active_stream()?;
+            (route.is_broker_confirmed && route.broker != broker).then_some((*key, id, broker))
         });
         for (key, id, broker) in misplaced.collect::<Vec<_>>() {
-            if self.routing.leader() == Some(broker) {
+            if self.router.leader() == Some(broker) {
                 self.reopen_stream(now, key);
             } else {
                 // The failure of a broker moves the streams of many clients at once, so they back off.
@@ -95,28 +95,30 @@ impl ClientCore {
     /// Closes the stream of a subscription, and opens another one without a backoff.
     pub(super) fn reopen_stream(&mut self, now: MonotonicInstant, key: LocalSubscriptionId) {
         let Some(subscription) = self.subscriptions.get_mut(&key) else { return };
-        let Some((id, broker)) = subscription.stream() else { return };
+        let Some((id, broker)) = subscription.active_stream() else { return };
         subscription.on_stream_closed(id);
         self.in_flight.remove(id);
         self.pending_io_actions.push_back(IoAction::Unsubscribe { broker, id });
-        self.reschedule(now, key.0);
+        self.reschedule_handle(now, key.0);
     }
 
     /// Gives a follower more time to accept the next stream.
-    pub(super) fn restart_subscribe_timer(&mut self, now: MonotonicInstant, follower: BrokerId) {
-        self.subscribe_deadline = now.after(self.response_timeout(follower) * SUBSCRIBE_RESPONSE_TIMEOUTS);
+    pub(super) fn restart_follower_accept_timer(&mut self, now: MonotonicInstant, follower: BrokerId) {
+        self.follower_accept_deadline =
+            now.after(self.response_timeout(follower) * SUBSCRIBE_RESPONSE_TIMEOUTS);
     }
 
     /// Avoids a follower that has accepted no stream in time.
-    pub(super) fn expire_subscribe_timer(&mut self, now: MonotonicInstant) {
-        if self.subscribe_deadline > now {
+    pub(super) fn expire_follower_accept_timer(&mut self, now: MonotonicInstant) {
+        if self.follower_accept_deadline > now {
             return;
         }
-        self.subscribe_deadline = MonotonicInstant::NEVER;
+        self.follower_accept_deadline = MonotonicInstant::NEVER;
         let starting = self.subscriptions.values().filter(|subscription| !subscription.is_stream_accepted);
-        let mut attempts = starting.filter_map(|subscription| self.in_flight.get(subscription.stream()?.0));
-        if let Some(attempt) = attempts.find(SentRequest::is_direct) {
-            self.routing.avoid_follower(now, attempt.broker);
+        let mut attempts =
+            starting.filter_map(|subscription| self.in_flight.get(subscription.active_stream()?.0));
+        if let Some(attempt) = attempts.find(SentRequest::bypasses_leader_routing) {
+            self.router.avoid_follower(now, attempt.broker);
         }
     }
 }

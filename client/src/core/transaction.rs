@@ -16,7 +16,7 @@ pub struct Transaction {
     otherwise: BranchBuilder,
     /// The client's newest fencing token when the transaction was submitted, if it is queued before it gets its
     /// sequence numbers. No newer token is sent with it, because another lock holder may have written in between.
-    pub(crate) newest_token: Option<Token>,
+    pub(crate) newest_token_at_submit: Option<Token>,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -15,19 +15,19 @@ pub(super) struct WatchCursor {
     /// The first revision that is not completely delivered. `None` until it is known.
     next_revision: Option<Revision>,
     /// Number of changes of revision `next_revision` that were already delivered.
-    delivered_in_revision: usize,
+    changes_seen_in_revision: usize,
     /// Number of already delivered changes that the new stream will repeat, and that must be skipped.
     changes_to_skip: usize,
 }
 
 impl WatchCursor {
     pub(super) fn new(watch: WatchQuery) -> Self {
-        Self { next_revision: watch.from, watch, delivered_in_revision: 0, changes_to_skip: 0 }
+        Self { next_revision: watch.from, watch, changes_seen_in_revision: 0, changes_to_skip: 0 }
     }
 
     /// Returns the request that resumes the watch on a new stream.
     pub(super) fn resume_request(&mut self) -> WatchQuery {
-        self.changes_to_skip = self.delivered_in_revision;
+        self.changes_to_skip = self.changes_seen_in_revision;
         WatchQuery { from: self.next_revision, snapshot: self.watch.snapshot, ..self.watch.clone() }
     }
 
@@ -54,7 +54,7 @@ impl WatchCursor {
         if changes.starts_snapshot {
             self.watch.snapshot = true;
             self.next_revision = None;
-            self.delivered_in_revision = 0;
+            self.changes_seen_in_revision = 0;
             self.changes_to_skip = 0;
         }
 
@@ -71,8 +71,8 @@ impl WatchCursor {
                 if modified < *next {
                     return None;
                 }
-                self.delivered_in_revision =
-                    if modified > *next { 1 } else { self.delivered_in_revision + 1 };
+                self.changes_seen_in_revision =
+                    if modified > *next { 1 } else { self.changes_seen_in_revision + 1 };
                 *next = modified;
             }
         }
@@ -81,7 +81,7 @@ impl WatchCursor {
             self.watch.snapshot = false;
             if self.next_revision.is_none_or(|next| next <= until) {
                 self.next_revision = Some(until.plus(1));
-                self.delivered_in_revision = 0;
+                self.changes_seen_in_revision = 0;
                 self.changes_to_skip = 0;
             }
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::protocol::{
     ClusterId, LogBounds, Offset, Revision, Timeline,
-    backup::{BackupFilePart, BackupFileReader, BackupMetadata, write_parts},
+    backup::{BackupFilePart, BackupFileReader, BackupMetadata, encode_backup_file},
 };
 
 const HEADER_BYTES: usize = 8;
@@ -31,7 +31,7 @@ fn check_round_trip(data: &[u8]) {
 
     match read() {
         Ok(metadata) => {
-            let again = write_parts(&metadata, &parts);
+            let again = encode_backup_file(&metadata, &parts);
             // The re-encoded file can be shorter, because postcard also accepts overlong integer encodings.
             assert!(again.len() <= data.len());
             let reader = BackupFileReader::open(&again[..]).expect("it was just written");
@@ -83,7 +83,7 @@ pub fn backup_seed() -> Vec<u8> {
 
     let parts = [b"state", b"log 1", b"log 2"].map(|bytes| Bytes::from_static(bytes));
     let [state, one, two] = parts;
-    write_parts(
+    encode_backup_file(
         &metadata,
         &[BackupFilePart::State(state), BackupFilePart::Log(one), BackupFilePart::Log(two)],
     )

@@ -57,7 +57,7 @@ pub fn session(data: &[u8]) {
 
     let deadline = now.after(REQUEST_TIMEOUT);
     harness.producers.push(harness.core.open_producer(now, "name", ProducerOptions::default(), deadline));
-    harness.producers.push(harness.core.open_session(
+    harness.producers.push(harness.core.open_anonymous_producer(
         now,
         Duration::from_secs(1),
         ProducerOptions::default(),
@@ -68,7 +68,7 @@ pub fn session(data: &[u8]) {
     let mut rest = data;
     for _ in 0..OPS_MAX {
         let Some((&op, after)) = rest.split_first() else { break };
-        rest = harness.step(op, after);
+        rest = harness.run_fuzz_op(op, after);
         harness.drain_core_output();
     }
 }
@@ -79,7 +79,7 @@ fn member(id: u64) -> Member {
 
 impl SessionHarness {
     /// Runs one operation and returns the remaining input.
-    fn step<'a>(&mut self, op: u8, rest: &'a [u8]) -> &'a [u8] {
+    fn run_fuzz_op<'a>(&mut self, op: u8, rest: &'a [u8]) -> &'a [u8] {
         let arg = op >> 3;
         let deadline = self.now.after(REQUEST_TIMEOUT);
         let producer = self.producers[usize::from(arg) % self.producers.len()];
@@ -123,7 +123,7 @@ impl SessionHarness {
         let id = ProducerId(1);
         match arg % 6 {
             0 => session.call(now, ListProducersRequest { from: "name".into(), limit: 1 }, deadline),
-            1 => session.call(now, GetEndRequest::now(), deadline),
+            1 => session.call(now, GetEndRequest::current(), deadline),
             2 => session.call(now, ListProducersRequest { from: String::new(), limit: 3 }, deadline),
             3 => {
                 let resolve =

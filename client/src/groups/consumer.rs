@@ -29,7 +29,7 @@ use crate::{
     core::{NotAppliedError, Transaction},
     error::{AppendError, CallError, TailError},
     groups::{
-        dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow, first_pending_retry},
+        dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow_op, first_pending_retry},
         error::ConsumerError,
         group::GroupExt as _,
         membership::Membership,
@@ -70,14 +70,14 @@ async fn resume_after_trim(
     let passed = lag.group.processed.earlier + lag.group.processed.later;
     lag.records = (lag.records + passed).saturating_sub(seen);
     lag.first_unprocessed = lag.first_unprocessed.max(read);
-    match client.groups().missed_records(std::slice::from_ref(&lag)).await?[0] {
+    match client.groups().count_trimmed_unprocessed(std::slice::from_ref(&lag)).await?[0] {
         0 => Ok(client.tail_filtered(lag.first, group.filter).await?),
-        missed => Err(ConsumerError::trimmed(&lag, missed)),
+        missed => Err(ConsumerError::from_trimmed_records(&lag, missed)),
     }
 }
 
 /// Truncates `text` to `bytes_max` bytes, and appends an ellipsis if it was longer.
-fn truncated(mut text: String, bytes_max: usize) -> String {
+fn truncate_with_ellipsis(mut text: String, bytes_max: usize) -> String {
     if text.len() > bytes_max {
         text.truncate(text.floor_char_boundary(bytes_max));
         text.push('…');
@@ -142,7 +142,7 @@ pub struct Consumer {
     tail: Tail,
     /// Replaces the tail after the log was trimmed past its position. Runs as a tokio task, so that reads stay cancel
     /// safe.
-    resume_task: Option<JoinHandle<Result<Tail, ConsumerError>>>,
+    resume_after_trim_task: Option<JoinHandle<Result<Tail, ConsumerError>>>,
     /// The error that has ended the tail. Every read returns it until the next rewind.
     tail_error: Option<ConsumerError>,
     /// Whether the stream has yielded its error.
@@ -153,12 +153,12 @@ pub struct Consumer {
     lag_counted_from: Offset,
     provenance: ProvenanceTracker,
     /// The records that wait for the end of their transaction, if this member takes whole transactions.
-    transactions: Option<TransactionBuffer>,
+    transaction_buffer: Option<TransactionBuffer>,
     /// The offsets of the records that were returned to the caller but not yet committed.
     uncommitted_offsets: VecDeque<Offset>,
     state: Option<Bytes>,
     /// The application state that the next commit writes.
-    uncommitted_state: Option<Bytes>,
+    uncommitted_app_state: Option<Bytes>,
     /// The dead letters being retried, in offset order. While this list is not empty, a commit marks these records as
     /// processed instead of records from the log.
     retried_dead_letters: Vec<TailRecord>,
@@ -180,16 +180,16 @@ impl Consumer {
             membership,
             producer,
             tail,
-            resume_task: None,
+            resume_after_trim_task: None,
             tail_error: None,
             is_terminated: false,
             group: lag.group,
             lag_counted_from: lag.since,
             provenance: ProvenanceTracker::default(),
-            transactions: takes_whole_transactions.then(TransactionBuffer::default),
+            transaction_buffer: takes_whole_transactions.then(TransactionBuffer::default),
             uncommitted_offsets: VecDeque::new(),
             state,
-            uncommitted_state: None,
+            uncommitted_app_state: None,
             retried_dead_letters: Vec::new(),
         };
 
@@ -248,9 +248,10 @@ impl Consumer {
         }
 
         while batch.last().is_some_and(|last| !self.can_commit_after(last.offset))
-            && let Some(next) = self.transactions.as_mut().and_then(TransactionBuffer::pop)
+            && let Some(next) =
+                self.transaction_buffer.as_mut().and_then(TransactionBuffer::pop_if_txn_complete)
         {
-            batch.push(self.deliver(next));
+            batch.push(self.track_uncommitted(next));
         }
         Ok(batch)
     }
@@ -281,8 +282,10 @@ impl Consumer {
                 return Poll::Ready(Err(error));
             }
 
-            if let Some(record) = self.transactions.as_mut().and_then(TransactionBuffer::pop) {
-                return Poll::Ready(Ok(Some(self.deliver(record))));
+            if let Some(record) =
+                self.transaction_buffer.as_mut().and_then(TransactionBuffer::pop_if_txn_complete)
+            {
+                return Poll::Ready(Ok(Some(self.track_uncommitted(record))));
             }
             let Poll::Ready(next) = self.poll_tail(context, end) else {
                 ready!(self.membership.poll_changed(context));
@@ -291,17 +294,19 @@ impl Consumer {
             let Some(record) = next? else { return Poll::Ready(Ok(None)) };
 
             let groups = provenance_headers::provenance_groups(&record.headers);
-            if !groups.contains(self.group.base_name().as_bytes()) && record.offset >= self.group.position {
+            if !groups.contains(self.group.parent_or_own_name().as_bytes())
+                && record.offset >= self.group.position
+            {
                 self.provenance.push(record.offset, groups);
-                match &mut self.transactions {
+                match &mut self.transaction_buffer {
                     Some(transactions) => self.tail_error = transactions.push(record).err(),
-                    None => return Poll::Ready(Ok(Some(self.deliver(record)))),
+                    None => return Poll::Ready(Ok(Some(self.track_uncommitted(record)))),
                 }
             }
         }
     }
 
-    fn deliver(&mut self, record: TailRecord) -> TailRecord {
+    fn track_uncommitted(&mut self, record: TailRecord) -> TailRecord {
         self.uncommitted_offsets.push_back(record.offset);
         record
     }
@@ -311,7 +316,7 @@ impl Consumer {
     #[must_use]
     pub fn can_commit_after(&self, offset: Offset) -> bool {
         !self.retried_dead_letters.is_empty()
-            || self.transactions.as_ref().is_none_or(|buffer| buffer.is_boundary(offset))
+            || self.transaction_buffer.as_ref().is_none_or(|buffer| buffer.is_txn_boundary(offset))
     }
 
     fn check_can_commit_after(&self, offset: Offset) -> Result<(), ConsumerError> {
@@ -325,12 +330,12 @@ impl Consumer {
         end: Offset,
     ) -> Poll<Result<Option<TailRecord>, ConsumerError>> {
         loop {
-            if let Some(resume_task) = &mut self.resume_task {
+            if let Some(resume_task) = &mut self.resume_after_trim_task {
                 match ready!(resume_task.poll_unpin(context)).unwrap_or(Err(TailError::Closed.into())) {
                     Ok(tail) => self.tail = tail,
                     Err(error) => self.tail_error = Some(error),
                 }
-                self.resume_task = None;
+                self.resume_after_trim_task = None;
             }
 
             if let Some(error) = &self.tail_error {
@@ -343,14 +348,14 @@ impl Consumer {
                     let seen = self.group.processed.earlier
                         + self.group.processed.later
                         + self.uncommitted_offsets.len() as u64
-                        + self.transactions.as_ref().map_or(0, TransactionBuffer::record_count) as u64;
+                        + self.transaction_buffer.as_ref().map_or(0, TransactionBuffer::record_count) as u64;
                     let resume = resume_after_trim(
                         self.client.clone(),
                         self.group.clone(),
                         self.tail.position(),
                         seen,
                     );
-                    self.resume_task = Some(self.client.config().spawn(resume));
+                    self.resume_after_trim_task = Some(self.client.config().spawn(resume));
                 }
                 Err(error) => self.tail_error = Some(error.into()),
             }
@@ -403,13 +408,13 @@ impl Consumer {
     /// [`Consumer::set_state`]. Returns `None` if no state was ever set.
     #[must_use]
     pub fn state(&self) -> Option<&Bytes> {
-        self.uncommitted_state.as_ref().or(self.state.as_ref())
+        self.uncommitted_app_state.as_ref().or(self.state.as_ref())
     }
 
     /// Sets the application state. The next commit writes it in the same transaction as the results and the position.
     /// If that commit is too large, the state reverts to its previous value.
     pub fn set_state(&mut self, state: impl Into<Bytes>) {
-        self.uncommitted_state = Some(state.into());
+        self.uncommitted_app_state = Some(state.into());
     }
 
     /// Commits a record or a batch as processed: `commit(&record)` or `commit(&batch)`. The next member continues after
@@ -494,7 +499,7 @@ impl Consumer {
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
     pub async fn commit_skipped(&mut self, end: Offset) -> Result<bool, ConsumerError> {
-        let held = self.transactions.as_ref().and_then(TransactionBuffer::first_offset);
+        let held = self.transaction_buffer.as_ref().and_then(TransactionBuffer::first_offset);
         let end = end.min(self.uncommitted_offsets.front().copied().or(held).unwrap_or(self.tail.position()));
         let has_moved = end > self.group.position;
         if has_moved {
@@ -548,9 +553,9 @@ impl Consumer {
                 retried += each.len();
                 each.into_iter().reduce(|common, groups| &common & &groups).unwrap_or_default()
             } else {
-                self.provenance.common_groups(std::mem::replace(&mut position, end), end)
+                self.provenance.groups_common_to_range(std::mem::replace(&mut position, end), end)
             };
-            groups.insert(self.group.base_name().to_owned().into());
+            groups.insert(self.group.parent_or_own_name().to_owned().into());
             all.extend(
                 results.into_iter().map(|result| provenance_headers::with_provenance(result, &groups)),
             );
@@ -559,7 +564,7 @@ impl Consumer {
         let delete_ops = |record: &TailRecord| delete_dead_letter_ops(&self.group.name, record.offset);
         let mut ops: Vec<_> = self.retried_dead_letters[..retried].iter().flat_map(delete_ops).collect();
         ops.extend(
-            self.uncommitted_state
+            self.uncommitted_app_state
                 .clone()
                 .map(|state| Op::put(self.group.state_key(), ApplicationState(state).encode())),
         );
@@ -571,17 +576,17 @@ impl Consumer {
         if self.group.failures > 0 && group.failures == 0 {
             // An earlier member may have died between the two writes of a large dead letter. Delete the overflow key
             // that it would have left.
-            ops.push(delete_orphaned_overflow(&group.name, self.group.position));
+            ops.push(delete_orphaned_overflow_op(&group.name, self.group.position));
         }
 
         let written = self.write_group_if_unchanged(group, ops, &all).await;
         // A repeated commit needs the same state, but a smaller commit must not write it.
         if matches!(written, Err(ConsumerError::TooLarge { .. } | ConsumerError::Record(_))) {
-            self.uncommitted_state = None;
+            self.uncommitted_app_state = None;
         }
         written?;
         self.retried_dead_letters.drain(..retried);
-        self.state = self.uncommitted_state.take().or(self.state.take());
+        self.state = self.uncommitted_app_state.take().or(self.state.take());
         Ok(())
     }
 
@@ -605,7 +610,7 @@ impl Consumer {
             .lock
             .transaction()
             .when(self.group.unchanged())
-            .then(Op::put(group.key(), group.encode()));
+            .then(Op::put(group.storage_key(), group.encode()));
 
         let base_bytes = write.estimated_bytes();
         let mut write = ops.into_iter().fold(write, Transaction::then);
@@ -649,7 +654,7 @@ impl Consumer {
         }
 
         self.provenance.discard_before(group.position);
-        self.transactions.iter_mut().for_each(|buffer| buffer.discard_before(group.position));
+        self.transaction_buffer.iter_mut().for_each(|buffer| buffer.discard_before(group.position));
         self.uncommitted_offsets
             .drain(..self.uncommitted_offsets.partition_point(|offset| *offset < group.position));
         self.group = group;
@@ -685,7 +690,7 @@ impl Consumer {
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
     pub async fn report_fault(&mut self, fault: impl Into<String>) -> Result<(), ConsumerError> {
-        let fault = Some(truncated(fault.into(), FAULT_BYTES_MAX));
+        let fault = Some(truncate_with_ellipsis(fault.into(), FAULT_BYTES_MAX));
         self.write_group_if_unchanged(
             ConsumerGroupState { last_error: fault, ..self.group_advanced_to(self.group.position) },
             Vec::new(),
@@ -727,7 +732,7 @@ impl Consumer {
         offset: Offset,
         reason: impl Into<String>,
     ) -> Result<(), ConsumerError> {
-        let reason = truncated(reason.into(), REASON_BYTES_MAX);
+        let reason = truncate_with_ellipsis(reason.into(), REASON_BYTES_MAX);
         let at_ms = self.client.wall_clock_ms();
         let (record, group) = match self.retried_dead_letters.iter().find(|retried| retried.offset == offset)
         {
@@ -748,7 +753,7 @@ impl Consumer {
         };
 
         let (overflow, ops) =
-            DeadLetter { record, reason, at_ms, is_retry_pending: false }.into_ops(&self.group.name)?;
+            DeadLetter { record, reason, at_ms, is_retry_pending: false }.into_write_ops(&self.group.name)?;
         if let Some(rest) = overflow {
             self.write_group_if_unchanged(self.group.clone(), vec![rest], &[]).await?;
         }
@@ -765,13 +770,13 @@ impl Consumer {
     pub async fn rewind(&mut self) -> Result<(), ConsumerError> {
         self.tail = self.client.tail_filtered(self.group.position, self.group.filter.clone()).await?;
         self.provenance = ProvenanceTracker::default();
-        self.uncommitted_state = None;
+        self.uncommitted_app_state = None;
         self.retried_dead_letters = Vec::new();
-        self.resume_task = None;
+        self.resume_after_trim_task = None;
         self.tail_error = None;
         self.is_terminated = false;
         self.uncommitted_offsets.clear();
-        self.transactions.iter_mut().for_each(|buffer| *buffer = TransactionBuffer::default());
+        self.transaction_buffer.iter_mut().for_each(|buffer| *buffer = TransactionBuffer::default());
         Ok(())
     }
 
@@ -781,8 +786,8 @@ impl Consumer {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
-    pub async fn is_current(&self) -> Result<bool, KvError> {
-        let stored = self.membership.lock.kv().get(self.group.key()).await?;
+    pub async fn is_stored_group_unchanged(&self) -> Result<bool, KvError> {
+        let stored = self.membership.lock.kv().get(self.group.storage_key()).await?;
         Ok(stored.is_some_and(|stored| stored.value == Some(self.group.encode())))
     }
 

@@ -23,7 +23,7 @@ use crate::{
         Compare, CompareOp, ConsumerGroupState, FenceScope, GroupLag, KeyRange, Offset, Op, RecordFilter,
         check_topic_name,
     },
-    stored::{StoredValue as _, groups::ApplicationState, is_valid_name},
+    stored::{StoredValue as _, groups::ApplicationState, is_valid_object_name},
     warning::warn_visibly,
 };
 
@@ -43,7 +43,7 @@ impl Client {
             takes_whole_transactions: false,
             ttl,
             value: Bytes::new(),
-            seen_layout: Arc::default(),
+            last_seen_group_layout: Arc::default(),
         }
     }
 }
@@ -61,7 +61,7 @@ pub struct ConsumerBuilder {
     pub(crate) ttl: Duration,
     pub(crate) value: Bytes,
     /// The group's layout when this member first saw it or last joined it. Shared by clones, which are used to rejoin.
-    pub(crate) seen_layout: Arc<Mutex<Option<GroupLayout>>>,
+    pub(crate) last_seen_group_layout: Arc<Mutex<Option<GroupLayout>>>,
 }
 
 /// A group's filter and number of partitions.
@@ -162,7 +162,7 @@ impl ConsumerBuilder {
     {
         let mut existence = GroupExistence::Unknown;
         loop {
-            let consumer = Box::pin(self.join_with_existence(existence)).await?;
+            let consumer = Box::pin(self.join_with_existence_hint(existence)).await?;
             let error = match task(consumer).await {
                 Ok(value) => return Ok(value),
                 Err(error) => {
@@ -192,10 +192,10 @@ impl ConsumerBuilder {
     /// - [`ConsumerError::Lock`] if the group's lock cannot be acquired, for example because the TTL is invalid.
     /// - Any other variant if a broker rejects a request or the client is closed.
     pub async fn join(self) -> Result<Consumer, ConsumerError> {
-        self.join_with_existence(GroupExistence::Unknown).await
+        self.join_with_existence_hint(GroupExistence::Unknown).await
     }
 
-    async fn join_with_existence(&self, known: GroupExistence) -> Result<Consumer, ConsumerError> {
+    async fn join_with_existence_hint(&self, known: GroupExistence) -> Result<Consumer, ConsumerError> {
         if self.takes_whole_transactions && (self.filter.keys.is_some() || self.filter.topic.is_some()) {
             return Err(ConsumerError::PartialTransactions);
         }
@@ -204,9 +204,9 @@ impl ConsumerBuilder {
         let group = ConsumerGroupState { name: self.group.clone(), ..ConsumerGroupState::default() };
         // Fail early if the group is incompatible, rather than after waiting for the lock. A read error is ignored,
         // because acquiring the lock waits until the cluster is reachable.
-        let before = self.client.kv().get(group.key()).await.ok().flatten();
+        let before = self.client.kv().get(group.storage_key()).await.ok().flatten();
         if let Some(stored) = &before {
-            self.check_compatible(&ConsumerGroupState::decode(stored)?, None)?;
+            self.check_group_compatible(&ConsumerGroupState::decode(stored)?, None)?;
         }
 
         let existence = if before.is_some() { GroupExistence::Existing } else { known };
@@ -217,7 +217,7 @@ impl ConsumerBuilder {
         loop {
             let lock = self
                 .group_lock_builder(&group)?
-                .fence(FenceScope::Producer(group.producer_name()))
+                .fence(FenceScope::Producer(group.output_producer_name()))
                 .acquire()
                 .await?;
             let joined = tokio::select! {
@@ -255,14 +255,14 @@ impl ConsumerBuilder {
         &self,
         group: &ConsumerGroupState,
     ) -> Result<LockBuilder, ConsumerError> {
-        if group.name.is_empty() || !is_valid_name(&group.producer_name()) {
+        if group.name.is_empty() || !is_valid_object_name(&group.output_producer_name()) {
             return Err(ConsumerError::InvalidName);
         }
         Ok(self.client.lock(group.lock_name()).allow_reserved_name().ttl(self.ttl).value(self.value.clone()))
     }
 
     /// Checks that the stored group is compatible with this builder's filter and with `partitions`.
-    pub(crate) fn check_compatible(
+    pub(crate) fn check_group_compatible(
         &self,
         existing: &ConsumerGroupState,
         partitions: Option<NonZeroU32>,
@@ -291,12 +291,14 @@ impl ConsumerBuilder {
     /// Returns whether the group's layout has changed since this member first saw it or last joined it.
     pub(crate) fn has_layout_changed(&self, existing: &ConsumerGroupState) -> bool {
         let layout = (existing.filter.clone(), existing.partitions);
-        *self.seen_layout.lock().expect("mutex is not poisoned").get_or_insert(layout.clone()) != layout
+        *self.last_seen_group_layout.lock().expect("mutex is not poisoned").get_or_insert(layout.clone())
+            != layout
     }
 
     /// Records that the group now has the layout that this member requested.
     pub(crate) fn record_joined_layout(&self, partitions: Option<NonZeroU32>) {
-        *self.seen_layout.lock().expect("mutex is not poisoned") = Some((self.filter.clone(), partitions));
+        *self.last_seen_group_layout.lock().expect("mutex is not poisoned") =
+            Some((self.filter.clone(), partitions));
     }
 
     /// Makes the holder of the group's lock its active member.
@@ -313,17 +315,17 @@ impl ConsumerBuilder {
         };
         let client = self.client.clone();
         let kv = lock.kv();
-        let (stored, state) = tokio::try_join!(kv.get(new.key()), kv.get(new.state_key()))?;
+        let (stored, state) = tokio::try_join!(kv.get(new.storage_key()), kv.get(new.state_key()))?;
         let existing = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
-        existing.as_ref().map_or(Ok(()), |existing| self.check_compatible(existing, None))?;
+        existing.as_ref().map_or(Ok(()), |existing| self.check_group_compatible(existing, None))?;
         if existing.is_none() && existence != GroupExistence::Unknown {
             // The group was deleted or repartitioned. Acquiring the lock recreated the fence on the group's producer,
             // so remove that fence again.
-            client.fences().remove(FenceScope::Producer(new.producer_name())).await?;
+            client.fences().remove(FenceScope::Producer(new.output_producer_name())).await?;
             return Err(ConsumerError::Superseded);
         }
 
-        let producer = client.producer(new.producer_name()).open().await?;
+        let producer = client.producer(new.output_producer_name()).open().await?;
         let is_new = existing
             .as_ref()
             .map_or(!self.from_end, |existing| existence == GroupExistence::New && existing.is_reset);
@@ -342,17 +344,17 @@ impl ConsumerBuilder {
 
         let mut lag = match position {
             Some(position) => {
-                set_position(&client, &lock, existing.as_ref(), (&new, position), is_new).await?
+                cas_group_position(&client, &lock, existing.as_ref(), (&new, position), is_new).await?
             }
             None => client.groups().lag(&new).await?,
         };
 
         self.record_joined_layout(None);
-        let missed = client.groups().missed_records(std::slice::from_ref(&lag)).await?[0];
+        let missed = client.groups().count_trimmed_unprocessed(std::slice::from_ref(&lag)).await?[0];
         if missed > 0 && is_new {
-            lag = set_position(&client, &lock, Some(&lag.group), (&new, lag.first), is_new).await?;
+            lag = cas_group_position(&client, &lock, Some(&lag.group), (&new, lag.first), is_new).await?;
         } else if missed > 0 {
-            return Err(ConsumerError::trimmed(&lag, missed));
+            return Err(ConsumerError::from_trimmed_records(&lag, missed));
         }
 
         // Skip ahead to the first offset at which the log can have a record for the group.
@@ -365,15 +367,15 @@ impl ConsumerBuilder {
 }
 
 /// Moves a group to a position if the stored group still equals `existing`, and computes the group's lag.
-async fn set_position(
+async fn cas_group_position(
     client: &Client,
     lock: &Lock,
     existing: Option<&ConsumerGroupState>,
     (group, position): (&ConsumerGroupState, Offset),
     is_new: bool,
 ) -> Result<GroupLag, ConsumerError> {
-    let absent = Compare::Version(KeyRange::One(group.key()), CompareOp::Equal, 0);
-    let put = Op::put(group.key(), group.reset_to(position, client.wall_clock_ms()).encode());
+    let absent = Compare::Version(KeyRange::One(group.storage_key()), CompareOp::Equal, 0);
+    let put = Op::put(group.storage_key(), group.reset_to(position, client.wall_clock_ms()).encode());
     let txn = Transaction::new().when(existing.map_or(absent, ConsumerGroupState::unchanged)).then(put);
     if lock.kv().transact(txn).await?.failed_compare.is_some() {
         return Err(ConsumerError::Superseded);

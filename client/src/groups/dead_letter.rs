@@ -44,7 +44,7 @@ pub struct DeadLetter {
 
 /// Returns the key of the given kind (one of [`DEAD_LETTER_KEY_KINDS`]) for the dead letter at `offset`.
 fn dead_letter_key(kind: KeyKind, group: &str, offset: Offset) -> Bytes {
-    kind.subkey(group, format!("{:020}", offset.0))
+    kind.key_with_suffix(group, format!("{:020}", offset.0))
 }
 
 fn offset_from_key(key: &[u8]) -> Option<Offset> {
@@ -81,7 +81,7 @@ impl DeadLetter {
 
     /// Returns the op that writes the overflow key (for a large record), and the ops that write the main key and clear
     /// the retry marker.
-    pub(crate) fn into_ops(self, group: &str) -> Result<(Option<Op>, [Op; 2]), BatchPushError> {
+    pub(crate) fn into_write_ops(self, group: &str) -> Result<(Option<Op>, [Op; 2]), BatchPushError> {
         let offset = self.record.offset;
         let producer = self.record.producer.clone();
         let sequence = self.record.sequence;
@@ -111,19 +111,19 @@ impl DeadLetter {
 }
 
 /// Returns the range of a group's keys of one kind, starting at `offset`.
-fn keys_from(kind: KeyKind, group: &str, offset: Offset) -> KeyRange {
-    KeyRange::between(dead_letter_key(kind, group, offset), kind.subkey(group, "~"))
+fn dead_letter_keys_from(kind: KeyKind, group: &str, offset: Offset) -> KeyRange {
+    KeyRange::between(dead_letter_key(kind, group, offset), kind.key_with_suffix(group, "~"))
 }
 
 /// Returns the ops that delete a group's dead letters from `offset` on.
 pub(crate) fn delete_dead_letters_from(group: &str, offset: Offset) -> [Op; 3] {
-    DEAD_LETTER_KEY_KINDS.map(|kind| Op::delete(keys_from(kind, group, offset)))
+    DEAD_LETTER_KEY_KINDS.map(|kind| Op::delete(dead_letter_keys_from(kind, group, offset)))
 }
 
 /// Returns the op that deletes orphaned overflow keys: those at or after the group's position, where no dead letter can
 /// exist.
-pub(crate) fn delete_orphaned_overflow(group: &str, position: Offset) -> Op {
-    Op::delete(keys_from(DEAD_LETTER_OVERFLOW, group, position))
+pub(crate) fn delete_orphaned_overflow_op(group: &str, position: Offset) -> Op {
+    Op::delete(dead_letter_keys_from(DEAD_LETTER_OVERFLOW, group, position))
 }
 
 /// Returns the ops that delete one dead letter.
@@ -138,7 +138,7 @@ pub(crate) async fn first_pending_retry(
     from: Offset,
 ) -> Result<Option<TailRecord>, KvError> {
     loop {
-        let first = RangeQuery::new(keys_from(DEAD_LETTER_RETRY, group, from)).limit(1);
+        let first = RangeQuery::new(dead_letter_keys_from(DEAD_LETTER_RETRY, group, from)).limit(1);
         let Some(first) = kv.range(first).await?.page.items.pop() else { return Ok(None) };
         let dead_letter = match offset_from_key(&first.key) {
             Some(offset) => kv.get(dead_letter_key(DEAD_LETTER, group, offset)).await?,
@@ -179,14 +179,17 @@ impl DeadLetters<'_> {
     /// [`KvError::Decode`] if a dead letter cannot be decoded.
     pub async fn list(self, group: &str, from: Offset) -> Result<Vec<DeadLetter>, KvError> {
         let kv = self.client.kv();
-        let retried =
-            kv.all(RangeQuery::new(keys_from(DEAD_LETTER_RETRY, group, from)).keys_only()).await?.page.items;
+        let retried = kv
+            .all(RangeQuery::new(dead_letter_keys_from(DEAD_LETTER_RETRY, group, from)).keys_only())
+            .await?
+            .page
+            .items;
         let is_retried = |record: &TailRecord| {
             let key = dead_letter_key(DEAD_LETTER_RETRY, group, record.offset);
             retried.binary_search_by(|item| item.key.cmp(&key)).is_ok()
         };
 
-        let mut query = RangeQuery::new(keys_from(DEAD_LETTER, group, from));
+        let mut query = RangeQuery::new(dead_letter_keys_from(DEAD_LETTER, group, from));
         loop {
             let page = kv.range(query.clone()).await?;
             let mut all = Vec::new();
@@ -248,7 +251,7 @@ mod tests {
         let record = TailRecord::new(Offset(7), "p".into(), Sequence(3), record);
         let letter =
             DeadLetter { record, reason: "exit code 1".to_owned(), at_ms: 9, is_retry_pending: false };
-        let (None, [Op::Put { value, .. }, _]) = letter.clone().into_ops("g").unwrap() else {
+        let (None, [Op::Put { value, .. }, _]) = letter.clone().into_write_ops("g").unwrap() else {
             panic!("expected a put")
         };
         assert_eq!(

@@ -59,11 +59,11 @@ impl GroupExt for ConsumerGroupState {
     }
 
     fn unchanged(&self) -> Compare {
-        Compare::Value(KeyRange::One(self.key()), CompareOp::Equal, self.encode())
+        Compare::Value(KeyRange::One(self.storage_key()), CompareOp::Equal, self.encode())
     }
 
     fn exists(&self) -> Compare {
-        Compare::Version(KeyRange::One(self.key()), CompareOp::Greater, 0)
+        Compare::Version(KeyRange::One(self.storage_key()), CompareOp::Greater, 0)
     }
 
     fn state_key(&self) -> Bytes {
@@ -76,7 +76,7 @@ impl GroupExt for ConsumerGroupState {
     }
 
     fn delete_ops(&self) -> impl Iterator<Item = Op> {
-        OWNED_KINDS.into_iter().map(|kind| Op::delete(kind.range(&self.name)))
+        OWNED_KINDS.into_iter().map(|kind| Op::delete(kind.range_for_name(&self.name)))
     }
 }
 
@@ -119,14 +119,14 @@ impl Groups<'_> {
             return Ok(stored.into_iter().collect());
         }
         let mut all = self.list_with_prefix(&format!("{group}/")).await?;
-        all.retain(|stored| stored.base_name() == group);
+        all.retain(|stored| stored.parent_or_own_name() == group);
         all.sort_by_key(|stored| stored.filter.partition.map(|partition| partition.number));
         Ok(all)
     }
 
     /// Returns the groups whose names start with a prefix. A partitioned group is represented by its partitions.
     pub(crate) async fn list_with_prefix(self, prefix: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
-        let below = kinds::GROUP_OFFSET.names_with_prefix(prefix);
+        let below = kinds::GROUP_OFFSET.range_for_name_prefix(prefix);
         let all = self.client.kv().all(RangeQuery::new(below)).await?;
         let mut all = all.page.items.iter().map(ConsumerGroupState::decode).collect::<Result<Vec<_>, _>>()?;
         all.retain(|group| group.partitions.is_none());
@@ -153,7 +153,8 @@ impl Groups<'_> {
 
         let mut tail = self.client.tail_filtered(from, group.filter.clone()).await?;
         while let Some(record) = tail.next_before(log.end).await? {
-            if !provenance_headers::provenance_groups(&record.headers).contains(group.base_name().as_bytes())
+            if !provenance_headers::provenance_groups(&record.headers)
+                .contains(group.parent_or_own_name().as_bytes())
             {
                 return Ok(Some(record));
             }
@@ -190,7 +191,7 @@ impl Groups<'_> {
         let mut seek = Transaction::new();
         for stored in &all {
             let moved = stored.reset_to(position, self.client.wall_clock_ms());
-            seek = seek.when(stored.exists()).then(Op::put(moved.key(), moved.encode()));
+            seek = seek.when(stored.exists()).then(Op::put(moved.storage_key(), moved.encode()));
             seek = delete_dead_letters_from(&stored.name, position).into_iter().fold(seek, Transaction::then);
         }
 
@@ -213,12 +214,12 @@ impl Groups<'_> {
     /// - [`ConsumerError::Tail`] if the log cannot be read to count the missed records.
     pub async fn skip_trimmed(self, group: &str) -> Result<Vec<(GroupLag, u64)>, ConsumerError> {
         let lags = self.lags_of(group).await?;
-        let missed = self.missed_records(&lags).await?;
+        let missed = self.count_trimmed_unprocessed(&lags).await?;
         let moved: Vec<_> = lags.into_iter().zip(missed).filter(|(_, missed)| *missed > 0).collect();
         let mut skip = Transaction::new();
         for (GroupLag { group, first, .. }, _) in &moved {
             let placed = group.reset_to(*first, self.client.wall_clock_ms());
-            skip = skip.when(group.unchanged()).then(Op::put(group.key(), placed.encode()));
+            skip = skip.when(group.unchanged()).then(Op::put(group.storage_key(), placed.encode()));
         }
 
         if !moved.is_empty() && self.client.kv().transact(skip).await?.failed_compare.is_some() {
@@ -246,7 +247,7 @@ impl Groups<'_> {
     /// of this group. Returns [`LockError::Call`] or [`LockError::Kv`] if any other request is rejected or times out.
     pub async fn delete(self, group: &str) -> Result<bool, LockError> {
         let stored = self.partitions(group).await?;
-        if stored.iter().any(|stored| stored.name == group && stored.base_name() != group) {
+        if stored.iter().any(|stored| stored.name == group && stored.parent_or_own_name() != group) {
             return Ok(false);
         }
 
@@ -259,9 +260,9 @@ impl Groups<'_> {
         for is_unfenced in [false, true] {
             for group in &all {
                 if is_unfenced {
-                    self.client.fences().remove(FenceScope::Producer(group.producer_name())).await?;
+                    self.client.fences().remove(FenceScope::Producer(group.output_producer_name())).await?;
                 }
-                let Some(producer) = self.client.producers().get(&group.producer_name()).await? else {
+                let Some(producer) = self.client.producers().get(&group.output_producer_name()).await? else {
                     continue;
                 };
 

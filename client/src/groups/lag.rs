@@ -59,7 +59,7 @@ impl Groups<'_> {
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if a stored group cannot be decoded.
     pub async fn lags(self) -> Result<Vec<GroupLag>, KvError> {
-        self.lags_within(kinds::GROUP_OFFSET.all()).await
+        self.lags_in_key_range(kinds::GROUP_OFFSET.all_keys()).await
     }
 
     /// Returns the lag of a group, or of each of its partitions. The result is empty if the group does not exist.
@@ -69,10 +69,12 @@ impl Groups<'_> {
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if a stored group cannot be decoded.
     pub async fn lags_of(self, group: &str) -> Result<Vec<GroupLag>, KvError> {
-        let mut all = self.lags_within(KeyRange::One(kinds::GROUP_OFFSET.key(group))).await?;
+        let mut all = self.lags_in_key_range(KeyRange::One(kinds::GROUP_OFFSET.key(group))).await?;
         if all.is_empty() {
-            all = self.lags_within(kinds::GROUP_OFFSET.names_with_prefix(&format!("{group}/"))).await?;
-            all.retain(|lag| lag.group.base_name() == group);
+            all = self
+                .lags_in_key_range(kinds::GROUP_OFFSET.range_for_name_prefix(&format!("{group}/")))
+                .await?;
+            all.retain(|lag| lag.group.parent_or_own_name() == group);
             all.sort_by_key(|lag| lag.group.filter.partition);
         }
         Ok(all)
@@ -80,18 +82,21 @@ impl Groups<'_> {
 
     /// Returns the lag of one unpartitioned group or one partition. Fails with `Superseded` if it no longer exists.
     pub(crate) async fn lag(self, group: &ConsumerGroupState) -> Result<GroupLag, ConsumerError> {
-        self.list_tracked_groups(KeyRange::One(group.key())).await?.pop().ok_or(ConsumerError::Superseded)
+        self.fetch_broker_lags(KeyRange::One(group.storage_key()))
+            .await?
+            .pop()
+            .ok_or(ConsumerError::Superseded)
     }
 
-    /// Returns the lag of the groups whose [keys](ConsumerGroupState::key) are in a range, sorted by name.
+    /// Returns the lag of the groups whose [keys](ConsumerGroupState::storage_key) are in a range, sorted by name.
     ///
     /// # Errors
     ///
     /// Fails like [`Groups::lags`]. The client needs the permission to read only these keys.
-    pub async fn lags_within(self, keys: KeyRange) -> Result<Vec<GroupLag>, KvError> {
+    pub async fn lags_in_key_range(self, keys: KeyRange) -> Result<Vec<GroupLag>, KvError> {
         let kv = self.client.kv();
         let (stored, lags) =
-            tokio::join!(kv.all(RangeQuery::new(keys.clone())), self.list_tracked_groups(keys));
+            tokio::join!(kv.all(RangeQuery::new(keys.clone())), self.fetch_broker_lags(keys));
 
         // The brokers omit a group that they cannot decode, which must not look like a group without an offset.
         for item in &stored?.page.items {
@@ -100,7 +105,7 @@ impl Groups<'_> {
         Ok(lags?)
     }
 
-    async fn list_tracked_groups(self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {
+    async fn fetch_broker_lags(self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {
         let mut all = Vec::new();
         loop {
             let page = self.client.call(ListGroupsRequest { keys: keys.clone() }).await?;
@@ -131,7 +136,7 @@ impl Groups<'_> {
         let can_count = |lag: &&mut GroupLag| !lag.is_exact && (is_new || lag.group.position >= lag.first);
         let lags: Vec<_> = lags.iter_mut().filter(can_count).collect();
         let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, lag.group.position..lag.since)).collect();
-        let Some(found) = self.scan_groups(&ranges, mode).await? else { return Ok(()) };
+        let Some(found) = self.scan_group_records(&ranges, mode).await? else { return Ok(()) };
 
         let mut counts = Vec::new();
         for (lag, found) in lags.into_iter().zip(found).filter(|(_, found)| is_new || !found.is_start_trimmed)
@@ -164,7 +169,7 @@ impl Groups<'_> {
     ///
     /// Returns [`ConsumerError::Tail`] if the log cannot be read, and [`ConsumerError::Call`] if the scan makes no
     /// progress within the request timeout.
-    pub async fn missed_records(self, lags: &[GroupLag]) -> Result<Vec<u64>, ConsumerError> {
+    pub async fn count_trimmed_unprocessed(self, lags: &[GroupLag]) -> Result<Vec<u64>, ConsumerError> {
         let left = |lag: &GroupLag| {
             if lag.may_have_missed_records() && lag.is_exact {
                 lag.first..lag.until
@@ -173,7 +178,8 @@ impl Groups<'_> {
             }
         };
         let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, left(lag))).collect();
-        let found = self.scan_groups(&ranges, LagCountMode::Full).await?.expect("a full scan never gives up");
+        let found =
+            self.scan_group_records(&ranges, LagCountMode::Full).await?.expect("a full scan never gives up");
 
         let missed = |(lag, left): (&GroupLag, ScanResult)| {
             if !lag.may_have_missed_records() {
@@ -188,7 +194,7 @@ impl Groups<'_> {
     }
 
     /// Scans each group's range of offsets for its records. Returns `None` if the time limit ends a scan.
-    async fn scan_groups(
+    async fn scan_group_records(
         self,
         ranges: &[(&ConsumerGroupState, Range<Offset>)],
         mode: LagCountMode,
@@ -200,14 +206,14 @@ impl Groups<'_> {
 
         let mut all = vec![ScanResult::default(); ranges.len()];
         for (indexes, ranges) in by_topic.into_values() {
-            let Some(found) = self.scan_once(&ranges, mode).await? else { return Ok(None) };
+            let Some(found) = self.scan_groups_of_one_source(&ranges, mode).await? else { return Ok(None) };
             indexes.into_iter().zip(found).for_each(|(index, found)| all[index] = found);
         }
         Ok(Some(all))
     }
 
-    /// Like [`Groups::scan_groups`], for groups that all read the same topic, or all read the log.
-    async fn scan_once(
+    /// Like [`Groups::scan_group_records`], for groups that all read the same topic, or all read the log.
+    async fn scan_groups_of_one_source(
         self,
         ranges: &[(&ConsumerGroupState, Range<Offset>)],
         mode: LagCountMode,
@@ -259,7 +265,7 @@ impl Groups<'_> {
                 let (group, range) = &ranges[index];
                 let found = &mut all[index];
                 let is_wanted = |offset: &Offset| range.contains(offset) && *offset >= batch.first_offset;
-                for offset in matches.offsets_for_group(group.base_name()).filter(is_wanted) {
+                for offset in matches.offsets_for_group(group.parent_or_own_name()).filter(is_wanted) {
                     found.record_count += 1;
                     found.first_offset.get_or_insert(offset);
                 }

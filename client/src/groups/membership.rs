@@ -18,20 +18,21 @@ pub(crate) struct Membership {
     /// True once a rebalance has assigned this partition to another member.
     revoked: Option<watch::Receiver<bool>>,
     /// Yields whenever the lease is renewed or ends, or `revoked` changes.
-    changes: Pin<Box<dyn Stream<Item = ()> + Send + Sync>>,
+    lease_or_revocation_events: Pin<Box<dyn Stream<Item = ()> + Send + Sync>>,
 }
 
 impl Membership {
     pub(crate) fn new(lock: Lock, revoked: Option<watch::Receiver<bool>>) -> Self {
-        let changes = unfold((Some(lock.lease().renewals()), revoked.clone()), async |mut receivers| {
-            tokio::select! {
-                biased;
-                () = wait_for_change(&mut receivers.0) => {}
-                () = wait_for_change(&mut receivers.1) => {}
-            }
-            Some(((), receivers))
-        });
-        Self { lock, revoked, changes: Box::pin(changes) }
+        let changes =
+            unfold((Some(lock.lease().subscribe_renewals()), revoked.clone()), async |mut receivers| {
+                tokio::select! {
+                    biased;
+                    () = wait_for_change(&mut receivers.0) => {}
+                    () = wait_for_change(&mut receivers.1) => {}
+                }
+                Some(((), receivers))
+            });
+        Self { lock, revoked, lease_or_revocation_events: Box::pin(changes) }
     }
 
     pub(crate) fn is_revoked(&self) -> bool {
@@ -53,7 +54,7 @@ impl Membership {
 
     /// Waits until the lease is renewed or ends, or the partition is revoked.
     pub(crate) fn poll_changed(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.changes.poll_next_unpin(context).map(drop)
+        self.lease_or_revocation_events.poll_next_unpin(context).map(drop)
     }
 }
 

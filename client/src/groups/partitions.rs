@@ -86,7 +86,7 @@ impl ConsumerBuilder {
         };
 
         // A read error is ignored, because acquiring the lock waits until the cluster is reachable.
-        let before = self.client.kv().get(group.key()).await.ok().flatten();
+        let before = self.client.kv().get(group.storage_key()).await.ok().flatten();
         if let Some(stored) = &before {
             // Record the layout before waiting, so that a change during the wait is detected.
             self.has_layout_changed(&ConsumerGroupState::decode(stored)?);
@@ -95,7 +95,7 @@ impl ConsumerBuilder {
         let existed = before.is_some();
         let (member, group_created_at, members, locks) = loop {
             let member = self.group_lock_builder(&group)?.slots(partitions.get() as usize).acquire().await?;
-            match self.start_partitioned(&group, partitions, existed).await {
+            match self.partition_group_and_watch(&group, partitions, existed).await {
                 Ok((group_created_at, members, locks)) => break (member, group_created_at, members, locks),
                 Err(error) if error.is_outage() => {}
                 Err(error) => return Err(error),
@@ -110,13 +110,13 @@ impl ConsumerBuilder {
             membership_lock: member,
             member_watcher: members,
             partition_lock_watcher: locks,
-            held_partitions: BTreeMap::new(),
+            revoke_senders_by_partition: BTreeMap::new(),
         })
     }
 
     /// Partitions the group, and starts watching its members and partition locks. If this member created the group,
     /// also returns the creation time.
-    async fn start_partitioned(
+    async fn partition_group_and_watch(
         &self,
         group: &ConsumerGroupState,
         of: NonZeroU32,
@@ -133,9 +133,9 @@ impl ConsumerBuilder {
 
         let created_at = (count_mode == Some(LagCountMode::NewGroup)).then(Instant::now);
         let watch = async |keys| self.client.kv().watch(WatchQuery::new(keys).with_snapshot()).await;
-        let members = watch(kinds::LOCK_ENTRY.range(&group.lock_name())).await?;
+        let members = watch(kinds::LOCK_ENTRY.range_for_name(&group.lock_name())).await?;
         let partition_locks =
-            watch(kinds::LOCK_ENTRY.names_with_prefix(&format!("{}/", group.lock_name()))).await?;
+            watch(kinds::LOCK_ENTRY.range_for_name_prefix(&format!("{}/", group.lock_name()))).await?;
         Ok((created_at, members, partition_locks))
     }
 
@@ -151,7 +151,7 @@ impl ConsumerBuilder {
         let kv = self.client.kv();
         let mut backoff = CasBackoff::new(client);
         loop {
-            let stored = kv.get(group.key()).await?;
+            let stored = kv.get(group.storage_key()).await?;
             let existing = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
             let before = client.groups().partitions(&group.name).await?;
             let log = client.bounds(self.filter.topic.as_deref()).await?;
@@ -160,12 +160,12 @@ impl ConsumerBuilder {
                 None if existed => return Err(ConsumerError::Superseded),
                 None if self.from_end => Some(log.end),
                 None => Some(log.first),
-                Some(existing) => match self.check_compatible(existing, Some(of)) {
+                Some(existing) => match self.check_group_compatible(existing, Some(of)) {
                     Ok(()) if existing.filter == group.filter => return Ok(None),
                     // Only the filter changes; each partition keeps its position.
                     Ok(()) => None,
                     Err(ConsumerError::PartitionCountMismatch(partitions)) => {
-                        let common = self.repartition_offset(&before, log).await?;
+                        let common = self.find_safe_repartition_offset(&before, log).await?;
                         Some(common.ok_or(ConsumerError::PartitionCountMismatch(partitions))?)
                     }
                     Err(error) => return Err(error),
@@ -174,12 +174,12 @@ impl ConsumerBuilder {
 
             let mut txn = Transaction::new().when(match &existing {
                 Some(existing) => existing.unchanged(),
-                None => Compare::Version(KeyRange::One(group.key()), CompareOp::Equal, 0),
+                None => Compare::Version(KeyRange::One(group.storage_key()), CompareOp::Equal, 0),
             });
             let new: Vec<_> = (0..of.get()).map(|number| group.partition(number, of)).collect();
             let others = client.groups().list_with_prefix(&format!("{}/", group.name)).await?;
             let is_taken = |other: &&ConsumerGroupState| {
-                other.base_name() != group.name && new.iter().any(|new| new.name == other.name)
+                other.parent_or_own_name() != group.name && new.iter().any(|new| new.name == other.name)
             };
             if let Some(other) = others.iter().find(is_taken) {
                 return Err(ConsumerError::NameTaken(other.name.clone()));
@@ -196,24 +196,24 @@ impl ConsumerBuilder {
                 let own = before.iter().find(|before| before.name == new.name).map(|before| before.position);
                 let position = position.or(own).unwrap_or(log.first);
                 let moved_ms = client.wall_clock_ms();
-                txn = txn.then(Op::put(new.key(), new.reset_to(position, moved_ms).encode()));
+                txn = txn.then(Op::put(new.storage_key(), new.reset_to(position, moved_ms).encode()));
             }
 
             let whole = ConsumerGroupState { partitions: Some(of), ..group.clone() };
-            txn = txn.then(Op::put(whole.key(), whole.encode()));
+            txn = txn.then(Op::put(whole.storage_key(), whole.encode()));
             if kv.transact(txn).await?.failed_compare.is_none() {
                 let is_new = existing.is_none() && !self.from_end;
                 return Ok(Some(if is_new { LagCountMode::NewGroup } else { LagCountMode::TimeLimited }));
             }
 
             // Another member won the race, or an active member moved its partition.
-            backoff.pause().await?;
+            backoff.sleep_after_conflict().await?;
         }
     }
 
     /// Returns an offset at which new partitions can replace the existing ones (`all`) without skipping or repeating
     /// records, or `None` if the group cannot be repartitioned.
-    async fn repartition_offset(
+    async fn find_safe_repartition_offset(
         &self,
         all: &[ConsumerGroupState],
         log: LogBounds,
@@ -223,9 +223,9 @@ impl ConsumerBuilder {
         for group in all {
             let lag = self.client.groups().lag(group).await?;
             // Fail if the group missed trimmed records, because new partitions would hide that loss.
-            let missed = self.client.groups().missed_records(std::slice::from_ref(&lag)).await?[0];
+            let missed = self.client.groups().count_trimmed_unprocessed(std::slice::from_ref(&lag)).await?[0];
             if missed > 0 {
-                return Err(ConsumerError::trimmed(&lag, missed));
+                return Err(ConsumerError::from_trimmed_records(&lag, missed));
             }
 
             if self.client.kv().get(group.state_key()).await?.is_some()
@@ -289,7 +289,7 @@ pub struct PartitionedConsumer {
     /// Reports partition locks that are acquired or released.
     partition_lock_watcher: Watcher,
     /// The partitions that this member holds, each with a channel that signals its revocation.
-    held_partitions: BTreeMap<u32, watch::Sender<bool>>,
+    revoke_senders_by_partition: BTreeMap<u32, watch::Sender<bool>>,
 }
 
 impl PartitionedConsumer {
@@ -330,9 +330,10 @@ impl PartitionedConsumer {
             let members = client.locks().holders(&self.group.lock_name()).await?;
             let rank = members.iter().position(|member| member.lease == self.membership_lock.lease().id());
             let rank = rank.ok_or(LockError::Lost)?;
-            let (share, first) = fair_share(self.partition_count.get() as usize, members.len(), rank);
-            self.held_partitions.retain(|_, revoked| !revoked.is_closed());
-            for (count, revoked) in self.held_partitions.values().enumerate() {
+            let (share, first) =
+                partition_share_and_start(self.partition_count.get() as usize, members.len(), rank);
+            self.revoke_senders_by_partition.retain(|_, revoked| !revoked.is_closed());
+            for (count, revoked) in self.revoke_senders_by_partition.values().enumerate() {
                 revoked.send_replace(count >= share);
             }
 
@@ -356,9 +357,10 @@ impl PartitionedConsumer {
                 return Ok(None);
             }
 
-            if self.held_partitions.len() < share {
+            if self.revoke_senders_by_partition.len() < share {
                 // Members start at different partitions, so they rarely compete for the same lock.
-                let taken = client.locks().held(&format!("{}/", self.group.lock_name())).await?;
+                let taken =
+                    client.locks().holders_with_prefix(&format!("{}/", self.group.lock_name())).await?;
                 let is_free = |partition: &&&ConsumerGroupState| {
                     taken.iter().all(|(name, _)| *name != partition.lock_name())
                 };
@@ -410,13 +412,13 @@ impl PartitionedConsumer {
             group,
             filter,
             may_change_filter: false,
-            seen_layout: Arc::default(),
+            last_seen_group_layout: Arc::default(),
             ..self.builder.clone()
         };
 
         let lock = builder
             .group_lock_builder(partition)?
-            .fence(FenceScope::Producer(partition.producer_name()))
+            .fence(FenceScope::Producer(partition.output_producer_name()))
             .wait(Duration::ZERO);
         let lock = match lock.acquire().await {
             Err(LockError::Held { .. } | LockError::TimedOut) => return Ok(None),
@@ -430,14 +432,15 @@ impl PartitionedConsumer {
                 GroupExistence::Existing
             };
         let consumer = builder.become_active_member(lock, Some(revoked), existence).await?;
-        self.held_partitions.extend(partition.filter.partition.map(|partition| (partition.number, revoke)));
+        self.revoke_senders_by_partition
+            .extend(partition.filter.partition.map(|partition| (partition.number, revoke)));
         Ok(Some(consumer))
     }
 }
 
 /// Returns how many partitions the member at index `rank` should hold, and how many the members before it should hold
 /// in total.
-fn fair_share(partitions: usize, members: usize, rank: usize) -> (usize, usize) {
+fn partition_share_and_start(partitions: usize, members: usize, rank: usize) -> (usize, usize) {
     let each = partitions / members;
     let remainder = partitions % members;
     (each + usize::from(rank < remainder), rank * each + rank.min(remainder))
@@ -452,7 +455,7 @@ mod tests {
         for (partitions, members) in [(1, 1), (4, 1), (4, 3), (8, 3), (5, 5), (64, 7)] {
             let mut next = 0;
             for rank in 0..members {
-                let (count, first) = fair_share(partitions, members, rank);
+                let (count, first) = partition_share_and_start(partitions, members, rank);
                 assert_eq!(first, next);
                 assert!((partitions / members..=partitions.div_ceil(members)).contains(&count));
                 next += count;

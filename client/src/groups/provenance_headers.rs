@@ -49,7 +49,7 @@ impl ProvenanceTracker {
     }
 
     /// Returns the consumer groups that appear in the provenance of every record in `from..end`.
-    pub(crate) fn common_groups(&self, from: Offset, end: Offset) -> GroupNames {
+    pub(crate) fn groups_common_to_range(&self, from: Offset, end: Offset) -> GroupNames {
         let runs = self.groups_by_offset_range.iter().skip_while(|(_, last, _)| *last < from);
         let mut runs = runs.take_while(|(first, ..)| *first < end).map(|(.., groups)| groups);
         let Some(first) = runs.next() else { return GroupNames::new() };
@@ -87,7 +87,7 @@ mod tests {
             descent.push(Offset(offset), group_names(names));
         }
 
-        let common = |from, end| descent.common_groups(Offset(from), Offset(end));
+        let common = |from, end| descent.groups_common_to_range(Offset(from), Offset(end));
         assert_eq!(common(0, 2), group_names(&["a", "b"]));
         assert_eq!(common(2, 6), group_names(&["b"]), "of 2 and 4");
         assert_eq!(common(5, 7), group_names(&[]), "there is none");

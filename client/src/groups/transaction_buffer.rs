@@ -21,7 +21,7 @@ const HELD_BYTES_MAX: usize = 1 << 30;
 pub(crate) struct TransactionBuffer {
     records: VecDeque<TailRecord>,
     /// The offsets of the uncommitted records after which no transaction is open.
-    boundaries: VecDeque<Offset>,
+    txn_boundary_offsets: VecDeque<Offset>,
     /// The producers that have an open transaction.
     producers_in_transaction: BTreeSet<Arc<str>>,
     /// The size of the records after the last boundary.
@@ -46,7 +46,7 @@ impl TransactionBuffer {
         }
 
         if self.producers_in_transaction.is_empty() {
-            self.boundaries.push_back(record.offset);
+            self.txn_boundary_offsets.push_back(record.offset);
             self.bytes_after_last_boundary = 0;
         }
         self.records.push_back(record);
@@ -54,8 +54,8 @@ impl TransactionBuffer {
     }
 
     /// Returns the next record, if its transaction is complete.
-    pub(crate) fn pop(&mut self) -> Option<TailRecord> {
-        let complete = *self.boundaries.back()?;
+    pub(crate) fn pop_if_txn_complete(&mut self) -> Option<TailRecord> {
+        let complete = *self.txn_boundary_offsets.back()?;
         if self.first_offset()? <= complete { self.records.pop_front() } else { None }
     }
 
@@ -68,12 +68,13 @@ impl TransactionBuffer {
     }
 
     /// Returns whether no transaction is open after the uncommitted record at `offset`.
-    pub(crate) fn is_boundary(&self, offset: Offset) -> bool {
-        self.boundaries.binary_search(&offset).is_ok()
+    pub(crate) fn is_txn_boundary(&self, offset: Offset) -> bool {
+        self.txn_boundary_offsets.binary_search(&offset).is_ok()
     }
 
     /// Forgets the boundaries before the group's committed position.
     pub(crate) fn discard_before(&mut self, position: Offset) {
-        self.boundaries.drain(..self.boundaries.partition_point(|offset| *offset < position));
+        self.txn_boundary_offsets
+            .drain(..self.txn_boundary_offsets.partition_point(|offset| *offset < position));
     }
 }

@@ -49,9 +49,9 @@ pub struct UnprocessedRecords {
     /// Lower bound of the records' offsets. They are topic offsets if the group reads a topic.
     pub first_offset: Offset,
     /// Number of records.
-    pub records: u64,
+    pub record_count: u64,
     /// Whether `records` is exact. Otherwise it is an upper bound.
-    pub is_exact: bool,
+    pub is_count_exact: bool,
 }
 
 impl fmt::Display for UnprocessedRecords {
@@ -60,9 +60,9 @@ impl fmt::Display for UnprocessedRecords {
             f,
             "the consumer group {} has not processed {}{} record{}, starting at offset {}{}",
             self.group.name.escape_debug(),
-            if self.is_exact { "" } else { "up to " },
-            self.records,
-            if self.records == 1 { "" } else { "s" },
+            if self.is_count_exact { "" } else { "up to " },
+            self.record_count,
+            if self.record_count == 1 { "" } else { "s" },
             self.first_offset,
             self.group
                 .filter
@@ -117,18 +117,18 @@ impl ClusterAdmin<'_> {
         for lag in self.client.groups().lags().await? {
             let cut = match &lag.group.filter.topic {
                 None => Some(before),
-                Some(topic) if lag.records > 0 => self.topic_cut(topic, before).await?,
+                Some(topic) if lag.records > 0 => self.topic_offset_for_log_trim(topic, before).await?,
                 Some(_) => None,
             };
             cuts.extend(cut.map(|cut| (lag, cut)));
         }
 
-        let unprocessed = self.client.groups().lagging_groups(cuts).await?;
+        let unprocessed = self.client.groups().unprocessed_per_group(cuts).await?;
         let before = match policy {
             UnprocessedPolicy::Reject if !unprocessed.is_empty() => {
                 return Err(ConsumerError::Unprocessed(unprocessed));
             }
-            UnprocessedPolicy::Keep => self.first_log_offset(&unprocessed).await?.unwrap_or(before),
+            UnprocessedPolicy::Keep => self.min_unprocessed_log_offset(&unprocessed).await?.unwrap_or(before),
             UnprocessedPolicy::Reject | UnprocessedPolicy::Delete => before,
         };
 
@@ -146,7 +146,11 @@ impl ClusterAdmin<'_> {
     }
 
     /// Returns the topic offset at which a trim of the log cuts a topic, or `None` if the topic has its own retention.
-    async fn topic_cut(self, topic: &str, before: Offset) -> Result<Option<Offset>, CallError> {
+    async fn topic_offset_for_log_trim(
+        self,
+        topic: &str,
+        before: Offset,
+    ) -> Result<Option<Offset>, CallError> {
         if self.client.topics().get(topic).await?.is_none_or(|topic| topic.retention != TopicRetention::Log) {
             return Ok(None);
         }
@@ -159,7 +163,10 @@ impl ClusterAdmin<'_> {
     }
 
     /// Returns the lowest log offset of these records.
-    async fn first_log_offset(self, all: &[UnprocessedRecords]) -> Result<Option<Offset>, ConsumerError> {
+    async fn min_unprocessed_log_offset(
+        self,
+        all: &[UnprocessedRecords],
+    ) -> Result<Option<Offset>, ConsumerError> {
         let mut offsets = Vec::new();
         for unprocessed in all {
             offsets.push(match &unprocessed.group.filter.topic {
@@ -210,20 +217,20 @@ impl Topics<'_> {
             .filter(|lag| lag.group.filter.topic.as_deref() == Some(name));
 
         let unprocessed =
-            self.client.groups().lagging_groups(lags.map(|lag| (lag, before)).collect()).await?;
+            self.client.groups().unprocessed_per_group(lags.map(|lag| (lag, before)).collect()).await?;
         let before = match (policy, unprocessed.first()) {
             (UnprocessedPolicy::Reject, Some(_)) => return Err(ConsumerError::Unprocessed(unprocessed)),
             (UnprocessedPolicy::Keep, Some(oldest)) => oldest.first_offset,
             (UnprocessedPolicy::Delete, _) | (_, None) => before,
         };
-        let first = self.change(name, TopicChange::Trim(topic.id, before)).await?.first;
+        let first = self.apply_change(name, TopicChange::Trim(topic.id, before)).await?.first;
         Ok(TrimResult { first, unprocessed })
     }
 }
 
 impl Groups<'_> {
     /// Returns the unprocessed records of each group before the offset that comes with it, the lowest offset first.
-    async fn lagging_groups(
+    async fn unprocessed_per_group(
         self,
         cuts: Vec<(GroupLag, Offset)>,
     ) -> Result<Vec<UnprocessedRecords>, ConsumerError> {
@@ -269,14 +276,14 @@ impl Groups<'_> {
             from = timeout(SCAN_TIMEOUT, scan).await.ok().flatten().map_or(from, |record| record.offset);
         }
 
-        let records = lag.records.min(end.0.saturating_sub(from.0));
-        let is_exact = lag.is_exact
-            && (lag.until <= end || records == 1 || lag.records == lag.until.0.saturating_sub(from.0));
-        (records > 0).then(|| UnprocessedRecords {
+        let record_count = lag.records.min(end.0.saturating_sub(from.0));
+        let is_count_exact = lag.is_exact
+            && (lag.until <= end || record_count == 1 || lag.records == lag.until.0.saturating_sub(from.0));
+        (record_count > 0).then(|| UnprocessedRecords {
             group: lag.group.clone(),
             first_offset: from,
-            records,
-            is_exact,
+            record_count,
+            is_count_exact,
         })
     }
 }

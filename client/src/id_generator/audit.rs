@@ -38,12 +38,14 @@ impl IdGenerator {
     /// [`IdAllocationError::Kv`] if a read fails.
     pub async fn stats(&self) -> Result<IdGeneratorStatus, IdAllocationError> {
         self.check_name()?;
-        let GeneratorState { start_value: start, next_id: next, unconfirmed } = self.read_state().await?;
+        let GeneratorState { start_value: start, next_id: next, unconfirmed_ranges } =
+            self.read_state().await?;
         let start = start.value;
         let next = next.value;
-        let reserved = unconfirmed.iter().filter(|open| open.is_reserved).map(|open| open.range.clone());
-        let free = unconfirmed.iter().filter_map(|open| open.free_ids(start));
-        let (verified_allocations, verified_from) = self.verify_history().await?;
+        let reserved =
+            unconfirmed_ranges.iter().filter(|open| open.is_reserved).map(|open| open.range.clone());
+        let free = unconfirmed_ranges.iter().filter_map(|open| open.free_ids(start));
+        let (verified_allocations, verified_from) = self.verify_counter_monotonic().await?;
         Ok(IdGeneratorStatus {
             start,
             next,
@@ -56,10 +58,10 @@ impl IdGenerator {
 
     /// Walks back through the counter's history, and checks that it only increased. Returns the number of verified
     /// allocations and the first id of the oldest one.
-    async fn verify_history(&self) -> Result<(u64, Option<u64>), IdAllocationError> {
+    async fn verify_counter_monotonic(&self) -> Result<(u64, Option<u64>), IdAllocationError> {
         // A transaction that raises the start value may also raise the counter, but allocates nothing.
         let mut skips = BTreeSet::new();
-        self.for_each_version(self.start_key(), |version| {
+        self.for_each_key_version(self.start_value_key(), |version| {
             skips.insert(version.modified);
             Ok(())
         })
@@ -80,7 +82,7 @@ impl IdGenerator {
         };
 
         let mut oldest = None;
-        self.for_each_version(self.counter_key(), |version| {
+        self.for_each_key_version(self.counter_key(), |version| {
             let value = parse_counter(&version)?;
             oldest.replace(version).map_or(Ok(()), |newer| verify(value, &newer))
         })
@@ -94,7 +96,7 @@ impl IdGenerator {
     }
 
     /// Calls `visit` with each retained version of a key, newest first.
-    async fn for_each_version(
+    async fn for_each_key_version(
         &self,
         key: Bytes,
         mut visit: impl FnMut(KeyValue) -> Result<(), IdAllocationError>,

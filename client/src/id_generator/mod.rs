@@ -30,7 +30,7 @@ use crate::{
     core::Transaction,
     keys::{backoff::CasBackoff, kv::Kv},
     protocol::Rejection,
-    stored::is_valid_name,
+    stored::is_valid_object_name,
 };
 
 /// Maximum number of ids in one allocation. It keeps a mistaken count from exhausting a generator.
@@ -102,7 +102,7 @@ impl IdGenerator {
     /// - [`IdAllocationError::Call`] if contention keeps the start value from being stored until the timeout.
     /// - [`IdAllocationError::Kv`] if a read or write fails, or has an unknown outcome.
     pub async fn take(&self, count: u64) -> Result<Range<u64>, IdAllocationError> {
-        self.prepare_allocation(count).await?;
+        self.validate_and_store_start(count).await?;
         match self.kv.add(self.counter_key(), count.cast_signed()).await {
             Ok(end) => Ok(end - count..end),
             Err(error) => Err(match error.rejection() {
@@ -118,11 +118,11 @@ impl IdGenerator {
     }
 
     fn check_name(&self) -> Result<(), IdAllocationError> {
-        if is_valid_name(&self.name) { Ok(()) } else { Err(IdAllocationError::InvalidName) }
+        if is_valid_object_name(&self.name) { Ok(()) } else { Err(IdAllocationError::InvalidName) }
     }
 
     /// Validates an allocation of `count` ids, and stores the start value before the handle's first allocation.
-    async fn prepare_allocation(&self, count: u64) -> Result<(), IdAllocationError> {
+    async fn validate_and_store_start(&self, count: u64) -> Result<(), IdAllocationError> {
         self.check_name()?;
         if !(1..=IDS_PER_RANGE_MAX).contains(&count) {
             return Err(IdAllocationError::InvalidCount { count });
@@ -148,7 +148,7 @@ impl IdGenerator {
             if self.kv.transact(raise).await?.failed_compare.is_none() {
                 return Ok(());
             }
-            backoff.pause().await?;
+            backoff.sleep_after_conflict().await?;
         }
     }
 }

@@ -66,18 +66,18 @@ impl IdGenerator {
             return Err(IdAllocationError::InvalidTtl { ttl });
         }
 
-        self.prepare_allocation(count).await?;
+        self.validate_and_store_start(count).await?;
         let mut backoff = CasBackoff::new(&self.client);
         let mut claim = self.client.leases().grant(ttl).await?;
         loop {
             match self.try_to_reserve(count, claim).await {
                 Ok(Some(range)) => return Ok(IdReservation { range, claim }),
-                Ok(None) => backoff.pause().await?,
+                Ok(None) => backoff.sleep_after_conflict().await?,
                 // The lease expired during contention, or while this process was paused.
                 Err(IdAllocationError::Kv(error))
                     if matches!(error.rejection(), Some(Rejection::NoSuchLease { .. })) =>
                 {
-                    backoff.pause().await?;
+                    backoff.sleep_after_conflict().await?;
                     claim = self.client.leases().grant(ttl).await?;
                 }
                 Err(error) => return Err(error),
@@ -94,8 +94,9 @@ impl IdGenerator {
         let open = |start_value, end, lease| {
             Op::put(self.range_key(RESERVATION, start_value), StoredReservation { end, lease }.encode())
         };
-        let GeneratorState { start_value, next_id, unconfirmed } = self.read_state().await?;
-        let reusable = unconfirmed.iter().find_map(|open| Some((open, open.free_ids(start_value.value)?)));
+        let GeneratorState { start_value, next_id, unconfirmed_ranges } = self.read_state().await?;
+        let reusable =
+            unconfirmed_ranges.iter().find_map(|open| Some((open, open.free_ids(start_value.value)?)));
         let (range, take) = match reusable {
             Some((UnconfirmedRange { range: whole, modified_revision, .. }, free)) => {
                 let end = free.end.min(free.start.saturating_add(count));

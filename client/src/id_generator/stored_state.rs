@@ -52,7 +52,7 @@ pub(super) struct GeneratorState {
     pub(super) start_value: CounterKey,
     pub(super) next_id: CounterKey,
     /// The unconfirmed ranges in ascending order.
-    pub(super) unconfirmed: Vec<UnconfirmedRange>,
+    pub(super) unconfirmed_ranges: Vec<UnconfirmedRange>,
 }
 
 impl IdGenerator {
@@ -60,12 +60,16 @@ impl IdGenerator {
         let kinds = [START, NEXT, RESERVATION, RESERVATION_LEASE];
         let [start, next, reservations, leases] = self.read_at_one_revision(kinds).await?;
 
-        let leased: BTreeSet<_> = leases.iter().map(first_id).collect::<Result<_, _>>()?;
-        let mut unconfirmed = Vec::new();
+        let leased: BTreeSet<_> = leases.iter().map(parse_range_start_id).collect::<Result<_, _>>()?;
+        let mut unconfirmed_ranges = Vec::new();
         for item in &reservations {
-            let range = first_id(item)?..StoredReservation::decode(item)?.end;
+            let range = parse_range_start_id(item)?..StoredReservation::decode(item)?.end;
             let is_reserved = leased.contains(&range.start);
-            unconfirmed.push(UnconfirmedRange { range, is_reserved, modified_revision: item.modified });
+            unconfirmed_ranges.push(UnconfirmedRange {
+                range,
+                is_reserved,
+                modified_revision: item.modified,
+            });
         }
 
         let counter = |key: Bytes, stored: Option<&KeyValue>| match stored {
@@ -75,9 +79,9 @@ impl IdGenerator {
             None => Ok(CounterKey { key, value: 0, modified_revision: Revision(0) }),
         };
         Ok(GeneratorState {
-            start_value: counter(self.start_key(), start.first())?,
+            start_value: counter(self.start_value_key(), start.first())?,
             next_id: counter(self.counter_key(), next.first())?,
-            unconfirmed,
+            unconfirmed_ranges,
         })
     }
 
@@ -87,9 +91,9 @@ impl IdGenerator {
         kinds: [KeyKind; N],
     ) -> Result<[Vec<KeyValue>; N], IdAllocationError> {
         let read = |at| {
-            try_join_all(
-                kinds.map(|kind| self.kv.all(RangeQuery { at, ..RangeQuery::new(kind.range(&self.name)) })),
-            )
+            try_join_all(kinds.map(|kind| {
+                self.kv.all(RangeQuery { at, ..RangeQuery::new(kind.range_for_name(&self.name)) })
+            }))
         };
 
         let mut responses = read(None).await?;
@@ -104,17 +108,17 @@ impl IdGenerator {
         NEXT.key(&self.name)
     }
 
-    pub(super) fn start_key(&self) -> Bytes {
+    pub(super) fn start_value_key(&self) -> Bytes {
         START.key(&self.name)
     }
 
     pub(super) fn range_key(&self, kind: KeyKind, first: u64) -> Bytes {
-        kind.subkey(&self.name, format!("{first:020}"))
+        kind.key_with_suffix(&self.name, format!("{first:020}"))
     }
 }
 
 /// Parses the first id of a range from its key.
-fn first_id(item: &KeyValue) -> Result<u64, DecodeError> {
+fn parse_range_start_id(item: &KeyValue) -> Result<u64, DecodeError> {
     let digits = ReservedKey::parse(&item.key).and_then(|key| str::from_utf8(key.suffix).ok());
     digits.and_then(|digits| digits.parse().ok()).ok_or_else(|| DecodeError::malformed(&item.key))
 }

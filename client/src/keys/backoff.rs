@@ -54,7 +54,7 @@ impl CasBackoff {
     /// # Errors
     ///
     /// Returns [`CallError::Contended`] if the request timeout has elapsed since the first call.
-    pub async fn pause(&mut self) -> Result<(), CallError> {
+    pub async fn sleep_after_conflict(&mut self) -> Result<(), CallError> {
         let config = self.client.config();
         let now = Instant::now();
         let left = self.deadline.get_or_insert(now + config.request_timeout).saturating_duration_since(now);

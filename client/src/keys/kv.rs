@@ -454,7 +454,7 @@ impl Kv {
     /// - [`KvError::Read`] if the handle's first write times out and was definitely not applied.
     pub async fn transact(&self, mut transaction: Transaction) -> Result<TransactionResult, KvError> {
         let deadline = Instant::now() + self.client.config().request_timeout;
-        transaction.newest_token = Some(self.client.newest_token());
+        transaction.newest_token_at_submit = Some(self.client.highest_fencing_token());
         let mut write_mode = Arc::clone(&self.write_mode).lock_owned().await;
         if matches!(*write_mode, WriteMode::Sessionless) && transaction.sequence_count() == 1 {
             *write_mode = WriteMode::NeedsSession;
@@ -470,7 +470,7 @@ impl Kv {
             return match task.await.unwrap_or(Err(CallError::Closed)) {
                 Ok(Response::Txn(done)) => Ok(done),
                 Ok(other) => unreachable!("{other:?} is not a response to a transaction"),
-                Err(error) => Err(self.report_if_fenced(KvError::from_sessionless_write(error)).await),
+                Err(error) => Err(self.report_if_stale_holder(KvError::from_sessionless_write(error)).await),
             };
         }
 
@@ -484,8 +484,8 @@ impl Kv {
 
             // A rejected write's sequence number is aborted, and the session stays usable. After any other error, the
             // next write opens a new session.
-            if is_write_rejection(&error) {
-                return Err(self.report_if_fenced(error.into()).await);
+            if is_content_rejection(&error) {
+                return Err(self.report_if_stale_holder(error.into()).await);
             }
 
             write_mode = Arc::clone(&self.write_mode).lock_owned().await;
@@ -494,16 +494,16 @@ impl Kv {
             }
             if !is_session_failure(&error) {
                 drop(write_mode);
-                return Err(self.report_if_fenced(error.into()).await);
+                return Err(self.report_if_stale_holder(error.into()).await);
             }
         }
     }
 
     /// Reports this client as a stale lock holder if the write was rejected because it lost its lock. Returns the error
     /// unchanged.
-    async fn report_if_fenced(&self, error: KvError) -> KvError {
+    async fn report_if_stale_holder(&self, error: KvError) -> KvError {
         if let KvError::Write(error) = &error {
-            Box::pin(self.client.report_if_fenced(error)).await;
+            Box::pin(self.client.report_if_stale_holder(error)).await;
         }
         error
     }
@@ -524,7 +524,7 @@ impl Kv {
     ) -> Result<Arc<Producer>, OpenProducerError> {
         let left = || deadline.saturating_duration_since(Instant::now());
         if let WriteMode::Session(open) = write_mode
-            && open.is_alive_within(left()).await.unwrap_or(false)
+            && open.is_alive_with_timeout(left()).await.unwrap_or(false)
         {
             return Ok(Arc::clone(open));
         }
@@ -628,7 +628,7 @@ impl Kv {
 }
 
 /// Returns whether the brokers rejected a write because of its content rather than its session.
-fn is_write_rejection(error: &AppendError) -> bool {
+fn is_content_rejection(error: &AppendError) -> bool {
     matches!(error, AppendError::Failed(NotAppliedError::Rejected(rejection))
         if !matches!(rejection, Rejection::SessionExpired | Rejection::Fenced { .. }))
 }

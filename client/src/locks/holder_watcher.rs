@@ -23,7 +23,7 @@ impl Locks<'_> {
     /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
     /// its limit of open watches and tails.
     pub async fn watch_holder(self, lock: &str) -> Result<HolderWatcher, KvError> {
-        let watch = WatchQuery::new(LOCK_ENTRY.range(lock)).with_snapshot();
+        let watch = WatchQuery::new(LOCK_ENTRY.range_for_name(lock)).with_snapshot();
         Ok(HolderWatcher {
             watcher: self.client.kv().watch(watch).await?,
             entries: BTreeMap::new(),

@@ -113,7 +113,7 @@ impl LeaseRenewer {
         // Tell all observers of the lease that it has ended.
         tracked.into_iter().for_each(|tracked| _ = tracked.last_renewal.send_replace(None));
         if should_revoke {
-            client.track_pending_revoke(false);
+            client.update_pending_revoke_count(false);
             state.to_revoke.push(id);
         }
         if should_revoke || state.leases.is_empty() {
@@ -144,11 +144,11 @@ impl LeaseRenewer {
     }
 
     async fn run(&self, client: &Client) {
-        while let Some(next) = self.next_wakeup(client) {
+        while let Some(next) = self.spawn_revokes_and_schedule(client) {
             tokio::select! {
                 () = self.state_changed.notified() => {}
                 () = sleep_until(next) => {
-                    let due = self.take_due();
+                    let due = self.take_due_renewals();
                     if !due.is_empty() {
                         client.spawn(|client| async move { client.lease_renewer().renew(&client, due).await });
                     }
@@ -159,12 +159,12 @@ impl LeaseRenewer {
 
     /// Spawns the pending revocations and returns the next wake-up time, or `None` if no lease is left and the task
     /// should exit.
-    fn next_wakeup(&self, client: &Client) -> Option<Instant> {
+    fn spawn_revokes_and_schedule(&self, client: &Client) -> Option<Instant> {
         let mut state = self.state();
         for id in std::mem::take(&mut state.to_revoke) {
             client.spawn(|client| async move {
                 let _best_effort = timeout(REVOKE_TIMEOUT, client.lease_renewer().revoke(&client, id)).await;
-                client.track_pending_revoke(true);
+                client.update_pending_revoke_count(true);
             });
         }
         state.next_wakeup = state.next_wakeup.filter(|_| !state.leases.is_empty());
@@ -173,7 +173,7 @@ impl LeaseRenewer {
 
     /// Returns the leases to renew now, and schedules them again one renewal interval later, whether or not the renewal
     /// succeeds.
-    fn take_due(&self) -> Vec<(LeaseId, Duration)> {
+    fn take_due_renewals(&self) -> Vec<(LeaseId, Duration)> {
         let mut state = self.state();
         let now = Instant::now();
         let is_due = |tracked: &TrackedLease| {

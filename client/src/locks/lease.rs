@@ -73,7 +73,7 @@ impl Lease {
     }
 
     /// Returns a channel that changes when the lease is renewed or ends.
-    pub(crate) fn renewals(&self) -> watch::Receiver<Option<Stopwatch>> {
+    pub(crate) fn subscribe_renewals(&self) -> watch::Receiver<Option<Stopwatch>> {
         self.last_renewal.clone()
     }
 
@@ -86,7 +86,7 @@ impl Lease {
     }
 
     /// Waits until the cluster confirms that the lease has ended. [`Lease::lost`] does not wait for confirmation.
-    pub(crate) async fn ended(&self) {
+    pub(crate) async fn wait_for_confirmed_end(&self) {
         // If the sender is gone, the lease is no longer renewed.
         let _closed = self.last_renewal.clone().wait_for(Option::is_none).await.is_err();
     }
@@ -171,7 +171,7 @@ impl Client {
     /// the cluster has too many leases. Returns [`CallError::TimedOut`] or [`CallError::Unknown`] on a timeout, and
     /// [`CallError::Closed`] if the client is closed.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, CallError> {
-        self.lease_for(SessionPurpose::Lease, ttl).await
+        self.lease_for_purpose(SessionPurpose::Lease, ttl).await
     }
 
     /// Grants a lease like [`Client::lease`], for the given [`SessionPurpose`]. Each purpose has its own limits on the
@@ -183,7 +183,11 @@ impl Client {
     /// leases exceeds the limit for `purpose`. Returns [`CallError::TimedOut`] or [`CallError::Unknown`] on a timeout,
     /// and [`CallError::Closed`] if the client is closed.
     #[doc(hidden)]
-    pub async fn lease_for(&self, purpose: SessionPurpose, ttl: Duration) -> Result<Lease, CallError> {
+    pub async fn lease_for_purpose(
+        &self,
+        purpose: SessionPurpose,
+        ttl: Duration,
+    ) -> Result<Lease, CallError> {
         let sent_at = Stopwatch::start(self.config());
         let id = self.leases().grant_for_instance(Instance(rand::random()), ttl, purpose).await?;
         let (renewals, renewed) = watch::channel(Some(sent_at));

@@ -41,7 +41,9 @@ use crate::{
         RangeQuery, Rejection, Revision, SessionPurpose, Token, TransactionResult, WatchQuery,
         limits::{LOCK_SLOTS_MAX, NAME_BYTES_MAX},
     },
-    stored::{DecodeError, StoredValue as _, is_valid_name, kinds::LOCK_ENTRY, locks::StoredLockEntry},
+    stored::{
+        DecodeError, StoredValue as _, is_valid_object_name, kinds::LOCK_ENTRY, locks::StoredLockEntry,
+    },
 };
 
 /// Default TTL of a lock.
@@ -50,18 +52,18 @@ const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// that waiters on an overloaded machine eventually keep their position in the queue.
 const WAITER_TTL: Duration = Duration::from_secs(3);
 
-fn put_entry_op(key: &Bytes, entry: &StoredLockEntry, lease: LeaseId) -> Op {
+fn put_queue_entry_op(key: &Bytes, entry: &StoredLockEntry, lease: LeaseId) -> Op {
     Op::put(key.clone(), entry.encode()).with_lease(lease)
 }
 
 /// Returns the key of a lock's queue for the holder lease `lease`. Keys with the same number of slots share a prefix.
 pub(super) fn queue_key(name: &str, slots: usize, lease: LeaseId) -> Bytes {
-    LOCK_ENTRY.subkey(name, format!("{slots:08x}{:016x}", lease.0))
+    LOCK_ENTRY.key_with_suffix(name, format!("{slots:08x}{:016x}", lease.0))
 }
 
 /// Returns the operation that writes the queue entry of a holder.
 pub(super) fn put_holder_entry_op(key: &Bytes, value: Bytes, lease: LeaseId) -> Op {
-    put_entry_op(key, &StoredLockEntry { is_held: true, value }, lease)
+    put_queue_entry_op(key, &StoredLockEntry { is_held: true, value }, lease)
 }
 
 /// An entry in a lock's queue: a holder or a waiter.
@@ -171,7 +173,7 @@ impl From<DecodeError> for LockError {
 }
 
 /// Checks the number of slots of a semaphore.
-fn check_slots(slots: usize) -> Result<(), LockError> {
+fn check_slot_count(slots: usize) -> Result<(), LockError> {
     if (1..=LOCK_SLOTS_MAX).contains(&slots) { Ok(()) } else { Err(LockError::InvalidSlots) }
 }
 
@@ -295,9 +297,9 @@ impl LockBuilder {
         let taking = async {
             let mut waiter_ttl = WAITER_TTL;
             loop {
-                match Box::pin(self.acquire_once(&kv, &mut leases, waiter_ttl)).await {
+                match Box::pin(self.attempt_acquire(&kv, &mut leases, waiter_ttl)).await {
                     // This process was paused or disconnected while it waited, and lost its position in the queue.
-                    Err(error) if error.is_outage() => self.reset_leases(&mut leases).await?,
+                    Err(error) if error.is_outage() => self.revoke_and_regrant_leases(&mut leases).await?,
                     taken => return taken,
                 }
                 waiter_ttl = self.ttl.min(2 * waiter_ttl);
@@ -322,11 +324,11 @@ impl LockBuilder {
         if !self.allows_reserved_name && self.name.starts_with('@') {
             return Err(LockError::ReservedName(self.name.clone()));
         }
-        if !is_valid_name(&self.name) {
+        if !is_valid_object_name(&self.name) {
             return Err(LockError::InvalidName);
         }
 
-        check_slots(self.slots)?;
+        check_slot_count(self.slots)?;
         if self.slots > 1 && !self.scopes.is_empty() {
             return Err(LockError::FencedSemaphore);
         }
@@ -337,12 +339,12 @@ impl LockBuilder {
     }
 
     async fn grant_lease(&self, ttl: Duration) -> Result<Lease, CallError> {
-        self.client.lease_for(SessionPurpose::Lock, ttl).await
+        self.client.lease_for_purpose(SessionPurpose::Lock, ttl).await
     }
 
     /// Revokes the leases of a failed acquisition attempt, and grants a new lease. The failed attempt may have acquired
     /// the lock without this client knowing. Retries through any outage; the caller applies the wait timeout.
-    async fn reset_leases(&self, leases: &mut AcquireLeases) -> Result<(), CallError> {
+    async fn revoke_and_regrant_leases(&self, leases: &mut AcquireLeases) -> Result<(), CallError> {
         loop {
             let attempt = async {
                 for old in leases.waiter.iter().chain([&leases.holder]).map(Lease::id).collect::<Vec<_>>() {
@@ -361,7 +363,7 @@ impl LockBuilder {
     }
 
     /// Makes one attempt to acquire the lock, and verifies that at least half of the lease's TTL remains.
-    async fn acquire_once(
+    async fn attempt_acquire(
         &self,
         kv: &Kv,
         leases: &mut AcquireLeases,
@@ -378,34 +380,40 @@ impl LockBuilder {
         waiter_ttl: Duration,
     ) -> Result<LockGrant, LockError> {
         let AcquireLeases { holder: hold, waiter } = leases;
-        let queue = LOCK_ENTRY.key(&self.name);
+        let queue_key_range = LOCK_ENTRY.key(&self.name);
         let hold = &*hold;
         let key = queue_key(&self.name, self.slots, hold.id());
-        let same_slots = key.slice(..queue.len() + 8);
-        let slots_at = queue.len();
-        let queue = KeyRange::prefix(queue);
+        let same_slots = key.slice(..queue_key_range.len() + 8);
+        let slots_at = queue_key_range.len();
+        let queue_key_range = KeyRange::prefix(queue_key_range);
         let claim = |is_held, lease: &Lease| {
-            put_entry_op(&key, &StoredLockEntry { is_held, value: self.value.clone() }, lease.id())
+            put_queue_entry_op(&key, &StoredLockEntry { is_held, value: self.value.clone() }, lease.id())
         };
         let grant = |done: TransactionResult| LockGrant::from_response(key.clone(), &done);
-        let is_vacant = Compare::Version(queue.clone(), CompareOp::Equal, 0);
-        let response = kv.transact(self.acquire_txn(is_vacant, hold, claim(true, hold))).await?;
+        let is_vacant = Compare::Version(queue_key_range.clone(), CompareOp::Equal, 0);
+        let response = kv.transact(self.build_acquire_txn(is_vacant, hold, claim(true, hold))).await?;
         if response.failed_compare.is_none() {
             return Ok(grant(response));
         }
 
         let waiter =
             if waiter_ttl < self.ttl { waiter.insert(self.grant_lease(waiter_ttl).await?) } else { hold };
-        let joined =
-            kv.transact(enqueue_txn(&queue, &KeyRange::prefix(same_slots), claim(false, waiter))).await?;
+        let joined = kv
+            .transact(build_join_queue_txn(
+                &queue_key_range,
+                &KeyRange::prefix(same_slots),
+                claim(false, waiter),
+            ))
+            .await?;
         if joined.failed_compare.is_some() {
             // If the response lacks the number of slots, return `Lost`, which makes the caller retry.
-            return Err(parse_slots(&joined, slots_at)
+            return Err(parse_slot_count(&joined, slots_at)
                 .map_or(LockError::Lost, |slots| LockError::SlotsMismatch { slots }));
         }
 
         let since = joined.revision;
-        let position = QueuePosition { kv, queue, enqueued_revision: since, slots: self.slots };
+        let position =
+            QueuePosition { kv, queue_key_range, enqueued_revision: since, slot_count: self.slots };
         let mut blocker = position.blocking_entries().await?;
         loop {
             let is_free = match blocker {
@@ -414,9 +422,9 @@ impl LockBuilder {
                 }
                 Some(blocker) => tokio::select! {
                     biased;
-                    () = waiter.ended() => return Err(LockError::Lost),
-                    () = hold.ended() => return Err(LockError::Lost),
-                    is_free = position.wait_for(&blocker) => is_free?,
+                    () = waiter.wait_for_confirmed_end() => return Err(LockError::Lost),
+                    () = hold.wait_for_confirmed_end() => return Err(LockError::Lost),
+                    is_free = position.wait_for_slot_or_change(&blocker) => is_free?,
                 },
                 None => true,
             };
@@ -426,7 +434,7 @@ impl LockBuilder {
             }
 
             let is_still_queued = Compare::Created(KeyRange::One(key.clone()), CompareOp::Equal, since);
-            let mut granting = self.acquire_txn(is_still_queued, hold, claim(true, hold));
+            let mut granting = self.build_acquire_txn(is_still_queued, hold, claim(true, hold));
             if !is_free {
                 // With one slot, the transaction itself checks whether an earlier entry remains.
                 granting = granting.when(position.first_in_queue_compare());
@@ -442,7 +450,7 @@ impl LockBuilder {
     }
 
     /// A transaction that takes the lock if `condition` holds.
-    fn acquire_txn(&self, condition: Compare, lease: &Lease, claim: Op) -> Transaction {
+    fn build_acquire_txn(&self, condition: Compare, lease: &Lease, claim: Op) -> Transaction {
         let lease = lease.id();
         let fences = self.scopes.iter().map(|scope| Op::Fence { scope: scope.clone(), lease });
         fences.fold(Transaction::new().when(condition).then(claim), Transaction::then)
@@ -451,7 +459,7 @@ impl LockBuilder {
     async fn into_lock(self, kv: Kv, lease: Lease, grant: LockGrant) -> Result<Lock, LockError> {
         let LockGrant { key, token, log_end_offset: end } = grant;
         if !self.scopes.is_empty() {
-            self.client.add_scoped_token(token, self.scopes).await?;
+            self.client.add_scoped_fencing_token(token, self.scopes).await?;
         }
         let key_watch = KeyWatch::start(&self.client, key.clone(), token, Duration::ZERO);
         Ok(Lock { key_watch, kv, client: self.client, lease, key, token, end })
@@ -469,7 +477,7 @@ struct AcquireLeases {
 
 /// Returns a transaction that joins the lock's queue if all its entries specify this client's number of slots.
 /// Otherwise the transaction reads one entry, to learn the number in use.
-fn enqueue_txn(queue: &KeyRange, same_slots: &KeyRange, claim: Op) -> Transaction {
+fn build_join_queue_txn(queue: &KeyRange, same_slots: &KeyRange, claim: Op) -> Transaction {
     let is_vacant = ranges_outside(queue, same_slots)
         .into_iter()
         .map(|others| Compare::Version(others, CompareOp::Equal, 0));
@@ -477,7 +485,7 @@ fn enqueue_txn(queue: &KeyRange, same_slots: &KeyRange, claim: Op) -> Transactio
     is_vacant.fold(Transaction::new(), Transaction::when).then(claim).otherwise(read_one)
 }
 
-/// Returns the key ranges of `queue` before and after `subrange`.
+/// Returns the key ranges of `queue_key_range` before and after `subrange`.
 fn ranges_outside(queue: &KeyRange, subrange: &KeyRange) -> Vec<KeyRange> {
     let (KeyRange::Between { from, until }, KeyRange::Between { from: first, until: end }) =
         (queue, subrange)
@@ -489,7 +497,7 @@ fn ranges_outside(queue: &KeyRange, subrange: &KeyRange) -> Vec<KeyRange> {
 }
 
 /// Parses the number of slots from the key that the transaction read.
-fn parse_slots(read: &TransactionResult, at: usize) -> Option<usize> {
+fn parse_slot_count(read: &TransactionResult, at: usize) -> Option<usize> {
     let Some(OpResult::Get(found)) = read.results.first() else { return None };
     let digits = found.items.first()?.key.get(at..at + 8)?;
     usize::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
@@ -524,22 +532,26 @@ enum BlockingEntries {
 /// client that acquires the lock rewrites its key, which notifies its successor that it is now first.
 struct QueuePosition<'a> {
     kv: &'a Kv,
-    queue: KeyRange,
+    queue_key_range: KeyRange,
     enqueued_revision: Revision,
-    slots: usize,
+    slot_count: usize,
 }
 
 impl QueuePosition<'_> {
     /// Returns a compare that holds if this waiter is first in the lock's queue.
     fn first_in_queue_compare(&self) -> Compare {
-        Compare::Created(self.queue.clone(), CompareOp::Greater, Revision(self.enqueued_revision.0 - 1))
+        Compare::Created(
+            self.queue_key_range.clone(),
+            CompareOp::Greater,
+            Revision(self.enqueued_revision.0 - 1),
+        )
     }
 
     /// Waits for a change that affects this waiter. Returns `true` if a slot is now free for it, or `false` if it must
     /// read the queue again.
-    async fn wait_for(&self, blocker: &BlockingEntries) -> Result<bool, LockError> {
+    async fn wait_for_slot_or_change(&self, blocker: &BlockingEntries) -> Result<bool, LockError> {
         let (keys, at) = match blocker {
-            BlockingEntries::Holders { keys, at } if keys.len() > 1 => (self.queue.clone(), at),
+            BlockingEntries::Holders { keys, at } if keys.len() > 1 => (self.queue_key_range.clone(), at),
             BlockingEntries::Holders { keys, at } => {
                 (KeyRange::One(keys.first().cloned().unwrap_or_default()), at)
             }
@@ -561,7 +573,7 @@ impl QueuePosition<'_> {
                     return Ok(true);
                 }
                 // With one slot, it does not matter whether the predecessor waits for the lock or holds it.
-                BlockingEntries::Predecessor { .. } if is_deleted || self.slots > 1 => return Ok(false),
+                BlockingEntries::Predecessor { .. } if is_deleted || self.slot_count > 1 => return Ok(false),
                 _ => {}
             }
         }
@@ -569,13 +581,13 @@ impl QueuePosition<'_> {
 
     /// Returns the entries to wait for, or `None` if a slot is free.
     async fn blocking_entries(&self) -> Result<Option<BlockingEntries>, LockError> {
-        let queue = self.kv.all(RangeQuery::new(self.queue.clone()).keys_only()).await?;
+        let queue = self.kv.all(RangeQuery::new(self.queue_key_range.clone()).keys_only()).await?;
         let before = queue.page.items.into_iter().filter(|item| item.created < self.enqueued_revision);
         let before: Vec<_> = before.collect();
         let at = queue.revision;
         Ok(match before.len() {
-            free if free < self.slots => None,
-            next if next == self.slots => {
+            free if free < self.slot_count => None,
+            next if next == self.slot_count => {
                 Some(BlockingEntries::Holders { keys: before.into_iter().map(|item| item.key).collect(), at })
             }
             _ => {
@@ -670,14 +682,14 @@ impl Lock {
     /// becomes free when its lease expires.
     pub async fn release(&self) -> Result<(), CallError> {
         let released = self.lease.revoke().await;
-        self.client.remove_token(self.token);
+        self.client.remove_fencing_token(self.token);
         released
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        self.client.remove_token(self.token);
+        self.client.remove_fencing_token(self.token);
     }
 }
 

@@ -33,7 +33,7 @@ impl Locks<'_> {
         lock: &str,
         at: Option<Revision>,
     ) -> Result<Vec<LockQueueEntry>, KvError> {
-        let query = RangeQuery { at, ..RangeQuery::new(LOCK_ENTRY.range(lock)) };
+        let query = RangeQuery { at, ..RangeQuery::new(LOCK_ENTRY.range_for_name(lock)) };
         let queue = self.client.kv().all(query).await?;
         let mut all: Vec<_> =
             queue.page.items.iter().map(LockQueueEntry::decode).collect::<Result<_, _>>()?;
@@ -59,9 +59,9 @@ impl Locks<'_> {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn held(self, prefix: &str) -> Result<Vec<(String, LockQueueEntry)>, KvError> {
+    pub async fn holders_with_prefix(self, prefix: &str) -> Result<Vec<(String, LockQueueEntry)>, KvError> {
         let entries =
-            self.client.kv().all(RangeQuery::new(LOCK_ENTRY.names_with_prefix(prefix))).await?.page.items;
+            self.client.kv().all(RangeQuery::new(LOCK_ENTRY.range_for_name_prefix(prefix))).await?.page.items;
         let mut entries: Vec<_> =
             entries.iter().map(LockQueueEntry::decode_with_name).collect::<Result<_, _>>()?;
         entries.retain(|(_, entry)| entry.token.is_some());

@@ -93,7 +93,7 @@ impl Locks<'_> {
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn list(self) -> Result<BTreeMap<String, Vec<LockQueueEntry>>, KvError> {
-        let queues = self.client.kv().all(RangeQuery::new(LOCK_ENTRY.all())).await?;
+        let queues = self.client.kv().all(RangeQuery::new(LOCK_ENTRY.all_keys())).await?;
         let mut locks = BTreeMap::<_, Vec<_>>::new();
         for item in &queues.page.items {
             let (lock, entry) = LockQueueEntry::decode_with_name(item)?;
@@ -110,7 +110,7 @@ impl Locks<'_> {
     /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
     /// its limit of open watches and tails. The watcher itself reports later rejections.
     pub async fn watch_all(self) -> Result<LockChangeWatcher, KvError> {
-        let watcher = self.client.kv().watch(WatchQuery::new(LOCK_ENTRY.all()).with_previous()).await?;
+        let watcher = self.client.kv().watch(WatchQuery::new(LOCK_ENTRY.all_keys()).with_previous()).await?;
         Ok(LockChangeWatcher { watcher, is_in_snapshot: false })
     }
 }

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     CallError, Client, Compare, CompareOp, KeyRange, Kv, KvError, Lease, LeaseValidity, Op, Transaction,
     protocol::{SessionPurpose, Token},
-    stored::{is_valid_name, kinds::LOCK_ENTRY},
+    stored::{is_valid_object_name, kinds::LOCK_ENTRY},
 };
 
 /// A shared lease is revoked once no lock has been acquired with it for this long, and its last lock is released.
@@ -68,7 +68,7 @@ impl SharedLeases {
             return Ok(shared);
         }
 
-        let lease = client.lease_for(SessionPurpose::Lock, ttl).await?;
+        let lease = client.lease_for_purpose(SessionPurpose::Lock, ttl).await?;
         let shared = Arc::new(SharedLease {
             lease,
             kv: client.kv(),
@@ -76,17 +76,17 @@ impl SharedLeases {
             is_retired: AtomicBool::new(false),
         });
         *slot = Arc::downgrade(&shared);
-        client.spawn(|_| keep_while_used(Arc::clone(&shared)));
+        client.spawn(|_| hold_lease_until_idle(Arc::clone(&shared)));
         Ok(shared)
     }
 }
 
-async fn keep_while_used(shared: Arc<SharedLease>) {
+async fn hold_lease_until_idle(shared: Arc<SharedLease>) {
     let mut uses = None;
     while uses.replace(shared.use_count.load(Ordering::Relaxed)) != uses
         && !shared.is_retired.load(Ordering::Relaxed)
     {
-        if timeout(IDLE_TIMEOUT, shared.lease.ended()).await.is_ok() {
+        if timeout(IDLE_TIMEOUT, shared.lease.wait_for_confirmed_end()).await.is_ok() {
             return;
         }
     }
@@ -103,7 +103,7 @@ pub struct SharedLeaseLock {
     token: Token,
     key_watch: Option<KeyWatch>,
     /// What the release writes besides deleting the key, or `None` once the lock is released.
-    undo_ops: Option<Vec<Op>>,
+    undo_ops_on_release: Option<Vec<Op>>,
 }
 
 impl SharedLeaseLock {
@@ -121,7 +121,7 @@ impl SharedLeaseLock {
         txn: Transaction,
         undo: Vec<Op>,
     ) -> Option<Self> {
-        if !is_valid_name(name) {
+        if !is_valid_object_name(name) {
             return None;
         }
 
@@ -131,15 +131,15 @@ impl SharedLeaseLock {
         let number = format!("{:x}", shared.use_count.fetch_add(1, Ordering::Relaxed));
         let key = Bytes::from([&queue_key(name, 1, shared.lease.id()), number.as_bytes()].concat());
         let txn = txn
-            .when(Compare::Version(LOCK_ENTRY.range(name), CompareOp::Equal, 0))
+            .when(Compare::Version(LOCK_ENTRY.range_for_name(name), CompareOp::Equal, 0))
             .then(put_holder_entry_op(&key, value, shared.lease.id()));
-        let lock = Self { shared, key, token: Token(0), key_watch: None, undo_ops: Some(undo) };
+        let lock = Self { shared, key, token: Token(0), key_watch: None, undo_ops_on_release: Some(undo) };
         // The task outlives a cancelled caller, so that the release follows the write. Closing the client waits for it.
         let (acquired, receiver) = oneshot::channel();
-        client.track_pending_revoke(false);
+        client.update_pending_revoke_count(false);
         client.spawn(|client| async move {
             drop(acquired.send(lock.commit_acquisition(txn).await));
-            client.track_pending_revoke(true);
+            client.update_pending_revoke_count(true);
         });
         receiver.await.ok()?
     }
@@ -179,13 +179,13 @@ impl SharedLeaseLock {
     }
 
     /// Returns a transaction with a compare that holds only while this lock is held.
-    pub fn transaction(&self) -> Transaction {
+    pub fn transaction_if_held(&self) -> Transaction {
         Transaction::new().when(Compare::Version(KeyRange::One(self.key.clone()), CompareOp::Greater, 0))
     }
 
     /// Makes the release keep what was written with the acquisition.
     pub fn clear_undo_ops(&mut self) {
-        self.undo_ops.iter_mut().for_each(Vec::clear);
+        self.undo_ops_on_release.iter_mut().for_each(Vec::clear);
     }
 
     /// Returns the operation that releases the lock. Call [`mark_released`](Self::mark_released) once it is committed.
@@ -197,12 +197,12 @@ impl SharedLeaseLock {
 
     /// Notes that [`release_op`](Self::release_op) is committed, so that dropping the lock writes nothing.
     pub fn mark_released(&mut self) {
-        self.undo_ops = None;
+        self.undo_ops_on_release = None;
     }
 
-    fn release_txn(&self) -> Option<Transaction> {
-        let undo = self.undo_ops.as_ref()?.iter().cloned();
-        Some(undo.fold(self.transaction().then(self.release_op()), Transaction::then))
+    fn build_release_txn(&self) -> Option<Transaction> {
+        let undo = self.undo_ops_on_release.as_ref()?.iter().cloned();
+        Some(undo.fold(self.transaction_if_held().then(self.release_op()), Transaction::then))
     }
 
     /// Releases the lock.
@@ -211,7 +211,7 @@ impl SharedLeaseLock {
     ///
     /// Returns a [`KvError`] if the write is rejected or times out. The release then continues in the background.
     pub async fn release(mut self) -> Result<(), KvError> {
-        if let Some(txn) = self.release_txn() {
+        if let Some(txn) = self.build_release_txn() {
             self.shared.kv.transact(txn).await?;
             self.mark_released();
         }
@@ -222,7 +222,7 @@ impl SharedLeaseLock {
 impl Drop for SharedLeaseLock {
     fn drop(&mut self) {
         self.key_watch.iter().for_each(KeyWatch::mark_deleted);
-        let Some(txn) = self.release_txn() else { return };
+        let Some(txn) = self.build_release_txn() else { return };
         let shared = Arc::clone(&self.shared);
         let client = self.shared.kv.client();
 
@@ -231,7 +231,7 @@ impl Drop for SharedLeaseLock {
             return;
         }
 
-        client.track_pending_revoke(false);
+        client.update_pending_revoke_count(false);
         client.spawn(|client| async move {
             while let Err(error) = shared.kv.transact(txn.clone()).await {
                 shared.is_retired.store(true, Ordering::Relaxed);
@@ -242,7 +242,7 @@ impl Drop for SharedLeaseLock {
                 sleep(RETRY_DELAY).await;
             }
             drop(shared);
-            client.track_pending_revoke(true);
+            client.update_pending_revoke_count(true);
         });
     }
 }

@@ -47,10 +47,10 @@ impl Locks<'_> {
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if an entry cannot be decoded.
     pub async fn stale_holders(self, lock: &str) -> Result<Vec<StaleLockHolder>, KvError> {
-        let reports = self.client.kv().all(RangeQuery::new(REJECTED_WRITE.all())).await?;
+        let reports = self.client.kv().all(RangeQuery::new(REJECTED_WRITE.all_keys())).await?;
         let mut all = Vec::new();
         for report in &reports.page.items {
-            let token = stale_token(report).ok_or_else(|| DecodeError::malformed(&report.key))?;
+            let token = parse_token_from_report(report).ok_or_else(|| DecodeError::malformed(&report.key))?;
             let RejectedWriteReport { scope, needed, at_ms } = RejectedWriteReport::decode(report)?;
 
             // A client that does not know the scopes of a token may report it for any rejected write. Count the report
@@ -75,7 +75,7 @@ impl Locks<'_> {
 
 impl Client {
     /// Writes a report if a write was rejected because its fencing token is stale.
-    pub(crate) async fn report_if_fenced(&self, error: &AppendError) {
+    pub(crate) async fn report_if_stale_holder(&self, error: &AppendError) {
         if let AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired {
             scope,
             token,
@@ -85,11 +85,11 @@ impl Client {
             let at_ms = self.config().wall_clock_ms();
             let attempt = RejectedWriteReport { scope: scope.clone(), needed: *token, at_ms };
             // The report is best effort: the write is rejected either way.
-            let _best_effort = timeout(REVOKE_TIMEOUT, self.write_stale_report(&attempt)).await;
+            let _best_effort = timeout(REVOKE_TIMEOUT, self.write_stale_holder_report(&attempt)).await;
         }
     }
 
-    async fn write_stale_report(&self, attempt: &RejectedWriteReport) -> Result<(), KvError> {
+    async fn write_stale_holder_report(&self, attempt: &RejectedWriteReport) -> Result<(), KvError> {
         let scope = attempt.scope.clone();
         let tokens = self
             .send_command(|reply| DriverCommand::GetTokens { scope, reply })
@@ -110,7 +110,7 @@ impl Client {
 }
 
 /// Parses the fencing token in the key of a report.
-fn stale_token(report: &KeyValue) -> Option<Token> {
+fn parse_token_from_report(report: &KeyValue) -> Option<Token> {
     let (digits, _) = REJECTED_WRITE.parse(&report.key)?;
     u64::from_str_radix(digits, 16).ok().map(Token)
 }

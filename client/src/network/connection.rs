@@ -133,7 +133,7 @@ impl ConnectionHandle {
     }
 
     /// Returns the handle on which subscriptions open their streams.
-    pub(crate) fn stream_source(&self) -> StreamSource {
+    pub(crate) fn subscription_stream_source(&self) -> StreamSource {
         match self {
             Self::Quic { connection, .. } => StreamSource::Quic(connection.clone()),
             #[cfg(feature = "test-transport")]
@@ -175,7 +175,7 @@ impl ClientTransport {
     /// Returns the QUIC endpoints that have been opened.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         match self {
-            Self::Quic(connector) => connector.endpoints.open_endpoints(),
+            Self::Quic(connector) => connector.endpoints.live_endpoints(),
             #[cfg(feature = "test-transport")]
             Self::Simulated(_) => Vec::new(),
         }
@@ -204,7 +204,7 @@ impl ConnectionTask {
         let Err(error) = match &*network {
             ClientTransport::Quic(connector) => {
                 let result = self.serve(connector).await;
-                result.map_err(|error| connector.classify(error, broker, &self.destination.address))
+                result.map_err(|error| connector.refine_quic_error(error, broker, &self.destination.address))
             }
             #[cfg(feature = "test-transport")]
             ClientTransport::Simulated(transport) => self.serve_simulated(&**transport).await,
@@ -238,8 +238,8 @@ impl ConnectionTask {
     ) -> Result<Infallible, BrokerConnectionError> {
         let Destination { broker, ref address, .. } = self.destination;
         let (control, responses, hello) = self.exchange_hellos(&connection).await?;
-        if let Some(dir) = &connector.dev_dir {
-            dev_cluster_mismatch::check_broker_runs_from(dir, broker, address)?;
+        if let Some(dir) = &connector.dev_cluster_dir {
+            dev_cluster_mismatch::check_broker_uses_dev_dir(dir, broker, address)?;
         }
 
         let advertised =
@@ -275,7 +275,7 @@ impl ConnectionTask {
             result = self.serve_requests(&connection, bulk_rx) => result,
             result = self.watch_credentials(connector, &connection, tls, since) => result,
             () = direct_path, if is_relayed => Err(BrokerConnectionError::DirectPathFound),
-            () = silent_path::replace_when_silent(self, connector, &connection) => {
+            () = silent_path::replace_path_when_silent(self, connector, &connection) => {
                 Err(BrokerConnectionError::PathFailed)
             }
         }
@@ -377,7 +377,7 @@ impl ConnectionTask {
     }
 
     /// Tells the driver periodically that stream data still arrives. It need not be readable, if a packet is lost.
-    async fn report_partial_response(&self, connection: &Connection) -> Infallible {
+    async fn report_receive_progress(&self, connection: &Connection) -> Infallible {
         let mut last_frames = 0;
         loop {
             sleep(PARTIAL_RESPONSE_INTERVAL).await;
@@ -406,7 +406,7 @@ impl ConnectionTask {
                     tokio::select! {
                         biased;
                         frame = frames.next() => frame?,
-                        never = self.report_partial_response(connection) => match never {},
+                        never = self.report_receive_progress(connection) => match never {},
                     }
                 }
             };

@@ -265,7 +265,7 @@ pub(crate) enum ConnectFailureKind {
 impl BrokerConnectionError {
     /// Translates a QUIC error into a specific variant, given the broker, address, cluster and certificate of the
     /// connection.
-    pub(crate) fn classify(
+    pub(crate) fn refine_quic_error(
         self,
         broker: BrokerId,
         address: &str,
@@ -324,8 +324,8 @@ impl BrokerConnectionError {
     }
 
     /// Converts an error of the carrier to the relay at `address`. A TLS error gets the form that it has in QUIC, so
-    /// that [`Self::classify`] treats both carriers alike.
-    pub(crate) fn from_carrier(address: String, source: io::Error) -> Self {
+    /// that [`Self::refine_quic_error`] treats both carriers alike.
+    pub(crate) fn from_relay_io_error(address: String, source: io::Error) -> Self {
         let code = |alert: AlertDescription| TransportErrorCode::crypto(alert.into());
         let inner = source.get_ref();
         if let Some(ReadError::ConnectionLost(cause)) = inner.and_then(|inner| inner.downcast_ref()) {
@@ -422,7 +422,7 @@ mod tests {
         let close = ApplicationClose { error_code: code, reason: "".into() };
         let lost =
             BrokerConnectionError::Read(ReadError::ConnectionLost(ConnectionError::ApplicationClosed(close)));
-        lost.classify(BrokerId(1), "db1:7400", ClusterId([7; 16]), Path::new("client.pem"))
+        lost.refine_quic_error(BrokerId(1), "db1:7400", ClusterId([7; 16]), Path::new("client.pem"))
     }
 
     #[test]

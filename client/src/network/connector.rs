@@ -42,7 +42,7 @@ use crate::{
         connection_error::{BrokerConnectionError, ConnectFailureKind},
         credentials::{Credentials, LoadedCredentials},
         path_history::{PathHistory, RELAY_DELAY},
-        tls::{cluster_name, server_name},
+        tls::{cluster_server_name, server_name},
         tunnel::{CarrierKind, RelayRoute, Tunnel},
         udp_endpoints::UdpEndpoints,
     },
@@ -68,7 +68,7 @@ const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(128);
 #[derive(Debug)]
 pub(crate) struct Connector {
     pub(crate) credentials: Arc<Credentials>,
-    pub(crate) dev_dir: Option<PathBuf>,
+    pub(crate) dev_cluster_dir: Option<PathBuf>,
     pub(crate) endpoints: UdpEndpoints,
     cluster: ClusterId,
     settings: QuicSettings,
@@ -76,7 +76,7 @@ pub(crate) struct Connector {
     /// The configured address, if there is only one.
     sole_bootstrap_address: Option<String>,
     resolver: DnsResolver,
-    history: Mutex<PathHistory>,
+    path_history: Mutex<PathHistory>,
 }
 
 /// The broker that a connection is for, and the ways to it.
@@ -101,14 +101,14 @@ impl Connector {
     pub(crate) fn new(credentials: Credentials, config: &Config) -> Self {
         Self {
             credentials: Arc::new(credentials),
-            dev_dir: config.dev_dir.clone(),
+            dev_cluster_dir: config.dev_dir.clone(),
             endpoints: UdpEndpoints::new(config.mtu),
             cluster: config.cluster,
             settings: QuicSettings { mtu: config.mtu, congestion_control: config.congestion_control },
             is_tcp_only: config.tcp_only,
             sole_bootstrap_address: config.sole_bootstrap_address().map(str::to_owned),
             resolver: DnsResolver::default(),
-            history: Mutex::default(),
+            path_history: Mutex::default(),
         }
     }
 
@@ -119,7 +119,7 @@ impl Connector {
         tls: &Arc<LoadedCredentials>,
         events: &mpsc::Sender<ConnectionEvent>,
     ) -> Result<Path, BrokerConnectionError> {
-        let replacement = self.history().replacement_paths.remove(&destination.broker);
+        let replacement = self.path_history().replacement_paths.remove(&destination.broker);
         let path = match replacement {
             Some((path, used)) if Arc::ptr_eq(&used, tls) && path.connection.close_reason().is_none() => path,
             _ if self.is_tcp_only => {
@@ -127,9 +127,9 @@ impl Connector {
                     Box::pin(self.connect_relayed(destination, &[CarrierKind::Tcp], tls, events)).await;
                 path.ok_or_else(|| destination.errors.take_combined_error(&destination.address))?
             }
-            _ => self.race_paths(destination, tls, events).await?,
+            _ => self.race_direct_and_relayed(destination, tls, events).await?,
         };
-        self.history().on_connected(destination.broker, path.tunnel.is_none());
+        self.path_history().on_connected(destination.broker, path.tunnel.is_none());
         Ok(path)
     }
 
@@ -140,15 +140,15 @@ impl Connector {
             return std::future::pending().await;
         }
 
-        let was_silent = self.history().silent_brokers.remove(&broker);
+        let was_silent = self.path_history().silent_brokers.remove(&broker);
         let mut interval = if was_silent { PROBE_INTERVAL_AFTER_SILENCE } else { PROBE_INTERVAL_MIN };
         loop {
             sleep(interval).await;
             let tls = self.credentials.reload().await;
             let probes: Vec<_> =
                 addresses.iter().map(|address| self.connect_direct(broker, address, &tls)).collect();
-            if let Ok(connection) = address::first_success(probes).await {
-                self.history()
+            if let Ok(connection) = address::race_staggered_attempts(probes).await {
+                self.path_history()
                     .replacement_paths
                     .insert(broker, (Path { connection, tunnel: None }, Arc::clone(&tls)));
                 return;
@@ -159,7 +159,7 @@ impl Connector {
 
     /// Opens a new path to a broker whose connection has fallen silent. Returns whether that has succeeded while the
     /// connection `is_silent` still. The next call of [`Self::connect`] for that broker then returns the new path.
-    pub(crate) async fn replace_path(
+    pub(crate) async fn replace_silent_path(
         &self,
         destination: &Destination,
         round_trip: Duration,
@@ -169,7 +169,7 @@ impl Connector {
         let tls = self.credentials.reload().await;
         let any_path = async {
             sleep(RELAY_DELAY + TCP_CONNECT_ROUND_TRIPS * round_trip).await;
-            self.race_paths(destination, &tls, events).await
+            self.race_direct_and_relayed(destination, &tls, events).await
         };
         let path = tokio::select! {
             biased;
@@ -180,24 +180,24 @@ impl Connector {
 
         let is_needed = is_silent();
         if is_needed {
-            let mut history = self.history();
+            let mut history = self.path_history();
             history.silent_brokers.insert(destination.broker);
             history.replacement_paths.insert(destination.broker, (path, tls));
         }
         is_needed
     }
 
-    /// Translates an error of a connection to `broker` at `address`: see [`BrokerConnectionError::classify`].
-    pub(crate) fn classify(
+    /// Translates an error of a connection to `broker` at `address`: see [`BrokerConnectionError::refine_quic_error`].
+    pub(crate) fn refine_quic_error(
         &self,
         error: BrokerConnectionError,
         broker: BrokerId,
         address: &str,
     ) -> BrokerConnectionError {
-        error.classify(broker, address, self.cluster, &self.credentials.files().cert)
+        error.refine_quic_error(broker, address, self.cluster, &self.credentials.files().cert)
     }
 
-    async fn race_paths(
+    async fn race_direct_and_relayed(
         &self,
         destination: &Destination,
         tls: &LoadedCredentials,
@@ -205,7 +205,7 @@ impl Connector {
     ) -> Result<Path, BrokerConnectionError> {
         let Destination { broker, address, errors, .. } = destination;
         let mut direct = Box::pin(self.connect_direct(*broker, address, tls));
-        let delay = self.history().relay_delay(destination);
+        let delay = self.path_history().relay_fallback_delay(destination);
         let failure = match timeout(delay, &mut direct).await {
             Ok(Ok(connection)) => return Ok(Path { connection, tunnel: None }),
             Ok(Err(error)) if !self.should_relay(*broker, &error) => return Err(error),
@@ -234,7 +234,7 @@ impl Connector {
     fn should_relay(&self, broker: BrokerId, error: &BrokerConnectionError) -> bool {
         use BrokerConnectionError::{WrongBroker, WrongCluster, WrongProtocol};
         match error.failure_kind() {
-            ConnectFailureKind::Unreachable => self.history().on_closed_port(broker, Instant::now()),
+            ConnectFailureKind::Unreachable => self.path_history().on_closed_port(broker, Instant::now()),
             _ => matches!(error, WrongBroker { .. } | WrongCluster { .. } | WrongProtocol { .. }),
         }
     }
@@ -246,8 +246,8 @@ impl Connector {
         tls: &LoadedCredentials,
     ) -> Result<Connection, BrokerConnectionError> {
         let name = server_name(broker);
-        let connected = self.dial(address, |resolved| {
-            let mut config = tls.broker_config.clone();
+        let connected = self.resolve_and_dial(address, |resolved| {
+            let mut config = tls.broker_quic_config.clone();
             config.transport_config(quic::direct_transport_config(
                 QuicEndpointRole::Client,
                 self.settings,
@@ -255,7 +255,7 @@ impl Connector {
             ));
             self.endpoints.connect(config, resolved, &name)
         });
-        connected.await.map_err(|error| self.classify(error, broker, address))
+        connected.await.map_err(|error| self.refine_quic_error(error, broker, address))
     }
 
     /// Connects through the first relay that accepts the request. Records the errors in `destination`.
@@ -266,16 +266,16 @@ impl Connector {
         tls: &LoadedCredentials,
         events: &mpsc::Sender<ConnectionEvent>,
     ) -> Option<Path> {
-        let routes = self.history().take_routes(destination, carriers);
+        let routes = self.path_history().take_relay_routes_to_try(destination, carriers);
         let balanced =
             routes.iter().filter(|route| self.sole_bootstrap_address.as_ref() == Some(&route.address));
         let repeats = std::iter::repeat_n(balanced, SOLE_ADDRESS_TRIES - 1).flatten();
         let attempts: Vec<_> = routes
             .iter()
             .chain(repeats)
-            .map(|route| self.try_route(destination, route, tls, events))
+            .map(|route| self.try_relay_route(destination, route, tls, events))
             .collect();
-        let (route, carrier) = address::first_success(attempts).await.ok()?;
+        let (route, carrier) = address::race_staggered_attempts(attempts).await.ok()?;
         if route.address == destination.address {
             // This is the error if the attempt times out from here on.
             let address = route.address.clone();
@@ -284,10 +284,11 @@ impl Connector {
         }
 
         let relayed = async {
-            let config = TunnelLayer::Relayed.configure(tls.broker_config.clone(), self.settings);
+            let config =
+                TunnelLayer::Relayed.apply_to_client_config(tls.broker_quic_config.clone(), self.settings);
             let (mut tunnel, connecting) =
                 Tunnel::connect(carrier, route.clone(), destination.broker, config)?;
-            self.endpoints.retire(tunnel.endpoint.clone());
+            self.endpoints.add_draining_endpoint(tunnel.endpoint.clone());
             tokio::select! {
                 biased;
                 connected = connecting => Ok(Path { connection: connected?, tunnel: Some(tunnel) }),
@@ -298,11 +299,11 @@ impl Connector {
         match relayed.await {
             Ok(path) => {
                 tracing::debug!(broker = %destination.broker, ?route, "connected through a relay");
-                self.history().last_route = Some(route.clone());
+                self.path_history().last_relay_route = Some(route.clone());
                 Some(path)
             }
             Err(error) => {
-                let error = self.classify(error, destination.broker, &destination.address);
+                let error = self.refine_quic_error(error, destination.broker, &destination.address);
                 if route.address == destination.address
                     || error.failure_kind() == ConnectFailureKind::Permanent
                 {
@@ -315,7 +316,7 @@ impl Connector {
 
     /// Asks one relay for a tunnel. Records the error only if the route leads to the broker's own address, because
     /// every other address reports its errors in the attempts for its own broker.
-    async fn try_route<'a>(
+    async fn try_relay_route<'a>(
         &self,
         destination: &Destination,
         route: &'a RelayRoute,
@@ -325,7 +326,7 @@ impl Connector {
         let broker = destination.broker;
         let requested = self.request_tunnel(broker, route, tls, events).await;
         requested.map(|carrier| (route, carrier)).map_err(|error| {
-            let error = match self.classify(error, broker, &route.address) {
+            let error = match self.refine_quic_error(error, broker, &route.address) {
                 // A carrier asks for the name of the cluster, and not for that of one broker.
                 BrokerConnectionError::WrongBroker { address, source, .. } => {
                     BrokerConnectionError::WrongCluster { address, cluster: self.cluster, source }
@@ -353,8 +354,8 @@ impl Connector {
         tls: &LoadedCredentials,
         events: &mpsc::Sender<ConnectionEvent>,
     ) -> Result<Carrier, BrokerConnectionError> {
-        let mut carrier = self.open_carrier(route, tls).await?;
-        let failed = |source| BrokerConnectionError::from_carrier(route.address.clone(), source);
+        let mut carrier = self.open_relay_carrier(route, tls).await?;
+        let failed = |source| BrokerConnectionError::from_relay_io_error(route.address.clone(), source);
         carrier.writer.write_message(&RelayRequest { broker }).await.map_err(failed)?;
         let RelayResponse { relay, members, rejection } =
             carrier.reader.read_message().await.map_err(failed)?;
@@ -363,23 +364,25 @@ impl Connector {
         Err(BrokerConnectionError::RelayRejected { address: route.address.clone(), relay, broker, source })
     }
 
-    async fn open_carrier(
+    async fn open_relay_carrier(
         &self,
         route: &RelayRoute,
         tls: &LoadedCredentials,
     ) -> Result<Carrier, BrokerConnectionError> {
-        let name = cluster_name(self.cluster);
-        let failed = |source| BrokerConnectionError::from_carrier(route.address.clone(), source);
+        let name = cluster_server_name(self.cluster);
+        let failed = |source| BrokerConnectionError::from_relay_io_error(route.address.clone(), source);
         match route.carrier {
             CarrierKind::Quic => {
-                let config = TunnelLayer::Carrier.configure(tls.quic_carrier_config.clone(), self.settings);
+                let config = TunnelLayer::Carrier
+                    .apply_to_client_config(tls.quic_carrier_config.clone(), self.settings);
                 let connect = |resolved| self.endpoints.connect(config.clone(), resolved, &name);
-                let (writer, reader) = self.dial(&route.address, connect).await?.open_bi().await?;
+                let (writer, reader) =
+                    self.resolve_and_dial(&route.address, connect).await?.open_bi().await?;
                 Ok(Carrier::new(reader, writer))
             }
             CarrierKind::Tcp => {
                 let connect = |resolved| async move { connect_tcp(resolved).await.map_err(failed) };
-                let stream = self.dial(&route.address, connect).await?;
+                let stream = self.resolve_and_dial(&route.address, connect).await?;
                 let name = ServerName::try_from(name).expect("the name of a cluster is a valid DNS name");
                 let stream =
                     TlsConnector::from(Arc::clone(&tls.tcp_carrier_config)).connect(name, stream).await;
@@ -389,7 +392,7 @@ impl Connector {
     }
 
     /// Resolves `address`, and returns the first success of `connect` with one of the results.
-    async fn dial<T, F: Future<Output = Result<T, BrokerConnectionError>>>(
+    async fn resolve_and_dial<T, F: Future<Output = Result<T, BrokerConnectionError>>>(
         &self,
         address: &str,
         connect: impl FnMut(SocketAddr) -> F,
@@ -397,16 +400,16 @@ impl Connector {
         let unresolved = |source| BrokerConnectionError::Resolve { address: address.to_owned(), source };
         let resolved = self.resolver.resolve(&address.parse()?).await.map_err(unresolved)?;
         let attempts: Vec<_> = resolved.into_iter().map(connect).collect();
-        address::first_success(attempts).await.map_err(BrokerConnectionError::most_informative)
+        address::race_staggered_attempts(attempts).await.map_err(BrokerConnectionError::most_informative)
     }
 
-    fn history(&self) -> MutexGuard<'_, PathHistory> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    fn path_history(&self) -> MutexGuard<'_, PathHistory> {
+        self.path_history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 async fn connect_tcp(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
-    relay::configure_tcp(&stream)?;
+    relay::configure_low_latency_tcp(&stream)?;
     Ok(stream)
 }

@@ -50,7 +50,7 @@ struct ReloadState {
 #[derive(Debug)]
 pub(crate) struct LoadedCredentials {
     /// The configuration for a connection to a broker, direct or relayed.
-    pub(crate) broker_config: quinn::ClientConfig,
+    pub(crate) broker_quic_config: quinn::ClientConfig,
     pub(crate) quic_carrier_config: quinn::ClientConfig,
     pub(crate) tcp_carrier_config: Arc<rustls::ClientConfig>,
     verifier: Arc<WebPkiServerVerifier>,
@@ -108,16 +108,17 @@ impl LoadedCredentials {
     fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         let (base, verifier) = tls::client_config(files)?;
         let [client, carrier] = [ALPN_CLIENT, ALPN_RELAY].map(|protocol| {
-            let mut broker_config = base.clone();
-            broker_config.alpn_protocols = vec![protocol.to_vec()];
-            Arc::new(broker_config)
+            let mut broker_quic_config = base.clone();
+            broker_quic_config.alpn_protocols = vec![protocol.to_vec()];
+            Arc::new(broker_quic_config)
         });
-        let [broker_config, quic_carrier_config] = [client, Arc::clone(&carrier)].map(|broker_config| {
-            let crypto = QuicClientConfig::try_from(broker_config)
-                .expect("the provider has QUIC's initial cipher suite");
-            quinn::ClientConfig::new(Arc::new(crypto))
-        });
-        Ok(Self { broker_config, quic_carrier_config, tcp_carrier_config: carrier, verifier })
+        let [broker_quic_config, quic_carrier_config] =
+            [client, Arc::clone(&carrier)].map(|broker_quic_config| {
+                let crypto = QuicClientConfig::try_from(broker_quic_config)
+                    .expect("the provider has QUIC's initial cipher suite");
+                quinn::ClientConfig::new(Arc::new(crypto))
+            });
+        Ok(Self { broker_quic_config, quic_carrier_config, tcp_carrier_config: carrier, verifier })
     }
 
     /// Returns whether the broker's certificate is signed by one of the loaded CAs. Validity is checked as of `since`,

@@ -26,7 +26,7 @@ pub(crate) fn dev_dir_of_context(context: &Path) -> Option<PathBuf> {
 
 /// Checks that `broker`, which has just responded at `address`, runs from `dir`. Succeeds if this cannot be determined,
 /// because the broker's data is elsewhere or the file system does not support locks.
-pub(crate) fn check_broker_runs_from(
+pub(crate) fn check_broker_uses_dev_dir(
     dir: &Path,
     broker: BrokerId,
     address: &str,

@@ -132,12 +132,12 @@ pub(crate) fn spawn_driver(
         last_connection_id: 0,
         events_tx,
         health,
-        pending_opens: BTreeMap::new(),
+        pending_producer_opens: BTreeMap::new(),
         accumulators: BTreeMap::new(),
         active_producers: BTreeSet::new(),
         call_replies: BTreeMap::new(),
         subscriptions: BTreeMap::new(),
-        unreported_failure: None,
+        unreported_append_error: None,
         producer_close_waiters: Vec::new(),
         close_reply: None,
         outage: LeaderOutage::Since(MonotonicInstant(0)),
@@ -149,8 +149,8 @@ pub(crate) fn spawn_driver(
 /// The state of the client's background task.
 ///
 /// Invariants: `links` has an entry for each broker that the core considers connecting or connected. Each entry of
-/// `pending_opens`, `call_replies` and `subscriptions` belongs to a producer, call or subscription whose final event is
-/// still pending.
+/// `pending_producer_opens`, `call_replies` and `subscriptions` belongs to a producer, call or subscription whose final
+/// event is still pending.
 struct ClientDriver {
     core: ClientCore,
     config: Config,
@@ -163,7 +163,7 @@ struct ClientDriver {
     last_connection_id: u64,
     events_tx: mpsc::Sender<ConnectionEvent>,
     health: watch::Sender<ConnectionHealth>,
-    pending_opens: BTreeMap<LocalProducerId, (RecordAccumulator, ReplySender<OpenProducerResult>)>,
+    pending_producer_opens: BTreeMap<LocalProducerId, (RecordAccumulator, ReplySender<OpenProducerResult>)>,
     accumulators: BTreeMap<LocalProducerId, RecordAccumulator>,
     /// The producers whose record accumulators changed since the last event-loop iteration or have an open batch. An
     /// iteration skips all other producers.
@@ -171,7 +171,7 @@ struct ClientDriver {
     call_replies: BTreeMap<CallId, ReplySender<Result<Response, CallError>>>,
     subscriptions: BTreeMap<LocalSubscriptionId, ActiveSubscription>,
     /// The first failure of a closed or dropped producer that the application has not received.
-    unreported_failure: Option<AppendError>,
+    unreported_append_error: Option<AppendError>,
     /// The callers of [`Client::close`](crate::Client::close) that wait until all producers are closed.
     producer_close_waiters: Vec<ReplySender<Result<(), AppendError>>>,
     close_reply: Option<ReplySender<()>>,
@@ -183,7 +183,7 @@ impl Drop for ClientDriver {
     /// Runs early only if the runtime shuts down, usually because `main` has returned.
     fn drop(&mut self) {
         let queued: usize =
-            self.accumulators.values().map(|accumulator| accumulator.waiters.pending_appends()).sum();
+            self.accumulators.values().map(|accumulator| accumulator.waiters.pending_append_count()).sum();
         if queued > 0 {
             warn_visibly!(
                 "the program has ended while {queued} or more appends were in flight, so they may be lost: await \
@@ -288,9 +288,11 @@ impl ClientDriver {
                 let deadline = self.to_monotonic(deadline);
                 let key = match identity {
                     ProducerIdentity::Name(name) => self.core.open_producer(now, &name, options, deadline),
-                    ProducerIdentity::Session(ttl) => self.core.open_session(now, ttl, options, deadline),
+                    ProducerIdentity::Session(ttl) => {
+                        self.core.open_anonymous_producer(now, ttl, options, deadline)
+                    }
                 };
-                self.pending_opens
+                self.pending_producer_opens
                     .insert(key, (RecordAccumulator::new(key, limits, options.sequence_mode), reply));
             }
             DriverCommand::Write { producer, content, deadline, caller } => {
@@ -308,17 +310,17 @@ impl ClientDriver {
             }
             DriverCommand::TakeLost { producer, reply } => {
                 if let Some(accumulator) = self.accumulators.get_mut(&producer) {
-                    let _gone = reply.send(accumulator.waiters.take_lost());
+                    let _gone = reply.send(accumulator.waiters.take_lost_ranges());
                 }
             }
             DriverCommand::Call { request, target, tokens, deadline, reply } => {
                 let call = self.core.call_to(now, target, request, self.to_monotonic(deadline));
-                self.core.set_call_tokens(call, tokens);
+                self.core.set_call_fencing_tokens(call, tokens);
                 self.call_replies.insert(call, reply);
             }
             DriverCommand::IdempotentTxn { transaction, deadline, reply } => {
                 self.drop_links_after_suspend();
-                let call = self.core.transact_once(now, transaction, self.to_monotonic(deadline));
+                let call = self.core.transact_idempotent(now, transaction, self.to_monotonic(deadline));
                 self.call_replies.insert(call, reply);
             }
             DriverCommand::Tail { from, filter, permits, sink, reply } => {
@@ -329,7 +331,7 @@ impl ClientDriver {
                     reply,
                 );
             }
-            DriverCommand::AwaitOffset { tail, offset } => self.core.await_offset(now, tail, offset),
+            DriverCommand::AwaitOffset { tail, offset } => self.core.request_progress_at(now, tail, offset),
             DriverCommand::Watch { watch, permits, sink, reply } => {
                 let key = self.core.watch(now, watch);
                 self.register_subscription(
@@ -341,9 +343,11 @@ impl ClientDriver {
             DriverCommand::AddToken { token, scopes, reply } => {
                 // The token applies only to later writes, so send the accumulated records first.
                 self.for_each_active_producer(|accumulator, core| accumulator.send_open_batch(core, now));
-                let _gone = reply.send(self.core.add_token(token, scopes));
+                let _gone = reply.send(self.core.add_fencing_token(token, scopes));
             }
-            DriverCommand::GetTokens { scope, reply } => _ = reply.send(self.core.tokens(&scope).collect()),
+            DriverCommand::GetTokens { scope, reply } => {
+                _ = reply.send(self.core.fencing_tokens(&scope).collect());
+            }
             DriverCommand::Brokers(reply) => _ = reply.send(self.core.brokers().collect()),
             DriverCommand::CloseProducers(reply) => {
                 self.active_producers.extend(self.accumulators.keys());
@@ -379,7 +383,7 @@ impl ClientDriver {
                 self.core.unsubscribe(*key);
                 self.subscriptions.remove(key);
             }
-            DroppedHandle::Token(token) => self.core.remove_token(*token),
+            DroppedHandle::Token(token) => self.core.remove_fencing_token(*token),
         }
     }
 
@@ -388,7 +392,7 @@ impl ClientDriver {
         let now = self.now();
         match event {
             ConnectionEvent::Connected { broker, connection_id: link, hello, handle, relay } => {
-                let Some(link) = self.link(broker, link) else { return };
+                let Some(link) = self.link_if_current(broker, link) else { return };
                 let round_trip = link.handle.insert(handle).round_trip();
                 self.health.send_modify(|health| match relay {
                     Some(route) => _ = health.relays.insert(broker, route),
@@ -396,11 +400,11 @@ impl ClientDriver {
                 });
                 self.core.handle_connected(now, broker, &hello);
                 if let Some(round_trip) = round_trip {
-                    self.core.handle_round_trip(broker, round_trip);
+                    self.core.handle_rtt_sample(broker, round_trip);
                 }
             }
             ConnectionEvent::Response { broker, connection_id: link, id, response, mut permit } => {
-                if self.link(broker, link).is_some() {
+                if self.link_if_current(broker, link).is_some() {
                     self.stats.rejections += u64::from(matches!(response, Response::Rejected(_)));
                     self.health.send_if_modified(|health| health.on_response(&response));
                     self.core.handle_response(now, broker, id, response);
@@ -408,14 +412,14 @@ impl ClientDriver {
                 }
             }
             ConnectionEvent::StreamClosed { broker, connection_id: link, id } => {
-                let Some(link) = self.link(broker, link) else { return };
+                let Some(link) = self.link_if_current(broker, link) else { return };
                 link.subscription_tasks.remove(&id);
                 self.core.handle_stream_closed(now, broker, id);
             }
             ConnectionEvent::PartialResponse { broker } => self.core.handle_partial_response(now, broker),
-            ConnectionEvent::Members(members) => self.core.handle_members(now, &members),
+            ConnectionEvent::Members(members) => self.core.handle_member_list(now, &members),
             ConnectionEvent::Lost { broker, connection_id: link, error: reason } => {
-                if self.link(broker, link).is_some() {
+                if self.link_if_current(broker, link).is_some() {
                     tracing::debug!(%broker, error = &reason as &dyn std::error::Error, "connection lost");
                     self.drop_connection(broker, reason);
                 }
@@ -423,7 +427,7 @@ impl ClientDriver {
         }
     }
 
-    fn link(&mut self, broker: BrokerId, number: u64) -> Option<&mut BrokerLink> {
+    fn link_if_current(&mut self, broker: BrokerId, number: u64) -> Option<&mut BrokerLink> {
         self.links.get_mut(&broker).filter(|link| link.connection_id == number)
     }
 
@@ -468,10 +472,10 @@ impl ClientDriver {
         }
 
         let leader = self.core.leader();
-        self.track_outage(leader);
+        self.warn_on_leader_outage(leader);
         self.health.send_if_modified(|health| {
             health.stats = self.stats;
-            health.round_trip = self.core.round_trip();
+            health.longest_round_trip = self.core.longest_round_trip();
             health.set_leader(leader)
         });
         self.remove_finished_producers();
@@ -480,12 +484,12 @@ impl ClientDriver {
     fn remove_finished_producers(&mut self) {
         self.active_producers.retain(|key| {
             let Some(accumulator) = self.accumulators.get_mut(key) else { return false };
-            if !accumulator.is_finished() {
+            if !accumulator.is_dropped_and_drained() {
                 return accumulator.has_open_batch();
             }
             if let Some(error) = accumulator.waiters.failures.take_unreported() {
                 warn_visibly!("a write of a closed or dropped producer has failed: {error}");
-                self.unreported_failure.get_or_insert(error);
+                self.unreported_append_error.get_or_insert(error);
             }
             self.accumulators.remove(key);
             self.core.close_producer(*key);
@@ -493,7 +497,7 @@ impl ClientDriver {
         });
         if self.accumulators.is_empty() {
             for reply in self.producer_close_waiters.drain(..) {
-                let _gone = reply.send(self.unreported_failure.clone().map_or(Ok(()), Err));
+                let _gone = reply.send(self.unreported_append_error.clone().map_or(Ok(()), Err));
             }
         }
     }
@@ -507,11 +511,11 @@ impl ClientDriver {
     }
 
     fn outage_warning_delay(&self) -> Duration {
-        WARN_AFTER + self.core.round_trip() * WARN_AFTER_ROUND_TRIPS
+        WARN_AFTER + self.core.longest_round_trip() * WARN_AFTER_ROUND_TRIPS
     }
 
     /// Logs one warning for each prolonged period without a leader.
-    fn track_outage(&mut self, leader: Option<BrokerId>) {
+    fn warn_on_leader_outage(&mut self, leader: Option<BrokerId>) {
         let now = self.now();
         self.outage = match (self.outage, leader) {
             (outage, Some(leader)) => {
@@ -634,7 +638,7 @@ impl ClientDriver {
         let Some(link) = self.links.get_mut(&broker) else { return };
         let Some(handle) = &link.handle else { return };
 
-        let source = handle.stream_source();
+        let source = handle.subscription_stream_source();
         let events = self.events_tx.clone();
         let task = SubscriptionTask {
             broker,
@@ -673,7 +677,9 @@ impl ClientDriver {
                 self.record_link_error(broker, BrokerConnectionError::Hello(reason));
             }
             ClientCoreEvent::Opened { producer, state } => self.on_producer_opened(producer, state),
-            ClientCoreEvent::OpenFailed { producer, reason } => self.on_open_failed(producer, reason),
+            ClientCoreEvent::OpenFailed { producer, reason } => {
+                self.on_producer_open_failed(producer, reason);
+            }
             ClientCoreEvent::Accepted { producer, first, response } => {
                 if let Some(accumulator) = self.accumulators.get_mut(&producer) {
                     accumulator.waiters.handle_leader_ack(&AppendAck {
@@ -730,13 +736,13 @@ impl ClientDriver {
                 self.complete_call(call, Err(CallError::Unknown { last, source: link_error() }));
             }
             ClientCoreEvent::CallFailed { call, reason } => {
-                self.complete_call(call, Err(self.call_error(reason)));
+                self.complete_call(call, Err(self.to_call_error(reason)));
             }
         }
     }
 
     fn on_producer_opened(&mut self, producer: LocalProducerId, state: protocol::ProducerInfo) {
-        let Some((mut accumulator, reply)) = self.pending_opens.remove(&producer) else { return };
+        let Some((mut accumulator, reply)) = self.pending_producer_opens.remove(&producer) else { return };
         let now = self.now();
         let opened = OpenedProducer { local_id: producer, state, shared: accumulator.shared() };
         if reply.send(Ok(opened)).is_err() || !self.producer_close_waiters.is_empty() {
@@ -746,8 +752,8 @@ impl ClientDriver {
         self.active_producers.insert(producer);
     }
 
-    fn on_open_failed(&mut self, producer: LocalProducerId, reason: OpenProducerFailure) {
-        let Some((_, reply)) = self.pending_opens.remove(&producer) else { return };
+    fn on_producer_open_failed(&mut self, producer: LocalProducerId, reason: OpenProducerFailure) {
+        let Some((_, reply)) = self.pending_producer_opens.remove(&producer) else { return };
         let _gone = reply.send(Err(match reason {
             OpenProducerFailure::TimedOut { last } => {
                 OpenProducerError::TimedOut { last, source: self.health.borrow().most_serious_link_error() }
@@ -763,7 +769,7 @@ impl ClientDriver {
         }
     }
 
-    fn call_error(&self, failure: NotAppliedError) -> CallError {
+    fn to_call_error(&self, failure: NotAppliedError) -> CallError {
         match failure {
             NotAppliedError::Rejected(rejection) => CallError::Rejected(rejection),
             NotAppliedError::NoSuchBroker { broker } => CallError::NoSuchBroker { broker },

@@ -35,7 +35,7 @@ pub(super) struct PathHistory {
     /// Whether any direct connection has succeeded.
     pub(super) has_connected_directly: bool,
     /// The route of the latest relayed connection.
-    pub(super) last_route: Option<RelayRoute>,
+    pub(super) last_relay_route: Option<RelayRoute>,
     /// The brokers whose connection was replaced because it fell silent, until the next probes start.
     pub(super) silent_brokers: BTreeSet<BrokerId>,
     /// The paths that replace a connection, and their credentials. The next attempt takes such a path, because a load
@@ -55,9 +55,9 @@ enum LastPath {
 
 impl PathHistory {
     /// Returns the head start of a direct attempt.
-    pub(super) fn relay_delay(&self, destination: &Destination) -> Duration {
+    pub(super) fn relay_fallback_delay(&self, destination: &Destination) -> Duration {
         let was_relayed = self.last_path_by_broker.get(&destination.broker) == Some(&LastPath::Relayed);
-        if was_relayed || self.last_route.is_some() && !self.has_connected_directly {
+        if was_relayed || self.last_relay_route.is_some() && !self.has_connected_directly {
             Duration::ZERO
         } else if is_loopback(&destination.address) {
             RELAY_DELAY_ON_LOOPBACK
@@ -86,12 +86,13 @@ impl PathHistory {
 
     /// Returns the routes to try, in order. The last route is forgotten until it succeeds again, so that a relay that
     /// accepts requests but delivers nothing does not always come first.
-    pub(super) fn take_routes(
+    pub(super) fn take_relay_routes_to_try(
         &mut self,
         destination: &Destination,
         carriers: &[CarrierKind],
     ) -> Vec<RelayRoute> {
-        let mut routes = Vec::from_iter(self.last_route.take_if(|route| carriers.contains(&route.carrier)));
+        let mut routes =
+            Vec::from_iter(self.last_relay_route.take_if(|route| carriers.contains(&route.carrier)));
         for address in [&destination.address].into_iter().chain(&destination.relay_addresses) {
             for &carrier in carriers {
                 let route = RelayRoute { address: address.clone(), carrier };

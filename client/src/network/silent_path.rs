@@ -27,8 +27,8 @@ struct Sample {
     /// Each acknowledgement of a new packet changes this estimate. Counting ACK frames would not do, because a broker
     /// that receives nothing repeats its old ones.
     round_trip: Duration,
-    stream_frames: u64,
-    ping_frames: u64,
+    stream_frame_count: u64,
+    ping_frame_count: u64,
 }
 
 impl Sample {
@@ -36,8 +36,8 @@ impl Sample {
         let stats = connection.stats();
         Self {
             round_trip: stats.path.rtt,
-            stream_frames: stats.frame_tx.stream,
-            ping_frames: stats.frame_tx.ping,
+            stream_frame_count: stats.frame_tx.stream,
+            ping_frame_count: stats.frame_tx.ping,
         }
     }
 }
@@ -56,16 +56,16 @@ impl SilenceDetector {
     fn has_unacknowledged_packets(&mut self, now: Sample) -> bool {
         if now.round_trip != self.sample_after_last_ack.round_trip {
             self.stream_frames_at_previous_ack =
-                std::mem::replace(&mut self.sample_after_last_ack, now).stream_frames;
+                std::mem::replace(&mut self.sample_after_last_ack, now).stream_frame_count;
         }
-        let packets = |sample: Sample| sample.stream_frames + sample.ping_frames;
+        let packets = |sample: Sample| sample.stream_frame_count + sample.ping_frame_count;
         packets(now) > packets(self.sample_after_last_ack)
-            && now.stream_frames > self.stream_frames_at_previous_ack
+            && now.stream_frame_count > self.stream_frames_at_previous_ack
     }
 }
 
 /// Completes once the task's broker is reachable on a new path, while `connection` is still silent.
-pub(super) async fn replace_when_silent(
+pub(super) async fn replace_path_when_silent(
     task: &ConnectionTask,
     connector: &Connector,
     connection: &Connection,
@@ -86,7 +86,8 @@ pub(super) async fn replace_when_silent(
         let round_trip = connection.min_rtt();
         let attempt_timeout = SILENCE_TIMEOUT + CONNECT_TIMEOUT_ROUND_TRIPS * round_trip;
         while is_silent() {
-            let attempt = connector.replace_path(&task.destination, round_trip, &task.events, is_silent);
+            let attempt =
+                connector.replace_silent_path(&task.destination, round_trip, &task.events, is_silent);
             match timeout(attempt_timeout, Box::pin(attempt)).await {
                 Ok(true) => return,
                 Ok(false) => break,
@@ -106,7 +107,7 @@ mod tests {
     #[test]
     fn only_a_busy_connection_without_acknowledgements_is_silent() {
         let mut detector = SilenceDetector::default();
-        for (round_trip_us, stream_frames, ping_frames, expected, case) in [
+        for (round_trip_us, stream_frame_count, ping_frame_count, expected, case) in [
             (1, 5, 0, false, "acknowledged"),
             (1, 5, 0, false, "nothing was sent"),
             (1, 5, 1, true, "the probe for an earlier request"),
@@ -114,8 +115,11 @@ mod tests {
             (2, 5, 2, false, "the keep-alive of an idle connection"),
             (2, 6, 2, true, "a new request"),
         ] {
-            let sample =
-                Sample { round_trip: Duration::from_micros(round_trip_us), stream_frames, ping_frames };
+            let sample = Sample {
+                round_trip: Duration::from_micros(round_trip_us),
+                stream_frame_count,
+                ping_frame_count,
+            };
             assert_eq!(detector.has_unacknowledged_packets(sample), expected, "{case}");
         }
     }

@@ -66,7 +66,7 @@ pub(crate) fn server_name(broker: BrokerId) -> String {
 }
 
 /// Returns the name that the certificates of all brokers of a cluster share. A relay is verified against it.
-pub(crate) fn cluster_name(cluster: ClusterId) -> String {
+pub(crate) fn cluster_server_name(cluster: ClusterId) -> String {
     format!("{cluster}.cluster.sequor")
 }
 

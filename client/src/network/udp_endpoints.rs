@@ -32,7 +32,7 @@ struct EndpointSet {
     v4: Option<CurrentEndpoint>,
     v6: Option<CurrentEndpoint>,
     /// The endpoints that get no new connections, but may still have some. A task owns each until it is idle.
-    retired: Vec<Weak<Endpoint>>,
+    draining_endpoints: Vec<Weak<Endpoint>>,
 }
 
 /// The endpoint for new connections of one address family.
@@ -60,7 +60,7 @@ impl UdpEndpoints {
         let connecting = connecting.map_err(|source| BrokerConnectionError::Connect { address, source })?;
         tokio::select! {
             connected = connecting => Ok(connected?),
-            source = probe_unreachable(address) => {
+            source = probe_until_unreachable(address) => {
                 // The probe had a new source port, so a new socket would not help.
                 if let Some(current) = self.state().current_for_family(address) {
                     current.dialled_addresses.remove(&address);
@@ -71,16 +71,16 @@ impl UdpEndpoints {
     }
 
     /// Returns all endpoints that may have connections.
-    pub(crate) fn open_endpoints(&self) -> Vec<Endpoint> {
+    pub(crate) fn live_endpoints(&self) -> Vec<Endpoint> {
         let state = self.state();
         let current = state.v4.iter().chain(&state.v6).map(|current| &current.endpoint);
-        let retired = state.retired.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone);
+        let retired = state.draining_endpoints.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone);
         current.cloned().chain(retired).collect()
     }
 
-    /// Adds an endpoint that gets no new connections to those that [`Self::open_endpoints`] returns.
-    pub(crate) fn retire(&self, endpoint: Endpoint) {
-        self.state().retire(endpoint);
+    /// Adds an endpoint that gets no new connections to those that [`Self::live_endpoints`] returns.
+    pub(crate) fn add_draining_endpoint(&self, endpoint: Endpoint) {
+        self.state().add_draining_endpoint(endpoint);
     }
 
     fn endpoint_for(&self, address: SocketAddr) -> io::Result<Endpoint> {
@@ -96,7 +96,7 @@ impl UdpEndpoints {
         let new =
             CurrentEndpoint { endpoint: endpoint.clone(), dialled_addresses: BTreeSet::from([address]) };
         if let Some(old) = state.current_for_family(address).replace(new) {
-            state.retire(old.endpoint);
+            state.add_draining_endpoint(old.endpoint);
         }
         Ok(endpoint)
     }
@@ -111,11 +111,11 @@ impl EndpointSet {
         if address.is_ipv4() { &mut self.v4 } else { &mut self.v6 }
     }
 
-    fn retire(&mut self, endpoint: Endpoint) {
-        self.retired.retain(|endpoint| endpoint.strong_count() > 0);
+    fn add_draining_endpoint(&mut self, endpoint: Endpoint) {
+        self.draining_endpoints.retain(|endpoint| endpoint.strong_count() > 0);
         if endpoint.open_connections() > 0 {
             let endpoint = Arc::new(endpoint);
-            self.retired.push(Arc::downgrade(&endpoint));
+            self.draining_endpoints.push(Arc::downgrade(&endpoint));
             tokio::spawn(async move { endpoint.wait_idle().await });
         }
     }
@@ -131,7 +131,7 @@ fn wildcard_address_for(address: SocketAddr) -> SocketAddr {
 
 /// Completes when the OS or the remote host reports that `address` is unreachable. Only a connected UDP socket receives
 /// such ICMP errors. QUIC's shared socket does not, and would keep retrying for seconds.
-async fn probe_unreachable(address: SocketAddr) -> io::Error {
+async fn probe_until_unreachable(address: SocketAddr) -> io::Error {
     let probe = async {
         let socket = UdpSocket::bind(wildcard_address_for(address)).await?;
         socket.connect(address).await?;
@@ -164,6 +164,6 @@ mod tests {
         let [first, other, retry, other_retry] = dialled.each_ref().map(|used| used.local_addr().unwrap());
         assert_eq!((first, retry), (other, other_retry));
         assert_ne!(first, retry);
-        assert_eq!(endpoints.open_endpoints().len(), 1, "a replaced socket without connections is released");
+        assert_eq!(endpoints.live_endpoints().len(), 1, "a replaced socket without connections is released");
     }
 }

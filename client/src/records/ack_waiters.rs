@@ -114,7 +114,7 @@ impl SequenceRangeOutcome {
 pub(crate) struct WriteWaiters {
     waiters: VecDeque<WriteWaiter>,
     /// Number of writes that were submitted so far.
-    submitted_writes: u64,
+    submitted_write_count: u64,
     pub(crate) failures: WriteFailures,
     /// Failures that no caller received.
     lost_ranges: Vec<LostRecordRange>,
@@ -126,7 +126,7 @@ impl WriteWaiters {
     }
 
     /// Returns the number of pending writes that are not transactions.
-    pub(crate) fn pending_appends(&self) -> usize {
+    pub(crate) fn pending_append_count(&self) -> usize {
         self.waiters
             .iter()
             .filter(|waiter| !matches!(waiter.sender, Some(ResultSender::Transaction(_))))
@@ -135,32 +135,32 @@ impl WriteWaiters {
 
     /// Adds a caller that has no sequence numbers yet.
     pub(crate) fn push(&mut self, caller: WriteWaiter) {
-        self.waiters.push_back(WriteWaiter { write_index: self.submitted_writes, ..caller });
-        self.submitted_writes += 1;
+        self.waiters.push_back(WriteWaiter { write_index: self.submitted_write_count, ..caller });
+        self.submitted_write_count += 1;
     }
 
     /// Returns the number of writes that were submitted so far.
-    pub(crate) fn submitted_writes(&self) -> u64 {
-        self.submitted_writes
+    pub(crate) fn submitted_write_count(&self) -> u64 {
+        self.submitted_write_count
     }
 
     /// Returns the number of writes, from the first one on, that all have an outcome.
-    pub(crate) fn completed_writes(&self) -> u64 {
-        self.waiters.front().map_or(self.submitted_writes, |oldest| oldest.write_index)
+    pub(crate) fn completed_prefix_len(&self) -> u64 {
+        self.waiters.front().map_or(self.submitted_write_count, |oldest| oldest.write_index)
     }
 
     /// Fails a write that was not added.
-    pub(crate) fn reject(&mut self, caller: WriteWaiter, error: &AppendError) {
-        self.fail(WriteWaiter { write_index: self.submitted_writes, ..caller }, error);
-        self.submitted_writes += 1;
+    pub(crate) fn reject_unqueued_write(&mut self, caller: WriteWaiter, error: &AppendError) {
+        self.fail_waiter(WriteWaiter { write_index: self.submitted_write_count, ..caller }, error);
+        self.submitted_write_count += 1;
     }
 
     /// Sends an error to a caller, and keeps it for the next flush. Returns whether the caller has received it.
-    fn fail(&mut self, mut caller: WriteWaiter, error: &AppendError) -> bool {
+    fn fail_waiter(&mut self, mut caller: WriteWaiter, error: &AppendError) -> bool {
         // The caller of a transaction always awaits it, unless it has cancelled the call.
         let is_append = !matches!(caller.sender, Some(ResultSender::Transaction(_)));
         let is_received = caller.notify(Err(error.clone()));
-        self.failures.record(caller.write_index, error);
+        self.failures.record_for_flushes(caller.write_index, error);
         if is_append && (!is_received || self.failures.is_closing) {
             self.failures.record_unreported(caller.write_index, error);
         }
@@ -188,7 +188,7 @@ impl WriteWaiters {
                 self.waiters
                     .split_off(last.start)
                     .into_iter()
-                    .for_each(|caller| _ = self.fail(caller, &error));
+                    .for_each(|caller| _ = self.fail_waiter(caller, &error));
             }
         }
     }
@@ -282,7 +282,7 @@ impl WriteWaiters {
     fn record_partial_outcome(&mut self, at: usize, part: SequenceRangeOutcome) {
         let caller = &mut self.waiters[at];
         if part.sequence_count == caller.sequence_count {
-            return self.complete(at, &[part]);
+            return self.complete_waiter(at, &[part]);
         }
 
         caller.partial_outcomes.push(part);
@@ -291,20 +291,20 @@ impl WriteWaiters {
         {
             let mut parts = mem::take(&mut caller.partial_outcomes);
             parts.sort_by_key(|part| part.first_sequence);
-            self.complete(at, &parts);
+            self.complete_waiter(at, &parts);
         }
     }
 
     /// Removes a caller and notifies it of the combined outcome of its parts.
-    fn complete(&mut self, at: usize, parts: &[SequenceRangeOutcome]) {
+    fn complete_waiter(&mut self, at: usize, parts: &[SequenceRangeOutcome]) {
         let Some(mut caller) = self.waiters.remove(at) else { return };
         match combine_outcomes(parts) {
             Err(error) if !parts.iter().all(SequenceRangeOutcome::is_written) => {
-                if !self.fail(caller, &error) {
+                if !self.fail_waiter(caller, &error) {
                     parts
                         .iter()
                         .filter_map(SequenceRangeOutcome::to_lost_range)
-                        .for_each(|lost| self.record_lost(lost));
+                        .for_each(|lost| self.record_lost_range(lost));
                 }
             }
             written => _ = caller.notify(written),
@@ -312,7 +312,7 @@ impl WriteWaiters {
     }
 
     /// Records a failure that no caller received. Merges adjacent ranges.
-    fn record_lost(&mut self, lost: LostRecordRange) {
+    fn record_lost_range(&mut self, lost: LostRecordRange) {
         let is_full = self.lost_ranges.len() >= LOST_RANGES_MAX;
         match self.lost_ranges.last_mut() {
             Some(before) if before.last.plus(1) == lost.first => before.last = lost.last,
@@ -324,7 +324,7 @@ impl WriteWaiters {
     }
 
     /// Returns and clears the ranges of records that were lost since the last call.
-    pub(crate) fn take_lost(&mut self) -> Vec<LostRecordRange> {
+    pub(crate) fn take_lost_ranges(&mut self) -> Vec<LostRecordRange> {
         if !self.lost_ranges.is_empty() {
             self.failures.take_unreported();
         }
@@ -428,7 +428,7 @@ mod tests {
         let spans: Vec<_> = received.spans().map(|span| (span.offset.0, span.count)).collect();
         assert_eq!((received.first_sequence, received.last_offset), (Sequence(5), Offset(31)));
         assert_eq!(spans, [(10, 2), (30, 2)]);
-        assert!(callers.failures.take_unflushed().is_none() && callers.lost_ranges.is_empty());
+        assert!(callers.failures.take_error_since_flush().is_none() && callers.lost_ranges.is_empty());
     }
 
     #[test]
@@ -440,7 +440,7 @@ mod tests {
         };
         assert!(
             source.outcome().is_unknown()
-                && callers.failures.take_unflushed().is_some()
+                && callers.failures.take_error_since_flush().is_some()
                 && callers.lost_ranges.is_empty()
         );
 

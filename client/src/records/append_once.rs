@@ -113,12 +113,16 @@ impl Client {
         // Compare before opening the producer, so that a rerun with the wrong records fences no running writer.
         let known = self.producers().get(name.clone()).await?.filter(|known| !known.retired);
         if let Some(known) = &known {
-            skip_written(known, Sequence(0), &mut records)?;
+            verify_and_skip_written(known, Sequence(0), &mut records)?;
         }
 
         let producer = self.producer(name).keep_sequence().open().await?;
         // Another program may have written more records since the lookup.
-        skip_written(producer.initial_state(), known.map_or(Sequence(0), |known| known.next), &mut records)?;
+        verify_and_skip_written(
+            producer.initial_state(),
+            known.map_or(Sequence(0), |known| known.next),
+            &mut records,
+        )?;
 
         let mut new = 0;
         for record in records {
@@ -135,7 +139,7 @@ impl Client {
 }
 
 /// Advances `records`, whose next index is `from`, past the records that the producer has written, and verifies them.
-fn skip_written(
+fn verify_and_skip_written(
     producer: &ProducerInfo,
     from: Sequence,
     records: &mut impl Iterator<Item = Record>,
@@ -149,7 +153,7 @@ fn skip_written(
     for given in from.0..written {
         let record =
             records.next().ok_or_else(|| AppendOnceError::TooFewRecords { name: name(), written, given })?;
-        if let Err(mismatch) = verifier.push(record) {
+        if let Err(mismatch) = verifier.push_and_verify(record) {
             return Err(AppendOnceError::Changed {
                 name: name(),
                 indexes: mismatch.batch.first.0..given + 1,

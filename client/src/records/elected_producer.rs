@@ -178,13 +178,13 @@ impl ElectedProducerBuilder {
         // The lock would fence the name for good, so look for other writers' aborts first. A failed lookup is ignored,
         // because acquiring the lock waits until the cluster is reachable.
         if let Ok(Some(existing)) = self.client.producers().get(&self.name).await {
-            check_no_aborts(&existing)?;
+            check_no_aborted_sequences(&existing)?;
         }
         loop {
             let lock = Box::pin(self.lock.clone().acquire()).await?;
             match self.client.producer(&self.name).keep_sequence().compress(self.codec).open().await {
                 Ok(producer) => {
-                    check_no_aborts(producer.initial_state())?;
+                    check_no_aborted_sequences(producer.initial_state())?;
                     return Ok(ElectedProducer { producer, lock });
                 }
                 Err(OpenProducerError::TimedOut { last, .. }) if is_outage(last.as_ref()) => {}
@@ -305,7 +305,7 @@ struct BreakOnDrop<'a>(&'a Producer);
 
 impl Drop for BreakOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.mark_broken();
+        self.0.reject_further_writes();
     }
 }
 
@@ -332,7 +332,7 @@ impl AppendError {
     }
 }
 
-fn check_no_aborts(producer: &ProducerInfo) -> Result<(), ElectionError> {
+fn check_no_aborted_sequences(producer: &ProducerInfo) -> Result<(), ElectionError> {
     if producer.aborted_count == 0 { Ok(()) } else { Err(ElectionError::Aborted(producer.name.clone())) }
 }
 

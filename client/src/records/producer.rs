@@ -30,11 +30,11 @@ use crate::{
     },
 };
 
-/// Bytes that each record counts towards `in_flight_bytes` in addition to its content.
+/// Bytes that each record counts towards `in_flight_bytes_max` in addition to its content.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
-/// Returns the number of bytes that a record counts towards `in_flight_bytes`.
-fn in_flight_size(record: &Record) -> usize {
+/// Returns the number of bytes that a record counts towards `in_flight_bytes_max`.
+fn in_flight_size_bytes(record: &Record) -> usize {
     let headers: usize = record.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     let content = [&record.key, &record.value].into_iter().flatten().map(bytes::Bytes::len);
     content.sum::<usize>() + headers + RECORD_OVERHEAD_BYTES
@@ -60,8 +60,8 @@ impl Future for AckFuture {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProducerSettings {
     pub(crate) request_timeout: Duration,
-    pub(crate) in_flight_bytes: usize,
-    pub(crate) in_flight_batches: usize,
+    pub(crate) in_flight_bytes_max: usize,
+    pub(crate) in_flight_batches_max: usize,
     pub(crate) codec: CompressionCodec,
 }
 
@@ -113,8 +113,8 @@ pub struct Producer {
     session_ttl_and_age: Option<(Duration, Mutex<Stopwatch>)>,
     client: Client,
     settings: ProducerSettings,
-    batch_permits: Arc<Semaphore>,
-    byte_permits: Arc<Semaphore>,
+    in_flight_batch_permits: Arc<Semaphore>,
+    in_flight_byte_permits: Arc<Semaphore>,
     /// A FIFO lock that a call holds while it waits for capacity, so that no later call overtakes it.
     call_order_lock: tokio::sync::Mutex<()>,
 }
@@ -135,8 +135,8 @@ impl Producer {
             session_ttl_and_age: session.map(|(ttl, opened_at)| (ttl, Mutex::new(opened_at))),
             client,
             settings,
-            batch_permits: Arc::new(Semaphore::new(settings.in_flight_batches)),
-            byte_permits: Arc::new(Semaphore::new(settings.in_flight_bytes)),
+            in_flight_batch_permits: Arc::new(Semaphore::new(settings.in_flight_batches_max)),
+            in_flight_byte_permits: Arc::new(Semaphore::new(settings.in_flight_bytes_max)),
             call_order_lock: tokio::sync::Mutex::default(),
         }
     }
@@ -175,10 +175,10 @@ impl Producer {
     /// Returns [`CallError::TimedOut`] if the keep-alive times out, [`CallError::Rejected`] if a broker rejects it, and
     /// [`CallError::Closed`] if the client is closed.
     pub async fn is_alive(&self) -> Result<bool, CallError> {
-        self.is_alive_within(self.settings.request_timeout).await
+        self.is_alive_with_timeout(self.settings.request_timeout).await
     }
 
-    pub(crate) async fn is_alive_within(&self, timeout: Duration) -> Result<bool, CallError> {
+    pub(crate) async fn is_alive_with_timeout(&self, timeout: Duration) -> Result<bool, CallError> {
         let Some((ttl, renewed)) = &self.session_ttl_and_age else { return Ok(true) };
         let renewed = || renewed.lock().unwrap_or_else(PoisonError::into_inner);
         if renewed().elapsed() > *ttl / 3 {
@@ -204,7 +204,7 @@ impl Producer {
     }
 
     /// Rejects all writes that the client has not started yet.
-    pub(crate) fn mark_broken(&self) {
+    pub(crate) fn reject_further_writes(&self) {
         let _set_before = self.shared.fatal_error.set(AppendError::Broken);
     }
 
@@ -264,7 +264,7 @@ impl Producer {
         self.submit_records(0, WriteSubmission::Invalid(error)).await?.await
     }
 
-    /// Queues a record and returns a future for its outcome. Waits only while `in_flight_bytes` are unacknowledged
+    /// Queues a record and returns a future for its outcome. Waits only while `in_flight_bytes_max` are unacknowledged
     /// (backpressure). Records that are queued while a batch is in flight share the next batch.
     ///
     /// The record is not written yet when this call returns. Await the future, or call [`Producer::flush`].
@@ -277,7 +277,7 @@ impl Producer {
     pub async fn send(&self, record: Record) -> Result<AckFuture, AppendError> {
         let deadline = Instant::now() + self.settings.request_timeout;
         let _turn = self.wait_for_earlier_calls().await;
-        let bytes = self.reserve_bytes(in_flight_size(&record)).await?;
+        let bytes = self.reserve_in_flight_bytes(in_flight_size_bytes(&record)).await?;
         let slot = self.client.reserve_command_slot().await.ok_or(AppendError::AlreadyClosed)?;
         self.check_writable()?;
         let (command, acknowledgement) = self.build_send_command(record, deadline, bytes);
@@ -298,8 +298,8 @@ impl Producer {
     /// Returns the record if the producer has no capacity or cannot write any more. Nothing was sent: pass the record
     /// to `send`, which waits or returns the error.
     pub fn try_send(&self, record: Record) -> Result<AckFuture, Record> {
-        let bytes = Arc::clone(&self.byte_permits)
-            .try_acquire_many_owned(self.permits_for_bytes(in_flight_size(&record)))
+        let bytes = Arc::clone(&self.in_flight_byte_permits)
+            .try_acquire_many_owned(self.clamp_to_in_flight_limit(in_flight_size_bytes(&record)))
             .ok();
         let turn = self.call_order_lock.try_lock().ok().filter(|_| !self.shared.fatal_error.initialized());
         let (Some(_turn), Some(bytes), Some(permit)) = (turn, bytes, self.client.try_reserve_command_slot())
@@ -389,10 +389,10 @@ impl Producer {
     ) -> Result<(), AppendError> {
         unconstrained(async {
             let _turn = self.wait_for_earlier_calls().await;
-            let batch = Arc::clone(&self.batch_permits).acquire_owned().await.ok();
+            let batch = Arc::clone(&self.in_flight_batch_permits).acquire_owned().await.ok();
             let caller = WriteWaiter::new(
                 response,
-                InFlightPermits { bytes: self.reserve_bytes(bytes).await?, batch },
+                InFlightPermits { bytes: self.reserve_in_flight_bytes(bytes).await?, batch },
             );
 
             let slot = self
@@ -411,15 +411,15 @@ impl Producer {
         .await
     }
 
-    async fn reserve_bytes(&self, bytes: usize) -> Result<OwnedSemaphorePermit, AppendError> {
-        Arc::clone(&self.byte_permits)
-            .acquire_many_owned(self.permits_for_bytes(bytes))
+    async fn reserve_in_flight_bytes(&self, bytes: usize) -> Result<OwnedSemaphorePermit, AppendError> {
+        Arc::clone(&self.in_flight_byte_permits)
+            .acquire_many_owned(self.clamp_to_in_flight_limit(bytes))
             .await
             .map_err(|_| AppendError::AlreadyClosed)
     }
 
-    fn permits_for_bytes(&self, bytes: usize) -> u32 {
-        u32::try_from(bytes.min(self.settings.in_flight_bytes)).expect("in_flight_bytes is at most a GiB")
+    fn clamp_to_in_flight_limit(&self, bytes: usize) -> u32 {
+        u32::try_from(bytes.min(self.settings.in_flight_bytes_max)).expect("in_flight_bytes is at most a GiB")
     }
 
     /// Returns and clears the records that were lost without their append returning an error: see [`LostRecordRange`].

@@ -31,7 +31,11 @@ impl Producers<'_> {
     /// [`CallError`] for the other errors.
     pub async fn get(self, name: impl Into<String>) -> Result<Option<protocol::ProducerInfo>, CallError> {
         let name = name.into();
-        Ok(self.client.call(ListProducersRequest { from: name.clone(), limit: 1 }).await?.named(&name))
+        Ok(self
+            .client
+            .call(ListProducersRequest { from: name.clone(), limit: 1 })
+            .await?
+            .into_first_if_named(&name))
     }
 
     /// Returns a page of the producers, sorted by name and starting at `from` (inclusive). The page has at most `limit`

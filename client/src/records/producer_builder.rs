@@ -60,14 +60,14 @@ impl ProducerBuilder {
     fn new(client: Client, identity: ProducerIdentity) -> Self {
         let config = client.config();
         let limits = BatchLimits {
-            batch_records: config.batch_records.clamp(1, BATCH_RECORDS_MAX),
-            batch_bytes: config.batch_bytes.min(BATCH_BYTES_MAX),
+            records_max: config.batch_records.clamp(1, BATCH_RECORDS_MAX),
+            bytes_max: config.batch_bytes.min(BATCH_BYTES_MAX),
             codec: CompressionCodec::None,
         };
         let request_timeout = config.request_timeout;
         let in_flight_bytes = config.in_flight_bytes;
-        let in_flight_batches = config.in_flight_batches;
-        let options = ProducerOptions { in_flight_batches, ..ProducerOptions::default() };
+        let in_flight_batches_max = config.in_flight_batches;
+        let options = ProducerOptions { in_flight_batches_max, ..ProducerOptions::default() };
         Self { client, identity, request_timeout, in_flight_bytes, limits, options }
     }
 
@@ -117,21 +117,21 @@ impl ProducerBuilder {
     /// Sets the maximum number of batches in flight, from 1 to [`IN_FLIGHT_BATCHES_MAX`]. Default: the client's
     /// setting.
     pub fn in_flight(mut self, batches: usize) -> Self {
-        self.options.in_flight_batches = batches.clamp(1, IN_FLIGHT_BATCHES_MAX);
+        self.options.in_flight_batches_max = batches.clamp(1, IN_FLIGHT_BATCHES_MAX);
         self
     }
 
     /// Sets the maximum number of records that [`Producer::send`] puts into one batch, up to 65,536. Default: the
     /// client's setting.
     pub fn batch_records(mut self, records: usize) -> Self {
-        self.limits.batch_records = records.clamp(1, BATCH_RECORDS_MAX);
+        self.limits.records_max = records.clamp(1, BATCH_RECORDS_MAX);
         self
     }
 
     /// Sets the maximum size in bytes of a batch that [`Producer::send`] builds, up to 1,088 KiB. Default: the client's
     /// setting. Batches are [smaller on a slow link](Producer::batch_bytes).
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
-        self.limits.batch_bytes = bytes.min(BATCH_BYTES_MAX);
+        self.limits.bytes_max = bytes.min(BATCH_BYTES_MAX);
         self
     }
 
@@ -153,9 +153,13 @@ impl ProducerBuilder {
     /// In all cases, no record was written.
     pub async fn open(self) -> Result<Producer, OpenProducerError> {
         let Self { client, identity, request_timeout, in_flight_bytes, limits, options } = self;
-        let in_flight_batches = options.in_flight_batches;
-        let settings =
-            ProducerSettings { request_timeout, in_flight_bytes, in_flight_batches, codec: limits.codec };
+        let in_flight_batches_max = options.in_flight_batches_max;
+        let settings = ProducerSettings {
+            request_timeout,
+            in_flight_bytes_max: in_flight_bytes,
+            in_flight_batches_max,
+            codec: limits.codec,
+        };
         let until = Instant::now() + request_timeout;
         let session = match identity {
             ProducerIdentity::Session(ttl) => Some((ttl, Stopwatch::start(client.config()))),

@@ -31,15 +31,15 @@ use crate::{
 /// The size limits and codec of the batches that a producer builds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchLimits {
-    pub(crate) batch_records: usize,
-    pub(crate) batch_bytes: usize,
+    pub(crate) records_max: usize,
+    pub(crate) bytes_max: usize,
     pub(crate) codec: CompressionCodec,
 }
 
 impl BatchLimits {
     /// Returns an empty batch of at most `bytes_max` bytes.
     fn new_batch(&self, bytes_max: usize) -> BatchBuilder {
-        BatchBuilder::with_limits(self.batch_records, bytes_max).with_codec(self.codec)
+        BatchBuilder::with_limits(self.records_max, bytes_max).with_codec(self.codec)
     }
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct RecordAccumulator {
 
 impl RecordAccumulator {
     pub(crate) fn new(local_id: LocalProducerId, limits: BatchLimits, sequence_mode: SequenceMode) -> Self {
-        let batch_bytes = limits.batch_bytes.min(INITIAL_BATCH_BYTES);
+        let batch_bytes = limits.bytes_max.min(INITIAL_BATCH_BYTES);
         Self {
             local_id,
             limits,
@@ -119,13 +119,13 @@ impl RecordAccumulator {
         caller: WriteWaiter,
     ) {
         if let Some(error) = self.shared.fatal_error.get() {
-            return self.waiters.reject(caller, error);
+            return self.waiters.reject_unqueued_write(caller, error);
         }
 
         let (sequence_count, submitted) = match content {
-            WriteSubmission::Invalid(error) => return self.reject(caller, &error),
+            WriteSubmission::Invalid(error) => return self.reject_invalid_write(caller, &error),
             WriteSubmission::Record(record) => {
-                return self.accumulate(core, now, &record, deadline, caller);
+                return self.add_to_open_batch(core, now, &record, deadline, caller);
             }
             WriteSubmission::Batch(batch) => {
                 self.send_open_batch(core, now);
@@ -140,7 +140,7 @@ impl RecordAccumulator {
         self.waiters.assign_sequences(1, sequence_count, submitted);
     }
 
-    fn accumulate(
+    fn add_to_open_batch(
         &mut self,
         core: &mut ClientCore,
         now: MonotonicInstant,
@@ -160,22 +160,22 @@ impl RecordAccumulator {
         }
         if let Err(error) = pushed {
             let BatchPushError::Record(rejection) = error else { unreachable!("an empty batch is not full") };
-            return self.reject(caller, &AppendError::Record(rejection));
+            return self.reject_invalid_write(caller, &AppendError::Record(rejection));
         }
 
         if self.open_batch.record_count() == 1 {
             self.open_batch_deadline = deadline;
         }
         self.waiters.push(caller);
-        if self.open_batch.record_count() == self.limits.batch_records {
+        if self.open_batch.record_count() == self.limits.records_max {
             self.send_open_batch(core, now);
         }
     }
 
     /// Fails an invalid write. If sequence numbers have an external meaning, no write can follow, because it would get
     /// the sequence number of the invalid one.
-    fn reject(&mut self, caller: WriteWaiter, error: &AppendError) {
-        self.waiters.reject(caller, error);
+    fn reject_invalid_write(&mut self, caller: WriteWaiter, error: &AppendError) {
+        self.waiters.reject_unqueued_write(caller, error);
         if self.sequence_mode == SequenceMode::External {
             let _set_before = self.shared.fatal_error.set(AppendError::Broken);
         }
@@ -205,7 +205,7 @@ impl RecordAccumulator {
         caller: oneshot::Sender<Result<(), AppendError>>,
     ) {
         self.send_open_batch(core, now);
-        self.waiters.failures.add_flush(self.waiters.submitted_writes(), caller);
+        self.waiters.failures.add_flush(self.waiters.submitted_write_count(), caller);
     }
 
     /// Rejects all later submissions, because the client is closing. The earlier ones are still written.
@@ -224,7 +224,7 @@ impl RecordAccumulator {
     /// Adapts the batch size, sends the open batch if nothing is in flight, and completes pending flushes.
     pub(crate) fn drive_batches_and_flushes(&mut self, core: &mut ClientCore, now: MonotonicInstant) {
         if let Some(bytes) = core.batch_bytes_limit(self.local_id) {
-            self.shared.batch_bytes_limit.store(bytes.min(self.limits.batch_bytes), Ordering::Relaxed);
+            self.shared.batch_bytes_limit.store(bytes.min(self.limits.bytes_max), Ordering::Relaxed);
         }
         if self.waiters.len() == self.open_batch.record_count() {
             self.send_open_batch(core, now);
@@ -234,7 +234,7 @@ impl RecordAccumulator {
         }
         self.waiters
             .failures
-            .complete_flushes(self.waiters.completed_writes(), self.shared.fatal_error.initialized());
+            .complete_flushes(self.waiters.completed_prefix_len(), self.shared.fatal_error.initialized());
     }
 
     /// Returns whether there are records that the client core does not have yet.
@@ -243,7 +243,7 @@ impl RecordAccumulator {
     }
 
     /// Returns whether the accumulator can be removed: the producer was dropped, and every write has an outcome.
-    pub(crate) fn is_finished(&self) -> bool {
+    pub(crate) fn is_dropped_and_drained(&self) -> bool {
         self.is_producer_dropped && self.waiters.len() == 0
     }
 }

@@ -22,7 +22,7 @@ pub struct ResumeVerifier {
     unverified_batches: VecDeque<BatchMetadata>,
     /// The input records from the start of the first batch up to, not including, `next_sequence`.
     input_records: Vec<Record>,
-    /// Sequence number of the next record that [`push`](Self::push) expects.
+    /// Sequence number of the next record that [`push_and_verify`](Self::push_and_verify) expects.
     next_sequence: Sequence,
 }
 
@@ -60,7 +60,7 @@ impl ResumeVerifier {
     /// # Errors
     ///
     /// Returns the mismatch if the completed batch differs. The next call continues with the following batch.
-    pub fn push(&mut self, input_record: Record) -> Result<(), BatchMismatch> {
+    pub fn push_and_verify(&mut self, input_record: Record) -> Result<(), BatchMismatch> {
         let sequence = self.next_sequence;
         self.next_sequence = sequence.plus(1);
         let Some(&batch) = self.unverified_batches.front().filter(|batch| batch.first <= sequence) else {
@@ -118,7 +118,7 @@ mod tests {
     /// Checks `records` against `batches`, and returns the first mismatch, if any.
     fn first_mismatch(batches: &[BatchMetadata], from: u64, records: &[Record]) -> Option<BatchMismatch> {
         let mut verifier = ResumeVerifier::from_batches(batches, Sequence(from));
-        records[from as usize..].iter().find_map(|record| verifier.push(record.clone()).err())
+        records[from as usize..].iter().find_map(|record| verifier.push_and_verify(record.clone()).err())
     }
 
     #[test]

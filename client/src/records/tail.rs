@@ -48,17 +48,17 @@ pub struct Tail {
     /// Permit that counts this tail towards the client's limit of open watches and tails.
     _subscription_permit: OwnedSemaphorePermit,
     deliveries: mpsc::UnboundedReceiver<Result<TailDelivery, TailError>>,
-    batches: VecDeque<TailBatch>,
+    buffered_batches: VecDeque<TailBatch>,
     /// The flow-control permit for the delivery in `batches`.
     backpressure_permit: Option<OwnedSemaphorePermit>,
     /// The batch that `records` belong to.
     current_batch: Option<TailBatch>,
-    records: VecDeque<TailRecord>,
+    buffered_records: VecDeque<TailRecord>,
     producer_names: HashMap<ProducerId, Arc<str>>,
     filter: Arc<RecordFilter>,
     position: Offset,
     /// The tail's position once all of `batches` are consumed.
-    delivered_end: Offset,
+    buffered_end_offset: Offset,
     end: Offset,
     /// The last offset for which the tail has requested a progress notification.
     awaited_offset: Offset,
@@ -110,14 +110,14 @@ impl Client {
             client: self.clone(),
             _subscription_permit: stream,
             deliveries,
-            batches: VecDeque::new(),
+            buffered_batches: VecDeque::new(),
             backpressure_permit: None,
             current_batch: None,
-            records: VecDeque::new(),
+            buffered_records: VecDeque::new(),
             producer_names: HashMap::new(),
             filter: Arc::new(filter),
             position: from,
-            delivered_end: from,
+            buffered_end_offset: from,
             end: from,
             awaited_offset: from,
             is_terminated: false,
@@ -172,16 +172,16 @@ impl Tail {
         end: Offset,
     ) -> Poll<Result<Option<TailRecord>, TailError>> {
         loop {
-            if self.records.front().is_some_and(|next| next.offset >= end) {
+            if self.buffered_records.front().is_some_and(|next| next.offset >= end) {
                 self.position = self.position.max(end);
                 return Poll::Ready(Ok(None));
             }
-            if let Some(record) = self.records.pop_front() {
+            if let Some(record) = self.buffered_records.pop_front() {
                 self.position = record.offset.plus(1);
                 return Poll::Ready(Ok(Some(record)));
             }
             let Some(batch) = ready!(self.poll_batch(context, end))? else { return Poll::Ready(Ok(None)) };
-            self.records.extend(batch.records());
+            self.buffered_records.extend(batch.records());
             self.current_batch = Some(batch);
         }
     }
@@ -204,9 +204,10 @@ impl Tail {
     /// Fails under the same conditions as [`Tail::recv`]: when the subscription is rejected, a batch cannot be read, or
     /// the client is closed.
     pub async fn next_batch_before(&mut self, end: Offset) -> Result<Option<TailBatch>, TailError> {
-        if let (Some(mut started), Some(unread)) = (self.current_batch.take(), self.records.front()) {
-            self.batches.push_front(started.split_off(unread.offset));
-            self.records.clear();
+        if let (Some(mut started), Some(unread)) = (self.current_batch.take(), self.buffered_records.front())
+        {
+            self.buffered_batches.push_front(started.split_off(unread.offset));
+            self.buffered_records.clear();
         }
 
         while let Some(batch) = poll_fn(|context| self.poll_batch(context, end)).await? {
@@ -225,16 +226,16 @@ impl Tail {
         end: Offset,
     ) -> Poll<Result<Option<TailBatch>, TailError>> {
         loop {
-            if let Some(mut batch) = self.batches.pop_front_if(|batch| batch.first_offset < end) {
+            if let Some(mut batch) = self.buffered_batches.pop_front_if(|batch| batch.first_offset < end) {
                 if batch.end_offset() > end {
-                    self.batches.push_front(batch.split_off(end));
+                    self.buffered_batches.push_front(batch.split_off(end));
                 }
                 return Poll::Ready(Ok(Some(batch)));
             }
 
-            if self.batches.is_empty() {
+            if self.buffered_batches.is_empty() {
                 self.backpressure_permit = None;
-                self.position = self.position.max(self.delivered_end);
+                self.position = self.position.max(self.buffered_end_offset);
             } else {
                 self.position = self.position.max(end);
             }
@@ -243,7 +244,7 @@ impl Tail {
                 return Poll::Ready(Ok(None));
             }
             let Poll::Ready(delivery) = self.deliveries.poll_recv(context) else {
-                self.request_progress(end);
+                self.request_progress_at(end);
                 return Poll::Pending;
             };
             self.buffer_delivery(delivery.unwrap_or(Err(TailError::Closed))?);
@@ -252,7 +253,7 @@ impl Tail {
 
     /// Asks the broker to report at once when the log has reached `end`, even if the filter skips the last records. If
     /// the command cannot be queued, the periodic progress notification ends the wait.
-    fn request_progress(&mut self, end: Offset) {
+    fn request_progress_at(&mut self, end: Offset) {
         if ![NO_END, self.awaited_offset].contains(&end)
             && !self.filter.matches_all()
             && let Some(slot) = self.client.try_reserve_command_slot()
@@ -267,9 +268,13 @@ impl Tail {
         for delivered in delivery.batches {
             let id = delivered.batch.producer();
             let producer = self.producer_names.entry(id).or_insert_with(|| format!("#{id}").into());
-            self.batches.push_back(TailBatch::new(delivered, Arc::clone(producer), Arc::clone(&self.filter)));
+            self.buffered_batches.push_back(TailBatch::new(
+                delivered,
+                Arc::clone(producer),
+                Arc::clone(&self.filter),
+            ));
         }
-        self.delivered_end = delivery.next_offset;
+        self.buffered_end_offset = delivery.next_offset;
         self.end = self.end.max(delivery.end_offset);
         self.backpressure_permit = delivery.backpressure_permit;
     }

@@ -25,25 +25,25 @@ pub struct TailBatch {
     #[doc(hidden)]
     pub position: BatchPosition,
     /// Number of records at the start of `batch` that precede this part.
-    pub skip: u32,
+    pub records_to_skip: u32,
     end_offset: Offset,
     filter: Arc<RecordFilter>,
 }
 
 impl TailBatch {
     pub(crate) fn new(delivered: DeliveredBatch, producer: Arc<str>, filter: Arc<RecordFilter>) -> Self {
-        let DeliveredBatch { first_offset: offset, position, records_to_skip: skip, batch } = delivered;
-        let first_offset = offset.plus(skip.into());
+        let DeliveredBatch { first_offset: offset, position, records_to_skip, batch } = delivered;
+        let first_offset = offset.plus(records_to_skip.into());
         let end_offset = offset.plus(batch.record_count().into());
-        Self { first_offset, producer, batch, position, skip, end_offset, filter }
+        Self { first_offset, producer, batch, position, records_to_skip, end_offset, filter }
     }
 
     /// Returns the records that match the tail's filter.
     pub fn records(&self) -> impl Iterator<Item = TailRecord> {
-        let records =
-            self.offsets().zip(self.batch.records().skip(self.skip as usize)).map(move |(offset, record)| {
+        let records = self.offsets().zip(self.batch.records().skip(self.records_to_skip as usize)).map(
+            move |(offset, record)| {
                 let mut record = record.expect("the client core validates every batch that it delivers");
-                let index = u64::from(self.skip) + offset.0 - self.first_offset.0;
+                let index = u64::from(self.records_to_skip) + offset.0 - self.first_offset.0;
                 let topic =
                     record.topic.take().zip(self.position.topic_offset()).map(|(name, first)| RecordTopic {
                         name,
@@ -52,13 +52,15 @@ impl TailBatch {
                     });
                 let sequence = self.batch.first_sequence().plus(index);
                 TailRecord { topic, ..TailRecord::new(offset, Arc::clone(&self.producer), sequence, record) }
-            });
+            },
+        );
         records.filter(|record| record.matches(&self.filter))
     }
 
     /// Like [`TailBatch::records`], but borrows the records. Cheaper when most records are inspected and discarded.
     pub fn borrowed_records(&self) -> impl Iterator<Item = RecordRef<'_>> {
-        let records = self.offsets().zip(self.batch.records().into_borrowed().skip(self.skip as usize));
+        let records =
+            self.offsets().zip(self.batch.records().into_borrowed().skip(self.records_to_skip as usize));
         records.filter_map(|(offset, record)| {
             let record = record.expect("the client core validates every batch that it delivers");
             self.filter.matches(&self.producer, record.key, offset).then_some(record)
@@ -78,7 +80,8 @@ impl TailBatch {
     /// Removes and returns the records from an offset within this part on.
     pub(crate) fn split_off(&mut self, offset: Offset) -> Self {
         let skipped = u32::try_from(offset.0 - self.first_offset.0).expect("the offset is within the batch");
-        let rest = Self { first_offset: offset, skip: self.skip + skipped, ..self.clone() };
+        let rest =
+            Self { first_offset: offset, records_to_skip: self.records_to_skip + skipped, ..self.clone() };
         self.end_offset = offset;
         rest
     }

@@ -45,7 +45,7 @@ impl Topics<'_> {
     /// another retention, or with [`TooMany`](crate::protocol::Rejection::TooMany) if there are 250,000 topics. See
     /// [`CallError`] for the other errors.
     pub async fn create(self, name: &str, retention: TopicRetention) -> Result<TopicInfo, CallError> {
-        self.change(name, TopicChange::Create(retention)).await
+        self.apply_change(name, TopicChange::Create(retention)).await
     }
 
     /// Replaces a topic's retention. Records that the new retention does not keep are removed, even if a consumer group
@@ -57,7 +57,7 @@ impl Topics<'_> {
     /// for the other errors.
     pub async fn set_retention(self, name: &str, retention: TopicRetention) -> Result<TopicInfo, CallError> {
         let id = self.get_existing(name).await?.id;
-        self.change(name, TopicChange::SetRetention(id, retention)).await
+        self.apply_change(name, TopicChange::SetRetention(id, retention)).await
     }
 
     /// Deletes a topic. Returns `false` if it does not exist. Readers of the whole log still get its records until the
@@ -75,7 +75,7 @@ impl Topics<'_> {
         Ok(true)
     }
 
-    pub(crate) async fn change(self, name: &str, change: TopicChange) -> Result<TopicInfo, CallError> {
+    pub(crate) async fn apply_change(self, name: &str, change: TopicChange) -> Result<TopicInfo, CallError> {
         let changed = self.client.call(ChangeTopicRequest { name: name.to_owned(), change }).await?;
         changed.ok_or_else(|| CallError::Rejected(TopicError::Deleted.into_rejection(name)))
     }

@@ -12,7 +12,7 @@ use crate::error::AppendError;
 #[derive(Debug)]
 struct PendingFlush {
     /// Number of writes that were submitted before the flush.
-    covered_writes: u64,
+    preceding_write_count: u64,
     failure: Option<AppendError>,
     reply: oneshot::Sender<Result<(), AppendError>>,
 }
@@ -22,7 +22,7 @@ struct PendingFlush {
 pub(crate) struct WriteFailures {
     flushes: VecDeque<PendingFlush>,
     /// The first failure that no flush covers yet.
-    first_unflushed: Option<AppendError>,
+    first_error_since_flush: Option<AppendError>,
     /// The failure that every flush reports, once the producer cannot write any more.
     fatal_error: Option<AppendError>,
     /// The first failure that no caller has received, and the highest index of such a write.
@@ -33,11 +33,11 @@ pub(crate) struct WriteFailures {
 
 impl WriteFailures {
     /// Records the failure of a write for the flushes that cover it.
-    pub(crate) fn record(&mut self, index: u64, error: &AppendError) {
-        if self.flushes.back().is_none_or(|last| last.covered_writes <= index) {
-            self.first_unflushed.get_or_insert_with(|| error.clone());
+    pub(crate) fn record_for_flushes(&mut self, index: u64, error: &AppendError) {
+        if self.flushes.back().is_none_or(|last| last.preceding_write_count <= index) {
+            self.first_error_since_flush.get_or_insert_with(|| error.clone());
         }
-        for flush in self.flushes.iter_mut().filter(|flush| flush.covered_writes > index) {
+        for flush in self.flushes.iter_mut().filter(|flush| flush.preceding_write_count > index) {
             flush.failure.get_or_insert_with(|| error.clone());
         }
     }
@@ -54,29 +54,37 @@ impl WriteFailures {
     }
 
     /// Returns and clears the first failure that no flush covers.
-    pub(crate) fn take_unflushed(&mut self) -> Option<AppendError> {
-        self.first_unflushed.take()
+    pub(crate) fn take_error_since_flush(&mut self) -> Option<AppendError> {
+        self.first_error_since_flush.take()
     }
 
-    /// Adds a flush of the first `covered_writes` writes.
-    pub(crate) fn add_flush(&mut self, covered_writes: u64, reply: oneshot::Sender<Result<(), AppendError>>) {
+    /// Adds a flush of the first `preceding_write_count` writes.
+    pub(crate) fn add_flush(
+        &mut self,
+        preceding_write_count: u64,
+        reply: oneshot::Sender<Result<(), AppendError>>,
+    ) {
         let failure =
-            self.flushes.back().and_then(|earlier| earlier.failure.clone()).or(self.take_unflushed());
-        self.flushes.push_back(PendingFlush { covered_writes, failure, reply });
+            self.flushes.back().and_then(|earlier| earlier.failure.clone()).or(self.take_error_since_flush());
+        self.flushes.push_back(PendingFlush { preceding_write_count, failure, reply });
     }
 
     /// Completes the flushes that cover only the first `completed` writes. `is_fatal` is set if the producer cannot
     /// write any more.
     pub(crate) fn complete_flushes(&mut self, completed: u64, is_fatal: bool) {
-        while let Some(flush) = self.flushes.pop_front_if(|flush| flush.covered_writes <= completed) {
+        while let Some(flush) = self.flushes.pop_front_if(|flush| flush.preceding_write_count <= completed) {
             let failure = self.fatal_error.clone().or(flush.failure);
             if is_fatal {
                 self.fatal_error.clone_from(&failure);
             }
             match flush.reply.send(failure.map_or(Ok(()), Err)) {
-                Ok(()) => _ = self.first_unreported.take_if(|(_, highest)| *highest < flush.covered_writes),
+                Ok(()) => {
+                    _ = self.first_unreported.take_if(|(_, highest)| *highest < flush.preceding_write_count);
+                }
                 // The flush was cancelled, so the next one reports its failure.
-                Err(outcome) => self.first_unflushed = outcome.err().or(self.take_unflushed()),
+                Err(outcome) => {
+                    self.first_error_since_flush = outcome.err().or(self.take_error_since_flush());
+                }
             }
         }
     }

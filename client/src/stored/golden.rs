@@ -49,7 +49,7 @@ impl GoldenSamples {
     ///
     /// Panics if the file differs, if one of `types` has no sample, or if a sample with an unknown format version does
     /// not give an error that names its key.
-    pub fn assert_match(&self, types: &[StoredType], golden_file: impl AsRef<Path>) {
+    pub fn assert_matches_file(&self, types: &[StoredType], golden_file: impl AsRef<Path>) {
         for stored_type in types {
             let name = stored_type.type_name();
             let sample = self.0.iter().find(|sample| sample.type_name == name);
@@ -83,7 +83,7 @@ impl Sample {
             lease: None,
         };
 
-        let error = stored_type.verify(&item).expect_err(self.type_name);
+        let error = stored_type.check_decodable(&item).expect_err(self.type_name);
         assert_eq!(error.kind, DecodeErrorKind::UnknownFormat(UNKNOWN_FORMAT), "{}", self.type_name);
         assert!(error.to_string().contains(&key.escape_ascii().to_string()), "{error}");
     }

@@ -84,26 +84,27 @@ impl HealthKeys {
 
     /// Returns the op that replaces the object's report.
     #[must_use]
-    pub fn put_report(&self, report: &HealthReport) -> Op {
+    pub fn put_report_op(&self, report: &HealthReport) -> Op {
         Op::put(REPORT.key(&self.qualified_name), report.encode())
     }
 
     /// Returns the op that records progress at a [cluster time](Client::time_ms), in milliseconds since the Unix epoch.
     #[must_use]
-    pub fn put_heartbeat(&self, at_ms: i64) -> Op {
+    pub fn put_heartbeat_op(&self, at_ms: i64) -> Op {
         Op::put(kinds::HEARTBEAT.key(&self.qualified_name), Heartbeat { at_ms }.encode())
     }
 
     /// Returns the op that sets a gauge, such as `lag_seconds`. The leader exports up to 10,000 gauges.
     #[must_use]
-    pub fn put_gauge(&self, gauge: &str, value: u64) -> Op {
-        Op::put(kinds::GAUGE.subkey(&self.qualified_name, gauge), Gauge(value).encode())
+    pub fn put_gauge_op(&self, gauge: &str, value: u64) -> Op {
+        Op::put(kinds::GAUGE.key_with_suffix(&self.qualified_name, gauge), Gauge(value).encode())
     }
 
     /// Returns the ops that delete the object's report, heartbeat and gauges.
     #[must_use]
-    pub fn delete_all(&self) -> [Op; 3] {
-        [REPORT, kinds::HEARTBEAT, kinds::GAUGE].map(|kind| Op::delete(kind.range(&self.qualified_name)))
+    pub fn delete_all_ops(&self) -> [Op; 3] {
+        [REPORT, kinds::HEARTBEAT, kinds::GAUGE]
+            .map(|kind| Op::delete(kind.range_for_name(&self.qualified_name)))
     }
 }
 
@@ -118,8 +119,8 @@ pub struct ObjectHealth {
     /// The last report.
     pub report: HealthReport,
     /// The cluster time of the last heartbeat in milliseconds since the Unix epoch, or 0 if there was none.
-    pub heartbeat_ms: i64,
-    /// The seconds since `heartbeat_ms`.
+    pub last_heartbeat_unix_ms: i64,
+    /// The seconds since `last_heartbeat_unix_ms`.
     pub heartbeat_age_s: u64,
     /// The gauges by name.
     pub gauges: BTreeMap<String, u64>,
@@ -136,7 +137,7 @@ pub struct ObjectHealth {
 pub async fn read(client: &Client, namespace: Option<Namespace>) -> Result<Vec<ObjectHealth>, KvError> {
     let prefix = namespace.map(|namespace| namespace.lock_name("")).unwrap_or_default();
     let kv = client.kv();
-    let read_kind = |kind: KeyKind| kv.all(RangeQuery::new(kind.names_with_prefix(&prefix)));
+    let read_kind = |kind: KeyKind| kv.all(RangeQuery::new(kind.range_for_name_prefix(&prefix)));
 
     let reports = read_kind(REPORT).await?.page.items;
     if reports.is_empty() {
@@ -151,15 +152,17 @@ pub async fn read(client: &Client, namespace: Option<Namespace>) -> Result<Vec<O
         let qualified_name = REPORT.parse(&item.key).unwrap_or_default().0;
         let (namespace, name) = Namespace::parse_lock_name(qualified_name).unwrap_or(("", qualified_name));
         if !holders_by_namespace.contains_key(namespace) {
-            let holders = client.locks().held(&format!("@{namespace}/")).await?;
+            let holders = client.locks().holders_with_prefix(&format!("@{namespace}/")).await?;
             holders_by_namespace.insert(namespace, BTreeMap::from_iter(holders));
         }
         let holder = holders_by_namespace[namespace].get(qualified_name);
 
         let decode = || {
-            let heartbeats =
-                decode_by_suffix::<Heartbeat>(&heartbeats.page.items, &kinds::HEARTBEAT.key(qualified_name))?;
-            let gauges = decode_by_suffix(&gauges.page.items, &kinds::GAUGE.key(qualified_name))?;
+            let heartbeats = decode_values_under_prefix::<Heartbeat>(
+                &heartbeats.page.items,
+                &kinds::HEARTBEAT.key(qualified_name),
+            )?;
+            let gauges = decode_values_under_prefix(&gauges.page.items, &kinds::GAUGE.key(qualified_name))?;
             Ok((HealthReport::decode(item)?, heartbeats.into_values().next().unwrap_or_default(), gauges))
         };
         let (report, heartbeat, gauges) = decode().unwrap_or_else(|error: DecodeError| {
@@ -173,7 +176,7 @@ pub async fn read(client: &Client, namespace: Option<Namespace>) -> Result<Vec<O
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             report,
-            heartbeat_ms: heartbeat.at_ms,
+            last_heartbeat_unix_ms: heartbeat.at_ms,
             heartbeat_age_s: heartbeat.age_s(now_ms),
             gauges: gauges.into_iter().map(|(name, Gauge(value))| (name, value)).collect(),
             lock_holder: holder.map(|holder| String::from_utf8_lossy(&holder.value).into_owned()),
@@ -183,7 +186,7 @@ pub async fn read(client: &Client, namespace: Option<Namespace>) -> Result<Vec<O
 }
 
 /// Decodes those of the sorted `items` whose keys start with `prefix`, and indexes them by the rest of their keys.
-fn decode_by_suffix<T: StoredValue>(
+fn decode_values_under_prefix<T: StoredValue>(
     items: &[KeyValue],
     prefix: &[u8],
 ) -> Result<BTreeMap<String, T>, DecodeError> {

@@ -36,10 +36,10 @@ pub(crate) mod locks;
 mod verify;
 
 pub use golden::GoldenSamples;
-pub use verify::{STORED_TYPES, find_undecodable};
+pub use verify::{STORED_TYPES, find_undecodable_values};
 
 #[doc(inline)]
 pub use crate::protocol::stored::{
     Counter, DecodeError, DecodeErrorKind, KeyKind, Namespace, ReservedKey, StoredType, StoredValue,
-    is_valid_name, kinds,
+    is_valid_object_name, kinds,
 };

@@ -33,24 +33,24 @@ pub const STORED_TYPES: &[StoredType] = &[
 /// # Errors
 ///
 /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
-pub async fn find_undecodable(
+pub async fn find_undecodable_values(
     kv: &Kv,
     types: &[StoredType],
     limit: Option<u32>,
 ) -> Result<Vec<DecodeError>, KvError> {
-    let scans = types.iter().map(|stored_type| first_undecodable(kv, stored_type, limit));
+    let scans = types.iter().map(|stored_type| first_undecodable_value(kv, stored_type, limit));
     Ok(try_join_all(scans).await?.into_iter().flatten().collect())
 }
 
-async fn first_undecodable(
+async fn first_undecodable_value(
     kv: &Kv,
     stored_type: &StoredType,
     limit: Option<u32>,
 ) -> Result<Option<DecodeError>, KvError> {
-    let mut unread = Some(stored_type.kind.all());
+    let mut unread = Some(stored_type.kind.all_keys());
     while let Some(keys) = unread {
         let page = kv.range(RangeQuery::new(keys).limit(limit.unwrap_or(0))).await?.page;
-        if let Err(error) = page.items.iter().try_for_each(|item| stored_type.verify(item)) {
+        if let Err(error) = page.items.iter().try_for_each(|item| stored_type.check_decodable(item)) {
             return Ok(Some(error));
         }
         unread = page.rest.filter(|_| limit.is_none());
@@ -136,6 +136,9 @@ mod tests {
             .with(&report)
             .with(&Heartbeat { at_ms: 1000 })
             .with(&Gauge(300))
-            .assert_match(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stored-values.txt"));
+            .assert_matches_file(
+                STORED_TYPES,
+                concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stored-values.txt"),
+            );
     }
 }

@@ -148,7 +148,7 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         ("resolve", plain.clone(), Request::Resolve(resolve)),
         ("retire", plain.clone(), Request::Retire(retire)),
         ("list-producers", plain.clone(), Request::ListProducers(list_producers)),
-        ("end", full, Request::GetEnd(GetEndRequest::now())),
+        ("end", full, Request::GetEnd(GetEndRequest::current())),
         ("status", plain.clone(), Request::GetStatus(GetStatusRequest)),
         ("subscribe", plain.clone(), Request::Subscribe(subscribe)),
         ("open-session", plain.clone(), Request::OpenSession(open_session)),

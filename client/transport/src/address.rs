@@ -193,7 +193,7 @@ impl TryFrom<String> for Address {
 /// # Errors
 ///
 /// Returns the errors of all attempts if none succeeds.
-pub async fn first_success<T, E, F>(attempts: impl IntoIterator<Item = F>) -> Result<T, Vec<E>>
+pub async fn race_staggered_attempts<T, E, F>(attempts: impl IntoIterator<Item = F>) -> Result<T, Vec<E>>
 where
     F: Future<Output = Result<T, E>>,
 {
@@ -281,8 +281,11 @@ mod tests {
         type Try = std::pin::Pin<Box<dyn Future<Output = Result<u8, u8>>>>;
         let silence = || -> Try { Box::pin(pending()) };
         let result = |result| -> Try { Box::pin(ready(result)) };
-        assert_eq!(first_success([silence(), result(Err(1)), result(Ok(2)), result(Ok(3))]).await, Ok(2));
-        assert_eq!(first_success([result(Err(1)), result(Err(2))]).await, Err(vec![1, 2]));
-        assert_eq!(first_success(Vec::<Try>::new()).await, Err(vec![]));
+        assert_eq!(
+            race_staggered_attempts([silence(), result(Err(1)), result(Ok(2)), result(Ok(3))]).await,
+            Ok(2)
+        );
+        assert_eq!(race_staggered_attempts([result(Err(1)), result(Err(2))]).await, Err(vec![1, 2]));
+        assert_eq!(race_staggered_attempts(Vec::<Try>::new()).await, Err(vec![]));
     }
 }

@@ -85,7 +85,7 @@ struct CappedController {
 #[derive(Clone, Debug)]
 struct WindowCap {
     /// The recent rates in bytes per second, newest first.
-    recent_bytes_per_s: [f64; SAMPLES],
+    rate_samples_bytes_per_s: [f64; SAMPLES],
     sample_start: Instant,
     sample_bytes: u64,
     /// Whether the sender ran out of data during the current sample.
@@ -95,9 +95,15 @@ struct WindowCap {
 
 impl WindowCap {
     fn new(now: Instant) -> Self {
-        let recent_bytes_per_s = [0.0; SAMPLES];
+        let rate_samples_bytes_per_s = [0.0; SAMPLES];
         let cap_bytes = WINDOW_BYTES_MIN;
-        Self { recent_bytes_per_s, sample_start: now, sample_bytes: 0, is_app_limited: false, cap_bytes }
+        Self {
+            rate_samples_bytes_per_s,
+            sample_start: now,
+            sample_bytes: 0,
+            is_app_limited: false,
+            cap_bytes,
+        }
     }
 
     fn on_ack(&mut self, now: Instant, bytes: u64, is_app_limited: bool, min_rtt: Duration) {
@@ -111,8 +117,8 @@ impl WindowCap {
         let rate = self.sample_bytes as f64 / elapsed.as_secs_f64();
         // A sender without data shows only that the path is at least this fast.
         if !self.is_app_limited || rate > self.peak_bytes_per_s() {
-            self.recent_bytes_per_s.rotate_right(1);
-            self.recent_bytes_per_s[0] = rate;
+            self.rate_samples_bytes_per_s.rotate_right(1);
+            self.rate_samples_bytes_per_s[0] = rate;
         }
 
         self.sample_start = now;
@@ -123,7 +129,7 @@ impl WindowCap {
     }
 
     fn peak_bytes_per_s(&self) -> f64 {
-        self.recent_bytes_per_s.into_iter().fold(0.0, f64::max)
+        self.rate_samples_bytes_per_s.into_iter().fold(0.0, f64::max)
     }
 }
 

@@ -19,13 +19,13 @@ use sequor_client::{Client, Lock, LockError};
 use serde_json::json;
 
 use super::{
-    DatabaseArgs, PostgresUrlParser, SourceArgs, application_name, check_prerequisites,
+    DatabaseArgs, PostgresUrlParser, SourceArgs, check_prerequisites,
     connection::SourceDatabase,
     database_log_divergence::ServerTimelineHistory,
     database_setup::{ReplicationSlot, SetupIssue, quote_identifier},
     default_slot_name, parse_capture_name,
     pgoutput::Lsn,
-    take_over_slot,
+    postgres_application_name, terminate_stale_slot_reader,
 };
 
 #[derive(Debug, clap::Args)]
@@ -111,7 +111,8 @@ pub(super) async fn check_database(CheckArgs { name, database, config }: CheckAr
         };
     }
 
-    for warning in config.iter().zip(&catalog).flat_map(|(config, catalog)| config.upgrade_warnings(catalog))
+    for warning in
+        config.iter().zip(&catalog).flat_map(|(config, catalog)| config.postgres_upgrade_warnings(catalog))
     {
         text += &format!("-- warning: {}\n", sanitize(&warning));
     }
@@ -153,7 +154,7 @@ pub(super) async fn list_captures(args: ListArgs, global: &GlobalArgs) -> Result
             let gap = capture.gap.as_ref().map(|gap| &gap.description);
             if args.output == OutputFormat::Json {
                 output.push_json(&json!({
-                    "name": capture.name, "database": capture.database, "source": capture.to_flags(),
+                    "name": capture.name, "database": capture.database, "source": capture.to_cli_flags(),
                     "slot": capture.slot, "publication": capture.publication, "runner": runner, "position": position,
                     "last_read": read_at, "heartbeat_age_seconds": silent_s,
                     "lag_seconds": heartbeat.lag_s, "lag_bytes": unread,
@@ -172,7 +173,7 @@ pub(super) async fn list_captures(args: ListArgs, global: &GlobalArgs) -> Result
             let cells = [
                 capture.name.clone(),
                 capture.database.clone(),
-                capture.to_flags(),
+                capture.to_cli_flags(),
                 runner.clone().unwrap_or_else(|| "none".to_owned()),
                 position.unwrap_or_default(),
                 format!("{} ago", humantime::format_duration(Duration::from_secs(*silent_s))),
@@ -204,7 +205,7 @@ pub(super) async fn delete_capture(args: DeleteArgs, global: &GlobalArgs) -> Res
         let lock = match client
             .lock(NAMESPACE.lock_name(&name))
             .allow_reserved_name()
-            .value(connection::process_name())
+            .value(connection::default_process_name())
             .wait(Duration::ZERO)
             .acquire()
             .await
@@ -248,14 +249,16 @@ async fn drop_slot_and_publication(
     capture: &CdcState,
 ) -> Result<(), CliError> {
     let CdcState { slot, publication, .. } = capture;
-    let app_name = application_name(client, lock);
+    let app_name = postgres_application_name(client, lock);
     let mut sql = database
         .connect(&app_name, true)
         .await
         .context(|| format!("cannot connect to {}", database.display_name))?;
     let server = ServerTimelineHistory::query(&mut sql).await?;
     let found = ReplicationSlot::find(&mut sql, slot).await?;
-    if server.system_identifier != capture.system || found.as_ref().is_some_and(|slot| !slot.is_compatible) {
+    if server.system_identifier != capture.system
+        || found.as_ref().is_some_and(|slot| !slot.matches_database_and_plugin)
+    {
         return Err(CliExitCode::Precondition.with_message(format!(
             "nothing was deleted: the capture reads {}, but {} is a different database. If the original is gone, \
              pass --without-database",
@@ -264,7 +267,7 @@ async fn drop_slot_and_publication(
     }
 
     if let Some(found) = found {
-        take_over_slot(&mut sql, slot, &app_name).await?;
+        terminate_stale_slot_reader(&mut sql, slot, &app_name).await?;
         ReplicationSlot::drop(&mut sql, slot).await?;
         let read = capture.position.as_ref().map_or(found.confirmed_lsn, |position| position.end);
         print_progress(&format!(

@@ -18,10 +18,10 @@ use std::{collections::HashMap, time::Duration};
 
 use sequor_capture_state::{BackfillProgress, CdcSchema, CdcTable, LastCapturedTransaction};
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, wrap_action_error},
     process_lifecycle::print_progress,
     slow_operation_notice::with_wait_notices,
-    terminal::humanize::format_count,
+    terminal::humanize::format_count_with_noun,
 };
 use tokio::time::sleep;
 use xxhash_rust::xxh3::Xxh3;
@@ -29,16 +29,16 @@ use xxhash_rust::xxh3::Xxh3;
 use super::{
     StopReason,
     catalog::{Catalog, is_visible_in_snapshot},
-    column_exclusion::exclude_columns,
+    column_exclusion::mark_excluded_columns,
     connection::{Connection, into_column_array},
     database_log_divergence::new_gap,
     database_setup::{CaptureConfig, ensure_issues_auto_fixable, quote_identifier},
     log_writer::CaptureWriter,
     pgoutput::{ColumnValue, RowChange, StreamMessage, read_row},
     record_mapping::hex,
-    replication_reader::{BACKFILL_PREFIX, ReplicationReader, with_position},
+    replication_reader::{BACKFILL_PREFIX, ReplicationReader, with_wal_position_headers},
     table_schema::current_schema,
-    text_encoding::convert_values,
+    text_encoding::convert_values_to_utf8,
 };
 
 /// Begins the backfill of the outboxes that wait for one, unless its rows would interrupt a transaction in the log.
@@ -54,8 +54,8 @@ pub(super) async fn begin_pending_backfill(
         && !writer.wal_position_mut().is_transaction_open
     {
         for id in &waiting {
-            if let Some(table) = writer.tables().get(id) {
-                writer.store_table(CdcTable { since, ..table.clone() }).await?;
+            if let Some(table) = writer.tables_by_oid().get(id) {
+                writer.buffer_table_state(CdcTable { since, ..table.clone() }).await?;
             }
         }
         let capture = &mut writer.capture;
@@ -66,7 +66,7 @@ pub(super) async fn begin_pending_backfill(
 
     if writer.capture.backfill == BackfillProgress::Pending {
         writer.capture.backfill = if config.backfills_outbox {
-            write_to_wal(sql, config, writer).await?
+            copy_outbox_rows_to_wal(sql, config, writer).await?
         } else {
             BackfillProgress::Done
         };
@@ -77,7 +77,7 @@ pub(super) async fn begin_pending_backfill(
 
 /// Writes all rows of the outboxes into the WAL: the schema of each table as JSON, then its rows in the format of the
 /// stream and in the database's encoding.
-async fn write_to_wal(
+async fn copy_outbox_rows_to_wal(
     sql: &mut Connection,
     config: &CaptureConfig,
     writer: &CaptureWriter<'_>,
@@ -98,7 +98,7 @@ async fn write_to_wal(
 
     let catalog = Catalog::read(sql, config, ids).await?;
     let tables: Vec<_> = ids.iter().filter_map(|id| catalog.table(*id)).collect();
-    ensure_issues_auto_fixable(&config.backfill_issues(&catalog, &tables))?;
+    ensure_issues_auto_fixable(&config.missing_backfill_privileges(&catalog, &tables))?;
     if tables.is_empty() {
         return Ok(BackfillProgress::Done);
     }
@@ -114,7 +114,7 @@ async fn write_to_wal(
     let catalog = Catalog::read(sql, config, ids).await?;
     let emit = |bytes: &str| format!("pg_logical_emit_message(true, '{BACKFILL_PREFIX}', {bytes})");
     let mut copy = String::new();
-    for (now, stored) in ids.iter().filter_map(|id| catalog.table(*id).zip(writer.tables().get(id))) {
+    for (now, stored) in ids.iter().filter_map(|id| catalog.table(*id).zip(writer.tables_by_oid().get(id))) {
         let table = current_schema(&catalog, now, &stored.schema, &writer.capture);
         let all = || table.columns.iter().map(|column| (quote_identifier(&column.name), column.is_key));
         // SQL `format` produces the same text as the replication stream. For some types, a cast to text does not.
@@ -144,7 +144,8 @@ async fn write_to_wal(
     if results.iter().skip(1).step_by(2).all(|rows| *rows == ["0"]) {
         return Ok(BackfillProgress::Done);
     }
-    let number = |text: &str| text.parse::<u64>().map_err(cannot_error("parse a number from PostgreSQL"));
+    let number =
+        |text: &str| text.parse::<u64>().map_err(wrap_action_error("parse a number from PostgreSQL"));
     Ok(BackfillProgress::InWal { xid: number(&xid)? as u32, snapshot, until: number(&until)?, records: 0 })
 }
 
@@ -181,13 +182,13 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
             StreamMessage::Change { table: id, change: mut change @ RowChange::Insert(_) } if is_visible => {
                 reader.convert_to_utf8(&mut change).await?;
                 // The second pass appends the rows that were inserted from `since` on.
-                let stored = reader.writer.tables().get(&id).filter(|table| commit >= table.since);
+                let stored = reader.writer.tables_by_oid().get(&id).filter(|table| commit >= table.since);
                 if let (Some(stored), Some(relation), RowChange::Insert(row)) =
                     (stored, reader.tracker.relation(id), &change)
                     && reader.writer.capture.backfilled_outboxes.contains(&id)
                 {
                     let names = relation.columns.iter().map(|column| &*column.name);
-                    *inserted.entry(row_hash(&stored.schema, names, row)).or_default() += 1;
+                    *inserted.entry(row_identity_hash(&stored.schema, names, row)).or_default() += 1;
                 }
             }
             StreamMessage::Message { is_transactional: true, mut content, .. } if is_copy => {
@@ -195,9 +196,9 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
                     let mut schema: CdcSchema = serde_json::from_slice(&content).map_err(|_| unreadable())?;
                     // The user may have excluded another column since the copy, to get past a large value.
                     let copied = schema.clone();
-                    exclude_columns(&reader.writer.capture, &mut schema, &copied, None);
+                    mark_excluded_columns(&reader.writer.capture, &mut schema, &copied, None);
                     // The table may have been renamed before the copy. Its topic changes when the stream gets there.
-                    if let Some(stored) = reader.writer.tables().get(&schema.id) {
+                    if let Some(stored) = reader.writer.tables_by_oid().get(&schema.id) {
                         schema.topic.clone_from(&stored.schema.topic);
                     }
                     table = Some(schema);
@@ -205,10 +206,11 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
                 };
 
                 let mut row = read_row(&mut content).ok_or_else(unreadable)?;
-                convert_values(&mut reader.sql, row.iter_mut()).await?;
-                let stored = reader.writer.tables().get(&table.id).map_or(table, |stored| &stored.schema);
+                convert_values_to_utf8(&mut reader.sql_connection, row.iter_mut()).await?;
+                let stored =
+                    reader.writer.tables_by_oid().get(&table.id).map_or(table, |stored| &stored.schema);
                 let names = table.columns.iter().map(|column| column.name.as_bytes());
-                if let Some(times @ 1..) = inserted.get_mut(&row_hash(stored, names, &row)) {
+                if let Some(times @ 1..) = inserted.get_mut(&row_identity_hash(stored, names, &row)) {
                     *times -= 1;
                     continue;
                 }
@@ -217,7 +219,7 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
                 if number > in_log {
                     let at = LastCapturedTransaction { commit: 0, time_us: time, records: number };
                     let (_, record) = reader.map_to_records(table, &RowChange::Insert(row), at)?;
-                    reader.writer.push(&with_position(record, at, true)).await?;
+                    reader.writer.push(&with_wal_position_headers(record, at, true)).await?;
                     if let BackfillProgress::InWal { records, .. } = &mut reader.writer.capture.backfill {
                         *records = number;
                     }
@@ -227,7 +229,7 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
             StreamMessage::Begin { commit: end, .. } | StreamMessage::Keepalive { end, .. }
                 if end >= until && !is_copy =>
             {
-                return on_copy_lost(&mut reader.writer.capture.backfill, in_log);
+                return on_copied_rows_missing(&mut reader.writer.capture.backfill, in_log);
             }
             _ => {}
         }
@@ -235,13 +237,13 @@ pub(super) async fn append_existing_rows(reader: &mut ReplicationReader<'_, '_>)
 
     reader.writer.capture.backfill = BackfillProgress::Done;
     reader.writer.flush().await?;
-    print_progress(&format!("appended the existing outbox rows: {}", format_count(number, "row")));
+    print_progress(&format!("appended the existing outbox rows: {}", format_count_with_noun(number, "row")));
     Ok(())
 }
 
 /// Handles a backfill whose copied rows are missing from the database's current WAL history. Schedules a new backfill,
 /// or reports a gap if the log already has some of the rows.
-fn on_copy_lost(backfill: &mut BackfillProgress, in_log: u64) -> Result<(), StopReason> {
+fn on_copied_rows_missing(backfill: &mut BackfillProgress, in_log: u64) -> Result<(), StopReason> {
     if in_log == 0 {
         *backfill = BackfillProgress::Pending;
         return Ok(());
@@ -251,13 +253,17 @@ fn on_copy_lost(backfill: &mut BackfillProgress, in_log: u64) -> Result<(), Stop
     Err(new_gap(format!(
         "the database has lost its copy of the existing outbox rows. The log has the first {}, and the rest are \
          missing",
-        format_count(in_log, "row")
+        format_count_with_noun(in_log, "row")
     ))
     .into())
 }
 
 /// Hashes the key of a row of `table`, or all its values if the table has no key. `names` are those of its columns.
-fn row_hash<'a>(table: &CdcSchema, names: impl Iterator<Item = &'a [u8]>, row: &[ColumnValue]) -> u128 {
+fn row_identity_hash<'a>(
+    table: &CdcSchema,
+    names: impl Iterator<Item = &'a [u8]>,
+    row: &[ColumnValue],
+) -> u128 {
     let is_key = |name: &[u8]| table.columns.iter().any(|it| it.is_key && it.name.as_bytes() == name);
     let cells: Vec<_> = names.map(is_key).zip(row).collect();
     let mut hash = Xxh3::with_seed(table.id.into());

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 use sequor_postgres::quote_literal;
 use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_64;
@@ -124,7 +124,7 @@ impl Catalog {
         config: &CaptureConfig,
         stored: &[u32],
     ) -> Result<Self, CliError> {
-        Self::query(sql, &config.publication, config.source.tables(), stored).await
+        Self::query(sql, &config.publication_name, config.source.table_names(), stored).await
     }
 
     /// Reads the catalog for one table.
@@ -133,7 +133,7 @@ impl Catalog {
         config: &CaptureConfig,
         id: u32,
     ) -> Result<Self, CliError> {
-        Self::query(sql, &config.publication, &[], &[id]).await
+        Self::query(sql, &config.publication_name, &[], &[id]).await
     }
 
     async fn query(
@@ -159,7 +159,7 @@ impl Catalog {
                 include_str!("catalog.sql")
             ))
             .await?;
-        serde_json::from_str(&json).map_err(cannot_error("read the database's catalog"))
+        serde_json::from_str(&json).map_err(wrap_action_error("read the database's catalog"))
     }
 
     pub(super) fn table(&self, id: u32) -> Option<&CatalogTable> {
@@ -167,13 +167,13 @@ impl Catalog {
     }
 
     /// Returns the name on the command line that refers to the table `id`.
-    pub(super) fn command_line_name(&self, id: u32) -> Option<&str> {
+    pub(super) fn configured_table_name(&self, id: u32) -> Option<&str> {
         self.names.iter().find(|name| name.table == Some(id)).map(|name| &*name.given)
     }
 
     /// Returns the tables that the names on the command line refer to.
-    pub(super) fn command_line_tables(&self) -> impl Iterator<Item = &CatalogTable> {
-        self.tables.iter().filter(|table| self.command_line_name(table.id).is_some())
+    pub(super) fn configured_tables(&self) -> impl Iterator<Item = &CatalogTable> {
+        self.tables.iter().filter(|table| self.configured_table_name(table.id).is_some())
     }
 
     /// Returns the publication's fingerprint, or an empty string if it does not exist.
@@ -182,7 +182,7 @@ impl Catalog {
     }
 
     /// Returns whether the stream has the values of stored generated columns.
-    pub(super) fn has_generated_columns(&self) -> bool {
+    pub(super) fn streams_generated_columns(&self) -> bool {
         self.publication.as_ref().is_some_and(|publication| publication.has_generated_columns)
     }
 }
@@ -195,7 +195,7 @@ impl CatalogColumn {
 }
 
 impl CatalogTable {
-    pub(super) fn root_part(&self) -> &TablePart {
+    pub(super) fn root_partition(&self) -> &TablePart {
         &self.parts[0]
     }
 
@@ -210,16 +210,16 @@ impl CatalogTable {
         format!("{:?} {:?}", self.published_by, unpublished.map(|part| part.id).collect::<Vec<_>>())
     }
 
-    pub(super) fn file_nodes_by_part(&self) -> BTreeMap<u32, u32> {
+    pub(super) fn filenodes_by_partition(&self) -> BTreeMap<u32, u32> {
         self.parts.iter().map(|part| (part.id, part.file)).collect()
     }
 
-    pub(super) fn attach_xids_by_part(&self) -> BTreeMap<u32, u32> {
+    pub(super) fn attach_xids_by_partition(&self) -> BTreeMap<u32, u32> {
         self.parts.iter().filter_map(|part| Some((part.id, part.attached_xid?))).collect()
     }
 
-    /// Returns whether a part was rewritten or truncated since the table had these `file_nodes_by_part`.
-    pub(super) fn has_rewritten_part(&self, files: &BTreeMap<u32, u32>) -> bool {
+    /// Returns whether a part was rewritten or truncated since the table had these `filenodes_by_partition`.
+    pub(super) fn has_rewritten_partition(&self, files: &BTreeMap<u32, u32>) -> bool {
         self.parts.iter().any(|part| files.get(&part.id).is_some_and(|file| *file != part.file))
     }
 

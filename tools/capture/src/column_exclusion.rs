@@ -27,7 +27,7 @@ pub(super) fn patterns_with_aliases<'a>(
 
 /// Marks the excluded columns of `schema`. A column is also excluded if it is in the `stored` schema, or if a pattern
 /// matches the name that it has there or `now`.
-pub(super) fn exclude_columns(
+pub(super) fn mark_excluded_columns(
     capture: &CdcState,
     schema: &mut CdcSchema,
     stored: &CdcSchema,
@@ -51,7 +51,11 @@ pub(super) fn exclude_columns(
 }
 
 /// Stores the aliases that arise when a table's schema becomes `schema`. `earlier_name` is the table's stored name.
-pub(super) fn store_aliases(capture: &mut CdcState, earlier_name: Option<&str>, schema: &CdcSchema) {
+pub(super) fn store_exclusion_aliases(
+    capture: &mut CdcState,
+    earlier_name: Option<&str>,
+    schema: &CdcSchema,
+) {
     let mut names: Vec<_> =
         schema.columns.iter().filter_map(|it| Some((it.excluded_by.clone()?, it.name.clone()))).collect();
     // The exclusion of a column that does not exist at the moment also moves with its table.

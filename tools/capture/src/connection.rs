@@ -179,7 +179,7 @@ impl SourceDatabase {
                 };
                 connection.send_startup(&options, name, replicates).await?;
                 connection
-                    .authenticate(self, &options, certificate.as_deref().and_then(channel_binding))
+                    .authenticate(self, &options, certificate.as_deref().and_then(scram_channel_binding))
                     .await?;
                 Ok(connection)
             };
@@ -243,7 +243,7 @@ async fn open_socket(
         };
     }
 
-    let connector = TlsConnector::from(Arc::new(options.tls.config().map_err(fatal_error)?));
+    let connector = TlsConnector::from(Arc::new(options.tls.build_client_config().map_err(fatal_error)?));
     let tls = connector.connect(ServerName::try_from(host.clone()).map_err(fatal_error)?, tcp).await;
     let tls = tls.map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => fatal_error(error),
@@ -254,7 +254,7 @@ async fn open_socket(
 }
 
 /// Computes the SCRAM channel binding data for a certificate: `tls-server-end-point` of RFC 5929.
-fn channel_binding(certificate: &[u8]) -> Option<Vec<u8>> {
+fn scram_channel_binding(certificate: &[u8]) -> Option<Vec<u8>> {
     let algorithm = Certificate::from_der(certificate).ok()?.signature_algorithm().oid.to_string();
     // Select the hash function from the certificate's RSA or ECDSA signature algorithm.
     let hash = match &*algorithm {

@@ -36,7 +36,7 @@ pub(super) struct ServerTimelineHistory {
     /// The LSN at which the server's WAL ends.
     pub(super) wal_end_lsn: u64,
     /// The previous timelines, each with the LSN at which the server switched away from it.
-    earlier_timelines: Vec<(u32, u64)>,
+    timeline_switch_lsns: Vec<(u32, u64)>,
 }
 
 impl ServerTimelineHistory {
@@ -58,13 +58,16 @@ impl ServerTimelineHistory {
             };
             earlier.extend(lines.lines().filter_map(read));
         }
-        Ok(Self { system_identifier, timeline, wal_end_lsn: end, earlier_timelines: earlier })
+        Ok(Self { system_identifier, timeline, wal_end_lsn: end, timeline_switch_lsns: earlier })
     }
 
     /// Maps `position` to this server's timeline. Returns a gap if the server lacks changes that the log contains.
-    pub(super) fn resume_position(&self, position: &SourceWalPosition) -> Result<SourceWalPosition, CdcGap> {
+    pub(super) fn map_to_current_timeline(
+        &self,
+        position: &SourceWalPosition,
+    ) -> Result<SourceWalPosition, CdcGap> {
         let was = position.timeline;
-        let (shared, how) = match self.earlier_timelines.iter().find(|(timeline, _)| *timeline == was) {
+        let (shared, how) = match self.timeline_switch_lsns.iter().find(|(timeline, _)| *timeline == was) {
             _ if was == self.timeline => (self.wal_end_lsn, "its WAL ends".to_owned()),
             Some((_, left)) => (*left, format!("it switched away from timeline {was}")),
             None => {
@@ -112,7 +115,7 @@ pub(super) fn describe_position(position: &SourceWalPosition) -> String {
 }
 
 /// Returns the slot if it still holds all changes after `position`, and a gap otherwise.
-pub(super) fn check_slot(
+pub(super) fn check_slot_covers_position(
     slot: Option<ReplicationSlot>,
     name: &str,
     position: &SourceWalPosition,
@@ -137,7 +140,7 @@ pub(super) fn check_slot(
 }
 
 /// Returns a gap if the publication, or the way in which it includes a table, differs from what is stored.
-pub(super) fn check_publication(
+pub(super) fn check_publication_unchanged(
     catalog: &Catalog,
     name: &str,
     writer: &CaptureWriter<'_>,
@@ -149,7 +152,7 @@ pub(super) fn check_publication(
             .is_some_and(|(now, it)| now.publication_fingerprint() != *it)
     };
 
-    let how = match (catalog.publication_fingerprint(), writer.tables().values().find(has_changed)) {
+    let how = match (catalog.publication_fingerprint(), writer.tables_by_oid().values().find(has_changed)) {
         ("", _) => "no longer exists".to_owned(),
         (now, _) if Some(now) != stored => "was altered or recreated".to_owned(),
         (_, Some(table)) => format!(
@@ -166,10 +169,10 @@ pub(super) fn check_publication(
 #[derive(Debug, Default)]
 pub(super) struct ReplayDeduplicator {
     /// The last transaction that is already in the log. `None` once the replication stream has reached it.
-    last_in_log: Option<LastCapturedTransaction>,
+    last_txn_in_log: Option<LastCapturedTransaction>,
     /// Used when resuming after a gap: the number of records already in the log for each commit, keyed by the commit's
     /// LSN and its time in milliseconds.
-    logged_records_by_commit: HashMap<(u64, i64), u64>,
+    record_counts_by_commit: HashMap<(u64, i64), u64>,
 }
 
 impl ReplayDeduplicator {
@@ -180,7 +183,7 @@ impl ReplayDeduplicator {
         slot: &ReplicationSlot,
     ) -> Result<Self, CliError> {
         let awaited = position.last.filter(|last| slot.confirmed_lsn <= last.commit);
-        let mut replay = Self { last_in_log: awaited, logged_records_by_commit: HashMap::new() };
+        let mut replay = Self { last_txn_in_log: awaited, record_counts_by_commit: HashMap::new() };
         if slot.confirmed_lsn < position.uncertain_until {
             let read = replay.load_logged_changes(client, capture, slot.confirmed_lsn).await;
             read.context(|| "cannot scan the log for changes from the database's new history".to_owned())?;
@@ -224,24 +227,24 @@ impl ReplayDeduplicator {
             Some((commit.parse::<Lsn>().ok()?.0, number.parse().ok()?))
         });
         if let Some((commit, number)) = position.filter(|(commit, _)| *commit >= from) {
-            let in_log = self.logged_records_by_commit.entry((commit, found.timestamp)).or_default();
+            let in_log = self.record_counts_by_commit.entry((commit, found.timestamp)).or_default();
             *in_log = (*in_log).max(number);
         }
     }
 
     /// Returns whether the stream has reached the log's last transaction. Until then, no LSN may be confirmed.
-    pub(super) fn is_finished(&self) -> bool {
-        self.last_in_log.is_none()
+    pub(super) fn has_reached_last_logged_txn(&self) -> bool {
+        self.last_txn_in_log.is_none()
     }
 
     /// Handles the start of a transaction. Returns how many of its records are already in the log (`u64::MAX` for all).
-    pub(super) fn begin_transaction(&mut self, commit: u64, time_us: i64) -> Result<u64, CdcGap> {
-        let in_log = self.logged_records_by_commit.get(&(commit, time_us / 1000)).copied().unwrap_or(0);
-        let Some(last) = self.last_in_log else { return Ok(in_log) };
+    pub(super) fn begin_txn_and_count_logged(&mut self, commit: u64, time_us: i64) -> Result<u64, CdcGap> {
+        let in_log = self.record_counts_by_commit.get(&(commit, time_us / 1000)).copied().unwrap_or(0);
+        let Some(last) = self.last_txn_in_log else { return Ok(in_log) };
         match commit.cmp(&last.commit) {
             Ordering::Less => Ok(u64::MAX),
             Ordering::Equal if time_us == last.time_us => {
-                self.last_in_log = None;
+                self.last_txn_in_log = None;
                 Ok(last.records)
             }
             _ => self.check_no_commit_missed(u64::MAX).map(|()| 0),
@@ -251,7 +254,7 @@ impl ReplayDeduplicator {
     /// Called when the replication stream has delivered all transactions that commit before `end`. Returns a gap if the
     /// log's last transaction was not among them.
     pub(super) fn check_no_commit_missed(&self, end: u64) -> Result<(), CdcGap> {
-        match self.last_in_log {
+        match self.last_txn_in_log {
             Some(last) if last.commit < end => {
                 Err(divergence_gap("its WAL has different content at that position", last))
             }
@@ -268,18 +271,21 @@ mod tests {
 
     #[test]
     fn replay_must_reach_the_last_logged_transaction_regardless_of_clocks() {
-        let replay = || ReplayDeduplicator { last_in_log: Some(LAST), ..ReplayDeduplicator::default() };
+        let replay = || ReplayDeduplicator { last_txn_in_log: Some(LAST), ..ReplayDeduplicator::default() };
         let mut same = replay();
         assert_eq!(
-            same.begin_transaction(90, 9_000_000),
+            same.begin_txn_and_count_logged(90, 9_000_000),
             Ok(u64::MAX),
             "commit times do not determine the order"
         );
-        assert_eq!((same.check_no_commit_missed(100), same.is_finished()), (Ok(()), false));
-        assert_eq!((same.begin_transaction(100, 5000), same.begin_transaction(101, 0)), (Ok(3), Ok(0)));
+        assert_eq!((same.check_no_commit_missed(100), same.has_reached_last_logged_txn()), (Ok(()), false));
+        assert_eq!(
+            (same.begin_txn_and_count_logged(100, 5000), same.begin_txn_and_count_logged(101, 0)),
+            (Ok(3), Ok(0))
+        );
         assert!(
-            replay().begin_transaction(100, 5001).is_err()
-                && replay().begin_transaction(101, 5000).is_err()
+            replay().begin_txn_and_count_logged(100, 5001).is_err()
+                && replay().begin_txn_and_count_logged(101, 5000).is_err()
                 && replay().check_no_commit_missed(101).is_err()
         );
     }
@@ -292,19 +298,21 @@ mod tests {
             system_identifier: String::new(),
             timeline: 2,
             wal_end_lsn: 900,
-            earlier_timelines: vec![(1, left)],
+            timeline_switch_lsns: vec![(1, left)],
         };
         assert_eq!(
-            promoted(200).resume_position(&position),
+            promoted(200).map_to_current_timeline(&position),
             Ok(SourceWalPosition { timeline: 2, end: 200, ..position.clone() })
         );
         assert!(
             promoted(100)
-                .resume_position(&position)
+                .map_to_current_timeline(&position)
                 .unwrap_err()
                 .description
                 .contains("switched away from timeline 1 at 0/64")
         );
-        assert!(promoted(200).resume_position(&SourceWalPosition { timeline: 3, ..position }).is_err());
+        assert!(
+            promoted(200).map_to_current_timeline(&SourceWalPosition { timeline: 3, ..position }).is_err()
+        );
     }
 }

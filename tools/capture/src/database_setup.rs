@@ -27,8 +27,8 @@ pub(super) struct CaptureConfig {
     pub(super) source: CdcSource,
     pub(super) mapping: RecordMapping,
     pub(super) topic_prefix: Option<String>,
-    pub(super) slot: String,
-    pub(super) publication: String,
+    pub(super) slot_name: String,
+    pub(super) publication_name: String,
     /// Whether to backfill the rows that are already in an outbox.
     pub(super) backfills_outbox: bool,
     /// Whether to write a placeholder, instead of stopping, if a change does not fit into a record.
@@ -70,7 +70,7 @@ pub(super) struct ReplicationSlot {
     /// Whether the slot is invalidated, because the server has removed WAL that it needs.
     pub(super) is_invalidated: bool,
     /// Whether the slot belongs to this database and uses `pgoutput`.
-    pub(super) is_compatible: bool,
+    pub(super) matches_database_and_plugin: bool,
     /// The PID and the application name of the backend that is reading the slot.
     pub(super) reader_pid_and_name: Option<(String, String)>,
 }
@@ -91,7 +91,7 @@ impl ReplicationSlot {
             confirmed_lsn: confirmed.parse().unwrap_or(0),
             restart_lsn: restart.parse().unwrap_or(0),
             is_invalidated: is_lost == "t",
-            is_compatible: fits == "t",
+            matches_database_and_plugin: fits == "t",
             reader_pid_and_name: (!process.is_empty()).then_some((process, reader)),
         }))
     }
@@ -127,7 +127,9 @@ pub(super) fn quote_identifier(name: &str) -> String {
 }
 
 /// Returns the unmet prerequisites in the server's settings, which apply to any capture.
-pub(super) async fn server_issues(sql: &mut Connection) -> Result<Vec<SetupIssue>, PostgresError> {
+pub(super) async fn find_server_setting_issues(
+    sql: &mut Connection,
+) -> Result<Vec<SetupIssue>, PostgresError> {
     let [level, standbys] = sql
         .query_one("SELECT current_setting('wal_level'), current_setting('synchronous_standby_names')")
         .await?;
@@ -146,7 +148,7 @@ pub(super) async fn server_issues(sql: &mut Connection) -> Result<Vec<SetupIssue
 
 /// Fails with a transient error while the server's settings do not allow a capture. Failover tools set
 /// `synchronous_standby_names` to `*` for as long as no standby is available.
-pub(super) fn ensure_server_ready(issues: &[SetupIssue]) -> Result<(), CliError> {
+pub(super) fn fail_on_server_issues(issues: &[SetupIssue]) -> Result<(), CliError> {
     issues.first().map_or(Ok(()), |issue| Err(CliExitCode::Unreachable.with_message(issue.to_string())))
 }
 
@@ -166,20 +168,23 @@ impl CaptureConfig {
     pub(super) fn start_replication_sql(&self, from: u64, has_messages: bool) -> String {
         format!(
             "START_REPLICATION SLOT {} LOGICAL {} (proto_version '1', messages '{has_messages}', publication_names {})",
-            quote_identifier(&self.slot),
+            quote_identifier(&self.slot_name),
             Lsn(from),
-            quote_literal(&quote_identifier(&self.publication))
+            quote_literal(&quote_identifier(&self.publication_name))
         )
     }
 
     /// Returns the unmet prerequisite of the slot, if there is one.
-    pub(super) async fn slot_issue(&self, sql: &mut Connection) -> Result<Option<SetupIssue>, CliError> {
-        let name = &self.slot;
+    pub(super) async fn find_slot_setup_issue(
+        &self,
+        sql: &mut Connection,
+    ) -> Result<Option<SetupIssue>, CliError> {
+        let name = &self.slot_name;
         if let Some(slot) = ReplicationSlot::find(sql, name).await? {
             let what = format!(
                 "the slot {name} exists, but not for this database and pgoutput: pass a different --slot"
             );
-            return Ok((!slot.is_compatible).then(|| setup_issue(what, "")));
+            return Ok((!slot.matches_database_and_plugin).then(|| setup_issue(what, "")));
         }
 
         let capacity_query = "SELECT count(*) < current_setting('max_replication_slots')::int, count(*) + 5 \
@@ -192,7 +197,10 @@ impl CaptureConfig {
 }
 
 /// Creates or extends the publication, provided that the capture can fix all `issues` itself.
-pub(super) async fn fix_issues(sql: &mut Connection, issues: &[SetupIssue]) -> Result<(), CliError> {
+pub(super) async fn auto_fix_setup_issues(
+    sql: &mut Connection,
+    issues: &[SetupIssue],
+) -> Result<(), CliError> {
     ensure_issues_auto_fixable(issues)?;
     // Several tables can need the same statement.
     for statement in issues.iter().map(|issue| &issue.fix_sql).collect::<BTreeSet<_>>() {

@@ -216,8 +216,8 @@ impl SourceArgs {
             source,
             mapping: self.mapping,
             topic_prefix: self.topic_prefix,
-            slot: self.slot.unwrap_or_else(default_name),
-            publication: self.publication.unwrap_or_else(default_name),
+            slot_name: self.slot.unwrap_or_else(default_name),
+            publication_name: self.publication.unwrap_or_else(default_name),
             skips_unfit_changes,
             allows_partitioned_outbox: self.allow_partitioned_outbox,
         })
@@ -307,7 +307,7 @@ async fn check_prerequisites(
 ) -> Result<(Vec<SetupIssue>, Option<Connection>, Option<Catalog>), CliError> {
     let cannot = || format!("cannot connect to {}", database.display_name);
     let mut sql = database.connect("sequor capture", false).await.context(cannot)?;
-    let mut issues = database_setup::server_issues(&mut sql).await?;
+    let mut issues = database_setup::find_server_setting_issues(&mut sql).await?;
 
     // Test the replication privilege by connecting. Some hosting providers grant it through their own role, so the
     // role's attributes are not conclusive.
@@ -341,21 +341,25 @@ async fn check_prerequisites(
     let catalog = Catalog::read(&mut sql, config, &[]).await?;
     database_setup::ensure_tables_exist(&catalog, &[])?;
     let tables: Vec<_> = catalog.tables.iter().collect();
-    issues.extend(config.exclusion_issues(&catalog, &[]));
-    issues.extend(config.backfill_issues(&catalog, &tables));
+    issues.extend(config.column_exclusion_issues(&catalog, &[]));
+    issues.extend(config.missing_backfill_privileges(&catalog, &tables));
     issues.extend(config.setup_issues(&catalog, &tables));
-    issues.extend(config.slot_issue(&mut sql).await?);
+    issues.extend(config.find_slot_setup_issue(&mut sql).await?);
     Ok((issues, stream, Some(catalog)))
 }
 
 /// Returns the `application_name` of the process that holds `lock`: a hash of its cluster ID, and its fencing token.
-fn application_name(client: &Client, lock: &Lock) -> String {
+fn postgres_application_name(client: &Client, lock: &Lock) -> String {
     format!("sequor capture {:016x} {}", xxh3_64(&client.config().cluster.0), lock.token())
 }
 
 /// Terminates the backend of a previous capture process that still holds the slot. That process may be frozen, or its
 /// machine may be down.
-async fn take_over_slot(sql: &mut Connection, slot: &str, application_name: &str) -> Result<(), CliError> {
+async fn terminate_stale_slot_reader(
+    sql: &mut Connection,
+    slot: &str,
+    application_name: &str,
+) -> Result<(), CliError> {
     fn parts(name: &str) -> Option<(&str, u64)> {
         name.rsplit_once(' ').and_then(|(cluster, token)| Some((cluster, token.parse().ok()?)))
     }

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, future::pending, mem, slice, sync::Arc};
 
 use sequor_capture_state::{CdcProgress, CdcState, CdcTable, SourceWalPosition};
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, wrap_action_error};
 use sequor_client::{
     AppendError, Lock, Op, Producer, Record, Transaction,
     protocol::{
@@ -20,7 +20,7 @@ use sequor_client::{
 };
 use tokio::task::JoinHandle;
 
-use super::{column_exclusion::store_aliases, table_tracker::TableUpdate};
+use super::{column_exclusion::store_exclusion_aliases, table_tracker::TableUpdate};
 
 /// Maximum size in bytes of the records in one transaction, and thus of a single record. The rest of the transaction is
 /// reserved for the capture's state.
@@ -38,41 +38,42 @@ pub(super) struct CaptureWriter<'a> {
     /// A heartbeat to write with the next transaction.
     pub(super) pending_heartbeat: Option<CdcProgress>,
     /// The last heartbeat and the last health report that were sent.
-    sent_heartbeat: CdcProgress,
-    sent_report: Option<HealthReport>,
-    /// The LSN up to which the replication stream has been read. `sent_lsn` and `durable_lsn` trail it: up to those
-    /// LSNs, records have been sent to the brokers, and committed to the log. The slot may advance to `durable_lsn`.
+    last_sent_heartbeat: CdcProgress,
+    last_sent_health_report: Option<HealthReport>,
+    /// The LSN up to which the replication stream has been read. `sent_to_log_lsn` and `durable_lsn` trail it: up to
+    /// those LSNs, records have been sent to the brokers, and committed to the log. The slot may advance to
+    /// `durable_lsn`.
     ///
     /// The stored position can be further ahead while the stream replays transactions that are already in the log.
     pub(super) read_lsn: u64,
-    sent_lsn: u64,
+    sent_to_log_lsn: u64,
     pub(super) durable_lsn: u64,
     /// The capture's tables after all records pushed so far, by OID.
-    tables: BTreeMap<u32, CdcTable>,
+    tables_by_oid: BTreeMap<u32, CdcTable>,
     /// The operations that store the tables that have changed in the buffered transaction, and their size in bytes.
-    table_writes: BTreeMap<u32, Op>,
-    table_write_bytes: usize,
+    table_state_ops_by_oid: BTreeMap<u32, Op>,
+    table_state_op_bytes: usize,
     lock: &'a Lock,
     producer: Arc<Producer>,
     state_revision: Revision,
     buffered_txn: Transaction,
     /// How often the topic changes in the buffered transaction, and the topic of its last record. Each change starts a
     /// new batch.
-    buffered_topic_switches: usize,
+    topic_switch_count: usize,
     last_topic: Option<Arc<str>>,
     in_flight_txn: Option<JoinHandle<Result<TransactionResult, AppendError>>>,
 }
 
 /// Returns an upper bound for the encoded size of a record, in bytes. A record with a topic may start a batch.
-fn size_upper_bound(record: &Record) -> usize {
+fn max_encoded_bytes(record: &Record) -> usize {
     let parts = record.headers.iter().flat_map(|header| [&header.name, &header.value]);
     let batch = record.topic.as_ref().map_or(0, |topic| TOPIC_PREFIX_BYTES + HEADER_BYTES + topic.len() + 1);
     32 + batch + parts.chain(&record.key).chain(&record.value).map(|part| 4 + part.len()).sum::<usize>()
 }
 
 /// Returns a description of the limit that a record exceeds, if any. The record has no position yet.
-pub(super) fn exceeded_limit(record: &Record) -> Option<String> {
-    let size = size_upper_bound(record) + POSITION_BYTES_MAX;
+pub(super) fn describe_exceeded_limit(record: &Record) -> Option<String> {
+    let size = max_encoded_bytes(record) + POSITION_BYTES_MAX;
     let key = record.key.as_ref().map_or(0, bytes::Bytes::len);
     if size > RECORDS_BYTES_MAX {
         Some(format!("it has {size} bytes; the limit for a record is {RECORDS_BYTES_MAX}"))
@@ -91,26 +92,26 @@ impl<'a> CaptureWriter<'a> {
         lock: &'a Lock,
         producer: Producer,
         (capture, state_revision): (CdcState, Revision),
-        tables: BTreeMap<u32, CdcTable>,
+        tables_by_oid: BTreeMap<u32, CdcTable>,
     ) -> Self {
         let producer = Arc::new(producer);
         let buffered_txn = lock.transaction();
         Self {
             capture,
             pending_heartbeat: None,
-            sent_heartbeat: CdcProgress::default(),
-            sent_report: None,
+            last_sent_heartbeat: CdcProgress::default(),
+            last_sent_health_report: None,
             read_lsn: 0,
-            sent_lsn: 0,
+            sent_to_log_lsn: 0,
             durable_lsn: 0,
-            tables,
-            table_writes: BTreeMap::new(),
-            table_write_bytes: 0,
+            tables_by_oid,
+            table_state_ops_by_oid: BTreeMap::new(),
+            table_state_op_bytes: 0,
             lock,
             producer,
             state_revision,
             buffered_txn,
-            buffered_topic_switches: 0,
+            topic_switch_count: 0,
             last_topic: None,
             in_flight_txn: None,
         }
@@ -120,19 +121,19 @@ impl<'a> CaptureWriter<'a> {
         self.capture.position.get_or_insert_default()
     }
 
-    pub(super) fn tables(&self) -> &BTreeMap<u32, CdcTable> {
-        &self.tables
+    pub(super) fn tables_by_oid(&self) -> &BTreeMap<u32, CdcTable> {
+        &self.tables_by_oid
     }
 
-    pub(super) fn table_ids(&self) -> Vec<u32> {
-        self.tables.keys().copied().collect()
+    pub(super) fn table_oids(&self) -> Vec<u32> {
+        self.tables_by_oid.keys().copied().collect()
     }
 
     /// Sends the buffered transaction unless `records` and another `bytes` fit into it.
-    async fn make_room_for(&mut self, records: &[Record], bytes: usize) -> Result<(), CliError> {
-        let bytes = bytes + records.iter().map(size_upper_bound).sum::<usize>();
-        if self.buffered_txn.estimated_bytes() + self.table_write_bytes + bytes > RECORDS_BYTES_MAX
-            || 1 + self.buffered_topic_switches + records.len() > TRANSACTION_BATCHES_MAX
+    async fn send_buffered_if_full(&mut self, records: &[Record], bytes: usize) -> Result<(), CliError> {
+        let bytes = bytes + records.iter().map(max_encoded_bytes).sum::<usize>();
+        if self.buffered_txn.estimated_bytes() + self.table_state_op_bytes + bytes > RECORDS_BYTES_MAX
+            || 1 + self.topic_switch_count + records.len() > TRANSACTION_BATCHES_MAX
         {
             self.wait_until_idle().await?;
             self.send_buffered();
@@ -142,59 +143,66 @@ impl<'a> CaptureWriter<'a> {
 
     fn buffer_record(&mut self, record: &Record) -> Result<(), CliError> {
         self.buffered_txn =
-            mem::take(&mut self.buffered_txn).append(record).map_err(cannot_error("append a change"))?;
+            mem::take(&mut self.buffered_txn).append(record).map_err(wrap_action_error("append a change"))?;
         if record.topic != self.last_topic {
-            self.buffered_topic_switches += 1;
+            self.topic_switch_count += 1;
             self.last_topic = record.topic.clone();
         }
         Ok(())
     }
 
-    /// Buffers a record that has passed [`exceeded_limit`]. The caller advances the position afterwards.
+    /// Buffers a record that has passed [`describe_exceeded_limit`]. The caller advances the position afterwards.
     pub(super) async fn push(&mut self, record: &Record) -> Result<(), CliError> {
-        self.make_room_for(slice::from_ref(record), 0).await?;
+        self.send_buffered_if_full(slice::from_ref(record), 0).await?;
         self.buffer_record(record)
     }
 
     /// Buffers a table's new state and the records that announce it, for the same transaction. `txn` is their header.
-    pub(super) async fn update_table(
+    pub(super) async fn buffer_table_update(
         &mut self,
         update: TableUpdate,
         txn: &'static str,
     ) -> Result<(), CliError> {
-        let TableUpdate { id, table, records } = update;
-        if records.is_empty() && self.tables.get(&id) == table.as_ref() {
+        let TableUpdate { table_oid, table, records } = update;
+        if records.is_empty() && self.tables_by_oid.get(&table_oid) == table.as_ref() {
             return Ok(());
         }
 
-        let (write, bytes) = CdcTable::write_op_and_size(&self.capture.name, id, table.as_ref());
+        let (write, bytes) = CdcTable::write_op_and_size(&self.capture.name, table_oid, table.as_ref());
         let records: Vec<_> = records.into_iter().map(|record| record.with_header("txn", txn)).collect();
-        self.make_room_for(&records, bytes).await?;
+        self.send_buffered_if_full(&records, bytes).await?;
         records.iter().try_for_each(|record| self.buffer_record(record))?;
-        self.table_writes.insert(id, write);
-        self.table_write_bytes += bytes + OP_OVERHEAD_BYTES_MAX;
+        self.table_state_ops_by_oid.insert(table_oid, write);
+        self.table_state_op_bytes += bytes + OP_OVERHEAD_BYTES_MAX;
         if let Some(table) = &table {
-            store_aliases(&mut self.capture, self.tables.get(&id).map(|it| &*it.schema.name), &table.schema);
+            store_exclusion_aliases(
+                &mut self.capture,
+                self.tables_by_oid.get(&table_oid).map(|it| &*it.schema.name),
+                &table.schema,
+            );
         }
         match table {
-            Some(table) => self.tables.insert(id, table),
-            None => self.tables.remove(&id),
+            Some(table) => self.tables_by_oid.insert(table_oid, table),
+            None => self.tables_by_oid.remove(&table_oid),
         };
         Ok(())
     }
 
     /// Buffers a new state of a table that needs no record.
-    pub(super) async fn store_table(&mut self, table: CdcTable) -> Result<(), CliError> {
-        self.update_table(TableUpdate { id: table.schema.id, table: Some(table), records: Vec::new() }, "end")
-            .await
+    pub(super) async fn buffer_table_state(&mut self, table: CdcTable) -> Result<(), CliError> {
+        self.buffer_table_update(
+            TableUpdate { table_oid: table.schema.id, table: Some(table), records: Vec::new() },
+            "end",
+        )
+        .await
     }
 
-    pub(super) fn has_records(&self) -> bool {
+    pub(super) fn has_buffered_records(&self) -> bool {
         self.buffered_txn.sequence_count() > 1
     }
 
     /// Returns whether the writer is still usable: every transaction so far has committed, or is in flight.
-    pub(super) fn is_usable(&self) -> bool {
+    pub(super) fn has_no_failed_txn(&self) -> bool {
         self.state_revision != Revision(u64::MAX)
     }
 
@@ -206,13 +214,14 @@ impl<'a> CaptureWriter<'a> {
     pub(super) fn send_buffered(&mut self) {
         assert!(self.is_idle(), "each transaction needs the revision of the previous one");
         let buffered = mem::replace(&mut self.buffered_txn, self.lock.transaction());
-        let buffered = mem::take(&mut self.table_writes).into_values().fold(buffered, Transaction::then);
-        self.table_write_bytes = 0;
-        self.buffered_topic_switches = 0;
+        let buffered =
+            mem::take(&mut self.table_state_ops_by_oid).into_values().fold(buffered, Transaction::then);
+        self.table_state_op_bytes = 0;
+        self.topic_switch_count = 0;
         let buffered = self.take_health_ops().into_iter().fold(buffered, Transaction::then);
         let transaction = self.capture.add_conditional_put(self.state_revision, buffered);
         let producer = Arc::clone(&self.producer);
-        self.sent_lsn = self.read_lsn;
+        self.sent_to_log_lsn = self.read_lsn;
         self.in_flight_txn = Some(tokio::spawn(async move { producer.transact(transaction).await }));
     }
 
@@ -221,14 +230,14 @@ impl<'a> CaptureWriter<'a> {
         let keys = self.capture.health_keys();
         let mut ops = Vec::new();
         if let Some(heartbeat) = self.pending_heartbeat.take() {
-            ops.extend(heartbeat.put_ops(&keys));
-            self.sent_heartbeat = heartbeat;
+            ops.extend(heartbeat.heartbeat_put_ops(&keys));
+            self.last_sent_heartbeat = heartbeat;
         }
 
-        let report = self.sent_heartbeat.health_report(&self.capture);
-        if self.sent_report.as_ref() != Some(&report) {
-            ops.push(keys.put_report(&report));
-            self.sent_report = Some(report);
+        let report = self.last_sent_heartbeat.health_report(&self.capture);
+        if self.last_sent_health_report.as_ref() != Some(&report) {
+            ops.push(keys.put_report_op(&report));
+            self.last_sent_health_report = Some(report);
         }
         ops
     }
@@ -244,10 +253,10 @@ impl<'a> CaptureWriter<'a> {
 
         // Poison the revision, so that no later transaction commits unless this one is known to have committed.
         self.state_revision = Revision(u64::MAX);
-        match done.map_err(cannot_error("write to the log"))? {
+        match done.map_err(wrap_action_error("write to the log"))? {
             Ok(TransactionResult { failed_compare: None, revision, .. }) => {
                 self.state_revision = revision;
-                self.durable_lsn = self.sent_lsn;
+                self.durable_lsn = self.sent_to_log_lsn;
             }
             Ok(_) | Err(AppendError::Fenced { .. }) => {
                 return Err(

@@ -39,7 +39,7 @@ pub(super) const NUMBER_OIDS: [u32; 7] = [20, 21, 23, 26, 700, 701, 1700];
 pub(super) const JSON_OIDS: [u32; 2] = [114, 3802];
 
 /// Returns the OID of a built-in type whose values are not mapped to JSON strings, and 0 for any other name.
-fn builtin_type_id(name: &[u8]) -> u32 {
+fn non_string_type_oid_by_name(name: &[u8]) -> u32 {
     let names =
         ["bool", "bytea", "int8", "int2", "int4", "oid", "float4", "float8", "numeric", "json", "jsonb"];
     let ids = [BOOL_OID, BYTEA_OID].into_iter().chain(NUMBER_OIDS).chain(JSON_OIDS);
@@ -47,7 +47,7 @@ fn builtin_type_id(name: &[u8]) -> u32 {
 }
 
 /// Returns `id` if the type's values are not mapped to JSON strings, and 0 otherwise.
-pub(super) fn mapped_type_id(id: u32) -> u32 {
+pub(super) fn non_string_type_oid_or_zero(id: u32) -> u32 {
     let is_mapped =
         [BOOL_OID, BYTEA_OID].contains(&id) || NUMBER_OIDS.contains(&id) || JSON_OIDS.contains(&id);
     if is_mapped { id } else { 0 }
@@ -76,7 +76,8 @@ pub(super) struct RelationColumn {
     pub(super) name: Bytes,
     pub(super) type_id: u32,
     pub(super) type_modifier: i32,
-    /// The [`mapped_type_id`] of the type. For a domain, the reader sets it from the preceding Type message.
+    /// The [`non_string_type_oid_or_zero`] of the type. For a domain, the reader sets it from the preceding Type
+    /// message.
     pub(super) base_type_id: u32,
     pub(super) is_key: bool,
 }
@@ -209,7 +210,7 @@ impl StreamMessage {
                         name,
                         type_id,
                         type_modifier,
-                        base_type_id: mapped_type_id(type_id),
+                        base_type_id: non_string_type_oid_or_zero(type_id),
                         is_key,
                     })
                 };
@@ -221,7 +222,10 @@ impl StreamMessage {
                 let id = read_u32(data)?;
                 let namespace = read_cstr(data)?;
                 let name = read_cstr(data)?;
-                Self::Type { id, base_type_id: if namespace.is_empty() { builtin_type_id(&name) } else { 0 } }
+                Self::Type {
+                    id,
+                    base_type_id: if namespace.is_empty() { non_string_type_oid_by_name(&name) } else { 0 },
+                }
             }
             b'I' => Self::Change { table: read_u32(data)?, change: RowChange::Insert(read_row(data)?) },
             b'D' => Self::Change { table: read_u32(data)?, change: RowChange::Delete(read_old_row(data)?) },

@@ -6,7 +6,7 @@ use sequor_client::Record;
 use serde_json::{Map, Value, json};
 
 use super::{
-    log_writer::exceeded_limit,
+    log_writer::describe_exceeded_limit,
     pgoutput::{BOOL_OID, BYTEA_OID, ColumnValue, JSON_OIDS, NUMBER_OIDS, OldRow, RowChange},
 };
 
@@ -57,18 +57,18 @@ struct ChangedRow<'a> {
     row: Cells<'a>,
     old_row: Option<Cells<'a>>,
     /// The part of `old` for the `old` header, which does not repeat the large values that an UPDATE left unchanged.
-    old_header_cells: Option<Cells<'a>>,
+    old_row_header_cells: Option<Cells<'a>>,
 }
 
 impl RecordMapping {
-    fn is_selected(&self, column: &CdcColumn) -> bool {
+    fn includes_column(&self, column: &CdcColumn) -> bool {
         let is_named = [&self.key, &self.value].into_iter().flatten().any(|name| *name == column.name);
         is_named || column.is_key || self.value.is_none() && !is_excluded(column)
     }
 
     fn select_cells<'a>(&self, table: &'a CdcSchema, change: &'a RowChange) -> ChangedRow<'a> {
         let cells = |row: &'a [ColumnValue]| -> Cells<'a> {
-            table.columns.iter().zip(row).filter(|(column, _)| self.is_selected(column)).collect()
+            table.columns.iter().zip(row).filter(|(column, _)| self.includes_column(column)).collect()
         };
         // An old row that is not whole has NULL in every column outside the replica identity.
         let old_cells = |old: &'a OldRow| {
@@ -79,29 +79,29 @@ impl RecordMapping {
 
         match change {
             RowChange::Insert(new) => {
-                ChangedRow { op: "i", row: cells(new), old_row: None, old_header_cells: None }
+                ChangedRow { op: "i", row: cells(new), old_row: None, old_row_header_cells: None }
             }
             RowChange::Delete(old) => ChangedRow {
                 op: "d",
                 row: old_cells(old),
                 old_row: None,
-                old_header_cells: Some(old_cells(old)),
+                old_row_header_cells: Some(old_cells(old)),
             },
             RowChange::Update { old, new } => {
                 let mut row = cells(new);
                 let old = old.as_ref().map(old_cells);
-                let mut old_header_cells = old.clone();
+                let mut old_row_header_cells = old.clone();
                 for (column, value) in row.iter_mut().filter(|(_, value)| **value == ColumnValue::Unchanged) {
                     // An unchanged value is never NULL. A partition without the table's replica identity sends one.
                     let mut known = old.iter().flatten().filter(|(_, before)| **before != ColumnValue::Null);
                     if let Some((_, before)) = known.find(|(it, _)| it.id == column.id) {
                         *value = before;
-                        old_header_cells
+                        old_row_header_cells
                             .iter_mut()
                             .for_each(|old| old.retain(|(it, _)| it.is_key || it.id != column.id));
                     }
                 }
-                ChangedRow { op: "u", row, old_row: old, old_header_cells }
+                ChangedRow { op: "u", row, old_row: old, old_row_header_cells }
             }
         }
     }
@@ -121,7 +121,7 @@ impl RecordMapping {
             return Err(MappingError::ExcludedKey(column.name.clone()));
         }
 
-        let ChangedRow { op, row, old_row, old_header_cells } = self.select_cells(table, change);
+        let ChangedRow { op, row, old_row, old_row_header_cells } = self.select_cells(table, change);
         let mut all = row.iter().chain(old_row.iter().flatten());
         if let Some((column, _)) = all.find(|(_, value)| matches!(value, ColumnValue::Invalid(_))) {
             return Err(MappingError::Unfit(format!(
@@ -130,8 +130,8 @@ impl RecordMapping {
             )));
         }
 
-        let mut record = row_record(op, table, self.record_key(table, &row)?, &row);
-        if let Some(old_row) = &old_header_cells {
+        let mut record = record_with_pk_header(op, table, self.record_key(table, &row)?, &row);
+        if let Some(old_row) = &old_row_header_cells {
             record = record.with_header("old", json_object(old_row.iter().copied()));
         }
 
@@ -150,10 +150,10 @@ impl RecordMapping {
         if let Some(old_row) = &old_row {
             let key = self.record_key(table, old_row)?;
             tombstone = (key != record.key)
-                .then(|| row_record("d", table, key, old_row).with_header("moved", "true"));
+                .then(|| record_with_pk_header("d", table, key, old_row).with_header("moved", "true"));
         }
 
-        match exceeded_limit(&record).or_else(|| exceeded_limit(tombstone.as_ref()?)) {
+        match describe_exceeded_limit(&record).or_else(|| describe_exceeded_limit(tombstone.as_ref()?)) {
             Some(reason) => Err(MappingError::Unfit(reason)),
             None => Ok((tombstone, record)),
         }
@@ -161,7 +161,7 @@ impl RecordMapping {
 
     /// Returns the `unfit` record for a change that [`RecordMapping::map_to_records`] rejected. It has the small
     /// values.
-    pub(super) fn unfit_placeholder(&self, table: &CdcSchema, change: &RowChange, reason: &str) -> Record {
+    pub(super) fn placeholder_record(&self, table: &CdcSchema, change: &RowChange, reason: &str) -> Record {
         let ChangedRow { op, row, old_row, .. } = self.select_cells(table, change);
         let key =
             self.record_key(table, &row).ok().flatten().filter(|key| key.len() <= UNFIT_VALUE_BYTES_MAX);
@@ -179,7 +179,8 @@ impl RecordMapping {
             json!(omitted),
             Value::from(invalid.collect::<Map<_, _>>())
         );
-        let record = Record { value: Some(value.into()), ..row_record("unfit", table, key, &small) };
+        let record =
+            Record { value: Some(value.into()), ..record_with_pk_header("unfit", table, key, &small) };
         old_row.iter().fold(record, |record, old_row| {
             record.with_header("old", json_object(placeholder_cells(old_row)))
         })
@@ -215,7 +216,7 @@ pub(super) fn with_change_headers(record: Record, op: &'static str, table: &CdcS
 }
 
 /// Returns a record without a value, whose `pk` header has the primary key of `row`.
-fn row_record(op: &'static str, table: &CdcSchema, key: Option<Bytes>, row: &Cells<'_>) -> Record {
+fn record_with_pk_header(op: &'static str, table: &CdcSchema, key: Option<Bytes>, row: &Cells<'_>) -> Record {
     let primary_key = json_object(row.iter().copied().filter(|(column, _)| column.is_key));
     with_change_headers(Record { key, ..Record::default() }, op, table).with_header("pk", primary_key)
 }
@@ -266,11 +267,11 @@ fn column_bytes(row: &Cells<'_>, name: &str) -> Result<Option<Bytes>, MappingErr
     }))
 }
 
-fn write_quoted(out: &mut Vec<u8>, text: &str) {
+fn write_json_string(out: &mut Vec<u8>, text: &str) {
     serde_json::to_writer(out, text).expect("writing to a Vec cannot fail");
 }
 
-fn write_value(out: &mut Vec<u8>, column: &CdcColumn, text: &[u8]) {
+fn write_json_value(out: &mut Vec<u8>, column: &CdcColumn, text: &[u8]) {
     let base_type = column.base_type_id;
     if base_type == BOOL_OID {
         out.extend(if text == b"t" { &b"true"[..] } else { b"false" });
@@ -281,14 +282,14 @@ fn write_value(out: &mut Vec<u8>, column: &CdcColumn, text: &[u8]) {
         // In JSON, a newline can only occur between tokens, so a space can replace it.
         out.extend(text.iter().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { *byte }));
     } else {
-        write_quoted(out, &String::from_utf8_lossy(text));
+        write_json_string(out, &String::from_utf8_lossy(text));
     }
 }
 
 /// Returns the JSON for the text of a column's value.
 pub(super) fn json_value(column: &CdcColumn, text: &str) -> String {
     let mut out = Vec::new();
-    write_value(&mut out, column, text.as_bytes());
+    write_json_value(&mut out, column, text.as_bytes());
     String::from_utf8_lossy(&out).into_owned()
 }
 
@@ -306,10 +307,10 @@ fn json_object<'a>(cells: impl IntoIterator<Item = (&'a CdcColumn, &'a ColumnVal
             out.push(b',');
         }
 
-        write_quoted(&mut out, &column.name);
+        write_json_string(&mut out, &column.name);
         out.push(b':');
         match text {
-            Some(text) => write_value(&mut out, column, text),
+            Some(text) => write_json_value(&mut out, column, text),
             None => out.extend(b"null"),
         }
     }

@@ -28,12 +28,12 @@ use super::{
     StopReason,
     connection::{Connection, PostgresError},
     database_log_divergence::{self, ReplayDeduplicator},
-    database_setup::{CaptureConfig, ReplicationSlot, ensure_server_ready, server_issues},
-    log_writer::{CaptureWriter, exceeded_limit},
+    database_setup::{CaptureConfig, ReplicationSlot, fail_on_server_issues, find_server_setting_issues},
+    log_writer::{CaptureWriter, describe_exceeded_limit},
     pgoutput::{self, Lsn, RowChange, StreamMessage},
     record_mapping::{MappingError, with_change_headers},
     table_tracker::TableTracker,
-    text_encoding::{convert_names, convert_values, is_conversion_error},
+    text_encoding::{convert_names_to_utf8, convert_values_to_utf8, is_conversion_error},
     undecodable_wal::is_missing_publication,
 };
 
@@ -55,18 +55,18 @@ pub(super) const BACKFILL_PREFIX: &str = "sequor old rows";
 pub(super) struct ReplicationReader<'a, 'lock> {
     pub(super) writer: &'a mut CaptureWriter<'lock>,
     pub(super) tracker: TableTracker<'a>,
-    pub(super) sql: Connection,
+    pub(super) sql_connection: Connection,
     client: &'a Client,
     config: &'a CaptureConfig,
-    stream: Connection,
+    replication_connection: Connection,
     /// Whether the stream's text is in the database's encoding: see `text_encoding.rs`.
     uses_database_encoding: bool,
     /// The base types of the domains that the stream has described.
-    domain_base_types: HashMap<u32, u32>,
+    base_type_by_domain_oid: HashMap<u32, u32>,
     /// The table that the stream has described since the last message of another kind.
-    last_described_table: Option<u32>,
+    last_relation_oid: Option<u32>,
     /// The partition that the current change affects. The stream describes it only before its first change.
-    current_partition_id: Option<u32>,
+    current_partition_oid: Option<u32>,
     /// The last LSN that the server reported.
     received_lsn: u64,
     confirmed_lsn: u64,
@@ -75,7 +75,7 @@ pub(super) struct ReplicationReader<'a, 'lock> {
     /// Whether the server is waiting for a status update, for example during its shutdown.
     reply_requested: bool,
     next_heartbeat: Instant,
-    next_confirm: Instant,
+    next_lsn_confirm_at: Instant,
     linger_until: Instant,
     /// The end LSN of the WAL at an earlier heartbeat, and the time of that heartbeat. The lag is the time that the
     /// stream takes to reach this LSN.
@@ -92,14 +92,18 @@ struct OpenTransaction {
     /// after a table was replaced.
     latest_change: LastCapturedTransaction,
     /// The number of the last change of this transaction that is already in the log, or `u64::MAX` if all are.
-    records_in_log: u64,
+    last_logged_change_number: u64,
     xid: u32,
     /// The most recent record and its number. Only the next message shows whether it is the transaction's last.
-    held_record: Option<(Record, u64)>,
+    held_record_and_number: Option<(Record, u64)>,
 }
 
 /// Adds a record's position: the LSN of its commit and its number within the transaction, and whether more follow.
-pub(super) fn with_position(record: Record, at: LastCapturedTransaction, is_last: bool) -> Record {
+pub(super) fn with_wal_position_headers(
+    record: Record,
+    at: LastCapturedTransaction,
+    is_last: bool,
+) -> Record {
     let record = record.with_header("at", format!("{}/{}", Lsn(at.commit), at.records));
     record.with_header("txn", if is_last { "end" } else { "more" }).with_timestamp(at.time_us / 1000)
 }
@@ -115,13 +119,13 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         client: &'a Client,
         config: &'a CaptureConfig,
         uses_database_encoding: bool,
-        (mut stream, sql): (Connection, Connection),
+        (mut replication_connection, sql_connection): (Connection, Connection),
         writer: &'a mut CaptureWriter<'lock>,
     ) -> Result<Self, StopReason> {
         if uses_database_encoding {
-            stream.disable_text_conversion().await?;
+            replication_connection.disable_text_conversion().await?;
         }
-        stream.query(&config.start_replication_sql(0, true)).await?;
+        replication_connection.query(&config.start_replication_sql(0, true)).await?;
 
         let mut reader = Self {
             writer,
@@ -129,24 +133,24 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             client,
             config,
             uses_database_encoding,
-            domain_base_types: HashMap::new(),
-            last_described_table: None,
-            current_partition_id: None,
-            stream,
-            sql,
+            base_type_by_domain_oid: HashMap::new(),
+            last_relation_oid: None,
+            current_partition_oid: None,
+            replication_connection,
+            sql_connection,
             received_lsn: 0,
             confirmed_lsn: 0,
             in_transaction: false,
             reply_requested: false,
             next_heartbeat: Instant::now(),
-            next_confirm: Instant::now(),
+            next_lsn_confirm_at: Instant::now(),
             linger_until: Instant::now(),
             earlier_wal_end_sample: None,
             server_send_delay: Duration::ZERO,
         };
 
         // This connection now holds the slot, so no other client can advance it.
-        reader.check_and_queue_heartbeat().await?;
+        reader.check_source_and_heartbeat().await?;
         Ok(reader)
     }
 
@@ -159,7 +163,12 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         caught_up: &mut bool,
     ) -> Result<(), StopReason> {
         let latest_change = LastCapturedTransaction { commit: 0, time_us: 0, records: 0 };
-        let mut txn = OpenTransaction { latest_change, records_in_log: u64::MAX, xid: 0, held_record: None };
+        let mut txn = OpenTransaction {
+            latest_change,
+            last_logged_change_number: u64::MAX,
+            xid: 0,
+            held_record_and_number: None,
+        };
         let mut has_warned = false;
         loop {
             match (self.next_message().await?, &self.config.source) {
@@ -167,11 +176,11 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                     let latest_change = LastCapturedTransaction { commit, time_us, records: 0 };
                     txn = OpenTransaction {
                         latest_change,
-                        records_in_log: replay.begin_transaction(commit, time_us)?,
+                        last_logged_change_number: replay.begin_txn_and_count_logged(commit, time_us)?,
                         xid,
-                        held_record: None,
+                        held_record_and_number: None,
                     };
-                    if replay.is_finished() {
+                    if replay.has_reached_last_logged_txn() {
                         self.apply_catalog_observation(commit).await?;
                     }
                 }
@@ -182,7 +191,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 ) => {
                     self.write_held_record(&mut txn, true).await?;
                     replay.check_no_commit_missed(reached)?;
-                    if replay.is_finished() {
+                    if replay.has_reached_last_logged_txn() {
                         self.writer.advance_read_lsn(reached);
                         self.apply_catalog_observation(reached).await?;
                         *caught_up |= reached >= end;
@@ -193,18 +202,21 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                         }
                     }
                 }
-                _ if self.in_transaction && txn.records_in_log == u64::MAX => {}
+                _ if self.in_transaction && txn.last_logged_change_number == u64::MAX => {}
                 (StreamMessage::Change { table, change }, _) => {
                     self.handle_change(&mut txn, table, change).await?;
                 }
                 (StreamMessage::Truncate { tables }, source) => {
                     for id in tables {
                         txn.latest_change.records += 1;
-                        if matches!(source, CdcSource::Tables(_)) && self.prepare_table(&mut txn, id).await? {
-                            let table = CdcTable { is_truncated: true, ..self.writer.tables()[&id].clone() };
+                        if matches!(source, CdcSource::Tables(_))
+                            && self.sync_schema_if_capturing(&mut txn, id).await?
+                        {
+                            let table =
+                                CdcTable { is_truncated: true, ..self.writer.tables_by_oid()[&id].clone() };
                             let record = Record::tombstone(table.schema.name.clone());
                             let record = with_change_headers(record, "t", &table.schema);
-                            self.writer.store_table(table).await?;
+                            self.writer.buffer_table_state(table).await?;
                             self.hold_back_record(&mut txn, record, 0).await?;
                         }
                     }
@@ -214,7 +226,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                     CdcSource::Messages(wanted_prefix),
                 ) if prefix.starts_with(wanted_prefix.as_bytes()) && prefix != BACKFILL_PREFIX => {
                     if is_transactional {
-                        self.handle_message(&mut txn, Record::new(content).with_key(prefix)).await?;
+                        self.handle_logical_message(&mut txn, Record::new(content).with_key(prefix)).await?;
                     } else if !std::mem::replace(&mut has_warned, true) {
                         print_progress(&format!(
                             "skipping non-transactional messages, such as one with the prefix \"{}\": pass `true` \
@@ -229,26 +241,30 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
     }
 
     async fn apply_catalog_observation(&mut self, reached: u64) -> Result<(), StopReason> {
-        if self.tracker.has_observation_before(reached) {
-            Box::pin(self.tracker.apply_catalog_observation(&mut self.sql, self.writer)).await?;
+        if self.tracker.is_observation_due(reached) {
+            Box::pin(self.tracker.apply_catalog_observation(&mut self.sql_connection, self.writer)).await?;
         }
         Ok(())
     }
 
     /// Returns whether the current change, which affects the table `id`, has to be appended. If so, first makes the
     /// stored schema that of the change, and announces any difference.
-    async fn prepare_table(&mut self, txn: &mut OpenTransaction, id: u32) -> Result<bool, StopReason> {
-        if txn.latest_change.records <= txn.records_in_log
-            || !self.tracker.is_captured(self.writer, id, txn.latest_change.commit)
+    async fn sync_schema_if_capturing(
+        &mut self,
+        txn: &mut OpenTransaction,
+        id: u32,
+    ) -> Result<bool, StopReason> {
+        if txn.latest_change.records <= txn.last_logged_change_number
+            || !self.tracker.should_capture_change(self.writer, id, txn.latest_change.commit)
         {
             return Ok(false);
         }
 
         if self.tracker.has_new_description(id, txn.xid) {
             for update in Box::pin(self.tracker.apply_description(
-                &mut self.sql,
+                &mut self.sql_connection,
                 self.writer,
-                (id, self.current_partition_id, txn.xid),
+                (id, self.current_partition_oid, txn.xid),
             ))
             .await?
             {
@@ -256,13 +272,13 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 if has_records {
                     self.write_held_record(txn, false).await?;
                 }
-                self.writer.update_table(update, "more").await?;
+                self.writer.buffer_table_update(update, "more").await?;
                 if has_records {
-                    self.advance_within_transaction(txn, txn.records_in_log, false);
+                    self.advance_within_transaction(txn, txn.last_logged_change_number, false);
                 }
             }
         }
-        Ok(self.writer.tables().contains_key(&id))
+        Ok(self.writer.tables_by_oid().contains_key(&id))
     }
 
     /// Assigns a row change its number within the transaction, and appends its records, if it has any.
@@ -276,27 +292,31 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         txn.latest_change.records += if matches!(change, RowChange::Update { .. }) { 2 } else { 1 };
         let is_wanted =
             matches!((&self.config.source, &change), (CdcSource::Tables(_), _) | (_, RowChange::Insert(_)));
-        if !is_wanted || !self.prepare_table(txn, id).await? {
+        if !is_wanted || !self.sync_schema_if_capturing(txn, id).await? {
             return Ok(());
         }
 
         self.convert_to_utf8(&mut change).await?;
         let (tombstone, record) =
-            self.map_to_records(&self.writer.tables()[&id].schema, &change, txn.latest_change)?;
+            self.map_to_records(&self.writer.tables_by_oid()[&id].schema, &change, txn.latest_change)?;
         if let Some(tombstone) = tombstone {
             self.hold_back_record(txn, tombstone, 1).await?;
         }
         self.hold_back_record(txn, record, 0).await
     }
 
-    async fn handle_message(&mut self, txn: &mut OpenTransaction, message: Record) -> Result<(), StopReason> {
+    async fn handle_logical_message(
+        &mut self,
+        txn: &mut OpenTransaction,
+        message: Record,
+    ) -> Result<(), StopReason> {
         txn.latest_change.records += 1;
-        if txn.latest_change.records <= txn.records_in_log {
+        if txn.latest_change.records <= txn.last_logged_change_number {
             return Ok(());
         }
 
         let mut record = message.with_header("op", "m");
-        if let Some(reason) = exceeded_limit(&record) {
+        if let Some(reason) = describe_exceeded_limit(&record) {
             let key = record.key.filter(|key| key.len() <= 1024);
             let value = serde_json::json!({ "reason": reason, "op": "m" }).to_string();
             record = Record { key, ..Record::new(value) }.with_header("op", "unfit");
@@ -308,7 +328,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
     /// Converts the values of a change to UTF-8, unless the server has done so.
     pub(super) async fn convert_to_utf8(&mut self, change: &mut RowChange) -> Result<(), StopReason> {
         if self.uses_database_encoding {
-            convert_values(&mut self.sql, change.values_mut()).await?;
+            convert_values_to_utf8(&mut self.sql_connection, change.values_mut()).await?;
         }
         Ok(())
     }
@@ -323,7 +343,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         match self.config.mapping.map_to_records(table, change) {
             Ok(records) => Ok(records),
             Err(MappingError::Unfit(reason)) => {
-                let placeholder = self.config.mapping.unfit_placeholder(table, change, &reason);
+                let placeholder = self.config.mapping.placeholder_record(table, change, &reason);
                 self.check_placeholder_allowed(&placeholder, &reason, at).map(|()| (None, placeholder))
             }
             Err(MappingError::ExcludedKey(column)) => {
@@ -381,9 +401,9 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         back: u64,
     ) -> Result<(), StopReason> {
         let number = txn.latest_change.records - back;
-        if number > txn.records_in_log {
+        if number > txn.last_logged_change_number {
             self.write_held_record(txn, false).await?;
-            txn.held_record = Some((record, number));
+            txn.held_record_and_number = Some((record, number));
         }
         Ok(())
     }
@@ -394,9 +414,9 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         txn: &mut OpenTransaction,
         is_last: bool,
     ) -> Result<(), StopReason> {
-        if let Some((record, records)) = txn.held_record.take() {
+        if let Some((record, records)) = txn.held_record_and_number.take() {
             self.writer
-                .push(&with_position(
+                .push(&with_wal_position_headers(
                     record,
                     LastCapturedTransaction { records, ..txn.latest_change },
                     is_last,
@@ -412,14 +432,14 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
         let position = self.writer.wal_position_mut();
         position.last = Some(LastCapturedTransaction { records, ..txn.latest_change });
         position.is_transaction_open = !is_last;
-        txn.records_in_log = records;
+        txn.last_logged_change_number = records;
     }
 
     /// Returns the next message. While waiting, writes the buffered records, confirms the committed LSN, and sends
     /// heartbeats.
     pub(super) async fn next_message(&mut self) -> Result<StreamMessage, StopReason> {
         loop {
-            match self.stream.try_recv_copy_data() {
+            match self.replication_connection.try_recv_copy_data() {
                 Ok(Some(message)) => {
                     let message = StreamMessage::parse(message).ok_or_else(|| {
                         CliExitCode::Error
@@ -436,7 +456,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
 
             let writer = &mut *self.writer;
             let is_awaited = self.reply_requested && writer.durable_lsn < writer.read_lsn;
-            let is_ready = writer.is_idle() && !self.in_transaction && writer.has_records();
+            let is_ready = writer.is_idle() && !self.in_transaction && writer.has_buffered_records();
             let should_linger =
                 is_ready && self.server_send_delay > BACKLOG_THRESHOLD && self.linger_until > Instant::now();
             if is_ready && !should_linger
@@ -448,7 +468,9 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             }
 
             let has_progress = self.confirmed_lsn < writer.durable_lsn;
-            if has_progress && self.next_confirm <= Instant::now() || self.reply_requested && !is_awaited {
+            if has_progress && self.next_lsn_confirm_at <= Instant::now()
+                || self.reply_requested && !is_awaited
+            {
                 self.confirm_durable_lsn(false).await?;
             }
 
@@ -457,10 +479,10 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             tokio::select! {
                 biased;
                 written = self.writer.wait_for_commit() => written?,
-                () = sleep_until(self.next_heartbeat) => self.check_and_queue_heartbeat().await?,
-                () = sleep_until(self.next_confirm), if self.confirmed_lsn < self.writer.durable_lsn => {}
+                () = sleep_until(self.next_heartbeat) => self.check_source_and_heartbeat().await?,
+                () = sleep_until(self.next_lsn_confirm_at), if self.confirmed_lsn < self.writer.durable_lsn => {}
                 () = sleep_until(self.linger_until), if should_linger => {}
-                filled = self.stream.fill_receive_buffer() => {
+                filled = self.replication_connection.fill_receive_buffer() => {
                     filled.context(|| "the replication stream has ended".to_owned())?;
                 }
             }
@@ -478,7 +500,7 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 "the slot contains changes {} from a time when the publication {} did not exist, which PostgreSQL \
                  cannot decode. The changes of that time are missing",
                 database_log_divergence::describe_position(self.writer.wal_position_mut()),
-                self.config.publication
+                self.config.publication_name
             );
             return CdcGap { description, is_undecodable: true }.into();
         }
@@ -509,27 +531,27 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 self.received_lsn = end;
             }
             StreamMessage::Type { id, base_type_id } => {
-                self.domain_base_types.insert(id, base_type_id);
+                self.base_type_by_domain_oid.insert(id, base_type_id);
                 return Ok(None);
             }
             StreamMessage::Relation(mut relation) => {
                 if self.uses_database_encoding {
-                    convert_names(&mut self.sql, &mut relation).await?;
+                    convert_names_to_utf8(&mut self.sql_connection, &mut relation).await?;
                 }
                 for column in &mut relation.columns {
                     column.base_type_id =
-                        *self.domain_base_types.get(&column.type_id).unwrap_or(&column.base_type_id);
+                        *self.base_type_by_domain_oid.get(&column.type_id).unwrap_or(&column.base_type_id);
                 }
-                self.last_described_table = Some(relation.id);
+                self.last_relation_oid = Some(relation.id);
                 self.tracker.store_description(relation);
                 return Ok(None);
             }
             StreamMessage::Change { table, .. } => {
-                self.current_partition_id = self.last_described_table.take().filter(|id| *id != table);
+                self.current_partition_oid = self.last_relation_oid.take().filter(|id| *id != table);
             }
             StreamMessage::Truncate { .. } => {
-                self.last_described_table = None;
-                self.current_partition_id = None;
+                self.last_relation_oid = None;
+                self.current_partition_oid = None;
             }
             _ => {}
         }
@@ -540,8 +562,8 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
     async fn confirm_durable_lsn(&mut self, request_reply: bool) -> Result<(), StopReason> {
         // If the server counts the capture as a synchronous standby, a confirmation releases the commits that wait for
         // a real one. So check the setting each time.
-        match server_issues(&mut self.sql).await {
-            Ok(issues) => ensure_server_ready(&issues)?,
+        match find_server_setting_issues(&mut self.sql_connection).await {
+            Ok(issues) => fail_on_server_issues(&issues)?,
             Err(PostgresError::Io(error)) if error.kind() == ErrorKind::TimedOut => {
                 return Err(PostgresError::Io(error).into());
             }
@@ -549,11 +571,11 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             Err(_) => {}
         }
 
-        self.next_confirm = Instant::now() + CONFIRM_INTERVAL;
+        self.next_lsn_confirm_at = Instant::now() + CONFIRM_INTERVAL;
         self.confirmed_lsn = self.writer.durable_lsn;
         self.reply_requested = false;
         let sent = self
-            .stream
+            .replication_connection
             .send_copy_data(&pgoutput::encode_status_update(
                 self.received_lsn,
                 self.confirmed_lsn,
@@ -564,12 +586,12 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
     }
 
     /// Checks the slot, the publication and the tables, and queues a heartbeat with the current lag.
-    async fn check_and_queue_heartbeat(&mut self) -> Result<(), StopReason> {
+    async fn check_source_and_heartbeat(&mut self) -> Result<(), StopReason> {
         let config = self.config;
-        let sql = &mut self.sql;
-        let slot = database_log_divergence::check_slot(
-            ReplicationSlot::find(sql, &config.slot).await?,
-            &config.slot,
+        let sql = &mut self.sql_connection;
+        let slot = database_log_divergence::check_slot_covers_position(
+            ReplicationSlot::find(sql, &config.slot_name).await?,
+            &config.slot_name,
             self.writer.wal_position_mut(),
         )?;
         let end = Box::pin(self.tracker.observe_catalog(sql, self.writer)).await?;

@@ -27,23 +27,24 @@ use sequor_postgres::quote_literal;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    DatabaseArgs, SourceArgs, StopReason, application_name, backfill,
+    DatabaseArgs, SourceArgs, StopReason, backfill,
     catalog::{Catalog, CatalogTable},
     check_prerequisites,
     connection::{Connection, PostgresError, SourceDatabase},
     database_log_divergence::{self, ReplayDeduplicator, ServerTimelineHistory},
     database_setup::{
-        CaptureConfig, ReplicationSlot, ensure_issues_auto_fixable, ensure_server_ready, ensure_tables_exist,
-        fix_issues, server_issues,
+        CaptureConfig, ReplicationSlot, auto_fix_setup_issues, ensure_issues_auto_fixable,
+        ensure_tables_exist, fail_on_server_issues, find_server_setting_issues,
     },
     log_writer::CaptureWriter,
     parse_capture_name,
     pgoutput::Lsn,
+    postgres_application_name,
     record_mapping::RecordMapping,
     replication_reader::ReplicationReader,
-    table_topics::{ensure_topics_are_unused, push_to_each_topic},
-    table_tracker::{add_tables, removal_reason},
-    take_over_slot, undecodable_wal,
+    table_topics::{broadcast_to_table_topics, ensure_topics_are_unused},
+    table_tracker::{removal_reason, store_new_tables},
+    terminate_stale_slot_reader, undecodable_wal,
 };
 
 /// How long to wait for the capture's lock before reporting its holder, and the delay before retrying after an outage.
@@ -105,13 +106,13 @@ pub(super) async fn run(args: RunArgs, global: &GlobalArgs) -> Result<(), CliErr
     let database = args.database.database();
     let config = args.config.into_config(&args.name, args.skip_unfit).expect("clap requires a source");
     with_client(global, async |client| {
-        let accepts_gap = args.accept_new_history;
+        let accepts_next_history_gap = args.accept_new_history;
         let mut runner = CaptureRunner {
             client,
             name: &args.name,
             database,
             config,
-            accepts_gap,
+            accepts_next_history_gap,
             allows_column_changes: args.change_columns,
             allows_table_removal: args.remove_tables,
             has_connected: false,
@@ -152,7 +153,7 @@ struct CaptureRunner<'a> {
     database: SourceDatabase,
     config: CaptureConfig,
     /// Whether to accept the next gap (`--accept-new-history`).
-    accepts_gap: bool,
+    accepts_next_history_gap: bool,
     allows_column_changes: bool,
     allows_table_removal: bool,
     /// Whether the database has accepted this process's address and credentials once. From then on, a rejection is
@@ -166,7 +167,7 @@ struct CaptureRunner<'a> {
 }
 
 impl CaptureRunner<'_> {
-    fn report_once(&mut self, message: String) {
+    fn report_progress_if_changed(&mut self, message: String) {
         if self.last_progress_message != message {
             print_progress(&message);
             self.last_progress_message = message;
@@ -180,14 +181,14 @@ impl CaptureRunner<'_> {
             let work = async {
                 loop {
                     if let Some(failure) = self.run_attempt(&lock).await? {
-                        self.report_once(format!("retrying: {failure}"));
+                        self.report_progress_if_changed(format!("retrying: {failure}"));
                         self.backoff = (self.backoff * 2).clamp(Duration::from_millis(50), BACKOFF_MAX);
                         sleep(self.backoff).await;
                     }
                 }
             };
             tokio::select! {
-                () = lock.lost() => self.report_once("lost the lock; waiting for it again".to_owned()),
+                () = lock.lost() => self.report_progress_if_changed("lost the lock; waiting for it again".to_owned()),
                 failure = work => return failure,
             }
         }
@@ -202,7 +203,7 @@ impl CaptureRunner<'_> {
                     .lock(&lock_name)
                     .allow_reserved_name()
                     .ttl(ttl)
-                    .value(connection::process_name())
+                    .value(connection::default_process_name())
                     .acquire(),
             );
 
@@ -213,7 +214,7 @@ impl CaptureRunner<'_> {
                         if let Some(holder) =
                             client.locks().holders(&lock_name).await.unwrap_or_default().first()
                         {
-                            self.report_once(format!(
+                            self.report_progress_if_changed(format!(
                                 "waiting to take over from {}. If that process is dead, its lock expires within \
                                  its --ttl",
                                 holder.value.escape_ascii()
@@ -227,7 +228,7 @@ impl CaptureRunner<'_> {
 
             match result {
                 Err(error) if error.is_outage() => {
-                    self.report_once(format!("waiting for the cluster: {error}"));
+                    self.report_progress_if_changed(format!("waiting for the cluster: {error}"));
                 }
                 result => return Ok(result?),
             }
@@ -251,7 +252,7 @@ impl CaptureRunner<'_> {
             Ok((producer, None, tables)) => {
                 // Do not retry failures when creating a new capture, because the user who starts it can read the error
                 // right away.
-                let capture = self.new_capture(producer.initial_state().next.0 > 0).await?;
+                let capture = self.prepare_new_capture_state(producer.initial_state().next.0 > 0).await?;
                 let mut writer = CaptureWriter::new(lock, producer, (capture, Revision(0)), tables);
                 // Store the capture before creating its slot, so that the slot can never be orphaned.
                 writer.pending_heartbeat = Some(CdcProgress {
@@ -266,7 +267,7 @@ impl CaptureRunner<'_> {
             Ok(()) => None,
             Err(StopReason::Gap(gap)) => {
                 writer.capture.gap = Some(gap.clone());
-                (!self.accepts_gap).then(|| self.gap_failure(&gap))
+                (!self.accepts_next_history_gap).then(|| self.history_gap_error(&gap))
             }
             Err(StopReason::ConfigMismatch(reason)) => {
                 return Err(
@@ -284,11 +285,11 @@ impl CaptureRunner<'_> {
         };
 
         // Write the records that were already read, together with the reason for stopping.
-        let written = if writer.is_usable() { writer.flush().await } else { Ok(()) };
+        let written = if writer.has_no_failed_txn() { writer.flush().await } else { Ok(()) };
         written.err().or(stopped).map_or(Ok(None), retry_if_transient)
     }
 
-    fn gap_failure(&self, gap: &CdcGap) -> CliError {
+    fn history_gap_error(&self, gap: &CdcGap) -> CliError {
         CliExitCode::Precondition.with_message(format!(
             "the capture {} stopped: {}. To continue with the changes that the database still has, start it once \
              with --accept-new-history, which appends a record that marks the gap",
@@ -326,9 +327,16 @@ impl CaptureRunner<'_> {
     }
 
     /// Checks the database's prerequisites, and returns the state of a new capture.
-    async fn new_capture(&self, existed_before: bool) -> Result<CdcState, CliError> {
-        let CaptureConfig { source, mapping, topic_prefix, slot, publication, backfills_outbox, .. } =
-            self.config.clone();
+    async fn prepare_new_capture_state(&self, existed_before: bool) -> Result<CdcState, CliError> {
+        let CaptureConfig {
+            source,
+            mapping,
+            topic_prefix,
+            slot_name: slot,
+            publication_name: publication,
+            backfills_outbox,
+            ..
+        } = self.config.clone();
         let (issues, sql, catalog) = check_prerequisites(&self.database, Some(&self.config)).await?;
         ensure_issues_auto_fixable(&issues)?;
         let mut sql = sql.expect("a missing replication connection is an unmet prerequisite");
@@ -370,8 +378,8 @@ impl CaptureRunner<'_> {
         }
 
         let gap = gap_if_slot_was_read(&mut sql, &slot).await?;
-        if let Some(gap) = gap.as_ref().filter(|_| !self.accepts_gap) {
-            return Err(self.gap_failure(gap));
+        if let Some(gap) = gap.as_ref().filter(|_| !self.accepts_next_history_gap) {
+            return Err(self.history_gap_error(gap));
         }
 
         let name = self.name.to_owned();
@@ -401,51 +409,54 @@ impl CaptureRunner<'_> {
         lock: &Lock,
         writer: &mut CaptureWriter<'_>,
     ) -> Result<(), StopReason> {
-        let app_name = application_name(self.client, lock);
+        let app_name = postgres_application_name(self.client, lock);
         let (mut stream, mut sql) = self.connect(&app_name).await?;
         self.has_connected = true;
-        ensure_server_ready(&server_issues(&mut sql).await?)?;
+        fail_on_server_issues(&find_server_setting_issues(&mut sql).await?)?;
 
         let mut server = ServerTimelineHistory::query(&mut stream).await?;
         let hosts = self.database.host_count();
         let capture = &writer.capture;
         let is_former = capture.system == server.system_identifier
             && capture.position.as_ref().is_some_and(|it| server.timeline < it.timeline);
-        if is_former && hosts > 1 && (!self.accepts_gap || self.database.host_rotation_count < hosts) {
+        if is_former
+            && hosts > 1
+            && (!self.accepts_next_history_gap || self.database.host_rotation_count < hosts)
+        {
             self.database.host_rotation_count += 1;
             let reason = "this host is a former primary; another host may be the current one. If none is, pass \
                  --accept-new-history";
             return Err(CliExitCode::Unreachable.with_message(reason).into());
         }
-        if let Some(gap) = writer.capture.gap.clone().filter(|_| !self.accepts_gap) {
+        if let Some(gap) = writer.capture.gap.clone().filter(|_| !self.accepts_next_history_gap) {
             return Err(gap.into());
         }
 
-        let catalog = Catalog::read(&mut sql, &self.config, &writer.table_ids()).await?;
-        self.check_config_matches(writer, &catalog, &server.system_identifier)?;
-        self.check_server_matches(&mut writer.capture, &server)?;
-        take_over_slot(&mut sql, &self.config.slot, &app_name).await?;
+        let catalog = Catalog::read(&mut sql, &self.config, &writer.table_oids()).await?;
+        self.check_config_matches_stored(writer, &catalog, &server.system_identifier)?;
+        self.check_system_identifier(&mut writer.capture, &server)?;
+        terminate_stale_slot_reader(&mut sql, &self.config.slot_name, &app_name).await?;
         if writer.capture.position.is_none() || writer.capture.gap.is_some() {
             Box::pin(self.init_publication_and_slot((&mut sql, &app_name), &server, &catalog, writer))
                 .await?;
             server = ServerTimelineHistory::query(&mut stream).await?;
         }
 
-        let position = server.resume_position(writer.wal_position_mut())?;
+        let position = server.map_to_current_timeline(writer.wal_position_mut())?;
         let config = self.config.clone();
-        let slot = ReplicationSlot::find(&mut sql, &config.slot).await?;
-        let slot = database_log_divergence::check_slot(slot, &config.slot, &position)?;
+        let slot = ReplicationSlot::find(&mut sql, &config.slot_name).await?;
+        let slot = database_log_divergence::check_slot_covers_position(slot, &config.slot_name, &position)?;
         let replay = ReplayDeduplicator::new(self.client, &writer.capture, &position, &slot).await?;
 
         // After a failover, the database reuses the LSNs from the position on.
         for table in
-            writer.tables().values().filter(|it| it.since > position.end).cloned().collect::<Vec<_>>()
+            writer.tables_by_oid().values().filter(|it| it.since > position.end).cloned().collect::<Vec<_>>()
         {
-            writer.store_table(CdcTable { since: position.end, ..table }).await?;
+            writer.buffer_table_state(CdcTable { since: position.end, ..table }).await?;
         }
 
         writer.capture.position = Some(position);
-        Box::pin(self.adopt_config(&mut sql, writer)).await?;
+        Box::pin(self.apply_config_changes(&mut sql, writer)).await?;
         Box::pin(backfill::begin_pending_backfill(&mut sql, &config, writer)).await?;
         let mut reader = ReplicationReader::start(
             self.client,
@@ -456,7 +467,7 @@ impl CaptureRunner<'_> {
         )
         .await?;
 
-        self.report_once(format!(
+        self.report_progress_if_changed(format!(
             "capturing {} from {}. `sequor tail -f --producer {}` prints the records",
             config.source,
             self.database.display_name,
@@ -470,7 +481,7 @@ impl CaptureRunner<'_> {
         let mut has_caught_up = false;
         let ended = reader.run(replay, server.wal_end_lsn, &mut has_caught_up).await;
         if has_caught_up {
-            self.accepts_gap = false;
+            self.accepts_next_history_gap = false;
             self.uses_database_encoding = false;
             self.backoff = Duration::ZERO;
         }
@@ -478,24 +489,28 @@ impl CaptureRunner<'_> {
     }
 
     /// Publishes and stores the tables that are new on the command line, and stores the other options.
-    async fn adopt_config(
+    async fn apply_config_changes(
         &self,
         sql: &mut Connection,
         writer: &mut CaptureWriter<'_>,
     ) -> Result<(), StopReason> {
         let config = &self.config;
-        let stored = writer.table_ids();
+        let stored = writer.table_oids();
         let catalog = Catalog::read(sql, config, &stored).await?;
-        database_log_divergence::check_publication(&catalog, &config.publication, writer)?;
+        database_log_divergence::check_publication_unchanged(&catalog, &config.publication_name, writer)?;
 
-        let is_known = |name: &str| writer.capture.source.tables().iter().any(|known| known == name);
-        let added = catalog.command_line_tables().filter(|table| !stored.contains(&table.id));
+        let is_known = |name: &str| writer.capture.source.table_names().iter().any(|known| known == name);
+        let added = catalog.configured_tables().filter(|table| !stored.contains(&table.id));
         let added: Vec<_> =
-            added.filter(|table| !catalog.command_line_name(table.id).is_some_and(is_known)).collect();
+            added.filter(|table| !catalog.configured_table_name(table.id).is_some_and(is_known)).collect();
         if !added.is_empty() {
-            fix_issues(
+            auto_fix_setup_issues(
                 sql,
-                &[config.backfill_issues(&catalog, &added), config.setup_issues(&catalog, &added)].concat(),
+                &[
+                    config.missing_backfill_privileges(&catalog, &added),
+                    config.setup_issues(&catalog, &added),
+                ]
+                .concat(),
             )
             .await?;
         }
@@ -506,7 +521,7 @@ impl CaptureRunner<'_> {
         capture.value = value;
         capture.excluded_columns = exclude_column;
         capture.exclusion_aliases.retain(|alias| capture.excluded_columns.contains(&alias.argument));
-        add_tables(config, &Catalog::read(sql, config, &stored).await?, writer).await?;
+        store_new_tables(config, &Catalog::read(sql, config, &stored).await?, writer).await?;
 
         let capture = &mut writer.capture;
         capture.source = config.source.clone();
@@ -516,13 +531,14 @@ impl CaptureRunner<'_> {
 
     /// Rejects command-line flags that do not match the stored capture, as a likely user mistake. The mismatch is not
     /// recorded, because the next process may have the right flags.
-    fn check_config_matches(
+    fn check_config_matches_stored(
         &self,
         writer: &CaptureWriter<'_>,
         catalog: &Catalog,
         system: &str,
     ) -> Result<(), StopReason> {
-        let CaptureConfig { source, mapping, slot, publication, .. } = &self.config;
+        let CaptureConfig { source, mapping, slot_name: slot, publication_name: publication, .. } =
+            &self.config;
         let capture = &writer.capture;
         let mismatch = |reason: String| Err(StopReason::ConfigMismatch(reason));
         if (&capture.slot, &capture.publication) != (slot, publication) {
@@ -534,7 +550,7 @@ impl CaptureRunner<'_> {
             return mismatch(format!(
                 "the capture has so far run with `{}`. With a different --topic-prefix, the readers of its topics \
                  would miss changes. Start a second capture with another name instead",
-                capture.to_flags()
+                capture.to_cli_flags()
             ));
         }
 
@@ -551,16 +567,17 @@ impl CaptureRunner<'_> {
         }
 
         // On another server, a missing table suggests a wrong address rather than a dropped table.
-        let known = if capture.system == system { capture.source.tables() } else { &[] };
+        let known = if capture.system == system { capture.source.table_names() } else { &[] };
         if let Err(missing) = ensure_tables_exist(catalog, known) {
             return mismatch(missing.to_string());
         }
 
         let is_left_out = |table: &&CdcTable| {
             removal_reason(catalog, table) == Some("deselected")
-                && capture.source.tables().contains(&table.given_name)
+                && capture.source.table_names().contains(&table.given_name)
         };
-        if let Some(table) = writer.tables().values().find(is_left_out).filter(|_| !self.allows_table_removal)
+        if let Some(table) =
+            writer.tables_by_oid().values().find(is_left_out).filter(|_| !self.allows_table_removal)
         {
             return mismatch(format!(
                 "the capture has so far run with `{}`. To stop capturing {}, pass --remove-tables",
@@ -569,7 +586,7 @@ impl CaptureRunner<'_> {
         }
 
         let mut returned =
-            catalog.command_line_tables().filter(|table| capture.removed_outboxes.contains(&table.id));
+            catalog.configured_tables().filter(|table| capture.removed_outboxes.contains(&table.id));
         if let Some(table) = returned.next().filter(|_| self.config.backfills_outbox) {
             return mismatch(format!(
                 "the outbox {} was captured before, so the log may already contain its rows. Pass --from-now to skip \
@@ -585,17 +602,17 @@ impl CaptureRunner<'_> {
             return mismatch(format!(
                 "the capture has so far run with `{}`. A different --key, --value or --exclude-column changes the \
                  records that its consumers get. If that is intended, pass --change-columns",
-                capture.to_flags()
+                capture.to_cli_flags()
             ));
         }
 
-        let issues = self.config.exclusion_issues(catalog, &capture.excluded_columns);
+        let issues = self.config.column_exclusion_issues(catalog, &capture.excluded_columns);
         issues.first().map_or(Ok(()), |issue| mismatch(issue.to_string()))
     }
 
     /// Rejects a server with another system identifier. It is not recorded as a gap unless the user accepts one,
     /// because the next process may have the right address.
-    fn check_server_matches(
+    fn check_system_identifier(
         &self,
         capture: &mut CdcState,
         server: &ServerTimelineHistory,
@@ -608,7 +625,7 @@ impl CaptureRunner<'_> {
             "the server at {} is not the one that the capture read at {}: its system identifier is {}, not {}",
             self.database.display_name, capture.database, server.system_identifier, capture.system
         );
-        if !self.accepts_gap {
+        if !self.accepts_next_history_gap {
             return Err(StopReason::ConfigMismatch(format!(
                 "{what}. If the database has moved there or pg_upgrade has upgraded it, pass --accept-new-history"
             )));
@@ -633,19 +650,19 @@ impl CaptureRunner<'_> {
         let config = &self.config;
         let gap = writer.capture.gap.clone();
         let is_removed =
-            |id| writer.tables().get(id).is_some_and(|table| removal_reason(catalog, table).is_some());
+            |id| writer.tables_by_oid().get(id).is_some_and(|table| removal_reason(catalog, table).is_some());
         let tables: Vec<_> = catalog.tables.iter().filter(|table| !is_removed(&table.id)).collect();
         let mut issues = config.setup_issues(catalog, &tables);
-        issues.extend(config.slot_issue(sql).await?);
+        issues.extend(config.find_slot_setup_issue(sql).await?);
         issues.extend(config.generated_columns_issue(catalog));
-        fix_issues(sql, &issues).await?;
+        auto_fix_setup_issues(sql, &issues).await?;
 
         let before =
             writer.capture.position.clone().filter(|_| writer.capture.system == server.system_identifier);
-        let (slot, is_slot_kept) = match ReplicationSlot::find(sql, &config.slot).await? {
+        let (slot, is_slot_kept) = match ReplicationSlot::find(sql, &config.slot_name).await? {
             Some(slot) if slot.is_invalidated => {
-                ReplicationSlot::drop(sql, &config.slot).await?;
-                (ReplicationSlot::create(sql, &config.slot).await?, false)
+                ReplicationSlot::drop(sql, &config.slot_name).await?;
+                (ReplicationSlot::create(sql, &config.slot_name).await?, false)
             }
             Some(mut slot) => {
                 if gap.as_ref().is_some_and(|gap| gap.is_undecodable) {
@@ -657,17 +674,17 @@ impl CaptureRunner<'_> {
                         from,
                     ))
                     .await?;
-                    slot = ReplicationSlot::find(sql, &config.slot).await?.unwrap_or(slot);
+                    slot = ReplicationSlot::find(sql, &config.slot_name).await?.unwrap_or(slot);
                 }
 
                 print_progress(&format!(
                     "using the existing slot {}, starting at {}",
-                    config.slot,
+                    config.slot_name,
                     Lsn(slot.confirmed_lsn)
                 ));
                 (slot, true)
             }
-            None => (ReplicationSlot::create(sql, &config.slot).await?, false),
+            None => (ReplicationSlot::create(sql, &config.slot_name).await?, false),
         };
 
         let is_recreated = writer.capture.is_recreated && writer.capture.position.is_none();
@@ -677,17 +694,22 @@ impl CaptureRunner<'_> {
             None => 0,
         };
 
-        let catalog = Catalog::read(sql, config, &writer.table_ids()).await?;
-        for table in writer.tables().values().cloned().collect::<Vec<_>>() {
+        let catalog = Catalog::read(sql, config, &writer.table_oids()).await?;
+        for table in writer.tables_by_oid().values().cloned().collect::<Vec<_>>() {
             let now = catalog.table(table.schema.id);
             let publication_fingerprint = now.map(CatalogTable::publication_fingerprint);
             // The record for the gap covers any rewrite, and another server has other files.
             writer
-                .store_table(CdcTable { since: 0, publication_fingerprint, files: BTreeMap::new(), ..table })
+                .buffer_table_state(CdcTable {
+                    since: 0,
+                    publication_fingerprint,
+                    files: BTreeMap::new(),
+                    ..table
+                })
                 .await?;
         }
 
-        add_tables(config, &catalog, writer).await?;
+        store_new_tables(config, &catalog, writer).await?;
         let deleted = "the capture was deleted and created again. The changes in between are missing";
         if let Some(what) =
             gap.map(|gap| gap.description).or_else(|| is_recreated.then(|| deleted.to_owned()))
@@ -697,9 +719,9 @@ impl CaptureRunner<'_> {
             let record =
                 Record::new(value.to_string()).with_header("op", "new-history").with_header("txn", "end");
             writer.push(&record).await?;
-            push_to_each_topic(writer, &record).await?;
+            broadcast_to_table_topics(writer, &record).await?;
             print_progress(&format!("resuming at {from}, and appending a record that marks the gap: {what}"));
-            self.accepts_gap = false;
+            self.accepts_next_history_gap = false;
         }
 
         let position = SourceWalPosition {

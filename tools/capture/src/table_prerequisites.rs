@@ -17,18 +17,22 @@ const GENERATED_COLUMNS_VERSION: u32 = 18;
 const WRITES_FAIL: &str = "While it is published, each UPDATE and DELETE of it fails";
 
 impl CaptureConfig {
-    pub(super) fn captures_all_changes(&self) -> bool {
+    pub(super) fn is_table_capture(&self) -> bool {
         matches!(self.source, CdcSource::Tables(_))
     }
 
     /// Returns the unmet prerequisites of `tables` and of the publication.
     pub(super) fn setup_issues(&self, catalog: &Catalog, tables: &[&CatalogTable]) -> Vec<SetupIssue> {
-        let of_tables = tables.iter().flat_map(|table| self.table_issues(catalog, table));
+        let of_tables = tables.iter().flat_map(|table| self.table_setup_issues(catalog, table));
         of_tables.chain(self.publication_issues(catalog, tables)).collect()
     }
 
     /// Returns the privileges that are missing to read the existing rows of an outbox.
-    pub(super) fn backfill_issues(&self, catalog: &Catalog, tables: &[&CatalogTable]) -> Vec<SetupIssue> {
+    pub(super) fn missing_backfill_privileges(
+        &self,
+        catalog: &Catalog,
+        tables: &[&CatalogTable],
+    ) -> Vec<SetupIssue> {
         let role = &catalog.role;
         let mut issues = Vec::new();
         for CatalogTable { quoted, may_read, hides_rows, .. } in
@@ -46,7 +50,7 @@ impl CaptureConfig {
 
     /// Returns the issues of `--exclude-column` arguments other than those in `known`. A misspelled name would put the
     /// column into the log.
-    pub(super) fn exclusion_issues(&self, catalog: &Catalog, known: &[String]) -> Vec<SetupIssue> {
+    pub(super) fn column_exclusion_issues(&self, catalog: &Catalog, known: &[String]) -> Vec<SetupIssue> {
         let issue = |pattern: &String| {
             let columns =
                 catalog.tables.iter().flat_map(|table| table.columns.iter().map(move |it| (table, it)));
@@ -55,7 +59,7 @@ impl CaptureConfig {
                 .collect();
             let is_needed = matched.iter().any(|(table, column)| {
                 let mut needed =
-                    table.root_part().key.iter().chain(&self.mapping.key).chain(&self.mapping.value);
+                    table.root_partition().key.iter().chain(&self.mapping.key).chain(&self.mapping.value);
                 needed.any(|name| *name == column.name)
             });
             let what = match (matched.is_empty(), is_needed) {
@@ -74,9 +78,9 @@ impl CaptureConfig {
     }
 
     /// Returns what works on this server, but will make the application fail after an upgrade.
-    pub(super) fn upgrade_warnings(&self, catalog: &Catalog) -> Vec<String> {
+    pub(super) fn postgres_upgrade_warnings(&self, catalog: &Catalog) -> Vec<String> {
         let is_affected = |table: &&CatalogTable| {
-            (self.needs_full_identity(table) || table.parts.iter().any(|part| part.identity == 'f'))
+            (self.needs_replica_identity_full(table) || table.parts.iter().any(|part| part.identity == 'f'))
                 && table.columns.iter().any(|column| !column.is_dropped && !column.generated.is_empty())
         };
 
@@ -88,44 +92,44 @@ impl CaptureConfig {
                 self.publish_generated_columns_sql()
             )
         };
-        let applies = self.captures_all_changes() && catalog.server_version < GENERATED_COLUMNS_VERSION;
+        let applies = self.is_table_capture() && catalog.server_version < GENERATED_COLUMNS_VERSION;
         catalog.tables.iter().filter(|_| applies).filter(is_affected).map(warning).collect()
     }
 
     fn publish_generated_columns_sql(&self) -> String {
         format!(
             "ALTER PUBLICATION {} SET (publish_generated_columns = stored)",
-            quote_identifier(&self.publication)
+            quote_identifier(&self.publication_name)
         )
     }
 
     /// Returns the fix for the capture's own publication, if it dates from before an upgrade and so omits generated
     /// columns. Otherwise a later migration that adds such a column could make the application fail.
     pub(super) fn generated_columns_issue(&self, catalog: &Catalog) -> Option<SetupIssue> {
-        let is_supported = self.captures_all_changes() && catalog.server_version >= GENERATED_COLUMNS_VERSION;
-        (is_supported && self.may_alter_publication(catalog) && !catalog.has_generated_columns()).then(|| {
-            SetupIssue {
+        let is_supported = self.is_table_capture() && catalog.server_version >= GENERATED_COLUMNS_VERSION;
+        (is_supported && self.may_alter_publication(catalog) && !catalog.streams_generated_columns()).then(
+            || SetupIssue {
                 is_auto_fixed: true,
                 ..setup_issue("the publication omits generated columns", self.publish_generated_columns_sql())
-            }
-        })
+            },
+        )
     }
 
     /// Returns whether the stream has stored generated columns, or will have them once the publication is created.
     fn publishes_generated_columns(&self, catalog: &Catalog) -> bool {
         match &catalog.publication {
             Some(publication) => publication.has_generated_columns,
-            None => self.captures_all_changes() && catalog.server_version >= GENERATED_COLUMNS_VERSION,
+            None => self.is_table_capture() && catalog.server_version >= GENERATED_COLUMNS_VERSION,
         }
     }
 
     /// Returns whether the capture may alter the existing publication.
     pub(super) fn may_alter_publication(&self, catalog: &Catalog) -> bool {
-        self.publication.starts_with(NAME_PREFIX)
+        self.publication_name.starts_with(NAME_PREFIX)
             && catalog.publication.as_ref().is_some_and(|it| it.is_owned)
     }
 
-    fn table_issues(&self, catalog: &Catalog, table: &CatalogTable) -> Vec<SetupIssue> {
+    fn table_setup_issues(&self, catalog: &Catalog, table: &CatalogTable) -> Vec<SetupIssue> {
         let name = &table.quoted;
         if table.parts.iter().any(|part| !part.is_logged) {
             let what = format!(
@@ -154,7 +158,7 @@ impl CaptureConfig {
             }
         }
 
-        if self.captures_all_changes() {
+        if self.is_table_capture() {
             // The root's replica identity determines what the stream says about the rows of all partitions.
             let parts = table.parts.iter().filter(|part| part.file != 0 || part.id == table.id);
             issues.extend(parts.filter_map(|part| self.replica_identity_issue(catalog, table, part)));
@@ -184,8 +188,8 @@ impl CaptureConfig {
 
     /// Returns whether `--key` or `--value` need REPLICA IDENTITY FULL. Without it, a DELETE carries only the key
     /// columns, and an UPDATE omits unchanged TOASTed values.
-    fn needs_full_identity(&self, table: &CatalogTable) -> bool {
-        self.mapping.key.as_ref().is_some_and(|name| !table.root_part().key.contains(name))
+    fn needs_replica_identity_full(&self, table: &CatalogTable) -> bool {
+        self.mapping.key.as_ref().is_some_and(|name| !table.root_partition().key.contains(name))
             || table.columns.iter().any(|it| it.is_toastable && self.mapping.value.as_ref() == Some(&it.name))
     }
 
@@ -199,7 +203,7 @@ impl CaptureConfig {
         let name = &part.quoted;
         let is_full = part.identity == 'f';
         let set_identity = |identity: &str| format!("ALTER TABLE {name} REPLICA IDENTITY {identity}");
-        let needs_full = self.needs_full_identity(table);
+        let needs_full = self.needs_replica_identity_full(table);
         let is_strict = catalog.server_version >= GENERATED_COLUMNS_VERSION;
         let unpublished = table.columns.iter().find(|column| {
             let is_in_identity = part.key.contains(&column.name) || is_strict && (is_full || needs_full);
@@ -228,7 +232,7 @@ impl CaptureConfig {
         } else if needs_full {
             let what = format!("not every change of {name} includes the column for --key or --value");
             setup_issue(what, set_identity("FULL"))
-        } else if table.root_part().identity == 'f' {
+        } else if table.root_partition().identity == 'f' {
             let what = format!(
                 "{} has REPLICA IDENTITY FULL, but its partition {name} does not, so old rows would have wrong NULLs",
                 table.quoted
@@ -242,7 +246,7 @@ impl CaptureConfig {
                     setup_issue(format!("{what}. Add a primary key, or use whole rows"), set_identity("FULL"))
                 }
             }
-        } else if table.root_part().key.iter().any(|column| !part.key.contains(column)) {
+        } else if table.root_partition().key.iter().any(|column| !part.key.contains(column)) {
             let what =
                 format!("the replica identity of the partition {name} lacks the key of {}", table.quoted);
             setup_issue(what, set_identity("FULL"))
@@ -254,9 +258,9 @@ impl CaptureConfig {
     }
 
     fn publication_issues(&self, catalog: &Catalog, tables: &[&CatalogTable]) -> Vec<SetupIssue> {
-        let name = &self.publication;
-        let quoted_name = quote_identifier(&self.publication);
-        let publish = if self.captures_all_changes() { "insert, update, delete, truncate" } else { "insert" };
+        let name = &self.publication_name;
+        let quoted_name = quote_identifier(&self.publication_name);
+        let publish = if self.is_table_capture() { "insert, update, delete, truncate" } else { "insert" };
         let Some(publication) = &catalog.publication else {
             let all: Vec<_> = tables.iter().map(|table| &*table.quoted).collect();
             let of = if all.is_empty() { String::new() } else { format!(" FOR TABLE {}", all.join(", ")) };
@@ -300,7 +304,7 @@ impl CaptureConfig {
 
             if table.published_by.is_empty() {
                 // Publishing a table that is not ready could make the application's writes fail.
-                if self.table_issues(catalog, table).iter().any(|issue| !issue.is_auto_fixed) {
+                if self.table_setup_issues(catalog, table).iter().any(|issue| !issue.is_auto_fixed) {
                     issues.push(setup_issue(
                         format!("{quoted} cannot be published yet, so its changes are missing"),
                         "",

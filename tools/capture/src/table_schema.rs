@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 
 use super::{
     catalog::{Catalog, CatalogColumn, CatalogTable, xid_precedes},
-    column_exclusion::exclude_columns,
+    column_exclusion::mark_excluded_columns,
     connection::{Connection, into_column_array},
-    pgoutput::{Relation, RelationColumn, mapped_type_id},
+    pgoutput::{Relation, RelationColumn, non_string_type_oid_or_zero},
     record_mapping::{is_excluded, json_value, with_change_headers},
     table_topics::table_topic,
 };
@@ -30,21 +30,21 @@ pub(super) fn current_schema(
     capture: &CdcState,
 ) -> CdcSchema {
     let published =
-        table.columns.iter().filter(|column| column.is_published(catalog.has_generated_columns()));
+        table.columns.iter().filter(|column| column.is_published(catalog.streams_generated_columns()));
     let column = |column: &CatalogColumn| CdcColumn {
         id: column.id,
         name: column.name.clone(),
         type_id: column.type_id,
         type_modifier: column.type_modifier,
-        base_type_id: mapped_type_id(column.base_type_id),
-        is_key: table.root_part().key.contains(&column.name),
+        base_type_id: non_string_type_oid_or_zero(column.base_type_id),
+        is_key: table.root_partition().key.contains(&column.name),
         excluded_by: None,
     };
 
     let topic = capture.topic_prefix.as_ref().map(|it| table_topic(it, &table.namespace, &table.name));
     let mut schema =
         CdcSchema { id: table.id, name: table.name.clone(), topic, columns: published.map(column).collect() };
-    exclude_columns(capture, &mut schema, stored, Some(table));
+    mark_excluded_columns(capture, &mut schema, stored, Some(table));
     schema
 }
 
@@ -62,19 +62,19 @@ impl Candidate<'_> {
     }
 
     /// Returns whether the column existed both before and after the change.
-    fn exists_before_and_after(&self) -> bool {
+    fn is_in_old_and_new_schema(&self) -> bool {
         self.stored_column.is_some() && self.current_column.is_some_and(|it| it.is_published(false))
     }
 
     /// Returns whether this is the `described` column of a change in the transaction `xid`, rather than one of the
     /// `later` candidates.
-    fn matches_described_column(&self, described: &RelationColumn, xid: u32, later: &[Self]) -> bool {
+    fn matches_relation_column(&self, described: &RelationColumn, xid: u32, later: &[Self]) -> bool {
         // The description cannot skip a certain column, so a namesake beyond one is another column.
         let later =
-            &later[..later.iter().position(Self::exists_before_and_after).map_or(later.len(), |at| at + 1)];
+            &later[..later.iter().position(Self::is_in_old_and_new_schema).map_or(later.len(), |at| at + 1)];
         let has_name = self.has_name(&described.name);
         if has_name != later.iter().any(|other| other.has_name(&described.name)) {
-            return has_name || self.exists_before_and_after();
+            return has_name || self.is_in_old_and_new_schema();
         }
 
         match self.current_column {
@@ -87,7 +87,12 @@ impl Candidate<'_> {
 }
 
 /// Returns the number of each described column. Columns are described in the order of their numbers.
-fn column_ids(stored: &CdcTable, relation: &Relation, now: Option<&CatalogTable>, xid: u32) -> Vec<u16> {
+fn resolve_relation_column_ids(
+    stored: &CdcTable,
+    relation: &Relation,
+    now: Option<&CatalogTable>,
+    xid: u32,
+) -> Vec<u16> {
     let known = &stored.schema.columns;
     // A dropped column that the stored schema lacks is a candidate only if it may have been added since.
     let newest = known.last().filter(|_| stored.is_announced).map_or(0, |column| column.id);
@@ -111,7 +116,7 @@ fn column_ids(stored: &CdcTable, relation: &Relation, now: Option<&CatalogTable>
             rest = later;
             // The catalog has every column, so the later candidates must suffice for the rest of the description.
             let is_needed = now.is_some() && later.len() < relation.columns.len() - index;
-            if is_needed || first.matches_described_column(described, xid, later) {
+            if is_needed || first.matches_relation_column(described, xid, later) {
                 return first.column_id;
             }
         }
@@ -129,14 +134,14 @@ pub(super) fn schema_at_transaction(
     (now, xid): (Option<&CatalogTable>, u32),
     capture: &CdcState,
 ) -> (CdcSchema, Option<u32>) {
-    let ids = column_ids(stored, relation, now, xid);
+    let ids = resolve_relation_column_ids(stored, relation, now, xid);
     let dropped = ids.iter().filter_map(|id| now?.column(*id)).filter(|column| column.is_dropped);
     let mut alterations: Vec<_> = dropped.map(|column| column.xid).collect();
     let mut key: Vec<_> = stored.schema.columns.iter().filter(|it| it.is_key).map(|it| it.id).collect();
     if let Some(now) = now
-        && let Some(created) = now.root_part().key_xid.filter(|_| !relation.has_key)
+        && let Some(created) = now.root_partition().key_xid.filter(|_| !relation.has_key)
     {
-        let current = now.columns.iter().filter(|column| now.root_part().key.contains(&column.name));
+        let current = now.columns.iter().filter(|column| now.root_partition().key.contains(&column.name));
         let current: Vec<_> = current.map(|column| column.id).collect();
         if xid_precedes(created, xid) {
             key = current;
@@ -161,14 +166,14 @@ pub(super) fn schema_at_transaction(
     let name = relation.qualified_name();
     let topic = capture.topic_prefix.as_ref().map(|it| table_topic(it, &namespace, &name));
     let mut schema = CdcSchema { id: relation.id, name, topic, columns };
-    exclude_columns(capture, &mut schema, &stored.schema, now);
+    mark_excluded_columns(capture, &mut schema, &stored.schema, now);
     let upcoming = alterations.into_iter().filter(|other| !xid_precedes(*other, xid));
     (schema, upcoming.min_by_key(|other| other.wrapping_sub(xid)))
 }
 
 /// Returns whether the transaction `xid` has replaced a column by one with the same name, type and position. The stream
 /// then describes the table in the same way before and after, so the `schema` of a change in it is a guess.
-pub(super) fn has_ambiguous_column(
+pub(super) fn has_recreated_column(
     stored: &CdcSchema,
     schema: &CdcSchema,
     now: &CatalogTable,
@@ -182,7 +187,7 @@ pub(super) fn has_ambiguous_column(
 }
 
 /// Returns a record about a whole table. Its value has the table's OID and name, and `fields`.
-pub(super) fn table_record(op: &'static str, schema: &CdcSchema, mut fields: Value) -> Record {
+pub(super) fn table_event_record(op: &'static str, schema: &CdcSchema, mut fields: Value) -> Record {
     fields["id"] = schema.id.into();
     fields["table"] = schema.name.clone().into();
     with_change_headers(Record::new(fields.to_string()).with_key(schema.name.clone()), op, schema)
@@ -190,7 +195,7 @@ pub(super) fn table_record(op: &'static str, schema: &CdcSchema, mut fields: Val
 
 /// Returns the record that announces `schema`. A column that is not in the announced schema of `stored` also has the
 /// value that `ADD COLUMN … DEFAULT` has given to the existing rows, or a mark if the catalog no longer tells.
-pub(super) async fn schema_record(
+pub(super) async fn schema_change_record(
     sql: &mut Connection,
     schema: &CdcSchema,
     stored: &CdcTable,

@@ -15,7 +15,7 @@ use sequor_client::{
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{catalog::Catalog, log_writer::CaptureWriter, table_schema::table_record};
+use super::{catalog::Catalog, log_writer::CaptureWriter, table_schema::table_event_record};
 
 /// Maximum length of a prefix in bytes. It leaves room for two identifiers of the maximum length.
 const PREFIX_BYTES_MAX: usize = 127;
@@ -60,15 +60,16 @@ pub(super) fn table_topic(prefix: &str, namespace: &str, name: &str) -> String {
 /// Returns the last record for a table's `old` topic, if its `new` schema has another one.
 pub(super) fn topic_rename_record(old: &CdcSchema, new: &CdcSchema) -> Option<Record> {
     (old.topic.is_some() && old.topic != new.topic)
-        .then(|| table_record("renamed", old, json!({ "to": new.name, "topic": new.topic })))
+        .then(|| table_event_record("renamed", old, json!({ "to": new.name, "topic": new.topic })))
 }
 
 /// Buffers a copy of a record about the whole capture for the topic of each table.
-pub(super) async fn push_to_each_topic(
+pub(super) async fn broadcast_to_table_topics(
     writer: &mut CaptureWriter<'_>,
     record: &Record,
 ) -> Result<(), CliError> {
-    let topics: BTreeSet<_> = writer.tables().values().filter_map(|it| it.schema.topic.clone()).collect();
+    let topics: BTreeSet<_> =
+        writer.tables_by_oid().values().filter_map(|it| it.schema.topic.clone()).collect();
     for topic in topics {
         writer.push(&record.clone().with_topic(topic)).await?;
     }

@@ -26,7 +26,7 @@ use super::{
     log_writer::CaptureWriter,
     pgoutput::Relation,
     table_schema::{
-        current_schema, has_ambiguous_column, schema_at_transaction, schema_record, table_record,
+        current_schema, has_recreated_column, schema_at_transaction, schema_change_record, table_event_record,
     },
     table_topics::topic_rename_record,
 };
@@ -40,7 +40,7 @@ const WARNING_CHARS_MAX: usize = 500;
 
 /// A new state of a table, or `None` if it leaves the capture, and the records that announce it.
 pub(super) struct TableUpdate {
-    pub(super) id: u32,
+    pub(super) table_oid: u32,
     pub(super) table: Option<CdcTable>,
     pub(super) records: Vec<Record>,
 }
@@ -73,40 +73,42 @@ struct Observation {
 pub(super) struct TableTracker<'a> {
     config: &'a CaptureConfig,
     command_line_names: Vec<GivenName>,
-    descriptions: HashMap<u32, Description>,
+    descriptions_by_oid: HashMap<u32, Description>,
     /// The oldest observation that the stream has not reached.
     pending_observation: Option<Observation>,
 }
 
 /// Stores the published tables that the command line names, and that the capture does not have yet.
-pub(super) async fn add_tables(
+pub(super) async fn store_new_tables(
     config: &CaptureConfig,
     catalog: &Catalog,
     writer: &mut CaptureWriter<'_>,
 ) -> Result<(), CliError> {
-    for now in catalog.command_line_tables().filter(|table| !table.published_by.is_empty()) {
-        let given_name = catalog.command_line_name(now.id).unwrap_or_default().to_owned();
+    for now in catalog.configured_tables().filter(|table| !table.published_by.is_empty()) {
+        let given_name = catalog.configured_table_name(now.id).unwrap_or_default().to_owned();
         let publication_fingerprint = Some(now.publication_fingerprint());
-        if let Some(stored) = writer.tables().get(&now.id) {
+        if let Some(stored) = writer.tables_by_oid().get(&now.id) {
             let publication_fingerprint = stored.publication_fingerprint.clone().or(publication_fingerprint);
-            writer.store_table(CdcTable { given_name, publication_fingerprint, ..stored.clone() }).await?;
+            writer
+                .buffer_table_state(CdcTable { given_name, publication_fingerprint, ..stored.clone() })
+                .await?;
             continue;
         }
 
         let position = writer.capture.position.as_ref();
-        let is_replacement = position.is_some() && writer.capture.source.tables().contains(&given_name);
+        let is_replacement = position.is_some() && writer.capture.source.table_names().contains(&given_name);
         let table = CdcTable {
             schema: current_schema(catalog, now, &CdcSchema::default(), &writer.capture),
             given_name,
             is_replacement,
             since: position.map_or(0, |position| position.end),
             publication_fingerprint,
-            files: now.file_nodes_by_part(),
-            attachments: now.attach_xids_by_part(),
+            files: now.filenodes_by_partition(),
+            attachments: now.attach_xids_by_partition(),
             columns_fingerprint: now.columns_fingerprint(),
             ..CdcTable::default()
         };
-        writer.store_table(table).await?;
+        writer.buffer_table_state(table).await?;
         writer.capture.removed_outboxes.retain(|id| *id != now.id);
 
         // The rows of a replacement may be copies of rows that the log already has.
@@ -124,16 +126,16 @@ pub(super) fn removal_reason(catalog: &Catalog, table: &CdcTable) -> Option<&'st
     let name = catalog.names.iter().find(|name| name.given == table.given_name);
     match name {
         _ if catalog.table(id).is_none() => Some("dropped"),
-        _ if catalog.command_line_name(id).is_some() => None,
+        _ if catalog.configured_table_name(id).is_some() => None,
         None => Some("deselected"),
         Some(name) => name.table.map(|_| "replaced"),
     }
 }
 
 /// Returns an issue for each name on the command line that a migration has made ineffective.
-fn stale_name_issues(catalog: &Catalog, writer: &CaptureWriter<'_>) -> Vec<SetupIssue> {
-    let renamed = writer.tables().values().filter(|table| removal_reason(catalog, table).is_none());
-    let renamed = renamed.filter(|table| catalog.command_line_name(table.schema.id).is_none()).filter_map(|table| {
+fn stale_table_name_issues(catalog: &Catalog, writer: &CaptureWriter<'_>) -> Vec<SetupIssue> {
+    let renamed = writer.tables_by_oid().values().filter(|table| removal_reason(catalog, table).is_none());
+    let renamed = renamed.filter(|table| catalog.configured_table_name(table.schema.id).is_none()).filter_map(|table| {
         Some(format!(
             "the table {} is now {}. Restart the capture with the new name, so that it notices a replacement",
             table.given_name,
@@ -142,7 +144,7 @@ fn stale_name_issues(catalog: &Catalog, writer: &CaptureWriter<'_>) -> Vec<Setup
     });
 
     let is_in_use = |argument: &String| {
-        let mut stored = writer.tables().values().flat_map(|table| &table.schema.columns);
+        let mut stored = writer.tables_by_oid().values().flat_map(|table| &table.schema.columns);
         let matches = |pattern: &str, table: &CatalogTable| {
             table.columns.iter().any(|column| matches_column(pattern, &table.name, &column.name))
         };
@@ -157,7 +159,7 @@ fn stale_name_issues(catalog: &Catalog, writer: &CaptureWriter<'_>) -> Vec<Setup
 }
 
 /// Runs a statement that locks a table, unless the lock is not free soon. Reading must not wait for it.
-async fn alter_publication(sql: &mut Connection, statement: &str) -> Result<bool, CliError> {
+async fn try_alter_publication(sql: &mut Connection, statement: &str) -> Result<bool, CliError> {
     match sql.query(&format!("SET LOCAL lock_timeout = '500ms'; {statement}")).await {
         Ok(_) => print_progress(&format!("executed: {statement}")),
         Err(PostgresError::Rejected { .. }) => return Ok(false),
@@ -166,23 +168,23 @@ async fn alter_publication(sql: &mut Connection, statement: &str) -> Result<bool
     Ok(true)
 }
 
-fn removal_update(table: &CdcTable, reason: &str) -> TableUpdate {
+fn table_removal_update(table: &CdcTable, reason: &str) -> TableUpdate {
     print_progress(&format!("no longer capturing {}: it was {reason}", table.schema.name));
     let record =
-        table.is_announced.then(|| table_record("removed", &table.schema, json!({ "reason": reason })));
-    TableUpdate { id: table.schema.id, table: None, records: record.into_iter().collect() }
+        table.is_announced.then(|| table_event_record("removed", &table.schema, json!({ "reason": reason })));
+    TableUpdate { table_oid: table.schema.id, table: None, records: record.into_iter().collect() }
 }
 
 fn gap_record(schema: &CdcSchema, reason: &str) -> Record {
     print_progress(&format!("appending a record that marks a gap in {}: {reason}", schema.name));
-    table_record("gap", schema, json!({ "reason": reason }))
+    table_event_record("gap", schema, json!({ "reason": reason }))
 }
 
 /// Returns why rows of a table may have changed without a trace in the stream.
 fn unstreamed_change_reason(stored: &CdcTable, now: &CatalogTable) -> Option<&'static str> {
     let is_new = |id| !stored.files.contains_key(id);
     let is_gone = |id: &u32| now.parts.iter().all(|part| part.id != *id);
-    let is_rewritten = now.has_rewritten_part(&stored.files);
+    let is_rewritten = now.has_rewritten_partition(&stored.files);
     // The stream omits the TRUNCATE of a single partition, and the changes of a part while it is unlogged.
     let may_hide_changes = now.is_partitioned || !now.is_listed;
     if stored.files.is_empty() {
@@ -194,7 +196,7 @@ fn unstreamed_change_reason(stored: &CdcTable, now: &CatalogTable) -> Option<&'s
     } else if stored.files.keys().chain(&stored.new_partitions).any(is_gone) {
         Some("a partition was detached or dropped, with any rows that it had")
     } else if now
-        .attach_xids_by_part()
+        .attach_xids_by_partition()
         .iter()
         .any(|(id, xid)| stored.attachments.get(id).is_some_and(|it| it != xid))
     {
@@ -210,17 +212,17 @@ impl<'a> TableTracker<'a> {
         Self {
             config,
             command_line_names: Vec::new(),
-            descriptions: HashMap::new(),
+            descriptions_by_oid: HashMap::new(),
             pending_observation: None,
         }
     }
 
     pub(super) fn store_description(&mut self, relation: Relation) {
-        self.descriptions.insert(relation.id, Description { relation, state: DescriptionState::New });
+        self.descriptions_by_oid.insert(relation.id, Description { relation, state: DescriptionState::New });
     }
 
     pub(super) fn relation(&self, id: u32) -> Option<&Relation> {
-        self.descriptions.get(&id).map(|description| &description.relation)
+        self.descriptions_by_oid.get(&id).map(|description| &description.relation)
     }
 
     /// Returns the name on the command line that a table of the stream has.
@@ -231,8 +233,8 @@ impl<'a> TableTracker<'a> {
 
     /// Returns whether a change of the table `id` that commits at the LSN `commit` belongs in the log. A publication of
     /// a whole schema has the changes of a recreated table before a heartbeat can find that table.
-    pub(super) fn is_captured(&self, writer: &CaptureWriter<'_>, id: u32, commit: u64) -> bool {
-        match writer.tables().get(&id) {
+    pub(super) fn should_capture_change(&self, writer: &CaptureWriter<'_>, id: u32, commit: u64) -> bool {
+        match writer.tables_by_oid().get(&id) {
             Some(table) => commit >= table.since && !writer.capture.waiting_outboxes.contains(&id),
             None => self.command_line_name(id).is_some(),
         }
@@ -240,7 +242,7 @@ impl<'a> TableTracker<'a> {
 
     /// Returns whether [`TableTracker::apply_description`] must precede a change in the transaction `xid`.
     pub(super) fn has_new_description(&self, id: u32, xid: u32) -> bool {
-        self.descriptions.get(&id).is_some_and(|description| match description.state {
+        self.descriptions_by_oid.get(&id).is_some_and(|description| match description.state {
             DescriptionState::New => true,
             DescriptionState::AppliedThrough(last) => xid_precedes(last, xid),
             DescriptionState::Applied => false,
@@ -264,12 +266,12 @@ impl<'a> TableTracker<'a> {
             catalog = Catalog::read_for_table(sql, self.config, id).await?;
         }
 
-        let mut stored = writer.tables().get(&id).cloned().unwrap_or_else(|| CdcTable {
+        let mut stored = writer.tables_by_oid().get(&id).cloned().unwrap_or_else(|| CdcTable {
             given_name: self.command_line_name(id).cloned().unwrap_or_default(),
             is_replacement: true,
             ..CdcTable::default()
         });
-        let description = self.descriptions.get_mut(&id).expect("the table has a new description");
+        let description = self.descriptions_by_oid.get_mut(&id).expect("the table has a new description");
         let now = catalog.table(id);
         let (schema, upcoming) =
             schema_at_transaction(&stored, &description.relation, (now, xid), &writer.capture);
@@ -280,13 +282,13 @@ impl<'a> TableTracker<'a> {
             .for_each(|observation| observation.tables_described_since.extend([id]));
 
         // A reader must learn that the previous table with this name is gone, before it gets rows of this one.
-        let previous = writer.tables().values().filter(|other| {
+        let previous = writer.tables_by_oid().values().filter(|other| {
             (other.is_announced && !stored.is_announced)
                 && (&other.given_name, &other.schema.name) == (&stored.given_name, &schema.name)
         });
-        let mut updates: Vec<_> = previous.map(|other| removal_update(other, "replaced")).collect();
-        let is_ambiguous = self.config.captures_all_changes()
-            && now.is_some_and(|now| has_ambiguous_column(&stored.schema, &schema, now, xid));
+        let mut updates: Vec<_> = previous.map(|other| table_removal_update(other, "replaced")).collect();
+        let is_ambiguous = self.config.is_table_capture()
+            && now.is_some_and(|now| has_recreated_column(&stored.schema, &schema, now, xid));
         let reason = "one transaction has changed rows and replaced a column, so values may be those of the old column";
         let gap = is_ambiguous.then(|| gap_record(&schema, reason));
         let mut update = self.build_schema_update(sql, stored, schema, now).await?;
@@ -310,7 +312,7 @@ impl<'a> TableTracker<'a> {
         };
         let mut records = Vec::from_iter(topic_rename_record(&stored.schema, &schema));
         if needs_record {
-            records.push(schema_record(sql, &schema, &stored, now).await?);
+            records.push(schema_change_record(sql, &schema, &stored, now).await?);
         }
         if stored.is_replacement && !stored.is_announced {
             let reason =
@@ -319,7 +321,7 @@ impl<'a> TableTracker<'a> {
         }
 
         Ok(TableUpdate {
-            id: schema.id,
+            table_oid: schema.id,
             table: Some(CdcTable { schema, is_announced: true, ..stored }),
             records,
         })
@@ -333,30 +335,31 @@ impl<'a> TableTracker<'a> {
         writer: &mut CaptureWriter<'_>,
     ) -> Result<u64, StopReason> {
         let config = self.config;
-        let stored = writer.table_ids();
+        let stored = writer.table_oids();
         let mut catalog = Catalog::read(sql, config, &stored).await?;
-        database_log_divergence::check_publication(&catalog, &config.publication, writer)?;
+        database_log_divergence::check_publication_unchanged(&catalog, &config.publication_name, writer)?;
         let mut has_published = false;
         for table in
-            catalog.command_line_tables().filter(|it| it.published_by.is_empty() && !stored.contains(&it.id))
+            catalog.configured_tables().filter(|it| it.published_by.is_empty() && !stored.contains(&it.id))
         {
             // Any second issue means that the table is not ready.
             if let [SetupIssue { fix_sql: statement, is_auto_fixed: true, .. }] =
                 &config.setup_issues(&catalog, &[table])[..]
             {
-                has_published |= alter_publication(sql, statement).await?;
+                has_published |= try_alter_publication(sql, statement).await?;
             }
         }
         if has_published {
             catalog = Catalog::read(sql, config, &stored).await?;
         }
-        add_tables(config, &catalog, writer).await?;
+        store_new_tables(config, &catalog, writer).await?;
         let reason = |table: &CdcTable| Some((table.schema.id, removal_reason(&catalog, table)?));
-        let removed_tables: Vec<_> = writer.tables().values().filter_map(reason).collect();
+        let removed_tables: Vec<_> = writer.tables_by_oid().values().filter_map(reason).collect();
 
         let kept: Vec<_> =
             catalog.tables.iter().filter(|it| removed_tables.iter().all(|(id, _)| *id != it.id)).collect();
-        let issues = [config.setup_issues(&catalog, &kept), stale_name_issues(&catalog, writer)].concat();
+        let issues =
+            [config.setup_issues(&catalog, &kept), stale_table_name_issues(&catalog, writer)].concat();
         let shorten = |issue: &SetupIssue| issue.to_string().chars().take(WARNING_CHARS_MAX).collect();
         let warnings: Vec<String> = issues.iter().take(WARNINGS_MAX).map(shorten).collect();
         for warning in warnings.iter().filter(|warning| !writer.capture.warnings.contains(warning)) {
@@ -375,7 +378,7 @@ impl<'a> TableTracker<'a> {
     }
 
     /// Returns whether an observation is due, now that the stream has delivered all commits before the LSN `reached`.
-    pub(super) fn has_observation_before(&self, reached: u64) -> bool {
+    pub(super) fn is_observation_due(&self, reached: u64) -> bool {
         self.pending_observation.as_ref().is_some_and(|observation| observation.catalog.wal_end <= reached)
     }
 
@@ -392,15 +395,19 @@ impl<'a> TableTracker<'a> {
         };
 
         for (id, reason) in removed_tables {
-            let Some(update) = writer.tables().get(&id).map(|table| removal_update(table, reason)) else {
+            let Some(update) =
+                writer.tables_by_oid().get(&id).map(|table| table_removal_update(table, reason))
+            else {
                 continue;
             };
 
-            writer.update_table(update, "end").await?;
-            if reason == "deselected" && !self.config.captures_all_changes() {
+            writer.buffer_table_update(update, "end").await?;
+            if reason == "deselected" && !self.config.is_table_capture() {
                 writer.capture.removed_outboxes.push(id);
             }
-            self.descriptions.entry(id).and_modify(|description| description.state = DescriptionState::New);
+            self.descriptions_by_oid
+                .entry(id)
+                .and_modify(|description| description.state = DescriptionState::New);
             if let Some(table) = catalog.table(id).filter(|table| !table.published_by.is_empty()) {
                 writer.flush().await?;
                 self.remove_from_publication(sql, &writer.capture.name, table).await?;
@@ -408,8 +415,8 @@ impl<'a> TableTracker<'a> {
         }
 
         for now in &catalog.tables {
-            let Some(stored) = writer.tables().get(&now.id).cloned() else { continue };
-            let gap = unstreamed_change_reason(&stored, now).filter(|_| self.config.captures_all_changes());
+            let Some(stored) = writer.tables_by_oid().get(&now.id).cloned() else { continue };
+            let gap = unstreamed_change_reason(&stored, now).filter(|_| self.config.is_table_capture());
             let schema = if tables_described_since.contains(&now.id) {
                 stored.schema.clone()
             } else {
@@ -419,12 +426,12 @@ impl<'a> TableTracker<'a> {
             // The stream normally describes altered columns before the next change. If not, its description applies.
             let ids = |schema: &CdcSchema| schema.columns.iter().map(|column| column.id).collect::<Vec<_>>();
             if ids(&schema) != ids(&stored.schema) {
-                self.descriptions.entry(now.id).and_modify(|it| it.state = DescriptionState::New);
+                self.descriptions_by_oid.entry(now.id).and_modify(|it| it.state = DescriptionState::New);
             }
 
             let stored = CdcTable {
-                files: now.file_nodes_by_part(),
-                attachments: now.attach_xids_by_part(),
+                files: now.filenodes_by_partition(),
+                attachments: now.attach_xids_by_partition(),
                 columns_fingerprint: now.columns_fingerprint(),
                 new_partitions: BTreeSet::new(),
                 is_truncated: false,
@@ -432,7 +439,7 @@ impl<'a> TableTracker<'a> {
             };
             let mut update = self.build_schema_update(sql, stored, schema.clone(), Some(now)).await?;
             update.records.extend(gap.map(|reason| gap_record(&schema, reason)));
-            writer.update_table(update, "end").await?;
+            writer.buffer_table_update(update, "end").await?;
         }
         Ok(())
     }
@@ -444,10 +451,10 @@ impl<'a> TableTracker<'a> {
         capture: &str,
         table: &CatalogTable,
     ) -> Result<(), CliError> {
-        let publication = &self.config.publication;
+        let publication = &self.config.publication_name;
         let statement =
             format!("ALTER PUBLICATION {} DROP TABLE {}", quote_identifier(publication), table.quoted);
-        if *publication != default_slot_name(capture) || !alter_publication(sql, &statement).await? {
+        if *publication != default_slot_name(capture) || !try_alter_publication(sql, &statement).await? {
             print_progress(&format!("{} stays in the publication {publication}", table.quoted));
         }
         Ok(())

@@ -30,7 +30,7 @@ async fn convert_to_utf8(sql: &mut Connection, text: &Bytes) -> Result<Option<By
 }
 
 /// Converts values that are in the database's encoding, and marks those that cannot be converted as invalid.
-pub(super) async fn convert_values(
+pub(super) async fn convert_values_to_utf8(
     sql: &mut Connection,
     values: impl Iterator<Item = &mut ColumnValue>,
 ) -> Result<(), PostgresError> {
@@ -49,7 +49,7 @@ pub(super) async fn convert_values(
 }
 
 /// Converts the names in a table's description.
-pub(super) async fn convert_names(
+pub(super) async fn convert_names_to_utf8(
     sql: &mut Connection,
     relation: &mut Relation,
 ) -> Result<(), PostgresError> {

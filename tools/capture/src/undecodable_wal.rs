@@ -11,7 +11,7 @@ use super::{
     connection::{Connection, PostgresError, SourceDatabase},
     database_setup::CaptureConfig,
     pgoutput::{self, Lsn, StreamMessage},
-    take_over_slot,
+    terminate_stale_slot_reader,
 };
 
 /// Two commit records are at least this many bytes apart.
@@ -23,7 +23,7 @@ pub(super) fn is_missing_publication(error: &PostgresError) -> bool {
 }
 
 /// Returns whether the first transaction that commits between the LSNs `from` and `end` can be decoded.
-async fn is_decodable(
+async fn is_first_txn_decodable(
     mut stream: Connection,
     config: &CaptureConfig,
     from: u64,
@@ -61,8 +61,8 @@ pub(super) async fn skip_undecodable_transactions(
     let mut probe = async |from| {
         let mut stream = database.connect(app_name, true).await?;
         stream.disable_text_conversion().await?;
-        let is_decodable = is_decodable(stream, config, from, end).await?;
-        take_over_slot(sql, &config.slot, app_name).await.map(|()| is_decodable)
+        let is_decodable = is_first_txn_decodable(stream, config, from, end).await?;
+        terminate_stale_slot_reader(sql, &config.slot_name, app_name).await.map(|()| is_decodable)
     };
     if probe(from).await? {
         return Ok(());
@@ -83,7 +83,7 @@ pub(super) async fn skip_undecodable_transactions(
     }
 
     let advance =
-        format!("SELECT pg_replication_slot_advance({}, '{}')", quote_literal(&config.slot), Lsn(good));
+        format!("SELECT pg_replication_slot_advance({}, '{}')", quote_literal(&config.slot_name), Lsn(good));
     sql.query_without_timeout(&advance).await?;
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Tests of the capture sources (outboxes, messages and tables): how changes map to records, and what is rejected.
 
-use super::{CaptureEnv, ORDERS, combined_output, header, ok, value, wait_for};
+use super::{CaptureEnv, ORDERS, combined_output, header, run_and_assert_success, value, wait_for};
 
 #[test]
 fn existing_outbox_rows_come_first_and_have_the_same_format() {
@@ -44,7 +44,9 @@ fn existing_slot_and_publication_are_used_and_each_row_appears_once() {
     let check = shop.capture_command(&["check", "shop"]).args(args).output().unwrap();
     assert_eq!(check.status.code(), Some(3), "{}", combined_output(&check));
     shop.run_sql(str::from_utf8(&check.stdout).unwrap());
-    assert!(ok(shop.capture_command(&["check", "shop"]).args(args)).contains("is ready for"));
+    assert!(
+        run_and_assert_success(shop.capture_command(&["check", "shop"]).args(args)).contains("is ready for")
+    );
 
     // Without a primary key, identical rows exist from both before and after the slot's creation.
     shop.run_sql(
@@ -164,7 +166,7 @@ fn table_is_rejected_before_its_publication_could_break_the_application() {
         shop.run_sql("SELECT slot_name FROM pg_replication_slots UNION SELECT pubname FROM pg_publication"),
         ""
     );
-    assert_eq!(ok(&mut shop.capture_command(&["list", "-o", "json"])), "");
+    assert_eq!(run_and_assert_success(&mut shop.capture_command(&["list", "-o", "json"])), "");
 }
 
 #[test]

@@ -181,7 +181,7 @@ fn child_table_or_used_slot_stops_the_capture() {
     shop.start_capture(&ACCEPT).terminate();
 
     // Deleting only the cluster's state simulates a cluster that was restored from a backup older than the capture.
-    super::ok(&mut shop.capture_command(&["delete", "shop", "--without-database"]));
+    super::run_and_assert_success(&mut shop.capture_command(&["delete", "shop", "--without-database"]));
     shop.spawn_capture(&TABLE).assert_stops_with("the slot sequor_shop has been read before");
     let _running = shop.start_capture(&ACCEPT);
     assert_eq!(

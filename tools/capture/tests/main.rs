@@ -26,7 +26,7 @@ use sequor_client::{Client, Record};
 use sequor_test_support::{
     combined_output,
     databases::{NOBODY, find_program},
-    ok, postgres_tls, wait_for,
+    postgres_tls, run_and_assert_success, wait_for,
 };
 use tempfile::{NamedTempFile, TempDir};
 use tokio::runtime::Runtime;
@@ -79,7 +79,7 @@ impl CaptureEnv {
         };
 
         let mut initdb = shop.command_as_owner(&shop.postgres_bin_dir.join("initdb"));
-        ok(initdb.args([
+        run_and_assert_success(initdb.args([
             "-D",
             "data",
             "-U",
@@ -108,7 +108,7 @@ impl CaptureEnv {
 
     /// Runs a shell command in the directory that contains the server's `data` directory.
     fn run_shell(&self, line: &str) {
-        ok(self.command_as_owner(Path::new("sh")).args(["-ec", line]));
+        run_and_assert_success(self.command_as_owner(Path::new("sh")).args(["-ec", line]));
     }
 
     fn start_postgres(&mut self) {
@@ -322,16 +322,16 @@ fn standby_replaces_a_frozen_capture_and_delete_requires_it_stopped() {
     shop.assert_records(&["i public.orders/1", "i public.orders/2"]);
     first.terminate();
 
-    let listed = ok(&mut shop.capture_command(&["list"]));
+    let listed = run_and_assert_success(&mut shop.capture_command(&["list"]));
     assert!(listed.contains("--table orders") && listed.contains("none"), "{listed}");
     shop.spawn_capture(&["--messages"])
         .assert_stops_with("was created with `--table orders`, but was now started with `--messages`");
-    ok(&mut shop.capture_command(&["delete", "shop"]));
+    run_and_assert_success(&mut shop.capture_command(&["delete", "shop"]));
     assert_eq!(
         shop.run_sql("SELECT slot_name FROM pg_replication_slots UNION SELECT pubname FROM pg_publication"),
         ""
     );
-    assert_eq!(ok(&mut shop.capture_command(&["list", "-o", "json"])), "");
+    assert_eq!(run_and_assert_success(&mut shop.capture_command(&["list", "-o", "json"])), "");
     shop.spawn_capture(&["--outbox", "orders"]).assert_stops_with("a capture shop existed before");
     let _running = shop.start_capture(&TABLE);
     assert!(

@@ -1,6 +1,6 @@
 //! Tests of conditions that arise while a capture is running, and that must neither end it nor cost its backlog.
 
-use super::{CaptureEnv, ORDERS, TABLE, combined_output, header, ok, value, wait_for};
+use super::{CaptureEnv, ORDERS, TABLE, combined_output, header, run_and_assert_success, value, wait_for};
 
 #[test]
 fn capture_waits_while_it_would_count_as_a_standby_or_may_not_log_in() {
@@ -40,13 +40,13 @@ fn migration_that_breaks_the_application_is_reported() {
         "INSERT INTO orders VALUES (1); ALTER TABLE orders ADD g int GENERATED ALWAYS AS (id) STORED",
     );
     shop.run_sql("UPDATE orders SET note = 'works on every version'");
-    let check = ok(&mut shop.capture_command(&["check", "shop", "--table", "orders"]));
+    let check = run_and_assert_success(&mut shop.capture_command(&["check", "shop", "--table", "orders"]));
     assert_eq!(check.contains("its UPDATEs fail after an upgrade"), shop.postgres_version() < 18, "{check}");
 
     shop.run_sql("ALTER TABLE orders REPLICA IDENTITY DEFAULT, DROP CONSTRAINT orders_pkey, ADD UNIQUE (id)");
     running.wait_for_output("warning: orders has no primary key");
     let warning = wait_for("the warning", || shop.status().capture.warnings.pop());
-    assert!(ok(&mut shop.capture_command(&["list"])).contains(&warning));
+    assert!(run_and_assert_success(&mut shop.capture_command(&["list"])).contains(&warning));
     assert!(shop.try_run_sql("DELETE FROM orders").is_err());
     assert!(warning.ends_with("USING INDEX orders_id_key;"), "{warning}");
     shop.run_sql(warning.split_once("can run: ").unwrap().1);

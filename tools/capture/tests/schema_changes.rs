@@ -224,7 +224,7 @@ fn exclusion_survives_a_rename_followed_by_a_recreation() {
     shop.wait_for_records(4);
     running.terminate();
     let mut running = shop.start_capture(&["--table", "sales", "--exclude-column", "orders.note"]);
-    assert_eq!(shop.status().capture.source.tables(), ["sales"]);
+    assert_eq!(shop.status().capture.source.table_names(), ["sales"]);
 
     shop.run_sql("DROP TABLE sales");
     running.wait_for_output("no longer capturing public.sales");

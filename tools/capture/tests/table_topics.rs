@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use sequor_client::{Offset, Record, TopicRetention};
 
-use super::{CaptureEnv, ORDERS, TABLE, header, ok, value, wait_for};
+use super::{CaptureEnv, ORDERS, TABLE, header, run_and_assert_success, value, wait_for};
 
 const ITEMS: &str = "CREATE TABLE items (id int PRIMARY KEY, note text);";
 const BOTH: [&str; 6] = ["--table", "orders", "--table", "items", "--topic-prefix", "shop"];
@@ -178,7 +178,7 @@ fn prefix_can_neither_change_nor_be_shared() {
     shop.spawn_capture(&BOTH[..4])
         .assert_stops_with("has so far run with `--table orders --table items --topic-prefix shop`");
     shop.spawn_named("other", &BOTH).assert_stops_with("the capture shop already has the prefix shop");
-    ok(&mut shop.capture_command(&["delete", "shop"]));
+    run_and_assert_success(&mut shop.capture_command(&["delete", "shop"]));
     shop.spawn_named("other", &BOTH).assert_stops_with("the topic shop.public.orders already has records");
     let _running = shop.start_capture(&BOTH);
     shop.assert_topic("shop.public.items", &["schema", "i 1", "new-history", "schema"]);

@@ -63,7 +63,7 @@ fn print_help_or_error(mut error: clap::Error, usage: fn(&mut clap::Error) -> St
     } else {
         match error.print().and_then(|()| io::stdout().flush()) {
             Ok(()) => CliExitCode::Ok.into(),
-            Err(error) => output_queue::stdout_failure(error).print_to_stderr("sequor"),
+            Err(error) => output_queue::stdout_write_error(error).print_to_stderr("sequor"),
         }
     };
     output_queue::flush_stderr_blocking();

@@ -14,11 +14,11 @@ use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::format_plain_count,
+    terminal::humanize::format_ungrouped_count,
 };
 
-/// Timeout for a broker's status response, before [`extend_by_round_trips`]. A slower broker counts as unreachable, so
-/// that it does not delay the output.
+/// Timeout for a broker's status response, before [`timeout_plus_round_trips`]. A slower broker counts as unreachable,
+/// so that it does not delay the output.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the first connection of a status command. A connection over TCP takes up to eight round trips.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -27,15 +27,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 const REQUEST_ROUND_TRIPS: u32 = 8;
 
 /// Shortens the timeouts of a command that reports the status of brokers, and returns the timeout for one response.
-pub fn shorten_timeouts(config: &mut Config) -> Duration {
+pub fn apply_status_timeouts(config: &mut Config) -> Duration {
     config.request_timeout = config.request_timeout.min(CONNECT_TIMEOUT);
     config.unreachable_timeout = STATUS_TIMEOUT;
     config.request_timeout.min(STATUS_TIMEOUT)
 }
 
 /// Extends a short timeout by the time that one request spends on the network between this client and its cluster.
-pub fn extend_by_round_trips(client: &Client, timeout: Duration) -> Duration {
-    timeout + client.round_trip() * REQUEST_ROUND_TRIPS
+pub fn timeout_plus_round_trips(client: &Client, timeout: Duration) -> Duration {
+    timeout + client.max_round_trip_time() * REQUEST_ROUND_TRIPS
 }
 
 /// The status of one broker. The optional fields are `None` if it did not respond.
@@ -130,9 +130,9 @@ pub struct KnownBrokers {
     /// The brokers that are not voters.
     learners: Vec<BrokerId>,
     /// The progress of the brokers that are receiving a snapshot.
-    snapshots: BTreeMap<BrokerId, SnapshotProgress>,
+    snapshot_progress: BTreeMap<BrokerId, SnapshotProgress>,
     /// Whether a leader confirmed the membership.
-    pub(crate) is_from_leader: bool,
+    pub(crate) is_confirmed_by_leader: bool,
 }
 
 impl KnownBrokers {
@@ -141,10 +141,11 @@ impl KnownBrokers {
     pub async fn discover(client: &Client, leader_timeout: Duration) -> Result<Self, CallError> {
         let mut brokers = client.cluster().brokers().await?;
         let mut learners = Vec::new();
-        let present = timeout(extend_by_round_trips(client, leader_timeout), client.call(ListMembersRequest))
-            .await
-            .ok()
-            .and_then(Result::ok);
+        let present =
+            timeout(timeout_plus_round_trips(client, leader_timeout), client.call(ListMembersRequest))
+                .await
+                .ok()
+                .and_then(Result::ok);
 
         if let Some(present) = &present {
             brokers.retain(|broker| present.members.iter().any(|member| member.id == broker.id));
@@ -161,8 +162,8 @@ impl KnownBrokers {
         }
 
         let members = present.iter().flat_map(|present| &present.members);
-        let snapshots = members.filter_map(|member| Some((member.id, member.snapshot?))).collect();
-        Ok(Self { brokers, learners, snapshots, is_from_leader: present.is_some() })
+        let snapshot_progress = members.filter_map(|member| Some((member.id, member.snapshot?))).collect();
+        Ok(Self { brokers, learners, snapshot_progress, is_confirmed_by_leader: present.is_some() })
     }
 
     /// Requests the status of these brokers, like [`fetch_status_rows`], and marks the learners.
@@ -184,14 +185,14 @@ impl KnownBrokers {
         let mut rows = build_status_rows(&self.brokers, reports);
         for row in &mut rows {
             row.voter = !self.learners.contains(&BrokerId(row.id));
-            row.snapshot = self.snapshots.get(&BrokerId(row.id)).copied().filter(|_| !row.reachable);
+            row.snapshot = self.snapshot_progress.get(&BrokerId(row.id)).copied().filter(|_| !row.reachable);
         }
         rows
     }
 }
 
 /// Requests the status of all brokers concurrently. A broker that does not respond within `timeout`, extended
-/// by [`extend_by_round_trips`], counts as unreachable.
+/// by [`timeout_plus_round_trips`], counts as unreachable.
 pub async fn fetch_status_rows(
     client: &Client,
     brokers: &[Member],
@@ -206,7 +207,7 @@ async fn fetch_status_reports(
     timeout: Duration,
 ) -> BTreeMap<u64, GetStatusResponse> {
     let mut requests = JoinSet::new();
-    let timeout = extend_by_round_trips(client, timeout);
+    let timeout = timeout_plus_round_trips(client, timeout);
     for id in brokers.iter().map(|broker| broker.id) {
         let client = client.clone();
         requests.spawn(async move { Some((id.0, client.cluster().status(id, timeout).await.ok()?)) });
@@ -245,7 +246,7 @@ pub fn find_quorum_leader(rows: &[BrokerStatusRow]) -> Result<u64, CliError> {
                 "broker {id} is the leader according to its followers, but this client cannot reach it at {address}"
             ),
             None => {
-                let brokers = format_plain_count(voters().count() as u64, "broker");
+                let brokers = format_ungrouped_count(voters().count() as u64, "broker");
                 format!("there is no leader that a majority of the {brokers} follows")
             }
         })

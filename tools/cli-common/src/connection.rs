@@ -56,7 +56,7 @@ pub async fn connect(global: &GlobalArgs) -> Result<Client, CliError> {
 
 /// Returns the default name under which other clients see this process: the host name and the process id.
 #[must_use]
-pub fn process_name() -> String {
+pub fn default_process_name() -> String {
     let host = rustix::system::uname();
     format!("{}, process {}", host.nodename().to_string_lossy(), std::process::id())
 }

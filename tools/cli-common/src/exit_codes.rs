@@ -136,7 +136,7 @@ impl<T, E: Into<CliError>> ErrorContext<T> for Result<T, E> {
 }
 
 /// Returns a function for `map_err` that wraps an error without an exit code in the message "cannot `what`".
-pub fn cannot_error<E: Into<Box<dyn Error + Send + Sync>>>(
+pub fn wrap_action_error<E: Into<Box<dyn Error + Send + Sync>>>(
     what: impl fmt::Display,
 ) -> impl FnOnce(E) -> CliError {
     move |error| CliExitCode::Error.with_message(format!("cannot {what}")).caused_by(&*error.into())

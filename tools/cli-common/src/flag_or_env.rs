@@ -31,7 +31,7 @@ pub fn env_unless_empty(name: &'static str) -> Resettable<builder::OsStr> {
 }
 
 /// Returns the usage error for an environment variable with an invalid value.
-pub fn invalid_env_var(variable: &str, value: &str, reason: &str) -> CliError {
+pub fn invalid_env_var_error(variable: &str, value: &str, reason: &str) -> CliError {
     CliExitCode::Usage.with_message(format!("{variable}={value} in the environment: {reason}"))
 }
 
@@ -83,8 +83,9 @@ impl<T: Clone + Send + Sync + 'static> TypedValueParser for FlagOrEnvParser<T> {
 
         let read = text.to_str().ok_or_else(|| "not valid UTF-8".to_owned());
         let read = read.map(str::trim_ascii).and_then(self.0);
-        let value = read
-            .map_err(|reason| invalid_env_var(&variable.to_string_lossy(), &text.to_string_lossy(), &reason));
+        let value = read.map_err(|reason| {
+            invalid_env_var_error(&variable.to_string_lossy(), &text.to_string_lossy(), &reason)
+        });
         Ok(FlagOrEnvValue { value, is_default })
     }
 }

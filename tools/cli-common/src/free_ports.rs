@@ -33,7 +33,7 @@ static RESERVED: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
 ///
 /// # Errors
 /// Fails if no such range is found.
-pub fn free_addresses(count: usize) -> Result<Vec<SocketAddr>, CliError> {
+pub fn reserve_free_addresses(count: usize) -> Result<Vec<SocketAddr>, CliError> {
     reserve_consecutive_ports(count)
         .context(|| format!("cannot find {count} consecutive free ports on 127.0.0.1"))
 }
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn allocated_ports_are_unique_and_bindable() {
-        let mut given: Vec<_> = (0..100).flat_map(|_| free_addresses(3).unwrap()).collect();
+        let mut given: Vec<_> = (0..100).flat_map(|_| reserve_free_addresses(3).unwrap()).collect();
         for address in &given {
             // A broker with a host name listens on all addresses.
             let any = (Ipv4Addr::UNSPECIFIED, address.port());

@@ -80,7 +80,7 @@ const TTL_MIN: Duration = Duration::from_millis(SESSION_TTL_MS_MIN);
 /// # Errors
 /// Returns a message for the user if `text` is not a duration, or is outside the range allowed for sessions.
 pub fn parse_session_ttl(text: &str) -> Result<Duration, String> {
-    check_range(&(TTL_MIN..=Duration::from_millis(SESSION_TTL_MS_MAX)), parse_duration(text)?)
+    check_duration_range(&(TTL_MIN..=Duration::from_millis(SESSION_TTL_MS_MAX)), parse_duration(text)?)
 }
 
 /// Parses the TTL of a lease or a key, in the format of [`parse_duration`].
@@ -88,14 +88,17 @@ pub fn parse_session_ttl(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// Returns a message for the user if `text` is not a duration, or is outside the range allowed for leases.
 pub fn parse_lease_ttl(text: &str) -> Result<Duration, String> {
-    check_range(&(TTL_MIN..=Duration::from_millis(LEASE_TTL_MS_MAX)), parse_duration(text)?)
+    check_duration_range(&(TTL_MIN..=Duration::from_millis(LEASE_TTL_MS_MAX)), parse_duration(text)?)
 }
 
 fn parse_request_timeout(text: &str) -> Result<Duration, String> {
-    check_range(&Config::REQUEST_TIMEOUT_RANGE, parse_duration(text)?)
+    check_duration_range(&Config::REQUEST_TIMEOUT_RANGE, parse_duration(text)?)
 }
 
-fn check_range(bounds: &std::ops::RangeInclusive<Duration>, time: Duration) -> Result<Duration, String> {
+fn check_duration_range(
+    bounds: &std::ops::RangeInclusive<Duration>,
+    time: Duration,
+) -> Result<Duration, String> {
     if bounds.contains(&time) {
         return Ok(time);
     }

@@ -11,7 +11,7 @@ use tokio::{runtime, signal::unix::SignalKind};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::{
-    exit_codes::{CliError, CliExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, wrap_action_error},
     global_flags::GlobalArgs,
     open_file_limit,
     terminal::{buffered_stdout, logging, output_queue, stderr},
@@ -35,7 +35,7 @@ pub fn run_program(
             open_file_limit::raise_open_file_limit();
             command()
         });
-    logging::flush_summaries();
+    logging::flush_repeat_counts();
 
     let code = match outcome.and_then(|()| output_queue::flush_stdout_blocking()) {
         Ok(()) => CliExitCode::Ok.into(),
@@ -58,7 +58,7 @@ fn flush_output() {
 /// Flushes the log and the queued output without waiting long. Call it before the process exits abruptly.
 pub fn flush_before_exit() {
     output_queue::shorten_drain_timeout();
-    logging::flush_summaries();
+    logging::flush_repeat_counts();
     flush_output();
 }
 
@@ -78,7 +78,7 @@ pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(
 /// The non-generic part of `block_on`, so that the runtime is not compiled once for each of more than twenty commands.
 fn block_on_pinned(command: Pin<&mut dyn Future<Output = Result<(), CliError>>>) -> Result<(), CliError> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(cannot_error("start the runtime"))?;
+    let runtime = runtime.map_err(wrap_action_error("start the runtime"))?;
     let outcome = runtime.block_on(command);
     // Do not wait for a thread that is still blocked reading a line from the terminal.
     runtime.shutdown_background();

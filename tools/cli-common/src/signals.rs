@@ -20,7 +20,7 @@ use thiserror::Error;
 use tokio::{io::AsyncReadExt as _, net::UnixStream};
 
 use crate::{
-    exit_codes::{CliError, CliExitCode, HasExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, HasExitCode, wrap_action_error},
     terminal::output_queue,
 };
 
@@ -100,7 +100,7 @@ impl SignalListener {
             let numbers = handled_signals.iter().map(|signal| signal.as_raw());
             SignalDelivery::with_pipe(UnixStream::from_std(read)?, write, WithRawSiginfo, numbers)
         };
-        Ok(Self { delivery: deliver().map_err(cannot_error("listen for signals"))?, handled_signals })
+        Ok(Self { delivery: deliver().map_err(wrap_action_error("listen for signals"))?, handled_signals })
     }
 
     /// Waits for the next signal. Cancel safe.
@@ -136,7 +136,7 @@ impl ShutdownSignalListener {
         for number in listener.handled_signals.iter().map(|signal| signal.as_raw()) {
             // Also record the signal in an atomic, because the final flush of the output runs without a tokio runtime.
             register_usize(number, Arc::clone(&output_queue::SIGNAL), number.unsigned_abs() as usize)
-                .map_err(cannot_error("listen for signals"))?;
+                .map_err(wrap_action_error("listen for signals"))?;
         }
         Ok(Self(listener))
     }

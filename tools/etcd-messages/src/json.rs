@@ -30,7 +30,7 @@ pub trait JsonCodec: Default + PartialEq {
 }
 
 /// Returns whether the JSON key `given` refers to the field `name`, either verbatim or in camel case.
-pub(super) fn matches_field(given: &str, name: &str) -> bool {
+pub(super) fn key_matches_field_name(given: &str, name: &str) -> bool {
     let camel = name.bytes().scan(false, |is_next_upper, letter| {
         let is_upper = std::mem::replace(is_next_upper, letter == b'_');
         Some(if is_upper { letter.to_ascii_uppercase() } else { letter })

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::Value;
 
 pub use self::json::{EnumNames, JsonCodec};
-use self::json::{matches_field, write_field};
+use self::json::{key_matches_field_name, write_field};
 
 /// Defines a struct with a protobuf and a JSON encoding. Each recursion step expands one field into its tag, name, JSON
 /// name, type, prost attributes and enum value names.
@@ -28,7 +28,7 @@ macro_rules! message {
                 let Value::Object(fields) = value else { return None };
                 let mut message = Self::default();
                 for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_null()) {
-                    $(if matches_field(&name, [$($json,)? stringify!($field)][0]) {
+                    $(if key_matches_field_name(&name, [$($json,)? stringify!($field)][0]) {
                         message.$field = JsonCodec::read(value, &[$(stringify!($value)),*])?;
                         continue;
                     })*

@@ -37,7 +37,7 @@ struct Server {
     /// The path that the names of the topics are appended to.
     base_path: String,
     /// The bearer tokens to send. Empty if the server requires no token.
-    tokens: Arc<[String]>,
+    bearer_tokens: Arc<[String]>,
 }
 
 /// A keep-alive HTTP connection.
@@ -58,8 +58,8 @@ impl Server {
         socket.set_nodelay(true)?;
 
         let mut common_headers = format!("host: {}\r\n", self.host);
-        if !self.tokens.is_empty() {
-            let token = &self.tokens[number as usize % self.tokens.len()];
+        if !self.bearer_tokens.is_empty() {
+            let token = &self.bearer_tokens[number as usize % self.bearer_tokens.len()];
             common_headers += &format!("authorization: Bearer {token}\r\n");
         }
         Ok(Connection { socket: BufReader::new(socket), common_headers })
@@ -161,7 +161,7 @@ async fn run() -> BoxResult<String> {
         None => String::new(),
     };
     let tokens = lines.lines().filter_map(|line| line.split_whitespace().nth(1)).map(str::to_owned);
-    let server = Server { host: host.into(), base_path: base_path.into(), tokens: tokens.collect() };
+    let server = Server { host: host.into(), base_path: base_path.into(), bearer_tokens: tokens.collect() };
     let run = std::process::id();
     match numeric_flag("readers", 0)? {
         0 => measure_appends(&server, run).await,
@@ -219,7 +219,7 @@ async fn measure_appends(server: &Server, run: u32) -> BoxResult<String> {
     }
 
     let rate = latencies.len() as f64 / start.elapsed().as_secs_f64();
-    let at = percentiles(&mut latencies);
+    let at = latency_ms_by_quantile(&mut latencies);
     Ok(format!("{{\"appends_s\":{rate:.0},\"p50_ms\":{:.1},\"p99_ms\":{:.1}}}", at(0.5), at(0.99)))
 }
 
@@ -267,12 +267,12 @@ async fn measure_live_reads(server: &Server, run: u32, readers: u64, messages: u
         latencies.push(start.elapsed());
     }
 
-    let at = percentiles(&mut latencies);
+    let at = latency_ms_by_quantile(&mut latencies);
     Ok(format!("{{\"readers\":{readers},\"delivery_p50_ms\":{:.1},\"p95_ms\":{:.1}}}", at(0.5), at(0.95)))
 }
 
 /// Returns a function that maps a quantile (0 to 1) to its latency in milliseconds.
-fn percentiles(latencies: &mut [Duration]) -> impl Fn(f64) -> f64 {
+fn latency_ms_by_quantile(latencies: &mut [Duration]) -> impl Fn(f64) -> f64 {
     latencies.sort_unstable();
     let at = |quantile: f64| {
         latencies.get((latencies.len() as f64 * quantile) as usize).copied().unwrap_or_default()

@@ -59,7 +59,7 @@ impl Dispatcher {
         request: Request,
         caller: Option<AuthenticatedUser>,
     ) -> Result<Response, HttpError> {
-        let user = self.gateway.user(caller).await?;
+        let user = self.gateway.resolve_user(caller).await?;
         match request.uri().path() {
             path if log::is_log_path(path) => self.log.handle(user, request).await,
             web_ui::LIVE_PATH => self.ui.serve_live_updates(&user, &request),

@@ -25,7 +25,7 @@ use axum::http::Uri;
 use clap::{Parser, ValueHint};
 use sequor_cli_common::{
     arg_parsing, connection,
-    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot_error},
+    exit_codes::{CliError, CliExitCode, ErrorContext as _, wrap_action_error},
     flag_or_env::env_unless_empty,
     global_flags::{GlobalArgs, parse_duration},
     signals::ShutdownSignalListener,
@@ -162,7 +162,7 @@ pub fn main() -> ExitCode {
         Some(LevelFilter::WARN),
         || {
             let runtime = runtime::Builder::new_multi_thread().enable_all().build();
-            let runtime = runtime.map_err(cannot_error("start the runtime"))?;
+            let runtime = runtime.map_err(wrap_action_error("start the runtime"))?;
             let done = runtime.block_on(run(cli));
             runtime.shutdown_background();
             done
@@ -190,7 +190,7 @@ async fn run(cli: Cli) -> Result<(), CliError> {
     };
     let auth = match &cli.bearer_tokens {
         Some(path) => {
-            Authenticator::with_tokens(path).context(|| "cannot load the bearer tokens".to_owned())?
+            Authenticator::from_token_file(path).context(|| "cannot load the bearer tokens".to_owned())?
         }
         None if cli.tls_client_ca.is_some() => Authenticator::certificates_only(),
         None => Authenticator::default(),
@@ -224,7 +224,7 @@ async fn run(cli: Cli) -> Result<(), CliError> {
     let (client, timeline) = tokio::select! {
         biased;
         _ = stop.next() => return Ok(()),
-        connected = connect(&config) => connected?,
+        connected = connect_and_hash_timeline(&config) => connected?,
     };
 
     let mut listeners = Vec::new();
@@ -258,14 +258,14 @@ async fn run(cli: Cli) -> Result<(), CliError> {
     );
     server::serve(listeners, tls, stop.next()).await;
     if let Some(kafka) = kafka {
-        kafka.close().await;
+        kafka.unregister_gateway().await;
     }
     client.close_without_flush().await;
     Ok(())
 }
 
 /// Connects to the cluster, and returns the client and a hash of the cluster's timeline.
-async fn connect(config: &Config) -> Result<(Client, u64), CliError> {
+async fn connect_and_hash_timeline(config: &Config) -> Result<(Client, u64), CliError> {
     let client = Client::connect(config).await?;
     // A stale read suffices: every broker knows the timeline, and any client may read it.
     let Timeline(timeline) = client.read(ListMembersRequest, ReadConsistency::Stale).await?.genesis.timeline;

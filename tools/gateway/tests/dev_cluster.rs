@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use sequor_cli_common::free_ports::free_addresses;
+use sequor_cli_common::free_ports::reserve_free_addresses;
 
 /// Runs `sequor dev` in the directory `here`, with its gateway at the given address.
 pub(crate) fn run_dev(here: &Path, gateway: SocketAddr, args: &[&str]) -> Output {
@@ -32,7 +32,7 @@ fn gateway_pid(here: &Path) -> Option<Pid> {
 #[test]
 fn dev_prints_the_gateway_url_and_restarts_a_killed_gateway() {
     let here = tempfile::tempdir().unwrap();
-    let addresses = free_addresses(2).unwrap();
+    let addresses = reserve_free_addresses(2).unwrap();
     let here = here.path();
     let listen = addresses[0].to_string();
     let gateway = addresses[1];

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use sequor_cli_common::free_ports::free_addresses;
+use sequor_cli_common::free_ports::reserve_free_addresses;
 use serde_json::Value;
 
 /// A child process that is killed on drop.
@@ -41,7 +41,7 @@ fn restore_preserves_revisions_and_leases_and_reports_oversized_keys() {
         return eprintln!("skipped: etcd and etcdctl are not installed");
     }
     let here = tempfile::tempdir().unwrap();
-    let addresses = free_addresses(4).unwrap();
+    let addresses = reserve_free_addresses(4).unwrap();
     let [old, peer, broker, new] = [0, 1, 2, 3].map(|at| addresses[at].to_string());
     let urls = format!(
         "--listen-client-urls http://{old} --advertise-client-urls http://{old} --listen-peer-urls http://{peer} \

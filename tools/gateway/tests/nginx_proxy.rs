@@ -15,7 +15,7 @@ use std::{
 
 use axum::http::Request;
 use sequor_broker::testing::Cluster;
-use sequor_cli_common::free_ports::free_addresses;
+use sequor_cli_common::free_ports::reserve_free_addresses;
 use tokio::{net::TcpStream, task::JoinHandle, time::sleep};
 
 use crate::{
@@ -26,7 +26,8 @@ use crate::{
 /// The polling interval and the timeout for waiting on a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The addresses that the documentation uses. The test replaces them, in order, with those from [`free_addresses`].
+/// The addresses that the documentation uses. The test replaces them, in order, with those from
+/// [`reserve_free_addresses`].
 const DOCUMENTED: [&str; 3] = ["127.0.0.1:8080", "127.0.0.1:4437", "127.0.0.1:4438"];
 
 /// A running nginx. It is killed on drop.
@@ -94,7 +95,7 @@ async fn nginx_retries_requests_that_a_killed_gateway_did_not_respond_to() {
     let Some(program) = find_nginx() else { return };
     let cluster = Cluster::start(1).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let addresses = free_addresses(3).unwrap();
+    let addresses = reserve_free_addresses(3).unwrap();
     let mut gateways: Vec<_> = addresses[1..].iter().map(|at| Gateway::start_at(&cluster, *at)).collect();
     let _nginx = Nginx::start(&program, dir.path(), &addresses).await;
     let http = Http::new();

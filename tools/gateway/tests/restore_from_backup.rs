@@ -21,7 +21,7 @@ async fn restore(backup: &[u8], dir: &std::path::Path) -> Cluster {
     let backup = BackupFile::open(&file).unwrap();
     let source = backup.restore_source().unwrap();
     ClusterDir::restore(dir, &[address], CertificateValidity::default(), source, None, |_, _| {}).unwrap();
-    Cluster::builder().data(dir).start().await.unwrap()
+    Cluster::builder().data_dir(dir).start().await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

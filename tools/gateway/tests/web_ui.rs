@@ -7,7 +7,7 @@ use axum::http::{Request, request::Builder};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use sequor_broker::testing::Cluster;
-use sequor_cli_common::free_ports::free_addresses;
+use sequor_cli_common::free_ports::reserve_free_addresses;
 use sequor_client::{Client, Record};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -208,7 +208,7 @@ async fn buttons_require_same_origin_and_the_dev_socket_is_owner_only() {
         }
     }
     let top = tempfile::tempdir().unwrap();
-    let addresses = free_addresses(2).unwrap();
+    let addresses = reserve_free_addresses(2).unwrap();
     // Use a long directory name, so that the socket's path exceeds what a Unix socket address can hold.
     let here = top.path().join("deep".repeat(30));
     let listen = addresses[0].to_string();

@@ -69,13 +69,13 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
 
     let mut reader = migrator.event_reader().await?;
     let mut run = acquire_runner(&migrator, args.target_args.ttl).await?;
-    let concurrent_events = reader.read().await?;
+    let concurrent_events = reader.read_new_events().await?;
     let all = migrator.migrations().await?;
     let mut undone = Vec::new();
     let names = all.iter().map(|migration| &migration.script.name);
     let first = args.to.as_ref().map(|to| script_position(to, names)).transpose()?.map(|kept| kept + 1);
     for address in args.target_args.databases.addresses() {
-        reconcile_with_database::read_states(address, &args.set.name).await?;
+        reconcile_with_database::read_script_states(address, &args.set.name).await?;
         let (mut target, db_state) =
             args.target_args.take_over_database(address, &migrator, &mut run, &all).await?;
         let changes = concurrent_events.iter().filter_map(|entry| match &entry.event {
@@ -102,7 +102,7 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
             return Err(CliExitCode::Precondition.with_message(text));
         }
 
-        to_revert.iter().try_for_each(|migration| db_state.check_digest(migration))?;
+        to_revert.iter().try_for_each(|migration| db_state.check_script_digest(migration))?;
         if to_revert.is_empty() {
             buffered_stdout::print_best_effort(&format!("{}  nothing to revert\n", target.display_name))?;
         }
@@ -116,7 +116,7 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
                 .await
                 .context(|| context)?;
             buffered_stdout::print_best_effort(&format!("{script}  {database}  reverted\n"))?;
-            run.record_undo(migration, &db_state.identity, "reverted").await?;
+            run.record_script_reverted(migration, &db_state.identity, "reverted").await?;
             if !undone.contains(&migration) {
                 undone.push(migration);
             }
@@ -135,25 +135,26 @@ async fn warn_if_old_versions_blocked(migrator: &Migrator, migration: &Migration
         return Ok(());
     };
 
-    let others = migrator.databases_that_started(migration).await?;
+    let others = migrator.databases_where_started(migration).await?;
     if !others.is_empty() {
         print_progress(&format!(
             "versions below {min_version} still cannot start: {} is applied to {}. Revert it there too or, if \
              that database is gone, run `sequor migrate unregister {}` with the same --name",
             migration.script.name,
-            reconcile_with_database::format_names(&others),
-            reconcile_with_database::format_ids(&others)
+            reconcile_with_database::format_database_names(&others),
+            reconcile_with_database::format_database_ids(&others)
         ));
     }
     Ok(())
 }
 
-pub(crate) async fn delete(args: DeleteArgs, client: &Client) -> Result<(), CliError> {
+pub(crate) async fn unregister_databases(args: DeleteArgs, client: &Client) -> Result<(), CliError> {
     let migrator = Migrator::new(client, &args.set.name);
     let mut run = acquire_runner(&migrator, args.ttl).await?;
-    let all: Vec<_> = migrator.databases().await?.into_iter().map(|(known, _)| known).collect();
+    let all: Vec<_> = migrator.registered_databases().await?.into_iter().map(|(known, _)| known).collect();
     let gone: Result<Vec<_>, _> = args.database.iter().map(|name| find_database(name.trim(), &all)).collect();
-    let reason = format!("record deleted: {} declared this database gone", connection::process_name());
+    let reason =
+        format!("record deleted: {} declared this database gone", connection::default_process_name());
 
     for database in gone? {
         for migration in run.unregister_database(&database, &reason).await? {
@@ -178,12 +179,12 @@ fn find_database(name: &str, all: &[RegisteredDatabase]) -> Result<RegisteredDat
         [one] => Ok(one.clone()),
         [] => Err(CliExitCode::Precondition.with_message(format!(
             "the cluster has no record of database {name}. Known databases: {}",
-            reconcile_with_database::format_names(all)
+            reconcile_with_database::format_database_names(all)
         ))),
         several => Err(CliExitCode::Precondition.with_message(format!(
             "the address is ambiguous, because several databases have had this address: {}. Specify the databases \
              that no longer exist by their IDs; `sequor migrate why` shows what was applied to each, and when",
-            reconcile_with_database::format_names(several)
+            reconcile_with_database::format_database_names(several)
         ))),
     }
 }

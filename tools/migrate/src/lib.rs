@@ -101,12 +101,13 @@ async fn run(command: Command, global: &GlobalArgs) -> Result<(), CliError> {
         Command::Up(args) => up::run(args, global).await,
         Command::Down(args) => with_client(global, async |client| down::revert(args, client).await).await,
         Command::Unregister(args) => {
-            with_client(global, async |client| down::delete(args, client).await).await
+            with_client(global, async |client| down::unregister_databases(args, client).await).await
         }
         Command::Status(args) => status::run(args, global).await,
         Command::Adopt(args) => mark_applied::run(args, global).await,
         Command::Resolve(args) => {
-            with_client(global, async |client| mark_applied::resolve(args, client).await).await
+            with_client(global, async |client| mark_applied::resolve_in_doubt_statement(args, client).await)
+                .await
         }
         Command::Why(args) => status::run_why_command(args, global).await,
     }

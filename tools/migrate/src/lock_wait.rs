@@ -35,7 +35,7 @@ pub(crate) async fn acquire_runner(
 ) -> Result<MigrationRunner, MigratorError> {
     let acquire = async {
         loop {
-            match migrator.acquire_runner(connection::process_name(), ttl).await {
+            match migrator.acquire_runner(connection::default_process_name(), ttl).await {
                 Err(error) if is_outage(&error) => sleep(POLL_INTERVAL).await,
                 result => return result,
             }
@@ -57,7 +57,8 @@ async fn report_other_runners(migrator: &Migrator) -> Infallible {
         let runner = migrator.current_runner_name().await;
         match &runner {
             Ok(Some(runner))
-                if reported_runner.as_ref() != Some(runner) && *runner != connection::process_name() =>
+                if reported_runner.as_ref() != Some(runner)
+                    && *runner != connection::default_process_name() =>
             {
                 print_progress(&format!("waiting for {runner}"));
                 reported_runner = Some(runner.clone());
@@ -69,7 +70,12 @@ async fn report_other_runners(migrator: &Migrator) -> Infallible {
         is_unreachable = runner.is_err();
         match &mut reader {
             Some(reader) => {
-                reader.read().await.iter().flatten().for_each(|event| print_progress(&format_event(event)));
+                reader
+                    .read_new_events()
+                    .await
+                    .iter()
+                    .flatten()
+                    .for_each(|event| print_progress(&format_event(event)));
             }
             None => reader = migrator.event_reader().await.ok(),
         }

@@ -16,7 +16,7 @@ use crate::{
     lock_wait::acquire_runner,
     migration_files::{self, ScriptDirectives},
     options::{MigrationSetArgs, TargetArgs, parse_script_name},
-    publish_scripts::{ScriptDiff, in_published_order},
+    publish_scripts::{ScriptDiff, match_published_migrations},
     reconcile_with_database,
     target_database::ForeignMigrationHistory,
     up::script_position,
@@ -74,10 +74,14 @@ struct OperatorResolution {
 
 pub(crate) async fn run(args: AdoptArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let local_scripts = migration_files::read_scripts(&args.directory)?;
-    with_client(global, async |client| adopt(args, &local_scripts, client).await).await
+    with_client(global, async |client| adopt_applied_scripts(args, &local_scripts, client).await).await
 }
 
-async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Client) -> Result<(), CliError> {
+async fn adopt_applied_scripts(
+    args: AdoptArgs,
+    local_scripts: &[MigrationScript],
+    client: &Client,
+) -> Result<(), CliError> {
     let migrator = Migrator::new(client, &args.set.name);
     let names = local_scripts.iter().map(|script| &script.name);
     let up_to = args.up_to.as_ref().map(|name| script_position(name, names)).transpose()?;
@@ -87,29 +91,29 @@ async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Clie
         .await?;
 
     let published = migrator.migrations().await?;
-    let all = in_published_order(&published, local_scripts)?;
+    let all = match_published_migrations(&published, local_scripts)?;
     for address in args.target_args.databases.addresses() {
         let (mut target, db_state) =
             args.target_args.take_over_database(address, &migrator, &mut run, &published).await?;
-        let other = target.foreign_history(local_scripts.iter()).await?;
+        let other = target.find_foreign_history(local_scripts.iter()).await?;
         let database = target.display_name.clone();
         let (done, source): (Vec<&Migration>, String) = match (up_to, other) {
             (Some(last), _) => {
                 let done = local_scripts[..=last].iter();
                 let done = done
                     .filter_map(|script| all.iter().copied().find(|known| known.script.name == script.name));
-                (done.collect(), connection::process_name())
+                (done.collect(), connection::default_process_name())
             }
             (None, None) => {
                 return Err(CliExitCode::Precondition.with_message(format!(
                     "{database} has no history from another tool: pass --up-to to specify which scripts are applied"
                 )));
             }
-            (None, Some(ForeignMigrationHistory { tool, failed_versions: stuck, .. }))
+            (None, Some(ForeignMigrationHistory { tool_name, failed_versions: stuck, .. }))
                 if !stuck.is_empty() =>
             {
                 return Err(CliExitCode::Precondition.with_message(format!(
-                    "according to {tool}'s history in {database}, migration {} failed or was interrupted: check \
+                    "according to {tool_name}'s history in {database}, migration {} failed or was interrupted: check \
                      how much of it was applied, fix that, and then pass --up-to to specify which scripts are \
                      applied",
                     stuck.join(", ")
@@ -119,12 +123,12 @@ async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Clie
                 return Err(CliExitCode::Precondition.with_message(format!(
                     "according to {}'s history in {database}, no migration is applied: check the database, and \
                      pass --up-to to specify which scripts are applied",
-                    history.tool
+                    history.tool_name
                 )));
             }
             (None, Some(history)) => (
                 all.iter().copied().filter(|known| history.has_applied(&known.script)).collect(),
-                history.tool,
+                history.tool_name,
             ),
         };
 
@@ -139,19 +143,19 @@ async fn adopt(args: AdoptArgs, local_scripts: &[MigrationScript], client: &Clie
             };
             buffered_stdout::print_best_effort(&format!("{script}  {database}  {what}\n"))?;
             let min_version = ScriptDirectives::parse(&migration.script.up).min_app_version;
-            run.record_adoption(migration, &db_state.identity, &source, min_version).await?;
+            run.record_applied_externally(migration, &db_state.identity, &source, min_version).await?;
         }
     }
     Ok(())
 }
 
-pub(crate) async fn resolve(args: ResolveArgs, client: &Client) -> Result<(), CliError> {
+pub(crate) async fn resolve_in_doubt_statement(args: ResolveArgs, client: &Client) -> Result<(), CliError> {
     let migrator = Migrator::new(client, &args.set.name);
     let mut before = Vec::new();
     for address in args.target_args.databases.addresses() {
         before.push((
             address,
-            reconcile_with_database::read_states(address, &args.set.name).await?.remove(&args.script),
+            reconcile_with_database::read_script_states(address, &args.set.name).await?.remove(&args.script),
         ));
     }
 
@@ -175,11 +179,12 @@ pub(crate) async fn resolve(args: ResolveArgs, client: &Client) -> Result<(), Cl
             )));
         }
 
-        target.record_resolution(&migration.script, state, args.resolution.done).await?;
+        target.record_in_doubt_resolution(&migration.script, state, args.resolution.done).await?;
         let what = if args.resolution.done { "was applied" } else { "must run again" };
-        let finding = format!("resolved by {}: the interrupted statement {what}", connection::process_name());
+        let finding =
+            format!("resolved by {}: the interrupted statement {what}", connection::default_process_name());
         // If the statement was not applied, the script may be modified before it runs again.
-        run.record_resolution(migration, &db_state.identity, finding, args.resolution.again).await?;
+        run.record_in_doubt_resolution(migration, &db_state.identity, finding, args.resolution.again).await?;
     }
     Ok(())
 }

@@ -99,7 +99,7 @@ fn apply_order_file(directory: &Path, scripts: &mut [MigrationScript]) -> Result
 pub(crate) fn read_scripts(directory: &Path) -> Result<Vec<MigrationScript>, CliError> {
     let mut ups: BTreeMap<(Vec<u64>, String), (String, Option<String>)> = BTreeMap::new();
     let mut downs: BTreeMap<(Vec<u64>, String), (String, PathBuf)> = BTreeMap::new();
-    for (file, path) in script_files(directory)? {
+    for (file, path) in list_script_files(directory)? {
         if file.starts_with("R__") {
             return Err(usage_error(&path, ": repeatable migrations are not supported; give it a number"));
         }
@@ -115,7 +115,7 @@ pub(crate) fn read_scripts(directory: &Path) -> Result<Vec<MigrationScript>, Cli
         }
 
         let is_new = match direction {
-            Direction::Up => ups.insert((version, name.clone()), split_sections(&text)).is_none(),
+            Direction::Up => ups.insert((version, name.clone()), split_up_down_sections(&text)).is_none(),
             Direction::Down => downs.insert((version, name.clone()), (text, path)).is_none(),
         };
         if !is_new {
@@ -146,7 +146,7 @@ pub(crate) fn read_scripts(directory: &Path) -> Result<Vec<MigrationScript>, Cli
 }
 
 /// Lists the scripts of a directory with their file names. `NAME/up.sql` in a subdirectory counts as `NAME.up.sql`.
-fn script_files(directory: &Path) -> Result<Vec<(String, PathBuf)>, CliError> {
+fn list_script_files(directory: &Path) -> Result<Vec<(String, PathBuf)>, CliError> {
     let list = |directory: &Path| -> Result<Vec<(String, PathBuf)>, CliError> {
         let named =
             |entry: fs::DirEntry| (normalize_name(&entry.file_name().to_string_lossy()), entry.path());
@@ -198,7 +198,7 @@ fn read_script(path: &Path) -> Result<String, CliError> {
     // Strip the byte order mark that some editors write. It would hide a directive on the first line, and the database
     // rejects it.
     let text = text.trim_start_matches('\u{feff}').to_owned();
-    if let Some(line) = ScriptDirectives::find_malformed(&text) {
+    if let Some(line) = ScriptDirectives::find_malformed_directive(&text) {
         let what = format!(": cannot parse {line:?}; write for example `-- requires: no instance below 42`");
         return Err(usage_error(path, &what));
     }
@@ -248,7 +248,7 @@ pub(crate) fn parse_version(text: &str) -> Option<Vec<u64>> {
 }
 
 /// Splits a file into its up section and its optional down section.
-fn split_sections(text: &str) -> (String, Option<String>) {
+fn split_up_down_sections(text: &str) -> (String, Option<String>) {
     let mut up = String::new();
     let mut down = None::<String>;
     let mut direction = Direction::Up;
@@ -281,17 +281,17 @@ pub(crate) struct ScriptDirectives {
 const REQUIRES_DIRECTIVE: &str = "requires:";
 const MIN_VERSION_PHRASE: &str = "no instance below";
 
-fn parse_min_version(line: &str) -> Option<u64> {
+fn parse_min_app_version(line: &str) -> Option<u64> {
     line.strip_prefix(REQUIRES_DIRECTIVE)?.trim().strip_prefix(MIN_VERSION_PHRASE)?.trim().parse().ok()
 }
 
 impl ScriptDirectives {
     /// Returns a line that looks like a `requires:` directive but cannot be parsed. Ignoring it would let the script
     /// break running instances.
-    fn find_malformed(script: &str) -> Option<&str> {
+    fn find_malformed_directive(script: &str) -> Option<&str> {
         script.lines().find(|line| {
             let comment = line.trim().strip_prefix("--").map(|line| line.trim().to_ascii_lowercase());
-            let read = comment.as_deref().and_then(parse_min_version);
+            let read = comment.as_deref().and_then(parse_min_app_version);
             let line = line.to_ascii_lowercase();
             read.is_none()
                 && (line.contains(MIN_VERSION_PHRASE)
@@ -309,7 +309,7 @@ impl ScriptDirectives {
                 "sequor: no transaction" | "no-transaction" | "+goose no transaction" | "atlas:txmode none"
             ) || (line.starts_with("migrate:up")
                 && line.contains("transaction:false"));
-            directives.min_app_version = parse_min_version(&line).max(directives.min_app_version);
+            directives.min_app_version = parse_min_app_version(&line).max(directives.min_app_version);
         }
         directives
     }

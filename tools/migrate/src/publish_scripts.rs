@@ -49,7 +49,7 @@ pub(crate) async fn run(args: PublishArgs, global: &GlobalArgs) -> Result<(), Cl
         let mut published = migrator.migrations().await?;
         let mut run = None;
         let first = ScriptDiff::between(&published, &local_scripts);
-        if !first.changed.is_empty() || !first.withdrawable_ranks(&migrator).await?.is_empty() {
+        if !first.changed.is_empty() || !first.unstarted_missing_ranks(&migrator).await?.is_empty() {
             run = Some(acquire_runner(&migrator, TTL).await?);
             published = migrator.migrations().await?;
         }
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: PublishArgs, global: &GlobalArgs) -> Result<(), Cl
 
         if args.save_order {
             let all = migrator.migrations().await?;
-            let names = in_published_order(&all, &local_scripts)?
+            let names = match_published_migrations(&all, &local_scripts)?
                 .into_iter()
                 .map(|migration| &*migration.script.name);
             let path = migration_files::write_order_file(&args.directory, names)?;
@@ -77,12 +77,12 @@ pub(crate) async fn run(args: PublishArgs, global: &GlobalArgs) -> Result<(), Cl
 ///
 /// # Errors
 /// Fails if a local script is not published, or differs from its published version.
-pub(crate) fn in_published_order<'a>(
+pub(crate) fn match_published_migrations<'a>(
     published: &'a [Migration],
     local_scripts: &[MigrationScript],
 ) -> Result<Vec<&'a Migration>, CliError> {
-    let ScriptDiff { new, changed, .. } = ScriptDiff::for_apply(published, local_scripts);
-    if let Some(MigrationScript { name, .. }) = new.first().or(changed.first()) {
+    let ScriptDiff { unpublished, changed, .. } = ScriptDiff::ignoring_down_scripts(published, local_scripts);
+    if let Some(MigrationScript { name, .. }) = unpublished.first().or(changed.first()) {
         let text = format!("another client just withdrew or replaced {name}: run this command again");
         return Err(CliExitCode::Precondition.with_message(text));
     }
@@ -103,7 +103,7 @@ pub(crate) fn has_different_down_script(published: &[Migration], script: &Migrat
 #[derive(Debug)]
 pub(crate) struct ScriptDiff<'a> {
     /// The local scripts that are not published.
-    pub(crate) new: Vec<&'a MigrationScript>,
+    pub(crate) unpublished: Vec<&'a MigrationScript>,
     /// The local scripts that are published with a different text.
     pub(crate) changed: Vec<&'a MigrationScript>,
     /// The published scripts that have no local file.
@@ -114,21 +114,24 @@ impl<'a> ScriptDiff<'a> {
     pub(crate) fn between(published: &'a [Migration], local_scripts: &'a [MigrationScript]) -> Self {
         let mut missing: BTreeMap<_, _> =
             published.iter().map(|existing| (&existing.script.name, existing)).collect();
-        let mut new = Vec::new();
+        let mut unpublished = Vec::new();
         let mut changed = Vec::new();
         for script in local_scripts {
             match missing.remove(&script.name) {
-                None => new.push(script),
+                None => unpublished.push(script),
                 Some(existing) if existing.script != *script => changed.push(script),
                 Some(_) => {}
             }
         }
-        Self { new, changed, missing_locally: missing.into_values().collect() }
+        Self { unpublished, changed, missing_locally: missing.into_values().collect() }
     }
 
     /// Like `between`, for commands that apply scripts. Ignores changes to a published down script: old versions of the
     /// application run these commands too, and would otherwise overwrite a corrected down script.
-    pub(crate) fn for_apply(published: &'a [Migration], local_scripts: &'a [MigrationScript]) -> Self {
+    pub(crate) fn ignoring_down_scripts(
+        published: &'a [Migration],
+        local_scripts: &'a [MigrationScript],
+    ) -> Self {
         let mut difference = Self::between(published, local_scripts);
         difference.changed.retain(|script| !has_different_down_script(published, script));
         difference
@@ -136,19 +139,22 @@ impl<'a> ScriptDiff<'a> {
 
     /// Returns whether every local script is published unchanged.
     pub(crate) fn is_fully_published(&self) -> bool {
-        self.new.is_empty() && self.changed.is_empty()
+        self.unpublished.is_empty() && self.changed.is_empty()
     }
 
     /// Returns the ranks of the published scripts that have no local file and are not started in any database.
     ///
     /// # Errors
     /// Returns [`KvError`] if the cluster cannot be read.
-    pub(crate) async fn withdrawable_ranks(&self, migrator: &Migrator) -> Result<BTreeSet<u64>, KvError> {
+    pub(crate) async fn unstarted_missing_ranks(
+        &self,
+        migrator: &Migrator,
+    ) -> Result<BTreeSet<u64>, KvError> {
         if self.missing_locally.is_empty() {
             return Ok(BTreeSet::new());
         }
 
-        let used = migrator.started_ranks(None).await?;
+        let used = migrator.started_script_ranks(None).await?;
         Ok(self
             .missing_locally
             .iter()
@@ -175,7 +181,9 @@ impl<'a> ScriptDiff<'a> {
 
         // Withdraw first, so that a crash here cannot leave a script published under two names.
         if let Some(run) = run.filter(|_| !self.missing_locally.is_empty()) {
-            for name in run.withdraw(&self.missing_locally).await.map_err(to_publish_error)? {
+            for name in
+                run.unpublish_unstarted_scripts(&self.missing_locally).await.map_err(to_publish_error)?
+            {
                 print_progress(&format!(
                     "withdrew {name}, so it will not run: it is not applied to any database, and this directory \
                      has no file for it. If the file is missing by mistake, publish a directory that contains it"
@@ -187,7 +195,7 @@ impl<'a> ScriptDiff<'a> {
             return Ok(0);
         }
 
-        let scripts: Vec<_> = self.changed.iter().chain(&self.new).copied().cloned().collect();
+        let scripts: Vec<_> = self.changed.iter().chain(&self.unpublished).copied().cloned().collect();
         let added = migrator.publish(&scripts).await.map_err(to_publish_error)?;
         for MigrationScript { name, .. } in &self.changed {
             print_progress(&format!("{name} has changed: the local file replaces the published version"));
@@ -201,12 +209,12 @@ impl<'a> ScriptDiff<'a> {
     /// Returns [`PublishError::Renamed`] or [`PublishError::SameNumber`] for such a file, because the script would be
     /// applied twice. Scripts that are not applied to any database are exempt.
     pub(crate) async fn check_no_renamed_scripts(&self, migrator: &Migrator) -> Result<(), PublishError> {
-        if self.new.is_empty() {
+        if self.unpublished.is_empty() {
             return Ok(());
         }
 
         let unused =
-            self.withdrawable_ranks(migrator).await.map_err(|error| to_publish_error(error.into()))?;
+            self.unstarted_missing_ranks(migrator).await.map_err(|error| to_publish_error(error.into()))?;
         let missing = self
             .missing_locally
             .iter()
@@ -216,7 +224,7 @@ impl<'a> ScriptDiff<'a> {
         let texts: BTreeMap<_, _> = missing.clone().map(|old| (old.digest(), &old.name)).collect();
         let numbers: BTreeMap<_, _> =
             missing.map(|old| (migration_files::script_version(&old.name), &old.name)).collect();
-        for new in &self.new {
+        for new in &self.unpublished {
             if let Some(old) = texts.get(&new.digest()) {
                 return Err(PublishError::Renamed { old: (*old).clone(), new: new.name.clone() });
             }
@@ -235,8 +243,8 @@ pub(crate) enum PublishError {
     #[error(
         "{name} was changed after it had been run in {}. Restore it, and put the change into a new script. If \
          that database is gone or was recreated, run `sequor migrate unregister {}` with the same --name\n{difference}",
-        reconcile_with_database::format_names(.databases),
-        reconcile_with_database::format_ids(.databases)
+        reconcile_with_database::format_database_names(.databases),
+        reconcile_with_database::format_database_ids(.databases)
     )]
     Changed { name: String, databases: Vec<RegisteredDatabase>, difference: String },
     /// A script appears to have been renamed.

@@ -37,7 +37,11 @@ impl DatabaseState {
 
     /// Detects a renamed script. Returns the name under which the same text is applied to the database, if no published
     /// script has that name.
-    pub(crate) fn former_name(&self, migration: &Migration, published: &[Migration]) -> Option<&String> {
+    pub(crate) fn script_name_before_rename(
+        &self,
+        migration: &Migration,
+        published: &[Migration],
+    ) -> Option<&String> {
         let digest = migration.script.digest();
         let mut same =
             self.script_states.iter().filter(|(_, state)| state.digest == digest).map(|(name, _)| name);
@@ -48,7 +52,7 @@ impl DatabaseState {
     ///
     /// # Errors
     /// Fails if the digest of the applied script differs from the published one.
-    pub(crate) fn check_digest(&self, migration: &Migration) -> Result<(), CliError> {
+    pub(crate) fn check_script_digest(&self, migration: &Migration) -> Result<(), CliError> {
         let script = &migration.script.name;
         let database = &self.identity.address;
         if self.script_states.get(script).is_some_and(|state| state.is_done) && !self.has_applied(migration) {
@@ -77,20 +81,24 @@ impl DatabaseState {
     ///
     /// # Errors
     /// Fails if another runner has taken over.
-    pub(crate) async fn reconcile(
+    pub(crate) async fn reconcile_cluster_records(
         &self,
         migrator: &Migrator,
         run: &mut MigrationRunner,
         published: &[Migration],
     ) -> Result<(), MigratorError> {
-        let ranks = migrator.started_ranks(Some(&self.identity)).await?;
+        let ranks = migrator.started_script_ranks(Some(&self.identity)).await?;
         for migration in published {
             if self.is_applied_but_unrecorded(migration, &ranks) {
                 let min_version = ScriptDirectives::parse(&migration.script.up).min_app_version;
-                run.record_adoption(migration, &self.identity, "the database", min_version).await?;
+                run.record_applied_externally(migration, &self.identity, "the database", min_version).await?;
             } else if self.is_recorded_but_missing(migration, &ranks) {
-                run.record_undo(migration, &self.identity, "not applied: the database has no record of it")
-                    .await?;
+                run.record_script_reverted(
+                    migration,
+                    &self.identity,
+                    "not applied: the database has no record of it",
+                )
+                .await?;
             }
         }
         Ok(())
@@ -110,7 +118,7 @@ impl TargetArgs {
         run: &mut MigrationRunner,
         published: &[Migration],
     ) -> Result<(TargetDatabase, DatabaseState), CliError> {
-        let known = migrator.databases().await?;
+        let known = migrator.registered_databases().await?;
         let takeover =
             TargetDatabase::take_over(address, migrator.name(), run, self.from_another_cluster, &known);
         let (mut target, identity) = with_wait_notices(&address.display_name(), Box::pin(takeover)).await?;
@@ -129,7 +137,7 @@ impl TargetArgs {
 
         run.register_database(&identity).await?;
         let db_state = DatabaseState { identity, script_states: target.read_script_states().await? };
-        db_state.reconcile(migrator, run, published).await?;
+        db_state.reconcile_cluster_records(migrator, run, published).await?;
         Ok((target, db_state))
     }
 }
@@ -138,7 +146,7 @@ impl TargetArgs {
 ///
 /// # Errors
 /// Fails if the database has no scripts of this migration set, because the address may be wrong.
-pub(crate) async fn read_states(
+pub(crate) async fn read_script_states(
     address: &DatabaseAddress,
     name: &str,
 ) -> Result<BTreeMap<String, ScriptState>, CliError> {
@@ -154,11 +162,11 @@ pub(crate) async fn read_states(
 }
 
 /// Formats databases for display.
-pub(crate) fn format_names(databases: &[RegisteredDatabase]) -> String {
+pub(crate) fn format_database_names(databases: &[RegisteredDatabase]) -> String {
     databases.iter().map(RegisteredDatabase::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats the IDs of databases as arguments for `sequor migrate unregister`.
-pub(crate) fn format_ids(databases: &[RegisteredDatabase]) -> String {
+pub(crate) fn format_database_ids(databases: &[RegisteredDatabase]) -> String {
     databases.iter().map(RegisteredDatabase::hex_id).collect::<Vec<_>>().join(" ")
 }

@@ -76,12 +76,14 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
                 Some(state) if state.is_reverting => {
                     (RowStyle::Bad, "partially reverted: run `sequor migrate down` again".to_owned())
                 }
-                Some(state) if !target.matches_state(script, state) => {
+                Some(state) if !target.script_matches_state(script, state) => {
                     let progress = if state.is_done { "done" } else { "interrupted" };
                     (RowStyle::Bad, format!("{progress}, but with a different version of the script"))
                 }
                 Some(state) if state.is_done => (RowStyle::Good, "done".to_owned()),
-                Some(state) => (RowStyle::Bad, format!("interrupted after {} parts", state.applied_parts)),
+                Some(state) => {
+                    (RowStyle::Bad, format!("interrupted after {} parts", state.applied_part_count))
+                }
             };
             match args.output {
                 OutputFormat::Json => {

@@ -31,7 +31,7 @@ use crate::{
     lock_wait::{POLL_INTERVAL, acquire_runner, is_outage},
     migration_files::{self, ScriptDirectives},
     options::{MigrationSetArgs, TargetArgs, parse_script_name},
-    publish_scripts::{PublishError, ScriptDiff, has_different_down_script, in_published_order},
+    publish_scripts::{PublishError, ScriptDiff, has_different_down_script, match_published_migrations},
     reconcile_with_database::DatabaseState,
     target_database::{ApplyScriptError, ForeignMigrationHistory, TargetDatabase},
 };
@@ -100,7 +100,7 @@ pub(crate) async fn run(args: UpArgs, global: &GlobalArgs) -> Result<(), CliErro
             args: &args,
             local_scripts: local_scripts.as_deref(),
             migrator,
-            applied_count: 0,
+            applied_script_count: 0,
             connection: None,
         };
         if args.dry_run {
@@ -123,7 +123,7 @@ struct UpCommand<'a> {
     local_scripts: Option<&'a [MigrationScript]>,
     migrator: Migrator,
     /// Number of scripts applied so far, counted per database.
-    applied_count: usize,
+    applied_script_count: usize,
     /// The single open connection, with its database ID. Servers limit connections, and close idle ones.
     connection: Option<(u64, TargetDatabase)>,
 }
@@ -138,7 +138,7 @@ enum AttemptResult {
 
 impl<'a> UpCommand<'a> {
     /// Returns how many of the scripts in `names` to apply, given `--until`.
-    fn count_to_apply<'n>(
+    fn count_scripts_to_apply<'n>(
         &self,
         names: impl ExactSizeIterator<Item = &'n String>,
     ) -> Result<usize, CliError> {
@@ -149,11 +149,11 @@ impl<'a> UpCommand<'a> {
     /// Returns the migrations to apply, in order.
     fn selected_migrations<'p>(&self, published: &'p [Migration]) -> Result<Vec<&'p Migration>, CliError> {
         let mut all = match self.local_scripts {
-            Some(directory) => in_published_order(published, directory)?,
+            Some(directory) => match_published_migrations(published, directory)?,
             None if published.is_empty() => return Err(nothing_published_error(&self.args.set.name)),
             None => published.iter().collect(),
         };
-        all.truncate(self.count_to_apply(all.iter().map(|migration| &migration.script.name))?);
+        all.truncate(self.count_scripts_to_apply(all.iter().map(|migration| &migration.script.name))?);
         Ok(all)
     }
 
@@ -161,17 +161,17 @@ impl<'a> UpCommand<'a> {
         let published = self.migrator.migrations().await?;
         let mut names: Vec<_> = published.iter().map(|migration| &migration.script.name).collect();
         if let Some(directory) = self.local_scripts {
-            let difference = ScriptDiff::for_apply(&published, directory);
+            let difference = ScriptDiff::ignoring_down_scripts(&published, directory);
             if !self.args.ignore_history {
                 difference.check_no_renamed_scripts(&self.migrator).await?;
             }
             let gone: BTreeSet<_> = difference.missing_locally.iter().map(|gone| &gone.script.name).collect();
             names.retain(|name| !gone.contains(name));
             // New scripts come after the published ones.
-            names.extend(difference.new.iter().map(|script| &script.name));
+            names.extend(difference.unpublished.iter().map(|script| &script.name));
         }
 
-        names.truncate(self.count_to_apply(names.iter().copied())?);
+        names.truncate(self.count_scripts_to_apply(names.iter().copied())?);
         for address in self.args.target_args.databases.addresses() {
             let mut target = TargetDatabase::connect_read_only(address, &self.args.set.name).await?;
             let states = target.read_script_states().await?;
@@ -200,7 +200,7 @@ impl<'a> UpCommand<'a> {
             match self.apply_pending_scripts(&mut run, &before).await? {
                 AttemptResult::Done => {
                     // If the release fails, the next runner waits until the lease expires.
-                    let _ignored = run.release().await;
+                    let _ignored = run.release_lock().await;
                     is_done = true;
                 }
                 AttemptResult::LockLost => {
@@ -210,7 +210,7 @@ impl<'a> UpCommand<'a> {
             }
         }
 
-        if self.applied_count == 0 {
+        if self.applied_script_count == 0 {
             buffered_stdout::print_best_effort("nothing to do\n")?;
         }
         Ok(())
@@ -219,7 +219,7 @@ impl<'a> UpCommand<'a> {
     /// Returns whether taking the lock would change nothing, in the databases or in the cluster.
     async fn is_up_to_date(&self, client: &Client, published: &[Migration]) -> Result<bool, CliError> {
         let chosen = self.selected_migrations(published)?;
-        let known = self.migrator.databases().await?;
+        let known = self.migrator.registered_databases().await?;
         // Check for missing or withdrawable scripts only if no runner is active. An active runner records a script in
         // the cluster before it applies it, and no script is withdrawn meanwhile.
         let is_idle = self.migrator.current_runner_name().await?.is_none();
@@ -234,7 +234,7 @@ impl<'a> UpCommand<'a> {
                 return Ok(false);
             };
 
-            let ranks = self.migrator.started_ranks(Some(&identity)).await?;
+            let ranks = self.migrator.started_script_ranks(Some(&identity)).await?;
             let db_state = DatabaseState { identity, script_states: target.read_script_states().await? };
             let differs = |it: &Migration| {
                 db_state.is_applied_but_unrecorded(it, &ranks)
@@ -247,8 +247,8 @@ impl<'a> UpCommand<'a> {
         }
 
         match self.local_scripts.filter(|_| is_idle) {
-            Some(directory) => Ok(ScriptDiff::for_apply(published, directory)
-                .withdrawable_ranks(&self.migrator)
+            Some(directory) => Ok(ScriptDiff::ignoring_down_scripts(published, directory)
+                .unstarted_missing_ranks(&self.migrator)
                 .await?
                 .is_empty()),
             None => Ok(true),
@@ -266,23 +266,24 @@ impl<'a> UpCommand<'a> {
         let scripts: Vec<_> = match self.local_scripts {
             Some(directory) => directory.iter().collect(),
             None => {
-                self.check_none_withdrawn(before, &published)?;
+                self.check_scripts_still_published(before, &published)?;
                 self.selected_migrations(&published)?.into_iter().map(|migration| &migration.script).collect()
             }
         };
-        self.count_to_apply(scripts.iter().map(|script| &script.name))?;
+        self.count_scripts_to_apply(scripts.iter().map(|script| &script.name))?;
 
         let databases = self.take_over_databases(run, &published, &scripts).await?;
         if let Some(directory) = self.local_scripts {
-            let difference = ScriptDiff::for_apply(&published, directory);
+            let difference = ScriptDiff::ignoring_down_scripts(&published, directory);
             // Withdraw scripts only if the directory has new scripts, or if no runner is waiting. Otherwise the
             // directory may be outdated, and a waiting runner may need the scripts that it lacks.
-            let withdraws = !difference.new.is_empty() || self.migrator.waiter_count().await? == 0;
+            let withdraws =
+                !difference.unpublished.is_empty() || self.migrator.waiting_runner_count().await? == 0;
             difference.publish(&self.migrator, withdraws.then_some(run), self.args.ignore_history).await?;
             if !difference.is_fully_published() {
                 published = self.migrator.migrations().await?;
                 for (_, db_state) in &databases {
-                    db_state.reconcile(&self.migrator, run, &published).await?;
+                    db_state.reconcile_cluster_records(&self.migrator, run, &published).await?;
                 }
             }
         }
@@ -291,10 +292,11 @@ impl<'a> UpCommand<'a> {
             for (address, db_state) in
                 databases.iter().filter(|(_, db_state)| !db_state.has_applied(migration))
             {
-                db_state.check_digest(migration)?;
+                db_state.check_script_digest(migration)?;
                 // A copied or restored database may have the script under an old name that the cluster does not know.
-                if let Some(old) =
-                    db_state.former_name(migration, &published).filter(|_| !self.args.ignore_history)
+                if let Some(old) = db_state
+                    .script_name_before_rename(migration, &published)
+                    .filter(|_| !self.args.ignore_history)
                 {
                     return Err(PublishError::Renamed {
                         old: old.clone(),
@@ -303,12 +305,12 @@ impl<'a> UpCommand<'a> {
                     .into());
                 }
 
-                match self.start_script(run, migration, &db_state.identity).await {
+                match self.wait_and_record_start(run, migration, &db_state.identity).await {
                     Err(MigratorError::Republished) => return Ok(AttemptResult::LockLost),
                     Err(error) if is_outage(&error) => return Ok(AttemptResult::LockLost),
                     result => result?,
                 }
-                self.apply(run, migration, address, db_state).await?;
+                self.apply_script(run, migration, address, db_state).await?;
             }
         }
         Ok(AttemptResult::Done)
@@ -316,7 +318,11 @@ impl<'a> UpCommand<'a> {
 
     /// Fails if a selected script was withdrawn while this command waited for the lock. Without a directory, this
     /// command cannot republish it.
-    fn check_none_withdrawn(&self, before: &[Migration], published: &[Migration]) -> Result<(), CliError> {
+    fn check_scripts_still_published(
+        &self,
+        before: &[Migration],
+        published: &[Migration],
+    ) -> Result<(), CliError> {
         let names: BTreeSet<_> = published.iter().map(|migration| &migration.script.name).collect();
         let wanted = self.selected_migrations(before).unwrap_or_default();
         match wanted.iter().find(|migration| !names.contains(&migration.script.name)) {
@@ -343,7 +349,7 @@ impl<'a> UpCommand<'a> {
             let (mut target, db_state) =
                 args.target_args.take_over_database(address, &self.migrator, run, published).await?;
             let other = if db_state.script_states.is_empty() && !args.ignore_history {
-                target.foreign_history(scripts.iter().copied()).await?
+                target.find_foreign_history(scripts.iter().copied()).await?
             } else {
                 None
             };
@@ -355,7 +361,7 @@ impl<'a> UpCommand<'a> {
                 return Err(CliExitCode::Precondition.with_message(format!(
                     "{} has a migration history from {}: import it first with `sequor migrate adopt`, or its \
                      migrations would run again. If it does not belong to these migrations, pass --ignore-history",
-                    target.display_name, other.tool
+                    target.display_name, other.tool_name
                 )));
             }
 
@@ -366,7 +372,7 @@ impl<'a> UpCommand<'a> {
     }
 
     /// Records the start of a script, after waiting for old application instances to exit if the script requires it.
-    async fn start_script(
+    async fn wait_and_record_start(
         &mut self,
         run: &mut MigrationRunner,
         migration: &Migration,
@@ -374,7 +380,7 @@ impl<'a> UpCommand<'a> {
     ) -> Result<(), MigratorError> {
         loop {
             let min_version = match run
-                .record_start(
+                .record_script_started(
                     migration,
                     database,
                     ScriptDirectives::parse(&migration.script.up).min_app_version,
@@ -388,17 +394,17 @@ impl<'a> UpCommand<'a> {
             // Close the connection, because the wait may take hours.
             self.connection = None;
             tokio::select! {
-                ended = self.wait_for_old_instances(&migration.script.name, min_version) => ended?,
+                ended = self.wait_for_old_apps_to_exit(&migration.script.name, min_version) => ended?,
                 () = run.lock_lost() => return Err(LockError::Lost.into()),
             }
         }
     }
 
     /// Waits until no application version older than `min_version` is running.
-    async fn wait_for_old_instances(&self, script: &str, min_version: u64) -> Result<(), MigratorError> {
+    async fn wait_for_old_apps_to_exit(&self, script: &str, min_version: u64) -> Result<(), MigratorError> {
         let mut last_reported = None;
         loop {
-            let mut versions = self.migrator.running_app_versions().await?;
+            let mut versions = self.migrator.instance_counts_by_version().await?;
             versions.retain(|(version, _)| *version < min_version);
             let Some(&(version, _)) = versions.first() else { return Ok(()) };
             let old: usize = versions.iter().map(|(_, count)| count).sum();
@@ -430,7 +436,7 @@ impl<'a> UpCommand<'a> {
     }
 
     /// Applies a started script, and records the outcome.
-    async fn apply(
+    async fn apply_script(
         &mut self,
         run: &mut MigrationRunner,
         migration: &Migration,
@@ -460,12 +466,14 @@ impl<'a> UpCommand<'a> {
         match applied {
             Ok(resolution) => {
                 self.connection = Some((database.id, target));
-                self.applied_count += 1;
-                record_done(run, script, database, resolution, started_at.elapsed()).await
+                self.applied_script_count += 1;
+                record_script_applied(run, script, database, resolution, started_at.elapsed()).await
             }
             Err(source) => {
-                record_failed(run, migration, database, &mut target, &source).await;
-                if db_state.script_states.is_empty() && self.applied_count == 0 && source.is_already_exists()
+                record_script_failed(run, migration, database, &mut target, &source).await;
+                if db_state.script_states.is_empty()
+                    && self.applied_script_count == 0
+                    && source.is_already_exists()
                 {
                     context += ", where none of these scripts is recorded as applied. If their changes already exist, \
                          specify the last applied script: `sequor migrate adopt DIR --up-to SCRIPT`";
@@ -476,7 +484,7 @@ impl<'a> UpCommand<'a> {
     }
 }
 
-async fn record_done(
+async fn record_script_applied(
     run: &mut MigrationRunner,
     script: &str,
     database: &RegisteredDatabase,
@@ -500,7 +508,7 @@ async fn record_done(
 
 /// Records that a script failed. If the database rejected it without applying anything, the script may be modified
 /// afterwards. Errors are ignored, because a superseded runner cannot record anything.
-async fn record_failed(
+async fn record_script_failed(
     run: &mut MigrationRunner,
     migration: &Migration,
     database: &RegisteredDatabase,
@@ -519,13 +527,15 @@ async fn record_failed(
         target.read_script_states().await.map(|mut states| states.remove(&migration.script.name));
     let is_open = matches!(&state_after, Ok(Some(state_after)) if state_after.is_in_doubt);
     let may_change = is_rejected && !is_open;
-    let _ignored = run.record_failure(migration, database, error.to_string(), may_change).await;
+    let _ignored = run.record_script_failed(migration, database, error.to_string(), may_change).await;
     if may_change
-        && state_after
-            .is_ok_and(|state_after| state_after.is_none_or(|state_after| state_after.applied_parts == 0))
+        && state_after.is_ok_and(|state_after| {
+            state_after.is_none_or(|state_after| state_after.applied_part_count == 0)
+        })
     {
         // Record the script as reverted, so that it can be withdrawn.
-        let _ignored =
-            run.record_undo(migration, database, "the script left no changes in the database").await;
+        let _ignored = run
+            .record_script_reverted(migration, database, "the script left no changes in the database")
+            .await;
     }
 }

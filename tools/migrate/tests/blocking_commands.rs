@@ -8,7 +8,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{FIRST, SECOND, TTL, TestEnv, combined_output, expect_success, ok, wait_for};
+use super::{FIRST, SECOND, TTL, TestEnv, combined_output, expect_success, run_and_assert_success, wait_for};
 
 const SECOND_DOWN: (&str, &str) = ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';");
 const COUNT: &str = "SELECT count(*) FROM notes;";
@@ -43,13 +43,13 @@ fn queue_for_lock<const N: usize>(
         let started = start(&mut command);
         count += 1;
         wait_for("the command to wait for the lock", || {
-            (env.runtime.block_on(migrator.waiter_count()).unwrap() == count).then_some(())
+            (env.runtime.block_on(migrator.waiting_runner_count()).unwrap() == count).then_some(())
         });
         started
     });
 
     meanwhile();
-    env.runtime.block_on(run.release()).unwrap();
+    env.runtime.block_on(run.release_lock()).unwrap();
     started
 }
 
@@ -64,19 +64,19 @@ fn waiting_command_accounts_for_changes_made_by_other_runners() {
         with_old.arg(old.path());
         with_old
     };
-    let publish = || _ = ok(env.migrate_command("publish", "").arg(env.dir.path()));
+    let publish = || _ = run_and_assert_success(env.migrate_command("publish", "").arg(env.dir.path()));
     queue_for_lock(&env, [env.up_command("sqlite"), with_old("up", "1")], || ())
         .into_iter()
         .for_each(expect_success);
     assert_eq!(env.query("sqlite", COUNT), "2", "an old directory ran after the new one");
 
-    ok(&mut env.migrate_command("down", "sqlite"));
+    run_and_assert_success(&mut env.migrate_command("down", "sqlite"));
     queue_for_lock(&env, [with_old("up", "2"), env.migrate_command("up", "sqlite")], || ())
         .into_iter()
         .for_each(expect_success);
     assert_eq!(env.query("sqlite", COUNT), "2", "a script that a waiting runner needs is not withdrawn");
 
-    ok(&mut env.migrate_command("down", "sqlite"));
+    run_and_assert_success(&mut env.migrate_command("down", "sqlite"));
     let [withdraws, up] =
         queue_for_lock(&env, [with_old("publish", ""), env.migrate_command("up", "sqlite")], || ());
     expect_success(withdraws);
@@ -162,7 +162,7 @@ fn frozen_runner_is_found_regardless_of_its_user_and_role() {
     assert!(wait_for_output(&mut other, "pg_terminate_backend").contains(&format!("connection {pid} ")));
     kill_process(Pid::from_child(&other), Signal::TERM).unwrap();
     other.wait().unwrap();
-    assert!(ok(&mut up("one")).starts_with("0001_a"));
+    assert!(run_and_assert_success(&mut up("one")).starts_with("0001_a"));
     frozen.kill().unwrap();
     frozen.wait().unwrap();
     env.shutdown();
@@ -184,7 +184,7 @@ fn many_tenants_need_few_connections_and_leave_none_idle() {
     let stopped = combined_output(&up_command_as_user(&env, "shop", &tenants("")).output().unwrap());
     let advice = "options=-c%20statement_timeout%3D0";
     assert!(stopped.contains("(57014)") && stopped.contains(advice), "{stopped}");
-    let done = ok(&mut up_command_as_user(&env, "shop", &tenants(&format!("&{advice}"))));
+    let done = run_and_assert_success(&mut up_command_as_user(&env, "shop", &tenants(&format!("&{advice}"))));
     assert_eq!(done.matches("0003_last").count(), 6, "{done}");
     env.shutdown();
 }

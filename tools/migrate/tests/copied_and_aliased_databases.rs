@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{TTL, TestEnv, combined_output, expect_rejection, ok};
+use super::{TTL, TestEnv, combined_output, expect_rejection, run_and_assert_success};
 
 const SCRIPTS: [(&str, &str); 3] = [
     ("1_users.sql", "CREATE TABLE users (id int, old text);"),
@@ -29,7 +29,7 @@ fn old_version_starts_only_if_every_database_supports_it() {
     let env = TestEnv::new(&SCRIPTS);
     let [shop, europe] = ["sqlite", "europe"].map(|name| env.databases.data_dir().join(name));
     let other_address = format!("sqlite:{}", europe.display());
-    ok(&mut env.up_command("sqlite"));
+    run_and_assert_success(&mut env.up_command("sqlite"));
     fs::rename(&shop, &europe).unwrap();
     let second = combined_output(&env.up_command("sqlite").output().unwrap());
     assert!(second.contains("is not the same database that previously had this address"), "{second}");
@@ -45,16 +45,16 @@ fn old_version_starts_only_if_every_database_supports_it() {
     assert!(old_version_starts(&env), "one database has had two addresses");
 
     // Even the file's inode is the same, as with a clone from a disk image.
-    ok(&mut env.up_command("sqlite"));
+    run_and_assert_success(&mut env.up_command("sqlite"));
     let image = fs::read(&shop).unwrap();
     run_down(&env, "sqlite");
     fs::write(&shop, image).unwrap();
-    assert_eq!(ok(&mut env.up_command("sqlite")), "nothing to do\n");
+    assert_eq!(run_and_assert_success(&mut env.up_command("sqlite")), "nothing to do\n");
     assert!(!old_version_starts(&env), "the clone is detected");
     run_down(&env, "sqlite");
 
     for database in env.database_names() {
-        ok(&mut env.up_command(&database));
+        run_and_assert_success(&mut env.up_command(&database));
         let url = env.url(&database);
         let copy = match &*database {
             "sqlite" => {
@@ -91,20 +91,20 @@ fn copy_does_not_rerun_a_renamed_script_or_revert_a_modified_one() {
     let shop = env.databases.data_dir().join("sqlite");
     let file = |name| env.dir.path().join(name);
     let copy = format!("sqlite:{}", shop.with_file_name("copy").display());
-    ok(&mut env.up_command("sqlite"));
+    run_and_assert_success(&mut env.up_command("sqlite"));
     fs::copy(&shop, shop.with_file_name("copy")).unwrap();
     run_down(&env, "sqlite");
 
     env.write_script("2_row.up.sql", "INSERT INTO users VALUES (2, '');");
-    ok(&mut env.up_command("sqlite"));
+    run_and_assert_success(&mut env.up_command("sqlite"));
     expect_rejection(&mut env.migrate_command("down", &copy), "2_row differs from the script that was run");
     run_down(&env, "sqlite");
 
     ["2_row.up.sql", "2_row.down.sql"].into_iter().for_each(|name| fs::remove_file(file(name)).unwrap());
     env.write_script("3_row.sql", insert.1);
-    ok(&mut env.up_command("sqlite"));
+    run_and_assert_success(&mut env.up_command("sqlite"));
     expect_rejection(&mut env.up_command(&copy), "3_row has the same text as 2_row");
-    ok(env.migrate_command("unregister", "").arg(env.url("sqlite")));
+    run_and_assert_success(env.migrate_command("unregister", "").arg(env.url("sqlite")));
     env.shutdown();
 }
 
@@ -112,10 +112,10 @@ fn copy_does_not_rerun_a_renamed_script_or_revert_a_modified_one() {
 fn old_version_does_not_overwrite_a_corrected_down_script() {
     let wrong = ("2_row.down.sql", "DELETE FROM users;");
     let env = TestEnv::new(&[SCRIPTS[0], ("2_row.up.sql", "INSERT INTO users VALUES (1, '');"), wrong]);
-    ok(&mut env.up_command("sqlite"));
+    run_and_assert_success(&mut env.up_command("sqlite"));
     env.query("sqlite", "INSERT INTO users VALUES (99, '');");
     env.write_script(wrong.0, "DELETE FROM users WHERE id = 1;");
-    ok(env.migrate_command("publish", "").arg(env.dir.path()));
+    run_and_assert_success(env.migrate_command("publish", "").arg(env.dir.path()));
     env.write_script(wrong.0, wrong.1);
     assert!(
         combined_output(&env.up_command("sqlite").output().unwrap())

@@ -7,7 +7,7 @@ fn killed_runner_needs_no_manual_recovery() {
     let all = TestEnv::new(&[]).database_names();
     for database in all {
         let env = TestEnv::new(&[FIRST]);
-        ok(&mut env.up_command(&database));
+        run_and_assert_success(&mut env.up_command(&database));
         for round in 0..round_count(4) {
             let name = format!("{:04}_round.sql", round + 2);
             let slow = slow_statement(&database, 0.4);
@@ -21,7 +21,7 @@ fn killed_runner_needs_no_manual_recovery() {
             std::thread::sleep(std::time::Duration::from_millis(round * 211 % 900));
             first.kill().unwrap();
             first.wait().unwrap();
-            ok(&mut env.up_command(&database));
+            run_and_assert_success(&mut env.up_command(&database));
             let count = format!("SELECT count(*) FROM notes WHERE note = '{round}';");
             assert_eq!(env.query(&database, &count), "2", "round {round} in {database}");
         }
@@ -48,7 +48,7 @@ fn migrations_work_behind_a_transaction_pooler() {
         std::thread::sleep(std::time::Duration::from_millis(round * 211 % 900));
         first.kill().unwrap();
         first.wait().unwrap();
-        ok(&mut env.up_command("pooled"));
+        run_and_assert_success(&mut env.up_command("pooled"));
         let count = format!("SELECT count(*) FROM notes WHERE note = '{round}';");
         assert_eq!(env.query("postgres", &count), "2", "round {round}");
     }
@@ -59,7 +59,7 @@ fn migrations_work_behind_a_transaction_pooler() {
 fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
     let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
     let database = "postgres";
-    ok(&mut env.up_command(database));
+    run_and_assert_success(&mut env.up_command(database));
     env.write_script(
         "0002_slow.sql",
         "INSERT INTO notes VALUES ('slow'); SELECT pg_sleep(1); INSERT INTO notes VALUES ('slow');",
@@ -70,7 +70,7 @@ fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
     wait_for("the script to run", || (env.query(database, query) == "1").then_some(()));
     let signal = |signal| kill_process(Pid::from_child(&frozen), signal).unwrap();
     signal(Signal::STOP);
-    let output_text = ok(&mut env.up_command(database));
+    let output_text = run_and_assert_success(&mut env.up_command(database));
     assert!(output_text.starts_with("0002_slow"), "{output_text}");
 
     signal(Signal::CONT);
@@ -84,7 +84,7 @@ fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
 fn interrupted_index_build_completes_without_manual_recovery() {
     let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
     let database = "postgres";
-    ok(&mut env.up_command(database));
+    run_and_assert_success(&mut env.up_command(database));
     env.write_script(
         "0002_index.sql",
         "CREATE INDEX CONCURRENTLY by_note ON notes (note); INSERT INTO notes VALUES ('indexed');",
@@ -113,7 +113,7 @@ fn interrupted_index_build_completes_without_manual_recovery() {
 fn script_is_retried_after_a_lock_timeout() {
     let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
     let database = "postgres";
-    ok(&mut env.up_command(database));
+    run_and_assert_success(&mut env.up_command(database));
     env.write_script("0002_new.sql", "INSERT INTO notes VALUES ('new'); ALTER TABLE notes ADD COLUMN a int;");
 
     let mut reader = env.hold_transaction("SELECT * FROM notes");

@@ -23,7 +23,7 @@ use sequor_client::Client;
 use sequor_test_support::{
     combined_output,
     databases::{Databases, NOBODY, find_program},
-    ok, postgres_tls, wait_for,
+    postgres_tls, run_and_assert_success, wait_for,
 };
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -107,13 +107,13 @@ impl TestEnv {
 
     /// Runs SQL in a database and returns its trimmed output.
     fn query(&self, database: &str, sql: &str) -> String {
-        self.databases.try_run(database, sql).unwrap().trim().to_owned()
+        self.databases.try_execute_in(database, sql).unwrap().trim().to_owned()
     }
 
     /// Starts a PostgreSQL session that runs `sql` and keeps its transaction open until its stdin is closed.
     fn hold_transaction(&self, sql: &str) -> Child {
         let mut shell = Command::new("sh");
-        shell.arg(self.databases.path().join("postgres")).stdin(Stdio::piped()).stdout(Stdio::null());
+        shell.arg(self.databases.scripts_dir().join("postgres")).stdin(Stdio::piped()).stdout(Stdio::null());
         let mut holder = shell.spawn().unwrap();
         writeln!(holder.stdin.as_mut().unwrap(), "BEGIN; {sql};").unwrap();
         let is_held = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction';";
@@ -201,20 +201,20 @@ fn scripts_are_applied_once_and_reverted_and_why_shows_the_history() {
     let env =
         TestEnv::new(&[FIRST, SECOND, ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';")]);
     for database in env.database_names() {
-        let output_text = ok(&mut env.up_command(&database));
+        let output_text = run_and_assert_success(&mut env.up_command(&database));
         assert!(output_text.contains("0001_notes") && output_text.contains("0002_more"), "{output_text}");
-        assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
+        assert_eq!(run_and_assert_success(&mut env.up_command(&database)), "nothing to do\n");
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
-        ok(&mut env.migrate_command("down", &database));
+        run_and_assert_success(&mut env.migrate_command("down", &database));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
-        let status = ok(&mut env.migrate_command("status", &database));
+        let status = run_and_assert_success(&mut env.migrate_command("status", &database));
         assert!(status.contains("pending") && status.contains("done\n"), "{status}");
         // An older version of the application lacks this file, and gets the script from the cluster.
-        ok(env.migrate_command("up", &database).args(["--until", "0002_more"]));
+        run_and_assert_success(env.migrate_command("up", &database).args(["--until", "0002_more"]));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
     }
 
-    let explanation = ok(env.migrate_command("why", "").arg("0002_more"));
+    let explanation = run_and_assert_success(env.migrate_command("why", "").arg("0002_more"));
     assert!(explanation.contains("started by ") && explanation.contains("reverted"), "{explanation}");
     env.shutdown();
 }
@@ -223,24 +223,28 @@ fn scripts_are_applied_once_and_reverted_and_why_shows_the_history() {
 fn dry_run_includes_unpublished_scripts() {
     let env = TestEnv::new(&[FIRST, SECOND, ("0003_c.sql", "INSERT INTO notes VALUES ('c');")]);
     let database = &env.database_names()[0];
-    let output_text = ok(env.up_command(database).args(["--dry-run", "--until", "0002_more"]));
+    let output_text =
+        run_and_assert_success(env.up_command(database).args(["--dry-run", "--until", "0002_more"]));
     let names: Vec<_> = output_text.lines().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(names, ["0001_notes", "0002_more"], "{output_text}");
     let unknown = env.up_command(database).args(["--dry-run", "--until", "0004_d"]).output().unwrap();
     assert_eq!(unknown.status.code(), Some(2), "{}", combined_output(&unknown));
-    assert!(ok(env.migrate_command("publish", "").arg(env.dir.path())).starts_with("3 of 3 scripts are new"));
+    assert!(
+        run_and_assert_success(env.migrate_command("publish", "").arg(env.dir.path()))
+            .starts_with("3 of 3 scripts are new")
+    );
     env.shutdown();
 }
 
 #[test]
 fn published_but_unapplied_script_can_be_emptied() {
     let env = TestEnv::new(&[FIRST, ("0002_mistake.sql", "DROP TABLE notes;")]);
-    ok(env.migrate_command("publish", "").arg(env.dir.path()));
+    run_and_assert_success(env.migrate_command("publish", "").arg(env.dir.path()));
     env.write_script("0002_mistake.sql", "-- nothing\n");
     for database in env.database_names() {
-        ok(&mut env.up_command(&database));
+        run_and_assert_success(&mut env.up_command(&database));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
-        assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
+        assert_eq!(run_and_assert_success(&mut env.up_command(&database)), "nothing to do\n");
     }
     env.shutdown();
 }
@@ -250,10 +254,10 @@ fn status_reports_a_partially_reverted_script() {
     let down = "INSERT INTO notes VALUES ('undone'); VACUUM; DELETE FROM nothing;";
     let env = TestEnv::new(&[FIRST, SECOND, ("0002_more.down.sql", down)]);
     for database in env.database_names() {
-        ok(&mut env.up_command(&database));
+        run_and_assert_success(&mut env.up_command(&database));
         let stopped = env.migrate_command("down", &database).output().unwrap();
         assert_eq!(stopped.status.code(), Some(1), "{}", combined_output(&stopped));
-        let status = ok(&mut env.migrate_command("status", &database));
+        let status = run_and_assert_success(&mut env.migrate_command("status", &database));
         assert!(status.contains("partially reverted: run `sequor migrate down` again"), "{status}");
     }
     env.shutdown();
@@ -263,12 +267,12 @@ fn status_reports_a_partially_reverted_script() {
 fn late_script_with_a_lower_number_runs_and_a_modified_one_is_rejected() {
     let env = TestEnv::new(&[FIRST, ("0003_c.sql", "INSERT INTO notes VALUES ('c');")]);
     for database in env.database_names() {
-        ok(&mut env.up_command(&database));
+        run_and_assert_success(&mut env.up_command(&database));
     }
     env.write_script("0002_b.sql", "INSERT INTO notes VALUES ('b');");
 
     for database in env.database_names() {
-        let output_text = ok(&mut env.up_command(&database));
+        let output_text = run_and_assert_success(&mut env.up_command(&database));
         assert!(output_text.starts_with("0002_b") && output_text.lines().count() == 1, "{output_text}");
     }
 
@@ -283,7 +287,7 @@ fn late_script_with_a_lower_number_runs_and_a_modified_one_is_rejected() {
 fn renamed_script_is_not_run_again() {
     let env = TestEnv::new(&[FIRST]);
     for database in env.database_names() {
-        ok(&mut env.up_command(&database));
+        run_and_assert_success(&mut env.up_command(&database));
     }
 
     let [old, new] = ["0001_notes.sql", "1_notes.sql"].map(|name| env.dir.path().join(name));
@@ -299,12 +303,12 @@ fn renamed_script_is_not_run_again() {
     fs::write(&new, "-- a comment\nDELETE FROM notes;").unwrap();
     let publish = &mut env.migrate_command("publish", "");
     expect_rejection(publish.arg(env.dir.path()), "two scripts have the same number: 0001_notes");
-    ok(env.migrate_command("publish", "").arg("--ignore-history").arg(env.dir.path()));
+    run_and_assert_success(env.migrate_command("publish", "").arg("--ignore-history").arg(env.dir.path()));
     fs::rename(&new, &old).unwrap();
     env.write_script(FIRST.0, FIRST.1);
 
     for database in env.database_names() {
-        assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
+        assert_eq!(run_and_assert_success(&mut env.up_command(&database)), "nothing to do\n");
         // The script does not run again under a different migration set name either.
         let other = |command: &mut Command| command.args(["--name", "shop2"]).output().unwrap();
         let output_text = combined_output(&other(&mut env.up_command(&database)));
@@ -312,7 +316,9 @@ fn renamed_script_is_not_run_again() {
             output_text.contains("has a migration history from `sequor migrate` under the name shop"),
             "{output_text}"
         );
-        ok(env.migrate_command("adopt", &database).args(["--name", "shop2"]).arg(env.dir.path()));
+        run_and_assert_success(
+            env.migrate_command("adopt", &database).args(["--name", "shop2"]).arg(env.dir.path()),
+        );
         assert_eq!(combined_output(&other(&mut env.up_command(&database))), "nothing to do\n");
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
     }
@@ -325,15 +331,15 @@ fn unapplied_script_is_withdrawn_when_its_file_is_deleted() {
         TestEnv::new(&[FIRST, SECOND, ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';")]);
     let file = |name: &str| env.dir.path().join(name);
     for database in env.database_names() {
-        ok(&mut env.up_command(&database));
-        ok(&mut env.migrate_command("down", &database));
+        run_and_assert_success(&mut env.up_command(&database));
+        run_and_assert_success(&mut env.migrate_command("down", &database));
     }
 
     // Rename the reverted script, and delete a script that was only published.
     fs::rename(file("0002_more.up.sql"), file("0003_more.up.sql")).unwrap();
     fs::rename(file("0002_more.down.sql"), file("0003_more.down.sql")).unwrap();
     env.write_script("0004_oops.sql", "DROP TABLE notes;");
-    ok(env.migrate_command("publish", "").arg(env.dir.path()));
+    run_and_assert_success(env.migrate_command("publish", "").arg(env.dir.path()));
     fs::remove_file(file("0004_oops.sql")).unwrap();
 
     let output_text =
@@ -345,7 +351,7 @@ fn unapplied_script_is_withdrawn_when_its_file_is_deleted() {
 
     for database in env.database_names() {
         // Without a directory, `up` applies all published scripts.
-        let output_text = ok(&mut env.migrate_command("up", &database));
+        let output_text = run_and_assert_success(&mut env.migrate_command("up", &database));
         assert!(output_text.starts_with("0003_more") && output_text.lines().count() == 1, "{output_text}");
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
     }
@@ -359,8 +365,8 @@ fn unapplied_script_is_withdrawn_when_its_file_is_deleted() {
     fs::rename(file("0005_typo.sql"), file("0006_fixed.sql")).unwrap();
     env.write_script("0006_fixed.sql", "INSERT INTO notes VALUES ('fixed');");
     for database in env.database_names() {
-        ok(&mut env.up_command(&database));
-        assert_eq!(ok(&mut env.migrate_command("up", &database)), "nothing to do\n");
+        run_and_assert_success(&mut env.up_command(&database));
+        assert_eq!(run_and_assert_success(&mut env.migrate_command("up", &database)), "nothing to do\n");
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "3");
     }
     env.shutdown();
@@ -391,8 +397,9 @@ fn replacing_a_script_or_reverting_nothing_is_reported() {
     );
     assert!(!file.exists());
 
-    let output_text =
-        ok(env.migrate_command("adopt", "sqlite").arg(env.dir.path()).args(["--up-to", "0001_notes"]));
+    let output_text = run_and_assert_success(
+        env.migrate_command("adopt", "sqlite").arg(env.dir.path()).args(["--up-to", "0001_notes"]),
+    );
     assert!(output_text.contains("recorded as applied without running it"), "{output_text}");
     env.shutdown();
 }
@@ -407,17 +414,17 @@ fn script_can_change_once_it_is_applied_to_no_database() {
             &format!("CREATE TABLE notes (note text); INSERT INTO notes VALUES {rows};"),
         );
     };
-    ok(&mut env.up_command(first));
-    ok(&mut env.migrate_command("down", first));
+    run_and_assert_success(&mut env.up_command(first));
+    run_and_assert_success(&mut env.migrate_command("down", first));
     rows("('a'), ('b')");
-    ok(&mut env.up_command(first));
+    run_and_assert_success(&mut env.up_command(first));
     // Recreate the database.
     env.query(first, "DROP TABLE notes; DROP TABLE sequor_migrations;");
     rows("('a'), ('b'), ('c')");
     let output_text = combined_output(&env.up_command(first).output().unwrap());
     let advice = output_text.rsplit_once("`sequor migrate unregister ").unwrap().1.split_once('`').unwrap().0;
-    ok(env.migrate_command("unregister", "").arg(advice));
-    ok(&mut env.up_command(first));
+    run_and_assert_success(env.migrate_command("unregister", "").arg(advice));
+    run_and_assert_success(&mut env.up_command(first));
     assert_eq!(env.query(first, "SELECT count(*) FROM notes;"), "3");
 
     rows("('d')");
@@ -425,8 +432,8 @@ fn script_can_change_once_it_is_applied_to_no_database() {
     let gone = output_text.split_once("run in ").unwrap().1.split_once(". Restore").unwrap().0;
     let unknown = expect_rejection(env.migrate_command("unregister", "").arg("elsewhere"), "Known databases");
     assert!(unknown.contains(gone), "{unknown}");
-    ok(env.migrate_command("unregister", "").arg(gone));
-    ok(&mut env.up_command(last));
+    run_and_assert_success(env.migrate_command("unregister", "").arg(gone));
+    run_and_assert_success(&mut env.up_command(last));
     assert_eq!(env.query(last, "SELECT count(*) FROM notes;"), "1");
     env.shutdown();
 }
@@ -436,13 +443,16 @@ fn database_of_another_cluster_is_taken_over_only_with_the_flag() {
     let mut env = TestEnv::new(&[FIRST]);
     for database in env.database_names() {
         // Run a migration, so that the database's last fencing token is higher than the other cluster's tokens.
-        ok(&mut env.up_command(&database));
+        run_and_assert_success(&mut env.up_command(&database));
     }
     let take_over = |env: &TestEnv| {
         for database in env.database_names() {
             expect_rejection(&mut env.up_command(&database), "of another cluster");
-            assert_eq!(ok(env.up_command(&database).arg("--from-another-cluster")), "nothing to do\n");
-            assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
+            assert_eq!(
+                run_and_assert_success(env.up_command(&database).arg("--from-another-cluster")),
+                "nothing to do\n"
+            );
+            assert_eq!(run_and_assert_success(&mut env.up_command(&database)), "nothing to do\n");
             assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
         }
     };
@@ -466,7 +476,7 @@ fn database_of_another_cluster_is_taken_over_only_with_the_flag() {
             "{}",
             combined_output(&output)
         );
-        assert_eq!(ok(&mut env.up_command(&database)), "nothing to do\n");
+        assert_eq!(run_and_assert_success(&mut env.up_command(&database)), "nothing to do\n");
     }
     mem::swap(&mut env.cluster, &mut restored);
     take_over(&env);
@@ -482,7 +492,7 @@ fn script_can_exceed_the_cluster_transaction_size_limit() {
         (0..200).map(|_| format!("INSERT INTO notes VALUES ('{}');\n", "x".repeat(6000))).collect();
     let env = TestEnv::new(&[FIRST, ("0002_rows.sql", &rows)]);
     for database in env.database_names() {
-        ok(&mut env.up_command(&database));
+        run_and_assert_success(&mut env.up_command(&database));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes WHERE length(note) = 6000;"), "200");
     }
     env.shutdown();
@@ -491,7 +501,7 @@ fn script_can_exceed_the_cluster_transaction_size_limit() {
 #[test]
 fn a_dump_can_be_the_first_script() {
     let env = TestEnv::new(&[]);
-    env.databases.run(FIRST.1);
+    env.databases.execute_in_all(FIRST.1);
     let url = |database: &str| env.url(database).replace("mysql://", "").replace("sqlite:", "");
     for database in env.database_names() {
         let mut dump = match &*database {
@@ -515,7 +525,7 @@ fn a_dump_can_be_the_first_script() {
         };
 
         // Newer PostgreSQL versions wrap their dumps in `\restrict` and `\unrestrict` lines, so add those to the dump.
-        let dump = ok(&mut dump);
+        let dump = run_and_assert_success(&mut dump);
         let dump = match &*database {
             "postgres" => format!("\\restrict aB1\n{dump}\\unrestrict aB1\n"),
             _ => dump,
@@ -537,7 +547,7 @@ fn a_dump_can_be_the_first_script() {
                 combined_output(&rejected)
             );
             env.query(&database, "DROP TABLE notes;");
-            ok(&mut up());
+            run_and_assert_success(&mut up());
         }
         assert_eq!(env.query(&database, "SELECT note FROM notes;"), "first");
     }
@@ -548,8 +558,9 @@ fn a_dump_can_be_the_first_script() {
 fn each_tenant_can_have_a_schema() {
     let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
     env.query("postgres", "CREATE SCHEMA tenant1; CREATE SCHEMA tenant2;");
-    ok(&mut env.up_command("tenant1"));
-    let output_text = ok(env.up_command("tenant1").args(["--database", &env.url("tenant2")]));
+    run_and_assert_success(&mut env.up_command("tenant1"));
+    let output_text =
+        run_and_assert_success(env.up_command("tenant1").args(["--database", &env.url("tenant2")]));
     assert!(
         output_text.lines().count() == 1 && output_text.contains("/postgres/tenant2  done"),
         "{output_text}"
@@ -561,14 +572,16 @@ fn each_tenant_can_have_a_schema() {
 #[test]
 fn new_migration_set_uses_the_saved_order() {
     let env = TestEnv::new(&[FIRST, ("0003_c.sql", "INSERT INTO notes VALUES ('c');")]);
-    let publish = |more: &[&str]| ok(env.migrate_command("publish", "").arg(env.dir.path()).args(more));
+    let publish = |more: &[&str]| {
+        run_and_assert_success(env.migrate_command("publish", "").arg(env.dir.path()).args(more))
+    };
     publish(&[]);
     env.write_script(
         "0002_late.sql",
         "INSERT INTO notes SELECT note || ' and late' FROM notes WHERE note = 'c';",
     );
     publish(&["--save-order"]);
-    ok(env.up_command("sqlite").args(["--name", "laptop"]));
+    run_and_assert_success(env.up_command("sqlite").args(["--name", "laptop"]));
     assert_eq!(env.query("sqlite", "SELECT note FROM notes;"), "first\nc\nc and late");
     env.shutdown();
 }
@@ -598,7 +611,7 @@ fn failed_script_is_rolled_back_and_applies_after_a_fix() {
         assert!(combined_output(&output).contains("nowhere"), "{}", combined_output(&output));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "1");
         env.write_script("0002_bad.sql", "INSERT INTO notes VALUES ('x');");
-        assert!(ok(&mut env.up_command(&database)).starts_with("0002_bad"));
+        assert!(run_and_assert_success(&mut env.up_command(&database)).starts_with("0002_bad"));
         assert_eq!(env.query(&database, "SELECT count(*) FROM notes;"), "2");
         env.shutdown();
     }
@@ -620,7 +633,7 @@ fn session_setting_applies_to_all_parts_of_a_script() {
          INSERT INTO public.orders VALUES (1);
          DELETE FROM orders;",
     );
-    ok(&mut env.up_command(database));
+    run_and_assert_success(&mut env.up_command(database));
     let rows = "SELECT (SELECT count(*) FROM public.orders) || ' ' || (SELECT count(*) FROM archive.orders);";
     assert_eq!(env.query(database, rows), "1 0");
 
@@ -648,7 +661,10 @@ fn same_database_given_twice_is_rejected() {
             "{}",
             combined_output(&rejected)
         );
-        assert!(ok(&mut env.up_command(&database)).starts_with("0001"), "the rejected run applied nothing");
+        assert!(
+            run_and_assert_success(&mut env.up_command(&database)).starts_with("0001"),
+            "the rejected run applied nothing"
+        );
     }
     env.shutdown();
 }
@@ -663,7 +679,7 @@ fn different_search_path_does_not_rerun_scripts() {
         combined_output(&rejected)
     );
 
-    ok(&mut env.up_command("postgres"));
+    run_and_assert_success(&mut env.up_command("postgres"));
     env.query("postgres", "CREATE SCHEMA archive;");
     for command in ["up", "down", "status"] {
         let rejected = env.migrate_command(command, "archive").output().unwrap();
@@ -677,12 +693,12 @@ fn different_search_path_does_not_rerun_scripts() {
     assert_eq!(env.query("postgres", "SELECT count(*) FROM notes;"), "1");
 
     // A schema with its own migration set gets its own history table.
-    ok(env.up_command("archive").args(["--name", "archive"]));
+    run_and_assert_success(env.up_command("archive").args(["--name", "archive"]));
     let notes = "SELECT count(*) FROM archive.notes, archive.sequor_migrations WHERE script <> '';";
     assert_eq!(env.query("postgres", notes), "1");
 
     // The rejected commands have released the lock.
-    let status = ok(&mut env.migrate_command("status", "postgres"));
+    let status = run_and_assert_success(&mut env.migrate_command("status", "postgres"));
     assert!(!status.contains("is running migrations"), "{status}");
     env.shutdown();
 }
@@ -701,7 +717,7 @@ fn rejected_standalone_statement_is_not_treated_as_applied_on_retry() {
         "0003_dump.sql",
         "SELECT pg_catalog.set_config('search_path', '', false); CREATE TABLE public.other (a int);",
     );
-    ok(&mut env.up_command(database));
+    run_and_assert_success(&mut env.up_command(database));
     env.write_script("0004_again.sql", "CREATE INDEX CONCURRENTLY taken ON other (a);");
 
     for _ in 0..2 {
@@ -714,7 +730,7 @@ fn rejected_standalone_statement_is_not_treated_as_applied_on_retry() {
     }
 
     env.write_script("0004_again.sql", "CREATE INDEX CONCURRENTLY free ON other (a);");
-    ok(&mut env.up_command(database));
+    run_and_assert_success(&mut env.up_command(database));
     env.shutdown();
 }
 
@@ -739,7 +755,7 @@ fn history_of_another_tool_is_adopted() {
     let first = "CREATE TABLE notes (note text); INSERT INTO notes VALUES ('first');";
     let history = "CREATE TABLE schema_migrations (version bigint NOT NULL, dirty boolean NOT NULL);
         INSERT INTO schema_migrations VALUES (1, false);";
-    env.databases.run(&format!("{first} {history}"));
+    env.databases.execute_in_all(&format!("{first} {history}"));
 
     for database in env.database_names() {
         env.query(&database, "UPDATE schema_migrations SET dirty = true;");
@@ -748,9 +764,9 @@ fn history_of_another_tool_is_adopted() {
         env.query(&database, "UPDATE schema_migrations SET dirty = false;");
         let output_text = expect_rejection(&mut env.up_command(&database), "golang-migrate");
         assert!(output_text.contains("adopt"), "{output_text}");
-        let output_text = ok(env.migrate_command("adopt", &database).arg(env.dir.path()));
+        let output_text = run_and_assert_success(env.migrate_command("adopt", &database).arg(env.dir.path()));
         assert!(output_text.starts_with("0001_notes") && output_text.lines().count() == 1, "{output_text}");
-        let output_text = ok(&mut env.up_command(&database));
+        let output_text = run_and_assert_success(&mut env.up_command(&database));
         assert!(output_text.starts_with("0002_more"), "{output_text}");
     }
     env.shutdown();
@@ -783,7 +799,10 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
     // A cluster that has no minimum version, such as one restored from an older backup, reads it from the database.
     let newer = env.runtime.block_on(Cluster::start(1)).unwrap();
     let older = mem::replace(&mut env.cluster, newer);
-    assert_eq!(ok(env.up_command(&database).arg("--from-another-cluster")), "nothing to do\n");
+    assert_eq!(
+        run_and_assert_success(env.up_command(&database).arg("--from-another-cluster")),
+        "nothing to do\n"
+    );
     let rejected = env.runtime.block_on(async {
         sequor_migrate_state::Migrator::new(&env.client().await, "shop")
             .register_app_instance(41, ttl)

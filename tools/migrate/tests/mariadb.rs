@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use sequor_test_support::{
     combined_output,
     databases::{Databases, NOBODY, find_program},
-    ok, wait_for,
+    run_and_assert_success, wait_for,
 };
 
 use super::{FIRST, TestEnv, blocking_commands::wait_for_output, expect_rejection, round_count};
@@ -90,7 +90,7 @@ pub(crate) fn create_test_database(databases: &Databases) -> Option<String> {
     wait_for("MariaDB to accept connections", || create.output().unwrap().status.success().then_some(()));
     let client = client.display();
     let script = format!("exec {client} --no-defaults -uroot -N -B -S {socket} {name}");
-    fs::write(databases.path().join("mariadb"), script).unwrap();
+    fs::write(databases.scripts_dir().join("mariadb"), script).unwrap();
     Some(format!("mysql://root@localhost/{name}?socket={socket}"))
 }
 
@@ -126,7 +126,7 @@ struct Writer(Child);
 impl Writer {
     fn start(env: &TestEnv) -> Self {
         let mut writer = Command::new("sh");
-        writer.arg(env.databases.path().join(DATABASE)).stdin(Stdio::piped()).stdout(Stdio::null());
+        writer.arg(env.databases.scripts_dir().join(DATABASE)).stdin(Stdio::piped()).stdout(Stdio::null());
         let mut writer = writer.spawn().unwrap();
         let hold = b"BEGIN; INSERT INTO notes VALUES ('held'); SELECT 'written', SLEEP(600);\n";
         writer.stdin.as_mut().unwrap().write_all(hold).unwrap();
@@ -143,7 +143,7 @@ impl Writer {
 #[test]
 fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
     let Some(env) = mariadb_env(&[FIRST]) else { return };
-    ok(&mut env.up_command(DATABASE));
+    run_and_assert_success(&mut env.up_command(DATABASE));
     env.query(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_200000;");
 
     for round in 0..round_count(6) {
@@ -159,7 +159,7 @@ fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
         let first = start(&env);
         std::thread::sleep(std::time::Duration::from_millis(round * 311 % 1500));
         kill(first);
-        ok(&mut env.up_command(DATABASE));
+        run_and_assert_success(&mut env.up_command(DATABASE));
         let count = format!("SELECT count(*) FROM notes WHERE note = 'round {round}';");
         assert_eq!(env.query(DATABASE, &count), "3", "round {round}");
     }
@@ -169,7 +169,7 @@ fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
 #[test]
 fn frozen_runner_executes_no_further_statement_after_waking() {
     let Some(env) = mariadb_env(&[FIRST]) else { return };
-    ok(&mut env.up_command(DATABASE));
+    run_and_assert_success(&mut env.up_command(DATABASE));
     env.query(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_1000000;");
     env.write_script(
         "0002_slow.sql",
@@ -189,7 +189,7 @@ fn frozen_runner_executes_no_further_statement_after_waking() {
     let output = frozen.wait_with_output().unwrap();
     assert!(!output.status.success(), "{}", combined_output(&output));
     assert_eq!(env.query(DATABASE, "SELECT count(*) FROM notes WHERE note = 'slow';"), "3");
-    let explanation = ok(env.migrate_command("why", "").arg("0002_slow"));
+    let explanation = run_and_assert_success(env.migrate_command("why", "").arg("0002_slow"));
     assert!(explanation.contains("applied by the previous runner: ALTER TABLE big"), "{explanation}");
     env.shutdown();
 }
@@ -225,7 +225,7 @@ fn unprivileged_runner_reports_the_connection_that_blocks_it() {
 #[test]
 fn statement_with_an_unknown_outcome_is_not_retried_until_resolved() {
     let Some(env) = mariadb_env(&[FIRST]) else { return };
-    ok(&mut env.up_command(DATABASE));
+    run_and_assert_success(&mut env.up_command(DATABASE));
     env.write_script("0002_empty.sql", "TRUNCATE TABLE notes; INSERT INTO notes VALUES ('new');");
     let writer = Writer::start(&env);
     let first = start(&env);
@@ -238,8 +238,8 @@ fn statement_with_an_unknown_outcome_is_not_retried_until_resolved() {
         assert!(message.contains("migrate resolve"), "{message}");
     }
 
-    ok(env.migrate_command("resolve", DATABASE).args(["0002_empty", "--again"]));
-    ok(&mut env.up_command(DATABASE));
+    run_and_assert_success(env.migrate_command("resolve", DATABASE).args(["0002_empty", "--again"]));
+    run_and_assert_success(&mut env.up_command(DATABASE));
     assert_eq!(env.query(DATABASE, "SELECT note FROM notes;"), "new");
     env.shutdown();
 }
@@ -269,8 +269,8 @@ fn unapplied_part_of_a_script_can_be_fixed() {
     assert!(text.contains("nowhere"), "{text}");
 
     expect_rejection(&mut env.up_command(DATABASE), "migrate resolve");
-    ok(env.migrate_command("resolve", DATABASE).args(["0003_drop", "--done"]));
-    assert_eq!(ok(&mut env.up_command(DATABASE)), "nothing to do\n");
+    run_and_assert_success(env.migrate_command("resolve", DATABASE).args(["0003_drop", "--done"]));
+    assert_eq!(run_and_assert_success(&mut env.up_command(DATABASE)), "nothing to do\n");
     env.shutdown();
 }
 
@@ -280,7 +280,7 @@ fn writes_to_non_transactional_tables_run_standalone() {
         return;
     };
 
-    ok(&mut env.up_command(DATABASE));
+    run_and_assert_success(&mut env.up_command(DATABASE));
     let rows = "INSERT INTO log VALUES (1); INSERT INTO log VALUES (2);";
     env.write_script("0002_rows.sql", rows);
     let rejected = env.up_command(DATABASE).output().unwrap();
@@ -291,7 +291,7 @@ fn writes_to_non_transactional_tables_run_standalone() {
     );
 
     env.write_script("0002_rows.sql", &format!("-- sequor: no transaction\n{rows}"));
-    ok(&mut env.up_command(DATABASE));
+    run_and_assert_success(&mut env.up_command(DATABASE));
     assert_eq!(env.query(DATABASE, "SELECT count(*) FROM log;"), "2");
     env.shutdown();
 }

@@ -62,7 +62,7 @@ pub struct PgConnectOptions {
     /// How the certificate of the server is verified.
     pub tls: PgTlsOptions,
     /// The schema search path, if the URL sets it with a dedicated option.
-    pub schema: Option<String>,
+    pub search_path: Option<String>,
     /// The names of the ignored options, which are meant for other clients.
     pub ignored_options: Vec<String>,
 }
@@ -72,7 +72,7 @@ impl PgConnectOptions {
     pub fn parse(url: &str) -> Result<Self, String> {
         let mut kept = Vec::new();
         let mut tls = PgTlsOptions::default();
-        let mut schema = None;
+        let mut search_path = None;
         let mut ignored_options = Vec::new();
         let (base, all) = split_options(url);
 
@@ -88,9 +88,9 @@ impl PgConnectOptions {
                     tls.ssl_mode = value.to_owned();
                     kept.push(format!("sslmode={mode}"));
                 }
-                "sslrootcert" => tls.root_certs = Some(decoded()),
+                "sslrootcert" => tls.ssl_root_cert = Some(decoded()),
                 // Each client library has its own name for this option.
-                "schema" | "currentSchema" | "search_path" => schema = Some(decoded()),
+                "schema" | "currentSchema" | "search_path" => search_path = Some(decoded()),
                 name if DRIVER_OPTIONS.contains(&name) => kept.push(format!("{name}={value}")),
                 name if is_ignorable_option(name) => ignored_options.push(name.to_owned()),
                 name => return Err(format!("it has the option {name}, which is not supported")),
@@ -101,13 +101,13 @@ impl PgConnectOptions {
         let mut config: Config = url.parse().map_err(|error: tokio_postgres::Error| {
             std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string)
         })?;
-        if let Some(schema) = &schema {
+        if let Some(search_path) = &search_path {
             // Escape spaces, which would end the value.
-            let escaped = schema.replace('\\', "\\\\").replace(' ', "\\ ");
+            let escaped = search_path.replace('\\', "\\\\").replace(' ', "\\ ");
             let before = config.get_options().map(|before| format!("{before} ")).unwrap_or_default();
             config.options(format!("{before}-c search_path={escaped}"));
         }
-        Ok(Self { config, tls, schema, ignored_options })
+        Ok(Self { config, tls, search_path, ignored_options })
     }
 
     /// Returns the host, the database name and the schema, for display.
@@ -120,7 +120,7 @@ impl PgConnectOptions {
         let port = config.get_ports().first().filter(|port| **port != 5432);
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         let name = config.get_dbname().or(config.get_user()).unwrap_or_default();
-        let schema = self.schema.as_ref().map(|schema| format!("/{schema}")).unwrap_or_default();
+        let schema = self.search_path.as_ref().map(|schema| format!("/{schema}")).unwrap_or_default();
         Ok(format!("{host}{port}/{name}{schema}"))
     }
 }
@@ -131,7 +131,7 @@ pub struct PgTlsOptions {
     /// The value of the `sslmode` option.
     ssl_mode: String,
     /// The value of the `sslrootcert` option: a file, or `system`.
-    root_certs: Option<String>,
+    ssl_root_cert: Option<String>,
 }
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -141,7 +141,7 @@ impl PgTlsOptions {
     ///
     /// # Errors
     /// Fails if the file that `sslrootcert` names cannot be read or holds no valid certificate.
-    pub fn config(&self) -> Result<ClientConfig, Error> {
+    pub fn build_client_config(&self) -> Result<ClientConfig, Error> {
         // Brokers use a single key exchange group. Enable all groups here: PostgreSQL before 18 uses P-256.
         let provider = Arc::new(CryptoProvider {
             cipher_suites: ring::DEFAULT_CIPHER_SUITES.to_vec(),
@@ -150,13 +150,13 @@ impl PgTlsOptions {
         });
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()?;
-        let (file, is_system) = match self.root_certs.as_deref() {
+        let (file, is_system) = match self.ssl_root_cert.as_deref() {
             Some("system") => (None, true),
             file => (file, false),
         };
         let should_verify = match &*self.ssl_mode {
             "verify-full" | "verify-ca" => true,
-            "require" => self.root_certs.is_some(),
+            "require" => self.ssl_root_cert.is_some(),
             _ => is_system,
         };
 
@@ -256,7 +256,10 @@ mod tests {
     #[test]
     fn certificate_is_verified_only_if_the_url_requests_it() {
         let of = |options: &str| {
-            PgConnectOptions::parse(&format!("postgres://me@db/shop?{options}")).unwrap().tls.config()
+            PgConnectOptions::parse(&format!("postgres://me@db/shop?{options}"))
+                .unwrap()
+                .tls
+                .build_client_config()
         };
         let missing = |options: &str| of(options).unwrap_err().to_string();
         for mode in ["require", "verify-ca", "verify-full"] {

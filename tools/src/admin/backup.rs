@@ -25,7 +25,7 @@ use sequor_cli_common::{
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{describe_records, format_thousands, format_timestamp},
+        humanize::{describe_record_range, format_thousands, format_timestamp},
         sanitize::sanitize_path,
         shell_quoting,
     },
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
 }
 
 async fn back_up_to_stdout(client: &Client) -> Result<(), CliError> {
-    if is_closed(io::stdout())? {
+    if was_closed_at_startup(io::stdout())? {
         return Err(CliExitCode::Usage.with_message("no backup was written: standard output is closed"));
     }
 
@@ -117,7 +117,7 @@ async fn back_up_to_stdout(client: &Client) -> Result<(), CliError> {
 
 /// Returns whether a standard stream was closed when the program started. The Rust runtime then opens `/dev/null`
 /// read-write in its place.
-fn is_closed(stream: impl AsFd) -> io::Result<bool> {
+fn was_closed_at_startup(stream: impl AsFd) -> io::Result<bool> {
     let null = fs::metadata("/dev/null")?.rdev();
     Ok(fcntl_getfl(&stream)? & OFlags::RWMODE == OFlags::RDWR && fstat(&stream)?.st_rdev == null)
 }
@@ -269,10 +269,10 @@ async fn stream_backup<E: From<BackupError>>(
     while let Some(chunk) = backup.next().await? {
         write(&chunk).await?;
         bytes += chunk.len() as u64;
-        let (copied, all) = backup.progress();
+        let (copied, all) = backup.copied_and_total_entries();
         progress.set_length(all);
         progress.set_position(copied);
-        progress.set_message(format!(", {} from broker {}", HumanBytes(bytes), backup.source()));
+        progress.set_message(format!(", {} from broker {}", HumanBytes(bytes), backup.source_broker()));
     }
     Ok((*backup.metadata(), bytes))
 }
@@ -293,7 +293,7 @@ fn describe_backup(args: &BackupArgs, metadata: &BackupMetadata, bytes: u64) -> 
         return serde_json::to_string(&summary).expect("numbers and text have a JSON form") + "\n";
     }
 
-    let records = describe_records(contents.first, contents.end);
+    let records = describe_record_range(contents.first, contents.end);
     format!(
         "{records}, and the keys at revision {}, as of {}\n{} bytes in {}\n\nTo create a new cluster \
          from it:\n\n  sequor restore {} DIR\n",

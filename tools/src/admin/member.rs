@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use sequor_broker::setup::{ClusterDir, NewMemberDir};
 use sequor_cli_common::{
-    cluster_status::shorten_timeouts,
+    cluster_status::apply_status_timeouts,
     connection, context_file,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_number},
@@ -241,13 +241,15 @@ async fn wait_for_membership_change(client: &Client, global: &GlobalArgs) -> Res
 /// file that `certs init` created.
 async fn update_context_file(client: &Client, global: &GlobalArgs) -> Result<(), CliError> {
     let context = context_file::find_context_file(global)?;
-    let Some(Ok(Some(cluster))) = context.parent().map(ClusterDir::find) else { return Ok(()) };
+    let Some(Ok(Some(cluster))) = context.parent().map(ClusterDir::open_if_exists) else { return Ok(()) };
     if cluster.context_path() == context {
         let members = client.call(ListMembersRequest).await?.members;
         let address =
             |member: &MemberInfo| member.address.parse().expect("the cluster stores valid addresses");
         cluster
-            .update_context(&members.iter().map(|member| (member.id, address(member))).collect::<Vec<_>>())
+            .update_context_brokers(
+                &members.iter().map(|member| (member.id, address(member))).collect::<Vec<_>>(),
+            )
             .map_err(to_failure)?;
     }
     Ok(())
@@ -257,7 +259,7 @@ async fn update_context_file(client: &Client, global: &GlobalArgs) -> Result<(),
 async fn is_reachable_at(id: u64, address: &Address, global: &GlobalArgs) -> Result<bool, CliError> {
     let mut config = connection::load_client_config(global)?;
     config.brokers = vec![Member { id: BrokerId(id), address: address.to_string() }];
-    shorten_timeouts(&mut config);
+    apply_status_timeouts(&mut config);
     Ok(Client::connect(&config).await.is_ok())
 }
 
@@ -367,7 +369,7 @@ async fn add_member(
                 && member.replaces.map(|id| id.0) == replaces
         });
         let id = existing.map_or(BrokerId(listed.newest.0 + 1), |existing| existing.id);
-        let new_member = cluster.add_broker(id, &address, &listed.genesis).map_err(to_failure)?;
+        let new_member = cluster.create_broker_files(id, &address, &listed.genesis).map_err(to_failure)?;
         let change = MemberChange::Add {
             address: address.to_string(),
             certificate: new_member.certificate_fingerprint(),

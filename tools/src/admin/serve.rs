@@ -8,7 +8,7 @@ use std::{env, path::PathBuf, thread};
 use sequor_broker::{
     config::{Config, KEYS, PartialConfig, env_var_name},
     io,
-    setup::{bootstrap_data, check_finished},
+    setup::{bootstrap_data, check_cluster_complete},
 };
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
@@ -70,7 +70,7 @@ pub fn run(args: ServeArgs) -> Result<(), CliError> {
         tracing::info!("bootstrapping from a copy of {}", sanitize_path(first));
     }
 
-    check_finished(&config.data).map_err(to_failure)?;
+    check_cluster_complete(&config.data).map_err(to_failure)?;
     if args.die_with_stdin {
         thread::spawn(exit_when_stdin_closes);
     }

@@ -5,8 +5,8 @@
 
 use sequor_cli_common::{
     cluster_status::{
-        BrokerStatusRow, KnownBrokers, compare_state_hashes, describe_resource_shortage, find_quorum_leader,
-        raft_role_name, shorten_timeouts,
+        BrokerStatusRow, KnownBrokers, apply_status_timeouts, compare_state_hashes,
+        describe_resource_shortage, find_quorum_leader, raft_role_name,
     },
     connection,
     exit_codes::CliError,
@@ -41,7 +41,7 @@ struct StatusJson<'a> {
 
 pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let mut config = connection::load_client_config(global)?;
-    let timeout = shorten_timeouts(&mut config);
+    let timeout = apply_status_timeouts(&mut config);
     let brokers = config.brokers.clone();
     let (rows, connect_error) = match Client::connect(&config).await {
         // Query the brokers in the context file, and any others that they know of.
@@ -121,11 +121,11 @@ mod tests {
 
     use super::*;
 
-    fn broker(id: u64) -> Member {
+    fn sample_member(id: u64) -> Member {
         Member { id: BrokerId(id), address: format!("127.0.0.1:740{id}") }
     }
 
-    fn row(id: u64, role: RaftRole, term: u64, leader: Option<u64>) -> BrokerStatusRow {
+    fn status_row(id: u64, role: RaftRole, term: u64, leader: Option<u64>) -> BrokerStatusRow {
         let status = BrokerStatus {
             id: BrokerId(id),
             role,
@@ -138,14 +138,14 @@ mod tests {
             exhausted: None,
             counters: BrokerCounters::default(),
         };
-        BrokerStatusRow::new(&broker(id), Some(&status))
+        BrokerStatusRow::new(&sample_member(id), Some(&status))
     }
 
     #[test]
     fn state_hashes_are_compared_at_the_highest_common_index() {
         let with = |id, hashes: &[(u64, u64)]| {
             let hashes = hashes.iter().map(|&(index, hash)| StateHash { index, hash }).collect();
-            BrokerStatusRow { hashes, ..row(id, RaftRole::Follower, 1, Some(1)) }
+            BrokerStatusRow { hashes, ..status_row(id, RaftRole::Follower, 1, Some(1)) }
         };
         let one = with(1, &[(1000, 5), (2000, 6), (3000, 7)]);
         assert!(
@@ -158,13 +158,13 @@ mod tests {
     }
 
     fn unreachable_row(id: u64) -> BrokerStatusRow {
-        BrokerStatusRow::new(&broker(id), None)
+        BrokerStatusRow::new(&sample_member(id), None)
     }
 
     #[test]
     fn leader_needs_a_quorum_of_followers_in_its_term() {
-        let leads = row(1, RaftRole::Leader, 2, Some(1));
-        let follows = row(2, RaftRole::Follower, 2, Some(1));
+        let leads = status_row(1, RaftRole::Leader, 2, Some(1));
+        let follows = status_row(2, RaftRole::Follower, 2, Some(1));
         let no_leader = CliExitCode::Unhealthy
             .with_message("there is no leader that a majority of the 3 brokers follows");
         let none = |rows: &[BrokerStatusRow]| find_quorum_leader(rows) == Err(no_leader.clone());
@@ -177,7 +177,7 @@ mod tests {
             "the leader has no followers"
         );
 
-        let later = row(2, RaftRole::Follower, 3, Some(1));
+        let later = status_row(2, RaftRole::Follower, 3, Some(1));
         assert!(none(&[leads, later, unreachable_row(3)]), "a leader of another term");
         let unreachable = find_quorum_leader(&[unreachable_row(1), unreachable_row(2), unreachable_row(3)]);
         assert_eq!(unreachable, Err(CliExitCode::Unreachable.with_message("none of 3 brokers responds")));
@@ -186,21 +186,21 @@ mod tests {
     #[test]
     fn error_names_a_leader_that_only_its_followers_reach() {
         let error = |other| {
-            let rows = [unreachable_row(1), row(2, RaftRole::Follower, 2, Some(1)), other];
+            let rows = [unreachable_row(1), status_row(2, RaftRole::Follower, 2, Some(1)), other];
             find_quorum_leader(&rows).unwrap_err().to_string()
         };
         assert_eq!(
             error(unreachable_row(3)),
             "broker 1 is the leader according to its followers, but this client cannot reach it at 127.0.0.1:7401"
         );
-        let after_its_term = error(row(3, RaftRole::Candidate, 3, None));
+        let after_its_term = error(status_row(3, RaftRole::Candidate, 3, None));
         assert!(after_its_term.starts_with("there is no leader"), "{after_its_term}");
     }
 
     #[test]
     fn json_has_the_documented_fields() {
         let json = serde_json::to_value(StatusJson {
-            brokers: &[row(1, RaftRole::Leader, 2, Some(1)), unreachable_row(2)],
+            brokers: &[status_row(1, RaftRole::Leader, 2, Some(1)), unreachable_row(2)],
         })
         .unwrap();
 
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn the_table_has_a_line_for_each_broker() {
-        let table = render(&[row(1, RaftRole::Leader, 2, Some(1)), unreachable_row(2)]);
+        let table = render(&[status_row(1, RaftRole::Leader, 2, Some(1)), unreachable_row(2)]);
         assert_eq!(table.lines().count(), 3);
         assert!(table.contains("leader") && table.contains("unreachable"), "{table}");
     }

@@ -78,7 +78,7 @@ impl HostInfo {
     }
 
     /// Returns warnings about conditions that make the results unreliable.
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn reliability_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if !self.optimised {
             warnings.push("this is a debug build: use `cargo build --release` for benchmarks".to_owned());
@@ -124,8 +124,8 @@ mod tests {
             processors: 2,
             ..machine
         };
-        assert_eq!(bad.warnings().len(), 3, "{:?}", bad.warnings());
+        assert_eq!(bad.reliability_warnings().len(), 3, "{:?}", bad.reliability_warnings());
         let good = HostInfo { optimised: true, filesystem: Some("ext4".into()), load_average: 0.1, ..bad };
-        assert!(good.warnings().is_empty());
+        assert!(good.reliability_warnings().is_empty());
     }
 }

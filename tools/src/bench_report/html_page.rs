@@ -123,12 +123,12 @@ fn render_element(tag: &str, text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::svg_line_chart::example, *};
+    use super::{super::svg_line_chart::example_chart, *};
 
     fn example_page() -> String {
         let mut page = HtmlPage::new("a & b", &["<busy>".to_owned()]);
         page.add_headline("headline");
-        page.add_chart(&example());
+        page.add_chart(&example_chart());
         page.add_table(&["batch"], [vec!["1".to_owned()]]);
         page.add_key_value_table(&[("system", "Linux".to_owned())]);
         page.add_collapsed_text("CSV", "1,2");
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn themes_set_every_colour_of_a_chart() {
         let page = example_page();
-        let svg = example().render_svg();
+        let svg = example_chart().render_svg();
         let colours: Vec<_> =
             svg.split([' ', '/', '>']).filter(|attribute| attribute.contains("=\"#")).collect();
         assert!(!colours.is_empty());

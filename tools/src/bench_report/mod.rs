@@ -17,7 +17,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 
 /// File name of a report's page.
 pub const PAGE_FILE: &str = "index.html";
@@ -37,7 +37,7 @@ pub fn prepare_report_dir(dir: &Path) -> Result<(), CliError> {
             tempfile::tempfile_in(dir).map(drop)
         }
     };
-    probe().map_err(cannot_error(format_args!("write the report {}", path.display())))
+    probe().map_err(wrap_action_error(format_args!("write the report {}", path.display())))
 }
 
 /// Writes one file of a report into a prepared directory, and returns its path.
@@ -46,7 +46,8 @@ pub fn prepare_report_dir(dir: &Path) -> Result<(), CliError> {
 /// Fails if the file cannot be written.
 pub fn write_report_file(dir: &Path, name: &str, contents: &str) -> Result<PathBuf, CliError> {
     let path = dir.join(name);
-    fs::write(&path, contents).map_err(cannot_error(format_args!("write the report {}", path.display())))?;
+    fs::write(&path, contents)
+        .map_err(wrap_action_error(format_args!("write the report {}", path.display())))?;
     Ok(path)
 }
 

@@ -57,13 +57,13 @@ const LINE_COLOURS: [Colour; 8] = [
 ];
 
 impl Colour {
-    fn light(self) -> RGBColor {
+    fn light_theme_rgb(self) -> RGBColor {
         let [_, red, green, blue] = self.0.to_be_bytes();
         RGBColor(red, green, blue)
     }
 
-    fn text(self, size: f64, style: FontStyle) -> TextStyle<'static> {
-        (FONT, size, style).into_font().color(&self.light())
+    fn text_style(self, size: f64, style: FontStyle) -> TextStyle<'static> {
+        (FONT, size, style).into_font().color(&self.light_theme_rgb())
     }
 }
 
@@ -119,13 +119,13 @@ pub struct Chart {
     /// The title.
     pub title: String,
     /// Lines of text below the title, of up to 100 characters each.
-    pub subtitle: Vec<String>,
+    pub subtitle_lines: Vec<String>,
     /// The x axis.
     pub x_axis: XAxis,
     /// The title of the y axis, with its unit.
     pub y_title: String,
     /// Formats the tick labels of the y axis.
-    pub format_y: fn(f64) -> String,
+    pub format_y_tick: fn(f64) -> String,
     /// The lines. The legend lists two in each row, if their names are short enough.
     pub lines: Vec<DataSeries>,
 }
@@ -176,7 +176,7 @@ fn log_scale_range_and_ticks(values: impl Iterator<Item = f64>) -> (Range<f64>, 
     (range, ticks)
 }
 
-fn text_width(text: &str) -> i32 {
+fn text_width_px(text: &str) -> i32 {
     (text.chars().count() as f64 * CHARACTER_WIDTH) as i32
 }
 
@@ -194,23 +194,25 @@ impl Chart {
     }
 
     fn draw(&self, svg: &mut String) -> DrawResult {
-        let warning = |text| (format!("Warning: {text}"), WARNING.text(FONT_SIZE, FontStyle::Bold));
+        let warning = |text| (format!("Warning: {text}"), WARNING.text_style(FONT_SIZE, FontStyle::Bold));
         let mut headings: Vec<_> = self.warnings.iter().map(warning).collect();
-        headings.push((self.title.clone(), TEXT.text(1.28 * FONT_SIZE, FontStyle::Bold)));
+        headings.push((self.title.clone(), TEXT.text_style(1.28 * FONT_SIZE, FontStyle::Bold)));
         headings.extend(
-            self.subtitle.iter().map(|text| (text.clone(), FAINT.text(FONT_SIZE, FontStyle::Normal))),
+            self.subtitle_lines
+                .iter()
+                .map(|text| (text.clone(), FAINT.text_style(FONT_SIZE, FontStyle::Normal))),
         );
 
         let name_offset = LEGEND_SAMPLE_WIDTH + MARGIN / 2;
         let column_width = (WIDTH - PLOT_X.start) / 2;
-        let fits_column = |line: &DataSeries| name_offset + text_width(&line.name) <= column_width;
+        let fits_column = |line: &DataSeries| name_offset + text_width_px(&line.name) <= column_width;
         let legend = self.lines.chunks(if self.lines.iter().all(fits_column) { 2 } else { 1 });
 
         let plot_top = MARGIN + TEXT_HEIGHT * headings.len() as i32;
         let legend_top = plot_top + PLOT_HEIGHT;
         let height = legend_top + TEXT_HEIGHT * legend.len() as i32 + MARGIN / 2;
         let root = SVGBackend::with_string(svg, (WIDTH as u32, height as u32)).into_drawing_area();
-        root.fill(&BACKGROUND.light())?;
+        root.fill(&BACKGROUND.light_theme_rgb())?;
 
         for (row, (text, style)) in (0..).zip(headings) {
             root.draw_text(&text, &style, (MARGIN, MARGIN + row * TEXT_HEIGHT))?;
@@ -220,7 +222,11 @@ impl Chart {
             let y = legend_top + row * TEXT_HEIGHT;
             for (x, line) in [PLOT_X.start, PLOT_X.start + column_width].into_iter().zip(lines) {
                 line.draw(&root, &[(x, y + 6), (x + LEGEND_SAMPLE_WIDTH, y + 6)])?;
-                root.draw_text(&line.name, &TEXT.text(FONT_SIZE, FontStyle::Normal), (x + name_offset, y))?;
+                root.draw_text(
+                    &line.name,
+                    &TEXT.text_style(FONT_SIZE, FontStyle::Normal),
+                    (x + name_offset, y),
+                )?;
             }
         }
         root.present()
@@ -249,23 +255,23 @@ impl Chart {
         let mut free_from = 0;
         for (tick, label) in &x_axis.ticks {
             let x = x_axis.coordinate(*tick);
-            let left = plot.backend_coord(&(x, 1.0)).0 - text_width(label) / 2;
+            let left = plot.backend_coord(&(x, 1.0)).0 - text_width_px(label) / 2;
             if left >= free_from {
                 labels.push((x, label.as_str()));
-                free_from = left + text_width(label) + MARGIN / 2;
+                free_from = left + text_width_px(label) + MARGIN / 2;
             }
         }
 
         plot.configure_mesh()
-            .bold_line_style(GRID.light())
-            .axis_style(FAINT.light())
-            .label_style(TEXT.text(FONT_SIZE, FontStyle::Normal))
+            .bold_line_style(GRID.light_theme_rgb())
+            .axis_style(FAINT.light_theme_rgb())
+            .label_style(TEXT.text_style(FONT_SIZE, FontStyle::Normal))
             .x_desc(&x_axis.title)
             .y_desc(&self.y_title)
             .x_label_formatter(&|x| {
                 labels.iter().find(|(at, _)| at == x).map_or("", |(_, label)| label).into()
             })
-            .y_label_formatter(&|y| (self.format_y)(*y))
+            .y_label_formatter(&|y| (self.format_y_tick)(*y))
             .draw()?;
 
         for line in &self.lines {
@@ -281,7 +287,7 @@ impl Chart {
 impl DataSeries {
     /// Draws a line through `pixels` in the style of this series.
     fn draw(&self, root: &Area<'_>, pixels: &[(i32, i32)]) -> DrawResult {
-        let colour = LINE_COLOURS[self.colour_index % LINE_COLOURS.len()].light();
+        let colour = LINE_COLOURS[self.colour_index % LINE_COLOURS.len()].light_theme_rgb();
         // A single point has no line, so it always needs a dot.
         if self.is_dashed && pixels.len() > 1 {
             return root.draw(&DashedPathElement::new(pixels.to_vec(), 7, 5, colour.stroke_width(2)));
@@ -295,7 +301,7 @@ impl DataSeries {
 }
 
 #[cfg(test)]
-pub(super) fn example() -> Chart {
+pub(super) fn example_chart() -> Chart {
     let ticks = [1.0, 100.0, 101.0, 1000.0].map(|tick| (tick, tick.to_string())).to_vec();
     let line = |name: &str, factor: f64, is_dashed| {
         let points = ticks.iter().map(|(x, _)| (*x, x * factor)).collect();
@@ -304,11 +310,11 @@ pub(super) fn example() -> Chart {
     Chart {
         warnings: vec!["busy".to_owned()],
         title: "Throughput".to_owned(),
-        subtitle: vec!["3 brokers".to_owned()],
+        subtitle_lines: vec!["3 brokers".to_owned()],
         lines: vec![line("measured", 30.0, false), line("limit", 33.0, true)],
         x_axis: XAxis { title: "batch size".to_owned(), scale: AxisScale::Log, ticks },
         y_title: "records per second".to_owned(),
-        format_y: format_axis_count,
+        format_y_tick: format_axis_count,
     }
 }
 
@@ -329,7 +335,7 @@ mod tests {
 
     #[test]
     fn all_text_is_outside_the_plot_area() {
-        let svg = example().render_svg();
+        let svg = example_chart().render_svg();
         let y_axis = svg.split("points=\"").nth(1).unwrap();
         let coordinate = |at| y_axis.split([',', ' ']).nth(at).unwrap().parse::<i32>().unwrap();
         let plot_y = coordinate(1)..coordinate(3);
@@ -347,14 +353,14 @@ mod tests {
 
     #[test]
     fn warning_is_the_topmost_text() {
-        let svg = example().render_svg();
+        let svg = example_chart().render_svg();
         let topmost = text_elements(&svg).into_iter().min_by_key(|(_, y, _)| *y).unwrap();
         assert_eq!(topmost.2, "Warning: busy");
     }
 
     #[test]
     fn overlapping_tick_label_is_left_out() {
-        let svg = example().render_svg();
+        let svg = example_chart().render_svg();
         assert!(svg.contains("\n1000\n") && !svg.contains("\n101\n"), "{svg}");
     }
 

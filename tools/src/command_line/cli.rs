@@ -134,7 +134,7 @@ fn with_help_sections(command: clap::Command) -> clap::Command {
 }
 
 /// Returns whether the command line invokes `command`, even if the other arguments are invalid.
-pub(crate) fn is_invoked(command: &str) -> bool {
+pub(crate) fn is_subcommand_invoked(command: &str) -> bool {
     let read = Cli::command().ignore_errors(true).try_get_matches_from(env::args_os());
     read.is_ok_and(|matches| matches.subcommand_name() == Some(command))
 }

@@ -70,7 +70,7 @@ impl ExternalSubcommand {
             );
         }
 
-        command.envs(logging::env_vars(global)?);
+        command.envs(logging::subcommand_env_vars(global)?);
         Err(command.exec())
             .context(|| format!("cannot start {program}, which {purpose}: {}", self.install_hint()))
     }

@@ -15,7 +15,7 @@ use clap_mangen::{
 };
 use sequor_cli_common::{
     exit_codes::{CliError, ErrorContext as _},
-    terminal::{buffered_stdout, humanize::format_plain_count, sanitize::sanitize_path, shell_quoting},
+    terminal::{buffered_stdout, humanize::format_ungrouped_count, sanitize::sanitize_path, shell_quoting},
 };
 
 /// Manual section 1: commands that users run.
@@ -39,7 +39,7 @@ pub(crate) fn run(program: Command, args: &ManArgs) -> Result<(), CliError> {
         return buffered_stdout::print(main);
     };
     write_pages(directory, &pages)?;
-    let count = format_plain_count(pages.len() as u64, "page");
+    let count = format_ungrouped_count(pages.len() as u64, "page");
     let word = shell_quoting::quote_path(&directory.join("sequor.1"));
     buffered_stdout::print_best_effort(&format!("{count}; to read the main one: man -l {word}\n"))
 }

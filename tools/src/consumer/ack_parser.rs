@@ -32,11 +32,11 @@ struct Acknowledgement {
     #[serde(default)]
     results: Vec<JsonInputRecord>,
     /// The command's new state. `None` only if the field is absent; a JSON `null` is `Some`.
-    #[serde(default, deserialize_with = "deserialize_present")]
+    #[serde(default, deserialize_with = "deserialize_null_as_some")]
     state: Option<Box<RawValue>>,
 }
 
-fn deserialize_present<'de, D: Deserializer<'de>>(
+fn deserialize_null_as_some<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Box<RawValue>>, D::Error> {
     Box::deserialize(deserializer).map(Some)
@@ -49,7 +49,7 @@ pub(super) struct AckedRange {
     pub(super) first: Offset,
     /// Offset of the last acknowledged record.
     pub(super) last: Offset,
-    pub(super) results: Vec<Record>,
+    pub(super) output_records: Vec<Record>,
     /// The new state, if the command set one.
     pub(super) new_state: Option<Bytes>,
     /// Length of the acknowledgement line in bytes.
@@ -60,7 +60,7 @@ impl AckedRange {
     /// Extends this range with the acknowledgement that follows it.
     pub(super) fn extend(&mut self, next: Self) {
         self.last = next.last;
-        self.results.extend(next.results);
+        self.output_records.extend(next.output_records);
         self.new_state = next.new_state.or(self.new_state.take());
         self.ack_line_bytes += next.ack_line_bytes;
     }
@@ -73,7 +73,7 @@ pub(super) fn count_acks_fitting_txn(all: &[AckedRange]) -> usize {
     let mut records = 0;
     let mut fits = |done: &&AckedRange| {
         bytes += done.ack_line_bytes;
-        records += done.results.len();
+        records += done.output_records.len();
         bytes <= TXN_BYTES_MAX && records <= TXN_RECORDS_MAX
     };
     all.iter().take_while(|done| fits(done)).count().max(1)
@@ -86,7 +86,7 @@ pub(super) struct AckTracker {
     /// The highest acknowledged offset.
     pub(super) last_acked: Option<Offset>,
     /// Whether the group stores state (`--state`).
-    pub(super) is_state_enabled: bool,
+    pub(super) group_stores_state: bool,
 }
 
 impl AckTracker {
@@ -96,7 +96,7 @@ impl AckTracker {
         let parsed = serde_json::from_slice::<Acknowledgement>(line);
         let Acknowledgement { ack, results, state } =
             parsed.map_err(|source| CommandError::InvalidAck { line: text(), source })?;
-        if state.is_some() && !self.is_state_enabled {
+        if state.is_some() && !self.group_stores_state {
             return Err(CommandError::StateNotEnabled);
         }
 
@@ -111,7 +111,13 @@ impl AckTracker {
         self.last_acked = Some(ack);
         let results = results.into_iter().map(|given| given.record).collect();
         let state = state.map(|state| Bytes::from(state.get().to_owned()));
-        Ok(AckedRange { first, last: ack, results, new_state: state, ack_line_bytes: line.len() })
+        Ok(AckedRange {
+            first,
+            last: ack,
+            output_records: results,
+            new_state: state,
+            ack_line_bytes: line.len(),
+        })
     }
 }
 
@@ -136,7 +142,7 @@ impl AckReader {
 
     /// Parses the acknowledgement in `first` and all further lines that are available without waiting. If a line is
     /// invalid, the acknowledgements before it are still returned.
-    pub(super) async fn read_batch(
+    pub(super) async fn read_available_acks(
         &mut self,
         first: &[u8],
         tracker: &mut AckTracker,
@@ -163,10 +169,10 @@ impl AckReader {
 mod tests {
     use super::*;
 
-    fn tracker(open: impl IntoIterator<Item = u64>) -> AckTracker {
+    fn tracker_with_unacked(open: impl IntoIterator<Item = u64>) -> AckTracker {
         AckTracker {
             unacked: open.into_iter().map(Offset).collect(),
-            is_state_enabled: true,
+            group_stores_state: true,
             ..AckTracker::default()
         }
     }
@@ -174,11 +180,14 @@ mod tests {
     #[test]
     fn ack_covers_all_records_up_to_its_offset() {
         let line = br#"{"ack":7,"results":["a",{"key":"k","value":"b"}]}"#;
-        let done = tracker([5, 7, 9]).acknowledge(line).unwrap();
-        assert_eq!((done.first, done.last, done.results.len()), (Offset(5), Offset(7), 2));
-        assert_eq!(done.results[1].key.as_deref(), Some(&b"k"[..]));
+        let done = tracker_with_unacked([5, 7, 9]).acknowledge(line).unwrap();
+        assert_eq!((done.first, done.last, done.output_records.len()), (Offset(5), Offset(7), 2));
+        assert_eq!(done.output_records[1].key.as_deref(), Some(&b"k"[..]));
         assert_eq!(done.new_state, None);
-        assert!(matches!(tracker([7]).acknowledge(br#"{"acked":7}"#), Err(CommandError::InvalidAck { .. })));
+        assert!(matches!(
+            tracker_with_unacked([7]).acknowledge(br#"{"acked":7}"#),
+            Err(CommandError::InvalidAck { .. })
+        ));
     }
 
     #[test]
@@ -186,17 +195,17 @@ mod tests {
         for state in ["null", "123456789012345678901234567890", r#"{"b":1.10,"a":[]}"#] {
             let line = format!(r#"{{"ack":7,"state":{state}}}"#);
             assert_eq!(
-                tracker([7]).acknowledge(line.as_bytes()).unwrap().new_state.as_deref(),
+                tracker_with_unacked([7]).acknowledge(line.as_bytes()).unwrap().new_state.as_deref(),
                 Some(state.as_bytes())
             );
         }
-        let mut without = AckTracker { is_state_enabled: false, ..tracker([7]) };
+        let mut without = AckTracker { group_stores_state: false, ..tracker_with_unacked([7]) };
         assert!(matches!(without.acknowledge(br#"{"ack":7,"state":1}"#), Err(CommandError::StateNotEnabled)));
     }
 
     #[test]
     fn out_of_order_ack_reports_the_last_acknowledged_offset() {
-        let mut tracker = tracker([1, 2, 3, 4]);
+        let mut tracker = tracker_with_unacked([1, 2, 3, 4]);
         tracker.acknowledge(br#"{"ack":3}"#).unwrap();
         let fault = tracker.acknowledge(br#"{"ack":1}"#).unwrap_err();
         assert!(

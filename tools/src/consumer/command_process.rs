@@ -4,7 +4,7 @@ use std::{ffi::OsString, future::pending, io, process::Stdio, time::Duration};
 
 use bytes::{Buf as _, BytesMut};
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, wrap_action_error},
     record_json::RecordJson,
 };
 use sequor_client::{Consumer, ConsumerError, TailRecord, protocol::Offset};
@@ -92,7 +92,7 @@ async fn commit_acks(
             consumer.set_state(state);
         }
 
-        let commits = now.iter().map(|done| (done.first..=done.last, done.results.iter().cloned()));
+        let commits = now.iter().map(|done| (done.first..=done.last, done.output_records.iter().cloned()));
         match consumer.commit_ranges(commits).await {
             Ok(()) => all = later,
             // The brokers add overhead to each result record, so the transaction can still be too large. Commit one
@@ -115,7 +115,7 @@ async fn commit_acks(
 }
 
 /// Returns the first input line for the command of a group that stores state.
-fn state_input_line(consumer: &Consumer, initial: &str) -> Result<String, CliError> {
+fn group_state_input_line(consumer: &Consumer, initial: &str) -> Result<String, CliError> {
     let Some(state) = consumer.state() else { return Ok(format!("{{\"state\":{initial}}}\n")) };
     let state: &RawValue = serde_json::from_slice(state).map_err(|error| {
         CliExitCode::Error
@@ -135,17 +135,20 @@ pub(super) async fn run_attempt(
     (options, input): (&ConsumeOptions, AttemptInput),
     (command, supervisor): (&[OsString], &Supervisor),
 ) -> Result<AttemptOutcome, CliError> {
-    let first =
-        options.initial_state.as_ref().map(|initial| state_input_line(consumer, initial)).transpose()?;
+    let first = options
+        .initial_state
+        .as_ref()
+        .map(|initial| group_state_input_line(consumer, initial))
+        .transpose()?;
     let (is_retried, left, records) = match input {
         AttemptInput::Next(count) => (false, count, Vec::new()),
         AttemptInput::Retried(records) => (true, 0, records),
     };
     let pipe = pipe().and_then(|(stdin, other_end)| Ok((stdin, other_end.into_blocking_fd()?)));
-    let (stdin, other_end) = pipe.map_err(cannot_error("create a pipe"))?;
+    let (stdin, other_end) = pipe.map_err(wrap_action_error("create a pipe"))?;
     let mut slot = supervisor.reserve_slot()?;
     let command = SupervisedCommand::new(command)
-        .leave_descendants_running(options.leaves_descendants_running)
+        .leave_descendants_running(options.allows_orphan_processes)
         .env("SEQUOR_CLUSTER_ID", &options.cluster_id)
         .stdin(other_end)
         .stdout(Stdio::piped());
@@ -160,15 +163,15 @@ pub(super) async fn run_attempt(
         stdin: Some(stdin),
         unwritten_input: first.unwrap_or_default().as_bytes().into(),
         ack_reader: outputs.stdout.take().map(AckReader::new),
-        tracker: AckTracker { is_state_enabled: options.initial_state.is_some(), ..AckTracker::default() },
-        partial_ack: None,
+        tracker: AckTracker { group_stores_state: options.initial_state.is_some(), ..AckTracker::default() },
+        open_transaction_acks: None,
         is_inside_transaction: false,
-        records_remaining: left,
+        records_left_to_send: left,
         has_no_more_records: false,
         prefetch_limit: options.prefetch.max_unacked_records,
         last_progress_at: now,
         next_poll_at: (!is_retried).then_some(now + POLL_INTERVAL),
-        last_busy_at: now,
+        revoked_exit_timer_start: now,
     };
 
     let last_stderr_line = supervisor::OutputForwarder::start(outputs);
@@ -180,7 +183,7 @@ pub(super) async fn run_attempt(
     attempt.slot.kill();
     attempt.slot.wait().await?;
 
-    let last_stderr_line = Some(last_stderr_line.last_line().await).filter(|line| !line.is_empty());
+    let last_stderr_line = Some(last_stderr_line.wait_for_last_line().await).filter(|line| !line.is_empty());
     match ended {
         // The member was asked to stop, so no record is at fault and nothing is retried.
         AttemptOutcome::Failed(failed) if attempt.is_interrupted() => {
@@ -216,12 +219,12 @@ struct CommandAttempt<'a> {
     ack_reader: Option<AckReader>,
     tracker: AckTracker,
     /// The acknowledgements that wait for the one that covers the end of their transaction.
-    partial_ack: Option<AckedRange>,
+    open_transaction_acks: Option<AckedRange>,
     /// Whether the last record that was sent leaves a transaction open. The command then gets the rest regardless of
     /// any limit on records, because it may acknowledge only at the end.
     is_inside_transaction: bool,
     /// Number of records that remain to be sent to the command.
-    records_remaining: usize,
+    records_left_to_send: usize,
     has_no_more_records: bool,
     prefetch_limit: usize,
     /// When the command last acknowledged a record, or received one while it had none pending.
@@ -229,7 +232,7 @@ struct CommandAttempt<'a> {
     next_poll_at: Option<Instant>,
     /// The start of `REVOKED_EXIT_TIMEOUT`. Each poll resets it until the partition is revoked, stdin is closed and all
     /// records are acknowledged.
-    last_busy_at: Instant,
+    revoked_exit_timer_start: Instant,
 }
 
 /// Awaits the future if there is one; otherwise never completes.
@@ -258,14 +261,14 @@ impl CommandAttempt<'_> {
                         self.options.ack_timeout.unwrap_or_default(),
                     )));
                 }
-                AttemptEvent::Poll => self.check_group_not_moved().await?,
+                AttemptEvent::Poll => self.check_no_concurrent_seek().await?,
                 AttemptEvent::Record(Ok(Some(record))) => {
-                    self.records_remaining = self.records_remaining.saturating_sub(1);
+                    self.records_left_to_send = self.records_left_to_send.saturating_sub(1);
                     self.send_record(&record).await?;
                 }
                 AttemptEvent::Record(Ok(None)) => self.has_no_more_records = true,
                 AttemptEvent::Record(Err(ConsumerError::Superseded)) if self.consumer.is_revoked() => {
-                    self.records_remaining = 0;
+                    self.records_left_to_send = 0;
                 }
                 AttemptEvent::Record(Err(error)) => return Err(consumer_failure(error)),
             }
@@ -284,7 +287,7 @@ impl CommandAttempt<'_> {
             && self.stdin.is_some();
         let stdin = self.stdin.as_mut().filter(|_| !self.unwritten_input.is_empty());
         let timeout = self.options.ack_timeout.filter(|_| !self.tracker.unacked.is_empty());
-        let end = self.options.end_offset.unwrap_or(Offset(u64::MAX));
+        let end = self.options.stop_offset.unwrap_or(Offset(u64::MAX));
         tokio::select! {
             biased;
             line = await_or_pending(self.ack_reader.as_mut().map(AckReader::next_line)) => AttemptEvent::Line(line),
@@ -301,7 +304,7 @@ impl CommandAttempt<'_> {
     }
 
     fn is_input_complete(&self) -> bool {
-        self.has_no_more_records || self.records_remaining == 0 && !self.is_inside_transaction
+        self.has_no_more_records || self.records_left_to_send == 0 && !self.is_inside_transaction
     }
 
     fn is_interrupted(&self) -> bool {
@@ -336,14 +339,14 @@ impl CommandAttempt<'_> {
             return Ok(Ok(()));
         };
 
-        let (acks, all_read) = lines.read_batch(line, &mut self.tracker).await;
+        let (acks, all_read) = lines.read_available_acks(line, &mut self.tracker).await;
         let mut done = Vec::new();
         for ack in acks {
-            match &mut self.partial_ack {
+            match &mut self.open_transaction_acks {
                 Some(partial) => partial.extend(ack),
-                None => self.partial_ack = Some(ack),
+                None => self.open_transaction_acks = Some(ack),
             }
-            done.extend(self.partial_ack.take_if(|ack| self.consumer.can_commit_after(ack.last)));
+            done.extend(self.open_transaction_acks.take_if(|ack| self.consumer.can_commit_after(ack.last)));
         }
 
         let committed = commit_acks(self.consumer, &done).await?;
@@ -353,20 +356,20 @@ impl CommandAttempt<'_> {
 
     /// Fails with `Superseded` if a seek has moved the group. Ends the command's input if its partition was revoked or
     /// a dead letter awaits a retry. Also commits the position past the records that the group skips.
-    async fn check_group_not_moved(&mut self) -> Result<(), ConsumerError> {
+    async fn check_no_concurrent_seek(&mut self) -> Result<(), ConsumerError> {
         let consumer = &mut *self.consumer;
         let is_idle = self.tracker.unacked.is_empty();
         let is_stalled = self.tracker.unacked.len() >= self.prefetch_limit
             && self.last_progress_at.elapsed() > PREFETCH_STALL_TIMEOUT;
-        if is_stalled && !self.options.prefetch.is_fixed {
+        if is_stalled && !self.options.prefetch.is_set_by_user {
             // The command may be waiting for a larger batch before it acknowledges.
             self.prefetch_limit *= 2;
             self.last_progress_at = Instant::now();
         }
 
         if self.stdin.is_some() || !is_idle || !consumer.is_revoked() {
-            self.last_busy_at = Instant::now();
-        } else if self.last_busy_at.elapsed() > REVOKED_EXIT_TIMEOUT {
+            self.revoked_exit_timer_start = Instant::now();
+        } else if self.revoked_exit_timer_start.elapsed() > REVOKED_EXIT_TIMEOUT {
             // The command has processed all of its input but ignores EOF, so stop it to hand over the revoked
             // partition.
             self.slot.cancel();
@@ -374,14 +377,14 @@ impl CommandAttempt<'_> {
 
         // Do not commit past the end offset: the partition count can be changed later only if all partitions stop at
         // the same offset.
-        let end = self.options.end_offset.unwrap_or(Offset(u64::MAX));
+        let end = self.options.stop_offset.unwrap_or(Offset(u64::MAX));
         let has_committed = is_idle && consumer.commit_skipped(end).await?;
-        if !has_committed && !consumer.is_current().await? {
+        if !has_committed && !consumer.is_stored_group_unchanged().await? {
             return Err(ConsumerError::Superseded);
         }
 
         if consumer.is_revoked() || consumer.has_retry().await? {
-            self.records_remaining = 0;
+            self.records_left_to_send = 0;
         }
         self.next_poll_at = Some(Instant::now() + POLL_INTERVAL);
         Ok(())
@@ -399,7 +402,7 @@ impl CommandAttempt<'_> {
         }
 
         let is_idle = self.tracker.unacked.is_empty();
-        let is_endless = self.options.end_offset.is_none();
+        let is_endless = self.options.stop_offset.is_none();
         let is_complete = self.is_input_complete() && self.unwritten_input.is_empty() && is_idle;
         Ok(match (end?, ack_result) {
             (_, Err(failed)) => AttemptOutcome::Failed(failed),

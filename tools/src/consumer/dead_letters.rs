@@ -7,7 +7,7 @@ use sequor_cli_common::{
     terminal::{
         buffered_stdout::BufferedStdout,
         cluster_wait_notice::print_wait_notice,
-        humanize::{format_count, format_timestamp},
+        humanize::{format_count_with_noun, format_timestamp},
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -121,7 +121,7 @@ pub(super) async fn run(client: &Client, args: DeadLettersArgs) -> Result<(), Cl
     }
 
     if retry {
-        print_wait_notice(&format!("the group will retry {}", format_count(retried, "record")));
+        print_wait_notice(&format!("the group will retry {}", format_count_with_noun(retried, "record")));
     } else if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(0..1).as_bytes());
     }

@@ -13,7 +13,7 @@ use sequor_cli_common::{
     signals::ShutdownSignalListener,
     terminal::{
         cluster_wait_notice::print_wait_notice,
-        humanize::{format_count, format_plain_count},
+        humanize::{format_count_with_noun, format_ungrouped_count},
         sanitize::sanitize,
         shell_quoting,
     },
@@ -81,7 +81,7 @@ impl GroupMember<'_> {
             0 => Ok(()),
             dead_letters => Err(CliExitCode::Error.with_message(format!(
                 "not all records were processed: this run dead-lettered {}. See `sequor consumer dead-letters {}`",
-                format_count(dead_letters, "record"),
+                format_count_with_noun(dead_letters, "record"),
                 shell_quoting::quote_path(self.group.as_ref())
             ))),
         }
@@ -95,13 +95,13 @@ impl GroupMember<'_> {
         interruptions: &mut ShutdownSignalListener,
     ) -> Result<(), CliError> {
         let builder = self.builder.clone();
-        let to_failure = |error| join_failure(self.group, self.topic, error);
+        let to_failure = |error| join_error_to_cli_error(self.group, self.topic, error);
         match self.partition_count {
             Some(partitions) => {
                 let shared = async { builder.join_partitioned(partitions).await.map_err(to_failure) };
                 let partitions =
                     interruptions.run_until_signal(options.join_wait.with_timeout(shared)).await?;
-                self.record_stop_offset(options).await?;
+                self.init_stop_offset(options).await?;
                 process_partitions(self.client, partitions, options, command, interruptions).await
             }
             None => {
@@ -110,7 +110,7 @@ impl GroupMember<'_> {
                         options.join_wait.with_timeout(async { builder.join().await.map_err(to_failure) }),
                     )
                     .await?;
-                self.record_stop_offset(options).await?;
+                self.init_stop_offset(options).await?;
                 process_records(self.client, consumer, options, command, interruptions).await
             }
         }
@@ -129,11 +129,11 @@ impl GroupMember<'_> {
 
     /// With `--until-end`, records the log's current end offset as the offset at which to stop. Only the first join
     /// does this.
-    async fn record_stop_offset(&self, options: &mut Arc<ConsumeOptions>) -> Result<(), CliError> {
+    async fn init_stop_offset(&self, options: &mut Arc<ConsumeOptions>) -> Result<(), CliError> {
         if let Some(options) =
-            Arc::get_mut(options).filter(|options| options.stops_at_end && options.end_offset.is_none())
+            Arc::get_mut(options).filter(|options| options.stops_at_end && options.stop_offset.is_none())
         {
-            options.end_offset = Some(self.client.bounds(self.topic).await?.end);
+            options.stop_offset = Some(self.client.bounds(self.topic).await?.end);
         }
         Ok(())
     }
@@ -153,7 +153,7 @@ fn describe_filter(filter: &RecordFilter) -> String {
 }
 
 /// Converts an error from joining the group into a message for the user.
-fn join_failure(group: &str, topic: Option<&str>, error: ConsumerError) -> CliError {
+fn join_error_to_cli_error(group: &str, topic: Option<&str>, error: ConsumerError) -> CliError {
     let display_name = sanitize(group);
     let reason = match error {
         ConsumerError::FilterMismatch(filter) if filter.topic.as_deref() != topic => format!(
@@ -167,7 +167,7 @@ fn join_failure(group: &str, topic: Option<&str>, error: ConsumerError) -> CliEr
         ),
         ConsumerError::PartitionCountMismatch(partitions) => {
             let has = partitions.map_or("no partitions".to_owned(), |partitions| {
-                let count = format_plain_count(partitions.get().into(), "partition");
+                let count = format_ungrouped_count(partitions.get().into(), "partition");
                 format!("{count}, so start it with --partitions {partitions}")
             });
             format!(

@@ -8,7 +8,7 @@ use sequor_cli_common::{
     global_flags::OutputFormat,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
-        humanize::format_plain_count as count,
+        humanize::format_ungrouped_count as count,
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -25,7 +25,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct GroupStatus {
     pub(crate) lag: GroupLag,
     /// Number of records that were trimmed before the group processed them.
-    pub(crate) missed_records: u64,
+    pub(crate) missed_record_count: u64,
     /// Whether `missed` is exact. Otherwise it is an upper bound.
     pub(crate) is_missed_count_exact: bool,
 }
@@ -42,7 +42,9 @@ pub(super) fn no_such_group(group: &str) -> CliError {
 }
 
 /// Runs a scan of the log. Returns `None` if the scan times out, or if this client may not read the log.
-async fn try_scan<T>(scan: impl Future<Output = Result<T, ConsumerError>>) -> Result<Option<T>, CliError> {
+async fn scan_log_best_effort<T>(
+    scan: impl Future<Output = Result<T, ConsumerError>>,
+) -> Result<Option<T>, CliError> {
     match timeout(SCAN_TIMEOUT, scan).await.map(|found| found.map_err(CliError::from)) {
         Err(_) | Ok(Err(CliError::Message { exit: CliExitCode::NotAllowed, .. })) => Ok(None),
         Ok(found) => found.map(Some),
@@ -50,24 +52,24 @@ async fn try_scan<T>(scan: impl Future<Output = Result<T, ConsumerError>>) -> Re
 }
 
 /// Returns the lags of all groups. Fails if a group is unreadable, which the brokers' lag list would silently omit.
-pub(crate) async fn all_lags(client: &Client) -> Result<Vec<GroupLag>, CliError> {
+pub(crate) async fn fetch_all_group_lags(client: &Client) -> Result<Vec<GroupLag>, CliError> {
     let (readable, lags) = tokio::join!(client.groups().list(), client.groups().lags());
     readable?;
     Ok(lags?)
 }
 
 /// Returns the status of each group in `lags`, scanning the log for exact counts where possible.
-pub(crate) async fn group_statuses(
+pub(crate) async fn fetch_group_statuses(
     client: &Client,
     mut lags: Vec<GroupLag>,
 ) -> Result<Vec<GroupStatus>, CliError> {
-    try_scan(client.groups().count_exact_lags(&mut lags)).await?;
-    let missed = try_scan(client.groups().missed_records(&lags)).await?;
+    scan_log_best_effort(client.groups().count_exact_lags(&mut lags)).await?;
+    let missed = scan_log_best_effort(client.groups().count_trimmed_unprocessed(&lags)).await?;
     let status = |(at, lag): (usize, GroupLag)| {
         let bound = lag.records.min(lag.first.0.saturating_sub(lag.first_unprocessed.0));
         let missed = missed.as_ref().map(|missed| missed[at]);
         GroupStatus {
-            missed_records: missed.unwrap_or(bound),
+            missed_record_count: missed.unwrap_or(bound),
             is_missed_count_exact: missed.is_some() && lag.is_exact,
             lag,
         }
@@ -76,10 +78,12 @@ pub(crate) async fn group_statuses(
 }
 
 /// Returns the first record that a group still has to process, or `None` if there is none or the scan times out.
-async fn first_unprocessed(client: &Client, lag: &GroupLag) -> Result<Option<TailRecord>, CliError> {
+async fn first_unprocessed_record(client: &Client, lag: &GroupLag) -> Result<Option<TailRecord>, CliError> {
     let group = ConsumerGroupState { position: lag.first_unprocessed, ..lag.group.clone() };
     let log = client.bounds(lag.group.filter.topic.as_deref()).await?;
-    Ok(try_scan(async { Ok(client.groups().first_unprocessed(&group, &log).await?) }).await?.flatten())
+    Ok(scan_log_best_effort(async { Ok(client.groups().first_unprocessed(&group, &log).await?) })
+        .await?
+        .flatten())
 }
 
 /// The JSON output for a group and its lag.
@@ -130,17 +134,17 @@ fn age_ms(client: &Client, at_ms: i64) -> u64 {
 impl<'a> GroupLagJson<'a> {
     fn new(
         client: &Client,
-        GroupStatus { lag, missed_records, is_missed_count_exact: is_missed_counted }: &'a GroupStatus,
+        GroupStatus { lag, missed_record_count, is_missed_count_exact: is_missed_counted }: &'a GroupStatus,
     ) -> Self {
         Self {
             group: &lag.group.name,
             topic: lag.group.filter.topic.as_deref(),
             position: lag.group.position.0,
             lag: lag.records,
-            is_upper_bound: !lag.is_exact || *missed_records > 0 && !is_missed_counted,
+            is_upper_bound: !lag.is_exact || *missed_record_count > 0 && !is_missed_counted,
             lag_ms: (lag.records == 0).then_some(0),
             waiting_ms: lag.waiting_ms,
-            trimmed: *missed_records,
+            trimmed: *missed_record_count,
             failures: lag.group.failures.into(),
             last_error: lag.group.last_error.as_deref(),
             dead_letters: lag.dead_letters,
@@ -167,12 +171,12 @@ impl<'a> GroupLagJson<'a> {
 }
 
 /// Formats a duration in milliseconds as whole seconds.
-pub(crate) fn format_ms(ms: u64) -> String {
+pub(crate) fn format_ms_as_seconds(ms: u64) -> String {
     humantime::format_duration(Duration::from_secs(ms / 1000)).to_string()
 }
 
 pub(super) async fn list_groups(client: &Client, format: OutputFormat) -> Result<(), CliError> {
-    let all = group_statuses(client, all_lags(client).await?).await?;
+    let all = fetch_group_statuses(client, fetch_all_group_lags(client).await?).await?;
     let mut output = BufferedStdout::new();
     if format == OutputFormat::Json {
         for status in &all {
@@ -183,7 +187,7 @@ pub(super) async fn list_groups(client: &Client, format: OutputFormat) -> Result
 
     let holders: BTreeMap<_, _> = client
         .locks()
-        .held(&sequor_client::stored::Namespace::GROUP.lock_name(""))
+        .holders_with_prefix(&sequor_client::stored::Namespace::GROUP.lock_name(""))
         .await?
         .into_iter()
         .collect();
@@ -206,7 +210,7 @@ pub(super) async fn list_groups(client: &Client, format: OutputFormat) -> Result
         let position = row.position.to_string();
         let dead_letter = row.dead_letters.to_string();
         let behind = format!("{bound}{}{trimmed}", row.lag);
-        let moved = format_ms(row.last_commit_ms) + " ago";
+        let moved = format_ms_as_seconds(row.last_commit_ms) + " ago";
         table.add_row(style, [sanitize(row.group), position, behind, dead_letter, moved, member]);
     }
 
@@ -215,16 +219,19 @@ pub(super) async fn list_groups(client: &Client, format: OutputFormat) -> Result
 }
 
 pub(super) async fn show_group(client: &Client, group: &str, format: OutputFormat) -> Result<(), CliError> {
-    let all = group_statuses(client, client.groups().lags_of(group).await?).await?;
+    let all = fetch_group_statuses(client, client.groups().lags_of(group).await?).await?;
     let each = all.iter().map(|status| GroupLagJson::new(client, status));
     let mut row = GroupLagJson {
         group,
         ..each.reduce(|sum, other| sum.merge(&other)).ok_or_else(|| no_such_group(group))?
     };
-    if let Some(last) =
-        all.iter().filter(|it| it.lag.records > it.missed_records).min_by_key(|it| it.lag.first_unprocessed)
+    if let Some(last) = all
+        .iter()
+        .filter(|it| it.lag.records > it.missed_record_count)
+        .min_by_key(|it| it.lag.first_unprocessed)
     {
-        row.lag_ms = first_unprocessed(client, &last.lag).await?.map(|open| age_ms(client, open.timestamp));
+        row.lag_ms =
+            first_unprocessed_record(client, &last.lag).await?.map(|open| age_ms(client, open.timestamp));
     }
 
     if format == OutputFormat::Json {
@@ -236,7 +243,7 @@ pub(super) async fn show_group(client: &Client, group: &str, format: OutputForma
     let bound = if row.is_upper_bound { "at most " } else { "" };
     let behind = format!("{bound}{} behind", count(row.lag, "record"));
     let trimmed = row.trimmed;
-    buffered_stdout::print(&match row.lag_ms.map(format_ms) {
+    buffered_stdout::print(&match row.lag_ms.map(format_ms_as_seconds) {
         _ if row.lag == 0 => "0 records behind\n".to_owned(),
         _ if trimmed == row.lag => format!("{behind}, and all of them were trimmed\n"),
         Some(age) if trimmed > 0 => {

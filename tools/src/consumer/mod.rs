@@ -35,7 +35,7 @@ use sequor_client::{
 };
 use serde::de::IgnoredAny;
 
-pub(crate) use self::lag::{GroupStatus, all_lags, format_ms, group_statuses};
+pub(crate) use self::lag::{GroupStatus, fetch_all_group_lags, fetch_group_statuses, format_ms_as_seconds};
 use self::{
     dead_letters::DeadLettersArgs,
     group_member::GroupMember,
@@ -44,7 +44,7 @@ use self::{
 };
 use crate::{
     command_line::time_arg::{TimeArg, parse_time_arg},
-    records::{producer::delete_failure, topic::parse_topic_name},
+    records::{producer::map_delete_error, topic::parse_topic_name},
 };
 
 #[derive(Debug, clap::Args)]
@@ -294,10 +294,12 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
     let client = connection::connect(global).await?;
     let work = async {
         match args.command {
-            ConsumerCommand::Run(args) => run_member(*args, &client, global, &mut signals).await,
+            ConsumerCommand::Run(args) => run_group_member(*args, &client, global, &mut signals).await,
             ConsumerCommand::List { output } => lag::list_groups(&client, output).await,
             ConsumerCommand::Lag { group, output } => lag::show_group(&client, &group, output).await,
-            ConsumerCommand::Seek { group, skip_trimmed: true, .. } => skip_trimmed(&client, &group).await,
+            ConsumerCommand::Seek { group, skip_trimmed: true, .. } => {
+                skip_trimmed_records(&client, &group).await
+            }
             ConsumerCommand::Seek { group, offset, since, yes, .. } => {
                 let offset = match (offset, since) {
                     (None, Some(since)) => {
@@ -312,12 +314,12 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
             ConsumerCommand::Delete { group, .. } => {
                 check_no_kafka_member(&client.groups().lags_of(&group).await?)?;
                 for existing in find_group(&client, &group).await? {
-                    if existing.name == group && existing.base_name() != group {
+                    if existing.name == group && existing.parent_or_own_name() != group {
                         return Err(CliExitCode::Precondition.with_message(format!(
                             "nothing was deleted: {} is a partition, and cannot be deleted on its own. `sequor \
                              consumer delete {}` deletes the group with all of its partitions",
                             sanitize(&group),
-                            shell_quoting::quote_path(existing.base_name().as_ref())
+                            shell_quoting::quote_path(existing.parent_or_own_name().as_ref())
                         )));
                     }
                 }
@@ -325,7 +327,7 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
                 // Succeed even if the group no longer exists: another client may have deleted it first.
                 match client.groups().delete(&group).await {
                     Ok(_) => Ok(()),
-                    Err(LockError::Call(error)) => Err(delete_failure(error)),
+                    Err(LockError::Call(error)) => Err(map_delete_error(error)),
                     Err(error) => Err(error.into()),
                 }
             }
@@ -337,7 +339,7 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
     done
 }
 
-async fn run_member(
+async fn run_group_member(
     args: RunArgs,
     client: &Client,
     global: &GlobalArgs,
@@ -357,7 +359,7 @@ async fn run_member(
     let RunArgs {
         mode, until_end, ttl, state, timeout, max_consecutive_dead_letters: max_consecutive, ..
     } = args;
-    let builder = client.consumer(&args.group).ttl(ttl).value(connection::process_name());
+    let builder = client.consumer(&args.group).ttl(ttl).value(connection::default_process_name());
     let builder = args.producer.into_iter().fold(builder, sequor_client::ConsumerBuilder::producer);
     let builder = args.topic.iter().fold(builder, sequor_client::ConsumerBuilder::topic);
     let builder = args.key.into_iter().fold(builder, sequor_client::ConsumerBuilder::keys);
@@ -366,7 +368,7 @@ async fn run_member(
     let builder = if args.whole_transactions { builder.whole_transactions() } else { builder };
     let max_unacked_records =
         args.prefetch.unwrap_or(if args.partitions.is_some() { 100 } else { 10_000 }) as usize;
-    let prefetch = PrefetchLimit { max_unacked_records, is_fixed: args.prefetch.is_some() };
+    let prefetch = PrefetchLimit { max_unacked_records, is_set_by_user: args.prefetch.is_some() };
     let dead_letter = args.max_attempts.map(|failures| sequor_supervisor::restart_policy::DeadLetterPolicy {
         max_attempts: failures,
         max_consecutive,
@@ -374,13 +376,13 @@ async fn run_member(
     let end = None;
     let dead_letter_count = AtomicU64::default();
     let options = ConsumeOptions {
-        leaves_descendants_running: args.leave_running,
+        allows_orphan_processes: args.leave_running,
         join_wait: args.wait,
         mode,
         cluster_id: client.config().cluster.to_string(),
         stops_at_end: until_end,
-        end_offset: end,
-        ttl,
+        stop_offset: end,
+        session_ttl: ttl,
         prefetch,
         initial_state: state,
         dead_letter_policy: dead_letter,
@@ -411,10 +413,10 @@ async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Resu
         skipped.extend(client.groups().unprocessed_before(lag, offset).await);
     }
 
-    if !client.groups().seek(&group, offset).await.map_err(seek_failure)? {
+    if !client.groups().seek(&group, offset).await.map_err(seek_error_to_cli_error)? {
         return Err(no_such_group(&group));
     }
-    print_skipped(skipped);
+    print_skipped_record_count(skipped);
     Ok(())
 }
 
@@ -439,7 +441,7 @@ fn check_no_kafka_member(lags: &[GroupLag]) -> Result<(), CliError> {
 }
 
 /// Converts an error from moving a group into a failure that names the flag for a trimmed offset.
-fn seek_failure(error: ConsumerError) -> CliError {
+fn seek_error_to_cli_error(error: ConsumerError) -> CliError {
     let ConsumerError::Call(CallError::Rejected(Rejection::OffsetOutOfRange {
         requested,
         first,
@@ -462,35 +464,35 @@ fn seek_failure(error: ConsumerError) -> CliError {
     CliExitCode::Precondition.with_message(format!("the group's offset was not changed: {problem}"))
 }
 
-async fn skip_trimmed(client: &Client, group: &str) -> Result<(), CliError> {
+async fn skip_trimmed_records(client: &Client, group: &str) -> Result<(), CliError> {
     find_group(client, group).await?;
     let moved = client.groups().skip_trimmed(group).await?;
     if moved.is_empty() {
         print_wait_notice("the group missed no records; its position is unchanged");
     }
 
-    print_skipped(moved.iter().map(|(lag, missed)| UnprocessedRecords {
+    print_skipped_record_count(moved.iter().map(|(lag, missed)| UnprocessedRecords {
         group: lag.group.clone(),
         first_offset: lag.first_unprocessed,
-        records: *missed,
-        is_exact: lag.is_exact,
+        record_count: *missed,
+        is_count_exact: lag.is_exact,
     }));
     Ok(())
 }
 
 /// Prints how many unprocessed records the group skips, summed over its partitions. Prints nothing if there are none.
-fn print_skipped(all: impl IntoIterator<Item = UnprocessedRecords>) {
+fn print_skipped_record_count(all: impl IntoIterator<Item = UnprocessedRecords>) {
     let sum = |sum: UnprocessedRecords, other: UnprocessedRecords| UnprocessedRecords {
         first_offset: sum.first_offset.min(other.first_offset),
-        records: sum.records + other.records,
-        is_exact: sum.is_exact && other.is_exact,
+        record_count: sum.record_count + other.record_count,
+        is_count_exact: sum.is_count_exact && other.is_count_exact,
         ..sum
     };
     if let Some(all) = all.into_iter().reduce(sum) {
         print_wait_notice(&format!(
             "the group skips {}{} that it has not processed, starting at offset {}",
-            if all.is_exact { "" } else { "up to " },
-            humanize::format_count(all.records, "record"),
+            if all.is_count_exact { "" } else { "up to " },
+            humanize::format_count_with_noun(all.record_count, "record"),
             all.first_offset
         ));
     }

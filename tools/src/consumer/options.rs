@@ -19,8 +19,8 @@ pub(super) struct ConsumeOptions {
     /// Whether to stop at the end offset that the log has when this member first joins.
     pub(super) stops_at_end: bool,
     /// With `--until-end`, the offset before which the group stops. It is set when the member first joins.
-    pub(super) end_offset: Option<Offset>,
-    pub(super) ttl: Duration,
+    pub(super) stop_offset: Option<Offset>,
+    pub(super) session_ttl: Duration,
     pub(super) prefetch: PrefetchLimit,
     /// The initial state as JSON, if the group stores state.
     pub(super) initial_state: Option<String>,
@@ -29,7 +29,7 @@ pub(super) struct ConsumeOptions {
     /// How long the command may hold records without acknowledging any.
     pub(super) ack_timeout: Option<Duration>,
     /// Whether the command may leave processes running when it exits.
-    pub(super) leaves_descendants_running: bool,
+    pub(super) allows_orphan_processes: bool,
     /// How long the member waits each time it joins the group.
     pub(super) join_wait: WaitArgs,
     /// Number of dead letters that this member has created since it started.
@@ -53,7 +53,7 @@ pub(super) struct PrefetchLimit {
     /// Maximum number of unacknowledged records.
     pub(super) max_unacked_records: usize,
     /// Whether `--prefetch` was given. Otherwise the limit grows if the command waits for more records.
-    pub(super) is_fixed: bool,
+    pub(super) is_set_by_user: bool,
 }
 
 impl ConsumeOptions {
@@ -62,7 +62,7 @@ impl ConsumeOptions {
         CliExitCode::Precondition.with_message(format!(
             "the cluster received no keep-alive from this member for {}, so another member may be active. If this \
              machine is overloaded, increase --ttl",
-            humantime::format_duration(self.ttl)
+            humantime::format_duration(self.session_ttl)
         ))
     }
 

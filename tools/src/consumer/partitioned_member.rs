@@ -32,7 +32,7 @@ pub(super) async fn process_partitions(
         let next = async {
             match &mut partitions {
                 Some(partitions) => {
-                    partitions.next_before(options.end_offset.unwrap_or(Offset(u64::MAX))).await
+                    partitions.next_before(options.stop_offset.unwrap_or(Offset(u64::MAX))).await
                 }
                 None => pending().await,
             }

@@ -15,7 +15,7 @@ use sequor_cli_common::{
     signals::ShutdownSignalListener,
     terminal::{
         cluster_wait_notice::print_wait_notice,
-        humanize::{format_count, format_elapsed},
+        humanize::{format_count_with_noun, format_elapsed},
         sanitize::sanitize,
         shell_quoting,
     },
@@ -64,7 +64,7 @@ pub(super) async fn process_records(
         dead_letter_retry_start: None,
         consumer: &mut consumer,
         options,
-        command: (command, &supervisor),
+        argv_and_supervisor: (command, &supervisor),
     };
     let done = supervisor.supervise(interruptions, active.process_records(client)).await;
     if done.is_ok() && consumer.is_revoked() {
@@ -89,7 +89,7 @@ pub(super) async fn process_records(
 struct ActiveMember<'a> {
     consumer: &'a mut Consumer,
     options: &'a ConsumeOptions,
-    command: (&'a [OsString], &'a Supervisor),
+    argv_and_supervisor: (&'a [OsString], &'a Supervisor),
     log_record_backoff: RestartBackoffState,
     dead_letter_backoff: RestartBackoffState,
     /// When the member switched from log records to retried dead letters.
@@ -99,13 +99,13 @@ struct ActiveMember<'a> {
 impl ActiveMember<'_> {
     async fn process_records(&mut self, client: &Client) -> Result<(), CliError> {
         loop {
-            let input = self.next_input().await?;
+            let input = self.next_attempt_input().await?;
             let is_retried = matches!(input, AttemptInput::Retried(_));
-            match run_attempt(self.consumer, (self.options, input), self.command).await? {
+            match run_attempt(self.consumer, (self.options, input), self.argv_and_supervisor).await? {
                 AttemptOutcome::AtEnd if self.consumer.has_retry().await? => {}
                 AttemptOutcome::Stopped | AttemptOutcome::AtEnd => {
-                    let Some(end) = self.options.end_offset else { return Ok(()) };
-                    return commit_past_skipped(client, self.consumer, end).await;
+                    let Some(end) = self.options.stop_offset else { return Ok(()) };
+                    return commit_past_filtered_records(client, self.consumer, end).await;
                 }
                 AttemptOutcome::InputProcessed if self.consumer.is_revoked() => return Ok(()),
                 AttemptOutcome::InputProcessed if is_retried => self.dead_letter_backoff.on_success(),
@@ -113,15 +113,15 @@ impl ActiveMember<'_> {
                 AttemptOutcome::Failed(failure_info)
                     if is_retried && failure_info.may_be_caused_by_record() =>
                 {
-                    self.handle_retry_failure(failure_info).await?;
+                    self.on_dead_letter_retry_failure(failure_info).await?;
                 }
-                AttemptOutcome::Failed(failure_info) => self.handle_failure(failure_info).await?,
+                AttemptOutcome::Failed(failure_info) => self.on_command_failure(failure_info).await?,
             }
         }
     }
 
     /// Returns the input for the next process of the command.
-    async fn next_input(&mut self) -> Result<AttemptInput, ConsumerError> {
+    async fn next_attempt_input(&mut self) -> Result<AttemptInput, ConsumerError> {
         let mut records = Vec::new();
         let mut bytes = 0;
         let since = *self.dead_letter_retry_start.get_or_insert_with(Instant::now);
@@ -156,25 +156,28 @@ impl ActiveMember<'_> {
     }
 
     /// Handles a failure of the command on retried dead letters.
-    async fn handle_retry_failure(&mut self, failure_info: AttemptFailure) -> Result<(), CliError> {
+    async fn on_dead_letter_retry_failure(&mut self, failure_info: AttemptFailure) -> Result<(), CliError> {
         self.dead_letter_backoff.limit_to_one_record();
         if let Some(record) = failure_info.failing_record() {
-            self.consumer.dead_letter(record, failure_info.reason()).await?;
-            self.log(&format!("{}: offset {record} is a dead letter again", failure_info.reason()));
+            self.consumer.dead_letter(record, failure_info.message_with_stderr()).await?;
+            self.log(&format!(
+                "{}: offset {record} is a dead letter again",
+                failure_info.message_with_stderr()
+            ));
             self.options.dead_letter_count.fetch_add(1, Ordering::Relaxed);
         }
         Ok(self.consumer.rewind().await?)
     }
 
     /// Handles a failure of the command. Returns when the command should be restarted.
-    async fn handle_failure(&mut self, failure_info: AttemptFailure) -> Result<(), CliError> {
+    async fn on_command_failure(&mut self, failure_info: AttemptFailure) -> Result<(), CliError> {
         // Reporting the failure is best effort: without the report, `sequor check` still detects the unprocessed
         // records.
         let _best_effort =
             timeout(REPORT_TIMEOUT, self.consumer.report_fault(failure_info.error.to_string())).await;
         let Some(policy) = self.options.dead_letter_policy.filter(|_| !failure_info.error.is_permanent())
         else {
-            return Err(self.exit_failure(&failure_info, None));
+            return Err(self.member_exit_error(&failure_info, None));
         };
 
         self.consumer.rewind().await?;
@@ -193,7 +196,13 @@ impl ActiveMember<'_> {
             RestartDecision::Outage => (failure_info, Some(self.stuck_group_hint())),
             // Probe with empty input: a command that fails even then would fail on every record.
             RestartDecision::DeadLetter => {
-                match run_attempt(self.consumer, (self.options, AttemptInput::Next(0)), self.command).await? {
+                match run_attempt(
+                    self.consumer,
+                    (self.options, AttemptInput::Next(0)),
+                    self.argv_and_supervisor,
+                )
+                .await?
+                {
                     AttemptOutcome::Failed(broken) => (
                         broken,
                         Some(
@@ -208,12 +217,16 @@ impl ActiveMember<'_> {
 
         // With `--until-end`, fail instead of retrying forever.
         if outage.is_some() && self.options.stops_at_end {
-            return Err(self.exit_failure(&failure_info, outage));
+            return Err(self.member_exit_error(&failure_info, outage));
         }
 
         let pause = self.log_record_backoff.next_backoff();
         let outage = outage.map(|reason| format!(". {reason}")).unwrap_or_default();
-        self.log(&format!("{}; retrying in {}{outage}", failure_info.reason(), format_elapsed(pause)));
+        self.log(&format!(
+            "{}; retrying in {}{outage}",
+            failure_info.message_with_stderr(),
+            format_elapsed(pause)
+        ));
         sleep(pause).await;
         Ok(())
     }
@@ -227,10 +240,13 @@ impl ActiveMember<'_> {
         let record = failure_info.failing_record().expect("only a suspect record becomes a dead letter");
         // The member has rewound since it delivered the record.
         self.consumer.next_before(record.plus(1)).await?;
-        self.consumer.dead_letter(record, failure_info.reason()).await?;
+        self.consumer.dead_letter(record, failure_info.message_with_stderr()).await?;
         self.consumer.rewind().await?;
-        let attempts = format_count(policy.max_attempts.into(), "attempt");
-        self.log(&format!("{}: offset {record} is a dead letter after {attempts}", failure_info.reason()));
+        let attempts = format_count_with_noun(policy.max_attempts.into(), "attempt");
+        self.log(&format!(
+            "{}: offset {record} is a dead letter after {attempts}",
+            failure_info.message_with_stderr()
+        ));
         self.options.dead_letter_count.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -243,13 +259,13 @@ impl ActiveMember<'_> {
              command works again, `sequor consumer dead-letters {} --retry` retries those. If the records are at \
              fault, raise --max-consecutive-dead-letters",
             group.position,
-            format_count(group.consecutive_dead_letters.into(), "record"),
-            shell_quoting::quote_path(group.base_name().as_ref())
+            format_count_with_noun(group.consecutive_dead_letters.into(), "record"),
+            shell_quoting::quote_path(group.parent_or_own_name().as_ref())
         )
     }
 
     /// Returns the error with which the member exits. Its exit code is that of the command.
-    fn exit_failure(&self, failure_info: &AttemptFailure, hint: Option<String>) -> CliError {
+    fn member_exit_error(&self, failure_info: &AttemptFailure, hint: Option<String>) -> CliError {
         let group = self.consumer.group();
         let fault = &failure_info.error;
         let hint = hint
@@ -269,7 +285,11 @@ impl ActiveMember<'_> {
 /// Advances the group's position past the newly written records that its filter skips (mostly its own results), up to
 /// the first record that it must process. All partitions stop at `end`, so that the partition count can be changed
 /// afterwards.
-async fn commit_past_skipped(client: &Client, consumer: &mut Consumer, end: Offset) -> Result<(), CliError> {
+async fn commit_past_filtered_records(
+    client: &Client,
+    consumer: &mut Consumer,
+    end: Offset,
+) -> Result<(), CliError> {
     let end = match consumer.group().filter.partition {
         Some(_) => end,
         None => client.bounds(consumer.group().filter.topic.as_deref()).await?.end,
@@ -286,7 +306,7 @@ async fn commit_past_skipped(client: &Client, consumer: &mut Consumer, end: Offs
 
 impl AttemptFailure {
     /// Returns the error message, followed by the last line of the command's stderr.
-    fn reason(&self) -> String {
+    fn message_with_stderr(&self) -> String {
         let mut reason = self.error.to_string();
         let causes = cause_messages(&self.error);
         causes.iter().chain(&self.last_stderr_line).for_each(|more| reason += &format!(": {more}"));

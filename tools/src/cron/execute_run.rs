@@ -59,46 +59,49 @@ pub(super) async fn retry_until_ok<T, E: Into<CliError>, F: Future<Output = Resu
 /// A scheduled run that this worker has claimed.
 pub(super) struct ClaimedRun {
     pub(super) scheduled_run: ScheduledRun,
-    pub(super) schedules: ScheduleClient,
+    pub(super) schedule_client: ScheduleClient,
     pub(super) supervisor: Supervisor,
     /// Is notified if the schedule is paused, or this machine no longer allows it.
-    pub(super) retries_revoked: Arc<Notify>,
+    pub(super) stop_retries_signal: Arc<Notify>,
 }
 
 impl ClaimedRun {
     /// Executes the run's task, and then finishes or abandons the run.
-    pub(super) async fn run(self, mut attempt: TaskAttempt, mut slot: CommandSlot) {
-        let Self { scheduled_run: run, schedules, supervisor, .. } = &self;
-        let error_context = format!("{}: cannot record the outcome", run.name);
-        let written = if Box::pin(self.execute(&mut attempt, &mut slot)).await {
-            retry_until_ok(&error_context, || schedules.finish(run)).await.map(drop)
+    pub(super) async fn execute_and_finish(self, mut attempt: TaskAttempt, mut slot: CommandSlot) {
+        let Self { scheduled_run: run, schedule_client, supervisor, .. } = &self;
+        let error_context = format!("{}: cannot record the outcome", run.schedule_name);
+        let written = if Box::pin(self.try_execute_task(&mut attempt, &mut slot)).await {
+            retry_until_ok(&error_context, || schedule_client.finish_run(run)).await.map(drop)
         } else {
             // Release the claim explicitly, instead of relying on lease expiry. Log time does not advance while no
             // broker runs, so the lease may still be alive, and then only this worker knows that the command has
             // stopped.
-            retry_until_ok(&error_context, || schedules.abandon(run)).await
+            retry_until_ok(&error_context, || schedule_client.release_claim(run)).await
         };
         if let Err(rejection) = written {
-            supervisor.stop_on_rejection(rejection);
+            supervisor.stop_on_access_denied(rejection);
         }
     }
 
     /// Executes the task, and logs a failure. Returns `false` if another worker may have to continue it.
-    async fn execute(&self, attempt: &mut TaskAttempt, slot: &mut CommandSlot) -> bool {
-        let ScheduledRun { name, fire_time_ms, schedule, .. } = &self.scheduled_run;
+    async fn try_execute_task(&self, attempt: &mut TaskAttempt, slot: &mut CommandSlot) -> bool {
+        let ScheduledRun { schedule_name, fire_time_ms, schedule, .. } = &self.scheduled_run;
         let fire_time = format_timestamp(*fire_time_ms);
-        let task_name = format!("{name} at {fire_time}");
+        let task_name = format!("{schedule_name} at {fire_time}");
         let executor = TaskExecutor {
-            name: &task_name,
+            display_name: &task_name,
             log,
             command: schedule.command.iter().map(Into::into).collect(),
-            retry: &schedule.retry,
-            supervision: CommandArgs { timeout: schedule.timeout, leave_running: schedule.leave_running },
+            retry_options: &schedule.retry,
+            supervision_args: CommandArgs {
+                timeout: schedule.timeout,
+                leave_running: schedule.leave_running,
+            },
             output: OutputMode::Logged,
             environment: vec![("SEQUOR_FIRE_TIME", fire_time)],
-            input_files: Vec::new(),
+            input_files_by_env_var: Vec::new(),
             cancellation: Some(self.cancelled().boxed().shared()),
-            retries_revoked: Some(&self.retries_revoked),
+            stop_retries_signal: Some(&self.stop_retries_signal),
             supervisor: &self.supervisor,
         };
 
@@ -107,7 +110,8 @@ impl ClaimedRun {
             Ok(TaskEnd::Failed(failure)) => {
                 log(&format!("{task_name} failed: {}", failure.reason));
                 // The command has exited by itself and has no retry left, even if this worker is stopping.
-                if matches!(failure.error, CliError::Code(code) if schedule.retry.is_safe_exit_code(code)) {
+                if matches!(failure.error, CliError::Code(code) if schedule.retry.is_retryable_exit_code(code))
+                {
                     return true;
                 }
             }
@@ -133,7 +137,7 @@ impl ClaimedRun {
 
     /// Waits until the run is cancelled.
     async fn cancelled(&self) {
-        while self.schedules.cancelled(&self.scheduled_run).await.is_err() {
+        while self.schedule_client.wait_for_cancellation(&self.scheduled_run).await.is_err() {
             sleep(RETRY_DELAY).await;
         }
     }

@@ -75,8 +75,8 @@ pub(super) async fn list_schedules(args: &ListArgs, client: &Client) -> Result<(
 
     for status in statuses.items {
         let name = &status.name;
-        let failures = status.failures();
-        let last = status.recent.last().map(RunOutcomeJson::new);
+        let failures = status.failure_count_since_success();
+        let last = status.runs_from_last_success.last().map(RunOutcomeJson::new);
         let Schedule { calendar, zone, command, pause, next_ms, .. } = &status.schedule;
         if args.output == OutputFormat::Json {
             output.push_json(&ScheduleJson {
@@ -88,7 +88,7 @@ pub(super) async fn list_schedules(args: &ListArgs, client: &Client) -> Result<(
                 command,
                 pending: waiting.runs_of_schedule(name),
                 last,
-                last_success_ms: status.success_ms,
+                last_success_ms: status.last_success_fire_time_ms,
                 failures,
             });
             continue;
@@ -129,11 +129,11 @@ pub(super) async fn list_schedules(args: &ListArgs, client: &Client) -> Result<(
         output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }
     output.flush().await?;
-    report_undecodable(statuses.undecodable.iter().chain(&waiting.undecodable))
+    fail_on_decode_errors(statuses.decode_errors.iter().chain(&waiting.decode_errors))
 }
 
 /// Fails with the keys whose schedules or runs are missing from the output, if there are any.
-fn report_undecodable<'a>(errors: impl Iterator<Item = &'a DecodeError>) -> Result<(), CliError> {
+fn fail_on_decode_errors<'a>(errors: impl Iterator<Item = &'a DecodeError>) -> Result<(), CliError> {
     let messages: BTreeSet<_> = errors.map(ToString::to_string).collect();
     if messages.is_empty() {
         return Ok(());
@@ -183,5 +183,5 @@ pub(super) async fn print_run_history(args: &HistoryArgs, client: &Client) -> Re
         output.buffer().extend_from_slice(table.render_text(3..4).as_bytes());
     }
     output.flush().await?;
-    report_undecodable(pending.undecodable.iter())
+    fail_on_decode_errors(pending.decode_errors.iter())
 }

@@ -36,17 +36,17 @@ async fn render_metrics(client: &Client) -> Result<String, KvError> {
     gauge_per_schedule(
         "sequor_schedule_last_success_timestamp_seconds",
         "Fire time of the last run that is done.",
-        |it| Some(u64::try_from(it.success_ms?).ok()? / 1000),
+        |it| Some(u64::try_from(it.last_success_fire_time_ms?).ok()? / 1000),
     );
     gauge_per_schedule(
         "sequor_schedule_failures",
         "Number of failed runs since the last success, at most 100.",
-        |it| Some(it.failures() as u64),
+        |it| Some(it.failure_count_since_success() as u64),
     );
     gauge_per_schedule(
         "sequor_schedule_skipped",
         "Number of skipped runs since the last success, at most 100.",
-        |it| Some(it.skipped().count() as u64),
+        |it| Some(it.skipped_since_success().count() as u64),
     );
     gauge_per_schedule("sequor_schedule_paused", "Whether the schedule is paused.", |it| {
         Some(it.schedule.pause.is_some().into())

@@ -24,7 +24,7 @@ use sequor_cli_common::{
     terminal::{
         buffered_stdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{format_count, format_elapsed, format_timestamp},
+        humanize::{format_count_with_noun, format_elapsed, format_timestamp},
         sanitize::sanitize,
     },
 };
@@ -201,7 +201,7 @@ struct DeleteHistoryArgs {
 
 pub(crate) async fn run(args: CronArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let CronCommand::Run(args) = &args.command {
-        args.validate()?;
+        args.require_allow_flag()?;
     }
     let client = connection::connect(global).await?;
     if let CronCommand::Run(args) = args.command {
@@ -225,14 +225,14 @@ async fn run_admin_command(command: CronCommand, client: &Client) -> Result<(), 
         CronCommand::List(args) => list_and_history::list_schedules(&args, client).await,
         CronCommand::History(args) => list_and_history::print_run_history(&args, client).await,
         CronCommand::Pause(args) => Ok(schedules.pause(&args.name).await?),
-        CronCommand::Resume(args) => resume(args, client).await,
+        CronCommand::Resume(args) => resume_schedule(args, client).await,
         CronCommand::Cancel(args) => cancel_running_commands(&args.name, client).await,
-        CronCommand::Resolve(args) => {
-            Ok(schedules.resolve(&args.name, args.fire_time_ms, args.outcome.resolution(None)?).await?)
-        }
+        CronCommand::Resolve(args) => Ok(schedules
+            .resolve_run(&args.name, args.fire_time_ms, args.outcome.into_task_resolution(None)?)
+            .await?),
         CronCommand::DeleteHistory(args) => {
             let deleted = schedules.prune_history(&args.name, args.keep).await?;
-            buffered_stdout::print(&format!("{} deleted\n", format_count(deleted, "outcome")))
+            buffered_stdout::print(&format!("{} deleted\n", format_count_with_noun(deleted, "outcome")))
         }
         CronCommand::Remove(args) => Ok(schedules.remove(&args.name).await?),
         CronCommand::Run(_) => unreachable!("`cron run` is handled by the caller"),
@@ -252,7 +252,7 @@ async fn add_schedule(args: AddArgs, client: &Client) -> Result<(), CliError> {
         Some(OverlapPolicy::Wait) => OverlappingRunPolicy::Wait,
         Some(OverlapPolicy::Allow) => OverlappingRunPolicy::Allow,
     };
-    schedule.retry = args.retry.options()?;
+    schedule.retry = args.retry.to_retry_options()?;
     schedule.timeout = args.supervision.timeout;
     schedule.leave_running = args.supervision.leave_running;
 
@@ -294,19 +294,19 @@ async fn add_schedule(args: AddArgs, client: &Client) -> Result<(), CliError> {
 /// Prints how many pending runs of a replaced schedule will execute its new command.
 async fn warn_about_pending_runs(schedules: &ScheduleClient, name: &str) -> Result<(), CliError> {
     let waiting =
-        schedules.pending_runs(Some(name)).await?.items.iter().filter(|run| run.worker.is_none()).count();
+        schedules.pending_runs(Some(name)).await?.items.iter().filter(|run| run.claimed_by.is_none()).count();
     if waiting > 0 {
         let name = sanitize(name);
         cluster_wait_notice::print_wait_notice(&format!(
             "{} already pending will execute the new command as soon as a worker is free. To skip them, run `sequor \
              cron pause {name}` and then `sequor cron resume {name}`",
-            format_count(waiting as u64, "run")
+            format_count_with_noun(waiting as u64, "run")
         ));
     }
     Ok(())
 }
 
-async fn resume(args: ResumeArgs, client: &Client) -> Result<(), CliError> {
+async fn resume_schedule(args: ResumeArgs, client: &Client) -> Result<(), CliError> {
     let schedules = ScheduleClient::new(client);
     let now_ms = client.time_ms().await?;
     if let Some(name) = args.name {
@@ -318,14 +318,14 @@ async fn resume(args: ResumeArgs, client: &Client) -> Result<(), CliError> {
         schedules.resume(name, now_ms).await?;
         buffered_stdout::print(&format!("{} resumed\n", sanitize(name)))?;
     }
-    Ok(all.into_complete().map(drop)?)
+    Ok(all.try_into_items().map(drop)?)
 }
 
 /// Cancels the running commands of a schedule, and waits until they have exited.
 async fn cancel_running_commands(name: &str, client: &Client) -> Result<(), CliError> {
     let schedules = ScheduleClient::new(client);
     let deadline = Instant::now() + CANCEL_TIMEOUT;
-    let running = schedules.cancel(name).await?;
+    let running = schedules.cancel_active_runs(name).await?;
     if running.is_empty() {
         return Err(CliExitCode::Precondition.with_message(format!(
             "nothing was cancelled: schedule {} has no running command",
@@ -335,9 +335,9 @@ async fn cancel_running_commands(name: &str, client: &Client) -> Result<(), CliE
 
     for due in running {
         let at = format_timestamp(due.fire_time_ms);
-        let worker = sanitize(due.worker.as_deref().unwrap_or_default());
+        let worker = sanitize(due.claimed_by.as_deref().unwrap_or_default());
         // Wait until the run is no longer attached to its worker's lease. No command outlives that lease.
-        while let Some(lease) = schedules.lease_of(&due).await? {
+        while let Some(lease) = schedules.claim_holder_lease(&due).await? {
             if Instant::now() > deadline {
                 return Err(CliExitCode::Unreachable.with_message(format!(
                     "{worker} did not confirm within {} that the command of {} exited, and its lease {lease} is \

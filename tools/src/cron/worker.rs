@@ -105,7 +105,7 @@ fn listen(address: SocketAddr) -> Result<TcpListener, CliError> {
 
 impl RunArgs {
     /// Checks that `--allow` or `--allow-any` was given.
-    pub(super) fn validate(&self) -> Result<(), CliError> {
+    pub(super) fn require_allow_flag(&self) -> Result<(), CliError> {
         let has_allowlist = self.allow_any || self.allow.is_some();
         if has_allowlist {
             return Ok(());
@@ -124,14 +124,14 @@ pub(super) async fn run(args: RunArgs, client: Client, global: &GlobalArgs) -> R
     let allowed = args.allow.as_deref().map_or(Ok(CommandAllowlist::All), CommandAllowlist::read)?;
     let mut interruptions = ShutdownSignalListener::listen()?;
     let listener = args.http.map(listen).transpose()?;
-    let schedules = ScheduleClient::new(&client);
-    let name = connection::process_name();
+    let schedule_client = ScheduleClient::new(&client);
+    let name = connection::default_process_name();
     let worker = CronWorker {
         client: client.clone(),
-        schedules,
+        schedule_client,
         name,
         allowlist: RefCell::new(allowed),
-        logged: RefCell::default(),
+        logged_messages: RefCell::default(),
         args,
     };
     let done = tokio::select! {
@@ -149,25 +149,25 @@ pub(super) async fn run(args: RunArgs, client: Client, global: &GlobalArgs) -> R
 
 struct CronWorker {
     client: Client,
-    schedules: ScheduleClient,
+    schedule_client: ScheduleClient,
     name: String,
     allowlist: RefCell<CommandAllowlist>,
     /// The lasting problems that this worker has already logged.
-    logged: RefCell<BTreeSet<String>>,
+    logged_messages: RefCell<BTreeSet<String>>,
     args: RunArgs,
 }
 
 impl CronWorker {
     fn log_once(&self, message: String) {
-        if !self.logged.borrow().contains(&message) {
+        if !self.logged_messages.borrow().contains(&message) {
             log(&message);
-            self.logged.borrow_mut().insert(message);
+            self.logged_messages.borrow_mut().insert(message);
         }
     }
 
     /// Acts as the scheduler whenever this worker holds the scheduler lock. Returns only if the ACL denies access.
     async fn run_scheduler(&self) -> Result<Infallible, CliError> {
-        let locking = self.schedules.scheduler_lock().ttl(self.args.ttl).value(self.name.clone());
+        let locking = self.schedule_client.scheduler_lock().ttl(self.args.ttl).value(self.name.clone());
         let turn = || async {
             match self.schedule_while_leader(&locking.clone().acquire().await?).await {
                 Err(ScheduleError::Lock(LockError::Lost)) => Ok(()),
@@ -183,7 +183,7 @@ impl CronWorker {
     }
 
     async fn schedule_while_leader(&self, lock: &Lock) -> Result<(), ScheduleError> {
-        let mut changes = self.schedules.watch().await?;
+        let mut changes = self.schedule_client.watch().await?;
         let mut pruned_at = Instant::now();
         let mut is_skew_logged = false;
         let timeout_ms = i64::try_from(self.args.expire.as_millis()).unwrap_or(i64::MAX);
@@ -197,17 +197,19 @@ impl CronWorker {
                 ));
             }
 
-            let decided = self.schedules.tick(lock, now_ms).await?;
-            self.schedules.expire(lock, now_ms, timeout_ms).await?;
-            let invalid =
-                decided.invalid.iter().map(|(name, error)| format!("{name}: cannot be scheduled: {error}"));
-            for message in invalid.chain(decided.undecodable.iter().map(ToString::to_string)) {
+            let decided = self.schedule_client.tick(lock, now_ms).await?;
+            self.schedule_client.expire_declined_runs(lock, now_ms, timeout_ms).await?;
+            let invalid = decided
+                .invalid_schedules
+                .iter()
+                .map(|(name, error)| format!("{name}: cannot be scheduled: {error}"));
+            for message in invalid.chain(decided.decode_errors.iter().map(ToString::to_string)) {
                 self.log_once(message);
             }
 
             if pruned_at.elapsed() > PRUNE_INTERVAL {
-                for (name, _) in self.schedules.list().await?.items {
-                    match self.schedules.prune_history(&name, self.args.keep).await {
+                for (name, _) in self.schedule_client.list().await?.items {
+                    match self.schedule_client.prune_history(&name, self.args.keep).await {
                         Err(ScheduleError::Kv(KvError::Decode(error))) => self.log_once(error.to_string()),
                         pruned => _ = pruned?,
                     }
@@ -215,7 +217,7 @@ impl CronWorker {
                 pruned_at = Instant::now();
             }
 
-            let wait = decided.next_ms.map_or(POLL_INTERVAL_MAX, |next| {
+            let wait = decided.next_fire_time_ms.map_or(POLL_INTERVAL_MAX, |next| {
                 let wait = Duration::from_millis(u64::try_from(next - now_ms).unwrap_or(0));
                 wait.saturating_sub(started.elapsed()).min(POLL_INTERVAL_MAX)
             });
@@ -244,13 +246,13 @@ impl CronWorker {
     ) -> Result<(), CliError> {
         let RunArgs { ttl, drain_timeout, max_commands, .. } = self.args;
         let rules = SupervisorConfig {
-            max_slots: max_commands.into(),
+            max_concurrent_commands: max_commands.into(),
             on_signal: SignalPolicy::ShutdownAfter(drain_timeout),
         };
 
         loop {
             let lease = tokio::select! {
-                lease = retry_until_ok("cannot claim runs", || self.schedules.lease(ttl)) => lease?,
+                lease = retry_until_ok("cannot claim runs", || self.schedule_client.grant_worker_lease(ttl)) => lease?,
                 _ = interruptions.next() => return Ok(()),
             };
             let supervisor = Supervisor::new(lease.validity(), rules, global);
@@ -259,8 +261,8 @@ impl CronWorker {
                 lease: &lease,
                 supervisor: &supervisor,
                 command_tasks: JoinSet::new(),
-                claimed_runs: HashMap::default(),
-                unclaimed_since: BTreeMap::new(),
+                claimed_runs_by_task: HashMap::default(),
+                unclaimed_since_by_run: BTreeMap::new(),
             };
 
             let Err(failure) = supervisor.supervise(interruptions, session.claim_and_execute_runs()).await;
@@ -281,9 +283,9 @@ struct WorkerSession<'a> {
     supervisor: &'a Supervisor,
     command_tasks: JoinSet<()>,
     /// The schedule name and fire time of each task in `commands`.
-    claimed_runs: HashMap<task::Id, (String, i64, Arc<Notify>)>,
+    claimed_runs_by_task: HashMap<task::Id, (String, i64, Arc<Notify>)>,
     /// The runs that this worker cannot claim, each with the time since which it has been unclaimed.
-    unclaimed_since: BTreeMap<(String, i64), Instant>,
+    unclaimed_since_by_run: BTreeMap<(String, i64), Instant>,
 }
 
 impl WorkerSession<'_> {
@@ -296,7 +298,7 @@ impl WorkerSession<'_> {
             rejected = worker.run_scheduler() => rejected,
             rejected = self.claim_loop() => rejected,
         };
-        supervisor.stop_on_rejection(rejection);
+        supervisor.stop_on_access_denied(rejection);
         pending().await
     }
 
@@ -311,7 +313,7 @@ impl WorkerSession<'_> {
 
     /// Checks for claimable runs whenever the schedules may have changed.
     async fn watch_and_claim(&mut self) -> Result<Infallible, KvError> {
-        let mut changes = self.worker.schedules.watch().await?;
+        let mut changes = self.worker.schedule_client.watch().await?;
         loop {
             self.claim_pending_runs().await?;
             tokio::select! {
@@ -319,96 +321,103 @@ impl WorkerSession<'_> {
                 () = sleep(POLL_INTERVAL_MAX) => {}
                 Some(ended) = self.command_tasks.join_next_with_id() => {
                     let (id, ()) = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-                    self.claimed_runs.remove(&id);
+                    self.claimed_runs_by_task.remove(&id);
                 }
             }
         }
     }
 
     async fn claim_pending_runs(&mut self) -> Result<(), KvError> {
-        let CronWorker { schedules, name, allowlist: allowed, .. } = self.worker;
-        let Listing { items: open, undecodable } = schedules.next_runs().await?;
-        undecodable.iter().for_each(|error| self.worker.log_once(error.to_string()));
+        let CronWorker { schedule_client, name, allowlist: allowed, .. } = self.worker;
+        let Listing { items: open, decode_errors } = schedule_client.oldest_pending_runs().await?;
+        decode_errors.iter().for_each(|error| self.worker.log_once(error.to_string()));
 
         // Reload the allowlist after the request, which may have taken a long time.
         self.worker.reload_allowlist();
         let running: BTreeSet<_> =
-            open.iter().filter(|due| due.worker.is_some()).map(|due| &due.name).collect();
+            open.iter().filter(|due| due.claimed_by.is_some()).map(|due| &due.schedule_name).collect();
         let mut tried = BTreeSet::new();
         let mut unclaimed = Vec::new();
         for due in &open {
-            let is_first = tried.insert(&due.name) && !running.contains(&due.name);
-            if due.worker.is_some() {
+            let is_first = tried.insert(&due.schedule_name) && !running.contains(&due.schedule_name);
+            if due.claimed_by.is_some() {
                 let may_retry =
                     due.schedule.pause.is_none() && allowed.borrow().allows_schedule(&due.schedule);
-                match self.retry_revoker(due) {
+                match self.stop_retries_signal(due) {
                     Some(_) if may_retry => {}
                     Some(revoker) => revoker.notify_one(),
-                    None => self.release_stray_claim(due).await?,
+                    None => self.release_orphaned_claim(due).await?,
                 }
             } else if !allowed.borrow().allows_schedule(&due.schedule) {
-                self.worker
-                    .log_once(format!("{}: its command or check is not allowed on this machine", due.name));
+                self.worker.log_once(format!(
+                    "{}: its command or check is not allowed on this machine",
+                    due.schedule_name
+                ));
                 // Do not report a schedule whose command is already running on some worker.
-                unclaimed.extend((!running.contains(&due.name)).then_some((due, false)));
+                unclaimed.extend((!running.contains(&due.schedule_name)).then_some((due, false)));
             } else if due.schedule.pause.is_some()
                 || !is_first && due.schedule.overlap != OverlappingRunPolicy::Allow
             {
                 // Later runs of a schedule wait for the first one.
             } else if let Some(slot) = self.supervisor.try_reserve_slot() {
-                if let Some(due) = schedules.claim(due, name, self.lease).await? {
+                if let Some(due) = schedule_client.claim(due, name, self.lease).await? {
                     self.start_run(due, slot);
                 }
             } else if self.supervisor.stop_reason().is_none()
-                && unclaimed.last().is_none_or(|(it, _)| it.name != due.name)
+                && unclaimed.last().is_none_or(|(it, _)| it.schedule_name != due.schedule_name)
             {
                 unclaimed.push((due, true));
             }
         }
-        self.report_unclaimed(unclaimed).await
+        self.report_unclaimed_runs(unclaimed).await
     }
 
     /// Returns the signal that ends the retries of a run, if this worker is executing that run.
-    fn retry_revoker(&self, due: &ScheduledRun) -> Option<&Notify> {
-        let mut claimed = self.claimed_runs.values();
-        let (.., revoker) =
-            claimed.find(|(name, fire_time_ms, _)| *name == due.name && *fire_time_ms == due.fire_time_ms)?;
+    fn stop_retries_signal(&self, due: &ScheduledRun) -> Option<&Notify> {
+        let mut claimed = self.claimed_runs_by_task.values();
+        let (.., revoker) = claimed.find(|(name, fire_time_ms, _)| {
+            *name == due.schedule_name && *fire_time_ms == due.fire_time_ms
+        })?;
         Some(revoker)
     }
 
     /// Releases a claim of this worker whose response was lost, so that the run can be claimed again.
-    async fn release_stray_claim(&self, due: &ScheduledRun) -> Result<(), KvError> {
-        if due.worker.as_ref() == Some(&self.worker.name)
-            && self.worker.schedules.lease_of(due).await? == Some(self.lease.id())
+    async fn release_orphaned_claim(&self, due: &ScheduledRun) -> Result<(), KvError> {
+        if due.claimed_by.as_ref() == Some(&self.worker.name)
+            && self.worker.schedule_client.claim_holder_lease(due).await? == Some(self.lease.id())
         {
-            self.worker.schedules.abandon(due).await?;
+            self.worker.schedule_client.release_claim(due).await?;
         }
         Ok(())
     }
 
     fn start_run(&mut self, due: ScheduledRun, slot: CommandSlot) {
-        let retries_revoked = Arc::new(Notify::new());
-        let claimed = (due.name.clone(), due.fire_time_ms, Arc::clone(&retries_revoked));
-        let attempt = self.worker.schedules.attempt(&due, self.lease);
+        let stop_retries_signal = Arc::new(Notify::new());
+        let claimed = (due.schedule_name.clone(), due.fire_time_ms, Arc::clone(&stop_retries_signal));
+        let attempt = self.worker.schedule_client.task_attempt(&due, self.lease);
         let job = ClaimedRun {
             scheduled_run: due,
-            retries_revoked,
-            schedules: self.worker.schedules.clone(),
+            stop_retries_signal,
+            schedule_client: self.worker.schedule_client.clone(),
             supervisor: self.supervisor.clone(),
         };
-        self.claimed_runs.insert(self.command_tasks.spawn(job.run(attempt, slot)).id(), claimed);
+        self.claimed_runs_by_task
+            .insert(self.command_tasks.spawn(job.execute_and_finish(attempt, slot)).id(), claimed);
     }
 
     /// Reports to the cluster the runs that this worker cannot claim, once they have been unclaimed for
     /// `UNCLAIMED_REPORT_DELAY`. The `bool` of each run is true if this worker is at capacity, and false if its
     /// allowlist forbids the command.
-    async fn report_unclaimed(&mut self, mut unclaimed: Vec<(&ScheduledRun, bool)>) -> Result<(), KvError> {
-        let CronWorker { client, schedules, name, .. } = self.worker;
-        let before = std::mem::take(&mut self.unclaimed_since);
+    async fn report_unclaimed_runs(
+        &mut self,
+        mut unclaimed: Vec<(&ScheduledRun, bool)>,
+    ) -> Result<(), KvError> {
+        let CronWorker { client, schedule_client, name, .. } = self.worker;
+        let before = std::mem::take(&mut self.unclaimed_since_by_run);
         unclaimed.retain(|(due, _)| {
-            let run_key = (due.name.clone(), due.fire_time_ms);
+            let run_key = (due.schedule_name.clone(), due.fire_time_ms);
             let since = before.get(&run_key).copied().unwrap_or_else(Instant::now);
-            self.unclaimed_since.insert(run_key, since);
+            self.unclaimed_since_by_run.insert(run_key, since);
             since.elapsed() >= UNCLAIMED_REPORT_DELAY
         });
 
@@ -416,16 +425,16 @@ impl WorkerSession<'_> {
             return Ok(());
         }
 
-        let known = schedules.rejections(None).await?.items;
+        let known = schedule_client.declined_runs(None).await?.items;
         let own = known.iter().filter(|known| known.worker == *name);
-        let logged: BTreeSet<_> = own.map(|known| (&known.name, known.fire_time_ms)).collect();
+        let logged: BTreeSet<_> = own.map(|known| (&known.schedule_name, known.fire_time_ms)).collect();
         for (due, is_full) in
-            unclaimed.into_iter().filter(|(due, _)| !logged.contains(&(&due.name, due.fire_time_ms)))
+            unclaimed.into_iter().filter(|(due, _)| !logged.contains(&(&due.schedule_name, due.fire_time_ms)))
         {
             if is_full {
-                schedules.defer(due, name, self.lease).await?;
+                schedule_client.decline_at_capacity(due, name, self.lease).await?;
             } else {
-                schedules.reject(due, name, client.time_ms().await?).await?;
+                schedule_client.decline_as_forbidden(due, name, client.time_ms().await?).await?;
             }
         }
         Ok(())

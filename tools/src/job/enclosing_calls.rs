@@ -20,6 +20,6 @@ pub(super) fn reject_nested_call(call: &str) -> Result<(), CliError> {
 }
 
 /// Returns the environment variable that tells a command that it runs inside `call`.
-pub(super) fn enclosing_variable(call: &str) -> (&'static str, String) {
+pub(super) fn enclosing_call_env_var(call: &str) -> (&'static str, String) {
     (ENV_VAR, format!("{}{call}\n", env::var(ENV_VAR).unwrap_or_default()))
 }

@@ -39,7 +39,7 @@ pub(super) struct Step {
 impl Step {
     pub(super) fn retry_options(&self) -> Result<RetryOptions, CliError> {
         let Self { check, grace, retry_on, retries, backoff, .. } = self.clone();
-        RetryArgs { check: check.map(CommandArgv), grace, retry_on, retries, backoff }.options()
+        RetryArgs { check: check.map(CommandArgv), grace, retry_on, retries, backoff }.to_retry_options()
     }
 }
 
@@ -120,7 +120,7 @@ impl Job {
                 return Err(invalid(step, format!("needs {need:?}, which is not a step of this job")));
             }
 
-            let mut variables: Vec<_> = step.needs.iter().map(|need| result_env_var(need)).collect();
+            let mut variables: Vec<_> = step.needs.iter().map(|need| result_path_env_var(need)).collect();
             variables.sort_unstable();
             if let Some(both) = variables.windows(2).find(|both| both[0] == both[1]) {
                 return Err(invalid(
@@ -144,7 +144,7 @@ impl Job {
 }
 
 /// Returns the environment variable that holds the path of a step's result file.
-pub(super) fn result_env_var(step: &str) -> String {
+pub(super) fn result_path_env_var(step: &str) -> String {
     let letters = step.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '_' });
     format!("SEQUOR_RESULT_{}", letters.collect::<String>().to_uppercase())
 }

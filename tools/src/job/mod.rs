@@ -26,7 +26,7 @@ use sequor_cli_common::{
     global_flags::{GlobalArgs, OutputFormat},
     terminal::{
         buffered_stdout::BufferedStdout,
-        humanize::{format_count, format_timestamp},
+        humanize::{format_count_with_noun, format_timestamp},
         sanitize::sanitize,
         shell_quoting,
         table::{RowStyle, Table},
@@ -34,7 +34,7 @@ use sequor_cli_common::{
 };
 use sequor_client::Client;
 use sequor_jobs::{
-    JobRunHandle, JobRunState, JobRunSummary, RetainedResult, TaskState, TaskSummary, purge_runs, runs,
+    JobRunHandle, JobRunState, JobRunSummary, RetainedResult, TaskState, TaskSummary, list_runs, purge_runs,
 };
 use serde::Serialize;
 
@@ -153,12 +153,12 @@ pub(crate) async fn run(args: JobArgs, global: &GlobalArgs) -> Result<(), CliErr
     let mut output = BufferedStdout::new();
     match command {
         JobCommand::Status(args) => print_run_status(&args, &client, &mut output).await?,
-        JobCommand::Why(args) => why(&args, &client, &mut output).await?,
+        JobCommand::Why(args) => print_step_history(&args, &client, &mut output).await?,
         JobCommand::History(args) => print_job_history(&args, &client, &mut output).await?,
-        JobCommand::Cancel(name) => _ = find_run(&client, &name).await?.0.cancel().await?,
+        JobCommand::Cancel(name) => _ = load_run_and_history(&client, &name).await?.0.cancel().await?,
         JobCommand::DeleteHistory(args) => {
             let deleted = purge_runs(&client, &args.job, args.keep).await?;
-            output.push_line(&format!("deleted the history of {}", format_count(deleted, "run")));
+            output.push_line(&format!("deleted the history of {}", format_count_with_noun(deleted, "run")));
         }
     }
 
@@ -168,14 +168,17 @@ pub(crate) async fn run(args: JobArgs, global: &GlobalArgs) -> Result<(), CliErr
 }
 
 /// Returns how to invoke this program for the same cluster, for commands that the user copies.
-fn program_with_context(global: &GlobalArgs) -> String {
+fn program_with_context_flag(global: &GlobalArgs) -> String {
     let context =
         global.context.as_deref().map(|path| format!(" --context {}", shell_quoting::quote_path(path)));
     shell_quoting::program_invocation() + &context.unwrap_or_default()
 }
 
 /// Returns a handle to a run, and its history. Fails if the run does not exist.
-async fn find_run(client: &Client, name: &RunName) -> Result<(JobRunHandle, Vec<TaskSummary>), CliError> {
+async fn load_run_and_history(
+    client: &Client,
+    name: &RunName,
+) -> Result<(JobRunHandle, Vec<TaskSummary>), CliError> {
     let steps = JobRunHandle::new(client, &name.job, &name.id);
     let events = steps.history().await?;
     if events.is_empty() {
@@ -190,16 +193,16 @@ async fn print_run_status(
     client: &Client,
     output: &mut BufferedStdout,
 ) -> Result<(), CliError> {
-    let (run, _) = find_run(client, &args.name).await?;
+    let (run, _) = load_run_and_history(client, &args.name).await?;
     let mut table = Table::new(["step", "state", "since"]);
-    for step in run.steps().await? {
+    for step in run.started_steps().await? {
         let style = match step.state {
             TaskState::Done => RowStyle::Good,
             TaskState::Running => RowStyle::Plain,
             TaskState::Failed(_) | TaskState::Unknown(_) => RowStyle::Bad,
         };
         match args.output {
-            OutputFormat::Json => output.push_json(&StepJson::new(&step, run.result(&step.name).await?)),
+            OutputFormat::Json => output.push_json(&StepJson::new(&step, run.step_result(&step.name).await?)),
             OutputFormat::Table => table.add_row(
                 style,
                 [sanitize(&step.name), sanitize(&describe_step(&step)), format_timestamp(step.at_ms)],
@@ -209,18 +212,22 @@ async fn print_run_status(
 
     if args.output == OutputFormat::Table {
         output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
-        if let Some(worker) = run.worker().await? {
+        if let Some(worker) = run.current_worker().await? {
             output.push_line(&format!("running on {}", sanitize(&worker)));
         }
     }
     Ok(())
 }
 
-async fn why(args: &ShowRunArgs, client: &Client, output: &mut BufferedStdout) -> Result<(), CliError> {
-    let (run, history) = find_run(client, &args.name).await?;
+async fn print_step_history(
+    args: &ShowRunArgs,
+    client: &Client,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
+    let (run, history) = load_run_and_history(client, &args.name).await?;
     for (index, step) in history.iter().enumerate() {
         let is_current = history[index + 1..].iter().all(|later| later.name != step.name);
-        let row = StepJson::new(step, if is_current { run.result(&step.name).await? } else { None });
+        let row = StepJson::new(step, if is_current { run.step_result(&step.name).await? } else { None });
         if args.output == OutputFormat::Json {
             output.push_json(&row);
             continue;
@@ -229,9 +236,12 @@ async fn why(args: &ShowRunArgs, client: &Client, output: &mut BufferedStdout) -
         let at = format_timestamp(step.at_ms);
         let mut line = format!("{at}  revision {}  {}  {}", row.revision, step.name, describe_step(step));
         if row.truncated_bytes > 0 {
-            line += &format!(", with {} of its result truncated", format_count(row.truncated_bytes, "byte"));
+            line += &format!(
+                ", with {} of its result truncated",
+                format_count_with_noun(row.truncated_bytes, "byte")
+            );
         }
-        line.extend(row.result.as_deref().map(result_preview));
+        line.extend(row.result.as_deref().map(result_tail_preview));
         output.push_line(&sanitize(&line));
     }
     Ok(())
@@ -246,7 +256,7 @@ fn describe_step(step: &TaskSummary) -> String {
 }
 
 /// Returns the end of a result, for text output.
-fn result_preview(result: &str) -> String {
+fn result_tail_preview(result: &str) -> String {
     let result = result.trim();
     match result.char_indices().nth_back(RESULT_PREVIEW_CHARS) {
         Some((begin, _)) => format!(" (truncated; see `-o json`): … {}", &result[begin..]),
@@ -305,7 +315,7 @@ pub(crate) fn describe_run(run: &JobRunSummary) -> String {
         JobRunState::Failed { step, reason } => format!("{step} failed: {reason}"),
         JobRunState::InProgress { step } => format!("at {step}"),
     };
-    match &run.worker {
+    match &run.current_worker {
         Some(worker) => format!("running on {worker}, {at}"),
         None if run.is_cancelled => format!("cancelled, {at}"),
         None => format!("stalled, {at}"),
@@ -317,7 +327,7 @@ async fn print_job_history(
     client: &Client,
     output: &mut BufferedStdout,
 ) -> Result<(), CliError> {
-    let mut runs = runs(client, args.job.as_deref()).await?;
+    let mut runs = list_runs(client, args.job.as_deref()).await?;
     if let Some(job) = &args.job
         && runs.is_empty()
     {
@@ -333,15 +343,23 @@ async fn print_job_history(
 
     let mut table = Table::new(["job", "run", "since", "state"]);
     for run in &runs {
-        let JobRunSummary { job, id, at_ms, worker, .. } = run;
+        let JobRunSummary { job, id, updated_at_ms, current_worker, .. } = run;
         let state = describe_run(run);
         let complete = matches!(run.state, JobRunState::Complete { .. });
         if args.output == OutputFormat::Json {
-            output.push_json(&RunJson { job, id, at_ms: *at_ms, state, complete, worker: worker.as_deref() });
+            output.push_json(&RunJson {
+                job,
+                id,
+                at_ms: *updated_at_ms,
+                state,
+                complete,
+                worker: current_worker.as_deref(),
+            });
             continue;
         }
         let tone = if run.is_stalled() { RowStyle::Bad } else { RowStyle::Plain };
-        table.add_row(tone, [sanitize(job), sanitize(id), format_timestamp(*at_ms), sanitize(&state)]);
+        table
+            .add_row(tone, [sanitize(job), sanitize(id), format_timestamp(*updated_at_ms), sanitize(&state)]);
     }
 
     if args.output == OutputFormat::Table {

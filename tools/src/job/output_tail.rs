@@ -11,7 +11,7 @@ pub(super) struct OutputTail {
     pub(super) bytes: Vec<u8>,
     /// Number of bytes dropped from the start.
     pub(super) dropped_bytes: u64,
-    /// Number of bytes to keep. The buffer may hold more until [`OutputTail::truncate_front`] is called.
+    /// Number of bytes to keep. The buffer may hold more until [`OutputTail::keep_last_bytes`] is called.
     max_bytes: usize,
 }
 
@@ -21,7 +21,7 @@ impl OutputTail {
     }
 
     /// Drops all but the last `max_bytes` bytes.
-    pub(super) fn truncate_front(&mut self, max_bytes: usize) {
+    pub(super) fn keep_last_bytes(&mut self, max_bytes: usize) {
         let before = self.bytes.len().saturating_sub(max_bytes);
         self.bytes.drain(..before);
         self.dropped_bytes += before as u64;
@@ -30,7 +30,7 @@ impl OutputTail {
     /// Reads the next chunk. Returns `None` at EOF. Cancel safe.
     pub(super) async fn read_chunk(&mut self, stdout: &mut ChildStdout) -> Option<&[u8]> {
         if self.bytes.len() > 2 * self.max_bytes {
-            self.truncate_front(self.max_bytes);
+            self.keep_last_bytes(self.max_bytes);
         }
         self.bytes.reserve(64 << 10);
         let count = stdout.read_buf(&mut self.bytes).await.ok().filter(|count| *count > 0)?;

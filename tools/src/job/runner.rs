@@ -27,9 +27,9 @@ use sequor_jobs::{
 use tokio::time::timeout;
 
 use super::{
-    enclosing_calls::{enclosing_variable, reject_nested_call},
-    job_file::{Job, Step, result_env_var},
-    program_with_context,
+    enclosing_calls::{enclosing_call_env_var, reject_nested_call},
+    job_file::{Job, Step, result_path_env_var},
+    program_with_context_flag,
     task_executor::{OutputMode, TAIL_BYTES, TaskEnd, TaskExecutor},
     task_flags::ResolutionArg,
 };
@@ -96,13 +96,13 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
     let client = connection::connect(global).await?;
     let mut interruptions = ShutdownSignalListener::listen()?;
     let steps = JobRunHandle::new(&client, &job.name, args.id.as_deref().unwrap_or(DEFAULT_RUN_ID))
-        .wait(args.wait.max_wait());
+        .wait_timeout(args.wait.max_wait());
     // Clear an earlier cancellation. From here on, a cancellation applies to this invocation.
     steps.resume().await?;
 
-    let resolved_revision = revision_to_resolve(&args, &steps).await?;
+    let resolved_revision = resolve_target_revision(&args, &steps).await?;
     let done = loop {
-        let acquire = async { Ok(steps.run(connection::process_name(), args.ttl).await?) };
+        let acquire = async { Ok(steps.run(connection::default_process_name(), args.ttl).await?) };
         let run = match interruptions
             .run_until_signal(cluster_wait_notice::with_outage_notices(
                 &client,
@@ -116,11 +116,11 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
             Err(failure) => break Err(failure),
         };
 
-        let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
-        let runner = JobRunner { job: &job, args: &args, global, run: &run, supervisor: &supervisor };
+        let supervisor = Supervisor::new(run.lock_validity(), STOP_ON_SIGNAL, global);
+        let runner = JobRunner { job: &job, args: &args, global, step_runner: &run, supervisor: &supervisor };
         let done =
             supervisor.supervise(&mut interruptions, Box::pin(runner.run_job(resolved_revision))).await;
-        supervisor.release_lease(run.release()).await;
+        supervisor.release_lease(run.release_lock()).await;
 
         match (done, supervisor.stop_reason()) {
             (Err(failure), None | Some(SupervisorStopReason::Lost))
@@ -152,9 +152,9 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
 
 /// Returns the revision of the last event of the step that `--resolve` names. The resolution is rejected if the step
 /// has a newer event by the time the lock is acquired.
-async fn revision_to_resolve(args: &RunArgs, steps: &JobRunHandle) -> Result<Option<Revision>, CliError> {
+async fn resolve_target_revision(args: &RunArgs, steps: &JobRunHandle) -> Result<Option<Revision>, CliError> {
     let Some((step, _)) = &args.resolve else { return Ok(None) };
-    Ok(steps.steps().await?.iter().find(|task| task.name == *step).map(|task| task.revision))
+    Ok(steps.started_steps().await?.iter().find(|task| task.name == *step).map(|task| task.revision))
 }
 
 fn log(text: &str) {
@@ -174,7 +174,7 @@ struct JobRunner<'a> {
     job: &'a Job,
     args: &'a RunArgs,
     global: &'a GlobalArgs,
-    run: &'a JobStepRunner,
+    step_runner: &'a JobStepRunner,
     supervisor: &'a Supervisor,
 }
 
@@ -183,7 +183,7 @@ impl JobRunner<'_> {
     /// before waiting for the lock.
     async fn run_job(&self, resolved_revision: Option<Revision>) -> Result<(), CliError> {
         let args = self.args;
-        let mut tasks = self.run.handle().steps().await?;
+        let mut tasks = self.step_runner.handle().started_steps().await?;
         let find = |step: &str| tasks.iter().find(|task| task.name == step);
         match &args.resolve {
             Some((step, _)) if find(step).map(|task| task.revision) != resolved_revision => {
@@ -196,7 +196,7 @@ impl JobRunner<'_> {
         }
         if let Some((step, resolution)) = &args.resolve {
             self.apply_resolution(step, find(step), *resolution).await?;
-            tasks = self.run.handle().steps().await?;
+            tasks = self.step_runner.handle().started_steps().await?;
         }
 
         let job = self.job;
@@ -209,24 +209,24 @@ impl JobRunner<'_> {
             )));
         }
         for step in &job.steps {
-            if is_done(&tasks, step) {
+            if is_step_done(&tasks, step) {
                 print_line(&format!("{}  already done", step.name))?;
                 continue;
             }
-            if self.run.handle().is_cancelled().await? {
+            if self.step_runner.handle().is_cancelled().await? {
                 return Err(
                     CliExitCode::Precondition.with_message("this run was cancelled; run it again to resume")
                 );
             }
             self.run_step(step).await?;
         }
-        Ok(self.run.complete(job.format_step_commands(|_| true).as_bytes()).await?)
+        Ok(self.step_runner.mark_run_complete(job.format_step_commands(|_| true).as_bytes()).await?)
     }
 
     /// Fails if the run is already complete and the user probably meant to start a different run.
     async fn reject_if_complete(&self, tasks: &[TaskSummary]) -> Result<(), CliError> {
-        let Self { job, args, run, .. } = self;
-        let is_done = |step: &Step| is_done(tasks, step);
+        let Self { job, args, step_runner, .. } = self;
+        let is_done = |step: &Step| is_step_done(tasks, step);
         if args.id.is_none() && job.steps.iter().all(is_done) {
             return Err(CliExitCode::Precondition.with_message(format!(
                 "nothing was done: run {DEFAULT_RUN_ID} of {} is complete, and no run id was given. Pass `--id`, \
@@ -237,7 +237,7 @@ impl JobRunner<'_> {
 
         // Compare only the steps that are done, because steps may have been added to the file since the run completed.
         if args.resolve.is_none()
-            && !run.handle().matches_content(job.format_step_commands(is_done).as_bytes()).await?
+            && !step_runner.handle().matches_definition(job.format_step_commands(is_done).as_bytes()).await?
         {
             return Err(CliExitCode::Precondition.with_message(format!(
                 "nothing was done: this run of {} completed with different commands. Give a different job another \
@@ -258,7 +258,7 @@ impl JobRunner<'_> {
         // Accept the resolution only for a step that still needs one, so that repeating the same command line does not
         // execute the step twice.
         let is_needed = self.job.is_result_needed(step);
-        let is_unresolved = match self.run.handle().result(step).await? {
+        let is_unresolved = match self.step_runner.handle().step_result(step).await? {
             None => task.is_some(),
             Some(result) if is_needed => !result.is_complete,
             Some(_) => resolution == ResolutionArg::Again && !self.job.has_step(step),
@@ -274,64 +274,67 @@ impl JobRunner<'_> {
             )));
         }
 
-        Ok(self.run.resolve(step, resolution.resolution(self.args.result.as_deref())?).await?)
+        Ok(self
+            .step_runner
+            .resolve(step, resolution.into_task_resolution(self.args.result.as_deref())?)
+            .await?)
     }
 
     /// Runs a step until it is done or may not run again.
     async fn run_step(&self, step: &Step) -> Result<(), CliError> {
-        let name = &step.name;
+        let display_name = &step.name;
         let retry = step.retry_options()?;
-        let mut attempt = self.run.attempt(name, retry.policy())?;
+        let mut attempt = self.step_runner.step_attempt(display_name, retry.policy())?;
         let timeout = step.timeout.into_iter().chain(self.args.supervision.timeout).min();
         let stored_bytes_max =
-            if self.job.is_result_needed(name) { CHUNKED_VALUE_BYTES_MAX } else { TAIL_BYTES };
+            if self.job.is_result_needed(display_name) { CHUNKED_VALUE_BYTES_MAX } else { TAIL_BYTES };
         let executor = TaskExecutor {
-            name,
+            display_name,
             log,
             command: step.command.iter().map(Into::into).collect(),
-            retry: &retry,
-            supervision: CommandArgs {
+            retry_options: &retry,
+            supervision_args: CommandArgs {
                 timeout: timeout.or(Some(DEFAULT_STEP_TIMEOUT)),
                 leave_running: step.leave_running || self.args.supervision.leave_running,
             },
             output: OutputMode::Captured(stored_bytes_max),
             environment: vec![
-                enclosing_variable(&enclosing_call_name(self.job, self.args)),
-                ("SEQUOR_STEP", name.clone()),
+                enclosing_call_env_var(&enclosing_call_name(self.job, self.args)),
+                ("SEQUOR_STEP", display_name.clone()),
                 ("SEQUOR_STEP_TOKEN", attempt.token().to_string()),
             ],
-            input_files: self.needed_results(step).await?,
+            input_files_by_env_var: self.load_dependency_results(step).await?,
             cancellation: None,
-            retries_revoked: None,
+            stop_retries_signal: None,
             supervisor: self.supervisor,
         };
 
         let started_at = Instant::now();
         match executor.execute(&mut attempt, &mut self.supervisor.reserve_slot()?).await? {
             TaskEnd::Succeeded(_) => {
-                print_line(&format!("{name}  done in {}", format_elapsed(started_at.elapsed())))
+                print_line(&format!("{display_name}  done in {}", format_elapsed(started_at.elapsed())))
             }
             TaskEnd::FoundDone(output) if output.finished_earlier_ms.is_some() => {
-                print_line(&format!("{name}  already done"))
+                print_line(&format!("{display_name}  already done"))
             }
-            TaskEnd::FoundDone(_) => print_line(&format!("{name}  done according to its check")),
+            TaskEnd::FoundDone(_) => print_line(&format!("{display_name}  done according to its check")),
             TaskEnd::Stopped => Err(self.supervisor.stop_error()),
             _ if self.supervisor.stop_reason().is_some() => Err(self.supervisor.stop_error()),
             TaskEnd::Failed(failure) => Err(CliExitCode::Error.with_message(format!(
-                "the step {name} failed: {}. Run the job again to resume it",
+                "the step {display_name} failed: {}. Run the job again to resume it",
                 failure.reason
             ))),
-            TaskEnd::Unknown(outcome, _) => Err(self.unknown_outcome_error(name, *outcome)),
+            TaskEnd::Unknown(outcome, _) => Err(self.unknown_outcome_error(display_name, *outcome)),
         }
     }
 
     /// Returns the results that a step needs, each with its environment variable. Fails if one is incomplete.
-    async fn needed_results(&self, step: &Step) -> Result<Vec<(String, Bytes)>, CliError> {
+    async fn load_dependency_results(&self, step: &Step) -> Result<Vec<(String, Bytes)>, CliError> {
         let mut results = Vec::new();
         for need in &step.needs {
-            let result = self.run.handle().result(need).await?.unwrap_or_default();
+            let result = self.step_runner.handle().step_result(need).await?.unwrap_or_default();
             if result.is_complete {
-                results.push((result_env_var(need), result.bytes));
+                results.push((result_path_env_var(need), result.bytes));
                 continue;
             }
 
@@ -357,12 +360,12 @@ impl JobRunner<'_> {
     fn unknown_outcome_error(&self, step: &str, mut outcome: UnknownOutcome) -> CliError {
         let file = quote_path(self.args.file.as_deref().expect("clap requires FILE"));
         let id = self.args.id.as_ref().map(|id| format!(" --id={}", quote_word(id))).unwrap_or_default();
-        outcome.resolve_arguments = format!("run {file}{id} --resolve {}=", quote_word(step));
+        outcome.resolve_cli_args = format!("run {file}{id} --resolve {}=", quote_word(step));
         CliExitCode::Precondition
-            .with_message(sanitize(&outcome.describe(&program_with_context(self.global))))
+            .with_message(sanitize(&outcome.describe(&program_with_context_flag(self.global))))
     }
 }
 
-fn is_done(tasks: &[TaskSummary], step: &Step) -> bool {
+fn is_step_done(tasks: &[TaskSummary], step: &Step) -> bool {
     tasks.iter().any(|task| task.name == step.name && task.state == TaskState::Done)
 }

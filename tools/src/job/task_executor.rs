@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture, Shared};
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot_error},
+    exit_codes::{CliError, CliExitCode, ErrorContext as _, wrap_action_error},
     terminal::{
         humanize::format_elapsed,
         output_queue::{self, StdStream},
@@ -29,7 +29,7 @@ use tokio::{process::ChildStdout, sync::Notify, time::sleep};
 use super::output_tail::OutputTail;
 use crate::supervisor::{
     CommandArgs, CommandExit, CommandSlot, OutputForwarder, OutputPipes, SupervisedCommand, Supervisor,
-    is_executable, last_line, lock_lost_error, open_pseudo_terminal, signal_from_exit_code,
+    last_non_blank_line, lock_lost_error, may_be_executable, open_pseudo_terminal, signal_from_exit_code,
 };
 
 /// Maximum number of output bytes that `sequor once` stores for later calls.
@@ -51,19 +51,19 @@ pub(crate) enum OutputMode {
 /// Follows the actions of a task's attempt.
 pub(crate) struct TaskExecutor<'a> {
     /// How messages call the task.
-    pub(crate) name: &'a str,
+    pub(crate) display_name: &'a str,
     pub(crate) log: fn(&str),
     pub(crate) command: Vec<OsString>,
-    pub(crate) retry: &'a RetryOptions,
-    pub(crate) supervision: CommandArgs,
+    pub(crate) retry_options: &'a RetryOptions,
+    pub(crate) supervision_args: CommandArgs,
     pub(crate) output: OutputMode,
     pub(crate) environment: Vec<(&'static str, String)>,
     /// The contents of temporary files, each with the environment variable that gets its path.
-    pub(crate) input_files: Vec<(String, Bytes)>,
+    pub(crate) input_files_by_env_var: Vec<(String, Bytes)>,
     /// Completes when a user cancels the task.
     pub(crate) cancellation: Option<Shared<BoxFuture<'a, ()>>>,
     /// Is notified if no further attempt may start. A command that is running continues.
-    pub(crate) retries_revoked: Option<&'a Notify>,
+    pub(crate) stop_retries_signal: Option<&'a Notify>,
     pub(crate) supervisor: &'a Supervisor,
 }
 
@@ -93,7 +93,7 @@ struct FinishedProcess {
     stdout: OutputTail,
     /// The last line of the output that joined this process's log.
     last_logged_line: String,
-    passed_through: Result<(), CliError>,
+    stdout_forward_result: Result<(), CliError>,
 }
 
 impl TaskExecutor<'_> {
@@ -107,20 +107,24 @@ impl TaskExecutor<'_> {
         let mut action = attempt.next_action().await;
         loop {
             action = match action {
-                Ok(TaskAction::Check) => attempt.report_check(self.run_check(slot).await).await,
+                Ok(TaskAction::Check) => attempt.report_check(self.run_check_command(slot).await).await,
                 Ok(TaskAction::Wait(rest)) => {
                     let reason = match failure.take() {
-                        Some(failure) => format!("{} failed ({}). Retrying", self.name, failure.reason),
-                        None => format!("the check of {} reports not done. Checking again", self.name),
+                        Some(failure) => {
+                            format!("{} failed ({}). Retrying", self.display_name, failure.reason)
+                        }
+                        None => {
+                            format!("the check of {} reports not done. Checking again", self.display_name)
+                        }
                     };
-                    let revoked = OptionFuture::from(self.retries_revoked.map(Notify::notified));
+                    let revoked = OptionFuture::from(self.stop_retries_signal.map(Notify::notified));
                     let wait = async {
                         (self.log)(&format!("{reason} in {}", format_elapsed(rest)));
                         sleep(rest).await;
                     };
                     tokio::select! {
                         biased;
-                        () = self.supervisor.stopping() => return Ok(TaskEnd::Stopped),
+                        () = self.supervisor.wait_until_stopping() => return Ok(TaskEnd::Stopped),
                         () = self.cancelled() => return Ok(TaskEnd::Stopped),
                         Some(()) = revoked => return Ok(TaskEnd::Stopped),
                         () = wait => attempt.next_action().await,
@@ -128,13 +132,18 @@ impl TaskExecutor<'_> {
                 }
                 Ok(TaskAction::Work) => match self.run_command(slot).await {
                     Ok(process) => {
-                        attempt.report_work(WorkOutcome::Done(self.result(process.stdout))).await?;
-                        return Ok(TaskEnd::Succeeded(process.passed_through));
+                        attempt
+                            .report_work(WorkOutcome::Done(self.result_from_stdout(process.stdout)))
+                            .await?;
+                        return Ok(TaskEnd::Succeeded(process.stdout_forward_result));
                     }
                     Err((outcome, command_failure)) => {
                         // A worker that is stopping may exit before it has recorded the outcome.
                         if self.output == OutputMode::Logged && self.supervisor.stop_reason().is_some() {
-                            (self.log)(&format!("{} has ended: {}", self.name, command_failure.reason));
+                            (self.log)(&format!(
+                                "{} has ended: {}",
+                                self.display_name, command_failure.reason
+                            ));
                         }
                         failure = Some(command_failure);
                         attempt.report_work(outcome).await
@@ -169,7 +178,7 @@ impl TaskExecutor<'_> {
         let stopped = |reason| failed(reason, CliError::Code(CliExitCode::Precondition as u8), false);
 
         // A script can also exit with the codes of a missing program, after it has taken effect.
-        let is_missing = !is_executable(&self.command[0]);
+        let is_missing = !may_be_executable(&self.command[0]);
         // On a terminal, a step's stderr is passed through, so that colors and progress bars work.
         let logs_stderr = match self.output {
             OutputMode::Attached => false,
@@ -193,11 +202,11 @@ impl TaskExecutor<'_> {
             Ok(CommandExit::Code(code)) => failed(
                 self.describe_exit(*code, &process),
                 CliError::Code(*code),
-                self.retry.is_safe_exit_code(*code),
+                self.retry_options.is_retryable_exit_code(*code),
             ),
             Ok(CommandExit::TimedOut) => stopped(format!(
                 "it timed out after {}",
-                format_elapsed(self.supervision.timeout.unwrap_or_default())
+                format_elapsed(self.supervision_args.timeout.unwrap_or_default())
             )),
             Ok(CommandExit::Cancelled) => stopped("a user cancelled it".to_owned()),
             Err(error) if *error == lock_lost_error() => {
@@ -213,23 +222,25 @@ impl TaskExecutor<'_> {
         });
         let line = match self.output {
             OutputMode::Captured(_) if process.last_logged_line.is_empty() => {
-                last_line(&process.stdout.bytes)
+                last_non_blank_line(&process.stdout.bytes)
             }
             _ => process.last_logged_line.clone(),
         };
         if line.is_empty() { exit } else { format!("{exit}, last output: {line}") }
     }
 
-    async fn run_check(&self, slot: &mut CommandSlot) -> CheckOutcome {
-        let output = OutputMode::Captured(self.stored_bytes_max());
-        let process = match self.run_process(&self.retry.check, output, true, slot).await {
+    async fn run_check_command(&self, slot: &mut CommandSlot) -> CheckOutcome {
+        let output = OutputMode::Captured(self.stored_output_bytes_max());
+        let process = match self.run_process(&self.retry_options.check, output, true, slot).await {
             Ok(process) => process,
             Err(error) => return CheckOutcome::Failed(error.to_string()),
         };
 
         CheckOutcome::Failed(match (process.exit, &*process.last_logged_line) {
             _ if self.supervisor.stop_reason().is_some() => "it was stopped".to_owned(),
-            (Ok(CommandExit::Code(0)), _) => return CheckOutcome::Done(self.result(process.stdout)),
+            (Ok(CommandExit::Code(0)), _) => {
+                return CheckOutcome::Done(self.result_from_stdout(process.stdout));
+            }
             (Ok(CommandExit::Code(1)), "") => return CheckOutcome::NotDone,
             // Many programs also exit with 1 when they fail, but they then write to stderr.
             (Ok(CommandExit::Code(1)), line) => {
@@ -252,21 +263,21 @@ impl TaskExecutor<'_> {
         logs_stderr: bool,
         slot: &mut CommandSlot,
     ) -> Result<FinishedProcess, CliError> {
-        let (command, _input_directory) = self.prepare(argv)?;
-        let mut pipes = start(command.pipe_stderr(logs_stderr), output, slot)?;
+        let (command, _input_directory) = self.prepare_command(argv)?;
+        let mut pipes = start_with_captured_stdout(command.pipe_stderr(logs_stderr), output, slot)?;
         let mut pipe = pipes.stdout.take_if(|_| output != OutputMode::Logged);
         let logged = OutputForwarder::start(pipes);
 
         // An error in passing the output through does not stop the command, so that `| head` cannot kill it.
-        let mut passed_through = Ok(());
-        let mut stdout = OutputTail::new(self.stored_bytes_max());
+        let mut stdout_forward_result = Ok(());
+        let mut stdout = OutputTail::new(self.stored_output_bytes_max());
         let read = async {
             while let Some(pipe) = &mut pipe
                 && let Some(chunk) = stdout.read_chunk(pipe).await
             {
-                if output == OutputMode::Attached && passed_through.is_ok() {
+                if output == OutputMode::Attached && stdout_forward_result.is_ok() {
                     StdStream::Out.push(chunk);
-                    passed_through = output_queue::flush_stdout().await;
+                    stdout_forward_result = output_queue::flush_stdout().await;
                 }
             }
             pending().await
@@ -278,19 +289,27 @@ impl TaskExecutor<'_> {
 
         // The rest is only queued, so that a slow reader of stdout does not delay recording the outcome.
         let rest = pipe.map(|pipe| stdout.drain_pipe(&pipe)).unwrap_or_default();
-        if output == OutputMode::Attached && passed_through.is_ok() {
+        if output == OutputMode::Attached && stdout_forward_result.is_ok() {
             StdStream::Out.push(rest);
         }
-        Ok(FinishedProcess { exit, stdout, last_logged_line: logged.last_line().await, passed_through })
+        Ok(FinishedProcess {
+            exit,
+            stdout,
+            last_logged_line: logged.wait_for_last_line().await,
+            stdout_forward_result,
+        })
     }
 
     /// Returns a command with the task's environment, and the private directory with its input files.
-    fn prepare(&self, argv: &[impl AsRef<OsStr>]) -> Result<(SupervisedCommand, Option<TempDir>), CliError> {
-        let mut command = self.supervision.command(argv);
+    fn prepare_command(
+        &self,
+        argv: &[impl AsRef<OsStr>],
+    ) -> Result<(SupervisedCommand, Option<TempDir>), CliError> {
+        let mut command = self.supervision_args.build_command(argv);
         for (variable, value) in &self.environment {
             command = command.env(variable, value);
         }
-        if self.input_files.is_empty() {
+        if self.input_files_by_env_var.is_empty() {
             return Ok((command, None));
         }
 
@@ -298,7 +317,7 @@ impl TaskExecutor<'_> {
         let private = Permissions::from_mode(0o700);
         let directory = tempfile::Builder::new().prefix("sequor-run-").permissions(private).tempdir();
         let directory = directory.context(cannot_write)?;
-        for (variable, contents) in &self.input_files {
+        for (variable, contents) in &self.input_files_by_env_var {
             let path = directory.path().join(variable);
             fs::write(&path, contents).context(cannot_write)?;
             command = command.env(variable, path);
@@ -321,7 +340,7 @@ impl TaskExecutor<'_> {
         }
     }
 
-    fn stored_bytes_max(&self) -> usize {
+    fn stored_output_bytes_max(&self) -> usize {
         match self.output {
             OutputMode::Attached => OUTPUT_BYTES_MAX,
             OutputMode::Captured(bytes) => bytes,
@@ -329,14 +348,14 @@ impl TaskExecutor<'_> {
         }
     }
 
-    fn result(&self, mut stdout: OutputTail) -> TaskResult {
-        stdout.truncate_front(self.stored_bytes_max());
+    fn result_from_stdout(&self, mut stdout: OutputTail) -> TaskResult {
+        stdout.keep_last_bytes(self.stored_output_bytes_max());
         match self.output {
             OutputMode::Logged => TaskResult::Absent,
             _ if stdout.dropped_bytes == 0 => TaskResult::Value(stdout.bytes.into()),
             OutputMode::Attached => TaskResult::Discarded,
             OutputMode::Captured(_) => {
-                stdout.truncate_front(TAIL_BYTES);
+                stdout.keep_last_bytes(TAIL_BYTES);
                 TaskResult::Tail { bytes: stdout.bytes.into(), truncated_bytes: stdout.dropped_bytes }
             }
         }
@@ -345,7 +364,7 @@ impl TaskExecutor<'_> {
 
 /// Starts a command whose stdout this process reads. On a terminal, an attached command writes to a pseudo-terminal, so
 /// that it does not buffer its output.
-fn start(
+fn start_with_captured_stdout(
     command: SupervisedCommand,
     output: OutputMode,
     slot: &mut CommandSlot,
@@ -359,6 +378,6 @@ fn start(
     else {
         return slot.start(command.stdout(Stdio::piped()));
     };
-    let reader = ChildStdout::from_std(reader.into()).map_err(cannot_error("read a pseudo-terminal"))?;
+    let reader = ChildStdout::from_std(reader.into()).map_err(wrap_action_error("read a pseudo-terminal"))?;
     Ok(OutputPipes { stdout: Some(reader), ..slot.start(command.stdout(writer))? })
 }

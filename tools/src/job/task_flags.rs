@@ -39,7 +39,7 @@ pub(crate) struct RetryArgs {
 
 impl RetryArgs {
     /// Returns the options with their defaults. Fails if nothing could permit the retries.
-    pub(crate) fn options(&self) -> Result<RetryOptions, CliError> {
+    pub(crate) fn to_retry_options(&self) -> Result<RetryOptions, CliError> {
         let mut options = RetryOptions::default();
         options.check = self.check.clone().map(|CommandArgv(words)| words).unwrap_or_default();
         options.grace = self.grace.unwrap_or(options.grace);
@@ -60,7 +60,7 @@ pub(crate) enum ResolutionArg {
 
 impl ResolutionArg {
     /// Returns the resolution, with the contents of the `--result` file.
-    pub(crate) fn resolution(self, result: Option<&Path>) -> Result<TaskResolution, CliError> {
+    pub(crate) fn into_task_resolution(self, result: Option<&Path>) -> Result<TaskResolution, CliError> {
         let read = |path: &Path| fs::read(path).context(|| format!("cannot read {}", path.display()));
         match self {
             Self::Done => Ok(TaskResolution::Done(result.map(read).transpose()?.map(Into::into))),

@@ -165,7 +165,7 @@ Examples:
   sequor kv cas counter --absent 1                    only if the key does not exist")]
     Cas {
         /// The key.
-        #[arg(value_parser = key_parser())]
+        #[arg(value_parser = non_empty_key_parser())]
         key: OsString,
         /// The value that the key must have now. A `-` is taken literally here.
         #[arg(allow_negative_numbers = true, required_unless_present = "absent")]
@@ -191,7 +191,7 @@ Examples:
   sequor kv add seats -2 && echo booked               never goes below 0")]
     Add {
         /// The key.
-        #[arg(value_parser = key_parser())]
+        #[arg(value_parser = non_empty_key_parser())]
         key: OsString,
         /// Amount to add. May be negative.
         #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
@@ -221,7 +221,7 @@ Examples:
   sequor kv history config/mode -o json | jq -r .value")]
     History {
         /// The key.
-        #[arg(value_parser = key_parser())]
+        #[arg(value_parser = non_empty_key_parser())]
         key: OsString,
         /// Output format.
         #[arg(short, long, default_value = "table")]
@@ -301,7 +301,7 @@ Examples:
 const EMPTY_KEY: &str = "a key must not be empty. Is a shell variable unset?";
 
 /// Returns a parser that rejects an empty key.
-fn key_parser() -> impl TypedValueParser<Value = OsString> {
+fn non_empty_key_parser() -> impl TypedValueParser<Value = OsString> {
     OsStringValueParser::new().try_map(|key| if key.is_empty() { Err(EMPTY_KEY) } else { Ok(key) })
 }
 
@@ -345,7 +345,7 @@ impl KeyOrPrefixArgs {
 #[derive(Debug, clap::Args)]
 pub(super) struct KeyValueArgs {
     /// The key.
-    #[arg(value_parser = key_parser())]
+    #[arg(value_parser = non_empty_key_parser())]
     pub(super) key: OsString,
     /// The value. `-`: read it from standard input.
     #[arg(allow_negative_numbers = true)]
@@ -369,7 +369,7 @@ pub(super) struct ReadArgs {
 
 impl ReadArgs {
     /// Returns a handle with the requested read consistency, and the revision to read at.
-    pub(super) async fn resolve_kv_and_revision(self, kv: &Kv) -> Result<(Kv, Option<Revision>), KvError> {
+    pub(super) async fn reader_and_revision(self, kv: &Kv) -> Result<(Kv, Option<Revision>), KvError> {
         let at = match self.at_offset {
             Some(offset) => Some(kv.revision_at(Offset(offset)).await?),
             None => self.at.map(Revision),

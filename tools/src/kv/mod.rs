@@ -38,10 +38,10 @@ use tokio::time::timeout;
 pub(crate) use self::args::KvArgs;
 use self::{
     args::{ExpiryArgs, KvCommand, LineFormat, ReadArgs, ValueFormat},
-    input::{SCRIPT_BYTES_MAX, arg_to_bytes, input_name, read_input, read_value},
+    input::{SCRIPT_BYTES_MAX, arg_to_bytes, input_display_name, read_arg_or_stdin, read_file_or_stdin},
     output_format::{
         KeyValueJson, TxnResultJson, WatchEventJson, describe_current_value, format_change,
-        to_printable_text, truncate,
+        to_printable_text, truncate_for_message,
     },
     txn_script::TxnScript,
 };
@@ -75,23 +75,25 @@ impl KvCommand {
     fn prepare(self) -> Result<PreparedCommand, CliError> {
         Ok(match self {
             Self::Put { pair, life, output } => PreparedCommand::Write(
-                KeyWrite::Put(arg_to_bytes(pair.key), read_value(pair.value)?, life),
+                KeyWrite::Put(arg_to_bytes(pair.key), read_arg_or_stdin(pair.value)?, life),
                 output.output,
             ),
             Self::Create { pair, output } => PreparedCommand::Write(
-                KeyWrite::Create(arg_to_bytes(pair.key), read_value(pair.value)?),
+                KeyWrite::Create(arg_to_bytes(pair.key), read_arg_or_stdin(pair.value)?),
                 output.output,
             ),
             Self::Update { pair, revision, output } => PreparedCommand::Write(
-                KeyWrite::Update(arg_to_bytes(pair.key), read_value(pair.value)?, Revision(revision)),
+                KeyWrite::Update(arg_to_bytes(pair.key), read_arg_or_stdin(pair.value)?, Revision(revision)),
                 output.output,
             ),
             Self::Cas { key, expected, new, absent, output } => {
                 let write = match (expected, new.or(absent)) {
                     (Some(expected), Some(new)) => {
-                        KeyWrite::Cas(arg_to_bytes(key), arg_to_bytes(expected), read_value(new)?)
+                        KeyWrite::Cas(arg_to_bytes(key), arg_to_bytes(expected), read_arg_or_stdin(new)?)
                     }
-                    (_, new) => KeyWrite::Create(arg_to_bytes(key), read_value(new.unwrap_or_default())?),
+                    (_, new) => {
+                        KeyWrite::Create(arg_to_bytes(key), read_arg_or_stdin(new.unwrap_or_default())?)
+                    }
                 };
                 PreparedCommand::Write(write, output.output)
             }
@@ -165,7 +167,7 @@ impl KvCommand {
 /// Reads and parses a transaction from a file or stdin.
 fn read_script(file: Option<&Path>) -> Result<TxnScript, CliError> {
     let file = file.filter(|file| *file != Path::new("-"));
-    let text = read_input(file, SCRIPT_BYTES_MAX)?;
+    let text = read_file_or_stdin(file, SCRIPT_BYTES_MAX)?;
     // Reject piped input whose last line has no newline, because it may be truncated. Truncated JSON fails to parse
     // anyway, but a truncated `del --prefix user/7` would delete far more than intended.
     let is_complete = text.ends_with(b"\n") || text.trim_ascii_start().starts_with(b"{");
@@ -177,7 +179,7 @@ fn read_script(file: Option<&Path>) -> Result<TxnScript, CliError> {
     }
 
     let script = txn_script::parse(&text);
-    let from = || format!("cannot read the transaction from {}", input_name(file));
+    let from = || format!("cannot read the transaction from {}", input_display_name(file));
     script.map_err(|error| CliExitCode::Usage.with_message(error)).context(from)
 }
 
@@ -207,19 +209,19 @@ async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliErr
     let mut output = BufferedStdout::new();
     let done = match command {
         PreparedCommand::Get(key, read_at, format) => {
-            let (kv, at) = read_at.resolve_kv_and_revision(&kv).await?;
-            get(&kv, key, at, format, &mut output).await
+            let (kv, at) = read_at.reader_and_revision(&kv).await?;
+            print_key(&kv, key, at, format, &mut output).await
         }
         PreparedCommand::GetPrefix(query, read_at, format) => {
-            let (kv, at) = read_at.resolve_kv_and_revision(&kv).await?;
-            get_prefix(&kv, RangeQuery { at, ..query }, format, &mut output).await
+            let (kv, at) = read_at.reader_and_revision(&kv).await?;
+            print_keys_with_prefix(&kv, RangeQuery { at, ..query }, format, &mut output).await
         }
         PreparedCommand::Range(query, read_at, output_format) => {
-            let (kv, at) = read_at.resolve_kv_and_revision(&kv).await?;
+            let (kv, at) = read_at.reader_and_revision(&kv).await?;
             print_range(&kv, RangeQuery { at, ..query }, output_format, &mut output).await
         }
         PreparedCommand::Count(query, read_at) => {
-            let (kv, at) = read_at.resolve_kv_and_revision(&kv).await?;
+            let (kv, at) = read_at.reader_and_revision(&kv).await?;
             let count = kv.range(RangeQuery { at, ..query }).await?.page.count.unwrap_or_default();
             output.push_line(&count.to_string());
             Ok(())
@@ -253,7 +255,9 @@ async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliErr
             output.push_line(&format!("old revisions can be read for {history}"));
             Ok(())
         }
-        PreparedCommand::Txn(script, line_format) => transact(&kv, script, line_format, &mut output).await,
+        PreparedCommand::Txn(script, line_format) => {
+            run_txn_script(&kv, script, line_format, &mut output).await
+        }
     };
 
     // Also print the output that was produced before an error.
@@ -266,7 +270,7 @@ async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliErr
     }
 }
 
-async fn get(
+async fn print_key(
     kv: &Kv,
     key: Bytes,
     at: Option<Revision>,
@@ -294,7 +298,7 @@ async fn get(
 }
 
 /// Prints each key and its value on separate lines, as `etcdctl get --prefix` does.
-async fn get_prefix(
+async fn print_keys_with_prefix(
     kv: &Kv,
     query: RangeQuery,
     format: ValueFormat,
@@ -464,7 +468,7 @@ async fn delete(
     Ok(())
 }
 
-async fn transact(
+async fn run_txn_script(
     kv: &Kv,
     TxnScript { transaction, condition_texts }: TxnScript,
     line_format: LineFormat,
@@ -495,7 +499,7 @@ async fn transact(
             };
 
             let found = describe_current_value(failed_compare.found.as_ref(), &fallback);
-            let condition = truncate(&sanitize(&condition));
+            let condition = truncate_for_message(&sanitize(&condition));
             Err(CliExitCode::Precondition.with_message(format!(
                 "condition {} (`{condition}`) does not hold: {found}",
                 failed_compare.compare + 1

@@ -92,7 +92,7 @@ pub(super) fn to_printable_text(bytes: &Bytes) -> String {
 const MESSAGE_CHARS_MAX: usize = 100;
 
 /// Truncates a text to the maximum length for a message.
-pub(super) fn truncate(text: &str) -> String {
+pub(super) fn truncate_for_message(text: &str) -> String {
     match text.char_indices().nth(MESSAGE_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
@@ -103,7 +103,7 @@ pub(super) fn truncate(text: &str) -> String {
 fn quoted_excerpt(value: &Bytes) -> String {
     // Convert only as many bytes as the message can show: a UTF-8 character has at most four bytes.
     let begin = value.slice(..value.len().min(4 * MESSAGE_CHARS_MAX + 4));
-    format!("\"{}\"", truncate(&to_printable_text(&begin)))
+    format!("\"{}\"", truncate_for_message(&to_printable_text(&begin)))
 }
 
 /// Describes the current state of a key after a failed compare. Returns `fallback` if the key does not exist.

@@ -225,12 +225,15 @@ fn add_to_section(
 fn parse_condition(words: &[String]) -> Option<Compare> {
     let (name, rest) = words.split_first()?;
     if name == "absent" {
-        let (keys, rest) = parse_keys(rest)?;
+        let (keys, rest) = parse_key_or_prefix(rest)?;
         return rest.is_empty().then_some(Compare::Version(keys, CompareOp::Equal, 0));
     }
 
-    let (keys, rest) =
-        if name == "end" { (None, rest) } else { parse_keys(rest).map(|(keys, rest)| (Some(keys), rest))? };
+    let (keys, rest) = if name == "end" {
+        (None, rest)
+    } else {
+        parse_key_or_prefix(rest).map(|(keys, rest)| (Some(keys), rest))?
+    };
     let [relation, operand] = rest else { return None };
     let relation = match &relation[..] {
         "=" => CompareOp::Equal,
@@ -273,7 +276,7 @@ fn parse_op(words: &[String]) -> Option<Op> {
         return Some(Op::put(key.clone(), value.clone()).keeping_lease());
     }
 
-    match (&name[..], parse_keys(rest)?) {
+    match (&name[..], parse_key_or_prefix(rest)?) {
         ("add", (KeyRange::One(key), [by])) => Some(Op::add(key, by.parse().ok()?)),
         ("del", (keys, [])) => Some(Op::delete(keys)),
         ("get", (keys, [])) => Some(Op::get(RangeQuery::new(keys))),
@@ -282,7 +285,7 @@ fn parse_op(words: &[String]) -> Option<Op> {
 }
 
 /// Parses a key or `--prefix PREFIX`. Also returns the remaining words.
-fn parse_keys(words: &[String]) -> Option<(KeyRange, &[String])> {
+fn parse_key_or_prefix(words: &[String]) -> Option<(KeyRange, &[String])> {
     match words {
         [flag, prefix, rest @ ..] if flag == "--prefix" => Some((KeyRange::prefix(prefix.clone()), rest)),
         [key, rest @ ..] => Some((KeyRange::one(key.clone()), rest)),
@@ -296,7 +299,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<TxnRequest, String> {
+    fn parse_to_request(text: &str) -> Result<TxnRequest, String> {
         let to_request = |read: Transaction| read.into_request(ProducerId(0), Epoch(1), Sequence(0));
         parse(text.as_bytes()).map(|read| to_request(read.transaction)).map_err(|error| error.to_string())
     }
@@ -321,8 +324,8 @@ mod tests {
             "then": [["put", "a", "{\"b\": 1}"], ["append", "a record"]],
             "else": [["get", "--prefix", "a/"], ["del", "b"]]
         }"#;
-        let read_text = read(text).unwrap();
-        assert_eq!(read_text, read(json).unwrap());
+        let read_text = parse_to_request(text).unwrap();
+        assert_eq!(read_text, parse_to_request(json).unwrap());
         assert_eq!(read_text.when[3], Compare::End(CompareOp::Greater, Offset(7)));
         assert_eq!(read_text.then.ops, [Op::put("a", "{\"b\": 1}")]);
         assert!(read_text.then.batches.len() == 1 && read_text.otherwise.batches.is_empty());
@@ -343,13 +346,13 @@ mod tests {
             ("then\n put a 'b", "line 2: unterminated quote"),
             ("{\"then\": [[\"put\", \"a\"]]}", "\"then\", item 1: expected: put KEY VALUE"),
         ] {
-            assert_eq!(read(text).unwrap_err(), expected, "{text}");
+            assert_eq!(parse_to_request(text).unwrap_err(), expected, "{text}");
         }
 
-        let json = read("{\n \"then\": [],\n \"them\": []}").unwrap_err();
+        let json = parse_to_request("{\n \"then\": [],\n \"them\": []}").unwrap_err();
         assert!(json.starts_with("line 3: unknown field `them`"), "{json}");
         for number in ["1.10", "123456789012345678901", "1e3", "true", "null"] {
-            let json = read(&format!("{{\"then\": [[\"put\", \"a\", {number}]]}}")).unwrap_err();
+            let json = parse_to_request(&format!("{{\"then\": [[\"put\", \"a\", {number}]]}}")).unwrap_err();
             assert_eq!(json, "line 1: a word must be a string or an integer", "{number}");
         }
         assert_eq!(parse(b"then\n\xff").unwrap_err().to_string(), "line 2: not valid UTF-8");

@@ -5,12 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use sequor_cli_common::{exit_codes::CliError, free_ports::free_addresses, global_flags::GlobalArgs};
+use sequor_cli_common::{exit_codes::CliError, free_ports::reserve_free_addresses, global_flags::GlobalArgs};
 use sequor_client::{Client, Config};
 use tokio::time::sleep;
 
 use crate::local_cluster::{
-    cluster::{LocalCluster, POLL_INTERVAL, connect, wait_for_leader},
+    cluster::{LocalCluster, POLL_INTERVAL, connect_with_retry, wait_for_leader},
     network_emulator::{LinkConditions, LinkEnd, UdpProxy},
     network_latency::{NetworkLatency, RaftTimeouts},
     process_stats::ProcessStats,
@@ -28,7 +28,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct BenchCluster {
     brokers: LocalCluster,
     /// The proxy that delays the traffic. `None` if the round-trip time is zero.
-    proxy: Option<UdpProxy>,
+    delay_proxy: Option<UdpProxy>,
     /// The configuration for the cluster's clients.
     pub client_config: Config,
     /// The timeouts that the brokers are configured with.
@@ -48,10 +48,12 @@ impl BenchCluster {
         set: &[(String, String)],
         global: &GlobalArgs,
     ) -> Result<(Self, Client), CliError> {
-        let listens = free_addresses(count)?;
-        let proxy = (!latency.rtt.is_zero()).then(|| UdpProxy::start(&listens, 0)).transpose()?;
-        let mut brokers =
-            LocalCluster::create(dir, proxy.as_ref().map_or(&listens[..], UdpProxy::frontends))?;
+        let listens = reserve_free_addresses(count)?;
+        let delay_proxy = (!latency.rtt.is_zero()).then(|| UdpProxy::start(&listens, 0)).transpose()?;
+        let mut brokers = LocalCluster::create(
+            dir,
+            delay_proxy.as_ref().map_or(&listens[..], UdpProxy::frontend_addresses),
+        )?;
         let timeouts = RaftTimeouts::DEFAULT.with_overrides(set);
         for (id, listen) in brokers.broker_ids().into_iter().zip(&listens) {
             brokers.set_config_override(id, "listen", listen.to_string());
@@ -59,24 +61,24 @@ impl BenchCluster {
             brokers.set_config_override(id, "election_ms", timeouts.election_ms.to_string());
             set.iter().for_each(|(key, value)| brokers.set_config_override(id, key, value));
         }
-        let config = client_config(Config::load(brokers.context_path())?, global)?;
-        let mut cluster = Self { brokers, proxy, client_config: config, timeouts };
+        let config = bench_client_config(Config::load(brokers.context_path())?, global)?;
+        let mut cluster = Self { brokers, delay_proxy, client_config: config, timeouts };
 
         // The wait for a leader uses short status timeouts, so its client has no delay.
         cluster.delay_links(NetworkLatency { remote_client: false, ..latency });
-        cluster.brokers.launch_all()?;
-        let observer = connect(&mut cluster.brokers, &cluster.client_config).await?;
+        cluster.brokers.start_all_brokers()?;
+        let observer = connect_with_retry(&mut cluster.brokers, &cluster.client_config).await?;
         wait_for_leader(&mut cluster.brokers, &observer, &cluster.client_config).await?;
         observer.close_without_flush().await;
 
         cluster.delay_links(latency);
-        let client = connect(&mut cluster.brokers, &cluster.client_config).await?;
+        let client = connect_with_retry(&mut cluster.brokers, &cluster.client_config).await?;
         Ok((cluster, client))
     }
 
     /// Delays each direction of each link by half of its round-trip time.
     fn delay_links(&self, latency: NetworkLatency) {
-        let Some(proxy) = &self.proxy else { return };
+        let Some(proxy) = &self.delay_proxy else { return };
         let one_way = |rtt: Duration| LinkConditions { delay: rtt / 2, ..LinkConditions::default() };
         proxy.set_all_link_conditions(one_way(latency.rtt));
         for broker in self.brokers.broker_ids().into_iter().map(LinkEnd::Broker) {
@@ -120,14 +122,14 @@ impl BenchCluster {
     ///
     /// # Errors
     /// Fails if a broker has exited. The error includes the end of its log.
-    pub fn check_running(&mut self) -> Result<(), CliError> {
-        self.brokers.check_running()
+    pub fn check_brokers_running(&mut self) -> Result<(), CliError> {
+        self.brokers.check_brokers_running()
     }
 
     /// Returns the number of datagrams that the proxy dropped because of overflow. These losses are an artefact of the
     /// emulation.
     pub fn proxy_overflow_drops(&self) -> u64 {
-        self.proxy.as_ref().map_or(0, |proxy| proxy.traffic().overflowed)
+        self.delay_proxy.as_ref().map_or(0, |proxy| proxy.traffic_stats().overflowed)
     }
 
     /// Returns the directory of the cluster.
@@ -140,6 +142,6 @@ impl BenchCluster {
 ///
 /// # Errors
 /// Fails if the request timeout in the environment is invalid.
-pub fn client_config(config: Config, global: &GlobalArgs) -> Result<Config, CliError> {
+pub fn bench_client_config(config: Config, global: &GlobalArgs) -> Result<Config, CliError> {
     Ok(config.with_request_timeout(global.request_timeout.get()?).with_in_flight_bytes(IN_FLIGHT_BYTES))
 }

@@ -22,8 +22,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use sequor_broker::{config::env_var_name, setup::ClusterDir};
 use sequor_cli_common::{
     cluster_status::{self, BrokerStatusRow},
-    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot_error},
-    free_ports::free_addresses,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _, wrap_action_error},
+    free_ports::reserve_free_addresses,
 };
 use sequor_client::{Client, Config, protocol::BrokerId};
 use tokio::time::sleep;
@@ -46,7 +46,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct LocalCluster {
     cluster_dir: ClusterDir,
-    program: PathBuf,
+    broker_binary: PathBuf,
     running_brokers: Vec<(BrokerId, Child)>,
     /// Configuration overrides, by broker and key.
     config_overrides: BTreeMap<(BrokerId, String), String>,
@@ -60,8 +60,8 @@ impl LocalCluster {
     /// # Errors
     /// Fails if `dir` is not empty or a process cannot be started.
     pub fn start(dir: &Path, count: usize) -> Result<Self, CliError> {
-        let mut cluster = Self::create(dir, &free_addresses(count).context(cannot_create_message)?)?;
-        cluster.launch_all()?;
+        let mut cluster = Self::create(dir, &reserve_free_addresses(count).context(cannot_create_message)?)?;
+        cluster.start_all_brokers()?;
         Ok(cluster)
     }
 
@@ -82,13 +82,14 @@ impl LocalCluster {
     }
 
     fn from_dir(cluster_dir: ClusterDir) -> Result<Self, CliError> {
-        let program = std::env::current_exe().map_err(cannot_error("find the path of this executable"))?;
+        let broker_binary =
+            std::env::current_exe().map_err(wrap_action_error("find the path of this executable"))?;
         // Do not pass on per-broker settings from the user's environment, such as addresses and paths: they are meant
         // for some other broker.
         let env_overrides = PER_BROKER_KEYS.iter().map(|key| (env_var_name(key).into(), None)).collect();
         Ok(Self {
             cluster_dir,
-            program,
+            broker_binary,
             running_brokers: Vec::new(),
             config_overrides: BTreeMap::new(),
             env_overrides,
@@ -96,8 +97,8 @@ impl LocalCluster {
     }
 
     /// Sets the `sequor` binary that runs the brokers. The default is the current executable.
-    pub fn set_program(&mut self, program: &Path) {
-        program.clone_into(&mut self.program);
+    pub fn set_broker_binary(&mut self, program: &Path) {
+        program.clone_into(&mut self.broker_binary);
     }
 
     /// Removes a variable from the environment that the brokers inherit.
@@ -119,8 +120,8 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if a process cannot be started.
-    pub fn launch_all(&mut self) -> Result<(), CliError> {
-        self.broker_ids().into_iter().try_for_each(|id| self.launch(id))
+    pub fn start_all_brokers(&mut self) -> Result<(), CliError> {
+        self.broker_ids().into_iter().try_for_each(|id| self.start_broker(id))
     }
 
     /// Returns the ids of all brokers, running or not.
@@ -150,11 +151,11 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if the broker process cannot be started.
-    pub fn launch(&mut self, id: BrokerId) -> Result<(), CliError> {
+    pub fn start_broker(&mut self, id: BrokerId) -> Result<(), CliError> {
         assert!(self.pid(id).is_none(), "broker {id} is already running");
         let log = OpenOptions::new().create(true).append(true).open(self.log_path(id));
-        let log = log.map_err(cannot_error("open a broker's log"))?;
-        let mut command = Command::new(&self.program);
+        let log = log.map_err(wrap_action_error("open a broker's log"))?;
+        let mut command = Command::new(&self.broker_binary);
         command
             .args(["serve", "--die-with-stdin", "--config"])
             .arg(self.cluster_dir.config_path(id))
@@ -175,7 +176,7 @@ impl LocalCluster {
             };
         }
 
-        let child = command.spawn().map_err(cannot_error("start a broker"))?;
+        let child = command.spawn().map_err(wrap_action_error("start a broker"))?;
         self.running_brokers.push((id, child));
         Ok(())
     }
@@ -191,24 +192,27 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the signal cannot be sent, or if a broker has already exited unexpectedly.
     pub fn kill(&mut self, id: BrokerId) -> Result<(), CliError> {
-        self.kill_all(&[id])
+        self.kill_brokers(&[id])
     }
 
     /// Kills these brokers with SIGKILL, as close to simultaneously as possible.
     ///
     /// # Errors
     /// Fails in the same cases as [`LocalCluster::kill`].
-    pub fn kill_all(&mut self, ids: &[BrokerId]) -> Result<(), CliError> {
-        self.check_running()?;
+    pub fn kill_brokers(&mut self, ids: &[BrokerId]) -> Result<(), CliError> {
+        self.check_brokers_running()?;
         let (victims, left) =
             std::mem::take(&mut self.running_brokers).into_iter().partition(|(id, _)| ids.contains(id));
         let mut victims: Vec<(BrokerId, Child)> = victims;
         self.running_brokers = left;
-        victims.iter_mut().try_for_each(|(_, child)| child.kill()).map_err(cannot_error("kill a broker"))?;
+        victims
+            .iter_mut()
+            .try_for_each(|(_, child)| child.kill())
+            .map_err(wrap_action_error("kill a broker"))?;
         victims
             .iter_mut()
             .try_for_each(|(_, child)| child.wait().map(drop))
-            .map_err(cannot_error("kill a broker"))
+            .map_err(wrap_action_error("kill a broker"))
     }
 
     /// Sends a signal to a broker. Does nothing if the broker is not running.
@@ -221,7 +225,7 @@ impl LocalCluster {
         };
         kill_process(Pid::from_child(child), signal)
             .map_err(io::Error::from)
-            .map_err(cannot_error("send a signal to a broker"))
+            .map_err(wrap_action_error("send a signal to a broker"))
     }
 
     /// Returns the process id of a running broker.
@@ -242,8 +246,10 @@ impl LocalCluster {
         loop {
             let at = self.running_brokers.iter().position(|(running, _)| *running == id);
             let Some(at) = at else { return Ok(Some(ExitStatus::default())) };
-            if let Some(status) =
-                self.running_brokers[at].1.try_wait().map_err(cannot_error("check a broker's process"))?
+            if let Some(status) = self.running_brokers[at]
+                .1
+                .try_wait()
+                .map_err(wrap_action_error("check a broker's process"))?
             {
                 self.running_brokers.swap_remove(at);
                 return Ok(Some(status));
@@ -282,9 +288,9 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if a broker has exited. The error includes the end of its log.
-    pub fn check_running(&mut self) -> Result<(), CliError> {
+    pub fn check_brokers_running(&mut self) -> Result<(), CliError> {
         for (id, child) in &mut self.running_brokers {
-            if let Some(status) = child.try_wait().map_err(cannot_error("check a broker's process"))? {
+            if let Some(status) = child.try_wait().map_err(wrap_action_error("check a broker's process"))? {
                 let id = *id;
                 let log = self.log_path(id);
                 return Err(CliExitCode::Unhealthy.with_message(format!(
@@ -319,10 +325,10 @@ impl Drop for LocalCluster {
 ///
 /// # Errors
 /// Fails if no broker responds, or if a broker exits unexpectedly.
-pub async fn connect(cluster: &mut LocalCluster, config: &Config) -> Result<Client, CliError> {
+pub async fn connect_with_retry(cluster: &mut LocalCluster, config: &Config) -> Result<Client, CliError> {
     let ended = async {
         loop {
-            if let Err(error) = cluster.check_running() {
+            if let Err(error) = cluster.check_brokers_running() {
                 return error;
             }
             sleep(POLL_INTERVAL).await;
@@ -348,7 +354,7 @@ pub async fn wait_for_leader(
 ) -> Result<BrokerId, CliError> {
     let start = Instant::now();
     loop {
-        cluster.check_running()?;
+        cluster.check_brokers_running()?;
         let rows: Vec<BrokerStatusRow> =
             cluster_status::fetch_status_rows(client, &config.brokers, STATUS_TIMEOUT).await;
         match cluster_status::find_quorum_leader(&rows) {
@@ -380,8 +386,8 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Runs a shell script in place of a broker, and waits until the script prints `ready`.
-    async fn scripted_cluster(dir: &Path, script: &str) -> LocalCluster {
-        let mut cluster = LocalCluster::create(dir, &free_addresses(1).unwrap()).unwrap();
+    async fn start_scripted_cluster(dir: &Path, script: &str) -> LocalCluster {
+        let mut cluster = LocalCluster::create(dir, &reserve_free_addresses(1).unwrap()).unwrap();
         let log = File::create(cluster.log_path(BROKER)).unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", script]).stderr(log);
@@ -397,7 +403,7 @@ mod tests {
 
     async fn stop_scripted_broker(script: &str) -> Result<(), CliError> {
         let dir = tempfile::tempdir().unwrap();
-        let mut cluster = scripted_cluster(&dir.path().join("cluster"), script).await;
+        let mut cluster = start_scripted_cluster(&dir.path().join("cluster"), script).await;
         cluster.signal(BROKER, Signal::TERM).unwrap();
         cluster.wait_for_clean_exit(BROKER, TIMEOUT).await
     }

@@ -19,7 +19,7 @@ use rand_chacha::{
 };
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::format_count,
+    terminal::humanize::format_count_with_noun,
 };
 use sequor_client::{
     AppendError, Client, Producer,
@@ -41,7 +41,7 @@ const WARM_UP_SHARE: f64 = 0.1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LoadParams {
     /// Number of records per batch.
-    pub(crate) batch_records: u64,
+    pub(crate) records_per_batch: u64,
     /// Number of batches in flight.
     pub(crate) batches_in_flight: usize,
     /// Size of a record's value in bytes.
@@ -49,7 +49,7 @@ pub(crate) struct LoadParams {
     /// Duration of the measurement.
     pub(crate) duration: Duration,
     /// The latency that was added to the cluster's network.
-    pub(crate) latency: NetworkLatency,
+    pub(crate) added_latency: NetworkLatency,
 }
 
 /// The result of one measurement.
@@ -82,10 +82,15 @@ pub(crate) struct BenchRow {
 impl BenchRow {
     /// Summarizes the latencies of the batches that were committed within `elapsed`.
     pub(crate) fn new(load: LoadParams, mut latencies: Vec<Duration>, elapsed: Duration) -> Self {
-        let LoadParams { batch_records: batch, batches_in_flight: in_flight, record_bytes, latency, .. } =
-            load;
+        let LoadParams {
+            records_per_batch: batch,
+            batches_in_flight: in_flight,
+            record_bytes,
+            added_latency,
+            ..
+        } = load;
         let [rtt_ms, client_rtt_ms] =
-            [latency.rtt, latency.client_rtt()].map(|rtt| rtt.as_micros() as f64 / 1e3);
+            [added_latency.rtt, added_latency.client_rtt()].map(|rtt| rtt.as_micros() as f64 / 1e3);
         let records = batch * latencies.len() as u64;
         let seconds = elapsed.as_secs_f64();
         let records_in_flight = (batch * in_flight as u64) as f64;
@@ -113,8 +118,8 @@ impl BenchRow {
 ///
 /// # Errors
 /// Fails if the producer cannot be opened, or if an append fails.
-pub(crate) async fn measure(client: &Client, load: LoadParams) -> Result<BenchRow, CliError> {
-    let content = build_batch(load.batch_records, load.record_bytes)?;
+pub(crate) async fn measure_load(client: &Client, load: LoadParams) -> Result<BenchRow, CliError> {
+    let content = build_batch(load.records_per_batch, load.record_bytes)?;
     let producer = client.anonymous_producer(SESSION_TTL).in_flight(load.batches_in_flight).open().await?;
     let run_for = async |duration: Duration| {
         let start = Instant::now();
@@ -127,7 +132,7 @@ pub(crate) async fn measure(client: &Client, load: LoadParams) -> Result<BenchRo
         .await?;
         Ok::<_, AppendError>((latencies, start.elapsed()))
     };
-    run_for(load.duration.mul_f64(WARM_UP_SHARE) + load.latency.slow_start_duration()).await?;
+    run_for(load.duration.mul_f64(WARM_UP_SHARE) + load.added_latency.slow_start_duration()).await?;
     let (latencies, elapsed) = run_for(load.duration).await?;
     Ok(BenchRow::new(load, latencies, elapsed))
 }
@@ -208,8 +213,8 @@ pub fn build_batch(records: u64, size: u64) -> Result<BatchBuilder, CliError> {
     let mut builder = BatchBuilder::new();
     for _ in 0..records {
         builder.push_value(None, &value, 0).map_err(|_| {
-            let records = format_count(records, "record");
-            let bytes = format_count(size, "byte");
+            let records = format_count_with_noun(records, "record");
+            let bytes = format_count_with_noun(size, "byte");
             CliExitCode::Usage.with_message(format!(
                 "{records} of {bytes} each do not fit one request: a batch is limited to {BATCH_BYTES_MAX} bytes"
             ))

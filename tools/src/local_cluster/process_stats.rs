@@ -1,7 +1,7 @@
 //! Reads the CPU time, disk writes and memory of broker processes.
 
 use procfs::{ProcResult, process::Process};
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 
 /// Microseconds in a second.
 const SECOND_US: u64 = 1_000_000;
@@ -14,7 +14,7 @@ pub struct ProcessStats {
     /// Total number of bytes written to disk.
     pub written_bytes: u64,
     /// Memory of the largest process in bytes, excluding file-backed pages.
-    pub memory_bytes: u64,
+    pub largest_process_memory_bytes: u64,
 }
 
 impl ProcessStats {
@@ -25,7 +25,7 @@ impl ProcessStats {
     pub fn read(processes: &[u32]) -> Result<Self, CliError> {
         let mut all = Self::default();
         for process in processes {
-            all.add_process(*process).map_err(cannot_error(format_args!(
+            all.add_process(*process).map_err(wrap_action_error(format_args!(
                 "read the resource usage of the broker process {process}"
             )))?;
         }
@@ -40,7 +40,7 @@ impl ProcessStats {
 
         self.cpu_us += (stat.utime + stat.stime) * SECOND_US / procfs::ticks_per_second();
         self.written_bytes += process.io()?.write_bytes;
-        self.memory_bytes = self.memory_bytes.max(memory_kib << 10);
+        self.largest_process_memory_bytes = self.largest_process_memory_bytes.max(memory_kib << 10);
         Ok(())
     }
 
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn usage_is_read_only_for_an_existing_process() {
         let own = ProcessStats::read(&[std::process::id()]).unwrap();
-        assert!(own.memory_bytes > 0);
+        assert!(own.largest_process_memory_bytes > 0);
         assert!(ProcessStats::read(&[0]).is_err());
     }
 }

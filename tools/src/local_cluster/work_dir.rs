@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 use tempfile::TempDir;
 
 /// The directory of a local cluster that a command creates.
@@ -24,7 +24,7 @@ impl WorkDir {
             Some(path) => Self::Kept(path),
             None => {
                 let created = tempfile::Builder::new().prefix(prefix).tempdir();
-                Self::Temporary(created.map_err(cannot_error("create a temporary directory"))?)
+                Self::Temporary(created.map_err(wrap_action_error("create a temporary directory"))?)
             }
         })
     }

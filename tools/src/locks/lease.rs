@@ -11,7 +11,7 @@ use sequor_cli_common::{
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::format_plain_count,
+        humanize::format_ungrouped_count,
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -235,7 +235,7 @@ async fn revoke_unused_leases(client: &Client) -> Result<(), CliError> {
         revoke(client, unused).await?;
         next = page.next;
     }
-    buffered_stdout::print_best_effort(&format!("{} revoked\n", format_plain_count(count, "lease")))
+    buffered_stdout::print_best_effort(&format!("{} revoked\n", format_ungrouped_count(count, "lease")))
 }
 
 async fn print_lease_ttl(

@@ -163,8 +163,10 @@ pub(crate) async fn run(args: LockArgs, global: &GlobalArgs) -> Result<(), CliEr
     }
 
     let mut interruptions = ShutdownSignalListener::listen()?;
-    let locking =
-        args.acquire_args.lock_builder(&client, &args.name, connection::process_name()).slots(args.slots);
+    let locking = args
+        .acquire_args
+        .lock_builder(&client, &args.name, connection::default_process_name())
+        .slots(args.slots);
     let acquire = async {
         match locking.acquire().await {
             Err(error @ (LockError::Held { .. } | LockError::TimedOut)) => {
@@ -176,7 +178,7 @@ pub(crate) async fn run(args: LockArgs, global: &GlobalArgs) -> Result<(), CliEr
         }
     };
 
-    match Box::pin(acquire_lock(&client, &args.name, global, acquire, &mut interruptions)).await {
+    match Box::pin(acquire_with_wait_notice(&client, &args.name, global, acquire, &mut interruptions)).await {
         Ok(lock) if args.command.is_empty() => {
             hold_until_signal(client, lock, args.output, &mut interruptions).await
         }
@@ -189,7 +191,7 @@ pub(crate) async fn run(args: LockArgs, global: &GlobalArgs) -> Result<(), CliEr
 }
 
 /// Waits for the lock, and prints its holders if the wait is long. A signal cancels the wait.
-async fn acquire_lock(
+async fn acquire_with_wait_notice(
     client: &Client,
     name: &str,
     global: &GlobalArgs,
@@ -258,13 +260,13 @@ async fn run_while_holding(
     let tokens = global.tokens.iter().copied().chain([lock.token().0]).map(|token| token.to_string());
     let command = acquire_args
         .supervision
-        .command(command)
+        .build_command(command)
         .env("SEQUOR_FENCING_TOKEN", tokens.collect::<Vec<_>>().join(","));
     supervisor::run_under_lease((client, lock.validity()), (command, global), interruptions, lock.release())
         .await
 }
 
-pub(crate) async fn elect(args: ElectArgs, global: &GlobalArgs) -> Result<(), CliError> {
+pub(crate) async fn run_elect_command(args: ElectArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     if args.observe {
         return cluster_wait_notice::with_outage_notices(
@@ -279,11 +281,11 @@ pub(crate) async fn elect(args: ElectArgs, global: &GlobalArgs) -> Result<(), Cl
     let locking = args.acquire_args.lock_builder(
         &client,
         &args.name,
-        args.value.unwrap_or_else(connection::process_name),
+        args.value.unwrap_or_else(connection::default_process_name),
     );
 
     let acquire = async { Ok(locking.acquire().await?) };
-    match Box::pin(acquire_lock(&client, &args.name, global, acquire, &mut interruptions)).await {
+    match Box::pin(acquire_with_wait_notice(&client, &args.name, global, acquire, &mut interruptions)).await {
         Ok(lock) if args.command.is_empty() => {
             hold_until_signal(client, lock, args.output, &mut interruptions).await
         }

@@ -145,7 +145,7 @@ pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(),
                 let machine = host_args.host_identity()?;
                 tokio::select! {
                     taken = lock.acquire(&machine, slots, wait) => taken?,
-                    never = log_when_waiting(&lock) => match never {},
+                    never = log_holders_if_waiting(&lock) => match never {},
                 }
                 buffered_stdout::print_best_effort(&format!("{} may go down\n", sanitize(&machine.name)))
             }
@@ -159,9 +159,11 @@ pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(),
                     sanitize(&host_args.fleet.fleet)
                 ))
             }
-            RebootLockCommand::List { fleet, output } => list(&client.reboot_lock(fleet.fleet), output).await,
+            RebootLockCommand::List { fleet, output } => {
+                list_slot_holders(&client.reboot_lock(fleet.fleet), output).await
+            }
             RebootLockCommand::Remove { machine, fleet, .. } => {
-                if client.reboot_lock(fleet.fleet).remove(&machine).await? {
+                if client.reboot_lock(fleet.fleet).force_release(&machine).await? {
                     Ok(())
                 } else {
                     Err(CliExitCode::Precondition
@@ -185,7 +187,7 @@ pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(),
 }
 
 /// Prints which machines hold the slots, if the wait is long.
-async fn log_when_waiting(lock: &RebootLock) -> Infallible {
+async fn log_holders_if_waiting(lock: &RebootLock) -> Infallible {
     sleep(NOTICE_DELAY).await;
     if let Ok(down) = lock.holders().await {
         let all =
@@ -205,7 +207,7 @@ struct RebootSlotJson {
     down_since_ms: Option<i64>,
 }
 
-async fn list(lock: &RebootLock, format: OutputFormat) -> Result<(), CliError> {
+async fn list_slot_holders(lock: &RebootLock, format: OutputFormat) -> Result<(), CliError> {
     let down = lock.holders().await?;
     let waiting = lock.waiters().await?;
     let down: Vec<_> = down.into_iter().map(|down| (down.host.name, Some(down.since_ms))).collect();

@@ -14,7 +14,7 @@ use sequor_cli_common::{
     signals::ShutdownSignal,
     terminal::{
         buffered_stdout::BufferedStdout,
-        humanize::{format_plain_count, format_range},
+        humanize::{format_range, format_ungrouped_count},
         sanitize::sanitize,
         shell_quoting, stderr,
     },
@@ -57,17 +57,17 @@ pub(crate) struct InFlightBatch {
 #[derive(Clone, Debug)]
 pub(crate) struct AppendInvocation {
     /// Name of the producer, or `#` and its id if it is anonymous.
-    pub(crate) producer: String,
+    pub(crate) producer_name: String,
     /// The noun for an input record in messages: "line" or "record".
     pub(crate) record_noun: &'static str,
     /// The producer's id and epoch.
     pub(crate) producer_id_and_epoch: (ProducerId, Epoch),
     /// Number of the producer's records that were in the log before this run.
-    pub(crate) records_already_written: u64,
+    pub(crate) already_written_count: u64,
     /// Number of the producer's newest records that were compared with the input.
-    pub(crate) records_compared: u64,
+    pub(crate) compared_record_count: u64,
     /// The input records that were skipped as too long. They get no sequence number.
-    pub(crate) skipped: SkippedRecords,
+    pub(crate) skipped_records: SkippedRecords,
     /// How the input relates to the producer's earlier records.
     pub(crate) mode: AppendMode,
 }
@@ -104,8 +104,8 @@ struct BatchAckJson {
 impl BatchAckJson {
     fn new(records: u32, receipt: Option<&AppendAck>) -> Self {
         Self {
-            first_offset: receipt.map(|receipt| printed_offsets(receipt).0),
-            last_offset: receipt.map(|receipt| printed_offsets(receipt).1),
+            first_offset: receipt.map(|receipt| display_offset_range(receipt).0),
+            last_offset: receipt.map(|receipt| display_offset_range(receipt).1),
             log_offset: receipt.and_then(|receipt| receipt.topic_offset.and(Some(receipt.first_offset.0))),
             records,
             duplicate: receipt.is_some_and(|receipt| receipt.duplicate),
@@ -121,9 +121,9 @@ pub(crate) struct AckTracker {
     output_format: AckOutputFormat,
     progress: ProgressBar,
     started_at: Instant,
-    acked_records: u64,
-    acked_batches: u64,
-    duplicate_batches: u64,
+    acked_record_count: u64,
+    acked_batch_count: u64,
+    duplicate_batch_count: u64,
     /// The first and last offset written by this run.
     first_and_last_offset: Option<(u64, u64)>,
 }
@@ -140,9 +140,9 @@ impl AckTracker {
             output_format: print,
             progress,
             started_at,
-            acked_records: 0,
-            acked_batches: 0,
-            duplicate_batches: 0,
+            acked_record_count: 0,
+            acked_batch_count: 0,
+            duplicate_batch_count: 0,
             first_and_last_offset: None,
         }
     }
@@ -181,11 +181,11 @@ impl AckTracker {
                     Ok(receipt) => Some(receipt),
                     Err(error) => {
                         in_flight.close();
-                        let mut sent = self.acked_records + u64::from(record_count);
+                        let mut sent = self.acked_record_count + u64::from(record_count);
                         while let Some(behind) = in_flight.recv().await {
                             sent += u64::from(behind.record_count);
                         }
-                        return Err(self.resolve_failure(client, sent, error).await);
+                        return Err(self.resolve_batch_failure(client, sent, error).await);
                     }
                 },
                 None => None,
@@ -209,11 +209,11 @@ impl AckTracker {
     }
 
     fn record_ack(&mut self, records: u32, receipt: Option<&AppendAck>) {
-        self.acked_records += u64::from(records);
-        self.acked_batches += 1;
+        self.acked_record_count += u64::from(records);
+        self.acked_batch_count += 1;
         let Some(receipt) = receipt else { return };
-        self.duplicate_batches += u64::from(receipt.duplicate);
-        let (first, last) = printed_offsets(receipt);
+        self.duplicate_batch_count += u64::from(receipt.duplicate);
+        let (first, last) = display_offset_range(receipt);
         self.first_and_last_offset =
             Some((self.first_and_last_offset.map_or(first, |(first, _)| first), last));
     }
@@ -221,12 +221,12 @@ impl AckTracker {
     /// Returns the error for records that were acknowledged early (`--acks leader` or `none`) and then lost.
     pub(crate) fn lost_records_error(run: &AppendInvocation, lost: LostRecordRange) -> CliError {
         if run.mode == AppendMode::Missing {
-            return CliError::from(lost.error).context(unfinished_missing_mode_message(run));
+            return CliError::from(lost.error).context(incomplete_missing_run_message(run));
         }
 
-        let before = if run.mode == AppendMode::Continue { run.records_already_written } else { 0 };
-        let [first, last] =
-            [lost.first, lost.last].map(|sequence| run.skipped.input_position(sequence.0 - before + 1));
+        let before = if run.mode == AppendMode::Continue { run.already_written_count } else { 0 };
+        let [first, last] = [lost.first, lost.last]
+            .map(|sequence| run.skipped_records.input_position_of_accepted(sequence.0 - before + 1));
         CliError::from(lost.error).context(format!(
             "{}s {first} to {last} of this input were sent, but may not have been written",
             run.record_noun
@@ -235,49 +235,51 @@ impl AckTracker {
 
     /// Returns the error for a failed batch. With `--continue`, first aborts the unwritten sequence numbers among the
     /// first `sent` records, so that the outcome is final.
-    async fn resolve_failure(&self, client: &Client, sent: u64, error: AppendError) -> CliError {
+    async fn resolve_batch_failure(&self, client: &Client, sent: u64, error: AppendError) -> CliError {
         let resolving =
-            async { timeout(RESOLVE_TIMEOUT, resolve_written_count(client, &self.invocation, sent)).await };
+            async { timeout(RESOLVE_TIMEOUT, abort_and_count_written(client, &self.invocation, sent)).await };
         let is_open = self.invocation.mode == AppendMode::Continue
             && !is_fenced(&error)
             && !is_aborted_or_retired(&error);
         let resolved = if is_open { resolving.await.ok().flatten() } else { None };
-        let text = self.failure_message(&error, resolved);
+        let text = self.batch_failure_message(&error, resolved);
         CliError::from(error).context(text)
     }
 
     /// Returns the message for a batch that failed or has an unknown outcome. `resolved` is the final number of written
     /// records, if it is known.
-    fn failure_message(&self, error: &AppendError, resolved: Option<u64>) -> String {
-        let AppendInvocation { producer, record_noun, records_already_written, mode: kind, .. } =
+    fn batch_failure_message(&self, error: &AppendError, resolved: Option<u64>) -> String {
+        let AppendInvocation { producer_name, record_noun, already_written_count, mode: kind, .. } =
             &self.invocation;
-        let written = self.last_written_position();
+        let written = self.last_written_input_position();
         if is_fenced(error) {
             return format!(
-                "another run of producer {producer:?} has taken over; {}",
+                "another run of producer {producer_name:?} has taken over; {}",
                 describe_fenced_run(&self.invocation, written)
             );
         }
 
         let first =
-            format!("{} of this input {}", format_plain_count(written, record_noun), is_or_are(written));
-        let show = format!("`sequor producer show {}`", shell_quoting::quote_path(Path::new(producer)));
+            format!("{} of this input {}", format_ungrouped_count(written, record_noun), is_or_are(written));
+        let show = format!("`sequor producer show {}`", shell_quoting::quote_path(Path::new(producer_name)));
         match kind {
             AppendMode::Resumable | AppendMode::Continue if is_aborted_or_retired(error) => format!(
-                "producer {producer:?}: only the first {first} known to be written. Another client has aborted its \
+                "producer {producer_name:?}: only the first {first} known to be written. Another client has aborted its \
                  sequence numbers or retired it: do not run the same command again. {show} shows what is written and \
                  what is aborted"
             ),
             AppendMode::Continue => match resolved {
                 Some(written) => self.partial_write_message(written),
                 None => format!(
-                    "producer {producer:?}: the first {first} written. The outcome of the rest is unknown. Do not \
+                    "producer {producer_name:?}: the first {first} written. The outcome of the rest is unknown. Do not \
                      run the same command again: it would write duplicates. Until another client writes as this \
                      producer, {show} shows the last sequence number written; the first {record_noun} of this run had \
-                     sequence number {records_already_written}"
+                     sequence number {already_written_count}"
                 ),
             },
-            AppendMode::Resumable | AppendMode::Missing | AppendMode::Anonymous => self.unfinished_message(),
+            AppendMode::Resumable | AppendMode::Missing | AppendMode::Anonymous => {
+                self.incomplete_run_message()
+            }
         }
     }
 
@@ -285,8 +287,10 @@ impl AckTracker {
     /// read so far is known.
     pub(crate) fn interrupted_error(&self, by: ShutdownSignal) -> CliError {
         CliError::from(by).context(match self.invocation.mode {
-            AppendMode::Continue => self.partial_write_message(self.acked_records),
-            AppendMode::Resumable | AppendMode::Missing | AppendMode::Anonymous => self.unfinished_message(),
+            AppendMode::Continue => self.partial_write_message(self.acked_record_count),
+            AppendMode::Resumable | AppendMode::Missing | AppendMode::Anonymous => {
+                self.incomplete_run_message()
+            }
         })
     }
 
@@ -295,12 +299,12 @@ impl AckTracker {
     pub(crate) fn add_progress_to_error(&self, mut failure: CliError) -> CliError {
         if let CliError::Message { text, .. } = &mut failure
             && matches!(self.invocation.mode, AppendMode::Continue | AppendMode::Anonymous)
-            && self.acked_records > 0
+            && self.acked_record_count > 0
         {
-            let written = self.last_written_position();
+            let written = self.last_written_input_position();
             *text += &format!(
                 ". The first {} of this input {} written: omit that part from the next input to avoid duplicates",
-                format_plain_count(written, self.invocation.record_noun),
+                format_ungrouped_count(written, self.invocation.record_noun),
                 is_or_are(written)
             );
         }
@@ -308,25 +312,25 @@ impl AckTracker {
     }
 
     /// Returns the 1-based position in the input of the last record that is known to be written.
-    fn last_written_position(&self) -> u64 {
+    fn last_written_input_position(&self) -> u64 {
         let before = if self.invocation.mode == AppendMode::Resumable {
-            self.invocation.records_already_written
+            self.invocation.already_written_count
         } else {
             0
         };
-        self.invocation.skipped.input_position(before + self.acked_records)
+        self.invocation.skipped_records.input_position_of_accepted(before + self.acked_record_count)
     }
 
     /// Returns the message for an incomplete run that is safe to rerun, or that used an anonymous producer.
-    fn unfinished_message(&self) -> String {
-        let AppendInvocation { producer, record_noun, mode: kind, .. } = &self.invocation;
-        let written = self.last_written_position();
+    fn incomplete_run_message(&self) -> String {
+        let AppendInvocation { producer_name, record_noun, mode: kind, .. } = &self.invocation;
+        let written = self.last_written_input_position();
         if *kind == AppendMode::Missing {
-            return unfinished_missing_mode_message(&self.invocation);
+            return incomplete_missing_run_message(&self.invocation);
         }
         if *kind == AppendMode::Resumable {
             return format!(
-                "producer {producer:?}: only the {record_noun}s up to {written} are known to be written. Run the same \
+                "producer {producer_name:?}: only the {record_noun}s up to {written} are known to be written. Run the same \
                  command again: it resumes where it stopped, and writes no duplicates"
             );
         }
@@ -334,19 +338,19 @@ impl AckTracker {
         format!(
             "only the first {} of this input {} known to be written. Running the same command again would write \
              duplicates, even with --producer. Only a run that uses --producer NAME from the start is safe to rerun",
-            format_plain_count(written, record_noun),
+            format_ungrouped_count(written, record_noun),
             is_or_are(written)
         )
     }
 
     /// Returns the message for a `--continue` run that wrote exactly `records` records, and will write no more.
     fn partial_write_message(&self, records: u64) -> String {
-        let written = self.invocation.skipped.input_position(records);
+        let written = self.invocation.skipped_records.input_position_of_accepted(records);
         format!(
             "producer {:?}: the first {} of this input {} written, and nothing after that. Do not run the same \
              command again: omit the written part from the input",
-            self.invocation.producer,
-            format_plain_count(written, self.invocation.record_noun),
+            self.invocation.producer_name,
+            format_ungrouped_count(written, self.invocation.record_noun),
             is_or_are(written)
         )
     }
@@ -358,86 +362,92 @@ impl AckTracker {
     }
 
     fn format_summary(&self, took: Duration, unmatched: u64) -> String {
-        let Self { acked_records, acked_batches, duplicate_batches, .. } = *self;
+        let Self { acked_record_count, acked_batch_count, duplicate_batch_count, .. } = *self;
         let AppendInvocation {
-            producer,
+            producer_name,
             record_noun,
-            records_already_written,
-            records_compared,
+            already_written_count,
+            compared_record_count,
             mode: kind,
             ..
         } = &self.invocation;
 
         let before = match kind {
             AppendMode::Resumable | AppendMode::Missing => {
-                let records_already_written = records_already_written - unmatched;
-                let records_compared = records_compared - unmatched;
-                let comparison_note = match records_compared {
-                    _ if records_compared >= records_already_written => String::new(),
+                let already_written_count = already_written_count - unmatched;
+                let compared_record_count = compared_record_count - unmatched;
+                let comparison_note = match compared_record_count {
+                    _ if compared_record_count >= already_written_count => String::new(),
                     0 => " (not compared)".to_owned(),
-                    _ => format!(" (the newest {records_compared} compared)"),
+                    _ => format!(" (the newest {compared_record_count} compared)"),
                 };
                 format!(
                     "{} {} already there{comparison_note}; ",
-                    format_plain_count(records_already_written, record_noun),
-                    was_or_were(records_already_written)
+                    format_ungrouped_count(already_written_count, record_noun),
+                    was_or_were(already_written_count)
                 )
             }
             // Say "record" regardless of the framing, because the producer's earlier records may not have been lines.
             AppendMode::Continue => {
                 format!(
                     "{} {} already there; ",
-                    format_plain_count(*records_already_written, "record"),
-                    was_or_were(*records_already_written)
+                    format_ungrouped_count(*already_written_count, "record"),
+                    was_or_were(*already_written_count)
                 )
             }
             AppendMode::Anonymous => String::new(),
         };
 
         let done = match self.first_and_last_offset {
-            None if acked_records == 0 && *kind == AppendMode::Resumable && *records_already_written > 0 => {
+            None if acked_record_count == 0
+                && *kind == AppendMode::Resumable
+                && *already_written_count > 0 =>
+            {
                 format!(
                     "nothing appended. If the input grows, run the same command again to append the new {record_noun}s"
                 )
             }
-            None if acked_records == 0 => "nothing appended".to_owned(),
-            None => format!("appended {acked_records} in {}", format_plain_count(acked_batches, "batch")),
+            None if acked_record_count == 0 => "nothing appended".to_owned(),
+            None => format!(
+                "appended {acked_record_count} in {}",
+                format_ungrouped_count(acked_batch_count, "batch")
+            ),
             Some((first, last)) => format!(
-                "appended {acked_records} in {}, {}, in {:.2} s",
-                format_plain_count(acked_batches, "batch"),
+                "appended {acked_record_count} in {}, {}, in {:.2} s",
+                format_ungrouped_count(acked_batch_count, "batch"),
                 format_range(first..last + 1, "offset"),
                 took.as_secs_f64()
             ),
         };
 
-        let again = match duplicate_batches {
+        let again = match duplicate_batch_count {
             0 => String::new(),
             _ => format!(
                 "; {} {} retried after a lost response, and deduplicated",
-                format_plain_count(duplicate_batches, "batch"),
-                was_or_were(duplicate_batches)
+                format_ungrouped_count(duplicate_batch_count, "batch"),
+                was_or_were(duplicate_batch_count)
             ),
         };
 
-        let skipped = match self.invocation.skipped.count() {
+        let skipped = match self.invocation.skipped_records.count() {
             0 => String::new(),
             count => format!(
                 "; {} {} too long, and skipped",
-                format_plain_count(count, record_noun),
+                format_ungrouped_count(count, record_noun),
                 was_or_were(count)
             ),
         };
         let anonymous = if *kind == AppendMode::Anonymous { "anonymous producer " } else { "" };
-        format!("{anonymous}{}: {before}{done}{again}{skipped}", sanitize(producer))
+        format!("{anonymous}{}: {before}{done}{again}{skipped}", sanitize(producer_name))
     }
 }
 
 /// Returns the message for an incomplete `--missing` run.
-fn unfinished_missing_mode_message(
-    AppendInvocation { producer, record_noun, .. }: &AppendInvocation,
+fn incomplete_missing_run_message(
+    AppendInvocation { producer_name, record_noun, .. }: &AppendInvocation,
 ) -> String {
     format!(
-        "producer {producer:?}: not all missing {record_noun}s are known to be written. Run the same command again: it \
+        "producer {producer_name:?}: not all missing {record_noun}s are known to be written. Run the same command again: it \
          writes no duplicates"
     )
 }
@@ -473,18 +483,18 @@ fn describe_fenced_run(run: &AppendInvocation, written: u64) -> String {
 
 /// Aborts the unwritten sequence numbers among the first `sent` records, and returns the final number of written
 /// records. Returns `None` if that cannot be determined.
-async fn resolve_written_count(client: &Client, run: &AppendInvocation, sent: u64) -> Option<u64> {
+async fn abort_and_count_written(client: &Client, run: &AppendInvocation, sent: u64) -> Option<u64> {
     let (id, epoch) = run.producer_id_and_epoch;
-    let last = Sequence(run.records_already_written + sent.checked_sub(1)?);
+    let last = Sequence(run.already_written_count + sent.checked_sub(1)?);
     client.producers().resolve(id, epoch, last, true).await.ok()?;
-    let producer_info = client.producers().get(&run.producer).await.ok()??;
+    let producer_info = client.producers().get(&run.producer_name).await.ok()??;
     let aborted_from = producer_info
         .aborted
         .iter()
-        .find(|(_, end)| end.0 > run.records_already_written)
+        .find(|(_, end)| end.0 > run.already_written_count)
         .map(|(first, _)| first.0);
-    let end = aborted_from.unwrap_or(last.0 + 1).max(run.records_already_written);
-    (producer_info.epoch == epoch && !producer_info.retired).then_some(end - run.records_already_written)
+    let end = aborted_from.unwrap_or(last.0 + 1).max(run.already_written_count);
+    (producer_info.epoch == epoch && !producer_info.retired).then_some(end - run.already_written_count)
 }
 
 fn is_or_are(number: u64) -> &'static str {
@@ -505,7 +515,7 @@ fn new_progress_bar(bytes: Option<u64>) -> ProgressBar {
 }
 
 /// Returns the first and the last offset of a batch: those in its topic, if it has one.
-fn printed_offsets(ack: &AppendAck) -> (u64, u64) {
+fn display_offset_range(ack: &AppendAck) -> (u64, u64) {
     let last_in_topic = ack.spans().last().and_then(|span| span.skip(span.count - 1).topic_offset);
     (ack.topic_offset.unwrap_or(ack.first_offset).0, last_in_topic.unwrap_or(ack.last_offset).0)
 }
@@ -514,34 +524,38 @@ fn printed_offsets(ack: &AppendAck) -> (u64, u64) {
 mod tests {
     use super::*;
 
-    fn test_invocation(producer: &str, records_already_written: u64, kind: AppendMode) -> AppendInvocation {
+    fn test_invocation(
+        producer_name: &str,
+        already_written_count: u64,
+        kind: AppendMode,
+    ) -> AppendInvocation {
         let producer_id_and_epoch = (ProducerId(1), Epoch(3));
-        let producer = producer.to_owned();
-        let skipped = SkippedRecords::default();
+        let producer_name = producer_name.to_owned();
+        let skipped_records = SkippedRecords::default();
         AppendInvocation {
-            producer,
+            producer_name,
             record_noun: "line",
             producer_id_and_epoch,
-            records_already_written,
-            records_compared: records_already_written.min(100),
-            skipped,
+            already_written_count,
+            compared_record_count: already_written_count.min(100),
+            skipped_records,
             mode: kind,
         }
     }
 
-    /// Returns the summary of a run that found `records_already_written` lines in the log and appended `acked_batches`
-    /// single-record batches.
-    fn summary_for(
+    /// Returns the summary of a run that found `already_written_count` lines in the log and appended
+    /// `acked_batch_count` single-record batches.
+    fn summary_for_counts(
         producer: &str,
         already_written: u64,
-        acked_batches: u64,
-        duplicate_batches: u64,
+        acked_batch_count: u64,
+        duplicate_batch_count: u64,
     ) -> String {
         let tracker = AckTracker {
-            acked_records: acked_batches,
-            acked_batches,
-            duplicate_batches,
-            first_and_last_offset: acked_batches.checked_sub(1).map(|last| (0, last)),
+            acked_record_count: acked_batch_count,
+            acked_batch_count,
+            duplicate_batch_count,
+            first_and_last_offset: acked_batch_count.checked_sub(1).map(|last| (0, last)),
             ..AckTracker::new(
                 test_invocation(producer, already_written, AppendMode::Resumable),
                 None,
@@ -553,14 +567,14 @@ mod tests {
 
     #[test]
     fn summary_uses_singular_and_plural_correctly() {
-        assert_eq!(summary_for("p", 0, 0, 0), "p: 0 lines were already there; nothing appended");
+        assert_eq!(summary_for_counts("p", 0, 0, 0), "p: 0 lines were already there; nothing appended");
         assert_eq!(
-            summary_for("p", 1, 1, 1),
+            summary_for_counts("p", 1, 1, 1),
             "p: 1 line was already there; appended 1 in 1 batch, offset 0, in 1.50 s; 1 batch was \
              retried after a lost response, and deduplicated"
         );
         assert_eq!(
-            summary_for("p", 20_000, 3, 2),
+            summary_for_counts("p", 20_000, 3, 2),
             "p: 20000 lines were already there (the newest 100 compared); appended 3 in 3 batches, offsets 0 to \
              2, in 1.50 s; 2 batches were retried after a lost response, and deduplicated"
         );
@@ -577,13 +591,17 @@ mod tests {
 
         let producer_id_and_epoch = (producer.initial_state().id, producer.epoch());
         let run = AppendInvocation { producer_id_and_epoch, ..test_invocation("p", 1, AppendMode::Continue) };
-        assert_eq!(resolve_written_count(&client, &run, 5).await, Some(2), "two of five records are written");
+        assert_eq!(
+            abort_and_count_written(&client, &run, 5).await,
+            Some(2),
+            "two of five records are written"
+        );
         let late = producer.append(sequor_client::Record::new("c")).await;
         assert!(late.is_err(), "sequence numbers 3 to 5 were aborted: {late:?}");
 
         client.producer("p").open().await.unwrap();
         assert_eq!(
-            resolve_written_count(&client, &run, 9).await,
+            abort_and_count_written(&client, &run, 9).await,
             None,
             "another run has opened the producer"
         );
@@ -591,14 +609,14 @@ mod tests {
 
     #[test]
     fn summary_escapes_control_characters_in_the_producer_name() {
-        assert!(summary_for("\u{1b}[2Jp\n", 0, 0, 0).starts_with(r"\u{1b}[2Jp\n: "));
+        assert!(summary_for_counts("\u{1b}[2Jp\n", 0, 0, 0).starts_with(r"\u{1b}[2Jp\n: "));
     }
 
     #[test]
     fn failure_message_states_whether_a_rerun_is_safe() {
         let stopped = |kind| {
             let tracker = AckTracker::new(test_invocation("it's", 7, kind), None, AckOutputFormat::None);
-            AckTracker { acked_records: 2, ..tracker }.failure_message(&AppendError::Closed, None)
+            AckTracker { acked_record_count: 2, ..tracker }.batch_failure_message(&AppendError::Closed, None)
         };
         assert_eq!(
             stopped(AppendMode::Resumable),

@@ -19,12 +19,12 @@ pub(crate) fn differs_only_in_line_end(mismatch: &BatchMismatch) -> bool {
 }
 
 /// Returns the index of the first input record that differs from `written`.
-pub(crate) fn first_difference(input_records: &[Record], written: &[Record]) -> usize {
-    input_records.iter().zip(written).take_while(|(input, record)| is_same_record(input, record)).count()
+pub(crate) fn first_mismatch_index(input_records: &[Record], written: &[Record]) -> usize {
+    input_records.iter().zip(written).take_while(|(input, record)| eq_ignoring_newline(input, record)).count()
 }
 
 /// Returns whether an input record equals a written record, ignoring a missing newline.
-pub(crate) fn is_same_record(input_record: &Record, written: &Record) -> bool {
+pub(crate) fn eq_ignoring_newline(input_record: &Record, written: &Record) -> bool {
     let has_own_headers = written.headers.len() > usize::from(is_partial_line(written));
     (&input_record.topic, &input_record.key, &input_record.value)
         == (&written.topic, &written.key, &written.value)
@@ -54,7 +54,7 @@ mod tests {
         for (last_line, is_same, difference) in [("b", true, 2), ("bc", false, 1)] {
             let mismatch = BatchMismatch { batch, records: vec![Record::new("a"), Record::new(last_line)] };
             assert_eq!(differs_only_in_line_end(&mismatch), is_same, "{last_line}");
-            assert_eq!(first_difference(&mismatch.records, &written), difference, "{last_line}");
+            assert_eq!(first_mismatch_index(&mismatch.records, &written), difference, "{last_line}");
         }
     }
 }

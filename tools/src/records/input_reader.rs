@@ -27,7 +27,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    terminal::humanize::format_plain_count,
+    terminal::humanize::format_ungrouped_count,
 };
 use sequor_client::protocol::{
     batch::{HEADER_BYTES, Record},
@@ -49,16 +49,16 @@ pub(crate) fn is_pipe(file: Option<&Path>) -> bool {
     found.is_ok_and(|found| found.file_type().is_fifo() || found.file_type().is_socket())
 }
 
-fn describe_truncation(length: Option<usize>, found: usize) -> String {
+fn describe_truncated_record(length: Option<usize>, found: usize) -> String {
     match length {
         None => {
             format!(
                 "has {} of the {LENGTH_BYTES} of its length prefix",
-                format_plain_count(found as u64, "byte")
+                format_ungrouped_count(found as u64, "byte")
             )
         }
         Some(length) => {
-            format!("has {} of {length}", format_plain_count((found - LENGTH_BYTES) as u64, "byte"))
+            format!("has {} of {length}", format_ungrouped_count((found - LENGTH_BYTES) as u64, "byte"))
         }
     }
 }
@@ -96,7 +96,7 @@ impl SkippedRecords {
     }
 
     /// Returns the 1-based input position of the `taken`-th accepted record, counting skipped records too.
-    pub(crate) fn input_position(&self, taken: u64) -> u64 {
+    pub(crate) fn input_position_of_accepted(&self, taken: u64) -> u64 {
         taken + self.0.borrow().partition_point(|before| *before < taken) as u64
     }
 }
@@ -112,7 +112,7 @@ pub(crate) struct InputReader<R> {
     /// The bytes of the current record that have been read so far.
     partial_record: BytesMut,
     policy: MalformedInputPolicy,
-    skipped: SkippedRecords,
+    skipped_records: SkippedRecords,
     /// Remaining bytes of a record that is being skipped. For a line, whose length is unknown, it starts at
     /// `usize::MAX`.
     bytes_to_skip: Option<usize>,
@@ -133,7 +133,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
             bytes_read: 0,
             partial_record: BytesMut::new(),
             policy,
-            skipped: SkippedRecords::default(),
+            skipped_records: SkippedRecords::default(),
             bytes_to_skip: None,
         }
     }
@@ -149,8 +149,8 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     }
 
     /// Returns a shared handle to the list of skipped records, which also reflects later skips.
-    pub(crate) fn skipped(&self) -> SkippedRecords {
-        self.skipped.clone()
+    pub(crate) fn skipped_records(&self) -> SkippedRecords {
+        self.skipped_records.clone()
     }
 
     /// Returns the sequence number of the next record, starting at 0.
@@ -176,7 +176,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
         loop {
             self.discard_skipped_record().await?;
             let found = if self.framing.length_prefixed {
-                self.next_record().await?
+                self.next_length_prefixed().await?
             } else {
                 self.next_line().await?
             };
@@ -186,7 +186,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                 ReadOutcome::End => return Ok(None),
                 ReadOutcome::TooLong(reason) if self.policy.skips_oversized_records => {
                     (self.policy.print_warning)(&format!("{reason}: skipping it"));
-                    self.skipped.0.borrow_mut().push(self.next_sequence);
+                    self.skipped_records.0.borrow_mut().push(self.next_sequence);
                     self.partial_record.clear();
                 }
                 ReadOutcome::TooLong(reason) => {
@@ -199,15 +199,15 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     }
 
     /// Returns the 1-based position of the next record in the input.
-    fn next_position(&self) -> u64 {
-        self.next_sequence + self.skipped.count() + 1
+    fn next_input_position(&self) -> u64 {
+        self.next_sequence + self.skipped_records.count() + 1
     }
 
     /// Discards the remainder of a record that is being skipped, if there is one.
     async fn discard_skipped_record(&mut self) -> Result<(), CliError> {
         while let Some(left) = self.bytes_to_skip {
             let noun = self.record_noun();
-            let position = self.next_position() - 1;
+            let position = self.next_input_position() - 1;
             let read = self.input.fill_buf().await;
             let read = read.context(|| format!("cannot read {noun} {position} of the input"))?;
             if read.is_empty() {
@@ -239,7 +239,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
 
     async fn next_line(&mut self) -> Result<ReadOutcome, CliError> {
         let noun = self.record_noun();
-        let position = self.next_position();
+        let position = self.next_input_position();
         loop {
             let read = self.input.fill_buf().await;
             let read = read.context(|| format!("cannot read {noun} {position} of the input"))?;
@@ -247,7 +247,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
             let taken = newline.unwrap_or(read.len());
             if self.partial_record.len() + taken > INPUT_RECORD_BYTES_MAX {
                 self.bytes_to_skip = Some(usize::MAX);
-                return Ok(too_long_outcome(
+                return Ok(record_too_long_outcome(
                     noun,
                     position,
                     self.bytes_read - self.partial_record.len() as u64,
@@ -260,7 +260,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
             self.input.consume(consumed);
             self.bytes_read += consumed as u64;
             if newline.is_some() {
-                return Ok(self.finish_record(true));
+                return Ok(self.take_buffered_record(true));
             }
 
             if exhausted {
@@ -275,8 +275,8 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
 
     /// Handles an input that ends in the middle of a line.
     fn handle_partial_line(&mut self) -> Result<ReadOutcome, CliError> {
-        let position = self.next_position();
-        let size = format_plain_count(self.partial_record.len() as u64, "byte");
+        let position = self.next_input_position();
+        let size = format_ungrouped_count(self.partial_record.len() as u64, "byte");
         match self.policy.partial_line {
             PartialLinePolicy::Accept => {}
             PartialLinePolicy::Warn | PartialLinePolicy::WarnIfOnlyLine
@@ -293,24 +293,24 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                 )));
             }
         }
-        Ok(self.finish_record(false))
+        Ok(self.take_buffered_record(false))
     }
 
-    async fn next_record(&mut self) -> Result<ReadOutcome, CliError> {
+    async fn next_length_prefixed(&mut self) -> Result<ReadOutcome, CliError> {
         let noun = self.record_noun();
-        let position = self.next_position();
+        let position = self.next_input_position();
         loop {
             let found = self.partial_record.len();
             let offset = self.bytes_read - self.partial_record.len() as u64;
             let length = self.partial_record.first_chunk().map(|length| u32::from_be_bytes(*length) as usize);
             if length.is_some_and(|length| length > INPUT_RECORD_BYTES_MAX) {
                 self.bytes_to_skip = length;
-                return Ok(too_long_outcome(noun, position, offset));
+                return Ok(record_too_long_outcome(noun, position, offset));
             }
             let missing = LENGTH_BYTES + length.unwrap_or(0) - found;
             if length.is_some() && missing == 0 {
                 let _length = self.partial_record.split_to(LENGTH_BYTES);
-                return Ok(self.finish_record(true));
+                return Ok(self.take_buffered_record(true));
             }
 
             let read = self.input.fill_buf().await;
@@ -321,7 +321,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
                     _ => Err(CliExitCode::Error.with_message(format!(
                         "the input ends within record {position}: it starts at byte {offset} and {}. Nothing of it was \
                          sent",
-                        describe_truncation(length, found)
+                        describe_truncated_record(length, found)
                     ))),
                 };
             }
@@ -334,12 +334,12 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     }
 
     /// Converts the buffered bytes into a record. `ended` is false for a line without a newline.
-    fn finish_record(&mut self, ended: bool) -> ReadOutcome {
+    fn take_buffered_record(&mut self, ended: bool) -> ReadOutcome {
         let (key, value) = self.framing.split_key_value(self.partial_record.split().freeze());
         let found = key.as_ref().map_or(0, Bytes::len);
         if found > KEY_BYTES_MAX {
             let noun = self.record_noun();
-            let position = self.next_position();
+            let position = self.next_input_position();
             return ReadOutcome::TooLong(format!(
                 "the key of {noun} {position} of the input has {found} bytes; the limit is {KEY_BYTES_MAX}"
             ));
@@ -359,7 +359,7 @@ enum ReadOutcome {
     End,
 }
 
-fn too_long_outcome(noun: &str, position: u64, offset: u64) -> ReadOutcome {
+fn record_too_long_outcome(noun: &str, position: u64, offset: u64) -> ReadOutcome {
     ReadOutcome::TooLong(format!(
         "{noun} {position} of the input, which starts at byte {offset}, is longer than {INPUT_RECORD_BYTES_MAX} \
          bytes, the limit for one batch"
@@ -373,7 +373,11 @@ mod tests {
     use super::{super::framing::FramedWriter, *};
 
     /// Reads with a buffer of `capacity` bytes, so that records span several reads.
-    fn read(framing: &RecordFraming, input: &[u8], capacity: usize) -> Result<Vec<Record>, CliError> {
+    fn read_with_buffer_size(
+        framing: &RecordFraming,
+        input: &[u8],
+        capacity: usize,
+    ) -> Result<Vec<Record>, CliError> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
             let mut reader = InputReader::new(BufReader::with_capacity(capacity, input), framing.clone());
@@ -388,7 +392,7 @@ mod tests {
     }
 
     fn read_lines(input: &[u8], capacity: usize) -> Result<Vec<Record>, CliError> {
-        read(&RecordFraming::plain_lines(), input, capacity)
+        read_with_buffer_size(&RecordFraming::plain_lines(), input, capacity)
     }
 
     /// Encodes records with length prefixes.
@@ -426,7 +430,7 @@ mod tests {
                 for capacity in [1, 2, 7, 4096] {
                     let mut writer = FramedWriter::new(&framing, true);
                     let mut out = Vec::new();
-                    for record in read(&framing, input, capacity).unwrap() {
+                    for record in read_with_buffer_size(&framing, input, capacity).unwrap() {
                         writer.write(&record, &mut out);
                     }
                     assert_eq!(out, input, "{framing:?} read by {capacity}");
@@ -444,8 +448,12 @@ mod tests {
 
     #[test]
     fn a_key_is_part_of_the_record() {
-        let records =
-            read(&RecordFraming::new(true, Some("=")), &encode_length_prefixed(&[b"k=v", b"v"]), 5).unwrap();
+        let records = read_with_buffer_size(
+            &RecordFraming::new(true, Some("=")),
+            &encode_length_prefixed(&[b"k=v", b"v"]),
+            5,
+        )
+        .unwrap();
         assert_eq!(records, [Record::new("v").with_key("k"), Record::new("v")]);
     }
 
@@ -468,7 +476,8 @@ mod tests {
     fn oversized_record_is_rejected_before_it_is_read() {
         let mut input = encode_length_prefixed(&[b"short"]);
         input.extend_from_slice(&(INPUT_RECORD_BYTES_MAX as u32 + 1).to_be_bytes());
-        let message = read(&RecordFraming::new(true, None), &input, 64).unwrap_err().to_string();
+        let message =
+            read_with_buffer_size(&RecordFraming::new(true, None), &input, 64).unwrap_err().to_string();
         assert!(message.starts_with("record 2 of the input, which starts at byte 9, is longer"), "{message}");
     }
 
@@ -491,8 +500,15 @@ mod tests {
             for expected in [Some("a"), Some("b"), None] {
                 assert_eq!(reader.next().await.unwrap(), expected.map(Record::new));
             }
-            let skipped = reader.skipped();
-            assert_eq!((skipped.count(), skipped.input_position(1), skipped.input_position(2)), (3, 1, 4));
+            let skipped = reader.skipped_records();
+            assert_eq!(
+                (
+                    skipped.count(),
+                    skipped.input_position_of_accepted(1),
+                    skipped.input_position_of_accepted(2)
+                ),
+                (3, 1, 4)
+            );
         }
     }
 
@@ -501,11 +517,15 @@ mod tests {
         let whole = encode_length_prefixed(&[b"one", b"two two"]);
         for cut in 1..11 {
             let input = &whole[..whole.len() - cut];
-            let message = read(&RecordFraming::new(true, None), input, 3).unwrap_err().to_string();
+            let message =
+                read_with_buffer_size(&RecordFraming::new(true, None), input, 3).unwrap_err().to_string();
             let has = match cut {
-                1..=6 => format!("{} of 7", format_plain_count(7 - cut as u64, "byte")),
+                1..=6 => format!("{} of 7", format_ungrouped_count(7 - cut as u64, "byte")),
                 7 => "0 bytes of 7".to_owned(),
-                _ => format!("{} of the 4 of its length prefix", format_plain_count(11 - cut as u64, "byte")),
+                _ => format!(
+                    "{} of the 4 of its length prefix",
+                    format_ungrouped_count(11 - cut as u64, "byte")
+                ),
             };
             let expected = format!(
                 "the input ends within record 2: it starts at byte 7 and has {has}. Nothing of it was sent"
@@ -517,7 +537,7 @@ mod tests {
     #[test]
     fn oversized_key_is_reported_with_its_position() {
         let input = [b"k:v\n", &[b'k'; KEY_BYTES_MAX + 1][..], b":v"].concat();
-        let error = read(&RecordFraming::new(false, Some(":")), &input, 4096).unwrap_err();
+        let error = read_with_buffer_size(&RecordFraming::new(false, Some(":")), &input, 4096).unwrap_err();
         assert!(error.to_string().starts_with("the key of line 2 "), "{error}");
     }
 

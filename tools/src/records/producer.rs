@@ -7,7 +7,7 @@ use sequor_cli_common::{
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{format_plain_count, format_range},
+        humanize::{format_range, format_ungrouped_count},
         sanitize::sanitize,
         stderr,
         table::{RowStyle, Table},
@@ -352,7 +352,7 @@ fn render_producer(known: &protocol::ProducerInfo) -> String {
 }
 
 /// Converts an error from deleting a producer or a group into a failure.
-pub(crate) fn delete_failure(error: CallError) -> CliError {
+pub(crate) fn map_delete_error(error: CallError) -> CliError {
     match error {
         CallError::Rejected(rejection @ Rejection::ProducerInUse { .. }) => {
             CliExitCode::Precondition.with_message(format!("nothing was deleted: {rejection}"))
@@ -364,7 +364,7 @@ pub(crate) fn delete_failure(error: CallError) -> CliError {
 async fn retire(client: &Client, name: &str, delete: bool) -> Result<(), CliError> {
     if delete {
         super::require_decodable_groups(client).await?;
-        if client.producers().delete(name).await.map_err(delete_failure)? {
+        if client.producers().delete(name).await.map_err(map_delete_error)? {
             return buffered_stdout::print_best_effort(&format!(
                 "{} is deleted: the name is free\n",
                 sanitize(name)
@@ -375,7 +375,7 @@ async fn retire(client: &Client, name: &str, delete: bool) -> Result<(), CliErro
 
     let known = find_producer(client, name).await?;
     let retired = client.producers().retire(known.id, known.epoch).await?;
-    let records = format_plain_count(retired.0, "sequence number");
+    let records = format_ungrouped_count(retired.0, "sequence number");
     buffered_stdout::print_best_effort(&format!(
         "{} is retired: {records} used, and none will follow\n",
         sanitize(name)

@@ -20,7 +20,7 @@ pub(crate) struct ProducerRecordReader<'a> {
     /// The end offset of the log when it was last requested.
     log_end_offset: Offset,
     /// The producer's records before this sequence number are before `end`.
-    next_sequence: Sequence,
+    end_sequence: Sequence,
     /// The remaining records of the last batch read.
     buffered_records: VecDeque<TailRecord>,
 }
@@ -33,7 +33,7 @@ impl<'a> ProducerRecordReader<'a> {
             request_timeout,
             tail: None,
             log_end_offset: Offset(0),
-            next_sequence: Sequence(0),
+            end_sequence: Sequence(0),
             buffered_records: VecDeque::new(),
         }
     }
@@ -57,9 +57,9 @@ impl<'a> ProducerRecordReader<'a> {
                     none.insert(self.client.tail_filtered(self.client.end().await?.first, filter).await?)
                 }
             };
-            if tail.position() >= self.log_end_offset && self.next_sequence < producer.next {
+            if tail.position() >= self.log_end_offset && self.end_sequence < producer.next {
                 self.log_end_offset = self.client.end().await?.end;
-                self.next_sequence = producer.next;
+                self.end_sequence = producer.next;
             }
             if tail.position() >= self.log_end_offset {
                 return Ok(None);

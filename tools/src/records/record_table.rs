@@ -39,7 +39,7 @@ impl RecordTable {
     }
 
     /// Returns the number of rows that were not rendered yet.
-    pub(crate) fn pending_rows(&self) -> usize {
+    pub(crate) fn unrendered_row_count(&self) -> usize {
         self.unrendered_rows.len()
     }
 

@@ -279,7 +279,7 @@ impl<'a> TailOutput<'a> {
     }
 
     async fn flush_if_full(&mut self) -> Result<(), CliError> {
-        if self.table.pending_rows() >= TABLE_ROWS_MAX {
+        if self.table.unrendered_row_count() >= TABLE_ROWS_MAX {
             self.flush().await
         } else {
             self.stdout.flush_if_full().await
@@ -323,7 +323,7 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
         if let (StartPosition::Newest(count), false) =
             (args.start_position(&log, since), args.filter().matches_all())
         {
-            range.first = find_newest_matching(&args, count, request_timeout, &client, &log).await?;
+            range.first = start_of_last_n_matches(&args, count, request_timeout, &client, &log).await?;
         }
 
         let mut output = TailOutput::new(&args);
@@ -353,7 +353,7 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
 
 /// Returns the offset of the first of the newest `count` records that match the filter. Searches backward from the end
 /// in growing windows; the brokers apply the filter.
-async fn find_newest_matching(
+async fn start_of_last_n_matches(
     args: &TailArgs,
     count: u64,
     request_timeout: Duration,
@@ -444,7 +444,7 @@ async fn print(
                     count == 0 && left <= initial_end && !matches!(args.from, Some(StartPosition::Offset(_)));
                 let next =
                     last_sequence.max(initial_producer_state.filter(|_| tail.position() >= initial_end));
-                if !may_restart && !continues_without_gap(client, &filter, next, left).await? {
+                if !may_restart && !has_no_gap_after_trim(client, &filter, next, left).await? {
                     return Err(trimmed_error(&filter, tail.position(), left));
                 }
                 tail = client.tail_filtered(left, filter.clone()).await?;
@@ -466,7 +466,7 @@ async fn print(
 
 /// Returns whether a trim removed no unread records of the filter's single producer. `next` is the producer id and
 /// sequence number that the reader expects next, and `first` is the log's first offset after the trim.
-async fn continues_without_gap(
+async fn has_no_gap_after_trim(
     client: &Client,
     filter: &RecordFilter,
     next: Option<(ProducerId, Sequence)>,
@@ -479,8 +479,9 @@ async fn continues_without_gap(
     let end = client.bounds(filter.topic.as_deref()).await?.end;
     let mut all = client.tail_filtered(first, RecordFilter { keys: None, ..filter.clone() }).await?;
     let following = all.next_batch_before(end).await?;
-    Ok(following
-        .is_some_and(|it| (it.batch.producer(), it.batch.first_sequence().plus(it.skip.into())) == next))
+    Ok(following.is_some_and(|it| {
+        (it.batch.producer(), it.batch.first_sequence().plus(it.records_to_skip.into())) == next
+    }))
 }
 
 /// Returns the error for a reader that may have missed the records between two offsets because of a trim.

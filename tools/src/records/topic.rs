@@ -10,7 +10,7 @@ use sequor_cli_common::{
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{self, format_plain_count, format_timestamp},
+        humanize::{self, format_timestamp, format_ungrouped_count},
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -259,10 +259,10 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
             TopicCommand::Describe { name, output } => {
                 let topic = find_topic(&client, &name).await?;
                 let erasure = client.topics().erasure(&name).await?;
-                describe_topic(
+                print_topic_details(
                     &topic,
                     erasure,
-                    topic_delaying_erasure(&client, erasure).await.as_ref(),
+                    find_topic_delaying_erasure(&client, erasure).await.as_ref(),
                     output,
                 )
             }
@@ -298,7 +298,7 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
 
 fn confirmation_required_error(what: &str, topic: &TopicInfo) -> CliError {
     let name = sanitize(&topic.name);
-    let records = format_plain_count(topic.record_count(), "record");
+    let records = format_ungrouped_count(topic.record_count(), "record");
     CliExitCode::Usage
         .with_message(format!("the topic {name} was not {what} its {records}. Pass --yes to confirm"))
 }
@@ -347,7 +347,7 @@ const DELAYING_BYTES_MIN: u64 = 4 << 20;
 
 /// Returns the largest topic with its own retention, if such topics may keep old segments on disk. Returns `None` if
 /// the client may not list the topics.
-async fn topic_delaying_erasure(client: &Client, erasure: TopicErasure) -> Option<TopicInfo> {
+async fn find_topic_delaying_erasure(client: &Client, erasure: TopicErasure) -> Option<TopicInfo> {
     if erasure == TopicErasure::Done {
         return None;
     }
@@ -358,15 +358,15 @@ async fn topic_delaying_erasure(client: &Client, erasure: TopicErasure) -> Optio
 }
 
 /// Returns a word for machines and a sentence that say when removed records leave the disks.
-fn explain_erasure(topic: &TopicInfo, erasure: TopicErasure) -> (&'static str, String) {
+fn erasure_status_and_message(topic: &TopicInfo, erasure: TopicErasure) -> (&'static str, String) {
     let stays = "removed records stay on disk and in new backups";
     match erasure {
         TopicErasure::Done if topic.first == Offset(0) => ("done", "no record was removed".to_owned()),
         TopicErasure::Done => ("done", "done: removed records are no longer on disk".to_owned()),
         TopicErasure::Within(ms) => {
             let time = match ms.div_ceil(3_600_000) {
-                hours @ ..=48 => format_plain_count(hours, "hour"),
-                hours => format_plain_count(hours.div_ceil(24), "day"),
+                hours @ ..=48 => format_ungrouped_count(hours, "hour"),
+                hours => format_ungrouped_count(hours.div_ceil(24), "day"),
             };
             ("scheduled", format!("{stays} for up to about {time}"))
         }
@@ -387,13 +387,13 @@ fn explain_erasure(topic: &TopicInfo, erasure: TopicErasure) -> (&'static str, S
     }
 }
 
-fn describe_topic(
+fn print_topic_details(
     topic: &TopicInfo,
     erasure: TopicErasure,
     delaying: Option<&TopicInfo>,
     format: OutputFormat,
 ) -> Result<(), CliError> {
-    let (word, sentence) = explain_erasure(topic, erasure);
+    let (word, sentence) = erasure_status_and_message(topic, erasure);
     let delay = delaying.map(|kept| {
         let name = sanitize(&kept.name);
         let size = humanize::format_bytes(kept.bytes);

@@ -25,7 +25,7 @@ use sequor_client::{
 };
 use tokio::time::sleep;
 
-use crate::admin::check::{self, disk_space::describe_holder};
+use crate::admin::check::{self, disk_space::pin_holder_name_and_advice};
 
 /// Interval between polls of the brokers.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -86,9 +86,9 @@ impl UnprocessedArgs {
         &self,
         trimmed: Result<TrimResult, ConsumerError>,
     ) -> Result<Offset, CliError> {
-        let TrimResult { first, unprocessed, .. } = trimmed.map_err(trim_failure)?;
+        let TrimResult { first, unprocessed, .. } = trimmed.map_err(trim_error_with_hint)?;
         if self.keep_unread {
-            unprocessed.iter().for_each(|kept| print_wait_notice(&describe_retained(kept)));
+            unprocessed.iter().for_each(|kept| print_wait_notice(&describe_retained_records(kept)));
         }
         Ok(first)
     }
@@ -101,17 +101,17 @@ pub(crate) async fn run(args: TrimArgs, global: &GlobalArgs) -> Result<(), CliEr
     let work = async {
         // Clamp to the end offset: no group can miss records that do not exist yet.
         let before = Offset(args.before).min(client.end().await?.end);
-        let initial = fetch_progress(&client).await?;
+        let initial = fetch_progress_by_broker(&client).await?;
         let first = args
             .unprocessed
             .report_trim_result(client.cluster().trim_log_with(before, args.unprocessed.policy()).await)?;
         output.push_line(&first.to_string());
         output.flush().await?;
         if !args.no_wait {
-            let brokers = wait_for_space(&client, deadline).await?;
-            brokers
-                .iter()
-                .for_each(|(id, broker)| print_wait_notice(&broker.describe_freed(*id, initial.get(id))));
+            let brokers = wait_for_segment_deletion(&client, deadline).await?;
+            brokers.iter().for_each(|(id, broker)| {
+                print_wait_notice(&broker.describe_freed_space(*id, initial.get(id)));
+            });
         }
         Ok(())
     };
@@ -121,7 +121,7 @@ pub(crate) async fn run(args: TrimArgs, global: &GlobalArgs) -> Result<(), CliEr
 }
 
 /// Converts an error from trimming into a failure that names the flags for unprocessed records.
-fn trim_failure(error: ConsumerError) -> CliError {
+fn trim_error_with_hint(error: ConsumerError) -> CliError {
     match error {
         ConsumerError::Unprocessed(_) => CliExitCode::Precondition.with_message(format!(
             "{error}. --keep-unread keeps those records, --yes deletes them anyway, and `sequor consumer delete` \
@@ -131,11 +131,11 @@ fn trim_failure(error: ConsumerError) -> CliError {
     }
 }
 
-fn describe_retained(
+fn describe_retained_records(
     UnprocessedRecords { group, first_offset: position, .. }: &UnprocessedRecords,
 ) -> String {
     let name = sanitize(&group.name);
-    let group_name = sanitize(group.base_name());
+    let group_name = sanitize(group.parent_or_own_name());
     format!(
         "the records from offset {position} on are kept for the consumer group {name}. `sequor consumer delete \
          {group_name}` removes a group that is no longer needed"
@@ -154,7 +154,7 @@ struct TrimProgress {
 
 impl TrimProgress {
     /// Describes how much space the broker has freed, and why it retains older segments.
-    fn describe_freed(&self, id: u64, initial: Option<&Self>) -> String {
+    fn describe_freed_space(&self, id: u64, initial: Option<&Self>) -> String {
         // The counter restarts at 0 when the broker restarts.
         let removed_before = initial.map_or(0, |initial| initial.removed_bytes);
         let freed = self.removed_bytes.checked_sub(removed_before).unwrap_or(self.removed_bytes);
@@ -171,7 +171,7 @@ impl TrimProgress {
         }
 
         for pin in self.retention.pins.iter().filter(|pin| pin.holder != LogPinHolder::Records) {
-            let (holder, advice) = describe_holder(pin.holder);
+            let (holder, advice) = pin_holder_name_and_advice(pin.holder);
             text += &format!(". It keeps {} MiB for {holder}: {advice}", pin.bytes >> 20);
         }
         text
@@ -179,7 +179,7 @@ impl TrimProgress {
 }
 
 /// Requests the progress of all brokers. Brokers that do not respond are omitted.
-async fn fetch_progress(client: &Client) -> Result<BTreeMap<u64, TrimProgress>, CliError> {
+async fn fetch_progress_by_broker(client: &Client) -> Result<BTreeMap<u64, TrimProgress>, CliError> {
     let brokers = cluster_status::KnownBrokers::discover(client, STATUS_TIMEOUT).await?;
     let (rows, healths) = tokio::join!(
         brokers.fetch_status_rows(client, STATUS_TIMEOUT),
@@ -203,7 +203,10 @@ async fn fetch_progress(client: &Client) -> Result<BTreeMap<u64, TrimProgress>, 
 }
 
 /// Waits until every reachable broker has deleted its unneeded segments, or until the deadline.
-async fn wait_for_space(client: &Client, deadline: Instant) -> Result<BTreeMap<u64, TrimProgress>, CliError> {
+async fn wait_for_segment_deletion(
+    client: &Client,
+    deadline: Instant,
+) -> Result<BTreeMap<u64, TrimProgress>, CliError> {
     let started = Instant::now();
     let mut is_logged = false;
     // The commit index at a poll in which no broker was busy. A follower may still have lagged then.
@@ -211,7 +214,7 @@ async fn wait_for_space(client: &Client, deadline: Instant) -> Result<BTreeMap<u
     let mut busy_at = started;
     let mut last_removed_bytes = None;
     loop {
-        let brokers = fetch_progress(client).await?;
+        let brokers = fetch_progress_by_broker(client).await?;
         let is_busy = brokers.values().any(|broker| broker.retention.is_reclaiming);
         let removed_bytes: u64 = brokers.values().map(|broker| broker.removed_bytes).sum();
         if last_removed_bytes.replace(removed_bytes) != Some(removed_bytes) || is_busy {

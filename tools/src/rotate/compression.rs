@@ -68,7 +68,7 @@ impl PendingCompression {
     ///
     /// # Errors
     /// Returns any file system error.
-    pub(super) fn finish(self) -> io::Result<bool> {
+    pub(super) fn replace_original(self) -> io::Result<bool> {
         let Self { original_path: old, original_metadata: before, temp_file: new } = self;
         let state = |it: &Metadata| (it.ino(), it.len(), it.modified().ok());
         let file = new.as_file();
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     /// Starts a compression, with a plain copy in place of `gzip`.
-    fn begin(old: &Path) -> PendingCompression {
+    fn start_fake_compression(old: &Path) -> PendingCompression {
         let (compression, [mut from, mut to]) = PendingCompression::start(old).unwrap();
         io::copy(&mut from, &mut to).unwrap();
         compression
@@ -118,13 +118,13 @@ mod tests {
         fs::write(&old, "lines").unwrap();
         fs::set_permissions(&old, Permissions::from_mode(0o640)).unwrap();
         File::open(&old).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        let frozen = begin(&old);
-        let killed = begin(&old);
+        let frozen = start_fake_compression(&old);
+        let killed = start_fake_compression(&old);
         std::mem::forget(killed);
-        frozen.finish().unwrap_err();
+        frozen.replace_original().unwrap_err();
         assert_eq!(fs::read(&old).unwrap(), b"lines");
 
-        assert!(begin(&old).finish().unwrap());
+        assert!(start_fake_compression(&old).replace_original().unwrap());
         let left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
         assert_eq!(left, [gz_path(&old)]);
         let created = fs::metadata(gz_path(&old)).unwrap();
@@ -136,9 +136,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let old = dir.path().join("shop.log-20261219");
         fs::write(&old, "lines").unwrap();
-        let compression = begin(&old);
+        let compression = start_fake_compression(&old);
         OpenOptions::new().append(true).open(&old).unwrap().write_all(b", and more").unwrap();
-        assert!(!compression.finish().unwrap());
+        assert!(!compression.replace_original().unwrap());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -53,7 +53,7 @@ pub(super) struct RetentionCutoff {
     /// The first period whose files are kept.
     pub(super) first_kept_period: String,
     /// Files modified since this time are kept.
-    pub(super) modified_cutoff: SystemTime,
+    pub(super) keep_modified_since: SystemTime,
 }
 
 impl RetentionCutoff {
@@ -63,7 +63,7 @@ impl RetentionCutoff {
         // Compare only the digits that both period names have, because one may include the hour and the other not.
         let digits = period.len().min(self.first_kept_period.len());
         Ok(period[..digits] < self.first_kept_period[..digits]
-            && fs::metadata(path)?.modified()? < self.modified_cutoff)
+            && fs::metadata(path)?.modified()? < self.keep_modified_since)
     }
 }
 
@@ -222,14 +222,14 @@ impl LogFile<'_> {
 
     /// Returns the uncompressed rotated files, split into those in use and the others. Ignores the `skip_newest` newest
     /// rotated files.
-    pub(super) fn uncompressed_files_by_use(
+    pub(super) fn partition_uncompressed_in_use(
         self,
         skip_newest: usize,
     ) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
         let taken = self.rotated_files()?;
         let plain = taken[..taken.len().saturating_sub(skip_newest)].iter();
         let plain = plain.filter(|path| path.extension().is_none_or(|extension| extension != "gz"));
-        Ok(partition_in_use(plain.cloned().collect()))
+        Ok(partition_open_for_writing(plain.cloned().collect()))
     }
 
     /// Deletes all rotated files except the newest `kept`, and also those older than `oldest`. Returns the files that
@@ -261,7 +261,7 @@ impl LogFile<'_> {
             }
         }
 
-        let (in_use, free) = partition_in_use(old);
+        let (in_use, free) = partition_open_for_writing(old);
         free.iter().try_for_each(fs::remove_file)?;
         Ok(in_use)
     }
@@ -269,7 +269,7 @@ impl LogFile<'_> {
 
 /// Splits the files into those that a process has open for writing, and the others. If several programs share a log,
 /// one may not have reopened it. Only root sees the processes of other users.
-fn partition_in_use(paths: Vec<PathBuf>) -> (Vec<PathBuf>, Vec<PathBuf>) {
+fn partition_open_for_writing(paths: Vec<PathBuf>) -> (Vec<PathBuf>, Vec<PathBuf>) {
     if paths.is_empty() {
         return Default::default();
     }
@@ -434,7 +434,10 @@ mod tests {
             LogFile(&path)
                 .prune_rotated_files(
                     usize::MAX,
-                    Some(&RetentionCutoff { first_kept_period: period.to_owned(), modified_cutoff: written }),
+                    Some(&RetentionCutoff {
+                        first_kept_period: period.to_owned(),
+                        keep_modified_since: written,
+                    }),
                 )
                 .unwrap();
         };
@@ -553,10 +556,10 @@ mod tests {
         fs::write(LogFile(&in_latin_1).rotated_path("20261210"), "").unwrap();
         assert_eq!(LogFile(&in_latin_1).rotated_files().unwrap().len(), 1);
 
-        for old in LogFile(&path).uncompressed_files_by_use(1).unwrap().1 {
+        for old in LogFile(&path).partition_uncompressed_in_use(1).unwrap().1 {
             fs::rename(&old, gz_path(&old)).unwrap();
         }
-        assert_eq!(LogFile(&path).uncompressed_files_by_use(1).unwrap(), Default::default());
+        assert_eq!(LogFile(&path).partition_uncompressed_in_use(1).unwrap(), Default::default());
         assert!(of("shop.log-20261213.gz").exists() && of("shop.log-20261214").exists());
 
         fs::write(of("shop.log-20261213"), "it is compressed already").unwrap();

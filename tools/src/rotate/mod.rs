@@ -132,17 +132,17 @@ pub(crate) struct RotateArgs {
 pub(crate) async fn run(args: RotateArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let mut interruptions = ShutdownSignalListener::listen()?;
-    let rotated_path = interruptions.run_until_signal(acquire_run(&args, &client)).await;
+    let rotated_path = interruptions.run_until_signal(lock_current_run(&args, &client)).await;
     let Ok(Some((run, id))) = rotated_path else {
         client.close_without_flush().await;
         return rotated_path.map(drop);
     };
 
-    let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
+    let supervisor = Supervisor::new(run.lock_validity(), STOP_ON_SIGNAL, global);
     let rotation =
-        LogRotator { args: &args, client: &client, run_id: &id, run: &run, supervisor: &supervisor };
+        LogRotator { args: &args, client: &client, run_id: &id, step_runner: &run, supervisor: &supervisor };
     let done = supervisor.supervise(&mut interruptions, Box::pin(rotation.rotate_all_logs())).await;
-    if supervisor.release_lease(run.release()).await {
+    if supervisor.release_lease(run.release_lock()).await {
         client.close_without_flush().await;
     }
     done
@@ -150,7 +150,7 @@ pub(crate) async fn run(args: RotateArgs, global: &GlobalArgs) -> Result<(), Cli
 
 /// Returns the directories of the logs as bytes. A completed run stores them, so that a later run can detect that the
 /// same name is used for different logs.
-fn log_directories(args: &RotateArgs) -> Vec<u8> {
+fn encode_log_directories(args: &RotateArgs) -> Vec<u8> {
     let parent_dir = |path: &PathBuf| std::path::absolute(path).ok()?.parent().map(Path::to_path_buf);
     let parent_dirs: BTreeSet<_> = args.files.iter().filter_map(parent_dir).collect();
     format!("{parent_dirs:?}").into_bytes()
@@ -168,18 +168,18 @@ async fn current_run_id(args: &RotateArgs, client: &Client) -> Result<String, Cl
 }
 
 /// Acquires the lock for the current period's run. Returns the run and its id, or `None` if it is already done.
-async fn acquire_run(
+async fn lock_current_run(
     args: &RotateArgs,
     client: &Client,
 ) -> Result<Option<(JobStepRunner, String)>, CliError> {
     let mut id = current_run_id(args, client).await?;
     loop {
-        let steps = JobRunHandle::new(client, job_name(args), &id).wait(args.wait.max_wait());
+        let steps = JobRunHandle::new(client, job_name(args), &id).wait_timeout(args.wait.max_wait());
         if is_rotation_done(args, &steps, &id).await? {
             return Ok(None);
         }
 
-        let acquire = async { Ok(steps.run(connection::process_name(), args.ttl).await?) };
+        let acquire = async { Ok(steps.run(connection::default_process_name(), args.ttl).await?) };
         let run =
             cluster_wait_notice::with_outage_notices(client, WaitNoticeDelay::Interactive, acquire).await?;
 
@@ -189,13 +189,13 @@ async fn acquire_run(
         if waited_for == id {
             return Ok(Some((run, id)));
         }
-        let _best_effort = run.release().await;
+        let _best_effort = run.release_lock().await;
     }
 }
 
 /// Returns whether the rotation is already done for this period. Fails if it was done with different logs.
 async fn is_rotation_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> Result<bool, CliError> {
-    let tasks = steps.steps().await?;
+    let tasks = steps.started_steps().await?;
     if !tasks.iter().any(|task| task.name == FINAL_STEP && task.state == TaskState::Done) {
         return Ok(false);
     }
@@ -204,12 +204,12 @@ async fn is_rotation_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> 
     // start, possibly behind a symlink. That does not count as a different set if the previous file is gone, or is also
     // listed.
     let done: BTreeSet<_> = tasks.iter().map(|task| &*task.name).collect();
-    let named: BTreeSet<_> = args.files.iter().map(|path| path_text(&resolve_path(path))).collect();
-    let is_new = |path: &PathBuf| !path.is_symlink() && !done.contains(&*path_text(&resolve_path(path)));
+    let named: BTreeSet<_> = args.files.iter().map(|path| path_text(&resolve_log_path(path))).collect();
+    let is_new = |path: &PathBuf| !path.is_symlink() && !done.contains(&*path_text(&resolve_log_path(path)));
     let is_omitted =
         |step: &&str| !named.contains(*step) && Path::new(step).is_absolute() && Path::new(step).exists();
     let is_other = args.files.iter().any(is_new) && done.iter().any(is_omitted);
-    if is_other || !steps.matches_content(&log_directories(args)).await? {
+    if is_other || !steps.matches_definition(&encode_log_directories(args)).await? {
         return Err(CliExitCode::Precondition.with_message(format!(
             "nothing was rotated: different log files were rotated under the name {} in this period. Use another \
              name for these files",
@@ -222,7 +222,7 @@ async fn is_rotation_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> 
 }
 
 /// Returns the absolute path of a log with symlinks resolved, because the next run may have another working directory.
-fn resolve_path(path: &Path) -> PathBuf {
+fn resolve_log_path(path: &Path) -> PathBuf {
     file_operations::resolve_symlinks(path).unwrap_or_else(|_| path.to_owned())
 }
 
@@ -231,7 +231,7 @@ struct LogRotator<'a> {
     args: &'a RotateArgs,
     client: &'a Client,
     run_id: &'a str,
-    run: &'a JobStepRunner,
+    step_runner: &'a JobStepRunner,
     supervisor: &'a Supervisor,
 }
 
@@ -239,15 +239,15 @@ impl LogRotator<'_> {
     async fn rotate_all_logs(&self) -> Result<(), CliError> {
         let args = self.args;
         let client = self.client;
-        if is_rotation_done(args, self.run.handle(), self.run_id).await? {
+        if is_rotation_done(args, self.step_runner.handle(), self.run_id).await? {
             return Ok(());
         }
 
-        let files: Vec<_> = args.files.iter().map(|path| resolve_path(path)).collect();
+        let files: Vec<_> = args.files.iter().map(|path| resolve_log_path(path)).collect();
         let finish = async |path: &Path, period: &str| self.rotate(path, period).await;
         let UnfinishedRotations {
             rotated_logs: earlier,
-            files_awaiting_command: mut rotated,
+            files_awaiting_post_rotate: mut rotated,
             unfinished_runs,
         } = UnfinishedRotations::load(client, &job_name(args), self.run_id, finish).await?;
 
@@ -258,13 +258,13 @@ impl LogRotator<'_> {
         let mut logs: BTreeSet<_> = files.iter().filter(|path| !is_old(path)).collect();
         let mut any_log_exists = !rotated.is_empty();
         let started: BTreeSet<_> =
-            self.run.handle().steps().await?.into_iter().map(|task| task.name).collect();
+            self.step_runner.handle().started_steps().await?.into_iter().map(|task| task.name).collect();
 
         for path in &logs {
             let has_started = started.contains(&path_text(path));
             any_log_exists |= path.exists() || has_started;
             rotated.extend(
-                self.rotate_step(path, has_started)
+                self.run_rotate_step(path, has_started)
                     .await?
                     .then(|| LogFile(path).rotated_path(period_of_run_id(self.run_id))),
             );
@@ -283,25 +283,25 @@ impl LogRotator<'_> {
 
         // If no log exists, the paths may be wrong, so leave the period incomplete.
         if any_log_exists {
-            if let Some(mut attempt) = self.start_step(FINAL_STEP).await? {
+            if let Some(mut attempt) = self.start_step_unless_done(FINAL_STEP).await? {
                 attempt.report_work(WorkOutcome::Done(TaskResult::Absent)).await?;
             }
-            self.run.complete(&log_directories(args)).await?;
+            self.step_runner.mark_run_complete(&encode_log_directories(args)).await?;
             purge_runs(client, &job_name(args), RUNS_KEPT).await?;
         }
         Ok(())
     }
 
     /// Records the start of a step, unless it is done. Every step of a rotation is safe to repeat.
-    async fn start_step(&self, step: &str) -> Result<Option<TaskAttempt>, CliError> {
+    async fn start_step_unless_done(&self, step: &str) -> Result<Option<TaskAttempt>, CliError> {
         let mut policy = RetryPolicy::default();
-        policy.retries_any = true;
-        let mut attempt = self.run.attempt(step, policy)?;
+        policy.retries_any_failure = true;
+        let mut attempt = self.step_runner.step_attempt(step, policy)?;
         Ok((attempt.next_action().await? == TaskAction::Work).then_some(attempt))
     }
 
     /// Runs the step that rotates one log, unless it is done. Returns false if there was nothing to rotate.
-    async fn rotate_step(&self, path: &Path, has_started: bool) -> Result<bool, CliError> {
+    async fn run_rotate_step(&self, path: &Path, has_started: bool) -> Result<bool, CliError> {
         let step = path_text(path);
         let period = period_of_run_id(self.run_id).to_owned();
         let rotated_path = LogFile(path).rotated_path(&period);
@@ -314,7 +314,7 @@ impl LogRotator<'_> {
             }
 
             let period = period.clone();
-            if self.run_file_op("inspect", path, move |log| log.has_rotated_file(&period)).await? {
+            if self.run_blocking_file_op("inspect", path, move |log| log.has_rotated_file(&period)).await? {
                 return Err(CliExitCode::Error.with_message(format!(
                     "cannot rotate the log file: {} or its .gz already exists, and this rotation did not create \
                      it. Move that file away, or let the program that created it rotate this log for the rest of \
@@ -324,8 +324,8 @@ impl LogRotator<'_> {
             }
         }
 
-        let Some(mut attempt) = self.start_step(&step).await? else {
-            let result = self.run.handle().result(&step).await?.unwrap_or_default();
+        let Some(mut attempt) = self.start_step_unless_done(&step).await? else {
+            let result = self.step_runner.handle().step_result(&step).await?.unwrap_or_default();
             return Ok(!result.bytes.is_empty() || !result.is_complete);
         };
         let rotated = self.rotate(path, &period).await?;
@@ -354,17 +354,17 @@ impl LogRotator<'_> {
                 log.rotate_by_rename(&period, recreate)
             }
         };
-        self.run_file_op("rotate", path, take).await
+        self.run_blocking_file_op("rotate", path, take).await
     }
 
     /// Runs the post-rotation command. An interrupted command runs again, because skipping it would leave the program
     /// writing to its old log.
     async fn run_post_rotate_command(&self, rotated: &[PathBuf]) -> Result<(), CliError> {
         let mut slot = self.supervisor.reserve_slot()?;
-        let Some(mut attempt) = self.start_step(COMMAND_STEP).await? else { return Ok(()) };
+        let Some(mut attempt) = self.start_step_unless_done(COMMAND_STEP).await? else { return Ok(()) };
 
         let names: Vec<_> = rotated.iter().map(|path| path.as_os_str().as_bytes()).collect();
-        let command = self.args.supervision.command(&self.args.command).detach_from_terminal();
+        let command = self.args.supervision.build_command(&self.args.command).detach_from_terminal();
         let reason = match slot
             .run(command.env("SEQUOR_ROTATED", OsStr::from_bytes(&names.join(&b'\n'))))
             .await?
@@ -392,19 +392,19 @@ impl LogRotator<'_> {
             let kept = args.keep.map_or(usize::MAX, |kept| kept as usize);
             let cutoff = cutoff.clone();
             let prune = move |log: LogFile<'_>| log.prune_rotated_files(kept, cutoff.as_ref());
-            in_use.extend(self.run_file_op("delete the rotated files of", path, prune).await?);
+            in_use.extend(self.run_blocking_file_op("delete the rotated files of", path, prune).await?);
         }
 
         for path in logs.iter().filter(|_| args.compress) {
             let left = usize::from(!args.copy);
             let (used, free) = self
-                .run_file_op("list the rotated files of", path, move |log| {
-                    log.uncompressed_files_by_use(left)
+                .run_blocking_file_op("list the rotated files of", path, move |log| {
+                    log.partition_uncompressed_in_use(left)
                 })
                 .await?;
             in_use.extend(used);
             for old in free {
-                in_use.extend((!self.compress(&old).await?).then_some(old));
+                in_use.extend((!self.compress_rotated_file(&old).await?).then_some(old));
             }
         }
 
@@ -424,14 +424,14 @@ impl LogRotator<'_> {
         let then = Duration::from_millis(now_ms).saturating_sub(age);
         let then_ms = i64::try_from(then.as_millis()).unwrap_or(i64::MAX);
         let first_kept_period = self.args.every.current_period_name(&self.args.timezone, then_ms)?;
-        Ok(Some(RetentionCutoff { first_kept_period, modified_cutoff: UNIX_EPOCH + then }))
+        Ok(Some(RetentionCutoff { first_kept_period, keep_modified_since: UNIX_EPOCH + then }))
     }
 
     /// Replaces a rotated file with a compressed one. Returns false if the file was modified in the meantime, and is
     /// kept.
-    async fn compress(&self, old: &Path) -> Result<bool, CliError> {
+    async fn compress_rotated_file(&self, old: &Path) -> Result<bool, CliError> {
         let (compression, [from, to]) =
-            self.run_file_op("compress", old, |old| PendingCompression::start(old.0)).await?;
+            self.run_blocking_file_op("compress", old, |old| PendingCompression::start(old.0)).await?;
         let gzip = SupervisedCommand::new(&["gzip", "-c"]).detach_from_terminal().stdin(from).stdout(to);
         match self.supervisor.reserve_slot()?.run(gzip).await? {
             0 => {}
@@ -441,12 +441,12 @@ impl LogRotator<'_> {
                     .with_message(format!("gzip exited with code {code}, so {old} was not compressed")));
             }
         }
-        self.run_file_op("compress", old, |_| compression.finish()).await
+        self.run_blocking_file_op("compress", old, |_| compression.replace_original()).await
     }
 
     /// Runs a file operation on a blocking thread, so that this thread keeps renewing the lock. No operation starts
     /// after the lock is lost.
-    async fn run_file_op<T: Send + 'static>(
+    async fn run_blocking_file_op<T: Send + 'static>(
         &self,
         action: &'static str,
         path: &Path,

@@ -25,7 +25,10 @@ impl RotationPeriod {
     pub(super) fn current_period_name(self, zone: &str, now_ms: i64) -> Result<String, CronExprError> {
         let calendar = CronExpr::new(self.cron_expression(), zone)?;
         let never = || CronExprError::NeverFires(self.cron_expression().to_owned());
-        let begin = calendar.last(now_ms).and_then(|begin| calendar.format_local(begin)).ok_or_else(never)?;
+        let begin = calendar
+            .last_fire_time(now_ms)
+            .and_then(|begin| calendar.format_local(begin))
+            .ok_or_else(never)?;
         let digits = begin.chars().filter(char::is_ascii_digit);
         Ok(digits.take(if matches!(self, Self::Hour) { 10 } else { 8 }).collect())
     }

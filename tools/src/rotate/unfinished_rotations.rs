@@ -12,7 +12,7 @@ use std::{
 
 use sequor_cli_common::exit_codes::CliError;
 use sequor_client::Client;
-use sequor_jobs::{JobRunHandle, JobRunState, runs};
+use sequor_jobs::{JobRunHandle, JobRunState, list_runs};
 
 use super::{
     file_operations::{LogFile, RotateOutcome},
@@ -28,7 +28,7 @@ pub(super) struct UnfinishedRotations {
     /// The log files that were rotated in earlier periods. The program may use different file names now.
     pub(super) rotated_logs: Vec<PathBuf>,
     /// Rotated files for which the post-rotation command has not succeeded yet.
-    pub(super) files_awaiting_command: Vec<PathBuf>,
+    pub(super) files_awaiting_post_rotate: Vec<PathBuf>,
     /// The runs of past periods that did not complete.
     pub(super) unfinished_runs: Vec<JobRunHandle>,
 }
@@ -44,18 +44,20 @@ impl UnfinishedRotations {
     ) -> Result<Self, CliError> {
         let machine = |id: &str| id.rsplit_once('/').map(|(machine, _)| machine.to_owned());
         let mut backlog = Self::default();
-        for run in runs(client, Some(job)).await? {
+        for run in list_runs(client, Some(job)).await? {
             if run.id == id || machine(&run.id) != machine(id) {
                 continue;
             }
             if run.is_stalled() {
                 let steps = JobRunHandle::new(client, &run.job, &run.id);
                 backlog
-                    .files_awaiting_command
-                    .extend(files_awaiting_command(&steps, period_of_run_id(&run.id), &finish).await?);
+                    .files_awaiting_post_rotate
+                    .extend(find_awaiting_post_rotate(&steps, period_of_run_id(&run.id), &finish).await?);
                 backlog.unfinished_runs.push(steps);
             } else if let JobRunState::Complete { steps, .. } = run.state {
-                backlog.rotated_logs.extend(steps.into_iter().filter_map(|step| log_of_step(&step)));
+                backlog
+                    .rotated_logs
+                    .extend(steps.into_iter().filter_map(|step| log_path_from_step_name(&step)));
             }
         }
         Ok(backlog)
@@ -63,19 +65,19 @@ impl UnfinishedRotations {
 }
 
 /// Returns the files rotated in a period, unless its post-rotation command succeeded.
-async fn files_awaiting_command(
+async fn find_awaiting_post_rotate(
     steps: &JobRunHandle,
     period: &str,
     finish: impl AsyncFn(&Path, &str) -> Result<RotateOutcome, CliError>,
 ) -> Result<Vec<PathBuf>, CliError> {
     let mut files = Vec::new();
-    if steps.result(COMMAND_STEP).await?.is_some() {
+    if steps.step_result(COMMAND_STEP).await?.is_some() {
         return Ok(files);
     }
 
-    for step in steps.steps().await? {
-        let Some(path) = log_of_step(&step.name) else { continue };
-        match steps.result(&step.name).await? {
+    for step in steps.started_steps().await? {
+        let Some(path) = log_path_from_step_name(&step.name) else { continue };
+        match steps.step_result(&step.name).await? {
             Some(result) if result.is_complete && result.bytes.is_empty() => {}
             Some(result) if result.is_complete => files.push(OsString::from_vec(result.bytes.into()).into()),
             Some(_) => files.push(LogFile(&path).rotated_path(period)),
@@ -92,6 +94,6 @@ async fn files_awaiting_command(
 }
 
 /// Returns the path of the log file that a step rotates, or `None` if the step's name is not an absolute path.
-fn log_of_step(step: &str) -> Option<PathBuf> {
+fn log_path_from_step_name(step: &str) -> Option<PathBuf> {
     Some(PathBuf::from(step)).filter(|path| path.is_absolute())
 }

@@ -30,7 +30,7 @@ use tokio::{
 
 use super::{
     descendant_processes::{self, ProcStat},
-    watchdog::{UNKILLABLE_MESSAGE, pid, self_exe, start_error},
+    watchdog::{UNKILLABLE_MESSAGE, pid_from_u32, self_exe, start_error_mapper},
     watchdog_socket::{WatchdogInit, WatchdogLink, WatchdogMessage},
 };
 
@@ -114,7 +114,7 @@ impl SupervisedCommand {
 
     /// Starts the command's watchdog. `lease` holds the TTL and the time until which the lease is known to be valid. A
     /// background task calls `ended` when all processes have exited.
-    pub(super) fn start(
+    pub(super) fn start_under_watchdog(
         self,
         lease: (Duration, TimeSinceBoot),
         context: Option<&Path>,
@@ -123,24 +123,24 @@ impl SupervisedCommand {
         // A schedule that another program has stored may have no command.
         let program =
             self.argv.first().ok_or_else(|| CliExitCode::Error.with_message("the command is empty"))?;
-        let cannot = start_error(program);
+        let cannot = start_error_mapper(program);
         if self.leaves_descendants_running {
             // The daemons of earlier commands have become children of this process. Nothing else reaps them.
             descendant_processes::reap_children(|child| !lock_watchdog_pids().contains(&child.as_raw_pid()));
         }
 
-        let (mut child, link) = self.spawn(lease, context).map_err(cannot)?;
+        let (mut child, link) = self.spawn_watchdog(lease, context).map_err(cannot)?;
         let outputs = OutputPipes { stdout: child.stdout.take(), stderr: child.stderr.take() };
-        let pid = child.id().and_then(pid).expect("the child has not been reaped");
+        let pid = child.id().and_then(pid_from_u32).expect("the child has not been reaped");
         lock_watchdog_pids().insert(pid.as_raw_pid());
         let handle = WatchdogHandle { pid, link: Arc::new(link) };
         let following = handle.clone();
-        let started = ProcStat::find(pid).map(|seen| seen.start_ticks);
+        let started = ProcStat::read_for_pid(pid).map(|seen| seen.start_ticks);
         tokio::spawn(async move { ended(following.wait(child, started).await) });
         Ok((handle, outputs))
     }
 
-    fn spawn(
+    fn spawn_watchdog(
         self,
         (ttl, until): (Duration, TimeSinceBoot),
         context: Option<&Path>,
@@ -158,7 +158,7 @@ impl SupervisedCommand {
             has_terminal: !self.is_detached_from_terminal,
         };
 
-        let (link, other_end) = WatchdogLink::open(init, stdin.as_fd())?;
+        let (link, other_end) = WatchdogLink::open_supervisor_end(init, stdin.as_fd())?;
         let mut watchdog = tokio::process::Command::new(self_exe()?);
         watchdog.arg0("sequor").arg("watchdog").arg(getpid().to_string()).arg("--").args(self.argv);
         watchdog.envs(context.map(|context| ("SEQUOR_CONTEXT", context))).envs(self.env).stdin(other_end);
@@ -220,7 +220,7 @@ impl WatchdogHandle {
 async fn kill_orphans(started: u64) {
     // Do not kill children that are older than the watchdog: a shell may have started them before it exec'ed this
     // program.
-    let is_younger = |child| ProcStat::find(child).is_none_or(|child| child.start_ticks >= started);
+    let is_younger = |child| ProcStat::read_for_pid(child).is_none_or(|child| child.start_ticks >= started);
     let is_orphan = |child: Pid| !lock_watchdog_pids().contains(&child.as_raw_pid()) && is_younger(child);
     let started_at = Instant::now();
 

@@ -30,7 +30,7 @@ impl fmt::Display for ProcStat {
 
 impl ProcStat {
     /// Reads a process from `/proc`. Returns `None` if it does not exist or is hidden.
-    pub(super) fn find(pid: Pid) -> Option<Self> {
+    pub(super) fn read_for_pid(pid: Pid) -> Option<Self> {
         Self::parse(&fs::read(format!("/proc/{pid}/stat")).ok()?)
     }
 
@@ -73,7 +73,7 @@ fn read_child_pids(parent: Pid) -> Vec<Pid> {
 fn all_processes() -> Vec<ProcStat> {
     let names = fs::read_dir("/proc").into_iter().flatten().flatten();
     let names: Vec<_> = names.filter_map(|name| name.file_name().into_string().ok()).collect();
-    parse_pids(names.iter().map(|name| &**name)).filter_map(ProcStat::find).collect()
+    parse_pids(names.iter().map(|name| &**name)).filter_map(ProcStat::read_for_pid).collect()
 }
 
 /// Visits the children of this process that match `filter`, and all of their descendants. Each process is visited as
@@ -99,7 +99,7 @@ fn visit_descendants(filter: impl Fn(Pid) -> bool, mut visit: impl FnMut(Pid)) {
 /// Describes the live children that match `filter`, and their descendants. Returns `None` if there are none.
 pub(super) fn describe_descendants(filter: impl Fn(Pid) -> bool) -> Option<String> {
     let mut all = Vec::new();
-    visit_descendants(filter, |pid| match ProcStat::find(pid) {
+    visit_descendants(filter, |pid| match ProcStat::read_for_pid(pid) {
         Some(process) => all.extend((!process.is_zombie).then(|| process.to_string())),
         None => all.push(format!("process {pid}")),
     });
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!((&*read.name, read.start_ticks, read.is_zombie), ("a) b (c", 987, true));
         assert_eq!(read.to_string(), "a) b (c, process 42");
         assert_eq!(ProcStat::parse(b"42 (cut"), None);
-        let own = ProcStat::find(getpid()).unwrap();
+        let own = ProcStat::read_for_pid(getpid()).unwrap();
         assert!(own.start_ticks > 0 && !own.is_zombie);
     }
 

@@ -39,7 +39,7 @@ pub(super) fn describe_missing_interpreter(program: &OsStr) -> Option<String> {
 }
 
 /// Returns `false` if `exec` certainly finds no executable file for the program.
-pub(crate) fn is_executable(program: &OsStr) -> bool {
+pub(crate) fn may_be_executable(program: &OsStr) -> bool {
     let can_run = |file: &Path| file.is_file() && access(file, Access::EXEC_OK).is_ok();
     exec_candidate_paths(program).is_none_or(|files| files.iter().any(|file| can_run(file)))
 }

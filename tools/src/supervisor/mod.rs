@@ -43,12 +43,12 @@ use std::{
 
 use sequor_cli_common::{
     context_file,
-    exit_codes::{CliError, CliExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, wrap_action_error},
     global_flags::GlobalArgs,
     signals::{ShutdownSignalListener, SignalListener},
     terminal::{
         buffered_stdout,
-        humanize::{format_elapsed, format_plain_count},
+        humanize::{format_elapsed, format_ungrouped_count},
     },
 };
 use sequor_client::{CallError, LeaseValidity};
@@ -68,9 +68,9 @@ use tokio::{
 use self::{boottime_clock::BootClockTimer, command::WatchdogHandle};
 pub(crate) use self::{
     command::{OutputPipes, SupervisedCommand, signal_from_exit_code},
-    exec_not_found_hint::is_executable,
+    exec_not_found_hint::may_be_executable,
     options::{CommandArgs, WaitArgs},
-    output_forwarder::{OUTPUT_DRAIN_TIMEOUT, OutputForwarder, last_line},
+    output_forwarder::{OUTPUT_DRAIN_TIMEOUT, OutputForwarder, last_non_blank_line},
     pseudo_terminal::open_pseudo_terminal,
     watchdog::{WatchdogArgs, command_with_death_signal, exec_command, lock_lost_error, run_watchdog},
 };
@@ -83,7 +83,7 @@ const SPAWN_FAILED: Option<WatchdogExitMessage> = Some(WatchdogExitMessage::Exit
 
 /// The policy for a lease holder that only wraps the user's command: signals are forwarded to the command.
 pub(crate) const FORWARD_SIGNALS: SupervisorConfig =
-    SupervisorConfig { max_slots: usize::MAX, on_signal: SignalPolicy::Forward };
+    SupervisorConfig { max_concurrent_commands: usize::MAX, on_signal: SignalPolicy::Forward };
 /// The policy for a lease holder that runs its own logic, not just one command: a signal stops the holder immediately.
 pub(crate) const STOP_ON_SIGNAL: SupervisorConfig =
     SupervisorConfig { on_signal: SignalPolicy::ShutdownAfter(Duration::ZERO), ..FORWARD_SIGNALS };
@@ -100,15 +100,15 @@ struct SupervisorShared {
     context_path: Option<PathBuf>,
     state: Mutex<SupervisorState>,
     state_changed: Notify,
-    /// Wakes the callers of [`Supervisor::stopping`].
-    stopping: Notify,
+    /// Wakes the callers of [`Supervisor::wait_until_stopping`].
+    stopping_notify: Notify,
 }
 
 #[derive(Debug)]
 struct SupervisorState {
     core: core::Supervisor,
     slots: BTreeMap<core::ConcurrencySlotId, RunningCommand>,
-    rejection: Option<CliError>,
+    access_denied_error: Option<CliError>,
     should_release_lease: bool,
     has_exited: bool,
 }
@@ -141,7 +141,7 @@ impl Supervisor {
         let state = SupervisorState {
             core,
             slots: BTreeMap::new(),
-            rejection: None,
+            access_denied_error: None,
             should_release_lease: false,
             has_exited: false,
         };
@@ -154,7 +154,7 @@ impl Supervisor {
             context_path,
             state: Mutex::new(state),
             state_changed: Notify::new(),
-            stopping: Notify::new(),
+            stopping_notify: Notify::new(),
         }))
     }
 
@@ -175,7 +175,7 @@ impl Supervisor {
         } else {
             &[]
         })?;
-        let alarm = BootClockTimer::new().map_err(cannot_error("set a timer"))?;
+        let alarm = BootClockTimer::new().map_err(wrap_action_error("set a timer"))?;
         let mut driving = pin!(self.run_event_loop(interruptions, others, alarm));
         let done = tokio::select! {
             biased;
@@ -209,14 +209,14 @@ impl Supervisor {
 
     /// Reserves a slot for a command. Returns `None` if the supervisor is stopping or all slots are in use.
     pub(crate) fn try_reserve_slot(&self) -> Option<CommandSlot> {
-        let id = self.step_and_wake(|state, now| state.core.acquire_slot(now))?;
+        let id = self.update_core_and_wake(|state, now| state.core.acquire_slot(now))?;
         Some(CommandSlot { supervisor: self.clone(), id, outcome_rx: None })
     }
 
     /// Stops the supervisor because the cluster denied this lease holder access. All commands are stopped, and the
     /// lease is released.
-    pub(crate) fn stop_on_rejection(&self, rejection: CliError) {
-        self.state().rejection.get_or_insert(rejection);
+    pub(crate) fn stop_on_access_denied(&self, rejection: CliError) {
+        self.state().access_denied_error.get_or_insert(rejection);
         self.handle(SupervisorEvent::Rejected);
     }
 
@@ -226,8 +226,8 @@ impl Supervisor {
     }
 
     /// Waits until the supervisor is stopping.
-    pub(crate) async fn stopping(&self) {
-        let stopping = self.0.stopping.notified();
+    pub(crate) async fn wait_until_stopping(&self) {
+        let stopping = self.0.stopping_notify.notified();
         if self.stop_reason().is_none() {
             stopping.await;
         }
@@ -243,7 +243,7 @@ impl Supervisor {
     pub(crate) fn stop_error(&self) -> CliError {
         match self.stop_reason() {
             Some(SupervisorStopReason::Rejected) => {
-                self.state().rejection.clone().expect("the rejection is stored before the event")
+                self.state().access_denied_error.clone().expect("the rejection is stored before the event")
             }
             Some(SupervisorStopReason::Signal(signal) | SupervisorStopReason::Forced(signal)) => {
                 signals::stopped_by_signal_error(signal)
@@ -263,7 +263,7 @@ impl Supervisor {
     ) {
         let mut lease_validity = self.0.lease_validity.clone();
         loop {
-            self.step(|_, _| ());
+            self.update_core(|_, _| ());
             let next = match &*self.state() {
                 SupervisorState { has_exited: true, .. } => return,
                 state => state.core.next_tick(),
@@ -276,7 +276,7 @@ impl Supervisor {
                 () = alarm.sleep_until(next) => continue,
             };
             self.handle(SupervisorEvent::Signal(
-                signals::from_raw(received.signal),
+                signals::from_os_signal(received.signal),
                 received.is_from_keyboard,
             ));
         }
@@ -287,18 +287,18 @@ impl Supervisor {
     }
 
     fn handle(&self, event: SupervisorEvent) {
-        self.step_and_wake(|state, now| state.core.handle(now, event));
+        self.update_core_and_wake(|state, now| state.core.handle(now, event));
     }
 
-    /// Like [`Supervisor::step`], but also wakes the driver, because the next tick may have moved.
-    fn step_and_wake<T>(&self, update: impl FnOnce(&mut SupervisorState, Duration) -> T) -> T {
+    /// Like [`Supervisor::update_core`], but also wakes the driver, because the next tick may have moved.
+    fn update_core_and_wake<T>(&self, update: impl FnOnce(&mut SupervisorState, Duration) -> T) -> T {
         self.0.state_changed.notify_one();
-        self.step(update)
+        self.update_core(update)
     }
 
     /// Passes the lease's remaining time and the given update to the sans-io supervisor, and executes the resulting
     /// actions.
-    fn step<T>(&self, update: impl FnOnce(&mut SupervisorState, Duration) -> T) -> T {
+    fn update_core<T>(&self, update: impl FnOnce(&mut SupervisorState, Duration) -> T) -> T {
         let mut state = self.state();
         // Read the clock first, so that a pause between the two reads can only shorten the lease.
         let now = boottime_clock::now();
@@ -315,7 +315,7 @@ impl Supervisor {
         }
 
         if state.core.stop_reason().is_some() {
-            self.0.stopping.notify_waiters();
+            self.0.stopping_notify.notify_waiters();
         }
         result
     }
@@ -332,7 +332,7 @@ impl Supervisor {
                 let _receiver_dropped = state.slots.remove(&slot_id).map(|slot| slot.outcome_tx.send(ending));
             }
             SupervisorAction::Warn(warning) => {
-                buffered_stdout::print_notice("sequor", &describe_notice(warning));
+                buffered_stdout::print_notice("sequor", &describe_warning(warning));
             }
             SupervisorAction::ReleaseLease => state.should_release_lease = true,
             SupervisorAction::Exit => state.has_exited = true,
@@ -340,12 +340,12 @@ impl Supervisor {
     }
 }
 
-fn describe_notice(warning: SupervisorWarning) -> String {
+fn describe_warning(warning: SupervisorWarning) -> String {
     match warning {
         SupervisorWarning::Full(slot_count) => format!(
             "runs are waiting, but this worker is already running {}, the limit of --max-commands. `sequor cron \
              list` shows them, and `sequor cron cancel` stops one that hangs",
-            format_plain_count(slot_count as u64, "command")
+            format_ungrouped_count(slot_count as u64, "command")
         ),
         SupervisorWarning::GracePeriod(Duration::ZERO) => {
             format!(
@@ -362,7 +362,7 @@ fn describe_notice(warning: SupervisorWarning) -> String {
         SupervisorWarning::UnrecordedOutcomes(count) => {
             format!(
                 "exiting without having recorded the outcome of {}",
-                format_plain_count(count as u64, "command")
+                format_ungrouped_count(count as u64, "command")
             )
         }
     }
@@ -387,10 +387,13 @@ impl CommandSlot {
         let supervisor = self.supervisor.clone();
         let shared = &self.supervisor.0;
         let ended = move |report| supervisor.handle(SupervisorEvent::WatchdogExited(id, report));
-        let started = self.supervisor.step_and_wake(|state, now| {
+        let started = self.supervisor.update_core_and_wake(|state, now| {
             let Some(until) = state.core.start_command(now, id, command.timeout) else { return Ok(None) };
-            let started =
-                command.start((shared.lease_validity.ttl(), until), shared.context_path.as_deref(), ended);
+            let started = command.start_under_watchdog(
+                (shared.lease_validity.ttl(), until),
+                shared.context_path.as_deref(),
+                ended,
+            );
             let (watchdog, outputs) = started
                 .inspect_err(|_| state.core.handle(now, SupervisorEvent::WatchdogExited(id, SPAWN_FAILED)))?;
             let (ending, ended) = oneshot::channel();

@@ -26,7 +26,7 @@ pub(crate) struct CommandArgs {
 
 impl CommandArgs {
     /// Creates a command with these options.
-    pub(crate) fn command(self, argv: &[impl AsRef<OsStr>]) -> SupervisedCommand {
+    pub(crate) fn build_command(self, argv: &[impl AsRef<OsStr>]) -> SupervisedCommand {
         SupervisedCommand::new(argv).with_timeout(self.timeout).leave_descendants_running(self.leave_running)
     }
 }

@@ -35,13 +35,17 @@ impl OutputForwarder {
     pub(crate) fn start(outputs: OutputPipes) -> Self {
         let output_tails = <[Arc<Mutex<Vec<u8>>>; 2]>::default();
         let [end_of_stderr, end_of_stdout] = output_tails.clone();
-        let of_stderr = outputs.stderr.map(|from| tokio::spawn(forward(from, StdStream::Err, end_of_stderr)));
-        let of_stdout = outputs.stdout.map(|from| tokio::spawn(forward(from, StdStream::Out, end_of_stdout)));
+        let of_stderr = outputs
+            .stderr
+            .map(|from| tokio::spawn(forward_and_keep_tail(from, StdStream::Err, end_of_stderr)));
+        let of_stdout = outputs
+            .stdout
+            .map(|from| tokio::spawn(forward_and_keep_tail(from, StdStream::Out, end_of_stdout)));
         Self { output_tails, forwarding_tasks: of_stderr.into_iter().chain(of_stdout).collect() }
     }
 
     /// Returns the last line of a command that has exited, preferring stderr. Empty if it printed nothing.
-    pub(crate) async fn last_line(self) -> String {
+    pub(crate) async fn wait_for_last_line(self) -> String {
         let all = async {
             for forwarding in self.forwarding_tasks {
                 let _joined = forwarding.await;
@@ -49,12 +53,18 @@ impl OutputForwarder {
         };
         // Wait briefly for any output that is still in the pipe.
         let _drained = timeout(OUTPUT_DRAIN_TIMEOUT, all).await;
-        let last = |end: &Arc<Mutex<Vec<u8>>>| last_line(&end.lock().unwrap_or_else(PoisonError::into_inner));
+        let last = |end: &Arc<Mutex<Vec<u8>>>| {
+            last_non_blank_line(&end.lock().unwrap_or_else(PoisonError::into_inner))
+        };
         self.output_tails.iter().map(last).find(|line| !line.is_empty()).unwrap_or_default()
     }
 }
 
-async fn forward(mut from: impl AsyncRead + AsFd + Unpin, to: StdStream, end: Arc<Mutex<Vec<u8>>>) {
+async fn forward_and_keep_tail(
+    mut from: impl AsyncRead + AsFd + Unpin,
+    to: StdStream,
+    end: Arc<Mutex<Vec<u8>>>,
+) {
     let mut buffer = vec![0; TAIL_BYTES];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         {
@@ -68,7 +78,7 @@ async fn forward(mut from: impl AsyncRead + AsFd + Unpin, to: StdStream, end: Ar
 }
 
 /// Returns the last non-blank line. Trailing `because:` lines, as `sequor` prints them, are joined to their error.
-pub(crate) fn last_line(printed: &[u8]) -> String {
+pub(crate) fn last_non_blank_line(printed: &[u8]) -> String {
     let text = String::from_utf8_lossy(printed);
     let mut line = String::new();
     for above in text.lines().rev().map(str::trim_end).filter(|line| !line.trim().is_empty()) {
@@ -89,10 +99,10 @@ mod tests {
 
     #[test]
     fn last_line_skips_blank_lines_and_includes_causes() {
-        assert_eq!(last_line(b""), "");
-        assert_eq!(last_line(b"one\ntwo\n\n  \n"), "two");
+        assert_eq!(last_non_blank_line(b""), "");
+        assert_eq!(last_non_blank_line(b"one\ntwo\n\n  \n"), "two");
         let error = b"begun\nsequor: cannot start /bin/reprot\n  because: No such file\n";
-        assert_eq!(last_line(error), "sequor: cannot start /bin/reprot; because: No such file");
-        assert_eq!(last_line(&[b'x'; 1000]).len(), LINE_BYTES);
+        assert_eq!(last_non_blank_line(error), "sequor: cannot start /bin/reprot; because: No such file");
+        assert_eq!(last_non_blank_line(&[b'x'; 1000]).len(), LINE_BYTES);
     }
 }

@@ -7,7 +7,7 @@ use sequor_supervisor::UnixSignal;
 /// Signals that sequor does not use itself, but that a supervised command may use.
 pub(super) const EXTRA_SIGNALS: &[Raw] = &[Raw::QUIT, Raw::USR1, Raw::USR2];
 
-pub(super) fn to_raw(signal: UnixSignal) -> Raw {
+pub(super) fn to_os_signal(signal: UnixSignal) -> Raw {
     match signal {
         UnixSignal::HangUp => Raw::HUP,
         UnixSignal::Interrupt => Raw::INT,
@@ -18,7 +18,7 @@ pub(super) fn to_raw(signal: UnixSignal) -> Raw {
     }
 }
 
-pub(super) fn from_raw(signal: Raw) -> UnixSignal {
+pub(super) fn from_os_signal(signal: Raw) -> UnixSignal {
     match signal {
         Raw::HUP => UnixSignal::HangUp,
         Raw::INT => UnixSignal::Interrupt,
@@ -35,6 +35,6 @@ pub(super) fn stopped_by_signal_error(signal: UnixSignal) -> CliError {
         UnixSignal::HangUp => ShutdownSignal::HungUp.into(),
         UnixSignal::Interrupt => ShutdownSignal::Interrupted.into(),
         UnixSignal::Terminate => ShutdownSignal::Terminated.into(),
-        other => CliError::Code(u8::try_from(128 + to_raw(other).as_raw()).unwrap_or(1)),
+        other => CliError::Code(u8::try_from(128 + to_os_signal(other).as_raw()).unwrap_or(1)),
     }
 }

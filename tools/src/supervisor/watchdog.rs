@@ -70,7 +70,7 @@ pub(crate) fn lock_lost_error() -> CliError {
         .with_message("the lock was lost, and another client may hold it. The command was stopped")
 }
 
-pub(super) fn start_error(program: &OsStr) -> impl Fn(io::Error) -> CliError + use<> {
+pub(super) fn start_error_mapper(program: &OsStr) -> impl Fn(io::Error) -> CliError + use<> {
     let text = format!("cannot start {}", program.display());
     move |error| CliError::from(error).context(&text)
 }
@@ -81,7 +81,7 @@ pub(super) fn self_exe() -> io::Result<PathBuf> {
     Some(PathBuf::from("/proc/self/exe")).filter(|own| own.exists()).ok_or_else(absent)
 }
 
-pub(super) fn pid(id: u32) -> Option<Pid> {
+pub(super) fn pid_from_u32(id: u32) -> Option<Pid> {
     Pid::from_raw(i32::try_from(id).ok()?)
 }
 
@@ -95,9 +95,9 @@ pub(crate) fn command_with_death_signal(argv: &[OsString], has_terminal: bool) -
 }
 
 /// Asks the kernel to send `signal` to this process when its parent dies. Fails if the parent is already gone.
-fn set_death_signal(args: &WatchdogArgs, signal: Signal) -> Result<(), CliError> {
+fn set_parent_death_signal(args: &WatchdogArgs, signal: Signal) -> Result<(), CliError> {
     let bound = set_parent_process_death_signal(Some(signal));
-    if bound.is_err() || getppid() != pid(args.parent) {
+    if bound.is_err() || getppid() != pid_from_u32(args.parent) {
         return Err(lock_lost_error());
     }
     Ok(())
@@ -105,9 +105,9 @@ fn set_death_signal(args: &WatchdogArgs, signal: Signal) -> Result<(), CliError>
 
 pub(crate) fn exec_command(args: &WatchdogArgs) -> Result<(), CliError> {
     let (program, rest) = args.command.split_first().expect("clap requires a command");
-    set_death_signal(args, Signal::KILL)?;
+    set_parent_death_signal(args, Signal::KILL)?;
     if args.no_terminal {
-        setsid().map_err(io::Error::from).map_err(start_error(program))?;
+        setsid().map_err(io::Error::from).map_err(start_error_mapper(program))?;
     }
 
     let mut source = Command::new(program).args(rest).exec();
@@ -117,14 +117,14 @@ pub(crate) fn exec_command(args: &WatchdogArgs) -> Result<(), CliError> {
     }
 
     // Use the shell's exit codes, so that the caller does not mistake a failure to start for a result of the command.
-    let _reported = start_error(program)(source).print_to_stderr("sequor");
+    let _reported = start_error_mapper(program)(source).print_to_stderr("sequor");
     Err(CliError::Code(if is_absent { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }))
 }
 
 pub(crate) async fn run_watchdog(args: &WatchdogArgs) -> Result<(), CliError> {
-    let cannot = start_error(&args.command[0]);
+    let cannot = start_error_mapper(&args.command[0]);
     let _ignored_signals = (ShutdownSignalListener::listen()?, SignalListener::new(signals::EXTRA_SIGNALS)?);
-    set_death_signal(args, Signal::CONT)?;
+    set_parent_death_signal(args, Signal::CONT)?;
 
     // Set the name that `top` shows, so that `pkill -9 sequor` does not match the watchdog.
     let _best_effort = rustix::thread::set_name(c"lease-watchdog");
@@ -132,7 +132,7 @@ pub(crate) async fn run_watchdog(args: &WatchdogArgs) -> Result<(), CliError> {
     let mut children = signal(SignalKind::child()).map_err(&cannot)?;
     let timer = BootClockTimer::new().map_err(&cannot)?;
 
-    let (link, init, stdin) = WatchdogLink::accept().map_err(&cannot)?;
+    let (link, init, stdin) = WatchdogLink::open_watchdog_end().map_err(&cannot)?;
     let mut driver = WatchdogDriver {
         core: Watchdog::new(init.ttl, init.until, init.leaves_running),
         link,
@@ -143,7 +143,7 @@ pub(crate) async fn run_watchdog(args: &WatchdogArgs) -> Result<(), CliError> {
         is_orphaned: false,
     };
 
-    while driver.run_iteration().is_none() {
+    while driver.process_pending_events().is_none() {
         tokio::select! {
             _ = children.recv() => {}
             message = driver.link.recv(), if !driver.is_orphaned => driver.handle_message(message),
@@ -168,8 +168,9 @@ struct WatchdogDriver<'a> {
 impl WatchdogDriver<'_> {
     fn handle_message(&mut self, message: Option<SupervisorMessage>) {
         // A command that creates its own process group, such as `timeout`, does not receive signals from the terminal.
-        let has_left_foreground =
-            || self.command_pid.and_then(ProcStat::find).is_some_and(|command| !command.is_in_foreground);
+        let has_left_foreground = || {
+            self.command_pid.and_then(ProcStat::read_for_pid).is_some_and(|command| !command.is_in_foreground)
+        };
         let message = message.map(|message| match message {
             SupervisorMessage::Signal { signal, is_delivered: true } => {
                 SupervisorMessage::Signal { signal, is_delivered: !has_left_foreground() }
@@ -182,7 +183,7 @@ impl WatchdogDriver<'_> {
 
     /// Processes all pending events, and executes the resulting actions. Returns the watchdog's exit message once it
     /// has been sent, and `None` until then.
-    fn run_iteration(&mut self) -> Option<WatchdogExitMessage> {
+    fn process_pending_events(&mut self) -> Option<WatchdogExitMessage> {
         // Reap first: a command that exited before a message arrived counts as having exited on its own.
         self.reap_children();
         while !self.is_orphaned
@@ -195,7 +196,7 @@ impl WatchdogDriver<'_> {
         while let Some(action) = self.core.poll_action() {
             match action {
                 WatchdogAction::Start => self.start_command(),
-                WatchdogAction::Signal(signal) => self.signal_command(signals::to_raw(signal)),
+                WatchdogAction::Signal(signal) => self.signal_command(signals::to_os_signal(signal)),
                 WatchdogAction::TerminateAll => self.signal_all(Signal::TERM),
                 WatchdogAction::ContinueAll => self.signal_all(Signal::CONT),
                 WatchdogAction::KillAll => self.signal_all(Signal::KILL),
@@ -228,9 +229,9 @@ impl WatchdogDriver<'_> {
         let started = command_with_death_signal(self.argv, self.has_terminal)
             .and_then(|mut command| command.stdin(stdin).spawn());
         match started {
-            Ok(command) => self.command_pid = pid(command.id()),
+            Ok(command) => self.command_pid = pid_from_u32(command.id()),
             Err(error) => {
-                let _reported = start_error(&self.argv[0])(error).print_to_stderr("sequor");
+                let _reported = start_error_mapper(&self.argv[0])(error).print_to_stderr("sequor");
                 self.core.handle(now(), WatchdogEvent::CommandExited(EXIT_NOT_EXECUTABLE));
                 self.core.handle(now(), WatchdogEvent::AllExited);
             }

@@ -49,7 +49,10 @@ pub(super) struct WatchdogLink(AsyncFd<OwnedFd>);
 impl WatchdogLink {
     /// Creates the socket and sends the first message. Returns the holder's end, and the descriptor for the watchdog's
     /// stdin.
-    pub(super) fn open(init: WatchdogInit, stdin: BorrowedFd<'_>) -> io::Result<(Self, OwnedFd)> {
+    pub(super) fn open_supervisor_end(
+        init: WatchdogInit,
+        stdin: BorrowedFd<'_>,
+    ) -> io::Result<(Self, OwnedFd)> {
         let (own, other) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -61,7 +64,7 @@ impl WatchdogLink {
     }
 
     /// Opens the watchdog's end. Also returns the first message, and the descriptor for the command's stdin.
-    pub(super) fn accept() -> io::Result<(Self, WatchdogInit, OwnedFd)> {
+    pub(super) fn open_watchdog_end() -> io::Result<(Self, WatchdogInit, OwnedFd)> {
         let socket = io::stdin().as_fd().try_clone_to_owned()?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut rights = RecvAncillaryBuffer::new(&mut space);

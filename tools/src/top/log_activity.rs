@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sequor_cli_common::{
-    cluster_status::extend_by_round_trips,
+    cluster_status::timeout_plus_round_trips,
     exit_codes::{CliError, CliExitCode},
     terminal::sanitize::printable_excerpt,
 };
@@ -39,7 +39,7 @@ pub(super) struct LogActivity {
 
 impl LogActivity {
     /// Reads the producers and the topics, which need the same ACL rule.
-    pub(super) async fn read_producers_and_topics(&mut self, client: &Client) {
+    pub(super) async fn refresh_producers_and_topics(&mut self, client: &Client) {
         let read = async {
             let topics = client.call(ListTopicsRequest { from: String::new(), limit: ROWS_MAX }).await?;
             self.topics = topics.topics;
@@ -51,11 +51,12 @@ impl LogActivity {
                 None => self.producers.is_empty().then(|| "no producers".to_owned()),
             })
         };
-        self.missing_producers_reason = read_with_error_note(client, read, "producers", "read state").await;
+        self.missing_producers_reason =
+            read_or_describe_failure(client, read, "producers", "read state").await;
     }
 
     /// Reads the records that were appended since the last call, up to the limit.
-    pub(super) async fn read_records(&mut self, client: &Client) {
+    pub(super) async fn refresh_newest_records(&mut self, client: &Client) {
         let read = async {
             let log = client.end().await?;
             let first = Offset(log.end.0.saturating_sub(RECORDS_MAX)).max(log.first);
@@ -72,18 +73,18 @@ impl LogActivity {
             self.newest_records = records;
             Ok(None)
         };
-        self.records_error = read_with_error_note(client, read, "records", "read log").await;
+        self.records_error = read_or_describe_failure(client, read, "records", "read log").await;
     }
 }
 
 /// Runs a read with a timeout. Returns its note, or describes its failure. `rule` is the ACL rule that the read needs.
-async fn read_with_error_note(
+async fn read_or_describe_failure(
     client: &Client,
     read: impl Future<Output = Result<Option<String>, CliError>>,
     noun: &str,
     rule: &str,
 ) -> Option<String> {
-    match timeout(extend_by_round_trips(client, READ_TIMEOUT), read).await {
+    match timeout(timeout_plus_round_trips(client, READ_TIMEOUT), read).await {
         Ok(Ok(note)) => note,
         Ok(Err(CliError::Message { exit: CliExitCode::NotAllowed, .. })) => {
             Some(format!("{noun}: requires the ACL rule `{rule}`"))

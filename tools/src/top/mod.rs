@@ -22,7 +22,7 @@ use std::{
 use sequor_cli_common::{
     cluster_monitor::{ClusterOverview, OverviewPoller},
     connection,
-    exit_codes::{CliError, cannot_error},
+    exit_codes::{CliError, wrap_action_error},
     global_flags::{GlobalArgs, OutputFormat},
     signals::ShutdownSignalListener,
     terminal::buffered_stdout,
@@ -69,7 +69,7 @@ pub(crate) async fn run(args: TopArgs, global: &GlobalArgs) -> Result<(), CliErr
         format => {
             let mut activity = LogActivity::default();
             let (overview, ()) =
-                tokio::join!(poller.poll_with_rates(), activity.read_producers_and_topics(&client));
+                tokio::join!(poller.poll_with_rates(), activity.refresh_producers_and_topics(&client));
             print(overview, &activity, format.unwrap_or(OutputFormat::Table))
         }
     };
@@ -105,8 +105,8 @@ async fn run_interactive(client: &Client, mut poller: OverviewPoller) -> Result<
     let reading = async {
         let mut activity = LogActivity::default();
         loop {
-            activity.read_producers_and_topics(client).await;
-            activity.read_records(client).await;
+            activity.refresh_producers_and_topics(client).await;
+            activity.refresh_newest_records(client).await;
             activity_tx.send_replace(activity.clone());
             sleep(ACTIVITY_INTERVAL).await;
         }
@@ -123,7 +123,7 @@ async fn run_interactive(client: &Client, mut poller: OverviewPoller) -> Result<
             tokio::select! {
                 _ = overview_rx.changed() => {}
                 _ = activity_rx.changed() => {}
-                input = terminal.next_event() => match input.map_err(cannot_error("read from the terminal"))? {
+                input = terminal.next_event() => match input.map_err(wrap_action_error("read from the terminal"))? {
                     TerminalEvent::Resized => {}
                     TerminalEvent::Key(KeyAction::Suspend) => terminal.suspend().await?,
                     TerminalEvent::Key(key) if view.handle_key(key, &overview_rx.borrow(), &activity_rx.borrow()) => {}

@@ -66,8 +66,8 @@ pub(super) struct DashboardState {
     shows_details: bool,
     shows_help: bool,
     /// The recent values of each row's metric, by row key.
-    chart_samples: BTreeMap<String, VecDeque<f64>>,
-    last_sample_ms: i64,
+    chart_samples_by_row: BTreeMap<String, VecDeque<f64>>,
+    last_sample_at_ms: i64,
 }
 
 impl DashboardState {
@@ -162,17 +162,17 @@ impl DashboardState {
 
     /// Adds the values of a poll to the charts, once per poll. Drops the charts of rows that no longer exist.
     fn record_samples(&mut self, top_tables: &[TopTable], at_ms: i64) {
-        if std::mem::replace(&mut self.last_sample_ms, at_ms) == at_ms {
+        if std::mem::replace(&mut self.last_sample_at_ms, at_ms) == at_ms {
             return;
         }
 
-        let mut old = std::mem::take(&mut self.chart_samples);
+        let mut old = std::mem::take(&mut self.chart_samples_by_row);
         for row in top_tables.iter().flat_map(|table| &table.rows) {
             let Some((_, value)) = row.charted_metric else { continue };
             let mut points = old.remove(&row.key).unwrap_or_default();
             points.push_back(value);
             points.drain(..points.len().saturating_sub(CHART_POINTS_MAX));
-            self.chart_samples.insert(row.key.clone(), points);
+            self.chart_samples_by_row.insert(row.key.clone(), points);
         }
     }
 
@@ -218,7 +218,7 @@ impl DashboardState {
         // Lines that a table needs besides its rows: a blank line, the header and the note.
         let frame = |table: &TopTable| 1 + usize::from(!table.rows.is_empty()) + note(table).len();
         let taken = top_tables.iter().map(frame).sum();
-        let shares = allocate_rows(
+        let shares = allocate_rows_per_table(
             &top_tables.iter().map(|table| table.rows.len()).collect::<Vec<_>>(),
             available_lines.saturating_sub(taken),
         );
@@ -262,7 +262,8 @@ impl DashboardState {
 
     /// Draws the chart of a row's metric, after a blank line.
     fn draw_chart(&self, row: &TopRow, area: Rect, screen: &mut Buffer) {
-        let Some(((name, _), points)) = row.charted_metric.zip(self.chart_samples.get(&row.key)) else {
+        let Some(((name, _), points)) = row.charted_metric.zip(self.chart_samples_by_row.get(&row.key))
+        else {
             return;
         };
         let points = points.iter().skip(points.len().saturating_sub(area.width.into()));
@@ -368,7 +369,7 @@ fn to_terminal_style(tone: RowStyle) -> Style {
 
 /// Returns how many rows each table shows within `available_lines` lines. The brokers have priority, but every
 /// non-empty table gets one row.
-fn allocate_rows(rows: &[usize], available_lines: usize) -> Vec<usize> {
+fn allocate_rows_per_table(rows: &[usize], available_lines: usize) -> Vec<usize> {
     let mut shares: Vec<_> = rows.iter().map(|rows| *rows.min(&1)).collect();
     shares[0] = rows[0].min(shares[0] + available_lines.saturating_sub(shares.iter().sum()));
     while shares.iter().sum::<usize>() < available_lines {
@@ -387,7 +388,7 @@ mod tests {
 
     use super::*;
 
-    fn overview(at_ms: i64, lags: &[u64]) -> ClusterOverview {
+    fn sample_overview(at_ms: i64, lags: &[u64]) -> ClusterOverview {
         let group = |(at, lag): (usize, &u64)| ConsumerGroupRow {
             name: format!("g{at:02}"),
             position: 0,
@@ -420,9 +421,9 @@ mod tests {
 
     #[test]
     fn remaining_lines_are_shared_evenly_after_the_brokers() {
-        assert_eq!(allocate_rows(&[3, 50, 2, 50, 0], 13), [3, 4, 2, 4, 0]);
-        assert_eq!(allocate_rows(&[5, 1, 0, 1, 2], 100), [5, 1, 0, 1, 2]);
-        assert_eq!(allocate_rows(&[5, 9, 0, 9, 9], 0), [1, 1, 0, 1, 1]);
+        assert_eq!(allocate_rows_per_table(&[3, 50, 2, 50, 0], 13), [3, 4, 2, 4, 0]);
+        assert_eq!(allocate_rows_per_table(&[5, 1, 0, 1, 2], 100), [5, 1, 0, 1, 2]);
+        assert_eq!(allocate_rows_per_table(&[5, 9, 0, 9, 9], 0), [1, 1, 0, 1, 1]);
     }
 
     #[test]
@@ -434,7 +435,7 @@ mod tests {
     #[test]
     fn selection_follows_its_row_and_stays_visible() {
         let mut view = DashboardState::default();
-        let all = overview(1, &(0..40).collect::<Vec<_>>());
+        let all = sample_overview(1, &(0..40).collect::<Vec<_>>());
         assert!(!draw_to_string(&mut view, &all, 80, 24).contains("g30"));
         assert!((0..31).all(|_| view.handle_key(KeyAction::Down, &all, &LogActivity::default())));
         assert!(draw_to_string(&mut view, &all, 80, 24).contains("g30"));
@@ -446,7 +447,7 @@ mod tests {
         view.handle_key(KeyAction::ToggleDetails, &all, &LogActivity::default());
         assert!(draw_to_string(&mut view, &all, 80, 24).contains("group g30"));
         assert!(
-            draw_to_string(&mut view, &overview(2, &[1]), 80, 24).contains("last commit"),
+            draw_to_string(&mut view, &sample_overview(2, &[1]), 80, 24).contains("last commit"),
             "its group is gone"
         );
         assert!(!view.handle_key(KeyAction::Quit, &all, &LogActivity::default()));
@@ -455,14 +456,14 @@ mod tests {
     #[test]
     fn detail_view_charts_the_lag_at_any_screen_size() {
         let mut view = DashboardState::default();
-        view.handle_key(KeyAction::ToggleDetails, &overview(0, &[0]), &LogActivity::default());
+        view.handle_key(KeyAction::ToggleDetails, &sample_overview(0, &[0]), &LogActivity::default());
         for (at_ms, lag) in [(1, 0), (2, 4), (2, 4), (3, 48)] {
             for (width, height) in [(1, 1), (3, 2), (200, 3)] {
-                draw_to_string(&mut view, &overview(at_ms, &[lag]), width, height);
+                draw_to_string(&mut view, &sample_overview(at_ms, &[lag]), width, height);
             }
         }
 
-        let screen = draw_to_string(&mut view, &overview(3, &[48]), 80, 24);
+        let screen = draw_to_string(&mut view, &sample_overview(3, &[48]), 80, 24);
         assert!(
             screen.contains("at most 48") && screen.contains("\n  █ ") && screen.contains("\n ▄█ "),
             "{screen}"

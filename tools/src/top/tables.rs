@@ -10,7 +10,8 @@ use sequor_cli_common::{
     cluster_status::raft_role_name,
     terminal::{
         humanize::{
-            self, format_coarse_ms, format_coarse_size, format_count, format_thousands, format_timestamp,
+            self, format_coarse_ms, format_coarse_size, format_count_with_noun, format_thousands,
+            format_timestamp,
         },
         sanitize::sanitize,
         table::{RowStyle, Table},
@@ -235,7 +236,7 @@ fn format_relative_time(at_ms: i64, now_ms: i64) -> String {
 }
 
 /// Shortens a long name in the middle, because similar names differ at their start or their end.
-fn abbreviate(name: &str) -> String {
+fn truncate_middle(name: &str) -> String {
     let all: Vec<_> = name.chars().collect();
     let half = NAME_CHARACTERS_MAX / 2;
     if all.len() > NAME_CHARACTERS_MAX {
@@ -315,13 +316,13 @@ fn group_row(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
         ("last commit", format_timestamp(group.committed_ms)),
         ("waiting for", format_coarse_ms(group.waiting_ms)),
         ("members", format_thousands(group.members)),
-        ("dead letters", format_count(group.dead_letters, "record")),
+        ("dead letters", format_count_with_noun(group.dead_letters, "record")),
         ("last error", text_or_dash(group.last_error.clone())),
     ];
 
     let committed = format_relative_time(group.committed_ms.min(now_ms), now_ms);
     let cells = [
-        abbreviate(&group.name),
+        truncate_middle(&group.name),
         lag,
         format_thousands(group.position),
         committed,
@@ -348,7 +349,7 @@ fn topic_row(topic: &TopicInfo, now_ms: i64) -> (TopRow, [String; 6]) {
     ];
 
     let last_write = text_or_dash(last_write_ms.map(|ms| format_relative_time(ms.min(now_ms), now_ms)));
-    let cells = [abbreviate(&name), records, end, size, last_write, retention];
+    let cells = [truncate_middle(&name), records, end, size, last_write, retention];
     let charted_metric = Some(("records", topic.record_count() as f64));
     (TopRow { charted_metric, ..TopRow::new(format!("topic {name}"), RowStyle::Plain, details) }, cells)
 }
@@ -363,10 +364,10 @@ fn producer_row(producer: &ProducerInfo) -> (TopRow, [String; 4]) {
         ("id", producer.id.to_string()),
         ("epoch", epoch.clone()),
         ("next sequence", next.clone()),
-        ("aborted", format_count(producer.aborted_count, "sequence number")),
+        ("aborted", format_count_with_noun(producer.aborted_count, "sequence number")),
         ("state", state.to_owned()),
     ];
-    let cells = [abbreviate(&name), epoch, next, state.to_owned()];
+    let cells = [truncate_middle(&name), epoch, next, state.to_owned()];
     (TopRow::new(format!("producer {name}"), tone, details), cells)
 }
 
@@ -386,7 +387,7 @@ fn lock_row(lock: &LockRow) -> (TopRow, [String; 4]) {
     };
 
     let token = text_or_dash(first.and_then(|first| first.fencing_token).map(|token| token.to_string()));
-    let cells = [abbreviate(&lock.name), token, format_thousands(lock.waiter_count as u64), owner];
+    let cells = [truncate_middle(&lock.name), token, format_thousands(lock.waiter_count as u64), owner];
     let tone = if lock.is_internal { RowStyle::Faint } else { RowStyle::Plain };
     let charted_metric = Some(("waiters", lock.waiter_count as f64));
     (TopRow { charted_metric, ..TopRow::new(format!("lock {}", lock.name), tone, details) }, cells)
@@ -410,7 +411,7 @@ fn schedule_row(schedule: &ScheduleRow, now_ms: i64) -> (TopRow, [String; 4]) {
     ];
 
     let cells = [
-        abbreviate(&schedule.name),
+        truncate_middle(&schedule.name),
         schedule.next_ms.map_or_else(|| "paused".to_owned(), |next_ms| format_relative_time(next_ms, now_ms)),
         text_or_dash(schedule.last_ms.map(|last_ms| format_relative_time(last_ms, now_ms))),
         schedule.state.clone().or_else(|| schedule.last.clone()).unwrap_or_default(),

@@ -15,7 +15,7 @@ use rustix::{
     termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr},
 };
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot_error},
+    exit_codes::{CliError, wrap_action_error},
     signals::SignalListener,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
@@ -71,7 +71,7 @@ pub(super) struct Terminal {
 impl Terminal {
     pub(super) fn enter_full_screen() -> Result<Self, CliError> {
         let signals = SignalListener::new(&[Signal::WINCH, Signal::CONT, Signal::TSTP, Signal::QUIT])?;
-        let modes = tcgetattr(io::stdin()).map_err(cannot_error("read the terminal settings"))?;
+        let modes = tcgetattr(io::stdin()).map_err(wrap_action_error("read the terminal settings"))?;
         let stdin = tokio::io::stdin();
         let pending_keys = VecDeque::new();
         let output = BufferedStdout::new();
@@ -86,7 +86,7 @@ impl Terminal {
             previous_frame,
             use_colour: in_colour,
         };
-        terminal.enter_raw_mode().map_err(cannot_error("switch the terminal to raw mode"))?;
+        terminal.enter_raw_mode().map_err(wrap_action_error("switch the terminal to raw mode"))?;
         Ok(terminal)
     }
 
@@ -104,9 +104,9 @@ impl Terminal {
         self.output.buffer().extend_from_slice(LEAVE_SCREEN.as_bytes());
         self.output.flush().await?;
         tcsetattr(io::stdin(), OptionalActions::Now, &self.original_termios)
-            .map_err(cannot_error("restore the terminal settings"))?;
-        emulate_default_handler(Signal::TSTP.as_raw()).map_err(cannot_error("suspend the process"))?;
-        self.enter_raw_mode().map_err(cannot_error("switch the terminal to raw mode"))
+            .map_err(wrap_action_error("restore the terminal settings"))?;
+        emulate_default_handler(Signal::TSTP.as_raw()).map_err(wrap_action_error("suspend the process"))?;
+        self.enter_raw_mode().map_err(wrap_action_error("switch the terminal to raw mode"))
     }
 
     /// Returns an empty frame with the terminal's current size.

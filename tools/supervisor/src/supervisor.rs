@@ -32,7 +32,7 @@ const SIGKILL_EXIT_CODE: u8 = 137;
 #[derive(Clone, Copy, Debug)]
 pub struct SupervisorConfig {
     /// Maximum number of concurrent commands.
-    pub max_slots: usize,
+    pub max_concurrent_commands: usize,
     /// How to handle SIGTERM, SIGINT and SIGHUP.
     pub on_signal: SignalPolicy,
 }
@@ -212,12 +212,13 @@ impl Supervisor {
             return None;
         }
 
-        if self.slots.len() >= self.config.max_slots {
+        if self.slots.len() >= self.config.max_concurrent_commands {
             if self.slots_full_warned_at.is_none_or(|at| now >= at + FULL_WARNING_INTERVAL) {
                 inject_bug!(NoWarningWhenFull, return None);
                 self.slots_full_warned_at = Some(now);
-                self.actions
-                    .push_back(SupervisorAction::Warn(SupervisorWarning::Full(self.config.max_slots)));
+                self.actions.push_back(SupervisorAction::Warn(SupervisorWarning::Full(
+                    self.config.max_concurrent_commands,
+                )));
             }
             return None;
         }
@@ -241,7 +242,7 @@ impl Supervisor {
         limit: Option<Duration>,
     ) -> Option<TimeSinceBoot> {
         self.tick(now);
-        let is_in_grace = !self.is_lease_lost && self.grace_period_end().is_some_and(|at| now < at);
+        let is_in_grace = !self.is_lease_lost && self.signal_grace_deadline().is_some_and(|at| now < at);
         if self
             .stop_reason()
             .is_some_and(|stop| !(is_in_grace && matches!(stop, SupervisorStopReason::Signal(_))))
@@ -286,9 +287,9 @@ impl Supervisor {
             self.on_lease_lost(now);
         }
 
-        let is_grace_over = self.grace_period_end().is_some_and(|at| now >= at);
+        let is_grace_over = self.signal_grace_deadline().is_some_and(|at| now >= at);
         for slot in self.running_slots() {
-            let Some(command) = self.command(slot) else { continue };
+            let Some(command) = self.command_in_slot(slot) else { continue };
             let is_timed_out = command.deadline.is_some_and(|at| now >= at);
             if command.kill_watchdog_at.take_if(|at| now >= *at).is_some() {
                 self.actions.push_back(SupervisorAction::Kill(slot));
@@ -311,7 +312,7 @@ impl Supervisor {
     pub fn next_tick(&self) -> Option<TimeSinceBoot> {
         let deadlines = |command: &TrackedCommand| match command.termination_reason {
             Some(_) => [command.kill_watchdog_at, None],
-            None => [command.deadline, self.grace_period_end()],
+            None => [command.deadline, self.signal_grace_deadline()],
         };
         let commands = self.slots.values().filter_map(|state| state.command.as_ref());
         let lease = (!self.is_lease_lost).then(|| sigkill_deadline(self.lease_valid_until, self.lease_ttl));
@@ -323,7 +324,7 @@ impl Supervisor {
         self.actions.pop_front()
     }
 
-    fn command(&mut self, slot: ConcurrencySlotId) -> Option<&mut TrackedCommand> {
+    fn command_in_slot(&mut self, slot: ConcurrencySlotId) -> Option<&mut TrackedCommand> {
         self.slots.get_mut(&slot)?.command.as_mut()
     }
 
@@ -332,7 +333,7 @@ impl Supervisor {
     }
 
     /// Returns when the grace period after a signal ends.
-    fn grace_period_end(&self) -> Option<TimeSinceBoot> {
+    fn signal_grace_deadline(&self) -> Option<TimeSinceBoot> {
         match (self.last_termination_signal, self.config.on_signal) {
             (Some((_, at)), SignalPolicy::ShutdownAfter(grace)) => Some(at.saturating_add(grace)),
             _ => None,
@@ -383,7 +384,9 @@ impl Supervisor {
     }
 
     fn terminate(&mut self, slot: ConcurrencySlotId, reason: CommandOutcome) {
-        if let Some(command) = self.command(slot).filter(|command| command.termination_reason.is_none()) {
+        if let Some(command) =
+            self.command_in_slot(slot).filter(|command| command.termination_reason.is_none())
+        {
             command.termination_reason = Some(reason);
             self.actions.push_back(SupervisorAction::Send(slot, SupervisorMessage::Terminate));
         }
@@ -391,7 +394,7 @@ impl Supervisor {
 
     fn kill(&mut self, now: TimeSinceBoot, slot: ConcurrencySlotId, reason: CommandOutcome) {
         let kill_at = self.lease_valid_until.min(now + SCHEDULING_ALLOWANCE);
-        if let Some(command) = self.command(slot).filter(|command| !command.is_kill_requested) {
+        if let Some(command) = self.command_in_slot(slot).filter(|command| !command.is_kill_requested) {
             command.is_kill_requested = true;
             command.kill_watchdog_at = Some(kill_at);
             command.termination_reason.get_or_insert(reason);
@@ -480,8 +483,11 @@ mod tests {
 
     /// Returns a supervisor with one running command and a 20 s lease that is valid until second 20.
     fn started_supervisor(on_signal: SignalPolicy) -> (Supervisor, ConcurrencySlotId) {
-        let mut supervisor =
-            Supervisor::new(SupervisorConfig { max_slots: 1, on_signal }, at_second(20.), at_second(20.));
+        let mut supervisor = Supervisor::new(
+            SupervisorConfig { max_concurrent_commands: 1, on_signal },
+            at_second(20.),
+            at_second(20.),
+        );
         let slot = supervisor.acquire_slot(at_second(0.)).unwrap();
         assert_eq!(supervisor.start_command(at_second(0.), slot, None), Some(at_second(20.)));
         (supervisor, slot)

@@ -102,8 +102,8 @@ pub struct Watchdog {
     lease_valid_until: TimeSinceBoot,
     stage: WatchdogStage,
     /// Why the command is being terminated, and the deadline for SIGKILL. A later renewal does not reset this.
-    termination: Option<(TerminationCause, TimeSinceBoot)>,
-    kill_rounds: Option<KillRounds>,
+    termination_cause_and_deadline: Option<(TerminationCause, TimeSinceBoot)>,
+    sigkill_retries: Option<KillRounds>,
     /// Whether termination was requested. If so, descendants that outlive the command get SIGTERM.
     is_termination_requested: bool,
     next_warning_at: Option<TimeSinceBoot>,
@@ -122,8 +122,8 @@ impl Watchdog {
             leaves_descendants_running,
             lease_valid_until: until,
             stage,
-            termination: None,
-            kill_rounds: None,
+            termination_cause_and_deadline: None,
+            sigkill_retries: None,
             is_termination_requested: false,
             next_warning_at: None,
             actions,
@@ -146,8 +146,9 @@ impl Watchdog {
             WatchdogEvent::CommandExited(code) => {
                 self.stage = WatchdogStage::Exited(code);
                 self.next_warning_at = Some(now + FIRST_WARNING_DELAY);
-                let is_over = self.leaves_descendants_running && self.termination.is_none();
-                inject_bug!(DescendantsStay if self.termination.is_some(), let is_over = true);
+                let is_over =
+                    self.leaves_descendants_running && self.termination_cause_and_deadline.is_none();
+                inject_bug!(DescendantsStay if self.termination_cause_and_deadline.is_some(), let is_over = true);
                 if is_over {
                     self.report_exit(now);
                 } else if self.is_termination_requested || SIGNAL_EXIT_CODES.contains(&code) {
@@ -163,7 +164,7 @@ impl Watchdog {
         let (sigterm_at, sigkill_at) = self.lease_deadlines();
         match self.stage {
             WatchdogStage::Reported => return,
-            WatchdogStage::Waiting if self.termination.is_some() || now >= sigkill_at => {
+            WatchdogStage::Waiting if self.termination_cause_and_deadline.is_some() || now >= sigkill_at => {
                 return self.report_exit(now);
             }
             WatchdogStage::Waiting if now >= sigterm_at => return,
@@ -178,12 +179,12 @@ impl Watchdog {
             self.terminate(now, TerminationCause::LeaseExpiring, sigkill_at);
         }
 
-        if self.next_kill_round_at().is_some_and(|at| now >= at) {
+        if self.next_sigkill_at().is_some_and(|at| now >= at) {
             self.kill(now);
         } else if self.next_warning_at.is_some_and(|at| now >= at) {
             self.next_warning_at = Some(now + WARN_INTERVAL);
             self.actions.extend(
-                self.kill_rounds
+                self.sigkill_retries
                     .is_none()
                     .then_some(WatchdogAction::Warn(WatchdogWarning::DescendantsRunning)),
             );
@@ -197,7 +198,7 @@ impl Watchdog {
         let next = if self.stage == WatchdogStage::Waiting {
             sigkill_at
         } else {
-            self.next_kill_round_at().unwrap_or(sigterm_at)
+            self.next_sigkill_at().unwrap_or(sigterm_at)
         };
         self.next_warning_at.map_or(next, |at| at.min(next))
     }
@@ -215,17 +216,17 @@ impl Watchdog {
     }
 
     /// Returns when the next round of SIGKILL is due.
-    fn next_kill_round_at(&self) -> Option<TimeSinceBoot> {
-        let first = self.termination.map(|(_, at)| at.min(self.lease_deadlines().1));
-        self.kill_rounds.map(|kill_rounds| kill_rounds.next_round_at).or(first)
+    fn next_sigkill_at(&self) -> Option<TimeSinceBoot> {
+        let first = self.termination_cause_and_deadline.map(|(_, at)| at.min(self.lease_deadlines().1));
+        self.sigkill_retries.map(|kill_rounds| kill_rounds.next_round_at).or(first)
     }
 
     fn terminate(&mut self, now: TimeSinceBoot, cause: TerminationCause, kill_at: TimeSinceBoot) {
-        if self.termination.is_some() {
+        if self.termination_cause_and_deadline.is_some() {
             return;
         }
-        self.termination = Some((cause, kill_at));
-        inject_bug!(NoSigkill, self.termination = Some((cause, TimeSinceBoot::MAX)));
+        self.termination_cause_and_deadline = Some((cause, kill_at));
+        inject_bug!(NoSigkill, self.termination_cause_and_deadline = Some((cause, TimeSinceBoot::MAX)));
 
         // Send SIGTERM and SIGCONT only before the lease's SIGKILL deadline. After it, a stopped process must not
         // resume even briefly.
@@ -243,14 +244,15 @@ impl Watchdog {
                 self.actions.push_back(WatchdogAction::TerminateAll);
             }
             WatchdogStage::Waiting if signal.requests_termination() => {
-                self.termination = Some((TerminationCause::Requested, TimeSinceBoot::ZERO));
+                self.termination_cause_and_deadline =
+                    Some((TerminationCause::Requested, TimeSinceBoot::ZERO));
             }
             _ => {}
         }
     }
 
     fn kill(&mut self, now: TimeSinceBoot) {
-        let kill_rounds = self.kill_rounds.get_or_insert(KillRounds {
+        let kill_rounds = self.sigkill_retries.get_or_insert(KillRounds {
             started_at: now,
             next_round_at: now,
             has_warned: false,
@@ -278,11 +280,13 @@ impl Watchdog {
         // suspended.
         let is_in_time = now < self.lease_valid_until;
         inject_bug!(LateSuccess, let is_in_time = true);
-        self.actions.push_back(WatchdogAction::Report(match (self.termination, self.stage) {
-            (Some((cause, _)), _) => WatchdogExitMessage::Terminated(cause),
-            (None, WatchdogStage::Exited(code)) if is_in_time => WatchdogExitMessage::Exited(code),
-            (None, _) => WatchdogExitMessage::Terminated(TerminationCause::LeaseExpiring),
-        }));
+        self.actions.push_back(WatchdogAction::Report(
+            match (self.termination_cause_and_deadline, self.stage) {
+                (Some((cause, _)), _) => WatchdogExitMessage::Terminated(cause),
+                (None, WatchdogStage::Exited(code)) if is_in_time => WatchdogExitMessage::Exited(code),
+                (None, _) => WatchdogExitMessage::Terminated(TerminationCause::LeaseExpiring),
+            },
+        ));
         self.stage = WatchdogStage::Reported;
     }
 }

@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 
 /// Runs a command, asserts that it succeeds, and returns its stdout.
-pub fn ok(command: &mut Command) -> String {
+pub fn run_and_assert_success(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", combined_output(&output));
     String::from_utf8(output.stdout).unwrap()

@@ -47,13 +47,13 @@ impl Databases {
             let psql = postgres.with_file_name("psql");
             let flags = "-XqAt -v ON_ERROR_STOP=1 -U postgres";
             databases.add_database("postgres", &format!("{} {flags} -h {data_dir}", psql.display()));
-            wait_for("PostgreSQL to respond", || databases.try_run("postgres", "SELECT 1;").ok());
+            wait_for("PostgreSQL to respond", || databases.try_execute_in("postgres", "SELECT 1;").ok());
         }
         databases
     }
 
     fn add_database(&self, name: &str, command: &str) {
-        fs::write(self.path().join(name), format!("exec {command}")).unwrap();
+        fs::write(self.scripts_dir().join(name), format!("exec {command}")).unwrap();
     }
 
     /// Returns the data directory, which has the file `sqlite` and the socket of PostgreSQL.
@@ -62,26 +62,26 @@ impl Databases {
     }
 
     /// Returns the directory with one script per database.
-    pub fn path(&self) -> &Path {
+    pub fn scripts_dir(&self) -> &Path {
         self.scripts_dir.path()
     }
 
     /// Returns the names of the available databases.
     pub fn names(&self) -> Vec<String> {
-        let files = fs::read_dir(self.path()).unwrap();
+        let files = fs::read_dir(self.scripts_dir()).unwrap();
         files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
     }
 
     /// Executes `sql` in every database, and returns their outputs.
-    pub fn run(&self, sql: &str) -> Vec<String> {
-        self.names().iter().map(|name| self.try_run(name, sql).unwrap()).collect()
+    pub fn execute_in_all(&self, sql: &str) -> Vec<String> {
+        self.names().iter().map(|name| self.try_execute_in(name, sql).unwrap()).collect()
     }
 
     /// Executes `sql` in one database. Returns its stdout, or its stderr on failure.
-    pub fn try_run(&self, name: &str, sql: &str) -> Result<String, String> {
+    pub fn try_execute_in(&self, name: &str, sql: &str) -> Result<String, String> {
         let mut command = Command::new("sh");
         command
-            .arg(self.path().join(name))
+            .arg(self.scripts_dir().join(name))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());

@@ -7,5 +7,5 @@ pub mod databases;
 pub mod postgres_tls;
 mod wait;
 
-pub use command_output::{combined_output, ok};
+pub use command_output::{combined_output, run_and_assert_success};
 pub use wait::wait_for;

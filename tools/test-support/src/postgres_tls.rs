@@ -17,7 +17,7 @@ use rustix::process::geteuid;
 use crate::{
     combined_output,
     databases::{NOBODY, find_program},
-    ok, wait_for,
+    run_and_assert_success, wait_for,
 };
 
 /// A PostgreSQL server on a local TCP port.
@@ -51,7 +51,7 @@ impl Server {
         }
         let mut initdb = command("initdb");
         initdb.args(["-U", "shop", "--auth=scram-sha-256", "--pwfile=password", "--no-sync", "--no-locale"]);
-        ok(&mut initdb);
+        run_and_assert_success(&mut initdb);
 
         let mut server = command("postgres");
         server

@@ -17,7 +17,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use sequor_cli::local_cluster::cluster::LocalCluster;
-use sequor_cli_common::free_ports::free_addresses;
+use sequor_cli_common::free_ports::reserve_free_addresses;
 use sequor_client::protocol::BrokerId;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -36,7 +36,7 @@ pub(crate) fn sequor() -> Command {
 
 /// Returns free addresses for brokers, in the format of `--listen`.
 pub(crate) fn free_listen_addresses(brokers: usize) -> String {
-    let addresses = free_addresses(brokers).unwrap();
+    let addresses = reserve_free_addresses(brokers).unwrap();
     addresses.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",")
 }
 
@@ -145,7 +145,7 @@ impl Cluster {
         assert!(init_output.status.success(), "{init_output:?}");
 
         let mut brokers = LocalCluster::open(&dir.path().join("made")).unwrap();
-        brokers.set_program(Path::new(env!("CARGO_BIN_EXE_sequor")));
+        brokers.set_broker_binary(Path::new(env!("CARGO_BIN_EXE_sequor")));
         sequor_variables().for_each(|name| brokers.remove_env_var(name));
         Self { brokers, created_broker_count: 3, dir }
     }
@@ -166,7 +166,7 @@ impl Cluster {
     /// Starts a broker that is not running.
     pub(crate) fn launch(&mut self, broker: usize) {
         self.brokers.set_config_override(broker_id_at(broker), "segment_bytes", SEGMENT_BYTES.to_string());
-        self.brokers.launch(broker_id_at(broker)).unwrap();
+        self.brokers.start_broker(broker_id_at(broker)).unwrap();
     }
 
     /// Starts the broker that `member add` or `member replace` has created last. It has the next id.
@@ -197,7 +197,7 @@ impl Cluster {
     /// Kills all brokers with SIGKILL, as simultaneously as possible.
     pub(crate) fn kill_all(&mut self) {
         let all: Vec<_> = (0..self.created_broker_count).map(broker_id_at).collect();
-        self.brokers.kill_all(&all).unwrap();
+        self.brokers.kill_brokers(&all).unwrap();
     }
 
     /// Kills all brokers with SIGKILL, and restarts them in this order while the old processes may still be exiting.

@@ -30,7 +30,7 @@ use super::cluster::{free_listen_addresses, sequor};
 
 /// Returns settings with segments so small that a few entries fill one.
 pub(crate) fn small_segment_settings() -> LogSettings {
-    LogSettings { segment_bytes: 8192, block_bytes_max: 4096, alignment: 512, spare_segments: 1 }
+    LogSettings { segment_bytes: 8192, block_bytes_max: 4096, alignment: 512, spare_segment_count: 1 }
 }
 
 /// The directories of a cluster, as `certs init` creates them.
@@ -153,11 +153,11 @@ impl LogBuilder {
                 BatchLocation { index: self.log.last_index() + 1, at, bytes: effect.encoded_bytes() as u32 };
             at += location.bytes;
             if let EntryEffect::Append(written) = effect {
-                written.assignment.previous = self.last_batch.replace(location);
+                written.leader_assignment.previous = self.last_batch.replace(location);
             }
         }
 
-        entry_effects::encode(
+        entry_effects::encode_entry_data(
             EntryDataHeader { feature_level: 1, log_time_ms: self.log_time_ms, wall_ms: 0 },
             &effects,
         )
@@ -168,7 +168,7 @@ impl LogBuilder {
         let op =
             OpenProducerRequest { name: "p".into(), instance: Instance([5; 16]), expected_epoch: Epoch(0) };
         let stamp = AssignedProducerEpoch { id: ProducerId(1), epoch: Epoch(1) };
-        let data = self.encode_entry(&[EntryEffect::OpenProducer(LoggedOp { op, assignment: stamp })]);
+        let data = self.encode_entry(&[EntryEffect::OpenProducer(LoggedOp { op, leader_assignment: stamp })]);
         self.write_entry(EntryKind::Normal, data);
     }
 
@@ -187,7 +187,7 @@ impl LogBuilder {
         assert!(batch.is_compressed(), "the batch is compressible");
         let stamp = Offset(self.end_offset).into();
         self.end_offset += values.len() as u64;
-        LoggedOp { op: AppendOp::new(batch, Sequence(0)), assignment: stamp }
+        LoggedOp { op: AppendOp::new(batch, Sequence(0)), leader_assignment: stamp }
     }
 
     /// Returns the effect of an append of `values`.
@@ -199,7 +199,7 @@ impl LogBuilder {
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(self.end_offset))).unwrap();
         let stamp = Offset(self.end_offset).into();
         self.end_offset += values.len() as u64;
-        LoggedOp { op: AppendOp::new(batch, Sequence(0)), assignment: stamp }
+        LoggedOp { op: AppendOp::new(batch, Sequence(0)), leader_assignment: stamp }
     }
 }
 

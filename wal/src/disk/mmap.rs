@@ -122,7 +122,7 @@ impl MmapDisk {
         })
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    fn file_path(&self, name: &str) -> PathBuf {
         self.directory.path.join(name)
     }
 
@@ -227,7 +227,7 @@ fn pause_if_low_priority(chunk_duration: Duration, priority: &IoPriority) {
 }
 
 /// Creates a file with this content, and syncs it.
-fn write_file(path: &Path, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
+fn write_and_sync_file(path: &Path, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
     let mut file = BufWriter::with_capacity(WRITE_BYTES, File::create(path)?);
     // One large sync would delay the log's syncs, and so would many small ones, because each commits the file
     // system's journal. So the data is flushed in parts, with pauses, before this thread waits for the final sync.
@@ -266,7 +266,7 @@ impl Disk for MmapDisk {
     fn create(&self, name: &str, bytes: u64, priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
         // Refuse a new segment if it would use the headroom reserved below an OS resource limit. Small files may use
         // that headroom.
-        match RemainingOsResources::measure().remaining_segments(bytes) {
+        match RemainingOsResources::measure().remaining_segment_capacity(bytes) {
             Some((0, OsResource::Files)) if bytes >= FILL_BYTES as u64 => return Err(Errno::MFILE.into()),
             Some((0, _)) if bytes >= FILL_BYTES as u64 => return Err(Errno::NOMEM.into()),
             _ => {}
@@ -276,7 +276,7 @@ impl Disk for MmapDisk {
             self.reserve.refill()?;
         }
 
-        let path = self.path(name);
+        let path = self.file_path(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         let created = zero_fill(&path, &file, bytes, priority).and_then(|()| self.sync_directory());
         created.and_then(|()| self.map_file(name, file)).or_else(|error| {
@@ -287,24 +287,24 @@ impl Disk for MmapDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
-        let file = OpenOptions::new().read(true).write(true).open(self.path(name))?;
+        let file = OpenOptions::new().read(true).write(true).open(self.file_path(name))?;
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
         self.map_file(name, file)
     }
 
     fn open_cached(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
-        self.map_file(name, OpenOptions::new().read(true).write(true).open(self.path(name))?)
+        self.map_file(name, OpenOptions::new().read(true).write(true).open(self.file_path(name))?)
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Bytes>> {
-        fs_helpers::read_small_file(&self.path(name))
+        fs_helpers::read_small_file(&self.file_path(name))
     }
 
     fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
-        let temporary = self.path(&format!("{name}{TEMPORARY_SUFFIX}"));
+        let temporary = self.file_path(&format!("{name}{TEMPORARY_SUFFIX}"));
         self.reserve.retry_with_reserve_if_full(|| {
-            let replaced = write_file(&temporary, chunks, priority)
-                .and_then(|()| fs::rename(&temporary, self.path(name)));
+            let replaced = write_and_sync_file(&temporary, chunks, priority)
+                .and_then(|()| fs::rename(&temporary, self.file_path(name)));
             // A partial file would take the space that the next attempt needs.
             replaced.inspect_err(|_| _ = fs::remove_file(&temporary))
         })?;
@@ -320,12 +320,12 @@ impl Disk for MmapDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.path(from), self.path(to))?;
+        fs::rename(self.file_path(from), self.file_path(to))?;
         self.sync_directory()
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.path(name))?;
+        fs::remove_file(self.file_path(name))?;
         self.sync_directory()
     }
 }
@@ -350,7 +350,7 @@ impl MmapRegion {
     }
 
     /// Writes the chunks, followed by `zeros` zero bytes.
-    fn write(&self, position: u64, chunks: &[Bytes], zeros: usize) -> io::Result<()> {
+    fn write_with_zero_padding(&self, position: u64, chunks: &[Bytes], zeros: usize) -> io::Result<()> {
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         check_range(&self.name, self.bytes(), position, bytes as u64)?;
         let mut slices: Vec<IoSlice<'_>> = chunks.iter().map(|chunk| IoSlice::new(chunk)).collect();
@@ -386,7 +386,7 @@ impl FixedSizeFile for MmapRegion {
     }
 
     fn write_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
-        self.write(position, chunks, 0)
+        self.write_with_zero_padding(position, chunks, 0)
     }
 
     fn append_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
@@ -394,7 +394,11 @@ impl FixedSizeFile for MmapRegion {
         check_range(&self.name, self.bytes(), position, bytes as u64)?;
         let end = position + bytes as u64;
         let page_end = end.next_multiple_of(PAGE_BYTES as u64).min(self.bytes());
-        self.write(position, chunks, usize::try_from(page_end - end).expect("less than a page"))
+        self.write_with_zero_padding(
+            position,
+            chunks,
+            usize::try_from(page_end - end).expect("less than a page"),
+        )
     }
 
     fn sync(&self) -> io::Result<()> {

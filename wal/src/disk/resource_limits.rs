@@ -48,7 +48,7 @@ impl RemainingOsResources {
     /// Returns how many more segments of `bytes` bytes fit, and which resource runs out first. Returns `None` if no
     /// resource is limited.
     #[must_use]
-    pub fn remaining_segments(&self, bytes: u64) -> Option<(u64, OsResource)> {
+    pub fn remaining_segment_capacity(&self, bytes: u64) -> Option<(u64, OsResource)> {
         let each = [
             (self.file_descriptors, self.file_descriptors.saturating_sub(FILES_RESERVE), OsResource::Files),
             (self.memory_maps, self.memory_maps.saturating_sub(MAPPINGS_RESERVE), OsResource::Memory),
@@ -94,21 +94,22 @@ mod tests {
     #[test]
     fn reports_the_resource_that_runs_out_first() {
         let few_files = RemainingOsResources { file_descriptors: 100, memory_maps: 65_530, ..UNLIMITED };
-        assert_eq!(few_files.remaining_segments(64 << 20), Some((68, OsResource::Files)));
+        assert_eq!(few_files.remaining_segment_capacity(64 << 20), Some((68, OsResource::Files)));
         let narrow = RemainingOsResources { address_space_bytes: 1 << 30, ..few_files };
-        assert_eq!(narrow.remaining_segments(64 << 20), Some((7, OsResource::Memory)));
-        assert_eq!(narrow.remaining_segments(8 << 20), Some((63, OsResource::Memory)));
+        assert_eq!(narrow.remaining_segment_capacity(64 << 20), Some((7, OsResource::Memory)));
+        assert_eq!(narrow.remaining_segment_capacity(8 << 20), Some((63, OsResource::Memory)));
         assert_eq!(
-            RemainingOsResources { file_descriptors: 3, ..UNLIMITED }.remaining_segments(8 << 20),
+            RemainingOsResources { file_descriptors: 3, ..UNLIMITED }.remaining_segment_capacity(8 << 20),
             Some((0, OsResource::Files))
         );
-        assert_eq!(UNLIMITED.remaining_segments(8 << 20), None);
+        assert_eq!(UNLIMITED.remaining_segment_capacity(8 << 20), None);
     }
 
     #[test]
     fn current_process_has_limits_and_headroom() {
-        let (segments, _) =
-            RemainingOsResources::measure().remaining_segments(8 << 20).expect("Linux limits mappings");
+        let (segments, _) = RemainingOsResources::measure()
+            .remaining_segment_capacity(8 << 20)
+            .expect("Linux limits mappings");
         assert!(segments > 0);
     }
 }

@@ -73,7 +73,7 @@ impl SpaceReserve {
             // A journaling file system reuses the blocks only after it has committed the truncation.
             file.sync_all()?;
         } else if bytes > before
-            && let Err(error) = extend(&file, before, bytes - before)
+            && let Err(error) = grow_file(&file, before, bytes - before)
         {
             file.set_len(before)?;
             return Err(error);
@@ -83,7 +83,7 @@ impl SpaceReserve {
 }
 
 /// Allocates `bytes` more bytes for a file of `length` bytes.
-fn extend(mut file: &File, length: u64, bytes: u64) -> io::Result<()> {
+fn grow_file(mut file: &File, length: u64, bytes: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), length, bytes) {
         Err(Errno::OPNOTSUPP | Errno::INTR) => {
             file.set_len(length)?;

@@ -34,7 +34,7 @@ impl Disk for VirtualSubdirectory {
     }
 
     fn create(&self, name: &str, bytes: u64, _: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
-        self.disk.create(&self.prefixed_name(name), bytes, &IoPriority::bulk())
+        self.disk.create(&self.prefixed_name(name), bytes, &IoPriority::high_without_zero_fill())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {

@@ -77,7 +77,7 @@ pub(crate) struct BlockHeader {
     /// Term of the entry at `first_index - 1`.
     pub(crate) prev_term: Term,
     /// Chained checksum of the entry at `first_index - 1`.
-    pub(crate) prev_chained_crc: u32,
+    pub(crate) prev_chain: u32,
     /// Highest index synced when the block was written.
     pub(crate) durable_index: Index,
     /// The lower of the commit index and the highest synced index when the block was written.
@@ -112,8 +112,8 @@ pub(crate) struct Block {
 
 impl BlockHeader {
     /// Returns the id of the entry that precedes the block.
-    pub(crate) fn predecessor(&self) -> EntryId {
-        EntryId { index: self.first_index - 1, term: self.prev_term, chained_crc: self.prev_chained_crc }
+    pub(crate) fn prev_entry(&self) -> EntryId {
+        EntryId { index: self.first_index - 1, term: self.prev_term, chained_crc: self.prev_chain }
     }
 
     /// Returns the size of the header and the entries in bytes, without padding.
@@ -133,7 +133,7 @@ impl BlockHeader {
         into.put_u64_le(self.prev_term);
         into.put_u64_le(self.durable_index);
         into.put_u64_le(self.commit_index);
-        into.put_u32_le(self.prev_chained_crc);
+        into.put_u32_le(self.prev_chain);
     }
 
     /// Decodes a header and validates its fields, but not the checksum. `remaining` is the number of bytes left in the
@@ -166,7 +166,7 @@ impl BlockHeader {
             prev_term: u64_at(from, 32),
             durable_index: u64_at(from, 40),
             commit_index: u64_at(from, 48),
-            prev_chained_crc: u32_at(from, 56),
+            prev_chain: u32_at(from, 56),
         };
 
         if header.unpadded_bytes() > remaining {
@@ -257,7 +257,7 @@ pub(crate) fn has_magic(from: &[u8]) -> bool {
 }
 
 /// Decodes and verifies the block at the start of `from`. `from` must extend to the end of the segment.
-pub(crate) fn read(from: &[u8], salt: &ChecksumSalt) -> Result<Block, FormatMismatch> {
+pub(crate) fn decode_and_verify(from: &[u8], salt: &ChecksumSalt) -> Result<Block, FormatMismatch> {
     let Some(head) = from.first_chunk::<HEADER_BYTES>() else {
         return Err(FormatMismatch::new("a block", format!("{} bytes", from.len())));
     };
@@ -281,13 +281,13 @@ pub(crate) fn read(from: &[u8], salt: &ChecksumSalt) -> Result<Block, FormatMism
         let expected = format!("a block with first index {} and checksum {stored:#010x}", header.first_index);
         return Err(FormatMismatch::new(expected, format!("checksum {computed:#010x}")));
     }
-    read_entries(header, body)
+    decode_entries(header, body)
 }
 
 /// Decodes the entries of a block with a valid checksum. Verifies that indexes are contiguous, terms never decrease and
 /// the checksum chain is unbroken.
-fn read_entries(header: BlockHeader, mut body: &[u8]) -> Result<Block, FormatMismatch> {
-    let mut block = Block { header, last_entry: header.predecessor(), term_starts: Vec::new() };
+fn decode_entries(header: BlockHeader, mut body: &[u8]) -> Result<Block, FormatMismatch> {
+    let mut block = Block { header, last_entry: header.prev_entry(), term_starts: Vec::new() };
     for _ in 0..header.entry_count {
         let Some(head) =
             entry::EntryHeader::decode(body).filter(|head| head.encoded_bytes() <= body.len() as u64)
@@ -364,7 +364,7 @@ mod tests {
             segment_id: 3,
             first_index: 5,
             prev_term: start.term,
-            prev_chained_crc: start.chained_crc,
+            prev_chain: start.chained_crc,
             durable_index: 4,
             commit_index: 2,
         };
@@ -376,7 +376,7 @@ mod tests {
         let (header, entries) = sample_block();
         let bytes = encode(&header, &SALT, &entries, 512).concat();
         assert_eq!(bytes.len(), 512);
-        let block = read(&bytes, &SALT).unwrap();
+        let block = decode_and_verify(&bytes, &SALT).unwrap();
         assert_eq!(block.header, header);
         assert_eq!(block.last_entry, EntryId { index: 7, term: 3, chained_crc: entries[2].1 });
         assert_eq!(block.term_starts, [(6, 3)]);
@@ -410,7 +410,7 @@ mod tests {
             ChecksumSalt { segment_id: 4, ..SALT },
             ChecksumSalt { incarnation: [8; 16], ..SALT },
         ] {
-            assert!(read(&bytes, &other).is_err());
+            assert!(decode_and_verify(&bytes, &other).is_err());
         }
     }
 
@@ -421,7 +421,7 @@ mod tests {
         for bit in 0..header.unpadded_bytes() * 8 {
             let mut corrupted = bytes.clone();
             corrupted[usize::try_from(bit / 8).unwrap()] ^= 1 << (bit % 8);
-            assert!(read(&corrupted, &SALT).is_err(), "bit {bit}");
+            assert!(decode_and_verify(&corrupted, &SALT).is_err(), "bit {bit}");
         }
     }
 }

@@ -59,7 +59,7 @@ impl Checkpoint {
 
     /// Returns the total size of the sections in bytes.
     #[must_use]
-    pub fn section_bytes(&self) -> u64 {
+    pub fn total_section_bytes(&self) -> u64 {
         self.sections.iter().map(|section| section.len() as u64).sum()
     }
 
@@ -108,7 +108,7 @@ impl Checkpoint {
     ///
     /// # Errors
     /// Returns [`CheckpointError::File`] if the directory cannot be listed.
-    pub fn list(disk: &dyn Disk) -> Result<Vec<Index>, CheckpointError> {
+    pub fn list_indexes(disk: &dyn Disk) -> Result<Vec<Index>, CheckpointError> {
         let names = disk.list().map_err(|source| MultiSectionFileError::Io {
             operation: "list",
             name: "the data directory".into(),
@@ -124,7 +124,7 @@ impl Checkpoint {
     /// # Errors
     /// Returns [`CheckpointError::File`] if the directory cannot be listed or a file cannot be deleted.
     pub fn prune(disk: &dyn Disk, kept: usize) -> Result<(), CheckpointError> {
-        for index in Self::list(disk)?.into_iter().skip(kept).filter(|index| *index > 0) {
+        for index in Self::list_indexes(disk)?.into_iter().skip(kept).filter(|index| *index > 0) {
             Self::remove(disk, index)?;
         }
         Ok(())
@@ -146,7 +146,7 @@ impl Checkpoint {
     /// Fails if the directory cannot be listed, or if [`Self::load`] fails for that checkpoint. Never falls back to an
     /// older checkpoint.
     pub fn load_latest(disk: &dyn Disk) -> Result<Option<Self>, CheckpointError> {
-        Self::list(disk)?.first().map_or(Ok(None), |index| Self::load(disk, *index))
+        Self::list_indexes(disk)?.first().map_or(Ok(None), |index| Self::load(disk, *index))
     }
 
     /// Loads and verifies the checkpoint at `index`. Returns `None` if it does not exist.

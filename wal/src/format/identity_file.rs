@@ -20,11 +20,11 @@ const INCARNATION: u32 = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerIdentity {
     /// Id of the cluster.
-    pub cluster: [u8; 16],
+    pub cluster_id: [u8; 16],
     /// Id of the cluster's timeline. A restore from a backup starts a new timeline.
-    pub timeline: [u8; 16],
+    pub timeline_id: [u8; 16],
     /// Id of the broker in its cluster, starting at 1.
-    pub broker: u64,
+    pub broker_id: u64,
     /// Random id of this data directory, generated on the first `serve`; `None` until then.
     pub incarnation: Option<[u8; 16]>,
 }
@@ -70,7 +70,7 @@ impl BrokerIdentity {
                 Ok(identity.to_file().save(disk, NAME, &IoPriority::high())?)
             }
             Err(error) => Err(error),
-            Ok(existing) => Err(IdentityFileError::Exists { broker: existing.broker }),
+            Ok(existing) => Err(IdentityFileError::Exists { broker: existing.broker_id }),
         }
     }
 
@@ -88,9 +88,9 @@ impl BrokerIdentity {
         };
         let broker = file.section(BROKER).and_then(|content| <[u8; 8]>::try_from(&content[..]).ok());
         Ok(Self {
-            cluster: id(CLUSTER, "cluster")?,
-            timeline: id(TIMELINE, "timeline")?,
-            broker: broker
+            cluster_id: id(CLUSTER, "cluster")?,
+            timeline_id: id(TIMELINE, "timeline")?,
+            broker_id: broker
                 .map(u64::from_le_bytes)
                 .ok_or(IdentityFileError::Incomplete { field: "broker" })?,
             incarnation: match file.section(INCARNATION) {
@@ -112,7 +112,7 @@ impl BrokerIdentity {
         disk: &dyn Disk,
         incarnation: [u8; 16],
     ) -> Result<(), IdentityFileError> {
-        assert!(self.incarnation.is_none(), "broker {} already has an incarnation", self.broker);
+        assert!(self.incarnation.is_none(), "broker {} already has an incarnation", self.broker_id);
         let with = Self { incarnation: Some(incarnation), ..self.clone() };
         with.to_file().save(disk, NAME, &IoPriority::high())?;
         *self = with;
@@ -122,9 +122,9 @@ impl BrokerIdentity {
     fn to_file(&self) -> MultiSectionFile {
         let section = |id, content: &[u8]| FileSection::new(id, content.to_vec());
         let mut sections = vec![
-            section(CLUSTER, &self.cluster),
-            section(TIMELINE, &self.timeline),
-            section(BROKER, &self.broker.to_le_bytes()),
+            section(CLUSTER, &self.cluster_id),
+            section(TIMELINE, &self.timeline_id),
+            section(BROKER, &self.broker_id.to_le_bytes()),
         ];
         sections.extend(self.incarnation.map(|incarnation| section(INCARNATION, &incarnation)));
         MultiSectionFile { sections }

@@ -59,7 +59,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) segment_id: u64,
     /// Length of the file in bytes.
     pub(crate) file_bytes: u64,
-    pub(crate) cluster: [u8; 16],
+    pub(crate) cluster_id: [u8; 16],
     pub(crate) incarnation: [u8; 16],
 }
 
@@ -112,7 +112,7 @@ impl SegmentHeader {
         bytes.put_u32_le(0);
         bytes.put_u64_le(self.segment_id);
         bytes.put_u64_le(self.file_bytes);
-        bytes.put_slice(&self.cluster);
+        bytes.put_slice(&self.cluster_id);
         bytes.put_slice(&self.incarnation);
         let crc = crc32fast::hash(&bytes);
         bytes.put_u32_le(crc);
@@ -120,7 +120,7 @@ impl SegmentHeader {
     }
 
     /// Decodes and validates the header of the file of segment `id`, whose length is `file_bytes`.
-    pub(crate) fn read(from: &[u8], id: u64, file_bytes: u64) -> DecodedHeader {
+    pub(crate) fn decode(from: &[u8], id: u64, file_bytes: u64) -> DecodedHeader {
         let invalid =
             |expected: String, found: String| DecodedHeader::Invalid(FormatMismatch { expected, found });
         let Some(from) = from.first_chunk::<HEADER_BYTES>() else {
@@ -153,7 +153,7 @@ impl SegmentHeader {
             alignment: u32_at(from, 8),
             segment_id: u64_at(from, 16),
             file_bytes: u64_at(from, 24),
-            cluster: from[CLUSTER_OFFSET..][..16].try_into().expect("a slice of sixteen"),
+            cluster_id: from[CLUSTER_OFFSET..][..16].try_into().expect("a slice of sixteen"),
             incarnation: from[INCARNATION_OFFSET..][..16].try_into().expect("a slice of sixteen"),
         };
         if header.segment_id != id || header.file_bytes != file_bytes {
@@ -197,7 +197,7 @@ pub(crate) fn parse_file_name(name: &str) -> Option<u64> {
 impl CorruptionDetails {
     /// Returns whether the corruption is in a log segment, as opposed to a metadata file such as a checkpoint.
     #[must_use]
-    pub fn is_in_log(&self) -> bool {
+    pub fn is_in_segment(&self) -> bool {
         parse_file_name(&self.file).is_some()
     }
 }
@@ -224,7 +224,7 @@ pub(crate) fn read_whole_file(handle: &dyn FixedSizeFile, buffer: &mut Vec<u8>) 
 
 /// Finds the blocks of a segment. `bytes` is the whole file. After a fault, the scan continues sector by sector to
 /// determine whether a valid block follows.
-pub(crate) fn scan(header: &SegmentHeader, bytes: &[u8]) -> SegmentScan {
+pub(crate) fn scan_blocks(header: &SegmentHeader, bytes: &[u8]) -> SegmentScan {
     let mut scan = SegmentScan {
         segment_id: header.segment_id,
         items: Vec::new(),
@@ -241,10 +241,10 @@ pub(crate) fn scan(header: &SegmentHeader, bytes: &[u8]) -> SegmentScan {
         }
 
         let salt = ChecksumSalt { incarnation: header.incarnation, segment_id: header.segment_id, position };
-        match block::read(from, &salt) {
+        match block::decode_and_verify(from, &salt) {
             Ok(block) => {
                 if let Some(mismatch) = gap.take() {
-                    scan.push_fault(mismatch, true);
+                    scan.push_invalid_block(mismatch, true);
                 }
                 scan.valid_end_position =
                     block::align_up(position + block.header.unpadded_bytes(), header.alignment);
@@ -260,7 +260,7 @@ pub(crate) fn scan(header: &SegmentHeader, bytes: &[u8]) -> SegmentScan {
 
     let rest = &bytes[usize::try_from(scan.valid_end_position).expect("the segment is in memory")..];
     if let Some(mismatch) = gap.filter(|_| !is_zero(rest)) {
-        scan.push_fault(mismatch, false);
+        scan.push_invalid_block(mismatch, false);
     }
     scan
 }
@@ -286,7 +286,7 @@ impl SegmentScan {
         self.items.iter().filter_map(last).max()
     }
 
-    fn push_fault(&mut self, mismatch: FormatMismatch, proven: bool) {
+    fn push_invalid_block(&mut self, mismatch: FormatMismatch, proven: bool) {
         let FormatMismatch { expected, found } = mismatch;
         let corruption = CorruptionDetails {
             file: file_name(self.segment_id),

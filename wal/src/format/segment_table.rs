@@ -255,7 +255,7 @@ impl SegmentTable {
         for (name, id) in
             crate::recovery::segment_scan::segment_names_and_ids(names).take_while(|(_, id)| *id <= end)
         {
-            scanner.check_no_gap(id)?;
+            scanner.advance_and_check_no_gap(id)?;
             // The oldest segments may have been trimmed since the table was built.
             while let Some(row) = rows.next_if(|row| row.segment_id < id) {
                 start = row.last_entry;
@@ -296,7 +296,7 @@ impl SegmentTable {
 
             let mut terms = self.terms.clone();
             terms.trim_before(start.index);
-            scanner.replay = LogReplay::resume(
+            scanner.replay = LogReplay::resume_after_segment_table(
                 trimmed_to,
                 (start, last.last_entry, self.highest_term_entry),
                 terms,
@@ -345,11 +345,11 @@ impl SegmentRow {
             alignment: self.alignment,
             segment_id: self.segment_id,
             file_bytes: self.file_bytes,
-            cluster: owner.cluster,
+            cluster_id: owner.cluster_id,
             incarnation: owner.incarnation,
         };
 
-        match SegmentHeader::read(&head, self.segment_id, handle.bytes()) {
+        match SegmentHeader::decode(&head, self.segment_id, handle.bytes()) {
             // A repaired segment has a different size.
             DecodedHeader::Valid(header)
                 if SegmentHeader { file_bytes: self.file_bytes, ..header } == expected =>
@@ -378,9 +378,9 @@ impl SegmentRow {
 
         let mut sparse_index = Vec::new();
         let mut last = before;
-        for item in segment::scan(header, &bytes).items {
+        for item in segment::scan_blocks(header, &bytes).items {
             match item {
-                ScanItem::Block(position, block) if block.header.predecessor() == last => {
+                ScanItem::Block(position, block) if block.header.prev_entry() == last => {
                     if block.header.entry_count > 0 {
                         sparse_index.push(SparseIndexEntry { first_index: last.index + 1, position });
                     }

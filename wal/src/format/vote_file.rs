@@ -28,7 +28,7 @@
 //! sent. The disk cannot distinguish these cases, and neither can another broker: it can show that a vote was sent, but
 //! never that none was. A broker that lost its vote could help elect two leaders in one term. The state is therefore
 //! [`RecoveredVote::Corrupt`], and the broker does not vote. It may vote again only in a term later than any in which
-//! it may have voted. A caller that knows such a term writes it with [`Vote::create`].
+//! it may have voted. A caller that knows such a term writes it with [`Vote::create_vote_file`].
 //!
 //! We assume that a power failure never corrupts both sectors of one update, which are in different pages. If that does
 //! happen, the broker stops voting, which is safe.
@@ -83,7 +83,7 @@ impl Vote {
     ///
     /// # Errors
     /// Returns [`SyncError`] if the write or the sync fails.
-    pub fn create(self, disk: &dyn Disk, incarnation: [u8; 16]) -> Result<(), SyncError> {
+    pub fn create_vote_file(self, disk: &dyn Disk, incarnation: [u8; 16]) -> Result<(), SyncError> {
         let record = VoteRecord { vote: self, newest_segment_id: 0 };
         VoteFile::create(disk, incarnation, record).map_err(|source| SyncError::new("write", NAME, source))
     }
@@ -119,7 +119,8 @@ pub(crate) struct VoteRecord {
 pub enum RecoveredVote {
     /// The recovered vote. It is at least as new as any vote that the broker has sent.
     Known(Vote),
-    /// The last vote is lost. The broker must not vote or campaign until it has a new vote file ([`Vote::create`]).
+    /// The last vote is lost. The broker must not vote or campaign until it has a new vote file
+    /// ([`Vote::create_vote_file`]).
     Corrupt(CorruptionDetails),
 }
 
@@ -157,7 +158,7 @@ pub(crate) struct VoteTracker {
 pub(crate) struct VoteWrite {
     handle: Arc<dyn FixedSizeFile>,
     /// Position and content of each of the two copies.
-    copies: [(u64, Bytes); 2],
+    copies_with_positions: [(u64, Bytes); 2],
 }
 
 impl VoteFile {
@@ -183,7 +184,7 @@ impl VoteFile {
         handle: Arc<dyn FixedSizeFile>,
         incarnation: [u8; 16],
     ) -> io::Result<Result<(Self, VoteRecord), CorruptionDetails>> {
-        let content = read(&*handle)?;
+        let content = read_vote_file(&*handle)?;
         Ok(recover_vote(&content, &incarnation)
             .map(|(generation, record)| (Self { handle, incarnation, generation }, record)))
     }
@@ -195,10 +196,10 @@ impl VoteFile {
         handle: &dyn FixedSizeFile,
         incarnation: [u8; 16],
     ) -> io::Result<(Option<VoteRecord>, Vec<CorruptionDetails>)> {
-        let content = read(handle)?;
+        let content = read_vote_file(handle)?;
         Ok(match recover_vote(&content, &incarnation) {
             Err(corruption) => (None, vec![corruption]),
-            Ok((_, record)) => (Some(record), invalid_copies(&content, &incarnation)),
+            Ok((_, record)) => (Some(record), find_invalid_copies(&content, &incarnation)),
         })
     }
 
@@ -207,7 +208,10 @@ impl VoteFile {
         self.generation += 1;
         let copy =
             |page| ((page * PAGE_BYTES) as u64, encode(record, self.generation, page, &self.incarnation));
-        VoteWrite { handle: Arc::clone(&self.handle), copies: pages_of_generation(self.generation).map(copy) }
+        VoteWrite {
+            handle: Arc::clone(&self.handle),
+            copies_with_positions: pages_of_generation(self.generation).map(copy),
+        }
     }
 }
 
@@ -261,7 +265,7 @@ impl VoteTracker {
     }
 
     /// Records that a new segment is in use, and schedules an update that stores its id.
-    pub(crate) fn set_newest_segment(&mut self, segment: u64) {
+    pub(crate) fn set_newest_segment_id(&mut self, segment: u64) {
         self.newest_segment_id = segment;
         self.forced_writes_left = self.forced_writes_left.max(1);
     }
@@ -286,7 +290,7 @@ impl VoteTracker {
 
 impl VoteWrite {
     pub(crate) fn write(&self) -> io::Result<()> {
-        self.copies
+        self.copies_with_positions
             .iter()
             .try_for_each(|(position, copy)| self.handle.write_at(*position, std::slice::from_ref(copy)))
     }
@@ -297,12 +301,12 @@ impl VoteWrite {
 }
 
 /// Reads the id of the newest segment in use from the content of a vote file. Returns `None` if the file is corrupt.
-pub(crate) fn newest_segment(content: &[u8], incarnation: [u8; 16]) -> Option<u64> {
+pub(crate) fn decode_newest_segment_id(content: &[u8], incarnation: [u8; 16]) -> Option<u64> {
     recover_vote(content, &incarnation).ok().map(|(_, record)| record.newest_segment_id)
 }
 
 /// Clears the newest segment id in the vote file, because the segments are about to be replaced.
-pub(crate) fn clear_newest_segment(disk: &dyn Disk) -> io::Result<()> {
+pub(crate) fn clear_newest_segment_id(disk: &dyn Disk) -> io::Result<()> {
     let Some(content) = disk.read(NAME)?.filter(|content| content.len() == PAGES * PAGE_BYTES) else {
         return Ok(());
     };
@@ -315,7 +319,7 @@ pub(crate) fn clear_newest_segment(disk: &dyn Disk) -> io::Result<()> {
 
 /// Creates an empty, and thus corrupt, vote file in place of a missing one. Otherwise the only evidence of the lost
 /// vote would be a segment, which recovery may delete as a leftover.
-pub(crate) fn mark_lost(disk: &dyn Disk) -> io::Result<()> {
+pub(crate) fn mark_vote_file_lost(disk: &dyn Disk) -> io::Result<()> {
     disk.replace(NAME, &[])
 }
 
@@ -328,7 +332,7 @@ pub(crate) fn missing_file_corruption() -> CorruptionDetails {
 
 /// Checks that the vote's term is not below that of `latest`, the last entry of the highest term in any valid block. An
 /// entry is written only after the vote of its term is synced.
-pub(crate) fn check_not_stale(vote: Vote, latest: EntryId) -> Result<(), CorruptionDetails> {
+pub(crate) fn check_vote_not_stale(vote: Vote, latest: EntryId) -> Result<(), CorruptionDetails> {
     if vote.term >= latest.term {
         return Ok(());
     }
@@ -374,7 +378,7 @@ fn checksum(vote: &[u8], page: usize, incarnation: &[u8; 16]) -> u32 {
     crc.finalize()
 }
 
-fn read(handle: &dyn FixedSizeFile) -> io::Result<Vec<u8>> {
+fn read_vote_file(handle: &dyn FixedSizeFile) -> io::Result<Vec<u8>> {
     let bytes = usize::try_from(handle.bytes()).unwrap_or(usize::MAX).min(PAGES * PAGE_BYTES);
     let mut content = vec![0; bytes];
     handle.read_into(0, &mut content)?;
@@ -382,7 +386,7 @@ fn read(handle: &dyn FixedSizeFile) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the invalid copies in a file whose vote can be recovered.
-fn invalid_copies(content: &[u8], incarnation: &[u8; 16]) -> Vec<CorruptionDetails> {
+fn find_invalid_copies(content: &[u8], incarnation: &[u8; 16]) -> Vec<CorruptionDetails> {
     let parity = |page: usize| page as u64 % 2;
     let invalid = (0..PAGES).filter(|page| decode(content, *page, parity(*page), incarnation).is_none());
     let corruption = |page: usize| {
@@ -515,7 +519,7 @@ mod tests {
         }
         assert_eq!(recover_vote(&content, &INCARNATION), Ok((7, VoteRecord { newest_segment_id: 0, ..NEW })));
         content[PAGE_BYTES + NEWEST_SEGMENT_OFFSET] = 1;
-        assert_eq!(invalid_copies(&content, &INCARNATION).len(), 1, "a segment id without its checksum");
+        assert_eq!(find_invalid_copies(&content, &INCARNATION).len(), 1, "a segment id without its checksum");
     }
 
     #[test]
@@ -538,7 +542,7 @@ mod tests {
             let update = file.prepare_write(record);
             update.write().unwrap();
             update.sync().unwrap();
-            disk.crash(term);
+            disk.simulate_power_failure(term);
             let (reopened, found) = VoteFile::load(disk.open(NAME).unwrap(), INCARNATION).unwrap().unwrap();
             assert_eq!(found, record);
             file = reopened;

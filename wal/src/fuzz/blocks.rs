@@ -16,7 +16,7 @@ const SALT: ChecksumSalt = ChecksumSalt { incarnation: INCARNATION, segment_id: 
 const ALIGNMENT: u32 = 512;
 
 /// Decodes the input as a block, and as the header of an entry.
-pub fn block(data: &[u8]) {
+pub fn fuzz_block(data: &[u8]) {
     if let Some(header) = entry::EntryHeader::decode(data) {
         let mut reencoded = Vec::new();
         header.encode(&mut reencoded);
@@ -31,7 +31,7 @@ pub fn block(data: &[u8]) {
 }
 
 fn check_block(bytes: &[u8], salt: &ChecksumSalt, alignment: u32) {
-    if let Ok(block) = block::read(bytes, salt) {
+    if let Ok(block) = block::decode_and_verify(bytes, salt) {
         assert_canonical_encoding(&block, bytes, salt, alignment);
     }
 }
@@ -40,7 +40,7 @@ fn check_block(bytes: &[u8], salt: &ChecksumSalt, alignment: u32) {
 fn assert_canonical_encoding(block: &Block, bytes: &[u8], salt: &ChecksumSalt, alignment: u32) {
     let end = usize::try_from(block.header.unpadded_bytes()).expect("the block is in memory");
     let mut rest = &bytes[HEADER_BYTES..end];
-    let mut last = block.header.predecessor();
+    let mut last = block.header.prev_entry();
     let mut entries = Vec::new();
     let mut term_starts = Vec::new();
     for _ in 0..block.header.entry_count {
@@ -67,7 +67,7 @@ fn assert_canonical_encoding(block: &Block, bytes: &[u8], salt: &ChecksumSalt, a
 }
 
 /// Decodes the input as the complete file of segment 1.
-pub fn segment(data: &[u8]) {
+pub fn fuzz_segment(data: &[u8]) {
     check_segment(data);
     let mut sealed = data.to_vec();
     fix_checksums::fix_segment(&mut sealed, 1);
@@ -75,16 +75,16 @@ pub fn segment(data: &[u8]) {
 }
 
 fn check_segment(bytes: &[u8]) {
-    let DecodedHeader::Valid(header) = segment::SegmentHeader::read(bytes, 1, bytes.len() as u64) else {
+    let DecodedHeader::Valid(header) = segment::SegmentHeader::decode(bytes, 1, bytes.len() as u64) else {
         return;
     };
 
-    match segment::SegmentHeader::read(&header.encode(), 1, bytes.len() as u64) {
+    match segment::SegmentHeader::decode(&header.encode(), 1, bytes.len() as u64) {
         DecodedHeader::Valid(reencoded) => assert_eq!(reencoded, header),
         other => panic!("a decoded header does not round-trip: {other:?}"),
     }
 
-    let scan = segment::scan(&header, bytes);
+    let scan = segment::scan_blocks(&header, bytes);
     let mut from = header.first_block_position();
     for item in &scan.items {
         match item {

@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{fix_checksums, identity, small_settings};
+use super::{fix_checksums, sample_identity, small_segment_settings};
 use crate::{
     BrokerIdentity, CorruptionFindings, Disk, Entry, EntryId, EntryKind, Index, InspectionReport, Log,
     OpenError, RawLogItem, RecoveredVote, Vote, disk::memory::MemoryDisk, format::segment, inspect, open,
@@ -39,7 +39,7 @@ pub(super) struct RecoveredState {
 }
 
 /// Builds a data directory from the input, and checks that recovery either rejects it or opens a consistent log.
-pub fn directory(data: &[u8]) {
+pub fn fuzz_data_directory(data: &[u8]) {
     let disk = MemoryDisk::new();
     let mut rest = data;
     while let Some((head, after)) = rest.split_first_chunk::<FILE_HEADER_BYTES>() {
@@ -52,7 +52,7 @@ pub fn directory(data: &[u8]) {
     }
 
     let identity = BrokerIdentity::load(&disk).ok().filter(|identity| identity.incarnation.is_some());
-    let identity = identity.unwrap_or_else(self::identity);
+    let identity = identity.unwrap_or_else(self::sample_identity);
     check_recovery(&disk, &identity);
 }
 
@@ -119,7 +119,7 @@ pub(super) fn check_recovery(disk: &MemoryDisk, identity: &BrokerIdentity) -> Op
     let inspected = inspection.as_ref().map(visible_entries);
     assert_eq!(file_contents(disk), before, "an inspection changes nothing");
 
-    let opened = match open(Arc::new(disk.clone()), identity, small_settings()) {
+    let opened = match open(Arc::new(disk.clone()), identity, small_segment_settings()) {
         Ok(opened) => opened,
         Err(error) => {
             assert!(!matches!(error, OpenError::Sync(_)), "this disk does not fail");
@@ -145,7 +145,7 @@ pub(super) fn check_recovery(disk: &MemoryDisk, identity: &BrokerIdentity) -> Op
         assert_inspection_matches(inspection, &recovered, last, inspected, identity);
     }
     drop(opened);
-    disk.crash(1);
+    disk.simulate_power_failure(1);
     let again = reopen(disk, identity);
     assert_eq!(again.1, recovered, "the recovered state is durable");
     check_appends_survive_crash(disk, identity, again);
@@ -153,7 +153,7 @@ pub(super) fn check_recovery(disk: &MemoryDisk, identity: &BrokerIdentity) -> Op
 }
 
 fn reopen(disk: &MemoryDisk, identity: &BrokerIdentity) -> (Log, RecoveredState) {
-    let opened = open(Arc::new(disk.clone()), identity, small_settings());
+    let opened = open(Arc::new(disk.clone()), identity, small_segment_settings());
     let opened = opened.unwrap_or_else(|error| panic!("the log opened before, but not again: {error}"));
     let recovered = RecoveredState {
         entries: durable_entries(&opened.log),
@@ -187,17 +187,17 @@ fn check_appends_survive_crash(
     let entries = vec![entry(last.index + 1, b"one more"), entry(last.index + 2, b"")];
     recovered.entries.extend(entries.clone());
     log.append(entries).expect("this disk does not fail");
-    flush(&mut log, |_| ());
+    run_pending_io_tasks(&mut log, |_| ());
     log.request_sync_marker();
-    flush(&mut log, |_| ());
+    run_pending_io_tasks(&mut log, |_| ());
     drop(log);
-    disk.crash(2);
+    disk.simulate_power_failure(2);
     let (_log, found) = reopen(disk, identity);
     assert_eq!((found.entries, found.vote), (recovered.entries, recovered.vote), "synced data is recovered");
 }
 
 /// Runs all pending preallocation and write tasks, and calls `each` after every write task.
-pub(super) fn flush(log: &mut Log, mut each: impl FnMut(&Log)) {
+pub(super) fn run_pending_io_tasks(log: &mut Log, mut each: impl FnMut(&Log)) {
     const EXPECT_MESSAGE: &str = "this disk does not fail";
     loop {
         while let Some(task) = log.poll_preallocate() {
@@ -230,7 +230,7 @@ pub(super) fn file_contents(disk: &MemoryDisk) -> BTreeMap<String, Vec<u8>> {
 /// Checks that the indexes, terms, positions and chained checksums of the entries are consistent. Returns the last
 /// position.
 fn assert_consistent_log(log: &Log, entries: &[Entry], identity: &BrokerIdentity) -> EntryId {
-    let mut last = EntryId::before_first_entry(&identity.cluster);
+    let mut last = EntryId::before_first_entry(&identity.cluster_id);
     for entry in entries {
         assert_eq!(entry.index, last.index + 1, "indexes are contiguous from 1");
         assert!(entry.term >= last.term, "terms never decrease");
@@ -278,7 +278,7 @@ fn has_segment_findings(findings: &CorruptionFindings) -> bool {
 /// Returns the entries of the inspected log that are not hidden.
 fn visible_entries(inspection: &InspectionReport) -> Vec<(Entry, u32)> {
     let mut entries = Vec::new();
-    for item in inspection.iter_raw(0).flatten() {
+    for item in inspection.iter_blocks_and_entries(0).flatten() {
         if let RawLogItem::Entry(inspected) = item
             && !inspected.is_hidden_by_truncation
         {

@@ -23,8 +23,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    data_directory::{RecoveredState, check_recovery, durable_entries, file_contents, flush},
-    identity, small_settings,
+    data_directory::{RecoveredState, check_recovery, durable_entries, file_contents, run_pending_io_tasks},
+    sample_identity, small_segment_settings,
 };
 use crate::{
     BrokerIdentity, Checkpoint, Disk, Entry, EntryKind, FileSection, Index, IoPriority, Log, RawLogItem,
@@ -55,7 +55,7 @@ struct LastBlock {
 }
 
 /// Writes a log, corrupts it as the input specifies, and checks the result of recovery.
-pub fn mutations(data: &[u8]) {
+pub fn fuzz_disk_corruption(data: &[u8]) {
     let (steps, mutations) = split_script_and_mutations(data);
     let history = write_scripted_log(steps);
     let last = history.files_after_each_sync.last().expect("the initial state was recorded");
@@ -81,8 +81,8 @@ pub fn mutations(data: &[u8]) {
         assert!(inspection.findings().is_empty(), "nothing was corrupted: {:?}", inspection.findings());
     }
 
-    let recovered = check_recovery(&disk, &identity());
-    check_history(
+    let recovered = check_recovery(&disk, &sample_identity());
+    check_recovery_against_history(
         &history,
         untouched,
         last_block.is_some_and(|last_block| last_block.is_intact(&files, last)),
@@ -95,7 +95,12 @@ fn split_script_and_mutations(data: &[u8]) -> (&[u8], &[u8]) {
     rest.split_at((usize::from(*steps) % (STEPS_MAX + 1) * 2).min(rest.len()))
 }
 
-fn check_history(history: &LogHistory, untouched: bool, proven: bool, recovered: Option<RecoveredState>) {
+fn check_recovery_against_history(
+    history: &LogHistory,
+    untouched: bool,
+    proven: bool,
+    recovered: Option<RecoveredState>,
+) {
     let last = history.entries_after_each_sync.last().expect("the initial state was recorded");
     let Some(recovered) = recovered else {
         assert!(!untouched, "an unmodified log must open");
@@ -123,26 +128,28 @@ fn check_history(history: &LogHistory, untouched: bool, proven: bool, recovered:
 /// Writes a log by executing `script`.
 fn write_scripted_log(script: &[u8]) -> LogHistory {
     let disk = MemoryDisk::new();
-    BrokerIdentity::create(&disk, &identity()).expect("the disk is empty");
+    BrokerIdentity::create(&disk, &sample_identity()).expect("the disk is empty");
     let section = FileSection::new(1, Bytes::from_static(b"genesis"));
-    let chained_crc = crate::initial_chained_crc(&identity().cluster);
+    let chained_crc = crate::initial_chained_crc(&sample_identity().cluster_id);
     let initial_checkpoint = Checkpoint { index: 0, term: 0, chained_crc, sections: vec![section] };
     initial_checkpoint.save(&disk, &IoPriority::high()).expect("this disk does not fail");
 
-    let mut log = open(Arc::new(disk.clone()), &identity(), small_settings()).expect("the disk is empty").log;
+    let mut log = open(Arc::new(disk.clone()), &sample_identity(), small_segment_settings())
+        .expect("the disk is empty")
+        .log;
     let mut history = LogHistory {
         disk,
         entries_after_each_sync: vec![Vec::new()],
         votes: vec![Vote::default()],
         files_after_each_sync: Vec::new(),
     };
-    flush(&mut log, |_| ());
+    run_pending_io_tasks(&mut log, |_| ());
     history.record_synced_state(&log);
 
     let mut term = 1;
     for step in script.chunks_exact(2) {
         run_script_step(&mut log, &mut term, step[0], step[1]);
-        flush(&mut log, |log| history.record_synced_state(log));
+        run_pending_io_tasks(&mut log, |log| history.record_synced_state(log));
     }
     history.record_synced_state(&log);
     history
@@ -194,7 +201,7 @@ impl LogHistory {
 fn last_block(disk: &MemoryDisk) -> Option<LastBlock> {
     let inspection = inspect(disk).expect("there is a log");
     let mut last = None;
-    for item in inspection.iter_raw(0) {
+    for item in inspection.iter_blocks_and_entries(0) {
         if let Ok(RawLogItem::Block(block)) = item {
             let from = usize::try_from(block.file_offset).expect("the segment is in memory");
             let to = from + usize::try_from(block.unpadded_bytes).expect("the segment is in memory");

@@ -25,11 +25,11 @@ mod fix_checksums;
 mod metadata_files;
 mod seed_corpus;
 
-pub use blocks::{block, segment};
-pub use data_directory::directory;
-pub use disk_corruption::mutations;
+pub use blocks::{fuzz_block, fuzz_segment};
+pub use data_directory::fuzz_data_directory;
+pub use disk_corruption::fuzz_disk_corruption;
 pub use fix_checksums::fix_sections as seal_sections;
-pub use metadata_files::{sections, vote};
+pub use metadata_files::{fuzz_sections_file, fuzz_vote_file};
 pub use seed_corpus::seeds;
 
 use crate::{BrokerIdentity, LogSettings};
@@ -39,22 +39,22 @@ pub type WalFuzzTarget = (&'static str, fn(&[u8]));
 
 /// All targets of this crate.
 pub const TARGETS: &[WalFuzzTarget] = &[
-    ("wal_block", block),
-    ("wal_segment", segment),
-    ("wal_vote", vote),
-    ("wal_sections", sections),
-    ("wal_directory", directory),
-    ("wal_mutations", mutations),
+    ("wal_block", fuzz_block),
+    ("wal_segment", fuzz_segment),
+    ("wal_vote", fuzz_vote_file),
+    ("wal_sections", fuzz_sections_file),
+    ("wal_directory", fuzz_data_directory),
+    ("wal_mutations", fuzz_disk_corruption),
 ];
 
 const CLUSTER: [u8; 16] = *b"cluster-of-three";
 const INCARNATION: [u8; 16] = *b"first-incarnated";
 
-fn identity() -> BrokerIdentity {
-    BrokerIdentity { cluster: CLUSTER, timeline: [3; 16], broker: 1, incarnation: Some(INCARNATION) }
+fn sample_identity() -> BrokerIdentity {
+    BrokerIdentity { cluster_id: CLUSTER, timeline_id: [3; 16], broker_id: 1, incarnation: Some(INCARNATION) }
 }
 
 /// Settings with segments so small that a few entries fill one.
-fn small_settings() -> LogSettings {
-    LogSettings { segment_bytes: 4096, block_bytes_max: 1500, alignment: 512, spare_segments: 2 }
+fn small_segment_settings() -> LogSettings {
+    LogSettings { segment_bytes: 4096, block_bytes_max: 1500, alignment: 512, spare_segment_count: 2 }
 }

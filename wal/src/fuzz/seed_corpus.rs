@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    data_directory::{encode_file, encode_segment, file_contents, flush},
-    identity, small_settings,
+    data_directory::{encode_file, encode_segment, file_contents, run_pending_io_tasks},
+    sample_identity, small_segment_settings,
 };
 use crate::{BrokerIdentity, Checkpoint, FileSection, IoPriority, Vote, disk::memory::MemoryDisk, open};
 
@@ -64,16 +64,18 @@ fn sample_disk() -> MemoryDisk {
     const EXPECT_MESSAGE: &str = "this disk does not fail";
 
     let disk = MemoryDisk::new();
-    BrokerIdentity::create(&disk, &identity()).expect("the disk is empty");
+    BrokerIdentity::create(&disk, &sample_identity()).expect("the disk is empty");
     let sections = vec![
         FileSection::new(1, Bytes::from_static(b"members")),
         FileSection::new(2, Bytes::from_static(b"settings")),
     ];
-    let chained_crc = crate::initial_chained_crc(&identity().cluster);
+    let chained_crc = crate::initial_chained_crc(&sample_identity().cluster_id);
     Checkpoint { index: 0, term: 0, chained_crc, sections }
         .save(&disk, &IoPriority::high())
         .expect(EXPECT_MESSAGE);
-    let mut log = open(Arc::new(disk.clone()), &identity(), small_settings()).expect("the disk is empty").log;
+    let mut log = open(Arc::new(disk.clone()), &sample_identity(), small_segment_settings())
+        .expect("the disk is empty")
+        .log;
 
     let entries = |from: u64, count: u64, term, bytes: usize| {
         let entry = |index: u64| crate::Entry {
@@ -90,11 +92,11 @@ fn sample_disk() -> MemoryDisk {
     {
         log.append(entries(from, count, term, bytes)).expect(EXPECT_MESSAGE);
         log.set_vote(Vote { term, voted_for: 2 });
-        flush(&mut log, |_| ());
+        run_pending_io_tasks(&mut log, |_| ());
     }
 
     log.set_commit_index(8);
     log.request_sync_marker();
-    flush(&mut log, |_| ());
+    run_pending_io_tasks(&mut log, |_| ());
     disk
 }

@@ -81,7 +81,7 @@ pub struct RawInvalidBlock {
 }
 
 /// An iterator over all blocks, entries and faults of a log in file order, including hidden ones. Created by
-/// [`InspectionReport::iter_raw`](crate::InspectionReport::iter_raw).
+/// [`InspectionReport::iter_blocks_and_entries`](crate::InspectionReport::iter_blocks_and_entries).
 #[derive(Debug)]
 pub struct RawLogIter<'a> {
     segments: std::slice::Iter<'a, UsedSegment>,
@@ -180,7 +180,7 @@ impl CurrentSegment {
             unpadded_bytes: header.unpadded_bytes(),
             kind: header.kind,
             entry_count: header.entry_count,
-            prev_entry: header.predecessor(),
+            prev_entry: header.prev_entry(),
             durable_index: header.durable_index,
             commit_index: header.commit_index,
             crc: block::stored_crc(&self.bytes[position_to_usize(position)..]),
@@ -233,7 +233,7 @@ fn read_whole_file(handle: &dyn FixedSizeFile) -> Result<Bytes, CorruptionDetail
 }
 
 fn scan_items(header: &SegmentHeader, bytes: &Bytes) -> std::vec::IntoIter<ScanItem> {
-    segment::scan(header, bytes).items.into_iter()
+    segment::scan_blocks(header, bytes).items.into_iter()
 }
 
 fn position_to_usize(position: u64) -> usize {

@@ -50,7 +50,7 @@ pub struct InspectionReport {
     vote: Option<VoteRecord>,
     findings: CorruptionFindings,
     torn_write: Option<CorruptionDetails>,
-    lost_log_end: Option<CorruptionDetails>,
+    lost_log_end_finding: Option<CorruptionDetails>,
     last_entry: EntryId,
     commit_index: Index,
     used_segments: Vec<UsedSegment>,
@@ -128,17 +128,17 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
 
     // If the owner is unknown because no segment has a readable header, scan with a placeholder owner: segment files
     // may still exist.
-    let start = owner.unwrap_or(SegmentOwner { cluster: [0; 16], incarnation: [0; 16] });
+    let start = owner.unwrap_or(SegmentOwner { cluster_id: [0; 16], incarnation: [0; 16] });
     let (scanner, used, corruptions, more) = scan_segments(disk, &names, start);
     let SegmentScanner { replay, blank_segments: blank, .. } = &scanner;
     let end = owner.map_or(Ok(0), |owner| check_newest_segment_exists(disk, &names, owner.incarnation));
-    let lost_log_end = match end.and_then(|in_use| scanner.check_not_zeroed(in_use)) {
+    let lost_log_end_finding = match end.and_then(|in_use| scanner.check_no_segment_zeroed(in_use)) {
         Err(OpenError::EndLost(corruption)) => Some(corruption),
         _ => None,
     };
-    lost_log_end.clone().into_iter().for_each(|corruption| findings.push(corruption));
+    lost_log_end_finding.clone().into_iter().for_each(|corruption| findings.push(corruption));
     if let Some(Err(corruption)) =
-        vote.map(|record| vote_file::check_not_stale(record.vote, replay.highest_term_entry))
+        vote.map(|record| vote_file::check_vote_not_stale(record.vote, replay.highest_term_entry))
     {
         findings.push(corruption);
         vote = None;
@@ -152,7 +152,7 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
         identity,
         vote,
         torn_write: replay.torn_write().cloned(),
-        lost_log_end,
+        lost_log_end_finding,
         last_entry: replay.last_entry,
         commit_index: replay.commit_index,
         spare_segment_count: blank.len() as u64 + u64::from(scanner.has_unfinished_segment()),
@@ -205,15 +205,17 @@ impl InspectionReport {
     /// Returns the finding that the newest segments of the log are missing, if there is one. This directory alone
     /// cannot show which entries were lost.
     #[must_use]
-    pub fn lost_log_end(&self) -> Option<&CorruptionDetails> {
-        self.lost_log_end.as_ref()
+    pub fn lost_log_end_finding(&self) -> Option<&CorruptionDetails> {
+        self.lost_log_end_finding.as_ref()
     }
 
     /// Returns the findings in segments, including missing segments before the last one, but excluding a lost end of
     /// the log.
-    pub fn corrupt_segments(&self) -> impl Iterator<Item = &CorruptionDetails> {
+    pub fn segment_findings(&self) -> impl Iterator<Item = &CorruptionDetails> {
         let listed = self.findings.first_findings.iter();
-        listed.filter(|corruption| corruption.is_in_log() && Some(*corruption) != self.lost_log_end.as_ref())
+        listed.filter(|corruption| {
+            corruption.is_in_segment() && Some(*corruption) != self.lost_log_end_finding.as_ref()
+        })
     }
 
     /// Returns the last entry that recovery would restore. If there are findings, returns the last entry before the
@@ -244,7 +246,7 @@ impl InspectionReport {
     /// Iterates over all blocks and entries in file order, including hidden ones. Starts at the first segment that has
     /// an entry at or above `from`. Reads each segment into memory again, one at a time.
     #[must_use]
-    pub fn iter_raw(&self, from: Index) -> RawLogIter<'_> {
+    pub fn iter_blocks_and_entries(&self, from: Index) -> RawLogIter<'_> {
         RawLogIter::new(&self.used_segments, &self.truncations, from)
     }
 }
@@ -256,7 +258,7 @@ fn contains_name(names: &[String], name: &str) -> bool {
 /// Returns the cluster id and incarnation that all segments must have, or `None` if no broker was ever started on the
 /// directory.
 fn expected_segment_owner(identity: &BrokerIdentity) -> Option<SegmentOwner> {
-    identity.incarnation.map(|incarnation| SegmentOwner { cluster: identity.cluster, incarnation })
+    identity.incarnation.map(|incarnation| SegmentOwner { cluster_id: identity.cluster_id, incarnation })
 }
 
 /// Returns the cluster id and incarnation recorded in the first segment with a valid header.
@@ -265,9 +267,9 @@ fn first_segment_owner(disk: &dyn Disk, names: &[String]) -> Option<SegmentOwner
         let region = disk.open(name).ok()?;
         let mut head = [0; segment::HEADER_BYTES];
         region.read_into(0, &mut head).ok()?;
-        match SegmentHeader::read(&head, id, region.bytes()) {
-            DecodedHeader::Valid(SegmentHeader { cluster, incarnation, .. }) => {
-                Some(SegmentOwner { cluster, incarnation })
+        match SegmentHeader::decode(&head, id, region.bytes()) {
+            DecodedHeader::Valid(SegmentHeader { cluster_id, incarnation, .. }) => {
+                Some(SegmentOwner { cluster_id, incarnation })
             }
             DecodedHeader::NewerFormat(_) | DecodedHeader::Invalid(_) => None,
         }
@@ -371,12 +373,12 @@ fn check_vote(
 
 /// Scans all segments. The log may have been trimmed, provided that a checkpoint covers the missing entries.
 fn scan_segments(disk: &dyn Disk, names: &[String], owner: SegmentOwner) -> ScanOutcome {
-    let untrimmed = scan_trimmed_log(EntryId::before_first_entry(&owner.cluster), disk, names, owner);
+    let untrimmed = scan_trimmed_log(EntryId::before_first_entry(&owner.cluster_id), disk, names, owner);
     if untrimmed.2.is_empty() {
         return untrimmed;
     }
     let latest_checkpoint =
-        || Checkpoint::list(disk).ok()?.into_iter().find_map(|at| Checkpoint::load(disk, at).ok()?);
+        || Checkpoint::list_indexes(disk).ok()?.into_iter().find_map(|at| Checkpoint::load(disk, at).ok()?);
     let trimmed = latest_checkpoint().filter(|state| state.index > 0);
     let trimmed = trimmed.map(|state| scan_trimmed_log(state.last_entry(), disk, names, owner));
     trimmed.filter(|trimmed| trimmed.2.len() < untrimmed.2.len()).unwrap_or(untrimmed)
@@ -398,8 +400,8 @@ fn scan_trimmed_log(
     let mut segment_errors = Vec::new();
     for (name, id) in segment_names_and_ids(names) {
         let errors_before = segment_errors.len();
-        segment_errors.extend(scanner.check_no_gap(id).err());
-        segment_errors.extend(scanner.check_previous_finished().err());
+        segment_errors.extend(scanner.advance_and_check_no_gap(id).err());
+        segment_errors.extend(scanner.check_previous_has_header().err());
         if segment_errors.len() > errors_before {
             scanner.replay.mark_file_lost();
         }
@@ -413,7 +415,7 @@ fn scan_trimmed_log(
         }
     }
 
-    let (mut corruptions, more) = scanner.replay.corruptions();
+    let (mut corruptions, more) = scanner.replay.corruptions_and_omitted_count();
     corruptions.append(&mut segment_errors);
     corruptions.sort_by(|a, b| (&a.file, a.offset).cmp(&(&b.file, b.offset)));
     (scanner, used, corruptions, more)

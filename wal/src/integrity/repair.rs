@@ -83,13 +83,13 @@ pub struct RepairPlan {
     commit_index: Index,
     prev_entry: EntryId,
     last_entry: EntryId,
-    parts: Vec<RepairPart>,
+    salvaged_and_missing_parts: Vec<RepairPart>,
     /// The later segments that hold only hidden entries.
-    hidden_segments: Vec<SegmentHeader>,
+    superseded_segments: Vec<SegmentHeader>,
     /// Whether this is a spare segment, with nothing written after its header.
     is_spare_segment: bool,
     /// Whether it is certain that no entries after `last` were lost.
-    is_end_known: bool,
+    is_log_end_known: bool,
     /// Whether the repair also trims the log up to `prev_entry`.
     trims_log: bool,
 }
@@ -149,8 +149,8 @@ impl RepairPlan {
     /// Plans the repair by reading the corrupt segment `file` and its neighbours. Changes nothing. `start` is the last
     /// included entry of one of the caller's checkpoints; it matters only if the log has been trimmed.
     ///
-    /// `file` may also be the missing segment that [precedes](Self::segment_before_first) the first existing one. The
-    /// repaired log then starts after `start`.
+    /// `file` may also be the missing segment that [precedes](Self::segment_name_before_first) the first existing one.
+    /// The repaired log then starts after `start`.
     ///
     /// # Errors
     /// Returns [`RepairError::NotASegment`] if `file` is not a segment name, [`RepairError::UnknownRange`] if the
@@ -164,35 +164,38 @@ impl RepairPlan {
     ) -> Result<Self, RepairError> {
         let id =
             segment::parse_file_name(file).ok_or_else(|| RepairError::NotASegment { file: file.into() })?;
-        let incarnation = identity.incarnation.ok_or(OpenError::NoIncarnation { broker: identity.broker })?;
+        let incarnation =
+            identity.incarnation.ok_or(OpenError::NoIncarnation { broker: identity.broker_id })?;
         let names = disk.list().map_err(|source| io_error("list", "the data directory", source))?;
         let state = start.index;
         let is_complete =
             start.index == 0 || segment_names_and_ids(&names).next().is_some_and(|(_, first)| first == 1);
-        let start = if is_complete { EntryId::before_first_entry(&identity.cluster) } else { start };
+        let start = if is_complete { EntryId::before_first_entry(&identity.cluster_id) } else { start };
         let header =
-            SegmentHeader { cluster: identity.cluster, incarnation, ..infer_header(disk, &names, id)? };
-        let (bytes, is_complete_file) = read_salvageable(disk, file, header.file_bytes)?;
+            SegmentHeader { cluster_id: identity.cluster_id, incarnation, ..infer_header(disk, &names, id)? };
+        let (bytes, is_complete_file) = read_file_best_effort(disk, file, header.file_bytes)?;
         let salvaged = salvage_entries(&header, &bytes);
 
-        let items = segment::scan(&header, &bytes).items;
+        let items = segment::scan_blocks(&header, &bytes).items;
         let is_corrupt =
             items.iter().any(|item| matches!(item, ScanItem::Fault(fault) if fault.is_proven_corrupt));
         let first = bytes.slice(usize::try_from(header.first_block_position()).expect("within the file")..);
-        let verified = verified_predecessor(&header, &first);
+        let verified = verified_prev_entry(&header, &first);
         // Only the checksum of the whole block confirms the term of its predecessor.
         let is_first_intact = matches!(items.first(), Some(ScanItem::Block(..)));
         let earlier = match verified {
             // The fault is in this segment, and its start is known, so the earlier segments need not be read.
             // With a corrupt header, a repair of the previous segment has not seen that start, and may end too early.
-            Some(last_entry) if is_corrupt && is_first_intact && first_block(disk, id)?.is_some() => {
+            Some(last_entry)
+                if is_corrupt && is_first_intact && first_block_kind_and_prev(disk, id)?.is_some() =>
+            {
                 EarlierSegments { previous_file_name: None, last_entry, last_committed_entry: start }
             }
             _ => EarlierSegments::read(disk, &names, id, incarnation, start)?,
         };
         let claimed =
             first.first_chunk().and_then(|head| block::BlockHeader::decode(head, first.len() as u64).ok());
-        let claimed = claimed.map(|block| block.predecessor()).filter(|before| *before == earlier.last_entry);
+        let claimed = claimed.map(|block| block.prev_entry()).filter(|before| *before == earlier.last_entry);
         let before = match verified.or(claimed) {
             Some(before) if before.is_same_entry(earlier.last_entry) => earlier.last_entry,
             Some(before)
@@ -240,22 +243,22 @@ impl RepairPlan {
             file: file.into(),
             reason: "neither this segment nor a later one has a valid block".into(),
         })?;
-        let parts = split_into_repair_parts(before, last, &salvaged);
-        let is_end_known =
+        let salvaged_and_missing_parts = split_into_repair_parts(before, last, &salvaged);
+        let is_log_end_known =
             is_complete_file || Self::last_visible_entry(disk, &names, id, None, before)?.is_some();
         let hidden = if is_spare_segment {
             Vec::new()
         } else {
-            Self::hidden_segments_after(disk, &names, &header, last)?
+            Self::superseded_segments_after(disk, &names, &header, last)?
         };
         Ok(Self {
             header,
-            is_end_known,
+            is_log_end_known,
             commit_index,
             prev_entry: before,
             last_entry: last,
-            parts,
-            hidden_segments: hidden,
+            salvaged_and_missing_parts,
+            superseded_segments: hidden,
             is_spare_segment,
             trims_log: false,
         })
@@ -273,7 +276,7 @@ impl RepairPlan {
         let mut is_next = true;
         for (_, later) in segment_names_and_ids(names).filter(|(_, later)| *later > id) {
             let is_wanted = |kind| is_next || kind == BlockKind::Truncation;
-            let Some((reason, predecessor)) = first_block_if(disk, later, is_wanted)? else {
+            let Some((reason, predecessor)) = first_block_kind_and_prev_if(disk, later, is_wanted)? else {
                 // This is a spare segment, or another corrupt segment. If both segments are lost, the repaired segment
                 // receives the entries of both.
                 is_next &= last.is_none();
@@ -293,7 +296,7 @@ impl RepairPlan {
 
     /// Returns the later segments that hold only hidden entries: those between this segment and the next one that
     /// truncates the log at or before the entry `last`. The result is empty if there is no such truncation.
-    fn hidden_segments_after(
+    fn superseded_segments_after(
         disk: &dyn Disk,
         names: &[String],
         header: &SegmentHeader,
@@ -301,7 +304,7 @@ impl RepairPlan {
     ) -> Result<Vec<SegmentHeader>, OpenError> {
         let mut between = Vec::new();
         for (_, id) in segment_names_and_ids(names).filter(|(_, id)| *id > header.segment_id) {
-            match first_block(disk, id)? {
+            match first_block_kind_and_prev(disk, id)? {
                 Some((BlockKind::Truncation, predecessor)) if predecessor.index <= last.index => {
                     return Ok(between);
                 }
@@ -316,22 +319,22 @@ impl RepairPlan {
     ///
     /// # Errors
     /// Returns an I/O error if the directory cannot be listed.
-    pub fn segment_before_first(disk: &dyn Disk) -> io::Result<Option<String>> {
+    pub fn segment_name_before_first(disk: &dyn Disk) -> io::Result<Option<String>> {
         let first = segment_names_and_ids(&disk.list()?).next().map(|(_, first)| first);
         Ok(first.filter(|first| *first > 1).map(|first| segment::file_name(first - 1)))
     }
 
     /// Returns whether it is certain that no entries were lost at the end of the log. It is uncertain if this is the
     /// newest segment and part of its file is unreadable. The caller must then [mark the end as
-    /// lost](crate::mark_end_lost).
+    /// lost](crate::mark_log_end_lost).
     #[must_use]
-    pub fn is_end_known(&self) -> bool {
-        self.is_end_known
+    pub fn is_log_end_known(&self) -> bool {
+        self.is_log_end_known
     }
 
     /// Returns the ranges of missing entries.
-    pub fn gaps(&self) -> impl Iterator<Item = MissingEntryRange> {
-        self.parts.iter().filter_map(|part| match part {
+    pub fn missing_ranges(&self) -> impl Iterator<Item = MissingEntryRange> {
+        self.salvaged_and_missing_parts.iter().filter_map(|part| match part {
             RepairPart::Missing(gap) => Some(*gap),
             RepairPart::Salvaged(..) => None,
         })
@@ -339,7 +342,7 @@ impl RepairPlan {
 
     /// Returns the valid entries that were salvaged from the segment, in order.
     pub fn salvaged_entries(&self) -> impl Iterator<Item = &Entry> {
-        self.parts.iter().filter_map(|part| match part {
+        self.salvaged_and_missing_parts.iter().filter_map(|part| match part {
             RepairPart::Salvaged(entry, _) => Some(entry),
             RepairPart::Missing(_) => None,
         })
@@ -351,9 +354,9 @@ impl RepairPlan {
     ///
     /// # Panics
     /// Panics if `entry` precedes the segment.
-    pub fn trim_to(&mut self, entry: EntryId) {
+    pub fn skip_entries_through(&mut self, entry: EntryId) {
         assert!(entry.index >= self.prev_entry.index, "the trim reaches the corrupt segment");
-        self.parts.retain_mut(|part| match part {
+        self.salvaged_and_missing_parts.retain_mut(|part| match part {
             RepairPart::Salvaged(_, id) => id.index > entry.index,
             RepairPart::Missing(gap) => {
                 if gap.prev_entry.index < entry.index {
@@ -410,7 +413,7 @@ impl RepairPlan {
         let file = self.file_name();
         let mut entries = Vec::new();
         let mut fetched = 0;
-        for part in &self.parts {
+        for part in &self.salvaged_and_missing_parts {
             match part {
                 RepairPart::Salvaged(entry, position) => entries.push((entry.clone(), position.chained_crc)),
                 RepairPart::Missing(gap) => {
@@ -421,12 +424,12 @@ impl RepairPlan {
         }
 
         self.resize_to_fit(&entries)?;
-        for header in std::mem::take(&mut self.hidden_segments).into_iter().rev() {
+        for header in std::mem::take(&mut self.superseded_segments).into_iter().rev() {
             Self {
                 header,
                 prev_entry: self.last_entry,
-                parts: Vec::new(),
-                hidden_segments: Vec::new(),
+                salvaged_and_missing_parts: Vec::new(),
+                superseded_segments: Vec::new(),
                 ..self
             }
             .replace_segment_file(disk, &[])?;
@@ -458,7 +461,7 @@ impl RepairPlan {
         handle.append_at(0, &[self.header.encode()]).map_err(failed("write"))?;
         self.write_blocks(&*handle, entries)?;
         handle.sync().map_err(failed("sync"))?;
-        self.verify(&*handle)?;
+        self.verify_rewritten_file(&*handle)?;
         drop(handle);
         Ok(disk.rename(&unfinished, &file).map_err(failed("replace"))?)
     }
@@ -516,7 +519,7 @@ impl RepairPlan {
                 segment_id: self.header.segment_id,
                 first_index: before.index + 1,
                 prev_term: before.term,
-                prev_chained_crc: before.chained_crc,
+                prev_chain: before.chained_crc,
                 durable_index: before.index,
                 commit_index: self.commit_index.min(before.index),
             };
@@ -544,15 +547,15 @@ impl RepairPlan {
     }
 
     /// Reads the new file back and verifies it as recovery will.
-    fn verify(&self, handle: &dyn FixedSizeFile) -> Result<(), RepairError> {
+    fn verify_rewritten_file(&self, handle: &dyn FixedSizeFile) -> Result<(), RepairError> {
         let file = self.file_name();
         let mut bytes = Vec::new();
         segment::read_whole_file(handle, &mut bytes).map_err(|source| io_error("read", &file, source))?;
 
         let mut last = self.prev_entry;
-        for item in segment::scan(&self.header, &bytes).items {
+        for item in segment::scan_blocks(&self.header, &bytes).items {
             match item {
-                ScanItem::Block(_, block) if block.header.predecessor() == last => last = block.last_entry,
+                ScanItem::Block(_, block) if block.header.prev_entry() == last => last = block.last_entry,
                 ScanItem::Block(position, _) => {
                     let reason = format!("the new file failed verification at byte {position}");
                     return Err(RepairError::UnknownRange { file, reason });
@@ -599,15 +602,16 @@ impl<'a> EarlierSegments<'a> {
             let mut bytes = Vec::new();
             segment::read_whole_file(&*handle, &mut bytes)
                 .map_err(|source| io_error("read", name, source))?;
-            let DecodedHeader::Valid(header) = SegmentHeader::read(&bytes, id, handle.bytes()) else {
+            let DecodedHeader::Valid(header) = SegmentHeader::decode(&bytes, id, handle.bytes()) else {
                 continue;
             };
 
             let header = SegmentHeader { incarnation, ..header };
-            let blocks = segment::scan(&header, &bytes).items.into_iter().filter_map(|item| match item {
-                ScanItem::Block(_, block) => Some(block),
-                ScanItem::Fault(_) => None,
-            });
+            let blocks =
+                segment::scan_blocks(&header, &bytes).items.into_iter().filter_map(|item| match item {
+                    ScanItem::Block(_, block) => Some(block),
+                    ScanItem::Fault(_) => None,
+                });
             let blocks: Vec<block::Block> = blocks.collect();
             let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { continue };
             if previous_file_name == Some(name) {
@@ -615,7 +619,7 @@ impl<'a> EarlierSegments<'a> {
             }
 
             let commit = *commit.get_or_insert(last.header.commit_index);
-            let ends = blocks.iter().flat_map(|block| [block.header.predecessor(), block.last_entry]);
+            let ends = blocks.iter().flat_map(|block| [block.header.prev_entry(), block.last_entry]);
             let found = ends.into_iter().find(|position| position.index == commit);
             if first.header.first_index <= commit + 1 && commit <= last.last_entry.index {
                 let salvaged = salvage_entries(&header, &bytes.into());
@@ -683,7 +687,7 @@ pub(crate) fn infer_header(disk: &dyn Disk, names: &[String], id: u64) -> Result
         let handle = open_file(disk, name)?;
         let mut head = [0; segment::HEADER_BYTES];
         if handle.read_into(0, &mut head).is_ok()
-            && let DecodedHeader::Valid(header) = SegmentHeader::read(&head, other, handle.bytes())
+            && let DecodedHeader::Valid(header) = SegmentHeader::decode(&head, other, handle.bytes())
         {
             return Ok(SegmentHeader { segment_id: id, ..header });
         }
@@ -699,7 +703,11 @@ fn open_file(disk: &dyn Disk, name: &str) -> Result<Arc<dyn FixedSizeFile>, Open
 
 /// Reads as much of a corrupt file as possible, and returns whether the whole file was readable. Bad sectors and a
 /// missing file read as zeros.
-pub(crate) fn read_salvageable(disk: &dyn Disk, name: &str, bytes: u64) -> Result<(Bytes, bool), OpenError> {
+pub(crate) fn read_file_best_effort(
+    disk: &dyn Disk,
+    name: &str,
+    bytes: u64,
+) -> Result<(Bytes, bool), OpenError> {
     const CHUNK_BYTES: usize = 4096;
 
     let mut content = vec![0; usize::try_from(bytes.min(segment::SEGMENT_BYTES_MAX)).expect("bounded")];
@@ -724,12 +732,16 @@ pub(crate) fn read_salvageable(disk: &dyn Disk, name: &str, bytes: u64) -> Resul
 
 /// Returns the [`BlockKind`] and the predecessor of the first block in a segment, or `None` if the segment does not
 /// start with a usable block.
-pub(crate) fn first_block(disk: &dyn Disk, id: u64) -> Result<Option<(BlockKind, EntryId)>, OpenError> {
-    first_block_if(disk, id, |_| true)
+pub(crate) fn first_block_kind_and_prev(
+    disk: &dyn Disk,
+    id: u64,
+) -> Result<Option<(BlockKind, EntryId)>, OpenError> {
+    first_block_kind_and_prev_if(disk, id, |_| true)
 }
 
-/// Like [`first_block`], but reads only the header of a block whose kind is not wanted, and returns `None` for it.
-fn first_block_if(
+/// Like [`first_block_kind_and_prev`], but reads only the header of a block whose kind is not wanted, and returns
+/// `None` for it.
+fn first_block_kind_and_prev_if(
     disk: &dyn Disk,
     id: u64,
     is_wanted: impl Fn(BlockKind) -> bool,
@@ -743,21 +755,22 @@ fn first_block_if(
     let position = header.first_block_position();
     let mut bytes = vec![0; usize::try_from(first.unpadded_bytes()).expect("a block fits into memory")];
     handle.read_into(position, &mut bytes).map_err(failed)?;
-    let block =
-        block::read(&bytes, &ChecksumSalt { incarnation: header.incarnation, segment_id: id, position }).ok();
+    let block = block::decode_and_verify(
+        &bytes,
+        &ChecksumSalt { incarnation: header.incarnation, segment_id: id, position },
+    )
+    .ok();
 
     // If only some entries of the block are corrupt, a valid first entry still confirms the predecessor.
-    let predecessor = block.map(|block| block.header.predecessor());
-    Ok(predecessor
-        .or_else(|| verified_predecessor(&header, &bytes.into()))
-        .map(|before| (first.kind, before)))
+    let predecessor = block.map(|block| block.header.prev_entry());
+    Ok(predecessor.or_else(|| verified_prev_entry(&header, &bytes.into())).map(|before| (first.kind, before)))
 }
 
 /// Returns the predecessor of the block at the start of `from`, if the chained checksum of the block's first entry
 /// confirms it.
-fn verified_predecessor(header: &SegmentHeader, from: &Bytes) -> Option<EntryId> {
+fn verified_prev_entry(header: &SegmentHeader, from: &Bytes) -> Option<EntryId> {
     let first = block::BlockHeader::decode(from.first_chunk()?, from.len() as u64).ok()?;
-    let before = first.predecessor();
+    let before = first.prev_entry();
     // A misdirected write may have put a later block here.
     let is_own = first.segment_id == header.segment_id && first.kind != BlockKind::Follows;
     (is_own

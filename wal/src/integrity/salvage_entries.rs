@@ -105,7 +105,7 @@ impl SalvageCursor {
 /// Returns the entries of the block at the start of `from` whose checksums verify.
 pub(crate) fn salvage_block(block: &block::BlockHeader, from: &Bytes) -> impl Iterator<Item = SalvagedEntry> {
     let mut rest = from.slice(block::HEADER_BYTES..block::HEADER_BYTES + block.entries_bytes as usize);
-    let mut before = block.predecessor();
+    let mut before = block.prev_entry();
     let next = move || {
         let head =
             entry::EntryHeader::decode(&rest).filter(|head| head.encoded_bytes() <= rest.len() as u64)?;

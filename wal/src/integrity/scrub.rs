@@ -37,7 +37,7 @@ pub struct Scrubber {
     last_verified: EntryId,
     cursor: Option<ScrubCursor>,
     /// Corruption that was detected while the scrub was being set up.
-    initial_corruption: Option<CorruptionDetails>,
+    setup_corruption: Option<CorruptionDetails>,
 }
 
 /// The position of the next chunk to read.
@@ -53,10 +53,10 @@ impl Scrubber {
     /// Starts a scrub of all segments in `table`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, table: SegmentTable) -> Self {
-        Self::with_initial_corruption(disk, table, None)
+        Self::with_setup_corruption(disk, table, None)
     }
 
-    pub(crate) fn with_initial_corruption(
+    pub(crate) fn with_setup_corruption(
         disk: Arc<dyn Disk>,
         table: SegmentTable,
         found: Option<CorruptionDetails>,
@@ -68,7 +68,7 @@ impl Scrubber {
             current_row_index: 0,
             last_verified: reached,
             cursor: None,
-            initial_corruption: found,
+            setup_corruption: found,
         }
     }
 
@@ -104,7 +104,7 @@ impl Scrubber {
 
     fn verify_chunk(&mut self) -> Result<Option<u64>, CorruptionDetails> {
         let Some(row) = self.table.rows.get(self.current_row_index) else {
-            return self.initial_corruption.take().map_or(Ok(None), Err);
+            return self.setup_corruption.take().map_or(Ok(None), Err);
         };
 
         let cursor = match self.cursor.take() {
@@ -142,7 +142,7 @@ impl SegmentRow {
                     .read_into(0, &mut head)
                     .map_err(|source| unreadable_file_corruption(&name, 0, &source))?;
 
-                match SegmentHeader::read(&head, self.segment_id, region.bytes()) {
+                match SegmentHeader::decode(&head, self.segment_id, region.bytes()) {
                     DecodedHeader::Valid(_) => Ok(Some(ScrubCursor {
                         handle: region,
                         position: self.alignment.into(),
@@ -210,14 +210,14 @@ impl ScrubCursor {
 
             let is_last = self.position + rest.len() as u64 == self.handle.bytes();
             if let Some(next_block_bytes) =
-                partial_block_size(rest, self.handle.bytes() - self.position).filter(|_| !is_last)
+                block_size_if_incomplete(rest, self.handle.bytes() - self.position).filter(|_| !is_last)
             {
                 self.next_block_bytes = next_block_bytes;
                 break;
             }
 
             let salt = ChecksumSalt { incarnation, segment_id: row.segment_id, position: self.position };
-            let block = block::read(rest, &salt).map_err(corruption)?;
+            let block = block::decode_and_verify(rest, &salt).map_err(corruption)?;
             check_continuity(&block, *reached, row.last_entry).map_err(corruption)?;
             *reached = block.last_entry;
             self.position = block::align_up(self.position + block.header.unpadded_bytes(), row.alignment);
@@ -227,7 +227,7 @@ impl ScrubCursor {
 }
 
 /// Returns the size of the block at the start of `from`, if `from` holds only part of it.
-fn partial_block_size(from: &[u8], remaining: u64) -> Option<u64> {
+fn block_size_if_incomplete(from: &[u8], remaining: u64) -> Option<u64> {
     match from.first_chunk::<HEADER_BYTES>() {
         None => Some(HEADER_BYTES as u64),
         Some(head) => {
@@ -240,7 +240,7 @@ fn partial_block_size(from: &[u8], remaining: u64) -> Option<u64> {
 /// Checks that the block directly follows `reached`, the last verified entry. If the block ends at the index of `last`,
 /// the segment's last entry according to the table, also checks that the two match.
 fn check_continuity(block: &Block, reached: EntryId, last: EntryId) -> Result<(), FormatMismatch> {
-    let before = block.header.predecessor();
+    let before = block.header.prev_entry();
     if before != reached {
         return Err(FormatMismatch {
             expected: format!("a block after {reached:?}"),

@@ -9,7 +9,7 @@ use crate::{
         segment::{self, DecodedHeader, SegmentHeader},
         vote_file,
     },
-    integrity::repair::first_block,
+    integrity::repair::first_block_kind_and_prev,
     recovery::segment_scan::segment_names_and_ids,
 };
 
@@ -28,7 +28,7 @@ impl SegmentFile {
         if handle.bytes() >= head.len() as u64 {
             handle.read_into(0, &mut head)?;
         }
-        Ok(match SegmentHeader::read(&head, id, handle.bytes()) {
+        Ok(match SegmentHeader::decode(&head, id, handle.bytes()) {
             DecodedHeader::Valid(header) => Some(Self { handle, header }),
             DecodedHeader::NewerFormat(_) | DecodedHeader::Invalid(_) => None,
         })
@@ -72,13 +72,13 @@ impl SegmentRanges {
             let block = file.and_then(|file| file.first_block_header().ok()?);
             used_segments.push(SegmentStart {
                 id,
-                prev_entry: block.map(|block| block.predecessor()),
+                prev_entry: block.map(|block| block.prev_entry()),
                 is_verified: false,
             });
         }
 
         let vote = disk.read(vote_file::NAME).ok().flatten();
-        let newest = vote.and_then(|content| vote_file::newest_segment(&content, incarnation?));
+        let newest = vote.and_then(|content| vote_file::decode_newest_segment_id(&content, incarnation?));
         let newest = newest.filter(|newest| *newest > 0).unwrap_or(u64::MAX);
         let last_used =
             used_segments.iter().rposition(|start| start.id <= newest || start.prev_entry.is_some());
@@ -104,7 +104,7 @@ impl SegmentRanges {
             let mut nearest = known.take(1 + usize::from(from.is_some()));
             let Some(start) = nearest.find(|start| !start.is_verified) else { return has_changed };
             start.is_verified = true;
-            if !matches!(first_block(disk, start.id), Ok(Some(_))) {
+            if !matches!(first_block_kind_and_prev(disk, start.id), Ok(Some(_))) {
                 start.prev_entry = None;
                 has_changed = true;
             }
@@ -116,9 +116,9 @@ impl SegmentRanges {
 ///
 /// # Errors
 /// Returns an I/O error if the directory or the segment cannot be read.
-pub fn log_start(disk: &dyn Disk) -> io::Result<Option<EntryId>> {
+pub fn entry_before_first_segment(disk: &dyn Disk) -> io::Result<Option<EntryId>> {
     let Some((_, id)) = segment_names_and_ids(&disk.list()?).next() else { return Ok(None) };
-    Ok(first_block(disk, id).map_err(io::Error::other)?.map(|(_, before)| before))
+    Ok(first_block_kind_and_prev(disk, id).map_err(io::Error::other)?.map(|(_, before)| before))
 }
 
 /// Deletes the spare segments of a log that the caller has just closed. That makes room for a repair, and the next

@@ -57,7 +57,7 @@ impl SequentialReader {
 
     /// Returns the next entries up to the index `until`. Stops once they have `bytes` bytes, or before an entry that is
     /// missing, corrupt or unreadable.
-    pub fn read(&mut self, disk: &dyn Disk, until: Index, bytes: usize) -> Vec<Entry> {
+    pub fn read_next_entries(&mut self, disk: &dyn Disk, until: Index, bytes: usize) -> Vec<Entry> {
         let mut entries = Vec::new();
         let mut read_bytes = 0;
         while self.prev_entry.index < until && read_bytes < bytes {
@@ -106,7 +106,7 @@ impl SequentialReader {
 /// # Errors
 /// Returns an I/O error if the directory cannot be listed. Unreadable segments are skipped.
 pub fn read_gap_entries(disk: &dyn Disk, gap: MissingEntryRange, bytes_max: usize) -> io::Result<Vec<Entry>> {
-    Ok(SequentialReader::new(disk, gap.prev_entry)?.read(disk, gap.last_entry.index, bytes_max))
+    Ok(SequentialReader::new(disk, gap.prev_entry)?.read_next_entries(disk, gap.last_entry.index, bytes_max))
 }
 
 /// The result of searching the segment files for an entry.

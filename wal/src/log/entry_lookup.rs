@@ -90,7 +90,7 @@ struct ReadCursor {
     position: u64,
     block_end: u64,
     /// Chained checksum of the previous entry.
-    prev_chained_crc: u32,
+    prev_chain: u32,
 }
 
 /// The visible entries on disk, as one extent per segment.
@@ -102,8 +102,8 @@ pub(crate) struct SegmentExtents {
     prev_index: Index,
     extents: Vec<SegmentExtent>,
     /// Cached cursors of recent readers, the most recent last.
-    cursors: RefCell<Vec<ReadCursor>>,
-    residency: KnownResidency,
+    cached_cursors: RefCell<Vec<ReadCursor>>,
+    page_cache_residency: KnownResidency,
     /// The entry before the block that was last added to a sparse index.
     entry_before_last_indexed_block: Option<EntryId>,
 }
@@ -114,8 +114,8 @@ impl SegmentExtents {
         Self {
             prev_index,
             extents: Vec::new(),
-            cursors: RefCell::default(),
-            residency: KnownResidency::default(),
+            cached_cursors: RefCell::default(),
+            page_cache_residency: KnownResidency::default(),
             entry_before_last_indexed_block: None,
         }
     }
@@ -126,14 +126,14 @@ impl SegmentExtents {
     }
 
     /// Returns the first index of the last block in the sparse index.
-    pub(crate) fn last_indexed_block(&self) -> Option<Index> {
+    pub(crate) fn last_indexed_block_start(&self) -> Option<Index> {
         Some(self.extents.last()?.sparse_index.last()?.first_index)
     }
 
-    /// Returns the id of the entry before [`Self::last_indexed_block`], if it is known without a read.
-    pub(crate) fn before_last_indexed_block(&self) -> Option<EntryId> {
+    /// Returns the id of the entry before [`Self::last_indexed_block_start`], if it is known without a read.
+    pub(crate) fn entry_before_last_indexed_block(&self) -> Option<EntryId> {
         self.entry_before_last_indexed_block
-            .filter(|before| Some(before.index + 1) == self.last_indexed_block())
+            .filter(|before| Some(before.index + 1) == self.last_indexed_block_start())
     }
 
     /// Iterates over the extents in log order.
@@ -154,7 +154,7 @@ impl SegmentExtents {
     }
 
     /// Returns the first index of each extent, and the bytes between its first and its last indexed block.
-    pub(crate) fn indexed_sizes(&self) -> impl DoubleEndedIterator<Item = (Index, u64)> {
+    pub(crate) fn extent_size_lower_bounds(&self) -> impl DoubleEndedIterator<Item = (Index, u64)> {
         self.extents.iter().map(|SegmentExtent { first_index, sparse_index: blocks, .. }| {
             (*first_index, blocks[blocks.len() - 1].position - blocks[0].position)
         })
@@ -208,7 +208,7 @@ impl SegmentExtents {
         let start = self.extents[..trimmed].last()?.last_entry;
         let segment = self.extents[trimmed].segment_id;
         self.extents.drain(..trimmed);
-        self.cursors.get_mut().retain(|cursor| cursor.segment_id >= segment);
+        self.cached_cursors.get_mut().retain(|cursor| cursor.segment_id >= segment);
         self.prev_index = start.index;
         Some((segment, start))
     }
@@ -249,7 +249,8 @@ impl SegmentExtents {
         loop {
             let head = extent.next_entry_header(&mut cursor, access)?;
             if cursor.next_index == index {
-                if wait == ReadBlockingPolicy::Block && !self.is_near_end(extent, cursor.position) {
+                if wait == ReadBlockingPolicy::Block && !self.is_near_write_position(extent, cursor.position)
+                {
                     extent.read_ahead(from..cursor.position + head.encoded_bytes(), is_new_reader);
                 }
                 let read = extent.read_entry(&cursor, &head, access)?;
@@ -293,21 +294,21 @@ impl SegmentExtents {
         from: &ReadCursor,
         wait: ReadBlockingPolicy,
     ) -> PageAccess<'_> {
-        let is_recent =
-            self.residency.is_recently_written(from.next_index) && self.is_near_end(extent, from.position);
+        let is_recent = self.page_cache_residency.is_recently_written(from.next_index)
+            && self.is_near_write_position(extent, from.position);
         match wait {
-            ReadBlockingPolicy::Never if !is_recent => PageAccess::Check(&self.residency),
+            ReadBlockingPolicy::Never if !is_recent => PageAccess::Check(&self.page_cache_residency),
             _ => PageAccess::Fault,
         }
     }
 
-    /// See [`Log::expire_page_cache_residency`](crate::Log::expire_residency).
-    pub(crate) fn expire_residency(&mut self, now_us: u64) {
-        self.residency.expire(now_us, self.last_index());
+    /// See [`Log::expire_page_cache_residency`](crate::Log::expire_page_cache_residency).
+    pub(crate) fn expire_page_cache_residency(&mut self, now_us: u64) {
+        self.page_cache_residency.expire(now_us, self.last_index());
     }
 
     /// Estimates how many bytes lie between two entries on disk.
-    pub(crate) fn distance_bytes(&self, from: Index, to: Index) -> u64 {
+    pub(crate) fn estimate_bytes_between(&self, from: Index, to: Index) -> u64 {
         let first = self.extent_of(from);
         let last = self.extent_of(to);
         let end = (last.segment_id - first.segment_id) * first.handle.bytes()
@@ -330,9 +331,9 @@ impl SegmentExtents {
     }
 
     /// Returns whether the bytes at `position` are among the last written.
-    fn is_near_end(&self, extent: &SegmentExtent, position: u64) -> bool {
+    fn is_near_write_position(&self, extent: &SegmentExtent, position: u64) -> bool {
         let newest = self.extents.last().filter(|newest| newest.segment_id == extent.segment_id);
-        newest.is_some_and(|newest| newest.is_near_end(position))
+        newest.is_some_and(|newest| newest.is_near_write_position(position))
     }
 
     /// Builds a corruption error for the entry at `index`, which is on disk.
@@ -349,7 +350,7 @@ impl SegmentExtents {
     }
 
     fn take_cursor(&self, segment: u64, index: Index) -> Option<ReadCursor> {
-        let mut cursors = self.cursors.borrow_mut();
+        let mut cursors = self.cached_cursors.borrow_mut();
         let fits = |cursor: &ReadCursor| cursor.segment_id == segment && cursor.next_index <= index;
         let (at, cursor) = cursors
             .iter()
@@ -367,7 +368,7 @@ impl SegmentExtents {
     }
 
     fn cache_cursor(&self, cursor: ReadCursor) {
-        let mut cursors = self.cursors.borrow_mut();
+        let mut cursors = self.cached_cursors.borrow_mut();
         if cursors.len() == CURSORS_MAX {
             cursors.remove(0);
         }
@@ -420,7 +421,7 @@ impl SegmentExtent {
     }
 
     /// Returns whether the bytes at `position` are among the last written. Valid only for the newest extent.
-    fn is_near_end(&self, position: u64) -> bool {
+    fn is_near_write_position(&self, position: u64) -> bool {
         self.sparse_index.last().is_some_and(|latest| position + RECENT_BYTES > latest.position)
     }
 
@@ -434,7 +435,7 @@ impl SegmentExtent {
             next_index: indexed.first_index,
             position: indexed.position,
             block_end: indexed.position,
-            prev_chained_crc: 0,
+            prev_chain: 0,
         }
     }
 
@@ -481,7 +482,7 @@ impl SegmentExtent {
 
         cursor.position = position + BLOCK_HEADER_BYTES as u64;
         cursor.block_end = position + header.unpadded_bytes();
-        cursor.prev_chained_crc = header.prev_chained_crc;
+        cursor.prev_chain = header.prev_chain;
         Ok(())
     }
 
@@ -496,7 +497,7 @@ impl SegmentExtent {
             head.payload_bytes as usize,
             access,
         )?;
-        let computed = entry::chained_crc_from_header(cursor.prev_chained_crc, head, &data);
+        let computed = entry::chained_crc_from_header(cursor.prev_chain, head, &data);
         if computed != head.chained_crc {
             let expected = format!("entry {} with chain {:#010x}", head.index, head.chained_crc);
             return Err(self.corruption_error(cursor.position, expected, format!("chain {computed:#010x}")));
@@ -539,6 +540,6 @@ impl ReadCursor {
     fn skip_entry(&mut self, head: &entry::EntryHeader) {
         self.next_index = head.index + 1;
         self.position += head.encoded_bytes();
-        self.prev_chained_crc = head.chained_crc;
+        self.prev_chain = head.chained_crc;
     }
 }

@@ -13,7 +13,7 @@ use crate::Index;
 pub(crate) struct DurabilityTracker {
     current_generation: u64,
     durable_generation: u64,
-    pending: VecDeque<(u64, PendingWrite)>,
+    pending_by_generation: VecDeque<(u64, PendingWrite)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,20 +35,20 @@ impl DurabilityTracker {
 
     /// Records that the entries `first..=last` were appended, replacing any earlier entries from `first` on.
     pub(crate) fn record_append(&mut self, first: Index, last: Index) {
-        for (_, pending) in &mut self.pending {
+        for (_, pending) in &mut self.pending_by_generation {
             match pending {
                 PendingWrite::Entries(index) if *index >= first => *index = last,
                 PendingWrite::Entries(_) | PendingWrite::Vote(_) => (),
             }
         }
         self.current_generation += 1;
-        self.pending.push_back((self.current_generation, PendingWrite::Entries(last)));
+        self.pending_by_generation.push_back((self.current_generation, PendingWrite::Entries(last)));
     }
 
     /// Records that the vote with number `vote` was staged.
     pub(crate) fn record_vote(&mut self, vote: u64) {
         self.current_generation += 1;
-        self.pending.push_back((self.current_generation, PendingWrite::Vote(vote)));
+        self.pending_by_generation.push_back((self.current_generation, PendingWrite::Vote(vote)));
     }
 
     /// Records that the entries up to `index` and the votes up to number `vote` are durable.
@@ -57,11 +57,11 @@ impl DurabilityTracker {
             PendingWrite::Entries(last) => last <= index,
             PendingWrite::Vote(number) => number <= vote,
         };
-        while let Some(&(generation, pending)) = self.pending.front()
+        while let Some(&(generation, pending)) = self.pending_by_generation.front()
             && is_durable(pending)
         {
             self.durable_generation = generation;
-            self.pending.pop_front();
+            self.pending_by_generation.pop_front();
         }
     }
 }

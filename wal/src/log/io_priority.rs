@@ -28,7 +28,7 @@ impl IoPriority {
     }
 
     /// Returns a high priority for a file that is about to be filled with large blocks. The file is only allocated.
-    pub(crate) fn bulk() -> Self {
+    pub(crate) fn high_without_zero_fill() -> Self {
         Self { skips_zero_fill: true, ..Self::high() }
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct BlockWrite {
     pub(crate) alignment: u32,
     pub(crate) header: block::BlockHeader,
     /// Each entry with its chained checksum.
-    pub(crate) entries: Vec<(Entry, u32)>,
+    pub(crate) entries_with_crcs: Vec<(Entry, u32)>,
     /// Pages to evict from the page cache before this block is written.
     pub(crate) eviction: Option<PageCacheEvictionRange>,
 }
@@ -132,7 +132,7 @@ impl WriteTask {
     /// Returns the first and last index of the entries in the block, if it has any.
     #[must_use]
     pub fn index_range(&self) -> Option<(Index, Index)> {
-        let entries = &self.block.as_ref()?.entries;
+        let entries = &self.block.as_ref()?.entries_with_crcs;
         Some((entries.first()?.0.index, entries.last()?.0.index))
     }
 
@@ -150,8 +150,8 @@ impl BlockWrite {
 
     /// Returns the last entry of the block, or the block's predecessor for a sync marker.
     pub(crate) fn last_entry(&self) -> EntryId {
-        let last = self.entries.last();
-        last.map_or(self.header.predecessor(), |(Entry { index, term, .. }, chain)| EntryId {
+        let last = self.entries_with_crcs.last();
+        last.map_or(self.header.prev_entry(), |(Entry { index, term, .. }, chain)| EntryId {
             index: *index,
             term: *term,
             chained_crc: *chain,
@@ -162,7 +162,7 @@ impl BlockWrite {
         if let Some(eviction) = &self.eviction {
             eviction.evict();
         }
-        let chunks = block::encode(&self.header, &self.salt, &self.entries, self.alignment);
+        let chunks = block::encode(&self.header, &self.salt, &self.entries_with_crcs, self.alignment);
         let written = self.handle.append_at(self.salt.position, &chunks);
         written.map_err(|source| SyncError::new("write", self.handle.name(), source))
     }

@@ -52,13 +52,13 @@ use crate::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogIoCounters {
     /// Number of blocks synced.
-    pub synced_blocks: u64,
+    pub synced_block_count: u64,
     /// Total size of the synced blocks in bytes, including padding.
-    pub block_bytes: u64,
+    pub synced_block_bytes: u64,
     /// Number of segment syncs.
-    pub log_syncs: u64,
+    pub segment_sync_count: u64,
     /// Number of vote file syncs.
-    pub vote_syncs: u64,
+    pub vote_sync_count: u64,
 }
 
 /// The write-ahead log of one broker: its Raft entries and its vote.
@@ -89,7 +89,7 @@ pub struct Log {
     roll_requested: bool,
     /// Whether the last block holds entries and no later block proves yet that it was synced. Until one does, recovery
     /// would mistake its corruption for a torn write.
-    is_last_block_unproven: bool,
+    last_block_needs_sync_marker: bool,
     /// The last entry of the highest term that was ever durable.
     highest_term_entry: EntryId,
     sync_marker_requested: bool,
@@ -98,7 +98,7 @@ pub struct Log {
     votes: VoteTracker,
     durability: DurabilityTracker,
     in_flight: Option<InFlightWrite>,
-    tasks_issued: u64,
+    issued_task_count: u64,
     counters: LogIoCounters,
 }
 
@@ -149,7 +149,7 @@ impl Log {
             active_segment: replay.active_segment,
             truncation_pending,
             roll_requested: false,
-            is_last_block_unproven: replay.is_last_block_unproven,
+            last_block_needs_sync_marker: replay.last_block_needs_sync_marker,
             highest_term_entry: replay.highest_term_entry,
             sync_marker_requested: false,
             spares,
@@ -157,7 +157,7 @@ impl Log {
             votes,
             durability: DurabilityTracker::default(),
             in_flight: None,
-            tasks_issued: 0,
+            issued_task_count: 0,
             counters: LogIoCounters::default(),
         }
     }
@@ -246,16 +246,16 @@ impl Log {
     /// Discards what the log has learned about the page cache, except that its latest writes are there. Call this
     /// before each series of non-blocking reads. `now_us` is a monotonic time in microseconds.
     pub fn expire_page_cache_residency(&mut self, now_us: u64) {
-        self.extents.expire_residency(now_us);
+        self.extents.expire_page_cache_residency(now_us);
     }
 
     /// Estimates the distance on disk from the entry `from` to the later entry `to`, in bytes. Reads nothing. Returns
     /// `None` unless both are on disk.
     #[must_use]
-    pub fn distance_bytes(&self, from: Index, to: Index) -> Option<u64> {
+    pub fn estimate_bytes_between(&self, from: Index, to: Index) -> Option<u64> {
         [self.first_index(), from, to, self.durable_index()]
             .is_sorted()
-            .then(|| self.extents.distance_bytes(from, to))
+            .then(|| self.extents.estimate_bytes_between(from, to))
     }
 
     /// Reads and verifies the entry at `index`. Its data is a zero-copy slice of the segment's memory map or of the
@@ -325,7 +325,7 @@ impl Log {
     /// # Panics
     /// Panics if the log starts after `from`.
     #[must_use]
-    pub fn serialize_task(&self, from: Index, to: Index, bytes_max: usize) -> SerializeEntriesTask {
+    pub fn serialize_entries_task(&self, from: Index, to: Index, bytes_max: usize) -> SerializeEntriesTask {
         assert!(from >= self.first_index(), "the log starts after entry {from}");
         let to = to.min(self.durable_index() + 1).max(from);
         let prev_entry = (from == self.first_index()).then_some(self.entry_before_first);
@@ -459,19 +459,19 @@ impl Log {
     }
 
     /// Returns the first index of each segment with a lower bound for the bytes that it holds, in ascending order.
-    pub fn segment_sizes(&self) -> impl DoubleEndedIterator<Item = (Index, u64)> {
-        self.extents.indexed_sizes()
+    pub fn segment_size_lower_bounds(&self) -> impl DoubleEndedIterator<Item = (Index, u64)> {
+        self.extents.extent_size_lower_bounds()
     }
 
     /// Returns each segment but the newest, in ascending order: the index that follows its last entry, and the size of
     /// its file in bytes. The sizes differ after a repair, a restore or a change of the settings.
-    pub fn closed_segments(&self) -> impl Iterator<Item = (Index, u64)> {
+    pub fn closed_segment_ends_and_sizes(&self) -> impl Iterator<Item = (Index, u64)> {
         self.extents.first_indexes().skip(1).zip(self.extents.file_sizes())
     }
 
     /// Returns the total size of the segment files that hold entries, in bytes.
     #[must_use]
-    pub fn file_bytes(&self) -> u64 {
+    pub fn total_segment_bytes(&self) -> u64 {
         self.extents.file_sizes().sum()
     }
 
@@ -508,7 +508,7 @@ impl Log {
     }
 
     /// Schedules a rewrite of the vote file, to repair corrupt copies on disk.
-    pub fn rewrite_vote(&mut self) {
+    pub fn schedule_vote_rewrite(&mut self) {
         self.votes.schedule_rewrite();
     }
 
@@ -543,13 +543,13 @@ impl Log {
 
     /// Returns whether a sync marker was requested and is needed, but is not written yet.
     pub(crate) fn is_sync_marker_pending(&self) -> bool {
-        self.sync_marker_requested && self.is_last_block_unproven
+        self.sync_marker_requested && self.last_block_needs_sync_marker
     }
 
     /// Returns a counter that increases with every append and vote. It identifies everything staged so far; compare it
     /// with [`Self::durable_generation`].
     #[must_use]
-    pub fn generation(&self) -> u64 {
+    pub fn write_generation(&self) -> u64 {
         self.durability.current_generation()
     }
 
@@ -559,8 +559,8 @@ impl Log {
         self.durability.durable_generation()
     }
 
-    /// Returns a task that preallocates a spare segment, if fewer than [`LogSettings::spare_segments`] are ready. At
-    /// most one such task is in flight, so that segments are used in id order.
+    /// Returns a task that preallocates a spare segment, if fewer than [`LogSettings::spare_segment_count`] are ready.
+    /// At most one such task is in flight, so that segments are used in id order.
     pub fn poll_preallocate(&mut self) -> Option<PreallocateTask> {
         self.spares.next_task(&self.settings)
     }
@@ -582,7 +582,7 @@ impl Log {
     /// # Panics
     /// Panics if the result does not belong to the preallocation task in flight.
     pub fn handle_preallocated(&mut self, result: PreallocateResult) {
-        self.spares.complete_task(result, self.settings.spare_segments);
+        self.spares.complete_task(result, self.settings.spare_segment_count);
     }
 
     /// Returns the exhausted resource that prevents the creation of another segment, if any. It is set by the first
@@ -595,19 +595,19 @@ impl Log {
 
     /// Returns whether all configured spare segments are ready.
     #[must_use]
-    pub fn has_all_spares(&self) -> bool {
-        self.spares.has_ready_spares(self.settings.spare_segments)
+    pub fn has_all_spare_segments(&self) -> bool {
+        self.spares.has_ready_spares(self.settings.spare_segment_count)
     }
 
     /// Returns whether a spare segment is ready for entries that no longer fit into the active segment.
     #[must_use]
-    pub fn has_spare(&self) -> bool {
+    pub fn has_spare_segment(&self) -> bool {
         self.spares.has_ready_spares(1)
     }
 
     /// Returns about how many more bytes fit into the active segment and the spare segments that are ready.
     #[must_use]
-    pub fn preallocated_bytes(&self) -> u64 {
+    pub fn free_preallocated_bytes(&self) -> u64 {
         let active = self
             .active_segment
             .as_ref()
@@ -646,17 +646,18 @@ impl Log {
             &self.extents,
         );
 
-        let proven = match (self.extents.before_last_indexed_block(), self.extents.last_indexed_block()) {
-            (None, Some(first)) => self.entry_id(first - 1),
-            (known, _) => Ok(known),
-        };
+        let proven =
+            match (self.extents.entry_before_last_indexed_block(), self.extents.last_indexed_block_start()) {
+                (None, Some(first)) => self.entry_id(first - 1),
+                (known, _) => Ok(known),
+            };
         let (proven, found) = match proven {
             Ok(proven) => (proven, None),
             Err(ReadError::Corrupt(corruption)) => (None, Some(corruption)),
             Err(_) => (None, None),
         };
         table.truncate_last_row(proven.unwrap_or(self.entry_before_first));
-        Scrubber::with_initial_corruption(self.spares.disk(), table, found)
+        Scrubber::with_setup_corruption(self.spares.disk(), table, found)
     }
 
     /// Returns the I/O counters since the log was opened.

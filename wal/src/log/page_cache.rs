@@ -107,12 +107,12 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn file(name: &str) -> Arc<dyn FixedSizeFile> {
+    fn test_file(name: &str) -> Arc<dyn FixedSizeFile> {
         MemoryDisk::default().create(name, 4 * MIB, &IoPriority::high()).unwrap()
     }
 
     /// Returns all pending evictions, as file names and ranges in MiB.
-    fn evictions(cached: &mut PageCacheTracker) -> Vec<(String, Range<u64>)> {
+    fn drain_evictions(cached: &mut PageCacheTracker) -> Vec<(String, Range<u64>)> {
         let taken = std::iter::from_fn(|| cached.next_eviction());
         taken
             .map(|stale| (stale.handle.name().to_owned(), stale.range.start / MIB..stale.range.end / MIB))
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn nothing_is_evicted_without_a_limit() {
         let mut cached = PageCacheTracker::default();
-        let only = file("a");
+        let only = test_file("a");
         cached.record_write(&only, 0..4 * MIB);
         assert!(cached.next_eviction().is_none());
     }
@@ -130,28 +130,28 @@ mod tests {
     #[test]
     fn oldest_writes_are_evicted_first_in_whole_chunks() {
         let mut cached = PageCacheTracker::default();
-        let first = file("a");
-        let second = file("b");
+        let first = test_file("a");
+        let second = test_file("b");
         cached.set_limit(Some(2 * MIB));
         cached.record_write(&first, 512..3 * MIB - 512);
-        assert_eq!(evictions(&mut cached), [], "the excess is less than one chunk");
+        assert_eq!(drain_evictions(&mut cached), [], "the excess is less than one chunk");
 
         cached.record_write(&first, 3 * MIB - 512..4 * MIB);
         cached.record_write(&second, 512..MIB);
-        assert_eq!(evictions(&mut cached), [("a".into(), 0..3)]);
+        assert_eq!(drain_evictions(&mut cached), [("a".into(), 0..3)]);
 
         cached.record_write(&second, MIB..4 * MIB);
-        assert_eq!(evictions(&mut cached), [("a".into(), 3..4), ("b".into(), 0..2)]);
+        assert_eq!(drain_evictions(&mut cached), [("a".into(), 3..4), ("b".into(), 0..2)]);
         assert_eq!(cached.cached_bytes, 2 * MIB);
     }
 
     #[test]
     fn tracking_starts_at_the_first_write_to_an_existing_file() {
         let mut cached = PageCacheTracker::default();
-        let only = file("a");
+        let only = test_file("a");
         cached.set_limit(Some(0));
         cached.record_write(&only, 2 * MIB + 512..3 * MIB);
-        assert_eq!(evictions(&mut cached), [("a".into(), 2..3)]);
+        assert_eq!(drain_evictions(&mut cached), [("a".into(), 2..3)]);
         assert!(cached.written_ranges.is_empty());
     }
 
@@ -159,7 +159,7 @@ mod tests {
     fn tracker_neither_keeps_a_file_open_nor_remembers_a_closed_one() {
         let mut cached = PageCacheTracker::default();
         for name in ["a", "b", "c"] {
-            let segment = file(name);
+            let segment = test_file(name);
             cached.record_write(&segment, 0..MIB);
             assert_eq!(Arc::strong_count(&segment), 1);
         }
@@ -169,13 +169,13 @@ mod tests {
     #[test]
     fn eviction_per_block_is_bounded() {
         let mut cached = PageCacheTracker::default();
-        let files = ["a", "b", "c", "d"].map(file);
+        let files = ["a", "b", "c", "d"].map(test_file);
         for file in &files {
             cached.record_write(file, 0..4 * MIB);
         }
         cached.set_limit(Some(0));
         let each: Vec<_> =
-            evictions(&mut cached).into_iter().map(|(_, chunks)| chunks.end - chunks.start).collect();
+            drain_evictions(&mut cached).into_iter().map(|(_, chunks)| chunks.end - chunks.start).collect();
         assert!(each.iter().all(|chunks| chunks * MIB <= EVICT_BYTES_MAX), "{each:?}");
         assert_eq!(each.iter().sum::<u64>(), 16);
     }

@@ -20,9 +20,9 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct SpareSegmentPool {
     disk: Arc<dyn Disk>,
-    cluster: [u8; 16],
+    cluster_id: [u8; 16],
     incarnation: [u8; 16],
-    ready: VecDeque<SpareSegment>,
+    ready_segments: VecDeque<SpareSegment>,
     preallocating_segment_id: Option<u64>,
     next_segment_id: u64,
     exhausted_resource: Option<OsResource>,
@@ -34,16 +34,19 @@ impl SpareSegmentPool {
     /// Creates the pool with the spare segments that recovery found. `next` is above every segment id seen so far.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
-        (cluster, incarnation): ([u8; 16], [u8; 16]),
-        ready: VecDeque<SpareSegment>,
+        (cluster_id, incarnation): ([u8; 16], [u8; 16]),
+        ready_segments: VecDeque<SpareSegment>,
         next: u64,
     ) -> Self {
-        assert!(ready.iter().all(|spare| spare.header.segment_id < next), "segment ids are never reused");
+        assert!(
+            ready_segments.iter().all(|spare| spare.header.segment_id < next),
+            "segment ids are never reused"
+        );
         Self {
             disk,
-            cluster,
+            cluster_id,
             incarnation,
-            ready,
+            ready_segments,
             preallocating_segment_id: None,
             next_segment_id: next,
             exhausted_resource: None,
@@ -54,7 +57,7 @@ impl SpareSegmentPool {
     /// Takes the next spare segment, and raises the priority of the preallocation in flight.
     pub(crate) fn take(&mut self) -> Option<SpareSegment> {
         self.raise_priority();
-        self.ready.pop_front()
+        self.ready_segments.pop_front()
     }
 
     /// Raises the priority of the preallocation in flight, because the log may soon need the segment.
@@ -64,7 +67,9 @@ impl SpareSegmentPool {
 
     /// Returns a task to preallocate another segment, if too few are ready and no task is in flight.
     pub(crate) fn next_task(&mut self, settings: &LogSettings) -> Option<PreallocateTask> {
-        if self.preallocating_segment_id.is_some() || self.ready.len() >= settings.spare_segments {
+        if self.preallocating_segment_id.is_some()
+            || self.ready_segments.len() >= settings.spare_segment_count
+        {
             return None;
         }
 
@@ -72,13 +77,14 @@ impl SpareSegmentPool {
             alignment: settings.alignment,
             segment_id: self.next_segment_id,
             file_bytes: settings.segment_bytes,
-            cluster: self.cluster,
+            cluster_id: self.cluster_id,
             incarnation: self.incarnation,
         };
 
         // Preallocating the last spare segment is not urgent while all others are ready, unless the broker is rejecting
         // writes until it exists.
-        let is_last = !self.ready.is_empty() && self.ready.len() + 1 == settings.spare_segments;
+        let is_last =
+            !self.ready_segments.is_empty() && self.ready_segments.len() + 1 == settings.spare_segment_count;
         self.priority.set_high(!is_last || self.exhausted_resource.is_some());
         self.preallocating_segment_id = Some(self.next_segment_id);
         self.next_segment_id += 1;
@@ -91,8 +97,8 @@ impl SpareSegmentPool {
         match prepared {
             PreallocateResult::Ready(spare) => {
                 assert_eq!(spare.header.segment_id, in_flight, "the segment belongs to the task in flight");
-                self.ready.push_back(spare);
-                self.exhausted_resource.take_if(|_| self.ready.len() >= wanted);
+                self.ready_segments.push_back(spare);
+                self.exhausted_resource.take_if(|_| self.ready_segments.len() >= wanted);
             }
             PreallocateResult::Exhausted { resource: exhausted, .. } => {
                 // No file was created with this id. The next task reuses it, so that ids stay contiguous.
@@ -114,12 +120,12 @@ impl SpareSegmentPool {
 
     /// Returns the total size of the spare segments that are ready, in bytes.
     pub(crate) fn ready_bytes(&self) -> u64 {
-        self.ready.iter().map(|spare| spare.header.file_bytes).sum()
+        self.ready_segments.iter().map(|spare| spare.header.file_bytes).sum()
     }
 
     /// Returns whether at least `wanted` spare segments are ready.
     pub(crate) fn has_ready_spares(&self, wanted: usize) -> bool {
-        self.ready.len() >= wanted
+        self.ready_segments.len() >= wanted
     }
 }
 
@@ -139,13 +145,14 @@ mod tests {
         let at_first = task.priority.is_high();
         meanwhile(spares);
         let in_the_end = task.priority.is_high();
-        spares.complete_task(task.run().unwrap(), settings.spare_segments);
+        spares.complete_task(task.run().unwrap(), settings.spare_segment_count);
         Some((at_first, in_the_end))
     }
 
     #[test]
     fn last_spare_has_low_priority_until_another_spare_is_taken() {
-        let settings = LogSettings { segment_bytes: 64 << 10, spare_segments: 3, ..LogSettings::default() };
+        let settings =
+            LogSettings { segment_bytes: 64 << 10, spare_segment_count: 3, ..LogSettings::default() };
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
         let nothing = |_: &mut SpareSegmentPool| {};
@@ -164,7 +171,8 @@ mod tests {
 
     #[test]
     fn priority_is_high_after_disk_full_and_before_shutdown() {
-        let settings = LogSettings { segment_bytes: 64 << 10, spare_segments: 2, ..LogSettings::default() };
+        let settings =
+            LogSettings { segment_bytes: 64 << 10, spare_segment_count: 2, ..LogSettings::default() };
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
         while preallocate_next(&mut spares, &settings, |_| {}).is_some() {}
@@ -173,7 +181,7 @@ mod tests {
 
         let failure =
             PreallocateResult::Exhausted { resource: OsResource::Disk, file: "segment".into(), bytes: 1 };
-        spares.complete_task(failure, settings.spare_segments);
+        spares.complete_task(failure, settings.spare_segment_count);
         assert_eq!(preallocate_next(&mut spares, &settings, |_| {}), Some((true, true)), "the disk was full");
 
         spares.take().unwrap();
@@ -187,7 +195,8 @@ mod tests {
 
     #[test]
     fn single_spare_is_always_preallocated_at_high_priority() {
-        let settings = LogSettings { segment_bytes: 64 << 10, spare_segments: 1, ..LogSettings::default() };
+        let settings =
+            LogSettings { segment_bytes: 64 << 10, spare_segment_count: 1, ..LogSettings::default() };
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
         assert_eq!(preallocate_next(&mut spares, &settings, |_| {}), Some((true, true)));

@@ -14,7 +14,7 @@ use crate::Index;
 pub struct PrefetchTask {
     /// The extent that holds the entry. Its sparse index has only the block from which the entry is found.
     extent: SegmentExtent,
-    index: Index,
+    entry_index: Index,
     /// The byte range within the entry's data, clamped to the end of the data.
     data_range: Range<usize>,
     read_behind_bytes: u64,
@@ -22,14 +22,14 @@ pub struct PrefetchTask {
 }
 
 impl PrefetchTask {
-    pub(super) fn new(extent: SegmentExtent, index: Index, data_range: Range<usize>) -> Self {
-        Self { extent, index, data_range, read_behind_bytes: 0, read_ahead_bytes: 0 }
+    pub(super) fn new(extent: SegmentExtent, entry_index: Index, data_range: Range<usize>) -> Self {
+        Self { extent, entry_index, data_range, read_behind_bytes: 0, read_ahead_bytes: 0 }
     }
 
     /// Returns the index of the entry.
     #[must_use]
-    pub fn index(&self) -> Index {
-        self.index
+    pub fn entry_index(&self) -> Index {
+        self.entry_index
     }
 
     /// Also loads the next `bytes` bytes of the segment. The task then requests as many again without waiting for
@@ -66,8 +66,10 @@ impl PrefetchTask {
 
     /// Locates the bytes to load, and requests them from the disk.
     fn request_pages(&self) -> Option<Range<u64>> {
-        let (position, bytes) =
-            self.extent.locate_entry_data(self.index, self.data_range.clone(), PageAccess::Load).ok()?;
+        let (position, bytes) = self
+            .extent
+            .locate_entry_data(self.entry_index, self.data_range.clone(), PageAccess::Load)
+            .ok()?;
         let range =
             position.saturating_sub(self.read_behind_bytes)..position + bytes as u64 + self.read_ahead_bytes;
         self.extent.handle.prefetch(range.start, range.end - range.start);

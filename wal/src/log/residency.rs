@@ -2,7 +2,7 @@
 //!
 //! Entries that were written a moment ago are assumed to be in the page cache, so the write path and the readers at
 //! the end of the log never query the kernel. For other reads, one query covers the following small entries too.
-//! Both kinds of knowledge expire: see [`Log::expire_page_cache_residency`](crate::Log::expire_residency).
+//! Both kinds of knowledge expire: see [`Log::expire_page_cache_residency`](crate::Log::expire_page_cache_residency).
 
 use std::cell::Cell;
 
@@ -28,9 +28,9 @@ pub(super) struct KnownResidency {
     /// The result of the last query: a segment, and the start and end of a resident range in it.
     last_resident_range: Cell<(u64, u64, u64)>,
     /// The number of the current period, and the last entry that was written before it.
-    current_period: Option<(u64, Index)>,
+    period_and_prev_index: Option<(u64, Index)>,
     /// The last entry that is not recent.
-    last_non_recent_index: Index,
+    recent_writes_after_index: Index,
 }
 
 impl KnownResidency {
@@ -38,17 +38,17 @@ impl KnownResidency {
     pub(super) fn expire(&mut self, now_us: u64, last: Index) {
         self.last_resident_range.take();
         let current = now_us / RECENT_PERIOD_US;
-        self.last_non_recent_index = match self.current_period {
+        self.recent_writes_after_index = match self.period_and_prev_index {
             Some((period, _)) if period == current => return,
             Some((period, before)) if period + 1 == current => before,
             _ => last,
         };
-        self.current_period = Some((current, last));
+        self.period_and_prev_index = Some((current, last));
     }
 
     /// Returns whether the entry at `index` was written a moment ago.
     pub(super) fn is_recently_written(&self, index: Index) -> bool {
-        self.current_period.is_some() && index > self.last_non_recent_index
+        self.period_and_prev_index.is_some() && index > self.recent_writes_after_index
     }
 
     /// Returns whether a range of a segment's file is in the page cache.

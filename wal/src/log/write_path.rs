@@ -28,9 +28,9 @@ impl Log {
             return None;
         }
 
-        self.tasks_issued += 1;
+        self.issued_task_count += 1;
         self.in_flight = Some(InFlightWrite {
-            task_id: self.tasks_issued,
+            task_id: self.issued_task_count,
             has_vote: vote.is_some(),
             block: block.as_ref().map(|write| InFlightBlock {
                 location: BlockLocation {
@@ -43,10 +43,10 @@ impl Log {
                 },
                 last_entry: write.last_entry(),
                 padded_bytes: write.padded_bytes(),
-                is_sync_marker: write.entries.is_empty(),
+                is_sync_marker: write.entries_with_crcs.is_empty(),
             }),
         });
-        Some(WriteTask { task_id: self.tasks_issued, vote, block })
+        Some(WriteTask { task_id: self.issued_task_count, vote, block })
     }
 
     /// Builds the next block from as many staged entries as fit (group commit).
@@ -54,37 +54,37 @@ impl Log {
         assert!(self.written_index == self.durable_index(), "the previous block must be durable");
         let first = self.tail.iter().next().map(|(entry, _)| entry.encoded_bytes());
         if first.is_none() {
-            self.sync_marker_requested &= self.is_last_block_unproven;
+            self.sync_marker_requested &= self.last_block_needs_sync_marker;
             if !self.sync_marker_requested {
                 return None;
             }
         }
-        let reason = self.ensure_capacity(BLOCK_HEADER_BYTES + first.unwrap_or(0))?;
+        let reason = self.ensure_room_for_block(BLOCK_HEADER_BYTES + first.unwrap_or(0))?;
         let active = self.active_segment.as_mut().expect("ensure_capacity set the active segment");
         let remaining = active.header.file_bytes - active.write_position;
         let bytes_max = usize::try_from(remaining).unwrap_or(usize::MAX).min(self.settings.block_bytes_max);
 
-        let mut entries = Vec::new();
+        let mut entries_with_crcs = Vec::new();
         let mut bytes = BLOCK_HEADER_BYTES;
         for (entry, position) in self.tail.iter() {
             bytes += entry.encoded_bytes();
-            if bytes > bytes_max && !entries.is_empty() {
+            if bytes > bytes_max && !entries_with_crcs.is_empty() {
                 bytes -= entry.encoded_bytes();
                 break;
             }
-            entries.push((entry.clone(), position.chained_crc));
+            entries_with_crcs.push((entry.clone(), position.chained_crc));
         }
-        self.sync_marker_requested &= !entries.is_empty();
+        self.sync_marker_requested &= !entries_with_crcs.is_empty();
         let bounded = "a block is no larger than a segment";
         let base = self.tail.last_durable();
         let header = block::BlockHeader {
             kind: reason,
-            entry_count: u32::try_from(entries.len()).expect(bounded),
+            entry_count: u32::try_from(entries_with_crcs.len()).expect(bounded),
             entries_bytes: u32::try_from(bytes - BLOCK_HEADER_BYTES).expect(bounded),
             segment_id: active.header.segment_id,
             first_index: base.index + 1,
             prev_term: base.term,
-            prev_chained_crc: base.chained_crc,
+            prev_chain: base.chained_crc,
             durable_index: base.index,
             commit_index: self.commit_index.min(base.index),
         };
@@ -99,14 +99,21 @@ impl Log {
         self.page_cache.record_write(&active.handle, salt.position..active.write_position);
         assert!(active.write_position <= active.header.file_bytes, "a block does not leave its segment");
         self.written_index = base.index + u64::from(header.entry_count);
-        Some(BlockWrite { handle: Arc::clone(&active.handle), salt, alignment, header, entries, eviction })
+        Some(BlockWrite {
+            handle: Arc::clone(&active.handle),
+            salt,
+            alignment,
+            header,
+            entries_with_crcs,
+            eviction,
+        })
     }
 
     /// Ensures that `bytes` fit into the active segment, switching to a spare segment if needed. Returns the kind of
     /// the next block, or `None` if it needs a spare segment and none is ready.
-    fn ensure_capacity(&mut self, bytes: usize) -> Option<BlockKind> {
+    fn ensure_room_for_block(&mut self, bytes: usize) -> Option<BlockKind> {
         let may_roll =
-            bytes > BLOCK_HEADER_BYTES && self.spares.has_ready_spares(self.settings.spare_segments);
+            bytes > BLOCK_HEADER_BYTES && self.spares.has_ready_spares(self.settings.spare_segment_count);
         let reason = match &self.active_segment {
             _ if self.truncation_pending => BlockKind::Truncation,
             None => BlockKind::First,
@@ -122,7 +129,7 @@ impl Log {
         };
 
         let SpareSegment { handle, header } = self.spares.take()?;
-        self.votes.set_newest_segment(header.segment_id);
+        self.votes.set_newest_segment_id(header.segment_id);
         let write_position = header.first_block_position();
         self.active_segment = Some(ActiveSegment { handle, header, write_position });
         self.truncation_pending = false;
@@ -140,15 +147,15 @@ impl Log {
         assert_eq!(outstanding.task_id, completion.task_id(), "write tasks complete in order");
         if outstanding.has_vote {
             self.votes.mark_synced();
-            self.counters.vote_syncs += 1;
+            self.counters.vote_sync_count += 1;
         }
 
         if let Some(InFlightBlock { location, last_entry, padded_bytes, is_sync_marker }) = outstanding.block
         {
-            self.counters.synced_blocks += 1;
-            self.counters.block_bytes += padded_bytes;
-            self.counters.log_syncs += 1;
-            self.is_last_block_unproven = !is_sync_marker;
+            self.counters.synced_block_count += 1;
+            self.counters.synced_block_bytes += padded_bytes;
+            self.counters.segment_sync_count += 1;
+            self.last_block_needs_sync_marker = !is_sync_marker;
             if last_entry.term >= self.highest_term_entry.term {
                 self.highest_term_entry = last_entry;
             }

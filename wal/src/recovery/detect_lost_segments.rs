@@ -48,15 +48,15 @@ pub(crate) fn check_newest_segment_exists(
         Err(OpenError::EndLost(CorruptionDetails { file, offset: 0, expected, found }))
     };
 
-    let newest = match disk
-        .read(vote_file::NAME)
-        .map_err(|source| io_error("read", vote_file::NAME, source))?
-    {
-        Some(content) if content == END_LOST_MARKER => {
-            return lost(last_existing + 1, "the rest of the log", "a marker that it is lost");
-        }
-        content => content.and_then(|content| vote_file::newest_segment(&content, incarnation)).unwrap_or(0),
-    };
+    let newest =
+        match disk.read(vote_file::NAME).map_err(|source| io_error("read", vote_file::NAME, source))? {
+            Some(content) if content == END_LOST_MARKER => {
+                return lost(last_existing + 1, "the rest of the log", "a marker that it is lost");
+            }
+            content => content
+                .and_then(|content| vote_file::decode_newest_segment_id(&content, incarnation))
+                .unwrap_or(0),
+        };
 
     // Later segments may exist: they are unused spare segments.
     if newest > 0 && !segment_names_and_ids(names).any(|(_, id)| id == newest) {

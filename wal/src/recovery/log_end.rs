@@ -10,7 +10,7 @@ use crate::{
         segment::{self, ScanItem, SegmentHeader},
     },
     integrity::{
-        repair::{infer_header, read_salvageable},
+        repair::{infer_header, read_file_best_effort},
         segment_ranges::SegmentRanges,
     },
     recovery::{detect_lost_segments::check_newest_segment_exists, segment_scan::segment_names_and_ids},
@@ -57,7 +57,8 @@ impl LogEnd {
                 Err(_) => return Ok(None),
             };
 
-            let (bytes, is_whole) = read_salvageable(disk, &segment::file_name(start.id), header.file_bytes)?;
+            let (bytes, is_whole) =
+                read_file_best_effort(disk, &segment::file_name(start.id), header.file_bytes)?;
             let is_zeroed = segment::is_zero(&bytes);
             if is_zeroed && start.id > in_use {
                 continue;
@@ -66,10 +67,11 @@ impl LogEnd {
                 return Ok(None);
             }
 
-            let last = segment::scan(&header, &bytes).items.into_iter().rev().find_map(|item| match item {
-                ScanItem::Block(_, block) => Some(block),
-                ScanItem::Fault(_) => None,
-            });
+            let last =
+                segment::scan_blocks(&header, &bytes).items.into_iter().rev().find_map(|item| match item {
+                    ScanItem::Block(_, block) => Some(block),
+                    ScanItem::Fault(_) => None,
+                });
             match last {
                 Some(block) => {
                     end = Self {
@@ -104,7 +106,7 @@ impl LogEnd {
 
     /// Returns whether the Log Matching property proves that this log includes the entry `committed`.
     #[must_use]
-    pub fn includes(self, committed: EntryId) -> bool {
+    pub fn provably_includes(self, committed: EntryId) -> bool {
         committed.index <= self.commit_index || committed.term == self.term && committed.index <= self.index
     }
 }

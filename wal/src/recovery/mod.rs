@@ -73,7 +73,7 @@ pub fn open(
     identity: &BrokerIdentity,
     settings: LogSettings,
 ) -> Result<RecoveredLog, OpenError> {
-    open_trimmed(EntryId::before_first_entry(&identity.cluster), disk, identity, settings, |_, _| {})
+    open_trimmed(EntryId::before_first_entry(&identity.cluster_id), disk, identity, settings, |_, _| {})
 }
 
 /// Like [`open`], for a log that may have been trimmed. The caller has the state after the entry `trimmed_to`, so the
@@ -93,7 +93,7 @@ pub fn open_trimmed(
     settings: LogSettings,
     on_progress: impl FnMut(u64, u64),
 ) -> Result<RecoveredLog, OpenError> {
-    open_with_table(None, trimmed_to, disk, identity, settings, on_progress)
+    open_with_segment_table(None, trimmed_to, disk, identity, settings, on_progress)
 }
 
 /// Like [`open_trimmed`], but uses the segment table of an earlier checkpoint to read only the segments that the table
@@ -101,7 +101,7 @@ pub fn open_trimmed(
 ///
 /// # Errors
 /// Fails in the same cases as [`open_trimmed`].
-pub fn open_with_table(
+pub fn open_with_segment_table(
     table: Option<&SegmentTable>,
     trimmed_to: EntryId,
     disk: Arc<dyn Disk>,
@@ -130,7 +130,7 @@ pub(crate) fn recover(
     settings: LogSettings,
     mut on_progress: impl FnMut(u64, u64),
 ) -> Result<RecoveredLog, OpenError> {
-    let incarnation = identity.incarnation.ok_or(OpenError::NoIncarnation { broker: identity.broker })?;
+    let incarnation = identity.incarnation.ok_or(OpenError::NoIncarnation { broker: identity.broker_id })?;
     if let Some(reason) = settings.validation_error() {
         return Err(OpenError::Settings { reason });
     }
@@ -140,7 +140,7 @@ pub(crate) fn recover(
     } else {
         0
     };
-    let owner = SegmentOwner { cluster: identity.cluster, incarnation };
+    let owner = SegmentOwner { cluster_id: identity.cluster_id, incarnation };
     let from_table = table.and_then(|table| table.open_segments(owner, trimmed_to, &*disk, &names).ok());
     let mut read = |scanner| scan_remaining_segments(scanner, &*disk, &names, &mut on_progress);
     let (mut scanner, plan) = match from_table.map(&mut read) {
@@ -152,7 +152,7 @@ pub(crate) fn recover(
         // earlier ones, only a full scan can identify the problem.
         Some(Err(_)) | None => read(SegmentScanner::new(owner, trimmed_to))?,
     };
-    scanner.check_not_zeroed(in_use)?;
+    scanner.check_no_segment_zeroed(in_use)?;
     let vote = load_or_create_vote(&*disk, &names, incarnation, scanner.replay.highest_term_entry)?;
 
     // From here on, recovery modifies the disk. It first rewrites the vote file, which must not record a segment as the
@@ -168,10 +168,11 @@ pub(crate) fn recover(
         Err(corruption) => (None, RecoveredVote::Corrupt(corruption)),
     };
     if !names.iter().any(|name| name == vote_file::NAME) && vote.is_none() {
-        vote_file::mark_lost(&*disk).map_err(|source| SyncError::new("create", vote_file::NAME, source))?;
+        vote_file::mark_vote_file_lost(&*disk)
+            .map_err(|source| SyncError::new("create", vote_file::NAME, source))?;
     }
     let next_segment = remove_unusable_segments(&*disk, &scanner, &plan, &settings, trimmed_to)?;
-    let spares = scanner.spares(next_segment);
+    let spares = scanner.spare_segments_before(next_segment);
     let used = scanner.replay.active_segment.as_ref().map(|active| &active.handle);
     let unsynced = used.into_iter().chain(spares.iter().map(|spare| &spare.handle));
     for handle in unsynced {
@@ -181,7 +182,7 @@ pub(crate) fn recover(
 
     let commit_index = scanner.replay.commit_index.max(trimmed_to.index);
     scanner.replay.commit_index = commit_index;
-    let spares = SpareSegmentPool::new(disk, (identity.cluster, incarnation), spares, next_segment);
+    let spares = SpareSegmentPool::new(disk, (identity.cluster_id, incarnation), spares, next_segment);
     let log = Log::new(
         settings,
         incarnation,
@@ -233,8 +234,8 @@ fn scan_remaining_segments(
             ahead.push_back((segment, handle));
         }
         let (segment, handle) = ahead.pop_front().expect("as many segments as were counted");
-        scanner.check_no_gap(segment)?;
-        scanner.check_previous_finished()?;
+        scanner.advance_and_check_no_gap(segment)?;
+        scanner.check_previous_has_header()?;
         scanner.scan_open_segment(handle, segment)?;
     }
 
@@ -264,7 +265,7 @@ fn load_or_create_vote(
     let found =
         VoteFile::load(handle, incarnation).map_err(|source| io_error("read", vote_file::NAME, source))?;
     Ok(found.and_then(|(file, VoteRecord { vote, .. })| {
-        vote_file::check_not_stale(vote, latest).map(|()| (file, vote))
+        vote_file::check_vote_not_stale(vote, latest).map(|()| (file, vote))
     }))
 }
 

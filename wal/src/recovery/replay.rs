@@ -65,7 +65,7 @@ pub(crate) struct LogReplay {
     /// The segment that holds the last block.
     pub(crate) active_segment: Option<ActiveSegment>,
     /// Whether the last block has entries and no later block proves that it was durable.
-    pub(crate) is_last_block_unproven: bool,
+    pub(crate) last_block_needs_sync_marker: bool,
     /// The last entry of the highest term in any valid block, visible or not.
     pub(crate) highest_term_entry: EntryId,
     /// The truncations that took effect, in segment order.
@@ -74,9 +74,9 @@ pub(crate) struct LogReplay {
     /// Segments that hold data but no valid block.
     segments_without_valid_block: Vec<u64>,
     /// The last entry of the last valid block, visible or not.
-    last_scanned: EntryId,
+    last_scanned_entry: EntryId,
     /// Whether data is missing after the last valid block, in which case the next block need not follow it.
-    has_gap: bool,
+    has_gap_after_last_block: bool,
     /// Whether a whole segment file is missing or belongs to another broker.
     is_segment_file_lost: bool,
 }
@@ -103,7 +103,7 @@ struct UnresolvedFaults {
     pending: Vec<PendingFault>,
     /// Number of faults beyond [`FAULTS_MAX`], which are only counted.
     overflow_count: u64,
-    overflow_expected_index: Index,
+    overflow_min_expected_index: Index,
 }
 
 #[derive(Debug)]
@@ -125,20 +125,20 @@ impl LogReplay {
             extents: SegmentExtents::new(entry_before_first.index),
             commit_index: 0,
             active_segment: None,
-            is_last_block_unproven: false,
+            last_block_needs_sync_marker: false,
             highest_term_entry: entry_before_first,
             truncations: Vec::new(),
             faults: UnresolvedFaults::default(),
             segments_without_valid_block: Vec::new(),
-            last_scanned: entry_before_first,
-            has_gap: false,
+            last_scanned_entry: entry_before_first,
+            has_gap_after_last_block: false,
             is_segment_file_lost: false,
         }
     }
 
     /// Resumes a replay after the segments of a segment table, which hold the entries after `entry_before_first` up to
     /// `last_entry`. The third id is the last entry of the highest term.
-    pub(crate) fn resume(
+    pub(crate) fn resume_after_segment_table(
         trimmed_to: EntryId,
         (entry_before_first, last_entry, latest): (EntryId, EntryId, EntryId),
         terms: TermMap,
@@ -156,7 +156,7 @@ impl LogReplay {
             commit_index,
             active_segment,
             highest_term_entry: latest,
-            last_scanned: reached,
+            last_scanned_entry: reached,
             ..Self::new(trimmed_to)
         }
     }
@@ -191,7 +191,7 @@ impl LogReplay {
     /// Records that a segment file is missing or belongs to another broker. Later blocks can then no longer be linked
     /// to the visible log.
     pub(crate) fn mark_file_lost(&mut self) {
-        self.has_gap = true;
+        self.has_gap_after_last_block = true;
         self.is_segment_file_lost = true;
     }
 
@@ -238,7 +238,7 @@ impl LogReplay {
     }
 
     /// Returns the first [`FAULTS_MAX`] corruptions of durable bytes, and the number of further ones.
-    pub(crate) fn corruptions(&self) -> (Vec<CorruptionDetails>, u64) {
+    pub(crate) fn corruptions_and_omitted_count(&self) -> (Vec<CorruptionDetails>, u64) {
         if self.recovery_plan().is_ok() {
             return (Vec::new(), 0);
         }
@@ -270,44 +270,45 @@ impl LogReplay {
         position: u64,
         block: &Block,
     ) -> Result<(), ReadError> {
-        let before = block.header.predecessor();
+        let before = block.header.prev_entry();
         let is_first = position == header.first_block_position();
         if is_first && self.is_empty() && before.index < self.entry_before_first.index {
             self.reset_to(before);
-            self.last_scanned = before;
+            self.last_scanned_entry = before;
         }
 
-        let mismatch = if is_first { self.check_first_block(block)? } else { self.check_later_block(block) };
+        let mismatch =
+            if is_first { self.first_block_mismatch(block)? } else { self.later_block_mismatch(block) };
         if let Some((expected, found)) = mismatch {
             let corruption =
                 CorruptionDetails { file: file_name(header.segment_id), offset: position, expected, found };
             self.record_fault(InvalidBlock { corruption, is_proven_corrupt: true });
         } else if block.header.kind == BlockKind::Truncation {
-            self.truncate(header.segment_id, block.header.predecessor());
+            self.truncate(header.segment_id, block.header.prev_entry());
         }
 
         self.faults.mark_proven_corrupt();
         if self.faults.pending.is_empty() && !self.is_segment_file_lost {
-            self.append_visible(handle, header, position, block);
+            self.append_block_to_log(handle, header, position, block);
         }
         if block.last_entry.term >= self.highest_term_entry.term {
             self.highest_term_entry = block.last_entry;
         }
-        self.last_scanned = block.last_entry;
-        self.has_gap = false;
+        self.last_scanned_entry = block.last_entry;
+        self.has_gap_after_last_block = false;
         Ok(())
     }
 
     /// Checks whether `first` can be the first block of the next segment. Returns `(expected, found)` if it cannot.
-    fn check_first_block(&self, first: &Block) -> Result<Option<(String, String)>, ReadError> {
-        let before = first.header.predecessor();
+    fn first_block_mismatch(&self, first: &Block) -> Result<Option<(String, String)>, ReadError> {
+        let before = first.header.prev_entry();
         let nothing_pending = self.faults.pending.is_empty() && !self.is_segment_file_lost;
         let fits = match first.header.kind {
             BlockKind::Follows => false,
             BlockKind::First => self.is_empty() && before == self.entry_before_first,
             BlockKind::Roll => {
                 (!self.is_empty() || self.entry_before_first.index > 0)
-                    && (self.has_gap || before == self.last_scanned)
+                    && (self.has_gap_after_last_block || before == self.last_scanned_entry)
             }
             // The truncation hides all entries seen so far. Its predecessor is in a trimmed segment.
             BlockKind::Truncation if before.index < self.entry_before_first.index => {
@@ -326,19 +327,21 @@ impl LogReplay {
 
         let expected = format!(
             "a segment that rolls from {} or truncates above index {}",
-            describe_entry_id(self.last_scanned),
+            describe_entry_id(self.last_scanned_entry),
             self.commit_index
         );
         Ok(Some((expected, format!("{:?} after {}", first.header.kind, describe_entry_id(before)))))
     }
 
     /// Checks whether `block` follows the previous block of its segment. Returns `(expected, found)` if it does not.
-    fn check_later_block(&self, block: &Block) -> Option<(String, String)> {
-        let before = block.header.predecessor();
-        if block.header.kind == BlockKind::Follows && (self.has_gap || before == self.last_scanned) {
+    fn later_block_mismatch(&self, block: &Block) -> Option<(String, String)> {
+        let before = block.header.prev_entry();
+        if block.header.kind == BlockKind::Follows
+            && (self.has_gap_after_last_block || before == self.last_scanned_entry)
+        {
             return None;
         }
-        let expected = format!("a block that follows {}", describe_entry_id(self.last_scanned));
+        let expected = format!("a block that follows {}", describe_entry_id(self.last_scanned_entry));
         Some((expected, format!("one that follows {}", describe_entry_id(before))))
     }
 
@@ -368,7 +371,7 @@ impl LogReplay {
         }
     }
 
-    fn append_visible(
+    fn append_block_to_log(
         &mut self,
         handle: &Arc<dyn FixedSizeFile>,
         header: &SegmentHeader,
@@ -393,7 +396,7 @@ impl LogReplay {
 
         self.last_entry = block.last_entry;
         self.commit_index = self.commit_index.max(block.header.commit_index);
-        self.is_last_block_unproven = block.header.entry_count > 0;
+        self.last_block_needs_sync_marker = block.header.entry_count > 0;
         let end = block::align_up(position + block.header.unpadded_bytes(), header.alignment);
         self.active_segment =
             Some(ActiveSegment { handle: Arc::clone(handle), header: *header, write_position: end });
@@ -404,9 +407,9 @@ impl LogReplay {
             self.faults.mark_proven_corrupt();
         }
         // The first index of a trimmed log's first segment is unknown, so use the lowest possible one.
-        let expected_index = if self.is_empty() { 1 } else { self.last_scanned.index + 1 };
+        let expected_index = if self.is_empty() { 1 } else { self.last_scanned_entry.index + 1 };
         self.faults.push(PendingFault { fault, expected_index });
-        self.has_gap = true;
+        self.has_gap_after_last_block = true;
     }
 }
 
@@ -417,10 +420,10 @@ impl UnresolvedFaults {
             return;
         }
 
-        self.overflow_expected_index = if self.overflow_count == 0 {
+        self.overflow_min_expected_index = if self.overflow_count == 0 {
             pending.expected_index
         } else {
-            self.overflow_expected_index.min(pending.expected_index)
+            self.overflow_min_expected_index.min(pending.expected_index)
         };
         self.overflow_count += 1;
     }
@@ -433,7 +436,7 @@ impl UnresolvedFaults {
     /// Drops the faults that a truncation after `last` hides.
     fn discard_after(&mut self, last: Index) {
         self.pending.retain(|pending| pending.expected_index <= last);
-        if self.overflow_expected_index > last {
+        if self.overflow_min_expected_index > last {
             self.overflow_count = 0;
         }
     }

@@ -4,9 +4,8 @@ use std::{io, sync::Arc};
 
 use crate::{
     BrokerIdentity, Checkpoint, Disk, Entry, EntryId, IoPriority, Log, LogSettings, ReadError, SegmentTable,
-    SyncError, Term, Vote,
+    SyncError, Term, Vote, entry_before_first_segment,
     error::{OpenError, io_error},
-    log_start,
     recovery::{LogEndCheck, recover, segment_scan::segment_names_and_ids},
 };
 
@@ -14,8 +13,8 @@ use crate::{
 ///
 /// [`LogRestorer::append`] appends entries from other brokers. That can take a long time and can be interrupted, and a
 /// partly restored log must not look complete. The caller therefore first calls
-/// [`mark_log_end_lost`](crate::mark_end_lost), which replaces the vote with a marker. Recovery rejects the log until
-/// [`LogRestorer::finish`] replaces that marker.
+/// [`mark_log_end_lost`](crate::mark_log_end_lost), which replaces the vote with a marker. Recovery rejects the log
+/// until [`LogRestorer::finish_with_vote`] replaces that marker.
 #[derive(Debug)]
 pub struct LogRestorer {
     log: Log,
@@ -32,7 +31,7 @@ impl LogRestorer {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<Self, OpenError> {
-        Self::open_after(EntryId::before_first_entry(&identity.cluster), disk, identity, settings)
+        Self::open_after(EntryId::before_first_entry(&identity.cluster_id), disk, identity, settings)
     }
 
     /// Like [`Self::open`], but a log without entries starts after the entry `start`.
@@ -45,8 +44,9 @@ impl LogRestorer {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<Self, OpenError> {
-        let trimmed_to =
-            log_start(&*disk).map_err(|source| io_error("read", "the log", source))?.unwrap_or(start);
+        let trimmed_to = entry_before_first_segment(&*disk)
+            .map_err(|source| io_error("read", "the log", source))?
+            .unwrap_or(start);
         let opened = recover(LogEndCheck::Skipped, None, trimmed_to, disk, identity, settings, |_, _| {})?;
         Ok(Self { log: opened.log })
     }
@@ -127,14 +127,14 @@ impl LogRestorer {
     ///
     /// # Errors
     /// Returns [`SyncError`] if the log, a checkpoint or the vote file cannot be written.
-    pub fn finish(mut self, identity: &BrokerIdentity, vote: Vote) -> Result<(), SyncError> {
+    pub fn finish_with_vote(mut self, identity: &BrokerIdentity, vote: Vote) -> Result<(), SyncError> {
         // Without a sync marker, corruption of the last block could be mistaken for a torn write.
         self.log.request_sync_marker();
         self.flush()?;
         let disk = self.log.disk();
 
         // The segment tables in the checkpoints describe the lost segments, not the new ones, so drop them.
-        for index in Checkpoint::list(&*disk).map_err(|error| to_sync_error("list", error))? {
+        for index in Checkpoint::list_indexes(&*disk).map_err(|error| to_sync_error("list", error))? {
             let Ok(Some(mut checkpoint)) = Checkpoint::load(&*disk, index) else { continue };
             let sections = checkpoint.sections.len();
             checkpoint.sections.retain(|section| section.id != SegmentTable::SECTION);
@@ -144,7 +144,7 @@ impl LogRestorer {
                     .map_err(|error| to_sync_error("write", error))?;
             }
         }
-        vote.create(&*disk, identity.incarnation.expect("the log was opened with this incarnation"))
+        vote.create_vote_file(&*disk, identity.incarnation.expect("the log was opened with this incarnation"))
     }
 }
 

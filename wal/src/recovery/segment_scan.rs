@@ -18,7 +18,7 @@ use crate::{
 /// The cluster and the incarnation that all segments must have.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SegmentOwner {
-    pub(crate) cluster: [u8; 16],
+    pub(crate) cluster_id: [u8; 16],
     pub(crate) incarnation: [u8; 16],
 }
 
@@ -73,7 +73,7 @@ impl SegmentScanner {
     ///
     /// # Errors
     /// Returns a corruption if an earlier segment is missing.
-    pub(crate) fn check_no_gap(&mut self, id: u64) -> Result<(), CorruptionDetails> {
+    pub(crate) fn advance_and_check_no_gap(&mut self, id: u64) -> Result<(), CorruptionDetails> {
         let next = std::mem::replace(&mut self.next_segment_id, id.saturating_add(1));
         let expected_id = if next == 1 { self.required_first_id.unwrap_or(id) } else { next };
         if id == expected_id {
@@ -89,7 +89,7 @@ impl SegmentScanner {
     /// # Errors
     /// Returns a corruption if the header is missing. Segments are created sequentially, so only the last one may be
     /// unfinished.
-    pub(crate) fn check_previous_finished(&mut self) -> Result<(), CorruptionDetails> {
+    pub(crate) fn check_previous_has_header(&mut self) -> Result<(), CorruptionDetails> {
         let Some(unfinished) = self.unfinished_segment_id.take() else { return Ok(()) };
         let expected = "a header, because a later segment exists".into();
         let found = "zeros".into();
@@ -121,11 +121,11 @@ impl SegmentScanner {
         segment::read_whole_file(&*handle, &mut self.segment_buffer)
             .map_err(|source| io_error("read", name, source))?;
 
-        let header = match SegmentHeader::read(&self.segment_buffer, id, handle.bytes()) {
+        let header = match SegmentHeader::decode(&self.segment_buffer, id, handle.bytes()) {
             DecodedHeader::NewerFormat(found) => {
                 return Err(OpenError::WrongFormat { file: name.into(), found, supported: segment::FORMAT });
             }
-            DecodedHeader::Valid(header) if header.cluster != self.owner.cluster => {
+            DecodedHeader::Valid(header) if header.cluster_id != self.owner.cluster_id => {
                 return Err(OpenError::WrongCluster { file: name.into() });
             }
             DecodedHeader::Valid(header) if header.incarnation != self.owner.incarnation => {
@@ -151,7 +151,7 @@ impl SegmentScanner {
             }
         };
 
-        let scan = segment::scan(&header, &self.segment_buffer);
+        let scan = segment::scan_blocks(&header, &self.segment_buffer);
         if scan.is_blank() {
             self.blank_segments.push(SpareSegment { handle, header });
             return Ok(None);
@@ -166,7 +166,7 @@ impl SegmentScanner {
     ///
     /// # Errors
     /// Returns [`OpenError::EndLost`] if such a segment now holds only zeros.
-    pub(crate) fn check_not_zeroed(&self, in_use: u64) -> Result<(), OpenError> {
+    pub(crate) fn check_no_segment_zeroed(&self, in_use: u64) -> Result<(), OpenError> {
         let Some(zeroed) = self.unfinished_segment_id.filter(|unfinished| *unfinished <= in_use) else {
             return Ok(());
         };
@@ -202,7 +202,7 @@ impl SegmentScanner {
     }
 
     /// Returns the blank segments between the active one and `end`, which can serve as spare segments.
-    pub(crate) fn spares(&self, end: u64) -> VecDeque<SpareSegment> {
+    pub(crate) fn spare_segments_before(&self, end: u64) -> VecDeque<SpareSegment> {
         let in_use = self.replay.active_segment.as_ref().map_or(0, |active| active.header.segment_id);
         let usable =
             self.blank_segments.iter().filter(|spare| (in_use + 1..end).contains(&spare.header.segment_id));

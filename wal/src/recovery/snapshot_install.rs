@@ -5,8 +5,8 @@
 //! `discarded` records where that log ended. While the marker exists, the broker must not vote or acknowledge entries.
 //!
 //! The broker stages the received files in its data directory, with the prefix `incoming-`. Once all of them are
-//! synced, [`commit`] writes the marker file `install`. This is the commit point, after which [`finish`] completes the
-//! installation and deletes both markers:
+//! synced, [`commit_install`] writes the marker file `install`. This is the commit point, after which
+//! [`finish_pending_install`] completes the installation and deletes both markers:
 //!
 //! ```text
 //!                                  install = "remove"      install = "rename"
@@ -61,7 +61,7 @@ pub fn discard_log(disk: &dyn Disk, end: LogEnd) -> Result<(), SyncError> {
     for name in list_files(disk)?.iter().rev().filter(|name| parse_file_name(name).is_some()) {
         remove_file(disk, name)?;
     }
-    inject_bug!(DiscardedLogForgotten, remove_log(disk)?);
+    inject_bug!(DiscardedLogForgotten, remove_log_and_checkpoints(disk)?);
     Ok(())
 }
 
@@ -74,7 +74,7 @@ pub fn is_log_discarded(disk: &dyn Disk) -> Result<bool, SyncError> {
 }
 
 /// Returns where the discarded log ended, or `None` if the log is not discarded. If the marker is corrupt, this
-/// function [marks the end as lost](mark_end_lost), after which any snapshot is sufficient.
+/// function [marks the end as lost](mark_log_end_lost), after which any snapshot is sufficient.
 ///
 /// # Errors
 /// Returns [`SyncError`] if the marker cannot be read, or the vote file cannot be written.
@@ -109,19 +109,19 @@ pub fn discard_staged_files(disk: &Arc<dyn Disk>) -> Result<(), SyncError> {
 }
 
 /// Commits the installation: the staged checkpoint and log will replace the broker's own. Both must be complete and
-/// synced. The caller must stop using its log, and reopen it after [`finish`].
+/// synced. The caller must stop using its log, and reopen it after [`finish_pending_install`].
 ///
 /// # Errors
 /// Returns [`SyncError`] if the marker file cannot be written. The outcome is then unknown until the next start.
-pub fn commit(disk: &dyn Disk) -> Result<(), SyncError> {
-    write_marker(disk, REMOVE)
+pub fn commit_install(disk: &dyn Disk) -> Result<(), SyncError> {
+    write_install_marker(disk, REMOVE)
 }
 
 /// Returns whether an installation is committed but not finished. The log in the directory is then obsolete.
 ///
 /// # Errors
 /// Returns [`SyncError`] if the marker file cannot be read.
-pub fn is_pending(disk: &dyn Disk) -> Result<bool, SyncError> {
+pub fn is_install_pending(disk: &dyn Disk) -> Result<bool, SyncError> {
     let marker = disk.read(MARKER).map_err(|source| SyncError::new("read", MARKER, source))?;
     Ok(marker.is_some())
 }
@@ -130,12 +130,12 @@ pub fn is_pending(disk: &dyn Disk) -> Result<bool, SyncError> {
 ///
 /// # Errors
 /// Returns [`SyncError`] on the first failed disk operation. The next call resumes the installation.
-pub fn finish(disk: &Arc<dyn Disk>) -> Result<bool, SyncError> {
+pub fn finish_pending_install(disk: &Arc<dyn Disk>) -> Result<bool, SyncError> {
     let marker = disk.read(MARKER).map_err(|source| SyncError::new("read", MARKER, source))?;
     let Some(step) = marker else { return Ok(false) };
     if step[..] != *RENAME {
-        remove_log(&**disk)?;
-        write_marker(&**disk, RENAME)?;
+        remove_log_and_checkpoints(&**disk)?;
+        write_install_marker(&**disk, RENAME)?;
     }
 
     let incoming = staging_area(disk);
@@ -153,8 +153,8 @@ pub fn finish(disk: &Arc<dyn Disk>) -> Result<bool, SyncError> {
 }
 
 /// Deletes the broker's own log and checkpoints, and all records of where that log ended.
-fn remove_log(disk: &dyn Disk) -> Result<(), SyncError> {
-    vote_file::clear_newest_segment(disk)
+fn remove_log_and_checkpoints(disk: &dyn Disk) -> Result<(), SyncError> {
+    vote_file::clear_newest_segment_id(disk)
         .map_err(|source| SyncError::new("write", vote_file::NAME, source))?;
     for name in list_files(disk)?.iter().rev() {
         let is_checkpoint = checkpoint::parse_file_name(name).is_some_and(|index| index > 0);
@@ -165,7 +165,7 @@ fn remove_log(disk: &dyn Disk) -> Result<(), SyncError> {
     Ok(())
 }
 
-fn write_marker(disk: &dyn Disk, step: &[u8]) -> Result<(), SyncError> {
+fn write_install_marker(disk: &dyn Disk, step: &[u8]) -> Result<(), SyncError> {
     disk.replace(MARKER, step).map_err(|source| SyncError::new("write", MARKER, source))
 }
 

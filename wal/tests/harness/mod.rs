@@ -12,12 +12,12 @@ pub(crate) const CLUSTER: [u8; 16] = *b"cluster-of-three";
 pub(crate) const INCARNATION: [u8; 16] = *b"first-incarnated";
 
 pub(crate) fn identity() -> BrokerIdentity {
-    BrokerIdentity { cluster: CLUSTER, timeline: [3; 16], broker: 1, incarnation: Some(INCARNATION) }
+    BrokerIdentity { cluster_id: CLUSTER, timeline_id: [3; 16], broker_id: 1, incarnation: Some(INCARNATION) }
 }
 
 /// Returns settings with segments so small that a few entries fill one.
 pub(crate) fn small_settings() -> LogSettings {
-    LogSettings { segment_bytes: 4096, block_bytes_max: 1500, alignment: 512, spare_segments: 2 }
+    LogSettings { segment_bytes: 4096, block_bytes_max: 1500, alignment: 512, spare_segment_count: 2 }
 }
 
 pub(crate) fn entry(index: Index, term: Term, data: impl Into<Bytes>) -> Entry {
@@ -57,9 +57,9 @@ pub(crate) struct Harness {
 impl Harness {
     /// Rewrites a segment's header with a newer format version and a matching checksum.
     pub(crate) fn set_segment_format(&self, name: &str, format: u8) {
-        self.disk.overwrite(name, 4, &[format]);
+        self.disk.overwrite_durably(name, 4, &[format]);
         let header = self.disk.file_content(name).unwrap();
-        self.disk.overwrite(name, 64, &crc32fast::hash(&header[..64]).to_le_bytes());
+        self.disk.overwrite_durably(name, 64, &crc32fast::hash(&header[..64]).to_le_bytes());
     }
 
     pub(crate) fn new() -> Self {

@@ -45,13 +45,13 @@ fn seal_batch(builder: BatchBuilder) {
 }
 
 /// Measures the throughput of copying, hashing and checksumming a prebuilt batch.
-pub(super) fn measure_seal_throughput() -> f64 {
+pub(super) fn measure_batch_seal_throughput() -> f64 {
     let builder = build_batch(&[7; RECORD_BYTES]);
     measure_bytes_per_s(RECORDS * RECORD_BYTES, || seal_batch(black_box(&builder).clone()))
 }
 
 /// Measures the throughput of building and sealing a batch record by record.
-pub(super) fn measure_push_throughput() -> f64 {
+pub(super) fn measure_batch_build_throughput() -> f64 {
     let value = [7; RECORD_BYTES];
     measure_bytes_per_s(RECORDS * RECORD_BYTES, || seal_batch(build_batch(black_box(&value))))
 }

@@ -11,7 +11,7 @@ use std::{
 
 use hdrhistogram::Histogram;
 use rustix::fs::{OFlags, fcntl_setfl as set_flags};
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 
 use super::super::latency_recorder::{micros, new_latency_histogram};
 
@@ -30,7 +30,7 @@ const WRITE_BYTES_MAX: usize = 1 << 30;
 
 /// Adds the name of a file operation and its directory to an error.
 fn with_context<T>(dir: &Path, what: &'static str, result: io::Result<T>) -> Result<T, CliError> {
-    result.map_err(|error| cannot_error(format_args!("{what} a file in {}", dir.display()))(error))
+    result.map_err(|error| wrap_action_error(format_args!("{what} a file in {}", dir.display()))(error))
 }
 
 /// Measures the latency of a small write and its sync with `writers` concurrent writers, each on its own file.

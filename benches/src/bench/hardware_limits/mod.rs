@@ -74,8 +74,8 @@ impl HardwareLimits {
             quic_ping_pong_p99_us: ping_pong.value_at_quantile(0.99),
             quic_bulk_bytes_per_s,
             crc_bytes_per_s: checksum_throughput::measure_crc_throughput(),
-            seal_bytes_per_s: checksum_throughput::measure_seal_throughput(),
-            push_bytes_per_s: checksum_throughput::measure_push_throughput(),
+            seal_bytes_per_s: checksum_throughput::measure_batch_seal_throughput(),
+            push_bytes_per_s: checksum_throughput::measure_batch_build_throughput(),
         })
     }
 
@@ -111,7 +111,7 @@ impl HardwareLimits {
     }
 
     /// Describes how close each measurement of sequential single-record appends came to its bound.
-    pub(super) fn describe_bound_comparisons(&self, outcomes: &[AppendBenchResult]) -> Vec<String> {
+    pub(super) fn describe_results_vs_limits(&self, outcomes: &[AppendBenchResult]) -> Vec<String> {
         let is_sequential = |outcome: &&AppendBenchResult| outcome.batch == 1 && outcome.in_flight == Some(1);
         let share = |outcome: &AppendBenchResult| {
             let records_per_s = outcome.records_per_s?;
@@ -170,10 +170,10 @@ mod tests {
         assert_eq!(EXAMPLE.disk_records_per_s_max(3, 256), 1e6);
 
         let shares =
-            EXAMPLE.describe_bound_comparisons(&[sample_result(1, 1, 4000.0), sample_result(8, 1, 9000.0)]);
+            EXAMPLE.describe_results_vs_limits(&[sample_result(1, 1, 4000.0), sample_result(8, 1, 9000.0)]);
         assert_eq!(shares.len(), 1);
         assert!(shares[0].ends_with("80 % of the 5,000 records/s that sync and network allow"), "{shares:?}");
-        let impossible = EXAMPLE.describe_bound_comparisons(&[sample_result(1, 1, 6000.0)]);
+        let impossible = EXAMPLE.describe_results_vs_limits(&[sample_result(1, 1, 6000.0)]);
         assert!(impossible[0].contains("120 % of") && impossible[0].contains("was busier"), "{impossible:?}");
         let disturbed = HardwareLimits { fdatasync_p50_us: 3000, fdatasync_3_p50_us: 100, ..EXAMPLE };
         assert_eq!(disturbed.sequential_records_per_s_max(&sample_result(1, 1, 0.0)), Some(5000.0));

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ValueEnum, ValueHint};
 
-use super::super::parameter_sweep::integer_in_range;
+use super::super::parameter_sweep::bounded_integer_parser;
 
 pub(super) const MB: u64 = 1_000_000;
 
@@ -46,47 +46,47 @@ pub(crate) struct HolBlockingArgs {
 
     /// Number of keys for the cases that delete or list keys.
     #[arg(long, default_value = "1000000", default_value_if("quick", "true", "20000"),
-          value_parser = integer_in_range(1..=100_000_000))]
+          value_parser = bounded_integer_parser(1..=100_000_000))]
     pub(super) keys: u64,
 
     /// Number of transactions.
     #[arg(long, default_value = "100", default_value_if("quick", "true", "5"))]
-    #[arg(value_parser = integer_in_range(1..=100_000))]
+    #[arg(value_parser = bounded_integer_parser(1..=100_000))]
     pub(super) transactions: u64,
 
     /// Number of watchers.
     #[arg(long, default_value = "170", default_value_if("quick", "true", "20"))]
-    #[arg(value_parser = integer_in_range(1..=1000))]
+    #[arg(value_parser = bounded_integer_parser(1..=1000))]
     pub(super) watchers: u64,
 
     /// Number of 100 kB values that the `watchers` case writes. `large-values` writes a fifth as many, of 900 kB each.
     #[arg(long, default_value = "300", default_value_if("quick", "true", "20"))]
-    #[arg(value_parser = integer_in_range(5..=100_000))]
+    #[arg(value_parser = bounded_integer_parser(5..=100_000))]
     pub(super) values: u64,
 
     /// Amount of data that the restarted follower must catch up on, in MB.
     #[arg(long, value_name = "MB", default_value = "2000", default_value_if("quick", "true", "100"),
-          value_parser = integer_in_range(1..=100_000))]
+          value_parser = bounded_integer_parser(1..=100_000))]
     pub(super) missed: u64,
 
     /// Number of reads in flight.
     #[arg(long, default_value = "2000", default_value_if("quick", "true", "100"))]
-    #[arg(value_parser = integer_in_range(1..=16_000))]
+    #[arg(value_parser = bounded_integer_parser(1..=16_000))]
     pub(super) reads: u64,
 
     /// Number of clients that wait for a semaphore.
     #[arg(long, default_value = "400", default_value_if("quick", "true", "40"))]
-    #[arg(value_parser = integer_in_range(1..=10_000))]
+    #[arg(value_parser = bounded_integer_parser(1..=10_000))]
     pub(super) waiters: u64,
 
     /// Timeout for the workload of each case, in seconds.
     #[arg(long, value_name = "S", default_value = "300", default_value_if("quick", "true", "20"),
-          value_parser = integer_in_range(1..=600))]
+          value_parser = bounded_integer_parser(1..=600))]
     pub(super) seconds: u64,
 
     /// How long to measure the baseline latency while busy-looping threads load the CPUs, in seconds.
     #[arg(long, value_name = "S", default_value = "10", default_value_if("quick", "true", "1"),
-          value_parser = integer_in_range(1..=600))]
+          value_parser = bounded_integer_parser(1..=600))]
     pub(super) busy_seconds: u64,
 
     /// Run the brokers with this `sequor` binary, for example one of another version.

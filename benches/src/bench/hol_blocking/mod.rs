@@ -52,7 +52,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 /// Raft term).
 #[derive(Clone, Copy, Debug, Default)]
 struct CaseTargets {
-    p99: Option<LatencyLimit>,
+    p99_latency_limit: Option<LatencyLimit>,
     /// Maximum growth of the leader's memory in MB.
     memory_growth_mb_max: Option<u64>,
     time_limit: Option<Duration>,
@@ -67,10 +67,10 @@ enum LatencyLimit {
 }
 
 impl WorkloadCase {
-    fn targets(self) -> CaseTargets {
+    fn performance_targets(self) -> CaseTargets {
         let minute = Some(Duration::from_secs(60));
-        let goal = |p99, memory_mb, within| CaseTargets {
-            p99,
+        let goal = |p99_latency_limit, memory_mb, within| CaseTargets {
+            p99_latency_limit,
             memory_growth_mb_max: Some(memory_mb),
             time_limit: within,
         };
@@ -90,7 +90,7 @@ impl WorkloadCase {
 /// The measurements of one head-of-line blocking case.
 struct CaseResult {
     case: WorkloadCase,
-    targets: CaseTargets,
+    performance_targets: CaseTargets,
     completed_operations: u64,
     required_operations: u64,
     elapsed: Duration,
@@ -139,20 +139,25 @@ async fn run_case(
     let work_dir = create_work_dir(args.dir.as_ref())?;
     let mut test_cluster = TestCluster::start(work_dir.path(), args).await?;
     progress.show_activity(&format!("{}: preparing", case.name()));
-    let mut goal = case.targets();
-    if let Some(within) = case.prepare(&mut test_cluster, args).await? {
+    let mut goal = case.performance_targets();
+    if let Some(within) = case.prepare_cluster(&mut test_cluster, args).await? {
         goal.time_limit = Some(within);
     }
     progress.show_activity(&format!("{}: measuring the baseline next to spinning threads", case.name()));
 
-    let busy = measure_baseline(&test_cluster, case.client_threads(), Duration::from_secs(args.busy_seconds))
-        .await?;
+    let busy = measure_baseline_latency(
+        &test_cluster,
+        case.client_thread_count(),
+        Duration::from_secs(args.busy_seconds),
+    )
+    .await?;
     progress.show_activity(&case.name());
-    let before = (test_cluster.highest_term().await, process_memory_bytes(test_cluster.leader_pid())?);
+    let before =
+        (test_cluster.highest_term().await, process_memory_bytes(test_cluster.initial_leader_pid())?);
     let probe = LatencyProbeClient::start(&test_cluster.config, test_cluster.workload_timeout).await?;
     let started = Instant::now();
     let mut peak = before.1;
-    let process = test_cluster.leader_pid();
+    let process = test_cluster.initial_leader_pid();
     let completed = test_cluster.completed_operations.clone();
 
     let work_result = {
@@ -167,7 +172,7 @@ async fn run_case(
 
     let elapsed = started.elapsed();
     let latencies = probe.stop().await?;
-    test_cluster.cluster.check_running()?;
+    test_cluster.cluster.check_brokers_running()?;
     if let Err(CliError::Message { text, .. }) = &work_result {
         progress.print(&format!("{}: {text}", case.name()));
     }
@@ -176,7 +181,7 @@ async fn run_case(
     let required_operations = case.required_operations(args);
     Ok(CaseResult {
         case,
-        targets: goal,
+        performance_targets: goal,
         completed_operations: completed.get(),
         required_operations,
         elapsed,
@@ -188,7 +193,7 @@ async fn run_case(
 }
 
 /// Measures the baseline write latency while `threads` busy-looping threads load the CPUs.
-async fn measure_baseline(
+async fn measure_baseline_latency(
     test_cluster: &TestCluster,
     threads: u64,
     length: Duration,
@@ -203,7 +208,7 @@ async fn measure_baseline(
 }
 
 fn process_memory_bytes(process: Option<u32>) -> Result<u64, CliError> {
-    Ok(ProcessStats::read(process.as_slice())?.memory_bytes)
+    Ok(ProcessStats::read(process.as_slice())?.largest_process_memory_bytes)
 }
 
 impl CaseResult {
@@ -213,13 +218,14 @@ impl CaseResult {
 
     /// Returns the names of the targets that were missed.
     fn missed_targets(&self) -> Vec<&'static str> {
-        let Self { targets: goal, latencies, baseline_latencies: busy, .. } = self;
-        let latency_limit = goal.p99.map_or(Duration::MAX, |latency_limit| match latency_limit {
-            LatencyLimit::Ms(ms) => Duration::from_millis(ms),
-            LatencyLimit::TimesBaseline(times) => {
-                Self::p99(busy) * u32::try_from(times).expect("the factor is small")
-            }
-        });
+        let Self { performance_targets: goal, latencies, baseline_latencies: busy, .. } = self;
+        let latency_limit =
+            goal.p99_latency_limit.map_or(Duration::MAX, |latency_limit| match latency_limit {
+                LatencyLimit::Ms(ms) => Duration::from_millis(ms),
+                LatencyLimit::TimesBaseline(times) => {
+                    Self::p99(busy) * u32::try_from(times).expect("the factor is small")
+                }
+            });
 
         let growth = self.memory_bytes_before_and_peak.1 - self.memory_bytes_before_and_peak.0;
         [

@@ -15,10 +15,10 @@ use std::{
 
 use clap::ValueEnum as _;
 use sequor_cli::local_cluster::{
-    cluster::{LocalCluster, POLL_INTERVAL, connect, wait_for_leader},
+    cluster::{LocalCluster, POLL_INTERVAL, connect_with_retry, wait_for_leader},
     load_generator::{SESSION_TTL, build_batch},
 };
-use sequor_cli_common::{cluster_status, exit_codes::CliError, free_ports::free_addresses};
+use sequor_cli_common::{cluster_status, exit_codes::CliError, free_ports::reserve_free_addresses};
 use sequor_client::{
     Client, Config, KeyRange, Op, RangeQuery, Transaction, WatchEvent, WatchQuery,
     protocol::{AclRule, BrokerId, Offset, QuotaKind},
@@ -86,7 +86,7 @@ pub(super) struct TestCluster {
     pub(super) cluster: LocalCluster,
     pub(super) config: Config,
     client: Client,
-    leader: BrokerId,
+    initial_leader: BrokerId,
     pub(super) completed_operations: ThroughputCounter,
     /// Timeout for the workload.
     pub(super) workload_timeout: Duration,
@@ -94,27 +94,27 @@ pub(super) struct TestCluster {
 
 impl TestCluster {
     pub(super) async fn start(dir: &Path, args: &HolBlockingArgs) -> Result<Self, CliError> {
-        let mut cluster = LocalCluster::create(&dir.join("cluster"), &free_addresses(3)?)?;
-        args.program.iter().for_each(|program| cluster.set_program(program));
-        cluster.launch_all()?;
+        let mut cluster = LocalCluster::create(&dir.join("cluster"), &reserve_free_addresses(3)?)?;
+        args.program.iter().for_each(|program| cluster.set_broker_binary(program));
+        cluster.start_all_brokers()?;
         let limit = Duration::from_secs(args.seconds);
         let request_timeout = limit.min(*Config::REQUEST_TIMEOUT_RANGE.end());
         let config = Config::load(cluster.context_path())?.with_request_timeout(request_timeout);
-        let client = connect(&mut cluster, &config).await?;
-        let leader = wait_for_leader(&mut cluster, &client, &config).await?;
+        let client = connect_with_retry(&mut cluster, &config).await?;
+        let initial_leader = wait_for_leader(&mut cluster, &client, &config).await?;
         Ok(Self {
             cluster,
             config,
             client,
-            leader,
+            initial_leader,
             completed_operations: ThroughputCounter::default(),
             workload_timeout: limit,
         })
     }
 
     /// Returns the process ID of the initial leader.
-    pub(super) fn leader_pid(&self) -> Option<u32> {
-        self.cluster.pid(self.leader)
+    pub(super) fn initial_leader_pid(&self) -> Option<u32> {
+        self.cluster.pid(self.initial_leader)
     }
 
     /// Waits for a leader, and returns the highest term of any broker.
@@ -150,7 +150,7 @@ impl WorkloadCase {
     }
 
     /// Returns the number of threads that the case's clients use. A follower that catches up counts as one.
-    pub(super) fn client_threads(self) -> u64 {
+    pub(super) fn client_thread_count(self) -> u64 {
         match self {
             Self::Listings => LISTINGS,
             Self::Watchers | Self::LargeValues => 2,
@@ -175,7 +175,7 @@ impl WorkloadCase {
     }
 
     /// Prepares the cluster. Returns a time limit for the workload if the case derives one from a baseline run.
-    pub(super) async fn prepare(
+    pub(super) async fn prepare_cluster(
         self,
         test_cluster: &mut TestCluster,
         args: &HolBlockingArgs,
@@ -198,7 +198,7 @@ impl WorkloadCase {
             Self::Semaphore => {
                 let started = Instant::now();
                 let completed = ThroughputCounter::default();
-                contend_for_lock(test_cluster, args.waiters, 1, &completed).await?;
+                contend_for_semaphore(test_cluster, args.waiters, 1, &completed).await?;
                 return Ok(Some(started.elapsed() * 2));
             }
             Self::Quotas => {
@@ -247,8 +247,8 @@ impl WorkloadCase {
                 let count = args.reads;
                 run_on_own_thread(limit, move || run_reads(config, count, completed)).await
             }
-            Self::Semaphore => contend_for_lock(test_cluster, args.waiters, 2, &completed).await,
-            Self::Quotas => run_on_own_thread(limit, move || exceed_quotas(config, completed)).await,
+            Self::Semaphore => contend_for_semaphore(test_cluster, args.waiters, 2, &completed).await,
+            Self::Quotas => run_on_own_thread(limit, move || run_over_quota_clients(config, completed)).await,
         }
     }
 }
@@ -353,7 +353,7 @@ fn pick_follower(test_cluster: &TestCluster) -> BrokerId {
         .cluster
         .broker_ids()
         .into_iter()
-        .find(|id| *id != test_cluster.leader)
+        .find(|id| *id != test_cluster.initial_leader)
         .expect("the cluster has three brokers")
 }
 
@@ -361,7 +361,7 @@ fn pick_follower(test_cluster: &TestCluster) -> BrokerId {
 async fn catch_up_follower(test_cluster: &mut TestCluster, records: u64) -> Result<(), CliError> {
     let follower = pick_follower(test_cluster);
     let started = Instant::now();
-    test_cluster.cluster.launch(follower)?;
+    test_cluster.cluster.start_broker(follower)?;
 
     while test_cluster.completed_operations.get() < records
         && started.elapsed() < test_cluster.workload_timeout
@@ -395,7 +395,7 @@ async fn run_reads(config: Config, count: u64, completed: ThroughputCounter) -> 
 }
 
 /// Makes `waiters` clients contend for a semaphore with `slots` slots. Each client holds its slot briefly.
-async fn contend_for_lock(
+async fn contend_for_semaphore(
     test_cluster: &TestCluster,
     waiters: u64,
     slots: usize,
@@ -427,7 +427,7 @@ fn quota_client_name(number: u64) -> String {
 }
 
 /// Runs clients that each send ten times their quota, until each has completed as many requests as its quota allows.
-async fn exceed_quotas(config: Config, completed: ThroughputCounter) -> Result<(), CliError> {
+async fn run_over_quota_clients(config: Config, completed: ThroughputCounter) -> Result<(), CliError> {
     let mut clients = JoinSet::new();
     for number in 0..QUOTA_CLIENTS {
         let config = config.clone().impersonating(quota_client_name(number));

@@ -109,7 +109,7 @@ fn format_duration(us: f64) -> String {
 }
 
 /// Returns the chart of operations per second against requests in flight, with one line per key-value operation.
-pub(super) fn kv_chart(speeds: &[(String, u64, f64)]) -> Chart {
+pub(super) fn kv_throughput_chart(speeds: &[(String, u64, f64)]) -> Chart {
     let mut marks: Vec<_> = speeds.iter().map(|(_, in_flight, _)| *in_flight).collect();
     marks.sort_unstable();
     marks.dedup();
@@ -133,17 +133,20 @@ pub(super) fn kv_chart(speeds: &[(String, u64, f64)]) -> Chart {
 
     Chart {
         warnings: Vec::new(),
-        subtitle: Vec::new(),
+        subtitle_lines: Vec::new(),
         title: "Operations on keys".to_owned(),
         x_axis: XAxis { title: "requests in flight".to_owned(), scale: AxisScale::Log, ticks: marks },
         y_title: "operations per second".to_owned(),
-        format_y: format_axis_count,
+        format_y_tick: format_axis_count,
         lines,
     }
 }
 
 /// Returns the charts for a set of append measurements.
-pub(super) fn append_charts(outcomes: &[AppendBenchResult], limits: Option<&HardwareLimits>) -> Vec<Chart> {
+pub(super) fn append_bench_charts(
+    outcomes: &[AppendBenchResult],
+    limits: Option<&HardwareLimits>,
+) -> Vec<Chart> {
     let varied: Vec<_> = SweepDimension::ALL
         .into_iter()
         .filter(|dimension| dimension.distinct_values(outcomes).len() > 1)
@@ -221,11 +224,11 @@ fn throughput_chart(
         .map(|(limits, (_, group))| hardware_bound_series((x_axis, group), limits, groups.len()));
     Chart {
         warnings: Vec::new(),
-        subtitle: Vec::new(),
+        subtitle_lines: Vec::new(),
         title: format!("Throughput by {}", x_axis.axis_title()),
         x_axis: x_axis.x_axis(outcomes),
         y_title: "records per second".to_owned(),
-        format_y: format_axis_count,
+        format_y_tick: format_axis_count,
         lines: lines.chain(bounds.into_iter().flatten()).collect(),
     }
 }
@@ -246,11 +249,11 @@ fn latency_chart(
     };
     Chart {
         warnings: Vec::new(),
-        subtitle: Vec::new(),
+        subtitle_lines: Vec::new(),
         title: format!("Request latency by {}", x_axis.axis_title()),
         x_axis: x_axis.x_axis(outcomes),
         y_title: "latency (time to the acknowledgement)".to_owned(),
-        format_y: format_duration,
+        format_y_tick: format_duration,
         lines: groups.iter().enumerate().flat_map(both).collect(),
     }
 }
@@ -300,7 +303,7 @@ mod tests {
             .iter()
             .flat_map(|batch| [1, 8].map(|in_flight| sample_result(*batch, in_flight, 1e3)))
             .collect();
-        let charts = append_charts(&near, Some(&EXAMPLE));
+        let charts = append_bench_charts(&near, Some(&EXAMPLE));
         let titles: Vec<_> = charts.iter().map(|chart| chart.title.as_str()).collect();
         assert_eq!(
             titles.len(),
@@ -319,14 +322,14 @@ mod tests {
     #[test]
     fn zero_round_trip_uses_a_categorical_axis() {
         let far = AppendBenchResult { rtt_us: Some(5000), ..sample_result(1, 1, 90.0) };
-        let charts = append_charts(&[sample_result(1, 1, 4000.0), far], Some(&EXAMPLE));
+        let charts = append_bench_charts(&[sample_result(1, 1, 4000.0), far], Some(&EXAMPLE));
         assert_eq!((charts.len(), charts[0].x_axis.scale), (2, AxisScale::Categorical));
         assert_eq!(charts[0].x_axis.ticks[1].1, "5.00 ms");
         assert_eq!(charts[0].lines[2].points[0], (0.0, 5000.0));
 
         let others = AppendBenchResult { rtt_us: None, ..sample_result(1, 1, 4000.0) };
         assert_eq!(
-            append_charts(&[others], Some(&EXAMPLE))[0].lines.len(),
+            append_bench_charts(&[others], Some(&EXAMPLE))[0].lines.len(),
             1,
             "an existing cluster has no bounds"
         );
@@ -334,14 +337,14 @@ mod tests {
 
     #[test]
     fn single_or_missing_measurement_still_renders() {
-        assert_eq!(append_charts(&[sample_result(1, 1, 4000.0)], None).len(), 2);
-        assert!(append_charts(&[], None).iter().all(|chart| chart.render_svg().ends_with("</svg>\n")));
+        assert_eq!(append_bench_charts(&[sample_result(1, 1, 4000.0)], None).len(), 2);
+        assert!(append_bench_charts(&[], None).iter().all(|chart| chart.render_svg().ends_with("</svg>\n")));
         let silent = AppendBenchResult {
             records_per_s: None,
             latency: LatencyPercentiles::default(),
             ..sample_result(1, 1, 0.0)
         };
-        let charts = append_charts(&[silent], None);
+        let charts = append_bench_charts(&[silent], None);
         assert!(charts.iter().flat_map(|chart| &chart.lines).all(|line| line.points.is_empty()));
         assert!(
             charts.iter().all(|chart| chart.render_svg().ends_with("</svg>\n")),

@@ -15,19 +15,21 @@ use super::{
 /// Renders the report of `bench append`.
 pub(super) fn render_append_report(sweep_results: &SweepResults) -> String {
     let SweepResults { machine, settings, limits, results, advice, warnings } = sweep_results;
-    let mut page = HtmlPage::new("sequor-lab bench append", &machine.warnings());
+    let mut page = HtmlPage::new("sequor-lab bench append", &machine.reliability_warnings());
     advice.iter().for_each(|sentence| page.add_headline(sentence));
-    chart_selection::append_charts(results, limits.as_ref()).iter().for_each(|chart| page.add_chart(chart));
+    chart_selection::append_bench_charts(results, limits.as_ref())
+        .iter()
+        .for_each(|chart| page.add_chart(chart));
     page.add_heading("Results");
-    add_results(&mut page, results);
+    add_results_table(&mut page, results);
     settings.skipped.iter().chain(warnings).for_each(|warning| page.add_warning(warning));
     page.add_heading("Cost per cycle and per record");
     page.add_paragraph(COSTS);
-    add_costs(&mut page, results);
+    add_resource_usage_table(&mut page, results);
     if let Some(limits) = limits {
         page.add_heading("Hardware limits");
         page.add_key_value_table(&limits.table_rows());
-        limits.describe_bound_comparisons(results).iter().for_each(|share| page.add_paragraph(share));
+        limits.describe_results_vs_limits(results).iter().for_each(|share| page.add_paragraph(share));
     }
 
     page.add_heading("Machine and settings");
@@ -41,8 +43,8 @@ pub(super) fn render_append_report(sweep_results: &SweepResults) -> String {
 /// Renders the report of `bench kv`. Each entry of `speeds` is an operation, its requests in flight, and its operations
 /// per second.
 pub(super) fn render_kv_report(machine: &HostInfo, speeds: &[(String, u64, f64)], text: &str) -> String {
-    let mut page = HtmlPage::new("sequor-lab bench kv", &machine.warnings());
-    page.add_chart(&chart_selection::kv_chart(speeds));
+    let mut page = HtmlPage::new("sequor-lab bench kv", &machine.reliability_warnings());
+    page.add_chart(&chart_selection::kv_throughput_chart(speeds));
     page.add_preformatted(text);
     page.render()
 }
@@ -95,11 +97,11 @@ fn settings_rows(sweep_results: &SweepResults) -> Vec<(&'static str, String)> {
     setup_rows
 }
 
-/// The column headings for the cells of [`load_cells`].
+/// The column headings for the cells of [`load_description_cells`].
 const LOAD: [&str; 5] = ["brokers", "round trip", "bytes", "batch", "load"];
 
 /// Returns the first cells of a row, which describe the load.
-fn load_cells(outcome: &AppendBenchResult) -> Vec<String> {
+fn load_description_cells(outcome: &AppendBenchResult) -> Vec<String> {
     let load = match (outcome.in_flight, outcome.rate) {
         (Some(count), _) => format!("{count} in flight"),
         (None, rate) => format!("{}/s", format_thousands(rate.unwrap_or(0))),
@@ -118,7 +120,7 @@ fn format_optional(value: Option<f64>, format: impl Fn(f64) -> String) -> String
     value.map_or_else(|| "-".to_owned(), format)
 }
 
-fn add_results(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
+fn add_results_table(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
     let head = ["records/s", "requests/s", "MB/s", "p50", "p90", "p99", "p99.9", "longest"];
     let row = |outcome: &AppendBenchResult| {
         let latency = &outcome.latency;
@@ -129,12 +131,12 @@ fn add_results(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
             format_optional(outcome.requests_per_s, format_number),
             format_optional(outcome.bytes_per_s.map(|bytes| bytes / 1e6), format_number),
         ];
-        [load_cells(outcome), rates.to_vec(), times.to_vec()].concat()
+        [load_description_cells(outcome), rates.to_vec(), times.to_vec()].concat()
     };
     page.add_table(&[&LOAD[..], &head].concat(), outcomes.iter().map(row));
 }
 
-fn add_costs(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
+fn add_resource_usage_table(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
     let head = [
         "records/sync",
         "syncs/cycle",
@@ -165,7 +167,7 @@ fn add_costs(page: &mut HtmlPage, outcomes: &[AppendBenchResult]) {
             costs.rss_bytes.map(|bytes| bytes as f64 / 1e6),
         ];
         let ratios = ratios.map(|ratio| format_optional(ratio, format_number));
-        [load_cells(outcome), ratios.to_vec()].concat()
+        [load_description_cells(outcome), ratios.to_vec()].concat()
     };
     page.add_table(&[&LOAD[..], &head].concat(), outcomes.iter().map(row));
 }

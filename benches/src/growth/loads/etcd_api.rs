@@ -28,9 +28,9 @@ pub(super) async fn measure_cpu_ms(
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
     match row {
-        Row::WatchCreation => create_watches_cpu_ms(&mut servers, settings.load_size).await,
-        Row::UnrelatedWatches => puts_cpu_ms(&mut servers, settings).await,
-        Row::Paging => paging_cpu_ms(&mut servers, settings.load_size).await,
+        Row::WatchCreation => measure_watch_creation_cpu_ms(&mut servers, settings.load_size).await,
+        Row::UnrelatedWatches => measure_puts_cpu_ms(&mut servers, settings).await,
+        Row::Paging => measure_pagination_cpu_ms(&mut servers, settings.load_size).await,
         _ => Err(CliExitCode::Usage.with_message(format!("{} does not use etcd's API", row.name()))),
     }
 }
@@ -56,15 +56,18 @@ async fn create_watches(
     Ok(Some(watches))
 }
 
-async fn create_watches_cpu_ms(servers: &mut EtcdApiServers, count: u64) -> Result<f64, CliError> {
-    let meter = servers.cpu_meter()?;
+async fn measure_watch_creation_cpu_ms(servers: &mut EtcdApiServers, count: u64) -> Result<f64, CliError> {
+    let meter = servers.start_cpu_meter()?;
     let _watches = create_watches(&mut servers.client, count, 1).await?;
     meter.used_cpu_ms()
 }
 
-async fn puts_cpu_ms(servers: &mut EtcdApiServers, settings: &PointSettings<'_>) -> Result<f64, CliError> {
+async fn measure_puts_cpu_ms(
+    servers: &mut EtcdApiServers,
+    settings: &PointSettings<'_>,
+) -> Result<f64, CliError> {
     let _watches = create_watches(&mut servers.client, settings.load_size, PIPELINED_WATCHES).await?;
-    let meter = servers.cpu_meter()?;
+    let meter = servers.start_cpu_meter()?;
     for _ in 0..settings.scaled_repetitions(PUTS) {
         servers.client.put("unwatched").await?;
         sleep(settings.scaled_wait_time(PUT_PAUSE)).await;
@@ -72,13 +75,13 @@ async fn puts_cpu_ms(servers: &mut EtcdApiServers, settings: &PointSettings<'_>)
     meter.used_cpu_ms()
 }
 
-async fn paging_cpu_ms(servers: &mut EtcdApiServers, keys: u64) -> Result<f64, CliError> {
+async fn measure_pagination_cpu_ms(servers: &mut EtcdApiServers, keys: u64) -> Result<f64, CliError> {
     for first in (0..keys).step_by(TRANSACTION_OPS_MAX as usize) {
         servers.client.put_all((first..keys.min(first + TRANSACTION_OPS_MAX)).map(numbered_key)).await?;
     }
     let revision = servers.client.put("other").await? - 1;
 
-    let meter = servers.cpu_meter()?;
+    let meter = servers.start_cpu_meter()?;
     let mut request = RangeRequest {
         key: numbered_key(0).into(),
         range_end: "key0".into(),

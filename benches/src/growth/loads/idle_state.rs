@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use sequor_cli::local_cluster::{cluster::POLL_INTERVAL, process_stats::ProcessStats};
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, wrap_action_error};
 use sequor_client::Record;
 use tokio::{task::JoinSet, time::sleep};
 
@@ -20,7 +20,7 @@ pub(super) const MEGABYTE: f64 = 1e6;
 
 /// Returns the leader's log growth beside `size` each of lock holders, waiters and consumer groups. Each of them has
 /// its own client and the default TTL.
-pub(super) async fn log_megabytes_per_day(
+pub(super) async fn measure_idle_log_mb_per_day(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
@@ -58,7 +58,7 @@ fn lease_expired_error() -> CliError {
 }
 
 /// Returns the leader's memory after `size` producers have written one record each.
-pub(super) async fn producer_names_megabytes(
+pub(super) async fn measure_producers_memory_mb(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
@@ -66,7 +66,7 @@ pub(super) async fn producer_names_megabytes(
         |index| cluster.client.append_once(format!("producer-{index:07}"), [Record::new(RECORD_VALUE)]);
     repeat_concurrently(settings.load_size, CONCURRENT_PRODUCERS, append)
         .await
-        .map_err(cannot_error("create the producers"))?;
+        .map_err(wrap_action_error("create the producers"))?;
     sleep(settings.scaled_wait_time(MEMORY_RELEASE_TIME)).await;
-    Ok(ProcessStats::read(&[cluster.leader_pid()])?.memory_bytes as f64 / MEGABYTE)
+    Ok(ProcessStats::read(&[cluster.leader_pid()])?.largest_process_memory_bytes as f64 / MEGABYTE)
 }

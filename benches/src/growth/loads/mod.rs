@@ -21,7 +21,7 @@ use std::{path::Path, time::Duration};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use sequor_cli_common::{
-    exit_codes::{CliError, cannot_error},
+    exit_codes::{CliError, wrap_action_error},
     global_flags::GlobalArgs,
 };
 use tokio::time::timeout;
@@ -75,7 +75,7 @@ pub(super) async fn measure_point(row: Row, settings: &PointSettings<'_>) -> Res
     };
     timeout(POINT_TIMEOUT + settings.idle_time, measurement)
         .await
-        .map_err(cannot_error("finish the measurement"))?
+        .map_err(wrap_action_error("finish the measurement"))?
 }
 
 async fn measure_etcd(row: Row, program: &Path, settings: &PointSettings<'_>) -> Result<f64, CliError> {
@@ -85,22 +85,24 @@ async fn measure_etcd(row: Row, program: &Path, settings: &PointSettings<'_>) ->
 async fn measure_sequor(row: Row, settings: &PointSettings<'_>) -> Result<f64, CliError> {
     let mut cluster = MeasuredCluster::start(settings).await?;
     let load = match row {
-        Row::IdleLeases => idle_state::log_megabytes_per_day(&cluster, settings).boxed_local(),
-        Row::ProducerNames => idle_state::producer_names_megabytes(&cluster, settings).boxed_local(),
-        Row::FilteredReaders => readers::cpu_us_per_record(&cluster, settings).boxed_local(),
-        Row::LogReaders => readers::leader_cpu_ms(&cluster, settings).boxed_local(),
-        Row::OnceEntries => jobs::entries_per_once(&cluster, settings).boxed_local(),
+        Row::IdleLeases => idle_state::measure_idle_log_mb_per_day(&cluster, settings).boxed_local(),
+        Row::ProducerNames => idle_state::measure_producers_memory_mb(&cluster, settings).boxed_local(),
+        Row::FilteredReaders => readers::append_cpu_us_with_idle_readers(&cluster, settings).boxed_local(),
+        Row::LogReaders => readers::full_log_read_leader_cpu_ms(&cluster, settings).boxed_local(),
+        Row::OnceEntries => jobs::log_entries_per_once_call(&cluster, settings).boxed_local(),
         Row::OnceCpu => jobs::once_to_put_cpu_ratio(&cluster, settings).boxed_local(),
-        Row::CheckTasks => jobs::check_cpu_ms_beside_tasks(&cluster, settings).boxed_local(),
-        Row::CheckSchedules => jobs::check_cpu_ms_beside_schedules(&cluster, settings).boxed_local(),
+        Row::CheckTasks => jobs::cli_check_cpu_ms_with_tasks(&cluster, settings).boxed_local(),
+        Row::CheckSchedules => jobs::cli_check_cpu_ms_with_schedules(&cluster, settings).boxed_local(),
         Row::Clients => separate_clients::cpu_us_per_append(&cluster, settings).boxed_local(),
         Row::QuietTopic => {
-            topics::quiet_read_cpu_us(&cluster, settings, topics::quiet_topic_filter()).boxed_local()
+            topics::measure_sparse_read_cpu_us(&cluster, settings, topics::sparse_topic_filter())
+                .boxed_local()
         }
         Row::QuietProducer => {
-            topics::quiet_read_cpu_us(&cluster, settings, topics::quiet_producer_filter()).boxed_local()
+            topics::measure_sparse_read_cpu_us(&cluster, settings, topics::sparse_producer_filter())
+                .boxed_local()
         }
-        Row::TopicAppends => topics::us_per_batch(&cluster, settings).boxed_local(),
+        Row::TopicAppends => topics::measure_append_us_per_batch(&cluster, settings).boxed_local(),
         Row::TopicMemory => topics::memory_growth_megabytes(&cluster, settings).boxed_local(),
         Row::WatchCreation | Row::UnrelatedWatches | Row::Paging => {
             let gateway = EtcdApiServers::start_gateway(&cluster, settings).await?;

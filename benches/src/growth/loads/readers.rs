@@ -1,7 +1,7 @@
 //! What readers of the log cost.
 
 use futures_util::future::try_join_all;
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 use sequor_client::{Client, Offset, Producer, Record, RecordFilter};
 use tokio::task::JoinSet;
 
@@ -17,7 +17,7 @@ const MEASURED_BATCHES: u64 = 1000;
 const LOG_BATCHES: u64 = 4000;
 
 /// Returns the brokers' CPU time per appended record, beside `size` readers whose key filters match none of them.
-pub(super) async fn cpu_us_per_record(
+pub(super) async fn append_cpu_us_with_idle_readers(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
@@ -41,19 +41,19 @@ pub(super) async fn cpu_us_per_record(
     }
 
     let batches = settings.scaled_repetitions(MEASURED_BATCHES);
-    let meter = cluster.cpu_meter()?;
+    let meter = cluster.start_cpu_meter()?;
     append_batches(&producer, batches).await?;
     let cpu_ms = meter.used_cpu_ms()?;
 
     append_matching_records().await?;
     while let Some(reader) = readers.join_next().await {
-        reader.map_err(cannot_error("run a reader"))??;
+        reader.map_err(wrap_action_error("run a reader"))??;
     }
     Ok(cpu_ms * 1e3 / (batches * BATCH_RECORDS) as f64)
 }
 
 /// Returns the leader's CPU time while `size` clients each read the whole log.
-pub(super) async fn leader_cpu_ms(
+pub(super) async fn full_log_read_leader_cpu_ms(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {

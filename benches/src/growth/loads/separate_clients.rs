@@ -29,7 +29,7 @@ pub(super) async fn cpu_us_per_append(
 
     // The warm-up covers path MTU discovery and the connections to the followers.
     append_from_all(appends / 10).await?;
-    let meter = cluster.cpu_meter()?;
+    let meter = cluster.start_cpu_meter()?;
     append_from_all(appends).await?;
     Ok(meter.used_cpu_ms()? * 1e3 / (appends * count) as f64)
 }

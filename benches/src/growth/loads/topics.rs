@@ -19,16 +19,16 @@ const BATCH_RECORDS: u64 = 100;
 const MEASURED_BATCHES: u64 = 30_000;
 const RECORDS_PER_TOPIC: u64 = 10;
 
-pub(super) fn quiet_topic_filter() -> RecordFilter {
+pub(super) fn sparse_topic_filter() -> RecordFilter {
     RecordFilter::topic(QUIET)
 }
 
-pub(super) fn quiet_producer_filter() -> RecordFilter {
+pub(super) fn sparse_producer_filter() -> RecordFilter {
     RecordFilter { producer: Some(QUIET.to_owned()), ..RecordFilter::default() }
 }
 
 /// Returns the brokers' CPU time for reading two records from the start, with `size` other records between them.
-pub(super) async fn quiet_read_cpu_us(
+pub(super) async fn measure_sparse_read_cpu_us(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
     filter: RecordFilter,
@@ -45,7 +45,7 @@ pub(super) async fn quiet_read_cpu_us(
 
     read_two_records(client, &filter).await?;
     let reads = settings.scaled_repetitions(QUIET_READS);
-    let meter = cluster.cpu_meter()?;
+    let meter = cluster.start_cpu_meter()?;
     for _ in 0..reads {
         read_two_records(client, &filter).await?;
     }
@@ -63,7 +63,7 @@ async fn read_two_records(client: &Client, filter: &RecordFilter) -> Result<(), 
 }
 
 /// Returns the time per batch of pipelined appends that go to `size` topics in turn. With 0, they have no topic.
-pub(super) async fn us_per_batch(
+pub(super) async fn measure_append_us_per_batch(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,
 ) -> Result<f64, CliError> {
@@ -85,7 +85,9 @@ pub(super) async fn memory_growth_megabytes(
         append_batches(&producer, settings.load_size, RECORDS_PER_TOPIC, |batch| has_topics.then_some(batch))
             .await?;
         sleep(settings.scaled_wait_time(MEMORY_RELEASE_TIME)).await;
-        Ok::<_, CliError>(ProcessStats::read(&[cluster.leader_pid()])?.memory_bytes as f64 / MEGABYTE)
+        Ok::<_, CliError>(
+            ProcessStats::read(&[cluster.leader_pid()])?.largest_process_memory_bytes as f64 / MEGABYTE,
+        )
     };
     let before = if settings.is_short_run { 0.0 } else { memory_after(false).await? };
     Ok(memory_after(true).await? - before)

@@ -148,15 +148,17 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
     let mut signals = ShutdownSignalListener::listen()?;
     let bar = new_progress_bar(seeds);
     let started = Instant::now();
-    let (SeedResults { combined_summary, passed_seeds: done, lowest_failing_seed: failure }, interruption) =
-        run_seeds(first_seed..end, profile, threads, &bar, &mut signals).await?;
+    let (
+        SeedResults { combined_summary, passed_seed_count: done, lowest_failing_seed: failure },
+        interruption,
+    ) = run_seeds(first_seed..end, profile, threads, &bar, &mut signals).await?;
     let elapsed = started.elapsed();
     bar.finish_and_clear();
 
     let failure = match failure {
         // Skip shrinking if it is disabled, or if the user has stopped the run with a signal.
         Some((seed, violation)) if args.no_shrink || interruption.is_some() => {
-            Some(FailingSeed::unshrunk(seed, profile, &violation))
+            Some(FailingSeed::with_all_faults(seed, profile, &violation))
         }
         Some((seed, violation)) => Some(shrink_faults(seed, profile, violation, &mut signals).await),
         None => None,
@@ -166,7 +168,7 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
     let report = SimulationReport {
         first_seed,
         profile,
-        passed_seeds: done,
+        passed_seed_count: done,
         elapsed,
         combined_summary,
         fault_schedule: script,
@@ -181,7 +183,7 @@ pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
         return Err(CliExitCode::Error.with_message(violation_message(seed, args.profile, &what)));
     }
 
-    let missing: Vec<_> = report.combined_summary.coverage.missing_states(profile).collect();
+    let missing: Vec<_> = report.combined_summary.coverage.unreached_required_states(profile).collect();
     if done >= FULL_COVERAGE_SEEDS && !missing.is_empty() {
         return Err(CliExitCode::Error.with_message(format!(
             "the simulator has lost coverage: {done} seeds never reached these states: {}",
@@ -229,9 +231,9 @@ async fn shrink_faults(
     violation: InvariantViolation,
     signals: &mut ShutdownSignalListener,
 ) -> FailingSeed {
-    let unshrunk = FailingSeed::unshrunk(seed, profile, &violation);
+    let unshrunk = FailingSeed::with_all_faults(seed, profile, &violation);
     tokio::select! {
-        shrunk = task::spawn_blocking(move || FailingSeed::shrunk(seed, profile, &violation)) => {
+        shrunk = task::spawn_blocking(move || FailingSeed::with_minimized_faults(seed, profile, &violation)) => {
             shrunk.unwrap_or(unshrunk)
         }
         _ = signals.next() => unshrunk,

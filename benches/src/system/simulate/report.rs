@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, panic, time::Duration};
 
 use sequor_cli_common::terminal::{
-    humanize::{format_count, format_thousands},
+    humanize::{format_count_with_noun, format_thousands},
     table::{RowStyle, Table},
 };
 use sequor_sim::{FaultProfile, InvariantViolation, SimulationSummary};
@@ -15,7 +15,7 @@ pub(super) struct SimulationReport {
     pub(super) first_seed: u64,
     pub(super) profile: FaultProfile,
     /// Number of seeds that passed.
-    pub(super) passed_seeds: u64,
+    pub(super) passed_seed_count: u64,
     pub(super) elapsed: Duration,
     pub(super) combined_summary: SimulationSummary,
     /// The fault schedule of the seed given with `--replay`.
@@ -39,7 +39,11 @@ pub(super) struct FailingSeed {
 
 impl FailingSeed {
     /// Shrinks a failing seed to the smallest set of faults that still fails. This runs the seed many times.
-    pub(super) fn shrunk(seed: u64, profile: FaultProfile, violation: &InvariantViolation) -> Self {
+    pub(super) fn with_minimized_faults(
+        seed: u64,
+        profile: FaultProfile,
+        violation: &InvariantViolation,
+    ) -> Self {
         let description = violation.to_string();
         // If the violation is a panic, its location has already been printed once. Silence the repeats.
         let hook = panic::take_hook();
@@ -65,7 +69,7 @@ impl FailingSeed {
     }
 
     /// Describes a failing seed with all of its faults.
-    pub(super) fn unshrunk(seed: u64, profile: FaultProfile, violation: &InvariantViolation) -> Self {
+    pub(super) fn with_all_faults(seed: u64, profile: FaultProfile, violation: &InvariantViolation) -> Self {
         let description = violation.to_string();
         let script = sequor_sim::fault_schedule(seed, profile).display_lines().collect();
         Self {
@@ -97,7 +101,7 @@ struct ReportJson<'a> {
 
 impl SimulationReport {
     fn seeds_per_s(&self) -> f64 {
-        self.passed_seeds as f64 / self.elapsed.as_secs_f64().max(f64::EPSILON)
+        self.passed_seed_count as f64 / self.elapsed.as_secs_f64().max(f64::EPSILON)
     }
 
     fn simulated_time(&self) -> Duration {
@@ -107,14 +111,14 @@ impl SimulationReport {
     pub(super) fn to_json(&self) -> String {
         let json = ReportJson {
             start: self.first_seed,
-            seeds: self.passed_seeds,
+            seeds: self.passed_seed_count,
             seconds: self.elapsed.as_secs_f64(),
             seeds_per_s: self.seeds_per_s(),
             simulated_s: self.simulated_time().as_secs_f64(),
             events: self.combined_summary.event_count,
             acknowledged_batches: self.combined_summary.acknowledged_batches,
             delivered_records: self.combined_summary.delivered_records,
-            deaths: self.combined_summary.crashes,
+            deaths: self.combined_summary.crash_count,
             reached: self.combined_summary.coverage.iter().collect(),
             script: &self.fault_schedule,
             failure: &self.failure,
@@ -134,13 +138,13 @@ impl SimulationReport {
         text += &format!(
             "\n{} without a violation in {:.1} s ({:.1} seeds/s): {} of virtual time, {} acknowledged, {} delivered, \
              {} of brokers\n",
-            format_count(self.passed_seeds, "seed"),
+            format_count_with_noun(self.passed_seed_count, "seed"),
             self.elapsed.as_secs_f64(),
             self.seeds_per_s(),
             humantime::format_duration(Duration::from_secs(self.simulated_time().as_secs())),
-            format_count(self.combined_summary.acknowledged_batches, "batch"),
-            format_count(self.combined_summary.delivered_records, "record"),
-            format_count(self.combined_summary.crashes, "death"),
+            format_count_with_noun(self.combined_summary.acknowledged_batches, "batch"),
+            format_count_with_noun(self.combined_summary.delivered_records, "record"),
+            format_count_with_noun(self.combined_summary.crash_count, "death"),
         );
 
         if let Some(FailingSeed { seed, script, is_unshrunk: is_whole, shrunk_violation: still, .. }) =
@@ -160,7 +164,7 @@ impl SimulationReport {
         for (state, times) in self.combined_summary.coverage.iter() {
             table.add_row(RowStyle::Plain, [state.to_owned(), format_thousands(times)]);
         }
-        for state in self.combined_summary.coverage.missing_states(self.profile) {
+        for state in self.combined_summary.coverage.unreached_required_states(self.profile) {
             table.add_row(RowStyle::Bad, [state.to_owned(), "never".to_owned()]);
         }
         table.render_text(1..)
@@ -185,7 +189,7 @@ mod tests {
         let report = SimulationReport {
             first_seed: 10,
             profile: FaultProfile::Swarm,
-            passed_seeds: 7,
+            passed_seed_count: 7,
             elapsed,
             combined_summary: SimulationSummary::default(),
             fault_schedule: None,

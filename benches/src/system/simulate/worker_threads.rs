@@ -19,7 +19,7 @@ pub(super) struct SeedResults {
     /// The sum of the summaries of all seeds that passed.
     pub(super) combined_summary: SimulationSummary,
     /// Number of seeds that passed.
-    pub(super) passed_seeds: u64,
+    pub(super) passed_seed_count: u64,
     /// The lowest failing seed that was found, with its violation.
     pub(super) lowest_failing_seed: Option<(u64, InvariantViolation)>,
 }
@@ -37,7 +37,7 @@ pub(super) fn run(
     let (sender, receiver) = mpsc::channel();
     let mut results = SeedResults {
         combined_summary: SimulationSummary::default(),
-        passed_seeds: 0,
+        passed_seed_count: 0,
         lowest_failing_seed: None,
     };
 
@@ -68,7 +68,7 @@ pub(super) fn run(
             match outcome {
                 Ok(summary) => {
                     results.combined_summary.merge(&summary);
-                    results.passed_seeds += 1;
+                    results.passed_seed_count += 1;
                 }
                 Err(violation)
                     if results.lowest_failing_seed.as_ref().is_none_or(|(lowest, _)| seed < *lowest) =>

@@ -83,12 +83,12 @@ impl ChaosCluster {
 
     /// Heals the network and waits for recovery: every broker follows one leader, has applied the first commit index
     /// that this leader reported, and has disk space. Then checks the brokers for resource leaks.
-    pub(super) async fn heal(&mut self) -> Result<(), CliError> {
+    pub(super) async fn heal_and_await_recovery(&mut self) -> Result<(), CliError> {
         self.proxy.clear_link_faults();
         let start = Instant::now();
         let mut wanted = None;
         loop {
-            self.cluster.check_running()?;
+            self.cluster.check_brokers_running()?;
             let rows = self.statuses().await;
             if let Some(leader) = agreed_leader(&rows) {
                 let commit = *wanted.get_or_insert(leader.commit);
@@ -122,13 +122,13 @@ impl ChaosCluster {
 
     /// Waits until `more` additional records are acknowledged. Meanwhile, keeps adding `grant` records to the writers'
     /// rate limit budget, because writes with an unknown outcome use up budget without being acknowledged.
-    pub(super) async fn wait_for_acks(&mut self, more: u64, grant: u64) -> Result<(), CliError> {
+    pub(super) async fn wait_for_acked_records(&mut self, more: u64, grant: u64) -> Result<(), CliError> {
         let before = self.workload.acked_records.load(Ordering::Relaxed);
         let start = Instant::now();
         let mut granted = None;
         while self.workload.acked_records.load(Ordering::Relaxed) < before + more {
             if granted.is_none_or(|granted: Instant| granted.elapsed() > GRANT_INTERVAL) {
-                self.workload.limiter.grant(grant);
+                self.workload.limiter.add_budget(grant);
                 granted = Some(Instant::now());
             }
 
@@ -140,7 +140,7 @@ impl ChaosCluster {
                 )));
             }
 
-            self.cluster.check_running()?;
+            self.cluster.check_brokers_running()?;
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -151,7 +151,7 @@ impl ChaosCluster {
     pub(super) async fn wait_for_convergence(&mut self) -> Result<u64, CliError> {
         let start = Instant::now();
         loop {
-            self.cluster.check_running()?;
+            self.cluster.check_brokers_running()?;
             let rows = self.statuses().await;
             if let Some(last) = agreed_leader(&rows).and_then(|leader| leader.last_index)
                 && rows.iter().all(|row| [row.last_index, row.commit, row.applied] == [Some(last); 3])

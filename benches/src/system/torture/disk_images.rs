@@ -24,7 +24,7 @@ use rustix::{
     io::Errno,
 };
 use sequor_cli::local_cluster::cluster::LocalCluster;
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, wrap_action_error};
 use sequor_client::protocol::BrokerId;
 use tokio::process::Command;
 
@@ -51,7 +51,7 @@ struct BrokerDisk {
 #[derive(Debug)]
 pub(super) struct BrokerDisks {
     disks: Vec<BrokerDisk>,
-    power_cuts: u64,
+    power_cut_count: u64,
 }
 
 impl BrokerDisks {
@@ -59,8 +59,8 @@ impl BrokerDisks {
     ///
     /// # Errors
     /// Fails if an image cannot be created or mounted, which needs root and loop devices.
-    pub(super) async fn prepare(cluster: &mut LocalCluster) -> Result<Self, CliError> {
-        let mut disks = Self { disks: Vec::new(), power_cuts: 0 };
+    pub(super) async fn create_and_mount(cluster: &mut LocalCluster) -> Result<Self, CliError> {
+        let mut disks = Self { disks: Vec::new(), power_cut_count: 0 };
         for broker in cluster.broker_ids() {
             let path_of = |name: &str| cluster.dir().join(format!("{name}-{broker}"));
             let disk = BrokerDisk {
@@ -70,8 +70,8 @@ impl BrokerDisks {
                 is_mounted: false,
             };
             let file = std::fs::File::create(&disk.image_path).and_then(|file| file.set_len(IMAGE_BYTES));
-            file.map_err(cannot_error("create a disk image"))?;
-            std::fs::create_dir(&disk.mount).map_err(cannot_error("create a directory"))?;
+            file.map_err(wrap_action_error("create a disk image"))?;
+            std::fs::create_dir(&disk.mount).map_err(wrap_action_error("create a directory"))?;
 
             let format = ["-q", "-F", "-E", "lazy_itable_init=0,lazy_journal_init=0"];
             run_program("mkfs.ext4", format.map(Path::new).into_iter().chain([&*disk.image_path])).await?;
@@ -90,12 +90,13 @@ impl BrokerDisks {
     }
 
     /// Copies the images of paused brokers, which gives the state after a power loss. The brokers restart from the
-    /// copies after they are killed and [`BrokerDisks::restore`] is called.
+    /// copies after they are killed and [`BrokerDisks::restore_images`] is called.
     pub(super) async fn copy_images(&mut self, brokers: &[BrokerId]) -> Result<Vec<PathBuf>, CliError> {
         let mut copies = Vec::new();
         for disk in self.disks.iter().filter(|disk| brokers.contains(&disk.broker)) {
-            self.power_cuts += 1;
-            let copy = disk.image_path.with_file_name(format!("image-{}-{}", disk.broker, self.power_cuts));
+            self.power_cut_count += 1;
+            let copy =
+                disk.image_path.with_file_name(format!("image-{}-{}", disk.broker, self.power_cut_count));
             disk.copy_image(&copy).await?;
             copies.push(copy);
         }
@@ -109,7 +110,7 @@ impl BrokerDisks {
     pub(super) fn fill_to_capacity(&self, brokers: &[BrokerId]) -> Result<(), CliError> {
         let mut disks = self.disks.iter().filter(|disk| brokers.contains(&disk.broker));
         disks.try_for_each(|disk| {
-            allocate_remaining_space(&disk.mount.join(FILLER)).map_err(cannot_error("fill a disk"))
+            allocate_remaining_space(&disk.mount.join(FILLER)).map_err(wrap_action_error("fill a disk"))
         })
     }
 
@@ -117,12 +118,12 @@ impl BrokerDisks {
     ///
     /// # Errors
     /// Fails if a filler file cannot be removed.
-    pub(super) fn remove_fillers(&self) -> Result<(), CliError> {
-        self.disks.iter().try_for_each(BrokerDisk::remove_filler)
+    pub(super) fn remove_filler_files(&self) -> Result<(), CliError> {
+        self.disks.iter().try_for_each(BrokerDisk::remove_filler_file)
     }
 
     /// Replaces the disks of stopped brokers with the copies.
-    pub(super) async fn restore(
+    pub(super) async fn restore_images(
         &mut self,
         brokers: &[BrokerId],
         copies: Vec<PathBuf>,
@@ -130,10 +131,10 @@ impl BrokerDisks {
         let disks = self.disks.iter_mut().filter(|disk| brokers.contains(&disk.broker));
         for (disk, copy) in disks.zip(copies) {
             disk.unmount().await?;
-            std::fs::rename(copy, &disk.image_path).map_err(cannot_error("replace a disk image"))?;
+            std::fs::rename(copy, &disk.image_path).map_err(wrap_action_error("replace a disk image"))?;
             disk.mount().await?;
             // A power loss can bring back a filler file that was just removed.
-            disk.remove_filler()?;
+            disk.remove_filler_file()?;
         }
         Ok(())
     }
@@ -152,10 +153,10 @@ impl BrokerDisk {
         Ok(())
     }
 
-    fn remove_filler(&self) -> Result<(), CliError> {
+    fn remove_filler_file(&self) -> Result<(), CliError> {
         match std::fs::remove_file(self.mount.join(FILLER)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(cannot_error("remove the filler file")(error))
+                Err(wrap_action_error("remove the filler file")(error))
             }
             Ok(()) | Err(_) => Ok(()),
         }
@@ -178,7 +179,7 @@ impl BrokerDisk {
     /// Returns the image's modification time.
     fn modified_at(&self) -> Result<SystemTime, CliError> {
         let changed = std::fs::metadata(&self.image_path).and_then(|file| file.modified());
-        changed.map_err(cannot_error("read the metadata of a disk image"))
+        changed.map_err(wrap_action_error("read the metadata of a disk image"))
     }
 }
 
@@ -215,7 +216,7 @@ async fn run_program<'a>(program: &str, args: impl IntoIterator<Item = &'a Path>
     let args: Vec<_> = args.into_iter().collect();
     let mut command = Command::new(program);
     let ran = command.args(&args).stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = ran.map_err(cannot_error("run a disk image tool"))?;
+    let output = ran.map_err(wrap_action_error("run a disk image tool"))?;
     if output.status.success() {
         return Ok(());
     }

@@ -64,7 +64,7 @@ impl Fault {
     ];
 
     /// Returns whether the fault requires each broker to have its own disk image.
-    pub(super) fn needs_disks(self) -> bool {
+    pub(super) fn needs_disk_images(self) -> bool {
         matches!(self, Self::Power | Self::Full)
     }
 
@@ -81,10 +81,10 @@ impl Fault {
     }
 
     /// Returns the reason why this fault is unavailable on this machine, if it is.
-    pub(super) fn missing_requirement(self) -> Option<String> {
+    pub(super) fn unavailable_reason(self) -> Option<String> {
         match self {
-            Self::Power | Self::Full => missing_disk_image_requirement(),
-            Self::Sync => missing_tool("strace", "-V").or_else(missing_ptrace_permission),
+            Self::Power | Self::Full => disk_images_unavailable_reason(),
+            Self::Sync => tool_unavailable_reason("strace", "-V").or_else(ptrace_unavailable_reason),
             _ => None,
         }
     }
@@ -97,7 +97,7 @@ impl fmt::Display for Fault {
     }
 }
 
-fn missing_disk_image_requirement() -> Option<String> {
+fn disk_images_unavailable_reason() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("it needs root to mount disk images".into());
     }
@@ -105,12 +105,12 @@ fn missing_disk_image_requirement() -> Option<String> {
     if let Err(error) = OpenOptions::new().read(true).write(true).open(Path::new("/dev/loop-control")) {
         return Some(format!("it needs loop devices: /dev/loop-control: {error}"));
     }
-    missing_tool("mkfs.ext4", "-V").or_else(|| missing_tool("mount", "-V"))
+    tool_unavailable_reason("mkfs.ext4", "-V").or_else(|| tool_unavailable_reason("mount", "-V"))
 }
 
 /// Checks for ptrace permission by attaching strace to a sleeping process. A system may allow tracing only child
 /// processes, or none at all.
-fn missing_ptrace_permission() -> Option<String> {
+fn ptrace_unavailable_reason() -> Option<String> {
     let reason =
         |error: io::Error| format!("it needs ptrace permission, which could not be checked: {error}");
     let start = |name: &str, args: &[&str]| {
@@ -123,7 +123,7 @@ fn missing_ptrace_permission() -> Option<String> {
     };
     let id = sleeping.id().to_string();
     let traced = start("strace", &["-qq", "-p", &id]).and_then(|mut tracing| {
-        let traced = is_traced(&id, &mut tracing);
+        let traced = wait_until_traced(&id, &mut tracing);
         // The kill fails if strace has already exited, which is fine.
         let _ended = tracing.kill();
         tracing.wait()?;
@@ -139,7 +139,7 @@ fn missing_ptrace_permission() -> Option<String> {
 }
 
 /// Waits until a process is traced, and returns `false` if the tracer exits or times out first.
-fn is_traced(id: &str, tracing: &mut Child) -> io::Result<bool> {
+fn wait_until_traced(id: &str, tracing: &mut Child) -> io::Result<bool> {
     let start = Instant::now();
     while start.elapsed() < TRACE_TIMEOUT && tracing.try_wait()?.is_none() {
         if Status::from_file(format!("/proc/{id}/status")).map_err(io::Error::other)?.tracerpid != 0 {
@@ -150,7 +150,7 @@ fn is_traced(id: &str, tracing: &mut Child) -> io::Result<bool> {
     Ok(false)
 }
 
-fn missing_tool(name: &str, version: &str) -> Option<String> {
+fn tool_unavailable_reason(name: &str, version: &str) -> Option<String> {
     let mut command = std::process::Command::new(name);
     let ran = command.arg(version).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     ran.err().map(|error| format!("it needs {name}: {error}"))

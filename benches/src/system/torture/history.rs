@@ -16,7 +16,7 @@ use std::{
 };
 
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, wrap_action_error},
     terminal::sanitize::sanitize_path,
 };
 use sequor_sim::consistency_check::{HistoryCheckResult, HistoryChecker, HistoryEvent};
@@ -128,7 +128,7 @@ impl HistoryWriter {
 /// # Errors
 /// Fails if the file cannot be read or parsed.
 pub(super) fn check(path: &Path) -> Result<HistoryCheckResult, CliError> {
-    Ok(load_into_checker(path)?.finish())
+    Ok(load_into_checker(path)?.run_final_checks())
 }
 
 /// Reads the history of an unfinished run, and describes the first violation in it, if any. The final logs are unknown,
@@ -136,7 +136,7 @@ pub(super) fn check(path: &Path) -> Result<HistoryCheckResult, CliError> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or parsed, as [`check`] does.
-pub(super) fn check_partial(path: &Path) -> Result<Option<String>, CliError> {
+pub(super) fn find_first_violation(path: &Path) -> Result<Option<String>, CliError> {
     Ok(load_into_checker(path)?.first_violation().map(ToString::to_string))
 }
 
@@ -160,7 +160,7 @@ fn load_into_checker(path: &Path) -> Result<HistoryChecker, CliError> {
 }
 
 fn file_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CliError {
-    move |error| cannot_error(format_args!("{what} the history {}", sanitize_path(path)))(error)
+    move |error| wrap_action_error(format_args!("{what} the history {}", sanitize_path(path)))(error)
 }
 
 #[cfg(test)]
@@ -219,7 +219,7 @@ mod tests {
         sample_events().iter().for_each(|event| direct.process_event(event));
         let verdict = check_events(&sample_events());
         assert!(verdict.is_ok(), "{verdict:?}");
-        assert_eq!(verdict, direct.finish());
+        assert_eq!(verdict, direct.run_final_checks());
         assert_eq!((verdict.stats.log_records, verdict.stats.read, verdict.stats.ends), (2, 2, 1));
     }
 
@@ -229,7 +229,7 @@ mod tests {
         events.remove(9);
         events[10] = HistoryEvent::LogEnd { broker: 1, end: 0 };
         let verdict = check_events(&events);
-        assert!(verdict.violations.iter().any(GuaranteeViolation::is_loss), "{verdict:?}");
+        assert!(verdict.violations.iter().any(GuaranteeViolation::is_data_loss), "{verdict:?}");
     }
 
     #[test]
@@ -243,7 +243,7 @@ mod tests {
             let lines = recorder.event_count();
             recorder.record(&HistoryEvent::EndQuery { id: 9 });
             assert_eq!(recorder.event_count(), lines, "a closed recorder discards events");
-            check_partial(&path).unwrap()
+            find_first_violation(&path).unwrap()
         };
         assert_eq!(contradiction(HistoryEvent::EndQuery { id: 3 }), None);
         let stale = contradiction(HistoryEvent::EndResponse { id: 8, end: 2 });

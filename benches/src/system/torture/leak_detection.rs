@@ -12,7 +12,7 @@ use std::{fmt, fs, path::Path};
 use procfs::process::Process;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::{format_count, format_thousands},
+    terminal::humanize::{format_count_with_noun, format_thousands},
 };
 use sequor_client::protocol::BrokerId;
 use serde::Serialize;
@@ -88,8 +88,8 @@ Err(CliExitCode::Unhealthy.with_message(format!(
 impl fmt::Display for ProcessResourceUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { open_files, threads, memory_bytes } = *self;
-        let files = format_count(open_files, "open file");
-        let threads = format_count(threads, "thread");
+        let files = format_count_with_noun(open_files, "open file");
+        let threads = format_count_with_noun(threads, "thread");
         write!(f, "{files}, {threads}, {} MiB of memory at most", memory_bytes.div_ceil(1 << 20))
     }
 }

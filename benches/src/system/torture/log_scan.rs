@@ -11,7 +11,7 @@ use std::{convert::Infallible, path::Path};
 
 use sequor_cli::broker_errors::to_failure;
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, wrap_action_error},
     terminal::sanitize::sanitize_path,
 };
 use sequor_client::{
@@ -30,7 +30,7 @@ use super::history::HistoryWriter;
 ///
 /// # Errors
 /// Fails if the log is corrupt or cannot be read.
-pub(super) fn scan_log(
+pub(super) fn record_log_in_history(
     recorder: &HistoryWriter,
     broker: BrokerId,
     path: &Path,
@@ -38,7 +38,7 @@ pub(super) fn scan_log(
 ) -> Result<(), CliError> {
     let dir = sanitize_path(path);
     let disk = ReadOnlyDisk::open(path).map_err(to_failure)?;
-    let inspection = inspect(&disk).map_err(cannot_error(format_args!("inspect {dir}")))?;
+    let inspection = inspect(&disk).map_err(wrap_action_error(format_args!("inspect {dir}")))?;
     let corrupt = |CorruptionDetails { file, offset, expected, found }: CorruptionDetails| {
         let what = format!("{file} at {offset}: expected {expected}, found {found}");
         CliExitCode::Error.with_message(format!("{dir} is corrupt: {what}"))
@@ -55,7 +55,7 @@ pub(super) fn scan_log(
     })?);
 
     let mut reading = LogEventConverter::new(broker.0);
-    for item in inspection.iter_raw(0) {
+    for item in inspection.iter_blocks_and_entries(0) {
         let entry = match item.map_err(corrupt)? {
             RawLogItem::Entry(walked) if !walked.is_hidden_by_truncation && walked.entry.index <= commit => {
                 walked.entry
@@ -93,7 +93,7 @@ pub(super) fn scan_log(
 
             let read =
                 |name: &str, offset, batch: &Batch| Ok::<_, Infallible>(batch_summary(name, offset, batch));
-            let Ok(events) = reading.convert(&effect, read);
+            let Ok(events) = reading.convert_effect(&effect, read);
             events.for_each(|event| recorder.record(&event));
         }
     }

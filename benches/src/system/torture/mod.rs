@@ -91,7 +91,7 @@ fn print_report(report: &ChaosTestReport<'_>, format: OutputFormat) -> Result<()
 }
 
 async fn run_test(args: TortureArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let (faults, skipped) = available_faults(&args.faults);
+    let (faults, skipped) = split_faults_by_availability(&args.faults);
     if faults.is_empty() {
         let each: Vec<_> = skipped.iter().map(|(fault, reason)| format!("`{fault}`: {reason}")).collect();
         return Err(CliExitCode::Usage.with_message(format!(
@@ -120,16 +120,16 @@ async fn run_and_check(test: ChaosTest, history: &Path, format: OutputFormat) ->
     match test.run().await {
         Ok(summary) => print_report(&ChaosTestReport::new(Some(&summary), &history::check(history)?), format),
         Err(failure) => {
-            report_partial_violation(history);
+            report_aborted_run_violation(history);
             Err(failure)
         }
     }
 }
 
 /// Reports any violation in the history of a run that failed early. A violation matters more than the run's own error.
-fn report_partial_violation(history: &Path) {
+fn report_aborted_run_violation(history: &Path) {
     // If there is no history, only the failure itself is reported.
-    if let Ok(Some(violation)) = history::check_partial(history) {
+    if let Ok(Some(violation)) = history::find_first_violation(history) {
         print_line(&format!("a guarantee was violated before the run failed: {violation}"));
     }
 }
@@ -147,9 +147,9 @@ fn requested_faults(faults: &[FaultSelection]) -> Vec<Fault> {
 
 /// Splits the requested faults into those available on this machine and those that are skipped, with reasons. Probing
 /// takes a moment.
-fn available_faults(faults: &[FaultSelection]) -> (Vec<Fault>, BTreeMap<String, String>) {
+fn split_faults_by_availability(faults: &[FaultSelection]) -> (Vec<Fault>, BTreeMap<String, String>) {
     let mut wanted = requested_faults(faults);
-    let missing = wanted.iter().filter_map(|fault| Some((*fault, fault.missing_requirement()?)));
+    let missing = wanted.iter().filter_map(|fault| Some((*fault, fault.unavailable_reason()?)));
     let skipped: BTreeMap<_, _> = missing.collect();
     wanted.retain(|fault| !skipped.contains_key(fault));
     (wanted, skipped.into_iter().map(|(fault, reason)| (fault.to_string(), reason)).collect())

@@ -17,7 +17,7 @@ use sequor_cli::local_cluster::{
     cluster::POLL_INTERVAL,
     network_emulator::{LinkConditions, LinkEnd},
 };
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, wrap_action_error};
 use sequor_client::protocol::BrokerId;
 use tokio::{process::Command, time::sleep};
 
@@ -53,14 +53,14 @@ impl Nemesis {
     ///
     /// # Errors
     /// Fails if the cluster does not recover, or if a broker does not react to the fault as it must.
-    pub(super) async fn inject(
+    pub(super) async fn inject_and_heal(
         &mut self,
         chaos: &mut ChaosCluster,
         fault: Fault,
         bad_network: bool,
     ) -> Result<(), CliError> {
         if bad_network {
-            let bad = degraded_conditions(chaos);
+            let bad = random_degraded_conditions(chaos);
             chaos.proxy.set_all_link_conditions(bad);
             chaos.record_fault(format!("the network is degraded: {bad:?}"));
         }
@@ -83,12 +83,12 @@ impl Nemesis {
                 let broker = chaos.random_broker();
                 chaos.record_fault(format!("SIGTERM to broker {broker}"));
                 chaos.stop_broker(broker).await?;
-                chaos.cluster.launch(broker)?;
+                chaos.cluster.start_broker(broker)?;
             }
             Fault::Partition => partition_network(chaos).await?,
             Fault::OneWay => cut_links_one_way(chaos).await?,
             Fault::Network => {
-                let bad = degraded_conditions(chaos);
+                let bad = random_degraded_conditions(chaos);
                 let time = chaos.random_duration(NETWORK_MS);
                 chaos.proxy.set_all_link_conditions(bad);
                 chaos.record_fault(format!("the network is degraded for {time:?}: {bad:?}"));
@@ -98,7 +98,7 @@ impl Nemesis {
             Fault::Full => {
                 if !fill_disks(chaos).await? {
                     chaos.record_fault("too little was written for a broker to notice the full disk");
-                    return chaos.heal().await;
+                    return chaos.heal_and_await_recovery().await;
                 }
             }
             Fault::Sync => fail_fsync(chaos).await?,
@@ -107,7 +107,7 @@ impl Nemesis {
         *self.injection_counts.entry(fault).or_default() += 1;
         chaos.record_fault(format!("{fault} is over"));
         let healed = Instant::now();
-        chaos.heal().await?;
+        chaos.heal_and_await_recovery().await?;
         self.slowest_recovery = self.slowest_recovery.max(healed.elapsed());
         Ok(())
     }
@@ -117,18 +117,18 @@ impl Nemesis {
         let time = chaos.random_duration(QUIET_MS);
         sleep(time).await;
         // Without a fault, writes must make progress.
-        chaos.wait_for_acks(1, 1).await
+        chaos.wait_for_acked_records(1, 1).await
     }
 }
 
 /// Kills brokers simultaneously, and restarts them one at a time.
 async fn kill_and_restart(chaos: &mut ChaosCluster, brokers: &[BrokerId]) -> Result<(), CliError> {
     chaos.record_fault(format!("SIGKILL to {}", format_broker_list(brokers)));
-    chaos.cluster.kill_all(brokers)?;
+    chaos.cluster.kill_brokers(brokers)?;
     for broker in brokers {
         let time = chaos.random_duration(DOWNTIME_MS);
         sleep(time).await;
-        chaos.cluster.launch(*broker)?;
+        chaos.cluster.start_broker(*broker)?;
     }
     Ok(())
 }
@@ -204,7 +204,7 @@ fn random_subset(rng: &mut ChaCha8Rng, all: Vec<LinkEnd>) -> Vec<LinkEnd> {
 }
 
 /// Returns random network conditions under which a cluster must still make progress.
-fn degraded_conditions(chaos: &mut ChaosCluster) -> LinkConditions {
+fn random_degraded_conditions(chaos: &mut ChaosCluster) -> LinkConditions {
     let rng = &mut chaos.rng;
     LinkConditions {
         delay: Duration::from_micros(rng.random_range(0..20_000)),
@@ -228,12 +228,12 @@ async fn simulate_power_loss(chaos: &mut ChaosCluster) -> Result<(), CliError> {
 
     let time = chaos.random_duration(POWER_FREEZE_MS);
     let images = copy_disks(chaos, &brokers, time).await?;
-    chaos.cluster.kill_all(&brokers)?;
+    chaos.cluster.kill_brokers(&brokers)?;
     if let Some(disks) = &mut chaos.disks {
-        disks.restore(&brokers, images).await?;
+        disks.restore_images(&brokers, images).await?;
     }
     for broker in brokers {
-        chaos.cluster.launch(broker)?;
+        chaos.cluster.start_broker(broker)?;
     }
     Ok(())
 }
@@ -276,8 +276,8 @@ async fn fill_disks(chaos: &mut ChaosCluster) -> Result<bool, CliError> {
             written = acknowledged(chaos);
             since = Instant::now();
         }
-        chaos.cluster.check_running()?;
-        chaos.workload.limiter.grant(FULL_GRANT);
+        chaos.cluster.check_brokers_running()?;
+        chaos.workload.limiter.add_budget(FULL_GRANT);
         noticed = chaos.has_full_disk(&brokers).await;
         sleep(POLL_INTERVAL).await;
     }
@@ -287,7 +287,7 @@ async fn fill_disks(chaos: &mut ChaosCluster) -> Result<bool, CliError> {
         sleep(time).await;
     }
     if let Some(disks) = &chaos.disks {
-        disks.remove_fillers()?;
+        disks.remove_filler_files()?;
     }
     Ok(noticed)
 }
@@ -306,7 +306,7 @@ async fn fail_fsync(chaos: &mut ChaosCluster) -> Result<(), CliError> {
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .map_err(cannot_error("run strace"))?;
+        .map_err(wrap_action_error("run strace"))?;
 
     let ended = chaos.cluster.wait_for_exit(id, SYNC_TIMEOUT).await?;
     if ended.is_none()
@@ -331,7 +331,7 @@ async fn fail_fsync(chaos: &mut ChaosCluster) -> Result<(), CliError> {
         Some(_) => {}
     }
 
-    chaos.cluster.launch(id)?;
+    chaos.cluster.start_broker(id)?;
     Ok(())
 }
 

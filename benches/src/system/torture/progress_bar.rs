@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _, Write as _};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use sequor_cli_common::terminal::humanize::format_count;
+use sequor_cli_common::terminal::humanize::format_count_with_noun;
 
 use super::stop_conditions::{RunProgress, StopCondition};
 
@@ -58,7 +58,7 @@ fn describe(progress: &RunProgress) -> String {
     format!(
         "{} s, {}, {}",
         elapsed.as_secs(),
-        format_count(*leader_kills, "kill"),
-        format_count(*acked_records, "record")
+        format_count_with_noun(*leader_kills, "kill"),
+        format_count_with_noun(*acked_records, "record")
     )
 }

@@ -42,7 +42,7 @@ impl RateLimiter {
     }
 
     /// Adds `records` to the budget.
-    pub(super) fn grant(&self, records: u64) {
+    pub(super) fn add_budget(&self, records: u64) {
         self.state().tokens += records as f64;
         self.budget_changed.notify_waiters();
     }
@@ -96,10 +96,10 @@ mod tests {
     fn granted_budget_is_consumed_once() {
         let limiter = RateLimiter::new(None);
         assert!(!limiter.try_take(1));
-        limiter.grant(5);
+        limiter.add_budget(5);
         assert!(limiter.try_take(4) && limiter.try_take(4), "a take succeeds while any budget is left");
         assert!(!limiter.try_take(1));
-        limiter.grant(10);
+        limiter.add_budget(10);
         limiter.stop();
         assert!(!limiter.try_take(1) && limiter.is_stopped());
     }

@@ -91,14 +91,14 @@ async fn follow_tail(
 }
 
 fn batch_summary(read: &TailBatch) -> BatchSummary {
-    let TailBatch { first_offset, producer, batch, skip, .. } = read;
+    let TailBatch { first_offset, producer, batch, records_to_skip, .. } = read;
     BatchSummary {
         offset: first_offset.0,
         producer: producer.to_string(),
         epoch: batch.epoch().0,
-        first: batch.first_sequence().0 + u64::from(*skip),
-        count: batch.record_count() - skip,
-        digest: log_scan::digest(producer, batch, *skip),
+        first: batch.first_sequence().0 + u64::from(*records_to_skip),
+        count: batch.record_count() - records_to_skip,
+        digest: log_scan::digest(producer, batch, *records_to_skip),
     }
 }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use sequor_cli::local_cluster::network_emulator::TrafficStats;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::{format_count, format_elapsed, format_thousands},
+    terminal::humanize::{format_count_with_noun, format_elapsed, format_thousands},
 };
 use sequor_sim::consistency_check::{HistoryCheckResult, HistoryStats};
 use serde::Serialize;
@@ -153,7 +153,7 @@ fn write_history_stats(seen: &HistoryStats, row: &mut impl FnMut(&str, String)) 
     );
 
     if seen.incomparable > 0 {
-        let batches = format_count(seen.incomparable, "batch");
+        let batches = format_count_with_noun(seen.incomparable, "batch");
         row("not compared", format!("{batches} of it: no writer sent a batch with the same boundaries"));
     }
     row("readers", format!("received {} records", format_thousands(seen.read)));

@@ -14,11 +14,11 @@ use std::{
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use sequor_cli::local_cluster::{
-    cluster::{LocalCluster, connect},
+    cluster::{LocalCluster, connect_with_retry},
     network_emulator::UdpProxy,
     work_dir::WorkDir,
 };
-use sequor_cli_common::{exit_codes::CliError, free_ports::free_addresses, global_flags::GlobalArgs};
+use sequor_cli_common::{exit_codes::CliError, free_ports::reserve_free_addresses, global_flags::GlobalArgs};
 use sequor_client::{Config, protocol::Offset};
 use sequor_sim::consistency_check::HistoryEvent;
 use tokio::{sync::watch, task::JoinSet};
@@ -36,7 +36,7 @@ use super::{
     reader_workload,
     report::RunSummary,
     stop_conditions::{RunProgress, StopCondition},
-    wait_for_clients::{TaskDrainer, check_finished},
+    wait_for_clients::{TaskDrainer, reap_finished_tasks},
     writer_workload::{AppendClient, WorkloadState, WriterConfig},
 };
 
@@ -56,7 +56,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 /// A chaos test run: the cluster, the nemesis, the goal, and the statistics so far.
 #[derive(Debug)]
 pub(super) struct ChaosTest {
-    chaos: ChaosCluster,
+    chaos_cluster: ChaosCluster,
     nemesis: Nemesis,
     stop_condition: StopCondition,
     faults: Vec<Fault>,
@@ -82,17 +82,17 @@ impl ChaosTest {
         let seed = args.seed.unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let goal = args.stop_condition();
-        let records_per_round = goal.records_per_round(rounds_per_kill(&faults));
-        let listen = free_addresses(args.brokers)?;
+        let records_per_round = goal.records_per_round(mean_rounds_per_leader_kill(&faults));
+        let listen = reserve_free_addresses(args.brokers)?;
         let proxy = UdpProxy::start(&listen, rng.next_u64())?;
-        let mut cluster = LocalCluster::create(&work_dir.path().join(CLUSTER), proxy.frontends())?;
+        let mut cluster = LocalCluster::create(&work_dir.path().join(CLUSTER), proxy.frontend_addresses())?;
         for (id, address) in cluster.broker_ids().into_iter().zip(&listen) {
             cluster.set_config_override(id, "listen", address.to_string());
             cluster.set_config_override(id, "segment_bytes", SEGMENT_BYTES.to_string());
         }
 
-        let disks = if faults.iter().any(|fault| fault.needs_disks()) {
-            Some(BrokerDisks::prepare(&mut cluster).await?)
+        let disks = if faults.iter().any(|fault| fault.needs_disk_images()) {
+            Some(BrokerDisks::create_and_mount(&mut cluster).await?)
         } else {
             None
         };
@@ -103,15 +103,15 @@ impl ChaosTest {
             recorder: HistoryWriter::create(history)?,
             limiter: RateLimiter::new(records_per_round.is_none().then_some(args.rate)),
             acked_records: AtomicU64::new(0),
-            client_crashes: AtomicU64::new(0),
+            client_crash_count: AtomicU64::new(0),
         });
         workload.recorder.record(&HistoryEvent::Started { brokers: args.brokers as u64 });
-        cluster.launch_all()?;
+        cluster.start_all_brokers()?;
 
-        let client = connect(&mut cluster, &config).await?;
+        let client = connect_with_retry(&mut cluster, &config).await?;
         let load = WriterConfig {
             mean_batch_records: args.batch,
-            in_flight_batches: args.in_flight as usize,
+            in_flight_batches_max: args.in_flight as usize,
             simulates_crashes: true,
         };
 
@@ -125,11 +125,11 @@ impl ChaosTest {
             client_crashes: 0,
             slowest_recovery_ms: 0,
             footprint: None,
-            relay: proxy.traffic(),
+            relay: proxy.traffic_stats(),
         };
 
         let producer_count = args.producers;
-        let chaos = ChaosCluster {
+        let chaos_cluster = ChaosCluster {
             cluster,
             proxy,
             disks,
@@ -140,12 +140,12 @@ impl ChaosTest {
             producer_count,
             peak_usage: None,
         };
-        chaos.record_fault(format!("seed {seed}, {goal:?}, {faults:?}"));
+        chaos_cluster.record_fault(format!("seed {seed}, {goal:?}, {faults:?}"));
 
         let nemesis = Nemesis::default();
         let start = Instant::now();
         Ok(Self {
-            chaos,
+            chaos_cluster,
             nemesis,
             stop_condition: goal,
             faults,
@@ -162,7 +162,7 @@ impl ChaosTest {
     /// Fails if the cluster does not recover, or if the client library or a broker misbehaves.
     pub(super) async fn run(mut self) -> Result<RunSummary, CliError> {
         let result = self.run_workload().await;
-        let closed = self.chaos.workload.recorder.close();
+        let closed = self.chaos_cluster.workload.recorder.close();
         if let (Err(_), Err(error)) = (&result, &closed) {
             print_line(&format!("the history is incomplete: {error}"));
         }
@@ -172,19 +172,19 @@ impl ChaosTest {
     }
 
     async fn run_workload(&mut self) -> Result<(), CliError> {
-        self.chaos.heal().await?;
+        self.chaos_cluster.heal_and_await_recovery().await?;
         // Start the clock now, so that a slow broker startup cannot use up the run's duration before the first fault.
         self.start = Instant::now();
         let (ended, until) = watch::channel(None);
         let mut writers = JoinSet::new();
         for number in 1..=self.summary.producers {
-            let config = self.chaos.config.clone();
-            let shared = Arc::clone(&self.chaos.workload);
+            let config = self.chaos_cluster.config.clone();
+            let shared = Arc::clone(&self.chaos_cluster.workload);
             let writer = AppendClient::new(number, self.summary.seed, config, self.writer_config, shared);
             writers.spawn(writer.run());
         }
         let mut readers = JoinSet::new();
-        let own = || (self.chaos.config.clone(), Arc::clone(&self.chaos.workload));
+        let own = || (self.chaos_cluster.config.clone(), Arc::clone(&self.chaos_cluster.workload));
         let (config, shared) = own();
         readers.spawn(reader_workload::run_reader(1, config, shared, until.clone()));
         let (config, shared) = own();
@@ -210,8 +210,8 @@ impl ChaosTest {
         let result = self.inject_faults_and_finish(&mut writers, &mut readers, (ended, until)).await;
         if result.is_err() {
             // Report a client's failure first, because it may have caused the run's error.
-            check_finished(&mut writers)?;
-            check_finished(&mut readers)?;
+            reap_finished_tasks(&mut writers)?;
+            reap_finished_tasks(&mut readers)?;
         }
         result
     }
@@ -228,18 +228,18 @@ impl ChaosTest {
         self.summary.seconds = self.start.elapsed().as_secs_f64();
 
         progress.set_status("waiting for the last writes");
-        self.chaos.workload.limiter.stop();
+        self.chaos_cluster.workload.limiter.stop();
         self.drain_tasks("the in-flight writes", writers).await?;
-        let committed = self.chaos.wait_for_convergence().await?;
+        let committed = self.chaos_cluster.wait_for_convergence().await?;
         progress.set_status("reading the log from all disks");
-        let end = self.chaos.client.end().await?.end;
-        let config = self.chaos.config.clone();
-        let shared = Arc::clone(&self.chaos.workload);
+        let end = self.chaos_cluster.client.end().await?.end;
+        let config = self.chaos_cluster.config.clone();
+        let shared = Arc::clone(&self.chaos_cluster.workload);
         readers.spawn(reader_workload::run_reader(2, config, shared, until));
         // The send fails only if all readers have already exited.
         let _ignored = ended.send(Some(end));
         self.drain_tasks("the readers", readers).await?;
-        self.scan_logs(committed).await?;
+        self.stop_brokers_and_scan_logs(committed).await?;
         progress.finish();
         Ok(())
     }
@@ -251,9 +251,9 @@ impl ChaosTest {
         task_description: &'static str,
         tasks: &mut JoinSet<Result<(), CliError>>,
     ) -> Result<(), CliError> {
-        let ChaosCluster { cluster, workload, .. } = &mut self.chaos;
+        let ChaosCluster { cluster, workload, .. } = &mut self.chaos_cluster;
         let drain = TaskDrainer { task_description, stall_timeout: RECOVERY_TIMEOUT };
-        drain.wait(tasks, || workload.recorder.event_count(), || cluster.check_running()).await
+        drain.wait(tasks, || workload.recorder.event_count(), || cluster.check_brokers_running()).await
     }
 
     /// Injects faults until the goal is reached.
@@ -275,21 +275,21 @@ impl ChaosTest {
                 return Ok(());
             }
 
-            check_finished(writers)?;
-            check_finished(readers)?;
+            reap_finished_tasks(writers)?;
+            reap_finished_tasks(readers)?;
             if let Some(records) = self.records_per_round {
                 // Half of the records are written before the fault, and the rest during it.
-                self.chaos.wait_for_acks(records.div_ceil(2), records).await?;
+                self.chaos_cluster.wait_for_acked_records(records.div_ceil(2), records).await?;
             }
             self.run_round(&run_progress).await?;
         }
     }
 
     async fn run_round(&mut self, run_progress: &RunProgress) -> Result<(), CliError> {
-        let chaos = &mut self.chaos;
+        let chaos = &mut self.chaos_cluster;
         let only_kills = self.records_per_round.is_some() && self.faults == [Fault::Leader];
         let quiet = if only_kills {
-            !self.stop_condition.needs_more_kills(run_progress)
+            !self.stop_condition.needs_more_leader_kills(run_progress)
         } else {
             chaos.rng.random_ratio(QUIET_PERCENT, 100)
         };
@@ -301,38 +301,43 @@ impl ChaosTest {
         let bad = self.faults.contains(&Fault::Network)
             && fault != Fault::Network
             && chaos.rng.random_ratio(BAD_NETWORK_PERCENT, 100);
-        self.nemesis.inject(chaos, fault, bad).await
+        self.nemesis.inject_and_heal(chaos, fault, bad).await
     }
 
     fn current_progress(&self) -> RunProgress {
         RunProgress {
             elapsed: self.start.elapsed(),
             leader_kills: self.nemesis.injection_counts.get(&Fault::Leader).copied().unwrap_or(0),
-            acked_records: self.chaos.workload.acked_records.load(Ordering::Relaxed),
+            acked_records: self.chaos_cluster.workload.acked_records.load(Ordering::Relaxed),
         }
     }
 
     /// Stops the brokers and reads their logs from disk, up to an index that all of them knew to be committed.
-    async fn scan_logs(&mut self, committed: u64) -> Result<(), CliError> {
-        let chaos = &mut self.chaos;
+    async fn stop_brokers_and_scan_logs(&mut self, committed: u64) -> Result<(), CliError> {
+        let chaos = &mut self.chaos_cluster;
         chaos.stop().await?;
         for broker in chaos.brokers() {
-            log_scan::scan_log(&chaos.workload.recorder, broker, &chaos.cluster.data_dir(broker), committed)?;
+            log_scan::record_log_in_history(
+                &chaos.workload.recorder,
+                broker,
+                &chaos.cluster.data_dir(broker),
+                committed,
+            )?;
         }
 
         let summary = &mut self.summary;
         summary.faults =
             self.nemesis.injection_counts.iter().map(|(fault, times)| (fault.to_string(), *times)).collect();
-        summary.client_crashes = chaos.workload.client_crashes.load(Ordering::Relaxed);
+        summary.client_crashes = chaos.workload.client_crash_count.load(Ordering::Relaxed);
         summary.slowest_recovery_ms = self.nemesis.slowest_recovery.as_millis();
         summary.footprint = chaos.peak_usage;
-        summary.relay = chaos.proxy.traffic();
+        summary.relay = chaos.proxy.traffic_stats();
         Ok(())
     }
 }
 
 /// Returns the average number of rounds between two kills of the leader.
-fn rounds_per_kill(faults: &[Fault]) -> f64 {
+fn mean_rounds_per_leader_kill(faults: &[Fault]) -> f64 {
     match faults {
         // With only leader kills, every round kills the leader: there are no fault-free rounds.
         [Fault::Leader] => 1.0,

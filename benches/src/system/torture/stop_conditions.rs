@@ -29,7 +29,7 @@ impl StopCondition {
     }
 
     /// Returns whether more leader kills are needed.
-    pub(super) fn needs_more_kills(&self, progress: &RunProgress) -> bool {
+    pub(super) fn needs_more_leader_kills(&self, progress: &RunProgress) -> bool {
         self.leader_kills.is_some_and(|kills| progress.leader_kills < kills)
     }
 
@@ -66,7 +66,7 @@ mod tests {
         assert!(
             !goal.is_reached(&at(4, 99)) && !goal.is_reached(&at(3, 100)) && goal.is_reached(&at(4, 100))
         );
-        assert!(goal.needs_more_kills(&at(3, 100)) && !goal.needs_more_kills(&at(4, 0)));
+        assert!(goal.needs_more_leader_kills(&at(3, 100)) && !goal.needs_more_leader_kills(&at(4, 0)));
         assert_eq!(
             (
                 goal.records_per_round(1.0),

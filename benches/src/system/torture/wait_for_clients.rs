@@ -62,7 +62,7 @@ impl TaskDrainer {
 }
 
 /// Returns the first error among the tasks that have finished, without waiting for the others.
-pub(super) fn check_finished(tasks: &mut JoinSet<Result<(), CliError>>) -> Result<(), CliError> {
+pub(super) fn reap_finished_tasks(tasks: &mut JoinSet<Result<(), CliError>>) -> Result<(), CliError> {
     std::iter::from_fn(|| tasks.try_join_next()).try_for_each(unwrap_join_result)
 }
 

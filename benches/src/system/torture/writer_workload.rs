@@ -61,7 +61,7 @@ pub(super) struct WorkloadState {
     /// A lower bound on the number of acknowledged records.
     pub(super) acked_records: AtomicU64,
     /// Number of simulated client crashes, including those that leave a zombie producer.
-    pub(super) client_crashes: AtomicU64,
+    pub(super) client_crash_count: AtomicU64,
 }
 
 /// The parameters of the writers.
@@ -70,7 +70,7 @@ pub(super) struct WriterConfig {
     /// Average number of records per batch.
     pub(super) mean_batch_records: u32,
     /// Maximum number of batches in flight.
-    pub(super) in_flight_batches: usize,
+    pub(super) in_flight_batches_max: usize,
     /// Whether clients crash.
     pub(super) simulates_crashes: bool,
 }
@@ -125,7 +125,7 @@ pub(super) struct AppendClient {
     config: Config,
     writer_config: WriterConfig,
     workload: Arc<WorkloadState>,
-    first_unknown: FirstUnknownBatch,
+    first_unknown_batch: FirstUnknownBatch,
     zombie_producers: JoinSet<Result<(), CliError>>,
 }
 
@@ -170,7 +170,7 @@ impl AppendClient {
             config,
             writer_config: load,
             workload,
-            first_unknown: FirstUnknownBatch::default(),
+            first_unknown_batch: FirstUnknownBatch::default(),
             zombie_producers,
         }
     }
@@ -183,7 +183,7 @@ impl AppendClient {
         while !self.workload.limiter.is_stopped() {
             if let Some(mut instance) = self.open_producer().await {
                 let end = self.write_batches(&mut instance).await?;
-                self.end_instance(instance, end).await?;
+                self.end_producer_instance(instance, end).await?;
             }
             let pause = self.rng.random_range(REOPEN_MS);
             if !self.workload.limiter.is_stopped() {
@@ -201,10 +201,10 @@ impl AppendClient {
     /// Opens a new producer instance. Returns `None` on failure, and the caller retries.
     async fn open_producer(&mut self) -> Option<ProducerInstance> {
         let client = Client::connect(&self.config).await.ok()?;
-        if let Some(first_unknown) = self.first_unknown.0
+        if let Some(first_unknown) = self.first_unknown_batch.0
             && self.rng.random_ratio(1, 2)
         {
-            self.resolve_batch(&client, first_unknown).await;
+            self.query_or_abort_batch(&client, first_unknown).await;
         }
 
         let timeout_class =
@@ -212,7 +212,7 @@ impl AppendClient {
         let append_timeout = Duration::from_millis(self.rng.random_range(TIMEOUT_MS[timeout_class].clone()));
         let mut builder = client
             .producer(&self.producer_name)
-            .in_flight(self.writer_config.in_flight_batches)
+            .in_flight(self.writer_config.in_flight_batches_max)
             .request_timeout(append_timeout);
         if self.rng.random_ratio(1, 2) {
             builder = builder.keep_sequence();
@@ -220,8 +220,11 @@ impl AppendClient {
 
         // Sequence numbers that were aborted in the meantime cannot be resent. The next instance then continues after
         // them.
-        let resend_from =
-            self.first_unknown.0.filter(|_| self.rng.random_ratio(1, 2)).map(|range| range.first_sequence);
+        let resend_from = self
+            .first_unknown_batch
+            .0
+            .filter(|_| self.rng.random_ratio(1, 2))
+            .map(|range| range.first_sequence);
         if let Some(from) = resend_from {
             builder = builder.from_sequence(Sequence(from));
         }
@@ -236,7 +239,7 @@ impl AppendClient {
 
         let next = producer.initial_state().next.0;
         recorder.record(&HistoryEvent::NextSequence { id, next });
-        self.first_unknown = FirstUnknownBatch::default();
+        self.first_unknown_batch = FirstUnknownBatch::default();
         let cursor = resend_from.unwrap_or(next);
         let ends = Instant::now() + Duration::from_millis(self.rng.random_range(LIFETIME_MS));
         Some(ProducerInstance {
@@ -250,11 +253,11 @@ impl AppendClient {
     }
 
     /// Queries the outcome of a batch's last sequence number, and randomly aborts the batch.
-    async fn resolve_batch(&mut self, client: &Client, range: BatchRange) {
+    async fn query_or_abort_batch(&mut self, client: &Client, range: BatchRange) {
         let Ok(Some(info)) = client.producers().get(&self.producer_name).await else { return };
         let abort = self.rng.random_ratio(1, 2);
         self.workload
-            .resolve_sequence(
+            .query_or_abort_sequence(
                 client,
                 &self.producer_name,
                 (info.id, info.epoch),
@@ -279,10 +282,10 @@ impl AppendClient {
                 return Ok(ProducerEndReason::Crash);
             }
 
-            if !failed && !stopped && instance.in_flight.len() < self.writer_config.in_flight_batches {
+            if !failed && !stopped && instance.in_flight.len() < self.writer_config.in_flight_batches_max {
                 let count = self.next_batch_size(instance);
                 if self.workload.limiter.try_take(count.into()) {
-                    failed |= !self.send_batch(instance, count).await;
+                    failed |= !self.try_send_batch(instance, count).await;
                     continue;
                 }
             }
@@ -291,7 +294,7 @@ impl AppendClient {
                 Some(pending) => {
                     failed |= self
                         .workload
-                        .await_outcome(&self.producer_name, pending, &mut self.first_unknown)
+                        .await_and_record_outcome(&self.producer_name, pending, &mut self.first_unknown_batch)
                         .await?
                         == BatchOutcome::ProducerFailed;
                 }
@@ -313,14 +316,14 @@ impl AppendClient {
     }
 
     /// Sends a batch. Returns `false` if the producer accepts no more.
-    async fn send_batch(&mut self, instance: &mut ProducerInstance, count: u32) -> bool {
+    async fn try_send_batch(&mut self, instance: &mut ProducerInstance, count: u32) -> bool {
         let first = instance.next_sequence;
         instance.next_sequence += u64::from(count);
         let send = self.workload.send_batch(&self.producer_name, &instance.producer, first, count);
         let pending = if self.writer_config.simulates_crashes && self.rng.random_ratio(1, ABORT_ONE_IN) {
             let info = instance.producer.initial_state();
             let last = instance.next_sequence - 1;
-            let abort = self.workload.resolve_sequence(
+            let abort = self.workload.query_or_abort_sequence(
                 &instance.client,
                 &self.producer_name,
                 (info.id, info.epoch),
@@ -337,7 +340,7 @@ impl AppendClient {
         accepted
     }
 
-    async fn end_instance(
+    async fn end_producer_instance(
         &mut self,
         instance: ProducerInstance,
         end: ProducerEndReason,
@@ -349,16 +352,17 @@ impl AppendClient {
             return Ok(());
         }
 
-        self.workload.client_crashes.fetch_add(1, Ordering::Relaxed);
+        self.workload.client_crash_count.fetch_add(1, Ordering::Relaxed);
         if let Some(pending) = pending.front() {
-            self.first_unknown.record(pending.range);
+            self.first_unknown_batch.record(pending.range);
         }
 
         if self.rng.random_ratio(1, 3) {
             let shared = Arc::clone(&self.workload);
             let name = self.producer_name.clone();
             let pause = Duration::from_millis(self.rng.random_range(ZOMBIE_PAUSE_MS));
-            self.zombie_producers.spawn(run_zombie(shared, name, client, producer, cursor, pending, pause));
+            self.zombie_producers
+                .spawn(run_zombie_producer(shared, name, client, producer, cursor, pending, pause));
             return Ok(());
         }
 
@@ -375,7 +379,7 @@ impl AppendClient {
 
 /// Runs a zombie producer: after a pause, it sends a few more batches and waits for the outcome of everything it has
 /// sent.
-async fn run_zombie(
+async fn run_zombie_producer(
     shared: Arc<WorkloadState>,
     name: String,
     client: Client,
@@ -388,7 +392,7 @@ async fn run_zombie(
     for batch in (0..).map(|batch| cursor + batch * u64::from(ZOMBIE_RECORDS)).take(ZOMBIE_BATCHES) {
         pending.extend(shared.send_batch(&name, &producer, batch, ZOMBIE_RECORDS).await);
         for pending in pending.drain(..) {
-            shared.await_outcome(&name, pending, &mut FirstUnknownBatch::default()).await?;
+            shared.await_and_record_outcome(&name, pending, &mut FirstUnknownBatch::default()).await?;
         }
     }
 
@@ -400,7 +404,7 @@ async fn run_zombie(
 impl WorkloadState {
     /// Queries the outcome of a sequence number, and aborts it if `abort` is set. The sequence number must be the last
     /// of its batch.
-    async fn resolve_sequence(
+    async fn query_or_abort_sequence(
         &self,
         client: &Client,
         producer: &str,
@@ -464,7 +468,7 @@ impl WorkloadState {
     }
 
     /// Waits for the outcome of a batch and records it.
-    async fn await_outcome(
+    async fn await_and_record_outcome(
         &self,
         producer: &str,
         InFlightBatch { range, acknowledgement }: InFlightBatch,
@@ -508,7 +512,7 @@ impl WorkloadState {
                     return Err(CliExitCode::Error.with_message(text).caused_by(&source));
                 }
 
-                for sequence in aborted_range(range, &error) {
+                for sequence in aborted_sequence_range(range, &error) {
                     self.recorder.record(&HistoryEvent::Aborted { producer: producer.to_owned(), sequence });
                 }
                 classify_error(range, &error)
@@ -538,7 +542,7 @@ fn rejection(error: &AppendError) -> Option<&Rejection> {
 }
 
 /// Returns the sequence numbers of a batch that an error reports as aborted.
-fn aborted_range(range: BatchRange, error: &AppendError) -> std::ops::Range<u64> {
+fn aborted_sequence_range(range: BatchRange, error: &AppendError) -> std::ops::Range<u64> {
     match rejection(error) {
         Some(Rejection::Aborted { first, end }) => {
             first.0.max(range.first_sequence)..end.0.min(range.last_sequence() + 1)
@@ -596,22 +600,22 @@ mod tests {
 
     #[test]
     fn aborted_range_is_clipped_to_the_batch() {
-        assert_eq!(aborted_range(BATCH, &aborted_error(3, 90)), 10..15);
-        assert_eq!(aborted_range(BATCH, &aborted_error(12, 13)), 12..13);
-        assert_eq!(aborted_range(BATCH, &partly_written_error(aborted_error(12, 20))), 12..15);
-        assert!(aborted_range(BATCH, &aborted_error(15, 20)).is_empty());
-        assert!(aborted_range(BATCH, &AppendError::Broken).is_empty());
+        assert_eq!(aborted_sequence_range(BATCH, &aborted_error(3, 90)), 10..15);
+        assert_eq!(aborted_sequence_range(BATCH, &aborted_error(12, 13)), 12..13);
+        assert_eq!(aborted_sequence_range(BATCH, &partly_written_error(aborted_error(12, 20))), 12..15);
+        assert!(aborted_sequence_range(BATCH, &aborted_error(15, 20)).is_empty());
+        assert!(aborted_sequence_range(BATCH, &AppendError::Broken).is_empty());
     }
 
     /// Records an append error, and returns the result and the history that it wrote.
-    fn record_error(outcome: AppendError) -> (Result<BatchOutcome, CliError>, String) {
+    fn history_for_append_error(outcome: AppendError) -> (Result<BatchOutcome, CliError>, String) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history");
         let shared = WorkloadState {
             recorder: HistoryWriter::create(&path).unwrap(),
             limiter: RateLimiter::new(None),
             acked_records: AtomicU64::new(0),
-            client_crashes: AtomicU64::new(0),
+            client_crash_count: AtomicU64::new(0),
         };
         let settled =
             shared.record_outcome("writer-1", BATCH, Err(outcome), &mut FirstUnknownBatch::default());
@@ -621,7 +625,7 @@ mod tests {
 
     #[test]
     fn each_aborted_sequence_number_is_recorded() {
-        let (settled, history) = record_error(aborted_error(13, 20));
+        let (settled, history) = history_for_append_error(aborted_error(13, 20));
         assert_eq!(settled.unwrap(), BatchOutcome::Skipped);
         let events = |kind: &str| history.matches(&format!(r#""event":"{kind}""#)).count();
         assert_eq!((events("aborted"), events("rejected")), (2, 1), "{history}");
@@ -632,7 +636,7 @@ mod tests {
     fn sequence_reuse_rejection_fails_the_run() {
         let reused = || rejected_with(Rejection::SequenceReused { first: Sequence(12), offset: Offset(900) });
         for outcome in [reused(), partly_written_error(reused())] {
-            let error = record_error(outcome).0.unwrap_err();
+            let error = history_for_append_error(outcome).0.unwrap_err();
             assert!(
                 error.to_string().contains("the batch with sequence numbers 10 to 14 was rejected"),
                 "{error}"

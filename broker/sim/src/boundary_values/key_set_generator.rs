@@ -28,7 +28,7 @@ pub(super) struct KeySet {
     first_byte: u8,
     layout: KeySetLayout,
     /// Length of each key, in bytes. It can exceed the limit by one.
-    pub(super) key_bytes: usize,
+    pub(super) key_len: usize,
 }
 
 impl KeySet {
@@ -42,15 +42,15 @@ impl KeySet {
         Self {
             first_byte: FIRST_BYTES[source.number_below(FIRST_BYTES.len())],
             layout: layouts[source.number_below(layouts.len())],
-            key_bytes: source.random_size(KV_KEY_BYTES_MAX).max(KEY_BYTES_MIN),
+            key_len: source.random_size(KV_KEY_BYTES_MAX).max(KEY_BYTES_MIN),
         }
     }
 
     /// Returns the key with this number.
     pub(super) fn nth_key(self, number: usize) -> Bytes {
-        let mut key = vec![b'p'; self.key_bytes];
+        let mut key = vec![b'p'; self.key_len];
         key[0] = self.first_byte;
-        let last = self.key_bytes - 2;
+        let last = self.key_len - 2;
         let at = if matches!(self.layout, KeySetLayout::CommonSuffix) { 1 } else { last };
         key[at..at + 2].copy_from_slice(&(number as u16).to_be_bytes());
         if matches!(self.layout, KeySetLayout::Nested) && number + 1 < last {
@@ -77,9 +77,9 @@ impl KeySet {
             3 => KeyRange::between(self.nth_key(number * width), self.nth_key((number + 1) * width)),
             // Each interval contains the one before it.
             4 => KeyRange::between(vec![self.first_byte], self.nth_key(width + number)),
-            _ => KeyRange::prefix(
-                self.nth_key(u16::MAX.into()).slice(..self.key_bytes - number % self.key_bytes),
-            ),
+            _ => {
+                KeyRange::prefix(self.nth_key(u16::MAX.into()).slice(..self.key_len - number % self.key_len))
+            }
         }
     }
 }

@@ -33,15 +33,15 @@ impl<'a> RandomChoices<'a> {
     }
 
     /// Returns one of `limit - 1`, `limit` and `limit + 1` at random.
-    pub(crate) fn number_near(&mut self, limit: usize) -> usize {
+    pub(crate) fn number_within_one_of(&mut self, limit: usize) -> usize {
         (limit + self.number_below(3)).saturating_sub(1)
     }
 
-    /// Returns a random size of at least 1. One result in three is [near](Self::number_near) the limit. The others are
-    /// spread evenly over the orders of magnitude below it.
+    /// Returns a random size of at least 1. One result in three is [near](Self::number_within_one_of) the limit. The
+    /// others are spread evenly over the orders of magnitude below it.
     pub(crate) fn random_size(&mut self, limit: usize) -> usize {
         if self.one_in(3) {
-            return self.number_near(limit).max(1);
+            return self.number_within_one_of(limit).max(1);
         }
         let magnitude = 1 << self.number_below(limit.max(1).ilog2() as usize + 1);
         (magnitude + self.number_below(magnitude)).min(limit).max(1)

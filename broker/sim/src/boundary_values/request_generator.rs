@@ -122,12 +122,12 @@ impl RequestGenerator {
         Instance((self.name_counter as u128).to_be_bytes())
     }
 
-    fn generate_transaction(&mut self, source: &mut RandomChoices<'_>) -> Transaction {
-        let read = self.pick_key_set(source, 16);
-        let written = self.pick_key_set(source, 2);
-        let lease = self.pick_lease(source);
+    fn generate_transaction(&mut self, random_source: &mut RandomChoices<'_>) -> Transaction {
+        let read = self.pick_key_set(random_source, 16);
+        let written = self.pick_key_set(random_source, 2);
+        let lease = self.pick_lease(random_source);
         TransactionGenerator {
-            source,
+            random_source,
             write_keys: written,
             read_keys: read,
             lease,
@@ -157,7 +157,7 @@ impl RequestGenerator {
         match source.number_below(5) {
             0 => GetStatusRequest.into(),
             1 => ListFencesRequest { from: None, limit }.into(),
-            2 => ListGroupsRequest { keys: kinds::GROUP_OFFSET.all() }.into(),
+            2 => ListGroupsRequest { keys: kinds::GROUP_OFFSET.all_keys() }.into(),
             3 => ListProducersRequest { from: String::new(), limit }.into(),
             _ => {
                 let keys_from = source
@@ -174,8 +174,8 @@ impl RequestGenerator {
         let purpose = SessionPurpose::ALL[source.number_below(SessionPurpose::ALL.len())];
         let ttl_ms = match source.number_below(4) {
             0 | 1 => 5_000 + source.random_size(20_000),
-            2 => source.number_near(SESSION_TTL_MS_MIN as usize),
-            _ => source.number_near(purpose.ttl_ms_max() as usize),
+            2 => source.number_within_one_of(SESSION_TTL_MS_MIN as usize),
+            _ => source.number_within_one_of(purpose.ttl_ms_max() as usize),
         } as u64;
         let open = |_| {
             OpenSessionRequest { instance: self.next_instance(), ttl_ms, purpose, requested_id: None }.into()

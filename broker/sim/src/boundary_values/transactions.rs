@@ -12,7 +12,7 @@ use sequor_protocol::{
     },
     stored::{StoredValue as _, kinds},
 };
-use sequor_state::{keys::kv::deletion_bytes_max, ops::Operation};
+use sequor_state::{keys::kv::encoded_deletion_bytes_max, ops::Operation};
 
 use super::{key_set_generator::KeySet, random_source::RandomChoices};
 
@@ -24,7 +24,7 @@ const FILLER_KEY: &str = "E/filler";
 /// Generates the compares and ops of one random transaction.
 #[derive(Debug)]
 pub(super) struct TransactionGenerator<'a, 'b> {
-    pub(super) source: &'a mut RandomChoices<'b>,
+    pub(super) random_source: &'a mut RandomChoices<'b>,
     /// The keys that the transaction writes.
     pub(super) write_keys: KeySet,
     /// The keys that the transaction compares and reads.
@@ -36,7 +36,7 @@ pub(super) struct TransactionGenerator<'a, 'b> {
 
 impl TransactionGenerator<'_, '_> {
     pub(super) fn generate(mut self) -> Transaction {
-        let (compares, reads) = match self.source.number_below(6) {
+        let (compares, reads) = match self.random_source.number_below(6) {
             0..=2 => (Vec::new(), Vec::new()),
             3 => (self.generate_compares(), Vec::new()),
             _ => (Vec::new(), self.generate_reads()),
@@ -44,7 +44,7 @@ impl TransactionGenerator<'_, '_> {
         self.remaining_bytes = self.remaining_bytes.saturating_sub(encoded_size(&(&compares, &reads)));
         self.remaining_bytes = self.remaining_bytes.saturating_sub(reads.len() * OP_OVERHEAD_BYTES);
 
-        let writes = match self.source.number_below(16) {
+        let writes = match self.random_source.number_below(16) {
             0..=7 => self.generate_puts(),
             8..=10 => self.generate_deletes(),
             11 | 12 => vec![Op::add("E/counter", 1)],
@@ -55,8 +55,8 @@ impl TransactionGenerator<'_, '_> {
 
         let transaction = compares.into_iter().fold(Transaction::new(), Transaction::when);
         let transaction = writes.into_iter().chain(reads).fold(transaction, Transaction::then);
-        if self.source.one_in(12) {
-            pad_transaction(transaction, self.source.number_near(KV_BYTES_MAX))
+        if self.random_source.one_in(12) {
+            pad_transaction(transaction, self.random_source.number_within_one_of(KV_BYTES_MAX))
         } else {
             transaction
         }
@@ -65,19 +65,22 @@ impl TransactionGenerator<'_, '_> {
     /// Generates up to `count_max` items, and no more than roughly fit in a transaction.
     fn generate_items<T: serde::Serialize>(&mut self, count_max: usize, item: impl Fn(usize) -> T) -> Vec<T> {
         let fitting = self.remaining_bytes / (encoded_size(&item(0)) + OP_OVERHEAD_BYTES);
-        (0..self.source.random_size(fitting.min(count_max))).map(item).collect()
+        (0..self.random_source.random_size(fitting.min(count_max))).map(item).collect()
     }
 
     fn generate_puts(&mut self) -> Vec<Op> {
         let keys = self.write_keys;
-        let lease = self.lease.map(Into::into).filter(|_| self.source.one_in(2));
-        let first = if self.source.one_in(2) { self.source.random_size(30_000) } else { 0 };
-        let value_bytes =
-            if self.source.one_in(2) { self.source.random_size(self.remaining_bytes) } else { 1 };
+        let lease = self.lease.map(Into::into).filter(|_| self.random_source.one_in(2));
+        let first = if self.random_source.one_in(2) { self.random_source.random_size(30_000) } else { 0 };
+        let value_bytes = if self.random_source.one_in(2) {
+            self.random_source.random_size(self.remaining_bytes)
+        } else {
+            1
+        };
         let value = Bytes::from(vec![b'v'; value_bytes]);
-        let previous = self.source.one_in(8);
+        let previous = self.random_source.one_in(8);
         let count_max =
-            lease.map_or(usize::MAX, |_| LEASE_KEYS_BYTES_MAX / deletion_bytes_max(&keys.nth_key(0)));
+            lease.map_or(usize::MAX, |_| LEASE_KEYS_BYTES_MAX / encoded_deletion_bytes_max(&keys.nth_key(0)));
         self.generate_items(count_max, |number| {
             let key = keys.nth_key(first + number);
             let value = value.clone();
@@ -86,22 +89,22 @@ impl TransactionGenerator<'_, '_> {
     }
 
     fn generate_deletes(&mut self) -> Vec<Op> {
-        let keys = self.write_keys.random_range_selector(self.source);
-        let previous = self.source.one_in(6);
+        let keys = self.write_keys.random_range_selector(self.random_source);
+        let previous = self.random_source.one_in(6);
         self.generate_items(usize::MAX, |number| Op::Delete { keys: keys(number), previous })
     }
 
     fn generate_reads(&mut self) -> Vec<Op> {
-        let keys = self.read_keys.random_range_selector(self.source);
-        let query = random_query(self.source, KeyRange::all());
+        let keys = self.read_keys.random_range_selector(self.random_source);
+        let query = random_query(self.random_source, KeyRange::all());
         self.generate_items(usize::MAX, |number| Op::Get(RangeQuery { keys: keys(number), ..query }))
     }
 
     /// Generates compares that hold for most keys, so that the broker evaluates all of them.
     fn generate_compares(&mut self) -> Vec<Compare> {
-        let keys = self.read_keys.random_range_selector(self.source);
-        let on_values = self.source.one_in(2);
-        let only = self.source.one_in(2).then_some(0);
+        let keys = self.read_keys.random_range_selector(self.random_source);
+        let on_values = self.random_source.one_in(2);
+        let only = self.random_source.one_in(2).then_some(0);
         self.generate_items(usize::MAX, |number| {
             if on_values {
                 Compare::Value(keys(only.unwrap_or(number)), CompareOp::Greater, Bytes::new())
@@ -113,8 +116,8 @@ impl TransactionGenerator<'_, '_> {
 
     fn generate_fence_ops(&mut self) -> Vec<Op> {
         let keys = self.write_keys;
-        let lease = self.lease.map(Into::into).filter(|_| !self.source.one_in(3));
-        let first = self.source.random_size(30_000);
+        let lease = self.lease.map(Into::into).filter(|_| !self.random_source.one_in(3));
+        let first = self.random_source.random_size(30_000);
         let mut ops = self.generate_items(FENCES_MAX, |number| {
             let scope = FenceScope::Prefix(keys.nth_key(first + number));
             lease.map_or(Op::Unfence(scope.clone()), |lease| Op::Fence { scope, lease })
@@ -124,13 +127,13 @@ impl TransactionGenerator<'_, '_> {
     }
 
     fn generate_group_ops(&mut self) -> Vec<Op> {
-        if self.source.one_in(4) {
-            return vec![Op::delete(kinds::GROUP_OFFSET.all())];
+        if self.random_source.one_in(4) {
+            return vec![Op::delete(kinds::GROUP_OFFSET.all_keys())];
         }
 
-        let name_bytes = self.source.random_size(NAME_BYTES_MAX);
-        let filter_bytes = self.source.random_size(KEY_BYTES_MAX);
-        let filters = self.source.random_size(4096);
+        let name_bytes = self.random_source.random_size(NAME_BYTES_MAX);
+        let filter_bytes = self.random_source.random_size(KEY_BYTES_MAX);
+        let filters = self.random_source.random_size(4096);
         self.generate_items(usize::MAX, |number| {
             let filter = RecordFilter {
                 keys: Some(padded_name(number % filters, filter_bytes).into()),
@@ -141,17 +144,17 @@ impl TransactionGenerator<'_, '_> {
                 filter,
                 ..ConsumerGroupState::default()
             };
-            Op::put(group.key(), group.encode())
+            Op::put(group.storage_key(), group.encode())
         })
     }
 
     fn generate_acl_ops(&mut self) -> Vec<Op> {
-        if self.source.one_in(4) {
-            return vec![Op::delete(kinds::ACL_RULE.all())];
+        if self.random_source.one_in(4) {
+            return vec![Op::delete(kinds::ACL_RULE.all_keys())];
         }
 
-        let name_bytes = self.source.random_size(CLIENT_NAME_BYTES_MAX);
-        let first = self.source.random_size(30_000);
+        let name_bytes = self.random_source.random_size(CLIENT_NAME_BYTES_MAX);
+        let first = self.random_source.random_size(30_000);
         self.generate_items(usize::MAX, |number| {
             let rule = match number % 2 {
                 0 => AclRule::Limit(QuotaKind::Keys, 1 << 20),

@@ -20,7 +20,7 @@ const WALL_JUMP_MS: u64 = 100_000_000;
 #[derive(Debug)]
 pub(crate) struct SimClock {
     /// Microseconds that this clock counts per second of simulated time.
-    micros_per_second: u64,
+    local_us_per_sim_second: u64,
     offset_us: u64,
     wall_ms: u64,
 }
@@ -29,28 +29,28 @@ impl SimClock {
     /// Creates a clock with a random drift.
     pub(crate) fn with_random_drift(random: &mut ChaCha8Rng) -> Self {
         let drift = *pick(random, &DRIFTS_PPM);
-        let micros_per_second = if chance_per_mille(random, 500) { PPM + drift } else { PPM - drift };
-        Self { micros_per_second, offset_us: 0, wall_ms: START_WALL_MS }
+        let local_us_per_sim_second = if chance_per_mille(random, 500) { PPM + drift } else { PPM - drift };
+        Self { local_us_per_sim_second, offset_us: 0, wall_ms: START_WALL_MS }
     }
 
     /// Returns a clock without drift.
     #[cfg(any(test, feature = "virtual"))]
     pub(crate) fn exact() -> Self {
-        Self { micros_per_second: PPM, offset_us: 0, wall_ms: START_WALL_MS }
+        Self { local_us_per_sim_second: PPM, offset_us: 0, wall_ms: START_WALL_MS }
     }
 
     /// Returns the monotonic clock's reading at the simulated time `now`.
     pub(crate) fn local_time(&self, now: MonotonicTime) -> MonotonicTime {
         MonotonicTime(
-            now.0 / PPM * self.micros_per_second
-                + now.0 % PPM * self.micros_per_second / PPM
+            now.0 / PPM * self.local_us_per_sim_second
+                + now.0 % PPM * self.local_us_per_sim_second / PPM
                 + self.offset_us,
         )
     }
 
     /// Returns the simulated time at which this clock will read `time`, but not before `now`.
     pub(crate) fn to_sim_time(&self, time: MonotonicTime, now: MonotonicTime) -> MonotonicTime {
-        now + (time.micros_since(self.local_time(now)) * PPM).div_ceil(self.micros_per_second)
+        now + (time.micros_since(self.local_time(now)) * PPM).div_ceil(self.local_us_per_sim_second)
     }
 
     /// Returns the wall-clock time, in milliseconds since the Unix epoch.

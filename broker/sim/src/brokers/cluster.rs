@@ -48,7 +48,7 @@ impl SimWorld {
     }
 
     /// Returns the machine of a broker, or `None` if the broker has stopped or restarted since its start number `boot`.
-    fn machine_if_running(&mut self, broker: u64, boot: u64) -> Option<&mut SimMachine> {
+    fn machine_if_same_boot(&mut self, broker: u64, boot: u64) -> Option<&mut SimMachine> {
         Some(self.machine(broker)).filter(|machine| machine.boot_count == boot && machine.core.is_some())
     }
 
@@ -58,8 +58,8 @@ impl SimWorld {
     }
 
     /// Returns whether a broker is running and not paused.
-    pub(crate) fn is_broker_awake(&mut self, broker: u64) -> bool {
-        self.machine(broker).is_awake()
+    pub(crate) fn is_broker_running_unpaused(&mut self, broker: u64) -> bool {
+        self.machine(broker).is_running_unpaused()
     }
 
     /// Returns the time on a broker's clock.
@@ -71,7 +71,7 @@ impl SimWorld {
         let machine = &mut self.machines[machine_index(broker)];
         if machine.core.is_some()
             || machine.is_halted
-            || machine.awaits_join
+            || machine.is_waiting_to_join
             || self.file_losses.must_stay_down(broker)
         {
             return Ok(());
@@ -83,19 +83,19 @@ impl SimWorld {
                     "broker {broker} starts on corrupt data that it has not detected"
                 ));
             }
-            Ok(()) if !machine.corruption().is_empty() => self.coverage.record("bit rot was harmless"),
+            Ok(()) if !machine.corrupted_files().is_empty() => self.coverage.record("bit rot was harmless"),
             Ok(()) => {}
-            Err(_) if machine.disk_is_down() => {
+            Err(_) if machine.has_disk_failed() => {
                 self.coverage.record("disk error at a start");
                 return self.crash_on_disk_error(broker);
             }
             Err(StartError::LogDiscarded) => return self.resume_snapshot_transfer(broker),
             Err(StartError::Log(OpenError::Corrupt(damage)))
-                if machine.corruption().explains_failure(Some(&damage.file)) =>
+                if machine.corrupted_files().explains_start_failure(Some(&damage.file)) =>
             {
                 return self.repair_segment(broker, &damage.file);
             }
-            Err(error) if machine.corruption().explains_failure(error.blamed_file()) => {
+            Err(error) if machine.corrupted_files().explains_start_failure(error.offending_file()) => {
                 self.coverage.record("detected corruption and did not start");
                 machine.is_halted = true;
                 if let StartError::Vote(_, lost_vote) = error {
@@ -105,7 +105,7 @@ impl SimWorld {
                 return Ok(());
             }
             Err(error) => {
-                let corruption = machine.corruption();
+                let corruption = machine.corrupted_files();
                 return violation_error(format!(
                     "broker {broker} fails to start, with {corruption}: {error}"
                 ));
@@ -117,14 +117,19 @@ impl SimWorld {
             if core.applied_index() > 0 {
                 self.coverage.record("restarted from a checkpoint");
             }
-            self.checker.check_restart(broker, core, machine.durable_state(), &mut self.coverage)?;
+            self.invariant_checker.check_state_after_restart(
+                broker,
+                core,
+                machine.durable_state(),
+                &mut self.coverage,
+            )?;
         }
 
-        self.check_replaced_log(broker)?;
+        self.check_no_loss_after_snapshot(broker)?;
         self.machine(broker).mark_vote_synced();
         let boot = self.machine(broker).boot_count;
         self.schedule_after(0, SimEvent::Tick { broker, boot });
-        self.schedule_iteration(broker);
+        self.schedule_loop_iteration(broker);
         Ok(())
     }
 
@@ -132,39 +137,35 @@ impl SimWorld {
         let now = self.now;
         let brokers = self.broker_ids();
         let (shortest_us, longest_us) = self.network.conditions.delay_range_us;
-        let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
+        let Some(machine) = self.machine_if_same_boot(broker, boot) else { return Ok(()) };
         let Some(core) = &mut machine.core else { return Ok(()) };
 
-        if now >= machine.next_round_trip_sample {
-            machine.next_round_trip_sample = now + ROUND_TRIP_SAMPLE_INTERVAL_US;
+        if now >= machine.next_rtt_sample_at {
+            machine.next_rtt_sample_at = now + ROUND_TRIP_SAMPLE_INTERVAL_US;
             // A real driver reports QUIC's smoothed round-trip time, which is twice the average delay.
             for peer in brokers.filter(|peer| *peer != broker) {
-                core.handle_round_trip(
-                    machine.clock.local_time(now),
-                    BrokerId(peer),
-                    shortest_us + longest_us,
-                );
+                core.record_peer_rtt(machine.clock.local_time(now), BrokerId(peer), shortest_us + longest_us);
             }
         }
 
         core.handle_tick(machine.clock.local_time(now));
         let next = machine.clock.to_sim_time(core.next_timeout(), now);
         self.schedule_at(next, SimEvent::Tick { broker, boot });
-        self.schedule_iteration(broker);
+        self.schedule_loop_iteration(broker);
         if !self.is_member(broker) {
-            self.dial_as_non_member(broker);
+            self.dial_peers_as_removed_broker(broker);
         }
         Ok(())
     }
 
     /// Simulates a removed broker's connection attempts. It may have no messages to send, but it keeps connecting to
     /// the members that it knows, and they notify it of its removal.
-    fn dial_as_non_member(&mut self, broker: u64) {
+    fn dial_peers_as_removed_broker(&mut self, broker: u64) {
         let Some(core) = self.core(broker) else { return };
         let known: Vec<_> = core.state().members().iter().map(|entry| entry.member.id).collect();
         let knows_removal = |peer: &BrokerId| {
             *peer != BrokerId(broker)
-                && self.is_awake_and(peer.0, |core| core.is_removed_peer(BrokerId(broker)))
+                && self.is_unpaused_and(peer.0, |core| core.is_removed_peer(BrokerId(broker)))
         };
         let Some(peer) = known.into_iter().find(knows_removal) else { return };
 
@@ -178,7 +179,7 @@ impl SimWorld {
 
     /// Schedules an event-loop iteration for a broker. Messages that arrive before it are handled in the same
     /// iteration.
-    pub(crate) fn schedule_iteration(&mut self, broker: u64) {
+    pub(crate) fn schedule_loop_iteration(&mut self, broker: u64) {
         let machine = self.machine(broker);
         if machine.core.is_none() || machine.iteration_scheduled {
             return;
@@ -189,10 +190,10 @@ impl SimWorld {
         self.schedule_after(wait, SimEvent::LoopIteration { broker, boot });
     }
 
-    pub(crate) fn run_iteration(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn run_loop_iteration(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
         let now = self.now;
-        self.meter = cpu_cost::CostMeter::start();
-        let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
+        self.cpu_cost_meter = cpu_cost::CostMeter::start();
+        let Some(machine) = self.machine_if_same_boot(broker, boot) else { return Ok(()) };
         machine.iteration_scheduled = false;
         let local = machine.clock.local_time(now);
         let wall_ms = machine.clock.wall_ms(now);
@@ -204,15 +205,15 @@ impl SimWorld {
                 HaltReason::LostEntries { .. }
                 | HaltReason::AcknowledgedEntryDiffers { .. }
                 | HaltReason::CommittedEntryDiffers { .. },
-            ) if machine.must_detect_data_loss => {
-                return self.stop_for_data_loss(broker);
+            ) if machine.has_lost_acked_entries => {
+                return self.handle_data_loss_halt(broker);
             }
             Some(&HaltReason::NeedsSnapshot { leader }) => {
                 self.take_broker_down(broker, CrashKind::Kill, None);
                 self.schedule_after(0, SimEvent::SnapshotChunk { broker, source: leader.0, boot });
                 return Ok(());
             }
-            Some(HaltReason::Removed) => return self.stop_for_removal(broker),
+            Some(HaltReason::Removed) => return self.stop_removed_broker(broker),
             Some(halt) => {
                 return violation_error(format!("broker {broker} halted: {}", format_error_chain(halt)));
             }
@@ -220,13 +221,13 @@ impl SimWorld {
         }
 
         if core.needs_iteration() {
-            self.schedule_iteration(broker);
+            self.schedule_loop_iteration(broker);
         }
-        self.execute_output(broker)
+        self.execute_core_output(broker)
     }
 
     /// Permanently stops a broker that reports that it was removed.
-    fn stop_for_removal(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+    fn stop_removed_broker(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         // Check the invariants first, because this broker may be the first to have applied its removal.
         self.check_invariants(broker)?;
         if self.is_member(broker) {
@@ -243,12 +244,14 @@ impl SimWorld {
     }
 
     /// Executes the output of a core after an iteration.
-    fn execute_output(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+    fn execute_core_output(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         // The check of session expiry needs the archive.
-        if let Some(core) =
-            self.machines[machine_index(broker)].core.as_ref().filter(|_| !self.checker.skips_entry_payloads)
+        if let Some(core) = self.machines[machine_index(broker)]
+            .core
+            .as_ref()
+            .filter(|_| !self.invariant_checker.skips_entry_payloads)
         {
-            self.session_expiry.record_commits_and_stalls(core, self.now);
+            self.session_expiry_checker.record_commits_and_stalls(core, self.now);
         }
 
         let machine = &mut self.machines[machine_index(broker)];
@@ -279,7 +282,7 @@ impl SimWorld {
 
         for (to, message) in messages {
             if message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgTimeoutNow {
-                self.checker.record_leadership_transfer(message.raft.term);
+                self.invariant_checker.record_leadership_transfer(message.raft.term);
             }
             self.send_datagram(broker, to.0, &message);
         }
@@ -294,29 +297,29 @@ impl SimWorld {
 
         if let Some(leader) = leader {
             self.coverage.record("announced the leader");
-            self.broadcast(broker, &Response::LeaderChanged(leader));
+            self.broadcast_to_clients(broker, &Response::LeaderChanged(leader));
         }
         if let Some(members) = members {
             self.coverage.record("announced a membership change");
-            self.broadcast(broker, &Response::MembersChanged(members));
+            self.broadcast_to_clients(broker, &Response::MembersChanged(members));
         }
 
         for follower in unreachable {
             self.coverage.record("announced an unreachable follower");
-            self.broadcast(broker, &Response::FollowerUnreachable(follower));
+            self.broadcast_to_clients(broker, &Response::FollowerUnreachable(follower));
         }
 
-        self.send_deliveries(broker)?;
-        self.charge_cpu_time(broker);
+        self.send_subscription_deliveries(broker)?;
+        self.block_for_used_cpu_time(broker);
         self.check_invariants(broker)?;
         self.handle_membership_change();
         Ok(())
     }
 
     /// Blocks a broker with a slow CPU for the simulated CPU time that it has just used.
-    pub(crate) fn charge_cpu_time(&mut self, broker: u64) {
-        let busy_us =
-            std::mem::replace(&mut self.meter, cpu_cost::CostMeter::start()).units_used() * WORK_UNIT_US;
+    pub(crate) fn block_for_used_cpu_time(&mut self, broker: u64) {
+        let busy_us = std::mem::replace(&mut self.cpu_cost_meter, cpu_cost::CostMeter::start()).units_used()
+            * WORK_UNIT_US;
         if busy_us < BUSY_US_MIN || !self.machine(broker).has_slow_cpu {
             return;
         }
@@ -339,9 +342,13 @@ impl SimWorld {
     fn check_invariants(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         let machine = &self.machines[machine_index(broker)];
         let Some(core) = &machine.core else { return Ok(()) };
-        self.checker.check_broker(broker, core, &self.machines, &mut self.coverage)?;
-        if !self.checker.skips_entry_payloads {
-            self.recorder.topics.check_broker(broker, core, self.checker.entry_payloads())?;
+        self.invariant_checker.check_broker(broker, core, &self.machines, &mut self.coverage)?;
+        if !self.invariant_checker.skips_entry_payloads {
+            self.recorder.topic_checker.check_broker(
+                broker,
+                core,
+                self.invariant_checker.entry_payloads(),
+            )?;
         }
 
         // Check log matching against one other broker, which rotates from event to event.
@@ -352,7 +359,7 @@ impl SimWorld {
     }
 
     pub(crate) fn handle_disk_written(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
-        if self.machine_if_running(broker, boot).is_none() {
+        if self.machine_if_same_boot(broker, boot).is_none() {
             return Ok(());
         }
         match self.machines[machine_index(broker)].perform_write(&mut self.random, self.now) {
@@ -364,9 +371,9 @@ impl SimWorld {
 
     pub(crate) fn handle_disk_synced(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
         let now = self.now;
-        let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
+        let Some(machine) = self.machine_if_same_boot(broker, boot) else { return Ok(()) };
         match machine.perform_sync(now) {
-            Ok(()) => self.schedule_iteration(broker),
+            Ok(()) => self.schedule_loop_iteration(broker),
             Err(_) => return self.crash_on_disk_error(broker),
         }
         Ok(())
@@ -378,11 +385,11 @@ impl SimWorld {
         boot: u64,
     ) -> Result<(), InvariantViolation> {
         let now = self.now;
-        let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
+        let Some(machine) = self.machine_if_same_boot(broker, boot) else { return Ok(()) };
         let is_reading = machine.has_pending_disk_reads();
         match machine.run_background_tasks(now) {
-            Ok(_) if machine.disk_is_down() => return self.crash_on_disk_error(broker),
-            Ok(true) => self.schedule_iteration(broker),
+            Ok(_) if machine.has_disk_failed() => return self.crash_on_disk_error(broker),
+            Ok(true) => self.schedule_loop_iteration(broker),
             Ok(false) => {}
             Err(_) => return self.crash_on_disk_error(broker),
         }
@@ -401,7 +408,7 @@ impl SimWorld {
 
     /// Terminates the process of a broker after a disk error.
     pub(crate) fn crash_on_disk_error(&mut self, broker: u64) -> Result<(), InvariantViolation> {
-        if !self.machine(broker).disk_is_down() {
+        if !self.machine(broker).has_disk_failed() {
             return violation_error(format!("broker {broker} reports an error from a working disk"));
         }
         self.coverage.record("disk error");
@@ -414,7 +421,7 @@ impl SimWorld {
 
     fn send_datagram(&mut self, from: u64, to: u64, message: &PeerMessage) {
         let bytes: Bytes = message.encode().concat().into();
-        charge_send_cost(&bytes);
+        charge_send_cpu_cost(&bytes);
         #[cfg(feature = "virtual")]
         if message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgHeartbeat {
             self.last_heartbeat_at = self.now;
@@ -442,7 +449,7 @@ impl SimWorld {
         let message = PeerMessage::decode(bytes).map_err(|error| {
             InvariantViolation(format!("broker {to} cannot decode the message from {from}: {error}"))
         })?;
-        self.file_losses.record_ack(core, from, &message.raft);
+        self.file_losses.record_follower_ack(core, from, &message.raft);
         core.handle_peer_message(now, BrokerId(from), message);
 
         if core.is_removed_peer(BrokerId(from)) {
@@ -453,31 +460,32 @@ impl SimWorld {
             }
         }
 
-        self.schedule_iteration(to);
+        self.schedule_loop_iteration(to);
         Ok(())
     }
 
     /// Notifies a broker that a peer reported its removal.
     pub(crate) fn handle_removal_notice(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
-        if let Some(core) = self.machine_if_running(broker, boot).and_then(|machine| machine.core.as_mut()) {
+        if let Some(core) = self.machine_if_same_boot(broker, boot).and_then(|machine| machine.core.as_mut())
+        {
             core.handle_removal_notice();
             self.coverage.record("received a removal notice");
-            self.schedule_iteration(broker);
+            self.schedule_loop_iteration(broker);
         }
         Ok(())
     }
 
     /// Returns whether a broker is running, is not paused, and its core satisfies the predicate.
-    pub(crate) fn is_awake_and(&self, broker: u64, predicate: impl Fn(&BrokerCore) -> bool) -> bool {
+    pub(crate) fn is_unpaused_and(&self, broker: u64, predicate: impl Fn(&BrokerCore) -> bool) -> bool {
         let machine = &self.machines[machine_index(broker)];
-        machine.is_awake() && machine.core.as_ref().is_some_and(predicate)
+        machine.is_running_unpaused() && machine.core.as_ref().is_some_and(predicate)
     }
 
     /// Notifies a broker that its connection to a peer broke.
     pub(crate) fn notify_peer_lost(&mut self, broker: u64, peer: u64) -> Result<(), InvariantViolation> {
         if let Some(core) = self.core(broker) {
             core.handle_peer_lost(BrokerId(peer));
-            self.schedule_iteration(broker);
+            self.schedule_loop_iteration(broker);
         }
         Ok(())
     }
@@ -486,7 +494,7 @@ impl SimWorld {
     pub(crate) fn inject_fault(&mut self, fault: Fault) -> Result<(), InvariantViolation> {
         self.file_losses.record_fault(self.now, fault);
         if self.fault_has_target(fault) {
-            self.coverage.record(fault.name());
+            self.coverage.record(fault.coverage_label());
         }
 
         match fault {
@@ -494,7 +502,8 @@ impl SimWorld {
                 return self.crash_broker(broker, crash, Some(down_us));
             }
             Fault::CrashFollower { down_us } => {
-                let follower = self.broker_ids().find(|id| self.is_awake_and(*id, |core| !core.is_leader()));
+                let follower =
+                    self.broker_ids().find(|id| self.is_unpaused_and(*id, |core| !core.is_leader()));
                 return follower.map_or(Ok(()), |id| self.crash_broker(id, CrashKind::Kill, Some(down_us)));
             }
             Fault::CrashAll { crash_kind: crash, down_us } => {
@@ -524,13 +533,17 @@ impl SimWorld {
             Fault::Heal => self.network.heal_links(),
             Fault::ChangeNetwork(conditions) => self.network.conditions = conditions,
             Fault::JumpClock { broker, by_us } => {
-                self.session_expiry.on_clock_jump(self.now, by_us);
+                self.session_expiry_checker.on_clock_jump(self.now, by_us);
                 self.machines[machine_index(broker)].clock.jump(&mut self.random, by_us);
             }
             Fault::FillDisk { broker } => self.machine(broker).set_disk_full(true),
             Fault::FreeDisks => self.machines.iter().for_each(|machine| machine.set_disk_full(false)),
-            Fault::FailDisk { broker } => self.machines[machine_index(broker)].fail_disk(&mut self.random),
-            Fault::HangDisk { broker, for_us } => self.machine(broker).disk_hangs_until = self.now + for_us,
+            Fault::FailDisk { broker } => {
+                self.machines[machine_index(broker)].schedule_disk_failure(&mut self.random);
+            }
+            Fault::HangDisk { broker, for_us } => {
+                self.machine(broker).high_disk_latency_until = self.now + for_us;
+            }
             Fault::HangAllDisks { for_us } => {
                 let until = self.now + for_us;
                 self.machines
@@ -540,10 +553,10 @@ impl SimWorld {
             Fault::BitRot { broker, down_us } => return self.inject_bit_rot(broker, down_us),
             Fault::CopyDisk { broker } => self.copy_disk(broker),
             Fault::LoseFiles { broker, kind: what, crash_kind: crash, down_us } => {
-                return self.lose_files(broker, what, crash, down_us);
+                return self.crash_and_lose_files(broker, what, crash, down_us);
             }
             Fault::ResetClient { client } => self.reset_client_connections(client),
-            Fault::RetryStorm { times } => self.inject_retry_storm(times),
+            Fault::RetryStorm { times } => self.inject_reconnect_storm(times),
             Fault::CutClient { client, broker, inbound } => {
                 let (from, to) = if inbound {
                     (Endpoint::Client(client), Endpoint::Broker(broker))
@@ -575,7 +588,7 @@ impl SimWorld {
             | Fault::JumpClock { broker, .. }
             | Fault::FailDisk { broker }
             | Fault::HangDisk { broker, .. } => self.core(broker).is_some(),
-            Fault::Pause { broker, .. } => self.is_broker_awake(broker),
+            Fault::Pause { broker, .. } => self.is_broker_running_unpaused(broker),
             Fault::CrashAll { .. } | Fault::HangAllDisks { .. } => {
                 self.machines.iter().any(|machine| machine.core.is_some())
             }
@@ -586,7 +599,7 @@ impl SimWorld {
             Fault::ResetClient { client } | Fault::SendGarbage { client } => self.is_connected(client),
             Fault::RetryStorm { .. } => (0..self.clients.len()).any(|client| self.is_connected(client)),
             Fault::Retire { client } => self.clients[client].has_open_producer(self.now),
-            Fault::Zombie { client, .. } => self.clients[client].can_get_successor(self.now),
+            Fault::Zombie { client, .. } => self.clients[client].can_be_taken_over(self.now),
             Fault::PauseClient { client, .. } => !self.clients[client].is_frozen(self.now),
             // Whether these faults affect anything is known only once they are injected.
             Fault::BitRot { .. } | Fault::LoseFiles { .. } => false,
@@ -621,9 +634,9 @@ impl SimWorld {
             CrashKind::Kill => "process killed",
         });
         self.machines[machine_index(broker)].crash(crash, &mut self.random);
-        self.deferred_for_brokers.remove(&broker);
-        self.network.drop_queued(broker);
-        self.summary.crashes += 1;
+        self.deferred_events_by_broker.remove(&broker);
+        self.network.drop_queued_messages(broker);
+        self.summary.crash_count += 1;
         self.break_connections_of_broker(broker);
 
         for peer in self.broker_ids().filter(|peer| *peer != broker) {
@@ -641,16 +654,16 @@ impl SimWorld {
         let corrupt_disks = self
             .machines
             .iter()
-            .filter(|machine| !machine.corruption().is_empty() && machine.id != broker)
+            .filter(|machine| !machine.corrupted_files().is_empty() && machine.id != broker)
             .count();
 
         // If the membership changes, any broker may become necessary for a quorum. So the corruption must be
         // repairable.
-        let is_log_only = self.checker.members().is_some();
-        let is_tolerated = match self.checker.members() {
+        let is_log_only = self.invariant_checker.members().is_some();
+        let is_tolerated = match self.invariant_checker.members() {
             Some(members) => {
                 let is_intact = |id: &BrokerId| {
-                    id.0 == broker || self.machines[machine_index(id.0)].corruption().is_empty()
+                    id.0 == broker || self.machines[machine_index(id.0)].corrupted_files().is_empty()
                 };
                 members.voters().count() >= 3
                     && members.voters().all(|id| is_intact(&id))
@@ -667,7 +680,7 @@ impl SimWorld {
             && let Some(how) =
                 self.machines[machine_index(broker)].inject_bit_rot(is_log_only, &mut self.random)
         {
-            self.coverage.record(Fault::BitRot { broker, down_us }.name());
+            self.coverage.record(Fault::BitRot { broker, down_us }.coverage_label());
             self.coverage.record(how);
         }
         Ok(())
@@ -695,7 +708,7 @@ impl SimWorld {
             core.transfer_leadership(local);
             self.coverage.record("leadership transfer on shutdown");
         }
-        self.schedule_iteration(broker);
+        self.schedule_loop_iteration(broker);
         let boot = self.machine(broker).boot_count;
         let timeout = random_in_range(&mut self.random, LEADERSHIP_TRANSFER_US);
         self.schedule_after(timeout, SimEvent::Drain { broker, boot, down_us });
@@ -707,9 +720,10 @@ impl SimWorld {
         boot: u64,
         down_us: Option<u64>,
     ) -> Result<(), InvariantViolation> {
-        if let Some(core) = self.machine_if_running(broker, boot).and_then(|machine| machine.core.as_mut()) {
-            core.prepare_to_stop();
-            self.schedule_iteration(broker);
+        if let Some(core) = self.machine_if_same_boot(broker, boot).and_then(|machine| machine.core.as_mut())
+        {
+            core.prepare_clean_shutdown();
+            self.schedule_loop_iteration(broker);
             self.schedule_after(SHUTDOWN_SYNC_WAIT_US, SimEvent::Stop { broker, boot, down_us });
         }
         Ok(())
@@ -721,14 +735,14 @@ impl SimWorld {
         boot: u64,
         down_us: Option<u64>,
     ) -> Result<(), InvariantViolation> {
-        if self.machine_if_running(broker, boot).is_none() {
+        if self.machine_if_same_boot(broker, boot).is_none() {
             return Ok(());
         }
         self.crash_broker(broker, CrashKind::Kill, down_us)
     }
 
     fn pause_broker(&mut self, broker: u64, for_us: u64) {
-        if !self.is_broker_awake(broker) {
+        if !self.is_broker_running_unpaused(broker) {
             return;
         }
         let machine = self.machine(broker);
@@ -739,7 +753,7 @@ impl SimWorld {
 
     pub(crate) fn resume_broker(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         self.machine(broker).is_paused = false;
-        for event in self.deferred_for_brokers.remove(&broker).unwrap_or_default() {
+        for event in self.deferred_events_by_broker.remove(&broker).unwrap_or_default() {
             self.dispatch(event)?;
         }
         Ok(())
@@ -747,7 +761,7 @@ impl SimWorld {
 }
 
 /// Charges the simulated CPU cost of sending these bytes.
-pub(crate) fn charge_send_cost(bytes: &Bytes) {
+pub(crate) fn charge_send_cpu_cost(bytes: &Bytes) {
     cpu_cost::charge_units((bytes.len() / BYTES_PER_WORK_UNIT) as u64);
 }
 

@@ -13,7 +13,7 @@ use sequor_wal::{EntryId, Vote, mark_log_end_lost};
 
 use super::{
     cluster::machine_index,
-    machine::{DurableState, identity, incarnation},
+    machine::{DurableState, identity, initial_incarnation},
 };
 use crate::{
     checks::invariants::{InvariantViolation, violation_error},
@@ -65,7 +65,7 @@ impl SimWorld {
             let Some(entries) = entries else { return Ok(()) };
             last = truncated.append(last, entries).expect("no disk fails in this profile");
             if chance_per_mille(&mut self.random, CRASHES_PER_MILLE) && self.now < self.fault_phase_end {
-                machine.disk().crash(last.index);
+                machine.disk().simulate_power_failure(last.index);
                 self.machine(broker).vote_recovery = None;
                 self.coverage.record("crashed during log tail recovery");
                 return Ok(());
@@ -75,7 +75,7 @@ impl SimWorld {
         let vote = Vote { term: vote.term.max(truncated.highest_durable_term()), ..vote };
         let expected = DurableState { last_entry: Some(truncated.last_entry_id()), vote };
         truncated
-            .finish(&identity(broker, Some(incarnation(broker))), vote)
+            .finish_with_vote(&identity(broker, Some(initial_incarnation(broker))), vote)
             .expect("no disk fails in this profile");
 
         let machine = self.machine(broker);
@@ -89,10 +89,13 @@ impl SimWorld {
 
     /// Queries the peers that have not responded yet. Some responses are dropped.
     fn query_peers(&mut self, lost_vote: &mut VoteRecovery) {
-        for peer in lost_vote.missing_reports() {
+        for peer in lost_vote.members_yet_to_report() {
             let machine = &self.machines[machine_index(peer.0)];
-            let running =
-                machine.core.as_ref().filter(|_| machine.is_awake()).and_then(BrokerCore::raft_state_report);
+            let running = machine
+                .core
+                .as_ref()
+                .filter(|_| machine.is_running_unpaused())
+                .and_then(BrokerCore::raft_state_report);
             let recovering = || machine.vote_recovery.as_ref().filter(|_| !machine.has_lost_log_tail);
             if let Some(report) = running.or_else(|| Some(recovering()?.own_report().clone()))
                 && chance_per_mille(&mut self.random, RESPONSES_PER_MILLE)
@@ -134,7 +137,7 @@ impl SimWorld {
             ));
         }
 
-        machine.restore_vote(vote);
+        machine.rewrite_vote_file(vote);
         machine.set_expected_durable_state(DurableState { vote, ..synced });
         machine.is_halted = false;
         self.coverage.record("voted again after its vote was lost");

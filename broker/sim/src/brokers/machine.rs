@@ -13,7 +13,7 @@ use sequor_state::cluster::initial_state::InitialClusterConfig;
 use sequor_wal::{
     BrokerIdentity, Checkpoint, CheckpointError, CorruptionDetails, Disk, EntryId, IdentityFileError, Index,
     IoPriority, Log, LogRestorer, OpenError, PreallocateTask, RecoveredLog, RecoveredVote, SyncError, Vote,
-    WriteTask, disk::memory::MemoryDisk, open_trimmed, open_with_table, snapshot_install,
+    WriteTask, disk::memory::MemoryDisk, open_trimmed, open_with_segment_table, snapshot_install,
 };
 use thiserror::Error;
 
@@ -105,7 +105,7 @@ pub(crate) struct SimMachine {
     /// Entries between two checkpoints; `None` if the broker writes none.
     pub(crate) checkpoint_interval_entries: Option<u64>,
     /// The index of the newest checkpoint.
-    newest_checkpoint: Index,
+    newest_checkpoint_index: Index,
     pending_checkpoint: Option<CoreStartupState>,
     /// Number of times that the broker has been started. Events from an earlier start are discarded.
     pub(crate) boot_count: u64,
@@ -114,30 +114,30 @@ pub(crate) struct SimMachine {
     pub(crate) is_paused: bool,
     pub(crate) iteration_scheduled: bool,
     /// When the broker next measures the round-trip times to its peers.
-    pub(crate) next_round_trip_sample: MonotonicTime,
+    pub(crate) next_rtt_sample_at: MonotonicTime,
     write_task: Option<WriteTask>,
     preallocate_tasks: Vec<PreallocateTask>,
     disk_reads: Vec<DiskReadTask>,
     backup_reads: Vec<BackupReadTask>,
     /// The entries that were synced but not applied when the broker last ran.
-    synced_entries: Vec<EntryId>,
-    /// The last synced index at the crash, if `synced_entries` could not be read from the disk; otherwise 0. Every
-    /// entry up to it is assumed to be durable.
-    assumed_synced_index: Index,
+    synced_unapplied_entries: Vec<EntryId>,
+    /// The last synced index at the crash, if `synced_unapplied_entries` could not be read from the disk; otherwise 0.
+    /// Every entry up to it is assumed to be durable.
+    fallback_synced_index: Index,
     durable_state: DurableState,
     /// Every sync of this disk is slow.
     pub(crate) has_slow_disk: bool,
     /// Whether the broker's computations take simulated time, as on a slow CPU. Otherwise they are instantaneous.
     pub(crate) has_slow_cpu: bool,
     /// Until this time, each disk operation has a latency from `HUNG_DISK_US`.
-    pub(crate) disk_hangs_until: MonotonicTime,
+    pub(crate) high_disk_latency_until: MonotonicTime,
     /// All disk operations block until this time, and then finish with their usual latency.
     pub(crate) disk_blocked_until: MonotonicTime,
-    pub(super) corruption: CorruptedFiles,
+    pub(super) corrupted_files: CorruptedFiles,
     /// The vote file as it was at the last start.
-    previous_vote_file: Vec<u8>,
+    vote_file_at_last_start: Vec<u8>,
     /// The broker has not joined the cluster yet, and is not started.
-    pub(crate) awaits_join: bool,
+    pub(crate) is_waiting_to_join: bool,
     /// The broker has detected data loss or its removal from the cluster, and will not run again.
     pub(crate) is_halted: bool,
     /// The state of vote recovery, if the broker has lost its vote.
@@ -147,9 +147,9 @@ pub(crate) struct SimMachine {
     /// The snapshot transfer in progress, if the broker has shut down its core to receive one.
     pub(super) snapshot_receiver: Option<SnapshotReceiver>,
     /// The last synced entry of a log that a snapshot has replaced, until the broker has started.
-    pub(super) replaced_log_end: Option<EntryId>,
+    pub(super) log_end_before_snapshot: Option<EntryId>,
     /// The disk has lost entries that the broker had acknowledged to a leader. The broker must detect that.
-    pub(crate) must_detect_data_loss: bool,
+    pub(crate) has_lost_acked_entries: bool,
 }
 
 /// The reason why a broker fails to start.
@@ -172,7 +172,7 @@ pub(crate) enum StartError {
 
 impl StartError {
     /// Returns the file that the error names as its cause, if any.
-    pub(crate) fn blamed_file(&self) -> Option<&str> {
+    pub(crate) fn offending_file(&self) -> Option<&str> {
         match self {
             Self::Identity(_) => Some(IDENTITY_FILE),
             Self::Log(OpenError::Corrupt(damage) | OpenError::EndLost(damage)) | Self::Vote(damage, _) => {
@@ -200,33 +200,33 @@ impl SimMachine {
             disk,
             initial_state: CoreStartupState::initial(CLUSTER, initial_config),
             checkpoint_interval_entries: Some(CHECKPOINT_ENTRIES),
-            newest_checkpoint: 0,
+            newest_checkpoint_index: 0,
             pending_checkpoint: None,
             boot_count: 0,
             core: None,
             is_paused: false,
             iteration_scheduled: false,
-            next_round_trip_sample: MonotonicTime(0),
+            next_rtt_sample_at: MonotonicTime(0),
             write_task: None,
             preallocate_tasks: Vec::new(),
             disk_reads: Vec::new(),
             backup_reads: Vec::new(),
-            synced_entries: Vec::new(),
-            assumed_synced_index: 0,
+            synced_unapplied_entries: Vec::new(),
+            fallback_synced_index: 0,
             durable_state: DurableState::default(),
             has_slow_disk: false,
             has_slow_cpu: false,
-            disk_hangs_until: MonotonicTime(0),
+            high_disk_latency_until: MonotonicTime(0),
             disk_blocked_until: MonotonicTime(0),
-            corruption: CorruptedFiles::default(),
-            previous_vote_file: Vec::new(),
-            awaits_join: false,
+            corrupted_files: CorruptedFiles::default(),
+            vote_file_at_last_start: Vec::new(),
+            is_waiting_to_join: false,
             is_halted: false,
             vote_recovery: None,
             has_lost_log_tail: false,
             snapshot_receiver: None,
-            replaced_log_end: None,
-            must_detect_data_loss: false,
+            log_end_before_snapshot: None,
+            has_lost_acked_entries: false,
         }
     }
 
@@ -236,28 +236,29 @@ impl SimMachine {
         let seed = random.next_u64();
         let mut identity = BrokerIdentity::load(&self.disk)?;
         if identity.incarnation.is_none() {
-            identity.set_incarnation(&self.disk, incarnation(self.id))?;
+            identity.set_incarnation(&self.disk, initial_incarnation(self.id))?;
         }
 
         let incarnation = Incarnation(identity.incarnation.unwrap_or_default());
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         self.snapshot_receiver = None;
-        if snapshot_install::is_pending(&*disk)? {
-            self.corruption.clear_segments(|_| true);
+        if snapshot_install::is_install_pending(&*disk)? {
+            self.corrupted_files.mark_segments_repaired(|_| true);
             // A snapshot replaces the log, so it need not contain what the old log had synced.
-            self.replaced_log_end = self.durable_state.last_entry.take().or(self.replaced_log_end);
-            snapshot_install::finish(&disk)?;
+            self.log_end_before_snapshot =
+                self.durable_state.last_entry.take().or(self.log_end_before_snapshot);
+            snapshot_install::finish_pending_install(&disk)?;
         }
 
         if snapshot_install::is_log_discarded(&*disk)? {
             return Err(StartError::LogDiscarded);
         }
 
-        let start = self.load_newest_state(&self.disk)?;
+        let start = self.load_startup_state(&self.disk)?;
         // A real broker does not read the segments in its segment table at startup, and leaves them to the scrub. In
         // the simulation, startup must detect bit rot in them, so the table is ignored if there is corruption.
-        let table = start.segments().filter(|_| self.corruption.is_empty());
-        let RecoveredLog { log, commit_index, vote } = open_with_table(
+        let table = start.segment_table().filter(|_| self.corrupted_files.is_empty());
+        let RecoveredLog { log, commit_index, vote } = open_with_segment_table(
             table,
             start.last_entry(),
             disk,
@@ -272,11 +273,11 @@ impl SimMachine {
             return Err(StartError::Vote(damage, core.into_vote_recovery().into()));
         }
 
-        self.corruption.clear_vote();
-        self.previous_vote_file = self.disk.file_content(VOTE_FILE).unwrap_or_default();
+        self.corrupted_files.mark_vote_file_repaired();
+        self.vote_file_at_last_start = self.disk.file_content(VOTE_FILE).unwrap_or_default();
         self.boot_count += 1;
-        self.evict_page_cache();
-        self.newest_checkpoint = start.last_index();
+        self.maybe_evict_page_cache();
+        self.newest_checkpoint_index = start.last_index();
         assert!(
             log.first_index() <= start.log_start_upper_bound(),
             "files are missing, or the checkpoint is wrong about the start of the log"
@@ -292,21 +293,21 @@ impl SimMachine {
 
     /// Opens what remains of a log that has lost its newest segments.
     pub(crate) fn open_truncated_log(&self) -> LogRestorer {
-        let identity = identity(self.id, Some(incarnation(self.id)));
+        let identity = identity(self.id, Some(initial_incarnation(self.id)));
         let truncated = LogRestorer::open(Arc::new(self.disk.clone()), &identity, self.config.wal_settings());
         truncated.expect("no disk fails in this profile")
     }
 
     /// Replaces the corrupt vote file with a new one.
-    pub(crate) fn restore_vote(&mut self, vote: Vote) {
+    pub(crate) fn rewrite_vote_file(&mut self, vote: Vote) {
         // If the disk fails here, the start fails too, and the next start finds the same corruption.
-        if vote.create(&self.disk, incarnation(self.id)).is_ok() {
-            self.corruption.clear_vote();
+        if vote.create_vote_file(&self.disk, initial_incarnation(self.id)).is_ok() {
+            self.corrupted_files.mark_vote_file_repaired();
         }
     }
 
     /// Loads the newest checkpoint, or returns the cluster's initial state if there is none.
-    pub(super) fn load_newest_state(&self, disk: &MemoryDisk) -> Result<CoreStartupState, CheckpointError> {
+    pub(super) fn load_startup_state(&self, disk: &MemoryDisk) -> Result<CoreStartupState, CheckpointError> {
         let newest = Checkpoint::load_latest(disk)?;
         let start = newest.map(|newest| {
             CoreStartupState::from_checkpoint(&newest).expect("the checkpoint was written completely")
@@ -343,8 +344,8 @@ impl SimMachine {
             None => core.log().entry_id(index).ok().flatten(),
         };
         let confirmed: Option<Vec<_>> = (applied + 1..=durable).map(position).collect();
-        self.assumed_synced_index = if confirmed.is_none() { durable } else { 0 };
-        self.synced_entries = confirmed.unwrap_or_default();
+        self.fallback_synced_index = if confirmed.is_none() { durable } else { 0 };
+        self.synced_unapplied_entries = confirmed.unwrap_or_default();
         self.write_task = None;
         self.preallocate_tasks.clear();
         self.disk_reads.clear();
@@ -352,20 +353,20 @@ impl SimMachine {
         self.pending_checkpoint = None;
         self.is_paused = false;
         self.iteration_scheduled = false;
-        self.next_round_trip_sample = MonotonicTime(0);
+        self.next_rtt_sample_at = MonotonicTime(0);
         self.crash_disk(crash_kind, random);
     }
 
     fn crash_disk(&self, crash_kind: CrashKind, random: &mut ChaCha8Rng) {
         let seed = random.next_u64();
         match crash_kind {
-            CrashKind::PowerCut => self.disk.crash(seed),
+            CrashKind::PowerCut => self.disk.simulate_power_failure(seed),
             CrashKind::Kill => self.disk.simulate_process_kill(),
         }
     }
 
     /// Returns whether the disk has failed. It keeps failing until the next crash.
-    pub(crate) fn disk_is_down(&self) -> bool {
+    pub(crate) fn has_disk_failed(&self) -> bool {
         self.disk.has_fault_fired()
     }
 
@@ -376,15 +377,16 @@ impl SimMachine {
     }
 
     /// Returns whether the broker is running and not paused.
-    pub(crate) fn is_awake(&self) -> bool {
+    pub(crate) fn is_running_unpaused(&self) -> bool {
         self.core.is_some() && !self.is_paused
     }
 
     /// Returns whether the broker reports exactly this entry as synced, or did so before it crashed. Valid only for an
     /// entry that the broker has not applied.
-    pub(crate) fn reports_durable(&self, entry: EntryId) -> bool {
+    pub(crate) fn reports_entry_synced(&self, entry: EntryId) -> bool {
         let Some(core) = &self.core else {
-            return self.synced_entries.contains(&entry) || entry.index <= self.assumed_synced_index;
+            return self.synced_unapplied_entries.contains(&entry)
+                || entry.index <= self.fallback_synced_index;
         };
         let found = core.log().entry_id(entry.index).ok().flatten();
         core.log().durable_index() >= entry.index && found == Some(entry)
@@ -399,7 +401,7 @@ impl SimMachine {
     fn log_after_power_cut(&self) -> Option<Log> {
         let disk = self.disk.durable_copy();
         let identity = BrokerIdentity::load(&disk).ok()?;
-        let state = self.load_newest_state(&disk).ok()?.last_entry();
+        let state = self.load_startup_state(&disk).ok()?.last_entry();
         let settings = self.config.wal_settings();
         Some(open_trimmed(state, Arc::new(disk), &identity, settings, |_, _| {}).ok()?.log)
     }
@@ -439,7 +441,7 @@ impl SimMachine {
             core.log().last_index().saturating_sub(core.log().first_index()) / CHECKPOINT_GROWTH_DIVISOR;
         if let Some(every) = self.checkpoint_interval_entries
             && self.pending_checkpoint.is_none()
-            && core.is_checkpoint_due(self.newest_checkpoint, every.max(share))
+            && core.is_checkpoint_due(self.newest_checkpoint_index, every.max(share))
         {
             self.pending_checkpoint = core.capture_state().ok();
             // A run is too short for a segment to grow old.
@@ -479,7 +481,7 @@ impl SimMachine {
         if let (Some(write_task), Some(core)) = (self.write_task.take(), self.core.as_mut()) {
             core.handle_write_completion(self.clock.local_time(now), write_task.sync()?);
             let log = core.log();
-            if log.durable_generation() == log.generation() {
+            if log.durable_generation() == log.write_generation() {
                 self.durable_state.vote = log.vote();
             }
         }
@@ -491,7 +493,7 @@ impl SimMachine {
         self.disk.set_full(false);
         self.disk.clear_faults();
         self.core.iter_mut().for_each(|core| core.inject_panics("", 0));
-        self.disk_hangs_until = MonotonicTime(0);
+        self.high_disk_latency_until = MonotonicTime(0);
         self.disk_blocked_until = MonotonicTime(0);
     }
 
@@ -501,7 +503,7 @@ impl SimMachine {
     }
 
     /// Makes one of the next few writes or syncs fail.
-    pub(crate) fn fail_disk(&self, random: &mut ChaCha8Rng) {
+    pub(crate) fn schedule_disk_failure(&self, random: &mut ChaCha8Rng) {
         let n = random_in_range(random, (1, 4));
         if chance_per_mille(random, 500) {
             self.disk.fail_nth_sync(n);
@@ -521,22 +523,22 @@ impl SimMachine {
         let corrupted = if is_log_only {
             bit_rot::inject_into_log(&self.disk, random)?
         } else {
-            bit_rot::inject(&self.disk, &self.corruption, &self.previous_vote_file, random)?
+            bit_rot::inject(&self.disk, &self.corrupted_files, &self.vote_file_at_last_start, random)?
         };
-        let label = corrupted.label;
-        self.corruption.add(corrupted);
+        let label = corrupted.coverage_label;
+        self.corrupted_files.add(corrupted);
         Some(label)
     }
 
     /// Returns the corruption that has been injected into synced data.
-    pub(crate) fn corruption(&self) -> &CorruptedFiles {
-        &self.corruption
+    pub(crate) fn corrupted_files(&self) -> &CorruptedFiles {
+        &self.corrupted_files
     }
 
     /// Returns whether the broker can read its whole log, and still has its identity.
     pub(crate) fn is_data_intact(&self) -> bool {
         let is_itself = BrokerIdentity::load(&self.disk)
-            .is_ok_and(|it| it == identity(self.id, Some(incarnation(self.id))));
+            .is_ok_and(|it| it == identity(self.id, Some(initial_incarnation(self.id))));
         let log = self.core.as_ref().map(BrokerCore::log);
         is_itself
             && log.is_some_and(|log| {
@@ -553,7 +555,7 @@ impl SimMachine {
     }
 
     /// Empties the page cache, in every second run of the broker. In the others, all pages are resident.
-    fn evict_page_cache(&self) {
+    fn maybe_evict_page_cache(&self) {
         self.disk.set_page_cache_cold(self.boot_count.is_multiple_of(2));
     }
 
@@ -570,7 +572,7 @@ impl SimMachine {
 
         // Sometimes the pages are evicted again before the core has used them.
         if now.0.is_multiple_of(3) {
-            self.evict_page_cache();
+            self.maybe_evict_page_cache();
         }
 
         let Some(core) = self.core.as_mut() else { return Ok(false) };
@@ -582,7 +584,7 @@ impl SimMachine {
         }
 
         if let Some(state) = self.pending_checkpoint.take() {
-            let saved = state.save(&self.disk, &IoPriority::high());
+            let saved = state.write_verified_checkpoint(&self.disk, &IoPriority::high());
             assert!(
                 !matches!(saved, Err(SaveCheckpointError::State(_))),
                 "a checkpoint cannot be read back: {saved:?}"
@@ -590,8 +592,8 @@ impl SimMachine {
             if let Ok((retention_bounds, _)) = saved
                 && Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).is_ok()
             {
-                self.newest_checkpoint = state.last_index();
-                core.handle_checkpoint(retention_bounds);
+                self.newest_checkpoint_index = state.last_index();
+                core.handle_checkpoint_durable(retention_bounds);
             }
         }
 
@@ -600,7 +602,7 @@ impl SimMachine {
             core.handle_segments_removed();
         }
         for task in self.preallocate_tasks.drain(..) {
-            core.handle_preallocated(local, task.run()?);
+            core.handle_segment_preallocated(local, task.run()?);
         }
         Ok(did_work)
     }
@@ -617,7 +619,7 @@ impl SimMachine {
         let hung = random_in_range(random, HUNG_DISK_US);
         if now < self.disk_blocked_until {
             self.disk_blocked_until.micros_since(now) + usual
-        } else if now < self.disk_hangs_until {
+        } else if now < self.high_disk_latency_until {
             hung
         } else if slow {
             usual * 50
@@ -629,11 +631,11 @@ impl SimMachine {
 
 /// Returns the identity of a broker. `incarnation` is `None` before its first start.
 pub(crate) fn identity(id: u64, incarnation: Option<[u8; 16]>) -> BrokerIdentity {
-    BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: id, incarnation }
+    BrokerIdentity { cluster_id: CLUSTER.0, timeline_id: TIMELINE.0, broker_id: id, incarnation }
 }
 
 /// Returns the incarnation that a broker gets at its first start.
-pub(crate) fn incarnation(id: u64) -> [u8; 16] {
+pub(crate) fn initial_incarnation(id: u64) -> [u8; 16] {
     u128::from(id).to_le_bytes()
 }
 
@@ -657,23 +659,24 @@ mod tests {
         let mut machine = SimMachine::new(1, &initial_config(1), MachineConfig::SMALL, SimClock::exact());
         machine.start(&mut random, now).unwrap();
         machine.crash(CrashKind::Kill, &mut random);
-        machine.disk.overwrite(VOTE_FILE, 0, &[0; 16 << 10]);
+        machine.disk.overwrite_durably(VOTE_FILE, 0, &[0; 16 << 10]);
         (0..2).for_each(|_| {
-            machine
-                .corruption
-                .add(bit_rot::Corruption { file: VOTE_FILE.into(), label: "bit rot: zeroed sector" });
+            machine.corrupted_files.add(bit_rot::Corruption {
+                file: VOTE_FILE.into(),
+                coverage_label: "bit rot: zeroed sector",
+            });
         });
         machine.disk.fail_nth_write(1);
-        machine.restore_vote(Vote { term: 1, voted_for: 1 });
+        machine.rewrite_vote_file(Vote { term: 1, voted_for: 1 });
         machine.crash(CrashKind::PowerCut, &mut random);
 
         let error = machine.start(&mut random, now).unwrap_err();
         assert!(
-            machine.corruption.explains_failure(error.blamed_file()),
+            machine.corrupted_files.explains_start_failure(error.offending_file()),
             "{error}, with {}",
-            machine.corruption
+            machine.corrupted_files
         );
-        machine.restore_vote(Vote { term: 1, voted_for: 1 });
+        machine.rewrite_vote_file(Vote { term: 1, voted_for: 1 });
         machine.start(&mut random, now).unwrap();
     }
 
@@ -706,24 +709,24 @@ mod tests {
             }
         };
         assert!(
-            !machine.reports_durable(entry) && !machine.survives_power_cut(entry),
+            !machine.reports_entry_synced(entry) && !machine.survives_power_cut(entry),
             "the entry is written, but not synced"
         );
 
         machine.perform_sync(now).unwrap();
-        assert!(machine.reports_durable(entry) && machine.survives_power_cut(entry));
+        assert!(machine.reports_entry_synced(entry) && machine.survives_power_cut(entry));
         let other = EntryId { chained_crc: entry.chained_crc ^ 1, ..entry };
-        assert!(!machine.reports_durable(other) && !machine.survives_power_cut(other));
+        assert!(!machine.reports_entry_synced(other) && !machine.survives_power_cut(other));
 
         // The broker has not applied the entry when its disk fails, which also ends the broker.
         machine.disk.fail_nth_sync(1);
-        assert!(machine.disk.create("a", 512, &IoPriority::high()).is_err() && machine.disk_is_down());
+        assert!(machine.disk.create("a", 512, &IoPriority::high()).is_err() && machine.has_disk_failed());
 
         machine.crash(CrashKind::PowerCut, &mut random);
         assert!(
-            machine.reports_durable(entry)
+            machine.reports_entry_synced(entry)
                 && machine.survives_power_cut(entry)
-                && !machine.reports_durable(other)
+                && !machine.reports_entry_synced(other)
         );
     }
 }

@@ -40,7 +40,7 @@ impl SimWorld {
                 );
                 return self.continue_snapshot_transfer(broker, peer, step);
             }
-            _ if self.machine(broker).disk_is_down() => return self.crash_on_disk_error(broker),
+            _ if self.machine(broker).has_disk_failed() => return self.crash_on_disk_error(broker),
             Err(error) if !is_disk_full(&error) => {
                 return violation_error(format!("broker {broker} cannot repair {file}: {error}"));
             }
@@ -48,7 +48,7 @@ impl SimWorld {
             Ok(RepairAttempt::Blocked) if self.machine(broker).checkpoint_interval_entries.is_none() => {
                 self.machine(broker).is_halted = true;
             }
-            Ok(RepairAttempt::Blocked) | Err(_) => self.retry_start(broker),
+            Ok(RepairAttempt::Blocked) | Err(_) => self.restart_after_backoff(broker),
         }
         Ok(())
     }
@@ -58,12 +58,12 @@ impl SimWorld {
         let machine = self.machine(broker);
         let disk = machine.disk().clone();
         let identity = machine.identity();
-        let Ok(state) = machine.load_newest_state(&disk) else { return Ok(RepairAttempt::Blocked) };
+        let Ok(state) = machine.load_startup_state(&disk) else { return Ok(RepairAttempt::Blocked) };
 
         let mut plan = RepairPlan::for_segment(&disk, &identity, state.entry_before_segment(file), file)?;
         let mut adopted = None;
         let entries = 'fetch: loop {
-            let missing = match self.fetch_gaps(&plan, &peers) {
+            let missing = match self.fetch_missing_entries(&plan, &peers) {
                 Ok(entries) => break entries,
                 Err(missing) => missing,
             };
@@ -75,9 +75,9 @@ impl SimWorld {
                 };
                 let Some(snapshot) = snapshot else { continue };
 
-                match snapshot.repair_fallback(&disk, &identity, missing)? {
+                match snapshot.fallback_for_missing_entry(&disk, &identity, missing)? {
                     Some(RepairFallback::TrimLog) => {
-                        plan.trim_to(snapshot.prev_entry);
+                        plan.skip_entries_through(snapshot.prev_entry);
                         adopted = Some(snapshot);
                         continue 'fetch;
                     }
@@ -98,14 +98,16 @@ impl SimWorld {
         plan.execute(&disk, &mut entries.into_iter())?;
         self.coverage.record(if adopted.is_some() { "repair trimmed the log" } else { "repaired a segment" });
         let names = disk.list().unwrap_or_default();
-        self.machine(broker).corruption.clear_segments(|file| *file == rewritten || !names.contains(file));
+        self.machine(broker)
+            .corrupted_files
+            .mark_segments_repaired(|file| *file == rewritten || !names.contains(file));
         Ok(RepairAttempt::Repaired)
     }
 
     /// Reads the entries of all gaps from the disks of the peers. The error is an entry that none of them has supplied.
-    fn fetch_gaps(&self, plan: &RepairPlan, peers: &[u64]) -> Result<Vec<Entry>, Index> {
+    fn fetch_missing_entries(&self, plan: &RepairPlan, peers: &[u64]) -> Result<Vec<Entry>, Index> {
         let mut entries = Vec::new();
-        for gap in plan.gaps() {
+        for gap in plan.missing_ranges() {
             let disks = peers.iter().map(|peer| self.machines[machine_index(*peer)].disk());
             let mut copies = disks.filter_map(|disk| read_gap_entries(disk, gap, usize::MAX).ok());
             let mut missing = gap.prev_entry.index + 1;

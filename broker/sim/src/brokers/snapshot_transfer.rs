@@ -6,14 +6,14 @@ use std::{error::Error, io, sync::Arc};
 
 use sequor_broker::core::{
     SnapshotReport,
-    applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver, acknowledged_end},
+    applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver, acknowledged_log_end},
 };
 use sequor_protocol::BrokerId;
 use sequor_wal::{BrokerIdentity, Disk, Index, SyncError, read_gap_entries, snapshot_install};
 
 use super::{
     cluster::machine_index,
-    machine::{SimMachine, identity, incarnation},
+    machine::{SimMachine, identity, initial_incarnation},
 };
 use crate::{
     checks::invariants::{InvariantViolation, violation_error},
@@ -33,7 +33,7 @@ const RETRY_US: u64 = 200_000;
 
 impl SimMachine {
     pub(super) fn identity(&self) -> BrokerIdentity {
-        identity(self.id, Some(incarnation(self.id)))
+        identity(self.id, Some(initial_incarnation(self.id)))
     }
 
     pub(super) fn shared_disk(&self) -> Arc<dyn Disk> {
@@ -46,7 +46,9 @@ impl SimWorld {
     pub(super) fn reachable_peers(&self, broker: u64) -> Vec<u64> {
         let is_cut = |from, to| self.network.is_cut(Endpoint::Broker(from), Endpoint::Broker(to));
         let is_reachable = |peer: u64| {
-            self.machines[machine_index(peer)].is_awake() && !is_cut(broker, peer) && !is_cut(peer, broker)
+            self.machines[machine_index(peer)].is_running_unpaused()
+                && !is_cut(broker, peer)
+                && !is_cut(peer, broker)
         };
         self.broker_ids()
             .filter(|peer| *peer != broker && self.is_member(*peer) && is_reachable(*peer))
@@ -54,7 +56,7 @@ impl SimWorld {
     }
 
     /// Restarts a broker after a backoff, so that it retries its transfer or repair. A removed broker gives up.
-    pub(super) fn retry_start(&mut self, broker: u64) {
+    pub(super) fn restart_after_backoff(&mut self, broker: u64) {
         if self.is_member(broker) {
             self.cancel_events(
                 |event| matches!(event, SimEvent::Start { broker: other } if *other == broker),
@@ -67,7 +69,7 @@ impl SimWorld {
     pub(super) fn resume_snapshot_transfer(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         let peers = self.reachable_peers(broker);
         if peers.is_empty() {
-            self.retry_start(broker);
+            self.restart_after_backoff(broker);
             return Ok(());
         }
 
@@ -109,7 +111,7 @@ impl SimWorld {
 
         if chance_per_mille(&mut self.random, CRASHES_PER_MILLE) {
             self.coverage.record("crashed during a snapshot transfer");
-            self.machine(broker).disk().crash(boot);
+            self.machine(broker).disk().simulate_power_failure(boot);
             return self.start_broker(broker);
         }
         let Some(receiver) = receiver else {
@@ -119,8 +121,11 @@ impl SimWorld {
 
         let gap = receiver.missing_entries();
         let next_index = gap.prev_entry.index + 1;
-        let report =
-            SnapshotReport { source: Some(BrokerId(source)), next_index, progress: receiver.progress() };
+        let report = SnapshotReport {
+            source_broker: Some(BrokerId(source)),
+            next_index,
+            progress: receiver.progress(),
+        };
         for peer in peers {
             let now = self.local_time(peer);
             self.core(peer).expect("the peer is awake").handle_snapshot_report(now, BrokerId(broker), report);
@@ -141,7 +146,7 @@ impl SimWorld {
         missing: Index,
     ) -> Result<Option<Snapshot>, SyncError> {
         let machine = self.machine(broker);
-        let end = acknowledged_end(machine.disk(), &machine.identity())?;
+        let end = acknowledged_log_end(machine.disk(), &machine.identity())?;
         let now = self.local_time(source);
         self.core(source).expect("the source is awake").handle_snapshot_request(now, BrokerId(broker), end);
         Ok(Snapshot::load_newest_without_entry(self.machine(source).disk(), missing).ok().flatten())
@@ -174,22 +179,22 @@ impl SimWorld {
                 self.schedule_after(micros, SimEvent::SnapshotChunk { broker, source, boot });
             }
             Ok(SnapshotInstallStep::Done) => {
-                if snapshot_install::is_pending(machine.disk()).unwrap_or(false) {
+                if snapshot_install::is_install_pending(machine.disk()).unwrap_or(false) {
                     self.coverage.record("received a snapshot");
                 }
                 return self.start_broker(broker);
             }
             Err(error) if !is_disk_full(&error) => return self.crash_on_disk_error(broker),
-            Ok(_) | Err(_) => self.retry_start(broker),
+            Ok(_) | Err(_) => self.restart_after_backoff(broker),
         }
         Ok(())
     }
 
     /// Checks that a broker that starts from a snapshot has regained every entry that it may have helped to commit.
-    pub(super) fn check_replaced_log(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+    pub(super) fn check_no_loss_after_snapshot(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         let machine = self.machine(broker);
         let last = machine.core.as_ref().map(|core| core.log().last_entry_id());
-        match machine.replaced_log_end.take().zip(last) {
+        match machine.log_end_before_snapshot.take().zip(last) {
             Some((old, new)) if new.index < old.index && new.term <= old.term => violation_error(format!(
                 "broker {broker} had synced {old:?}, but starts from a snapshot up to {new:?}"
             )),

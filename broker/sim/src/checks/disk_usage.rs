@@ -26,7 +26,7 @@ pub(crate) fn check_snapshot_and_backup_available(
 ) -> Result<(), InvariantViolation> {
     let first = core.log().first_index();
     // A simulated broker has no file for the initial checkpoint.
-    if first == 1 && Checkpoint::list(disk).is_ok_and(|all| all.is_empty()) {
+    if first == 1 && Checkpoint::list_indexes(disk).is_ok_and(|all| all.is_empty()) {
         return Ok(());
     }
 
@@ -48,12 +48,15 @@ pub(crate) fn has_finished_reclaiming(core: &BrokerCore) -> bool {
     let status = core.retention_status();
     let is_held =
         status.pins.iter().any(|pin| matches!(pin.holder, LogPinHolder::Snapshot(_) | LogPinHolder::Backup));
-    !status.is_reclaiming && !is_held && core.limiting_resource().is_none()
+    !status.is_reclaiming && !is_held && core.local_or_quorum_shortage().is_none()
 }
 
 /// Checks that the trimmed part of a broker's log is at most twice the data that must stay, apart from rounding.
 /// `archive` has the data of all entries from index 1 on.
-pub(crate) fn check_disk_bound(core: &BrokerCore, archive: &[Bytes]) -> Result<(), InvariantViolation> {
+pub(crate) fn check_space_amplification(
+    core: &BrokerCore,
+    archive: &[Bytes],
+) -> Result<(), InvariantViolation> {
     let state = core.state();
     let mut history_bytes = 0;
     let mut log_bytes = 0;
@@ -63,7 +66,8 @@ pub(crate) fn check_disk_bound(core: &BrokerCore, archive: &[Bytes]) -> Result<(
             let change =
                 effect.key_changes().filter(|change| change.prev_revision >= state.kv().oldest_revision());
             history_bytes += change.map_or(0, |change| change.encoded_bytes() as u64);
-            if matches!(effect, EntryEffect::Append(done) if done.assignment.offset < state.first_offset()) {
+            if matches!(effect, EntryEffect::Append(done) if done.leader_assignment.offset < state.first_offset())
+            {
                 trimmed_bytes = log_bytes;
             }
         }
@@ -73,11 +77,13 @@ pub(crate) fn check_disk_bound(core: &BrokerCore, archive: &[Bytes]) -> Result<(
     }
 
     let values = state.kv().scan_at_oldest_revision(Bytes::new());
-    let values =
-        values.filter_map(|(key, version)| Some(key.len() as u64 + u64::from(version?.location()?.bytes)));
+    let values = values.filter_map(|(key, version)| {
+        Some(key.len() as u64 + u64::from(version?.value_location()?.value_bytes))
+    });
     let extents =
         state.topics().iter_from("").flat_map(|(_, topic)| topic.extents_from(topic.first_offset()));
-    let extents = extents.filter(|extent| extent.first_log_offset < state.first_offset()).map(Extent::bytes);
+    let extents =
+        extents.filter(|extent| extent.first_log_offset < state.first_offset()).map(Extent::stored_bytes);
     let promised_bytes =
         history_bytes + values.chain(extents).map(|bytes| bytes + ITEM_OVERHEAD_BYTES).sum::<u64>();
     let bound = 2 * promised_bytes + 2 * core.log().settings().segment_bytes + INDEX_RESOLUTION_BYTES;

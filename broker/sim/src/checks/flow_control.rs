@@ -18,14 +18,14 @@ const SMALL_WRITE_US_MAX: u64 = 2_000_000;
 #[derive(Debug, Default)]
 pub(crate) struct FlowControlChecker {
     /// When each small write without a response arrived.
-    pending_small_writes: BTreeMap<(StreamId, RequestId), MonotonicTime>,
+    small_write_arrival_times: BTreeMap<(StreamId, RequestId), MonotonicTime>,
     first_violation: Option<String>,
 }
 
 impl FlowControlChecker {
     /// Checks an append against those that are queued on the same stream. Each is given as the sender's term and the
     /// indexes of its entries.
-    pub(crate) fn on_append<'a>(
+    pub(crate) fn check_against_queued_appends<'a>(
         &mut self,
         (from, to): (u64, u64),
         (term, indexes): &(Term, RangeInclusive<Index>),
@@ -44,12 +44,12 @@ impl FlowControlChecker {
 
     /// Records the arrival of a write from a client that imports no bulk data.
     pub(crate) fn on_small_write(&mut self, caller: RequestOrigin, now: MonotonicTime) {
-        self.pending_small_writes.insert((caller.stream, caller.id), now);
+        self.small_write_arrival_times.insert((caller.stream, caller.id), now);
     }
 
     /// Checks the latency of a response, if it is for a small write.
-    pub(crate) fn on_response(&mut self, caller: RequestOrigin, now: MonotonicTime) {
-        if let Some(arrived_at) = self.pending_small_writes.remove(&(caller.stream, caller.id))
+    pub(crate) fn check_response_latency(&mut self, caller: RequestOrigin, now: MonotonicTime) {
+        if let Some(arrived_at) = self.small_write_arrival_times.remove(&(caller.stream, caller.id))
             && now.micros_since(arrived_at) > SMALL_WRITE_US_MAX
         {
             let ms = now.micros_since(arrived_at) / 1000;
@@ -63,7 +63,7 @@ impl FlowControlChecker {
     }
 
     /// Returns the first violation so far.
-    pub(crate) fn check(self) -> Result<(), InvariantViolation> {
+    pub(crate) fn into_result(self) -> Result<(), InvariantViolation> {
         self.first_violation.map_or(Ok(()), violation_error)
     }
 }
@@ -76,8 +76,8 @@ mod tests {
     fn detects_an_entry_that_is_queued_twice_in_one_term() {
         for (append, is_allowed) in [((1, 6..=9), true), ((2, 3..=5), true), ((1, 5..=9), false)] {
             let mut checker = FlowControlChecker::default();
-            checker.on_append((1, 2), &append, [(1, 3..=5)].iter());
-            assert_eq!(checker.check().is_ok(), is_allowed, "{append:?}");
+            checker.check_against_queued_appends((1, 2), &append, [(1, 3..=5)].iter());
+            assert_eq!(checker.into_result().is_ok(), is_allowed, "{append:?}");
         }
     }
 
@@ -86,8 +86,8 @@ mod tests {
         for (ms, is_allowed) in [(2000, true), (2001, false)] {
             let mut checker = FlowControlChecker::default();
             checker.on_small_write(RequestOrigin::default(), MonotonicTime(0));
-            checker.on_response(RequestOrigin::default(), MonotonicTime::from_ms(ms));
-            assert_eq!(checker.check().is_ok(), is_allowed, "{ms} ms");
+            checker.check_response_latency(RequestOrigin::default(), MonotonicTime::from_ms(ms));
+            assert_eq!(checker.into_result().is_ok(), is_allowed, "{ms} ms");
         }
     }
 }

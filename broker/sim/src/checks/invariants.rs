@@ -49,19 +49,19 @@ impl fmt::Display for InvariantViolation {
 struct AppliedEntry {
     position: EntryId,
     /// The current term of the first broker that applied the entry, at the time when it applied the entry.
-    applied_in_term: Term,
+    first_applied_in_term: Term,
 }
 
 /// Verifies the invariants that the module documentation lists.
 #[derive(Debug, Default)]
 pub(crate) struct InvariantChecker {
-    leaders: BTreeMap<Term, u64>,
+    leader_by_term: BTreeMap<Term, u64>,
     /// Whether a new election counts as a violation.
     elections_forbidden: bool,
     /// The last term whose leader was starved of CPU.
-    last_starved_term: Term,
+    last_cpu_starved_term: Term,
     /// The last term whose leader has transferred leadership.
-    last_transfer_term: Term,
+    last_leader_transfer_term: Term,
     applied_entries: Vec<AppliedEntry>,
     /// The payloads of the entries in `history`.
     entry_payloads: Vec<Bytes>,
@@ -69,7 +69,7 @@ pub(crate) struct InvariantChecker {
     pub(crate) skips_entry_payloads: bool,
     /// Checksums of the brokers' states, by the last applied entry.
     state_hashes: BTreeMap<Index, u64>,
-    progress: BTreeMap<u64, BrokerProgress>,
+    progress_by_broker: BTreeMap<u64, BrokerProgress>,
     /// The membership of the cluster, if it can change in this run.
     membership: Option<MembershipLog>,
     members_changed: bool,
@@ -103,7 +103,7 @@ impl InvariantChecker {
 
     /// Records that the leader of `term` has told a follower to start an election.
     pub(crate) fn record_leadership_transfer(&mut self, term: Term) {
-        self.last_transfer_term = term;
+        self.last_leader_transfer_term = term;
     }
 
     /// Returns the members after the last applied entry, or `None` if the membership is fixed.
@@ -112,7 +112,7 @@ impl InvariantChecker {
     }
 
     /// Returns the members if they have changed since the last call.
-    pub(crate) fn take_new_members(&mut self) -> Option<ClusterMembership> {
+    pub(crate) fn take_members_if_changed(&mut self) -> Option<ClusterMembership> {
         let has_new = std::mem::take(&mut self.members_changed);
         self.members().filter(|_| has_new).cloned()
     }
@@ -129,7 +129,7 @@ impl InvariantChecker {
             self.check_leader(id, core, coverage)?;
         }
 
-        let progress = self.progress.entry(id).or_default();
+        let progress = self.progress_by_broker.entry(id).or_default();
         let last = core.log().last_index();
         if last < progress.last_index {
             coverage.record("log truncated on conflict");
@@ -149,8 +149,8 @@ impl InvariantChecker {
                 ));
             };
 
-            let applied = AppliedEntry { position, applied_in_term: core.status().term };
-            if check_history(&mut self.applied_entries, id, applied)? {
+            let applied = AppliedEntry { position, first_applied_in_term: core.status().term };
+            if check_or_record_applied_entry(&mut self.applied_entries, id, applied)? {
                 let Ok(entry) = core.log().entry(progress.applied_index) else {
                     return violation_error(format!(
                         "broker {id} cannot read entry {}, which it has applied",
@@ -200,10 +200,10 @@ impl InvariantChecker {
     ) -> Result<(), InvariantViolation> {
         let term = core.status().term;
         if core.is_cpu_starved() {
-            self.last_starved_term = term;
+            self.last_cpu_starved_term = term;
         }
 
-        if let Some(leader) = self.leaders.get(&term) {
+        if let Some(leader) = self.leader_by_term.get(&term) {
             return if *leader == id {
                 Ok(())
             } else {
@@ -211,10 +211,10 @@ impl InvariantChecker {
             };
         }
 
-        self.check_leader_stability(id, term)?;
-        self.leaders.insert(term, id);
+        self.check_no_spurious_election(id, term)?;
+        self.leader_by_term.insert(term, id);
         coverage.record("elected");
-        let Some(expected) = last_committed_by_term(&self.applied_entries, term) else { return Ok(()) };
+        let Some(expected) = last_committed_up_to_term(&self.applied_entries, term) else { return Ok(()) };
         match core.log().entry_id(expected.index).ok().flatten() {
             Some(own) if own == expected => Ok(()),
             own => violation_error(format!(
@@ -224,9 +224,11 @@ impl InvariantChecker {
     }
 
     /// Checks that the election of broker `id` is not spurious.
-    fn check_leader_stability(&self, id: u64, term: Term) -> Result<(), InvariantViolation> {
-        match self.leaders.last_key_value().filter(|_| self.elections_forbidden) {
-            Some((before, _)) if *before == self.last_starved_term && *before == self.last_transfer_term => {
+    fn check_no_spurious_election(&self, id: u64, term: Term) -> Result<(), InvariantViolation> {
+        match self.leader_by_term.last_key_value().filter(|_| self.elections_forbidden) {
+            Some((before, _))
+                if *before == self.last_cpu_starved_term && *before == self.last_leader_transfer_term =>
+            {
                 Ok(())
             }
             Some((before, leader)) => violation_error(format!(
@@ -239,7 +241,7 @@ impl InvariantChecker {
 
     /// Checks that a restarted broker has everything that it had synced, and schedules all entries of its log to be
     /// checked again.
-    pub(crate) fn check_restart(
+    pub(crate) fn check_state_after_restart(
         &mut self,
         id: u64,
         core: &BrokerCore,
@@ -252,7 +254,7 @@ impl InvariantChecker {
 
         let last_index = core.log().last_index();
         if self
-            .progress
+            .progress_by_broker
             .insert(id, BrokerProgress { applied_index: core.log().first_index() - 1, last_index })
             .is_some_and(|progress| last_index < progress.last_index)
         {
@@ -349,12 +351,12 @@ fn check_synced_state_recovered(
 /// Returns the last entry that the leader of `term` must have: the last entry that was applied, and thus committed, in
 /// that term or earlier. A deposed leader can briefly overlap with its successor, and need not have the entries that
 /// the successor committed, even those of older terms.
-fn last_committed_by_term(history: &[AppliedEntry], term: Term) -> Option<EntryId> {
-    history.iter().rfind(|applied| applied.applied_in_term <= term).map(|applied| applied.position)
+fn last_committed_up_to_term(history: &[AppliedEntry], term: Term) -> Option<EntryId> {
+    history.iter().rfind(|applied| applied.first_applied_in_term <= term).map(|applied| applied.position)
 }
 
 /// Checks an applied entry against the history. Returns whether this broker is the first to apply it.
-fn check_history(
+fn check_or_record_applied_entry(
     history: &mut Vec<AppliedEntry>,
     id: u64,
     applied: AppliedEntry,
@@ -384,9 +386,9 @@ fn check_durable_on_quorum(
     membership: Option<&MembershipLog>,
     coverage: &mut StateCoverageCounters,
 ) -> Result<(), InvariantViolation> {
-    let holders: Vec<_> = machines.iter().filter(|machine| machine.reports_durable(entry)).collect();
+    let holders: Vec<_> = machines.iter().filter(|machine| machine.reports_entry_synced(entry)).collect();
     let is_committed = match membership {
-        Some(membership) => membership.is_committed_by(|id| holders.iter().any(|holder| holder.id == id.0)),
+        Some(membership) => membership.has_commit_quorum(|id| holders.iter().any(|holder| holder.id == id.0)),
         None => is_majority(holders.len(), machines.len()),
     };
     if !is_committed {
@@ -433,7 +435,7 @@ mod tests {
     };
 
     fn applied_entry(index: Index, term: Term, in_term: Term) -> AppliedEntry {
-        AppliedEntry { position: EntryId { index, term, chained_crc: 7 }, applied_in_term: in_term }
+        AppliedEntry { position: EntryId { index, term, chained_crc: 7 }, first_applied_in_term: in_term }
     }
 
     #[test]
@@ -458,11 +460,14 @@ mod tests {
     #[test]
     fn detects_spurious_election() {
         let mut checker =
-            InvariantChecker { leaders: [(1, 1), (4, 2)].into(), ..InvariantChecker::default() };
-        assert!(checker.check_leader_stability(3, 5).is_ok(), "broker 2 may have failed");
+            InvariantChecker { leader_by_term: [(1, 1), (4, 2)].into(), ..InvariantChecker::default() };
+        assert!(checker.check_no_spurious_election(3, 5).is_ok(), "broker 2 may have failed");
         checker.forbid_elections();
-        assert!(checker.check_leader_stability(3, 5).is_err());
-        assert!(checker.check_leader_stability(2, 5).is_err(), "writes were unavailable during the election");
+        assert!(checker.check_no_spurious_election(3, 5).is_err());
+        assert!(
+            checker.check_no_spurious_election(2, 5).is_err(),
+            "writes were unavailable during the election"
+        );
     }
 
     #[test]
@@ -492,9 +497,9 @@ mod tests {
     fn detects_different_entry_applied_at_the_same_index() {
         let previous = applied_entry(1, 1, 1);
         let other = AppliedEntry { position: EntryId { chained_crc: 8, ..previous.position }, ..previous };
-        assert_eq!(check_history(&mut vec![previous], 2, previous), Ok(false));
-        assert_eq!(check_history(&mut Vec::new(), 2, previous), Ok(true));
-        assert!(check_history(&mut vec![previous], 2, other).is_err());
+        assert_eq!(check_or_record_applied_entry(&mut vec![previous], 2, previous), Ok(false));
+        assert_eq!(check_or_record_applied_entry(&mut Vec::new(), 2, previous), Ok(true));
+        assert!(check_or_record_applied_entry(&mut vec![previous], 2, other).is_err());
     }
 
     #[test]
@@ -529,7 +534,7 @@ mod tests {
         // The third entry has term 1, but the leader of term 4 committed it.
         let history =
             [applied_entry(1, 1, 1), applied_entry(2, 1, 1), applied_entry(3, 1, 4), applied_entry(4, 4, 4)];
-        let last = |term| last_committed_by_term(&history, term).map(|position| position.index);
+        let last = |term| last_committed_up_to_term(&history, term).map(|position| position.index);
         assert_eq!([0, 1, 3, 4, 5].map(last), [None, Some(2), Some(2), Some(4), Some(4)]);
     }
 }

@@ -45,7 +45,7 @@ impl MembershipLog {
             [EntryEffect::ChangeMember(done), EntryEffect::Commit(note)] if note.op.is_internal() => {
                 self.current.with_change(&done.op).ok().flatten()
             }
-            [EntryEffect::LeaveJoint(_)] if self.current.is_changing() => {
+            [EntryEffect::LeaveJoint(_)] if self.current.is_change_in_progress() => {
                 Some(self.current.after_leave_joint())
             }
             _ => None,
@@ -58,7 +58,7 @@ impl MembershipLog {
     }
 
     /// Returns whether the brokers that hold the next entry form a quorum.
-    pub(crate) fn is_committed_by(&self, holds: impl Fn(BrokerId) -> bool) -> bool {
+    pub(crate) fn has_commit_quorum(&self, holds: impl Fn(BrokerId) -> bool) -> bool {
         [&self.previous, &self.current].into_iter().any(|members| is_quorum(members, &holds))
     }
 }

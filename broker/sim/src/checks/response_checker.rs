@@ -22,7 +22,7 @@ use sequor_protocol::{
     RetryClass, Timeline, Token,
 };
 use sequor_state::{
-    cluster::authorization::{Principal, bind_to_principal},
+    cluster::authorization::{Principal, bind_session_to_principal},
     entry_effects::{Commit, EntryEffect, EntryEffectIter},
     ops::{self, AppendOp, ReadContext},
     state_machine::{EvaluationResult, Operation, StateMachine},
@@ -40,23 +40,23 @@ pub(crate) struct ResponseChecker {
     pending: BTreeMap<(StreamId, RequestId), PendingRequest>,
     completed: Vec<CompletedRequest>,
     /// Set if a broker failed to reject an invalid request. Describes the response that it sent instead.
-    invalid_response: Option<String>,
+    missed_rejection_error: Option<String>,
 }
 
 /// The log indexes at the time when a request reached a broker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ArrivalIndexes {
     /// The last entry that this broker had applied.
-    pub(crate) applied: Index,
+    pub(crate) local_applied_index: Index,
     /// The last entry that any broker knew to be committed. The response must not reflect an older state.
-    pub(crate) committed: Index,
+    pub(crate) cluster_commit_index: Index,
 }
 
 #[derive(Debug)]
 struct PendingRequest {
     request: Request,
     fencing_tokens: Vec<Token>,
-    arrival: ArrivalIndexes,
+    indexes_at_arrival: ArrivalIndexes,
     /// Whether the request must have a response by the end of the run.
     requires_response: bool,
 }
@@ -79,12 +79,12 @@ struct CompletedRequest {
     request: DecodedRequest,
     fencing_tokens: Vec<Token>,
     response: Response,
-    arrival: ArrivalIndexes,
+    indexes_at_arrival: ArrivalIndexes,
     /// The responding broker's commit index when it sent the response.
     response_commit_index: Index,
     /// The log time when the response was sent. It matters because old revisions are compacted as time passes, even
     /// between entries.
-    log_time_ms: u64,
+    response_log_time_ms: u64,
 }
 
 impl ResponseChecker {
@@ -94,20 +94,20 @@ impl ResponseChecker {
         caller: RequestOrigin,
         context: &RequestMetadata,
         request: &Request,
-        mut arrival: ArrivalIndexes,
+        mut indexes_at_arrival: ArrivalIndexes,
     ) {
         if context.reads == ReadConsistency::Stale {
             // A stale read may lag behind the commit index. The history checker verifies that it is recent enough for
             // the client's session.
-            arrival.committed = 0;
+            indexes_at_arrival.cluster_commit_index = 0;
         }
 
         // All clients of a simulation are administrators.
-        let request = bind_to_principal(&Principal::administrator(), request.clone());
+        let request = bind_session_to_principal(&Principal::administrator(), request.clone());
         let pending = PendingRequest {
             request,
             fencing_tokens: context.tokens.clone(),
-            arrival,
+            indexes_at_arrival,
             requires_response: false,
         };
 
@@ -123,7 +123,7 @@ impl ResponseChecker {
     ///
     /// # Errors
     /// Fails if there is such a copy.
-    pub(crate) fn check_not_resent(
+    pub(crate) fn check_no_pending_duplicate(
         &self,
         stream: StreamId,
         request: &Request,
@@ -140,8 +140,8 @@ impl ResponseChecker {
         }
     }
 
-    /// Requires a response to each request that has arrived so far: see [`Self::check_responded`].
-    pub(crate) fn require_responses(&mut self) {
+    /// Requires a response to each request that has arrived so far: see [`Self::check_required_responses`].
+    pub(crate) fn require_responses_to_pending(&mut self) {
         self.pending.values_mut().for_each(|pending| pending.requires_response = true);
     }
 
@@ -149,7 +149,7 @@ impl ResponseChecker {
     ///
     /// # Errors
     /// Fails if a response is missing.
-    pub(crate) fn check_responded(
+    pub(crate) fn check_required_responses(
         &self,
         is_open: impl Fn(StreamId) -> bool,
     ) -> Result<(), InvariantViolation> {
@@ -163,11 +163,16 @@ impl ResponseChecker {
     }
 
     /// Records a broker's response, with the broker's commit index (`until`) and log time when it was sent.
-    pub(crate) fn record_response(&mut self, reply: &OutgoingResponse, until: Index, log_time_ms: u64) {
+    pub(crate) fn record_response(
+        &mut self,
+        reply: &OutgoingResponse,
+        until: Index,
+        response_log_time_ms: u64,
+    ) {
         if !reply.response.is_final() {
             return;
         }
-        let Some(PendingRequest { request, fencing_tokens, arrival, .. }) =
+        let Some(PendingRequest { request, fencing_tokens, indexes_at_arrival, .. }) =
             self.pending.remove(&(reply.caller.stream, reply.caller.id))
         else {
             return;
@@ -188,13 +193,13 @@ impl ResponseChecker {
                     request,
                     fencing_tokens,
                     response,
-                    arrival,
+                    indexes_at_arrival,
                     response_commit_index: until,
-                    log_time_ms,
+                    response_log_time_ms,
                 });
             }
             Err(reason) if !matches!(response, Response::Rejected(_)) => {
-                self.invalid_response =
+                self.missed_rejection_error =
                     Some(format!("a request that must be rejected ({reason}) got the response {response:?}"));
             }
             _ => {}
@@ -206,34 +211,37 @@ impl ResponseChecker {
     ///
     /// # Errors
     /// Fails if a response does not match the replayed state, or if an entry cannot be applied.
-    pub(crate) fn check(
+    pub(crate) fn check_against_log(
         mut self,
         mut state: StateMachine,
         timeline: Timeline,
         log: impl Iterator<Item = Result<Bytes, InvariantViolation>>,
     ) -> Result<StateMachine, InvariantViolation> {
-        if let Some(wrong) = self.invalid_response {
+        if let Some(wrong) = self.missed_rejection_error {
             return violation_error(wrong);
         }
 
-        self.completed.sort_by_key(|completed| completed.arrival.applied);
+        self.completed.sort_by_key(|completed| completed.indexes_at_arrival.local_applied_index);
         let mut later = VecDeque::from(self.completed);
         let mut open = Vec::new();
         let mut entries = Vec::new();
         for (index, data) in (0..).zip(std::iter::once(Ok(Bytes::new())).chain(log)) {
             entries.push(data?);
-            apply_last_entry(&mut state, timeline, &entries, &mut open)?;
-            while later.front().is_some_and(|completed| completed.arrival.applied <= index) {
+            apply_entry_and_match_responses(&mut state, timeline, &entries, &mut open)?;
+            while later
+                .front()
+                .is_some_and(|completed| completed.indexes_at_arrival.local_applied_index <= index)
+            {
                 open.extend(later.pop_front());
             }
             open.retain(|completed| {
-                !completed.matches_after_entry(index, read_context_of(&state, timeline, &entries))
+                !completed.matches_state_after_entry(index, read_context_of(&state, timeline, &entries))
             });
 
             let matches_later = |completed: &CompletedRequest| {
                 let mut aged = state.clone();
-                aged.begin_entry(index + 1, completed.log_time_ms, 0)
-                    && completed.matches_after_entry(index, read_context_of(&aged, timeline, &entries))
+                aged.begin_entry(index + 1, completed.response_log_time_ms, 0)
+                    && completed.matches_state_after_entry(index, read_context_of(&aged, timeline, &entries))
             };
             open.retain(|completed| completed.response_commit_index > index || !matches_later(completed));
             if let Some(completed) = open.iter().find(|completed| completed.response_commit_index <= index) {
@@ -253,11 +261,11 @@ fn read_context_of<'a>(
     timeline: Timeline,
     entries: &'a Vec<Bytes>,
 ) -> ReadContext<'a> {
-    ReadContext { state, timeline, log_time_ms: state.log_time_ms(), values: entries }
+    ReadContext { state, timeline, log_time_ms: state.log_time_ms(), value_reader: entries }
 }
 
 /// Applies the last entry, and removes from `open` each response that matches the state during or after that entry.
-fn apply_last_entry(
+fn apply_entry_and_match_responses(
     state: &mut StateMachine,
     timeline: Timeline,
     entries: &Vec<Bytes>,
@@ -275,10 +283,10 @@ fn apply_last_entry(
         let effect = effect.map_err(|error| wrong(&error))?;
         let view = read_context_of(state, timeline, entries);
         if at > 0 {
-            open.retain(|completed| !completed.matches_within_entry(index, view));
+            open.retain(|completed| !completed.matches_state_within_entry(index, view));
         }
         if let EntryEffect::Commit(commit) = &effect {
-            open.retain(|completed| !completed.matches_commit(index, &commit.op, view));
+            open.retain(|completed| !completed.matches_txn_commit(index, &commit.op, view));
         }
         let response = state.apply(&effect).map_err(|error| wrong(&error))?;
         let operation = effect.operation();
@@ -317,13 +325,15 @@ fn depends_on_state(response: &Response) -> bool {
 
 impl CompletedRequest {
     /// Returns whether the state after the entry at `index` produces this response.
-    fn matches_after_entry(&self, index: Index, view: ReadContext<'_>) -> bool {
-        index <= self.response_commit_index && self.matches_state(view, index >= self.arrival.committed)
+    fn matches_state_after_entry(&self, index: Index, view: ReadContext<'_>) -> bool {
+        index <= self.response_commit_index
+            && self.matches_state(view, index >= self.indexes_at_arrival.cluster_commit_index)
     }
 
     /// Returns whether the state in the middle of the entry at `index` produces this response.
-    fn matches_within_entry(&self, index: Index, view: ReadContext<'_>) -> bool {
-        index <= self.response_commit_index && self.matches_state(view, index > self.arrival.committed)
+    fn matches_state_within_entry(&self, index: Index, view: ReadContext<'_>) -> bool {
+        index <= self.response_commit_index
+            && self.matches_state(view, index > self.indexes_at_arrival.cluster_commit_index)
     }
 
     fn matches_state(&self, view: ReadContext<'_>, is_recent: bool) -> bool {
@@ -333,7 +343,7 @@ impl CompletedRequest {
                     && ops::execute_read(request, view).unwrap_or_else(Response::Rejected) == self.response
             }
             DecodedRequest::Write(operation) => {
-                let evaluation = operation.evaluate(view.state, view.values);
+                let evaluation = operation.evaluate(view.state, view.value_reader);
                 (is_recent || ops::is_evaluation_final(operation, &evaluation))
                     && self.matches_evaluation(view.state, evaluation)
             }
@@ -341,15 +351,15 @@ impl CompletedRequest {
     }
 
     /// Returns whether this response is the rejection for fencing tokens that do not match the fences.
-    fn matches_token_rejection(&self, state: &StateMachine, effects: &[EntryEffect]) -> bool {
+    fn matches_fencing_rejection(&self, state: &StateMachine, effects: &[EntryEffect]) -> bool {
         let rejection = state.check_fencing_tokens(effects, &self.fencing_tokens).err();
         rejection.is_some_and(|rejection| Response::Rejected(rejection) == self.response)
     }
 
     fn matches_evaluation(&self, state: &StateMachine, evaluation: EvaluationResult) -> bool {
         match evaluation {
-            EvaluationResult::Write(effect) => self.matches_token_rejection(state, &[effect]),
-            EvaluationResult::Commit(effects, _) => self.matches_token_rejection(state, &effects),
+            EvaluationResult::Write(effect) => self.matches_fencing_rejection(state, &[effect]),
+            EvaluationResult::Commit(effects, _) => self.matches_fencing_rejection(state, &effects),
             EvaluationResult::AlreadyApplied(response) => response == self.response,
             EvaluationResult::Reject(rejection) => Response::Rejected(rejection) == self.response,
             // The retry has different batch boundaries, so the broker compared its records one by one. The history
@@ -366,7 +376,7 @@ impl CompletedRequest {
 
     /// Returns whether this response belongs to an effect of the entry at `index`.
     fn matches_effect(&self, index: Index, operation: &Operation, response: &Response) -> bool {
-        (self.arrival.committed + 1..=self.response_commit_index).contains(&index)
+        (self.indexes_at_arrival.cluster_commit_index + 1..=self.response_commit_index).contains(&index)
             && *response == self.response
             && match (&self.request, operation) {
                 (DecodedRequest::Write(Operation::Revoke(revoke)), Operation::EndSession(end)) => {
@@ -383,22 +393,22 @@ impl CompletedRequest {
 
     /// Returns whether this response belongs to the transaction that the entry at `index` is about to apply to this
     /// state.
-    fn matches_commit(&self, index: Index, commit: &Commit, view: ReadContext<'_>) -> bool {
+    fn matches_txn_commit(&self, index: Index, commit: &Commit, view: ReadContext<'_>) -> bool {
         let DecodedRequest::Write(operation @ Operation::Txn(transaction)) = &self.request else {
             return false;
         };
         let txn = &transaction.request;
-        (self.arrival.committed + 1..=self.response_commit_index).contains(&index)
+        (self.indexes_at_arrival.cluster_commit_index + 1..=self.response_commit_index).contains(&index)
             && (txn.producer, txn.first, txn.idempotency_key)
                 == (commit.producer, commit.first_sequence, commit.idempotency_key)
-            && matches!(operation.evaluate(view.state, view.values), EvaluationResult::Commit(_, response) if response == self.response)
+            && matches!(operation.evaluate(view.state, view.value_reader), EvaluationResult::Commit(_, response) if response == self.response)
     }
 
     fn violation_message(&self) -> String {
         let Self {
             request,
             response,
-            arrival: ArrivalIndexes { committed, .. },
+            indexes_at_arrival: ArrivalIndexes { cluster_commit_index, .. },
             response_commit_index: until,
             ..
         } = self;
@@ -419,7 +429,7 @@ impl CompletedRequest {
             DecodedRequest::Read(query) => format!("{query:?}"),
         };
         format!(
-            "RESPONSE NOT IN LOG: {request}: {response:?}; no entry from {committed} to {until} produces it"
+            "RESPONSE NOT IN LOG: {request}: {response:?}; no entry from {cluster_commit_index} to {until} produces it"
         )
     }
 }
@@ -436,7 +446,7 @@ mod tests {
     use super::*;
     use crate::{brokers::machine::TIMELINE, world::initial_config};
 
-    fn open_request(instance: u8) -> OpenProducerRequest {
+    fn open_producer_request(instance: u8) -> OpenProducerRequest {
         OpenProducerRequest { name: "a".into(), instance: Instance([instance; 16]), expected_epoch: Epoch(0) }
     }
 
@@ -447,43 +457,54 @@ mod tests {
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap();
         let mut state = StateMachine::new(&initial_config(1));
         let write = Operation::Append(AppendOp::new(batch, Sequence(0)));
-        let entries = [Operation::OpenProducer(open_request(1)), write].map(|operation| {
+        let entries = [Operation::OpenProducer(open_producer_request(1)), write].map(|operation| {
             let EvaluationResult::Write(effect) = state.evaluate(&operation) else {
                 panic!("the operation is valid")
             };
             let envelope = EntryDataHeader { feature_level: 1, log_time_ms: 1, wall_ms: 1 };
-            (entry_effects::encode(envelope, std::slice::from_ref(&effect)), state.apply_unchecked(&effect))
+            (
+                entry_effects::encode_entry_data(envelope, std::slice::from_ref(&effect)),
+                state.apply_unchecked(&effect),
+            )
         });
         (entries.clone().map(|(data, _)| data), entries.map(|(_, response)| response))
     }
 
-    /// Returns whether the checker accepts this response for the test log. `committed` entries were committed when the
-    /// request arrived, and all entries when the response was sent.
-    fn checker_accepts(request: impl Into<Request>, response: &Response, committed: Index) -> bool {
+    /// Returns whether the checker accepts this response for the test log. `cluster_commit_index` entries were
+    /// committed when the request arrived, and all entries when the response was sent.
+    fn checker_accepts(
+        request: impl Into<Request>,
+        response: &Response,
+        cluster_commit_index: Index,
+    ) -> bool {
         let mut checker = ResponseChecker::default();
         let caller = RequestOrigin::default();
         checker.record_request(
             caller,
             &RequestMetadata::default(),
             &request.into(),
-            ArrivalIndexes { applied: committed, committed },
+            ArrivalIndexes { local_applied_index: cluster_commit_index, cluster_commit_index },
         );
 
         checker.record_response(&OutgoingResponse { caller, response: response.clone() }, 2, 1);
         checker
-            .check(StateMachine::new(&initial_config(1)), TIMELINE, sample_log().0.into_iter().map(Ok))
+            .check_against_log(
+                StateMachine::new(&initial_config(1)),
+                TIMELINE,
+                sample_log().0.into_iter().map(Ok),
+            )
             .is_ok()
     }
 
     #[test]
     fn response_must_match_the_log() {
         let [opened, _] = sample_log().1;
-        assert!(checker_accepts(open_request(1), &opened, 0), "it was written");
-        assert!(!checker_accepts(open_request(2), &opened, 0), "another instance opened it");
+        assert!(checker_accepts(open_producer_request(1), &opened, 0), "it was written");
+        assert!(!checker_accepts(open_producer_request(2), &opened, 0), "another instance opened it");
         let fenced =
             |by| Response::Rejected(Rejection::Fenced { by: Epoch(by), at: Offset(0), next: Sequence(0) });
-        assert!(checker_accepts(open_request(2), &fenced(1), 0));
-        assert!(!checker_accepts(open_request(2), &fenced(2), 0), "that epoch never existed");
+        assert!(checker_accepts(open_producer_request(2), &fenced(1), 0));
+        assert!(!checker_accepts(open_producer_request(2), &fenced(2), 0), "that epoch never existed");
     }
 
     #[test]
@@ -496,19 +517,22 @@ mod tests {
             caller,
             &RequestMetadata::default(),
             &append,
-            ArrivalIndexes { applied: 0, committed: 0 },
+            ArrivalIndexes { local_applied_index: 0, cluster_commit_index: 0 },
         );
 
-        checker.require_responses();
-        assert!(checker.check_not_resent(caller.stream, &append).is_err());
-        assert!(checker.check_not_resent(StreamId(9), &append).is_ok());
-        assert!(checker.check_responded(|_| true).is_err() && checker.check_responded(|_| false).is_ok());
+        checker.require_responses_to_pending();
+        assert!(checker.check_no_pending_duplicate(caller.stream, &append).is_err());
+        assert!(checker.check_no_pending_duplicate(StreamId(9), &append).is_ok());
+        assert!(
+            checker.check_required_responses(|_| true).is_err()
+                && checker.check_required_responses(|_| false).is_ok()
+        );
 
         let response = Response::Rejected(Rejection::Unavailable);
         checker.record_response(&OutgoingResponse { caller, response }, 0, 0);
         assert!(
-            checker.check_not_resent(caller.stream, &append).is_ok()
-                && checker.check_responded(|_| true).is_ok()
+            checker.check_no_pending_duplicate(caller.stream, &append).is_ok()
+                && checker.check_required_responses(|_| true).is_ok()
         );
     }
 
@@ -524,13 +548,13 @@ mod tests {
             })
         };
         assert!(
-            checker_accepts(GetEndRequest::now(), &end(0), 1)
-                && checker_accepts(GetEndRequest::now(), &end(1), 1)
+            checker_accepts(GetEndRequest::current(), &end(0), 1)
+                && checker_accepts(GetEndRequest::current(), &end(1), 1)
         );
         assert!(
-            !checker_accepts(GetEndRequest::now(), &end(0), 2),
+            !checker_accepts(GetEndRequest::current(), &end(0), 2),
             "the record was committed before the request"
         );
-        assert!(!checker_accepts(GetEndRequest::now(), &end(2), 0), "the log never had that end offset");
+        assert!(!checker_accepts(GetEndRequest::current(), &end(2), 0), "the log never had that end offset");
     }
 }

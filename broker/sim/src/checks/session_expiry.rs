@@ -35,17 +35,17 @@ pub(crate) struct SessionExpiryChecker {
     pending_requests: BTreeMap<(StreamId, RequestId), (Request, MonotonicTime)>,
     /// When a client first requested each session. A client that gets no response retries, but the session may already
     /// be open.
-    first_requested_at: BTreeMap<Instance, MonotonicTime>,
+    session_first_requested_at: BTreeMap<Instance, MonotonicTime>,
     /// When each session was last renewed, and its TTL in microseconds.
-    last_renewals: BTreeMap<ProducerId, (MonotonicTime, u64)>,
+    last_renewal_and_ttl_us: BTreeMap<ProducerId, (MonotonicTime, u64)>,
     /// When a broker last confirmed a keep-alive of each session. Most keep-alives are not in the log.
-    last_confirmed_at: BTreeMap<ProducerId, MonotonicTime>,
+    last_keep_alive_ack_at: BTreeMap<ProducerId, MonotonicTime>,
     /// When each entry was first known to be committed.
-    commit_times: Vec<MonotonicTime>,
+    entry_commit_times: Vec<MonotonicTime>,
     /// When a clock jumped, and by how many microseconds.
     clock_jumps: Vec<(MonotonicTime, u64)>,
     /// The leader's last entry at a recent check, used to detect write stalls.
-    probe: Option<CommitProbe>,
+    write_stall_probe: Option<CommitProbe>,
     write_stalls: Vec<(MonotonicTime, MonotonicTime)>,
 }
 
@@ -62,7 +62,7 @@ impl SessionExpiryChecker {
     /// Records a request that arrives at a broker.
     pub(crate) fn on_request(&mut self, caller: RequestOrigin, request: &Request, now: MonotonicTime) {
         if let Request::OpenSession(open) = request {
-            self.first_requested_at.entry(open.instance).or_insert(now);
+            self.session_first_requested_at.entry(open.instance).or_insert(now);
         }
         if matches!(request, Request::OpenSession(_) | Request::KeepAlive(_)) {
             self.pending_requests.insert((caller.stream, caller.id), (request.clone(), now));
@@ -78,18 +78,20 @@ impl SessionExpiryChecker {
         match (request, &reply.response) {
             (Request::OpenSession(open), Response::OpenSession(producer)) => {
                 let first_requested = self
-                    .first_requested_at
+                    .session_first_requested_at
                     .get(&open.instance)
                     .map_or(at, |first_requested| *first_requested);
-                self.last_renewals.entry(producer.id).or_insert((first_requested, open.ttl_ms * 1000));
+                self.last_renewal_and_ttl_us
+                    .entry(producer.id)
+                    .or_insert((first_requested, open.ttl_ms * 1000));
             }
             (Request::KeepAlive(keep_alive), Response::KeepAlive(alive)) => {
                 for (session, ttl_ms) in keep_alive.sessions.iter().zip(&alive.ttls_ms) {
                     if *ttl_ms == 0 {
                         continue;
                     }
-                    self.last_confirmed_at.insert(*session, now);
-                    if let Some((renewed, _)) = self.last_renewals.get_mut(session) {
+                    self.last_keep_alive_ack_at.insert(*session, now);
+                    if let Some((renewed, _)) = self.last_renewal_and_ttl_us.get_mut(session) {
                         *renewed = at.max(*renewed);
                     }
                 }
@@ -100,9 +102,9 @@ impl SessionExpiryChecker {
 
     /// Records commit times and write stalls after an event-loop iteration of a broker.
     pub(crate) fn record_commits_and_stalls(&mut self, core: &BrokerCore, now: MonotonicTime) {
-        let last_commit = self.commit_times.last().copied().unwrap_or_default();
-        while (self.commit_times.len() as Index) < core.commit_index() {
-            self.commit_times.push(now);
+        let last_commit = self.entry_commit_times.last().copied().unwrap_or_default();
+        while (self.entry_commit_times.len() as Index) < core.commit_index() {
+            self.entry_commit_times.push(now);
         }
 
         let mut next = CommitProbe {
@@ -111,17 +113,17 @@ impl SessionExpiryChecker {
             observed_at: now,
             previous_probe_at: now,
         };
-        if !core.is_leader() || self.probe.is_some_and(|probe| probe.term > next.term) {
+        if !core.is_leader() || self.write_stall_probe.is_some_and(|probe| probe.term > next.term) {
             return;
         }
 
-        match &mut self.probe {
+        match &mut self.write_stall_probe {
             Some(CommitProbe { term, last_index: last, observed_at: at, previous_probe_at: before })
                 if *term == next.term =>
             {
                 // Trust the stall that the broker reports. A false report cannot hide a bug, because the broker's
                 // clients would get no responses, which fails another check.
-                if core.is_disk_stalled() || core.limiting_resource().is_some() {
+                if core.is_disk_stalled() || core.local_or_quorum_shortage().is_some() {
                     // The broker reports a stall with a delay, so backdate the start of the stall.
                     *before = (*before).min(MonotonicTime(now.0.saturating_sub(2 * STALL_US)));
                     return;
@@ -142,7 +144,7 @@ impl SessionExpiryChecker {
                 self.write_stalls.push((from, now));
             }
         }
-        self.probe = Some(next);
+        self.write_stall_probe = Some(next);
     }
 
     /// Records a jump of a broker's clock. To a leader, a jump looks like a slow disk.
@@ -155,26 +157,27 @@ impl SessionExpiryChecker {
     ///
     /// # Errors
     /// Returns a violation if a session expired before its TTL, or long after it.
-    pub(crate) fn check(
+    pub(crate) fn check_session_lifetimes(
         mut self,
         log: impl Iterator<Item = Result<Bytes, InvariantViolation>>,
         now: MonotonicTime,
     ) -> Result<(), InvariantViolation> {
         let is_stalled = |probe: &CommitProbe| now.micros_since(probe.previous_probe_at) > STALL_US;
-        self.write_stalls.extend(self.probe.filter(is_stalled).map(|probe| (probe.previous_probe_at, now)));
+        self.write_stalls
+            .extend(self.write_stall_probe.filter(is_stalled).map(|probe| (probe.previous_probe_at, now)));
         self.write_stalls.sort_unstable();
 
         // For each live session: the time of its latest renewal so far, and its TTL.
         let mut live_sessions = BTreeMap::new();
         // The sessions that a new leader may extend.
         let mut extensible = BTreeSet::new();
-        for (data, &at) in log.zip(&self.commit_times) {
+        for (data, &at) in log.zip(&self.entry_commit_times) {
             let data = data?;
             let effects = (!data.is_empty()).then(|| EntryEffectIter::from_entry_data(data).ok()).flatten();
             for effect in effects.into_iter().flatten().flatten() {
                 match effect {
                     EntryEffect::OpenSession(opened) => {
-                        live_sessions.insert(opened.assignment.id, (at, opened.op.ttl_ms * 1000));
+                        live_sessions.insert(opened.leader_assignment.id, (at, opened.op.ttl_ms * 1000));
                     }
                     EntryEffect::KeepAlive(keep_alive) => {
                         for session in keep_alive.op.sessions {
@@ -214,7 +217,7 @@ impl SessionExpiryChecker {
         session: ProducerId,
         ended: MonotonicTime,
     ) -> Result<(), InvariantViolation> {
-        let Some((renewed, ttl_us)) = self.last_renewals.get(&session) else { return Ok(()) };
+        let Some((renewed, ttl_us)) = self.last_renewal_and_ttl_us.get(&session) else { return Ok(()) };
         let jumps = self.clock_jumps.iter().filter(|(at, _)| (*renewed..=ended).contains(at));
         let lived = ended.micros_since(*renewed);
         if lived + jumps.map(|(_, by_us)| by_us).sum::<u64>() < ttl_us - ttl_us / DRIFT_DIVISOR {
@@ -239,7 +242,8 @@ impl SessionExpiryChecker {
         (logged, ttl_us): (MonotonicTime, u64),
         ended: MonotonicTime,
     ) -> Result<(), InvariantViolation> {
-        let renewed = self.last_confirmed_at.get(&session).map_or(logged, |confirmed| logged.max(*confirmed));
+        let renewed =
+            self.last_keep_alive_ack_at.get(&session).map_or(logged, |confirmed| logged.max(*confirmed));
         let stalls = || {
             self.write_stalls.iter().filter(|(from, _)| *from <= ended).map(|(from, until)| {
                 (*until, until.micros_since(*from) + self.clock_jump_total_us(*from, *until))
@@ -268,7 +272,7 @@ impl SessionExpiryChecker {
 mod tests {
     use sequor_protocol::{KeepAliveRequest, OpenSessionRequest, SessionPurpose};
     use sequor_state::{
-        entry_effects::{EntryDataHeader, encode},
+        entry_effects::{EntryDataHeader, encode_entry_data},
         ops::{AssignedSessionId, ExtendSessions, LoggedOp},
     };
 
@@ -278,7 +282,7 @@ mod tests {
     fn detects_early_and_late_session_expiry() {
         let session = ProducerId(1);
         let mut checker = SessionExpiryChecker::default();
-        checker.last_renewals.insert(session, (MonotonicTime(0), 1_000_000));
+        checker.last_renewal_and_ttl_us.insert(session, (MonotonicTime(0), 1_000_000));
         let is_valid_lifetime = |checker: &SessionExpiryChecker, us| {
             checker.check_expiry_not_early(session, MonotonicTime(us)).is_ok()
                 && checker
@@ -310,24 +314,27 @@ mod tests {
         let instance = Instance([1; 16]);
         let purpose = SessionPurpose::Lock;
         let op = OpenSessionRequest { instance, ttl_ms: 10_000, purpose, requested_id: None };
-        let open = EntryEffect::OpenSession(LoggedOp { op, assignment: AssignedSessionId { id } });
-        let renew =
-            EntryEffect::KeepAlive(LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, assignment: () });
+        let open = EntryEffect::OpenSession(LoggedOp { op, leader_assignment: AssignedSessionId { id } });
+        let renew = EntryEffect::KeepAlive(LoggedOp {
+            op: KeepAliveRequest { sessions: vec![id] },
+            leader_assignment: (),
+        });
         let extend = EntryEffect::ExtendSessions(LoggedOp {
             op: ExtendSessions { sessions: vec![id] },
-            assignment: (),
+            leader_assignment: (),
         });
 
         // The entries are 9 s apart, and the session is still alive 9 s after the last one.
         let is_valid = |effects: &[&EntryEffect]| {
             let at = |entry: usize| MonotonicTime::from_ms(9000 * entry as u64);
             let checker = SessionExpiryChecker {
-                commit_times: (0..effects.len()).map(at).collect(),
+                entry_commit_times: (0..effects.len()).map(at).collect(),
                 ..Default::default()
             };
             let header = EntryDataHeader { feature_level: 1, log_time_ms: 0, wall_ms: 0 };
-            let log = effects.iter().map(|effect| Ok(encode(header, std::slice::from_ref(*effect))));
-            checker.check(log, at(effects.len())).is_ok()
+            let log =
+                effects.iter().map(|effect| Ok(encode_entry_data(header, std::slice::from_ref(*effect))));
+            checker.check_session_lifetimes(log, at(effects.len())).is_ok()
         };
         assert!(is_valid(&[&open, &renew, &extend, &renew, &extend]));
         assert!(!is_valid(&[&open, &renew, &extend, &extend]) && !is_valid(&[&open, &extend]));

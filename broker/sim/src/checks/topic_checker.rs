@@ -64,7 +64,7 @@ pub(crate) struct IndexedReader {
 struct DueTrims {
     index: Index,
     log_time_ms: u64,
-    trim_target: Offset,
+    trim_target_offset: Offset,
 }
 
 /// Verifies the invariants that the module documentation lists.
@@ -78,19 +78,19 @@ pub(crate) struct TopicChecker {
     /// The first index of each broker's log at its last check.
     first_index_by_broker: BTreeMap<u64, Index>,
     /// The log offsets and the topic offsets that clients got for the same record.
-    acknowledged_offsets: Vec<(Offset, Option<Offset>)>,
+    acked_log_and_topic_offsets: Vec<(Offset, Option<Offset>)>,
     due_trims: DueTrims,
 }
 
 impl TopicChecker {
     /// Records the compare of a transaction that a client sends.
-    pub(crate) fn record_compare(&mut self, txn: (ProducerId, Sequence), compare: TopicEndCompare) {
-        self.model.compares.insert(txn, compare);
+    pub(crate) fn record_txn_compare(&mut self, txn: (ProducerId, Sequence), compare: TopicEndCompare) {
+        self.model.compare_by_txn.insert(txn, compare);
     }
 
     /// Records the offsets that a client got for a record.
-    pub(crate) fn record_acknowledged(&mut self, log_offset: Offset, topic_offset: Option<Offset>) {
-        self.acknowledged_offsets.push((log_offset, topic_offset));
+    pub(crate) fn record_acked_offsets(&mut self, log_offset: Offset, topic_offset: Option<Offset>) {
+        self.acked_log_and_topic_offsets.push((log_offset, topic_offset));
     }
 
     /// Checks the new entries in `archive`, and a broker that has just handled an event.
@@ -112,7 +112,7 @@ impl TopicChecker {
         }
 
         if index > self.last_compared_index {
-            self.compare_state(core.state())
+            self.check_state_and_refine_model(core.state())
                 .or_else(|what| violation_error(format!("{what}, after entry {index}")))?;
         }
         let start = core.log().first_index();
@@ -122,9 +122,9 @@ impl TopicChecker {
 
         for (name, topic) in self.topics() {
             if let Some(lost) = topic
-                .batches_from(*topic.first_offset_bounds.start())
+                .batches_from(*topic.allowed_first_offsets.start())
                 .iter()
-                .find(|it| it.newest_copy_index < start)
+                .find(|it| it.newest_copy_entry_index < start)
             {
                 let offset = lost.topic_offsets().start;
                 return violation_error(format!(
@@ -136,17 +136,21 @@ impl TopicChecker {
     }
 
     fn topics(&self) -> impl Iterator<Item = (&String, &ModelTopic)> {
-        self.model.ids.keys().filter_map(|name| Some((name, self.model.topic(name)?)))
+        self.model.topic_id_by_name.keys().filter_map(|name| Some((name, self.model.topic(name)?)))
     }
 
     /// Compares a state with the model, and narrows the model's bounds to the first offsets of that state.
-    fn compare_state(&mut self, state: &StateMachine) -> Result<(), String> {
+    fn check_state_and_refine_model(&mut self, state: &StateMachine) -> Result<(), String> {
         let log_first = state.first_offset();
-        if log_first > self.model.trim_target {
+        if log_first > self.model.trim_target_offset {
             return Err(format!("the log starts at {log_first}, but was not trimmed that far"));
         }
-        if state.topics().len() != self.model.ids.len() {
-            return Err(format!("there are {} topics instead of {:?}", state.topics().len(), self.model.ids));
+        if state.topics().len() != self.model.topic_id_by_name.len() {
+            return Err(format!(
+                "there are {} topics instead of {:?}",
+                state.topics().len(),
+                self.model.topic_id_by_name
+            ));
         }
 
         for (name, actual) in state.topics().iter_from("") {
@@ -160,13 +164,13 @@ impl TopicChecker {
                 ));
             }
 
-            if !topic.first_offset_bounds.contains(&first) {
+            if !topic.allowed_first_offsets.contains(&first) {
                 return Err(format!(
                     "topic {name} starts at {first}, which is not in {:?}",
-                    topic.first_offset_bounds
+                    topic.allowed_first_offsets
                 ));
             }
-            topic.first_offset_bounds = first..=first;
+            topic.allowed_first_offsets = first..=first;
 
             // A topic that has just got the log's retention keeps its older records until the leader trims it.
             if topic.retention == TopicRetention::Log
@@ -216,7 +220,7 @@ impl TopicChecker {
             ));
         }
 
-        if batch.append_index < core.log().first_index() {
+        if batch.append_entry_index < core.log().first_index() {
             coverage.record(if core.is_leader() {
                 "leader delivered relocated records"
             } else {
@@ -227,7 +231,7 @@ impl TopicChecker {
     }
 
     /// Checks that `batches` are all records of a reader from its position up to `next`, and advances the reader.
-    pub(crate) fn check_read(
+    pub(crate) fn check_read_and_advance(
         &self,
         reader: &mut IndexedReader,
         batches: &[DeliveredBatch],
@@ -241,7 +245,7 @@ impl TopicChecker {
         let expected: Vec<_> = self.unread_batches(reader).take_while(|(offset, _)| *offset < next).collect();
         let is_equal = |(found, (offset, it)): (&DeliveredBatch, &(Offset, &ModelBatch))| {
             found.first_offset.plus(found.records_to_skip.into()) == from.max(*offset)
-                && it.versions().any(|(position, batch)| {
+                && it.original_and_trimmed_copies().any(|(position, batch)| {
                     (position, batch.digest()) == (found.position, found.batch.digest())
                 })
         };
@@ -280,7 +284,7 @@ impl TopicChecker {
     }
 
     /// Checks the result of a search in a topic. The client had listed the topic before it searched for `at`.
-    pub(crate) fn check_search(
+    pub(crate) fn check_offset_lookup(
         &self,
         listed: &TopicInfo,
         at: OffsetSpec,
@@ -312,7 +316,7 @@ impl TopicChecker {
     /// Returns whether the topic that a reader has read from was deleted, or `None` if it has not read from any.
     pub(crate) fn is_topic_deleted(&self, reader: &IndexedReader) -> Option<bool> {
         let IndexedSource::Topic(name, Some(id)) = reader.source else { return None };
-        Some(self.model.ids.get(name) != Some(&id))
+        Some(self.model.topic_id_by_name.get(name) != Some(&id))
     }
 
     /// Returns whether a reader waits neither for a record nor for the error that its topic was deleted.
@@ -320,15 +324,16 @@ impl TopicChecker {
         self.unread_batches(reader).next().is_none() && self.is_topic_deleted(reader) != Some(true)
     }
 
-    /// Requires the trims that are due now to be done by the end of the run: see [`Self::check_final`].
-    pub(crate) fn require_trims(&mut self) {
-        let TopicModel { applied_index: index, log_time_ms, trim_target, .. } = self.model;
-        self.due_trims = DueTrims { index, log_time_ms, trim_target };
+    /// Requires the trims that are due now to be done by the end of the run: see
+    /// [`Self::check_acked_offsets_and_trims`].
+    pub(crate) fn record_due_trims(&mut self) {
+        let TopicModel { applied_index: index, log_time_ms, trim_target_offset, .. } = self.model;
+        self.due_trims = DueTrims { index, log_time_ms, trim_target_offset };
     }
 
     /// Checks the acknowledged offsets, and that the required trims are done. The cluster must be quiescent.
-    pub(crate) fn check_final(&self) -> Result<(), InvariantViolation> {
-        for &(offset, acknowledged) in &self.acknowledged_offsets {
+    pub(crate) fn check_acked_offsets_and_trims(&self) -> Result<(), InvariantViolation> {
+        for &(offset, acknowledged) in &self.acked_log_and_topic_offsets {
             let batch = self.model.batches_from(offset).first();
             let actual =
                 batch.and_then(|it| Some(it.position.topic_offset()?.plus(offset.0 - it.position.offset.0)));
@@ -339,23 +344,23 @@ impl TopicChecker {
             }
         }
 
-        let DueTrims { index, log_time_ms, trim_target } = self.due_trims;
-        if self.log_first_offset < trim_target {
+        let DueTrims { index, log_time_ms, trim_target_offset } = self.due_trims;
+        if self.log_first_offset < trim_target_offset {
             return violation_error(format!(
-                "the log still starts at {} instead of {trim_target}",
+                "the log still starts at {} instead of {trim_target_offset}",
                 self.log_first_offset
             ));
         }
 
         for (name, topic) in self.topics().filter(|(_, topic)| topic.retention_change_index <= index) {
-            let Some((batch, offset)) = topic.locate_record(*topic.first_offset_bounds.start()) else {
+            let Some((batch, offset)) = topic.locate_record(*topic.allowed_first_offsets.start()) else {
                 continue;
             };
 
             let is_overdue = match topic.retention {
-                TopicRetention::Log => offset < trim_target,
+                TopicRetention::Log => offset < trim_target_offset,
                 TopicRetention::Own { age_ms, .. } => age_ms.is_some_and(|age_ms| {
-                    batch.append_index > topic.retention_change_index
+                    batch.append_entry_index > topic.retention_change_index
                         && batch.log_time_ms + age_ms + age_ms / RETENTION_TOLERANCE_DIVISOR < log_time_ms
                 }),
             };
@@ -374,10 +379,10 @@ impl TopicChecker {
 /// Returns whether a topic exceeds its size limit by more than the tolerance. The tolerance does not hold for batches
 /// that were written before the limit was set.
 fn exceeds_size_limit(topic: &ModelTopic) -> bool {
-    let kept = topic.batches_from(*topic.first_offset_bounds.start());
+    let kept = topic.batches_from(*topic.allowed_first_offsets.start());
     topic.retention.size_limit_bytes().zip(kept.first()).is_some_and(|(limit, oldest)| {
         let tolerance = oldest.stored_bytes().max(limit / RETENTION_TOLERANCE_DIVISOR);
-        oldest.append_index > topic.retention_change_index
+        oldest.append_entry_index > topic.retention_change_index
             && kept.iter().map(ModelBatch::stored_bytes).sum::<u64>() >= limit + tolerance
     })
 }

@@ -28,9 +28,9 @@ pub(super) struct ModelBatch {
     pub(super) position: BatchPosition,
     pub(super) batch: Batch,
     /// The entry that appended the batch.
-    pub(super) append_index: Index,
+    pub(super) append_entry_index: Index,
     /// The entry with the newest copy of the batch.
-    pub(super) newest_copy_index: Index,
+    pub(super) newest_copy_entry_index: Index,
     pub(super) log_time_ms: u64,
     /// The copies that relocations made without the trimmed records, oldest first.
     trimmed_copies: Vec<(BatchPosition, Batch)>,
@@ -38,13 +38,13 @@ pub(super) struct ModelBatch {
 
 impl ModelBatch {
     /// Iterates over the original and its shortened copies, oldest first.
-    pub(super) fn versions(&self) -> impl Iterator<Item = (BatchPosition, &Batch)> {
+    pub(super) fn original_and_trimmed_copies(&self) -> impl Iterator<Item = (BatchPosition, &Batch)> {
         let copies = self.trimmed_copies.iter().map(|(position, batch)| (*position, batch));
         std::iter::once((self.position, &self.batch)).chain(copies)
     }
 
     /// Returns whether a copy has exactly this batch's records from the topic offset `first` on, at their positions.
-    fn is_copied_from(&self, first: Offset, position: BatchPosition, copy: &Batch) -> bool {
+    fn matches_relocated_copy(&self, first: Offset, position: BatchPosition, copy: &Batch) -> bool {
         let skipped = first.0.saturating_sub(self.topic_offsets().start.0);
         let mut expected = BatchPosition { offset: self.position.offset.plus(skipped), ..self.position };
         expected.topic.iter_mut().for_each(|topic| topic.offset = topic.offset.plus(skipped));
@@ -66,7 +66,7 @@ impl ModelBatch {
 
     pub(super) fn stored_bytes(&self) -> u64 {
         let newest = self.trimmed_copies.last().map_or(&self.batch, |(_, batch)| batch);
-        (self.position.prefix_bytes() + newest.bytes().len()) as u64
+        (self.position.encoded_prefix_len() + newest.bytes().len()) as u64
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) struct ModelTopic {
     /// The entry that set the retention.
     pub(super) retention_change_index: Index,
     /// The offsets at which the topic may start.
-    pub(super) first_offset_bounds: RangeInclusive<Offset>,
+    pub(super) allowed_first_offsets: RangeInclusive<Offset>,
     /// All batches, including the trimmed ones.
     pub(super) batches: Vec<ModelBatch>,
 }
@@ -101,8 +101,8 @@ impl ModelTopic {
 
     /// Returns the earliest log time from which the age of a batch may count. For a batch that is older than the
     /// retention, the leader may derive it from a later batch and the wall-clock time between the two.
-    fn age_start_ms(&self, batch: &ModelBatch) -> u64 {
-        if batch.append_index > self.retention_change_index {
+    fn retention_age_start_ms(&self, batch: &ModelBatch) -> u64 {
+        if batch.append_entry_index > self.retention_change_index {
             return batch.log_time_ms;
         }
 
@@ -116,12 +116,12 @@ impl ModelTopic {
     }
 
     fn trim(&mut self, before: Offset) {
-        self.first_offset_bounds =
-            before.max(*self.first_offset_bounds.start())..=before.max(*self.first_offset_bounds.end());
+        self.allowed_first_offsets =
+            before.max(*self.allowed_first_offsets.start())..=before.max(*self.allowed_first_offsets.end());
     }
 
     /// Allows the removal of the batches that the topic does not need to reach its size limit.
-    fn apply_size_limit(&mut self) {
+    fn allow_trim_to_size_limit(&mut self) {
         let Some(limit) = self.retention.size_limit_bytes() else { return };
         let mut bytes = 0;
         let oldest_needed = self.batches.iter().rfind(|batch| {
@@ -129,8 +129,8 @@ impl ModelTopic {
             bytes >= limit
         });
         if let Some(batch) = oldest_needed {
-            self.first_offset_bounds = *self.first_offset_bounds.start()
-                ..=batch.topic_offsets().start.max(*self.first_offset_bounds.end());
+            self.allowed_first_offsets = *self.allowed_first_offsets.start()
+                ..=batch.topic_offsets().start.max(*self.allowed_first_offsets.end());
         }
     }
 }
@@ -142,11 +142,11 @@ pub(super) struct TopicModel {
     pub(super) applied_index: Index,
     pub(super) log_time_ms: u64,
     /// The highest offset up to which a trim of the log was requested.
-    pub(super) trim_target: Offset,
+    pub(super) trim_target_offset: Offset,
     /// The ids of the topics that exist.
-    pub(super) ids: BTreeMap<String, TopicId>,
+    pub(super) topic_id_by_name: BTreeMap<String, TopicId>,
     /// The compares of the transactions that clients have sent, by producer and first sequence number.
-    pub(super) compares: BTreeMap<(ProducerId, Sequence), TopicEndCompare>,
+    pub(super) compare_by_txn: BTreeMap<(ProducerId, Sequence), TopicEndCompare>,
     /// Every topic that ever existed.
     topics: BTreeMap<TopicId, ModelTopic>,
     producer_names: BTreeMap<ProducerId, String>,
@@ -156,11 +156,11 @@ pub(super) struct TopicModel {
 impl TopicModel {
     /// Returns the topic that has this name now.
     pub(super) fn topic(&self, name: &str) -> Option<&ModelTopic> {
-        self.topic_with_id(*self.ids.get(name)?)
+        self.topic_with_id(*self.topic_id_by_name.get(name)?)
     }
 
     pub(super) fn topic_mut(&mut self, name: &str) -> Option<&mut ModelTopic> {
-        self.topics.get_mut(self.ids.get(name)?)
+        self.topics.get_mut(self.topic_id_by_name.get(name)?)
     }
 
     /// Returns the topic with this id, even if it was deleted.
@@ -193,15 +193,17 @@ impl TopicModel {
         for effect in effects {
             match effect.map_err(|error| error.to_string())? {
                 EntryEffect::OpenProducer(open) => {
-                    self.producer_names.insert(open.assignment.id, open.op.name);
+                    self.producer_names.insert(open.leader_assignment.id, open.op.name);
                 }
-                EntryEffect::Append(append) => self.append(append.op.batch, append.assignment)?,
-                EntryEffect::Commit(commit) => self.check_compare(&commit.op)?,
-                EntryEffect::Trim(trim) => self.trim_target = self.trim_target.max(trim.op.before),
+                EntryEffect::Append(append) => self.append(append.op.batch, append.leader_assignment)?,
+                EntryEffect::Commit(commit) => self.check_topic_end_compare(&commit.op)?,
+                EntryEffect::Trim(trim) => {
+                    self.trim_target_offset = self.trim_target_offset.max(trim.op.before);
+                }
                 EntryEffect::ChangeTopic(change) => self.change_topic(&change.op)?,
-                EntryEffect::TrimTopic(trim) => self.apply_retention(&trim.op)?,
+                EntryEffect::TrimTopic(trim) => self.apply_retention_trim(&trim.op)?,
                 EntryEffect::SplitExtent(split) => {
-                    self.existing_topic_mut(&split.op.topic_name)?.apply_size_limit();
+                    self.existing_topic_mut(&split.op.topic_name)?.allow_trim_to_size_limit();
                 }
                 EntryEffect::RelocateRecords(relocate) => self.relocate(relocate.op)?,
                 _ => {}
@@ -212,15 +214,15 @@ impl TopicModel {
 
     fn create_topic(&mut self, name: &str, retention: TopicRetention) {
         let id = TopicId(self.topics.len() as u64 + 1);
-        let first_offset_bounds = Offset(0)..=Offset(0);
+        let allowed_first_offsets = Offset(0)..=Offset(0);
         let topic = ModelTopic {
             id,
             retention,
             retention_change_index: self.applied_index,
-            first_offset_bounds,
+            allowed_first_offsets,
             batches: Vec::new(),
         };
-        self.ids.insert(name.to_owned(), id);
+        self.topic_id_by_name.insert(name.to_owned(), id);
         self.topics.insert(id, topic);
     }
 
@@ -233,14 +235,14 @@ impl TopicModel {
         let appended = ModelBatch {
             position,
             batch,
-            append_index: applied_index,
-            newest_copy_index: applied_index,
+            append_entry_index: applied_index,
+            newest_copy_entry_index: applied_index,
             log_time_ms,
             trimmed_copies: Vec::new(),
         };
 
         if let Some(name) = appended.batch.topic() {
-            if !self.ids.contains_key(name) {
+            if !self.topic_id_by_name.contains_key(name) {
                 self.create_topic(name, TopicRetention::Log);
             }
             let topic = self.existing_topic_mut(name)?;
@@ -250,20 +252,21 @@ impl TopicModel {
                 return Err(format!("a batch of topic {name} is at {found:?} instead of {expected:?}"));
             }
             topic.batches.push(appended.clone());
-            topic.apply_size_limit();
+            topic.allow_trim_to_size_limit();
         }
 
         self.batches.push(appended);
         Ok(())
     }
 
-    fn check_compare(&mut self, commit: &Commit) -> Result<(), String> {
-        let Some((name, operator, given)) = self.compares.remove(&(commit.producer, commit.first_sequence))
+    fn check_topic_end_compare(&mut self, commit: &Commit) -> Result<(), String> {
+        let Some((name, operator, given)) =
+            self.compare_by_txn.remove(&(commit.producer, commit.first_sequence))
         else {
             return Ok(());
         };
         let end = self.topic(name).map(ModelTopic::end_offset).unwrap_or_default();
-        if operator.evaluate(&end, &given) != commit.failed_compare.is_none() {
+        if operator.evaluate(&end, &given) != commit.failed_compare_index.is_none() {
             return Err(format!(
                 "topic {name} ends at {end}, but `{operator:?} {given}` has the wrong result"
             ));
@@ -276,39 +279,39 @@ impl TopicModel {
         ChangeTopicRequest { name, change }: &ChangeTopicRequest,
     ) -> Result<(), String> {
         let index = self.applied_index;
-        let current = self.ids.get(name).copied();
+        let current = self.topic_id_by_name.get(name).copied();
         match *change {
             TopicChange::Create(retention) if current.is_none() => self.create_topic(name, retention),
             TopicChange::SetRetention(id, retention) if current == Some(id) => {
                 let topic = self.existing_topic_mut(name)?;
                 topic.retention = retention;
                 topic.retention_change_index = index;
-                topic.apply_size_limit();
+                topic.allow_trim_to_size_limit();
             }
             TopicChange::Trim(id, before) if current == Some(id) => {
                 self.existing_topic_mut(name)?.trim(before);
             }
-            TopicChange::Delete(id) if current == Some(id) => _ = self.ids.remove(name),
+            TopicChange::Delete(id) if current == Some(id) => _ = self.topic_id_by_name.remove(name),
             _ => return Err(format!("{change:?} is applied to topic {name}, whose id is {current:?}")),
         }
         Ok(())
     }
 
     /// Applies a trim that the leader has initiated. The topic's retention must allow it.
-    fn apply_retention(
+    fn apply_retention_trim(
         &mut self,
         TrimTopic { name, new_first_offset, .. }: &TrimTopic,
     ) -> Result<(), String> {
-        let Self { trim_target, log_time_ms, .. } = *self;
+        let Self { trim_target_offset, log_time_ms, .. } = *self;
         let topic = self.existing_topic_mut(name)?;
         let is_expired = |(batch, log_offset): (&ModelBatch, Offset)| match topic.retention {
-            TopicRetention::Log => log_offset < trim_target,
-            TopicRetention::Own { age_ms, .. } => {
-                age_ms.is_some_and(|age_ms| topic.age_start_ms(batch).saturating_add(age_ms) <= log_time_ms)
-            }
+            TopicRetention::Log => log_offset < trim_target_offset,
+            TopicRetention::Own { age_ms, .. } => age_ms.is_some_and(|age_ms| {
+                topic.retention_age_start_ms(batch).saturating_add(age_ms) <= log_time_ms
+            }),
         };
 
-        if new_first_offset > topic.first_offset_bounds.end()
+        if new_first_offset > topic.allowed_first_offsets.end()
             && !topic.locate_record(Offset(new_first_offset.0 - 1)).is_some_and(is_expired)
         {
             return Err(format!(
@@ -332,8 +335,8 @@ impl TopicModel {
             let batch = Batch::parse(copy.batch).map_err(|error| error.to_string())?;
             let at = topic.batches.partition_point(|it| it.log_offsets().end <= copy.position.offset);
             match topic.batches.get_mut(at) {
-                Some(it) if it.is_copied_from(first_offset, copy.position, &batch) => {
-                    it.newest_copy_index = index;
+                Some(it) if it.matches_relocated_copy(first_offset, copy.position, &batch) => {
+                    it.newest_copy_entry_index = index;
                     if copy.position != it.position {
                         it.trimmed_copies.push((copy.position, batch));
                     }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     checks::invariants::InvariantViolation,
-    consistency_check::{HistoryEvent, session_name},
+    consistency_check::{HistoryEvent, anonymous_producer_name},
 };
 
 impl SimClient {
@@ -25,7 +25,7 @@ impl SimClient {
         event: ClientCoreEvent,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        if self.limit_probe.as_mut().is_some_and(|limits| limits.handle_event(&event)) {
+        if self.size_limit_probe.as_mut().is_some_and(|limits| limits.try_handle_event(&event)) {
             return Ok(());
         }
         let Some(event) = self.handle_topic_event(now, event, recorder)? else { return Ok(()) };
@@ -45,7 +45,7 @@ impl SimClient {
                     recorder.record(&HistoryEvent::NextSequence { id, next: state.next.0 })?;
                 }
                 if self.is_anonymous {
-                    self.name = session_name(id);
+                    self.name = anonymous_producer_name(id);
                 }
                 self.writer = WriterState::Open { key, id, epoch, next, in_flight: 0, next_batch_at: now };
             }
@@ -56,9 +56,9 @@ impl SimClient {
                 }
             }
             ClientCoreEvent::WriteFinished { producer, first, count, outcome } => {
-                let id = self.in_flight_batches.complete(producer, first, count, recorder)?;
-                self.release_in_flight(now, count);
-                self.record_outcome(now, (producer, first, count), outcome, id, recorder)?;
+                let id = self.in_flight_batches.take_attempt_id(producer, first, count, recorder)?;
+                self.decrease_in_flight_records(now, count);
+                self.record_batch_outcome(now, (producer, first, count), outcome, id, recorder)?;
             }
             ClientCoreEvent::CallSucceeded { call, response: Response::Retire(_) | Response::Revoke(()) } => {
                 let name = self.retiring_producers.remove(&call).unwrap_or_default();
@@ -100,7 +100,7 @@ impl SimClient {
     }
 
     /// Records the outcome of a batch, or of a part of a batch. `id` identifies the attempt in the history.
-    fn record_outcome(
+    fn record_batch_outcome(
         &mut self,
         now: MonotonicTime,
         (producer, first, count): (LocalProducerId, Sequence, u32),
@@ -112,15 +112,16 @@ impl SimClient {
             BatchOutcome::Written(AppendResponse {
                 first: offset, topic_offset, duplicate, rest, ..
             }) => {
-                recorder.topics.record_acknowledged(offset, topic_offset);
-                rest.iter()
-                    .for_each(|span| recorder.topics.record_acknowledged(span.offset, span.topic_offset));
+                recorder.topic_checker.record_acked_offsets(offset, topic_offset);
+                rest.iter().for_each(|span| {
+                    recorder.topic_checker.record_acked_offsets(span.offset, span.topic_offset);
+                });
                 recorder.record(&HistoryEvent::Written {
                     id,
                     ranges: offset_ranges(count, offset, &rest),
                     duplicate,
                 })?;
-                self.confirmed_end_sequence = self.confirmed_end_sequence.max(first.plus(count.into()));
+                self.written_end_sequence = self.written_end_sequence.max(first.plus(count.into()));
 
                 let is_new =
                     |started: (LocalProducerId, Sequence)| started.0 == producer && started.1 <= first;
@@ -133,7 +134,7 @@ impl SimClient {
                 let rejection =
                     if let NotAppliedError::Rejected(rejection) = &reason { Some(rejection) } else { None };
                 if let Some(rejection) = rejection.filter(|_| self.is_current_producer(producer)) {
-                    recorder.record_aborted(&self.name, (first, count), rejection)?;
+                    recorder.record_aborted_sequences(&self.name, (first, count), rejection)?;
                 }
                 self.handle_producer_failure(now, rejection);
             }
@@ -151,7 +152,7 @@ impl SimClient {
         matches!(self.writer, WriterState::Open { key, .. } if key == producer)
     }
 
-    fn release_in_flight(&mut self, now: MonotonicTime, count: u32) {
+    fn decrease_in_flight_records(&mut self, now: MonotonicTime, count: u32) {
         if let WriterState::Open { in_flight, next_batch_at: until, .. } = &mut self.writer {
             *in_flight = in_flight.saturating_sub(count.into());
             if !self.is_idle {
@@ -166,9 +167,10 @@ impl SimClient {
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
         let DeliveredBatch { first_offset, batch, records_to_skip, .. } = stored;
-        let session = session_name(batch.producer());
+        let session = anonymous_producer_name(batch.producer());
         let name = self.producer_names.get(&batch.producer()).unwrap_or(&session);
-        let summary = record_content::summarize_batch(name, *first_offset, batch, *records_to_skip)?;
+        let summary =
+            record_content::validate_and_summarize_batch(name, *first_offset, batch, *records_to_skip)?;
         recorder.record(&HistoryEvent::Read { reader: self.reader_id, batch: summary })
     }
 
@@ -176,7 +178,9 @@ impl SimClient {
     /// open.
     fn handle_producer_failure(&mut self, now: MonotonicTime, rejection: Option<&Rejection>) {
         match rejection {
-            Some(Rejection::Fenced { .. }) if self.has_successor => self.writer = WriterState::Retired,
+            Some(Rejection::Fenced { .. }) if self.is_producer_taken_over => {
+                self.writer = WriterState::Retired;
+            }
             Some(Rejection::Fenced { .. } | Rejection::SessionExpired) => self.reopen_producer(now),
             Some(Rejection::Retired) => self.switch_producer_name(now),
             _ => {}

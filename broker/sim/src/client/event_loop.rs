@@ -15,7 +15,7 @@ use crate::{
 
 impl SimWorld {
     /// Runs a client until it is idle.
-    pub(crate) fn wake_client(&mut self, number: usize) -> Result<(), InvariantViolation> {
+    pub(crate) fn run_client_until_idle(&mut self, number: usize) -> Result<(), InvariantViolation> {
         let now = self.now;
         let client = &mut self.clients[number];
         if client.is_frozen(now) {
@@ -54,25 +54,25 @@ impl SimWorld {
         match transmit {
             IoAction::Connect { broker, .. } => {
                 let connection = self.connect(ClientEnd::Client { number, generation }, broker.0);
-                let before = self.clients[number].connections.insert(broker, connection);
+                let before = self.clients[number].connection_id_by_broker.insert(broker, connection);
                 before.into_iter().for_each(|before| self.close_connection(before));
             }
             IoAction::Disconnect { broker } => {
-                let connection = self.clients[number].connections.remove(&broker);
+                let connection = self.clients[number].connection_id_by_broker.remove(&broker);
                 connection.into_iter().for_each(|connection| self.close_connection(connection));
             }
             IoAction::Request { broker, id, context, request } => {
-                if let Some(&connection) = self.clients[number].connections.get(&broker) {
+                if let Some(&connection) = self.clients[number].connection_id_by_broker.get(&broker) {
                     self.send_to_broker(connection, MessageToBroker::Frame(encode(id, &context, &request)));
                 }
             }
             IoAction::Subscribe { broker, id, context, request } => {
-                if let Some(&connection) = self.clients[number].connections.get(&broker) {
+                if let Some(&connection) = self.clients[number].connection_id_by_broker.get(&broker) {
                     self.send_to_broker(connection, MessageToBroker::Frame(encode(id, &context, &request)));
                 }
             }
             IoAction::Unsubscribe { broker, id } => {
-                if let Some(&connection) = self.clients[number].connections.get(&broker) {
+                if let Some(&connection) = self.clients[number].connection_id_by_broker.get(&broker) {
                     self.send_to_broker(connection, MessageToBroker::Unsubscribe(id));
                 }
             }
@@ -87,13 +87,13 @@ impl SimWorld {
     }
 
     /// Returns the client that should get a message, or `None` if it has restarted since the message was sent.
-    fn client_of_generation(&mut self, number: usize, generation: u64) -> Option<&mut SimClient> {
+    fn client_if_same_generation(&mut self, number: usize, generation: u64) -> Option<&mut SimClient> {
         Some(&mut self.clients[number]).filter(|client| client.generation == generation)
     }
 
     pub(crate) fn handle_client_connected(&mut self, number: usize, generation: u64, hello: &ServerHello) {
         let now = self.now;
-        if let Some(client) = self.client_of_generation(number, generation) {
+        if let Some(client) = self.client_if_same_generation(number, generation) {
             client.core.handle_connected(client.local_time(now), hello.broker, hello);
         }
     }
@@ -107,15 +107,15 @@ impl SimWorld {
         response: Response,
     ) {
         let now = self.now;
-        if let Some(client) = self.client_of_generation(number, generation) {
+        if let Some(client) = self.client_if_same_generation(number, generation) {
             client.core.handle_response(client.local_time(now), BrokerId(broker), id, response);
         }
     }
 
     pub(crate) fn handle_client_disconnected(&mut self, number: usize, generation: u64, broker: u64) {
         let now = self.now;
-        if let Some(client) = self.client_of_generation(number, generation) {
-            client.connections.remove(&BrokerId(broker));
+        if let Some(client) = self.client_if_same_generation(number, generation) {
+            client.connection_id_by_broker.remove(&BrokerId(broker));
             client.core.handle_disconnected(client.local_time(now), BrokerId(broker));
         }
     }
@@ -164,11 +164,12 @@ impl SimWorld {
         for_us: u64,
     ) -> Result<(), InvariantViolation> {
         let now = self.now;
-        if !self.clients[number].freeze_for_successor(now, now + for_us) {
+        if !self.clients[number].try_freeze_for_takeover(now, now + for_us) {
             return Ok(());
         }
         let reader = self.clients.len() as u64 + 1;
-        let successor = SimClient::successor_of(&self.clients[number], reader, self.random.next_u64());
+        let successor =
+            SimClient::take_over_producer_of(&self.clients[number], reader, self.random.next_u64());
         self.clients.push(successor);
         self.start_client(self.clients.len() - 1)
     }

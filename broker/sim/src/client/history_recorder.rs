@@ -16,7 +16,7 @@ use sequor_client::core::LocalProducerId;
 use sequor_protocol::{Offset, OffsetSpan, Rejection, Sequence};
 use sequor_state::entry_effects::{EntryDecodeError, EntryEffectIter};
 
-use super::record_content::summarize_batch;
+use super::record_content::validate_and_summarize_batch;
 use crate::{
     checks::{invariants::InvariantViolation, topic_checker::TopicChecker},
     consistency_check::{
@@ -31,7 +31,7 @@ use crate::{
 pub(crate) struct HistoryRecorder {
     checker: HistoryChecker,
     /// Checks the results that concern topics, which a history does not have.
-    pub(crate) topics: TopicChecker,
+    pub(crate) topic_checker: TopicChecker,
     last_id: u64,
     /// Number of batches that the client library has split.
     split_batch_count: u64,
@@ -55,7 +55,7 @@ impl HistoryRecorder {
 
     /// If a batch was rejected because some of its sequence numbers are aborted, records those sequence numbers as
     /// aborted.
-    pub(crate) fn record_aborted(
+    pub(crate) fn record_aborted_sequences(
         &mut self,
         producer: &str,
         batch: (Sequence, u32),
@@ -71,7 +71,7 @@ impl HistoryRecorder {
     }
 
     /// Runs the final check. All brokers must be quiescent.
-    pub(crate) fn finish(
+    pub(crate) fn verify_history(
         mut self,
         cores: &[&BrokerCore],
         archive: &[Bytes],
@@ -82,15 +82,15 @@ impl HistoryRecorder {
         }
         self.record(&HistoryEvent::Started { brokers: cores.len() as u64 })?;
         for core in cores {
-            self.record_log(core, archive, coverage)?;
+            self.record_broker_log(core, archive, coverage)?;
         }
-        self.topics.check_final()?;
-        let verdict = self.checker.finish();
+        self.topic_checker.check_acked_offsets_and_trims()?;
+        let verdict = self.checker.run_final_checks();
         verdict.violations.first().map_or(Ok(verdict.stats), |violation| Err(violation.into()))
     }
 
     /// Reads the log of a broker, and records its effects.
-    fn record_log(
+    fn record_broker_log(
         &mut self,
         core: &BrokerCore,
         archive: &[Bytes],
@@ -103,9 +103,9 @@ impl HistoryRecorder {
             for effect in EntryEffectIter::from_entry_data(data?).map_err(unreadable)? {
                 let effect = effect.map_err(unreadable)?;
                 coverage.record_effect(&effect);
-                for mut event in converter
-                    .convert(&effect, |name, offset, batch| summarize_batch(name, offset, batch, 0))?
-                {
+                for mut event in converter.convert_effect(&effect, |name, offset, batch| {
+                    validate_and_summarize_batch(name, offset, batch, 0)
+                })? {
                     if let HistoryEvent::Keys(KvHistoryEvent::LogRevision { write, .. }) = &mut event {
                         // Keys outside the prefix belong to no request in the history (`client/large_requests.rs`).
                         write.retain(|(key, _)| key.starts_with(KEYS_PREFIX));
@@ -167,7 +167,7 @@ impl InFlightBatches {
     ///
     /// # Errors
     /// Returns a violation if no such batch was sent.
-    pub(crate) fn complete(
+    pub(crate) fn take_attempt_id(
         &mut self,
         producer: LocalProducerId,
         first: Sequence,
@@ -181,15 +181,15 @@ impl InFlightBatches {
         };
         let (&(owner, begin), _) = self.0.range(..=(producer, first)).next_back().ok_or_else(not_sent)?;
         if owner == producer && begin < first {
-            self.split(producer, begin, first.0 - begin.0, recorder)?;
+            self.split_attempt(producer, begin, first.0 - begin.0, recorder)?;
         }
-        self.split(producer, first, count.into(), recorder)?;
+        self.split_attempt(producer, first, count.into(), recorder)?;
         let whole = self.0.remove(&(producer, first)).filter(|attempt| attempt.record_count == count);
         whole.map(|attempt| attempt.id).ok_or_else(not_sent)
     }
 
     /// Splits an attempt after `keep` records, if it has more.
-    fn split(
+    fn split_attempt(
         &mut self,
         producer: LocalProducerId,
         first: Sequence,
@@ -228,7 +228,7 @@ mod tests {
     fn sequence_numbers_rejected_as_aborted_must_stay_aborted() {
         let mut recorder = HistoryRecorder::default();
         let rejection = Rejection::Aborted { first: Sequence(2), end: Sequence(9) };
-        recorder.record_aborted("a", (Sequence(0), 4), &rejection).unwrap();
+        recorder.record_aborted_sequences("a", (Sequence(0), 4), &rejection).unwrap();
         let event = HistoryEvent::SequenceUnused { id: 1, sequence: 3 };
         recorder.record(&HistoryEvent::SequenceQuery { id: 1, producer: "a".into() }).unwrap();
         assert!(recorder.record(&event).is_err(), "3 was reported as aborted before");
@@ -251,13 +251,13 @@ mod tests {
         // The outcome of the middle part arrives first, so the attempt is split in three.
         let outcomes = [(2, 3), (0, 2), (5, 1)];
         for (first, count) in outcomes {
-            let id = sent.complete(key, Sequence(first), count, &mut recorder).unwrap();
+            let id = sent.take_attempt_id(key, Sequence(first), count, &mut recorder).unwrap();
             let ranges = vec![OffsetRange { offset: 10 + first, count }];
             recorder.record(&HistoryEvent::Written { id, ranges, duplicate: false }).unwrap();
         }
 
         assert!(
-            sent.complete(key, Sequence(5), 1, &mut recorder).is_err(),
+            sent.take_attempt_id(key, Sequence(5), 1, &mut recorder).is_err(),
             "the attempt already has an outcome"
         );
 

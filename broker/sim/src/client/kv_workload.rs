@@ -30,8 +30,8 @@ use super::{
 use crate::{
     checks::invariants::InvariantViolation,
     consistency_check::{
-        FENCED_KEY, HistoryEvent, KEYS_PREFIX, KvHistoryEvent, KvHistoryRequest, OffsetRange, session_name,
-        to_key_value_pair,
+        FENCED_KEY, HistoryEvent, KEYS_PREFIX, KvHistoryEvent, KvHistoryRequest, OffsetRange,
+        anonymous_producer_name, to_key_value_pair,
     },
 };
 
@@ -59,7 +59,7 @@ const IN_FLIGHT_MAX: usize = 4;
 /// The state of a client's key-value workload.
 #[derive(Debug, Default)]
 pub(super) struct KvWorkload {
-    session: SessionState,
+    session_state: SessionState,
     /// All sessions of the client. Events for abandoned sessions may still arrive.
     pub(super) sessions: BTreeSet<LocalProducerId>,
     /// Transactions without an outcome, by their first sequence number.
@@ -67,15 +67,15 @@ pub(super) struct KvWorkload {
     /// The pending reads, and the pending transactions that use an idempotency key instead of the session.
     pending_calls: BTreeMap<CallId, PendingRequest>,
     /// The client's watch, and its id in the history.
-    watch: Option<(LocalSubscriptionId, u64)>,
+    watch_and_history_id: Option<(LocalSubscriptionId, u64)>,
     /// The last values of the keys that the client has seen.
-    pub(super) last_values: BTreeMap<String, String>,
+    pub(super) last_seen_values: BTreeMap<String, String>,
     /// The newest revision that the client has observed.
-    newest_revision: u64,
+    max_seen_revision: u64,
     /// The newest revision that the client has observed since its last restart.
-    newest_revision_since_restart: u64,
+    max_seen_revision_since_restart: u64,
     /// The client's watch has delivered all changes up to this revision.
-    watched_revision: u64,
+    watch_delivered_revision: u64,
     next_request_at: MonotonicTime,
     /// The client has sent a write after the last fault.
     wrote_after_faults: bool,
@@ -112,12 +112,12 @@ impl KvWorkload {
         self.wrote_after_faults
             && self.in_flight_txns.is_empty()
             && self.pending_calls.is_empty()
-            && self.watched_revision == newest.0
+            && self.watch_delivered_revision == newest.0
     }
 
     /// Resets the workload when the client restarts. Keeps only the newest observed revision.
     pub(super) fn reset(&mut self, now: MonotonicTime) {
-        *self = Self { next_request_at: now, newest_revision: self.newest_revision, ..Self::default() };
+        *self = Self { next_request_at: now, max_seen_revision: self.max_seen_revision, ..Self::default() };
     }
 
     /// Makes the client write once more, because the fault phase is over.
@@ -128,7 +128,7 @@ impl KvWorkload {
 
     /// Returns the session and its next sequence number, if it is open.
     pub(super) fn current_session(&self) -> Option<(LocalProducerId, ProducerId, Sequence)> {
-        let SessionState::Open { key, id, next } = self.session else { return None };
+        let SessionState::Open { key, id, next } = self.session_state else { return None };
         Some((key, id, next))
     }
 
@@ -137,28 +137,28 @@ impl KvWorkload {
     }
 
     fn is_current_session(&self, producer: LocalProducerId) -> bool {
-        match self.session {
+        match self.session_state {
             SessionState::Closed => false,
             SessionState::Opening(key) | SessionState::Open { key, .. } => key == producer,
         }
     }
 
     fn observe_revision(&mut self, revision: u64) {
-        self.newest_revision = self.newest_revision.max(revision);
-        self.newest_revision_since_restart = self.newest_revision_since_restart.max(revision);
+        self.max_seen_revision = self.max_seen_revision.max(revision);
+        self.max_seen_revision_since_restart = self.max_seen_revision_since_restart.max(revision);
     }
 
     fn observe_value(&mut self, key: &str, value: Option<&str>) {
         match value {
-            Some(value) => _ = self.last_values.insert(key.to_owned(), value.to_owned()),
-            None => _ = self.last_values.remove(key),
+            Some(value) => _ = self.last_seen_values.insert(key.to_owned(), value.to_owned()),
+            None => _ = self.last_seen_values.remove(key),
         }
     }
 
     pub(super) fn random_recent_revision(&self, random: &mut ChaCha8Rng) -> u64 {
         random_in_range(
             random,
-            (self.newest_revision.saturating_sub(REVISIONS_BACK_MAX).max(1), self.newest_revision.max(1)),
+            (self.max_seen_revision.saturating_sub(REVISIONS_BACK_MAX).max(1), self.max_seen_revision.max(1)),
         )
     }
 }
@@ -170,7 +170,7 @@ impl SimClient {
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
     ) -> Result<MonotonicTime, InvariantViolation> {
-        if self.kv_workload.watch.is_none() {
+        if self.kv_workload.watch_and_history_id.is_none() {
             self.start_watch(now, None, recorder)?;
         }
         if self.kv_workload.next_request_at > now {
@@ -179,14 +179,18 @@ impl SimClient {
 
         let is_full =
             self.kv_workload.in_flight_txns.len() + self.kv_workload.pending_calls.len() >= IN_FLIGHT_MAX;
-        match self.kv_workload.session {
+        match self.kv_workload.session_state {
             SessionState::Closed => {
                 let ttl = Duration::from_micros(random_in_range(&mut self.random, TTL_US));
                 let deadline = self.random_deadline(now, TIMEOUT_US);
-                let key =
-                    self.core.open_session(self.local_time(now), ttl, ProducerOptions::default(), deadline);
+                let key = self.core.open_anonymous_producer(
+                    self.local_time(now),
+                    ttl,
+                    ProducerOptions::default(),
+                    deadline,
+                );
                 self.kv_workload.sessions.insert(key);
-                self.kv_workload.session = SessionState::Opening(key);
+                self.kv_workload.session_state = SessionState::Opening(key);
                 Ok(NEVER)
             }
             SessionState::Open { .. }
@@ -224,7 +228,7 @@ impl SimClient {
                     let from = self.kv_workload.random_recent_revision(&mut self.random) + 1;
                     self.start_watch(now, Some(from), recorder)?;
                 } else if draw < 1000 - RETAINS_PER_MILLE || self.has_fault_phase_ended {
-                    self.transact(now, recorder)?;
+                    self.send_next_txn(now, recorder)?;
                 } else {
                     let history_ms = Some(random_in_range(&mut self.random, HISTORY_MS));
                     let deadline = self.random_deadline(now, TIMEOUT_US);
@@ -246,7 +250,7 @@ impl SimClient {
         from: Option<u64>,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        if let Some((subscription, _)) = self.kv_workload.watch.take() {
+        if let Some((subscription, _)) = self.kv_workload.watch_and_history_id.take() {
             self.core.unsubscribe(subscription);
         }
 
@@ -254,8 +258,8 @@ impl SimClient {
         let watch = from.map_or(watch.clone().with_snapshot(), |from| watch.since(Revision(from)));
         let subscription = self.core.watch(self.local_time(now), watch);
         let watcher = recorder.next_id();
-        self.kv_workload.watch = Some((subscription, watcher));
-        self.kv_workload.watched_revision = from.map_or(0, |from| from - 1);
+        self.kv_workload.watch_and_history_id = Some((subscription, watcher));
+        self.kv_workload.watch_delivered_revision = from.map_or(0, |from| from - 1);
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::WatchStarted { watcher, from }))
     }
 
@@ -277,7 +281,7 @@ impl SimClient {
         let call =
             self.core.call_to(self.local_time(now), target, RangeRequest { query, history: false }, deadline);
         let min_revision = (target == TargetBroker::Any { stale: true })
-            .then_some(self.kv_workload.newest_revision_since_restart);
+            .then_some(self.kv_workload.max_seen_revision_since_restart);
         let request = KvHistoryRequest { min_revision, ..KvHistoryRequest::read_all(at) };
         let id = recorder.next_id();
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Request { id, request: request.clone() }))?;
@@ -285,19 +289,21 @@ impl SimClient {
         Ok(())
     }
 
-    fn transact(
+    fn send_next_txn(
         &mut self,
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
-        let SessionState::Open { key, id: producer, next } = self.kv_workload.session else { return Ok(()) };
+        let SessionState::Open { key, id: producer, next } = self.kv_workload.session_state else {
+            return Ok(());
+        };
         let id = recorder.next_id();
         let TxnPlan { request, fence_op, appends_record } = self.plan_txn(now, id, producer);
-        let ops = fence_op.into_iter().chain(self.large_ops());
+        let ops = fence_op.into_iter().chain(self.txn_padding_ops());
         let mut transaction = ops.fold(request.to_transaction(), Transaction::then);
 
         // The first sequence number belongs to the transaction itself.
-        let name = session_name(producer);
+        let name = anonymous_producer_name(producer);
         let sequence = next.plus(1);
         let append_attempt_id = appends_record.then(|| record_content::record(&name, sequence));
         if let Some(append_attempt_id) = &append_attempt_id {
@@ -306,7 +312,7 @@ impl SimClient {
 
         if !appends_record && chance_per_mille(&mut self.random, IDEMPOTENCY_KEY_PER_MILLE) {
             let deadline = self.random_deadline(now, TIMEOUT_US);
-            let call = self.core.transact_once(self.local_time(now), transaction, deadline);
+            let call = self.core.transact_idempotent(self.local_time(now), transaction, deadline);
             self.kv_workload.wrote_after_faults = self.has_fault_phase_ended;
             recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Request { id, request: request.clone() }))?;
             self.kv_workload
@@ -315,7 +321,7 @@ impl SimClient {
             return Ok(());
         }
 
-        if !self.transact_in_session(now, transaction) {
+        if !self.try_send_session_txn(now, transaction) {
             return Ok(());
         }
 
@@ -337,8 +343,8 @@ impl SimClient {
     }
 
     /// Sends a transaction with the next sequence numbers of the session. Returns `false` if the session has ended.
-    pub(super) fn transact_in_session(&mut self, now: MonotonicTime, transaction: Transaction) -> bool {
-        let SessionState::Open { key, id, next } = self.kv_workload.session else { return false };
+    pub(super) fn try_send_session_txn(&mut self, now: MonotonicTime, transaction: Transaction) -> bool {
+        let SessionState::Open { key, id, next } = self.kv_workload.session_state else { return false };
         let sequence_count = transaction.sequence_count();
         let deadline = self.random_deadline(now, TIMEOUT_US);
         let Ok(first) = self.core.transact(self.local_time(now), key, transaction, deadline) else {
@@ -347,21 +353,22 @@ impl SimClient {
         };
 
         assert_eq!(first, next, "the library assigns sequence numbers without gaps");
-        self.kv_workload.session = SessionState::Open { key, id, next: next.plus(sequence_count.into()) };
+        self.kv_workload.session_state =
+            SessionState::Open { key, id, next: next.plus(sequence_count.into()) };
         true
     }
 
     /// Abandons the session, and opens a new one after a pause. The outcomes of its transactions in flight stay
     /// unknown.
     fn reopen_kv_session(&mut self, now: MonotonicTime) {
-        if let SessionState::Opening(key) | SessionState::Open { key, .. } = self.kv_workload.session {
+        if let SessionState::Opening(key) | SessionState::Open { key, .. } = self.kv_workload.session_state {
             self.core.close_producer(key);
         }
 
         let lease = std::mem::take(&mut self.kv_workload.lock_state).lease_session();
         lease.into_iter().for_each(|lease| self.core.close_producer(lease));
-        self.kv_workload.session = SessionState::Closed;
-        self.kv_workload.fencing_tokens.drain(..).for_each(|token| self.core.remove_token(token));
+        self.kv_workload.session_state = SessionState::Closed;
+        self.kv_workload.fencing_tokens.drain(..).for_each(|token| self.core.remove_fencing_token(token));
         self.kv_workload.in_flight_txns.clear();
         self.kv_workload.wrote_after_faults = false;
         self.kv_workload.next_request_at = now + random_in_range(&mut self.random, REOPEN_DELAY_US);
@@ -383,7 +390,7 @@ impl SimClient {
         match event {
             ClientCoreEvent::Opened { producer, state } if self.kv_workload.owns_session(producer) => {
                 if self.kv_workload.is_current_session(producer) {
-                    self.kv_workload.session =
+                    self.kv_workload.session_state =
                         SessionState::Open { key: producer, id: state.id, next: state.next };
                 } else if self.kv_workload.lock_state.lease_session() == Some(producer) {
                     self.kv_workload.lock_state = LockState::Leased(producer, state.id);
@@ -420,7 +427,8 @@ impl SimClient {
             ClientCoreEvent::CallUnknown { call, .. }
                 if self.kv_workload.pending_calls.remove(&call).is_some() => {}
             ClientCoreEvent::Changes { subscription, changes } => {
-                if let Some((_, watcher)) = self.kv_workload.watch.filter(|(watch, _)| *watch == subscription)
+                if let Some((_, watcher)) =
+                    self.kv_workload.watch_and_history_id.filter(|(watch, _)| *watch == subscription)
                 {
                     self.on_watch_changes(watcher, changes, recorder)?;
                 }
@@ -469,7 +477,9 @@ impl SimClient {
                 let scope = FenceScope::Prefix(
                     if request.acquires_lock() { FENCED_KEY } else { SOMETIMES_FENCED_KEY }.into(),
                 );
-                self.core.add_token(*token, vec![scope]).expect("only tokens without scopes are limited");
+                self.core
+                    .add_fencing_token(*token, vec![scope])
+                    .expect("only tokens without scopes are limited");
                 self.kv_workload.fencing_tokens.push(*token);
             }
         }
@@ -533,7 +543,7 @@ impl SimClient {
         }
 
         let Some(Revision(revision)) = changes.until else { return Ok(()) };
-        self.kv_workload.watched_revision = revision;
+        self.kv_workload.watch_delivered_revision = revision;
         self.kv_workload.observe_revision(revision);
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::WatchProgress { watcher, revision }))
     }

@@ -26,7 +26,7 @@ const VALUE_BYTES: (u64, u64) = (1, 500_000);
 
 impl SimClient {
     /// Returns extra ops that make a transaction large. Usually returns none.
-    pub(super) fn large_ops(&mut self) -> Vec<Op> {
+    pub(super) fn txn_padding_ops(&mut self) -> Vec<Op> {
         if !self.wants_large_request() {
             return Vec::new();
         }

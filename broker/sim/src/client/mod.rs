@@ -98,10 +98,10 @@ pub(super) struct SimClient {
     pub(super) core: ClientCore,
     /// Number of restarts so far. Messages to an earlier generation do not reach a later one.
     pub(super) generation: u64,
-    pub(super) connections: BTreeMap<BrokerId, u64>,
+    pub(super) connection_id_by_broker: BTreeMap<BrokerId, u64>,
     writer: WriterState,
     /// All records of the producer before this sequence number are known to be written.
-    confirmed_end_sequence: Sequence,
+    written_end_sequence: Sequence,
     has_short_timeout: bool,
     /// Whether the client is an anonymous producer, which writes in sessions.
     is_anonymous: bool,
@@ -109,7 +109,7 @@ pub(super) struct SimClient {
     /// Whether the client also sends expensive requests.
     pub(super) sends_large_requests: bool,
     /// Present if the client also sends requests at the limits.
-    limit_probe: Option<LimitProbe>,
+    size_limit_probe: Option<LimitProbe>,
     /// The producers that the client is retiring.
     retiring_producers: BTreeMap<CallId, String>,
     /// The batches that are in flight.
@@ -126,7 +126,7 @@ pub(super) struct SimClient {
     pub(super) frozen_until: MonotonicTime,
     pub(super) wake_at: Option<MonotonicTime>,
     /// Whether another client has taken over the producer. This client then stops once it is fenced.
-    has_successor: bool,
+    is_producer_taken_over: bool,
     /// Whether the fault phase has ended. The client then completes its pending requests, writes one more batch, and
     /// stops.
     has_fault_phase_ended: bool,
@@ -192,7 +192,7 @@ impl SimClient {
     }
 
     /// Creates a client that takes over the producer of `client`.
-    pub(super) fn successor_of(client: &Self, reader: u64, seed: u64) -> Self {
+    pub(super) fn take_over_producer_of(client: &Self, reader: u64, seed: u64) -> Self {
         let Self { is_anonymous, sends_large_requests, .. } = *client;
         Self {
             is_anonymous,
@@ -211,14 +211,14 @@ impl SimClient {
             clock,
             core: session,
             generation: 0,
-            connections: BTreeMap::new(),
+            connection_id_by_broker: BTreeMap::new(),
             writer: WriterState::Closed { reopen_at: MonotonicTime(0) },
-            confirmed_end_sequence: Sequence(0),
+            written_end_sequence: Sequence(0),
             has_short_timeout: chance_per_mille(&mut random, 300),
             is_anonymous: false,
             is_idle: false,
             sends_large_requests: false,
-            limit_probe: None,
+            size_limit_probe: None,
             retiring_producers: BTreeMap::new(),
             in_flight_batches: InFlightBatches::default(),
             queries: PendingQueries::default(),
@@ -230,7 +230,7 @@ impl SimClient {
             producer_names: BTreeMap::new(),
             frozen_until: MonotonicTime(0),
             wake_at: None,
-            has_successor: false,
+            is_producer_taken_over: false,
             has_fault_phase_ended: false,
             last_batch_after_faults: None,
             has_written_after_faults: false,
@@ -256,10 +256,10 @@ impl SimClient {
         self.queries.clear();
         self.kv_workload.reset(now);
         self.topic_workload = TopicWorkload::default();
-        self.limit_probe.iter_mut().for_each(LimitProbe::clear_calls);
+        self.size_limit_probe.iter_mut().for_each(LimitProbe::clear_pending_calls);
         self.generation += 1;
         self.reader_id += 1;
-        self.connections.clear();
+        self.connection_id_by_broker.clear();
         self.producer_names.clear();
         if !matches!(self.writer, WriterState::Retired) {
             self.writer = WriterState::Closed { reopen_at: now };
@@ -269,11 +269,11 @@ impl SimClient {
 
     /// Freezes the client for a while, as with SIGSTOP, and marks that it has a successor. Returns `false` if it is
     /// already frozen or has one.
-    pub(super) fn freeze_for_successor(&mut self, now: MonotonicTime, until: MonotonicTime) -> bool {
-        if !self.can_get_successor(now) {
+    pub(super) fn try_freeze_for_takeover(&mut self, now: MonotonicTime, until: MonotonicTime) -> bool {
+        if !self.can_be_taken_over(now) {
             return false;
         }
-        self.has_successor = true;
+        self.is_producer_taken_over = true;
         self.freeze(now, until);
         true
     }
@@ -290,7 +290,7 @@ impl SimClient {
     }
 
     /// Notifies the client that the faults are over.
-    pub(super) fn end_faults(&mut self, now: MonotonicTime) {
+    pub(super) fn end_fault_phase(&mut self, now: MonotonicTime) {
         self.has_fault_phase_ended = true;
         self.frozen_until = MonotonicTime(0);
         if let WriterState::Open { next_batch_at: until, .. } | WriterState::Closed { reopen_at: until } =
@@ -307,8 +307,8 @@ impl SimClient {
     }
 
     /// Returns whether the client can be frozen and replaced by a successor.
-    pub(super) fn can_get_successor(&self, now: MonotonicTime) -> bool {
-        !self.is_frozen(now) && !self.has_successor
+    pub(super) fn can_be_taken_over(&self, now: MonotonicTime) -> bool {
+        !self.is_frozen(now) && !self.is_producer_taken_over
     }
 
     /// Returns the time on the client's clock.
@@ -339,7 +339,7 @@ impl SimClient {
         written
             && self.core.subscription_position(self.subscription) == Some(end)
             && self.kv_workload.is_done(newest)
-            && self.topic_workload.is_done(topics)
+            && self.topic_workload.is_reader_caught_up(topics)
     }
 
     /// Returns whether a batch that the client started after the faults ended has been written.
@@ -379,7 +379,7 @@ impl SimClient {
                 Ok(NEVER)
             }
             WriterState::Open { next_batch_at: until, .. } if until <= now => {
-                self.maybe_send_query(now, recorder)?;
+                self.maybe_query_offset_or_sequence(now, recorder)?;
                 self.append_batch(now, recorder)
             }
             WriterState::Closed { reopen_at: until } | WriterState::Open { next_batch_at: until, .. } => {
@@ -398,9 +398,12 @@ impl SimClient {
         if self.is_anonymous {
             let ttl = Duration::from_micros(random_in_range(&mut self.random, TTL_US));
             let acks = if chance_per_mille(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
-            let options =
-                ProducerOptions { acks, in_flight_batches: IN_FLIGHT_BATCHES, ..ProducerOptions::default() };
-            let key = self.core.open_session(self.local_time(now), ttl, options, deadline);
+            let options = ProducerOptions {
+                acks,
+                in_flight_batches_max: IN_FLIGHT_BATCHES,
+                ..ProducerOptions::default()
+            };
+            let key = self.core.open_anonymous_producer(self.local_time(now), ttl, options, deadline);
             self.writer = WriterState::Opening { key, from: None, query_id: None };
             return Ok(());
         }
@@ -410,14 +413,14 @@ impl SimClient {
         } else {
             SequenceMode::External
         };
-        let confirmed = self.confirmed_end_sequence.0;
+        let confirmed = self.written_end_sequence.0;
         let again = (confirmed.saturating_sub(RESENT_MAX), confirmed);
         let from = chance_per_mille(&mut self.random, 400)
             .then(|| Sequence(random_in_range(&mut self.random, again)));
         let acks = if chance_per_mille(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
-        let in_flight_batches =
+        let in_flight_batches_max =
             if self.imports_bulk_data() { IMPORT_IN_FLIGHT_BATCHES } else { IN_FLIGHT_BATCHES };
-        let options = ProducerOptions { first_sequence: from, sequence_mode, acks, in_flight_batches };
+        let options = ProducerOptions { first_sequence: from, sequence_mode, acks, in_flight_batches_max };
         let key = self.core.open_producer(self.local_time(now), &self.name, options, deadline);
         let id = recorder.next_id();
         self.writer = WriterState::Opening { key, from, query_id: Some(id) };
@@ -505,7 +508,7 @@ impl SimClient {
     }
 
     /// Occasionally queries the end offset, or the outcome of a sequence number.
-    fn maybe_send_query(
+    fn maybe_query_offset_or_sequence(
         &mut self,
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
@@ -524,8 +527,8 @@ impl SimClient {
         };
 
         if chance_per_mille(&mut self.random, 500) {
-            let call = self.core.call_to(self.local_time(now), target, GetEndRequest::now(), deadline);
-            self.queries.record_end_query(call, recorder)
+            let call = self.core.call_to(self.local_time(now), target, GetEndRequest::current(), deadline);
+            self.queries.record_end_offset_query(call, recorder)
         } else {
             let sequence = Sequence(random_in_range(&mut self.random, (0, next.0 + 3)));
             let resolve = ResolveRequest { producer: id, epoch, sequence, abort: false };
@@ -548,7 +551,7 @@ impl SimClient {
         if !self.is_anonymous {
             self.name.push('+');
         }
-        self.confirmed_end_sequence = Sequence(0);
+        self.written_end_sequence = Sequence(0);
         self.reopen_producer(now);
     }
 
@@ -582,8 +585,8 @@ fn start_core(
 ) -> (ClientCore, LocalSubscriptionId) {
     let member = |&id| Member { id: BrokerId(id), address: format!("broker-{id}:7400") };
     let config = Config {
-        connect_timeout: Duration::from_millis(500),
-        response_timeout: Duration::from_millis(700),
+        connect_timeout_min: Duration::from_millis(500),
+        response_timeout_min: Duration::from_millis(700),
         ..Config::new(CLUSTER, brokers.iter().map(member).collect())
     };
     let now = MonotonicInstant(now.0);

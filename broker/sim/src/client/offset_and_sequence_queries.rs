@@ -14,24 +14,24 @@ const QUERIES_MAX: usize = 4;
 /// The queries in flight, each with its id in the history.
 #[derive(Debug, Default)]
 pub(crate) struct PendingQueries {
-    end_offset_queries: BTreeMap<CallId, u64>,
+    end_offset_query_ids: BTreeMap<CallId, u64>,
     sequence_queries: BTreeMap<CallId, (u64, String, Sequence)>,
 }
 
 impl PendingQueries {
     /// Returns whether the client may send another query.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.end_offset_queries.len() + self.sequence_queries.len() < QUERIES_MAX
+        self.end_offset_query_ids.len() + self.sequence_queries.len() < QUERIES_MAX
     }
 
     /// Records a query for the end offset of the log.
-    pub(crate) fn record_end_query(
+    pub(crate) fn record_end_offset_query(
         &mut self,
         call: CallId,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
         let id = recorder.next_id();
-        self.end_offset_queries.insert(call, id);
+        self.end_offset_query_ids.insert(call, id);
         recorder.record(&HistoryEvent::EndQuery { id })
     }
 
@@ -57,7 +57,7 @@ impl PendingQueries {
     ) -> Result<(), InvariantViolation> {
         match event {
             ClientCoreEvent::CallSucceeded { call, response: Response::GetEnd(end) } => {
-                match self.end_offset_queries.remove(call) {
+                match self.end_offset_query_ids.remove(call) {
                     Some(id) => recorder.record(&HistoryEvent::EndResponse { id, end: end.end.0 }),
                     None => Ok(()),
                 }
@@ -77,7 +77,7 @@ impl PendingQueries {
                 })
             }
             ClientCoreEvent::CallUnknown { call, .. } | ClientCoreEvent::CallFailed { call, .. } => {
-                self.end_offset_queries.remove(call);
+                self.end_offset_query_ids.remove(call);
                 self.sequence_queries.remove(call);
                 Ok(())
             }

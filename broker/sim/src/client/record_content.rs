@@ -33,7 +33,7 @@ pub(crate) fn record(producer: &str, sequence: Sequence) -> Record {
     let topic = topic(producer, sequence).map(Into::into);
     let sequence = content_seed(producer, sequence);
     let value =
-        || (format!("{producer}/{sequence}/") + &".".repeat(padding_bytes(producer, sequence))).into();
+        || (format!("{producer}/{sequence}/") + &".".repeat(value_padding_len(producer, sequence))).into();
     Record {
         timestamp: timestamp(sequence),
         key: has_key(sequence).then(|| Bytes::copy_from_slice(&key(sequence))),
@@ -83,7 +83,7 @@ fn header() -> Header {
 }
 
 /// Returns the length of the padding. It varies, so that the sizes of batches and blocks vary too.
-fn padding_bytes(producer: &str, sequence: Sequence) -> usize {
+fn value_padding_len(producer: &str, sequence: Sequence) -> usize {
     let bulk = if producer.starts_with(BULK_RECORDS_PREFIX) { BULK_PADDING_BYTES } else { 0 };
     bulk + usize::try_from((sequence.0.wrapping_mul(2_654_435_761) >> 7) % 90).expect("below 90")
 }
@@ -99,7 +99,7 @@ pub(crate) fn digest(producer: &str, sequence: Sequence, record: &Record) -> Rec
 ///
 /// # Errors
 /// Fails if a record differs from what its producer sent.
-pub(crate) fn summarize_batch(
+pub(crate) fn validate_and_summarize_batch(
     producer: &str,
     base: Offset,
     batch: &Batch,
@@ -153,7 +153,7 @@ fn is_expected_value(value: &[u8], producer: &str, sequence: Sequence) -> bool {
         let is_plain = number == b"0" || number.first().is_some_and(|digit| (b'1'..=b'9').contains(digit));
         let number: u64 = std::str::from_utf8(number).ok()?.parse().ok()?;
         let is_padded =
-            dots.len() == padding_bytes(producer, sequence) && dots.iter().all(|dot| *dot == b'.');
+            dots.len() == value_padding_len(producer, sequence) && dots.iter().all(|dot| *dot == b'.');
         Some(is_plain && number == sequence.0 && is_padded)
     };
     matches().unwrap_or(false)

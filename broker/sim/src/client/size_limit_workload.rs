@@ -31,7 +31,7 @@ pub(super) struct LimitProbe {
 
 impl LimitProbe {
     /// Handles the outcome of one of the probe's calls. Returns `false` for all other events.
-    pub(super) fn handle_event(&mut self, event: &ClientCoreEvent) -> bool {
+    pub(super) fn try_handle_event(&mut self, event: &ClientCoreEvent) -> bool {
         match event {
             ClientCoreEvent::CallSucceeded { call, response } if self.pending_calls.remove(call) => {
                 self.generator.record_response(response);
@@ -45,15 +45,15 @@ impl LimitProbe {
     }
 
     /// Drops the pending calls, because a restarted client reuses call ids.
-    pub(super) fn clear_calls(&mut self) {
+    pub(super) fn clear_pending_calls(&mut self) {
         self.pending_calls.clear();
     }
 }
 
 impl SimClient {
     /// Enables requests at the size limits for this client.
-    pub(in super::super) fn enable_limit_probe(&mut self) {
-        self.limit_probe = Some(LimitProbe {
+    pub(in super::super) fn enable_size_limit_probe(&mut self) {
+        self.size_limit_probe = Some(LimitProbe {
             generator: RequestGenerator::new(BURST_MAX),
             pending_calls: BTreeSet::new(),
             next_burst_at: MonotonicTime(0),
@@ -62,7 +62,9 @@ impl SimClient {
 
     /// Sends the next burst if it is due. Returns the time of the following burst.
     pub(super) fn send_requests_at_limits(&mut self, now: MonotonicTime) -> MonotonicTime {
-        let Some(mut probe) = self.limit_probe.take_if(|_| !self.has_fault_phase_ended) else { return NEVER };
+        let Some(mut probe) = self.size_limit_probe.take_if(|_| !self.has_fault_phase_ended) else {
+            return NEVER;
+        };
         if probe.next_burst_at <= now {
             probe.next_burst_at = now + random_in_range(&mut self.random, PAUSE_US);
             let mut bytes = [0; DRAW_BYTES];
@@ -78,13 +80,13 @@ impl SimClient {
                 let deadline = self.random_deadline(now, TIMEOUT_US);
                 probe.pending_calls.insert(match input {
                     GeneratedRequest::Transaction(transaction) => {
-                        self.core.transact_once(time, transaction, deadline)
+                        self.core.transact_idempotent(time, transaction, deadline)
                     }
                     GeneratedRequest::Request(request) => self.core.call(time, request, deadline),
                 });
             }
         }
-        self.limit_probe.insert(probe).next_burst_at
+        self.size_limit_probe.insert(probe).next_burst_at
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{
         invariants::{InvariantViolation, violation_error},
         topic_checker::{IndexedReader, IndexedSource, TopicChecker},
     },
-    consistency_check::{HistoryEvent, OffsetRange, session_name},
+    consistency_check::{HistoryEvent, OffsetRange, anonymous_producer_name},
     random::{chance_per_mille, pick, random_in_range},
 };
 
@@ -58,7 +58,7 @@ pub(super) struct TopicWorkload {
     /// The transactions without an outcome. Each record has an attempt ID in the history, and a topic.
     in_flight_txns: BTreeMap<(LocalProducerId, Sequence), Vec<(u64, &'static str)>>,
     /// The searches in flight, each with its topic and the point to find.
-    pending_offset_searches: BTreeMap<CallId, (TopicInfo, OffsetSpec)>,
+    pending_offset_lookups: BTreeMap<CallId, (TopicInfo, OffsetSpec)>,
     /// The topics, as the client has last listed them.
     listed_topics: Vec<TopicInfo>,
     next_action_at: MonotonicTime,
@@ -66,7 +66,7 @@ pub(super) struct TopicWorkload {
 
 impl TopicWorkload {
     /// Returns whether the reader has got everything.
-    pub(super) fn is_done(&self, checker: &TopicChecker) -> bool {
+    pub(super) fn is_reader_caught_up(&self, checker: &TopicChecker) -> bool {
         self.reader.as_ref().is_none_or(|(_, reader)| checker.is_caught_up(reader))
     }
 
@@ -139,7 +139,7 @@ impl SimClient {
         let operator = *pick(&mut self.random, &operators);
         let end = self.topic_workload.topic_info(compared).map(|info| info.end).unwrap_or_default();
         let mut transaction = Transaction::new().when(Compare::TopicEnd(compared.into(), operator, end));
-        let name = session_name(producer);
+        let name = anonymous_producer_name(producer);
         let mut attempts = Vec::new();
         let mut events = Vec::new();
 
@@ -164,17 +164,17 @@ impl SimClient {
             attempts.push((id, topic));
         }
 
-        if !self.transact_in_session(now, transaction) {
+        if !self.try_send_session_txn(now, transaction) {
             return Ok(());
         }
 
-        recorder.topics.record_compare((producer, first), (compared, operator, end));
+        recorder.topic_checker.record_txn_compare((producer, first), (compared, operator, end));
         self.topic_workload.in_flight_txns.insert((key, first), attempts);
         events.iter().try_for_each(|event| recorder.record(event))
     }
 
     /// Gives each topic its usual retention, or else sometimes changes a random one.
-    fn change_topics(&mut self, now: MonotonicTime) {
+    fn configure_or_mutate_topics(&mut self, now: MonotonicTime) {
         let chosen = pick(&mut self.random, &TOPICS).0;
         for (name, usual) in TOPICS {
             let change = match self.topic_workload.topic_info(name) {
@@ -195,7 +195,7 @@ impl SimClient {
     }
 
     /// Asks any broker for the offset of a random topic at a past time, or at a log offset.
-    fn search_topic(&mut self, now: MonotonicTime) {
+    fn send_random_offset_lookup(&mut self, now: MonotonicTime) {
         let Some(info) = self.topic_workload.topic_info(pick(&mut self.random, &TOPICS).0).cloned() else {
             return;
         };
@@ -211,7 +211,7 @@ impl SimClient {
         let deadline = self.random_deadline(now, TIMEOUT_US);
         let call =
             self.core.call_to(self.local_time(now), TargetBroker::Any { stale: false }, request, deadline);
-        self.topic_workload.pending_offset_searches.insert(call, (info, at));
+        self.topic_workload.pending_offset_lookups.insert(call, (info, at));
     }
 
     /// Handles an event of the topic workload. Returns the event if another part of the client needs it.
@@ -225,7 +225,7 @@ impl SimClient {
             reader,
             subscriptions,
             in_flight_txns,
-            pending_offset_searches,
+            pending_offset_lookups,
             listed_topics,
             ..
         } = &mut self.topic_workload;
@@ -234,28 +234,28 @@ impl SimClient {
             ClientCoreEvent::CallSucceeded { response: Response::ListTopics(page), .. } => {
                 *listed_topics = page.topics;
                 if !self.has_fault_phase_ended {
-                    self.change_topics(now);
-                    self.search_topic(now);
+                    self.configure_or_mutate_topics(now);
+                    self.send_random_offset_lookup(now);
                 }
             }
             ClientCoreEvent::CallSucceeded { call, response: Response::GetEnd(found) }
-                if let Some((info, at)) = pending_offset_searches.remove(&call) =>
+                if let Some((info, at)) = pending_offset_lookups.remove(&call) =>
             {
-                recorder.topics.check_search(&info, at, found)?;
+                recorder.topic_checker.check_offset_lookup(&info, at, found)?;
             }
-            ClientCoreEvent::CallFailed { call, .. } if pending_offset_searches.remove(&call).is_some() => {}
+            ClientCoreEvent::CallFailed { call, .. } if pending_offset_lookups.remove(&call).is_some() => {}
             ClientCoreEvent::Records { subscription, batches, next, .. }
                 if subscriptions.contains(&subscription) =>
             {
                 if let Some((_, reader)) = reader.as_mut().filter(|(current, _)| *current == subscription) {
-                    recorder.topics.check_read(reader, &batches, next)?;
+                    recorder.topic_checker.check_read_and_advance(reader, &batches, next)?;
                 }
             }
             ClientCoreEvent::SubscriptionEnded { subscription, reason }
                 if subscriptions.contains(&subscription) =>
             {
                 if let Some((_, ended)) = reader.take_if(|(current, _)| *current == subscription) {
-                    self.replace_reader(now, next_reader(ended, &reason, &recorder.topics)?);
+                    self.replace_reader(now, reader_after_failure(ended, &reason, &recorder.topic_checker)?);
                 }
             }
             ClientCoreEvent::WriteFinished { producer, first, ref outcome, .. } => {
@@ -285,7 +285,7 @@ fn random_topic_change(random: &mut ChaCha8Rng, info: &TopicInfo) -> Option<Topi
 }
 
 /// Checks why a subscription has ended, and returns the reader that continues at the start of the same source.
-fn next_reader(
+fn reader_after_failure(
     ended: IndexedReader,
     reason: &SubscriptionFailure,
     checker: &TopicChecker,
@@ -327,7 +327,7 @@ fn record_txn_outcome(
     };
 
     for (at, batch) in attempts.chunk_by(|(_, topic), (_, next)| topic == next).enumerate() {
-        recorder.topics.record_acknowledged(offset, response.topic_offsets.get(at).copied());
+        recorder.topic_checker.record_acked_offsets(offset, response.topic_offsets.get(at).copied());
         for &(id, _) in batch {
             let ranges = vec![OffsetRange { offset: offset.0, count: 1 }];
             recorder.record(&HistoryEvent::Written { id, ranges, duplicate: response.duplicate })?;

@@ -75,11 +75,12 @@ impl SimClient {
             let appends_record = recipe < counters_from;
             let counter = if appends_record { GROUP_OFFSET_KEY } else { IDS_KEY };
             let by = random_in_range(&mut self.random, COUNTER_INCREMENT);
-            let request = KvHistoryRequest::advance_counter(id, counter, by, &self.kv_workload.last_values);
+            let request =
+                KvHistoryRequest::advance_counter(id, counter, by, &self.kv_workload.last_seen_values);
             return TxnPlan { request, fence_op: None, appends_record };
         }
 
-        let mut request = KvHistoryRequest::random(id, &self.kv_workload.last_values, |per_mille| {
+        let mut request = KvHistoryRequest::random(id, &self.kv_workload.last_seen_values, |per_mille| {
             chance_per_mille(&mut self.random, per_mille)
         });
         // Keys written with this lease disappear when the session ends, and watchers see that.
@@ -102,8 +103,12 @@ impl SimClient {
         match self.kv_workload.lock_state {
             LockState::NoLease => {
                 let ttl = Duration::from_micros(random_in_range(&mut self.random, TTL_US));
-                let key =
-                    self.core.open_session(self.local_time(now), ttl, ProducerOptions::default(), deadline);
+                let key = self.core.open_anonymous_producer(
+                    self.local_time(now),
+                    ttl,
+                    ProducerOptions::default(),
+                    deadline,
+                );
                 self.kv_workload.sessions.insert(key);
                 self.kv_workload.lock_state = LockState::Leasing(key);
                 None

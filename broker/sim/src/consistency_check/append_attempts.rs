@@ -33,7 +33,7 @@ pub(super) struct AppendAttempt {
     pub(super) outcome: AppendAttemptOutcome,
     /// The lowest offset that real-time order allows for this batch: the highest end offset that any client knew when
     /// the batch was first sent. 0 for a retry.
-    pub(super) min_offset: u64,
+    pub(super) min_allowed_offset: u64,
 }
 
 impl AppendAttempt {
@@ -64,7 +64,7 @@ pub(super) struct ProducerAttempts {
     pub(super) name: String,
     attempts: Vec<AppendAttempt>,
     digest_prefix_sums: BTreeMap<u64, DigestPrefixSum>,
-    series_count: u32,
+    digest_series_count: u32,
     /// One past the highest sequence number that a client has sent.
     sent_end_sequence: u64,
     /// One past the highest sequence number that a client knows is used (written or aborted).
@@ -78,7 +78,7 @@ impl ProducerAttempts {
 
     /// Adds an attempt. `log_end` is a lower bound for the end offset. Returns `false` if different content was sent
     /// with these sequence numbers before.
-    pub(super) fn add(
+    pub(super) fn add_and_check_content(
         &mut self,
         epoch: u64,
         first: u64,
@@ -86,13 +86,13 @@ impl ProducerAttempts {
         digest: RecordDigest,
         log_end: u64,
     ) -> bool {
-        let min_offset = if first >= self.sent_end_sequence { log_end } else { 0 };
+        let min_allowed_offset = if first >= self.sent_end_sequence { log_end } else { 0 };
         let attempt = AppendAttempt {
             epoch,
             first_sequence: first,
             record_count,
             outcome: AppendAttemptOutcome::Unknown,
-            min_offset,
+            min_allowed_offset,
         };
         self.sent_end_sequence = self.sent_end_sequence.max(attempt.end_sequence());
         let same = self.add_digest_prefix_sums(first, attempt.end_sequence(), digest);
@@ -117,12 +117,12 @@ impl ProducerAttempts {
     }
 
     /// Records that a client knows that all sequence numbers below `next` are used (written or aborted).
-    pub(super) fn mark_used_up_to(&mut self, next: u64) {
+    pub(super) fn mark_sequences_used_below(&mut self, next: u64) {
         self.used_end_sequence = self.used_end_sequence.max(next);
     }
 
     fn add_digest_prefix_sums(&mut self, first: u64, end: u64, digest: RecordDigest) -> bool {
-        let series_count = &mut self.series_count;
+        let series_count = &mut self.digest_series_count;
         let from = *self.digest_prefix_sums.entry(first).or_insert_with(|| {
             *series_count += 1;
             DigestPrefixSum { series_id: *series_count, sum: RecordDigest::default() }
@@ -188,7 +188,7 @@ impl ProducerAttempts {
 
     /// Sorts the attempts by epoch and sequence number. No attempt may be added afterwards. Returns an epoch in which a
     /// sequence number was sent twice, if any: such an epoch cannot be checked.
-    pub(super) fn sort(&mut self) -> Option<u64> {
+    pub(super) fn sort_and_find_duplicate_epoch(&mut self) -> Option<u64> {
         self.attempts.sort_by_key(|attempt| (attempt.epoch, attempt.first_sequence));
         let twice = |pair: &&[AppendAttempt]| {
             pair[0].epoch == pair[1].epoch && pair[0].end_sequence() > pair[1].first_sequence

@@ -35,16 +35,16 @@ struct WatchInterval {
 /// Checks the key-value events of a history against a model.
 #[derive(Debug, Default)]
 pub(super) struct KvChecker {
-    requests: BTreeMap<u64, (KvHistoryRequest, u64, RequestOutcome)>,
+    requests_by_id: BTreeMap<u64, (KvHistoryRequest, u64, RequestOutcome)>,
     /// The newest revision that any client has seen.
     max_seen_revision: u64,
-    logged_writes: Vec<(u64, Vec<KeyValuePair>)>,
+    logged_writes_by_revision: Vec<(u64, Vec<KeyValuePair>)>,
     /// Maps each revision at which a session ended to that session's ID.
-    ended_sessions: BTreeMap<u64, u64>,
+    ended_session_by_revision: BTreeMap<u64, u64>,
     reference_broker: Option<u64>,
     /// For each broker other than the reference broker, the number of revisions of its log that were compared.
-    compared_revisions: HashMap<u64, usize>,
-    open_watch_intervals: BTreeMap<u64, WatchInterval>,
+    compared_count_by_broker: HashMap<u64, usize>,
+    open_interval_by_watcher: BTreeMap<u64, WatchInterval>,
     closed_watch_intervals: Vec<WatchInterval>,
 }
 
@@ -54,7 +54,8 @@ impl KvChecker {
         match event {
             KvHistoryEvent::Request { id, request } => {
                 let known = request.min_revision.unwrap_or(self.max_seen_revision);
-                let before = self.requests.insert(*id, (request.clone(), known, RequestOutcome::Unknown));
+                let before =
+                    self.requests_by_id.insert(*id, (request.clone(), known, RequestOutcome::Unknown));
                 before.map(|_| KvViolation::Malformed(format!("request {id} is sent twice")))
             }
             KvHistoryEvent::Response { id, revision, succeeded: done, read, token } => {
@@ -76,7 +77,7 @@ impl KvChecker {
                     changes: Vec::new(),
                     end_revision: 0,
                 };
-                self.open_watch_intervals.insert(*watcher, interval);
+                self.open_interval_by_watcher.insert(*watcher, interval);
                 None
             }
             KvHistoryEvent::WatchReset { watcher } => self.update_watcher(*watcher, |interval| {
@@ -95,20 +96,20 @@ impl KvChecker {
                     changes: Vec::new(),
                     end_revision: 0,
                 };
-                let interval = self.open_watch_intervals.insert(*watcher, next);
+                let interval = self.open_interval_by_watcher.insert(*watcher, next);
                 self.closed_watch_intervals
                     .extend(interval.map(|open| WatchInterval { end_revision: *revision, ..open }));
                 None
             }
             KvHistoryEvent::LogRevision { broker, revision, write, ended_session: ended } => {
-                self.ended_sessions.extend(ended.map(|session| (*revision, session)));
+                self.ended_session_by_revision.extend(ended.map(|session| (*revision, session)));
                 self.on_log_revision(*broker, *revision, write)
             }
         }
     }
 
     fn update_watcher(&mut self, watcher: u64, then: impl FnOnce(&mut WatchInterval)) -> Option<KvViolation> {
-        match self.open_watch_intervals.get_mut(&watcher) {
+        match self.open_interval_by_watcher.get_mut(&watcher) {
             Some(interval) => then(interval),
             None => {
                 return Some(KvViolation::Malformed(format!(
@@ -122,32 +123,33 @@ impl KvChecker {
     /// Records the outcome of a request. Returns the newest revision that was known when it was sent, or `None` if it
     /// read at an explicit revision.
     fn record_outcome(&mut self, id: u64, outcome: RequestOutcome) -> Option<u64> {
-        let (request, known, open) = self.requests.get_mut(&id)?;
+        let (request, known, open) = self.requests_by_id.get_mut(&id)?;
         *open = outcome;
         request.at.is_none().then_some(*known)
     }
 
     fn on_log_revision(&mut self, broker: u64, revision: u64, write: &[KeyValuePair]) -> Option<KvViolation> {
         if *self.reference_broker.get_or_insert(broker) == broker {
-            self.logged_writes.push((revision, write.to_vec()));
+            self.logged_writes_by_revision.push((revision, write.to_vec()));
             return None;
         }
 
-        let at = self.compared_revisions.entry(broker).or_default();
+        let at = self.compared_count_by_broker.entry(broker).or_default();
         *at += 1;
         let is_same = self
-            .logged_writes
+            .logged_writes_by_revision
             .get(*at - 1)
             .is_some_and(|(number, held)| *number == revision && held == write);
         (!is_same).then_some(KvViolation::LogsDiffer { broker, revision })
     }
 
     /// Replays the log, and returns all violations.
-    pub(super) fn finish(&self) -> Vec<KvViolation> {
-        let mut violations = lock_and_counter_checks::check_locks_and_counters(&self.logged_writes);
+    pub(super) fn run_final_checks(&self) -> Vec<KvViolation> {
+        let mut violations =
+            lock_and_counter_checks::check_locks_and_counters(&self.logged_writes_by_revision);
         // For each revision, the responses at that revision whose requests wrote nothing.
         let mut responses: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for (id, (request, _, outcome)) in &self.requests {
+        for (id, (request, _, outcome)) in &self.requests_by_id {
             if let RequestOutcome::Response { revision, succeeded: done, .. } = outcome
                 && (!*done || request.write.is_empty())
             {
@@ -160,18 +162,18 @@ impl KvChecker {
         let mut last_token = 0;
         self.check_responses(&responses.remove(&1).unwrap_or_default(), &state, &mut violations);
 
-        for (revision, write) in &self.logged_writes {
+        for (revision, write) in &self.logged_writes_by_revision {
             let revision = *revision;
-            match self.ended_sessions.get(&revision) {
+            match self.ended_session_by_revision.get(&revision) {
                 _ if write.is_empty() => {}
                 Some(session) => {
-                    if *write != state.expiry_deletions(*session) {
+                    if *write != state.session_expiry_deletions(*session) {
                         violations.push(KvViolation::WrongExpiry { session: *session, revision });
                     }
                     state.apply(revision, write, None);
                 }
                 None => {
-                    self.check_write(
+                    self.check_writes_match_request(
                         revision,
                         write,
                         &state,
@@ -179,14 +181,14 @@ impl KvChecker {
                         &mut last_token,
                         &mut violations,
                     );
-                    let request = writer_id(write).and_then(|id| self.requests.get(&id));
+                    let request = writer_request_id(write).and_then(|id| self.requests_by_id.get(&id));
                     state.apply(revision, write, request.and_then(|(invoked, ..)| invoked.lease));
                 }
             }
             self.check_responses(&responses.remove(&revision).unwrap_or_default(), &state, &mut violations);
         }
 
-        for (id, (request, _, outcome)) in &self.requests {
+        for (id, (request, _, outcome)) in &self.requests_by_id {
             if let RequestOutcome::Response { revision, succeeded: true, .. } = outcome
                 && !request.write.is_empty()
                 && revisions.get(id) != Some(revision)
@@ -207,7 +209,7 @@ impl KvChecker {
 
     /// Checks the writes of a revision against the request that made them. `revisions` maps each request that was
     /// applied so far to its revision.
-    fn check_write(
+    fn check_writes_match_request(
         &self,
         revision: u64,
         write: &[KeyValuePair],
@@ -216,7 +218,7 @@ impl KvChecker {
         last_token: &mut u64,
         violations: &mut Vec<KvViolation>,
     ) {
-        let request = writer_id(write).and_then(|id| Some((id, self.requests.get(&id)?)));
+        let request = writer_request_id(write).and_then(|id| Some((id, self.requests_by_id.get(&id)?)));
         let Some((id, (request, known, outcome))) =
             request.filter(|(_, (.., outcome))| *outcome != RequestOutcome::Rejected)
         else {
@@ -228,7 +230,7 @@ impl KvChecker {
         }
 
         let is_atomic =
-            state.compares_hold(&request.when) && state.effective_writes(&request.write) == *write;
+            state.compares_hold(&request.when) && state.without_noop_deletes(&request.write) == *write;
         if !is_atomic {
             violations.push(KvViolation::NotAtomic { id, revision });
         }
@@ -252,7 +254,7 @@ impl KvChecker {
     fn check_responses(&self, ids: &[u64], state: &KvModel, violations: &mut Vec<KvViolation>) {
         for id in ids {
             let (request, _, RequestOutcome::Response { revision, succeeded: done, read, .. }) =
-                &self.requests[id]
+                &self.requests_by_id[id]
             else {
                 continue;
             };
@@ -268,7 +270,7 @@ impl KvChecker {
         &self,
         WatchInterval { watcher_id: watcher, start_revision: from, changes, end_revision: until }: &WatchInterval,
     ) -> Option<KvViolation> {
-        let up_to = self.logged_writes.iter().take_while(|(revision, _)| revision <= until);
+        let up_to = self.logged_writes_by_revision.iter().take_while(|(revision, _)| revision <= until);
         let mut expected: Vec<(u64, KeyValuePair)> = match from {
             Some(from) => {
                 let due = up_to.filter(|(revision, _)| revision >= from);
@@ -307,7 +309,7 @@ impl KvChecker {
 }
 
 /// Returns the ID of the request that made these writes.
-fn writer_id(write: &[KeyValuePair]) -> Option<u64> {
+fn writer_request_id(write: &[KeyValuePair]) -> Option<u64> {
     write.iter().find_map(|(_, value)| value.as_ref()?.split('/').next()?.parse().ok())
 }
 
@@ -329,12 +331,12 @@ impl KvModel {
     }
 
     /// Returns these writes, without the deletions of keys that do not exist.
-    fn effective_writes(&self, write: &[KeyValuePair]) -> Vec<KeyValuePair> {
+    fn without_noop_deletes(&self, write: &[KeyValuePair]) -> Vec<KeyValuePair> {
         write.iter().filter(|(key, value)| value.is_some() || self.0.contains_key(key)).cloned().collect()
     }
 
     /// Returns the deletions that the end of a session must make.
-    fn expiry_deletions(&self, session: u64) -> Vec<KeyValuePair> {
+    fn session_expiry_deletions(&self, session: u64) -> Vec<KeyValuePair> {
         let own = self.0.iter().filter(|(_, (_, _, lease))| *lease == Some(session));
         own.map(|(key, _)| (key.clone(), None)).collect()
     }
@@ -394,7 +396,7 @@ mod tests {
     fn violations(events: &[KvHistoryEvent]) -> Vec<String> {
         let mut checker = KvChecker::default();
         let mut broken: Vec<_> = events.iter().filter_map(|event| checker.process_event(event)).collect();
-        broken.extend(checker.finish());
+        broken.extend(checker.run_final_checks());
         broken.iter().map(|broken| broken.to_string().split(':').next().unwrap().to_owned()).collect()
     }
 

@@ -58,12 +58,12 @@ impl KvHistoryRequest {
 }
 
 /// Returns the part of a value after the ID of the request that wrote it.
-fn strip_writer_id(value: &str) -> Option<&str> {
+fn strip_request_id_prefix(value: &str) -> Option<&str> {
     value.split_once('/').map(|(_, payload)| payload)
 }
 
 fn parse_counter_range(value: &str) -> Option<(u64, u64)> {
-    let (from, to) = strip_writer_id(value)?.split_once("..")?;
+    let (from, to) = strip_request_id_prefix(value)?.split_once("..")?;
     Some((from.parse().ok()?, to.parse().ok()?))
 }
 
@@ -75,9 +75,9 @@ pub(super) fn check_locks_and_counters(log: &[(u64, Vec<KeyValuePair>)]) -> Vec<
     let mut violations = Vec::new();
     for (revision, (key, value)) in log.iter().flat_map(|(at, write)| write.iter().map(|pair| (*at, pair))) {
         match (key.as_str(), value.as_deref()) {
-            (LOCK_KEY, value) => holder = value.and_then(strip_writer_id),
-            (FENCED_KEY, Some(value)) if strip_writer_id(value) != holder => {
-                let by = strip_writer_id(value).unwrap_or_default().into();
+            (LOCK_KEY, value) => holder = value.and_then(strip_request_id_prefix),
+            (FENCED_KEY, Some(value)) if strip_request_id_prefix(value) != holder => {
+                let by = strip_request_id_prefix(value).unwrap_or_default().into();
                 let holder = holder.map(str::to_owned);
                 violations.push(KvViolation::WriteWithoutLock { revision, by, holder });
             }

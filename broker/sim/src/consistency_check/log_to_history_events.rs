@@ -14,7 +14,7 @@ use super::{BatchSummary, HistoryEvent, KvHistoryEvent};
 
 /// Returns the name that a history uses for a session's anonymous producer, which has no name in the log.
 #[must_use]
-pub fn session_name(id: ProducerId) -> String {
+pub fn anonymous_producer_name(id: ProducerId) -> String {
     format!("session {id}")
 }
 
@@ -41,7 +41,7 @@ impl LogEventConverter {
     ///
     /// # Errors
     /// Returns the error of `summarize`, if it fails.
-    pub fn convert<E>(
+    pub fn convert_effect<E>(
         &mut self,
         effect: &EntryEffect,
         summarize: impl FnOnce(&str, Offset, &Batch) -> Result<BatchSummary, E>,
@@ -49,18 +49,21 @@ impl LogEventConverter {
         let broker = self.broker;
         let mut revision_change = None;
         let event = match effect {
-            EntryEffect::OpenProducer(LoggedOp { op, assignment: AssignedProducerEpoch { id, epoch } }) => {
+            EntryEffect::OpenProducer(LoggedOp {
+                op,
+                leader_assignment: AssignedProducerEpoch { id, epoch },
+            }) => {
                 self.producer_names.insert(*id, op.name.clone());
                 HistoryEvent::LogEpoch { broker, producer: op.name.clone(), epoch: epoch.0 }
             }
-            EntryEffect::OpenSession(LoggedOp { assignment, .. }) => {
-                let producer = session_name(assignment.id);
-                self.producer_names.insert(assignment.id, producer.clone());
+            EntryEffect::OpenSession(LoggedOp { leader_assignment, .. }) => {
+                let producer = anonymous_producer_name(leader_assignment.id);
+                self.producer_names.insert(leader_assignment.id, producer.clone());
                 HistoryEvent::LogEpoch { broker, producer, epoch: 1 }
             }
             EntryEffect::Append(LoggedOp {
                 op: AppendOp { batch, .. },
-                assignment: BatchPosition { offset, .. },
+                leader_assignment: BatchPosition { offset, .. },
             }) => {
                 self.end = offset.plus(batch.record_count().into());
                 HistoryEvent::LogBatch {
@@ -68,7 +71,10 @@ impl LogEventConverter {
                     batch: summarize(&self.producer_name(batch.producer()), *offset, batch)?,
                 }
             }
-            EntryEffect::Resolve(LoggedOp { op: abort, assignment: FirstAbortedSequence { first } }) => {
+            EntryEffect::Resolve(LoggedOp {
+                op: abort,
+                leader_assignment: FirstAbortedSequence { first },
+            }) => {
                 let producer = self.producer_name(abort.producer);
                 let end = abort.sequence.plus(1);
                 HistoryEvent::LogSkip { broker, producer, first: first.0, end: end.0 }
@@ -123,7 +129,7 @@ fn revision_event(broker: u64, change: &KeyChanges<'_>, ended: Option<u64>) -> H
         KeyWrite::Put { key, bytes, .. } => {
             let value = begin..begin + *bytes as usize;
             begin = value.end;
-            (text(key), Some(text(&change.values[value])))
+            (text(key), Some(text(&change.concatenated_values[value])))
         }
         KeyWrite::Delete { keys: KeyRange::One(key) | KeyRange::Between { from: key, .. }, .. } => {
             (text(key), None)

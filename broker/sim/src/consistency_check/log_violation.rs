@@ -290,7 +290,7 @@ pub enum GuaranteeViolation {
 impl GuaranteeViolation {
     /// Returns whether acknowledged data is missing or misplaced.
     #[must_use]
-    pub fn is_loss(&self) -> bool {
+    pub fn is_data_loss(&self) -> bool {
         matches!(
             self,
             Self::Lost { .. }

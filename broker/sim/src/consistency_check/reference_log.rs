@@ -7,7 +7,7 @@ use super::{BatchSummary, RecordDigest};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct IndexedBatch {
     pub(super) offset: u64,
-    pub(super) producer: u32,
+    pub(super) producer_id: u32,
     pub(super) record_count: u32,
     pub(super) epoch: u64,
     pub(super) first_sequence: u64,
@@ -15,9 +15,9 @@ pub(super) struct IndexedBatch {
 }
 
 impl IndexedBatch {
-    pub(super) fn new(producer: u32, batch: &BatchSummary) -> Self {
+    pub(super) fn new(producer_id: u32, batch: &BatchSummary) -> Self {
         let BatchSummary { offset, epoch, first, count, digest, .. } = *batch;
-        Self { offset, producer, record_count: count, epoch, first_sequence: first, digest }
+        Self { offset, producer_id, record_count: count, epoch, first_sequence: first, digest }
     }
 
     pub(super) fn end_sequence(&self) -> u64 {
@@ -37,15 +37,15 @@ struct ProducerLog {
     /// One past the highest used sequence number.
     next_sequence: u64,
     /// Each epoch of the producer, and the next sequence number at the time it was opened.
-    epoch_starts: Vec<(u64, u64)>,
+    first_sequence_by_epoch: Vec<(u64, u64)>,
 }
 
 /// A log entry that opens a producer epoch or skips sequence numbers, and contains no batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ProducerMarker {
     /// Number of batches before the entry.
-    pub(super) batches_before: usize,
-    pub(super) producer: u32,
+    pub(super) preceding_batch_count: usize,
+    pub(super) producer_id: u32,
     pub(super) kind: ProducerMarkerKind,
 }
 
@@ -102,14 +102,18 @@ impl ReferenceLog {
     /// Appends the next batch.
     pub(super) fn push(&mut self, batch: IndexedBatch) -> SequenceContinuity {
         let index = u32::try_from(self.batches.len()).expect("less than four billion batches");
-        let continuity = self.mark_sequences_used(batch.producer, batch.first_sequence, batch.end_sequence());
-        let producer_log = self.producer_log(batch.producer);
+        let continuity =
+            self.mark_sequences_used(batch.producer_id, batch.first_sequence, batch.end_sequence());
+        let producer_log = self.producer_log(batch.producer_id);
         if !matches!(continuity, SequenceContinuity::Duplicated | SequenceContinuity::Reordered { .. }) {
             producer_log.batch_indexes.push(index);
         }
 
-        let fenced =
-            producer_log.epoch_starts.last().map(|(epoch, _)| *epoch).filter(|epoch| *epoch != batch.epoch);
+        let fenced = producer_log
+            .first_sequence_by_epoch
+            .last()
+            .map(|(epoch, _)| *epoch)
+            .filter(|epoch| *epoch != batch.epoch);
         self.batches.push(batch);
         match (continuity, fenced) {
             (SequenceContinuity::Valid, Some(by)) => SequenceContinuity::Fenced { current_epoch: by },
@@ -118,14 +122,14 @@ impl ReferenceLog {
     }
 
     /// Appends an entry that contains no batch.
-    pub(super) fn push_marker(&mut self, producer: u32, kind: ProducerMarkerKind) -> SequenceContinuity {
-        self.markers.push(ProducerMarker { batches_before: self.batches.len(), producer, kind });
+    pub(super) fn push_marker(&mut self, producer_id: u32, kind: ProducerMarkerKind) -> SequenceContinuity {
+        self.markers.push(ProducerMarker { preceding_batch_count: self.batches.len(), producer_id, kind });
         match kind {
-            ProducerMarkerKind::Skip { first, end } => self.mark_sequences_used(producer, first, end),
+            ProducerMarkerKind::Skip { first, end } => self.mark_sequences_used(producer_id, first, end),
             ProducerMarkerKind::Epoch { epoch } => {
-                let producer_log = self.producer_log(producer);
-                let before = producer_log.epoch_starts.last().map(|(before, _)| *before);
-                producer_log.epoch_starts.push((epoch, producer_log.next_sequence));
+                let producer_log = self.producer_log(producer_id);
+                let before = producer_log.first_sequence_by_epoch.last().map(|(before, _)| *before);
+                producer_log.first_sequence_by_epoch.push((epoch, producer_log.next_sequence));
                 match before.filter(|before| *before >= epoch) {
                     Some(before) => SequenceContinuity::Reused { previous_epoch: before },
                     None => SequenceContinuity::Valid,
@@ -135,7 +139,7 @@ impl ReferenceLog {
     }
 
     fn mark_sequences_used(&mut self, producer: u32, first: u64, end: u64) -> SequenceContinuity {
-        let is_present = self.offset_of(producer, first).is_some();
+        let is_present = self.offset_of_sequence(producer, first).is_some();
         let producer_log = self.producer_log(producer);
         let next = producer_log.next_sequence;
         producer_log.next_sequence = next.max(end);
@@ -172,17 +176,18 @@ impl ReferenceLog {
 
     /// Returns the next sequence number at the time this epoch was opened, or `None` if the log never opens this epoch.
     pub(super) fn first_sequence_of_epoch(&self, producer: u32, epoch: u64) -> Option<u64> {
-        let epochs = &self.producers.get(producer as usize)?.epoch_starts;
+        let epochs = &self.producers.get(producer as usize)?.first_sequence_by_epoch;
         epochs.iter().find(|(opened, _)| *opened == epoch).map(|(_, next)| *next)
     }
 
     /// Returns the offset of a sequence number.
-    pub(super) fn offset_of(&self, producer: u32, sequence: u64) -> Option<u64> {
-        self.batch_of(producer, sequence).map(|batch| batch.offset + (sequence - batch.first_sequence))
+    pub(super) fn offset_of_sequence(&self, producer: u32, sequence: u64) -> Option<u64> {
+        self.batch_at_sequence(producer, sequence)
+            .map(|batch| batch.offset + (sequence - batch.first_sequence))
     }
 
     /// Returns the batch that contains a sequence number.
-    pub(super) fn batch_of(&self, producer: u32, sequence: u64) -> Option<&IndexedBatch> {
+    pub(super) fn batch_at_sequence(&self, producer: u32, sequence: u64) -> Option<&IndexedBatch> {
         let indexes = &self.producers.get(producer as usize)?.batch_indexes;
         let position =
             indexes.partition_point(|index| self.batches[*index as usize].first_sequence <= sequence);

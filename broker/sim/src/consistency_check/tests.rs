@@ -64,7 +64,7 @@ fn check_with_brokers(brokers: u64, events: &[HistoryEvent]) -> HistoryCheckResu
     let mut checker = HistoryChecker::new();
     checker.process_event(&HistoryEvent::Started { brokers });
     events.iter().for_each(|event| checker.process_event(event));
-    checker.finish()
+    checker.run_final_checks()
 }
 
 /// Checks these client events, with the same log on three brokers.
@@ -113,7 +113,8 @@ fn lost_batch_is_detected() {
     let mut short = batches();
     short.pop();
     assert_finds(&check_with_log(&client_events(), &short), |violation| {
-        matches!(violation, GuaranteeViolation::Lost { sequence: 8, offset: 12, .. }) && violation.is_loss()
+        matches!(violation, GuaranteeViolation::Lost { sequence: 8, offset: 12, .. })
+            && violation.is_data_loss()
     });
 
     // The lost batch is in the middle of the log, and the later batches have shifted to lower offsets.
@@ -194,7 +195,10 @@ fn aborted_sequence_number_must_be_skipped_in_the_log() {
     let skip = HistoryEvent::LogSkip { broker: 1, producer: "a".into(), first: 0, end: 4 };
     assert!(check(&[&clients[..], &[skip], &log_events(1, &[])].concat()).is_ok());
     let committed = HistoryEvent::Committed { producer: "a".into(), sequence: 3, offset: None, epoch: None };
-    assert_finds(&check_with_log(&[invoked_event(1, "a", 0), committed], &[]), GuaranteeViolation::is_loss);
+    assert_finds(
+        &check_with_log(&[invoked_event(1, "a", 0), committed], &[]),
+        GuaranteeViolation::is_data_loss,
+    );
 }
 
 #[test]
@@ -338,7 +342,7 @@ fn two_acknowledged_clients_cannot_share_one_record() {
     let both = check(&[&clients[..], &[granted(1), granted(2), held(2), ends.clone()]].concat());
     assert_finds(&both, |violation| {
         matches!(violation, GuaranteeViolation::WrongWriter { epoch: 1, by: 2, sequence: 0, .. })
-            && violation.is_loss()
+            && violation.is_data_loss()
     });
 
     // Here the second client deliberately resends sequence numbers from before its epoch, so its acknowledgement is
@@ -414,7 +418,7 @@ fn used_sequence_number_must_not_be_reported_as_unused() {
 #[test]
 fn overflowing_offset_range_is_reported_as_a_loss() {
     let result = check_with_log(&[invoked_event(1, "a", 0), written_event(1, u64::MAX)], &[]);
-    assert_finds(&result, GuaranteeViolation::is_loss);
+    assert_finds(&result, GuaranteeViolation::is_data_loss);
 }
 
 #[test]
@@ -538,7 +542,7 @@ fn malformed_history_is_reported() {
     let malformed = |violation: &GuaranteeViolation| matches!(violation, GuaranteeViolation::Malformed(_));
     assert_finds(&check_with_brokers(3, &[]), malformed);
     assert_finds(&check_with_brokers(1, &[invoked_event(1, "a", 0)]), malformed);
-    assert_finds(&HistoryChecker::new().finish(), malformed);
+    assert_finds(&HistoryChecker::new().run_final_checks(), malformed);
 
     let two: Vec<HistoryEvent> =
         [1, 2].into_iter().flat_map(|broker| log_events(broker, &batches())).collect();

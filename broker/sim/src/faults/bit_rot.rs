@@ -52,11 +52,11 @@ pub(crate) struct CorruptedFiles {
 
 impl CorruptedFiles {
     pub(crate) fn add(&mut self, corruption: Corruption) {
-        if corruption.label == ALL_VOTE_COPIES_LABEL {
+        if corruption.coverage_label == ALL_VOTE_COPIES_LABEL {
             self.files.push(corruption.file.clone());
         }
         self.files.push(corruption.file);
-        self.has_stale_vote |= corruption.label == OLDER_VOTE_LABEL;
+        self.has_stale_vote |= corruption.coverage_label == OLDER_VOTE_LABEL;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -64,13 +64,13 @@ impl CorruptedFiles {
     }
 
     /// Clears the corruption of the vote file, because a successful start rewrites all copies.
-    pub(crate) fn clear_vote(&mut self) {
+    pub(crate) fn mark_vote_file_repaired(&mut self) {
         self.files.retain(|file| file != VOTE_FILE);
         self.has_stale_vote = false;
     }
 
     /// Clears the corruption of the segments that the broker has rewritten or deleted.
-    pub(crate) fn clear_segments(&mut self, is_gone: impl Fn(&String) -> bool) {
+    pub(crate) fn mark_segments_repaired(&mut self, is_gone: impl Fn(&String) -> bool) {
         self.files.retain(|file| segment_id(file).is_none() || !is_gone(file));
     }
 
@@ -78,7 +78,7 @@ impl CorruptedFiles {
     /// of the vote is no explanation, because the broker must tolerate it. The error may also name a neighbour of the
     /// corrupt segment: recovery of the next segment needs the corrupt segment's last block, and recovery of a previous
     /// segment with a torn end needs its first block.
-    pub(crate) fn explains_failure(&self, blamed: Option<&str>) -> bool {
+    pub(crate) fn explains_start_failure(&self, blamed: Option<&str>) -> bool {
         let Some(file) = blamed else { return false };
         match segment_id(file) {
             Some(id) => (id - 1..=id + 1).any(|id| self.corruption_count(&segment_file_name(id)) > 0),
@@ -107,7 +107,7 @@ pub(crate) struct Corruption {
     /// The corrupted file.
     pub(crate) file: String,
     /// The kind of corruption, as a coverage label.
-    pub(crate) label: &'static str,
+    pub(crate) coverage_label: &'static str,
 }
 
 /// Corrupts a file on the disk of a stopped broker, if any file is eligible. `older_vote` is an earlier copy of the
@@ -118,14 +118,14 @@ pub(crate) fn inject(
     older_vote: &[u8],
     random: &mut ChaCha8Rng,
 ) -> Option<Corruption> {
-    old_segments(disk)?;
+    corruptible_segments(disk)?;
     if chance_per_mille(random, VOTES_PER_MILLE) {
         let copy = |random: &mut ChaCha8Rng| random_in_range(random, (0, VOTE_COPY_LAST)) * VOTE_COPY_BYTES;
         if chance_per_mille(random, OLDER_VOTES_PER_MILLE) {
             let at = copy(random);
             let alone = corrupted.corruption_count(VOTE_FILE) == 0;
             return alone
-                .then(|| replace_sector(disk, VOTE_FILE, at, sector(older_vote, at), OLDER_VOTE_LABEL))
+                .then(|| replace_sector(disk, VOTE_FILE, at, read_sector(older_vote, at), OLDER_VOTE_LABEL))
                 .flatten();
         }
 
@@ -134,8 +134,8 @@ pub(crate) fn inject(
         }
         if chance_per_mille(random, ALL_VOTE_COPIES_PER_MILLE) {
             let bytes = disk.file_content(VOTE_FILE)?.len();
-            disk.overwrite(VOTE_FILE, 0, &vec![0; bytes]);
-            return Some(Corruption { file: VOTE_FILE.to_owned(), label: ALL_VOTE_COPIES_LABEL });
+            disk.overwrite_durably(VOTE_FILE, 0, &vec![0; bytes]);
+            return Some(Corruption { file: VOTE_FILE.to_owned(), coverage_label: ALL_VOTE_COPIES_LABEL });
         }
         return corrupt_sector(disk, VOTE_FILE, copy, random);
     }
@@ -147,7 +147,7 @@ pub(crate) fn inject(
 }
 
 /// Returns the segments that may be corrupted, or `None` if there are none.
-fn old_segments(disk: &MemoryDisk) -> Option<Vec<String>> {
+fn corruptible_segments(disk: &MemoryDisk) -> Option<Vec<String>> {
     let mut segments = disk.list().ok()?;
     segments.retain(|name| name.starts_with(SEGMENT_PREFIX));
     segments.truncate(segments.len().checked_sub(LAST_SEGMENTS).filter(|old| *old > 0)?);
@@ -156,7 +156,7 @@ fn old_segments(disk: &MemoryDisk) -> Option<Vec<String>> {
 
 /// Corrupts a segment on the disk of a stopped broker, if any segment is eligible.
 pub(crate) fn inject_into_log(disk: &MemoryDisk, random: &mut ChaCha8Rng) -> Option<Corruption> {
-    let segments = old_segments(disk)?;
+    let segments = corruptible_segments(disk)?;
     let name: &String = pick(random, &segments);
     let sectors = disk.file_content(name).map_or(0, |image| image.len() / SECTOR_BYTES) as u64;
     if sectors == 0 {
@@ -176,27 +176,27 @@ fn corrupt_sector(
     let at = pick_offset(random);
     match random_in_range(random, (0, 3)) {
         0 => {
-            let byte = at + random.next_u64() % sector(&image, at).len() as u64;
+            let byte = at + random.next_u64() % read_sector(&image, at).len() as u64;
             disk.flip_bit(name, byte, u8::try_from(random_in_range(random, (0, 7))).expect("below eight"));
-            Some(Corruption { file: name.to_owned(), label: "bit rot: flipped bit" })
+            Some(Corruption { file: name.to_owned(), coverage_label: "bit rot: flipped bit" })
         }
         1 => replace_sector(disk, name, at, Vec::new(), "bit rot: zeroed sector"),
         2 => {
             let others = disk.list().unwrap_or_default();
             let other = disk.file_content(pick::<String>(random, &others)).unwrap_or_default();
-            replace_sector(disk, name, at, sector(&other, at), "bit rot: sector from any file")
+            replace_sector(disk, name, at, read_sector(&other, at), "bit rot: sector from any file")
         }
         _ => replace_sector(
             disk,
             name,
             at,
-            sector(&image, pick_offset(random)),
+            read_sector(&image, pick_offset(random)),
             "bit rot: sector from the same file",
         ),
     }
 }
 
-fn sector(image: &[u8], at: u64) -> Vec<u8> {
+fn read_sector(image: &[u8], at: u64) -> Vec<u8> {
     let at = usize::try_from(at).expect("within a file in memory");
     let mut sector = image.get(at..).unwrap_or_default().to_vec();
     sector.truncate(SECTOR_BYTES);
@@ -209,12 +209,12 @@ fn replace_sector(
     name: &str,
     at: u64,
     mut by: Vec<u8>,
-    label: &'static str,
+    coverage_label: &'static str,
 ) -> Option<Corruption> {
-    let before = sector(&disk.file_content(name)?, at);
+    let before = read_sector(&disk.file_content(name)?, at);
     by.resize(before.len(), 0);
-    disk.overwrite(name, at, &by);
-    (by != before).then(|| Corruption { file: name.to_owned(), label })
+    disk.overwrite_durably(name, at, &by);
+    (by != before).then(|| Corruption { file: name.to_owned(), coverage_label })
 }
 
 #[cfg(test)]
@@ -223,36 +223,36 @@ mod tests {
 
     use super::*;
 
-    fn with_corruption(file: &str, label: &'static str) -> CorruptedFiles {
+    fn with_corruption(file: &str, coverage_label: &'static str) -> CorruptedFiles {
         let mut corrupted = CorruptedFiles::default();
-        corrupted.add(Corruption { file: file.into(), label });
+        corrupted.add(Corruption { file: file.into(), coverage_label });
         corrupted
     }
 
     #[test]
     fn failed_start_must_blame_a_corrupted_file() {
         let third = with_corruption(&segment_file_name(3), "bit rot: zeroed sector");
-        assert!(third.explains_failure(Some(&segment_file_name(3))));
+        assert!(third.explains_start_failure(Some(&segment_file_name(3))));
         assert!(
-            third.explains_failure(Some(&segment_file_name(4))),
+            third.explains_start_failure(Some(&segment_file_name(4))),
             "the next segment no longer chains to the corrupt one"
         );
         assert!(
-            third.explains_failure(Some(&segment_file_name(2))),
+            third.explains_start_failure(Some(&segment_file_name(2))),
             "the corrupt segment may have hidden a torn end"
         );
         assert!(
-            !third.explains_failure(Some(&segment_file_name(1)))
-                && !third.explains_failure(Some(&segment_file_name(5)))
+            !third.explains_start_failure(Some(&segment_file_name(1)))
+                && !third.explains_start_failure(Some(&segment_file_name(5)))
         );
-        assert!(!third.explains_failure(Some(IDENTITY_FILE)) && !third.explains_failure(None));
-        assert!(!CorruptedFiles::default().explains_failure(Some(&segment_file_name(1))));
+        assert!(!third.explains_start_failure(Some(IDENTITY_FILE)) && !third.explains_start_failure(None));
+        assert!(!CorruptedFiles::default().explains_start_failure(Some(&segment_file_name(1))));
         let mut one = with_corruption(VOTE_FILE, "bit rot: zeroed sector");
-        assert!(!one.explains_failure(Some(VOTE_FILE)), "three copies are left");
+        assert!(!one.explains_start_failure(Some(VOTE_FILE)), "three copies are left");
 
-        one.add(Corruption { file: VOTE_FILE.into(), label: "bit rot: flipped bit" });
-        assert!(one.explains_failure(Some(VOTE_FILE)));
-        one.clear_vote();
+        one.add(Corruption { file: VOTE_FILE.into(), coverage_label: "bit rot: flipped bit" });
+        assert!(one.explains_start_failure(Some(VOTE_FILE)));
+        one.mark_vote_file_repaired();
         assert!(one.is_empty());
     }
 
@@ -270,7 +270,7 @@ mod tests {
             let corrupt_votes = (0..1000).filter_map(|_| inject(&disk, before, &older, &mut random));
             corrupt_votes
                 .filter(|corruption| corruption.file == VOTE_FILE)
-                .map(|corruption| corruption.label == OLDER_VOTE_LABEL)
+                .map(|corruption| corruption.coverage_label == OLDER_VOTE_LABEL)
                 .collect()
         };
 

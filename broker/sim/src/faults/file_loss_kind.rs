@@ -39,7 +39,7 @@ impl FileLossKind {
         }
     }
 
-    pub(crate) fn start_failed_label(self) -> &'static str {
+    pub(crate) fn start_failed_coverage_label(self) -> &'static str {
         match self {
             Self::Segment => "start failed: missing segment",
             Self::NewestSegments => "start failed: missing newest segments",
@@ -51,7 +51,7 @@ impl FileLossKind {
         }
     }
 
-    pub(crate) fn nothing_lost_label(self) -> &'static str {
+    pub(crate) fn nothing_lost_coverage_label(self) -> &'static str {
         match self {
             Self::Segment => "nothing lost: missing preallocated segment",
             Self::NewestSegments => "nothing lost: all preallocated segments missing",
@@ -62,7 +62,7 @@ impl FileLossKind {
         }
     }
 
-    pub(crate) fn undetected_label(self, entries: bool) -> &'static str {
+    pub(crate) fn undetected_coverage_label(self, entries: bool) -> &'static str {
         match (self, entries) {
             (Self::OlderDirectory, true) => "undetected loss: entries and votes",
             (_, true) => "undetected loss: entries",

@@ -90,7 +90,7 @@ pub(super) enum Fault {
 
 impl Fault {
     /// Returns the label of the fault in the coverage counters.
-    pub(super) fn name(self) -> &'static str {
+    pub(super) fn coverage_label(self) -> &'static str {
         match self {
             Self::Crash { .. } => "fault: broker crashed",
             Self::CrashFollower { .. } => "fault: follower crashed",
@@ -198,10 +198,10 @@ pub(super) fn random_schedule(
     }
 
     if profile == FaultProfile::Busy {
-        return starvation_schedule(random, brokers, clients, until);
+        return cpu_starvation_schedule(random, brokers, clients, until);
     }
     if profile == FaultProfile::Narrow {
-        return catch_up_schedule(random);
+        return follower_catch_up_schedule(random);
     }
     if profile == FaultProfile::Congested {
         return congestion_schedule(random, brokers, clients, until);
@@ -316,7 +316,7 @@ fn file_loss_schedule(
 
 /// Generates a schedule of CPU starvation, mixed with client faults. The first period starves all brokers, so that they
 /// measure how long they may have to wait.
-fn starvation_schedule(
+fn cpu_starvation_schedule(
     random: &mut ChaCha8Rng,
     brokers: u64,
     clients: usize,
@@ -348,7 +348,7 @@ fn starvation_schedule(
 }
 
 /// Generates a schedule in which a follower catches up over a narrow uplink.
-fn catch_up_schedule(random: &mut ChaCha8Rng) -> FaultSchedule {
+fn follower_catch_up_schedule(random: &mut ChaCha8Rng) -> FaultSchedule {
     let crash_at = MonotonicTime::from_ms(random_in_range(random, CATCH_UP_CRASH_AT_MS));
     let down_us = 1000 * random_in_range(random, CATCH_UP_DOWNTIME_MS);
     FaultSchedule(vec![

@@ -39,7 +39,7 @@ pub(super) struct SingleNodeBroker {
     pub(super) core: BrokerCore,
     disk: MemoryDisk,
     /// The state of a follower, and the index of the last entry that it has applied.
-    follower_state: (StateMachine, u64),
+    follower_state_and_index: (StateMachine, u64),
     now: MonotonicTime,
     last_request_id: u64,
     /// The fencing tokens that each request carries.
@@ -51,19 +51,19 @@ impl SingleNodeBroker {
         let disk = MemoryDisk::new();
         let initial_config = InitialClusterConfig::new(members(), ClusterWideSettings::default());
         let initial_config = initial_config.expect("one member is a cluster");
-        initial_config.checkpoint(CLUSTER).save(&disk, &IoPriority::high()).expect(DISK_NEVER_FAILS);
+        initial_config.to_checkpoint(CLUSTER).save(&disk, &IoPriority::high()).expect(DISK_NEVER_FAILS);
 
         let core = start_core(&disk, MonotonicTime(0));
-        let follower_state = (StateMachine::new(&initial_config), 0);
+        let follower_state_and_index = (StateMachine::new(&initial_config), 0);
         let mut broker = Self {
             core,
             disk,
-            follower_state,
+            follower_state_and_index,
             now: MonotonicTime(0),
             last_request_id: 0,
             fencing_tokens: Vec::new(),
         };
-        broker.elect();
+        broker.become_leader();
         broker
     }
 
@@ -73,7 +73,7 @@ impl SingleNodeBroker {
 
     /// Sends requests concurrently. Returns the response to each, after checking that there is exactly one, and that it
     /// fits its frame. A request that the client library would not send gets the library's error.
-    pub(super) fn call_all(&mut self, requests: &[Request]) -> Vec<Response> {
+    pub(super) fn call_concurrently(&mut self, requests: &[Request]) -> Vec<Response> {
         let context = RequestMetadata {
             timeout_ms: 60_000,
             tokens: self.fencing_tokens.clone(),
@@ -102,10 +102,10 @@ impl SingleNodeBroker {
     }
 
     /// Sends one request, and retries it as long as the error is temporary.
-    pub(super) fn call(&mut self, request: impl Into<Request>) -> Response {
+    pub(super) fn call_with_retries(&mut self, request: impl Into<Request>) -> Response {
         let request = [request.into()];
         for _ in 0..ITERATIONS_MAX {
-            match self.call_all(&request).swap_remove(0) {
+            match self.call_concurrently(&request).swap_remove(0) {
                 Response::Rejected(rejection) if rejection.retry_class() == RetryClass::Backoff => {
                     self.advance_ticks(1);
                 }
@@ -119,11 +119,11 @@ impl SingleNodeBroker {
     /// into a protocol frame.
     pub(super) fn read_stream(&mut self, request: impl Into<Request>) -> Vec<Response> {
         let mut deliveries = Vec::new();
-        self.call(request);
+        self.call_with_retries(request);
         let id = RequestId(self.last_request_id);
         self.core.handle_delivery_consumed(STREAM, id);
 
-        while let Some(reply) = self.core.poll_delivery(DELIVERY_BYTES) {
+        while let Some(reply) = self.core.poll_subscriber_delivery(DELIVERY_BYTES) {
             deliveries.push(assert_fits_frame(id, reply.response));
             assert!(deliveries.len() < ITERATIONS_MAX, "the deliveries do not end");
             self.core.handle_delivery_consumed(STREAM, id);
@@ -146,10 +146,11 @@ impl SingleNodeBroker {
     /// Writes a checkpoint, and removes the segments that are no longer needed.
     pub(super) fn write_checkpoint(&mut self) {
         let state = self.core.capture_state().expect("the log is readable");
-        let (retention_bounds, _) =
-            state.save(&self.disk, &IoPriority::high()).expect("the checkpoint is readable");
+        let (retention_bounds, _) = state
+            .write_verified_checkpoint(&self.disk, &IoPriority::high())
+            .expect("the checkpoint is readable");
         Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).expect(DISK_NEVER_FAILS);
-        self.core.handle_checkpoint(retention_bounds);
+        self.core.handle_checkpoint_durable(retention_bounds);
         if let Some(removal) = self.core.poll_segment_deletion() {
             removal.run().expect(DISK_NEVER_FAILS);
             self.core.handle_segments_removed();
@@ -159,11 +160,11 @@ impl SingleNodeBroker {
     /// Restarts the broker from its newest checkpoint.
     pub(super) fn restart(&mut self) {
         self.core = start_core(&self.disk, self.now);
-        self.elect();
+        self.become_leader();
     }
 
     /// Restores a backup of this broker's state as the initial state of a new cluster.
-    pub(super) fn restore_backup(&self) {
+    pub(super) fn check_backup_restores(&self) {
         let snapshot =
             Snapshot::load_oldest(&self.disk, self.core.log().first_index()).expect(DISK_NEVER_FAILS);
         let Snapshot { last_index, checkpoint_data, .. } = snapshot.expect("a checkpoint matches the log");
@@ -178,7 +179,7 @@ impl SingleNodeBroker {
             .expect("a new cluster starts from the restored state");
     }
 
-    fn elect(&mut self) {
+    fn become_leader(&mut self) {
         while !self.core.is_leader() {
             self.advance_ticks(1);
         }
@@ -206,7 +207,7 @@ impl SingleNodeBroker {
             assert!(core.halt_reason().is_none(), "the broker has halted: {:?}", core.halt_reason());
 
             while let Some(task) = core.poll_preallocate_task(now) {
-                core.handle_preallocated(now, task.run().expect(DISK_NEVER_FAILS));
+                core.handle_segment_preallocated(now, task.run().expect(DISK_NEVER_FAILS));
             }
 
             match core.poll_write_task(now).as_ref().map(WriteTask::run) {
@@ -222,7 +223,7 @@ impl SingleNodeBroker {
 
     /// Applies the new entries as a follower does.
     fn apply_as_follower(&mut self) {
-        let (state, applied) = &mut self.follower_state;
+        let (state, applied) = &mut self.follower_state_and_index;
         for index in *applied + 1..=self.core.applied_index() {
             let data = self.core.log().entry(index).expect("an applied entry is readable").data;
             if data.is_empty() {
@@ -263,8 +264,12 @@ fn members() -> Vec<Member> {
 fn start_core(disk: &MemoryDisk, now: MonotonicTime) -> BrokerCore {
     let checkpoint = Checkpoint::load_latest(disk).expect(DISK_NEVER_FAILS).expect("the genesis is there");
     let state = CoreStartupState::from_checkpoint(&checkpoint).expect("the checkpoint is readable");
-    let identity =
-        BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 1, incarnation: Some([1; 16]) };
+    let identity = BrokerIdentity {
+        cluster_id: CLUSTER.0,
+        timeline_id: TIMELINE.0,
+        broker_id: 1,
+        incarnation: Some([1; 16]),
+    };
     let sizes =
         sequor_wal::LogSettings { segment_bytes: 3 << 20, block_bytes_max: 5 << 18, ..Default::default() };
     let opened = open_trimmed(state.last_entry(), Arc::new(disk.clone()), &identity, sizes, |_, _| {});

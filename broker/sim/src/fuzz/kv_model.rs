@@ -35,7 +35,7 @@ impl KeyLeaseModel {
     }
 
     /// Deletes the keys of the leases that have ended.
-    pub(super) fn expire(&mut self, is_alive: impl Fn(ProducerId) -> bool) {
+    pub(super) fn delete_expired_lease_keys(&mut self, is_alive: impl Fn(ProducerId) -> bool) {
         self.0.retain(|_, lease| lease.is_none_or(&is_alive));
     }
 }

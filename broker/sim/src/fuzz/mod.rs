@@ -56,7 +56,7 @@ pub fn fuzz_limits(data: &[u8]) {
 
     harness.broker.write_checkpoint();
     harness.broker.restart();
-    harness.check_keys(data.len().is_multiple_of(2));
+    harness.check_keys_match_model(data.len().is_multiple_of(2));
 }
 
 #[derive(Debug)]
@@ -74,18 +74,18 @@ impl LimitsHarness {
     fn run_random_action(&mut self, source: &mut RandomChoices<'_>) {
         match source.number_below(32) {
             0..=20 => self.send_random_requests(source),
-            21 => self.append(source),
+            21 => self.append_random_batches(source),
             22 => self.read_stream(source),
             23 | 24 => self.broker.advance_ticks(source.random_size(256)),
             25 | 26 => self.broker.write_checkpoint(),
-            27 | 28 => self.trim(source),
+            27 | 28 => self.trim_and_compact_all(source),
             29 => self.broker.restart(),
-            30 => self.broker.restore_backup(),
-            _ => self.check_keys(source.one_in(2)),
+            30 => self.broker.check_backup_restores(),
+            _ => self.check_keys_match_model(source.one_in(2)),
         }
 
         let sessions = self.broker.core.state().sessions();
-        self.model.expire(|lease| sessions.is_alive(lease));
+        self.model.delete_expired_lease_keys(|lease| sessions.is_alive(lease));
     }
 
     fn send_random_requests(&mut self, source: &mut RandomChoices<'_>) {
@@ -95,7 +95,7 @@ impl LimitsHarness {
             input.into_request(IdempotencyKey { id: self.transaction_count.to_be_bytes(), until_ms })
         });
         let requests: Vec<_> = requests.collect();
-        let responses = self.broker.call_all(&requests);
+        let responses = self.broker.call_concurrently(&requests);
         for (request, response) in requests.iter().zip(&responses) {
             self.generator.record_response(response);
             self.model.apply(request, response);
@@ -105,7 +105,7 @@ impl LimitsHarness {
         if let ([request], [Response::Txn(first)]) = (&requests[..], &responses[..])
             && source.one_in(4)
         {
-            let Response::Txn(retried) = self.broker.call(request.clone()) else {
+            let Response::Txn(retried) = self.broker.call_with_retries(request.clone()) else {
                 panic!("the retry of a committed transaction is rejected");
             };
             assert!(retried.duplicate && retried.revision == first.revision, "a retry is written again");
@@ -126,7 +126,7 @@ impl LimitsHarness {
     }
 
     /// Appends one large batch, or a small one for each producer.
-    fn append(&mut self, source: &mut RandomChoices<'_>) {
+    fn append_random_batches(&mut self, source: &mut RandomChoices<'_>) {
         let producers = if source.one_in(2) { self.producers.len() } else { 1 };
         let mut record = Record::new(vec![b'v'; source.random_size(BATCH_BYTES_MAX / producers.max(1))]);
         if producers == 1 {
@@ -149,7 +149,7 @@ impl LimitsHarness {
             Request::from(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: sealed })
         };
         let requests: Vec<_> = self.producers.iter_mut().take(producers).map(append).collect();
-        for response in self.broker.call_all(&requests) {
+        for response in self.broker.call_concurrently(&requests) {
             assert!(matches!(response, Response::Append(_)), "a valid batch is rejected: {response:?}");
         }
     }
@@ -169,29 +169,30 @@ impl LimitsHarness {
     }
 
     /// Trims all records, compacts all old revisions, and lets the broker delete the segments.
-    fn trim(&mut self, source: &mut RandomChoices<'_>) {
+    fn trim_and_compact_all(&mut self, source: &mut RandomChoices<'_>) {
         let state = self.broker.core.state();
         let before = state.end_offset();
         let oldest = Some(state.kv().revision());
-        self.broker.call(RetainRequest { oldest, history_ms: None });
+        self.broker.call_with_retries(RetainRequest { oldest, history_ms: None });
         for _ in 0..source.random_size(4) {
-            self.broker.call(TrimRequest { before, reclaim_now: true });
+            self.broker.call_with_retries(TrimRequest { before, reclaim_now: true });
             self.broker.write_checkpoint();
             self.broker.advance_ticks(12);
         }
     }
 
     /// Lists all keys page by page, and compares them with the model.
-    fn check_keys(&mut self, descending: bool) {
+    fn check_keys_match_model(&mut self, descending: bool) {
         let sessions = self.broker.core.state().sessions();
-        self.model.expire(|lease| sessions.is_alive(lease));
+        self.model.delete_expired_lease_keys(|lease| sessions.is_alive(lease));
         let mut listed = Vec::new();
         let mut next = Some(RangeQuery { descending, ..RangeQuery::new(KeyRange::all()) });
         while let Some(query) = next {
-            let page = match self.broker.call(RangeRequest { query: query.clone(), history: false }) {
-                Response::Range(page) => page,
-                other => panic!("a page of the keys is rejected: {other:?}"),
-            };
+            let page =
+                match self.broker.call_with_retries(RangeRequest { query: query.clone(), history: false }) {
+                    Response::Range(page) => page,
+                    other => panic!("a page of the keys is rejected: {other:?}"),
+                };
             next = query.next_page(&page);
             assert!(next.is_none() || !page.page.items.is_empty(), "a list makes no progress");
             listed.extend(page.page.items.into_iter().map(|item| (item.key, item.lease.map(Into::into))));

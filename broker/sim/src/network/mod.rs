@@ -65,7 +65,7 @@ impl NetworkConditions {
         let bytes_per_second = random_in_range(random, NARROW_BYTES_PER_SECOND);
         let uplink = UplinkCapacity {
             bytes_per_second,
-            queue_bytes: usize::MAX,
+            stream_queue_bytes_max: usize::MAX,
             reorder_per_mille: 0,
             retransmit_per_mille: 2,
         };
@@ -76,7 +76,7 @@ impl NetworkConditions {
     pub(super) fn with_congestion(self, random: &mut ChaCha8Rng) -> Self {
         let uplink = UplinkCapacity {
             bytes_per_second: random_in_range(random, NARROW_BYTES_PER_SECOND),
-            queue_bytes: random_in_range(random, (64 << 10, 2 << 20)) as usize,
+            stream_queue_bytes_max: random_in_range(random, (64 << 10, 2 << 20)) as usize,
             reorder_per_mille: random_in_range(random, (0, 100)),
             retransmit_per_mille: random_in_range(random, (0, 10)),
         };
@@ -102,8 +102,8 @@ pub(super) struct SimNetwork {
     /// dropped, as by a full queue.
     in_flight_messages_max: Option<usize>,
     /// Arrival times of the messages in flight between two brokers. Tracked only if `in_flight_messages_max` is set.
-    in_flight_arrivals: BTreeMap<(u64, u64), Vec<MonotonicTime>>,
-    uplinks: BTreeMap<u64, Uplink>,
+    arrival_times_by_link: BTreeMap<(u64, u64), Vec<MonotonicTime>>,
+    uplink_by_broker: BTreeMap<u64, Uplink>,
 }
 
 impl SimNetwork {
@@ -112,8 +112,8 @@ impl SimNetwork {
             conditions,
             cut_links: BTreeSet::new(),
             in_flight_messages_max,
-            in_flight_arrivals: BTreeMap::new(),
-            uplinks: BTreeMap::new(),
+            arrival_times_by_link: BTreeMap::new(),
+            uplink_by_broker: BTreeMap::new(),
         }
     }
 
@@ -155,7 +155,7 @@ impl SimNetwork {
             arrivals.push(now + self.random_delay_us(random));
         }
         if self.in_flight_messages_max.is_some() {
-            self.in_flight_arrivals.entry((from, to)).or_default().extend_from_slice(&arrivals);
+            self.arrival_times_by_link.entry((from, to)).or_default().extend_from_slice(&arrivals);
         }
         arrivals
     }
@@ -163,7 +163,7 @@ impl SimNetwork {
     /// Returns whether the queue from one broker to another is full.
     pub(super) fn is_queue_full(&mut self, now: MonotonicTime, from: u64, to: u64) -> bool {
         let (Some(max), Some(queue)) =
-            (self.in_flight_messages_max, self.in_flight_arrivals.get_mut(&(from, to)))
+            (self.in_flight_messages_max, self.arrival_times_by_link.get_mut(&(from, to)))
         else {
             return false;
         };
@@ -173,16 +173,16 @@ impl SimNetwork {
 
     /// Drops all messages in flight between two brokers.
     pub(super) fn drop_in_flight(&mut self, one: u64, other: u64) {
-        self.in_flight_arrivals.retain(|link, _| *link != (one, other) && *link != (other, one));
-        for (from, uplink) in &mut self.uplinks {
-            uplink.drop_queued(|to| (*from, to) == (one, other) || (*from, to) == (other, one));
+        self.arrival_times_by_link.retain(|link, _| *link != (one, other) && *link != (other, one));
+        for (from, uplink) in &mut self.uplink_by_broker {
+            uplink.drop_queued_messages(|to| (*from, to) == (one, other) || (*from, to) == (other, one));
         }
     }
 
     /// Drops the messages from and to a crashed broker that wait on an uplink.
-    pub(super) fn drop_queued(&mut self, broker: u64) {
-        for (from, uplink) in &mut self.uplinks {
-            uplink.drop_queued(|to| *from == broker || to == broker);
+    pub(super) fn drop_queued_messages(&mut self, broker: u64) {
+        for (from, uplink) in &mut self.uplink_by_broker {
+            uplink.drop_queued_messages(|to| *from == broker || to == broker);
         }
     }
 

@@ -36,7 +36,7 @@ pub(crate) struct UplinkCapacity {
     /// The bandwidth; at least 1.
     pub(crate) bytes_per_second: u64,
     /// A stream drops further messages while this many bytes wait in it.
-    pub(crate) queue_bytes: usize,
+    pub(crate) stream_queue_bytes_max: usize,
     /// Probability that a message may overtake earlier ones of its stream, as if they were on an older connection.
     pub(crate) reorder_per_mille: u64,
     /// Probability that a burst of an urgent stream must be retransmitted.
@@ -49,7 +49,7 @@ struct QueuedMessage {
     bytes: Bytes,
     unsent_bytes: usize,
     /// For an append with entries: the sender's term, and the indexes of the entries.
-    entries: Option<(Term, RangeInclusive<Index>)>,
+    append_term_and_indexes: Option<(Term, RangeInclusive<Index>)>,
 }
 
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ struct PeerStream {
 /// The streams from one broker, by kind and receiver.
 #[derive(Debug, Default)]
 pub(crate) struct Uplink {
-    streams: BTreeMap<(PeerStreamKind, u64), PeerStream>,
+    streams_by_kind_and_peer: BTreeMap<(PeerStreamKind, u64), PeerStream>,
     burst_count: u64,
     /// Whether a [`SimEvent::Transmit`] is scheduled.
     is_transmit_scheduled: bool,
@@ -71,13 +71,13 @@ pub(crate) struct Uplink {
 
 impl Uplink {
     /// Drops the queued messages for the receivers that match `is_lost`.
-    pub(super) fn drop_queued(&mut self, is_lost: impl Fn(u64) -> bool) {
-        self.streams.retain(|(_, to), _| !is_lost(*to));
+    pub(super) fn drop_queued_messages(&mut self, is_lost: impl Fn(u64) -> bool) {
+        self.streams_by_kind_and_peer.retain(|(_, to), _| !is_lost(*to));
     }
 }
 
 /// Returns the sender's term and the indexes of the entries, if this is an append with entries.
-fn entries_of(message: &PeerMessage) -> Option<(Term, RangeInclusive<Index>)> {
+fn append_term_and_indexes_of(message: &PeerMessage) -> Option<(Term, RangeInclusive<Index>)> {
     let raft = Some(&message.raft).filter(|raft| raft.get_msg_type() == MessageType::MsgAppend)?;
     Some((raft.term, raft.entries.first()?.index..=raft.entries.last()?.index))
 }
@@ -96,17 +96,24 @@ impl SimWorld {
             return;
         }
 
-        let uplink = self.network.uplinks.entry(from).or_default();
-        let queue = &mut uplink.streams.entry((message.stream_kind(), to)).or_default().queue;
-        if queue.iter().map(|queued| queued.unsent_bytes).sum::<usize>() >= capacity.queue_bytes {
+        let uplink = self.network.uplink_by_broker.entry(from).or_default();
+        let queue =
+            &mut uplink.streams_by_kind_and_peer.entry((message.stream_kind(), to)).or_default().queue;
+        if queue.iter().map(|queued| queued.unsent_bytes).sum::<usize>() >= capacity.stream_queue_bytes_max {
             return self.coverage.record("uplink queue full");
         }
 
-        let entries = entries_of(message);
-        if let (Some(checker), Some(entries)) = (&mut self.flow_control_checker, &entries) {
-            checker.on_append((from, to), entries, queue.iter().filter_map(|queued| queued.entries.as_ref()));
+        let append_term_and_indexes = append_term_and_indexes_of(message);
+        if let (Some(checker), Some(append_term_and_indexes)) =
+            (&mut self.flow_control_checker, &append_term_and_indexes)
+        {
+            checker.check_against_queued_appends(
+                (from, to),
+                append_term_and_indexes,
+                queue.iter().filter_map(|queued| queued.append_term_and_indexes.as_ref()),
+            );
         }
-        queue.push_back(QueuedMessage { unsent_bytes: bytes.len(), bytes, entries });
+        queue.push_back(QueuedMessage { unsent_bytes: bytes.len(), bytes, append_term_and_indexes });
         if !uplink.is_transmit_scheduled {
             self.transmit_burst(from);
         }
@@ -115,8 +122,9 @@ impl SimWorld {
     /// Transmits the next burst of a broker's uplink, if a message waits.
     pub(crate) fn transmit_burst(&mut self, from: u64) {
         let capacity = self.network.conditions.uplink;
-        let uplink = self.network.uplinks.entry(from).or_default();
-        let waiting = uplink.streams.iter_mut().filter(|(_, stream)| !stream.queue.is_empty());
+        let uplink = self.network.uplink_by_broker.entry(from).or_default();
+        let waiting =
+            uplink.streams_by_kind_and_peer.iter_mut().filter(|(_, stream)| !stream.queue.is_empty());
         let next = waiting.min_by_key(|((kind, _), stream)| (*kind, stream.last_burst_number));
         uplink.is_transmit_scheduled = next.is_some();
         let Some((&(kind, to), stream)) = next else { return };
@@ -156,7 +164,7 @@ impl SimWorld {
             self.schedule_at(at, SimEvent::Datagram { from, to, bytes: bytes.clone() });
         }
 
-        let streams = &mut self.network.uplinks.entry(from).or_default().streams;
+        let streams = &mut self.network.uplink_by_broker.entry(from).or_default().streams_by_kind_and_peer;
         streams.entry((kind, to)).or_default().last_arrival = last_arrival;
     }
 

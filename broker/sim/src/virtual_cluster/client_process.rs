@@ -42,7 +42,7 @@ impl SimulatedProcess {
         let none = PathBuf::new;
         let tls = TlsFiles { ca: none(), cert: none(), key: none() };
         let (cluster, brokers) =
-            self.transport.bridge.with_cluster(|world| (world.cluster(), world.members()));
+            self.transport.bridge.with_cluster(|world| (world.cluster_id(), world.members()));
         let mut config = Config::new(cluster, brokers, tls);
         config.test_transport = Some(Arc::clone(&self.transport) as _);
         config
@@ -78,7 +78,7 @@ impl SimulatedProcess {
         tokio::spawn(async move {
             sleep(IDLE_TIMEOUT).await;
             if process.transport.faults.state().current_freeze_id == freeze {
-                process.close(&process.blackhole_connections());
+                process.close_connections(&process.blackhole_connections());
             }
         });
     }
@@ -87,40 +87,40 @@ impl SimulatedProcess {
     pub fn thaw(&self) {
         let mut state = self.transport.faults.state();
         state.current_freeze_id = None;
-        state.wakers.drain(..).for_each(Waker::wake);
+        state.frozen_task_wakers.drain(..).for_each(Waker::wake);
     }
 
     /// Disconnects the process from the network. All messages on its connections are lost. Its clients notice after 5
     /// s.
     pub fn cut_off(&self) {
-        self.transport.faults.state().is_cut_off = true;
+        self.transport.faults.state().is_network_cut_off = true;
         let blackholed = self.blackhole_connections();
         let process = self.clone();
         tokio::spawn(async move {
             sleep(IDLE_TIMEOUT).await;
-            process.close(&blackholed);
+            process.close_connections(&blackholed);
         });
     }
 
     /// Restores the network of the process. Its clients reconnect automatically.
     pub fn reconnect(&self) {
-        self.transport.faults.state().is_cut_off = false;
+        self.transport.faults.state().is_network_cut_off = false;
     }
 
     /// Sets whether the certificate of the process has expired. Established connections keep working. The brokers
     /// reject new connections, as real brokers do.
-    pub fn expire_certificate(&self, has_expired: bool) {
+    pub fn set_certificate_expired(&self, has_expired: bool) {
         self.transport.faults.state().has_expired_certificate = has_expired;
     }
 
     /// Makes the current connections drop all frames, and returns their ids.
     fn blackhole_connections(&self) -> Vec<u64> {
-        mem::take(&mut self.transport.faults.state().live_connections)
+        mem::take(&mut self.transport.faults.state().live_connection_ids)
     }
 
-    fn close(&self, connections: &[u64]) {
-        self.transport
-            .bridge
-            .with_cluster(|world| connections.iter().for_each(|connection| world.close(*connection)));
+    fn close_connections(&self, connections: &[u64]) {
+        self.transport.bridge.with_cluster(|world| {
+            connections.iter().for_each(|connection| world.close_connection(*connection));
+        });
     }
 }

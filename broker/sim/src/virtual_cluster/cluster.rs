@@ -70,7 +70,7 @@ impl SimulatedCluster {
     /// Returns a checksum of everything that has happened so far: the time of each event, each random number, and every
     /// byte between clients and brokers. Two runs of the same program with the same seed have the same checksum.
     #[must_use]
-    pub fn trace(&self) -> u32 {
+    pub fn trace_checksum(&self) -> u32 {
         self.bridge.with_cluster(|world| world.trace_checksum())
     }
 
@@ -159,7 +159,7 @@ impl SimulatedCluster {
         if self.is_running(id) {
             return Err(ClusterError::Running { id });
         }
-        self.bridge.with_cluster_checked(|world| world.start(id.0));
+        self.bridge.with_cluster_fallible(|world| world.start(id.0));
         Ok(())
     }
 
@@ -183,7 +183,7 @@ impl SimulatedCluster {
     /// stopped.
     pub fn resume(&self, id: BrokerId) -> Result<(), ClusterError> {
         self.check_running(id)?;
-        self.bridge.with_cluster_checked(|world| world.resume(id.0));
+        self.bridge.with_cluster_fallible(|world| world.resume(id.0));
         Ok(())
     }
 
@@ -240,13 +240,13 @@ impl SimulatedCluster {
     /// Returns [`ClusterError::NoSuchBroker`] for an unknown id.
     pub fn drop_replies(&self, id: BrokerId, enabled: bool) -> Result<(), ClusterError> {
         self.check_exists(id)?;
-        self.bridge.with_cluster(|world| world.set_muted(id.0, enabled));
+        self.bridge.with_cluster(|world| world.set_client_responses_held(id.0, enabled));
         Ok(())
     }
 
     /// Breaks the connections of all clients. All messages in flight are lost. The clients reconnect automatically.
     pub fn break_connections(&self) {
-        self.bridge.with_cluster(EmbeddedCluster::break_connections);
+        self.bridge.with_cluster(EmbeddedCluster::break_client_connections);
     }
 
     /// Makes each write and each sync of a broker's disk take from 50 ms to 2 s, for the duration `time`.
@@ -286,7 +286,7 @@ impl SimulatedCluster {
 
     fn stop_broker(&self, id: BrokerId, mode: StopMode) -> Result<(), ClusterError> {
         self.check_exists(id)?;
-        self.bridge.with_cluster_checked(|world| world.stop(id.0, mode));
+        self.bridge.with_cluster_fallible(|world| world.stop(id.0, mode));
         Ok(())
     }
 

@@ -49,8 +49,8 @@
 //! # Determinism
 //!
 //! The seed determines the network and disk latencies, the elections, what a power cut loses, and all randomness in the
-//! clients. [`SimulatedCluster::trace`] is a checksum of everything that happened, so you can compare two runs. A run
-//! is only as deterministic as your program. Avoid these sources of nondeterminism:
+//! clients. [`SimulatedCluster::trace_checksum`] is a checksum of everything that happened, so you can compare two
+//! runs. A run is only as deterministic as your program. Avoid these sources of nondeterminism:
 //!
 //! * threads, `tokio::task::spawn_blocking`, the system clocks, the iteration order of a `HashMap`;
 //! * `tokio::select!` without `biased;`, because tokio randomly chooses the branch that it checks first. tokio also
@@ -75,7 +75,7 @@
 //! | [`hang_disk`], [`fill_disk`] | a disk takes seconds, or is full |
 //! | [`jump_clock`] | the clock jumps, as after a virtual machine was suspended |
 //! | [`SimulatedProcess::freeze`], [`SimulatedProcess::cut_off`] | a *client* freezes, or loses its network |
-//! | [`SimulatedProcess::expire_certificate`] | a client keeps its connections, but cannot open new ones |
+//! | [`SimulatedProcess::set_certificate_expired`] | a client keeps its connections, but cannot open new ones |
 //!
 //! [`kill`]: SimulatedCluster::kill
 //! [`kill_leader`]: SimulatedCluster::kill_leader
@@ -147,7 +147,7 @@ where
 #[must_use = "nothing happens before `run`"]
 pub struct SimulationBuilder {
     seed: u64,
-    limit: Duration,
+    time_limit: Duration,
     settings: EmbeddedSettings,
 }
 
@@ -160,7 +160,7 @@ impl SimulationBuilder {
             network: NetworkProfile::default().to_conditions(),
             has_production_timers: false,
         };
-        Self { seed, limit: DEFAULT_TIME_LIMIT, settings }
+        Self { seed, time_limit: DEFAULT_TIME_LIMIT, settings }
     }
 
     /// Sets the number of brokers, from 1 to [`MEMBERS_MAX`].
@@ -170,8 +170,8 @@ impl SimulationBuilder {
     }
 
     /// Sets the maximum virtual time of the program, after which the simulation panics. Default: 7 days.
-    pub fn limit(mut self, limit: Duration) -> Self {
-        self.limit = limit;
+    pub fn time_limit(mut self, limit: Duration) -> Self {
+        self.time_limit = limit;
         self
     }
 
@@ -204,7 +204,7 @@ impl SimulationBuilder {
     where
         P: Future<Output = T>,
     {
-        let Self { seed, limit, settings } = self;
+        let Self { seed, time_limit, settings } = self;
         assert!(
             (1..=MEMBERS_MAX as u64).contains(&settings.broker_count),
             "a cluster has 1 to {MEMBERS_MAX} brokers"
@@ -224,7 +224,7 @@ impl SimulationBuilder {
             let program = Box::pin(program(SimulatedCluster::new(Arc::clone(&bridge))));
             tokio::select! {
                 biased;
-                failure = bridge.run(limit) => Err(failure),
+                failure = bridge.run_until_failure(time_limit) => Err(failure),
                 outcome = program => Ok(outcome),
             }
         });

@@ -16,7 +16,7 @@ pub struct NetworkProfile {
     /// Share of the messages between brokers that are duplicated, per mille.
     pub duplicated_per_mille: u64,
     /// Share of the messages that take ten times as long, per mille.
-    pub late_per_mille: u64,
+    pub delay_spike_per_mille: u64,
     /// The bytes per second that each broker can send to the other brokers together, or `None` for no limit. With a
     /// limit, messages wait in a queue of 128 MiB and keep their order, but heartbeats and votes overtake entries.
     /// Client connections are not limited. 0 counts as 1.
@@ -32,7 +32,13 @@ impl Default for NetworkProfile {
     /// Returns the initial profile of a cluster: delays of 50 to 500 microseconds, unlimited bandwidth, and no faults.
     fn default() -> Self {
         let delay = Duration::from_micros(50)..=Duration::from_micros(500);
-        Self { delay, lost_per_mille: 0, duplicated_per_mille: 0, late_per_mille: 0, bytes_per_second: None }
+        Self {
+            delay,
+            lost_per_mille: 0,
+            duplicated_per_mille: 0,
+            delay_spike_per_mille: 0,
+            bytes_per_second: None,
+        }
     }
 }
 
@@ -46,7 +52,7 @@ impl NetworkProfile {
 
     /// Sets the share of the messages between brokers that are dropped, per mille.
     #[must_use]
-    pub fn lost(mut self, per_mille: u64) -> Self {
+    pub fn message_loss(mut self, per_mille: u64) -> Self {
         self.lost_per_mille = per_mille;
         self
     }
@@ -65,10 +71,10 @@ impl NetworkProfile {
             delay_range_us: (low, micros(*self.delay.end()).max(low)),
             loss_per_mille: self.lost_per_mille,
             duplicate_per_mille: self.duplicated_per_mille,
-            delay_spike_per_mille: self.late_per_mille,
+            delay_spike_per_mille: self.delay_spike_per_mille,
             uplink: self.bytes_per_second.map(|bytes_per_second| embedded_cluster::UplinkCapacity {
                 bytes_per_second: bytes_per_second.max(1),
-                queue_bytes: QUEUE_BYTES,
+                stream_queue_bytes_max: QUEUE_BYTES,
                 reorder_per_mille: 0,
                 retransmit_per_mille: 0,
             }),

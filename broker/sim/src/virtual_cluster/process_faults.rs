@@ -15,11 +15,11 @@ pub(super) struct FaultState {
     pub(super) current_freeze_id: Option<u64>,
     pub(super) freeze_count: u64,
     /// The tasks that wait for the end of the freeze.
-    pub(super) wakers: Vec<Waker>,
-    pub(super) is_cut_off: bool,
+    pub(super) frozen_task_wakers: Vec<Waker>,
+    pub(super) is_network_cut_off: bool,
     pub(super) has_expired_certificate: bool,
     /// The connections that still deliver frames.
-    pub(super) live_connections: Vec<u64>,
+    pub(super) live_connection_ids: Vec<u64>,
 }
 
 impl ProcessFaults {
@@ -32,24 +32,24 @@ impl ProcessFaults {
         if state.current_freeze_id.is_none() {
             return Poll::Ready(());
         }
-        state.wakers.push(context.waker().clone());
+        state.frozen_task_wakers.push(context.waker().clone());
         Poll::Pending
     }
 
     /// Registers a new connection. It delivers nothing if the process is cut off.
     pub(super) fn add_connection(&self, connection: u64) {
         let mut state = self.state();
-        if !state.is_cut_off {
-            state.live_connections.push(connection);
+        if !state.is_network_cut_off {
+            state.live_connection_ids.push(connection);
         }
     }
 
     pub(super) fn remove_connection(&self, connection: u64) {
-        self.state().live_connections.retain(|open| *open != connection);
+        self.state().live_connection_ids.retain(|open| *open != connection);
     }
 
     /// Returns whether a connection still delivers frames.
-    pub(super) fn is_delivering(&self, connection: u64) -> bool {
-        self.state().live_connections.contains(&connection)
+    pub(super) fn is_connection_live(&self, connection: u64) -> bool {
+        self.state().live_connection_ids.contains(&connection)
     }
 }

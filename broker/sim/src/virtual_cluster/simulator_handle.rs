@@ -55,8 +55,8 @@ pub(super) struct SimulationBridge {
     seed: u64,
     started_at: Instant,
     state: Mutex<BridgeState>,
-    /// Wakes [`SimulationBridge::run`] to recompute when the next event is due.
-    reschedule: Notify,
+    /// Wakes [`SimulationBridge::run_until_failure`] to recompute when the next event is due.
+    next_event_changed: Notify,
     /// Wakes the tasks that wait for a change in the world.
     world_changed: Notify,
 }
@@ -78,13 +78,13 @@ impl SimulationBridge {
             seed,
             started_at: Instant::now(),
             state: Mutex::new(BridgeState { world, violation: None, is_finished: false }),
-            reschedule: Notify::new(),
+            next_event_changed: Notify::new(),
             world_changed: Notify::new(),
         }
     }
 
     /// Runs the simulation events when they are due, until an invariant is violated or `limit` is reached.
-    pub(super) async fn run(&self, limit: Duration) -> SimulationFailure {
+    pub(super) async fn run_until_failure(&self, limit: Duration) -> SimulationFailure {
         loop {
             let next = {
                 let mut state = self.run_due_events();
@@ -104,7 +104,7 @@ impl SimulationBridge {
 
             tokio::select! {
                 biased;
-                () = self.reschedule.notified() => {}
+                () = self.next_event_changed.notified() => {}
                 () = sleep_until(self.started_at + next.min(limit)) => {}
             }
         }
@@ -113,12 +113,12 @@ impl SimulationBridge {
     /// Advances the simulated cluster to the current time, and calls `act` on it.
     pub(super) fn with_cluster<T>(&self, act: impl FnOnce(&mut EmbeddedCluster) -> T) -> T {
         let outcome = act(&mut self.run_due_events().world);
-        self.reschedule.notify_one();
+        self.next_event_changed.notify_one();
         outcome
     }
 
     /// Like [`Self::with_cluster`], for an action that may violate an invariant.
-    pub(super) fn with_cluster_checked(
+    pub(super) fn with_cluster_fallible(
         &self,
         act: impl FnOnce(&mut EmbeddedCluster) -> Result<(), InvariantViolation>,
     ) {
@@ -126,12 +126,12 @@ impl SimulationBridge {
         let result = act(&mut state.world);
         state.record_violation(result);
         drop(state);
-        self.reschedule.notify_one();
+        self.next_event_changed.notify_one();
         self.world_changed.notify_waiters();
     }
 
     /// Like [`Self::with_cluster`], for a connection that is being dropped. Does nothing once the program has finished.
-    pub(super) fn with_cluster_if_open(&self, act: impl FnOnce(&mut EmbeddedCluster)) {
+    pub(super) fn with_cluster_unless_finished(&self, act: impl FnOnce(&mut EmbeddedCluster)) {
         if !self.lock().is_finished {
             self.with_cluster(act);
         }

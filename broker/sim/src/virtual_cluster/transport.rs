@@ -29,15 +29,15 @@ impl TestTransport for SimTransport {
     fn connect(&self, broker: BrokerId, inbound: InboundMessageSender) -> Arc<dyn TestConnection> {
         let shared = Arc::new(SharedConnection {
             faults: Arc::clone(&self.faults),
-            connection: OnceLock::new(),
+            connection_id: OnceLock::new(),
             subscriptions: Mutex::default(),
         });
         let sink = Box::new(SimulatorEnd { inbound, shared: Arc::clone(&shared) });
-        let connection = *shared
-            .connection
+        let connection_id = *shared
+            .connection_id
             .get_or_init(|| self.bridge.with_cluster(|world| world.connect(broker.0, sink)));
-        self.faults.add_connection(connection);
-        Arc::new(ClientEnd { bridge: Arc::clone(&self.bridge), connection, shared })
+        self.faults.add_connection(connection_id);
+        Arc::new(ClientEnd { bridge: Arc::clone(&self.bridge), connection_id, shared })
     }
 
     fn seed(&self) -> u64 {
@@ -58,14 +58,14 @@ impl TestTransport for SimTransport {
 struct SharedConnection {
     faults: Arc<ProcessFaults>,
     /// The id of the connection in the simulated cluster.
-    connection: OnceLock<u64>,
+    connection_id: OnceLock<u64>,
     /// The channel on which each subscription of this connection receives its responses.
     subscriptions: Mutex<BTreeMap<RequestId, InboundMessageSender>>,
 }
 
 impl SharedConnection {
-    fn is_delivering(&self) -> bool {
-        self.connection.get().is_some_and(|connection| self.faults.is_delivering(*connection))
+    fn is_live(&self) -> bool {
+        self.connection_id.get().is_some_and(|connection| self.faults.is_connection_live(*connection))
     }
 
     fn subscriptions(&self) -> MutexGuard<'_, BTreeMap<RequestId, InboundMessageSender>> {
@@ -77,14 +77,14 @@ impl SharedConnection {
 #[derive(Debug)]
 struct ClientEnd {
     bridge: Arc<SimulationBridge>,
-    connection: u64,
+    connection_id: u64,
     shared: Arc<SharedConnection>,
 }
 
 impl TestConnection for ClientEnd {
     fn send(&self, frame: Frame) {
-        if self.shared.is_delivering() {
-            self.bridge.with_cluster(|world| world.send(self.connection, frame));
+        if self.shared.is_live() {
+            self.bridge.with_cluster(|world| world.send_request(self.connection_id, frame));
         }
     }
 
@@ -94,18 +94,18 @@ impl TestConnection for ClientEnd {
     }
 
     fn consumed(&self, id: RequestId) {
-        self.bridge.with_cluster(|world| world.acknowledge_delivery(self.connection, id));
+        self.bridge.with_cluster(|world| world.acknowledge_delivery(self.connection_id, id));
     }
 
     fn unsubscribe(&self, id: RequestId) {
         if self.shared.subscriptions().remove(&id).is_some() {
-            self.bridge.with_cluster_if_open(|world| world.unsubscribe(self.connection, id));
+            self.bridge.with_cluster_unless_finished(|world| world.unsubscribe(self.connection_id, id));
         }
     }
 
     fn close(&self) {
-        self.shared.faults.remove_connection(self.connection);
-        self.bridge.with_cluster_if_open(|world| world.close(self.connection));
+        self.shared.faults.remove_connection(self.connection_id);
+        self.bridge.with_cluster_unless_finished(|world| world.close_connection(self.connection_id));
     }
 }
 
@@ -124,7 +124,7 @@ struct SimulatorEnd {
 
 impl ResponseSink for SimulatorEnd {
     fn on_hello(&mut self, hello: Box<ServerHello>) {
-        if self.shared.is_delivering() {
+        if self.shared.is_live() {
             let has_expired = self.shared.faults.state().has_expired_certificate;
             let message = if has_expired {
                 InboundMessage::Rejected(expired_certificate_error(hello.broker))
@@ -137,7 +137,7 @@ impl ResponseSink for SimulatorEnd {
     }
 
     fn on_response(&mut self, id: RequestId, response: Response) {
-        if !self.shared.is_delivering() {
+        if !self.shared.is_live() {
             return;
         }
 

@@ -54,14 +54,14 @@ impl ChainedBatch {
             topic_offset: self.first_offset,
             log_offset: self.position.offset,
             record_count: self.batch.record_count(),
-            bytes: self.encoded.len() as u32,
+            stored_bytes: self.encoded.len() as u32,
             written_at_ms: self.position.topic.expect("the chain is that of a topic").written_ms,
-            chain_end: self.location,
+            chain_end_location: self.location,
         }
     }
 
     /// Returns the batch as it is stored, but without its records before the topic offset `first`.
-    pub(super) fn encoded_from(&self, first: Offset) -> Bytes {
+    pub(super) fn encode_from_offset(&self, first: Offset) -> Bytes {
         let count = first.0.saturating_sub(self.first_offset.0);
         if count == 0 {
             return self.encoded.clone();
@@ -81,21 +81,22 @@ pub(in crate::core) type ChainRead<T = Vec<ChainedBatch>> = Result<Result<T, Pre
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ChainDensity {
     /// The lowest and the highest entry of the batches.
-    index_bounds: Option<(Index, Index)>,
+    entry_index_bounds: Option<(Index, Index)>,
     /// The bytes that the reader may load for the batches: twice their size, and a page for each.
     prefetch_budget_bytes: u64,
     /// The entry and byte offset of the last batch of the previous read. Batches up to there do not count again.
-    last_counted_position: (Index, u32),
+    previous_read_last_position: (Index, u32),
 }
 
 impl ChainDensity {
     fn index_bounds_including(self, index: Index) -> (Index, Index) {
-        self.index_bounds.map_or((index, index), |(lowest, highest)| (lowest.min(index), highest.max(index)))
+        self.entry_index_bounds
+            .map_or((index, index), |(lowest, highest)| (lowest.min(index), highest.max(index)))
     }
 
     fn record_batch(&mut self, location: BatchLocation) {
-        self.index_bounds = Some(self.index_bounds_including(location.index));
-        if (location.index, location.at) > self.last_counted_position {
+        self.entry_index_bounds = Some(self.index_bounds_including(location.index));
+        if (location.index, location.at) > self.previous_read_last_position {
             self.prefetch_budget_bytes += 2 * u64::from(location.bytes) + PAGE_BYTES;
         }
     }
@@ -103,7 +104,7 @@ impl ChainDensity {
     /// Returns how many bytes to load on each side of a missing batch in the entry `index`.
     fn prefetch_window_bytes(&mut self, log: &Log, index: Index) -> u64 {
         let (lowest, highest) = self.index_bounds_including(index);
-        match log.distance_bytes(lowest, highest) {
+        match log.estimate_bytes_between(lowest, highest) {
             Some(span) if span <= self.prefetch_budget_bytes => return span.min(SCAN_READ_AHEAD_BYTES),
             Some(span) if span <= DENSITY_SPAN_BYTES_MAX => {}
             _ => *self = Self::default(),
@@ -116,7 +117,7 @@ impl ChainDensity {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::core) struct ChainReader {
     /// The arguments of the read in progress.
-    current_read: Option<(ChainKind, BatchLocation, Offset)>,
+    current_read_args: Option<(ChainKind, BatchLocation, Offset)>,
     /// The batches that were read so far, newest first.
     batches: Vec<ChainedBatch>,
     retries: DiskReadRetries,
@@ -126,16 +127,16 @@ pub(in crate::core) struct ChainReader {
 impl ChainReader {
     /// Returns the batches up to the location `last` that have a record at or after `from`. After a disk read, a call
     /// with the same arguments continues where this one stopped.
-    pub(in crate::core) fn read(
+    pub(in crate::core) fn read_batches(
         &mut self,
         applied: AppliedView<'_>,
         kind: ChainKind,
         last: BatchLocation,
         from: Offset,
     ) -> ChainRead {
-        if self.current_read != Some((kind, last, from)) {
-            self.end_read();
-            self.current_read = Some((kind, last, from));
+        if self.current_read_args != Some((kind, last, from)) {
+            self.finish_and_take_batches();
+            self.current_read_args = Some((kind, last, from));
         }
 
         while let Some(location) = self
@@ -173,7 +174,7 @@ impl ChainReader {
             self.batches.extend(batches.into_iter().rev());
         }
 
-        let newest_first = self.end_read().into_iter();
+        let newest_first = self.finish_and_take_batches().into_iter();
         Ok(Ok(newest_first
             .rev()
             .filter(|it| it.first_offset.plus(it.batch.record_count().into()) > from)
@@ -181,9 +182,9 @@ impl ChainReader {
     }
 
     /// Ends the read in progress, and returns its batches, newest first.
-    fn end_read(&mut self) -> Vec<ChainedBatch> {
-        if let Some((_, last, _)) = self.current_read.take() {
-            self.density.last_counted_position = (last.index, last.at);
+    fn finish_and_take_batches(&mut self) -> Vec<ChainedBatch> {
+        if let Some((_, last, _)) = self.current_read_args.take() {
+            self.density.previous_read_last_position = (last.index, last.at);
         }
         self.retries = DiskReadRetries::default();
         std::mem::take(&mut self.batches)
@@ -196,17 +197,17 @@ impl ChainReader {
         topic: &Topic,
         extent: &Extent,
     ) -> ChainRead {
-        self.read(
+        self.read_batches(
             applied,
             ChainKind::Topic,
             extent.last_batch_location(),
-            extent.start_offset.max(topic.first_offset()),
+            extent.first_topic_offset.max(topic.first_offset()),
         )
     }
 
     /// Finds the first readable record of an extent whose log offset is at least `log_offset`. The extent must end
     /// after that offset. Returns the record's topic offset, its log offset, and the entry that holds it.
-    pub(in crate::core) fn find_log_offset(
+    pub(in crate::core) fn find_record_from_log_offset(
         &mut self,
         applied: AppliedView<'_>,
         (topic, extent): (&Topic, &Extent),

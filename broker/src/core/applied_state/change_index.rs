@@ -31,13 +31,16 @@ pub(in crate::core) enum ChangeLocation {
 }
 
 impl ChangeLocation {
-    pub(in crate::core) fn index(self) -> Index {
+    pub(in crate::core) fn entry_index(self) -> Index {
         let (Self::Copy(index) | Self::Original(index)) = self;
         index
     }
 
     /// Iterates over the changes that the search finds in an effect of this entry.
-    pub(in crate::core) fn changes(self, effect: &EntryEffect) -> impl Iterator<Item = KeyChanges<'_>> {
+    pub(in crate::core) fn key_changes_in(
+        self,
+        effect: &EntryEffect,
+    ) -> impl Iterator<Item = KeyChanges<'_>> {
         let copies = match (self, effect) {
             (Self::Copy(_), EntryEffect::RelocateChanges(copy)) => Some(copy.op.changes()),
             _ => None,
@@ -51,7 +54,7 @@ impl ChangeLocation {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct CopiedRevisions {
     revisions: Range<u64>,
-    index: Index,
+    copy_entry_index: Index,
     /// The mean size of a revision in bytes.
     mean_revision_bytes: u64,
 }
@@ -63,19 +66,24 @@ struct CopiedRevisions {
 pub(super) struct ChangeIndex {
     relocated_copies: Vec<CopiedRevisions>,
     /// No readable change without a copy is in an entry before this index, even if its mark is. Never decreases.
-    min_original_index: Index,
-    original_bytes: ByteCounter,
+    min_unrelocated_index: Index,
+    original_change_bytes: ByteCounter,
 }
 
 impl ChangeIndex {
     /// Records that the entry at `index` has made changes of this many bytes.
-    pub(super) fn record_original_changes(&mut self, index: Index, bytes: usize) {
-        self.original_bytes.record(index, bytes);
+    pub(super) fn record_new_change_bytes(&mut self, index: Index, bytes: usize) {
+        self.original_change_bytes.record(index, bytes);
     }
 
-    /// Records a copy of `bytes` bytes in the entry at `index`. It replaces earlier copies of its revisions.
-    pub(super) fn record_copy(&mut self, index: Index, copy: &RelocateChanges, bytes: usize) {
-        self.min_original_index = self.min_original_index.max(copy.scanned_index);
+    /// Records a copy of `bytes` bytes in the entry at `copy_entry_index`. It replaces earlier copies of its revisions.
+    pub(super) fn record_relocation(
+        &mut self,
+        copy_entry_index: Index,
+        copy: &RelocateChanges,
+        bytes: usize,
+    ) {
+        self.min_unrelocated_index = self.min_unrelocated_index.max(copy.relocated_before_index);
         if copy.writes_by_revision.is_empty() {
             return;
         }
@@ -83,12 +91,12 @@ impl ChangeIndex {
         let start = copy.prev_revision.0 + 1;
         let end = start + copy.writes_by_revision.len() as u64;
         let mean_revision_bytes = bytes.div_ceil(copy.writes_by_revision.len()) as u64;
-        let overlapping = self.copy_position_of(start)
+        let overlapping = self.relocated_copy_position(start)
             ..self.relocated_copies.partition_point(|it| it.revisions.start < end);
         let replaced = &self.relocated_copies[overlapping.clone()];
         let parts = [
             replaced.first().map(|it| CopiedRevisions { revisions: it.revisions.start..start, ..*it }),
-            Some(CopiedRevisions { revisions: start..end, index, mean_revision_bytes }),
+            Some(CopiedRevisions { revisions: start..end, copy_entry_index, mean_revision_bytes }),
             replaced.last().map(|it| CopiedRevisions { revisions: end..it.revisions.end, ..*it }),
         ];
         self.relocated_copies
@@ -97,70 +105,78 @@ impl ChangeIndex {
 
     /// Discards what refers to entries before `index`, the new start of the log.
     pub(super) fn trim_before(&mut self, index: Index) {
-        self.relocated_copies.retain(|copy| copy.index >= index);
-        self.original_bytes.trim_before(index);
-        self.min_original_index = self.min_original_index.max(index);
+        self.relocated_copies.retain(|copy| copy.copy_entry_index >= index);
+        self.original_change_bytes.trim_before(index);
+        self.min_unrelocated_index = self.min_unrelocated_index.max(index);
     }
 
     /// Prepares for the entry at `index`, which follows the state with the view `kv`.
-    pub(super) fn advance_min_original_index(&mut self, kv: &KvView, index: Index) {
-        if self.first_uncopied_revision(kv.oldest_revision().plus(1)) > kv.revision() {
-            self.min_original_index = index;
+    pub(super) fn advance_min_unrelocated_index(&mut self, kv: &KvView, index: Index) {
+        if self.first_unrelocated_revision(kv.oldest_revision().plus(1)) > kv.revision() {
+            self.min_unrelocated_index = index;
         }
     }
 
     /// Returns the entry with the newest copy of a revision, if it has one.
-    pub(super) fn newest_copy_index(&self, revision: Revision) -> Option<Index> {
-        self.copies_from(revision)
+    pub(super) fn newest_relocation_index(&self, revision: Revision) -> Option<Index> {
+        self.relocated_copies_from(revision)
             .next()
             .filter(|copy| copy.revisions.start <= revision.0)
-            .map(|copy| copy.index)
+            .map(|copy| copy.copy_entry_index)
     }
 
     /// Returns the first revision from `from` on that has no copy at or after the entry `index`.
     pub(super) fn first_revision_stored_before(&self, from: Revision, index: Index) -> Revision {
-        let old_copy = self.copies_from(from).find(|copy| copy.index < index);
+        let old_copy = self.relocated_copies_from(from).find(|copy| copy.copy_entry_index < index);
         old_copy.map_or_else(
-            || self.first_uncopied_revision(from),
+            || self.first_unrelocated_revision(from),
             |copy| from.max(Revision(copy.revisions.start)),
         )
     }
 
     /// Returns a lower bound on the entries with the readable changes, if there are any. `originals` is the sparse
     /// index by revision.
-    pub(super) fn first_index(&self, kv: &KvView, originals: &SparseIndex) -> Option<Index> {
-        let copies = self.copies_from(kv.oldest_revision().plus(1)).map(|copy| copy.index);
-        copies.chain(self.first_original_index(kv, originals)).min()
+    pub(super) fn first_needed_entry_index(&self, kv: &KvView, originals: &SparseIndex) -> Option<Index> {
+        let copies =
+            self.relocated_copies_from(kv.oldest_revision().plus(1)).map(|copy| copy.copy_entry_index);
+        copies.chain(self.first_unrelocated_index(kv, originals)).min()
     }
 
     /// Iterates over the approximate sizes in bytes of the readable changes, each with its entry.
-    pub(super) fn bytes_by_entry(
+    pub(super) fn live_change_bytes_by_entry(
         &self,
         kv: &KvView,
         originals: &SparseIndex,
     ) -> impl Iterator<Item = (Index, u64)> {
         let first = kv.oldest_revision().plus(1);
-        let copies = self.copies_from(first).map(move |copy| {
-            (copy.index, (copy.revisions.end - copy.revisions.start.max(first.0)) * copy.mean_revision_bytes)
+        let copies = self.relocated_copies_from(first).map(move |copy| {
+            (
+                copy.copy_entry_index,
+                (copy.revisions.end - copy.revisions.start.max(first.0)) * copy.mean_revision_bytes,
+            )
         });
-        let first_original = self.first_original_index(kv, originals).unwrap_or(Index::MAX);
-        copies.chain(self.original_bytes.iter().filter(move |(index, _)| *index >= first_original))
+        let first_original = self.first_unrelocated_index(kv, originals).unwrap_or(Index::MAX);
+        copies.chain(
+            self.original_change_bytes
+                .bytes_by_marked_entry()
+                .filter(move |(index, _)| *index >= first_original),
+        )
     }
 
-    fn first_original_index(&self, kv: &KvView, originals: &SparseIndex) -> Option<Index> {
-        let first = self.first_uncopied_revision(kv.oldest_revision().plus(1));
-        (first <= kv.revision()).then(|| originals.index_lower_bound(first.0).max(self.min_original_index))
+    fn first_unrelocated_index(&self, kv: &KvView, originals: &SparseIndex) -> Option<Index> {
+        let first = self.first_unrelocated_revision(kv.oldest_revision().plus(1));
+        (first <= kv.revision()).then(|| originals.index_lower_bound(first.0).max(self.min_unrelocated_index))
     }
 
-    fn first_uncopied_revision(&self, from: Revision) -> Revision {
+    fn first_unrelocated_revision(&self, from: Revision) -> Revision {
         self.relocated_copies.last().map_or(from, |copy| from.max(Revision(copy.revisions.end)))
     }
 
-    fn copies_from(&self, revision: Revision) -> impl Iterator<Item = &CopiedRevisions> {
-        self.relocated_copies[self.copy_position_of(revision.0)..].iter()
+    fn relocated_copies_from(&self, revision: Revision) -> impl Iterator<Item = &CopiedRevisions> {
+        self.relocated_copies[self.relocated_copy_position(revision.0)..].iter()
     }
 
-    fn copy_position_of(&self, revision: u64) -> usize {
+    fn relocated_copy_position(&self, revision: u64) -> usize {
         self.relocated_copies.partition_point(|copy| copy.revisions.end <= revision)
     }
 }
@@ -180,10 +196,10 @@ mod tests {
                 let revisions = vec![Vec::new(); count];
                 let copy = RelocateChanges { prev_revision: Revision(prev as u64), writes_by_revision: revisions,
                     ..Default::default() };
-                changes.record_copy(index, &copy, 100);
+                changes.record_relocation(index, &copy, 100);
                 model[prev + 1..][..count].fill(Some(index));
             }
-            prop_assert!((0..40).map(|revision| changes.newest_copy_index(Revision(revision))).eq(model));
+            prop_assert!((0..40).map(|revision| changes.newest_relocation_index(Revision(revision))).eq(model));
         }
     }
 }

@@ -18,14 +18,16 @@ impl BrokerCore {
     ///
     /// Returns [`HaltReason::Log`] if the last applied entry cannot be read from the log.
     pub fn capture_state(&self) -> Result<CoreStartupState, HaltReason> {
-        self.state
-            .capture_state(self.log(), self.pins.newest_checkpoint().map_or(0, StatePins::first_needed_index))
+        self.state.capture_state(
+            self.log(),
+            self.log_pins.newest_checkpoint().map_or(0, StatePins::first_needed_index),
+        )
     }
 
     /// Returns the checkpoint of the cluster's initial state, which every data directory starts with.
     #[must_use]
     pub fn initial_checkpoint(&self) -> Checkpoint {
-        self.state.machine().initial_config().checkpoint(self.settings.cluster)
+        self.state.machine().initial_config().to_checkpoint(self.settings.cluster)
     }
 
     /// Returns a checkpoint of the state as of [`BrokerCore::applied_index`].
@@ -58,13 +60,13 @@ impl BrokerCore {
 
     /// Returns whether clients wait for disk space, because the disk is full or because one has trimmed records.
     #[must_use]
-    pub fn is_reclaim_urgent(&self) -> bool {
+    pub fn is_disk_reclaim_urgent(&self) -> bool {
         is_reclaim_urgent(self.applied_view())
     }
 
     /// Returns an estimate of the bytes that the entries since startup have added to the size of a checkpoint.
     #[must_use]
-    pub fn state_growth_bytes(&self) -> u64 {
+    pub fn checkpoint_growth_bytes(&self) -> u64 {
         self.state.checkpoint_growth_bytes()
     }
 
@@ -78,40 +80,44 @@ impl BrokerCore {
     #[must_use]
     pub fn retention_status(&self) -> RetentionStatus {
         RetentionStatus {
-            pins: self.pins.pins_by_holder(self.applied_view()),
+            pins: self.log_pins.pins_by_holder(self.applied_view()),
             is_reclaiming: self.is_deleting_segments
-                || self.retention.is_reclaiming(self.applied_view())
-                || self.pins.deletable_before(self.log()).is_some(),
-            has_usable_checkpoint: self.pins.has_usable_checkpoint(self.log()),
+                || self.retention.is_reclaiming_space(self.applied_view())
+                || self.log_pins.deletable_end_index(self.log()).is_some(),
+            has_usable_checkpoint: self.log_pins.is_checkpoint_covered_by_log(self.log()),
         }
     }
 
     /// Ends or suspends the holds of transfers that have expired, or for which the disk has no room.
-    pub(in crate::core) fn update_holds(&mut self, now: MonotonicTime) {
+    pub(in crate::core) fn expire_or_suspend_log_holds(&mut self, now: MonotonicTime) {
         let free_bytes_min = FREE_SEGMENTS_MIN * self.log().settings().segment_bytes;
         let is_low = self.host_stats.disk_space.is_some_and(|space| space.free < free_bytes_min);
         // Deleting held segments frees space, descriptors and mappings, but does not make the state smaller.
         let exhausted =
             self.replica.exhausted_resource().filter(|kind| *kind != SegmentResourceKind::Checkpoint);
-        self.pins.holds.expire_or_suspend(now, is_low || exhausted.is_some());
+        self.log_pins.holds.expire_or_suspend(now, is_low || exhausted.is_some());
     }
 
     /// Determines the next step that frees disk space, and rolls the active segment if it is old.
-    pub(in crate::core) fn plan_retention(&mut self) {
-        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.budget };
-        if self.retention.plan_next_step(&self.pins, applied) {
+    pub(in crate::core) fn plan_disk_reclaim(&mut self) {
+        let applied = AppliedView { state: &self.state, replica: &self.replica, budget: &self.work_budget };
+        if self.retention.replan_and_check_segment_roll(&self.log_pins, applied) {
             self.roll_segment();
         }
     }
 
     /// Estimates when the removed records of a topic leave this broker's disk. Returns `None` for an unknown topic.
-    pub(in crate::core) fn estimate_erasure(&self, now: MonotonicTime, name: &str) -> Option<TopicErasure> {
+    pub(in crate::core) fn estimate_topic_erasure(
+        &self,
+        now: MonotonicTime,
+        name: &str,
+    ) -> Option<TopicErasure> {
         let topic = self.state.machine().topics().get(name)?;
         Some(erasure::estimate_topic_erasure(
             topic,
             self.applied_view(),
             self.settings.retention,
-            &self.pins,
+            &self.log_pins,
             self.replica.log_time_ms(now),
         ))
     }
@@ -119,8 +125,8 @@ impl BrokerCore {
     /// Keeps the entries from `first_index` on for a transfer, as far as the log still has them. A further call moves
     /// the hold, and renews its lease of [`HOLD_LEASE_US`](crate::core::HOLD_LEASE_US). The broker still deletes held
     /// entries if they would double the size of its log, or if its disk is nearly full.
-    pub fn hold_log(&mut self, now: MonotonicTime, transfer: TransferId, first_index: Index) {
-        self.pins.holds.acquire_or_renew(
+    pub fn hold_log_for_transfer(&mut self, now: MonotonicTime, transfer: TransferId, first_index: Index) {
+        self.log_pins.holds.acquire_or_renew(
             now,
             transfer,
             first_index,
@@ -130,8 +136,8 @@ impl BrokerCore {
     }
 
     /// Ends the hold of a transfer, if it has one.
-    pub fn release_log(&mut self, transfer: TransferId) {
-        self.pins.holds.release(transfer);
+    pub fn release_log_hold(&mut self, transfer: TransferId) {
+        self.log_pins.holds.release(transfer);
     }
 
     /// Starts a new segment with the next entry.
@@ -140,21 +146,21 @@ impl BrokerCore {
     }
 
     /// Records that a checkpoint with these pins is durable. The log is retained for the last `CHECKPOINTS_KEPT` ones.
-    pub fn handle_checkpoint(&mut self, pins: StatePins) {
-        self.pins.record_checkpoint(pins, self.state.machine().log_time_ms());
-        self.retention.handle_checkpoint();
-        self.plan_retention();
+    pub fn handle_checkpoint_durable(&mut self, pins: StatePins) {
+        self.log_pins.record_checkpoint(pins, self.state.machine().log_time_ms());
+        self.retention.invalidate_plan();
+        self.plan_disk_reclaim();
     }
 
     /// Returns a task that deletes the segments that nothing pins, if there are any. Any thread can run it. Then call
     /// [`BrokerCore::handle_segments_removed`].
     pub fn poll_segment_deletion(&mut self) -> Option<DeleteSegmentsTask> {
-        let first_kept = self.pins.deletable_before(self.log()).filter(|_| self.halt.is_none())?;
-        let checkpoint = self.pins.oldest_checkpoint()?.clone();
-        let bytes_before = self.log().file_bytes();
+        let first_kept = self.log_pins.deletable_end_index(self.log()).filter(|_| self.halt.is_none())?;
+        let checkpoint = self.log_pins.oldest_checkpoint()?.clone();
+        let bytes_before = self.log().total_segment_bytes();
         let deletion = self.replica.log_mut().drop_segments_before(first_kept)?;
         self.is_deleting_segments = true;
-        self.counters.removed_bytes += bytes_before - self.log().file_bytes();
+        self.counters.removed_bytes += bytes_before - self.log().total_segment_bytes();
         self.state.on_log_trimmed(self.replica.log().first_index(), checkpoint);
         Some(deletion)
     }
@@ -162,13 +168,13 @@ impl BrokerCore {
     /// Records that segment files were deleted from the start of the log.
     pub fn handle_segments_removed(&mut self) {
         self.is_deleting_segments = false;
-        self.replica.retry_preallocation();
+        self.replica.reset_preallocation_backoff();
     }
 
     /// Stops relying on the existing checkpoints after one was found corrupt. No segment is deleted until there are
     /// `CHECKPOINTS_KEPT` new ones.
     pub fn invalidate_checkpoints(&mut self) {
-        self.pins.invalidate_checkpoints();
-        self.retention.handle_checkpoint();
+        self.log_pins.invalidate_checkpoints();
+        self.retention.invalidate_plan();
     }
 }

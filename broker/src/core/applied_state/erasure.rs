@@ -26,14 +26,17 @@ fn segment_roll_age_ms(age_limit_ms: u64) -> u64 {
 
 /// Returns the log time at which the active segment is to be rolled. Returns `None` if that would not help to delete
 /// any record: none was appended or removed since the last roll, or none is trimmed or will be trimmed by age.
-pub(super) fn segment_roll_time_ms(applied: AppliedView<'_>, policy: RetentionPolicy) -> Option<u64> {
+pub(super) fn segment_roll_deadline_ms(applied: AppliedView<'_>, policy: RetentionPolicy) -> Option<u64> {
     let times = applied.state.record_times();
-    let active =
-        applied.log().segment_first_indexes().next_back().filter(|first| *first <= times.last_index())?;
+    let active = applied
+        .log()
+        .segment_first_indexes()
+        .next_back()
+        .filter(|first| *first <= times.last_record_change_index())?;
     let first_readable = applied.state.reader_pins().first_record_index;
     let has_trimmed = applied.machine().first_offset() > Offset(0) && first_readable > active;
     let age_ms = if has_trimmed { ROLL_AGE_MS_MIN } else { segment_roll_age_ms(policy.age_ms?) };
-    Some(times.time_ms_at(active)?.saturating_add(age_ms))
+    Some(times.approximate_log_time_ms(active)?.saturating_add(age_ms))
 }
 
 /// Estimates when this broker deletes the last segment with a removed record of `topic`.
@@ -51,7 +54,7 @@ pub(super) fn estimate_topic_erasure(
     }
 
     let next_segment = log.segment_first_indexes().find(|first| *first > topic.last_removed_record_index());
-    let roll_ms = next_segment.map_or_else(|| segment_roll_time_ms(applied, policy), |_| None);
+    let roll_ms = next_segment.map_or_else(|| segment_roll_deadline_ms(applied, policy), |_| None);
     let after = |time_ms: u64| {
         TopicErasure::Within(time_ms.saturating_sub(log_time_ms).saturating_add(DELETION_DELAY_MS))
     };
@@ -62,11 +65,12 @@ pub(super) fn estimate_topic_erasure(
         _ if next_segment.is_some() && pins.is_reclaim_blocked(applied, end_index) => TopicErasure::Blocked,
         // The active segment may get more records until it is rolled.
         RetentionPolicy { age_ms: Some(age_ms), .. } if !is_trimmed || next_segment.is_none() => {
-            let last_write_ms = roll_ms.or_else(|| state.record_times().time_ms_at(end_index - 1));
+            let last_write_ms =
+                roll_ms.or_else(|| state.record_times().approximate_log_time_ms(end_index - 1));
             after(last_write_ms.unwrap_or(log_time_ms).saturating_add(age_ms))
         }
         _ if is_trimmed => after(roll_ms.unwrap_or(log_time_ms)),
         RetentionPolicy { keep_bytes: Some(_), .. } => TopicErasure::AfterAppends,
-        _ => TopicErasure::AfterTrim(applied.first_offset_from(end_index)),
+        _ => TopicErasure::AfterTrim(applied.first_indexed_offset_from(end_index)),
     }
 }

@@ -30,9 +30,9 @@ pub(super) struct HistoryScan {
     /// The revision after the collected ones.
     next_revision: Revision,
     /// No entry before this index made `next_revision`.
-    scan_index: Index,
+    next_scan_index: Index,
     writes_by_revision: Vec<Vec<KeyWrite>>,
-    values: Vec<u8>,
+    collected_values: Vec<u8>,
     collected_bytes: usize,
     write_count: usize,
     retries: DiskReadRetries,
@@ -58,23 +58,23 @@ impl HistoryScan {
 
         let mut scanned_bytes = 0;
         while scanned_bytes < SCAN_BYTES_MAX {
-            let location = applied.locate_change(self.next_revision, self.scan_index);
+            let location = applied.locate_change(self.next_revision, self.next_scan_index);
             if self.next_revision > applied.machine().kv().revision()
                 || matches!(location, ChangeLocation::Original(index) if index >= end_index)
             {
-                return Ok(HistoryStep::Finished(self.take_copy(end_index)));
+                return Ok(HistoryStep::Finished(self.take_collected_changes(end_index)));
             }
             let Some((bytes, effects)) =
-                applied.effects_at(location.index(), self.retries.blocking_policy())?
+                applied.effects_at(location.entry_index(), self.retries.blocking_policy())?
             else {
                 self.retries = self.retries.incremented();
-                return Ok(HistoryStep::Paused(Some(applied.prefetch_for_search(location.index()))));
+                return Ok(HistoryStep::Paused(Some(applied.search_prefetch_task(location.entry_index()))));
             };
 
             self.retries = DiskReadRetries::default();
             scanned_bytes += bytes + SCAN_BYTES_PER_ENTRY;
             for effect in effects {
-                for change in location.changes(&effect?) {
+                for change in location.key_changes_in(&effect?) {
                     let revision = change.prev_revision.plus(1);
                     if revision < self.next_revision {
                         continue;
@@ -86,32 +86,35 @@ impl HistoryScan {
                     if !self.writes_by_revision.is_empty()
                         && (self.collected_bytes > bytes_max || self.write_count > ITEMS_PER_SLICE)
                     {
-                        return Ok(HistoryStep::Copied(self.take_copy(self.scan_index)));
+                        return Ok(HistoryStep::Copied(self.take_collected_changes(self.next_scan_index)));
                     }
 
                     self.writes_by_revision.push(change.key_writes.to_vec());
-                    self.values.extend_from_slice(&change.values);
+                    self.collected_values.extend_from_slice(&change.concatenated_values);
                     self.next_revision = revision.plus(1);
                 }
             }
 
             if let ChangeLocation::Original(index) = location {
-                self.scan_index = index + 1;
+                self.next_scan_index = index + 1;
             }
         }
         Ok(HistoryStep::Paused(None))
     }
 
-    fn take_copy(&mut self, scanned_index: Index) -> RelocateChanges {
-        let empty =
-            Self { next_revision: self.next_revision, scan_index: self.scan_index, ..Self::default() };
-        let Self { writes_by_revision, values, .. } = std::mem::replace(self, empty);
+    fn take_collected_changes(&mut self, relocated_before_index: Index) -> RelocateChanges {
+        let empty = Self {
+            next_revision: self.next_revision,
+            next_scan_index: self.next_scan_index,
+            ..Self::default()
+        };
+        let Self { writes_by_revision, collected_values, .. } = std::mem::replace(self, empty);
         let prev_revision = Revision(self.next_revision.0 - 1 - writes_by_revision.len() as u64);
         RelocateChanges {
             prev_revision,
             writes_by_revision,
-            scanned_index,
-            values: values.into(),
+            relocated_before_index,
+            concatenated_values: collected_values.into(),
             values_byte_offset: 0,
         }
     }

@@ -44,9 +44,9 @@ pub(in crate::core) struct AppliedState {
     applied_index: Index,
     indexes: LogIndexes,
     /// The latest state hashes, each with its index.
-    recent_hashes: Vec<StateHash>,
+    recent_state_hashes: Vec<StateHash>,
     /// The checkpoint that last allowed segments to be deleted. Older states may need deleted entries.
-    last_trim_pins: Option<StatePins>,
+    pins_at_last_log_trim: Option<StatePins>,
     /// An estimate of the bytes that the entries since startup have added to a checkpoint. It ignores what they freed.
     checkpoint_growth_bytes: u64,
     /// The highest feature level that this broker supports.
@@ -64,8 +64,8 @@ impl AppliedState {
             machine,
             applied_index,
             indexes,
-            recent_hashes: Vec::new(),
-            last_trim_pins: None,
+            recent_state_hashes: Vec::new(),
+            pins_at_last_log_trim: None,
             checkpoint_growth_bytes: 0,
             supported_feature_level: known_level,
         }
@@ -82,11 +82,11 @@ impl AppliedState {
     }
 
     pub(in crate::core) fn offset_index(&self) -> &SparseIndex {
-        &self.indexes.offsets
+        &self.indexes.offset_index
     }
 
     pub(in crate::core) fn revision_index(&self) -> &SparseIndex {
-        &self.indexes.revisions
+        &self.indexes.revision_index
     }
 
     pub(in crate::core) fn relocated_bytes(&self) -> &ByteCounter {
@@ -105,8 +105,8 @@ impl AppliedState {
         &self.indexes.record_times
     }
 
-    pub(in crate::core) fn recent_hashes(&self) -> &[StateHash] {
-        &self.recent_hashes
+    pub(in crate::core) fn recent_state_hashes(&self) -> &[StateHash] {
+        &self.recent_state_hashes
     }
 
     /// Returns an immutable copy of the state with this broker's segment table. The copy shares memory with the state.
@@ -123,12 +123,12 @@ impl AppliedState {
         let last_entry = log.entry_id(self.applied_index)?.expect("applied entries are in the log");
 
         let state = self.machine().clone();
-        let segments = Some(log.segment_table(self.applied_index));
+        let segment_table = Some(log.segment_table(self.applied_index));
         Ok(CoreStartupState {
             last_entry,
             state,
             indexes: self.indexes.clone(),
-            segments,
+            segment_table,
             log_start_upper_bound: removes_before,
         })
     }
@@ -140,7 +140,7 @@ impl AppliedState {
 
     /// Records that the log now starts at index `first`. `by` is the checkpoint that allowed the deletion.
     pub(in crate::core) fn on_log_trimmed(&mut self, first: Index, by: StatePins) {
-        self.last_trim_pins = Some(by);
+        self.pins_at_last_log_trim = Some(by);
         self.indexes.trim_before(first);
     }
 
@@ -164,10 +164,10 @@ impl AppliedState {
 
         self.applied_index = entry.index;
         if self.applied_index.is_multiple_of(HASH_INTERVAL_ENTRIES) {
-            if self.recent_hashes.len() == HASHES_MAX {
-                self.recent_hashes.remove(0);
+            if self.recent_state_hashes.len() == HASHES_MAX {
+                self.recent_state_hashes.remove(0);
             }
-            self.recent_hashes.push(StateHash { index: self.applied_index, hash: self.machine.hash() });
+            self.recent_state_hashes.push(StateHash { index: self.applied_index, hash: self.machine.hash() });
         }
         Ok(())
     }
@@ -190,8 +190,8 @@ impl AppliedState {
         }
 
         if log_time_ms / MS_PER_MARK > self.machine.log_time_ms() / MS_PER_MARK {
-            self.indexes.offsets.force_next_mark();
-            self.indexes.revisions.force_next_mark();
+            self.indexes.offset_index.force_next_mark();
+            self.indexes.revision_index.force_next_mark();
         }
 
         self.indexes.advance_min_indexes(&self.machine, index);
@@ -226,7 +226,7 @@ impl AppliedState {
                 }
                 EntryEffect::RelocateChanges(copy) => {
                     relocated_bytes += effect.encoded_bytes();
-                    self.indexes.changes.record_copy(index, &copy.op, effect.encoded_bytes());
+                    self.indexes.changes.record_relocation(index, &copy.op, effect.encoded_bytes());
                 }
                 EntryEffect::OpenProducer(_) | EntryEffect::OpenSession(_) | EntryEffect::Annotate(_) => {
                     growth_bytes += effect.encoded_bytes() + ITEM_BYTES;
@@ -237,13 +237,14 @@ impl AppliedState {
             if let Some(change) = effect.key_changes() {
                 let bytes = change.encoded_bytes();
                 change_bytes += bytes;
-                growth_bytes += bytes - change.values.len() + change.key_writes.len() * ITEM_BYTES;
+                growth_bytes +=
+                    bytes - change.concatenated_values.len() + change.key_writes.len() * ITEM_BYTES;
             }
         }
 
         growth_bytes += self.machine.topics().len().saturating_sub(topics) * TOPIC_BYTES;
         self.checkpoint_growth_bytes += growth_bytes as u64;
-        self.indexes.changes.record_original_changes(index, change_bytes);
+        self.indexes.changes.record_new_change_bytes(index, change_bytes);
         self.indexes.relocated_bytes.record(index, relocated_bytes);
         if let Some(keys) = keys {
             self.machine.set_kv_view(keys);
@@ -252,15 +253,15 @@ impl AppliedState {
             self.indexes.record_times.record_entry(log_time_ms, index, end);
         }
         if self.machine.end_offset() > end {
-            self.indexes.offsets.record_entry(end.0, index, bytes);
+            self.indexes.offset_index.record_entry(end.0, index, bytes);
         } else {
-            self.indexes.offsets.skip_entry(bytes);
+            self.indexes.offset_index.count_unindexed_entry(bytes);
         }
 
         if self.machine.kv().revision() > revision {
-            self.indexes.revisions.record_entry(revision.0 + 1, index, bytes);
+            self.indexes.revision_index.record_entry(revision.0 + 1, index, bytes);
         } else {
-            self.indexes.revisions.skip_entry(bytes);
+            self.indexes.revision_index.count_unindexed_entry(bytes);
         }
         Ok(())
     }
@@ -291,7 +292,7 @@ impl<'a> AppliedView<'a> {
     /// Returns the first revision whose changes can be delivered to watchers from this log.
     pub(in crate::core) fn first_watchable_revision(self) -> Revision {
         let oldest = self.machine().kv().oldest_revision();
-        match &self.state.last_trim_pins {
+        match &self.state.pins_at_last_log_trim {
             Some(needs) => needs.oldest_revision.plus(1).max(oldest),
             // The log had already been trimmed when this broker started.
             None if self.log().first_index() > 1 => oldest.plus(1),
@@ -300,9 +301,9 @@ impl<'a> AppliedView<'a> {
     }
 
     /// Returns the first revision from which the log has all changes, even if they are compacted.
-    pub(in crate::core) fn first_logged_revision(self) -> Revision {
+    pub(in crate::core) fn first_revision_in_log(self) -> Revision {
         // The very first change creates revision 2.
-        let marked = self.state.indexes.revisions.first_number_from(self.log().first_index());
+        let marked = self.state.indexes.revision_index.next_marked_number(self.log().first_index());
         marked
             .map_or(Revision(u64::MAX), |first| Revision(if first > 2 { first } else { 0 }))
             .min(self.first_watchable_revision())
@@ -310,7 +311,7 @@ impl<'a> AppliedView<'a> {
 
     /// Returns where to look for the change of a revision, which no entry before `scan_index` made.
     pub(in crate::core) fn locate_change(self, revision: Revision, scan_index: Index) -> ChangeLocation {
-        if let Some(index) = self.state.change_index().newest_copy_index(revision) {
+        if let Some(index) = self.state.change_index().newest_relocation_index(revision) {
             return ChangeLocation::Copy(index);
         }
         let marked = self.state.revision_index().index_lower_bound(revision.0);
@@ -318,13 +319,13 @@ impl<'a> AppliedView<'a> {
     }
 
     /// Returns the offset of the first mark at or after the entry `index`, or else the end offset.
-    pub(super) fn first_offset_from(self, index: Index) -> Offset {
-        self.state.offset_index().first_number_from(index).map_or(self.machine().end_offset(), Offset)
+    pub(super) fn first_indexed_offset_from(self, index: Index) -> Offset {
+        self.state.offset_index().next_marked_number(index).map_or(self.machine().end_offset(), Offset)
     }
 
     /// Returns whether entries that the state at `index` needs may have been deleted.
-    pub(in crate::core) fn may_be_trimmed(self, index: Index) -> bool {
-        self.state.last_trim_pins.as_ref().is_some_and(|by| index < by.applied_index)
+    pub(in crate::core) fn may_lack_entries_for_state(self, index: Index) -> bool {
+        self.state.pins_at_last_log_trim.as_ref().is_some_and(|by| index < by.applied_index)
     }
 
     pub(in crate::core) fn log(self) -> &'a Log {
@@ -337,7 +338,7 @@ impl<'a> AppliedView<'a> {
     }
 
     /// Returns the disk read for a search that continues at the entry `index`, up to the next mark of a sparse index.
-    pub(in crate::core) fn prefetch_for_search(self, index: Index) -> PrefetchTask {
+    pub(in crate::core) fn search_prefetch_task(self, index: Index) -> PrefetchTask {
         self.log().prefetch_task(index, 0..usize::MAX).with_read_ahead(BYTES_PER_MARK as u64)
     }
 

@@ -38,7 +38,7 @@ pub struct CoreStartupState {
     pub(super) state: StateMachine,
     pub(in crate::core) indexes: LogIndexes,
     /// The table of this broker's log segments, up to about the last entry that the state includes.
-    pub(super) segments: Option<SegmentTable>,
+    pub(super) segment_table: Option<SegmentTable>,
     /// An upper bound for the first index of this broker's log. A log that starts later has lost files.
     pub(super) log_start_upper_bound: Index,
 }
@@ -68,7 +68,7 @@ impl CoreStartupState {
             last_entry,
             state: StateMachine::new(genesis),
             indexes,
-            segments: None,
+            segment_table: None,
             log_start_upper_bound: begins_by,
         }
     }
@@ -92,9 +92,9 @@ impl CoreStartupState {
             (indexes.changes, indexes.min_record_index) = decode_section(HISTORY_SECTION, &content)?;
         }
 
-        let segments = SegmentTable::from_checkpoint(checkpoint);
+        let segment_table = SegmentTable::from_checkpoint(checkpoint);
         // The state needs nothing from before the log of the broker that wrote it, even if it has no mark that says so.
-        indexes.trim_before(segments.as_ref().map_or(0, |table| table.prev_entry().index + 1));
+        indexes.trim_before(segment_table.as_ref().map_or(0, |table| table.prev_entry().index + 1));
         let begins_by = checkpoint
             .section(LOG_START_SECTION)
             .map_or(Ok(Index::MAX), |content| decode_section(LOG_START_SECTION, &content))?;
@@ -102,14 +102,14 @@ impl CoreStartupState {
             last_entry: checkpoint.last_entry(),
             state,
             indexes,
-            segments,
+            segment_table,
             log_start_upper_bound: begins_by,
         })
     }
 
     /// Returns the earliest log entries that this state depends on. Scans every key and every topic.
     #[must_use]
-    pub fn log_requirements(&self) -> StatePins {
+    pub fn compute_log_pins(&self) -> StatePins {
         StatePins::from_state(&self.state, &self.indexes, self.last_index())
     }
 
@@ -123,15 +123,15 @@ impl CoreStartupState {
     /// - [`SaveCheckpointError::Missing`] if another process deletes the file before it is read back.
     /// - [`SaveCheckpointError::State`] if no broker could start from the checkpoint, which indicates a bug. The file
     ///   is then deleted.
-    pub fn save(
+    pub fn write_verified_checkpoint(
         &self,
         disk: &dyn Disk,
         priority: &IoPriority,
     ) -> Result<(StatePins, u64), SaveCheckpointError> {
-        let requirements = self.log_requirements();
+        let requirements = self.compute_log_pins();
         let checkpoint = self.to_checkpoint_with_pins(&requirements);
         checkpoint.save(disk, priority)?;
-        let bytes = checkpoint.section_bytes();
+        let bytes = checkpoint.total_section_bytes();
         drop(checkpoint);
         let verify = || -> Result<Self, SaveCheckpointError> {
             let written = Checkpoint::load(disk, self.last_index())?.ok_or(SaveCheckpointError::Missing)?;
@@ -146,7 +146,7 @@ impl CoreStartupState {
     /// Encodes the state as a checkpoint, from which a core can start later.
     #[must_use]
     pub fn to_checkpoint(&self) -> Checkpoint {
-        self.to_checkpoint_with_pins(&self.log_requirements())
+        self.to_checkpoint_with_pins(&self.compute_log_pins())
     }
 
     fn to_checkpoint_with_pins(&self, requirements: &StatePins) -> Checkpoint {
@@ -155,12 +155,12 @@ impl CoreStartupState {
         let history = (&self.indexes.changes, self.indexes.min_record_index);
         sections.push(FileSection::new(HISTORY_SECTION, encode_section(&history)));
 
-        let begins = self.segments.as_ref().map_or(0, |table| table.prev_entry().index + 1);
+        let begins = self.segment_table.as_ref().map_or(0, |table| table.prev_entry().index + 1);
         sections.push(FileSection::new(
             LOG_START_SECTION,
             encode_section(&self.log_start_upper_bound.max(requirements.first_needed_index()).max(begins)),
         ));
-        sections.extend(self.segments.as_ref().map(SegmentTable::to_section));
+        sections.extend(self.segment_table.as_ref().map(SegmentTable::to_section));
         let EntryId { index, term, chained_crc } = self.last_entry;
         Checkpoint { index, term, chained_crc, sections }
     }
@@ -179,8 +179,8 @@ impl CoreStartupState {
 
     /// Returns the table of segments that startup need not read, if the checkpoint has one.
     #[must_use]
-    pub fn segments(&self) -> Option<&SegmentTable> {
-        self.segments.as_ref()
+    pub fn segment_table(&self) -> Option<&SegmentTable> {
+        self.segment_table.as_ref()
     }
 
     /// Returns an upper bound for the first index of the log of the broker that wrote this checkpoint. A log that
@@ -198,7 +198,7 @@ impl CoreStartupState {
 
     /// Returns whether the log contains the state's last entry, with the same term and chained checksum.
     #[must_use]
-    pub fn matches_log(&self, log: &Log) -> bool {
+    pub fn is_last_entry_in_log(&self, log: &Log) -> bool {
         log.entry_id(self.last_entry.index).is_ok_and(|held| held == Some(self.last_entry))
     }
 }
@@ -222,7 +222,7 @@ mod tests {
         let mut start = CoreStartupState::initial(ClusterId([7; 16]), &genesis);
         let disk = MemoryDisk::new();
         start.last_entry.index = 1;
-        start.save(&disk, &IoPriority::high()).unwrap();
+        start.write_verified_checkpoint(&disk, &IoPriority::high()).unwrap();
 
         // Applying a commit twice without evaluating it counts its idempotency key twice in the hash.
         let once = Some(IdempotencyKey { id: [1; 16], until_ms: 1000 });
@@ -233,14 +233,14 @@ mod tests {
         (0..2).for_each(|_| {
             _ = start
                 .state
-                .apply_unchecked(&EntryEffect::Commit(LoggedOp { op: op.clone(), assignment: () }));
+                .apply_unchecked(&EntryEffect::Commit(LoggedOp { op: op.clone(), leader_assignment: () }));
         });
         start.last_entry.index = 2;
-        let error = start.save(&disk, &IoPriority::high()).unwrap_err();
+        let error = start.write_verified_checkpoint(&disk, &IoPriority::high()).unwrap_err();
         assert!(
             matches!(error, SaveCheckpointError::State(StateDecodeError::HashMismatch { .. })),
             "{error:?}"
         );
-        assert_eq!(Checkpoint::list(&disk).unwrap(), [1]);
+        assert_eq!(Checkpoint::list_indexes(&disk).unwrap(), [1]);
     }
 }

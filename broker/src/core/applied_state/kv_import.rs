@@ -17,7 +17,7 @@ use sequor_protocol::{
 use sequor_state::{
     cluster::initial_state::InitialClusterConfig,
     entry_effects::{self, AssignedSessionId, EntryDataHeader, EntryEffect, EntryEffectIter},
-    keys::kv::{KeyWrite, deletion_bytes_max},
+    keys::kv::{KeyWrite, encoded_deletion_bytes_max},
     ops::{Commit, LoggedOp},
 };
 use sequor_wal::{Entry, EntryId, EntryKind};
@@ -66,8 +66,8 @@ impl ImportedKvData {
             let load = item.lease.map(|lease| {
                 *loads
                     .entry(lease)
-                    .and_modify(|sum| *sum += deletion_bytes_max(&item.key))
-                    .or_insert(deletion_bytes_max(&item.key))
+                    .and_modify(|sum| *sum += encoded_deletion_bytes_max(&item.key))
+                    .or_insert(encoded_deletion_bytes_max(&item.key))
             });
 
             let reason = match item.key.first() {
@@ -94,7 +94,7 @@ impl ImportedKvData {
         })
     }
 
-    fn effects(&self) -> impl Iterator<Item = EntryEffect> {
+    fn to_entry_effects(&self) -> impl Iterator<Item = EntryEffect> {
         let leases = self.lease_ttls_ms.iter().map(|(id, ttl_ms)| {
             let instance = Instance(u128::from(id.0).to_be_bytes());
             let ttl_ms = (*ttl_ms).clamp(SESSION_TTL_MS_MIN, LEASE_TTL_MS_MAX);
@@ -104,7 +104,7 @@ impl ImportedKvData {
                 purpose: SessionPurpose::Lease,
                 requested_id: Some(*id),
             };
-            EntryEffect::OpenSession(LoggedOp { op, assignment: AssignedSessionId { id: *id } })
+            EntryEffect::OpenSession(LoggedOp { op, leader_assignment: AssignedSessionId { id: *id } })
         });
 
         let keys =
@@ -114,7 +114,7 @@ impl ImportedKvData {
                 let written =
                     vec![KeyWrite::Put { key, bytes, created, version, lease: lease.map(Into::into) }];
                 let op = Commit::new_internal(Revision(modified.0 - 1), written, values);
-                EntryEffect::Commit(LoggedOp { op, assignment: () })
+                EntryEffect::Commit(LoggedOp { op, leader_assignment: () })
             });
         leases.chain(keys)
     }
@@ -141,15 +141,15 @@ impl ImportedKvData {
         let mut data = vec![Bytes::new()];
         let mut next = Vec::new();
         let mut bytes = 0;
-        for effect in self.effects() {
+        for effect in self.to_entry_effects() {
             if bytes + effect.encoded_bytes() > KV_BYTES_MAX && !next.is_empty() {
-                data.push(entry_effects::encode(envelope, &std::mem::take(&mut next)));
+                data.push(entry_effects::encode_entry_data(envelope, &std::mem::take(&mut next)));
                 bytes = 0;
             }
             bytes += effect.encoded_bytes();
             next.push(effect);
         }
-        data.push(entry_effects::encode(envelope, &next));
+        data.push(entry_effects::encode_entry_data(envelope, &next));
         let entries: Vec<_> = (1..)
             .zip(data)
             .map(|(index, data)| Entry { index, term: 1, kind: EntryKind::Normal, data })

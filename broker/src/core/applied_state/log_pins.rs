@@ -28,7 +28,7 @@ use sequor_wal::{Index, Log};
 use super::{
     erasure::HOUR_MS,
     indexed_state_machine::AppliedView,
-    retention::first_index_within_size,
+    retention::size_retention_start_index,
     state_pins::{ReaderPins, StatePins},
     transfer_holds::{TransferHolds, TransferId},
 };
@@ -44,9 +44,9 @@ const EXPIRY_DELAY_MS: u64 = 60_000;
 pub(in crate::core) struct LogPins {
     policy: RetentionPolicy,
     /// The pins of the latest durable checkpoints, oldest first.
-    checkpoints: VecDeque<StatePins>,
+    checkpoint_pins: VecDeque<StatePins>,
     /// The log time at which the newest checkpoint was recorded, in milliseconds.
-    checkpoint_time_ms: u64,
+    last_checkpoint_time_ms: u64,
     pub(in crate::core) holds: TransferHolds,
 }
 
@@ -55,8 +55,8 @@ impl LogPins {
     pub(in crate::core) fn new(policy: RetentionPolicy, checkpoint: StatePins, log_time_ms: u64) -> Self {
         Self {
             policy,
-            checkpoints: [checkpoint].into(),
-            checkpoint_time_ms: log_time_ms,
+            checkpoint_pins: [checkpoint].into(),
+            last_checkpoint_time_ms: log_time_ms,
             holds: TransferHolds::default(),
         }
     }
@@ -70,38 +70,39 @@ impl LogPins {
             self.newest_checkpoint()
         );
 
-        if self.checkpoints.len() == CHECKPOINTS_KEPT {
-            self.checkpoints.pop_front();
+        if self.checkpoint_pins.len() == CHECKPOINTS_KEPT {
+            self.checkpoint_pins.pop_front();
         }
-        self.checkpoints.push_back(checkpoint);
-        self.checkpoint_time_ms = log_time_ms;
+        self.checkpoint_pins.push_back(checkpoint);
+        self.last_checkpoint_time_ms = log_time_ms;
     }
 
     /// Stops relying on all existing checkpoints.
     pub(super) fn invalidate_checkpoints(&mut self) {
-        self.checkpoints.clear();
+        self.checkpoint_pins.clear();
     }
 
     /// Returns the newest checkpoint.
     pub(super) fn newest_checkpoint(&self) -> Option<&StatePins> {
-        self.checkpoints.back()
+        self.checkpoint_pins.back()
     }
 
     /// Returns the oldest checkpoint that is kept, once there are [`CHECKPOINTS_KEPT`].
     pub(super) fn oldest_checkpoint(&self) -> Option<&StatePins> {
-        self.checkpoints.front().filter(|_| self.checkpoints.len() == CHECKPOINTS_KEPT)
+        self.checkpoint_pins.front().filter(|_| self.checkpoint_pins.len() == CHECKPOINTS_KEPT)
     }
 
     /// Returns whether the log has all entries that the newest checkpoint needs, as a snapshot and a backup require.
-    pub(super) fn has_usable_checkpoint(&self, log: &Log) -> bool {
+    pub(super) fn is_checkpoint_covered_by_log(&self, log: &Log) -> bool {
         self.newest_checkpoint().is_some_and(|newest| newest.first_needed_index() >= log.first_index())
     }
 
     /// Returns the lowest pin, if a segment before it can be deleted.
-    pub(super) fn deletable_before(&self, log: &Log) -> Option<Index> {
+    pub(super) fn deletable_end_index(&self, log: &Log) -> Option<Index> {
         let second_segment = log.segment_first_indexes().nth(1)?;
         let needed = Some(self.lowest_checkpoint_pin()).filter(|needed| *needed >= second_segment)?;
-        let lowest = self.holds.pins(log, needed).map(|(_, index)| index).fold(needed, Index::min);
+        let lowest =
+            self.holds.first_pinned_indexes(log, needed).map(|(_, index)| index).fold(needed, Index::min);
         (lowest >= second_segment).then_some(lowest)
     }
 
@@ -114,18 +115,19 @@ impl LogPins {
             bytes: end.saturating_sub(deletable_bytes_before(log, index)),
         };
 
-        let mut pins = vec![LogPin { holder: LogPinHolder::Records, bytes: log.file_bytes() - trimmed }];
+        let mut pins =
+            vec![LogPin { holder: LogPinHolder::Records, bytes: log.total_segment_bytes() - trimmed }];
         let mut needed_by_state = trimmed;
         if let Some(newest) = self.newest_checkpoint() {
-            if newest.first_needed_index() < newest.readers.first_record_index {
+            if newest.first_needed_index() < newest.reader_pins.first_record_index {
                 needed_by_state =
                     needed_by_state.min(deletable_bytes_before(log, newest.first_needed_index()));
             }
-            pins.extend(newest.major_holders().map(|(holder, index)| pin(holder, index, trimmed)));
+            pins.extend(newest.largest_pin_holders().map(|(holder, index)| pin(holder, index, trimmed)));
         }
 
         pins.push(pin(LogPinHolder::Checkpoints, self.lowest_checkpoint_pin(), needed_by_state));
-        pins.extend(self.holds.pins(log, self.lowest_checkpoint_pin()).map(
+        pins.extend(self.holds.first_pinned_indexes(log, self.lowest_checkpoint_pin()).map(
             |(transfer, index)| match transfer {
                 TransferId::Snapshot(broker) => pin(LogPinHolder::Snapshot(broker), index, trimmed),
                 TransferId::Backup(_) => pin(LogPinHolder::Backup, index, trimmed),
@@ -138,16 +140,16 @@ impl LogPins {
     /// Returns whether a new checkpoint is the next step towards deleting a segment, or is needed for snapshots.
     pub(super) fn wants_checkpoint(&self, applied: AppliedView<'_>) -> bool {
         let log = applied.log();
-        let Some(newest) = self.newest_checkpoint().filter(|_| self.has_usable_checkpoint(log)) else {
+        let Some(newest) = self.newest_checkpoint().filter(|_| self.is_checkpoint_covered_by_log(log)) else {
             return true;
         };
 
         let has_moved = |from, to| deletable_bytes_before(log, from) < deletable_bytes_before(log, to);
         let readers = applied.state.reader_pins();
-        let reclaimable = self.reclaimable_before(readers, applied);
+        let reclaimable = self.reclaimable_end_index(readers, applied);
         has_moved(self.lowest_checkpoint_pin(), newest.first_needed_index())
-            || has_moved(newest.readers.first_index(), readers.first_index())
-            || has_moved(self.reclaimable_before(newest.readers, applied), reclaimable)
+            || has_moved(newest.reader_pins.first_index(), readers.first_index())
+            || has_moved(self.reclaimable_end_index(newest.reader_pins, applied), reclaimable)
             || self.is_checkpoint_outdated(newest, applied)
                 && has_moved(newest.first_needed_index(), reclaimable)
     }
@@ -156,8 +158,8 @@ impl LogPins {
     /// values were replaced, or which segments the expired records of a topic were in.
     fn is_checkpoint_outdated(&self, newest: &StatePins, applied: AppliedView<'_>) -> bool {
         let state = applied.machine();
-        let age_ms = state.log_time_ms().saturating_sub(self.checkpoint_time_ms);
-        let is_full = applied.replica.limiting_resource().is_some();
+        let age_ms = state.log_time_ms().saturating_sub(self.last_checkpoint_time_ms);
+        let is_full = applied.replica.local_or_quorum_shortage().is_some();
         newest.applied_index < state.last_reclaim_index()
             || newest.applied_index < state.last_topic_expiry_index()
                 && (is_full || age_ms >= EXPIRY_DELAY_MS)
@@ -172,14 +174,14 @@ impl LogPins {
     pub(super) fn relocation_end_index(&self, applied: AppliedView<'_>) -> Option<Index> {
         let log = applied.log();
         let newest = self.newest_checkpoint()?;
-        let cost_percent = if applied.replica.limiting_resource().is_some() { 125 } else { 200 };
+        let cost_percent = if applied.replica.local_or_quorum_shortage().is_some() { 125 } else { 200 };
         let first_needed = newest.first_needed_index();
-        let end = self.reclaimable_before(newest.readers, applied);
+        let end = self.reclaimable_end_index(newest.reader_pins, applied);
         let mut live = newest.live_bytes_by_index.iter().peekable();
         let mut gain = 0;
         let mut best_gain = 0;
         let mut best = None;
-        let segments = log.closed_segments().take_while(|(boundary, _)| *boundary <= end);
+        let segments = log.closed_segment_ends_and_sizes().take_while(|(boundary, _)| *boundary <= end);
 
         for (boundary, file_bytes) in segments.filter(|(boundary, _)| *boundary > first_needed) {
             gain += i128::from(file_bytes);
@@ -205,7 +207,7 @@ impl LogPins {
     /// Returns whether live data keeps the trimmed entries before `end_index`, and is too large to be relocated.
     pub(super) fn is_reclaim_blocked(&self, applied: AppliedView<'_>, end_index: Index) -> bool {
         let is_pinned = |newest: &StatePins| {
-            (newest.first_needed_index() + 1..=newest.readers.first_record_index).contains(&end_index)
+            (newest.first_needed_index() + 1..=newest.reader_pins.first_record_index).contains(&end_index)
                 && newest.applied_index >= applied.machine().last_reclaim_index()
         };
         self.newest_checkpoint().is_some_and(is_pinned)
@@ -219,13 +221,13 @@ impl LogPins {
     /// Returns the index before which the log could be deleted after a relocation.
     ///
     /// Key history expires by itself. It is relocated only if it keeps trimmed records, or if the log is too large.
-    fn reclaimable_before(&self, readers: ReaderPins, applied: AppliedView<'_>) -> Index {
+    fn reclaimable_end_index(&self, readers: ReaderPins, applied: AppliedView<'_>) -> Index {
         let first_index = applied.log().first_index();
         let relocates_history = || {
             applied.machine().first_offset() > Offset(0)
-                && applied.state.record_times().last_index() >= first_index
-                || applied.replica.limiting_resource().is_some()
-                || self.policy.keep_bytes.and_then(|bytes| first_index_within_size(applied, bytes))
+                && applied.state.record_times().last_record_change_index() >= first_index
+                || applied.replica.local_or_quorum_shortage().is_some()
+                || self.policy.keep_bytes.and_then(|bytes| size_retention_start_index(applied, bytes))
                     > Some(first_index)
         };
 
@@ -239,5 +241,8 @@ impl LogPins {
 
 /// Returns the size of the segments that could be deleted if no entry before `index` were needed.
 fn deletable_bytes_before(log: &Log, index: Index) -> u64 {
-    log.closed_segments().take_while(|(boundary, _)| *boundary <= index).map(|(_, bytes)| bytes).sum()
+    log.closed_segment_ends_and_sizes()
+        .take_while(|(boundary, _)| *boundary <= index)
+        .map(|(_, bytes)| bytes)
+        .sum()
 }

@@ -25,7 +25,7 @@ const CATCH_UP_TIMEOUT_US: u64 = 60_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotReport {
     /// The broker that supplies the snapshot, if one is chosen.
-    pub source: Option<BrokerId>,
+    pub source_broker: Option<BrokerId>,
     /// The first entry that the receiver has not stored, or 0 if it does not know yet.
     pub next_index: Index,
     /// How much the receiver has stored.
@@ -67,12 +67,12 @@ impl BrokerCore {
             ..OutgoingSnapshot::default()
         };
         self.outgoing_snapshots.insert(peer, transfer);
-        self.hold_log(now, TransferId::Snapshot(peer), 0);
+        self.hold_log_for_transfer(now, TransferId::Snapshot(peer), 0);
     }
 
     /// Records the progress of a peer that is fetching a snapshot from this broker or from another one.
     pub fn handle_snapshot_report(&mut self, now: MonotonicTime, peer: BrokerId, report: SnapshotReport) {
-        if !self.is_leader() && report.source != Some(self.settings.broker) {
+        if !self.is_leader() && report.source_broker != Some(self.settings.broker) {
             return;
         }
 
@@ -84,7 +84,7 @@ impl BrokerCore {
             transfer.next_index = report.next_index;
         }
         let next_index = transfer.next_index;
-        self.hold_log(now, TransferId::Snapshot(peer), next_index);
+        self.hold_log_for_transfer(now, TransferId::Snapshot(peer), next_index);
     }
 
     /// Advances the holds of the followers that are catching up, and releases those that are no longer needed.
@@ -102,7 +102,7 @@ impl BrokerCore {
                     progress: None,
                     receiver_log_end: None,
                 };
-                self.hold_log(now, TransferId::Snapshot(peer), next_index);
+                self.hold_log_for_transfer(now, TransferId::Snapshot(peer), next_index);
                 has_caught_up = self.log().segment_first_indexes().next_back() <= Some(next_index);
             }
 
@@ -115,7 +115,7 @@ impl BrokerCore {
                 || self.is_removed_peer(peer)
                 || now.micros_since(transfer.last_activity_at) >= timeout_us
             {
-                self.release_log(TransferId::Snapshot(peer));
+                self.release_log_hold(TransferId::Snapshot(peer));
             } else {
                 self.outgoing_snapshots.insert(peer, transfer);
             }

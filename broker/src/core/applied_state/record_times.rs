@@ -14,7 +14,7 @@ struct TimeMark {
     interval_end_ms: u64,
     index: Index,
     /// The end offset of the log before the entry.
-    offset: Offset,
+    start_offset: Offset,
 }
 
 /// One mark for each interval of log time in which records were appended or removed.
@@ -23,36 +23,36 @@ struct TimeMark {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(in crate::core) struct RecordTimes {
     marks: Vec<TimeMark>,
-    last_index: Index,
+    last_record_change_index: Index,
 }
 
 impl RecordTimes {
-    /// Records that the entry at `index` appends or removes records. `offset` is the log's end offset before it.
-    pub(super) fn record_entry(&mut self, log_time_ms: u64, index: Index, offset: Offset) {
-        self.last_index = index;
+    /// Records that the entry at `index` appends or removes records. `start_offset` is the log's end offset before it.
+    pub(super) fn record_entry(&mut self, log_time_ms: u64, index: Index, start_offset: Offset) {
+        self.last_record_change_index = index;
         if self.marks.last().is_none_or(|mark| mark.interval_end_ms <= log_time_ms) {
             self.marks.push(TimeMark {
                 interval_end_ms: (log_time_ms + 1).next_multiple_of(MS_PER_MARK),
                 index,
-                offset,
+                start_offset,
             });
         }
     }
 
     /// Returns the index of the last entry that appended or removed records, or 0.
-    pub(super) fn last_index(&self) -> Index {
-        self.last_index
+    pub(super) fn last_record_change_index(&self) -> Index {
+        self.last_record_change_index
     }
 
     /// Returns the offset of the first record that may have been appended at or after this log time, if there is one.
     pub(super) fn first_offset_since(&self, log_time_ms: u64) -> Option<Offset> {
         self.marks
             .get(self.marks.partition_point(|mark| mark.interval_end_ms <= log_time_ms))
-            .map(|mark| mark.offset)
+            .map(|mark| mark.start_offset)
     }
 
     /// Returns the end of the last marked interval that starts at or before the entry `index`, or else of the first.
-    pub(super) fn time_ms_at(&self, index: Index) -> Option<u64> {
+    pub(super) fn approximate_log_time_ms(&self, index: Index) -> Option<u64> {
         self.marks.get(self.mark_position_of(index)).map(|mark| mark.interval_end_ms)
     }
 
@@ -77,7 +77,7 @@ mod tests {
             times.record_entry(time_ms, index, Offset(10 * index));
         }
         times.trim_before(6);
-        assert_eq!(times.time_ms_at(6), Some(2 * MS_PER_MARK));
+        assert_eq!(times.approximate_log_time_ms(6), Some(2 * MS_PER_MARK));
         let first_since =
             [2 * MS_PER_MARK - 1, 2 * MS_PER_MARK, 8 * MS_PER_MARK].map(|at| times.first_offset_since(at));
         assert_eq!(first_since, [Some(Offset(50)), Some(Offset(90)), None]);

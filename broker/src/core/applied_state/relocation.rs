@@ -118,11 +118,11 @@ impl Relocation {
                 break;
             }
             let Some(version) = version else { continue };
-            let Some(location) = version.location().filter(|it| it.entry_index < self.end_index) else {
+            let Some(location) = version.value_location().filter(|it| it.entry_index < self.end_index) else {
                 continue;
             };
 
-            bytes += key.len() + location.bytes as usize;
+            bytes += key.len() + location.value_bytes as usize;
             if !keys.is_empty() && bytes > bytes_max {
                 next = Some(key);
                 break;
@@ -133,13 +133,13 @@ impl Relocation {
                 keys.push(RelocatedKey {
                     key,
                     mod_revision: version.mod_revision,
-                    value_bytes: location.bytes,
+                    value_bytes: location.value_bytes,
                 });
                 data.extend_from_slice(&value);
             }
         }
 
-        let fetches = values.into_fetches()?;
+        let fetches = values.into_prefetch_tasks()?;
         if !fetches.is_empty() {
             self.cursor = Cursor::Key(from, retries.incremented());
             return Ok((Vec::new(), fetches));
@@ -151,8 +151,12 @@ impl Relocation {
             None => Cursor::Extent(Arc::default(), Offset(0), ChainReader::default()),
         };
 
-        let relocate =
-            RelocateValues { keys, frees_space: false, values: data.freeze(), values_byte_offset: 0 };
+        let relocate = RelocateValues {
+            keys,
+            ends_relocation: false,
+            concatenated_values: data.freeze(),
+            values_byte_offset: 0,
+        };
         Ok((
             Vec::from_iter((!relocate.keys.is_empty()).then_some(Operation::RelocateValues(relocate))),
             Vec::new(),
@@ -180,8 +184,8 @@ impl Relocation {
 
             for extent in topic.extents_from(from) {
                 scanned += 1;
-                let is_old = extent.first_index < self.end_index;
-                let is_full = is_old && bytes > 0 && bytes + extent.bytes() as usize > bytes_max;
+                let is_old = extent.first_entry_index < self.end_index;
+                let is_full = is_old && bytes > 0 && bytes + extent.stored_bytes() as usize > bytes_max;
                 let read = match (is_full || scanned > ITEMS_PER_SLICE, is_old) {
                     (true, _) => Err(None),
                     (false, true) => reader.read_extent(applied, topic, extent)?.map_err(Some),
@@ -191,18 +195,19 @@ impl Relocation {
                 let batches = match read {
                     Ok(batches) => batches
                         .iter()
-                        .map(|it| it.encoded_from(topic.first_offset()))
+                        .map(|it| it.encode_from_offset(topic.first_offset()))
                         .collect::<Vec<_>>()
                         .concat()
                         .into(),
                     Err(fetch) => {
-                        self.cursor = Cursor::Extent(Arc::clone(topic_name), extent.start_offset, reader);
+                        self.cursor =
+                            Cursor::Extent(Arc::clone(topic_name), extent.first_topic_offset, reader);
                         return Ok((operations, Vec::from_iter(fetch)));
                     }
                 };
 
                 let topic_name = topic_name.to_string();
-                let first_offset = extent.start_offset.max(topic.first_offset());
+                let first_offset = extent.first_topic_offset.max(topic.first_offset());
                 let operation = Operation::RelocateRecords(RelocateRecords {
                     topic_name,
                     first_offset,

@@ -8,7 +8,7 @@ use std::io;
 use sequor_wal::{BrokerIdentity, Disk, EntryId, EntryLookupResult, Index, SyncError, find_entry};
 
 use super::{
-    snapshot::{Snapshot, acknowledged_end},
+    snapshot::{Snapshot, acknowledged_log_end},
     snapshot_receiver::disk_error,
 };
 use crate::core::CoreStartupState;
@@ -17,7 +17,7 @@ use crate::core::CoreStartupState;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepairFallback {
     /// The checkpoint needs only later entries, and the local log includes its last entry. The broker adopts the
-    /// checkpoint, and trims its log ([`sequor_wal::RepairPlan::trim_to`]).
+    /// checkpoint, and trims its log ([`sequor_wal::RepairPlan::skip_entries_through`]).
     TrimLog,
     /// The snapshot supersedes the local log: see [`Snapshot::replace_log`].
     ReplaceLog,
@@ -40,7 +40,7 @@ impl Snapshot {
                 // A corrupt last entry looks like the end of the log, but a later block records it.
                 EntryLookupResult::AfterLog => {
                     let identity = BrokerIdentity::load(disk).map_err(io::Error::other)?;
-                    let end = acknowledged_end(disk, &identity).map_err(io::Error::other)?;
+                    let end = acknowledged_log_end(disk, &identity).map_err(io::Error::other)?;
                     end.is_some_and(|end| end.index < missing)
                 }
                 EntryLookupResult::BeforeLog | EntryLookupResult::Corrupt => false,
@@ -54,18 +54,19 @@ impl Snapshot {
     /// # Errors
     ///
     /// Returns a [`SyncError`] if a disk operation fails.
-    pub fn repair_fallback(
+    pub fn fallback_for_missing_entry(
         &self,
         disk: &dyn Disk,
         identity: &BrokerIdentity,
         missing: Index,
     ) -> Result<Option<RepairFallback>, SyncError> {
-        let Ok(last) = self.decode().map(|start| start.last_entry()) else { return Ok(None) };
-        let end = acknowledged_end(disk, identity)?;
+        let Ok(last) = self.decode_state().map(|start| start.last_entry()) else { return Ok(None) };
+        let end = acknowledged_log_end(disk, identity)?;
         let is_trimmed = missing <= self.prev_entry.index;
         let find_last = || find_entry(disk, last.index).map_err(|error| disk_error("read", error));
         if is_trimmed
-            && (end.is_some_and(|end| end.includes(last)) || find_last()? == EntryLookupResult::Found(last))
+            && (end.is_some_and(|end| end.provably_includes(last))
+                || find_last()? == EntryLookupResult::Found(last))
         {
             return Ok(Some(RepairFallback::TrimLog));
         }
@@ -85,7 +86,7 @@ impl CoreStartupState {
     /// Returns the entry from which a repair rewrites the segment `file`, if no file records where that segment starts.
     #[must_use]
     pub fn entry_before_segment(&self, file: &str) -> EntryId {
-        self.segments()
+        self.segment_table()
             .map_or(self.last_entry(), |table| table.entry_before_segment(file).unwrap_or(table.last_entry()))
     }
 }

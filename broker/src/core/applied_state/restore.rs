@@ -37,11 +37,11 @@ pub fn truncate_entry(entry: Entry, until: Offset) -> Result<(Option<Entry>, boo
     for effect in effects {
         let effect = effect?;
         if let EntryEffect::Append(done) = &effect
-            && done.assignment.offset.plus(done.op.batch.record_count().into()) > until
+            && done.leader_assignment.offset.plus(done.op.batch.record_count().into()) > until
         {
             // If the batch belongs to a transaction, also drop that transaction's earlier batches and its key changes.
-            kept.truncate(transaction_start(&kept, &done.op.batch).unwrap_or(kept.len()));
-            let data = entry_effects::encode(envelope, &kept);
+            kept.truncate(transaction_commit_position(&kept, &done.op.batch).unwrap_or(kept.len()));
+            let data = entry_effects::encode_entry_data(envelope, &kept);
             return Ok(((!kept.is_empty()).then_some(Entry { data, ..entry }), true));
         }
         kept.push(effect);
@@ -51,7 +51,7 @@ pub fn truncate_entry(entry: Entry, until: Offset) -> Result<(Option<Entry>, boo
 
 /// Returns the index of the commit that `batch` belongs to, if it is part of a transaction. `before` has the effects
 /// that precede the batch in its entry.
-fn transaction_start(before: &[EntryEffect], batch: &Batch) -> Option<usize> {
+fn transaction_commit_position(before: &[EntryEffect], batch: &Batch) -> Option<usize> {
     let start = before.iter().rposition(|effect| !matches!(effect, EntryEffect::Append(_)))?;
     let EntryEffect::Commit(LoggedOp { op: commit, .. }) = &before[start] else { return None };
     (commit.producer == batch.producer() && before.len() - start <= commit.batch_count.into())
@@ -104,8 +104,8 @@ impl CoreStartupState {
 
     /// Returns a copy of this state with `table` as its segment table.
     #[must_use]
-    pub fn with_segments(&self, table: SegmentTable) -> Self {
-        Self { segments: Some(table), ..self.clone() }
+    pub fn with_segment_table(&self, table: SegmentTable) -> Self {
+        Self { segment_table: Some(table), ..self.clone() }
     }
 
     /// Applies the remaining entries of `log`, and returns the state after the last one.
@@ -117,9 +117,9 @@ impl CoreStartupState {
     ///
     /// # Panics
     ///
-    /// Panics if this state does not [match](CoreStartupState::matches_log) the log.
+    /// Panics if this state does not [match](CoreStartupState::is_last_entry_in_log) the log.
     pub fn replay(self, log: &Log) -> Result<Self, HaltReason> {
-        assert!(self.matches_log(log), "the log does not contain the last entry of the start state");
+        assert!(self.is_last_entry_in_log(log), "the log does not contain the last entry of the start state");
         let mut state = AppliedState::new(self, log.first_index(), FEATURE_LEVEL);
         for index in state.applied_index() + 1..=log.last_index() {
             state.apply(&log.entry(index)?, None, |_, _| {})?;
@@ -134,12 +134,12 @@ impl CoreStartupState {
     ///
     /// Returns an [`InitialConfigError`] if `members` do not form a valid cluster.
     pub fn into_new_cluster(mut self, members: Vec<Member>, now_s: u64) -> Result<Self, InitialConfigError> {
-        let genesis = self.state.initial_config_for(members)?;
+        let genesis = self.state.restored_cluster_config(members)?;
         self.state.reset_for_new_cluster(&genesis, now_s);
         // Force a sparse index mark for the next record, so that lookups do not scan the old log, whose revisions
         // belong to the old cluster.
-        self.indexes.offsets.force_next_mark();
-        self.indexes.revisions = SparseIndex::default();
+        self.indexes.offset_index.force_next_mark();
+        self.indexes.revision_index = SparseIndex::default();
         self.indexes.changes = ChangeIndex::default();
         Ok(self)
     }

@@ -18,7 +18,7 @@ use sequor_state::{
 use sequor_wal::Index;
 
 use super::{
-    erasure::segment_roll_time_ms,
+    erasure::segment_roll_deadline_ms,
     indexed_state_machine::AppliedView,
     log_pins::LogPins,
     relocation::Relocation,
@@ -43,9 +43,9 @@ const NO_OP_BACKOFF_MS_MIN: u64 = 100;
 /// What the next step depends on, apart from the checkpoints. The pins are evaluated again only when this changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PlanInputs {
-    reclaim_index: Index,
-    urgent_expiry_index: Option<Index>,
-    active_segment: Option<Index>,
+    last_reclaim_index: Index,
+    urgent_topic_expiry_index: Option<Index>,
+    active_segment_first_index: Option<Index>,
     oldest_revision: Revision,
     log_time_s: u64,
     is_disk_full: bool,
@@ -64,13 +64,13 @@ pub(in crate::core) struct RetentionScheduler {
     no_op_backoff_start_ms: Option<u64>,
     relocation: Option<Relocation>,
     /// The relocation is throttled until the log has written this many bytes: its own slices, and one segment.
-    resume_at_log_bytes: u64,
+    throttled_until_log_bytes: u64,
     is_reading_disk: bool,
     /// The index of the last slice that this leader has proposed.
-    last_slice_index: Index,
-    next_slice_at: MonotonicTime,
+    last_relocation_entry_index: Index,
+    next_relocation_slice_at: MonotonicTime,
     next_trim_check_at: MonotonicTime,
-    next_trim_check_bytes: u64,
+    trim_check_at_log_bytes: u64,
 }
 
 impl RetentionScheduler {
@@ -84,27 +84,35 @@ impl RetentionScheduler {
     }
 
     /// Returns whether a checkpoint or a relocation is still to come.
-    pub(super) fn is_reclaiming(&self, applied: AppliedView<'_>) -> bool {
+    pub(super) fn is_reclaiming_space(&self, applied: AppliedView<'_>) -> bool {
         self.wants_checkpoint
             || self.relocation.is_some()
-            || applied.state.applied_index() < self.last_slice_index
+            || applied.state.applied_index() < self.last_relocation_entry_index
     }
 
-    /// Makes the next [`RetentionScheduler::plan_next_step`] evaluate the pins, because the checkpoints have changed.
-    pub(super) fn handle_checkpoint(&mut self) {
+    /// Makes the next [`RetentionScheduler::replan_and_check_segment_roll`] evaluate the pins, because the checkpoints
+    /// have changed.
+    pub(super) fn invalidate_plan(&mut self) {
         self.is_plan_outdated = true;
     }
 
     /// Determines the next step. Returns whether the active segment is to be rolled (`erasure.rs`).
-    pub(in crate::core) fn plan_next_step(&mut self, pins: &LogPins, applied: AppliedView<'_>) -> bool {
+    pub(in crate::core) fn replan_and_check_segment_roll(
+        &mut self,
+        pins: &LogPins,
+        applied: AppliedView<'_>,
+    ) -> bool {
         let state = applied.machine();
         let inputs = PlanInputs {
-            reclaim_index: state.last_reclaim_index(),
-            urgent_expiry_index: applied.replica.limiting_resource().map(|_| state.last_topic_expiry_index()),
-            active_segment: applied.log().segment_first_indexes().next_back(),
+            last_reclaim_index: state.last_reclaim_index(),
+            urgent_topic_expiry_index: applied
+                .replica
+                .local_or_quorum_shortage()
+                .map(|_| state.last_topic_expiry_index()),
+            active_segment_first_index: applied.log().segment_first_indexes().next_back(),
             oldest_revision: state.kv().oldest_revision(),
             log_time_s: state.log_time_ms() / 1000,
-            is_disk_full: applied.replica.limiting_resource().is_some(),
+            is_disk_full: applied.replica.local_or_quorum_shortage().is_some(),
             has_spare_segment: applied.replica.has_spare_segment(),
             leader_term: applied.replica.is_leader().then(|| applied.replica.term()),
         };
@@ -117,7 +125,7 @@ impl RetentionScheduler {
         let wanted_checkpoint = std::mem::replace(&mut self.wants_checkpoint, pins.wants_checkpoint(applied));
         let is_new_term = before.leader_term != inputs.leader_term;
         if self.wants_checkpoint && (!wanted_checkpoint || is_new_term)
-            || before.reclaim_index != inputs.reclaim_index
+            || before.last_reclaim_index != inputs.last_reclaim_index
                 && (self.wants_checkpoint || state.is_reclaim_urgent())
         {
             self.no_op_backoff_start_ms = Some(state.log_time_ms());
@@ -131,19 +139,20 @@ impl RetentionScheduler {
         if inputs.leader_term.is_some() && self.relocation.is_none() {
             self.relocation = self.next_relocation_end(pins, applied).map(Relocation::new);
             inject_bug!(NoRelocation, self.relocation = None);
-            self.resume_at_log_bytes =
-                applied.log().counters().block_bytes + applied.log().settings().segment_bytes;
+            self.throttled_until_log_bytes =
+                applied.log().counters().synced_block_bytes + applied.log().settings().segment_bytes;
         }
-        segment_roll_time_ms(applied, self.policy).is_some_and(|roll_ms| roll_ms <= state.log_time_ms())
+        segment_roll_deadline_ms(applied, self.policy).is_some_and(|roll_ms| roll_ms <= state.log_time_ms())
     }
 
     /// Returns the index before which the next relocation copies the live data. On a full disk, each relocation copies
     /// only what fits into the preallocated segments, and the segments that it frees make room for the next one.
     fn next_relocation_end(&self, pins: &LogPins, applied: AppliedView<'_>) -> Option<Index> {
-        let newest =
-            pins.newest_checkpoint().filter(|newest| newest.applied_index >= self.last_slice_index)?;
+        let newest = pins
+            .newest_checkpoint()
+            .filter(|newest| newest.applied_index >= self.last_relocation_entry_index)?;
         let target = pins.relocation_end_index(applied)?;
-        if applied.replica.limiting_resource().is_none() {
+        if applied.replica.local_or_quorum_shortage().is_none() {
             return Some(target);
         }
         if self.wants_checkpoint {
@@ -163,7 +172,7 @@ impl RetentionScheduler {
     /// Ends the relocation, because a slice may be lost. A later one copies what is left.
     pub(in crate::core) fn abort_relocation(&mut self) {
         self.relocation = None;
-        self.last_slice_index = 0;
+        self.last_relocation_entry_index = 0;
         self.is_plan_outdated = true;
     }
 
@@ -183,7 +192,7 @@ impl RetentionScheduler {
         if let Some(trim) = self.due_trim(now, applied, head) {
             return Ok(vec![Operation::Trim(trim)]);
         }
-        if applied.replica.limiting_resource() == Some(SegmentResourceKind::Checkpoint)
+        if applied.replica.local_or_quorum_shortage() == Some(SegmentResourceKind::Checkpoint)
             && let Some(operations) = final_compaction_operations(head.kv())
         {
             return Ok(operations);
@@ -200,9 +209,13 @@ impl RetentionScheduler {
     ///
     /// Such entries also record the log time, which continues from the last entry after a full cluster restart. Without
     /// them, a long lease on an idle cluster would start its TTL again.
-    pub(in crate::core) fn time_to_no_op_ms(&self, state: &StateMachine, log_time_ms: u64) -> Option<u64> {
+    pub(in crate::core) fn time_to_no_op_entry_ms(
+        &self,
+        state: &StateMachine,
+        log_time_ms: u64,
+    ) -> Option<u64> {
         let needs_log_time = !state.sessions().is_empty()
-            || state.topics().next_expiry_ms().is_some()
+            || state.topics().next_retention_expiry_ms().is_some()
             || state.first_offset() > Offset(0)
             || self.policy.age_ms.is_some() && state.end_offset() > Offset(0);
         let elapsed_ms =
@@ -216,14 +229,14 @@ impl RetentionScheduler {
         let replica = applied.replica;
         // While clients cannot write, only these entries compact old key versions, and remove them from the state.
         let frees_versions = || {
-            replica.limiting_resource().is_some()
+            replica.local_or_quorum_shortage().is_some()
                 && replica.can_write_essential_entries()
                 && (head.kv().is_compaction_due(log_time_ms)
                     && head.kv().oldest_revision() < head.kv().revision()
                     || head.kv().has_unfreed_versions())
         };
         applied.state.applied_index() + 1 == replica.next_index()
-            && (self.time_to_no_op_ms(head, log_time_ms) == Some(0) || frees_versions())
+            && (self.time_to_no_op_entry_ms(head, log_time_ms) == Some(0) || frees_versions())
     }
 
     /// Returns the operations that relocate the next slice, if one is due. Only one slice is in flight.
@@ -234,25 +247,25 @@ impl RetentionScheduler {
         head: &StateMachine,
         reads: &mut ReadService,
     ) -> Result<Vec<Operation>, HaltReason> {
-        let is_due = now >= self.next_slice_at
+        let is_due = now >= self.next_relocation_slice_at
             && !self.is_reading_disk
-            && applied.state.applied_index() >= self.last_slice_index;
+            && applied.state.applied_index() >= self.last_relocation_entry_index;
         let Some(relocation) = self.relocation.as_mut().filter(|_| is_due) else { return Ok(Vec::new()) };
 
-        let is_throttled =
-            !is_reclaim_urgent(applied) && applied.log().counters().block_bytes < self.resume_at_log_bytes;
+        let is_throttled = !is_reclaim_urgent(applied)
+            && applied.log().counters().synced_block_bytes < self.throttled_until_log_bytes;
         let bytes_max = if is_throttled { SLICE_BYTES } else { 4 * SLICE_BYTES };
         let bytes_max = bytes_max.min(applied.log().settings().entry_data_bytes_max() / 8);
         let (operations, fetches) = relocation.next_slice(applied, head, bytes_max)?;
         if !operations.is_empty() {
-            self.last_slice_index = applied.replica.next_index();
-            self.resume_at_log_bytes +=
+            self.last_relocation_entry_index = applied.replica.next_index();
+            self.throttled_until_log_bytes +=
                 operations.iter().map(Operation::encoded_bytes_max).sum::<usize>() as u64;
         }
 
         // A chain of batches may need a disk read for each one, so only a write or a scan starts a pause.
         if is_throttled && (!operations.is_empty() || fetches.is_empty()) {
-            self.next_slice_at = now + SLICE_INTERVAL_US;
+            self.next_relocation_slice_at = now + SLICE_INTERVAL_US;
         }
         if !fetches.is_empty() {
             self.is_reading_disk = true;
@@ -269,17 +282,17 @@ impl RetentionScheduler {
         applied: AppliedView<'_>,
         head: &StateMachine,
     ) -> Option<TrimRequest> {
-        let written_bytes = applied.log().counters().block_bytes;
-        if now < self.next_trim_check_at && written_bytes < self.next_trim_check_bytes {
+        let written_bytes = applied.log().counters().synced_block_bytes;
+        if now < self.next_trim_check_at && written_bytes < self.trim_check_at_log_bytes {
             return None;
         }
         self.next_trim_check_at = now + TRIM_CHECK_INTERVAL_US;
-        self.next_trim_check_bytes = written_bytes + TRIM_CHECK_BYTES;
+        self.trim_check_at_log_bytes = written_bytes + TRIM_CHECK_BYTES;
 
         // An age limit of 0 keeps only the active segment.
         let bytes = if self.policy.age_ms == Some(0) { Some(0) } else { self.policy.keep_bytes };
-        let first_index = bytes.and_then(|bytes| first_index_within_size(applied, bytes));
-        let by_size = first_index.map(|index| applied.first_offset_from(index));
+        let first_index = bytes.and_then(|bytes| size_retention_start_index(applied, bytes));
+        let by_size = first_index.map(|index| applied.first_indexed_offset_from(index));
         let since_ms =
             self.policy.age_ms.and_then(|age_ms| applied.replica.log_time_ms(now).checked_sub(age_ms));
         let by_age = since_ms.map(|since_ms| {
@@ -299,25 +312,27 @@ impl RetentionScheduler {
 /// A compaction keeps what its own revision has deleted, and clients cannot write a later revision while the state is
 /// too large. So the leader creates a revision that changes no key, and compacts up to that one.
 fn final_compaction_operations(kv: &KvView) -> Option<Vec<Operation>> {
-    (kv.oldest_revision() == kv.revision() && kv.history_len() > 0 && !kv.has_unfreed_versions()).then(|| {
-        let no_keys = KeyWrite::Delete { keys: KeyRange::between("-", "-"), count: 0 };
-        vec![
-            Operation::Commit(Commit::new_internal(kv.revision(), vec![no_keys], Default::default())),
-            Operation::Retain(RetainRequest { oldest: Some(kv.revision().plus(1)), history_ms: None }),
-        ]
-    })
+    (kv.oldest_revision() == kv.revision() && kv.old_version_count() > 0 && !kv.has_unfreed_versions()).then(
+        || {
+            let no_keys = KeyWrite::Delete { keys: KeyRange::between("-", "-"), count: 0 };
+            vec![
+                Operation::Commit(Commit::new_internal(kv.revision(), vec![no_keys], Default::default())),
+                Operation::Retain(RetainRequest { oldest: Some(kv.revision().plus(1)), history_ms: None }),
+            ]
+        },
+    )
 }
 
 /// Returns whether clients wait for disk space, because the disk is full or because one has asked for a trim.
 pub(super) fn is_reclaim_urgent(applied: AppliedView<'_>) -> bool {
-    applied.replica.limiting_resource().is_some() || applied.machine().is_reclaim_urgent()
+    applied.replica.local_or_quorum_shortage().is_some() || applied.machine().is_reclaim_urgent()
 }
 
 /// Returns the first index of the fewest newest segments that hold `bytes` bytes, or `None` if the log is smaller.
 ///
 /// Relocated data is not recent, so it does not count. A trim can extend into the oldest of these segments, up to the
 /// next sparse index mark.
-pub(super) fn first_index_within_size(applied: AppliedView<'_>, bytes: u64) -> Option<Index> {
+pub(super) fn size_retention_start_index(applied: AppliedView<'_>, bytes: u64) -> Option<Index> {
     let mut kept_bytes = 0;
     let holds_enough = |&(first, size): &(Index, u64)| {
         kept_bytes += size;
@@ -325,5 +340,5 @@ pub(super) fn first_index_within_size(applied: AppliedView<'_>, bytes: u64) -> O
             >= bytes
                 .saturating_add(BYTES_PER_MARK as u64 + applied.state.relocated_bytes().bytes_since(first))
     };
-    applied.log().segment_sizes().rev().find(holds_enough).map(|(first, _)| first)
+    applied.log().segment_size_lower_bounds().rev().find(holds_enough).map(|(first, _)| first)
 }

@@ -64,7 +64,7 @@ impl Snapshot {
     ///
     /// Returns an I/O error if the directory or the log cannot be read.
     pub fn load_newest(disk: &dyn Disk) -> io::Result<Option<Self>> {
-        Self::load_first_usable(disk, Checkpoint::list(disk).map_err(io::Error::other)?, 0)
+        Self::load_first_usable(disk, Checkpoint::list_indexes(disk).map_err(io::Error::other)?, 0)
     }
 
     /// Loads the oldest checkpoint that is usable with a log that starts at index `first`, or returns `None`. Backups
@@ -74,7 +74,7 @@ impl Snapshot {
     ///
     /// Returns an I/O error if the directory or the log cannot be read.
     pub fn load_oldest(disk: &dyn Disk, first: Index) -> io::Result<Option<Self>> {
-        let newest_first = Checkpoint::list(disk).map_err(io::Error::other)?;
+        let newest_first = Checkpoint::list_indexes(disk).map_err(io::Error::other)?;
         Self::load_first_usable(disk, newest_first.into_iter().rev(), first)
     }
 
@@ -102,7 +102,7 @@ impl Snapshot {
             .ok()
             .and_then(|state| CoreStartupState::from_checkpoint(&state).ok());
         let Some(start) = start else { return Ok(None) };
-        let first = start.log_requirements().first_needed_index();
+        let first = start.compute_log_pins().first_needed_index();
         let before = if first > last_index {
             Some(start.last_entry())
         } else {
@@ -126,7 +126,7 @@ impl Snapshot {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
-        let until = match self.decode() {
+        let until = match self.decode_state() {
             Ok(start) => start.last_entry(),
             Err(reason) => return Ok(SnapshotInstallStep::Unusable(reason)),
         };
@@ -145,7 +145,7 @@ impl Snapshot {
                 return Ok(SnapshotInstallStep::Done);
             }
             if let Some(file) =
-                RepairPlan::segment_before_first(&**disk).map_err(|error| disk_error("list", error))?
+                RepairPlan::segment_name_before_first(&**disk).map_err(|error| disk_error("list", error))?
             {
                 return Ok(SnapshotInstallStep::Backfill { file });
             }
@@ -165,7 +165,7 @@ impl Snapshot {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
-        match self.decode() {
+        match self.decode_state() {
             Ok(start) => self.replace_log_until(start.last_entry(), disk, identity, settings),
             Err(reason) => Ok(SnapshotInstallStep::Unusable(reason)),
         }
@@ -179,7 +179,7 @@ impl Snapshot {
         identity: &BrokerIdentity,
         settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
-        let end = acknowledged_end(&**disk, identity)?;
+        let end = acknowledged_log_end(&**disk, identity)?;
         match end {
             Some(end) if end.is_superseded_by(until.index, until.term) => {}
             Some(LogEnd { index, .. }) => {
@@ -204,11 +204,11 @@ impl Snapshot {
     /// # Errors
     ///
     /// Returns the reason if the checkpoint is invalid, or needs another part of the log than the snapshot has.
-    pub fn decode(&self) -> Result<CoreStartupState, String> {
+    pub fn decode_state(&self) -> Result<CoreStartupState, String> {
         let checkpoint =
             Checkpoint::decode(self.last_index, &self.checkpoint_data).map_err(|error| error.to_string())?;
         let start = CoreStartupState::from_checkpoint(&checkpoint).map_err(|error| error.to_string())?;
-        if start.log_requirements().first_needed_index() == self.prev_entry.index + 1 {
+        if start.compute_log_pins().first_needed_index() == self.prev_entry.index + 1 {
             Ok(start)
         } else {
             Err("the snapshot's log does not start where its checkpoint requires".into())
@@ -228,7 +228,7 @@ impl Snapshot {
             .filter(|table| table.incarnation() == incarnation(identity));
         let table = own.unwrap_or_else(|| SegmentTable::empty(incarnation(identity), self.prev_entry));
         save_with_segment_table(checkpoint, &table, disk).map_err(failed)?;
-        let mut others = Checkpoint::list(disk).map_err(failed)?;
+        let mut others = Checkpoint::list_indexes(disk).map_err(failed)?;
         others.retain(|index| ![0, self.last_index].contains(index));
         others.into_iter().try_for_each(|index| Checkpoint::remove(disk, index)).map_err(failed)
     }
@@ -239,7 +239,7 @@ impl Snapshot {
 /// # Errors
 ///
 /// Returns a [`SyncError`] if a disk operation fails.
-pub fn acknowledged_end(disk: &dyn Disk, identity: &BrokerIdentity) -> Result<Option<LogEnd>, SyncError> {
+pub fn acknowledged_log_end(disk: &dyn Disk, identity: &BrokerIdentity) -> Result<Option<LogEnd>, SyncError> {
     match snapshot_install::discarded_log_end(disk)? {
         Some(end) => Ok(Some(end)),
         None => LogEnd::read(disk, incarnation(identity)).map_err(|error| disk_error("read", error)),

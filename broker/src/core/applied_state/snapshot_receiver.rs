@@ -8,8 +8,8 @@ use std::{error::Error, io, sync::Arc};
 use sequor_protocol::SnapshotProgress;
 use sequor_wal::{
     BrokerIdentity, Checkpoint, CheckpointError, Disk, Entry, EntryId, IoPriority, Log, LogSettings,
-    MissingEntryRange, OpenError, OsResource, SegmentTable, SyncError, Vote, log_start, open_trimmed,
-    sections_file::MultiSectionFileError, snapshot_install,
+    MissingEntryRange, OpenError, OsResource, SegmentTable, SyncError, Vote, entry_before_first_segment,
+    open_trimmed, sections_file::MultiSectionFileError, snapshot_install,
 };
 
 use super::snapshot::{Snapshot, SnapshotInstallStep, incarnation};
@@ -41,7 +41,9 @@ impl SnapshotReceiver {
         let range = MissingEntryRange { prev_entry: snapshot.prev_entry, last_entry: last };
         let staged = Checkpoint::write_raw(&*incoming, snapshot.last_index, &snapshot.checkpoint_data)
             // Recovery of the staged log requires a vote file with the term of its entries. It is never installed.
-            .and_then(|()| Vote { term: last.term, voted_for: 0 }.create(&*incoming, incarnation(identity)));
+            .and_then(|()| {
+                Vote { term: last.term, voted_for: 0 }.create_vote_file(&*incoming, incarnation(identity))
+            });
         match staged {
             Ok(()) => Self::open(range, disk, identity, settings),
             Err(error) if is_resource_exhausted(&error.source) => {
@@ -65,7 +67,7 @@ impl SnapshotReceiver {
         let incoming = snapshot_install::staging_area(disk);
         let last =
             Checkpoint::load_latest(&*incoming).ok().flatten().map(|checkpoint| checkpoint.last_entry());
-        match log_start(&*incoming).ok().flatten().zip(last) {
+        match entry_before_first_segment(&*incoming).ok().flatten().zip(last) {
             Some((prev_entry, last_entry)) => {
                 Self::open(MissingEntryRange { prev_entry, last_entry }, disk, identity, settings)
             }
@@ -79,7 +81,7 @@ impl SnapshotReceiver {
         identity: &BrokerIdentity,
         mut settings: LogSettings,
     ) -> Result<SnapshotInstallStep, SyncError> {
-        settings.spare_segments = 1;
+        settings.spare_segment_count = 1;
         let incoming = snapshot_install::staging_area(disk);
         let mut log = match open_trimmed(range.prev_entry, incoming, identity, settings, |_, _| {}) {
             Ok(opened) => Box::new(opened.log),
@@ -88,7 +90,7 @@ impl SnapshotReceiver {
         };
         log.set_page_cache_limit(Some(PAGE_CACHE_BYTES));
 
-        let received_bytes = log.segment_sizes().map(|(_, bytes)| bytes).sum();
+        let received_bytes = log.segment_size_lower_bounds().map(|(_, bytes)| bytes).sum();
         // The log may be complete already, for example because the checkpoint needs no entries.
         Self { disk: Arc::clone(disk), log, last_expected_entry: range.last_entry, received_bytes }
             .append(Vec::new())
@@ -146,11 +148,11 @@ impl SnapshotReceiver {
         if !self.log.flush()? {
             return abort_install(&self.disk, SnapshotInstallStep::DiskFull);
         }
-        if is_complete { self.commit() } else { Ok(SnapshotInstallStep::Receive(self)) }
+        if is_complete { self.commit_install() } else { Ok(SnapshotInstallStep::Receive(self)) }
     }
 
     /// Commits the installation. The checkpoint gets the table of the new segments, so that startup need not read them.
-    fn commit(self) -> Result<SnapshotInstallStep, SyncError> {
+    fn commit_install(self) -> Result<SnapshotInstallStep, SyncError> {
         let incoming = self.log.disk();
         let index = self.last_expected_entry.index;
         let Ok(Some(checkpoint)) = Checkpoint::load(&*incoming, index) else {
@@ -158,7 +160,7 @@ impl SnapshotReceiver {
         };
 
         match save_with_segment_table(checkpoint, &self.log.segment_table(index), &*incoming) {
-            Ok(()) => snapshot_install::commit(&*self.disk).map(|()| SnapshotInstallStep::Done),
+            Ok(()) => snapshot_install::commit_install(&*self.disk).map(|()| SnapshotInstallStep::Done),
             Err(CheckpointError::File(MultiSectionFileError::Io { source, .. }))
                 if is_resource_exhausted(&source) =>
             {

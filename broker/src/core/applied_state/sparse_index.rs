@@ -28,8 +28,8 @@ pub(super) const MS_PER_MARK: u64 = 600_000;
 /// All of a broker's indexes into its log.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(in crate::core) struct LogIndexes {
-    pub(in crate::core) offsets: SparseIndex,
-    pub(in crate::core) revisions: SparseIndex,
+    pub(in crate::core) offset_index: SparseIndex,
+    pub(in crate::core) revision_index: SparseIndex,
     pub(super) relocated_bytes: ByteCounter,
     pub(super) record_times: RecordTimes,
     /// A checkpoint stores this in a section of its own, with `min_record_index`.
@@ -43,8 +43,8 @@ pub(in crate::core) struct LogIndexes {
 impl LogIndexes {
     /// Discards the marks before `index`, the new start of the log.
     pub(super) fn trim_before(&mut self, index: Index) {
-        self.offsets.trim_before(index);
-        self.revisions.trim_before(index);
+        self.offset_index.trim_before(index);
+        self.revision_index.trim_before(index);
         self.relocated_bytes.trim_before(index);
         self.record_times.trim_before(index);
         self.changes.trim_before(index);
@@ -57,13 +57,13 @@ impl LogIndexes {
         if state.first_offset() == state.end_offset() {
             self.min_record_index = index;
         }
-        self.changes.advance_min_original_index(state.kv(), index);
+        self.changes.advance_min_unrelocated_index(state.kv(), index);
     }
 
     /// Returns a lower bound on the index of the entry with the first readable record, if there is such a record.
     pub(super) fn first_record_index(&self, state: &StateMachine) -> Option<Index> {
         (state.first_offset() < state.end_offset())
-            .then(|| self.offsets.index_lower_bound(state.first_offset().0).max(self.min_record_index))
+            .then(|| self.offset_index.index_lower_bound(state.first_offset().0).max(self.min_record_index))
     }
 }
 
@@ -88,7 +88,7 @@ impl SparseIndex {
     }
 
     /// Records an entry of `bytes` bytes that contains no offset or revision.
-    pub(in crate::core) fn skip_entry(&mut self, bytes: usize) {
+    pub(in crate::core) fn count_unindexed_entry(&mut self, bytes: usize) {
         self.bytes_since_mark += bytes;
     }
 
@@ -104,12 +104,12 @@ impl SparseIndex {
     }
 
     /// Returns the offset or revision of the first mark at or after `index`.
-    pub(in crate::core) fn first_number_from(&self, index: Index) -> Option<u64> {
+    pub(in crate::core) fn next_marked_number(&self, index: Index) -> Option<u64> {
         self.marks.get(self.marks.partition_point(|&(_, at)| at < index)).map(|&(first, _)| first)
     }
 
     /// Returns the Raft index of the first mark at or after `index`.
-    pub(in crate::core) fn first_entry_from(&self, index: Index) -> Option<Index> {
+    pub(in crate::core) fn next_marked_index(&self, index: Index) -> Option<Index> {
         self.marks.get(self.marks.partition_point(|&(_, at)| at < index)).map(|&(_, at)| at)
     }
 
@@ -159,7 +159,7 @@ impl ByteCounter {
     }
 
     /// Iterates over the marked entries, each with the bytes from there to the next mark.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (Index, u64)> {
+    pub(super) fn bytes_by_marked_entry(&self) -> impl Iterator<Item = (Index, u64)> {
         let later_totals =
             self.running_totals.marks.iter().skip(1).map(|(total, _)| *total).chain([self.total_bytes]);
         self.running_totals
@@ -171,7 +171,7 @@ impl ByteCounter {
 
     /// Returns how many bytes of the data the entries from `index` on have, to within [`BYTES_PER_MARK`].
     pub(super) fn bytes_since(&self, index: Index) -> u64 {
-        self.running_totals.first_number_from(index).map_or(0, |before| self.total_bytes - before)
+        self.running_totals.next_marked_number(index).map_or(0, |before| self.total_bytes - before)
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
     fn entry_after_a_long_run_without_records_gets_its_own_mark() {
         let mut positions = SparseIndex::default();
         positions.record_entry(0, 1, 100);
-        positions.skip_entry(BYTES_PER_MARK);
+        positions.count_unindexed_entry(BYTES_PER_MARK);
         positions.record_entry(1, 900, 100);
         assert_eq!((positions.index_lower_bound(0), positions.index_lower_bound(1)), (1, 900));
         assert_eq!(

@@ -33,7 +33,7 @@ impl ReaderPins {
             first_record_index: indexes.first_record_index(state).unwrap_or(applied_index + 1),
             first_change_index: indexes
                 .changes
-                .first_index(state.kv(), &indexes.revisions)
+                .first_needed_entry_index(state.kv(), &indexes.revision_index)
                 .unwrap_or(applied_index + 1),
         }
     }
@@ -72,8 +72,8 @@ pub struct StatePins {
     pub(super) applied_index: Index,
     /// Watchers can read the changes after this revision from the log.
     pub(super) oldest_revision: Revision,
-    pub(super) readers: ReaderPins,
-    holders: [HolderPin; 3],
+    pub(super) reader_pins: ReaderPins,
+    holder_pins: [HolderPin; 3],
     /// A histogram of the *live bytes* before the first readable record: what a relocation would have to copy. A key is
     /// the first entry of a bucket. The first buckets are single entries, and later ones get wider.
     pub(super) live_bytes_by_index: BTreeMap<Index, u64>,
@@ -82,29 +82,33 @@ pub struct StatePins {
 impl StatePins {
     /// Computes the pins of the state after the entry `applied_index`. Scans every key and every topic.
     pub(super) fn from_state(state: &StateMachine, indexes: &LogIndexes, applied_index: Index) -> Self {
-        let readers = ReaderPins::from_state(state, indexes, applied_index);
+        let reader_pins = ReaderPins::from_state(state, indexes, applied_index);
         let (values, old_values) = state.kv().value_locations();
-        let values = values.map(|location| (location.entry_index, u64::from(location.bytes)));
+        let values = values.map(|location| (location.entry_index, u64::from(location.value_bytes)));
         let history = old_values
-            .map(|location| (location.entry_index, u64::from(location.bytes)))
-            .chain([(readers.first_change_index, 0)])
-            .chain(indexes.changes.bytes_by_entry(state.kv(), &indexes.revisions));
+            .map(|location| (location.entry_index, u64::from(location.value_bytes)))
+            .chain([(reader_pins.first_change_index, 0)])
+            .chain(indexes.changes.live_change_bytes_by_entry(state.kv(), &indexes.revision_index));
         let mut pins = Self {
             applied_index,
             oldest_revision: state.kv().oldest_revision(),
-            readers,
-            holders: [
-                HolderPin::from_items(LogPinHolder::KeyHistory, history, readers.first_record_index),
-                HolderPin::from_items(LogPinHolder::Values, values, readers.first_record_index),
-                HolderPin::from_items(LogPinHolder::Topics, extent_sizes(state), readers.first_record_index),
+            reader_pins,
+            holder_pins: [
+                HolderPin::from_items(LogPinHolder::KeyHistory, history, reader_pins.first_record_index),
+                HolderPin::from_items(LogPinHolder::Values, values, reader_pins.first_record_index),
+                HolderPin::from_items(
+                    LogPinHolder::Topics,
+                    live_extent_sizes(state),
+                    reader_pins.first_record_index,
+                ),
             ],
             live_bytes_by_index: BTreeMap::new(),
         };
-        let trimmed = pins.first_needed_index()..pins.readers.first_record_index;
+        let trimmed = pins.first_needed_index()..pins.reader_pins.first_record_index;
 
         if !trimmed.is_empty() {
-            let changes = indexes.changes.bytes_by_entry(state.kv(), &indexes.revisions);
-            let sizes = changes.chain(value_sizes(state)).chain(extent_sizes(state));
+            let changes = indexes.changes.live_change_bytes_by_entry(state.kv(), &indexes.revision_index);
+            let sizes = changes.chain(live_value_sizes(state)).chain(live_extent_sizes(state));
             for (index, bytes) in sizes.filter(|(index, _)| trimmed.contains(index)) {
                 let distance = index - trimmed.start;
                 let ignored_bits = (Index::BITS - distance.leading_zeros()).saturating_sub(DISTANCE_BITS);
@@ -120,36 +124,41 @@ impl StatePins {
     /// Returns the first log index that must be retained for this state, or to restart from it.
     #[must_use]
     pub fn first_needed_index(&self) -> Index {
-        self.holders.iter().map(|pin| pin.first_index).fold(self.applied_index + 1, Index::min)
+        self.holder_pins.iter().map(|pin| pin.first_index).fold(self.applied_index + 1, Index::min)
     }
 
     /// Returns who keeps trimmed entries, and the first entry of each. Omits a holder with a small share of the live
     /// bytes, because releasing it would free nothing, and it is relocated together with the others.
-    pub(super) fn major_holders(&self) -> impl Iterator<Item = (LogPinHolder, Index)> {
-        let total_bytes: u64 = self.holders.iter().map(|pin| pin.live_bytes).sum();
+    pub(super) fn largest_pin_holders(&self) -> impl Iterator<Item = (LogPinHolder, Index)> {
+        let total_bytes: u64 = self.holder_pins.iter().map(|pin| pin.live_bytes).sum();
         let is_major = move |pin: &&HolderPin| {
-            pin.first_index < self.readers.first_record_index
+            pin.first_index < self.reader_pins.first_record_index
                 && 100 * pin.live_bytes >= MAJOR_HOLDER_PERCENT * total_bytes
         };
-        self.holders.iter().filter(is_major).map(|pin| (pin.holder, pin.first_index))
+        self.holder_pins.iter().filter(is_major).map(|pin| (pin.holder, pin.first_index))
     }
 }
 
 /// Iterates over the entry and the relocated size of each readable value that is not part of a readable change.
-fn value_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)> {
+fn live_value_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)> {
     state.kv().scan_at_oldest_revision(Default::default()).filter_map(|(key, version)| {
-        let location = version?.location()?;
-        Some((location.entry_index, u64::from(location.bytes) + key.len() as u64 + RELOCATION_OVERHEAD_BYTES))
+        let location = version?.value_location()?;
+        Some((
+            location.entry_index,
+            u64::from(location.value_bytes) + key.len() as u64 + RELOCATION_OVERHEAD_BYTES,
+        ))
     })
 }
 
 /// Iterates over the first entry and the relocated size of each extent with readable records.
-fn extent_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)> {
+fn live_extent_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)> {
     let topics = state.topics().iter_from("");
     topics.flat_map(|(name, topic)| {
         let overhead = name.len() as u64 + RELOCATION_OVERHEAD_BYTES;
         let first = topic.first_offset();
         inject_bug!(TopicsNotRetained, let first = topic.end_offset());
-        topic.extents_from(first).map(move |extent| (extent.first_index, extent.bytes() + overhead))
+        topic
+            .extents_from(first)
+            .map(move |extent| (extent.first_entry_index, extent.stored_bytes() + overhead))
     })
 }

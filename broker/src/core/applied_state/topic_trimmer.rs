@@ -31,7 +31,7 @@ pub(in crate::core) struct TopicTrimmer {
 
 impl TopicTrimmer {
     /// Returns the trims that are due in the speculative state `head`, as far as they fit into one entry.
-    pub(in crate::core) fn due_operations(
+    pub(in crate::core) fn due_trim_operations(
         &mut self,
         applied: AppliedView<'_>,
         (head, log_time_ms): (&StateMachine, u64),
@@ -82,7 +82,7 @@ impl TopicTrimmer {
             applied.budget.charge(EXTENTS_PER_TRIM_MAX);
             return Ok(Ok(Operation::TrimTopic(TrimTopic {
                 name,
-                new_first_offset: last.end_offset,
+                new_first_offset: last.end_topic_offset,
                 first_record_location: None,
             })));
         }
@@ -95,7 +95,7 @@ impl TopicTrimmer {
             }));
         }
 
-        let found = self.reader.find_log_offset(applied, (topic, oldest), head.trim_target())?;
+        let found = self.reader.find_record_from_log_offset(applied, (topic, oldest), head.trim_target())?;
         Ok(found.map(|(new_first_offset, log_offset, index)| {
             Operation::TrimTopic(TrimTopic {
                 name,

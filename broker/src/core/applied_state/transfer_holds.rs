@@ -35,7 +35,7 @@ struct Hold {
     first_index: Index,
     expires_at: MonotonicTime,
     /// Maximum number of segments that only holds keep.
-    segments_max: usize,
+    held_segments_max: usize,
 }
 
 /// The holds on one broker's log.
@@ -55,17 +55,17 @@ impl TransferHolds {
         log: &Log,
         policy: RetentionPolicy,
     ) {
-        let segments_max = match self.holds.get(&id) {
-            Some(hold) => hold.segments_max,
+        let held_segments_max = match self.holds.get(&id) {
+            Some(hold) => hold.held_segments_max,
             None if matches!(id, TransferId::Backup(_)) && self.holds.len() >= BACKUP_HOLDS_MAX => return,
             // The log includes what other holds keep, so its size would raise the limit with each overlapping transfer.
-            None if let Some(other) = self.holds.values().next() => other.segments_max,
+            None if let Some(other) = self.holds.values().next() => other.held_segments_max,
             None => {
                 let kept_segments = policy.keep_bytes.unwrap_or(0).div_ceil(log.settings().segment_bytes);
                 log.segment_first_indexes().count().max(kept_segments as usize).max(HELD_SEGMENTS_MIN)
             }
         };
-        self.holds.insert(id, Hold { first_index, expires_at: now + HOLD_LEASE_US, segments_max });
+        self.holds.insert(id, Hold { first_index, expires_at: now + HOLD_LEASE_US, held_segments_max });
     }
 
     /// Ends a hold, if it exists.
@@ -81,10 +81,14 @@ impl TransferHolds {
 
     /// Returns the first entry that each hold keeps within its size limit, given that the broker keeps the entries from
     /// `needed_index` on in any case.
-    pub(super) fn pins(&self, log: &Log, needed_index: Index) -> impl Iterator<Item = (TransferId, Index)> {
+    pub(super) fn first_pinned_indexes(
+        &self,
+        log: &Log,
+        needed_index: Index,
+    ) -> impl Iterator<Item = (TransferId, Index)> {
         self.holds.iter().filter(|_| !self.is_disk_nearly_full).map(move |(id, hold)| {
             let mut older = log.segment_first_indexes().rev().skip_while(|first| *first > needed_index);
-            (*id, hold.first_index.max(older.nth(hold.segments_max).unwrap_or(0)))
+            (*id, hold.first_index.max(older.nth(hold.held_segments_max).unwrap_or(0)))
         })
     }
 }

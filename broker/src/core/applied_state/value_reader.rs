@@ -22,11 +22,11 @@ pub(in crate::core) struct LogValueReader<'a> {
     replica: &'a Replica,
     /// The index of the entry that the leader is building, whose values are in `draft_values`, each with its byte
     /// position.
-    draft_index: Index,
+    draft_entry_index: Index,
     draft_values: &'a [(usize, Bytes)],
     blocking_policy: ReadBlockingPolicy,
-    fetches: RefCell<Vec<PrefetchTask>>,
-    failure: RefCell<Option<ReadError>>,
+    pending_prefetches: RefCell<Vec<PrefetchTask>>,
+    read_error: RefCell<Option<ReadError>>,
     budget: &'a WorkBudget,
 }
 
@@ -37,22 +37,22 @@ impl<'a> LogValueReader<'a> {
         wait: ReadBlockingPolicy,
         budget: &'a WorkBudget,
     ) -> Self {
-        let fetches = RefCell::default();
-        let failure = RefCell::default();
+        let pending_prefetches = RefCell::default();
+        let read_error = RefCell::default();
         Self {
             replica,
-            draft_index: Index::MAX,
+            draft_entry_index: Index::MAX,
             draft_values: &[],
             blocking_policy: wait,
-            fetches,
-            failure,
+            pending_prefetches,
+            read_error,
             budget,
         }
     }
 
     /// Extends this reader with the values of the entry at index `next`, which the leader is still building.
     pub(in crate::core) fn with_draft(self, next: Index, draft_values: &'a [(usize, Bytes)]) -> Self {
-        Self { draft_index: next, draft_values, ..self }
+        Self { draft_entry_index: next, draft_values, ..self }
     }
 
     /// Returns the disk reads that are needed before all values are available.
@@ -60,19 +60,19 @@ impl<'a> LogValueReader<'a> {
     /// # Errors
     ///
     /// Returns the [`ReadError`] of the first value that could not be read. The broker must halt.
-    pub(in crate::core) fn into_fetches(self) -> Result<Vec<PrefetchTask>, ReadError> {
-        self.failure.into_inner().map_or(Ok(self.fetches.into_inner()), Err)
+    pub(in crate::core) fn into_prefetch_tasks(self) -> Result<Vec<PrefetchTask>, ReadError> {
+        self.read_error.into_inner().map_or(Ok(self.pending_prefetches.into_inner()), Err)
     }
 
     fn read(
         &self,
-        ValueLocation { entry_index, byte_offset, bytes, crc }: ValueLocation,
+        ValueLocation { entry_index, byte_offset, value_bytes, crc }: ValueLocation,
     ) -> Result<Bytes, ReadError> {
         let byte_offset = byte_offset as usize;
         inject_bug!(ValueMisplaced, let byte_offset = byte_offset - 1);
         let begin = byte_offset;
-        let end = byte_offset + bytes as usize;
-        if entry_index == self.draft_index {
+        let end = byte_offset + value_bytes as usize;
+        if entry_index == self.draft_entry_index {
             let (from, draft_values) =
                 &self.draft_values[self.draft_values.partition_point(|(from, _)| *from <= begin) - 1];
             return Ok(draft_values.slice(begin - from..end - from));
@@ -80,8 +80,10 @@ impl<'a> LogValueReader<'a> {
 
         let value = match self.replica.read_entry_bytes(entry_index, begin..end, self.blocking_policy) {
             Err(ReadError::NotInMemory { .. }) => {
-                self.fetches.borrow_mut().push(self.replica.log().prefetch_task(entry_index, begin..end));
-                return Ok(vec![0; bytes as usize].into());
+                self.pending_prefetches
+                    .borrow_mut()
+                    .push(self.replica.log().prefetch_task(entry_index, begin..end));
+                return Ok(vec![0; value_bytes as usize].into());
             }
             read => read?,
         };
@@ -104,7 +106,7 @@ impl<'a> LogValueReader<'a> {
 impl ValueReader for LogValueReader<'_> {
     fn value(&self, location: ValueLocation) -> Result<Bytes, Rejection> {
         self.read(location).map_err(|error| {
-            self.failure.borrow_mut().get_or_insert(error);
+            self.read_error.borrow_mut().get_or_insert(error);
             Rejection::LogUnreadable { at: Offset(0) }
         })
     }

@@ -7,8 +7,8 @@
 //!
 //! If the followers cannot keep up, requests wait in the queue until the commit window has room (`commit_window.rs`).
 //!
-//! If an operation panics, the leader rebuilds the draft without it (`Proposer::catch_and_roll_back`). That request
-//! fails with an internal error, and the other requests in the draft keep their results.
+//! If an operation panics, the leader rebuilds the draft without it (`Proposer::run_with_rollback_on_panic`). That
+//! request fails with an internal error, and the other requests in the draft keep their results.
 //!
 //! A leader that steps down drops its speculative state (`BrokerCore::update_leadership`). A new leader
 //! evaluates nothing until it has applied an entry of its own term, and thus all earlier entries
@@ -41,7 +41,7 @@ use crate::core::{
 #[derive(Debug)]
 pub(in crate::core) struct Leader {
     proposer: Proposer,
-    backoffs: PanicBackoffs,
+    panic_backoffs: PanicBackoffs,
     /// Whether a request was rejected because too many bulk deletions are pending. The leader then proposes no-op
     /// entries until they have finished.
     must_finish_bulk_deletions: bool,
@@ -51,7 +51,7 @@ impl Leader {
     pub(in crate::core) fn new(term: Term) -> Self {
         Self {
             proposer: Proposer::new(term),
-            backoffs: PanicBackoffs::default(),
+            panic_backoffs: PanicBackoffs::default(),
             must_finish_bulk_deletions: false,
         }
     }
@@ -83,51 +83,54 @@ impl Leader {
         {
             // The disk space reserve is exhausted, so this leader cannot even write the first entry of its term. The
             // disk may stay full for a long time, so reject the requests instead of queueing them.
-            context.queue.release_throttled(usize::MAX);
-            while let Some(queued_request) = context.queue.pop() {
+            context.request_queue.release_throttled(usize::MAX);
+            while let Some(queued_request) = context.request_queue.pop() {
                 context.responses.push(queued_request.caller, Response::Rejected(rejection.clone()));
             }
         }
 
-        context.queue.resume_unblocked(has_capacity);
-        context.queue.release_throttled(self.proposer.window_bytes());
-        while context.queue.next_entry_bytes().is_some()
-            && context.replica.may_propose()
-            && !context.budget.is_exhausted()
+        context.request_queue.resume_unblocked_producers(has_capacity);
+        context.request_queue.release_throttled(self.proposer.free_commit_window_bytes());
+        while context.request_queue.next_request_bytes_max().is_some()
+            && context.replica.has_proposal_capacity()
+            && !context.work_budget.is_exhausted()
         {
             let Some(mut draft) = self.proposer.new_draft(context) else { return };
-            self.fill_draft(context, &mut draft, has_capacity);
-            self.proposer.propose_draft(context, draft, &mut self.backoffs);
-            context.queue.release_throttled(self.proposer.window_bytes());
+            self.evaluate_requests_into_draft(context, &mut draft, has_capacity);
+            self.proposer.propose_draft(context, draft, &mut self.panic_backoffs);
+            context.request_queue.release_throttled(self.proposer.free_commit_window_bytes());
         }
 
         let mut internal = InternalProposer {
             proposer: &mut self.proposer,
-            backoffs: &mut self.backoffs,
+            panic_backoffs: &mut self.panic_backoffs,
             must_finish_bulk_deletions: &mut self.must_finish_bulk_deletions,
         };
-        if context.queue.next_entry_bytes().is_none() && context.replica.may_propose() {
-            internal.propose_when_idle(context);
+        if context.request_queue.next_request_bytes_max().is_none() && context.replica.has_proposal_capacity()
+        {
+            internal.propose_due_operations(context);
         }
-        internal.propose_maintenance(context);
+        internal.propose_trims_and_relocations(context);
     }
 
     /// Evaluates as many queued requests as the size limit and CPU budget of one entry allow.
-    fn fill_draft(
+    fn evaluate_requests_into_draft(
         &mut self,
         context: &mut LeaderContext<'_>,
         draft: &mut EntryDraft,
         has_capacity: &dyn Fn(StreamId) -> bool,
     ) {
         let bytes_max = context.entry_bytes_max();
-        while let Some(bytes) = context.queue.next_entry_bytes().filter(|_| !context.budget.is_exhausted()) {
-            let is_membership_change = context.queue.next_is_membership_change();
+        while let Some(bytes) =
+            context.request_queue.next_request_bytes_max().filter(|_| !context.work_budget.is_exhausted())
+        {
+            let is_membership_change = context.request_queue.next_is_membership_change();
             let is_full = is_membership_change || draft.bytes + bytes > bytes_max;
             if is_full && !draft.effects.is_empty() {
                 break;
             }
 
-            let Some(queued_request) = context.queue.pop() else { break };
+            let Some(queued_request) = context.request_queue.pop() else { break };
             if queued_request.deadline < context.now {
                 let log_time_ms = context.log_time_ms();
                 context.responses.push(
@@ -136,18 +139,18 @@ impl Leader {
                 );
                 continue;
             }
-            if let Some(producer) = context.queue.parked_producer(&queued_request.request) {
-                context.queue.park(producer, queued_request);
+            if let Some(producer) = context.request_queue.parked_producer(&queued_request.request) {
+                context.request_queue.park(producer, queued_request);
                 continue;
             }
             if let DecodedRequest::Write(Operation::Txn(transaction)) = &queued_request.request
                 && !has_capacity(queued_request.caller.stream)
             {
-                context.queue.park_until_capacity(transaction.ordering_id(), queued_request);
+                context.request_queue.park_until_capacity(transaction.ordering_id(), queued_request);
                 continue;
             }
 
-            if let Some(callback) = context.operation_callback {
+            if let Some(callback) = context.operation_start_callback {
                 callback.on_operation_start(queued_request.type_name);
             }
             match queued_request.request {
@@ -184,14 +187,14 @@ impl Leader {
             let expired = renewal
                 .sessions
                 .iter_mut()
-                .filter(|id| self.backoffs.is_expiry_failing(**id, &draft.machine));
+                .filter(|id| self.panic_backoffs.has_lease_expiry_panicked(**id, &draft.state_machine));
             expired.for_each(|id| *id = ProducerId(0));
         }
 
         let QueuedRequest {
             caller,
-            retries,
-            wants_early_ack,
+            disk_read_retries,
+            wants_leader_only_ack,
             type_name,
             request: DecodedRequest::Write(operation),
             fencing_tokens,
@@ -201,32 +204,37 @@ impl Leader {
             return Ok(());
         };
         let caller = *caller;
-        let evaluation = match self.proposer.catch_and_roll_back(context, draft, |context, draft| {
-            evaluate(context, draft, &queued_request, operation)
-        })? {
-            AdmissionResult::Evaluated(evaluation) => evaluation,
-            AdmissionResult::Immediate(response) => {
-                context.responses.push(caller, response);
-                return Ok(());
-            }
-            AdmissionResult::NeedsDiskRead(producer, fetches) => {
-                context
-                    .queue
-                    .park(producer, QueuedRequest { retries: retries.incremented(), ..queued_request });
-                context.reads.wait_for_disk(DiskReadWaiter::Producer(producer), fetches);
-                return Ok(());
-            }
-            AdmissionResult::Unreadable(error) => {
-                context.halt(HaltReason::Log(error));
-                return Ok(());
-            }
-        };
+        let evaluation =
+            match self.proposer.run_with_rollback_on_panic(context, draft, |context, draft| {
+                evaluate(context, draft, &queued_request, operation)
+            })? {
+                AdmissionResult::Evaluated(evaluation) => evaluation,
+                AdmissionResult::Immediate(response) => {
+                    context.responses.push(caller, response);
+                    return Ok(());
+                }
+                AdmissionResult::NeedsDiskRead(producer, fetches) => {
+                    context.request_queue.park(
+                        producer,
+                        QueuedRequest {
+                            disk_read_retries: disk_read_retries.incremented(),
+                            ..queued_request
+                        },
+                    );
+                    context.read_service.wait_for_disk(DiskReadWaiter::Producer(producer), fetches);
+                    return Ok(());
+                }
+                AdmissionResult::Unreadable(error) => {
+                    context.halt(HaltReason::Log(error));
+                    return Ok(());
+                }
+            };
 
         if let Operation::ChangeMember(change_request) = operation
             && (matches!(evaluation, EvaluationResult::Write(_))
                 || change_request.change == MemberChange::TransferLeadership)
             && !matches!(evaluation, EvaluationResult::Reject(_))
-            && let Some(rejection) = check_membership_change(context, &draft.machine, change_request)
+            && let Some(rejection) = check_membership_change(context, &draft.state_machine, change_request)
         {
             context.responses.push(caller, Response::Rejected(rejection));
             return Ok(());
@@ -238,14 +246,15 @@ impl Leader {
             self.must_finish_bulk_deletions = true;
         }
 
-        let pending = self.proposer.catch_and_roll_back(context, draft, |context, draft| {
+        let pending = self.proposer.run_with_rollback_on_panic(context, draft, |context, draft| {
             let principal = context.clients.principal(caller.client);
-            let pending = add_to_draft(context, &self.backoffs, draft, principal, fencing_tokens, evaluation);
+            let pending =
+                add_to_draft(context, &self.panic_backoffs, draft, principal, fencing_tokens, evaluation);
             context.injected_panics.panic_if_scheduled(type_name);
             pending
         })?;
-        if *wants_early_ack && let PendingResponse::Write(Response::Append(appended)) = &pending {
-            draft.early_acks.push((caller, Response::Accepted(appended.clone())));
+        if *wants_leader_only_ack && let PendingResponse::Write(Response::Append(appended)) = &pending {
+            draft.leader_only_acks.push((caller, Response::Accepted(appended.clone())));
         }
         if let Operation::KeepAlive(renewal) = operation
             && let PendingResponse::Write(Response::KeepAlive(_))

@@ -40,10 +40,10 @@ struct Proposal {
 
 /// Limits a leader's uncommitted bytes by the measured commit rate.
 ///
-/// Invariant: `uncommitted_bytes` is the sum of the bytes of `proposals`.
+/// Invariant: `uncommitted_bytes` is the sum of the bytes of `uncommitted_proposals`.
 #[derive(Debug, Default)]
 pub(super) struct CommitWindow {
-    proposals: VecDeque<Proposal>,
+    uncommitted_proposals: VecDeque<Proposal>,
     uncommitted_bytes: usize,
     /// The time of the last commit, or of a later proposal that found nothing uncommitted.
     uncommitted_since: MonotonicTime,
@@ -66,13 +66,13 @@ impl CommitWindow {
 
     /// Records a proposed entry.
     pub(super) fn record_proposal(&mut self, now: MonotonicTime, index: Index, bytes: usize) {
-        if self.proposals.is_empty() {
+        if self.uncommitted_proposals.is_empty() {
             self.uncommitted_since = now;
         }
 
         let prior_uncommitted_bytes = self.uncommitted_bytes;
         let prior_uncommitted_since = self.uncommitted_since;
-        self.proposals.push_back(Proposal {
+        self.uncommitted_proposals.push_back(Proposal {
             index,
             proposed_at: now,
             bytes,
@@ -88,7 +88,9 @@ impl CommitWindow {
     /// election timeout, which covers a round trip and an fsync.
     pub(super) fn record_commit(&mut self, now: MonotonicTime, commit: Index, election_timeout_us: u64) {
         let is_expired = |measured_at| now.micros_since(measured_at) > MEASUREMENT_LIFETIME_US;
-        while let Some(proposal) = self.proposals.pop_front_if(|proposal| proposal.index <= commit) {
+        while let Some(proposal) =
+            self.uncommitted_proposals.pop_front_if(|proposal| proposal.index <= commit)
+        {
             self.uncommitted_bytes -= proposal.bytes;
             self.uncommitted_since = now;
             let latency_us = now.micros_since(proposal.proposed_at).max(1);
@@ -129,7 +131,7 @@ mod tests {
         link_free_at: MonotonicTime,
         last_index: Index,
         /// The index, the proposal time and the commit time of each uncommitted entry.
-        in_flight: VecDeque<(Index, MonotonicTime, MonotonicTime)>,
+        uncommitted_entries: VecDeque<(Index, MonotonicTime, MonotonicTime)>,
     }
 
     impl SaturatedLeader {
@@ -144,10 +146,14 @@ mod tests {
                     self.window.record_proposal(self.now, self.last_index, ENTRY_BYTES);
                     self.link_free_at =
                         self.link_free_at.max(self.now) + ENTRY_BYTES as u64 * SECOND_US / bytes_per_second;
-                    self.in_flight.push_back((self.last_index, self.now, self.link_free_at + round_trip_us));
+                    self.uncommitted_entries.push_back((
+                        self.last_index,
+                        self.now,
+                        self.link_free_at + round_trip_us,
+                    ));
                 }
 
-                let (index, proposed_at, committed_at) = self.in_flight.pop_front().unwrap();
+                let (index, proposed_at, committed_at) = self.uncommitted_entries.pop_front().unwrap();
                 self.now = self.now.max(committed_at);
                 self.window.record_commit(self.now, index, 150_000.max(3 * round_trip_us));
                 latency_us = self.now.micros_since(proposed_at);

@@ -25,19 +25,19 @@ use crate::core::{
 /// The applied state is read-only: the leader can change it only by proposing an entry.
 pub(in crate::core) struct LeaderContext<'a> {
     pub now: MonotonicTime,
-    pub operation_callback: Option<&'a dyn OperationStartCallback>,
+    pub operation_start_callback: Option<&'a dyn OperationStartCallback>,
     pub settings: &'a CoreSettings,
     pub state: &'a AppliedState,
     pub clients: &'a ClientRegistry,
-    pub pins: &'a LogPins,
+    pub log_pins: &'a LogPins,
     pub outgoing_snapshots: &'a OutgoingSnapshots,
-    pub budget: &'a WorkBudget,
+    pub work_budget: &'a WorkBudget,
     pub injected_panics: &'a InjectedPanics,
     pub replica: &'a mut Replica,
-    pub queue: &'a mut RequestQueue,
+    pub request_queue: &'a mut RequestQueue,
     pub pending_responses: &'a mut PendingResponses,
     pub responses: &'a mut ResponseQueue,
-    pub reads: &'a mut ReadService,
+    pub read_service: &'a mut ReadService,
     pub retention: &'a mut RetentionScheduler,
     pub topic_trimmer: &'a mut TopicTrimmer,
     pub counters: &'a mut BrokerCounters,
@@ -46,8 +46,8 @@ pub(in crate::core) struct LeaderContext<'a> {
 }
 
 impl LeaderContext<'_> {
-    pub(super) fn applied(&self) -> AppliedView<'_> {
-        AppliedView { state: self.state, replica: self.replica, budget: self.budget }
+    pub(super) fn applied_view(&self) -> AppliedView<'_> {
+        AppliedView { state: self.state, replica: self.replica, budget: self.work_budget }
     }
 
     /// Returns the current log time in milliseconds.

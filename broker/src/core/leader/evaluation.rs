@@ -33,22 +33,22 @@ pub(super) fn evaluate(
     queued_request: &QueuedRequest,
     operation: &Operation,
 ) -> AdmissionResult {
-    if let Some(principal) = context.clients.restricted_principal(queued_request.caller.client)
-        && let Err(rejection) = draft.machine.check_access(principal, &operation.required_permissions())
+    if let Some(principal) = context.clients.non_admin_principal(queued_request.caller.client)
+        && let Err(rejection) = draft.state_machine.check_access(principal, &operation.required_permissions())
     {
         return AdmissionResult::Evaluated(EvaluationResult::Reject(rejection));
     }
-    if operation.feature_level() > draft.machine.feature_level() {
+    if operation.feature_level() > draft.state_machine.feature_level() {
         let what = ProtocolFeature::Level(operation.feature_level());
         return AdmissionResult::Immediate(Response::Rejected(Rejection::Unsupported { what }));
     }
 
-    let values = context.applied().value_reader(queued_request.retries.blocking_policy());
-    let values = values.with_draft(draft.machine.entry_index(), &draft.written_values);
-    let state = &draft.machine;
+    let values = context.applied_view().value_reader(queued_request.disk_read_retries.blocking_policy());
+    let values = values.with_draft(draft.state_machine.entry_index(), &draft.values_by_byte_offset);
+    let state = &draft.state_machine;
     inject_bug!(ComparedOnApplied if matches!(operation, Operation::Txn(_)), let state = context.state.machine());
     let evaluation = operation.evaluate(state, &values);
-    match (values.into_fetches(), queued_request.request.producer()) {
+    match (values.into_prefetch_tasks(), queued_request.request.producer()) {
         (Ok(fetches), Some(producer)) if !fetches.is_empty() => {
             return AdmissionResult::NeedsDiskRead(producer, fetches);
         }
@@ -66,7 +66,7 @@ pub(super) fn evaluate(
         EvaluationResult::Reject(rejection) if is_final => {
             AdmissionResult::Immediate(Response::Rejected(rejection))
         }
-        evaluation => match context.replica.write_rejection(operation, &evaluation) {
+        evaluation => match context.replica.disk_fault_rejection(operation, &evaluation) {
             Some(rejection) => AdmissionResult::Immediate(Response::Rejected(rejection)),
             None => AdmissionResult::Evaluated(evaluation),
         },
@@ -82,7 +82,7 @@ pub(super) fn add_to_draft(
     tokens: &[Token],
     evaluation: EvaluationResult,
 ) -> PendingResponse {
-    let state = &draft.machine;
+    let state = &draft.state_machine;
     let effects = match &evaluation {
         EvaluationResult::Write(effect) => std::slice::from_ref(effect),
         EvaluationResult::Commit(effects, _) => effects,
@@ -100,16 +100,18 @@ pub(super) fn add_to_draft(
         if backoffs.is_empty() {
             return Ok(());
         }
-        state.check_leases_not_expired(effects, |lease| backoffs.is_expiry_failing(lease, state))
+        state.check_leases_not_expired(effects, |lease| backoffs.has_lease_expiry_panicked(lease, state))
     });
 
-    let changes = state.audit_changes(principal, effects);
-    context.budget.charge(effects.iter().map(EntryEffect::key_write_count).sum::<usize>() * WORK_PER_WRITE);
+    let changes = state.auditable_changes(principal, effects);
+    context
+        .work_budget
+        .charge(effects.iter().map(EntryEffect::key_write_count).sum::<usize>() * WORK_PER_WRITE);
     let pending = match allowed.map_or_else(EvaluationResult::Reject, |()| evaluation) {
         EvaluationResult::Write(effect) => PendingResponse::Write(draft.add_effect(effect)),
         EvaluationResult::Commit(effects, response) => {
             for mut effect in effects {
-                draft.machine.assign_batch_position(&mut effect);
+                draft.state_machine.assign_batch_position(&mut effect);
                 draft.add_effect(effect);
             }
             PendingResponse::Write(response)
@@ -121,7 +123,8 @@ pub(super) fn add_to_draft(
         EvaluationResult::Rebatched(batch) => PendingResponse::Read(ReadRequest::Rebatched(batch)),
     };
     if matches!(pending, PendingResponse::Write(_))
-        && let Some(note) = draft.machine.audit_effect(principal, context.replica.agreed_wall_ms(), changes)
+        && let Some(note) =
+            draft.state_machine.build_audit_effect(principal, context.replica.agreed_wall_ms(), changes)
     {
         draft.add_effect(note);
     }

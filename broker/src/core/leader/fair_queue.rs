@@ -19,7 +19,7 @@ pub(super) struct FairQueue<T> {
     items: BTreeMap<Position, (StreamId, T)>,
     last_position_by_stream: BTreeMap<StreamId, Position>,
     /// The finish tag of the item that left the queue last.
-    last_finish_tag: u64,
+    last_virtual_finish_time: u64,
     arrival_count: u64,
 }
 
@@ -28,7 +28,7 @@ impl<T> Default for FairQueue<T> {
         Self {
             items: BTreeMap::new(),
             last_position_by_stream: BTreeMap::new(),
-            last_finish_tag: 0,
+            last_virtual_finish_time: 0,
             arrival_count: 0,
         }
     }
@@ -40,12 +40,13 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns whether the queue has an item of this stream.
-    pub(super) fn contains(&self, stream: StreamId) -> bool {
+    pub(super) fn contains_stream(&self, stream: StreamId) -> bool {
         self.last_position_by_stream.contains_key(&stream)
     }
 
     pub(super) fn push(&mut self, stream: StreamId, bytes: usize, item: T) {
-        let start = self.last_position_by_stream.get(&stream).map_or(self.last_finish_tag, |(tag, _)| *tag);
+        let start =
+            self.last_position_by_stream.get(&stream).map_or(self.last_virtual_finish_time, |(tag, _)| *tag);
         self.arrival_count += 1;
         let position = (start + bytes as u64, self.arrival_count);
         self.last_position_by_stream.insert(stream, position);
@@ -60,7 +61,7 @@ impl<T> FairQueue<T> {
 
     pub(super) fn pop(&mut self) -> Option<T> {
         let (position, (stream, item)) = self.items.pop_first()?;
-        self.last_finish_tag = position.0;
+        self.last_virtual_finish_time = position.0;
         if self.last_position_by_stream.get(&stream) == Some(&position) {
             self.last_position_by_stream.remove(&stream);
         }
@@ -81,6 +82,8 @@ mod tests {
         assert_eq!(queue.pop(), Some('A'));
         "abcde".chars().for_each(|item| queue.push(StreamId(2), 45, item));
         assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<String>(), "BabCcdDe");
-        assert!(queue.is_empty() && !queue.contains(StreamId(1)) && !queue.contains(StreamId(2)));
+        assert!(
+            queue.is_empty() && !queue.contains_stream(StreamId(1)) && !queue.contains_stream(StreamId(2))
+        );
     }
 }

@@ -27,14 +27,14 @@ const EXPIRIES_PER_ENTRY_MAX: usize = 1024;
 /// The parts of the leader that its internal operations borrow.
 pub(super) struct InternalProposer<'a> {
     pub proposer: &'a mut Proposer,
-    pub backoffs: &'a mut PanicBackoffs,
+    pub panic_backoffs: &'a mut PanicBackoffs,
     pub must_finish_bulk_deletions: &'a mut bool,
 }
 
 impl InternalProposer<'_> {
     /// Proposes the internal operations that are due. The leader calls this only when no request is ready, so that
     /// keep-alives that have arrived take effect first. Each kind gets its own entry, so they do not compete for space.
-    pub(super) fn propose_when_idle(&mut self, context: &mut LeaderContext<'_>) {
+    pub(super) fn propose_due_operations(&mut self, context: &mut LeaderContext<'_>) {
         if let Some(machine) = self.proposer.speculative_machine()
             && should_finish_membership_change(context, machine)
         {
@@ -45,7 +45,7 @@ impl InternalProposer<'_> {
             );
         }
 
-        if let Some(level) = self.next_feature_level(context) {
+        if let Some(level) = self.available_feature_upgrade(context) {
             self.propose_internal_entry(
                 context,
                 InternalOperation::RaiseLevel,
@@ -58,10 +58,11 @@ impl InternalProposer<'_> {
     }
 
     /// Proposes the trims and relocations that are due. Requests cannot postpone them, or a busy log would grow.
-    pub(super) fn propose_maintenance(&mut self, context: &mut LeaderContext<'_>) {
+    pub(super) fn propose_trims_and_relocations(&mut self, context: &mut LeaderContext<'_>) {
         // A relocation must not continue in another term.
-        let applied = AppliedView { state: context.state, replica: context.replica, budget: context.budget };
-        if context.retention.plan_next_step(context.pins, applied) {
+        let applied =
+            AppliedView { state: context.state, replica: context.replica, budget: context.work_budget };
+        if context.retention.replan_and_check_segment_roll(context.log_pins, applied) {
             context.replica.log_mut().roll_segment();
         }
 
@@ -69,10 +70,10 @@ impl InternalProposer<'_> {
         self.propose_topic_trims(context);
     }
 
-    fn may_attempt(&self, context: &LeaderContext<'_>, what: InternalOperation) -> bool {
+    fn is_panic_backoff_over(&self, context: &LeaderContext<'_>, what: InternalOperation) -> bool {
         self.proposer.speculative_machine().is_some()
-            && self.backoffs.may_attempt(what, context.now)
-            && context.replica.may_propose()
+            && self.panic_backoffs.is_backoff_over(what, context.now)
+            && context.replica.has_proposal_capacity()
     }
 
     /// Proposes an entry with these operations. Returns `false` if an operation panicked, or if nothing was attempted
@@ -84,33 +85,37 @@ impl InternalProposer<'_> {
         operations: &[Operation],
     ) -> bool {
         let Some(mut draft) =
-            self.may_attempt(context, what).then(|| self.proposer.new_draft(context)).flatten()
+            self.is_panic_backoff_over(context, what).then(|| self.proposer.new_draft(context)).flatten()
         else {
             return false;
         };
 
-        let written = self.proposer.catch_and_roll_back(context, &mut draft, |context, draft| {
+        let written = self.proposer.run_with_rollback_on_panic(context, &mut draft, |context, draft| {
             operations.iter().for_each(|operation| draft.add_internal_operation(operation));
             context.injected_panics.panic_if_scheduled(what.name());
         });
         let is_written = written.is_ok();
-        self.record_attempt(context, what, written);
-        self.proposer.propose_draft(context, draft, self.backoffs);
+        self.update_panic_backoff(context, what, written);
+        self.proposer.propose_draft(context, draft, self.panic_backoffs);
         is_written
     }
 
     /// Schedules a retry if the operation panicked, and clears its backoff otherwise.
-    fn record_attempt(
+    fn update_panic_backoff(
         &mut self,
         context: &mut LeaderContext<'_>,
         what: InternalOperation,
         result: Result<(), catch_panic::CaughtPanic>,
     ) {
         match result {
-            Ok(()) => self.backoffs.record_success(what),
+            Ok(()) => self.panic_backoffs.record_success(what),
             Err(panic) => {
-                self.backoffs.record_failure(what, context.now);
-                context.panics.record(PanicReport { operation: what.name(), lease: what.lease(), panic });
+                self.panic_backoffs.record_failure(what, context.now);
+                context.panics.record(PanicReport {
+                    operation: what.name(),
+                    expiring_lease: what.expiring_lease(),
+                    panic,
+                });
             }
         }
     }
@@ -118,7 +123,7 @@ impl InternalProposer<'_> {
     /// Gives the next inherited sessions one more TTL (`tracked_deadlines.rs`). They cannot expire before that.
     fn propose_session_extensions(&mut self, context: &mut LeaderContext<'_>) {
         if context.replica.can_write_essential_entries() {
-            let sessions = self.proposer.next_inherited_sessions();
+            let sessions = self.proposer.next_sessions_to_extend();
             if !sessions.is_empty() {
                 let extend = Operation::ExtendSessions(ExtendSessions { sessions });
                 self.propose_internal_entry(context, InternalOperation::ExtendSessions, &[extend]);
@@ -136,9 +141,9 @@ impl InternalProposer<'_> {
         let bytes_max = context.entry_bytes_max();
         for session in due {
             let what = InternalOperation::LeaseExpiry(session);
-            let fits = self.proposer.catch_and_roll_back(context, &mut draft, |context, draft| {
-                let end = draft.machine.end_session_op(session, false);
-                context.budget.charge((1 + end.key_deletions.len()) * WORK_PER_WRITE);
+            let fits = self.proposer.run_with_rollback_on_panic(context, &mut draft, |context, draft| {
+                let end = draft.state_machine.build_end_session_op(session, false);
+                context.work_budget.charge((1 + end.key_deletions.len()) * WORK_PER_WRITE);
                 let operation = Operation::EndSession(end);
                 let fits =
                     draft.effects.is_empty() || draft.bytes + operation.encoded_bytes_max() <= bytes_max;
@@ -154,12 +159,12 @@ impl InternalProposer<'_> {
                 break;
             }
 
-            self.record_attempt(context, what, fits.map(drop));
-            if context.budget.is_exhausted() {
+            self.update_panic_backoff(context, what, fits.map(drop));
+            if context.work_budget.is_exhausted() {
                 break;
             }
         }
-        self.proposer.propose_draft(context, draft, self.backoffs);
+        self.proposer.propose_draft(context, draft, self.panic_backoffs);
     }
 
     /// Returns the sessions whose TTL has elapsed. The list is empty while this broker rejects keep-alives, and for a
@@ -170,12 +175,13 @@ impl InternalProposer<'_> {
         }
 
         let due = self.proposer.expired_sessions(context.log_time_ms());
-        let due = due.filter(|session| self.may_attempt(context, InternalOperation::LeaseExpiry(*session)));
+        let due = due
+            .filter(|session| self.is_panic_backoff_over(context, InternalOperation::LeaseExpiry(*session)));
         due.take(EXPIRIES_PER_ENTRY_MAX).collect()
     }
 
     /// Returns the highest feature level that every member supports, if it is above the cluster's current one.
-    fn next_feature_level(&self, context: &LeaderContext<'_>) -> Option<u16> {
+    fn available_feature_upgrade(&self, context: &LeaderContext<'_>) -> Option<u16> {
         let members = context.state.machine().members().iter();
         let level = members.map(|entry| context.replica.feature_level_of(entry.member.id)).min()?;
         (level > self.proposer.speculative_machine()?.feature_level()).then_some(level)
@@ -184,7 +190,7 @@ impl InternalProposer<'_> {
     /// Proposes the retention operations that are due. After a panic, aborts the relocation so that it skips nothing.
     fn propose_retention(&mut self, context: &mut LeaderContext<'_>) {
         let what = InternalOperation::Retention;
-        if !self.may_attempt(context, what) {
+        if !self.is_panic_backoff_over(context, what) {
             return;
         }
 
@@ -193,7 +199,7 @@ impl InternalProposer<'_> {
                 operations.is_empty() || self.propose_internal_entry(context, what, &operations)
             }
             Err(panic) => {
-                self.record_attempt(context, what, Err(panic));
+                self.update_panic_backoff(context, what, Err(panic));
                 false
             }
         };
@@ -209,40 +215,44 @@ impl InternalProposer<'_> {
         let is_in_flight = self.proposer.speculative_index().is_some_and(|index| {
             (context.state.applied_index() + 1..=index).contains(&context.topic_trimmer.last_proposed_index)
         });
-        let has_room =
-            (self.proposer.window_bytes() > 0 || !is_in_flight) && context.replica.can_free_space();
-        if machine.topics().is_empty() || !has_room || !self.may_attempt(context, what) {
+        let has_room = (self.proposer.free_commit_window_bytes() > 0 || !is_in_flight)
+            && context.replica.can_write_reclaim_entries();
+        if machine.topics().is_empty() || !has_room || !self.is_panic_backoff_over(context, what) {
             return;
         }
 
-        let applied = AppliedView { state: context.state, replica: context.replica, budget: context.budget };
+        let applied =
+            AppliedView { state: context.state, replica: context.replica, budget: context.work_budget };
         let head = (machine, context.log_time_ms());
-        match catch_panic::catch(|| context.topic_trimmer.due_operations(applied, head, context.reads)) {
+        match catch_panic::catch(|| {
+            context.topic_trimmer.due_trim_operations(applied, head, context.read_service)
+        }) {
             Ok(Ok(trims)) if trims.is_empty() => {}
             Ok(Ok(trims)) => {
                 context.topic_trimmer.last_proposed_index = context.replica.next_index();
                 self.propose_internal_entry(context, what, &trims);
             }
             Ok(Err(error)) => context.halt(HaltReason::Log(error)),
-            Err(panic) => self.record_attempt(context, what, Err(panic)),
+            Err(panic) => self.update_panic_backoff(context, what, Err(panic)),
         }
     }
 
     /// Returns the retention operations that are due in this iteration. Together they fit into one entry.
     fn due_retention_operations(&mut self, context: &mut LeaderContext<'_>) -> Vec<Operation> {
         let Some(machine) = self.proposer.speculative_machine() else { return Vec::new() };
-        let applied = AppliedView { state: context.state, replica: context.replica, budget: context.budget };
+        let applied =
+            AppliedView { state: context.state, replica: context.replica, budget: context.work_budget };
 
         // Propose a no-op entry for pending bulk deletions: they advance only when entries are applied, and the clients
         // that wait for them may write nothing.
-        *self.must_finish_bulk_deletions &= machine.kv().pending_bulk_deletions() > 0;
+        *self.must_finish_bulk_deletions &= machine.kv().bulk_deletion_count() > 0;
         if *self.must_finish_bulk_deletions
             && self.proposer.speculative_index() == Some(context.state.applied_index())
         {
             return vec![Operation::RelocateValues(RelocateValues::empty(false))];
         }
 
-        context.retention.due_operations(context.now, applied, machine, context.reads).unwrap_or_else(
+        context.retention.due_operations(context.now, applied, machine, context.read_service).unwrap_or_else(
             |reason| {
                 context.halt(reason);
                 Vec::new()

@@ -91,7 +91,7 @@ pub(super) fn should_finish_membership_change(
 ) -> bool {
     let members = context.state.machine().members();
     let is_under_way = || members != speculative.members();
-    if !members.is_changing() || context.replica.is_changing_members() || is_under_way() {
+    if !members.is_change_in_progress() || context.replica.is_changing_members() || is_under_way() {
         return false;
     }
 

@@ -15,17 +15,17 @@ use crate::core::RequestOrigin;
 
 /// The effects and responses of the next entry, and a copy of the speculative state with those effects applied.
 ///
-/// Invariant: `machine` is the speculative state after `effects`, and `bytes` is the size of the entry that holds them.
-/// A panic breaks the invariant, and [`EntryDraft::roll_back`] restores it.
+/// Invariant: `state_machine` is the speculative state after `effects`, and `bytes` is the size of the entry that holds
+/// them. A panic breaks the invariant, and [`EntryDraft::truncate_effects`] restores it.
 pub(super) struct EntryDraft {
-    pub(super) machine: StateMachine,
+    pub(super) state_machine: StateMachine,
     pub(super) effects: Vec<EntryEffect>,
     pub(super) bytes: usize,
     /// The values that the entry writes to keys, each with its byte position in the entry, in ascending order.
-    pub(super) written_values: Vec<(usize, Bytes)>,
+    pub(super) values_by_byte_offset: Vec<(usize, Bytes)>,
     pub(super) responses: Vec<(RequestOrigin, PendingResponse)>,
     /// Early acknowledgements, which are sent as soon as the entry is durable on the leader.
-    pub(super) early_acks: Vec<(RequestOrigin, Response)>,
+    pub(super) leader_only_acks: Vec<(RequestOrigin, Response)>,
     /// The sessions whose keep-alives `responses` confirm, with or without an effect.
     pub(super) renewed_sessions: Vec<ProducerId>,
 }
@@ -33,17 +33,17 @@ pub(super) struct EntryDraft {
 impl EntryDraft {
     /// Starts a draft of the entry with this index, log time and wall-clock time.
     pub(super) fn new(head: &StateMachine, index: Index, log_time_ms: u64, wall_ms: u64) -> Self {
-        let mut machine = head.clone();
-        let follows = machine.begin_entry(index, log_time_ms, wall_ms);
+        let mut state_machine = head.clone();
+        let follows = state_machine.begin_entry(index, log_time_ms, wall_ms);
         debug_assert!(follows, "a leader's clock continues from the log time of the last entry");
 
         Self {
-            machine,
+            state_machine,
             effects: Vec::new(),
             bytes: ENTRY_DATA_HEADER_BYTES,
-            written_values: Vec::new(),
+            values_by_byte_offset: Vec::new(),
             responses: Vec::new(),
-            early_acks: Vec::new(),
+            leader_only_acks: Vec::new(),
             renewed_sessions: Vec::new(),
         }
     }
@@ -54,44 +54,45 @@ impl EntryDraft {
         assert!(self.bytes <= ENTRY_BYTES_MAX, "no follower accepts an entry of {} bytes", self.bytes);
         effect.set_end_byte_offset(self.bytes);
         if let EntryEffect::Commit(done) = &effect
-            && !done.op.values.is_empty()
+            && !done.op.concatenated_values.is_empty()
         {
-            self.written_values.push((done.op.values_byte_offset, done.op.values.clone()));
+            self.values_by_byte_offset
+                .push((done.op.values_byte_offset, done.op.concatenated_values.clone()));
         }
 
-        let response = self.machine.apply_unchecked(&effect);
-        inject_bug!(OperationPanics, panic_at_marked_keys(&effect));
+        let response = self.state_machine.apply_unchecked(&effect);
+        inject_bug!(OperationPanics, inject_panic_on_test_keys(&effect));
         self.effects.push(effect);
         response
     }
 
     /// Evaluates an operation that the leader itself issues, and adds it to the entry if it changes the state.
     pub(super) fn add_internal_operation(&mut self, operation: &Operation) {
-        if let EvaluationResult::Write(effect) = self.machine.evaluate(operation) {
+        if let EvaluationResult::Write(effect) = self.state_machine.evaluate(operation) {
             self.add_effect(effect);
         }
     }
 
     /// Keeps only the first `kept` effects, and rebuilds the state from `head`. The responses are kept.
-    pub(super) fn roll_back(&mut self, kept: usize, head: &StateMachine) {
+    pub(super) fn truncate_effects(&mut self, kept: usize, head: &StateMachine) {
         let mut rebuilt = Self::new(
             head,
-            self.machine.entry_index(),
-            self.machine.log_time_ms(),
-            self.machine.entry_wall_ms(),
+            self.state_machine.entry_index(),
+            self.state_machine.log_time_ms(),
+            self.state_machine.entry_wall_ms(),
         );
         self.effects.drain(..).take(kept).for_each(|effect| _ = rebuilt.add_effect(effect));
-        inject_bug!(DraftNotRebuilt, rebuilt.machine = self.machine.clone());
-        self.machine = rebuilt.machine;
+        inject_bug!(DraftNotRebuilt, rebuilt.state_machine = self.state_machine.clone());
+        self.state_machine = rebuilt.state_machine;
         self.effects = rebuilt.effects;
         self.bytes = rebuilt.bytes;
-        self.written_values = rebuilt.written_values;
+        self.values_by_byte_offset = rebuilt.values_by_byte_offset;
     }
 }
 
 /// An injected bug for tests with real processes: a put of `panic/put` and a deletion of `panic/delete` panic.
 #[cfg(sequor_bugs)]
-fn panic_at_marked_keys(effect: &EntryEffect) {
+fn inject_panic_on_test_keys(effect: &EntryEffect) {
     use sequor_protocol::KeyRange;
     use sequor_state::keys::kv::KeyWrite;
 

@@ -48,11 +48,11 @@ pub(in crate::core) struct PendingResponses {
     awaiting_commit: BTreeMap<Index, (Term, Vec<(RequestOrigin, PendingResponse)>)>,
     /// The index up to which the responses of committed entries have been released. Only reads remain in `entries` up
     /// to there.
-    released_index: Index,
+    responded_through_index: Index,
     /// Early acknowledgements, which are sent as soon as the entry is durable on the leader.
-    early_acks: BTreeMap<Index, (Term, Vec<(RequestOrigin, Response)>)>,
+    leader_only_acks: BTreeMap<Index, (Term, Vec<(RequestOrigin, Response)>)>,
     read_index_rounds: VecDeque<ReadIndexRound>,
-    last_round_number: u64,
+    last_read_index_round: u64,
 }
 
 /// The responses of one event-loop iteration that wait for a ReadIndex round.
@@ -61,7 +61,7 @@ struct ReadIndexRound {
     number: u64,
     /// The log index that must be applied before responding: the index of the speculative state used for evaluation, or
     /// the commit index when the round started, whichever is higher.
-    required_index: Index,
+    required_applied_index: Index,
     is_confirmed: bool,
     responses: Vec<(RequestOrigin, PendingResponse)>,
 }
@@ -69,11 +69,13 @@ struct ReadIndexRound {
 impl PendingResponses {
     /// Returns whether no response is pending.
     pub(in crate::core) fn is_empty(&self) -> bool {
-        self.awaiting_commit.is_empty() && self.early_acks.is_empty() && self.read_index_rounds.is_empty()
+        self.awaiting_commit.is_empty()
+            && self.leader_only_acks.is_empty()
+            && self.read_index_rounds.is_empty()
     }
 
     /// Holds responses until the entry proposed at `index` and `term` is committed.
-    pub(in crate::core) fn wait_for_commit(
+    pub(in crate::core) fn hold_until_commit(
         &mut self,
         index: Index,
         term: Term,
@@ -84,14 +86,14 @@ impl PendingResponses {
     }
 
     /// Holds early acknowledgements until the entry proposed at `index` and `term` is durable on the leader.
-    pub(in crate::core) fn wait_for_fsync(
+    pub(in crate::core) fn hold_until_fsync(
         &mut self,
         index: Index,
         term: Term,
         responses: Vec<(RequestOrigin, Response)>,
     ) {
         if !responses.is_empty() {
-            self.early_acks.insert(index, (term, responses));
+            self.leader_only_acks.insert(index, (term, responses));
         }
     }
 
@@ -103,9 +105,9 @@ impl PendingResponses {
         term: impl Fn(Index) -> Option<Term>,
     ) -> Vec<(RequestOrigin, Response)> {
         let mut released = Vec::new();
-        while let Some(entry) = self.early_acks.first_entry().filter(|entry| *entry.key() <= durable) {
+        while let Some(entry) = self.leader_only_acks.first_entry().filter(|entry| *entry.key() <= durable) {
             let (index, (expected, responses)) = entry.remove_entry();
-            if index > self.released_index && term(index) == Some(expected) {
+            if index > self.responded_through_index && term(index) == Some(expected) {
                 released.extend(responses);
             }
         }
@@ -113,16 +115,16 @@ impl PendingResponses {
     }
 
     /// Holds responses until a ReadIndex round confirms leadership. Returns the number of the round to start.
-    pub(in crate::core) fn wait_for_read_index(
+    pub(in crate::core) fn hold_until_read_index(
         &mut self,
-        required_index: Index,
+        required_applied_index: Index,
         responses: Vec<(RequestOrigin, PendingResponse)>,
     ) -> u64 {
-        self.last_round_number += 1;
-        let number = self.last_round_number;
+        self.last_read_index_round += 1;
+        let number = self.last_read_index_round;
         self.read_index_rounds.push_back(ReadIndexRound {
             number,
-            required_index,
+            required_applied_index,
             is_confirmed: false,
             responses,
         });
@@ -131,16 +133,16 @@ impl PendingResponses {
 
     /// Records that a ReadIndex round has completed: it confirms the leader and the commit index `commit` as of its
     /// start. It also confirms earlier rounds, whose messages may have been lost.
-    pub(in crate::core) fn confirm_round(&mut self, number: u64, commit: Index) {
+    pub(in crate::core) fn confirm_read_index_round(&mut self, number: u64, commit: Index) {
         let earlier = self.read_index_rounds.iter_mut().take_while(|round| round.number <= number);
         for round in earlier.filter(|round| !round.is_confirmed) {
             round.is_confirmed = true;
-            round.required_index = round.required_index.max(commit);
+            round.required_applied_index = round.required_applied_index.max(commit);
         }
     }
 
     /// Returns whether a response waits for a ReadIndex round that has not completed.
-    pub(in crate::core) fn has_unconfirmed_round(&self) -> bool {
+    pub(in crate::core) fn has_pending_read_index(&self) -> bool {
         self.read_index_rounds.back().is_some_and(|round| !round.is_confirmed)
     }
 
@@ -155,11 +157,12 @@ impl PendingResponses {
         term: impl Fn(Index) -> Option<Term>,
     ) -> ReleasedResponses {
         let mut released = ReleasedResponses::default();
-        if commit <= self.released_index {
+        if commit <= self.responded_through_index {
             return released;
         }
 
-        for (index, (expected, responses)) in self.awaiting_commit.range_mut(self.released_index + 1..=commit)
+        for (index, (expected, responses)) in
+            self.awaiting_commit.range_mut(self.responded_through_index + 1..=commit)
         {
             let is_replaced = term(*index) != Some(*expected);
             inject_bug!(WaiterByIndex, let is_replaced = false);
@@ -173,7 +176,7 @@ impl PendingResponses {
             *responses = reads;
         }
 
-        self.released_index = commit;
+        self.responded_through_index = commit;
         released
     }
 
@@ -182,12 +185,12 @@ impl PendingResponses {
         &mut self,
         index: Index,
     ) -> Vec<(RequestOrigin, PendingResponse)> {
-        debug_assert!(index <= self.released_index, "an applied entry is committed");
+        debug_assert!(index <= self.responded_through_index, "an applied entry is committed");
         self.awaiting_commit.remove(&index).map(|(_, reads)| reads).unwrap_or_default()
     }
 
     /// Removes and returns the responses whose ReadIndex round is confirmed and whose required index is applied.
-    pub(in crate::core) fn take_confirmed(
+    pub(in crate::core) fn take_read_index_responses(
         &mut self,
         applied: Index,
     ) -> Vec<(RequestOrigin, PendingResponse)> {
@@ -195,7 +198,7 @@ impl PendingResponses {
         while self
             .read_index_rounds
             .front()
-            .is_some_and(|round| round.is_confirmed && round.required_index <= applied)
+            .is_some_and(|round| round.is_confirmed && round.required_applied_index <= applied)
         {
             released.extend(self.read_index_rounds.pop_front().into_iter().flat_map(|round| round.responses));
         }
@@ -209,7 +212,7 @@ impl PendingResponses {
         commit: Index,
         leader: Option<BrokerId>,
     ) -> Vec<(RequestOrigin, Response)> {
-        self.early_acks.clear();
+        self.leader_only_acks.clear();
         let first_lost = commit + 1;
         inject_bug!(WaiterByIndex, let first_lost = Index::MAX);
         let above = self.awaiting_commit.split_off(&first_lost);

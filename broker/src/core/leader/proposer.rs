@@ -36,7 +36,7 @@ pub(in crate::core) struct Proposer {
     /// `None` until the leader has applied an entry of its own term, because before that it may not know all committed
     /// entries.
     speculative: Option<SpeculativeState>,
-    deadlines: TrackedDeadlines,
+    session_deadlines: TrackedDeadlines,
     window: CommitWindow,
 }
 
@@ -47,14 +47,19 @@ struct SpeculativeState {
     index: Index,
     machine: StateMachine,
     /// The index at which `machine` was last cloned from the applied state.
-    cloned_at: Index,
+    cloned_at_index: Index,
     /// For each proposed entry that is not applied yet: its index, and the key-value view after it.
-    kv_views: VecDeque<(Index, KvView)>,
+    unapplied_kv_views: VecDeque<(Index, KvView)>,
 }
 
 impl Proposer {
     pub(super) fn new(term: Term) -> Self {
-        Self { term, speculative: None, deadlines: TrackedDeadlines::new(), window: CommitWindow::default() }
+        Self {
+            term,
+            speculative: None,
+            session_deadlines: TrackedDeadlines::new(),
+            window: CommitWindow::default(),
+        }
     }
 
     pub(in crate::core) fn term(&self) -> Term {
@@ -62,7 +67,7 @@ impl Proposer {
     }
 
     /// Returns the free bytes of the commit window.
-    pub(in crate::core) fn window_bytes(&self) -> usize {
+    pub(in crate::core) fn free_commit_window_bytes(&self) -> usize {
         self.window.available_bytes()
     }
 
@@ -83,12 +88,12 @@ impl Proposer {
         inject_bug!(SpeculativeStateDroppedAtCommit, self.speculative.take_if(|head| head.index <= commit));
 
         if context.replica.can_evaluate_requests() && self.speculative.is_none() {
-            context.replica.cap_session_grace(context.now, context.state.machine());
+            context.replica.cap_session_expiry_grace(context.now, context.state.machine());
             self.speculative = Some(SpeculativeState {
                 index: context.state.applied_index(),
                 machine: context.state.machine().clone(),
-                cloned_at: context.state.applied_index(),
-                kv_views: VecDeque::new(),
+                cloned_at_index: context.state.applied_index(),
+                unapplied_kv_views: VecDeque::new(),
             });
         }
     }
@@ -105,25 +110,25 @@ impl Proposer {
 
     /// Runs `step` on the draft entry, and charges its CPU cost to this event-loop iteration. If `step` panics,
     /// rebuilds the draft without its effects. `step` cannot modify the core, so nothing else has to be undone.
-    pub(super) fn catch_and_roll_back<T>(
+    pub(super) fn run_with_rollback_on_panic<T>(
         &self,
         context: &LeaderContext<'_>,
         draft: &mut EntryDraft,
         step: impl FnOnce(&LeaderContext<'_>, &mut EntryDraft) -> T,
     ) -> Result<T, CaughtPanic> {
         let kept = draft.effects.len();
-        let measurement = context.budget.start_measurement();
+        let measurement = context.work_budget.start_measurement();
         let result = catch_panic::catch(|| step(context, draft));
-        context.budget.charge_measured(measurement);
+        context.work_budget.charge_measured(measurement);
 
         if result.is_err() {
-            draft.roll_back(
+            draft.truncate_effects(
                 kept,
                 self.speculative_machine().expect("a draft is a copy of the speculative state"),
             );
             // Use up the CPU budget, which closes the entry. Otherwise each further panic would rebuild the draft
             // again.
-            context.budget.exhaust();
+            context.work_budget.exhaust();
         }
         result
     }
@@ -136,15 +141,15 @@ impl Proposer {
         backoffs: &mut PanicBackoffs,
     ) {
         let Some(head) = &mut self.speculative else { return };
-        let log_time_ms = draft.machine.log_time_ms();
+        let log_time_ms = draft.state_machine.log_time_ms();
         if draft.effects.is_empty() {
-            self.deadlines.renew(&draft.renewed_sessions, head.machine.sessions(), log_time_ms);
+            self.session_deadlines.renew(&draft.renewed_sessions, head.machine.sessions(), log_time_ms);
             if !draft.responses.is_empty() {
                 inject_bug!(LeaderSkipsReadIndex, {
-                    let round = context.pending_responses.wait_for_read_index(0, draft.responses);
-                    return context.pending_responses.confirm_round(round, 0);
+                    let round = context.pending_responses.hold_until_read_index(0, draft.responses);
+                    return context.pending_responses.confirm_read_index_round(round, 0);
                 });
-                let round = context.pending_responses.wait_for_read_index(head.index, draft.responses);
+                let round = context.pending_responses.hold_until_read_index(head.index, draft.responses);
                 context.replica.request_read_index(round);
             }
             return;
@@ -152,13 +157,13 @@ impl Proposer {
 
         let expected = (context.replica.next_index(), self.term);
         let header = EntryDataHeader {
-            feature_level: draft.machine.feature_level(),
+            feature_level: draft.state_machine.feature_level(),
             log_time_ms,
-            wall_ms: draft.machine.entry_wall_ms(),
+            wall_ms: draft.state_machine.entry_wall_ms(),
         };
-        let entry = entry_effects::encode(header, &draft.effects);
+        let entry = entry_effects::encode_entry_data(header, &draft.effects);
         let Some((index, term)) =
-            context.replica.propose(entry, head.machine.members(), draft.machine.members())
+            context.replica.propose(entry, head.machine.members(), draft.state_machine.members())
         else {
             for (caller, _) in draft.responses {
                 context.responses.push(caller, Response::Rejected(Rejection::Unavailable));
@@ -173,28 +178,28 @@ impl Proposer {
 
         self.window.record_proposal(context.now, index, draft.bytes);
         head.index = index;
-        head.kv_views.push_back((index, draft.machine.kv().clone()));
-        head.machine = draft.machine;
+        head.unapplied_kv_views.push_back((index, draft.state_machine.kv().clone()));
+        head.machine = draft.state_machine;
 
         // Removals come first, because the same entry may grant and renew a new lease with the same id.
         for effect in &draft.effects {
             if let EntryEffect::EndSession(end) = effect {
-                self.deadlines.remove(end.op.session);
+                self.session_deadlines.remove(end.op.session);
                 backoffs.record_success(InternalOperation::LeaseExpiry(end.op.session));
             }
         }
-        self.deadlines.renew(&draft.renewed_sessions, head.machine.sessions(), log_time_ms);
+        self.session_deadlines.renew(&draft.renewed_sessions, head.machine.sessions(), log_time_ms);
 
-        count_proposal(context.counters, &draft.effects);
-        context.pending_responses.wait_for_fsync(index, term, draft.early_acks);
-        context.pending_responses.wait_for_commit(index, term, draft.responses);
+        update_proposal_counters(context.counters, &draft.effects);
+        context.pending_responses.hold_until_fsync(index, term, draft.leader_only_acks);
+        context.pending_responses.hold_until_commit(index, term, draft.responses);
     }
 
     /// Returns the key-value view after an entry that this leader proposed. Reusing the view from evaluation avoids
     /// computing and storing it twice.
     pub(super) fn take_speculative_kv(&mut self, index: Index) -> Option<KvView> {
         let head = self.speculative.as_mut()?;
-        head.kv_views.pop_front_if(|(proposed, _)| *proposed == index).map(|(_, keys)| keys)
+        head.unapplied_kv_views.pop_front_if(|(proposed, _)| *proposed == index).map(|(_, keys)| keys)
     }
 
     /// Checks that the speculative state equals the applied state once all proposed entries are applied (invariant 1 of
@@ -210,39 +215,41 @@ impl Proposer {
             "speculative and applied state differ"
         );
 
-        if head.index - head.cloned_at >= SHARING_INTERVAL_ENTRIES {
+        if head.index - head.cloned_at_index >= SHARING_INTERVAL_ENTRIES {
             head.machine = applied.machine().clone();
-            head.cloned_at = head.index;
+            head.cloned_at_index = head.index;
         }
     }
 
     /// Returns the next sessions that an earlier leader tracked, and that this leader has to extend.
-    pub(super) fn next_inherited_sessions(&mut self) -> Vec<ProducerId> {
+    pub(super) fn next_sessions_to_extend(&mut self) -> Vec<ProducerId> {
         let Some(head) = &self.speculative else { return Vec::new() };
-        self.deadlines.next_inherited_sessions(head.machine.sessions())
+        self.session_deadlines.next_sessions_to_extend(head.machine.sessions())
     }
 
     /// Iterates over the sessions whose tracked or logged deadline has passed.
     pub(super) fn expired_sessions(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
         self.speculative.iter().flat_map(move |head| {
-            self.deadlines.expired_sessions(log_time_ms).chain(head.machine.expired_sessions(log_time_ms))
+            self.session_deadlines
+                .expired_sessions(log_time_ms)
+                .chain(head.machine.expired_sessions(log_time_ms))
         })
     }
 
     /// Returns the log time at which the next tracked session has to be extended or expired.
-    pub(in crate::core) fn next_session_entry_ms(&self) -> Option<u64> {
-        self.deadlines.next_entry_due_ms()
+    pub(in crate::core) fn next_session_deadline_ms(&self) -> Option<u64> {
+        self.session_deadlines.next_deadline_ms()
     }
 
     /// Updates a listing of leases with the deadlines that only the leader knows.
-    pub(in crate::core) fn correct_lease_listing(&self, listing: &mut ListLeasesResponse, log_time_ms: u64) {
+    pub(in crate::core) fn update_remaining_ttls(&self, listing: &mut ListLeasesResponse, log_time_ms: u64) {
         if let Some(machine) = self.speculative_machine() {
-            self.deadlines.correct_listed_ttls(listing, machine.sessions(), log_time_ms);
+            self.session_deadlines.update_remaining_ttls(listing, machine.sessions(), log_time_ms);
         }
     }
 }
 
-fn count_proposal(counters: &mut BrokerCounters, effects: &[EntryEffect]) {
+fn update_proposal_counters(counters: &mut BrokerCounters, effects: &[EntryEffect]) {
     counters.proposals += 1;
     for effect in effects {
         if let EntryEffect::Append(written) = effect {

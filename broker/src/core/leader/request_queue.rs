@@ -27,9 +27,9 @@ pub(in crate::core) struct QueuedRequest {
     pub(in crate::core) deadline: MonotonicTime,
     pub(in crate::core) read_consistency: ReadConsistency,
     pub(in crate::core) fencing_tokens: Vec<Token>,
-    pub(in crate::core) retries: DiskReadRetries,
+    pub(in crate::core) disk_read_retries: DiskReadRetries,
     /// Whether the client also wants an early acknowledgement, as soon as the write is durable on the leader.
-    pub(in crate::core) wants_early_ack: bool,
+    pub(in crate::core) wants_leader_only_ack: bool,
     /// The name of the request type.
     pub(in crate::core) type_name: &'static str,
     pub(in crate::core) request: DecodedRequest,
@@ -93,10 +93,10 @@ pub(in crate::core) struct RequestQueue {
     ready_bytes: usize,
     throttled: FairQueue<QueuedRequest>,
     /// Bytes that became ready in excess of the commit window since it last had room.
-    bytes_over_window: usize,
+    bytes_over_commit_window: usize,
     parked_by_producer: BTreeMap<ProducerId, VecDeque<QueuedRequest>>,
     /// The producers that are parked until a stream has capacity.
-    awaiting_capacity: Vec<(StreamId, ProducerId)>,
+    backpressured_producers: Vec<(StreamId, ProducerId)>,
     /// Total size of all requests in bytes, including throttled and parked ones.
     total_bytes: usize,
 }
@@ -120,10 +120,10 @@ impl RequestQueue {
         let has_room = self.throttled.is_empty() && self.ready_bytes < window_bytes;
         if has_room || is_keep_alive {
             self.push_ready(request);
-        } else if !self.throttled.contains(stream)
-            && self.bytes_over_window + data_bytes <= OVERDRAFT_BYTES_MAX
+        } else if !self.throttled.contains_stream(stream)
+            && self.bytes_over_commit_window + data_bytes <= OVERDRAFT_BYTES_MAX
         {
-            self.bytes_over_window += data_bytes;
+            self.bytes_over_commit_window += data_bytes;
             self.push_ready(request);
         } else {
             // A producer restarts the timeout of a batch whenever an earlier one is acknowledged. If the batch expired
@@ -151,7 +151,7 @@ impl RequestQueue {
     /// Makes throttled requests ready until the ready ones fill the `window_bytes` that are free in the commit window.
     pub(in crate::core) fn release_throttled(&mut self, window_bytes: usize) {
         while self.ready_bytes < window_bytes {
-            self.bytes_over_window = 0;
+            self.bytes_over_commit_window = 0;
             let Some(request) = self.throttled.pop() else { break };
             self.push_ready(request);
         }
@@ -178,18 +178,18 @@ impl RequestQueue {
 
     /// Parks a request until its stream has capacity for a response.
     pub(in crate::core) fn park_until_capacity(&mut self, producer: ProducerId, request: QueuedRequest) {
-        self.awaiting_capacity.push((request.caller.stream, producer));
+        self.backpressured_producers.push((request.caller.stream, producer));
         self.park(producer, request);
     }
 
     /// Resumes the producers whose streams have capacity again.
-    pub(in crate::core) fn resume_unblocked(&mut self, has_capacity: impl Fn(StreamId) -> bool) {
-        let waiting = std::mem::take(&mut self.awaiting_capacity);
+    pub(in crate::core) fn resume_unblocked_producers(&mut self, has_capacity: impl Fn(StreamId) -> bool) {
+        let waiting = std::mem::take(&mut self.backpressured_producers);
         for (stream, producer) in waiting {
             if has_capacity(stream) {
                 self.resume_producer(producer);
             } else {
-                self.awaiting_capacity.push((stream, producer));
+                self.backpressured_producers.push((stream, producer));
             }
         }
     }
@@ -223,7 +223,7 @@ impl RequestQueue {
         )
     }
 
-    pub(in crate::core) fn next_entry_bytes(&self) -> Option<usize> {
+    pub(in crate::core) fn next_request_bytes_max(&self) -> Option<usize> {
         self.ready.front().map(|request| match &request.request {
             DecodedRequest::Write(operation) => operation.encoded_bytes_max() + operation.audit_bytes_max(),
             DecodedRequest::Read(_) => 0,

@@ -37,7 +37,7 @@ impl InternalOperation {
         }
     }
 
-    pub(super) fn lease(self) -> Option<ProducerId> {
+    pub(super) fn expiring_lease(self) -> Option<ProducerId> {
         if let Self::LeaseExpiry(lease) = self { Some(lease) } else { None }
     }
 }
@@ -48,7 +48,7 @@ pub(super) struct PanicBackoffs(BTreeMap<InternalOperation, (MonotonicTime, u64)
 
 impl PanicBackoffs {
     /// Returns whether the leader may attempt this operation now.
-    pub(super) fn may_attempt(&self, operation: InternalOperation, now: MonotonicTime) -> bool {
+    pub(super) fn is_backoff_over(&self, operation: InternalOperation, now: MonotonicTime) -> bool {
         self.0.get(&operation).is_none_or(|(retry_at, _)| *retry_at <= now)
     }
 
@@ -66,7 +66,7 @@ impl PanicBackoffs {
     }
 
     /// Returns whether a lease has expired in `state`, and the leader panicked when it tried to remove the lease.
-    pub(super) fn is_expiry_failing(&self, lease: ProducerId, state: &StateMachine) -> bool {
+    pub(super) fn has_lease_expiry_panicked(&self, lease: ProducerId, state: &StateMachine) -> bool {
         self.0.contains_key(&InternalOperation::LeaseExpiry(lease))
             && state.sessions().is_expired(lease, state.log_time_ms())
     }

@@ -21,22 +21,23 @@ const EXTENSIONS_PER_ENTRY_MAX: usize = 1024;
 /// The deadline, in log time, of each tracked session that was renewed in this leader's term.
 ///
 /// Invariants:
-/// 1. `by_deadline` holds exactly the sessions of `deadline_ms_by_session`. They are tracked in the speculative state.
-/// 2. Every other tracked session is inherited. Its id is at least `next_inherited_id`.
+/// 1. `sessions_by_deadline` holds exactly the sessions of `deadline_ms_by_session`. They are tracked in the
+///    speculative state.
+/// 2. Every other tracked session is inherited. Its id is at least `next_session_to_extend`.
 #[derive(Debug)]
 pub(super) struct TrackedDeadlines {
     deadline_ms_by_session: BTreeMap<ProducerId, u64>,
-    by_deadline: BTreeSet<(u64, ProducerId)>,
+    sessions_by_deadline: BTreeSet<(u64, ProducerId)>,
     /// `None` once no inherited session is left.
-    next_inherited_id: Option<ProducerId>,
+    next_session_to_extend: Option<ProducerId>,
 }
 
 impl TrackedDeadlines {
     pub(super) fn new() -> Self {
         Self {
             deadline_ms_by_session: BTreeMap::new(),
-            by_deadline: BTreeSet::new(),
-            next_inherited_id: Some(ProducerId(0)),
+            sessions_by_deadline: BTreeSet::new(),
+            next_session_to_extend: Some(ProducerId(0)),
         }
     }
 
@@ -47,35 +48,40 @@ impl TrackedDeadlines {
             inject_bug!(StaleExpiry if self.deadline_ms_by_session.contains_key(&id), continue);
             let deadline_ms = log_time_ms.saturating_add(ttl_ms);
             if let Some(earlier_ms) = self.deadline_ms_by_session.insert(id, deadline_ms) {
-                self.by_deadline.remove(&(earlier_ms, id));
+                self.sessions_by_deadline.remove(&(earlier_ms, id));
             }
-            self.by_deadline.insert((deadline_ms, id));
+            self.sessions_by_deadline.insert((deadline_ms, id));
         }
     }
 
     /// Forgets a session that has ended.
     pub(super) fn remove(&mut self, id: ProducerId) {
         if let Some(deadline_ms) = self.deadline_ms_by_session.remove(&id) {
-            self.by_deadline.remove(&(deadline_ms, id));
+            self.sessions_by_deadline.remove(&(deadline_ms, id));
         }
     }
 
     /// Returns the sessions whose deadlines have passed at this log time, earliest deadline first.
     pub(super) fn expired_sessions(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
-        self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= log_time_ms).map(|(_, id)| *id)
+        self.sessions_by_deadline
+            .iter()
+            .take_while(move |(deadline, _)| *deadline <= log_time_ms)
+            .map(|(_, id)| *id)
     }
 
     /// Returns the log time at which a tracked session next needs an entry, to expire it or to extend it.
-    pub(super) fn next_entry_due_ms(&self) -> Option<u64> {
-        self.next_inherited_id.map(|_| 0).or_else(|| self.by_deadline.first().map(|(deadline, _)| *deadline))
+    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+        self.next_session_to_extend
+            .map(|_| 0)
+            .or_else(|| self.sessions_by_deadline.first().map(|(deadline, _)| *deadline))
     }
 
     /// Returns the next inherited sessions. It returns them again until `sessions` shows that they are extended,
     /// because Raft may drop a proposal.
-    pub(super) fn next_inherited_sessions(&mut self, sessions: &SessionTable) -> Vec<ProducerId> {
-        let Some(from) = self.next_inherited_id else { return Vec::new() };
+    pub(super) fn next_sessions_to_extend(&mut self, sessions: &SessionTable) -> Vec<ProducerId> {
+        let Some(from) = self.next_session_to_extend else { return Vec::new() };
         inject_bug!(TtlRestartedAtElection, {
-            self.next_inherited_id = None;
+            self.next_session_to_extend = None;
             return sessions
                 .iter_from(from)
                 .map(|(id, _)| id)
@@ -86,12 +92,12 @@ impl TrackedDeadlines {
         let mut tracked = sessions.tracked_ids_from(from);
         let examined = tracked.by_ref().take(EXTENSIONS_PER_ENTRY_MAX);
         let inherited: Vec<_> = examined.filter(|id| !self.deadline_ms_by_session.contains_key(id)).collect();
-        self.next_inherited_id = inherited.first().copied().or_else(|| tracked.next());
+        self.next_session_to_extend = inherited.first().copied().or_else(|| tracked.next());
         inherited
     }
 
     /// Corrects the remaining TTLs in a listing of the applied state. `sessions` are those of the speculative state.
-    pub(super) fn correct_listed_ttls(
+    pub(super) fn update_remaining_ttls(
         &self,
         listing: &mut ListLeasesResponse,
         sessions: &SessionTable,

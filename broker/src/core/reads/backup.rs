@@ -110,9 +110,9 @@ impl BrokerCore {
     pub(in crate::core) fn update_backup_hold(&mut self, now: MonotonicTime, request: BackupChunkRequest) {
         match request {
             BackupChunkRequest::Hold { backup, from } => {
-                self.hold_log(now, TransferId::Backup(backup), from);
+                self.hold_log_for_transfer(now, TransferId::Backup(backup), from);
             }
-            BackupChunkRequest::Release { backup } => self.release_log(TransferId::Backup(backup)),
+            BackupChunkRequest::Release { backup } => self.release_log_hold(TransferId::Backup(backup)),
             BackupChunkRequest::Checkpoint { .. } | BackupChunkRequest::Log { .. } => {}
         }
     }
@@ -120,7 +120,7 @@ impl BrokerCore {
 
 impl BackupSender {
     /// Evicts the cached checkpoint if it has not been requested recently.
-    pub(super) fn evict_expired(&mut self, now: MonotonicTime) {
+    pub(super) fn evict_expired_checkpoint(&mut self, now: MonotonicTime) {
         self.cached_checkpoint.take_if(|(_, until)| *until < now);
     }
 
@@ -193,7 +193,7 @@ impl BackupSender {
                 // An entry can be applied before it is on this broker's disk, from which the task reads.
                 let from = from.min(last.min(log.durable_index()) + 1).max(first);
                 let until = last.min(until).saturating_add(1).clamp(from, from + CHUNK_ENTRIES_MAX);
-                let extract = log.serialize_task(from, until, CHUNK_BYTES);
+                let extract = log.serialize_entries_task(from, until, CHUNK_BYTES);
 
                 let holds = applied.machine().log_bounds(timeline);
                 let chunk = LogChunk {

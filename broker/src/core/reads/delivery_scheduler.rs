@@ -64,9 +64,9 @@ pub(super) struct StreamingReader {
     pub(super) caller: RequestOrigin,
     source: ReaderSource,
     /// Number of unconsumed deliveries, including the initial response.
-    unconsumed_deliveries: usize,
+    unconsumed_delivery_count: usize,
     state: ReaderState,
-    retries: DiskReadRetries,
+    disk_read_retries: DiskReadRetries,
 }
 
 impl StreamingReader {
@@ -77,18 +77,19 @@ impl StreamingReader {
     /// Returns the permission that the reader requires.
     pub(super) fn required_permission(&self) -> RequiredPermission {
         match &self.source {
-            ReaderSource::Log(subscription) => RequiredPermission::read_records(subscription.topic()),
-            ReaderSource::Keys(watcher) => RequiredPermission::read_keys(watcher.keys()),
+            ReaderSource::Log(subscription) => RequiredPermission::for_record_read(subscription.topic()),
+            ReaderSource::Keys(watcher) => RequiredPermission::for_key_read(watcher.keys()),
         }
     }
 
     /// Returns the disk read that a watcher needs for its next entry, if any. Its delivery ends before any later entry
     /// that is not in memory.
-    pub(super) fn required_fetch(&self, applied: AppliedView<'_>) -> Option<PrefetchTask> {
+    pub(super) fn required_prefetch(&self, applied: AppliedView<'_>) -> Option<PrefetchTask> {
         let ReaderSource::Keys(watcher) = &self.source else { return None };
         let next = watcher.next_entry_index(applied)?;
-        (self.retries.blocking_policy() == ReadBlockingPolicy::Never && !applied.log().is_in_memory(next))
-            .then(|| prefetch_for_scan(applied.log(), next))
+        (self.disk_read_retries.blocking_policy() == ReadBlockingPolicy::Never
+            && !applied.log().is_in_memory(next))
+        .then(|| prefetch_for_scan(applied.log(), next))
     }
 
     /// Builds the reader's next delivery. `round` is the current progress notification round of [`ReaderRegistry`].
@@ -101,12 +102,12 @@ impl StreamingReader {
     ) -> Result<ReadResult, HaltReason> {
         match &mut self.source {
             ReaderSource::Log(subscription) => {
-                subscription.read(applied, bytes_max, self.retries.blocking_policy())
+                subscription.read(applied, bytes_max, self.disk_read_retries.blocking_policy())
             }
             ReaderSource::Keys(watcher) => watcher.next_delivery(
                 applied,
                 bytes_max,
-                self.retries.blocking_policy(),
+                self.disk_read_retries.blocking_policy(),
                 round,
                 cached_delivery,
             ),
@@ -117,7 +118,7 @@ impl StreamingReader {
     ///
     /// A subscription that has caught up becomes idle at once. In a busy log, it would otherwise find more records to
     /// skip in each round, and never get into the index.
-    pub(super) fn with_delivery_counted(self, applied: AppliedView<'_>) -> Self {
+    pub(super) fn with_delivery_in_flight(self, applied: AppliedView<'_>) -> Self {
         let state = match &self.source {
             ReaderSource::Log(subscription) if subscription.is_caught_up(applied.machine()) => {
                 ReaderState::Idle
@@ -126,46 +127,50 @@ impl StreamingReader {
         };
         Self {
             state,
-            unconsumed_deliveries: self.unconsumed_deliveries + 1,
-            retries: DiskReadRetries::default(),
+            unconsumed_delivery_count: self.unconsumed_delivery_count + 1,
+            disk_read_retries: DiskReadRetries::default(),
             ..self
         }
     }
 
     /// Returns the reader marked as caught up.
     pub(super) fn into_idle(self) -> Self {
-        Self { state: ReaderState::Idle, retries: DiskReadRetries::default(), ..self }
+        Self { state: ReaderState::Idle, disk_read_retries: DiskReadRetries::default(), ..self }
     }
 
     /// Returns the reader marked as waiting for the disk.
     pub(super) fn into_waiting_for_disk(self, fetches: &[PrefetchTask]) -> Self {
-        Self { state: ReaderState::WaitingForDisk, retries: self.retries.with_wait_counted(fetches), ..self }
+        Self {
+            state: ReaderState::WaitingForDisk,
+            disk_read_retries: self.disk_read_retries.after_disk_wait(fetches),
+            ..self
+        }
     }
 }
 
 /// All subscriptions and watches of this broker.
 ///
 /// Invariants:
-/// 1. `ready_readers` contains the readers in state [`ReaderState::Due`], and possibly some that were removed.
+/// 1. `delivery_queue` contains the readers in state [`ReaderState::Due`], and possibly some that were removed.
 /// 2. `subscription_index` and `watch_index` contain the readers in state [`ReaderState::Idle`]. Nothing was written
 ///    for them since they were last served.
 #[derive(Debug, Default)]
 pub(super) struct ReaderRegistry {
     readers: BTreeMap<ReaderId, StreamingReader>,
     /// The readers that are ready for a delivery, in round-robin order.
-    ready_readers: VecDeque<ReaderId>,
+    delivery_queue: VecDeque<ReaderId>,
     /// Idle readers of the log.
-    subscription_index: SubscriptionIndex,
+    idle_subscription_index: SubscriptionIndex,
     /// Idle watchers of keys.
-    watch_index: WatchIndex,
+    idle_watcher_index: WatchIndex,
     /// The first offset of the log when idle subscriptions were last checked against it.
     last_checked_first_offset: Offset,
     /// The number of the current round of progress notifications.
-    pub(super) progress_round: u64,
-    handled_progress_round: u64,
-    next_progress_round_at: MonotonicTime,
+    pub(super) progress_notify_round: u64,
+    last_notified_round: u64,
+    next_progress_notify_at: MonotonicTime,
     /// Whether all readers must be removed.
-    pub(super) is_evicting_all: bool,
+    pub(super) is_evicting_all_readers: bool,
 }
 
 impl ReaderRegistry {
@@ -176,39 +181,39 @@ impl ReaderRegistry {
     /// Registers a reader.
     pub(super) fn add(&mut self, caller: RequestOrigin, source: ReaderSource) {
         // An eviction ends with its last reader.
-        self.is_evicting_all &= !self.readers.is_empty();
+        self.is_evicting_all_readers &= !self.readers.is_empty();
         let reader = StreamingReader {
             caller,
             source,
-            unconsumed_deliveries: 1,
+            unconsumed_delivery_count: 1,
             state: ReaderState::Busy,
-            retries: DiskReadRetries::default(),
+            disk_read_retries: DiskReadRetries::default(),
         };
-        self.put_back(reader);
+        self.reinsert_reader(reader);
     }
 
     /// Queues a reader for a delivery if it is not idle and has capacity for one.
     fn schedule_delivery(&mut self, key: ReaderId) {
         if let Some(reader) = self.readers.get_mut(&key)
             && reader.state == ReaderState::Busy
-            && reader.unconsumed_deliveries < DELIVERIES_AHEAD_MAX
+            && reader.unconsumed_delivery_count < DELIVERIES_AHEAD_MAX
         {
             reader.state = ReaderState::Due;
-            self.ready_readers.push_back(key);
+            self.delivery_queue.push_back(key);
         }
     }
 
     /// Starts the next round of progress notifications if it is due.
     pub(super) fn tick(&mut self, now: MonotonicTime) {
-        if now >= self.next_progress_round_at {
-            self.progress_round += 1;
-            self.next_progress_round_at = now + PROGRESS_INTERVAL_US;
+        if now >= self.next_progress_notify_at {
+            self.progress_notify_round += 1;
+            self.next_progress_notify_at = now + PROGRESS_INTERVAL_US;
         }
     }
 
     /// Wakes the idle watchers affected by a change that the entry at `index` made.
     pub(super) fn notify_watchers(&mut self, change: &KeyChanges<'_>, index: Index) {
-        if self.watch_index.is_empty() {
+        if self.idle_watcher_index.is_empty() {
             return;
         }
 
@@ -220,7 +225,7 @@ impl ReaderRegistry {
             }
         }
 
-        for key in self.watch_index.affected_watchers(&changed) {
+        for key in self.idle_watcher_index.affected_watchers(&changed) {
             if let Some(StreamingReader { source: ReaderSource::Keys(watcher), .. }) =
                 self.readers.get_mut(&key)
                 && watcher.advance_to(change.prev_revision.plus(1), index)
@@ -237,8 +242,8 @@ impl ReaderRegistry {
         state: &StateMachine,
         index: Index,
     ) {
-        for key in self.subscription_index.affected_readers(written, state) {
-            let position = written.assignment;
+        for key in self.idle_subscription_index.affected_readers(written, state) {
+            let position = written.leader_assignment;
             self.wake_subscription(key, index, |topic| {
                 topic.and(position.topic_offset()).unwrap_or(position.offset)
             });
@@ -269,7 +274,7 @@ impl ReaderRegistry {
 
     /// Wakes the idle readers that are due a progress notification. [`ReaderRegistry::notify_subscriptions`] and
     /// [`ReaderRegistry::notify_watchers`] handle the writes that concern a reader.
-    pub(super) fn wake_for_progress(&mut self, applied: AppliedView<'_>) {
+    pub(super) fn wake_for_progress_notify(&mut self, applied: AppliedView<'_>) {
         let state = applied.machine();
         let first = state.first_offset();
         let end = state.end_offset();
@@ -277,9 +282,9 @@ impl ReaderRegistry {
         let next = applied.state.applied_index() + 1;
 
         let is_trimmed = std::mem::replace(&mut self.last_checked_first_offset, first) != first;
-        let mut owed = self.subscription_index.readers_awaiting_offset(end);
-        if self.handled_progress_round != self.progress_round {
-            owed.extend(self.idle_subscriptions(|it| it.has_unreported_change(state)));
+        let mut owed = self.idle_subscription_index.readers_awaiting_offset(end);
+        if self.last_notified_round != self.progress_notify_round {
+            owed.extend(self.idle_subscriptions(|it| it.has_unsent_progress(state)));
         } else if is_trimmed {
             // A client could not resubscribe at a position that is trimmed.
             owed.extend(
@@ -292,8 +297,8 @@ impl ReaderRegistry {
         owed.into_iter()
             .for_each(|key| self.wake_subscription(key, next, |topic| state.readable_offsets(topic).end));
 
-        if self.handled_progress_round != self.progress_round {
-            self.handled_progress_round = self.progress_round;
+        if self.last_notified_round != self.progress_notify_round {
+            self.last_notified_round = self.progress_notify_round;
             let owed = self.readers.iter_mut().filter_map(|(key, reader)| match &mut reader.source {
                 ReaderSource::Keys(watcher)
                     if reader.state == ReaderState::Idle && watcher.needs_progress_notification(revision) =>
@@ -317,14 +322,14 @@ impl ReaderRegistry {
             Some(StreamingReader {
                 state: ReaderState::Idle, source: ReaderSource::Keys(watcher), ..
             }) => {
-                self.watch_index.remove(key, watcher.keys());
+                self.idle_watcher_index.remove(key, watcher.keys());
             }
             Some(StreamingReader {
                 state: ReaderState::Idle,
                 source: ReaderSource::Log(subscription),
                 ..
             }) => {
-                self.subscription_index.remove(key, subscription);
+                self.idle_subscription_index.remove(key, subscription);
             }
             _ => {}
         }
@@ -332,12 +337,12 @@ impl ReaderRegistry {
 
     /// Removes an arbitrary reader during an eviction, and returns its caller.
     pub(super) fn evict_one(&mut self) -> Option<RequestOrigin> {
-        if !self.is_evicting_all {
+        if !self.is_evicting_all_readers {
             return None;
         }
         let Some((&key, &StreamingReader { caller, .. })) = self.readers.first_key_value() else {
-            self.ready_readers.clear();
-            self.is_evicting_all = false;
+            self.delivery_queue.clear();
+            self.is_evicting_all_readers = false;
             return None;
         };
         self.remove(key);
@@ -347,7 +352,7 @@ impl ReaderRegistry {
     /// Records that a reader has consumed a delivery, which frees capacity for another.
     pub(super) fn handle_delivery_consumed(&mut self, key: ReaderId) {
         if let Some(reader) = self.readers.get_mut(&key) {
-            reader.unconsumed_deliveries = reader.unconsumed_deliveries.saturating_sub(1);
+            reader.unconsumed_delivery_count = reader.unconsumed_delivery_count.saturating_sub(1);
             self.schedule_delivery(key);
         }
     }
@@ -365,9 +370,9 @@ impl ReaderRegistry {
     }
 
     /// Removes and returns the next reader to serve. The caller puts it back unless its subscription has ended.
-    pub(super) fn take_next(&mut self) -> Option<StreamingReader> {
+    pub(super) fn take_next_to_serve(&mut self) -> Option<StreamingReader> {
         let next =
-            std::iter::from_fn(|| self.ready_readers.pop_front()).find_map(|key| self.readers.remove(&key));
+            std::iter::from_fn(|| self.delivery_queue.pop_front()).find_map(|key| self.readers.remove(&key));
         next.map(|reader| StreamingReader { state: ReaderState::Busy, ..reader })
     }
 
@@ -379,14 +384,14 @@ impl ReaderRegistry {
         }
     }
 
-    pub(super) fn put_back(&mut self, reader: StreamingReader) {
+    pub(super) fn reinsert_reader(&mut self, reader: StreamingReader) {
         let key = reader.id();
         match (reader.state, &reader.source) {
             (ReaderState::Idle, ReaderSource::Log(subscription)) => {
-                self.subscription_index.add(key, subscription);
+                self.idle_subscription_index.add(key, subscription);
             }
             (ReaderState::Idle, ReaderSource::Keys(watcher)) => {
-                self.watch_index.add(key, watcher.keys().clone());
+                self.idle_watcher_index.add(key, watcher.keys().clone());
             }
             _ => {}
         }

@@ -62,7 +62,7 @@ pub(in crate::core) enum DiskReadWaiter {
 /// The pending disk reads and their waiters.
 #[derive(Debug, Default)]
 pub(super) struct PendingDiskReads {
-    waiters: BTreeMap<u64, DiskReadWaiter>,
+    waiters_by_task_id: BTreeMap<u64, DiskReadWaiter>,
     tasks: VecDeque<DiskReadTask>,
     last_id: u64,
 }
@@ -70,12 +70,12 @@ pub(super) struct PendingDiskReads {
 impl PendingDiskReads {
     /// Returns whether nothing waits for a disk read.
     pub(super) fn is_empty(&self) -> bool {
-        self.waiters.is_empty()
+        self.waiters_by_task_id.is_empty()
     }
 
     pub(super) fn schedule(&mut self, waiter: DiskReadWaiter, fetches: Vec<PrefetchTask>) {
         self.last_id += 1;
-        self.waiters.insert(self.last_id, waiter);
+        self.waiters_by_task_id.insert(self.last_id, waiter);
         self.tasks.push_back(DiskReadTask { id: self.last_id, fetches });
     }
 
@@ -86,6 +86,6 @@ impl PendingDiskReads {
 
     /// Removes and returns the waiter of a completed disk read.
     pub(super) fn take_waiter(&mut self, read: &DiskReadCompletion) -> Option<DiskReadWaiter> {
-        self.waiters.remove(&read.id)
+        self.waiters_by_task_id.remove(&read.id)
     }
 }

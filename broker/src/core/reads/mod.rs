@@ -89,7 +89,7 @@ impl ReadService {
         self.readers.tick(now);
         // Its values are slices of a segment, which would occupy the disk even after its deletion.
         self.cached_delivery = None;
-        self.backups.evict_expired(now);
+        self.backups.evict_expired_checkpoint(now);
     }
 
     /// Queues a read that is ready to be served.
@@ -120,12 +120,14 @@ impl ReadService {
         let wait = retries.blocking_policy();
         let found = match &mut read_request {
             ReadRequest::Plain(Request::GetEnd(GetEndRequest { at: OffsetSpec::Offset(offset), .. })) => {
-                applied.log_bounds_at(*offset, self.timeline, wait)?
+                applied.offset_and_revision_at(*offset, self.timeline, wait)?
             }
             ReadRequest::Plain(Request::BackupChunk(chunk_request)) => {
                 self.backups.serve_chunk(now, applied, self.timeline, caller, *chunk_request)
             }
-            ReadRequest::Plain(request) => self.serve_lookup(log_time_ms, applied, caller, request, wait)?,
+            ReadRequest::Plain(request) => {
+                self.serve_state_lookup(log_time_ms, applied, caller, request, wait)?
+            }
             ReadRequest::TimeSearch(search) => {
                 let before = search.clone();
                 let found = search.resume(applied, self.timeline, wait)?;
@@ -140,7 +142,7 @@ impl ReadService {
             ReadResult::Ready(response) => Some(response),
             ReadResult::Pending => None,
             ReadResult::NeedsDiskRead(fetches) => {
-                let retries = retries.with_wait_counted(&fetches);
+                let retries = retries.after_disk_wait(&fetches);
                 self.disk_reads.schedule(DiskReadWaiter::Read(caller, read_request.into(), retries), fetches);
                 None
             }
@@ -148,7 +150,7 @@ impl ReadService {
     }
 
     /// Serves a read that needs no search of the log.
-    fn serve_lookup(
+    fn serve_state_lookup(
         &mut self,
         log_time_ms: u64,
         applied: AppliedView<'_>,
@@ -157,10 +159,14 @@ impl ReadService {
         wait: ReadBlockingPolicy,
     ) -> Result<ReadResult, HaltReason> {
         let values = applied.value_reader(wait);
-        let view =
-            ReadContext { state: applied.machine(), timeline: self.timeline, log_time_ms, values: &values };
+        let view = ReadContext {
+            state: applied.machine(),
+            timeline: self.timeline,
+            log_time_ms,
+            value_reader: &values,
+        };
         let result = ops::execute_read(request, view);
-        let fetches = values.into_fetches()?;
+        let fetches = values.into_prefetch_tasks()?;
         if !fetches.is_empty() {
             return Ok(ReadResult::NeedsDiskRead(fetches));
         }
@@ -246,22 +252,22 @@ impl ReadService {
         panics: &mut CaughtPanics,
         bytes_max: usize,
     ) -> Result<Option<(RequestOrigin, Response)>, HaltReason> {
-        self.readers.wake_for_progress(applied);
-        while let Some(mut reader) = self.readers.take_next() {
-            if let Some(principal) = clients.restricted_principal(reader.caller.client)
+        self.readers.wake_for_progress_notify(applied);
+        while let Some(mut reader) = self.readers.take_next_to_serve() {
+            if let Some(principal) = clients.non_admin_principal(reader.caller.client)
                 && let Err(rejection) =
                     applied.machine().check_access(principal, &[reader.required_permission()])
             {
                 return Ok(Some((reader.caller, Response::Rejected(rejection))));
             }
 
-            let found = match reader.required_fetch(applied) {
+            let found = match reader.required_prefetch(applied) {
                 Some(fetch) => ReadResult::NeedsDiskRead(vec![fetch]),
                 None => match catch(|| {
                     reader.next_delivery(
                         applied,
                         bytes_max,
-                        self.readers.progress_round,
+                        self.readers.progress_notify_round,
                         &mut self.cached_delivery,
                     )
                 }) {
@@ -276,15 +282,15 @@ impl ReadService {
                 ReadResult::Ready(response) => {
                     let caller = reader.caller;
                     if !matches!(response, Response::Rejected(_)) {
-                        self.readers.put_back(reader.with_delivery_counted(applied));
+                        self.readers.reinsert_reader(reader.with_delivery_in_flight(applied));
                     }
                     return Ok(Some((caller, response)));
                 }
-                ReadResult::Pending => self.readers.put_back(reader.into_idle()),
+                ReadResult::Pending => self.readers.reinsert_reader(reader.into_idle()),
                 ReadResult::NeedsDiskRead(fetches) => {
                     let reader = reader.into_waiting_for_disk(&fetches);
                     self.disk_reads.schedule(DiskReadWaiter::Reader(reader.id()), fetches);
-                    self.readers.put_back(reader);
+                    self.readers.reinsert_reader(reader);
                 }
             }
         }
@@ -292,13 +298,13 @@ impl ReadService {
     }
 
     /// Returns the number of subscriptions and watches that this broker serves.
-    pub(super) fn reader_count(&self) -> usize {
+    pub(super) fn subscriber_count(&self) -> usize {
         self.readers.len()
     }
 
     /// Makes [`ReadService::evict_next_reader`] remove the subscriptions and watches until none is left.
     pub(super) fn start_reader_eviction(&mut self) {
-        self.readers.is_evicting_all = true;
+        self.readers.is_evicting_all_readers = true;
     }
 
     /// Removes one subscription or watch during an eviction, and returns the request that started it.

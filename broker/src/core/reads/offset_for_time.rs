@@ -60,11 +60,11 @@ impl TimestampSearch {
         let positions = applied.state.offset_index();
         let first = applied.machine().first_offset();
         if let Some(offset) = self.found_offset {
-            return applied.log_bounds_at(offset.max(first), timeline, wait);
+            return applied.offset_and_revision_at(offset.max(first), timeline, wait);
         }
 
         let mut respond_at =
-            |offset| applied.log_bounds_at(*self.found_offset.insert(offset), timeline, wait);
+            |offset| applied.offset_and_revision_at(*self.found_offset.insert(offset), timeline, wait);
         self.lower_index = self.lower_index.max(positions.index_lower_bound(first.0)).max(log.first_index());
         if self.upper_index <= self.lower_index {
             // The records up to `upper_index` were trimmed in the meantime.
@@ -92,7 +92,7 @@ impl TimestampSearch {
             && scanned_bytes < BYTES_PER_MARK
         {
             let Some(data) = applied.entry_data_at(index, wait)? else {
-                return Ok(ReadResult::NeedsDiskRead(vec![applied.prefetch_for_search(index)]));
+                return Ok(ReadResult::NeedsDiskRead(vec![applied.search_prefetch_task(index)]));
             };
 
             // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
@@ -103,9 +103,10 @@ impl TimestampSearch {
                 if effects.header.wall_ms >= self.target_time_ms {
                     for effect in effects {
                         if let EntryEffect::Append(written) = effect.map_err(undecodable)?
-                            && written.assignment.offset.plus(written.op.batch.record_count().into()) > first
+                            && written.leader_assignment.offset.plus(written.op.batch.record_count().into())
+                                > first
                         {
-                            return respond_at(written.assignment.offset.max(first));
+                            return respond_at(written.leader_assignment.offset.max(first));
                         }
                     }
                 }
@@ -114,7 +115,7 @@ impl TimestampSearch {
         }
 
         respond_at(
-            positions.first_number_from(self.upper_index).map_or(applied.machine().end_offset(), Offset),
+            positions.next_marked_number(self.upper_index).map_or(applied.machine().end_offset(), Offset),
         )
     }
 }
@@ -122,7 +123,7 @@ impl TimestampSearch {
 impl AppliedView<'_> {
     /// Returns the end offset and revision as of the record at `offset`. The revision includes the record's own
     /// transaction.
-    pub(super) fn log_bounds_at(
+    pub(super) fn offset_and_revision_at(
         self,
         offset: Offset,
         timeline: Timeline,
@@ -166,7 +167,7 @@ impl AppliedView<'_> {
         let mut is_past_record = false;
         while index <= last {
             let Some((bytes, effects)) = self.effects_at(index, wait)? else {
-                return Ok(ReadResult::NeedsDiskRead(vec![self.prefetch_for_search(index)]));
+                return Ok(ReadResult::NeedsDiskRead(vec![self.search_prefetch_task(index)]));
             };
 
             // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
@@ -181,7 +182,7 @@ impl AppliedView<'_> {
                 }
 
                 if let EntryEffect::Append(done) = &effect
-                    && done.assignment.offset.plus(done.op.batch.record_count().into()) > offset
+                    && done.leader_assignment.offset.plus(done.op.batch.record_count().into()) > offset
                 {
                     match revision {
                         Some(revision) => return respond(revision),
@@ -196,7 +197,7 @@ impl AppliedView<'_> {
 
             if scanned_bytes > BYTES_PER_MARK {
                 if is_past_record {
-                    index = revisions.first_entry_from(index).unwrap_or(last + 1);
+                    index = revisions.next_marked_index(index).unwrap_or(last + 1);
                 } else {
                     index = near.max(index);
                 }

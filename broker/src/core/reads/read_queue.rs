@@ -14,11 +14,11 @@ type QueuedRead = (RequestOrigin, ReadRequest, DiskReadRetries);
 
 /// A round-robin queue of reads, by stream.
 ///
-/// Invariant: `stream_order` contains each stream that has queued reads exactly once.
+/// Invariant: `round_robin_streams` contains each stream that has queued reads exactly once.
 #[derive(Debug, Default)]
 pub(super) struct ReadQueue {
     by_stream: BTreeMap<StreamId, VecDeque<QueuedRead>>,
-    stream_order: VecDeque<StreamId>,
+    round_robin_streams: VecDeque<StreamId>,
 }
 
 impl ReadQueue {
@@ -28,7 +28,7 @@ impl ReadQueue {
 
     pub(super) fn push(&mut self, caller: RequestOrigin, read: ReadRequest, retries: DiskReadRetries) {
         let of_stream = self.by_stream.entry(caller.stream).or_insert_with(|| {
-            self.stream_order.push_back(caller.stream);
+            self.round_robin_streams.push_back(caller.stream);
             VecDeque::new()
         });
         of_stream.push_back((caller, read, retries));
@@ -36,14 +36,14 @@ impl ReadQueue {
 
     /// Returns the next read whose stream has capacity for a response.
     pub(super) fn pop_servable(&mut self, has_capacity: impl Fn(StreamId) -> bool) -> Option<QueuedRead> {
-        let at = self.stream_order.iter().position(|stream| has_capacity(*stream))?;
-        let stream = self.stream_order.remove(at)?;
+        let at = self.round_robin_streams.iter().position(|stream| has_capacity(*stream))?;
+        let stream = self.round_robin_streams.remove(at)?;
         let of_stream = self.by_stream.get_mut(&stream)?;
         let next = of_stream.pop_front();
         if of_stream.is_empty() {
             _ = self.by_stream.remove(&stream);
         } else {
-            self.stream_order.push_back(stream);
+            self.round_robin_streams.push_back(stream);
         }
         next
     }
@@ -51,7 +51,7 @@ impl ReadQueue {
     /// Drops the reads of a closed stream.
     pub(super) fn remove_stream(&mut self, stream: StreamId) {
         if self.by_stream.remove(&stream).is_some() {
-            self.stream_order.retain(|other| *other != stream);
+            self.round_robin_streams.retain(|other| *other != stream);
         }
     }
 }
@@ -68,7 +68,11 @@ mod tests {
         let enqueue = |queue: &mut ReadQueue, stream, id| {
             let caller =
                 RequestOrigin { stream: StreamId(stream), id: RequestId(id), ..RequestOrigin::default() };
-            queue.push(caller, ReadRequest::Plain(GetEndRequest::now().into()), DiskReadRetries::default());
+            queue.push(
+                caller,
+                ReadRequest::Plain(GetEndRequest::current().into()),
+                DiskReadRetries::default(),
+            );
         };
         [(1, 1), (1, 2), (1, 3), (2, 4), (3, 5)]
             .into_iter()

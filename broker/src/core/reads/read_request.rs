@@ -47,9 +47,9 @@ impl ReadRequest {
     pub(in crate::core) fn required_permissions(&self) -> Vec<RequiredPermission> {
         match self {
             Self::Plain(request) => required_read_permissions(request),
-            Self::TimeSearch(_) => vec![RequiredPermission::read_records(None)],
-            Self::TopicSearch(search) => vec![RequiredPermission::read_records(Some(&search.topic))],
-            Self::Rebatched(batch) => RequiredPermission::append_batch(batch),
+            Self::TimeSearch(_) => vec![RequiredPermission::for_record_read(None)],
+            Self::TopicSearch(search) => vec![RequiredPermission::for_record_read(Some(&search.topic))],
+            Self::Rebatched(batch) => RequiredPermission::for_append(batch),
         }
     }
 

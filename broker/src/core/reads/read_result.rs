@@ -36,8 +36,8 @@ impl DiskReadRetries {
     }
 
     /// Counts a wait for these disk reads. A scan that waits for a later entry than before has made progress.
-    pub(in crate::core) fn with_wait_counted(self, fetches: &[PrefetchTask]) -> Self {
-        match fetches.first().map(PrefetchTask::index) {
+    pub(in crate::core) fn after_disk_wait(self, fetches: &[PrefetchTask]) -> Self {
+        match fetches.first().map(PrefetchTask::entry_index) {
             Some(index) if index > self.highest_awaited_index => {
                 Self { count: 1, highest_awaited_index: index }
             }

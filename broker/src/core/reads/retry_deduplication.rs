@@ -56,7 +56,7 @@ impl AppliedView<'_> {
         };
         match self.compare_records(&decompressed, &spans, wait)? {
             Comparison::Equal => {
-                let response = state.append_response(spans[0], true, spans[1..].to_vec());
+                let response = state.build_append_response(spans[0], true, spans[1..].to_vec());
                 Ok(ReadResult::Ready(Response::Append(response)))
             }
             Comparison::Different(at, offset) => {
@@ -72,7 +72,7 @@ impl AppliedView<'_> {
         let mut indexes = vec![missing];
         indexes.extend(starts.filter(|index| *index > missing && *index <= self.log().durable_index()));
         indexes.dedup();
-        indexes.into_iter().map(|index| self.prefetch_for_search(index)).collect()
+        indexes.into_iter().map(|index| self.search_prefetch_task(index)).collect()
     }
 
     /// Compares the records of `batch` with those at these offsets of the log.
@@ -102,13 +102,15 @@ impl AppliedView<'_> {
 
                 for effect in effects {
                     let EntryEffect::Append(written) = effect? else { continue };
-                    let skipped = next.0.saturating_sub(written.assignment.offset.0);
-                    if skipped >= written.op.batch.record_count().into() || written.assignment.offset >= end {
+                    let skipped = next.0.saturating_sub(written.leader_assignment.offset.0);
+                    if skipped >= written.op.batch.record_count().into()
+                        || written.leader_assignment.offset >= end
+                    {
                         continue;
                     }
 
                     let stored = written.op.batch.decompressed().map_err(unreadable_entry_error(index))?;
-                    let contents = (written.assignment.offset.0..end.0).zip(stored.encoded_records());
+                    let contents = (written.leader_assignment.offset.0..end.0).zip(stored.encoded_records());
                     for (offset, content) in contents.skip(skipped as usize) {
                         let content = content.map_err(unreadable_entry_error(index))?;
                         let Some((at, resent)) = sent.next() else { return Ok(Comparison::Equal) };

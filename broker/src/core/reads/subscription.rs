@@ -50,11 +50,11 @@ const NAME_OVERHEAD_BYTES: usize = 16;
 pub struct Subscription {
     next_offset: Offset,
     /// The `next` of the last delivery. No record from here to `next_offset` matches the filter.
-    reported_offset: Offset,
-    scan_index: Option<Index>,
-    announced_producers: BTreeSet<ProducerId>,
+    last_sent_next_offset: Offset,
+    next_scan_index: Option<Index>,
+    producers_with_name_sent: BTreeSet<ProducerId>,
     filter: RecordFilter,
-    progress_target_offset: Option<Offset>,
+    progress_notify_offset: Option<Offset>,
     /// The id of the topic, once it exists.
     topic_id: Option<TopicId>,
     chain_reader: ChainReader,
@@ -64,11 +64,11 @@ impl From<SubscribeRequest> for Subscription {
     fn from(SubscribeRequest { from, filter, progress_at, topic_id }: SubscribeRequest) -> Self {
         Self {
             next_offset: from,
-            reported_offset: from,
-            scan_index: None,
-            announced_producers: BTreeSet::new(),
+            last_sent_next_offset: from,
+            next_scan_index: None,
+            producers_with_name_sent: BTreeSet::new(),
             filter,
-            progress_target_offset: progress_at,
+            progress_notify_offset: progress_at,
             topic_id,
             chain_reader: ChainReader::default(),
         }
@@ -108,7 +108,7 @@ impl Subscription {
     }
 
     /// Returns whether the reader has not been told of the current end offset, or of the deletion of its topic.
-    pub(super) fn has_unreported_change(&self, state: &StateMachine) -> bool {
+    pub(super) fn has_unsent_progress(&self, state: &StateMachine) -> bool {
         self.needs_progress_notification(state.readable_offsets(self.topic()).end)
             || self.is_topic_deleted(state)
     }
@@ -120,18 +120,18 @@ impl Subscription {
     }
 
     /// Returns whether the subscription follows chains of batches instead of scanning the log.
-    fn follows_batch_chains(&self) -> bool {
+    fn uses_batch_index(&self) -> bool {
         self.topic().or(self.filter.single_producer_name()).is_some()
     }
 
     /// Returns the offset that the reader waits for, unless a delivery has reported it.
-    pub(super) fn awaited_offset(&self) -> Option<Offset> {
-        self.progress_target_offset.filter(|offset| self.needs_progress_notification(*offset))
+    pub(super) fn pending_progress_offset(&self) -> Option<Offset> {
+        self.progress_notify_offset.filter(|offset| self.needs_progress_notification(*offset))
     }
 
     /// Returns whether no delivery has reported this offset yet.
     pub(super) fn needs_progress_notification(&self, offset: Offset) -> bool {
-        self.reported_offset < offset
+        self.last_sent_next_offset < offset
     }
 
     /// Skips the records before `offset`, none of which match the filter. No entry before the index `at` has a later
@@ -139,17 +139,17 @@ impl Subscription {
     pub(super) fn advance_to(&mut self, offset: Offset, at: Index) {
         if offset >= self.next_offset {
             self.next_offset = offset;
-            self.scan_index = Some(at);
+            self.next_scan_index = Some(at);
         }
     }
 
     /// Returns the index at which to continue scanning, or `None` if the subscription is caught up or uses the index.
     fn next_entry_index(&self, applied: AppliedView<'_>) -> Option<Index> {
         let at = || {
-            self.scan_index
+            self.next_scan_index
                 .unwrap_or_else(|| applied.state.offset_index().index_lower_bound(self.next_offset.0))
         };
-        (!self.follows_batch_chains() && !self.is_caught_up(applied.machine()))
+        (!self.uses_batch_index() && !self.is_caught_up(applied.machine()))
             .then(|| at().max(applied.log().first_index()))
     }
 
@@ -166,8 +166,8 @@ impl Subscription {
         bytes_max: usize,
         wait: ReadBlockingPolicy,
     ) -> Result<ReadResult, HaltReason> {
-        if self.announced_producers.len() > SENT_NAMES_MAX {
-            self.announced_producers.clear();
+        if self.producers_with_name_sent.len() > SENT_NAMES_MAX {
+            self.producers_with_name_sent.clear();
         }
 
         let state = applied.machine();
@@ -186,11 +186,11 @@ impl Subscription {
             )));
         }
 
-        let uses_index = self.follows_batch_chains();
+        let uses_index = self.uses_batch_index();
         let index = self.next_entry_index(applied);
         let mut builder = DeliveryBuilder {
             applied,
-            announced_producers: &mut self.announced_producers,
+            producers_with_name_sent: &mut self.producers_with_name_sent,
             filter: &self.filter,
             delivery: SubscriptionBatches { next, end, names: Vec::new(), chunks: Vec::new() },
             remaining_bytes: bytes_max,
@@ -201,12 +201,12 @@ impl Subscription {
         };
 
         if !uses_index {
-            let index = self.scan_index.insert(index.unwrap_or(applied.state.applied_index() + 1));
+            let index = self.next_scan_index.insert(index.unwrap_or(applied.state.applied_index() + 1));
             if !builder.scan_entries(index, wait)? && builder.delivery.next == next {
                 return Ok(ReadResult::NeedsDiskRead(vec![prefetch_for_scan(applied.log(), *index)]));
             }
         } else if next < end
-            && let Err(fetch) = builder.add_chain(&mut self.chain_reader)?
+            && let Err(fetch) = builder.add_chained_batches(&mut self.chain_reader)?
         {
             return Ok(ReadResult::NeedsDiskRead(vec![fetch]));
         }
@@ -214,7 +214,7 @@ impl Subscription {
         let DeliveryBuilder { delivery, .. } = builder;
         let has_moved = self.needs_progress_notification(delivery.next);
         self.next_offset = delivery.next;
-        self.reported_offset = delivery.next;
+        self.last_sent_next_offset = delivery.next;
         Ok(if has_moved { ReadResult::Ready(Response::Delivery(delivery)) } else { ReadResult::Pending })
     }
 }
@@ -222,7 +222,7 @@ impl Subscription {
 /// Assembles one delivery.
 struct DeliveryBuilder<'a> {
     applied: AppliedView<'a>,
-    announced_producers: &'a mut BTreeSet<ProducerId>,
+    producers_with_name_sent: &'a mut BTreeSet<ProducerId>,
     filter: &'a RecordFilter,
     delivery: SubscriptionBatches,
     remaining_bytes: usize,
@@ -255,16 +255,18 @@ impl DeliveryBuilder<'_> {
     }
 
     /// Adds the batches of the next chain of the filter's topic or producer.
-    fn add_chain(&mut self, reader: &mut ChainReader) -> ChainRead<()> {
+    fn add_chained_batches(&mut self, reader: &mut ChainReader) -> ChainRead<()> {
         let state = self.applied.machine();
         let from = self.delivery.next;
         let chain = match (&self.filter.topic, self.filter.single_producer_name()) {
             (Some(name), _) => {
                 let extent = state.topics().get(name).and_then(|topic| topic.extents_from(from).next());
-                extent.map(|extent| (ChainKind::Topic, extent.last_batch_location(), Some(extent.end_offset)))
+                extent.map(|extent| {
+                    (ChainKind::Topic, extent.last_batch_location(), Some(extent.end_topic_offset))
+                })
             }
             (None, producer) => {
-                let chain = producer.and_then(|name| state.producers().chain_from(name, from));
+                let chain = producer.and_then(|name| state.producers().first_chain_from(name, from));
                 chain.map(|(last, until)| (ChainKind::Producer, last, until))
             }
         };
@@ -273,9 +275,9 @@ impl DeliveryBuilder<'_> {
             return Ok(Ok(()));
         };
 
-        Ok(reader.read(self.applied, kind, last, from)?.map(|batches| {
+        Ok(reader.read_batches(self.applied, kind, last, from)?.map(|batches| {
             for chained in batches {
-                if self.add_batch(&chained.batch, chained.first_offset, chained.encoded.len()) {
+                if self.try_add_batch(&chained.batch, chained.first_offset, chained.encoded.len()) {
                     self.push_chunk(chained.encoded);
                 }
                 if self.is_full {
@@ -288,7 +290,7 @@ impl DeliveryBuilder<'_> {
 
     /// Adds a batch that starts at the offset `first` and takes `bytes` bytes in the log. Returns `false` if the batch
     /// was already delivered or is filtered out, or if the delivery is full. The first batch always fits.
-    fn add_batch(&mut self, batch: &Batch, first: Offset, bytes: usize) -> bool {
+    fn try_add_batch(&mut self, batch: &Batch, first: Offset, bytes: usize) -> bool {
         let after = first.plus(batch.record_count().into());
         if after <= self.delivery.next {
             return false;
@@ -296,8 +298,8 @@ impl DeliveryBuilder<'_> {
 
         let is_wanted = self.filter.matches_all()
             || match self.applied.machine().producers().name(batch.producer()) {
-                Some(name) => self.filter.may_match(name, batch, first),
-                None => self.filter.may_match(&format!("#{}", batch.producer()), batch, first),
+                Some(name) => self.filter.may_match_batch(name, batch, first),
+                None => self.filter.may_match_batch(&format!("#{}", batch.producer()), batch, first),
             };
         if !is_wanted {
             let has_checked_keys = self.filter.keys.is_some() || self.filter.partition.is_some();
@@ -334,12 +336,12 @@ impl DeliveryBuilder<'_> {
             let begin = data.len() - effects.remaining_bytes();
             let Some(effect) = effects.next() else { break };
             let EntryEffect::Append(written) = effect.map_err(undecodable)? else { continue };
-            if written.assignment.offset > self.delivery.next {
+            if written.leader_assignment.offset > self.delivery.next {
                 return Err(missing_segment_error(self.applied, self.delivery.next));
             }
 
             let end = data.len() - effects.remaining_bytes();
-            if self.add_batch(&written.op.batch, written.assignment.offset, end - begin) {
+            if self.try_add_batch(&written.op.batch, written.leader_assignment.offset, end - begin) {
                 if run.end != begin {
                     self.push_chunk(data.slice(run));
                     run = begin..begin;
@@ -359,7 +361,7 @@ impl DeliveryBuilder<'_> {
     }
 
     fn add_producer_name(&mut self, producer: ProducerId) {
-        if self.announced_producers.insert(producer)
+        if self.producers_with_name_sent.insert(producer)
             && let Some(name) = self.applied.machine().producers().name(producer)
         {
             self.producer_names_bytes += name.len() + NAME_OVERHEAD_BYTES;
@@ -371,7 +373,7 @@ impl DeliveryBuilder<'_> {
 /// Returns the error for a record that is missing from the log although it was never trimmed, which means that a
 /// segment file is missing.
 fn missing_segment_error(applied: AppliedView<'_>, next: Offset) -> HaltReason {
-    let before = sequor_wal::RepairPlan::segment_before_first(&*applied.log().disk()).ok().flatten();
+    let before = sequor_wal::RepairPlan::segment_name_before_first(&*applied.log().disk()).ok().flatten();
     let expected = format!("the record at offset {next}");
     let found = "a log that starts later".into();
     let file = before.unwrap_or_else(|| "the log".into());

@@ -36,7 +36,7 @@ impl SubscriptionIndex {
             self.unfiltered.insert(id);
         } else {
             self.filtered.insert(id, subscription.filter());
-            self.by_awaited_offset.extend(subscription.awaited_offset().map(|offset| (offset, id)));
+            self.by_awaited_offset.extend(subscription.pending_progress_offset().map(|offset| (offset, id)));
         }
     }
 
@@ -48,7 +48,7 @@ impl SubscriptionIndex {
         } else if !self.unfiltered.remove(&id) {
             self.filtered.remove(id, subscription.filter());
         }
-        if let Some(offset) = subscription.awaited_offset() {
+        if let Some(offset) = subscription.pending_progress_offset() {
             self.by_awaited_offset.remove(&(offset, id));
         }
     }
@@ -61,7 +61,7 @@ impl SubscriptionIndex {
     ) -> Vec<ReaderId> {
         let mut affected: Vec<_> = self.unfiltered.iter().copied().collect();
         let batch = &written.op.batch;
-        let position = &written.assignment;
+        let position = &written.leader_assignment;
         affected.extend(batch.topic().and_then(|topic| self.by_topic.get(topic)).into_iter().flatten());
 
         if !self.filtered.is_empty() {
@@ -83,5 +83,8 @@ impl SubscriptionIndex {
 /// Returns the subscription's topic, if each of its batches must wake the subscription.
 fn wakeup_topic(subscription: &Subscription) -> Option<&str> {
     let filter = subscription.filter();
-    filter.topic.as_deref().filter(|_| filter.matches_all() || subscription.awaited_offset().is_some())
+    filter
+        .topic
+        .as_deref()
+        .filter(|_| filter.matches_all() || subscription.pending_progress_offset().is_some())
 }

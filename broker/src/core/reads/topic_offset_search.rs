@@ -39,13 +39,16 @@ impl TopicOffsetSearch {
                     let found = batches
                         .iter()
                         .find(|it| it.position.topic.is_some_and(|it| it.written_ms >= time_ms));
-                    found.map_or(extent.end_offset, |found| found.first_offset.max(topic.first_offset()))
+                    found
+                        .map_or(extent.end_topic_offset, |found| found.first_offset.max(topic.first_offset()))
                 })
             }
             (Some(topic), OffsetSpec::Offset(offset))
                 if let Some(extent) = topic.find_extent(|extent| extent.end_log_offset > offset) =>
             {
-                self.reader.find_log_offset(applied, (topic, extent), offset)?.map(|(found, ..)| found)
+                self.reader
+                    .find_record_from_log_offset(applied, (topic, extent), offset)?
+                    .map(|(found, ..)| found)
             }
             _ => Ok(bounds.end),
         };

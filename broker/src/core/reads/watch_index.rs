@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use sequor_protocol::{KeyRange, RequestId, entries_at_prefixes};
+use sequor_protocol::{KeyRange, RequestId, entries_prefixing};
 use sequor_state::{cpu_cost, keys::key_ranges::KeyRanges};
 
 use crate::core::StreamId;
@@ -70,7 +70,7 @@ impl WatchIndex {
         let mut buckets = BTreeMap::new();
         for (from, until) in changed.iter() {
             let until = until.map_or(Bound::Unbounded, Bound::Excluded);
-            buckets.extend(entries_at_prefixes(&self.by_prefix, from));
+            buckets.extend(entries_prefixing(&self.by_prefix, from));
             buckets.extend(self.by_prefix.range::<Bytes, _>((Bound::Excluded(from), until)));
         }
         let candidates = self.range_watchers.iter().chain(buckets.into_values().flatten());

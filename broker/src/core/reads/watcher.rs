@@ -49,25 +49,25 @@ pub(super) struct Watcher {
     needs_snapshot: bool,
     /// The first revision that the watcher has not received completely.
     next_revision: Revision,
-    /// How much of the revision `next_key` the watcher has received.
+    /// How much of the revision `next_deleted_key` the watcher has received.
     cursor: RevisionCursor,
-    /// A lower bound on the Raft index of the entry that created the revision `next_key`.
-    scan_index: Option<Index>,
+    /// A lower bound on the Raft index of the entry that created the revision `next_deleted_key`.
+    next_scan_index: Option<Index>,
     snapshot: Option<PendingWatchSnapshot>,
     /// The latest revision that was reported to the watcher as completely delivered.
-    reported_revision: Revision,
+    last_notified_revision: Revision,
     /// The progress notification round of the watcher's last delivery: see `delivery_scheduler.rs`.
-    progress_round: u64,
+    progress_notify_round: u64,
 }
 
 /// A watcher's position within one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct RevisionCursor {
     /// Number of writes that the watcher has received completely.
-    delivered_writes: usize,
+    delivered_write_count: usize,
     /// If the next write is a range deletion that was partly delivered: the first of its keys that is not delivered
     /// yet.
-    next_key: Option<Bytes>,
+    next_deleted_key: Option<Bytes>,
 }
 
 /// The last delivery that was built from the log. Another watcher of the same keys at the same position reuses it, so
@@ -87,7 +87,7 @@ pub(super) struct CachedDelivery {
 impl CachedDelivery {
     /// Returns whether `watcher` can reuse this delivery: it watches the same keys from the same position, and the
     /// delivery moves it forward. A delivery without changes may move only its Raft index.
-    fn applies_to(&self, watcher: &Watcher, newest: Revision) -> bool {
+    fn is_reusable_by(&self, watcher: &Watcher, newest: Revision) -> bool {
         let (next, cursor, at) = &self.end_position;
         (self.latest_revision, self.start_position.0, self.wants_previous_values)
             == (newest, watcher.next_revision, watcher.wants_previous_values)
@@ -95,7 +95,7 @@ impl CachedDelivery {
             && self.keys == watcher.keys
             && (*next != self.start_position.0
                 || *cursor != self.start_position.1
-                || watcher.scan_index < *at)
+                || watcher.next_scan_index < *at)
     }
 }
 
@@ -127,10 +127,10 @@ impl Watcher {
             needs_snapshot: false,
             next_revision: next,
             cursor: RevisionCursor::default(),
-            scan_index: None,
+            next_scan_index: None,
             snapshot: None,
-            reported_revision: until,
-            progress_round: 0,
+            last_notified_revision: until,
+            progress_notify_round: 0,
         };
         if watch.snapshot {
             watcher.restart_with_snapshot(state);
@@ -150,13 +150,13 @@ impl Watcher {
 
         self.next_revision = kv.revision().plus(1);
         self.cursor = RevisionCursor::default();
-        self.scan_index = None;
+        self.next_scan_index = None;
         self.needs_snapshot = false;
     }
 
     /// Adds the undelivered part of a change to `items`, within the size and CPU limits of `reader`. Returns `false` if
     /// more remains.
-    fn add_change(
+    fn try_add_change(
         &mut self,
         kv: &KvView,
         change: &KeyChanges<'_>,
@@ -166,7 +166,7 @@ impl Watcher {
         let mut begin = 0;
         let mut already_deleted = KeyRanges::default();
         for (at, written) in change.key_writes.iter().enumerate() {
-            let is_new = at >= self.cursor.delivered_writes;
+            let is_new = at >= self.cursor.delivered_write_count;
             let is_added = match written {
                 KeyWrite::Put { key, bytes, created, version, lease } => {
                     let value = begin..begin + *bytes as usize;
@@ -174,7 +174,7 @@ impl Watcher {
                     let is_wanted = is_new && self.keys.contains(key);
                     !is_wanted || {
                         let key = key.clone();
-                        let value = Some(change.values.slice(value));
+                        let value = Some(change.concatenated_values.slice(value));
                         let created = *created;
                         let modified = change.prev_revision.plus(1);
                         let now = KeyValue {
@@ -185,12 +185,19 @@ impl Watcher {
                             version: *version,
                             lease: lease.map(Into::into),
                         };
-                        self.add_key_change(now, change.prev_revision, reader, items)
+                        self.try_add_key_change(now, change.prev_revision, reader, items)
                     }
                 }
                 KeyWrite::Delete { keys, .. } => {
                     let is_added = !is_new
-                        || self.add_deletion(kv, keys, &already_deleted, change.prev_revision, reader, items);
+                        || self.try_add_deleted_keys(
+                            kv,
+                            keys,
+                            &already_deleted,
+                            change.prev_revision,
+                            reader,
+                            items,
+                        );
                     already_deleted.add_keys(keys);
                     is_added
                 }
@@ -200,20 +207,20 @@ impl Watcher {
             }
 
             if is_new {
-                self.cursor = RevisionCursor { delivered_writes: at + 1, next_key: None };
+                self.cursor = RevisionCursor { delivered_write_count: at + 1, next_deleted_key: None };
             }
         }
         true
     }
 
-    fn add_key_change(
+    fn try_add_key_change(
         &self,
         now: KeyValue,
         before: Revision,
         reader: &mut KvReader<'_>,
         items: &mut Vec<KeyChange>,
     ) -> bool {
-        let changed = reader.watch_event((now, before), self.wants_previous_values, items.is_empty());
+        let changed = reader.build_watch_event((now, before), self.wants_previous_values, items.is_empty());
         let is_added = changed.is_some();
         items.extend(changed);
         is_added
@@ -221,7 +228,7 @@ impl Watcher {
 
     /// Adds the keys that a deletion removed to `items`, except those that an earlier write of the same revision had
     /// deleted.
-    fn add_deletion(
+    fn try_add_deleted_keys(
         &mut self,
         kv: &KvView,
         keys: &KeyRange,
@@ -230,7 +237,7 @@ impl Watcher {
         reader: &mut KvReader<'_>,
         items: &mut Vec<KeyChange>,
     ) -> bool {
-        let rest = self.cursor.next_key.as_ref().map(|next| keys.remaining_from(next, false));
+        let rest = self.cursor.next_deleted_key.as_ref().map(|next| keys.remaining_from(next, false));
         let rest = rest.as_ref().unwrap_or(keys).intersection(&self.keys);
         let at = before.plus(1);
         let deleted = |rest| match keys {
@@ -252,10 +259,10 @@ impl Watcher {
                 };
                 !is_deleted
                     || already_deleted.contains(&key)
-                    || self.add_key_change(now, before, reader, items)
+                    || self.try_add_key_change(now, before, reader, items)
             };
             if !is_delivered {
-                self.cursor.next_key = Some(key);
+                self.cursor.next_deleted_key = Some(key);
                 return false;
             }
         }
@@ -280,25 +287,25 @@ impl Watcher {
         if is_reached {
             self.next_revision = revision;
             self.cursor = RevisionCursor::default();
-            self.scan_index = Some(at);
+            self.next_scan_index = Some(at);
         }
         is_reached
     }
 
     /// Returns whether the watcher has not been notified yet that it is up to date at the revision `newest`.
     pub(super) fn needs_progress_notification(&self, newest: Revision) -> bool {
-        self.reported_revision < newest
+        self.last_notified_revision < newest
     }
 
     /// Returns a lower bound on the Raft index of the watcher's next undelivered change. Returns `None` if there is no
     /// such change, or if the watcher is still receiving a snapshot.
     pub(super) fn next_entry_index(&self, applied: AppliedView<'_>) -> Option<Index> {
         let has_change = self.snapshot.is_none() && self.next_revision <= applied.machine().kv().revision();
-        has_change.then(|| self.next_location(applied).index())
+        has_change.then(|| self.next_change_location(applied).entry_index())
     }
 
-    fn next_location(&self, applied: AppliedView<'_>) -> ChangeLocation {
-        applied.locate_change(self.next_revision, self.scan_index.unwrap_or(0))
+    fn next_change_location(&self, applied: AppliedView<'_>) -> ChangeLocation {
+        applied.locate_change(self.next_revision, self.next_scan_index.unwrap_or(0))
     }
 
     /// Returns the next changes, of about `bytes_max` bytes. `round` is the current progress notification round of
@@ -315,9 +322,10 @@ impl Watcher {
         round: u64,
         cached: &mut Option<CachedDelivery>,
     ) -> Result<ReadResult, HaltReason> {
-        let is_trimmed = |snapshot: &PendingWatchSnapshot| applied.may_be_trimmed(snapshot.applied_index);
+        let is_trimmed =
+            |snapshot: &PendingWatchSnapshot| applied.may_lack_entries_for_state(snapshot.applied_index);
         let first = if self.replay_from_log {
-            applied.first_logged_revision()
+            applied.first_revision_in_log()
         } else {
             applied.first_watchable_revision()
         };
@@ -331,27 +339,27 @@ impl Watcher {
         }
 
         let newest = applied.machine().kv().revision();
-        cached.take_if(|cached| self.snapshot.is_some() || !cached.applies_to(self, newest));
+        cached.take_if(|cached| self.snapshot.is_some() || !cached.is_reusable_by(self, newest));
         let before = self.clone();
         let values = applied.value_reader(wait);
         let changes = match (self.snapshot.take(), &*cached) {
             (Some(snapshot), _) => next_snapshot_page(snapshot, self, &values, bytes_max),
             (None, Some(cached)) => {
-                (self.next_revision, self.cursor, self.scan_index) = cached.end_position.clone();
+                (self.next_revision, self.cursor, self.next_scan_index) = cached.end_position.clone();
                 Some(cached.changes.clone())
             }
             (None, None) => self.changes_from_log(applied, &values, bytes_max, wait, round)?,
         };
 
-        let fetches = values.into_fetches()?;
+        let fetches = values.into_prefetch_tasks()?;
         if !fetches.is_empty() {
             *self = before;
             return Ok(ReadResult::NeedsDiskRead(fetches));
         }
         let Some(changes) = changes else { return Ok(ReadResult::Pending) };
 
-        self.progress_round = round;
-        self.reported_revision = changes.until.unwrap_or(self.reported_revision);
+        self.progress_notify_round = round;
+        self.last_notified_revision = changes.until.unwrap_or(self.last_notified_revision);
         if cached.is_none()
             && !changes.starts_snapshot
             && self.snapshot.is_none()
@@ -360,7 +368,7 @@ impl Watcher {
             let from = (before.next_revision, before.cursor);
             let keys = self.keys.clone();
             let previous = self.wants_previous_values;
-            let to = (self.next_revision, self.cursor.clone(), self.scan_index);
+            let to = (self.next_revision, self.cursor.clone(), self.next_scan_index);
             *cached = Some(CachedDelivery {
                 latest_revision: newest,
                 keys,
@@ -395,11 +403,11 @@ impl Watcher {
         let mut reader = KvReader::for_page(kv, kv.revision(), values).with_response_limit(bytes_max);
         let mut scanned_bytes = 0;
         'log: while self.next_revision <= kv.revision() && scanned_bytes < SCAN_BYTES_MAX {
-            let location = self.next_location(applied);
-            if location.index() > last {
+            let location = self.next_change_location(applied);
+            if location.entry_index() > last {
                 break;
             }
-            let Some((bytes, effects)) = applied.effects_at(location.index(), wait)? else {
+            let Some((bytes, effects)) = applied.effects_at(location.entry_index(), wait)? else {
                 // The delivery ends here, and the scheduler loads this entry before the next one.
                 scanned_bytes = SCAN_BYTES_MAX;
                 break;
@@ -408,14 +416,16 @@ impl Watcher {
             scanned_bytes += bytes;
             for effect in effects {
                 let effect = effect?;
-                for change in location.changes(&effect) {
+                for change in location.key_changes_in(&effect) {
                     let revision = change.prev_revision.plus(1);
                     if revision < self.next_revision {
                         continue;
                     }
                     self.needs_snapshot = revision < kv.oldest_revision()
                         && change.key_writes.iter().any(|written| self.is_overlapping_range_delete(written));
-                    if self.needs_snapshot || !self.add_change(kv, &change, &mut reader, &mut changes.items) {
+                    if self.needs_snapshot
+                        || !self.try_add_change(kv, &change, &mut reader, &mut changes.items)
+                    {
                         break 'log;
                     }
                     self.next_revision = revision.plus(1);
@@ -424,7 +434,7 @@ impl Watcher {
             }
 
             if let ChangeLocation::Original(index) = location {
-                self.scan_index = Some(index + 1);
+                self.next_scan_index = Some(index + 1);
             }
         }
 
@@ -432,7 +442,7 @@ impl Watcher {
         // A watcher that has received only part of a revision has no consistent state to report.
         changes.until = (self.cursor == RevisionCursor::default()).then_some(until);
         let is_scan_limit_reached = scanned_bytes >= SCAN_BYTES_MAX || reader.is_budget_exhausted();
-        let is_due = round > self.progress_round && until > self.reported_revision
+        let is_due = round > self.progress_notify_round && until > self.last_notified_revision
             || is_scan_limit_reached
             || self.needs_snapshot;
         Ok((!changes.items.is_empty() || is_due).then_some(changes))

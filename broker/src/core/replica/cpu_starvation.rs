@@ -42,7 +42,7 @@ pub(super) struct CpuStarvation {
     /// The mean delay in the last complete window, in microseconds.
     mean_delay_us: u64,
     /// The longest scheduling delay that each peer has reported in each recent window, newest first, in microseconds.
-    peer_delays_us: BTreeMap<BrokerId, [u64; STARVED_WINDOWS_MIN as usize + 1]>,
+    peer_scheduling_delays_us: BTreeMap<BrokerId, [u64; STARVED_WINDOWS_MIN as usize + 1]>,
     last_leadership_transfer: Option<(Term, MonotonicTime)>,
 }
 
@@ -64,7 +64,7 @@ impl CpuStarvation {
             std::mem::take(&mut self.total_delay_us) / std::mem::take(&mut self.delay_count).max(1);
         self.window_start = now;
 
-        for delays_us in self.peer_delays_us.values_mut() {
+        for delays_us in self.peer_scheduling_delays_us.values_mut() {
             delays_us.rotate_right(1);
             delays_us[0] = 0;
         }
@@ -72,13 +72,13 @@ impl CpuStarvation {
 
     /// Records the scheduling delay that a peer reports for itself, in microseconds.
     pub(super) fn record_peer_delay(&mut self, peer: BrokerId, delay_us: u64) {
-        let [longest_us, ..] = self.peer_delays_us.entry(peer).or_default();
+        let [longest_us, ..] = self.peer_scheduling_delays_us.entry(peer).or_default();
         *longest_us = delay_us.max(*longest_us);
     }
 
     fn is_peer_much_less_delayed(&self, peer: BrokerId) -> bool {
         let is_short = |delay_us: &u64| *delay_us <= self.mean_delay_us / SUCCESSOR_DELAY_DIVISOR;
-        self.peer_delays_us.get(&peer).is_some_and(|delays_us| delays_us.iter().all(is_short))
+        self.peer_scheduling_delays_us.get(&peer).is_some_and(|delays_us| delays_us.iter().all(is_short))
     }
 
     fn may_transfer_leadership(&self, now: MonotonicTime, term: Term) -> bool {
@@ -96,7 +96,11 @@ impl Replica {
     }
 
     /// Transfers leadership if this broker is starved of CPU, and an otherwise healthy voter is not.
-    pub(in crate::core) fn check_cpu_starvation(&mut self, now: MonotonicTime, members: &ClusterMembership) {
+    pub(in crate::core) fn hand_off_if_cpu_starved(
+        &mut self,
+        now: MonotonicTime,
+        members: &ClusterMembership,
+    ) {
         if self.starvation_delay_ms().is_none()
             || !self.is_leader()
             || self.is_changing_members()
@@ -110,7 +114,7 @@ impl Replica {
                 && self.replication_lag(now, *peer).is_some()
                 && self.node.match_index(peer.0) >= self.commit_index()
                 && self.peer_disks.has_space(*peer)
-                && !self.peers_stalled_at.contains_key(peer)
+                && !self.peer_disk_stall_times.contains_key(peer)
         });
         if let Some(successor) = successor {
             self.starvation.last_leadership_transfer = Some((self.term(), now));

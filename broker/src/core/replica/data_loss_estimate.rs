@@ -11,9 +11,9 @@ use crate::core::CoreStartupState;
 /// The offsets and revisions that were lost with a gap in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DataLossEstimate {
-    offsets: LostRange,
+    lost_offsets: LostRange,
     /// The key revisions that were lost.
-    revisions: LostRange,
+    lost_revisions: LostRange,
 }
 
 /// The offsets or revisions from `first` up to, but not including, `end`. `end` is `None` if it is unknown.
@@ -33,11 +33,12 @@ impl DataLossEstimate {
         neighbours: impl Iterator<Item = &'a Entry>,
     ) -> Self {
         let mut loss = Self::default();
-        for (lost, marks) in
-            [(&mut loss.offsets, &start.indexes.offsets), (&mut loss.revisions, &start.indexes.revisions)]
-        {
+        for (lost, marks) in [
+            (&mut loss.lost_offsets, &start.indexes.offset_index),
+            (&mut loss.lost_revisions, &start.indexes.revision_index),
+        ] {
             lost.first = marks.mark_at_or_before(first).map_or(0, |(number, _)| number);
-            lost.end = marks.first_number_from(last + 1);
+            lost.end = marks.next_marked_number(last + 1);
         }
 
         for entry in neighbours {
@@ -45,13 +46,13 @@ impl DataLossEstimate {
             for effect in effects.flatten() {
                 let (lost, numbers) = match &effect {
                     EntryEffect::Append(done) => {
-                        let offset = done.assignment.offset.0;
-                        (&mut loss.offsets, offset..offset + u64::from(done.op.batch.record_count()))
+                        let offset = done.leader_assignment.offset.0;
+                        (&mut loss.lost_offsets, offset..offset + u64::from(done.op.batch.record_count()))
                     }
                     // The transaction was evaluated at revision `at`, and created the next revision if it changed
                     // anything.
                     EntryEffect::Commit(done) => {
-                        (&mut loss.revisions, done.op.base_revision.0 + 1..done.op.base_revision.0 + 1)
+                        (&mut loss.lost_revisions, done.op.base_revision.0 + 1..done.op.base_revision.0 + 1)
                     }
                     _ => continue,
                 };
@@ -70,7 +71,7 @@ impl fmt::Display for DataLossEstimate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut is_first = true;
         for (lost, what, number) in
-            [(self.offsets, "records", "offset"), (self.revisions, "changes of keys", "revision")]
+            [(self.lost_offsets, "records", "offset"), (self.lost_revisions, "changes of keys", "revision")]
         {
             let LostRange { first, end } = lost;
             let and = if is_first { "" } else { ", and " };

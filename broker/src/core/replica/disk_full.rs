@@ -68,23 +68,27 @@ impl Replica {
     }
 
     /// Ends the wait for the next attempt to preallocate a segment, because the disk has more space now.
-    pub(in crate::core) fn retry_preallocation(&mut self) {
+    pub(in crate::core) fn reset_preallocation_backoff(&mut self) {
         self.next_preallocation_at = MonotonicTime(0);
     }
 
     /// Returns how many bytes of the log to keep in the page cache. A leader and a follower with readers have no
     /// limit, because slow followers and readers need old entries.
     pub(super) fn page_cache_limit_bytes(&self) -> Option<u64> {
-        (!self.is_leader() && !self.has_readers()).then_some(FOLLOWER_PAGE_CACHE_BYTES)
+        (!self.is_leader() && !self.has_recent_subscribers()).then_some(FOLLOWER_PAGE_CACHE_BYTES)
     }
 
     /// Handles the result of a segment preallocation.
-    pub(in crate::core) fn handle_preallocated(&mut self, now: MonotonicTime, prepared: PreallocateResult) {
+    pub(in crate::core) fn handle_segment_preallocated(
+        &mut self,
+        now: MonotonicTime,
+        prepared: PreallocateResult,
+    ) {
         if matches!(prepared, PreallocateResult::Exhausted { .. }) {
             self.next_preallocation_at = now + PREALLOCATE_RETRY_US;
         }
         self.log_mut().handle_preallocated(prepared);
-        self.has_had_segment_reserve |= self.log().has_all_spares();
+        self.has_had_segment_reserve |= self.log().has_all_spare_segments();
         self.update_disk_full(now);
     }
 
@@ -108,27 +112,31 @@ impl Replica {
 
     /// Adds this broker's shortage to a response to the leader.
     pub(super) fn attach_log_shortage(&self, message: &mut Message) {
-        if carries_shortage(message) {
+        if carries_log_shortage(message) {
             message.reject_hint = self.local_log_shortage().map_or(0, LogShortage::encode);
         }
     }
 
     /// Records the shortage in a follower's response, and removes it from the message.
     pub(super) fn record_peer_shortage(&mut self, peer: BrokerId, message: &mut Message) {
-        if carries_shortage(message) {
+        if carries_log_shortage(message) {
             self.peer_disks.record(peer, LogShortage::decode(std::mem::take(&mut message.reject_hint)));
         }
     }
 
     /// Determines whether a quorum has space. Transfers leadership to a broker with space if this broker's disk has
     /// been full for an election timeout. The wait lets the peers report whether the same entry has filled their disks.
-    pub(in crate::core) fn check_disk_space(&mut self, now: MonotonicTime, members: &ClusterMembership) {
+    pub(in crate::core) fn check_quorum_disk_space(
+        &mut self,
+        now: MonotonicTime,
+        members: &ClusterMembership,
+    ) {
         if !self.is_leader() {
             self.peer_disks.clear();
         }
 
         let is_reachable = |id| self.replication_lag(now, id).is_some();
-        let shortage = self.peer_disks.quorum_shortage(members.voters(), is_reachable);
+        let shortage = self.peer_disks.quorum_disk_shortage(members.voters(), is_reachable);
         if self.disk_full_since.is_some_and(|since| now.micros_since(since) >= self.election_timeout_us()) {
             // A follower with a match index has reported its space to this leader.
             let peers = members.voters().filter(|id| *id != self.id && self.match_index(*id) > 0);
@@ -137,10 +145,10 @@ impl Replica {
             self.node.transfer_leadership_to_any(&with_space);
         }
 
-        if self.quorum_shortage.is_some() && shortage.is_none() {
+        if self.quorum_disk_shortage.is_some() && shortage.is_none() {
             self.defer_session_expiry(now + EXPIRY_GRACE_US);
         }
-        self.quorum_shortage = shortage;
+        self.quorum_disk_shortage = shortage;
     }
 
     /// Returns the resource whose exhaustion prevents the log from growing, if any.
@@ -150,22 +158,23 @@ impl Replica {
 
     fn local_log_shortage(&self) -> Option<LogShortage> {
         let resource = self.exhausted_resource()?;
-        Some(LogShortage { resource, preallocated_bytes: self.log().preallocated_bytes() })
+        Some(LogShortage { resource, preallocated_bytes: self.log().free_preallocated_bytes() })
     }
 
     /// Returns the resource that this broker lacks, or a follower without which it cannot commit as the leader.
-    pub(in crate::core) fn limiting_resource(&self) -> Option<SegmentResourceKind> {
-        self.exhausted_resource().or(self.quorum_shortage.map(|shortage| shortage.resource))
+    pub(in crate::core) fn local_or_quorum_shortage(&self) -> Option<SegmentResourceKind> {
+        self.exhausted_resource().or(self.quorum_disk_shortage.map(|shortage| shortage.resource))
     }
 
     /// Returns whether this broker and a quorum have an unused segment.
     pub(in crate::core) fn has_spare_segment(&self) -> bool {
         let segment_bytes = self.log().settings().segment_bytes;
-        self.log().has_spare() && self.quorum_shortage.is_none_or(|it| it.preallocated_bytes >= segment_bytes)
+        self.log().has_spare_segment()
+            && self.quorum_disk_shortage.is_none_or(|it| it.preallocated_bytes >= segment_bytes)
     }
 
     /// Returns whether entries wait in memory, because the log is full and its reserve is used up.
-    pub(super) fn is_reserve_exhausted(&self) -> bool {
+    pub(super) fn is_segment_reserve_exhausted(&self) -> bool {
         self.is_disk_stalled()
             && self.log().exhausted_resource().is_some()
             && self.usable_reserve_bytes() == 0
@@ -174,13 +183,13 @@ impl Replica {
     /// Returns the rejection for client writes while the log cannot create more segments.
     pub(in crate::core) fn disk_full_rejection(&self) -> Option<Rejection> {
         let segment_bytes = self.log().settings().segment_bytes;
-        self.limiting_resource()
+        self.local_or_quorum_shortage()
             .map(|exhausted| Rejection::ResourceExhausted { resource: exhausted, segment_bytes })
     }
 
     /// Returns the rejection for a request that would write while the disk is stalled (`disk_stall.rs`) or full. The
     /// rejection is definite for this attempt. It needs no ReadIndex, because it reveals nothing about the log.
-    pub(in crate::core) fn write_rejection(
+    pub(in crate::core) fn disk_fault_rejection(
         &self,
         operation: &Operation,
         evaluation: &EvaluationResult,
@@ -196,7 +205,7 @@ impl Replica {
         let is_essential = matches!(
             operation,
             Operation::KeepAlive(_) | Operation::Revoke(_) | Operation::Retire(_)
-        ) || matches!(evaluation, EvaluationResult::Commit(effects, _) if effects.iter().all(is_deletion));
+        ) || matches!(evaluation, EvaluationResult::Commit(effects, _) if effects.iter().all(is_delete_only));
 
         let frees_space = matches!(
             operation,
@@ -221,8 +230,9 @@ impl Replica {
     }
 
     /// Returns whether the disk works and has space for the entries that free space.
-    pub(in crate::core) fn can_free_space(&self) -> bool {
-        !self.is_disk_stalled() && (self.limiting_resource().is_none() || self.usable_reserve_bytes() > 0)
+    pub(in crate::core) fn can_write_reclaim_entries(&self) -> bool {
+        !self.is_disk_stalled()
+            && (self.local_or_quorum_shortage().is_none() || self.usable_reserve_bytes() > 0)
     }
 
     /// Returns how many bytes one relocation may write on a full disk. It is at most half a segment, because the
@@ -233,30 +243,30 @@ impl Replica {
 
     /// Returns the preallocated bytes, without a sixteenth of a segment for elections and no-op entries.
     fn usable_reserve_bytes(&self) -> u64 {
-        let of_quorum = self.quorum_shortage.map_or(u64::MAX, |shortage| shortage.preallocated_bytes);
+        let of_quorum = self.quorum_disk_shortage.map_or(u64::MAX, |shortage| shortage.preallocated_bytes);
         self.log()
-            .preallocated_bytes()
+            .free_preallocated_bytes()
             .min(of_quorum)
             .saturating_sub(self.log().settings().segment_bytes / 16)
     }
 
     /// Returns whether the disk works and has space for essential writes, even if the leader rejects client writes.
     pub(in crate::core) fn can_write_essential_entries(&self) -> bool {
-        !self.is_disk_stalled() && (self.limiting_resource().is_none() || self.has_spare_segment())
+        !self.is_disk_stalled() && (self.local_or_quorum_shortage().is_none() || self.has_spare_segment())
     }
 }
 
 /// Returns whether `reject_hint` holds the sender's shortage. Raft does not use that field in these messages.
-fn carries_shortage(message: &Message) -> bool {
+fn carries_log_shortage(message: &Message) -> bool {
     is_heartbeat_response(message)
         || message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject
 }
 
 /// Returns whether a transaction only deletes keys, or removes a fence. The latter has to write one key.
-fn is_deletion(effect: &EntryEffect) -> bool {
+fn is_delete_only(effect: &EntryEffect) -> bool {
     let EntryEffect::Commit(commit) = effect else { return false };
     let puts = commit.op.key_writes.iter().filter(|write| matches!(write, KeyWrite::Put { .. })).count();
-    match commit.op.fences[..] {
+    match commit.op.fence_changes[..] {
         [] => puts == 0,
         [(_, None)] => puts <= 1,
         _ => false,

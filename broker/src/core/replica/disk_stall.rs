@@ -70,25 +70,25 @@ impl Replica {
     /// Caps the grace period in which a new leader expires no sessions. The cap is the log time since the last entry,
     /// but at least one election timeout: no keep-alive can have been blocked for longer, even if this broker's own
     /// disk was stalled under the previous leader.
-    pub(in crate::core) fn cap_session_grace(&mut self, now: MonotonicTime, state: &StateMachine) {
+    pub(in crate::core) fn cap_session_expiry_grace(&mut self, now: MonotonicTime, state: &StateMachine) {
         let quiet_ms = self.clock.now_ms(now).saturating_sub(state.log_time_ms());
         let longest_us = self.election_timeout_us().max(quiet_ms.saturating_mul(1000));
-        self.expiry_grace_end = self.expiry_grace_end.min(now + longest_us);
+        self.session_expiry_grace_end = self.session_expiry_grace_end.min(now + longest_us);
     }
 
     /// Prevents sessions from expiring before `until`, because clients could not renew them.
     pub(in crate::core) fn defer_session_expiry(&mut self, until: MonotonicTime) {
-        self.expiry_grace_end = self.expiry_grace_end.max(until);
+        self.session_expiry_grace_end = self.session_expiry_grace_end.max(until);
     }
 
     /// Returns whether sessions without keep-alives may expire now. They may not while this broker rejects keep-alives,
     /// or during the grace period afterwards.
     pub(in crate::core) fn may_expire_sessions(&self, now: MonotonicTime) -> bool {
-        self.can_write_essential_entries() && now >= self.expiry_grace_end
+        self.can_write_essential_entries() && now >= self.session_expiry_grace_end
     }
 
     /// Takes the action that is due for a slow fsync: none, a leadership transfer, or stepping down.
-    pub(in crate::core) fn check_disk_stall(&mut self, now: MonotonicTime, members: &ClusterMembership) {
+    pub(in crate::core) fn handle_slow_fsync(&mut self, now: MonotonicTime, members: &ClusterMembership) {
         let election_us = self.election_timeout_us();
         let is_replaceable = self.has_quorum_without_self(now, members);
         let Some(syncing) = &mut self.pending_sync else { return };
@@ -104,7 +104,7 @@ impl Replica {
     /// Transfers leadership to a follower whose durable index exceeds `threshold`, preferring followers with a working
     /// disk.
     pub(in crate::core) fn transfer_leadership_above_index(&mut self, now: MonotonicTime, threshold: Index) {
-        let stalled: Vec<u64> = self.stalled_peers(now).map(|peer| peer.0).collect();
+        let stalled: Vec<u64> = self.peers_with_stalled_disk(now).map(|peer| peer.0).collect();
         self.node.transfer_leadership_above_index(threshold, |peer| !stalled.contains(&peer));
     }
 
@@ -120,14 +120,14 @@ impl Replica {
 
     /// Returns the latency of the fastest recent fsync in microseconds, if it is slow enough to extend the election
     /// timeout.
-    pub(in crate::core) fn slow_sync_us(&self) -> Option<u64> {
-        self.election_timeout.slow_sync_us()
+    pub(in crate::core) fn slow_fsync_latency_us(&self) -> Option<u64> {
+        self.election_timeout.slow_fsync_latency_us()
     }
 
     /// Returns the peers that have recently reported a stalled disk.
-    fn stalled_peers(&self, now: MonotonicTime) -> impl Iterator<Item = BrokerId> {
+    fn peers_with_stalled_disk(&self, now: MonotonicTime) -> impl Iterator<Item = BrokerId> {
         let is_recent = move |at: MonotonicTime| now.micros_since(at) < self.election_timeout_us();
-        let stalled = self.peers_stalled_at.iter().filter(move |(_, at)| is_recent(**at));
+        let stalled = self.peer_disk_stall_times.iter().filter(move |(_, at)| is_recent(**at));
         stalled.map(|(peer, _)| *peer)
     }
 
@@ -135,7 +135,8 @@ impl Replica {
         // This runs in every event-loop iteration, so it must not allocate.
         let voters = || members.voters();
         let cannot_commit = |peer: &BrokerId| {
-            self.node.is_catching_up(peer.0) || self.stalled_peers(now).any(|stalled| stalled == *peer)
+            self.node.is_peer_catching_up(peer.0)
+                || self.peers_with_stalled_disk(now).any(|stalled| stalled == *peer)
         };
         has_quorum_without_leader(voters().count(), voters().filter(cannot_commit).count())
     }
@@ -153,9 +154,9 @@ impl Replica {
     /// Records whether a peer reports that its disk is stalled.
     pub(super) fn record_peer_disk_stall(&mut self, now: MonotonicTime, peer: BrokerId, is_stalled: bool) {
         if is_stalled {
-            self.peers_stalled_at.insert(peer, now);
+            self.peer_disk_stall_times.insert(peer, now);
         } else {
-            self.peers_stalled_at.remove(&peer);
+            self.peer_disk_stall_times.remove(&peer);
         };
     }
 

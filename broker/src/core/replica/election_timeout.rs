@@ -58,14 +58,14 @@ pub(super) struct ElectionTimeout {
     /// The configured election timeout, in microseconds.
     configured_us: u64,
     /// The round-trip time to a quorum, in microseconds.
-    round_trip_us: u64,
+    quorum_rtt_us: u64,
     /// Latencies of the most recent fsyncs, in microseconds.
-    sync_latencies_us: VecDeque<u64>,
-    /// The two longest scheduling delays since `window_start`, longest first, in microseconds.
-    longest_delays_us: [u64; 2],
-    window_start: MonotonicTime,
+    recent_fsync_latencies_us: VecDeque<u64>,
+    /// The two longest scheduling delays since `delay_window_start`, longest first, in microseconds.
+    longest_scheduling_delays_us: [u64; 2],
+    delay_window_start: MonotonicTime,
     /// The scheduling delay that the leader reports for itself, in microseconds.
-    leader_delay_us: u64,
+    leader_scheduling_delay_us: u64,
     /// The last term in which a vote came too late.
     last_late_vote_term: Term,
     /// The factor by which late votes have increased the election timeout.
@@ -78,11 +78,11 @@ impl ElectionTimeout {
     pub(super) fn new(election_us: u64, now: MonotonicTime) -> Self {
         Self {
             configured_us: election_us,
-            round_trip_us: 0,
-            sync_latencies_us: VecDeque::new(),
-            longest_delays_us: [0; 2],
-            window_start: now,
-            leader_delay_us: 0,
+            quorum_rtt_us: 0,
+            recent_fsync_latencies_us: VecDeque::new(),
+            longest_scheduling_delays_us: [0; 2],
+            delay_window_start: now,
+            leader_scheduling_delay_us: 0,
             last_late_vote_term: 0,
             late_vote_multiplier: 1,
             decaying_multiplier: (1, now),
@@ -90,40 +90,40 @@ impl ElectionTimeout {
     }
 
     /// Sets the round-trip time to a quorum, in microseconds.
-    pub(super) fn set_round_trip(&mut self, micros: u64) {
-        self.round_trip_us = micros;
+    pub(super) fn set_quorum_rtt(&mut self, micros: u64) {
+        self.quorum_rtt_us = micros;
     }
 
     /// Records the latency of an fsync, in microseconds.
-    pub(super) fn record_sync_latency(&mut self, micros: u64) {
-        if self.sync_latencies_us.len() == SYNC_SAMPLES_MAX {
-            self.sync_latencies_us.pop_front();
+    pub(super) fn record_fsync_latency(&mut self, micros: u64) {
+        if self.recent_fsync_latencies_us.len() == SYNC_SAMPLES_MAX {
+            self.recent_fsync_latencies_us.pop_front();
         }
-        self.sync_latencies_us.push_back(micros);
+        self.recent_fsync_latencies_us.push_back(micros);
     }
 
     /// Records a tick that fired `late_us` microseconds late.
     pub(super) fn record_tick_delay(&mut self, now: MonotonicTime, late_us: u64) {
-        if now.micros_since(self.window_start) >= DELAY_WINDOW_US {
-            self.longest_delays_us = [0; 2];
-            self.window_start = now;
+        if now.micros_since(self.delay_window_start) >= DELAY_WINDOW_US {
+            self.longest_scheduling_delays_us = [0; 2];
+            self.delay_window_start = now;
         }
-        let [longest, second] = self.longest_delays_us;
+        let [longest, second] = self.longest_scheduling_delays_us;
         if late_us <= DELAY_US_MAX {
-            self.longest_delays_us = [longest.max(late_us), second.max(late_us.min(longest))];
+            self.longest_scheduling_delays_us = [longest.max(late_us), second.max(late_us.min(longest))];
         }
         self.decay_multiplier(now);
     }
 
     /// Records the scheduling delay that the leader reports for itself, in microseconds.
-    pub(super) fn record_leader_delay(&mut self, micros: u64) {
-        self.leader_delay_us = micros.min(DELAY_US_MAX);
+    pub(super) fn record_leader_scheduling_delay(&mut self, micros: u64) {
+        self.leader_scheduling_delay_us = micros.min(DELAY_US_MAX);
     }
 
     /// Returns this broker's recurring scheduling delay in microseconds, caused by waiting for a CPU or by long
     /// event-loop iterations.
     pub(super) fn scheduling_delay_us(&self) -> u64 {
-        self.longest_delays_us[1]
+        self.longest_scheduling_delays_us[1]
     }
 
     fn decay_multiplier(&mut self, now: MonotonicTime) {
@@ -145,21 +145,21 @@ impl ElectionTimeout {
     }
 
     /// Resets the multiplier for late votes, because a leader was elected.
-    pub(super) fn record_leader_elected(&mut self) {
+    pub(super) fn reset_late_vote_multiplier(&mut self) {
         self.late_vote_multiplier = 1;
     }
 
     /// Returns the current election timeout as a multiple of the configured one.
     pub(super) fn multiplier(&self) -> u64 {
-        let by_network = (ROUND_TRIPS_PER_ELECTION * self.round_trip_us).div_ceil(self.configured_us);
+        let by_network = (ROUND_TRIPS_PER_ELECTION * self.quorum_rtt_us).div_ceil(self.configured_us);
         self.required_multiplier().max(self.decaying_multiplier.0).max(by_network.min(MULTIPLIER_MAX))
     }
 
     fn required_multiplier(&self) -> u64 {
-        let delay_us = self.scheduling_delay_us().max(self.leader_delay_us);
+        let delay_us = self.scheduling_delay_us().max(self.leader_scheduling_delay_us);
         let by_processor = (DELAYS_PER_ELECTION * delay_us).div_ceil(self.configured_us);
         let multiplier = self
-            .disk_multiplier()
+            .fsync_latency_multiplier()
             .max(by_processor.min(self.soft_multiplier_max()))
             .max(self.late_vote_multiplier);
         multiplier.min(MULTIPLIER_MAX)
@@ -169,22 +169,22 @@ impl ElectionTimeout {
         (SOFT_TIMEOUT_US_MAX / self.configured_us).max(1)
     }
 
-    fn disk_multiplier(&self) -> u64 {
-        SYNCS_PER_ELECTION * self.shortest_sync_us() / self.configured_us
+    fn fsync_latency_multiplier(&self) -> u64 {
+        SYNCS_PER_ELECTION * self.min_recent_fsync_latency_us() / self.configured_us
     }
 
-    fn shortest_sync_us(&self) -> u64 {
-        self.sync_latencies_us
+    fn min_recent_fsync_latency_us(&self) -> u64 {
+        self.recent_fsync_latencies_us
             .iter()
             .copied()
             .min()
-            .filter(|_| self.sync_latencies_us.len() >= SYNC_SAMPLES_MIN)
+            .filter(|_| self.recent_fsync_latencies_us.len() >= SYNC_SAMPLES_MIN)
             .unwrap_or(0)
     }
 
     /// Returns the latency of the fastest recent fsync in microseconds, if it is slow enough to extend the timeout.
-    pub(super) fn slow_sync_us(&self) -> Option<u64> {
-        (self.disk_multiplier() > 1).then(|| self.shortest_sync_us())
+    pub(super) fn slow_fsync_latency_us(&self) -> Option<u64> {
+        (self.fsync_latency_multiplier() > 1).then(|| self.min_recent_fsync_latency_us())
     }
 
     /// Returns the current election timeout (the minimum time without a leader before an election), in microseconds.
@@ -199,7 +199,7 @@ mod tests {
 
     fn timeout_ms_after_syncs(syncs_ms: &[u64]) -> u64 {
         let mut timeout = ElectionTimeout::new(150_000, MonotonicTime(0));
-        syncs_ms.iter().for_each(|ms| timeout.record_sync_latency(ms * 1000));
+        syncs_ms.iter().for_each(|ms| timeout.record_fsync_latency(ms * 1000));
         timeout.current_us() / 1000
     }
 
@@ -214,7 +214,7 @@ mod tests {
     fn timeout_is_at_least_four_round_trips_up_to_the_cap() {
         let mut timeout = ElectionTimeout::new(150_000, MonotonicTime(0));
         let mut timeout_ms = |round_trip_ms: u64| {
-            timeout.set_round_trip(round_trip_ms * 1000);
+            timeout.set_quorum_rtt(round_trip_ms * 1000);
             timeout.record_tick_delay(MonotonicTime(0), 0);
             timeout.current_us() / 1000
         };
@@ -239,7 +239,7 @@ mod tests {
             timeout.multiplier()
         };
         assert_eq!([2, 2, 3, 4, 5, 6, 7].map(&mut after_vote_in), [2, 2, 4, 8, 16, 20, 20]);
-        timeout.record_leader_elected();
+        timeout.reset_late_vote_multiplier();
         assert_eq!(timeout.multiplier(), 1);
     }
 
@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn follower_extends_its_timeout_when_the_leader_reports_delays() {
         let mut timeout = ElectionTimeout::new(150_000, MonotonicTime(0));
-        timeout.record_leader_delay(100_000);
+        timeout.record_leader_scheduling_delay(100_000);
         assert_eq!((timeout.multiplier(), timeout.scheduling_delay_us()), (3, 0));
     }
 

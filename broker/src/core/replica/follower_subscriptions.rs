@@ -28,11 +28,11 @@ const LAG_TIMEOUT_US_MIN: u64 = 500_000;
 #[derive(Debug, Default)]
 pub(super) struct FollowerSubscriptions {
     /// When this broker last had a reader, or a request for a subscription.
-    last_reader_tick: Option<u64>,
+    last_subscriber_tick: Option<u64>,
     /// When the last commit index arrived that was tracked and is applied.
     last_in_sync_tick: Option<u64>,
     /// The commit index that is tracked until it is applied, and when it arrived.
-    unapplied_commit: Option<(Index, u64)>,
+    unapplied_commit_and_tick: Option<(Index, u64)>,
     followers: BTreeMap<BrokerId, FollowerState>,
 }
 
@@ -42,7 +42,7 @@ struct FollowerState {
     last_message_tick: u64,
     /// Whether the follower was announced as unreachable after its last message.
     is_announced_unreachable: bool,
-    has_readers: bool,
+    has_subscribers: bool,
     /// The highest commit index that was sent to the follower.
     sent_commit_index: Index,
 }
@@ -54,7 +54,9 @@ impl FollowerSubscriptions {
     }
 
     pub(super) fn record_applied(&mut self, applied: Index) {
-        if let Some((_, arrived_at)) = self.unapplied_commit.take_if(|(commit, _)| *commit <= applied) {
+        if let Some((_, arrived_at)) =
+            self.unapplied_commit_and_tick.take_if(|(commit, _)| *commit <= applied)
+        {
             self.last_in_sync_tick = Some(arrived_at);
         }
     }
@@ -80,28 +82,29 @@ impl Replica {
     /// Records the commit index in a message from the leader, if it has one.
     pub(super) fn record_leader_commit(&mut self, commit: Option<Index>) {
         let arrived = commit.map(|commit| (commit, self.node.tick_count()));
-        self.subscriptions.unapplied_commit = self.subscriptions.unapplied_commit.or(arrived);
+        self.subscriptions.unapplied_commit_and_tick =
+            self.subscriptions.unapplied_commit_and_tick.or(arrived);
         self.subscriptions.record_applied(self.node.applied_index());
     }
 
     /// Records that this broker has a reader, or is about to have one.
-    pub(in crate::core) fn record_reader_activity(&mut self) {
-        self.subscriptions.last_reader_tick = Some(self.node.tick_count());
+    pub(in crate::core) fn record_subscriber_activity(&mut self) {
+        self.subscriptions.last_subscriber_tick = Some(self.node.tick_count());
     }
 
     /// Returns whether this broker has had a reader within the lag timeout.
-    pub(super) fn has_readers(&self) -> bool {
-        self.subscriptions.last_reader_tick.is_some_and(|at| at >= self.lag_window_start_tick())
+    pub(super) fn has_recent_subscribers(&self) -> bool {
+        self.subscriptions.last_subscriber_tick.is_some_and(|at| at >= self.lag_window_start_tick())
     }
 
     /// Records a message from a peer, if this broker is the leader.
-    pub(super) fn record_follower_message(&mut self, from: BrokerId, has_readers: bool) {
+    pub(super) fn record_follower_message(&mut self, from: BrokerId, has_subscribers: bool) {
         if self.is_leader() {
             let follower = self.subscriptions.followers.entry(from).or_default();
             *follower = FollowerState {
                 last_message_tick: self.node.tick_count(),
                 is_announced_unreachable: false,
-                has_readers,
+                has_subscribers,
                 ..*follower
             };
         }
@@ -121,7 +124,7 @@ impl Replica {
 
     /// Sends a commit notice to each follower that has readers and all entries, once these are committed. While later
     /// entries are in flight, the appends or the notice after them carry the commit index.
-    pub(in crate::core) fn send_commit_notices(&mut self, now: MonotonicTime) {
+    pub(in crate::core) fn broadcast_commit_index(&mut self, now: MonotonicTime) {
         let commit = self.commit_index();
         if !self.is_leader() || commit < self.node.last_index() {
             return;
@@ -129,12 +132,12 @@ impl Replica {
 
         let mut notices = Vec::new();
         for (id, follower) in &mut self.subscriptions.followers {
-            if follower.has_readers
+            if follower.has_subscribers
                 && follower.sent_commit_index < commit
                 && self.node.match_index(id.0) >= commit
             {
                 follower.sent_commit_index = commit;
-                notices.push(self.node.commit_notice(id.0));
+                notices.push(self.node.commit_index_message(id.0));
             }
         }
         notices.into_iter().for_each(|notice| self.enqueue_message(notice, 0, self.clock.now_ms(now)));

@@ -104,7 +104,7 @@ pub struct VoteRecovery {
     /// The peers that this broker has ever been connected to.
     known_peers: BTreeSet<BrokerId>,
     /// The term and last entry of each member that has responded.
-    reports: BTreeMap<BrokerId, (Term, EntryId)>,
+    term_and_last_entry_by_peer: BTreeMap<BrokerId, (Term, EntryId)>,
     /// Whether a responding member has also lost its vote.
     has_peer_lost_vote: bool,
 }
@@ -117,7 +117,7 @@ impl VoteRecovery {
             broker,
             own_report,
             known_peers: BTreeSet::new(),
-            reports: BTreeMap::new(),
+            term_and_last_entry_by_peer: BTreeMap::new(),
             has_peer_lost_vote: false,
         }
     }
@@ -143,7 +143,7 @@ impl VoteRecovery {
     /// Records a member's report.
     pub fn record_report(&mut self, from: BrokerId, report: RaftStateReport) {
         let (index, term, chained_crc) = report.last_entry;
-        self.reports.insert(from, (report.term, EntryId { index, term, chained_crc }));
+        self.term_and_last_entry_by_peer.insert(from, (report.term, EntryId { index, term, chained_crc }));
         self.has_peer_lost_vote |= !report.is_vote_intact;
         if report.applied_index > self.own_report.applied_index {
             self.own_report.applied_index = report.applied_index;
@@ -164,17 +164,19 @@ impl VoteRecovery {
 
     /// Returns the members whose reports are still missing.
     #[must_use]
-    pub fn missing_reports(&self) -> Vec<BrokerId> {
+    pub fn members_yet_to_report(&self) -> Vec<BrokerId> {
         let known_peers =
             self.known_peers.iter().copied().filter(|id| !self.own_report.members.has_left(*id));
         let all: BTreeSet<_> = self.members().map(|member| member.id).chain(known_peers).collect();
-        all.into_iter().filter(|id| *id != self.broker && !self.reports.contains_key(id)).collect()
+        all.into_iter()
+            .filter(|id| *id != self.broker && !self.term_and_last_entry_by_peer.contains_key(id))
+            .collect()
     }
 
     /// Returns the member with the most up-to-date log and its last entry, or `None` if there are no reports yet.
     #[must_use]
     pub fn most_up_to_date_log(&self) -> Option<(BrokerId, EntryId)> {
-        let logs = self.reports.iter().map(|(id, (_, last))| (*id, *last));
+        let logs = self.term_and_last_entry_by_peer.iter().map(|(id, (_, last))| (*id, *last));
         logs.max_by_key(|(_, last)| (last.term, last.index))
     }
 
@@ -188,9 +190,13 @@ impl VoteRecovery {
     /// Returns a safe term and vote to restart with, or `None` until all required members have responded.
     #[must_use]
     pub fn safe_vote(&self) -> Option<Vote> {
-        let is_enough = self.missing_reports().is_empty();
-        inject_bug!(VoteWithoutAskingAll, let is_enough = !self.reports.is_empty());
-        let term = self.reports.values().map(|(term, _)| *term).fold(self.own_report.term, Term::max);
+        let is_enough = self.members_yet_to_report().is_empty();
+        inject_bug!(VoteWithoutAskingAll, let is_enough = !self.term_and_last_entry_by_peer.is_empty());
+        let term = self
+            .term_and_last_entry_by_peer
+            .values()
+            .map(|(term, _)| *term)
+            .fold(self.own_report.term, Term::max);
         let term = if self.has_peer_lost_vote { term + UNRECORDED_TERMS_MAX } else { term };
         is_enough.then_some(Vote { term, voted_for: self.broker.0 })
     }
@@ -261,7 +267,7 @@ mod tests {
         let mut recovery = VoteRecovery::new(BrokerId(1), report(4, 10, &[1, 2, 3]));
         assert_eq!(recovery.safe_vote(), None);
         recovery.record_report(BrokerId(2), report(7, 5, &[1, 2]));
-        assert_eq!(recovery.missing_reports(), [BrokerId(3)], "an older member list is ignored");
+        assert_eq!(recovery.members_yet_to_report(), [BrokerId(3)], "an older member list is ignored");
         assert_eq!(recovery.safe_vote(), None);
         recovery.record_report(BrokerId(3), report(6, 10, &[1, 2, 3]));
         assert_eq!(recovery.safe_vote(), Some(Vote { term: 7, voted_for: 1 }));
@@ -271,7 +277,7 @@ mod tests {
     fn latest_member_list_determines_who_must_report() {
         let mut recovery = VoteRecovery::new(BrokerId(1), report(4, 10, &[1, 2, 3]));
         recovery.record_report(BrokerId(3), report(4, 20, &[1, 3, 4]));
-        assert_eq!(recovery.missing_reports(), [BrokerId(4)]);
+        assert_eq!(recovery.members_yet_to_report(), [BrokerId(4)]);
         recovery.record_report(BrokerId(4), report(3, 20, &[1, 3, 4]));
         assert_eq!(recovery.safe_vote(), Some(Vote { term: 4, voted_for: 1 }));
     }
@@ -281,9 +287,9 @@ mod tests {
         let mut recovery = VoteRecovery::new(BrokerId(1), report(4, 10, &[1, 2, 3]));
         let known_peers = [2, 4, 5];
         recovery = recovery.with_known_peers(known_peers.map(BrokerId));
-        assert_eq!(recovery.missing_reports(), [2, 3, 4, 5].map(BrokerId));
+        assert_eq!(recovery.members_yet_to_report(), [2, 3, 4, 5].map(BrokerId));
         recovery.record_report(BrokerId(5), report(4, 20, &[1, 3, 5]));
-        assert_eq!(recovery.missing_reports(), [BrokerId(3)], "2 and 4 have left");
+        assert_eq!(recovery.members_yet_to_report(), [BrokerId(3)], "2 and 4 have left");
     }
 
     #[test]

@@ -48,7 +48,7 @@ use raft_configuration::{conf_change, conf_state, is_same_conf};
 use raft_node::RaftNode;
 pub(super) use raft_node::RaftOutput;
 use raft_storage::LogStorage;
-pub(super) use raft_storage::{EntryFetchRequest, SCAN_READ_AHEAD_BYTES, from_raft, prefetch_for_scan};
+pub(super) use raft_storage::{EntryFetchRequest, SCAN_READ_AHEAD_BYTES, from_raft_entry, prefetch_for_scan};
 use round_trips::PeerRoundTrips;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BrokerId, BrokerReadiness, ClockStatus, LeaderChanged, RaftRole};
@@ -93,12 +93,12 @@ pub(super) struct Replica {
     last_write_at: Option<MonotonicTime>,
     pending_sync: Option<PendingSync>,
     /// The peers whose last heartbeat response reported a stalled disk, and when it arrived.
-    peers_stalled_at: BTreeMap<BrokerId, MonotonicTime>,
+    peer_disk_stall_times: BTreeMap<BrokerId, MonotonicTime>,
     peer_disks: peer_disks::PeerDisks,
     /// The shortage of a follower without which this leader cannot commit.
-    quorum_shortage: Option<peer_disks::LogShortage>,
+    quorum_disk_shortage: Option<peer_disks::LogShortage>,
     /// The size of this leader's log in bytes, if it is trimmed, and 0 otherwise. Heartbeats carry it.
-    trimmed_log_bytes: u64,
+    log_bytes_if_trimmed: u64,
     /// When this broker's disk became full, if it is full.
     disk_full_since: Option<MonotonicTime>,
     /// The resource that checkpoints would lack if the state grew.
@@ -108,10 +108,10 @@ pub(super) struct Replica {
     /// Whether the log has ever had its full reserve of preallocated segments.
     has_had_segment_reserve: bool,
     /// As the leader, this broker expires no session before this time, because it may have rejected keep-alives.
-    expiry_grace_end: MonotonicTime,
+    session_expiry_grace_end: MonotonicTime,
     /// The first commit index that this broker received from a leader. It is catching up until it has applied that
     /// entry.
-    catch_up_target: Option<Index>,
+    catch_up_commit_index: Option<Index>,
     /// The commit index that was known at startup. The state is stale until that entry is applied.
     commit_at_startup: Index,
     /// The feature level of each peer, from its last message.
@@ -139,7 +139,7 @@ impl Replica {
             let conf = raft::eraftpb::ConfState::default());
 
         let storage = LogStorage::new(log, conf, commit.max(applied));
-        let has_had_segment_reserve = storage.log.has_all_spares();
+        let has_had_segment_reserve = storage.log.has_all_spare_segments();
         let node = RaftNode::new(settings.broker.0, storage, applied, settings.timing, settings.seed);
         Self {
             id: settings.broker,
@@ -161,16 +161,16 @@ impl Replica {
             round_trips: PeerRoundTrips::default(),
             last_write_at: None,
             pending_sync: None,
-            peers_stalled_at: BTreeMap::new(),
+            peer_disk_stall_times: BTreeMap::new(),
             peer_disks: peer_disks::PeerDisks::default(),
-            quorum_shortage: None,
-            trimmed_log_bytes: 0,
+            quorum_disk_shortage: None,
+            log_bytes_if_trimmed: 0,
             disk_full_since: None,
             checkpoint_shortage: None,
             next_preallocation_at: now,
             has_had_segment_reserve,
-            expiry_grace_end: now,
-            catch_up_target: None,
+            session_expiry_grace_end: now,
+            catch_up_commit_index: None,
             peer_feature_levels: BTreeMap::new(),
             last_contact: BTreeMap::new(),
             next_snapshot_notice_at: now,
@@ -190,14 +190,14 @@ impl Replica {
 
         if !self.is_replaying() && !self.node.is_write_backlog_full() {
             if due > 0 && self.is_leader() {
-                self.extend_quorum_check(now);
+                self.mark_recent_peers_alive(now);
             }
             let multiplier = self.election_timeout.multiplier();
             (0..self.ticks_to_apply(due, late_us)).for_each(|_| self.node.tick(multiplier));
         }
 
         if self.node.leader().is_some() && (!self.is_leader() || self.node.can_evaluate_requests()) {
-            self.election_timeout.record_leader_elected();
+            self.election_timeout.reset_late_vote_multiplier();
         }
 
         if due > 0 {
@@ -237,7 +237,7 @@ impl Replica {
     pub(super) fn handle_write_completion(&mut self, now: MonotonicTime, done: WriteCompletion) {
         self.log_mut().handle_synced(done);
         if let Some(syncing) = self.pending_sync {
-            self.election_timeout.record_sync_latency(now.micros_since(syncing.started_at));
+            self.election_timeout.record_fsync_latency(now.micros_since(syncing.started_at));
         }
         self.end_disk_stall(now);
         self.last_write_at = Some(now);
@@ -257,7 +257,7 @@ impl Replica {
     }
 
     /// Records that all brokers were suspended for `micros` microseconds. That time does not count towards their ticks.
-    pub(super) fn handle_suspension(&mut self, micros: u64) {
+    pub(super) fn handle_cluster_pause(&mut self, micros: u64) {
         self.next_tick = self.next_tick + micros;
         self.wake_at = self.wake_at + micros;
         self.clock.advance_without_drift_margin(micros);
@@ -303,7 +303,7 @@ impl Replica {
     }
 
     /// Returns the current leader and its term, if known.
-    pub(super) fn leadership(&self) -> Option<LeaderChanged> {
+    pub(super) fn leader_and_term(&self) -> Option<LeaderChanged> {
         Some(LeaderChanged { term: self.node.term(), leader: self.leader()? })
     }
 
@@ -320,7 +320,7 @@ impl Replica {
     /// Initializes the leader's state after this broker has won an election.
     pub(super) fn on_elected(&mut self, now: MonotonicTime) {
         self.node.adjust_in_flight_limits();
-        self.election_timeout.record_leader_delay(0);
+        self.election_timeout.record_leader_scheduling_delay(0);
         self.subscriptions.forget_followers();
         // Defer session expiry by one election timeout, because clients could not send keep-alives while there was no
         // leader.
@@ -332,8 +332,8 @@ impl Replica {
     /// This is the single definition of *ready*, used by `sequor dev`, test clusters and service managers.
     pub(super) fn readiness(&self) -> BrokerReadiness {
         let has_begun = !self.is_leader() || self.node.can_evaluate_requests();
-        let has_caught_up =
-            self.is_leader() || self.catch_up_target.is_some_and(|goal| self.node.applied_index() >= goal);
+        let has_caught_up = self.is_leader()
+            || self.catch_up_commit_index.is_some_and(|goal| self.node.applied_index() >= goal);
         match (self.exhausted_resource(), self.leader()) {
             (Some(lacking), _) => BrokerReadiness::Full(lacking),
             (None, _) if !self.has_had_segment_reserve => BrokerReadiness::Preparing,
@@ -386,7 +386,7 @@ impl Replica {
     }
 
     /// Returns the agreed wall-clock time, and the offset of this machine's clock from it.
-    pub(super) fn wall_clock(&self) -> ClockStatus {
+    pub(super) fn clock_status(&self) -> ClockStatus {
         self.cluster_clock.status()
     }
 
@@ -414,8 +414,8 @@ impl Replica {
     }
 
     /// Returns whether the leader has capacity to propose another entry of the maximum size.
-    pub(super) fn may_propose(&self) -> bool {
-        self.node.can_propose()
+    pub(super) fn has_proposal_capacity(&self) -> bool {
+        self.node.has_proposal_capacity()
     }
 
     /// Returns whether a pending membership change or leadership transfer prevents another membership change.
@@ -469,8 +469,8 @@ impl Replica {
     }
 
     /// Returns the next request for entries that must be read from disk for Raft, with its disk reads.
-    pub(super) fn take_fetch_request(&mut self) -> Option<(EntryFetchRequest, Vec<PrefetchTask>)> {
-        self.node.storage_mut().take_fetch_request()
+    pub(super) fn take_entry_fetch_request(&mut self) -> Option<(EntryFetchRequest, Vec<PrefetchTask>)> {
+        self.node.storage_mut().take_entry_fetch_request()
     }
 
     /// Lets Raft continue with the entries that were read from disk for it.

@@ -60,7 +60,7 @@ impl PeerDisks {
 
     /// Returns the worst shortage in the reachable quorum with the most space. Returns `None` if that quorum has no
     /// shortage, or if no quorum is reachable.
-    pub(super) fn quorum_shortage(
+    pub(super) fn quorum_disk_shortage(
         &self,
         voters: impl Iterator<Item = BrokerId>,
         is_reachable: impl Fn(BrokerId) -> bool,

@@ -41,7 +41,7 @@ impl Replica {
         from: BrokerId,
         mut message: PeerMessage,
     ) -> Result<(), HaltReason> {
-        self.check_snapshot_frees_space(from, &message.raft)?;
+        self.halt_if_snapshot_frees_space(from, &message.raft)?;
         // Too much unsynced data is in memory. Drop the message; the peer will resend it.
         if self.node.is_write_backlog_full() {
             return Ok(());
@@ -68,7 +68,7 @@ impl Replica {
         let is_stalled = disk_stall::is_heartbeat_response(&message.raft).then_some(message.raft.reject);
         let committed = (kind == MessageType::MsgHeartbeat).then_some(message.raft.index);
         let leader_commit = committed.or((kind == MessageType::MsgAppend).then_some(message.raft.commit));
-        self.record_follower_message(from, message.has_readers);
+        self.record_follower_message(from, message.has_subscribers);
         if self.node.is_late_vote(&message.raft) {
             self.election_timeout.record_late_vote(self.node.term());
         }
@@ -79,10 +79,10 @@ impl Replica {
         if self.node.step(from.0, message.raft)? && term == self.node.term() {
             if self.leader() == Some(from) {
                 self.clock.sync_to_leader(log_time_ms, now);
-                self.election_timeout.record_leader_delay(delay_us);
+                self.election_timeout.record_leader_scheduling_delay(delay_us);
                 self.record_leader_commit(leader_commit);
             }
-            self.catch_up_target = self.catch_up_target.or(committed);
+            self.catch_up_commit_index = self.catch_up_commit_index.or(committed);
             if let Some(is_stalled) = is_stalled {
                 self.record_peer_disk_stall(now, from, is_stalled);
             }
@@ -110,7 +110,7 @@ impl Replica {
 
     /// Keeps a leader from stepping down because of a short silence. If the round trip suddenly grows, the responses
     /// pause for longer than the heartbeats. If the followers have really lost this leader, they elect another anyway.
-    pub(super) fn extend_quorum_check(&mut self, now: MonotonicTime) {
+    pub(super) fn mark_recent_peers_alive(&mut self, now: MonotonicTime) {
         let configured_us = u64::from(self.timing.election_ticks) * self.tick_us;
         let grace_us = (QUORUM_GRACE_ELECTION_TIMEOUTS * configured_us).min(QUORUM_GRACE_US_MAX);
         for (peer, _) in self.last_contact.iter().filter(|(_, at)| now.micros_since(**at) < grace_us) {
@@ -127,12 +127,12 @@ impl Replica {
         voters: impl Iterator<Item = BrokerId>,
     ) {
         self.round_trips.record(now, peer, micros);
-        self.election_timeout.set_round_trip(self.round_trips.to_quorum_us(voters));
+        self.election_timeout.set_quorum_rtt(self.round_trips.quorum_rtt_us(voters));
     }
 
     /// Returns the round-trip time to a peer in microseconds, or 0 if it is unknown.
     pub(in crate::core) fn round_trip_us(&self, peer: BrokerId) -> u64 {
-        self.round_trips.to_peer_us(peer).unwrap_or(0)
+        self.round_trips.peer_rtt_us(peer).unwrap_or(0)
     }
 
     /// Returns the number of entries by which a member lags, or `None` if it has sent no message recently.
@@ -182,10 +182,10 @@ impl Replica {
         let log_time_ms = self.clock.now_ms(now);
         for mut raft in messages {
             self.node.annotate_heartbeat(&mut raft);
-            self.node.annotate_vote_response(&mut raft);
+            self.node.add_last_term_to_vote_response(&mut raft);
             self.attach_disk_stall_flag(now, &mut raft);
             self.attach_log_shortage(&mut raft);
-            self.attach_log_size(&mut raft);
+            self.add_log_size_to_heartbeat(&mut raft);
             self.record_sent_commit(&raft);
             if let Some(chain) = self.prev_log_checksum(&raft)? {
                 self.enqueue_message(raft, chain, log_time_ms);
@@ -199,7 +199,7 @@ impl Replica {
         let held_up_ms =
             u16::try_from(self.election_timeout.scheduling_delay_us() / 1000).unwrap_or(u16::MAX);
         let feature_level = self.feature_level;
-        let wall_ms = self.cluster_clock.outgoing_wall_ms(self.is_leader());
+        let wall_ms = self.cluster_clock.wall_ms_for_peers(self.is_leader());
         let message = PeerMessage {
             raft,
             prev_log_checksum,
@@ -207,7 +207,7 @@ impl Replica {
             wall_ms,
             feature_level,
             scheduling_delay_ms: held_up_ms,
-            has_readers: self.has_readers(),
+            has_subscribers: self.has_recent_subscribers(),
         };
         self.outbox.push_back((BrokerId(message.raft.to), message));
     }

@@ -128,7 +128,7 @@ pub struct PeerMessage {
     /// iterations.
     pub scheduling_delay_ms: u16,
     /// Whether the sender serves subscriptions or watches, and must therefore learn of each commit promptly.
-    pub has_readers: bool,
+    pub has_subscribers: bool,
 }
 
 /// An error from decoding a peer's message.
@@ -175,7 +175,7 @@ impl PeerMessage {
         out.put_u16_le(wire_code_of(raft.get_msg_type()));
 
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        out.put_u16_le(flag(raft.reject, FLAG_REJECT) | flag(self.has_readers, FLAG_HAS_READERS));
+        out.put_u16_le(flag(raft.reject, FLAG_REJECT) | flag(self.has_subscribers, FLAG_HAS_READERS));
         out.put_u16_le(self.feature_level);
         out.put_u16_le(self.scheduling_delay_ms);
         out.put_u32_le(len_u32(raft.entries.len()));
@@ -267,7 +267,7 @@ impl PeerMessage {
 
         raft.set_msg_type(message_type(kind).ok_or(PeerDecodeError::UnknownKind(kind))?);
         raft.reject = flags & FLAG_REJECT != 0;
-        let has_readers = flags & FLAG_HAS_READERS != 0;
+        let has_subscribers = flags & FLAG_HAS_READERS != 0;
         Ok(Self {
             raft,
             prev_log_checksum,
@@ -275,7 +275,7 @@ impl PeerMessage {
             wall_ms,
             feature_level,
             scheduling_delay_ms,
-            has_readers,
+            has_subscribers,
         })
     }
 }

@@ -28,14 +28,14 @@ pub(super) struct LogStorage {
     pub log: Log,
     conf: ConfState,
     commit_index: Index,
-    failure: RefCell<Option<ReadError>>,
+    first_read_error: RefCell<Option<ReadError>>,
     /// Entries that Raft needs, but that another thread must first read from disk.
     pending_fetches: RefCell<Vec<EntryFetchRequest>>,
     /// The first index of each fetch that is pending or in flight.
-    fetching_indexes: RefCell<BTreeSet<Index>>,
+    pending_fetch_start_indexes: RefCell<BTreeSet<Index>>,
     /// The first index of the last completed fetch, until it is used. If the OS has already evicted that entry from the
     /// page cache, the core blocks on the disk.
-    fetched_index: Cell<Option<Index>>,
+    last_fetch_start_index: Cell<Option<Index>>,
 }
 
 /// A request to read the entries starting at `first_index` from disk, and the entry before them.
@@ -58,22 +58,22 @@ impl LogStorage {
     pub(super) fn new(log: Log, conf: ConfState, commit_index: Index) -> Self {
         let commit_index = commit_index.min(log.last_index());
         let commit_index = commit_index.max(inferred_commit_index(&log, commit_index));
-        let failure = RefCell::default();
+        let first_read_error = RefCell::default();
         let wanted = RefCell::default();
         let awaited = RefCell::default();
         Self {
             log,
             conf,
             commit_index,
-            failure,
+            first_read_error,
             pending_fetches: wanted,
-            fetching_indexes: awaited,
-            fetched_index: Cell::new(None),
+            pending_fetch_start_indexes: awaited,
+            last_fetch_start_index: Cell::new(None),
         }
     }
 
     /// Takes the next pending fetch request, and returns it with the disk reads that it needs.
-    pub(super) fn take_fetch_request(&mut self) -> Option<(EntryFetchRequest, Vec<PrefetchTask>)> {
+    pub(super) fn take_entry_fetch_request(&mut self) -> Option<(EntryFetchRequest, Vec<PrefetchTask>)> {
         let request = self.pending_fetches.get_mut().pop()?;
         let missing =
             (request.first_index - 1..=request.first_index).filter(|index| !self.log.is_in_memory(*index));
@@ -82,31 +82,31 @@ impl LogStorage {
 
     /// Records that the entries starting at `from` were just read into memory.
     pub(super) fn mark_fetched(&mut self, from: Index) {
-        self.fetching_indexes.get_mut().remove(&from);
-        self.fetched_index.set(Some(from));
+        self.pending_fetch_start_indexes.get_mut().remove(&from);
+        self.last_fetch_start_index.set(Some(from));
     }
 
     /// Returns whether the entries starting at `from` are being read from disk.
     pub(super) fn is_fetching(&self, from: Index) -> bool {
-        self.fetching_indexes.borrow().contains(&from)
+        self.pending_fetch_start_indexes.borrow().contains(&from)
     }
 
     /// Returns whether the core may now read the chained checksum before the entry `next`, which an append carries. If
     /// not, requests a disk read.
-    pub(super) fn prepare_empty_append(&self, next: Index) -> bool {
-        let is_ready = self.take_fetched_mark(next) || self.log.is_entry_id_in_memory(next - 1);
+    pub(super) fn poll_prev_checksum_ready(&self, next: Index) -> bool {
+        let is_ready = self.take_completed_fetch(next) || self.log.is_entry_id_in_memory(next - 1);
         if !is_ready {
             self.request_fetch(next, GetEntriesContext::empty(true));
         }
         is_ready
     }
 
-    fn take_fetched_mark(&self, from: Index) -> bool {
-        self.fetched_index.get() == Some(from) && self.fetched_index.take().is_some()
+    fn take_completed_fetch(&self, from: Index) -> bool {
+        self.last_fetch_start_index.get() == Some(from) && self.last_fetch_start_index.take().is_some()
     }
 
     fn request_fetch(&self, first_index: Index, context: GetEntriesContext) {
-        if self.fetching_indexes.borrow_mut().insert(first_index) {
+        if self.pending_fetch_start_indexes.borrow_mut().insert(first_index) {
             self.pending_fetches.borrow_mut().push(EntryFetchRequest { first_index, context });
         }
     }
@@ -120,7 +120,7 @@ impl LogStorage {
         bytes_max: u64,
         is_append: bool,
     ) -> Result<Option<Vec<Entry>>, ReadError> {
-        let was_fetched = self.take_fetched_mark(low);
+        let was_fetched = self.take_completed_fetch(low);
         if is_append && !was_fetched && !self.log.is_entry_id_in_memory(low - 1) {
             return Ok(None);
         }
@@ -139,7 +139,7 @@ impl LogStorage {
     ///
     /// The entries beyond [`ELECTION_SCAN_BYTES_MAX`] may contain a membership change, so the result reports one. Raft
     /// then does not campaign until the broker has applied more entries.
-    fn entries_for_election_scan(&self, low: Index, high: Index) -> Result<Vec<Entry>, ReadError> {
+    fn entries_for_conf_change_scan(&self, low: Index, high: Index) -> Result<Vec<Entry>, ReadError> {
         let mut entries = self.log.entries(low, high, ELECTION_SCAN_BYTES_MAX)?;
         if let Some(last) = entries.last_mut().filter(|last| last.index + 1 < high) {
             last.kind = EntryKind::ConfChange;
@@ -148,12 +148,12 @@ impl LogStorage {
     }
 
     /// Takes the error of the first failed read, if any. The broker must then stop.
-    pub(super) fn take_failure(&mut self) -> Option<ReadError> {
-        self.failure.get_mut().take()
+    pub(super) fn take_read_error(&mut self) -> Option<ReadError> {
+        self.first_read_error.get_mut().take()
     }
 
-    fn record_failure(&self, error: ReadError) {
-        self.failure.borrow_mut().get_or_insert(error);
+    fn record_read_error(&self, error: ReadError) {
+        self.first_read_error.borrow_mut().get_or_insert(error);
     }
 }
 
@@ -176,10 +176,10 @@ impl Storage for LogStorage {
     ) -> raft::Result<Vec<RaftEntry>> {
         let entries = match bytes_max.into() {
             Some(bytes_max) => self.in_memory_entries(low, high, bytes_max, context.can_async()),
-            None => self.entries_for_election_scan(low, high).map(Some),
+            None => self.entries_for_conf_change_scan(low, high).map(Some),
         };
         match entries {
-            Ok(Some(entries)) => Ok(entries.into_iter().map(to_raft).collect()),
+            Ok(Some(entries)) => Ok(entries.into_iter().map(to_raft_entry).collect()),
             Ok(None) if context.can_async() => {
                 self.request_fetch(low, context);
                 Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable))
@@ -192,7 +192,7 @@ impl Storage for LogStorage {
             Err(error) => {
                 // Raft would panic on an error, so record the error and return no entries. The core halts before it
                 // sends any resulting message.
-                self.record_failure(error);
+                self.record_read_error(error);
                 Ok(Vec::new())
             }
         }
@@ -233,7 +233,7 @@ fn inferred_commit_index(log: &Log, commit: Index) -> Index {
 }
 
 /// Converts a log entry to a Raft entry.
-pub(super) fn to_raft(entry: Entry) -> RaftEntry {
+pub(super) fn to_raft_entry(entry: Entry) -> RaftEntry {
     let mut out =
         RaftEntry { index: entry.index, term: entry.term, data: entry.data, ..RaftEntry::default() };
     out.set_entry_type(match entry.kind {
@@ -244,7 +244,7 @@ pub(super) fn to_raft(entry: Entry) -> RaftEntry {
 }
 
 /// Converts a Raft entry to a log entry.
-pub(in crate::core) fn from_raft(entry: &RaftEntry) -> Entry {
+pub(in crate::core) fn from_raft_entry(entry: &RaftEntry) -> Entry {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => EntryKind::Normal,
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => EntryKind::ConfChange,

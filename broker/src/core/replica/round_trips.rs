@@ -39,14 +39,14 @@ impl PeerRoundTrips {
     }
 
     /// Returns the round-trip time to a peer in microseconds, if it was ever measured.
-    pub(super) fn to_peer_us(&self, peer: BrokerId) -> Option<u64> {
+    pub(super) fn peer_rtt_us(&self, peer: BrokerId) -> Option<u64> {
         self.by_peer.get(&peer).map(|minimum| minimum.current_us.min(minimum.previous_us))
     }
 
     /// Returns the time in microseconds in which this broker gets responses from a quorum of `voters`, even if its
     /// nearest peer has failed. Further voters, and learners, may be at any distance.
-    pub(super) fn to_quorum_us(&self, voters: impl Iterator<Item = BrokerId>) -> u64 {
-        let all: Vec<_> = voters.map(|voter| self.to_peer_us(voter)).collect();
+    pub(super) fn quorum_rtt_us(&self, voters: impl Iterator<Item = BrokerId>) -> u64 {
+        let all: Vec<_> = voters.map(|voter| self.peer_rtt_us(voter)).collect();
         let mut measured: Vec<_> = all.iter().flatten().copied().collect();
         measured.sort_unstable();
         measured.get(all.len() / 2).or(measured.last()).copied().unwrap_or(0)
@@ -62,7 +62,7 @@ mod tests {
         let mut round_trips = PeerRoundTrips::default();
         let mut after = |(second, micros): (u64, u64)| {
             round_trips.record(MonotonicTime::from_ms(second * 1000), BrokerId(2), micros);
-            round_trips.to_peer_us(BrokerId(2)).unwrap()
+            round_trips.peer_rtt_us(BrokerId(2)).unwrap()
         };
         let samples = [(0, 5), (1, 900), (10, 400), (19, 400), (20, 400), (21, 7), (60, 300)];
         assert_eq!(samples.map(&mut after), [5, 5, 5, 5, 400, 7, 300]);
@@ -72,7 +72,7 @@ mod tests {
     fn quorum_round_trip_allows_for_the_failure_of_the_nearest_peer() {
         let mut round_trips = PeerRoundTrips::default();
         let quorum_of =
-            |round_trips: &PeerRoundTrips, voters| round_trips.to_quorum_us((1..=voters).map(BrokerId));
+            |round_trips: &PeerRoundTrips, voters| round_trips.quorum_rtt_us((1..=voters).map(BrokerId));
         assert_eq!(quorum_of(&round_trips, 3), 0);
         round_trips.record(MonotonicTime(0), BrokerId(2), 20);
         assert_eq!(quorum_of(&round_trips, 3), 20, "only measured peers count");

@@ -42,7 +42,7 @@ impl Replica {
         let from = self.id.0;
         let term = self.node.term();
         let index = self.log().first_index();
-        self.trimmed_log_bytes = if index > 1 { self.log().file_bytes() } else { 0 };
+        self.log_bytes_if_trimmed = if index > 1 { self.log().total_segment_bytes() } else { 0 };
 
         for to in self.node.followers_needing_snapshot() {
             let mut message = Message { to, from, term, index, ..Message::default() };
@@ -52,27 +52,29 @@ impl Replica {
     }
 
     /// Adds the size of the log to a heartbeat, in a field that Raft does not use there.
-    pub(super) fn attach_log_size(&self, message: &mut Message) {
+    pub(super) fn add_log_size_to_heartbeat(&self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
-            message.reject_hint = self.trimmed_log_bytes;
+            message.reject_hint = self.log_bytes_if_trimmed;
         }
     }
 
     /// Halts a follower that cannot store entries, if a heartbeat shows that the leader's log and the spare segments
     /// would fit into the space of its own log.
-    pub(super) fn check_snapshot_frees_space(
+    pub(super) fn halt_if_snapshot_frees_space(
         &self,
         leader: BrokerId,
         message: &Message,
     ) -> Result<(), HaltReason> {
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.term();
-        if !is_heartbeat || !self.is_reserve_exhausted() {
+        if !is_heartbeat || !self.is_segment_reserve_exhausted() {
             return Ok(());
         }
 
         let settings = self.log().settings();
-        let room_bytes =
-            self.log().file_bytes().saturating_sub(settings.spare_segments as u64 * settings.segment_bytes);
+        let room_bytes = self
+            .log()
+            .total_segment_bytes()
+            .saturating_sub(settings.spare_segment_count as u64 * settings.segment_bytes);
         if (1..=room_bytes).contains(&message.reject_hint) {
             Err(HaltReason::NeedsSnapshot { leader })
         } else {

@@ -27,7 +27,7 @@ pub(super) struct ClusterClock {
     /// The agreed time, in milliseconds since the Unix epoch.
     agreed_wall_ms: i64,
     /// Each broker's wall-clock time at time 0 of the core's monotonic clock, in milliseconds since the Unix epoch.
-    wall_origins_ms: BTreeMap<BrokerId, i64>,
+    wall_clock_offsets_ms: BTreeMap<BrokerId, i64>,
 }
 
 fn monotonic_ms(now: MonotonicTime) -> i64 {
@@ -37,7 +37,7 @@ fn monotonic_ms(now: MonotonicTime) -> i64 {
 impl ClusterClock {
     /// Records the wall-clock time that a broker reports.
     pub(super) fn record_broker_time(&mut self, broker: BrokerId, now: MonotonicTime, ms: i64) {
-        self.wall_origins_ms.insert(broker, ms.saturating_sub(monotonic_ms(now)));
+        self.wall_clock_offsets_ms.insert(broker, ms.saturating_sub(monotonic_ms(now)));
     }
 
     /// Records the local wall-clock time, and updates the agreed time. A follower adopts the leader's time; otherwise
@@ -53,19 +53,19 @@ impl ClusterClock {
         self.record_broker_time(id, now, own_ms);
         let reported = match leader
             .filter(|leader| *leader != id)
-            .and_then(|leader| self.wall_origins_ms.get(&leader))
+            .and_then(|leader| self.wall_clock_offsets_ms.get(&leader))
         {
             Some(reported) => *reported,
-            None => self.median_origin_ms(voters).unwrap_or(self.wall_origins_ms[&id]),
+            None => self.median_clock_offset_ms(voters).unwrap_or(self.wall_clock_offsets_ms[&id]),
         };
         self.local_wall_ms = own_ms;
         self.agreed_wall_ms = reported.saturating_add(monotonic_ms(now));
     }
 
     /// Returns the median clock, or the earlier of the two middle ones: a late action is safer than an early one.
-    fn median_origin_ms(&self, voters: impl Iterator<Item = BrokerId>) -> Option<i64> {
+    fn median_clock_offset_ms(&self, voters: impl Iterator<Item = BrokerId>) -> Option<i64> {
         let mut reported: smallvec::SmallVec<[i64; 9]> =
-            voters.filter_map(|voter| self.wall_origins_ms.get(&voter).copied()).collect();
+            voters.filter_map(|voter| self.wall_clock_offsets_ms.get(&voter).copied()).collect();
         reported.sort_unstable();
         reported.get(reported.len().checked_sub(1)? / 2).copied()
     }
@@ -77,7 +77,7 @@ impl ClusterClock {
 
     /// Returns the time to send to peers, in milliseconds since the Unix epoch: the agreed time on the leader, the
     /// local time otherwise.
-    pub(super) fn outgoing_wall_ms(&self, is_leader: bool) -> i64 {
+    pub(super) fn wall_ms_for_peers(&self, is_leader: bool) -> i64 {
         if is_leader { self.agreed_wall_ms } else { self.local_wall_ms }
     }
 

@@ -44,7 +44,7 @@ pub(in crate::io) struct InFlightBudget {
     held_bytes: Cell<usize>,
     bytes_released: Notify,
     /// Histogram of request latencies, if metrics are enabled.
-    latencies: Option<Cell<Histogram>>,
+    request_latencies: Option<Cell<Histogram>>,
 }
 
 /// The in-flight requests and the unwritten responses of one stream.
@@ -53,7 +53,7 @@ pub(in crate::io) struct InFlightBudget {
 /// - `held_bytes` is the size of the requests in `pending`, plus the bytes that the responses in `queued_responses`
 ///   will release;
 /// - a request ID is in `pending` at most once, from the request to its final response;
-/// - `responses_bytes` is the size of the responses in `queued_responses`, plus those that are being written.
+/// - `unsent_response_bytes` is the size of the responses in `queued_responses`, plus those that are being written.
 pub(in crate::io) struct InFlightRequests {
     budget: Rc<InFlightBudget>,
     requests_max: usize,
@@ -61,11 +61,11 @@ pub(in crate::io) struct InFlightRequests {
     queued_responses: RefCell<QueuedResponses>,
     held_bytes: Cell<usize>,
     last_request_bytes: Cell<usize>,
-    responses_bytes: Cell<usize>,
+    unsent_response_bytes: Cell<usize>,
     response_queued: Notify,
     bytes_released: Notify,
     /// Notified when the stream can accept responses again.
-    driver_wakeup: Rc<Notify>,
+    event_loop_wakeup: Rc<Notify>,
 }
 
 /// A request that has no final response yet.
@@ -87,17 +87,22 @@ struct QueuedResponses {
 
 impl InFlightBudget {
     pub(in crate::io) fn new(limit_bytes: usize, is_timed: bool) -> Rc<Self> {
-        let latencies = is_timed.then(Cell::default);
-        Rc::new(Self { limit_bytes, held_bytes: Cell::new(0), bytes_released: Notify::new(), latencies })
+        let request_latencies = is_timed.then(Cell::default);
+        Rc::new(Self {
+            limit_bytes,
+            held_bytes: Cell::new(0),
+            bytes_released: Notify::new(),
+            request_latencies,
+        })
     }
 
     /// Returns the histogram of request latencies.
-    pub(in crate::io) fn latencies(&self) -> Histogram {
-        self.latencies.as_ref().map(Cell::get).unwrap_or_default()
+    pub(in crate::io) fn request_latencies(&self) -> Histogram {
+        self.request_latencies.as_ref().map(Cell::get).unwrap_or_default()
     }
 
     fn record_latency(&self, request: PendingRequest) {
-        if let (Some(latencies), Some(at)) = (&self.latencies, request.arrived_at) {
+        if let (Some(latencies), Some(at)) = (&self.request_latencies, request.arrived_at) {
             let mut histogram = latencies.get();
             histogram.record(at.elapsed());
             latencies.set(histogram);
@@ -115,12 +120,12 @@ impl InFlightBudget {
 }
 
 impl InFlightRequests {
-    /// Creates the state for a stream with at most `requests_max` requests in flight. `driver_wakeup` is notified when
-    /// the stream can accept responses again.
+    /// Creates the state for a stream with at most `requests_max` requests in flight. `event_loop_wakeup` is notified
+    /// when the stream can accept responses again.
     pub(in crate::io) fn new(
         budget: Rc<InFlightBudget>,
         requests_max: usize,
-        driver_wakeup: Rc<Notify>,
+        event_loop_wakeup: Rc<Notify>,
     ) -> Rc<Self> {
         Rc::new(Self {
             budget,
@@ -129,10 +134,10 @@ impl InFlightRequests {
             queued_responses: RefCell::default(),
             held_bytes: Cell::new(0),
             last_request_bytes: Cell::new(0),
-            responses_bytes: Cell::new(0),
+            unsent_response_bytes: Cell::new(0),
             response_queued: Notify::new(),
             bytes_released: Notify::new(),
-            driver_wakeup,
+            event_loop_wakeup,
         })
     }
 
@@ -157,9 +162,9 @@ impl InFlightRequests {
     /// Registers a request of `bytes` bytes. Returns `false` if a request in flight has the same ID, because the client
     /// could not distinguish the two responses.
     #[must_use]
-    pub(in crate::io) fn register(&self, id: RequestId, bytes: usize) -> bool {
+    pub(in crate::io) fn try_register(&self, id: RequestId, bytes: usize) -> bool {
         let bytes = bytes + REQUEST_OVERHEAD_BYTES;
-        let at = self.budget.latencies.is_some().then(Instant::now);
+        let at = self.budget.request_latencies.is_some().then(Instant::now);
         let fresh = self.pending.borrow_mut().insert(id, PendingRequest { bytes, arrived_at: at }).is_none();
         self.held_bytes.set(self.held_bytes.get() + bytes);
         self.last_request_bytes.set(bytes);
@@ -200,7 +205,7 @@ impl InFlightRequests {
         });
         put.expect("a rejection with two numbers fits in any frame");
         ready.completed_request_bytes += released_bytes;
-        self.responses_bytes.set(self.responses_bytes.get() + ready.frames.len() - before);
+        self.unsent_response_bytes.set(self.unsent_response_bytes.get() + ready.frames.len() - before);
         self.response_queued.notify_one();
     }
 
@@ -228,14 +233,14 @@ impl InFlightRequests {
 
     /// Returns whether the queued responses are below their limit. The last response may exceed the limit.
     pub(in crate::io) fn can_accept_response(&self) -> bool {
-        self.responses_bytes.get() < STREAM_RESPONSES_BYTES_MAX
+        self.unsent_response_bytes.get() < STREAM_RESPONSES_BYTES_MAX
     }
 
     fn record_written(&self, bytes: usize) {
         let had_capacity = self.can_accept_response();
-        self.responses_bytes.set(self.responses_bytes.get() - bytes);
+        self.unsent_response_bytes.set(self.unsent_response_bytes.get() - bytes);
         if !had_capacity {
-            self.driver_wakeup.notify_one();
+            self.event_loop_wakeup.notify_one();
         }
     }
 
@@ -306,10 +311,10 @@ mod tests {
         let budget = InFlightBudget::new(usize::MAX, false);
         let full = new_stream(&budget, 100);
         let other = new_stream(&budget, 2);
-        assert!(full.register(RequestId(1), STREAM_IN_FLIGHT_BYTES_MAX));
+        assert!(full.try_register(RequestId(1), STREAM_IN_FLIGHT_BYTES_MAX));
         assert!(!has_capacity(&full), "its byte limit is reached");
-        assert!(other.register(RequestId(1), 1) && has_capacity(&other));
-        assert!(other.register(RequestId(2), 1) && !has_capacity(&other), "its request limit is reached");
+        assert!(other.try_register(RequestId(1), 1) && has_capacity(&other));
+        assert!(other.try_register(RequestId(2), 1) && !has_capacity(&other), "its request limit is reached");
         other.respond(RequestId(1), &REJECTED);
         assert!(has_capacity(&other));
     }
@@ -319,7 +324,7 @@ mod tests {
         let budget = InFlightBudget::new(1000, false);
         let one = new_stream(&budget, 100);
         let two = new_stream(&budget, 100);
-        assert!(one.register(RequestId(1), 1000 + LIGHT_STREAM_RESERVE_BYTES));
+        assert!(one.try_register(RequestId(1), 1000 + LIGHT_STREAM_RESERVE_BYTES));
         assert!(!has_capacity(&two), "all streams share one budget");
 
         one.respond(RequestId(1), &REJECTED);
@@ -333,19 +338,21 @@ mod tests {
     fn small_requests_pass_while_imports_hold_the_shared_budget() {
         let budget = InFlightBudget::new(1 << 20, false);
         let [import, other_import, light] = [(); 3].map(|()| new_stream(&budget, 100));
-        assert!(import.register(RequestId(1), 1 << 20) && other_import.register(RequestId(1), 100_000));
+        assert!(
+            import.try_register(RequestId(1), 1 << 20) && other_import.try_register(RequestId(1), 100_000)
+        );
         other_import.respond(RequestId(1), &REJECTED);
         other_import.release(other_import.held_bytes.get());
         assert!(!has_capacity(&other_import), "its next request is probably large too");
-        assert!(light.register(RequestId(1), 1000) && has_capacity(&light));
-        assert!(light.register(RequestId(2), LIGHT_STREAM_BYTES_MAX) && !has_capacity(&light));
+        assert!(light.try_register(RequestId(1), 1000) && has_capacity(&light));
+        assert!(light.try_register(RequestId(2), LIGHT_STREAM_BYTES_MAX) && !has_capacity(&light));
     }
 
     #[test]
     fn request_id_in_flight_cannot_be_reused() {
         let in_flight = new_stream(&InFlightBudget::new(usize::MAX, false), 100);
-        assert!(in_flight.register(RequestId(1), 0));
-        assert!(!in_flight.register(RequestId(1), 0));
+        assert!(in_flight.try_register(RequestId(1), 0));
+        assert!(!in_flight.try_register(RequestId(1), 0));
     }
 
     #[test]
@@ -362,7 +369,7 @@ mod tests {
 
         for id in 1..=2 {
             assert!(in_flight.can_accept_response());
-            assert!(in_flight.register(RequestId(id), 0));
+            assert!(in_flight.try_register(RequestId(id), 0));
             in_flight.respond(
                 RequestId(id),
                 &Response::BackupChunk(BackupChunkResponse::Checkpoint(chunk.clone())),
@@ -373,7 +380,7 @@ mod tests {
         let is_notified =
             || pin!(driver_wakeup.notified()).poll(&mut Context::from_waker(Waker::noop())).is_ready();
         assert!(!is_notified());
-        in_flight.record_written(in_flight.responses_bytes.get());
+        in_flight.record_written(in_flight.unsent_response_bytes.get());
         assert!(in_flight.can_accept_response() && is_notified());
     }
 }

@@ -56,14 +56,15 @@ async fn run_stream(
         StreamKind::Control => CONTROL_IN_FLIGHT_REQUESTS_MAX,
         StreamKind::Requests | StreamKind::Subscription => STREAM_IN_FLIGHT_REQUESTS_MAX,
     };
-    let in_flight = InFlightRequests::new(broker.budget(kind), requests_max, broker.wakeup());
+    let in_flight =
+        InFlightRequests::new(broker.in_flight_budget(kind), requests_max, broker.event_loop_wakeup());
     let registration = broker.register_stream(ResponseSink::Requests(kind, Rc::clone(&in_flight)));
     let mut writer = pin!(in_flight.write_responses(send));
 
     let read = async {
         let reader =
             RequestReader { broker, in_flight: &in_flight, stream: registration.stream(), client, kind };
-        let read = reader.read(&mut frames).await;
+        let read = reader.read_requests(&mut frames).await;
         if let Err(error) = &read {
             frames.stop(if matches!(error, StreamError::Read(_)) {
                 CloseCode::Done
@@ -102,7 +103,7 @@ struct RequestReader<'a> {
 
 impl RequestReader<'_> {
     /// Reads requests until the client ends its side of the stream.
-    async fn read(&self, frames: &mut FrameReader) -> Result<(), StreamError> {
+    async fn read_requests(&self, frames: &mut FrameReader) -> Result<(), StreamError> {
         let mut work_units = 0;
         loop {
             self.in_flight.wait_for_capacity().await;
@@ -120,7 +121,7 @@ impl RequestReader<'_> {
     fn handle_frame(&self, frame: RawFrame) -> Result<(), StreamError> {
         let id = frame.id;
         let bytes = frame.body.len() + frame.payload.len();
-        if !self.in_flight.register(id, bytes) {
+        if !self.in_flight.try_register(id, bytes) {
             return Err(StreamError::IdInUse(id));
         }
 

@@ -29,7 +29,7 @@ const COPY_DELAY: Duration = Duration::from_millis(500);
 /// An encoded message that QUIC has not accepted completely.
 struct PendingFrame {
     chunks: Vec<Bytes>,
-    is_copied_from_log: bool,
+    owns_buffer: bool,
 }
 
 impl PendingFrame {
@@ -39,12 +39,12 @@ impl PendingFrame {
             Response::Rejected(rejection) => return Err(rejection),
             response => frame::encode_response(id, &response)?,
         };
-        Ok(Self { chunks: frame::coalesce(std::iter::once(frame)), is_copied_from_log: false })
+        Ok(Self { chunks: frame::coalesce(std::iter::once(frame)), owns_buffer: false })
     }
 
-    fn copy_from_log(&mut self) {
-        if !self.is_copied_from_log {
-            *self = Self { chunks: vec![self.chunks.concat().into()], is_copied_from_log: true };
+    fn copy_to_owned_buffer(&mut self) {
+        if !self.owns_buffer {
+            *self = Self { chunks: vec![self.chunks.concat().into()], owns_buffer: true };
         }
     }
 }
@@ -109,7 +109,7 @@ async fn forward_deliveries(
                 frame.chunks.drain(..written?.chunks);
             } else {
                 backlog.extend(std::iter::from_fn(|| responses.try_recv().ok()).map(encode));
-                backlog.iter_mut().flatten().chain([&mut frame]).for_each(PendingFrame::copy_from_log);
+                backlog.iter_mut().flatten().chain([&mut frame]).for_each(PendingFrame::copy_to_owned_buffer);
             }
         }
 

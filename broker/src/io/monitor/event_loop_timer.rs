@@ -28,13 +28,13 @@ struct LoopTimerState {
     /// CPU time of the thread when the last iteration ended.
     last_cpu_time: Duration,
     histogram: Histogram,
-    last_logged: Option<Instant>,
+    last_warning_at: Option<Instant>,
     /// Number of slow iterations whose warning was suppressed.
-    suppressed_warnings: u64,
+    suppressed_warning_count: u64,
 }
 
 impl LoopTimerState {
-    fn switch_to(&mut self, activity: Option<&'static str>) {
+    fn switch_activity(&mut self, activity: Option<&'static str>) {
         let now = Instant::now();
         if let Some((activity, since)) =
             mem::replace(&mut self.current_activity, activity.map(|activity| (activity, now)))
@@ -52,7 +52,7 @@ impl OperationStartCallback for LoopTimer {
     fn on_operation_start(&self, activity: &'static str) {
         let mut state = self.lock_state();
         if state.current_activity.is_none_or(|(now, _)| now != activity) {
-            state.switch_to(Some(activity));
+            state.switch_activity(Some(activity));
         }
     }
 }
@@ -64,8 +64,8 @@ impl LoopTimer {
             activity_durations: Vec::new(),
             last_cpu_time: thread_cpu_time(),
             histogram: Histogram::default(),
-            last_logged: None,
-            suppressed_warnings: 0,
+            last_warning_at: None,
+            suppressed_warning_count: 0,
         }))
     }
 
@@ -76,13 +76,13 @@ impl LoopTimer {
 
     /// Stops the timer until the next activity, so that idle time and other tasks are not counted.
     pub(in crate::io) fn pause(&self) {
-        self.lock_state().switch_to(None);
+        self.lock_state().switch_activity(None);
     }
 
     /// Ends an iteration. Logs a rate-limited warning if it took longer than the heartbeat interval.
     pub(in crate::io) fn end_iteration(&self, heartbeat: Duration) {
         let mut state = self.lock_state();
-        state.switch_to(None);
+        state.switch_activity(None);
         let took: Duration = state.activity_durations.iter().map(|(_, took)| *took).sum();
         let slowest = state.activity_durations.drain(..).max_by_key(|(_, took)| *took);
         state.histogram.record(took);
@@ -90,13 +90,16 @@ impl LoopTimer {
         let cpu_time = thread_cpu_time();
         let before = mem::replace(&mut state.last_cpu_time, cpu_time);
         let Some((slowest, slowest_time)) = slowest.filter(|_| took > heartbeat) else { return };
-        if state.last_logged.is_some_and(|last_logged| last_logged.elapsed() < SLOW_ITERATION_LOG_INTERVAL) {
-            state.suppressed_warnings += 1;
+        if state
+            .last_warning_at
+            .is_some_and(|last_logged| last_logged.elapsed() < SLOW_ITERATION_LOG_INTERVAL)
+        {
+            state.suppressed_warning_count += 1;
             return;
         }
 
-        state.last_logged = Some(Instant::now());
-        let suppressed = mem::take(&mut state.suppressed_warnings);
+        state.last_warning_at = Some(Instant::now());
+        let suppressed = mem::take(&mut state.suppressed_warning_count);
         let ms = took.as_millis();
         let cpu_ms = cpu_time.saturating_sub(before).min(took).as_millis();
         if cpu_ms < ms / 2 {
@@ -150,7 +153,7 @@ mod tests {
         timer.end_iteration(Duration::ZERO);
         assert_eq!(timer.histogram().count, 2);
         let state = timer.lock_state();
-        assert!(state.last_logged.is_some() && state.activity_durations.is_empty());
-        assert_eq!(state.suppressed_warnings, 0, "the second iteration did nothing");
+        assert!(state.last_warning_at.is_some() && state.activity_durations.is_empty());
+        assert_eq!(state.suppressed_warning_count, 0, "the second iteration did nothing");
     }
 }

@@ -45,7 +45,7 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
         [(version, 1)],
     );
 
-    let ready = u64::from(monitor_state.readiness().is_ok());
+    let ready = u64::from(monitor_state.check_readiness().is_ok());
     families.add_unlabeled_gauge(
         "sequor_ready",
         "Whether this broker can take part in writes; the same as /readyz.",
@@ -219,7 +219,7 @@ impl MetricsBuilder {
             pinned,
         );
         let mut usage = snapshot.state_and_log_time.0.resource_usage();
-        usage.push(snapshot.checkpoint_usage.clone());
+        usage.push(snapshot.checkpoint_size_usage.clone());
 
         let all = |value: fn(&ResourceUsage) -> u64| {
             let label = |usage: &ResourceUsage| {
@@ -288,13 +288,13 @@ impl MetricsBuilder {
         }
 
         let (state, log_time_ms) = &snapshot.state_and_log_time;
-        let lags: Vec<_> = state.group_lags(&kinds::GROUP_OFFSET.all(), *log_time_ms).collect();
+        let lags: Vec<_> = state.group_lags(&kinds::GROUP_OFFSET.all_keys(), *log_time_ms).collect();
         let mut add_gauge = |name, help, value: fn(&GroupLag) -> u64| {
             let labelled = |lag: &GroupLag| {
                 let partition = lag.group.filter.partition.map(|partition| partition.number.to_string());
                 (
                     [
-                        ("group", lag.group.base_name().to_owned()),
+                        ("group", lag.group.parent_or_own_name().to_owned()),
                         ("partition", partition.unwrap_or_default()),
                     ],
                     value(lag),
@@ -343,7 +343,7 @@ impl MetricsBuilder {
             Some([("extension", extension.to_owned()), ("name", name.to_owned())])
         };
 
-        let heartbeats = state.inline_values::<Heartbeat>(kinds::HEARTBEAT, SERIES_MAX);
+        let heartbeats = state.decode_inline_values::<Heartbeat>(kinds::HEARTBEAT, SERIES_MAX);
         let ages = heartbeats.filter_map(|(key, heartbeat)| {
             let (object, []) = kinds::HEARTBEAT.parse(&key)? else { return None };
             Some((labels(object)?, heartbeat.age_s(snapshot.clock.now_ms)))
@@ -354,11 +354,12 @@ impl MetricsBuilder {
             ages,
         );
 
-        let values = state.inline_values(kinds::GAUGE, SERIES_MAX).filter_map(|(key, Gauge(value))| {
-            let (object, gauge) = kinds::GAUGE.parse(&key)?;
-            let [extension, name] = labels(object)?;
-            Some(([extension, name, ("gauge", str::from_utf8(gauge).ok()?.to_owned())], value))
-        });
+        let values =
+            state.decode_inline_values(kinds::GAUGE, SERIES_MAX).filter_map(|(key, Gauge(value))| {
+                let (object, gauge) = kinds::GAUGE.parse(&key)?;
+                let [extension, name] = labels(object)?;
+                Some(([extension, name, ("gauge", str::from_utf8(gauge).ok()?.to_owned())], value))
+            });
         self.add_gauge(
             "sequor_extension_value",
             "The value of a gauge at the object's last heartbeat.",
@@ -368,7 +369,7 @@ impl MetricsBuilder {
 
     fn add_activity_metrics(&mut self, snapshot: &StatusSnapshot) {
         let counters = &snapshot.status.counters;
-        let panics = snapshot.panics.iter().map(|panics| panics.count).sum();
+        let panics = snapshot.panic_counts.iter().map(|panics| panics.count).sum();
         self.add_counter(
             "sequor_operation_panics_total",
             "Panics in operations that this broker has caught.",
@@ -447,11 +448,11 @@ impl MetricsBuilder {
         );
 
         let help = "Client connections that this broker relays to a member.";
-        self.add_unlabeled_gauge("sequor_relay_tunnels", help, relay.open_tunnels.load(Relaxed));
+        self.add_unlabeled_gauge("sequor_relay_tunnels", help, relay.open_tunnel_count.load(Relaxed));
         let help = "Bytes that this broker has relayed, in both directions.";
         self.add_counter("sequor_relay_bytes_total", help, relay.forwarded_bytes.load(Relaxed));
         let help = "Connections to the relay that got no tunnel.";
-        self.add_counter("sequor_relay_rejected_total", help, relay.rejections.load(Relaxed));
+        self.add_counter("sequor_relay_rejected_total", help, relay.rejected_tunnel_count.load(Relaxed));
     }
 
     fn add_network_metrics(&mut self, snapshot: &StatusSnapshot) {
@@ -468,10 +469,10 @@ impl MetricsBuilder {
         self.add_unlabeled_gauge(
             "sequor_subscriptions",
             "Number of tails and watches that this broker serves.",
-            snapshot.reader_count,
+            snapshot.subscriber_count,
         );
 
-        let rejections = snapshot.rejection_totals.map(|(by, times)| {
+        let rejections = snapshot.rejected_connection_counts.map(|(by, times)| {
             let by = match by {
                 ConnectionRejectReason::TooManyClients => "connections_max",
                 ConnectionRejectReason::QuotaExceeded => "quota",
@@ -482,7 +483,7 @@ impl MetricsBuilder {
 
         let help = "Client connection attempts that this broker has rejected.";
         self.add_family("sequor_clients_rejected_total", help, MetricType::Counter, rejections);
-        let rejected = snapshot.peer_link_states.iter().map(|(peer, _)| {
+        let rejected = snapshot.is_connected_by_peer.iter().map(|(peer, _)| {
             let is_rejected =
                 snapshot.connections.peers_rejected.iter().any(|rejected| rejected.peer == *peer);
             ([("peer", peer.to_string())], u64::from(is_rejected))
@@ -491,7 +492,7 @@ impl MetricsBuilder {
         self.add_gauge("sequor_peer_rejected", help, rejected);
 
         let peers = snapshot
-            .peer_link_states
+            .is_connected_by_peer
             .iter()
             .map(|(peer, is_up)| ([("peer", peer.to_string())], u64::from(*is_up)));
         self.add_gauge("sequor_peer_connected", "Whether this broker has a connection to the peer.", peers);
@@ -518,7 +519,7 @@ impl MetricsBuilder {
             counters.datagrams_received,
         );
 
-        let certificates = snapshot.certificates.iter().map(|certificate| {
+        let certificates = snapshot.certificate_expiries.iter().map(|certificate| {
             let of = match certificate.kind {
                 CertificateKind::Broker => "broker",
                 CertificateKind::PeerCa => "ca_peers",
@@ -530,7 +531,7 @@ impl MetricsBuilder {
 
         // A client can be connected with an old and a renewed certificate. Its one series has the earlier expiry.
         let mut names = BTreeSet::new();
-        let clients = snapshot.client_certificates.iter().filter(|(_, name)| names.insert(name));
+        let clients = snapshot.client_cert_expiries.iter().filter(|(_, name)| names.insert(name));
         let clients = clients.map(|(expires, name)| ([("certificate", format!("client {name}"))], *expires));
         let certificates = certificates.chain(clients);
         let help =

@@ -74,13 +74,13 @@ impl MonitorHandle {
         let system = |source| ServeError::System { what: "monitor", source };
         let listener = http.map(listen).transpose()?;
         let snapshot = Mutex::default();
-        let activity = Mutex::new(READING_LOG.to_owned());
+        let not_serving_reason = Mutex::new(READING_LOG.to_owned());
         let disk_space = watch::Sender::new(None);
         let memory_bytes = watch::Sender::new(None);
         let shared_state = Arc::new(MonitorState {
             start_time: SystemTime::now(),
             snapshot,
-            activity,
+            not_serving_reason,
             disk_space,
             memory_bytes,
             relay: Arc::default(),
@@ -96,7 +96,7 @@ impl MonitorHandle {
             runtime.block_on(async {
                 tokio::select! {
                     _dropped = ended => {}
-                    () = sample_resources(&thread_shared, data) => {}
+                    () = sample_disk_and_memory(&thread_shared, data) => {}
                     never = http::serve(listener, handler) => match never {},
                 }
             });
@@ -113,8 +113,10 @@ impl MonitorHandle {
     }
 
     /// Sets the activity to report while the broker is not serving.
-    pub(super) fn set_activity(&self, activity: &str) {
-        activity.clone_into(&mut self.shared_state.activity.lock().unwrap_or_else(PoisonError::into_inner));
+    pub(super) fn set_not_serving_reason(&self, activity: &str) {
+        activity.clone_into(
+            &mut self.shared_state.not_serving_reason.lock().unwrap_or_else(PoisonError::into_inner),
+        );
         self.shared_state.snapshot.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
@@ -129,7 +131,7 @@ impl MonitorHandle {
     }
 
     /// Returns the last sampled disk space, and the process's memory usage in bytes.
-    pub(super) fn resource_usage(&self) -> (Option<DiskSpace>, Option<u64>) {
+    pub(super) fn disk_and_memory_usage(&self) -> (Option<DiskSpace>, Option<u64>) {
         (*self.shared_state.disk_space.borrow(), *self.shared_state.memory_bytes.borrow())
     }
 
@@ -202,12 +204,12 @@ fn route(path: &str, shared_state: &MonitorState) -> HttpResponse {
     match path {
         "/metrics" => HttpResponse::metrics(metrics::render(shared_state)),
         "/livez" => or_503(shared_state.liveness_error().map_or(Ok("alive".to_owned()), Err)),
-        "/readyz" => or_503(shared_state.readiness()),
+        "/readyz" => or_503(shared_state.check_readiness()),
         _ => HttpResponse::not_found("/metrics, /livez and /readyz"),
     }
 }
 
-async fn sample_resources(shared_state: &MonitorState, data: PathBuf) {
+async fn sample_disk_and_memory(shared_state: &MonitorState, data: PathBuf) {
     let mut ticks = interval(DISK_SPACE_POLL_INTERVAL);
     loop {
         ticks.tick().await;

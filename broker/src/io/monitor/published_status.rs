@@ -30,9 +30,9 @@ pub(in crate::io) struct StatusSnapshot {
     pub(in crate::io) first_offset: Offset,
     /// The wall-clock time that the brokers agree on, and the local clock's offset from it.
     pub(in crate::io) clock: ClockStatus,
-    pub(in crate::io) panics: Vec<OperationPanicCount>,
+    pub(in crate::io) panic_counts: Vec<OperationPanicCount>,
     pub(in crate::io) is_checkpoint_failing: bool,
-    pub(in crate::io) checkpoint_usage: ResourceUsage,
+    pub(in crate::io) checkpoint_size_usage: ResourceUsage,
     pub(in crate::io) retention: RetentionStatus,
     /// The applied state, and the log time in milliseconds.
     pub(in crate::io) state_and_log_time: (StateMachine, u64),
@@ -40,14 +40,14 @@ pub(in crate::io) struct StatusSnapshot {
     pub(in crate::io) is_apply_lagging: bool,
     pub(in crate::io) connections: ConnectionStats,
     /// Number of subscriptions and watches.
-    pub(in crate::io) reader_count: u64,
+    pub(in crate::io) subscriber_count: u64,
     /// Number of rejected client connections since startup, by reason.
-    pub(in crate::io) rejection_totals: [(ConnectionRejectReason, u64); 3],
+    pub(in crate::io) rejected_connection_counts: [(ConnectionRejectReason, u64); 3],
     /// Whether this broker has a connection to each of its peers.
-    pub(in crate::io) peer_link_states: Vec<(BrokerId, bool)>,
-    pub(in crate::io) certificates: Vec<CertificateExpiry>,
+    pub(in crate::io) is_connected_by_peer: Vec<(BrokerId, bool)>,
+    pub(in crate::io) certificate_expiries: Vec<CertificateExpiry>,
     /// The certificates of connected clients, as pairs of expiry time (Unix seconds) and client name.
-    pub(in crate::io) client_certificates: Vec<(u64, String)>,
+    pub(in crate::io) client_cert_expiries: Vec<(u64, String)>,
     /// Latency of writing and fsyncing the log or the vote.
     pub(in crate::io) fsync_latency: Histogram,
     /// Duration of event-loop iterations.
@@ -63,7 +63,7 @@ pub(super) struct MonitorState {
     pub(super) start_time: SystemTime,
     pub(super) snapshot: Mutex<Option<Arc<StatusSnapshot>>>,
     /// The activity to report while the broker is not serving.
-    pub(super) activity: Mutex<String>,
+    pub(super) not_serving_reason: Mutex<String>,
     pub(super) disk_space: watch::Sender<Option<DiskSpace>>,
     pub(super) memory_bytes: watch::Sender<Option<u64>>,
     pub(super) relay: Arc<RelayMetrics>,
@@ -82,9 +82,9 @@ impl MonitorState {
     }
 
     /// Returns the broker's state if it is ready, or else the reason why it is not.
-    pub(super) fn readiness(&self) -> Result<String, String> {
+    pub(super) fn check_readiness(&self) -> Result<String, String> {
         let Some(snapshot) = self.snapshot() else {
-            return Err(self.activity.lock().unwrap_or_else(PoisonError::into_inner).clone());
+            return Err(self.not_serving_reason.lock().unwrap_or_else(PoisonError::into_inner).clone());
         };
 
         let text = systemd_notify::status_text(&snapshot.status, snapshot.readiness);

@@ -35,7 +35,7 @@ pub(in crate::io) async fn listen(broker: Rc<Broker>, peers: Rc<PeerConnections>
         let handshakes = broker.pending_handshakes.count();
         // Without a leader, all clients keep reconnecting. Their handshakes must not delay the election.
         let limit = if broker.core().leader().is_some() { HANDSHAKES_MAX } else { HANDSHAKES_WITHOUT_LEADER };
-        let is_rejected = handshakes >= limit && !peers.has_address(incoming.remote_address());
+        let is_rejected = handshakes >= limit && !peers.is_peer_address(incoming.remote_address());
         if is_rejected || broker.is_stopping() {
             incoming.refuse();
         } else if handshakes >= HANDSHAKES_BEFORE_RETRY && incoming.may_retry() {
@@ -76,7 +76,7 @@ async fn handle_incoming(broker: &Rc<Broker>, peers: &PeerConnections, incoming:
     );
 
     if role.is_ok() {
-        broker.spawn(credentials::close_when_untrusted(
+        broker.spawn(credentials::close_when_cert_untrusted(
             broker.network().watch_credentials(),
             connection.clone(),
             now,
@@ -111,8 +111,8 @@ fn log_handshake_failure(
     match (flaw, error) {
         (Some(flaw), ConnectionError::TransportError(_)) => {
             tracing::warn!(%address, %flaw, error = error_chain, "rejected a connection because of its certificate");
-            if !peers.has_address(address) {
-                broker.record_rejection(
+            if !peers.is_peer_address(address) {
+                broker.record_rejected_connection(
                     ConnectionRejectReason::Certificate,
                     format_args!("{} ({flaw})", address.ip().to_canonical()),
                 );
@@ -129,7 +129,7 @@ async fn accept_client(broker: &Rc<Broker>, connection: Connection) {
     if !broker.has_connection_slot(&certificate_chain_of(&connection)) {
         tracing::warn!(client = %connection.remote_address(), limit = broker.network().clients_max,
             "rejected a client: `connections_max` is reached");
-        broker.record_rejection(
+        broker.record_rejected_connection(
             ConnectionRejectReason::TooManyClients,
             connection.remote_address().ip().to_canonical(),
         );

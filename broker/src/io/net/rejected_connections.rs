@@ -18,18 +18,18 @@ const REASON_BYTES_MAX: usize = 600;
 #[derive(Debug, Default)]
 pub(in crate::io) struct RejectionLog {
     /// Number of rejected client connections since startup, by reason.
-    totals: BTreeMap<ConnectionRejectReason, u64>,
-    clients: BTreeMap<ConnectionRejectReason, (Instant, RejectedClientStats)>,
-    peers: BTreeMap<BrokerId, (Instant, RejectedPeer)>,
+    counts_by_reason: BTreeMap<ConnectionRejectReason, u64>,
+    recent_rejected_clients: BTreeMap<ConnectionRejectReason, (Instant, RejectedClientStats)>,
+    recent_rejected_peers: BTreeMap<BrokerId, (Instant, RejectedPeer)>,
 }
 
 impl RejectionLog {
     /// Records a rejected client. `client` identifies the client as far as it is known.
     pub(in crate::io) fn record_client(&mut self, by: ConnectionRejectReason, client: String, now: Instant) {
-        *self.totals.entry(by).or_default() += 1;
-        let before = self.clients.get(&by).filter(|(at, _)| now < *at + CLIENT_REPORT_WINDOW);
+        *self.counts_by_reason.entry(by).or_default() += 1;
+        let before = self.recent_rejected_clients.get(&by).filter(|(at, _)| now < *at + CLIENT_REPORT_WINDOW);
         let times = before.map_or(0, |(_, before)| before.count) + 1;
-        self.clients.insert(
+        self.recent_rejected_clients.insert(
             by,
             (now, RejectedClientStats { reason: by, count: times, last: truncate_reason(client) }),
         );
@@ -37,33 +37,34 @@ impl RejectionLog {
 
     /// Records a peer whose certificate or handshake message was rejected.
     pub(in crate::io) fn record_peer(&mut self, peer: BrokerId, reason: String, now: Instant) {
-        self.peers.insert(peer, (now, RejectedPeer { peer, reason: truncate_reason(reason) }));
+        self.recent_rejected_peers
+            .insert(peer, (now, RejectedPeer { peer, reason: truncate_reason(reason) }));
     }
 
     /// Clears the record of a peer that has connected successfully.
     pub(in crate::io) fn clear_peer(&mut self, peer: BrokerId) {
-        self.peers.remove(&peer);
+        self.recent_rejected_peers.remove(&peer);
     }
 
     /// Returns the number of rejected client connections since startup, by reason.
-    pub(in crate::io) fn totals(&self) -> [(ConnectionRejectReason, u64); 3] {
+    pub(in crate::io) fn counts_by_reason(&self) -> [(ConnectionRejectReason, u64); 3] {
         [
             ConnectionRejectReason::TooManyClients,
             ConnectionRejectReason::QuotaExceeded,
             ConnectionRejectReason::Certificate,
         ]
-        .map(|by| (by, self.totals.get(&by).copied().unwrap_or(0)))
+        .map(|by| (by, self.counts_by_reason.get(&by).copied().unwrap_or(0)))
     }
 
     /// Returns the recently rejected clients.
-    pub(in crate::io) fn clients(&self, now: Instant) -> Vec<RejectedClientStats> {
-        let recent = self.clients.values().filter(|(at, _)| now < *at + CLIENT_REPORT_WINDOW);
+    pub(in crate::io) fn recent_rejected_clients(&self, now: Instant) -> Vec<RejectedClientStats> {
+        let recent = self.recent_rejected_clients.values().filter(|(at, _)| now < *at + CLIENT_REPORT_WINDOW);
         recent.map(|(_, clients)| clients.clone()).collect()
     }
 
     /// Returns the recently rejected peers.
-    pub(in crate::io) fn peers(&self, now: Instant) -> Vec<RejectedPeer> {
-        let recent = self.peers.values().filter(|(at, _)| now < *at + PEER_REPORT_WINDOW);
+    pub(in crate::io) fn recent_rejected_peers(&self, now: Instant) -> Vec<RejectedPeer> {
+        let recent = self.recent_rejected_peers.values().filter(|(at, _)| now < *at + PEER_REPORT_WINDOW);
         recent.map(|(_, peer)| peer.clone()).collect()
     }
 }
@@ -84,10 +85,10 @@ mod tests {
         let mut count_after_rejection_at = |seconds| {
             let now = start + Duration::from_secs(seconds);
             log.record_client(ConnectionRejectReason::TooManyClients, "10.0.0.7".to_owned(), now);
-            assert_eq!(log.clients(now + CLIENT_REPORT_WINDOW), []);
-            log.clients(now)[0].count
+            assert_eq!(log.recent_rejected_clients(now + CLIENT_REPORT_WINDOW), []);
+            log.recent_rejected_clients(now)[0].count
         };
         assert_eq!([0, 50, 100, 200].map(&mut count_after_rejection_at), [1, 2, 3, 1]);
-        assert_eq!(log.totals()[0], (ConnectionRejectReason::TooManyClients, 4));
+        assert_eq!(log.counts_by_reason()[0], (ConnectionRejectReason::TooManyClients, 4));
     }
 }

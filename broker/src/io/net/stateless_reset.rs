@@ -98,14 +98,14 @@ impl ConnectionIdGenerator for RandomCidGenerator {
 }
 
 impl ResetKey {
-    fn expand(&self, info: &[&[u8]], out: &mut [u8]) {
+    fn hkdf_expand(&self, info: &[&[u8]], out: &mut [u8]) {
         self.0.expand_slice(info, out).expect("32 bytes are within what SHA-256 can expand to");
     }
 }
 
 impl HmacKey for ResetKey {
     fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
-        self.expand(&[b"token", data], signature_out);
+        self.hkdf_expand(&[b"token", data], signature_out);
     }
 
     fn signature_len(&self) -> usize {

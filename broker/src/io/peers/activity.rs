@@ -22,7 +22,7 @@ pub(in crate::io) struct PeerActivitySampler {
 
 impl PeerActivitySampler {
     /// Reports the peers whose counters have grown since the last sample to the core.
-    pub(in crate::io) fn sample(
+    pub(in crate::io) fn report_active_peers(
         &mut self,
         now: MonotonicTime,
         peers: &PeerConnections,

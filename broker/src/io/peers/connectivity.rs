@@ -48,7 +48,10 @@ pub(in crate::io) async fn warn_on_address_mismatch(local_address: SocketAddr, a
 
 /// Converts an address to the form that this socket needs, if the socket can reach it. An IPv4 socket reaches
 /// only IPv4 addresses; a socket on `[::]` reaches all.
-pub(in crate::io) fn adapt_to_socket(local_address: SocketAddr, target: SocketAddr) -> Option<SocketAddr> {
+pub(in crate::io) fn match_address_family(
+    local_address: SocketAddr,
+    target: SocketAddr,
+) -> Option<SocketAddr> {
     let mut target = canonical(target);
     let ip = target.ip();
     let reaches = match local_address.ip().to_canonical() {
@@ -117,9 +120,9 @@ mod tests {
     #[test]
     fn link_local_peer_is_reached_through_the_local_interface() {
         let peer = socket_address("[fe80::2%3]:7401");
-        assert_eq!(adapt_to_socket(socket_address("[::]:7400"), peer), Some(peer));
+        assert_eq!(match_address_family(socket_address("[::]:7400"), peer), Some(peer));
         assert_eq!(
-            adapt_to_socket(socket_address("[fe80::1%2]:7400"), peer),
+            match_address_family(socket_address("[fe80::1%2]:7400"), peer),
             Some(socket_address("[fe80::2%2]:7401"))
         );
     }
@@ -137,7 +140,7 @@ mod tests {
             ("[::1]:1", "[::1]:7401", true),
         ] {
             assert_eq!(
-                adapt_to_socket(socket_address(local), socket_address(remote)).is_some(),
+                match_address_family(socket_address(local), socket_address(remote)).is_some(),
                 reaches,
                 "from {local} to {remote}"
             );

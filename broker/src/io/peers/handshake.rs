@@ -82,7 +82,7 @@ pub(in crate::io) enum PeerHandshakeError {
 
 impl PeerHandshakeError {
     /// Returns whether this broker received the peer's handshake message and rejected it.
-    pub(in crate::io) fn is_rejection(&self) -> bool {
+    pub(in crate::io) fn is_local_rejection(&self) -> bool {
         matches!(self.close_code(), CloseCode::Hello | CloseCode::OtherIncarnation)
     }
 

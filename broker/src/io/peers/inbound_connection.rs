@@ -55,16 +55,16 @@ pub(in crate::io) async fn serve(
         Ok(boot_id) => boot_id,
         Err(error) => {
             tracing::warn!(%peer, error = format_error_chain(&error), "rejected a peer");
-            if error.is_rejection() {
-                broker.rejections().record_peer(peer, format_error_chain(&error), Instant::now());
+            if error.is_local_rejection() {
+                broker.rejected_connections().record_peer(peer, format_error_chain(&error), Instant::now());
             }
             return error.close_code().close(&connection, &format_error_chain(&error));
         }
     };
 
     tracing::info!(%peer, address = %connection.remote_address(), "peer connected");
-    broker.rejections().clear_peer(peer);
-    peers.record_inbound(peer, boot_id, &connection);
+    broker.rejected_connections().clear_peer(peer);
+    peers.record_inbound_connection(peer, boot_id, &connection);
     broker.spawn(repair_requests::serve(broker.clone(), broker.disk(), peer, connection.clone()));
 
     while let Ok(recv) = connection.accept_uni().await {

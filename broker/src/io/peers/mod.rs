@@ -58,12 +58,12 @@ impl PeerConnections {
     }
 
     /// Returns each peer, and whether its link is connected.
-    pub(super) fn link_states(&self) -> Vec<(BrokerId, bool)> {
+    pub(super) fn is_connected_by_peer(&self) -> Vec<(BrokerId, bool)> {
         self.links.borrow().iter().map(|(peer, link)| (*peer, link.is_connected())).collect()
     }
 
     /// Returns whether this is a known address of any peer.
-    pub(super) fn has_address(&self, address: SocketAddr) -> bool {
+    pub(super) fn is_peer_address(&self, address: SocketAddr) -> bool {
         self.links.borrow().values().any(|link| link.has_address(address))
     }
 
@@ -118,7 +118,7 @@ impl PeerConnections {
 
     /// Records an incoming connection from a peer with the boot ID `boot_id`, and closes the peer's previous
     /// connection.
-    pub(super) fn record_inbound(&self, peer: BrokerId, boot_id: u64, connection: &Connection) {
+    pub(super) fn record_inbound_connection(&self, peer: BrokerId, boot_id: u64, connection: &Connection) {
         if let Some(older) = self.inbound.borrow_mut().insert(peer, connection.clone()) {
             CloseCode::Replaced.close(&older, "replaced by a newer connection");
         }
@@ -128,7 +128,7 @@ impl PeerConnections {
             self.open_link(peer, &from.to_string());
         }
         if let Some(link) = self.links.borrow().get(&peer) {
-            link.record_inbound(boot_id, from, connection.rtt());
+            link.record_inbound_connection(boot_id, from, connection.rtt());
         }
     }
 }

@@ -177,7 +177,7 @@ pub(in crate::io) struct PeerLink {
     connected_boot_id: Cell<Option<u64>>,
     /// Notified when a new process of the peer connects to this broker, which means that the peer has started or
     /// restarted.
-    new_process_seen: Notify,
+    peer_started_signal: Notify,
     /// Whether the peer was removed from the cluster.
     is_removed: Cell<bool>,
     removal_signal: Notify,
@@ -206,7 +206,7 @@ impl PeerLink {
             urgent_queue: PeerSendQueue::default(),
             bulk_queue: PeerSendQueue::default(),
             connected_boot_id: Cell::new(None),
-            new_process_seen: Notify::new(),
+            peer_started_signal: Notify::new(),
             is_removed: Cell::new(false),
             removal_signal: Notify::new(),
         }
@@ -241,24 +241,29 @@ impl PeerLink {
     }
 
     /// Records that the peer has connected to this broker from `from`, with the boot ID `boot_id`.
-    pub(in crate::io) fn record_inbound(&self, boot_id: u64, from: SocketAddr, round_trip: Duration) {
+    pub(in crate::io) fn record_inbound_connection(
+        &self,
+        boot_id: u64,
+        from: SocketAddr,
+        round_trip: Duration,
+    ) {
         self.last_source_address.set(Some(from));
         self.round_trip.set(round_trip);
         if self.connected_boot_id.get() != Some(boot_id) {
-            self.new_process_seen.notify_waiters();
+            self.peer_started_signal.notify_waiters();
         }
     }
 
     /// Completes once the current connection attempt is stale: the peer has come up since the attempt started, and the
     /// grace period has passed. The caller then starts a new attempt, which is faster than waiting for QUIC's
     /// exponential retransmission backoff.
-    async fn wait_until_attempt_is_stale(&self) {
-        self.new_process_seen.notified().await;
-        sleep(self.extend_by_round_trips(PEER_RESPONSE_GRACE)).await;
+    async fn wait_until_dial_is_stale(&self) {
+        self.peer_started_signal.notified().await;
+        sleep(self.rtt_adjusted_timeout(PEER_RESPONSE_GRACE)).await;
     }
 
     /// Extends a timeout by the round trips that a connection attempt needs.
-    fn extend_by_round_trips(&self, timeout: Duration) -> Duration {
+    fn rtt_adjusted_timeout(&self, timeout: Duration) -> Duration {
         timeout + self.round_trip.get() * PEER_CONNECT_ROUND_TRIPS
     }
 
@@ -280,7 +285,7 @@ impl PeerLink {
                 Some(replacement) => Ok(replacement),
                 None => tokio::select! {
                     connected = self.connect(&broker) => connected,
-                    () = self.wait_until_attempt_is_stale() => continue,
+                    () = self.wait_until_dial_is_stale() => continue,
                 },
             };
 
@@ -306,7 +311,7 @@ impl PeerLink {
                 broker.handle_removal_notice();
             }
             if let Some(reason) = local_rejection_reason(&error) {
-                broker.rejections().record_peer(self.peer, reason, Instant::now());
+                broker.rejected_connections().record_peer(self.peer, reason, Instant::now());
             }
 
             // Log each error only once, because an unreachable peer would flood the log. At shutdown all links end
@@ -326,7 +331,7 @@ impl PeerLink {
             backoff = next_backoff(backoff, was_up, &error);
             if !matches!(error, LinkError::PeerRestarted) {
                 // The backoff ends early as soon as the peer is up.
-                let _either = timeout(backoff, self.new_process_seen.notified()).await;
+                let _either = timeout(backoff, self.peer_started_signal.notified()).await;
             }
         }
     }
@@ -378,7 +383,7 @@ impl PeerLink {
         credentials: &Credentials,
     ) -> Result<Connection, LinkError> {
         let name = server_name(self.peer);
-        let candidates = timeout(PEER_CONNECT_TIMEOUT, self.resolve_candidates(network.local_address)).await;
+        let candidates = timeout(PEER_CONNECT_TIMEOUT, self.resolve_addresses(network.local_address)).await;
         let attempts = candidates.map_err(|_| LinkError::Timeout)??.into_iter().map(async |candidate| {
             let mut config = credentials.peer_client_config.clone();
             config.transport_config(quic::direct_transport_config(
@@ -390,17 +395,20 @@ impl PeerLink {
 
             // Only the first response must be quick. If it is an error, the handshake reports it below.
             let first_response =
-                timeout(self.extend_by_round_trips(PEER_CONNECT_TIMEOUT), connecting.handshake_data());
+                timeout(self.rtt_adjusted_timeout(PEER_CONNECT_TIMEOUT), connecting.handshake_data());
             drop(first_response.await.map_err(|_| LinkError::Timeout)?);
             let connected = timeout(HANDSHAKE_TIMEOUT, connecting).await.map_err(|_| LinkError::Timeout)?;
             connected
                 .map_err(|error| certificate_error(error.clone()).unwrap_or(LinkError::Connection(error)))
         });
 
-        let connection = address::first_success(attempts).await.map_err(|mut errors: Vec<LinkError>| {
-            errors.pop().expect("there is at least one candidate address")
-        })?;
-        if let Err(error) = credentials.tls.check_peer(self.peer, &certificate_chain_of(&connection)) {
+        let connection =
+            address::race_staggered_attempts(attempts).await.map_err(|mut errors: Vec<LinkError>| {
+                errors.pop().expect("there is at least one candidate address")
+            })?;
+        if let Err(error) =
+            credentials.tls.verify_peer_identity(self.peer, &certificate_chain_of(&connection))
+        {
             CloseCode::WrongRole.close(&connection, &format_error_chain(&error));
             return Err(error.into());
         }
@@ -408,7 +416,7 @@ impl PeerLink {
     }
 
     /// Returns the socket addresses at which the peer may be reachable: at least one.
-    async fn resolve_candidates(&self, local_address: SocketAddr) -> Result<Vec<SocketAddr>, LinkError> {
+    async fn resolve_addresses(&self, local_address: SocketAddr) -> Result<Vec<SocketAddr>, LinkError> {
         let address = self.address.borrow().clone();
         let found = self.resolver.resolve(&address.parse()?).await;
         let last_source_address = self.last_source_address.get();
@@ -419,7 +427,7 @@ impl PeerLink {
             found => found.unwrap_or_default(),
         };
 
-        let adapt = |candidate| connectivity::adapt_to_socket(local_address, candidate);
+        let adapt = |candidate| connectivity::match_address_family(local_address, candidate);
         let mut candidates: Vec<_> = found.into_iter().filter_map(adapt).collect();
         candidates
             .extend(last_source_address.and_then(adapt).filter(|candidate| !candidates.contains(candidate)));
@@ -445,7 +453,7 @@ impl PeerLink {
         let broken = async {
             tokio::select! {
                 error = connection.closed() => error.into(),
-                () = self.new_process_seen.notified() => LinkError::PeerRestarted,
+                () = self.peer_started_signal.notified() => LinkError::PeerRestarted,
                 () = self.removal_signal.notified() => LinkError::PeerRemoved,
                 never = self.report_round_trips(broker, connection) => match never {},
                 Err(error) = self.write_queued_messages(PeerStreamKind::Urgent, connection) => error,
@@ -453,13 +461,13 @@ impl PeerLink {
             }
         };
 
-        let mut replacement = pin!(self.reconnect_after_reload(broker, established));
+        let mut replacement = pin!(self.reconnect_after_tls_reload(broker, established));
         let ended = tokio::select! {
             biased;
             ended = &mut replacement => ended,
             // The peer closes this connection once it has the replacement, and that close may arrive first.
             error = broken => if is_closed_as_replaced(connection) {
-                let grace = self.extend_by_round_trips(PEER_RESPONSE_GRACE);
+                let grace = self.rtt_adjusted_timeout(PEER_RESPONSE_GRACE);
                 timeout(grace, replacement).await.unwrap_or(Err(error))
             } else {
                 Err(error)
@@ -484,14 +492,14 @@ impl PeerLink {
         loop {
             let micros =
                 u64::try_from(self.round_trip.get().as_micros()).expect("a round trip takes seconds");
-            broker.core().handle_round_trip(broker.now(), self.peer, micros);
+            broker.core().record_peer_rtt(broker.now(), self.peer, micros);
             sleep(ROUND_TRIP_SAMPLE_INTERVAL).await;
             self.round_trip.set(connection.rtt());
         }
     }
 
     /// Opens a replacement connection once this broker has new certificates. Fails if it no longer trusts the peer.
-    async fn reconnect_after_reload(
+    async fn reconnect_after_tls_reload(
         &self,
         broker: &Broker,
         established: &EstablishedConnection,
@@ -620,7 +628,9 @@ fn certificate_error(source: ConnectionError) -> Option<LinkError> {
 /// If this broker rejected the peer (and not the reverse), returns the reason.
 fn local_rejection_reason(error: &LinkError) -> Option<String> {
     match error {
-        LinkError::Handshake(rejection) if rejection.is_rejection() => Some(format_error_chain(rejection)),
+        LinkError::Handshake(rejection) if rejection.is_local_rejection() => {
+            Some(format_error_chain(rejection))
+        }
         LinkError::WrongRole(_) | LinkError::Certificate { owner: OWNER_PEER, .. } => {
             Some(format_error_chain(error))
         }
@@ -668,9 +678,9 @@ mod tests {
         let link = PeerLink::new(BrokerId(2), "localhost:1");
         for (connected_boot_id, is_new_process) in [(None, true), (Some(7), true), (Some(8), false)] {
             link.connected_boot_id.set(connected_boot_id);
-            let mut seen = pin!(link.new_process_seen.notified());
+            let mut seen = pin!(link.peer_started_signal.notified());
             assert!(!seen.as_mut().enable());
-            link.record_inbound(8, "127.0.0.1:1".parse().unwrap(), Duration::ZERO);
+            link.record_inbound_connection(8, "127.0.0.1:1".parse().unwrap(), Duration::ZERO);
             let at_once = timeout(Duration::ZERO, seen).await;
             assert_eq!(at_once.is_ok(), is_new_process, "a connection to {connected_boot_id:?}");
         }
@@ -682,8 +692,9 @@ mod tests {
             let link = PeerLink::new(BrokerId(2), "localhost:1");
             let start = tokio::time::Instant::now();
             let round_trip = Duration::from_millis(round_trip_ms);
-            let inbound = async { link.record_inbound(8, "127.0.0.1:1".parse().unwrap(), round_trip) };
-            tokio::join!(biased; link.wait_until_attempt_is_stale(), inbound);
+            let inbound =
+                async { link.record_inbound_connection(8, "127.0.0.1:1".parse().unwrap(), round_trip) };
+            tokio::join!(biased; link.wait_until_dial_is_stale(), inbound);
             assert_eq!(start.elapsed(), Duration::from_millis(grace_ms));
         }
     }

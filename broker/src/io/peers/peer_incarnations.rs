@@ -84,7 +84,7 @@ impl IncarnationPins {
     }
 
     /// Returns all peers that this broker has ever connected to.
-    pub(in crate::io) fn peers(&self) -> impl Iterator<Item = BrokerId> {
+    pub(in crate::io) fn known_peers(&self) -> impl Iterator<Item = BrokerId> {
         self.incarnations.keys().copied()
     }
 
@@ -169,7 +169,7 @@ mod tests {
         pins.check_or_pin(BrokerId(2), ONE).unwrap();
         pins.check_or_pin(BrokerId(3), TWO).unwrap();
         pins.check_or_pin(BrokerId(2), ONE).unwrap();
-        disk.crash(7);
+        disk.simulate_power_failure(7);
 
         let mut pins = IncarnationPins::load(Arc::new(disk)).unwrap();
         pins.check_or_pin(BrokerId(2), ONE).unwrap();

@@ -145,7 +145,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::io::fuzz::{ChunkSource, poll_ready};
+    use crate::io::fuzz::{ChunkSource, expect_ready_future};
 
     fn reader(bytes: &[u8], step: usize) -> MessageReader<ChunkSource> {
         let chunks = bytes.chunks(step).map(Bytes::copy_from_slice).collect();
@@ -165,11 +165,11 @@ mod tests {
                 with_length_prefix(chunks).iter().for_each(|chunk| wire.extend_from_slice(chunk));
             }
             let mut reader = reader(&wire, step);
-            prop_assert_eq!(poll_ready(reader.first_byte()).unwrap(), Some(2));
+            prop_assert_eq!(expect_ready_future(reader.first_byte()).unwrap(), Some(2));
             for message in &messages {
-                prop_assert_eq!(&poll_ready(reader.next()).unwrap().unwrap()[..], &message[..]);
+                prop_assert_eq!(&expect_ready_future(reader.next()).unwrap().unwrap()[..], &message[..]);
             }
-            prop_assert_eq!(poll_ready(reader.next()).unwrap(), None);
+            prop_assert_eq!(expect_ready_future(reader.next()).unwrap(), None);
         }
     }
 
@@ -178,7 +178,7 @@ mod tests {
         for (length, is_valid) in [(0_u32, false), (1000, true), (1001, false), (u32::MAX, false)] {
             let mut wire = length.to_le_bytes().to_vec();
             wire.resize(LENGTH_BYTES + 1000, 7);
-            let read = poll_ready(reader(&wire, 64).next());
+            let read = expect_ready_future(reader(&wire, 64).next());
             assert_eq!(read.is_ok(), is_valid, "{length}: {read:?}");
         }
     }
@@ -187,7 +187,7 @@ mod tests {
     fn truncated_message_is_an_error() {
         let wire = [&5_u32.to_le_bytes()[..], b"four"].concat();
         for end in 1..wire.len() {
-            let read = poll_ready(reader(&wire[..end], 3).next());
+            let read = expect_ready_future(reader(&wire[..end], 3).next());
             assert!(matches!(read, Err(PeerStreamError::Truncated)), "{end}: {read:?}");
         }
     }

@@ -69,7 +69,7 @@ pub(in crate::io) struct SignalBridge {
     /// process.
     pub(in crate::io) is_serving: Arc<AtomicBool>,
     /// Notified on each SIGHUP that does not stop the broker.
-    pub(in crate::io) hangups: Arc<Notify>,
+    pub(in crate::io) sighup_notify: Arc<Notify>,
 }
 
 /// The listeners for all handled signals.
@@ -78,9 +78,9 @@ struct SignalStreams {
     terminate: Signal,
     interrupt: Option<Signal>,
     hangup: Option<Signal>,
-    user_1: Signal,
-    user_2: Signal,
-    child: Signal,
+    sigusr1: Signal,
+    sigusr2: Signal,
+    sigchld: Signal,
 }
 
 impl SignalBridge {
@@ -91,19 +91,19 @@ impl SignalBridge {
     pub(in crate::io) fn install() -> io::Result<Self> {
         let (stop_sender, stop_receiver) = oneshot::channel();
         let is_serving = Arc::new(AtomicBool::new(false));
-        let hangups = Arc::new(Notify::new());
+        let sighup_notify = Arc::new(Notify::new());
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let listeners = {
             let _context = runtime.enter();
             SignalStreams::new()?
         };
         let thread_is_serving = Arc::clone(&is_serving);
-        let thread_hangups = Arc::clone(&hangups);
+        let thread_hangups = Arc::clone(&sighup_notify);
         let thread = thread::Builder::new().name("sequor-signals".to_owned());
         thread.spawn(move || {
             runtime.block_on(listeners.run(stop_sender, &thread_is_serving, &thread_hangups));
         })?;
-        Ok(Self { stop_receiver, is_serving, hangups })
+        Ok(Self { stop_receiver, is_serving, sighup_notify })
     }
 }
 
@@ -113,9 +113,9 @@ impl SignalStreams {
             terminate: signal(SignalKind::terminate())?,
             interrupt: listen_unless_ignored(SignalKind::interrupt())?,
             hangup: listen_unless_ignored(SignalKind::hangup())?,
-            user_1: signal(SignalKind::user_defined1())?,
-            user_2: signal(SignalKind::user_defined2())?,
-            child: signal(SignalKind::child())?,
+            sigusr1: signal(SignalKind::user_defined1())?,
+            sigusr2: signal(SignalKind::user_defined2())?,
+            sigchld: signal(SignalKind::child())?,
         })
     }
 
@@ -184,22 +184,22 @@ impl SignalStreams {
             _ = self.terminate.recv() => SignalKind::terminate(),
             () = wait_for_signal(&mut self.interrupt) => SignalKind::interrupt(),
             () = wait_for_signal(&mut self.hangup) => SignalKind::hangup(),
-            _ = self.user_1.recv() => SignalKind::user_defined1(),
-            _ = self.user_2.recv() => SignalKind::user_defined2(),
-            _ = self.child.recv() => SignalKind::child(),
+            _ = self.sigusr1.recv() => SignalKind::user_defined1(),
+            _ = self.sigusr2.recv() => SignalKind::user_defined2(),
+            _ = self.sigchld.recv() => SignalKind::child(),
         }
     }
 }
 
 /// Returns whether the signal with this number is ignored, for example because the process was started by `nohup`.
-fn is_ignored(number: i32) -> bool {
+fn is_signal_ignored(number: i32) -> bool {
     // The mask has one bit per signal, starting at signal 1. Without `/proc`, assume that no signal is ignored.
     let status = procfs::process::Process::myself().and_then(|process| process.status());
     status.is_ok_and(|status| status.sigign & 1 << (number - 1) != 0)
 }
 
 fn listen_unless_ignored(kind: SignalKind) -> io::Result<Option<Signal>> {
-    (!is_ignored(kind.as_raw_value())).then(|| signal(kind)).transpose()
+    (!is_signal_ignored(kind.as_raw_value())).then(|| signal(kind)).transpose()
 }
 
 /// Waits for a signal. Never completes if the signal is ignored. Cancel safe.

@@ -95,13 +95,14 @@ pub(in crate::io) struct ServiceNotifier {
     last_timeout_extension: Cell<Instant>,
     last_status: RefCell<String>,
     /// The interval between watchdog keep-alives (half the watchdog timeout), and the time of the last one.
-    watchdog: Option<(Duration, Cell<Instant>)>,
+    watchdog_period_and_last_ping: Option<(Duration, Cell<Instant>)>,
 }
 
 impl ServiceNotifier {
     pub(in crate::io) fn new(socket: NotifySocket) -> Self {
         let now = Instant::now();
-        let watchdog = watchdog_from_environment().map(|interval| (interval / 2, Cell::new(now)));
+        let watchdog_period_and_last_ping =
+            watchdog_timeout_from_env().map(|interval| (interval / 2, Cell::new(now)));
         let last_status = RefCell::default();
         let started = OnceCell::new();
         Self {
@@ -110,7 +111,7 @@ impl ServiceNotifier {
             is_ready: Cell::new(false),
             last_timeout_extension: Cell::new(now),
             last_status,
-            watchdog,
+            watchdog_period_and_last_ping,
         }
     }
 
@@ -159,7 +160,7 @@ impl ServiceNotifier {
     }
 
     fn feed_watchdog(&self) {
-        if let Some((every, last)) = &self.watchdog
+        if let Some((every, last)) = &self.watchdog_period_and_last_ping
             && last.get().elapsed() >= *every
         {
             last.set(Instant::now());
@@ -173,7 +174,7 @@ impl ServiceNotifier {
     }
 }
 
-fn watchdog_from_environment() -> Option<Duration> {
+fn watchdog_timeout_from_env() -> Option<Duration> {
     let is_ours =
         env::var("WATCHDOG_PID").map_or(Ok(true), |pid| pid.parse().map(|pid: u32| pid == process::id()));
     let micros = env::var("WATCHDOG_USEC").ok()?.parse().ok()?;

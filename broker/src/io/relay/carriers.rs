@@ -43,7 +43,7 @@ pub(super) const LOG_TARGET: &str = module_path!();
 pub(super) struct AuthenticatedCarrier {
     pub(super) carrier: Carrier,
     /// The certificates that the client has presented.
-    pub(super) chain: Vec<CertificateDer<'static>>,
+    pub(super) cert_chain: Vec<CertificateDer<'static>>,
     /// The IP address of this broker at which the carrier has arrived, if it is known.
     pub(super) local_ip: Option<IpAddr>,
 }
@@ -81,7 +81,7 @@ async fn accept_tcp(tunnels: Rc<Tunnels>) {
             && let Some(oldest) = handshakes.pop_front()
         {
             oldest.abort();
-            tunnels.context.metrics.rejections.fetch_add(1, Ordering::Relaxed);
+            tunnels.context.metrics.rejected_tunnel_count.fetch_add(1, Ordering::Relaxed);
         }
 
         let tunnels = Rc::clone(&tunnels);
@@ -135,13 +135,13 @@ async fn open_tunnel(
     let opened =
         timeout(HANDSHAKE_TIMEOUT, Box::pin(open)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     if let Err(error) = opened {
-        tunnels.context.metrics.rejections.fetch_add(1, Ordering::Relaxed);
+        tunnels.context.metrics.rejected_tunnel_count.fetch_add(1, Ordering::Relaxed);
         tracing::info!(%address, error = format_error_chain(&error), "opened no tunnel for a client");
     }
 }
 
 async fn authenticate_tcp(context: &RelayContext, stream: TcpStream) -> io::Result<AuthenticatedCarrier> {
-    relay::configure_tcp(&stream)?;
+    relay::configure_low_latency_tcp(&stream)?;
     let local_ip = Some(stream.local_addr()?.ip());
     let acceptor = TlsAcceptor::from(context.tls.borrow().relay_config());
     let stream = acceptor.accept(stream).await?;
@@ -151,20 +151,20 @@ async fn authenticate_tcp(context: &RelayContext, stream: TcpStream) -> io::Resu
     if session.alpn_protocol() != Some(ALPN_RELAY) {
         return Err(io::Error::other("the client did not request the relay protocol (ALPN)"));
     }
-    let chain = session.peer_certificates().unwrap_or_default().to_vec();
-    Ok(AuthenticatedCarrier { carrier: Carrier::from_stream(stream), chain, local_ip })
+    let cert_chain = session.peer_certificates().unwrap_or_default().to_vec();
+    Ok(AuthenticatedCarrier { carrier: Carrier::from_stream(stream), cert_chain, local_ip })
 }
 
 /// Accepts a QUIC carrier. quinn runs a connection on the runtime that accepts it, which is the relay's.
 async fn authenticate_quic(context: &RelayContext, incoming: Incoming) -> io::Result<AuthenticatedCarrier> {
     let crypto = QuicServerConfig::try_from(context.tls.borrow().relay_config());
-    let mut server = context.server.clone();
+    let mut server = context.quic_server_config.clone();
     server.crypto = Arc::new(crypto.expect("the provider supports QUIC's initial cipher suite"));
     server
         .transport_config(TunnelLayer::Carrier.transport_config(QuicEndpointRole::Broker, context.settings));
     let connection = incoming.accept_with(Arc::new(server))?.await?;
     let (writer, reader) = connection.accept_bi().await?;
-    let chain = certificate_chain_of(&connection);
+    let cert_chain = certificate_chain_of(&connection);
     let local_ip = connection.local_ip();
-    Ok(AuthenticatedCarrier { carrier: Carrier::new(reader, writer), chain, local_ip })
+    Ok(AuthenticatedCarrier { carrier: Carrier::new(reader, writer), cert_chain, local_ip })
 }

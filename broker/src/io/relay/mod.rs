@@ -57,19 +57,19 @@ pub(super) const LOG_TARGET: &str = carriers::LOG_TARGET;
 #[derive(Debug, Default)]
 pub(super) struct RelayMetrics {
     pub(super) is_listening_on_tcp: AtomicBool,
-    pub(super) open_tunnels: AtomicU64,
+    pub(super) open_tunnel_count: AtomicU64,
     /// Bytes of the forwarded datagrams, in both directions.
     pub(super) forwarded_bytes: AtomicU64,
     /// Number of carriers that got no tunnel.
-    pub(super) rejections: AtomicU64,
+    pub(super) rejected_tunnel_count: AtomicU64,
 }
 
 /// The handle to the relay's thread. Dropping it closes all tunnels, and waits for the thread.
 #[derive(Debug)]
 pub(super) struct Relay {
-    quic_carriers: mpsc::Sender<QuicCarrier>,
+    quic_carrier_sender: mpsc::Sender<QuicCarrier>,
     /// The sender that stops the thread when it is dropped, and the thread. `None` only during the drop.
-    thread: Option<(oneshot::Sender<()>, thread::JoinHandle<()>)>,
+    stop_sender_and_thread: Option<(oneshot::Sender<()>, thread::JoinHandle<()>)>,
 }
 
 /// An incoming QUIC carrier.
@@ -87,7 +87,7 @@ struct RelayContext {
     /// The address of the broker's UDP socket.
     local_address: SocketAddr,
     /// The base configuration for QUIC carriers.
-    server: ServerConfig,
+    quic_server_config: ServerConfig,
     settings: QuicSettings,
     tls: watch::Receiver<Arc<BrokerTlsConfig>>,
     route_requests: mpsc::Sender<RouteRequest>,
@@ -112,7 +112,7 @@ struct Route {
     /// Maximum number of tunnels of all principals.
     tunnels_max: usize,
     /// Number of those tunnels that this principal must leave to administrators.
-    admin_reserved_tunnels: usize,
+    admin_reserved_tunnel_count: usize,
     /// Maximum number of tunnels of this principal.
     principal_tunnels_max: usize,
 }
@@ -129,14 +129,14 @@ impl Relay {
         metrics: Arc<RelayMetrics>,
     ) -> Result<Self, ServeError> {
         let network = broker.network();
-        let (quic_carriers, incoming) = mpsc::channel(HANDSHAKES_MAX);
+        let (quic_carrier_sender, incoming) = mpsc::channel(HANDSHAKES_MAX);
         let (route_requests, requests) = mpsc::channel(HANDSHAKES_MAX);
         let (reloaded, tls) = watch::channel(Arc::clone(&network.credentials().tls));
         let files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let context = RelayContext {
             id: broker.id(),
             local_address: network.local_address,
-            server: network.server.clone(),
+            quic_server_config: network.quic_server_config.clone(),
             settings: network.settings,
             tls,
             route_requests,
@@ -144,19 +144,19 @@ impl Relay {
             sockets_max: usize::try_from(files_max / RELAY_FILE_LIMIT_DIVISOR).unwrap_or(usize::MAX),
         };
         let thread = spawn_thread(context, incoming)?;
-        broker.spawn(serve_relay_thread(Rc::clone(broker), peers, requests, reloaded));
-        Ok(Self { quic_carriers, thread: Some(thread) })
+        broker.spawn(serve_routes_and_tls_reloads(Rc::clone(broker), peers, requests, reloaded));
+        Ok(Self { quic_carrier_sender, stop_sender_and_thread: Some(thread) })
     }
 
     /// Returns the handle with which the listener passes QUIC carriers to the relay.
     pub(super) fn acceptor(&self) -> CarrierAcceptor {
-        CarrierAcceptor(self.quic_carriers.clone())
+        CarrierAcceptor(self.quic_carrier_sender.clone())
     }
 }
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        let Some((stop, thread)) = self.thread.take() else { return };
+        let Some((stop, thread)) = self.stop_sender_and_thread.take() else { return };
         drop(stop);
         // The thread never blocks. It must end before the broker binds its ports again.
         if thread.join().is_err() {
@@ -199,7 +199,7 @@ fn spawn_thread(
 }
 
 /// Gives the relay's thread its routes, and the credentials after each reload.
-async fn serve_relay_thread(
+async fn serve_routes_and_tls_reloads(
     broker: Rc<Broker>,
     peers: Rc<PeerConnections>,
     mut requests: mpsc::Receiver<RouteRequest>,
@@ -238,7 +238,7 @@ fn look_up_route(broker: &Broker, peers: &PeerConnections, target: BrokerId, pri
     Route {
         destination,
         tunnels_max: tunnels(network.clients_max + ADMIN_RESERVED_CONNECTIONS),
-        admin_reserved_tunnels: tunnels(reserved),
+        admin_reserved_tunnel_count: tunnels(reserved),
         principal_tunnels_max: tunnels(quota.unwrap_or(usize::MAX)),
         members,
     }

@@ -66,12 +66,12 @@ impl Tunnels {
     /// Fails if the carrier fails, or if the request is invalid or rejected.
     pub(super) async fn open(
         self: &Rc<Self>,
-        AuthenticatedCarrier { mut carrier, chain, local_ip }: AuthenticatedCarrier,
+        AuthenticatedCarrier { mut carrier, cert_chain, local_ip }: AuthenticatedCarrier,
         client: SocketAddr,
     ) -> io::Result<()> {
         let since = self.context.tls.borrow().time_provider().now();
         let RelayRequest { broker: target } = carrier.reader.read_message().await?;
-        let principal = chain.first().and_then(common_name).unwrap_or_default();
+        let principal = cert_chain.first().and_then(common_name).unwrap_or_default();
         let (reply, route) = oneshot::channel();
         let request = RouteRequest { target, principal: principal.clone(), reply };
         self.context.route_requests.send(request).await.map_err(io::Error::other)?;
@@ -105,7 +105,7 @@ impl Tunnels {
             let Err(error) = tokio::select! {
                 result = tunnel.forward_to_member(carrier.reader) => result,
                 result = tunnel.forward_to_client(carrier.writer) => result,
-                result = tunnel.fail_when_untrusted(&chain, since) => result,
+                result = tunnel.fail_when_cert_untrusted(&cert_chain, since) => result,
             };
             tracing::debug!(%client, %target, error = format_error_chain(&error), "closed a tunnel");
         });
@@ -115,7 +115,7 @@ impl Tunnels {
     fn admit(self: &Rc<Self>, principal: String, route: &Route) -> Result<Tunnel, RelayRejection> {
         let destination = route.destination?;
         let mut by_principal = self.count_by_principal.borrow_mut();
-        if by_principal.values().sum::<usize>() + route.admin_reserved_tunnels
+        if by_principal.values().sum::<usize>() + route.admin_reserved_tunnel_count
             >= route.tunnels_max.min(self.context.sockets_max)
             || by_principal.get(&principal).copied().unwrap_or(0) >= route.principal_tunnels_max
         {
@@ -127,7 +127,7 @@ impl Tunnels {
             RelayRejection::Unreachable
         })?;
         *by_principal.entry(principal.clone()).or_default() += 1;
-        self.context.metrics.open_tunnels.fetch_add(1, Ordering::Relaxed);
+        self.context.metrics.open_tunnel_count.fetch_add(1, Ordering::Relaxed);
         Ok(Tunnel { tunnels: Rc::clone(self), principal, socket })
     }
 }
@@ -161,7 +161,7 @@ impl Tunnel {
     }
 
     /// Fails as soon as the current CAs have not signed the client's certificate, which is validated as of `since`.
-    async fn fail_when_untrusted(
+    async fn fail_when_cert_untrusted(
         &self,
         chain: &[CertificateDer<'_>],
         since: UnixTime,
@@ -188,7 +188,7 @@ impl Drop for Tunnel {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = by_principal.remove(&self.principal),
         }
-        self.tunnels.context.metrics.open_tunnels.fetch_sub(1, Ordering::Relaxed);
+        self.tunnels.context.metrics.open_tunnel_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -66,7 +66,7 @@ impl ScrubScheduler {
             self.next_scrub_at = Some(Instant::now() + self.interval.max(SCRUB_PAUSE_MAX));
             for corruption in corruptions {
                 match corruption.file.as_str() {
-                    _ if corruption.is_in_log() => {
+                    _ if corruption.is_in_segment() => {
                         core.handle_corruption(corruption.clone());
                         self.corruptions.push(corruption);
                         self.next_scrub_at = None;
@@ -74,7 +74,7 @@ impl ScrubScheduler {
                     // The vote and the state machine are in memory, so the broker can rewrite their files itself.
                     "vote" => {
                         tracing::warn!(%corruption, "rewriting the corrupt vote file");
-                        core.rewrite_vote();
+                        core.rewrite_vote_file();
                     }
                     _ => {
                         tracing::warn!(%corruption, "writing a new checkpoint to replace a corrupt one");

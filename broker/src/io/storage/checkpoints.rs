@@ -64,7 +64,7 @@ pub(in crate::io) struct Checkpointer {
     worker: WorkerThread<CheckpointTask>,
     disk: Arc<dyn Disk>,
     interval_entries: u64,
-    bytes_max: u64,
+    checkpoint_bytes_max: u64,
     /// The newest checkpoint on disk.
     newest: CheckpointMark,
     /// The checkpoint that is being written, with its priority.
@@ -73,9 +73,9 @@ pub(in crate::io) struct Checkpointer {
     checkpoint_sizes_bytes: [u64; CHECKPOINTS_KEPT],
     /// When the last checkpoint succeeded or failed.
     last_finished_at: MonotonicTime,
-    reserved_bytes: u64,
+    reserved_disk_bytes: u64,
     /// When the reserve last failed to grow, unless it has been resized since.
-    reserve_failed_at: Option<MonotonicTime>,
+    disk_reserve_failed_at: Option<MonotonicTime>,
     is_worker_busy: bool,
     has_restarted: bool,
     /// Whether a checkpoint on disk is corrupt.
@@ -96,8 +96,8 @@ impl CheckpointMark {
     fn from_core(core: &BrokerCore) -> Self {
         Self {
             index: core.applied_index(),
-            log_bytes: core.log().counters().block_bytes,
-            state_growth_bytes: core.state_growth_bytes(),
+            log_bytes: core.log().counters().synced_block_bytes,
+            state_growth_bytes: core.checkpoint_growth_bytes(),
         }
     }
 }
@@ -107,10 +107,10 @@ impl CheckpointMark {
 pub(in crate::io) struct CheckpointSchedule {
     pub(in crate::io) disk: Arc<dyn Disk>,
     pub(in crate::io) interval_entries: u64,
-    pub(in crate::io) bytes_max: u64,
+    pub(in crate::io) checkpoint_bytes_max: u64,
     /// Whether `keep_bytes` is set. Checkpoints then cannot wait for an idle CPU, because the log grows meanwhile.
-    pub(in crate::io) has_size_limit: bool,
-    pub(in crate::io) newest_index: Index,
+    pub(in crate::io) has_size_based_retention: bool,
+    pub(in crate::io) newest_checkpoint_index: Index,
     pub(in crate::io) newest_checkpoint_bytes: u64,
     /// Whether a checkpoint on disk cannot be read.
     pub(in crate::io) has_corrupt_checkpoint: bool,
@@ -122,30 +122,30 @@ impl Checkpointer {
         on_failure: DiskFailurePolicy,
     ) -> io::Result<Self> {
         Ok(Self {
-            worker: WorkerThread::start_with_priority(on_failure, schedule.has_size_limit)?,
+            worker: WorkerThread::start_with_priority(on_failure, schedule.has_size_based_retention)?,
             disk: schedule.disk,
             interval_entries: schedule.interval_entries,
-            bytes_max: schedule.bytes_max,
-            newest: CheckpointMark { index: schedule.newest_index, ..CheckpointMark::default() },
+            checkpoint_bytes_max: schedule.checkpoint_bytes_max,
+            newest: CheckpointMark { index: schedule.newest_checkpoint_index, ..CheckpointMark::default() },
             in_progress: None,
             checkpoint_sizes_bytes: [schedule.newest_checkpoint_bytes, 0],
             last_finished_at: MonotonicTime(0),
-            reserved_bytes: 0,
-            reserve_failed_at: None,
+            reserved_disk_bytes: 0,
+            disk_reserve_failed_at: None,
             is_worker_busy: false,
-            has_restarted: schedule.newest_index > 0,
+            has_restarted: schedule.newest_checkpoint_index > 0,
             has_corrupt_checkpoint: schedule.has_corrupt_checkpoint,
             last_error: None,
         })
     }
 
     /// Returns the size of the newest checkpoint, and its limit.
-    pub(in crate::io) fn size_usage(&self) -> ResourceUsage {
+    pub(in crate::io) fn checkpoint_size_usage(&self) -> ResourceUsage {
         ResourceUsage {
             of: LimitedResourceKind::CheckpointBytes,
             client: None,
             count: self.checkpoint_sizes_bytes[0],
-            limit: self.bytes_max,
+            limit: self.checkpoint_bytes_max,
         }
     }
 
@@ -157,7 +157,7 @@ impl Checkpointer {
     }
 
     /// Returns after how many bytes of log the next checkpoint is due.
-    fn interval_bytes(&self, core: &BrokerCore) -> u64 {
+    fn interval_log_bytes(&self, core: &BrokerCore) -> u64 {
         let of_window =
             core.retention_policy().keep_bytes.map_or(u64::MAX, |bytes| bytes / CHECKPOINTS_PER_WINDOW);
         let interval = of_window.max(core.log().settings().segment_bytes).min(CHECKPOINT_INTERVAL_BYTES);
@@ -165,16 +165,16 @@ impl Checkpointer {
     }
 
     /// Returns whether clients wait for the space that the next checkpoint frees, or a peer waits for a snapshot.
-    fn is_urgent(&self, core: &BrokerCore) -> bool {
-        core.is_reclaim_urgent() || core.is_checkpoint_awaited_by_peer(self.newest.index)
+    fn is_checkpoint_urgent(&self, core: &BrokerCore) -> bool {
+        core.is_disk_reclaim_urgent() || core.is_checkpoint_awaited_by_peer(self.newest.index)
     }
 
     /// Returns whether the broker has just restarted, so that running transfers may not have renewed their holds yet.
-    fn awaits_hold_renewals(&self, now: MonotonicTime, core: &BrokerCore) -> bool {
+    fn is_in_restart_grace_period(&self, now: MonotonicTime, core: &BrokerCore) -> bool {
         let log = core.log();
         self.has_restarted
             && now < HOLD_GRACE_END
-            && log.counters().block_bytes < HOLD_GRACE_SEGMENTS * log.settings().segment_bytes
+            && log.counters().synced_block_bytes < HOLD_GRACE_SEGMENTS * log.settings().segment_bytes
             && core.exhausted_resource().is_none()
     }
 
@@ -192,18 +192,20 @@ impl Checkpointer {
         if let Some((started, priority)) = &self.in_progress {
             // A throttled checkpoint must not let the log outgrow its size limit.
             let is_overtaken = core.retention_policy().keep_bytes.is_some()
-                && core.log().counters().block_bytes >= started.log_bytes + self.interval_bytes(core);
-            priority.set_high(is_overtaken || self.is_urgent(core));
+                && core.log().counters().synced_block_bytes
+                    >= started.log_bytes + self.interval_log_bytes(core);
+            priority.set_high(is_overtaken || self.is_checkpoint_urgent(core));
         }
 
         if self.is_worker_busy {
             return;
         }
 
-        let deletion = if self.awaits_hold_renewals(now, core) { None } else { core.poll_segment_deletion() };
+        let deletion =
+            if self.is_in_restart_grace_period(now, core) { None } else { core.poll_segment_deletion() };
         let task = deletion.map(CheckpointTask::Remove);
         // A reserve that grows with each entry must not keep the thread from writing a checkpoint.
-        let task = task.or_else(|| self.due_reserve_resize(now, core).filter(|_| !has_just_reserved));
+        let task = task.or_else(|| self.due_disk_reserve_resize(now, core).filter(|_| !has_just_reserved));
         if let Some(task) = task.or_else(|| self.due_checkpoint(now, core)) {
             self.worker.submit(task);
             self.is_worker_busy = true;
@@ -218,7 +220,7 @@ impl Checkpointer {
                 self.checkpoint_sizes_bytes = [bytes, self.checkpoint_sizes_bytes[0]];
                 self.last_finished_at = now;
                 self.last_error = None;
-                core.handle_checkpoint(pins);
+                core.handle_checkpoint_durable(pins);
             }
             CheckpointOutcome::Failed(error) => {
                 if self.last_error.is_none() {
@@ -232,39 +234,39 @@ impl Checkpointer {
             }
             CheckpointOutcome::Removed => core.handle_segments_removed(),
             CheckpointOutcome::Reserved { bytes } => {
-                self.reserved_bytes = bytes;
-                self.reserve_failed_at = None;
+                self.reserved_disk_bytes = bytes;
+                self.disk_reserve_failed_at = None;
             }
-            CheckpointOutcome::NoSpace => self.reserve_failed_at = Some(now),
+            CheckpointOutcome::NoSpace => self.disk_reserve_failed_at = Some(now),
         }
 
-        let too_large =
-            (self.checkpoint_sizes_bytes[0] >= self.bytes_max).then_some(SegmentResourceKind::Checkpoint);
+        let too_large = (self.checkpoint_sizes_bytes[0] >= self.checkpoint_bytes_max)
+            .then_some(SegmentResourceKind::Checkpoint);
         core.set_checkpoint_shortage(
             now,
-            self.reserve_failed_at.map(|_| SegmentResourceKind::Disk).or(too_large),
+            self.disk_reserve_failed_at.map(|_| SegmentResourceKind::Disk).or(too_large),
         );
     }
 
     /// Returns an estimate of the bytes by which the next checkpoint is larger than the newest one.
-    fn growth_bytes(&self, core: &BrokerCore) -> u64 {
-        core.state_growth_bytes() - self.newest.state_growth_bytes
+    fn estimated_growth_bytes(&self, core: &BrokerCore) -> u64 {
+        core.checkpoint_growth_bytes() - self.newest.state_growth_bytes
     }
 
     /// Returns a task that resizes the reserve, if the state has grown or shrunk. A new checkpoint is written before
     /// the oldest one is deleted. The reserve has a margin of a quarter, because it follows the state with a delay.
-    fn due_reserve_resize(&self, now: MonotonicTime, core: &BrokerCore) -> Option<CheckpointTask> {
-        let next_bytes = self.checkpoint_sizes_bytes[0] + self.growth_bytes(core);
+    fn due_disk_reserve_resize(&self, now: MonotonicTime, core: &BrokerCore) -> Option<CheckpointTask> {
+        let next_bytes = self.checkpoint_sizes_bytes[0] + self.estimated_growth_bytes(core);
         let needed = next_bytes
             + self.checkpoint_sizes_bytes.iter().map(|size| next_bytes.saturating_sub(*size)).sum::<u64>();
 
         // A freed segment must have room for a new one, although the checkpoints have taken some of its space.
-        let needs_segment = core.log().exhausted_resource().is_some() && !core.log().has_spare();
+        let needs_segment = core.log().exhausted_resource().is_some() && !core.log().has_spare_segment();
         let extra_bytes = if needs_segment { 0 } else { RESERVE_STEP_BYTES };
         let bytes = (needed + needed / 4).next_multiple_of(RESERVE_STEP_BYTES) + extra_bytes;
         let is_due = self
-            .reserve_failed_at
-            .map_or(bytes != self.reserved_bytes, |at| now.micros_since(at) >= RETRY_US);
+            .disk_reserve_failed_at
+            .map_or(bytes != self.reserved_disk_bytes, |at| now.micros_since(at) >= RETRY_US);
         is_due.then(|| CheckpointTask::Reserve { disk: Arc::clone(&self.disk), bytes })
     }
 
@@ -280,17 +282,19 @@ impl Checkpointer {
         let current = CheckpointMark::from_core(core);
         let pause_us = self.checkpoint_sizes_bytes[0] * PAUSE_US_PER_BYTE;
         // Only a checkpoint shows whether the state is near its limit, or below it again.
-        let is_size_uncertain = match self.bytes_max.saturating_sub(self.checkpoint_sizes_bytes[0]) {
+        let is_size_uncertain = match self.checkpoint_bytes_max.saturating_sub(self.checkpoint_sizes_bytes[0])
+        {
             0 => idle_us >= pause_us / 16,
-            room => self.growth_bytes(core) >= (room / 2).max(self.bytes_max / 16),
+            room => self.estimated_growth_bytes(core) >= (room / 2).max(self.checkpoint_bytes_max / 16),
         };
         if is_size_uncertain
             || current.index - self.newest.index >= self.interval_entries
-            || current.log_bytes - self.newest.log_bytes >= self.interval_bytes(core)
+            || current.log_bytes - self.newest.log_bytes >= self.interval_log_bytes(core)
         {
             return core.is_checkpoint_due(self.newest.index, 1);
         }
-        (idle_us >= pause_us || self.is_urgent(core)) && core.is_checkpoint_due(self.newest.index, u64::MAX)
+        (idle_us >= pause_us || self.is_checkpoint_urgent(core))
+            && core.is_checkpoint_due(self.newest.index, u64::MAX)
     }
 
     fn due_checkpoint(&mut self, now: MonotonicTime, core: &mut BrokerCore) -> Option<CheckpointTask> {
@@ -303,7 +307,7 @@ impl Checkpointer {
         };
 
         let priority = IoPriority::default();
-        priority.set_high(self.is_urgent(core));
+        priority.set_high(self.is_checkpoint_urgent(core));
         self.in_progress = Some((CheckpointMark::from_core(core), priority.clone()));
         let initial_checkpoint =
             std::mem::take(&mut self.has_corrupt_checkpoint).then(|| core.initial_checkpoint().into());
@@ -374,7 +378,7 @@ impl BlockingTask for CheckpointTask {
         };
 
         let save = || -> Result<CheckpointOutcome, SaveCheckpointError> {
-            let (pins, bytes) = state.save(disk, priority)?;
+            let (pins, bytes) = state.write_verified_checkpoint(disk, priority)?;
             first
                 .as_ref()
                 .map_or(Ok(()), |first| replace_corrupt_checkpoints(disk, state.last_index(), first))?;
@@ -393,7 +397,7 @@ fn replace_corrupt_checkpoints(
     good: Index,
     first: &Checkpoint,
 ) -> Result<(), CheckpointError> {
-    for index in Checkpoint::list(disk)?.into_iter().filter(|index| *index != good) {
+    for index in Checkpoint::list_indexes(disk)?.into_iter().filter(|index| *index != good) {
         let Err(error) = Checkpoint::load(disk, index) else { continue };
         tracing::warn!(index, error = describe_error(&error), "replacing a corrupt checkpoint");
         match index {
@@ -417,9 +421,9 @@ fn describe_error(error: &CheckpointError) -> String {
 pub(in crate::io) struct LoadedCheckpoint {
     pub(in crate::io) startup_state: CoreStartupState,
     /// The size of the checkpoint in bytes.
-    pub(in crate::io) bytes: u64,
+    pub(in crate::io) size_bytes: u64,
     /// Whether a newer checkpoint could not be read.
-    pub(in crate::io) has_corrupt_checkpoint: bool,
+    pub(in crate::io) has_newer_corrupt_checkpoint: bool,
 }
 
 /// Loads the newest readable checkpoint in a data directory.
@@ -428,20 +432,20 @@ pub(in crate::io) struct LoadedCheckpoint {
 ///
 /// Fails if no checkpoint can be read.
 pub(in crate::io) fn load_newest(disk: &dyn Disk) -> Result<LoadedCheckpoint, DataDirError> {
-    let mut has_corrupt_checkpoint = false;
-    for index in Checkpoint::list(disk)? {
+    let mut has_newer_corrupt_checkpoint = false;
+    for index in Checkpoint::list_indexes(disk)? {
         let read = || -> Result<LoadedCheckpoint, DataDirError> {
             let checkpoint = Checkpoint::load(disk, index)?.ok_or(DataDirError::NoCheckpoint)?;
             Ok(LoadedCheckpoint {
                 startup_state: CoreStartupState::from_checkpoint(&checkpoint)?,
-                bytes: checkpoint.section_bytes(),
-                has_corrupt_checkpoint,
+                size_bytes: checkpoint.total_section_bytes(),
+                has_newer_corrupt_checkpoint,
             })
         };
         match read() {
             Ok(loaded) => return Ok(loaded),
             Err(error) if index > 0 => {
-                has_corrupt_checkpoint = true;
+                has_newer_corrupt_checkpoint = true;
                 let error = match &error {
                     DataDirError::Checkpoint(error) => describe_error(error),
                     other => format_error_chain(other),

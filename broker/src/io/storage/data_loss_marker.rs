@@ -15,13 +15,18 @@ use sequor_wal::{
 const MARKER_FILE: &str = "barred";
 
 /// Writes the do-not-start marker with the given reason.
-pub(in crate::io) fn write_marker(disk: &dyn Disk, reason: &str) -> Result<(), MultiSectionFileError> {
+pub(in crate::io) fn write_do_not_start_marker(
+    disk: &dyn Disk,
+    reason: &str,
+) -> Result<(), MultiSectionFileError> {
     let section = FileSection::new(1, reason.to_owned());
     MultiSectionFile { sections: vec![section] }.save(disk, MARKER_FILE, &IoPriority::high())
 }
 
 /// Returns the reason stored in the do-not-start marker, or `None` if there is no marker.
-pub(in crate::io) fn read_marker(disk: &dyn Disk) -> Result<Option<String>, MultiSectionFileError> {
+pub(in crate::io) fn read_do_not_start_marker(
+    disk: &dyn Disk,
+) -> Result<Option<String>, MultiSectionFileError> {
     let file = MultiSectionFile::load(disk, MARKER_FILE)?;
     Ok(file.map(|file| {
         let parts =

@@ -16,7 +16,7 @@ const GIB: u64 = 1 << 30;
 /// Logs how large the broker's log can grow. Call this before any segment is opened.
 pub(in crate::io) fn report_log_capacity(config: &Config) {
     let Some((disk_bytes, free_bytes)) = disk_total_and_free_bytes(&config.data) else { return };
-    let limit = RemainingOsResources::measure().remaining_segments(config.segment_bytes);
+    let limit = RemainingOsResources::measure().remaining_segment_capacity(config.segment_bytes);
     match limit.map(|(segments, limiting_resource)| {
         (segments.saturating_mul(config.segment_bytes), to_protocol_resource(limiting_resource))
     }) {

@@ -175,13 +175,21 @@ pub(in crate::io) async fn repair(
     fault: &RepairableFault,
     detection: FaultDetection,
 ) -> Result<(), RepairFailure> {
-    let StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket } =
-        acquire_repair_resources(config, host, bound).await?;
+    let StartupResources {
+        disk,
+        identity,
+        checkpoint: start,
+        incarnation_pins,
+        credentials,
+        endpoint_config,
+        socket,
+    } = acquire_repair_resources(config, host, bound).await?;
     let start = start.map(|newest| newest.startup_state).ok();
-    let known_peers = pins.peers().collect();
+    let known_peers = incarnation_pins.known_peers().collect();
     let network =
         startup::create_endpoint(config, host, socket, endpoint_config, credentials).map_err(Box::new)?;
-    let recovering = RecoveringBroker::new(Arc::clone(&disk), &identity, network, pins).map_err(Box::new)?;
+    let recovering =
+        RecoveringBroker::new(Arc::clone(&disk), &identity, network, incarnation_pins).map_err(Box::new)?;
     if let Some(start) = &start {
         recovering.add_members(start.state().members().iter().map(|entry| &entry.member));
     }
@@ -231,7 +239,9 @@ pub(in crate::io) async fn checkpoint_halted_core(broker: &Broker) {
     };
     let Some(Ok(state)) = state else { return };
     let disk = broker.disk();
-    if let Err(error) = run_blocking(move || state.save(&*disk, &IoPriority::high())).await {
+    if let Err(error) =
+        run_blocking(move || state.write_verified_checkpoint(&*disk, &IoPriority::high())).await
+    {
         tracing::warn!(error = format_error_chain(&error), "cannot write a checkpoint before the repair");
     }
 }
@@ -294,13 +304,15 @@ impl Repairer {
             RepairableFault::Log(corruptions) => {
                 self.repair_segments(corruptions, detection, &mut retries("repairing its log")).await
             }
-            RepairableFault::Discarded => self.resume_snapshot(&mut retries("fetching a snapshot")).await,
+            RepairableFault::Discarded => {
+                self.resume_snapshot_transfer(&mut retries("fetching a snapshot")).await
+            }
             RepairableFault::Behind(leader) => {
                 self.fetch_leader_snapshot(*leader, &mut retries("fetching a snapshot from the leader")).await
             }
             _ if self.is_sole_member() => Err(RepairFailure::NoPeers),
             RepairableFault::LostTail(_) => {
-                self.recover_tail(&mut retries("recovering the lost tail of its log")).await
+                self.recover_log_tail(&mut retries("recovering the lost tail of its log")).await
             }
             RepairableFault::Checkpoint => {
                 self.recover_checkpoint(&mut retries("fetching a checkpoint, because none is readable")).await

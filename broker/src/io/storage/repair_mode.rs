@@ -52,7 +52,7 @@ pub(in crate::io) struct RecoveringBroker {
     disk: Arc<dyn Disk>,
     hello: PeerHello,
     network: BrokerEndpoint,
-    pins: RefCell<IncarnationPins>,
+    incarnation_pins: RefCell<IncarnationPins>,
     /// The Raft state (term and membership) to report to peers that have also lost their votes. Set only if this
     /// broker's own log is intact.
     raft_state: RefCell<Option<RaftStateReport>>,
@@ -68,7 +68,7 @@ struct RepairConnection {
     link: PeerLink,
     connection: Mutex<Option<Connection>>,
     /// Whether a snapshot report to this peer is in flight.
-    is_report_in_flight: Cell<bool>,
+    is_sending_snapshot_report: Cell<bool>,
 }
 
 impl LocalPeer for RecoveringBroker {
@@ -77,7 +77,7 @@ impl LocalPeer for RecoveringBroker {
     }
 
     fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError> {
-        self.pins.borrow_mut().check_or_pin(peer, incarnation)
+        self.incarnation_pins.borrow_mut().check_or_pin(peer, incarnation)
     }
 
     fn raft_state_report(&self) -> Option<RaftStateReport> {
@@ -95,13 +95,13 @@ impl RecoveringBroker {
         disk: Arc<dyn Disk>,
         identity: &BrokerIdentity,
         network: BrokerEndpoint,
-        pins: IncarnationPins,
+        incarnation_pins: IncarnationPins,
     ) -> Result<Rc<Self>, ServeError> {
         let hello = PeerHello {
             protocol_versions: PEER_VERSIONS,
-            cluster: ClusterId(identity.cluster),
-            timeline: Timeline(identity.timeline),
-            broker: BrokerId(identity.broker),
+            cluster: ClusterId(identity.cluster_id),
+            timeline: Timeline(identity.timeline_id),
+            broker: BrokerId(identity.broker_id),
             incarnation: Incarnation(
                 identity.incarnation.expect("the incarnation is generated before the log is first opened"),
             ),
@@ -111,14 +111,14 @@ impl RecoveringBroker {
             last_entry: (0, 0, 0),
         };
 
-        let pins = pins.into();
+        let incarnation_pins = incarnation_pins.into();
         let raft_state = RefCell::default();
         let peer_connections = RefCell::default();
         let recovering = Rc::new(Self {
             disk,
             hello,
             network,
-            pins,
+            incarnation_pins,
             raft_state,
             peer_connections,
             snapshot_report: Cell::new(None),
@@ -130,7 +130,7 @@ impl RecoveringBroker {
     }
 
     /// Sets the Raft state (term and membership) to report to peers that have lost their votes.
-    pub(in crate::io) fn set_recovery_state(&self, raft_state: &RaftStateReport) {
+    pub(in crate::io) fn set_raft_state(&self, raft_state: &RaftStateReport) {
         self.raft_state.replace(Some(raft_state.clone()));
     }
 
@@ -153,7 +153,7 @@ impl RecoveringBroker {
     }
 
     /// Runs a request against a peer, connecting first if necessary. The error describes why there is no response.
-    pub(in crate::io) async fn request<T>(
+    pub(in crate::io) async fn request_from_peer<T>(
         &self,
         peer: BrokerId,
         send_request: impl AsyncFnOnce(&Connection) -> io::Result<T>,
@@ -162,7 +162,7 @@ impl RecoveringBroker {
             self.peer_connections.borrow().get(&peer).cloned().ok_or("its address is unknown")?;
         let connection = self.connect(peer, &connection_state).await?;
         send_request(&connection).await.map_err(|error| {
-            self.check_removal(&connection);
+            self.signal_if_removed(&connection);
             CloseCode::Done.close(&connection, "a repair request has failed");
             error.to_string()
         })
@@ -178,25 +178,25 @@ impl RecoveringBroker {
         let dialled = state.link.dial(&self.network, &self.network.credentials()).await;
         let connection = dialled.map_err(|error| format_error_chain(&error))?;
         let handshake = handshake::initiate(self, peer, &connection).await;
-        self.check_removal(&connection);
+        self.signal_if_removed(&connection);
         handshake.map_err(|error| format_error_chain(&error))?;
         Ok(current.insert(connection).clone())
     }
 
-    fn check_removal(&self, connection: &Connection) {
+    fn signal_if_removed(&self, connection: &Connection) {
         if is_closed_as_removed(connection) {
             self.removal_signal.notify_one();
         }
     }
 
-    fn record_inbound(&self, peer: BrokerId, boot_id: u64, connection: &Connection) {
+    fn record_inbound_connection(&self, peer: BrokerId, boot_id: u64, connection: &Connection) {
         let from = connection.remote_address();
         let mut peer_connections = self.peer_connections.borrow_mut();
         peer_connections
             .entry(peer)
             .or_insert_with(|| RepairConnection::new(peer, &from.to_string()))
             .link
-            .record_inbound(boot_id, from, connection.rtt());
+            .record_inbound_connection(boot_id, from, connection.rtt());
     }
 
     /// Closes all connections.
@@ -210,7 +210,7 @@ impl RepairConnection {
         Rc::new(Self {
             link: PeerLink::new(peer, address),
             connection: Mutex::default(),
-            is_report_in_flight: Cell::new(false),
+            is_sending_snapshot_report: Cell::new(false),
         })
     }
 }
@@ -222,15 +222,18 @@ async fn send_snapshot_reports(recovering: Rc<RecoveringBroker>) {
         let Some(report) = recovering.snapshot_report.get() else { continue };
 
         let peers = recovering.peer_connections.borrow().clone();
-        for (peer, state) in peers.into_iter().filter(|(_, state)| !state.is_report_in_flight.replace(true)) {
+        for (peer, state) in
+            peers.into_iter().filter(|(_, state)| !state.is_sending_snapshot_report.replace(true))
+        {
             let recovering = Rc::clone(&recovering);
             spawn_local(async move {
                 let send = async |connection: &Connection| {
-                    repair_requests::report_progress(connection, report).await
+                    repair_requests::report_snapshot_progress(connection, report).await
                 };
                 // The next report replaces a lost one.
-                let _lost = recovering.request(peer, async |connection| Ok(send(connection).await)).await;
-                state.is_report_in_flight.set(false);
+                let _lost =
+                    recovering.request_from_peer(peer, async |connection| Ok(send(connection).await)).await;
+                state.is_sending_snapshot_report.set(false);
             });
         }
     }
@@ -262,7 +265,7 @@ async fn listen(recovering: Rc<RecoveringBroker>) {
                 Ok(ConnectionRole::Peer(peer)) => {
                     match handshake::accept(&*recovering, peer, &connection).await {
                         Ok(boot_id) => {
-                            recovering.record_inbound(peer, boot_id, &connection);
+                            recovering.record_inbound_connection(peer, boot_id, &connection);
                             let disk = Arc::clone(&recovering.disk);
                             repair_requests::serve(recovering, disk, peer, connection).await;
                         }
@@ -285,7 +288,7 @@ pub(in crate::io) struct RepairRetries<'a> {
     host: &'a dyn HostEnvironment,
     /// A description of the repair, such as "repairing its log".
     repair_description: String,
-    last_logged: Option<(Instant, Vec<BrokerId>)>,
+    last_logged_missing_peers: Option<(Instant, Vec<BrokerId>)>,
     progress_logged_at: Option<Instant>,
 }
 
@@ -296,15 +299,15 @@ impl<'a> RepairRetries<'a> {
         repair_description: impl Into<String>,
     ) -> Self {
         let repair_description = repair_description.into();
-        monitor.set_activity(&repair_description);
+        monitor.set_not_serving_reason(&repair_description);
         host.report_repair(&repair_description);
-        Self { monitor, host, repair_description, last_logged: None, progress_logged_at: None }
+        Self { monitor, host, repair_description, last_logged_missing_peers: None, progress_logged_at: None }
     }
 
     /// Reports the progress of a snapshot transfer from the broker `source`.
-    pub(in crate::io) fn report_progress(&mut self, source: BrokerId, progress: SnapshotProgress) {
+    pub(in crate::io) fn report_snapshot_progress(&mut self, source: BrokerId, progress: SnapshotProgress) {
         let text = format!("receiving a snapshot from broker {source}: {progress}");
-        self.monitor.set_activity(&text);
+        self.monitor.set_not_serving_reason(&text);
         if self.progress_logged_at.is_none_or(|at| at.elapsed() >= SNAPSHOT_LOG_INTERVAL) {
             self.progress_logged_at = Some(Instant::now());
             tracing::info!(target: LOG_TARGET, "{text}");
@@ -323,18 +326,18 @@ impl<'a> RepairRetries<'a> {
 
         let ids: Vec<BrokerId> = missing.keys().copied().collect();
         let is_old = |at: Instant| at.elapsed() >= REPAIR_LOG_INTERVAL;
-        if self.last_logged.as_ref().is_none_or(|(at, logged)| is_old(*at) || *logged != ids) {
+        if self.last_logged_missing_peers.as_ref().is_none_or(|(at, logged)| is_old(*at) || *logged != ids) {
             let reason: Vec<_> = missing.iter().map(|(id, reason)| format!("{id}: {reason}")).collect();
             tracing::warn!(
                 why = reason.join("; "),
                 "this broker is {}, and waiting for {waiting_for}",
                 self.repair_description
             );
-            self.last_logged = Some((Instant::now(), ids));
+            self.last_logged_missing_peers = Some((Instant::now(), ids));
         }
 
         let text = format!("{}, and waiting for {waiting_for}", self.repair_description);
-        self.monitor.set_activity(&text);
+        self.monitor.set_not_serving_reason(&text);
         self.host.report_repair(&text);
         sleep(REPAIR_BACKOFF).await;
     }

@@ -60,11 +60,11 @@ struct CheckpointHeader {
     before: (Index, Term, u32),
 }
 
-fn position_to_tuple(position: EntryId) -> (Index, Term, u32) {
+fn entry_id_to_tuple(position: EntryId) -> (Index, Term, u32) {
     (position.index, position.term, position.chained_crc)
 }
 
-fn position_from_tuple((index, term, chained_crc): (Index, Term, u32)) -> EntryId {
+fn entry_id_from_tuple((index, term, chained_crc): (Index, Term, u32)) -> EntryId {
     EntryId { index, term, chained_crc }
 }
 
@@ -79,7 +79,7 @@ pub(in crate::io) async fn fetch_entries(
     gap: MissingEntryRange,
 ) -> io::Result<Vec<Entry>> {
     let request =
-        RepairRequest::Entries { after: position_to_tuple(gap.prev_entry), until: gap.last_entry.index };
+        RepairRequest::Entries { after: entry_id_to_tuple(gap.prev_entry), until: gap.last_entry.index };
     let frames =
         send_request(connection, request, REPAIR_RESPONSE_BYTES + CHUNK_BYTES + PEER_MESSAGE_BYTES_MAX)
             .await?;
@@ -112,7 +112,7 @@ pub(in crate::io) async fn fetch_checkpoint(
     let content: Vec<Bytes> = frames.collect();
     Ok(Some(Snapshot {
         last_index: index,
-        prev_entry: position_from_tuple(before),
+        prev_entry: entry_id_from_tuple(before),
         checkpoint_data: content.concat().into(),
     }))
 }
@@ -124,7 +124,7 @@ pub(in crate::io) async fn fetch_raft_state(connection: &Connection) -> io::Resu
 }
 
 /// Reports the progress of this broker's snapshot transfer.
-pub(in crate::io) async fn report_progress(
+pub(in crate::io) async fn report_snapshot_progress(
     connection: &Connection,
     report: SnapshotReport,
 ) -> io::Result<()> {
@@ -183,7 +183,7 @@ async fn serve_request(
     let request = recv.read_to_end(REQUEST_BYTES_MAX).await.map_err(io::Error::other)?;
     match postcard::from_bytes(&request).map_err(invalid_data_error)? {
         RepairRequest::Entries { after, until } => {
-            let after = position_from_tuple(after);
+            let after = entry_id_from_tuple(after);
             let previous = reader.take().filter(|reader| reader.prev_entry() == after);
             let listed = Arc::clone(&disk);
             let current = match previous {
@@ -204,7 +204,7 @@ async fn serve_request(
             if let Some(snapshot) = spawn_blocking(load).await?? {
                 let head = CheckpointHeader {
                     index: snapshot.last_index,
-                    before: position_to_tuple(snapshot.prev_entry),
+                    before: entry_id_to_tuple(snapshot.prev_entry),
                 };
                 let mut rest = snapshot.checkpoint_data;
                 let head = postcard::to_stdvec(&head).map_err(invalid_data_error)?.into();
@@ -237,7 +237,8 @@ async fn send_entries(
     while sent_bytes < REPAIR_RESPONSE_BYTES {
         let disk = Arc::clone(disk);
         let entries;
-        (entries, reader) = spawn_blocking(move || (reader.read(&*disk, until, CHUNK_BYTES), reader)).await?;
+        (entries, reader) =
+            spawn_blocking(move || (reader.read_next_entries(&*disk, until, CHUNK_BYTES), reader)).await?;
         if entries.is_empty() {
             return Ok(None);
         }

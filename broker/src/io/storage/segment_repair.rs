@@ -35,7 +35,7 @@ pub(super) struct UnfilledGap {
     /// The entry that no peer has supplied.
     pub(super) missing_index: Index,
     /// The peers that may still be able to help, each with the reason why it has not.
-    awaited_peers: BTreeMap<BrokerId, String>,
+    wait_reason_by_peer: BTreeMap<BrokerId, String>,
 }
 
 impl Repairer {
@@ -53,7 +53,7 @@ impl Repairer {
         {
             // An inspection may report the trimmed start of a corrupt log as missing.
             let trimmed = self.last_trimmed_segment().await;
-            let found = inspection.corrupt_segments().map(|corruption| corruption.file.clone());
+            let found = inspection.segment_findings().map(|corruption| corruption.file.clone());
             files.extend(found.filter(|file| Some(file) > trimmed.as_ref()));
         }
 
@@ -75,7 +75,7 @@ impl Repairer {
                         file,
                         "the contents of this file are unknown; recovering the tail of the log from all peers"
                     );
-                    self.mark_tail_lost().await?;
+                    self.mark_log_tail_lost().await?;
                 }
                 Err(failure) => return Err(failure),
             }
@@ -84,7 +84,7 @@ impl Repairer {
     }
 
     async fn last_trimmed_segment(&self) -> Option<String> {
-        self.run_disk_task(|local| RepairPlan::segment_before_first(&*local.disk).ok().flatten()).await
+        self.run_disk_task(|local| RepairPlan::segment_name_before_first(&*local.disk).ok().flatten()).await
     }
 
     /// Repairs the segment `file`, or removes it if the cluster no longer needs its corrupt entries.
@@ -94,30 +94,32 @@ impl Repairer {
         retries: &mut RepairRetries<'_>,
     ) -> Result<RepairOutcome, RepairFailure> {
         let start = self.checkpoint.borrow().as_ref().map(|start| start.entry_before_segment(file));
-        let start = start.unwrap_or_else(|| EntryId::before_first_entry(&self.local_log.identity.cluster));
+        let start = start.unwrap_or_else(|| EntryId::before_first_entry(&self.local_log.identity.cluster_id));
         let mut plan = self.plan_segment_repair(start, file.to_owned()).await?;
         let mut adopted = None;
         let entries = loop {
-            let mut unfilled = match self.fetch_gaps(plan.gaps()).await {
+            let mut unfilled = match self.fetch_gaps(plan.missing_ranges()).await {
                 Ok(entries) => break entries,
                 Err(unfilled) => unfilled,
             };
-            match self.find_fallback(&mut unfilled).await? {
+            match self.find_fallback_snapshot(&mut unfilled).await? {
                 Some((RepairFallback::TrimLog, _, snapshot)) => {
-                    plan.trim_to(snapshot.prev_entry);
+                    plan.skip_entries_through(snapshot.prev_entry);
                     adopted = Some(snapshot);
                     continue;
                 }
-                Some((_, peer, snapshot)) => match self.replace_log(peer, snapshot, retries).await? {
-                    Ok(()) => return Ok(RepairOutcome::Replaced),
-                    Err(reason) => _ = unfilled.awaited_peers.insert(peer, reason.to_string()),
-                },
-                None if unfilled.awaited_peers.is_empty() => {
-                    return Err(self.describe_loss(&plan, unfilled.gap));
+                Some((_, peer, snapshot)) => {
+                    match self.replace_log_with_snapshot(peer, snapshot, retries).await? {
+                        Ok(()) => return Ok(RepairOutcome::Replaced),
+                        Err(reason) => _ = unfilled.wait_reason_by_peer.insert(peer, reason.to_string()),
+                    }
+                }
+                None if unfilled.wait_reason_by_peer.is_empty() => {
+                    return Err(self.data_loss_error(&plan, unfilled.gap));
                 }
                 None => {}
             }
-            retries.report_and_back_off(&unfilled.awaited_peers).await;
+            retries.report_and_back_off(&unfilled.wait_reason_by_peer).await;
         };
 
         let Some(snapshot) = adopted else {
@@ -141,14 +143,14 @@ impl Repairer {
         let plan = self
             .run_disk_task(move |local| RepairPlan::for_segment(&*local.disk, &local.identity, start, &file))
             .await?;
-        if !plan.is_end_known() {
+        if !plan.is_log_end_known() {
             if self.is_sole_member() {
                 return Err(RepairFailure::NoPeers);
             }
-            self.mark_tail_lost().await?;
+            self.mark_log_tail_lost().await?;
         }
 
-        for gap in plan.gaps() {
+        for gap in plan.missing_ranges() {
             tracing::warn!(
                 target: LOG_TARGET,
                 file = plan.file_name(),
@@ -174,23 +176,25 @@ impl Repairer {
     }
 
     /// Looks for a snapshot that lets this broker trim or replace its log now: first its own, then those of its peers.
-    async fn find_fallback(
+    async fn find_fallback_snapshot(
         &self,
         unfilled: &mut UnfilledGap,
     ) -> Result<Option<(RepairFallback, BrokerId, Snapshot)>, RepairFailure> {
         let missing = unfilled.missing_index;
         let evaluate = |snapshot: Snapshot| {
-            self.run_disk_task(move |local| snapshot.repair_fallback(&*local.disk, &local.identity, missing))
+            self.run_disk_task(move |local| {
+                snapshot.fallback_for_missing_entry(&*local.disk, &local.identity, missing)
+            })
         };
         if let Ok(Some(own)) = self.run_disk_task(|local| Snapshot::load_newest(&*local.disk)).await
             && missing <= own.prev_entry.index
             && evaluate(own.clone()).await? == Some(RepairFallback::TrimLog)
         {
-            return Ok(Some((RepairFallback::TrimLog, BrokerId(self.local_log.identity.broker), own)));
+            return Ok(Some((RepairFallback::TrimLog, BrokerId(self.local_log.identity.broker_id), own)));
         }
 
         let mut peers = self.broker.peers();
-        peers.retain(|peer| !unfilled.awaited_peers.contains_key(peer));
+        peers.retain(|peer| !unfilled.wait_reason_by_peer.contains_key(peer));
         for peer in peers {
             let reason = match self.fetch_checkpoint(peer, Some(missing)).await? {
                 Ok(snapshot) => match evaluate(snapshot.clone()).await? {
@@ -203,12 +207,12 @@ impl Repairer {
                 Err(FetchFailure::NoCheckpoint) => continue,
                 Err(reason) => reason.to_string(),
             };
-            unfilled.awaited_peers.insert(peer, reason);
+            unfilled.wait_reason_by_peer.insert(peer, reason);
         }
         Ok(None)
     }
 
-    fn describe_loss(&self, plan: &RepairPlan, gap: MissingEntryRange) -> RepairFailure {
+    fn data_loss_error(&self, plan: &RepairPlan, gap: MissingEntryRange) -> RepairFailure {
         if self.is_sole_member() {
             return RepairFailure::NoPeers;
         }
@@ -242,14 +246,18 @@ impl Repairer {
     /// Fetches the entries of a gap. Each peer continues where the previous one had no intact copy.
     async fn fetch_gap(&self, gap: MissingEntryRange) -> Result<Vec<Entry>, UnfilledGap> {
         let mut peers = self.broker.peers();
-        let mut unfilled =
-            UnfilledGap { gap, missing_index: gap.prev_entry.index + 1, awaited_peers: BTreeMap::new() };
+        let mut unfilled = UnfilledGap {
+            gap,
+            missing_index: gap.prev_entry.index + 1,
+            wait_reason_by_peer: BTreeMap::new(),
+        };
         // A peer may supply entries that a later leader has replaced, so each peer gets to be the first.
         for _ in 0..peers.len() {
             let mut entries = Vec::new();
             let mut rest = gap;
             while rest.prev_entry.index < gap.last_entry.index {
-                let Some(next) = self.fetch_from_any_peer(&peers, rest, &mut unfilled.awaited_peers).await
+                let Some(next) =
+                    self.fetch_from_any_peer(&peers, rest, &mut unfilled.wait_reason_by_peer).await
                 else {
                     break;
                 };
@@ -296,7 +304,7 @@ impl Repairer {
         gap: MissingEntryRange,
     ) -> Result<Vec<Entry>, String> {
         self.broker
-            .request(peer, async |connection| repair_requests::fetch_entries(connection, gap).await)
+            .request_from_peer(peer, async |connection| repair_requests::fetch_entries(connection, gap).await)
             .await
     }
 }

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     core::{
         SnapshotReport,
-        applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver, acknowledged_end},
+        applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver, acknowledged_log_end},
     },
     io::limits::{LEADER_RESPONSE_TIMEOUT, SNAPSHOT_DISK_FULL_BACKOFF, SNAPSHOT_RESUME_TIMEOUT},
 };
@@ -86,14 +86,17 @@ impl Repairer {
     }
 
     /// Completes the transfer that a restart has interrupted.
-    pub(super) async fn resume_snapshot(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
+    pub(super) async fn resume_snapshot_transfer(
+        &self,
+        retries: &mut RepairRetries<'_>,
+    ) -> Result<(), RepairFailure> {
         let resume = self
             .run_disk_task(|local| SnapshotReceiver::resume(&local.disk, &local.identity, local.settings));
         let step = self.with_snapshot_reports(None, resume).await?;
         if let SnapshotInstallStep::Receive(receiver) = &step {
             tracing::warn!(target: LOG_TARGET, "resuming the snapshot transfer at {}", receiver.progress());
         }
-        self.complete_transfer(None, step, retries).await
+        self.complete_snapshot_transfer(None, step, retries).await
     }
 
     /// Installs the newest checkpoint of a peer, with the part of the log that it needs.
@@ -112,7 +115,7 @@ impl Repairer {
                 self.run_disk_task(move |local| copy.install(&local.disk, &local.identity, local.settings));
             let file = match self.with_snapshot_reports(Some(peer), install).await? {
                 SnapshotInstallStep::Backfill { file } => file,
-                step => return self.continue_install(peer, step, retries).await,
+                step => return self.continue_snapshot_install(peer, step, retries).await,
             };
 
             match self
@@ -122,7 +125,7 @@ impl Repairer {
                 Ok(Ok(())) => {}
                 // The missing entries do not fit into one segment.
                 Err(RepairFailure::Repair(RepairError::UnknownRange { .. })) => {
-                    return self.replace_log(peer, snapshot, retries).await;
+                    return self.replace_log_with_snapshot(peer, snapshot, retries).await;
                 }
                 failed => return failed,
             }
@@ -132,7 +135,7 @@ impl Repairer {
     /// Writes the entries from `start` up to the local log into the new segment `file`.
     async fn backfill_segment(&self, start: EntryId, file: String) -> FetchResult<()> {
         let plan = self.plan_segment_repair(start, file).await?;
-        match self.fetch_gaps(plan.gaps()).await {
+        match self.fetch_gaps(plan.missing_ranges()).await {
             Ok(entries) => self.execute_plan(plan, entries).await.map(Ok),
             Err(gap) => {
                 Ok(Err(FetchFailure::Transient(format!("it does not have entry {}", gap.missing_index))))
@@ -141,17 +144,17 @@ impl Repairer {
     }
 
     /// Replaces the local log with the snapshot of a peer.
-    pub(super) async fn replace_log(
+    pub(super) async fn replace_log_with_snapshot(
         &self,
         peer: BrokerId,
         snapshot: Snapshot,
         retries: &mut RepairRetries<'_>,
     ) -> FetchResult<()> {
-        let step = self.start_transfer(peer, snapshot).await?;
-        self.continue_install(peer, step, retries).await
+        let step = self.start_snapshot_transfer(peer, snapshot).await?;
+        self.continue_snapshot_install(peer, step, retries).await
     }
 
-    async fn start_transfer(
+    async fn start_snapshot_transfer(
         &self,
         peer: BrokerId,
         snapshot: Snapshot,
@@ -162,7 +165,7 @@ impl Repairer {
     }
 
     /// Continues an installation after its first step. Gives up only if the broker still has its own log.
-    async fn continue_install(
+    async fn continue_snapshot_install(
         &self,
         peer: BrokerId,
         step: SnapshotInstallStep,
@@ -174,7 +177,7 @@ impl Repairer {
             SnapshotInstallStep::Unusable(reason) if !is_discarded => {
                 Ok(Err(FetchFailure::Transient(reason)))
             }
-            step => self.complete_transfer(Some(peer), step, retries).await.map(Ok),
+            step => self.complete_snapshot_transfer(Some(peer), step, retries).await.map(Ok),
         }
     }
 
@@ -186,11 +189,11 @@ impl Repairer {
     ) -> FetchResult<Snapshot> {
         // Ask for a later checkpoint only if the first was not sufficient, because an earlier one may let the log stay.
         let end = if self.has_fetched_checkpoint.get() {
-            self.run_disk_task(|local| acknowledged_end(&*local.disk, &local.identity)).await?
+            self.run_disk_task(|local| acknowledged_log_end(&*local.disk, &local.identity)).await?
         } else {
             None
         };
-        let request = self.broker.request(peer, async |connection| {
+        let request = self.broker.request_from_peer(peer, async |connection| {
             repair_requests::fetch_checkpoint(connection, end, missing).await
         });
         let response = self.with_snapshot_reports(Some(peer), request).await.map_err(FetchFailure::Transient);
@@ -203,8 +206,12 @@ impl Repairer {
     }
 
     /// Runs a step that precedes the transfer of entries. Meanwhile, the source and the leader renew their holds.
-    async fn with_snapshot_reports<T>(&self, source: Option<BrokerId>, step: impl Future<Output = T>) -> T {
-        let report = SnapshotReport { source, next_index: 0, progress: SnapshotProgress::default() };
+    async fn with_snapshot_reports<T>(
+        &self,
+        source_broker: Option<BrokerId>,
+        step: impl Future<Output = T>,
+    ) -> T {
+        let report = SnapshotReport { source_broker, next_index: 0, progress: SnapshotProgress::default() };
         self.broker.snapshot_report.set(Some(report));
         let result = step.await;
         self.broker.snapshot_report.set(None);
@@ -212,7 +219,7 @@ impl Repairer {
     }
 
     /// Continues from `step` until a snapshot is installed. `source` is the peer to try first.
-    async fn complete_transfer(
+    async fn complete_snapshot_transfer(
         &self,
         mut source: Option<BrokerId>,
         mut step: SnapshotInstallStep,
@@ -254,7 +261,7 @@ impl Repairer {
             // After a restart, any of the unreachable peers may have been the source.
             let may_resume = source.map_or(!awaited.is_empty(), |source| awaited.contains_key(&source));
             if (!may_resume || progressed_at.elapsed() >= SNAPSHOT_RESUME_TIMEOUT)
-                && let Some(peer) = self.restart_transfer(peers, &mut step, &mut awaited).await?
+                && let Some(peer) = self.restart_snapshot_transfer(peers, &mut step, &mut awaited).await?
             {
                 source = Some(peer);
                 continue;
@@ -262,7 +269,7 @@ impl Repairer {
             retries.report_and_back_off(&awaited).await;
         }
 
-        self.run_disk_task(|local| snapshot_install::finish(&local.disk)).await?;
+        self.run_disk_task(|local| snapshot_install::finish_pending_install(&local.disk)).await?;
         self.reload_checkpoint().await;
         self.broker.snapshot_report.set(None);
         tracing::warn!(target: LOG_TARGET, "installed the checkpoint");
@@ -271,7 +278,7 @@ impl Repairer {
 
     /// Replaces the transfer in `step` with a new one from the first peer that has a usable snapshot. Returns that
     /// peer.
-    async fn restart_transfer(
+    async fn restart_snapshot_transfer(
         &self,
         mut peers: Vec<BrokerId>,
         step: &mut SnapshotInstallStep,
@@ -289,7 +296,7 @@ impl Repairer {
 
             // Close the staged files, so that deleting them frees their space.
             *step = SnapshotInstallStep::Unusable(String::new());
-            *step = self.start_transfer(peer, snapshot).await?;
+            *step = self.start_snapshot_transfer(peer, snapshot).await?;
             let SnapshotInstallStep::Unusable(reason) = step else { return Ok(Some(peer)) };
             awaited.insert(peer, reason.clone());
         }
@@ -309,10 +316,11 @@ impl Repairer {
         while let SnapshotInstallStep::Receive(receiver) = step {
             let MissingEntryRange { prev_entry, last_entry } = receiver.missing_entries();
             let progress = receiver.progress();
-            let report = SnapshotReport { source: Some(peer), next_index: prev_entry.index + 1, progress };
+            let report =
+                SnapshotReport { source_broker: Some(peer), next_index: prev_entry.index + 1, progress };
             self.broker.snapshot_report.set(Some(report));
             if !entries.is_empty() {
-                retries.report_progress(peer, progress);
+                retries.report_snapshot_progress(peer, progress);
             }
 
             let rest = MissingEntryRange {

@@ -16,17 +16,17 @@ use super::{
 use crate::core::{CoreStartupState, VoteRecovery};
 
 impl Repairer {
-    pub(super) async fn mark_tail_lost(&self) -> Result<(), RepairFailure> {
+    pub(super) async fn mark_log_tail_lost(&self) -> Result<(), RepairFailure> {
         Ok(self.run_disk_task(|local| mark_log_end_lost(&*local.disk)).await?)
     }
 
     /// Waits for a response from every member that may know how this broker has voted.
-    async fn collect_terms(&self, lost_vote: &mut VoteRecovery, retries: &mut RepairRetries<'_>) {
+    async fn collect_peer_terms(&self, lost_vote: &mut VoteRecovery, retries: &mut RepairRetries<'_>) {
         loop {
             self.broker.add_members(lost_vote.members());
             let mut unreachable = BTreeMap::new();
-            for peer in lost_vote.missing_reports() {
-                match self.broker.request(peer, repair_requests::fetch_raft_state).await {
+            for peer in lost_vote.members_yet_to_report() {
+                match self.broker.request_from_peer(peer, repair_requests::fetch_raft_state).await {
                     Ok(Some(report)) => lost_vote.record_report(peer, report),
                     Ok(None) => _ = unreachable.insert(peer, "it is starting or repairing itself".to_owned()),
                     Err(reason) => _ = unreachable.insert(peer, reason),
@@ -34,7 +34,7 @@ impl Repairer {
             }
 
             // Check again, because a response may have named further members.
-            if lost_vote.missing_reports().is_empty() {
+            if lost_vote.members_yet_to_report().is_empty() {
                 return;
             }
 
@@ -50,9 +50,9 @@ impl Repairer {
         lost_vote: VoteRecovery,
         retries: &mut RepairRetries<'_>,
     ) -> Result<(), RepairFailure> {
-        self.broker.set_recovery_state(lost_vote.own_report());
+        self.broker.set_raft_state(lost_vote.own_report());
         let mut lost_vote = lost_vote.with_known_peers(self.known_peers.clone());
-        self.collect_terms(&mut lost_vote, retries).await;
+        self.collect_peer_terms(&mut lost_vote, retries).await;
         if lost_vote.is_log_behind() {
             // The lost vote file was the only record of which segment is the newest, so the tail of the log may be lost
             // too. Catch up from the peers before voting again.
@@ -65,7 +65,7 @@ impl Repairer {
             .identity
             .incarnation
             .expect("the incarnation is generated before the log is first opened");
-        self.run_disk_task(move |local| vote.create(&*local.disk, incarnation)).await?;
+        self.run_disk_task(move |local| vote.create_vote_file(&*local.disk, incarnation)).await?;
         tracing::warn!(target: LOG_TARGET,
             term = vote.term,
             "all members have reported their terms; this broker votes only in later terms"
@@ -74,8 +74,11 @@ impl Repairer {
     }
 
     /// Recovers the lost tail of the log.
-    pub(super) async fn recover_tail(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
-        self.mark_tail_lost().await?;
+    pub(super) async fn recover_log_tail(
+        &self,
+        retries: &mut RepairRetries<'_>,
+    ) -> Result<(), RepairFailure> {
+        self.mark_log_tail_lost().await?;
         self.catch_up_log(retries).await
     }
 
@@ -84,19 +87,19 @@ impl Repairer {
     async fn catch_up_log(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
         let start = self.checkpoint.borrow().clone().ok_or(RepairFailure::NoPeers)?;
         loop {
-            let mut lost_vote = VoteRecovery::from_state(BrokerId(self.local_log.identity.broker), &start)
+            let mut lost_vote = VoteRecovery::from_state(BrokerId(self.local_log.identity.broker_id), &start)
                 .with_known_peers(self.known_peers.clone());
-            self.collect_terms(&mut lost_vote, retries).await;
+            self.collect_peer_terms(&mut lost_vote, retries).await;
 
             let (peer, end) = lost_vote.most_up_to_date_log().ok_or(RepairFailure::NoPeers)?;
             let truncated = self.open_truncated_log(retries).await?;
-            let reason = match self.extend_log(truncated, peer, end).await? {
+            let reason = match self.extend_log_from_peer(truncated, peer, end).await? {
                 Ok(truncated) => {
                     let vote = lost_vote.safe_vote().expect("all members have responded");
                     let vote = Vote { term: vote.term.max(truncated.highest_durable_term()), ..vote };
                     let identity = self.local_log.identity.clone();
                     let last = truncated.last_entry_id().index;
-                    run_blocking(move || truncated.finish(&identity, vote)).await?;
+                    run_blocking(move || truncated.finish_with_vote(&identity, vote)).await?;
                     tracing::warn!(target: LOG_TARGET, last, term = vote.term, "recovered the tail of the log");
                     return Ok(());
                 }
@@ -121,12 +124,12 @@ impl Repairer {
         loop {
             // A log without entries continues from its checkpoint, if that needs none.
             let needs_no_log = |start: &&CoreStartupState| {
-                start.log_requirements().first_needed_index() > start.last_index()
+                start.compute_log_pins().first_needed_index() > start.last_index()
             };
             let start =
                 self.checkpoint.borrow().as_ref().filter(needs_no_log).map(CoreStartupState::last_entry);
             let start =
-                start.unwrap_or_else(|| EntryId::before_first_entry(&self.local_log.identity.cluster));
+                start.unwrap_or_else(|| EntryId::before_first_entry(&self.local_log.identity.cluster_id));
             let opened = self.run_disk_task(move |local| {
                 LogRestorer::open_after(start, local.disk, &local.identity, local.settings)
             });
@@ -154,7 +157,7 @@ impl Repairer {
 
     /// Fetches entries from a peer until this log is at least as up-to-date as `end`. The inner error describes why the
     /// peer could not provide them.
-    async fn extend_log(
+    async fn extend_log_from_peer(
         &self,
         mut truncated: LogRestorer,
         peer: BrokerId,

@@ -66,12 +66,12 @@ pub(in crate::io) struct Credentials {
     /// The configuration for links to peers.
     pub(in crate::io) peer_client_config: ClientConfig,
     /// The expiry times of the certificates.
-    certificates: Vec<CertificateExpiry>,
+    certificate_expiries: Vec<CertificateExpiry>,
     /// Whether the last reload failed, because the TLS files were replaced with unusable ones.
     reload_failed: Cell<bool>,
     fingerprint: CertFingerprint,
     /// Number of trusted CAs for brokers and for clients. There are two during a CA rotation.
-    ca_counts: (usize, usize),
+    peer_and_client_ca_counts: (usize, usize),
     source: CredentialSource,
     contents: TlsFileContents,
 }
@@ -96,9 +96,9 @@ impl CredentialSource {
         // difference and reloads.
         let contents = self.read_files();
         let material = TlsMaterial::load(&self.files)?;
-        let certificates = certificate::certificate_expiries(&material);
+        let certificate_expiries = certificate::certificate_expiries(&material);
         let own = CertFingerprint::from_certificate(&material.chain[0]);
-        let ca_counts = (material.ca_peers.len(), material.ca_clients.len());
+        let peer_and_client_ca_counts = (material.ca_peers.len(), material.ca_clients.len());
         let tls = BrokerTlsConfig::new(material, self.cluster, self.broker_id, self.time.clone())?;
         let links = ClientConfig::new(tls.outgoing_config());
         let source = self.clone();
@@ -106,10 +106,10 @@ impl CredentialSource {
         Ok(Credentials {
             tls: Arc::new(tls),
             peer_client_config: links,
-            certificates,
+            certificate_expiries,
             reload_failed,
             fingerprint: own,
-            ca_counts,
+            peer_and_client_ca_counts,
             source,
             contents,
         })
@@ -119,17 +119,19 @@ impl CredentialSource {
 impl Credentials {
     /// Returns the expiry times of the certificates. If the last reload failed, adds an `UnusableFiles` entry with
     /// expiry time 0.
-    pub(in crate::io) fn certificates(&self) -> Vec<CertificateExpiry> {
+    pub(in crate::io) fn certificate_expiries(&self) -> Vec<CertificateExpiry> {
         let failure = self
             .reload_failed
             .get()
             .then_some(CertificateExpiry { kind: CertificateKind::UnusableFiles, expires: 0 });
-        self.certificates.iter().copied().chain(failure).collect()
+        self.certificate_expiries.iter().copied().chain(failure).collect()
     }
 }
 
 /// Returns whether one of the files changed so recently that an update may still be in progress.
-pub(in crate::io) fn recently_changed(TlsFiles { ca_peers, ca_clients, cert, key }: &TlsFiles) -> bool {
+pub(in crate::io) fn have_files_just_changed(
+    TlsFiles { ca_peers, ca_clients, cert, key }: &TlsFiles,
+) -> bool {
     [ca_peers, ca_clients, cert, key].into_iter().any(|path| {
         // Use ctime: a copied or moved file can keep an older mtime.
         let changed = fs::metadata(path).ok().and_then(|found| u64::try_from(found.ctime()).ok());
@@ -163,7 +165,7 @@ pub(in crate::io) async fn reload_on_change(in_use: watch::Sender<Rc<Credentials
                 tracing::info!("the certificate files match the certificates in use");
             }
             Ok(new) => {
-                let (brokers, clients) = new.ca_counts;
+                let (brokers, clients) = new.peer_and_client_ca_counts;
                 tracing::info!(certificate = %new.fingerprint, peer_cas = brokers, client_cas = clients,
                     "reloaded the certificates");
                 in_use.send_replace(Rc::new(new));
@@ -181,7 +183,7 @@ pub(in crate::io) async fn reload_on_change(in_use: watch::Sender<Rc<Credentials
 
 /// Closes an incoming connection as soon as this broker no longer trusts its remote certificate. `since` is when the
 /// connection was established.
-pub(in crate::io) async fn close_when_untrusted(
+pub(in crate::io) async fn close_when_cert_untrusted(
     mut changes: CredentialsWatch,
     connection: Connection,
     since: UnixTime,

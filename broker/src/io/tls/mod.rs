@@ -239,7 +239,7 @@ impl BrokerTlsConfig {
         time_provider: ClusterTimeProvider,
     ) -> Result<Self, TlsError> {
         let provider = crypto::provider();
-        let name_verifier = BrokerNameVerifier { cluster: to_server_name(cluster_name(cluster)) };
+        let name_verifier = BrokerNameVerifier { cluster: to_server_name(cluster_dns_name(cluster)) };
         let peer_roots = build_root_store(&material.ca_peers)?;
         let client_roots = build_root_store(&material.ca_clients)?;
         let mut all_roots = peer_roots.clone();
@@ -249,7 +249,7 @@ impl BrokerTlsConfig {
 
         // Fail early: otherwise every peer would reject this broker for as long as it runs.
         let verified = verify_peer(&*peer_verifier, &name_verifier, &material.chain, time_provider.now())
-            .and_then(|found| expect_broker(own, found));
+            .and_then(|found| check_broker_id(own, found));
         verified.map_err(|source| match source.certificate_problem() {
             Some(flaw) => TlsError::Unusable { flaw, source: Box::new(source) },
             None => TlsError::IdentityMismatch { broker: own, cluster, source: Box::new(source) },
@@ -338,13 +338,13 @@ impl BrokerTlsConfig {
     ///
     /// Returns a [`ConnectionRoleError`] if the certificate is missing, or belongs to another broker or cluster. The
     /// caller must then close the connection.
-    pub fn check_peer(
+    pub fn verify_peer_identity(
         &self,
         expected: BrokerId,
         chain: &[CertificateDer<'_>],
     ) -> Result<(), ConnectionRoleError> {
         let leaf = chain.first().ok_or(ConnectionRoleError::NoCertificate)?;
-        expect_broker(expected, self.name_verifier.broker_id(leaf)?)
+        check_broker_id(expected, self.name_verifier.broker_id(leaf)?)
     }
 }
 
@@ -380,7 +380,7 @@ fn verify_peer(
     }
 }
 
-fn expect_broker(expected: BrokerId, found: BrokerId) -> Result<(), ConnectionRoleError> {
+fn check_broker_id(expected: BrokerId, found: BrokerId) -> Result<(), ConnectionRoleError> {
     if found == expected { Ok(()) } else { Err(ConnectionRoleError::OtherBroker { expected, found }) }
 }
 
@@ -421,7 +421,7 @@ fn parse_server_name(name: &str) -> Option<BrokerId> {
 
 /// Returns the DNS name that the certificates of all brokers of a cluster share.
 #[must_use]
-pub(crate) fn cluster_name(cluster: ClusterId) -> String {
+pub(crate) fn cluster_dns_name(cluster: ClusterId) -> String {
     format!("{cluster}.cluster.sequor")
 }
 
@@ -485,7 +485,7 @@ fn outgoing_config(
 
 /// Checks that the CA in this file signed the certificate.
 #[cfg(feature = "setup")]
-pub(crate) fn check_signature(ca: &Path, certificate: &CertificateDer<'_>) -> Result<(), TlsError> {
+pub(crate) fn check_signed_by_ca(ca: &Path, certificate: &CertificateDer<'_>) -> Result<(), TlsError> {
     let roots = build_root_store(&load_certificates("the CA", ca)?)?;
     let verifier = build_verifier("tls.ca_peers or tls.ca_clients", roots, &crypto::provider())?;
     let verified = verifier.verify_client_cert(certificate, &[], UnixTime::now());

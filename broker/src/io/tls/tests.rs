@@ -53,7 +53,7 @@ impl TlsFixture {
 }
 
 fn issue_broker_certificate(authority: &CertificateAuthority, id: u64) -> IssuedCertificate {
-    authority.certify_broker(BrokerId(id), None).unwrap()
+    authority.issue_broker_cert(BrokerId(id), None).unwrap()
 }
 
 fn key(issued: &IssuedCertificate) -> PrivateKeyDer<'static> {
@@ -126,7 +126,7 @@ fn handshake_outcome(fixture: &TlsFixture, alpn: &[&[u8]], issued: Option<&Issue
 fn certificates_are_validated_against_the_agreed_time() {
     let fixture = TlsFixture::new();
     let seconds_of_2019 = 1_560_000_000;
-    let client = fixture.client_ca.certify_client_until(2020).unwrap();
+    let client = fixture.client_ca.issue_client_cert_until(2020).unwrap();
     let tls = fixture.tls(1);
     let caller = client_config(&fixture, &[ALPN_CLIENT], Some(&client));
     assert!(handshake(&caller, &tls.server_config, BrokerId(1)).is_err());
@@ -144,12 +144,12 @@ fn certificates_are_validated_against_the_agreed_time() {
 #[test]
 fn role_depends_on_alpn_and_certificate() {
     let fixture = TlsFixture::new();
-    let client = fixture.client_ca.certify_client("admin", None).unwrap();
-    let expired = fixture.client_ca.certify_client_until(2020).unwrap();
+    let client = fixture.client_ca.issue_client_cert("admin", None).unwrap();
+    let expired = fixture.client_ca.issue_client_cert_until(2020).unwrap();
     let foreign = issue_broker_certificate(&fixture.foreign_ca, 2);
     let renewed = issue_broker_certificate(&fixture.peer_ca, 2);
     let unknown = issue_broker_certificate(&fixture.peer_ca, 9);
-    let other_cluster = fixture.peer_ca.certify_broker_of_cluster(ClusterId([9; 16]), BrokerId(2)).unwrap();
+    let other_cluster = fixture.peer_ca.issue_foreign_broker_cert(ClusterId([9; 16]), BrokerId(2)).unwrap();
     let member = &fixture.broker_certificates[1];
     let table: [(&[u8], Option<&IssuedCertificate>, &str); 15] = [
         (ALPN_CLIENT, Some(&client), "Client"),
@@ -187,7 +187,7 @@ fn outgoing_link_accepts_only_the_expected_broker() {
     let one = fixture.tls(1);
     let two = fixture.tls(2);
     let (client, server) = handshake(&one.outgoing_config, &two.server_config, BrokerId(2)).unwrap();
-    one.check_peer(BrokerId(2), client.peer_certificates().unwrap()).unwrap();
+    one.verify_peer_identity(BrokerId(2), client.peer_certificates().unwrap()).unwrap();
     let role = two
         .connection_role(server.alpn_protocol(), server.peer_certificates().unwrap(), UnixTime::now())
         .unwrap();
@@ -200,10 +200,10 @@ fn outgoing_link_accepts_only_the_expected_broker() {
     );
 
     let chain = [fixture.broker_certificates[2].certificate.der().clone()];
-    let error = one.check_peer(BrokerId(2), &chain).unwrap_err();
+    let error = one.verify_peer_identity(BrokerId(2), &chain).unwrap_err();
     assert!(matches!(error, ConnectionRoleError::OtherBroker { found: BrokerId(3), .. }), "{error:?}");
     let renewed = [issue_broker_certificate(&fixture.peer_ca, 2).certificate.der().clone()];
-    one.check_peer(BrokerId(2), &renewed).unwrap();
+    one.verify_peer_identity(BrokerId(2), &renewed).unwrap();
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn a_broker_starts_only_with_its_own_certificate() {
     for (case, material, id) in [
         ("another broker's", fixture.material(1), 2),
         ("another cluster's", with(&foreign), 1),
-        ("a client's", with(&fixture.client_ca.certify_client("admin", None).unwrap()), 1),
+        ("a client's", with(&fixture.client_ca.issue_client_cert("admin", None).unwrap()), 1),
     ] {
         let rejected = fixture.build_tls_config(material, id).unwrap_err();
         assert!(
@@ -253,7 +253,7 @@ fn a_broker_starts_only_with_its_own_certificate() {
 fn unusable_own_certificate_is_rejected_with_its_reason() {
     let fixture = TlsFixture::new();
     let with = |tamper: fn(&mut CertificateParams)| {
-        let issued = fixture.peer_ca.certify_invalid_broker(BrokerId(1), tamper).unwrap();
+        let issued = fixture.peer_ca.issue_invalid_broker_cert(BrokerId(1), tamper).unwrap();
         let chain = vec![issued.certificate.der().clone()];
         fixture.build_tls_config(TlsMaterial { chain, key: key(&issued), ..fixture.material(1) }, 1)
     };

@@ -11,18 +11,18 @@ const BATCHES_MAX: u16 = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BatchChain {
     pub(crate) last_location: BatchLocation,
-    pub(crate) bytes: u32,
+    pub(crate) total_bytes: u32,
     location_count: u16,
 }
 
 impl BatchChain {
     pub(crate) fn new(first: BatchLocation) -> Self {
-        Self { last_location: first, bytes: first.bytes, location_count: 1 }
+        Self { last_location: first, total_bytes: first.bytes, location_count: 1 }
     }
 
-    /// Creates a chain of `count` batches of `bytes` bytes in total.
-    pub(crate) fn from_batches(last_location: BatchLocation, bytes: u32, count: usize) -> Self {
-        Self { last_location, bytes, location_count: count.min(BATCHES_MAX.into()) as u16 }
+    /// Creates a chain of `count` batches of `total_bytes` bytes in total.
+    pub(crate) fn from_batches(last_location: BatchLocation, total_bytes: u32, count: usize) -> Self {
+        Self { last_location, total_bytes, location_count: count.min(BATCHES_MAX.into()) as u16 }
     }
 
     pub(crate) fn has_several_locations(self) -> bool {
@@ -33,10 +33,10 @@ impl BatchChain {
     pub(crate) fn with_batch_appended(self, next: BatchLocation, bytes_max: u32) -> Option<Self> {
         let longer = Self {
             last_location: next,
-            bytes: self.bytes + next.bytes,
+            total_bytes: self.total_bytes + next.bytes,
             location_count: self.location_count + 1,
         };
-        (longer.location_count <= BATCHES_MAX && longer.bytes <= bytes_max).then_some(longer)
+        (longer.location_count <= BATCHES_MAX && longer.total_bytes <= bytes_max).then_some(longer)
     }
 
     pub(crate) fn hash_input(self) -> [u64; 3] {
@@ -44,7 +44,7 @@ impl BatchChain {
         [
             self.last_location.index,
             pair(self.last_location.at, self.last_location.bytes),
-            pair(self.bytes, self.location_count.into()),
+            pair(self.total_bytes, self.location_count.into()),
         ]
     }
 }

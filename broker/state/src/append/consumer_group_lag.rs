@@ -45,8 +45,8 @@ const GROUP_BYTES_MAX: usize = 72 << 10;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConsumerGroupTable {
     /// The groups, indexed by the key that stores them.
-    groups: OrdMap<Bytes, TrackedGroup>,
-    counters: OrdMap<Arc<RecordFilter>, FilterCounter>,
+    groups_by_key: OrdMap<Bytes, TrackedGroup>,
+    counters_by_filter: OrdMap<Arc<RecordFilter>, FilterCounter>,
     filter_set: Arc<(FilterSet, Vec<Arc<RecordFilter>>)>,
     state_hash: StateHash,
 }
@@ -54,9 +54,9 @@ pub(crate) struct ConsumerGroupTable {
 /// Counts the records that have matched a filter since the first group with that filter was registered.
 #[derive(Clone, Debug, Default)]
 struct FilterCounter {
-    matching_records: u64,
+    matching_record_count: u64,
     /// The offset after the last matching record.
-    end_offset: Offset,
+    matched_end_offset: Offset,
     /// Number of groups with this filter.
     group_count: usize,
     /// The keys of the groups that have processed all counted records.
@@ -79,12 +79,12 @@ struct TrackedGroup {
 pub(crate) struct GroupProgress {
     /// The revision at which the group was created or its offset was last reset. `since` is the end offset of its
     /// topic, or of the log, at that time.
-    reset_revision: Revision,
+    revision_at_reset: Revision,
     end_offset_at_reset: Offset,
     /// The number of matching records that were already in the log at the last reset, once a client has counted them.
     initial_backlog: Option<InitialBacklogCount>,
     /// Number of records in the filter's counter that the group has processed or skips.
-    processed_records: u64,
+    processed_record_count: u64,
     /// A lower bound for the offset of the remaining counted records, or `None` if there are none.
     first_unprocessed: Option<Offset>,
     /// Log time in milliseconds when the group last processed a record, or when a record arrived while it was caught
@@ -102,7 +102,7 @@ fn hash_of(value: &impl Serialize) -> StateHash {
 
 impl FilterCounter {
     fn state_hash(&self) -> StateHash {
-        StateHash::of_numbers([self.filter_hash.0, self.matching_records, self.end_offset.0])
+        StateHash::of_numbers([self.filter_hash.0, self.matching_record_count, self.matched_end_offset.0])
     }
 }
 
@@ -127,7 +127,7 @@ impl TrackedGroup {
 
 impl ConsumerGroupTable {
     pub(crate) fn is_empty(&self) -> bool {
-        self.groups.is_empty()
+        self.groups_by_key.is_empty()
     }
 
     /// Returns the hash of all groups, or 0 if there are none.
@@ -136,22 +136,24 @@ impl ConsumerGroupTable {
     }
 
     pub(crate) fn to_checkpoint(&self) -> GroupsCheckpoint {
-        let groups = self.groups.values().map(|tracked| ((*tracked.group).clone(), tracked.progress));
-        let counters =
-            self.counters.iter().map(|(filter, it)| ((**filter).clone(), it.matching_records, it.end_offset));
+        let groups = self.groups_by_key.values().map(|tracked| ((*tracked.group).clone(), tracked.progress));
+        let counters = self
+            .counters_by_filter
+            .iter()
+            .map(|(filter, it)| ((**filter).clone(), it.matching_record_count, it.matched_end_offset));
         (groups.collect(), counters.collect())
     }
 
     pub(crate) fn from_checkpoint((all, counters): GroupsCheckpoint) -> Self {
         let mut groups = Self::default();
         for (group, progress) in all {
-            groups.put(group.key(), TrackedGroup::new(group, progress));
+            groups.put(group.storage_key(), TrackedGroup::new(group, progress));
         }
 
         for (filter, records, end) in counters {
             groups.update_counter(&filter, |counter| {
-                counter.matching_records = records;
-                counter.end_offset = end;
+                counter.matching_record_count = records;
+                counter.matched_end_offset = end;
             });
         }
 
@@ -165,7 +167,7 @@ impl ConsumerGroupTable {
         filter: &RecordFilter,
         change: impl FnOnce(&mut FilterCounter) -> T,
     ) -> Option<T> {
-        let counter = self.counters.get_mut(filter)?;
+        let counter = self.counters_by_filter.get_mut(filter)?;
         self.state_hash -= counter.state_hash();
         let changed = change(counter);
         self.state_hash += counter.state_hash();
@@ -177,14 +179,14 @@ impl ConsumerGroupTable {
         cpu_cost::charge_units(8);
         let group = Arc::clone(&tracked.group);
         let is_caught_up = tracked.progress.first_unprocessed.is_none();
-        if !self.counters.contains_key(&group.filter) {
+        if !self.counters_by_filter.contains_key(&group.filter) {
             let counter = FilterCounter { filter_hash: hash_of(&group.filter), ..FilterCounter::default() };
             self.state_hash += counter.state_hash();
-            self.counters.insert(Arc::new(group.filter.clone()), counter);
+            self.counters_by_filter.insert(Arc::new(group.filter.clone()), counter);
         }
 
         self.state_hash += tracked.state_hash();
-        let before = self.groups.insert(key.clone(), tracked);
+        let before = self.groups_by_key.insert(key.clone(), tracked);
         self.state_hash -= before.as_ref().map(TrackedGroup::state_hash).unwrap_or_default();
         self.update_counter(&group.filter, |counter| {
             counter.group_count += usize::from(before.is_none());
@@ -197,7 +199,7 @@ impl ConsumerGroupTable {
     }
 
     fn remove(&mut self, key: &Bytes) {
-        let Some(tracked) = self.groups.remove(key) else { return };
+        let Some(tracked) = self.groups_by_key.remove(key) else { return };
         self.state_hash -= tracked.state_hash();
         let filter = &tracked.group.filter;
         let left = self.update_counter(filter, |counter| {
@@ -206,13 +208,17 @@ impl ConsumerGroupTable {
             counter.group_count
         });
         if left == Some(0) {
-            self.state_hash -=
-                self.counters.remove(filter).as_ref().map(FilterCounter::state_hash).unwrap_or_default();
+            self.state_hash -= self
+                .counters_by_filter
+                .remove(filter)
+                .as_ref()
+                .map(FilterCounter::state_hash)
+                .unwrap_or_default();
         }
     }
 
     fn rebuild_filter_set(&mut self) {
-        let filters: Vec<_> = self.counters.keys().cloned().collect();
+        let filters: Vec<_> = self.counters_by_filter.keys().cloned().collect();
         filters.iter().for_each(|filter| cpu_cost::charge_bytes(filter.keys.as_ref().map_or(0, Bytes::len)));
         self.filter_set = Arc::new((FilterSet::new(filters.iter().map(|filter| &**filter)), filters));
     }
@@ -221,7 +227,7 @@ impl ConsumerGroupTable {
         &'a self,
         keys: &KeyRange,
     ) -> impl Iterator<Item = (&'a Bytes, &'a TrackedGroup)> + use<'a> {
-        self.groups.range::<_, Bytes>(match keys.clone() {
+        self.groups_by_key.range::<_, Bytes>(match keys.clone() {
             KeyRange::One(key) => (Bound::Included(key.clone()), Bound::Included(key)),
             KeyRange::Between { from, until } => {
                 let until = until.map(|until| until.max(from.clone()));
@@ -238,7 +244,7 @@ impl ConsumerGroupTable {
         end_of: impl Fn(Option<&str>) -> Offset,
         now_ms: u64,
     ) {
-        let mut values = &commit.values[..];
+        let mut values = &commit.concatenated_values[..];
         let mut filters_changed = false;
         for written in &commit.key_writes {
             match written {
@@ -247,7 +253,7 @@ impl ConsumerGroupTable {
                     (value, values) = values.split_at(*bytes as usize);
                     if kinds::GROUP_OFFSET.contains(key) {
                         let group = decode_group(key, value).filter(|_| lease.is_none());
-                        let before = self.groups.get(key).map(|before| &before.group.filter);
+                        let before = self.groups_by_key.get(key).map(|before| &before.group.filter);
                         if before != group.as_ref().map(|group| &group.filter) {
                             self.remove(key);
                             filters_changed = true;
@@ -282,26 +288,26 @@ impl ConsumerGroupTable {
         end_offset_at_reset: Offset,
         now_ms: u64,
     ) {
-        let key = group.key();
+        let key = group.storage_key();
         let (records, end) = self
-            .counters
+            .counters_by_filter
             .get(&group.filter)
-            .map(|it| (it.matching_records, it.end_offset))
+            .map(|it| (it.matching_record_count, it.matched_end_offset))
             .unwrap_or_default();
 
         let before =
-            self.groups.get(&key).filter(|it| !group.is_reset && it.group.position <= group.position);
+            self.groups_by_key.get(&key).filter(|it| !group.is_reset && it.group.position <= group.position);
         let progress = if let Some(TrackedGroup { group: before, progress, .. }) = before {
             let passed = group.processed.later.saturating_sub(before.processed.later);
             let done = if group.position >= end {
                 records
             } else {
-                progress.processed_records.saturating_add(passed).min(records)
+                progress.processed_record_count.saturating_add(passed).min(records)
             };
             let waits_from_ms =
                 if group.processed == before.processed { progress.lagging_since_ms } else { now_ms };
             GroupProgress {
-                processed_records: done,
+                processed_record_count: done,
                 first_unprocessed: progress.first_unprocessed.filter(|_| done < records),
                 lagging_since_ms: waits_from_ms,
                 ..*progress
@@ -315,10 +321,10 @@ impl ConsumerGroupTable {
             };
             let initial_backlog = (is_new && group.filter.matches_all()).then_some(all);
             GroupProgress {
-                reset_revision,
+                revision_at_reset: reset_revision,
                 end_offset_at_reset,
                 initial_backlog,
-                processed_records: records,
+                processed_record_count: records,
                 first_unprocessed: None,
                 lagging_since_ms: now_ms,
             }
@@ -328,8 +334,8 @@ impl ConsumerGroupTable {
 
     fn apply_backlog_count(&mut self, key: Bytes, value: &[u8]) {
         if let Ok(counted) = InitialBacklogCount::from_bytes(value)
-            && let Some(mut tracked) = self.groups.get(&key).cloned()
-            && tracked.progress.reset_revision == counted.reset_revision
+            && let Some(mut tracked) = self.groups_by_key.get(&key).cloned()
+            && tracked.progress.revision_at_reset == counted.reset_revision
         {
             tracked.progress.initial_backlog = Some(counted);
             self.put(key, tracked);
@@ -349,28 +355,29 @@ impl ConsumerGroupTable {
             let filter = &*filter_set.1[filter_index];
             cpu_cost::charge_units(matched.offsets.len() as u64 / 4);
             let caught_up = self.update_counter(filter, |counter| {
-                counter.matching_records += matched.offsets.len() as u64;
-                counter.end_offset = matched.offsets.last().map_or(counter.end_offset, |last| last.plus(1));
+                counter.matching_record_count += matched.offsets.len() as u64;
+                counter.matched_end_offset =
+                    matched.offsets.last().map_or(counter.matched_end_offset, |last| last.plus(1));
                 counter.caught_up_groups.clone()
             });
 
-            for (family, skipped) in &matched.skipped_by_group {
+            for (family, skipped) in &matched.own_output_by_group {
                 let number = filter.partition.map(|partition| format!("/{}", partition.number));
                 let name = format!("{}{}", String::from_utf8_lossy(family), number.unwrap_or_default());
                 let key = kinds::GROUP_OFFSET.key(&name);
                 let is_target = |it: &&TrackedGroup| {
-                    it.group.filter == *filter && it.group.base_name().as_bytes() == family
+                    it.group.filter == *filter && it.group.parent_or_own_name().as_bytes() == family
                 };
-                if let Some(mut tracked) = self.groups.get(&key).filter(is_target).cloned() {
-                    tracked.progress.processed_records += skipped.len() as u64;
+                if let Some(mut tracked) = self.groups_by_key.get(&key).filter(is_target).cloned() {
+                    tracked.progress.processed_record_count += skipped.len() as u64;
                     self.put(key, tracked);
                 }
             }
 
             for key in caught_up.unwrap_or_default() {
-                let mut tracked = self.groups[&key].clone();
+                let mut tracked = self.groups_by_key[&key].clone();
                 tracked.progress.first_unprocessed =
-                    matched.offsets_for_group(tracked.group.base_name()).next();
+                    matched.offsets_for_group(tracked.group.parent_or_own_name()).next();
                 if tracked.progress.first_unprocessed.is_some() {
                     if tracked.remaining_initial_backlog() == 0 {
                         tracked.progress.lagging_since_ms = now_ms;
@@ -395,41 +402,42 @@ impl ConsumerGroupTable {
         let TrackedGroup { group, progress, .. } = tracked;
         let kv = state.kv();
         let log = state.readable_offsets(group.filter.topic.as_deref());
-        let counter = &self.counters[&group.filter];
+        let counter = &self.counters_by_filter[&group.filter];
         let earlier = tracked.remaining_initial_backlog();
-        let later = counter.matching_records.saturating_sub(progress.processed_records);
+        let later = counter.matching_record_count.saturating_sub(progress.processed_record_count);
         let open = match earlier {
             0 => progress.first_unprocessed.unwrap_or(log.end),
             _ => progress.initial_backlog.map_or(group.position, |counted| counted.first_unprocessed),
         };
-        let count = |kind: KeyKind, name: &str| kv.count_in_range(&kind.range(name)) as u64;
+        let count = |kind: KeyKind, name: &str| kv.count_in_range(&kind.range_for_name(name)) as u64;
         GroupLag {
             group: (**group).clone(),
             records: earlier + later,
             is_exact: earlier == 0 || progress.initial_backlog.is_some(),
             first_unprocessed: open.max(group.position),
-            until: if later > 0 { counter.end_offset } else { progress.end_offset_at_reset },
+            until: if later > 0 { counter.matched_end_offset } else { progress.end_offset_at_reset },
             first: log.start,
             waiting_ms: if earlier + later > 0 {
                 log_time_ms.saturating_sub(progress.lagging_since_ms)
             } else {
                 0
             },
-            members: count(kinds::LOCK_ENTRY, &Namespace::GROUP.lock_name(group.base_name()))
+            members: count(kinds::LOCK_ENTRY, &Namespace::GROUP.lock_name(group.parent_or_own_name()))
                 + count(kinds::GROUP_MEMBER, &group.name),
             dead_letters: count(kinds::DEAD_LETTER, &group.name),
-            reset_revision: progress.reset_revision,
+            reset_revision: progress.revision_at_reset,
             since: progress.end_offset_at_reset,
         }
     }
 
     /// Checks that no group reads this topic.
     pub(crate) fn check_topic_unused(&self, topic: &str) -> Result<(), Rejection> {
-        cpu_cost::charge_units(self.groups.len() as u64 / 4);
-        match self.groups.values().find(|it| it.group.filter.topic.as_deref() == Some(topic)) {
-            Some(it) => {
-                Err(Rejection::TopicInUse { group: it.group.base_name().to_owned(), topic: topic.to_owned() })
-            }
+        cpu_cost::charge_units(self.groups_by_key.len() as u64 / 4);
+        match self.groups_by_key.values().find(|it| it.group.filter.topic.as_deref() == Some(topic)) {
+            Some(it) => Err(Rejection::TopicInUse {
+                group: it.group.parent_or_own_name().to_owned(),
+                topic: topic.to_owned(),
+            }),
             None => Ok(()),
         }
     }
@@ -448,15 +456,15 @@ impl ConsumerGroupTable {
         let reads =
             |it: &&TrackedGroup| it.group.filter.producer.is_some() && it.group.filter.matches_producer(name);
         for GroupLag { group, records, first_unprocessed: open, until, first, .. } in
-            self.groups.values().filter(reads).map(|it| self.lag(it, state, 0))
+            self.groups_by_key.values().filter(reads).map(|it| self.lag(it, state, 0))
         {
             // `end_offset` is a log offset, so it is no bound for a group that reads a topic.
             let offset = open.max(first);
             let until = if group.filter.topic.is_some() { until } else { until.min(end_offset) };
             // A group skips the output records that it appended itself.
-            if records > 0 && offset < until && group.producer_name() != name {
+            if records > 0 && offset < until && group.output_producer_name() != name {
                 return Err(Rejection::ProducerInUse {
-                    group: group.base_name().to_owned(),
+                    group: group.parent_or_own_name().to_owned(),
                     producer: name.to_string(),
                     offset,
                 });
@@ -470,5 +478,5 @@ impl ConsumerGroupTable {
 fn decode_group(key: &Bytes, value: &[u8]) -> Option<ConsumerGroupState> {
     let group = (value.len() <= GROUP_BYTES_MAX).then(|| ConsumerGroupState::from_bytes(value).ok())??;
     let can_read = SubscribeRequest::filtered(group.position, group.filter.clone()).check().is_ok();
-    (can_read && group.partitions.is_none() && group.key() == key).then_some(group)
+    (can_read && group.partitions.is_none() && group.storage_key() == key).then_some(group)
 }

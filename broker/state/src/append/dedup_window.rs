@@ -41,7 +41,7 @@ impl DedupWindowEntry {
     }
 
     /// Returns the offsets of the batch's records.
-    pub(crate) fn span(&self) -> OffsetSpan {
+    pub(crate) fn offset_span(&self) -> OffsetSpan {
         let Self { offset, topic_offset, sequence_count: count, epoch, .. } = *self;
         OffsetSpan { offset, topic_offset, count, epoch }
     }
@@ -89,7 +89,7 @@ impl DedupWindow {
     }
 
     /// Returns the batch that contains this sequence number, or else the last batch before it.
-    pub(crate) fn find_batch(&self, sequence: Sequence) -> Option<&DedupWindowEntry> {
+    pub(crate) fn batch_at_or_before(&self, sequence: Sequence) -> Option<&DedupWindowEntry> {
         self.entries.get(self.first_index_after(sequence).checked_sub(1)?)
     }
 
@@ -161,7 +161,7 @@ mod tests {
         [window_entry(5, 2), window_entry(7, 1), window_entry(10, 3)]
             .into_iter()
             .for_each(|slot| window.push(slot));
-        let at = |sequence| window.find_batch(Sequence(sequence)).map(|slot| slot.first_sequence.0);
+        let at = |sequence| window.batch_at_or_before(Sequence(sequence)).map(|slot| slot.first_sequence.0);
         assert_eq!(
             [4, 5, 6, 7, 9, 10, 99].map(at),
             [None, Some(5), Some(5), Some(7), Some(7), Some(10), Some(10)]

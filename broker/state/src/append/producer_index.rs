@@ -14,41 +14,42 @@ pub(crate) type FullChain = (ProducerId, Offset, BatchLocation);
 
 /// The full chains of all producers. A clone is O(1).
 ///
-/// Invariant: `by_producer` and `by_offset` have the same chains.
+/// Invariant: `chains_by_producer` and `producers_by_chain_end` have the same chains.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProducerIndex {
-    by_producer: OrdMap<(ProducerId, Offset), BatchLocation>,
-    by_offset: OrdMap<Offset, ProducerId>,
+    chains_by_producer: OrdMap<(ProducerId, Offset), BatchLocation>,
+    producers_by_chain_end: OrdMap<Offset, ProducerId>,
     state_hash: StateHash,
 }
 
-fn hash_of((producer, until, last): FullChain) -> StateHash {
+fn hash_chain((producer, until, last): FullChain) -> StateHash {
     StateHash::of_numbers([producer.0, until.0, last.index, last.at.into(), last.bytes.into()])
 }
 
 impl ProducerIndex {
     pub(crate) fn insert(&mut self, chain @ (producer, until, last): FullChain) {
-        self.by_producer.insert((producer, until), last);
-        self.by_offset.insert(until, producer);
-        self.state_hash += hash_of(chain);
+        self.chains_by_producer.insert((producer, until), last);
+        self.producers_by_chain_end.insert(until, producer);
+        self.state_hash += hash_chain(chain);
     }
 
     /// Returns the producer's first chain that may have a record at or after `from`.
-    pub(crate) fn find(&self, producer: ProducerId, from: Offset) -> Option<FullChain> {
-        let (&(owner, until), &last) = self.by_producer.get_next(&(producer, from.plus(1)))?;
+    pub(crate) fn first_chain_from(&self, producer: ProducerId, from: Offset) -> Option<FullChain> {
+        let (&(owner, until), &last) = self.chains_by_producer.get_next(&(producer, from.plus(1)))?;
         (owner == producer).then_some((owner, until, last))
     }
 
     /// Removes some of the chains that end before `first`, the first offset of the log.
     pub(crate) fn remove_trimmed(&mut self, first: Offset) {
         for _ in 0..REMOVALS_PER_ENTRY_MAX {
-            let Some(&(until, producer)) = self.by_offset.get_min().filter(|(until, _)| *until <= first)
+            let Some(&(until, producer)) =
+                self.producers_by_chain_end.get_min().filter(|(until, _)| *until <= first)
             else {
                 return;
             };
-            self.by_offset.remove(&until);
-            let last = self.by_producer.remove(&(producer, until)).expect("both maps have the chain");
-            self.state_hash -= hash_of((producer, until, last));
+            self.producers_by_chain_end.remove(&until);
+            let last = self.chains_by_producer.remove(&(producer, until)).expect("both maps have the chain");
+            self.state_hash -= hash_chain((producer, until, last));
         }
     }
 
@@ -57,7 +58,7 @@ impl ProducerIndex {
     }
 
     pub(crate) fn to_checkpoint(&self) -> Vec<FullChain> {
-        self.by_producer.iter().map(|(&(producer, until), &last)| (producer, until, last)).collect()
+        self.chains_by_producer.iter().map(|(&(producer, until), &last)| (producer, until, last)).collect()
     }
 
     pub(crate) fn from_checkpoint(chains: Vec<FullChain>) -> Self {

@@ -63,7 +63,7 @@ const SMALL_ITEMS_MAX: usize = 64;
 /// 5. The ranges in `aborted` neither overlap nor touch.
 /// 6. The current epoch wrote the written sequence numbers from `epoch_start` on. Older epochs wrote the earlier ones.
 /// 7. A retired producer has an empty window and no aborted ranges, because they are never looked up again.
-/// 8. `aborted_hash` is the sum of the hashes of `aborted`.
+/// 8. `aborted_ranges_hash` is the sum of the hashes of `aborted`.
 #[derive(Clone, Debug)]
 pub(crate) struct ProducerEntry {
     pub(crate) name: Arc<str>,
@@ -74,16 +74,16 @@ pub(crate) struct ProducerEntry {
     /// numbers.
     epoch_start_sequence: Sequence,
     pub(crate) next_sequence: Sequence,
-    window: DedupWindow,
+    dedup_window: DedupWindow,
     /// The newest batches of a named producer, as part of the index by producer.
-    pub(super) chain: Option<BatchChain>,
+    pub(super) newest_batch_chain: Option<BatchChain>,
     /// The aborted ranges of sequence numbers, from the start (inclusive) to the end (exclusive).
     aborted_ranges: OrdMap<Sequence, Sequence>,
     pub(crate) is_retired: bool,
     pub(crate) annotation: Arc<str>,
     /// The hash of the name and the annotation.
     metadata_hash: StateHash,
-    aborted_hash: StateHash,
+    aborted_ranges_hash: StateHash,
 }
 
 /// Whether a transaction is new or a duplicate, according to its sequence numbers.
@@ -128,15 +128,15 @@ impl ProducerEntry {
         Self {
             metadata_hash: hash_metadata(&name, ""),
             annotation: "".into(),
-            aborted_hash: StateHash::default(),
+            aborted_ranges_hash: StateHash::default(),
             name,
             epoch: Epoch(0),
             instance: Instance::default(),
             opened_at_offset: end,
             epoch_start_sequence: Sequence(0),
             next_sequence: Sequence(0),
-            window: DedupWindow::default(),
-            chain: None,
+            dedup_window: DedupWindow::default(),
+            newest_batch_chain: None,
             aborted_ranges: OrdMap::new(),
             is_retired: false,
         }
@@ -169,7 +169,7 @@ impl ProducerEntry {
             return Err(self.fenced_rejection());
         }
 
-        match self.window.find_batch(first) {
+        match self.dedup_window.batch_at_or_before(first) {
             None => Err(Rejection::AlreadyCommitted { next: self.next_sequence }),
             Some(&DedupWindowEntry {
                 first_sequence: begin,
@@ -184,7 +184,7 @@ impl ProducerEntry {
 
     /// Returns the topic offsets of the written batches with the sequence numbers `first..end` that have a topic.
     pub(crate) fn topic_offsets(&self, first: Sequence, end: Sequence) -> Vec<Offset> {
-        self.window
+        self.dedup_window
             .iter_from(first)
             .take_while(|slot| slot.first_sequence < end)
             .filter_map(|slot| slot.topic_offset)
@@ -220,7 +220,7 @@ impl ProducerEntry {
         let end = |slot: &DedupWindowEntry| {
             slot.offset.plus(if slot.outcome.is_none() { slot.sequence_count.into() } else { 0 })
         };
-        (!self.is_retired).then(|| self.window.iter().last().map(end).unwrap_or_default())
+        (!self.is_retired).then(|| self.dedup_window.iter().last().map(end).unwrap_or_default())
     }
 
     pub(crate) fn check_not_retired(&self) -> Result<(), Rejection> {
@@ -256,11 +256,11 @@ impl ProducerEntry {
         if self.is_written_by_later_epoch(range) {
             return Err(self.fenced_rejection());
         }
-        let Some(slot) = self.window.find_batch(first) else {
+        let Some(slot) = self.dedup_window.batch_at_or_before(first) else {
             return Err(Rejection::AlreadyCommitted { next: self.next_sequence });
         };
 
-        let mut written = self.window.iter_from(first).take_while(|slot| slot.first_sequence < end);
+        let mut written = self.dedup_window.iter_from(first).take_while(|slot| slot.first_sequence < end);
         if let Some(commit) = written.find(|slot| slot.outcome.is_some()) {
             return Err(Rejection::SequenceReused {
                 first: commit.first_sequence.max(first),
@@ -274,12 +274,12 @@ impl ProducerEntry {
         if slot.digest != batch.digest() {
             return Err(Rejection::SequenceReused { first, offset: slot.offset });
         }
-        Ok(AppendDedupResult::Duplicate(slot.span()))
+        Ok(AppendDedupResult::Duplicate(slot.offset_span()))
     }
 
     /// Returns whether an epoch later than the sender's has written any of these sequence numbers.
     fn is_written_by_later_epoch(&self, SequenceRange { epoch, first, end }: SequenceRange) -> bool {
-        let mut written = self.window.iter_from(first).take_while(|slot| slot.first_sequence < end);
+        let mut written = self.dedup_window.iter_from(first).take_while(|slot| slot.first_sequence < end);
         inject_bug!(OtherWritersAppendAcknowledged, return false);
         epoch < self.epoch && (end > self.epoch_start_sequence || written.any(|slot| slot.epoch > epoch))
     }
@@ -287,11 +287,11 @@ impl ProducerEntry {
     /// Returns the offsets of the sequence numbers `first..end`, and the epochs that wrote them.
     fn offset_spans(&self, first: Sequence, end: Sequence) -> Vec<OffsetSpan> {
         let mut spans: Vec<OffsetSpan> = Vec::new();
-        for slot in self.window.iter_from(first).take_while(|slot| slot.first_sequence < end) {
+        for slot in self.dedup_window.iter_from(first).take_while(|slot| slot.first_sequence < end) {
             let skipped = first.0.saturating_sub(slot.first_sequence.0);
             let taken = end.min(slot.end_sequence()).0 - slot.first_sequence.0 - skipped;
             let count = u32::try_from(taken).expect("no more than the batch's count, which is a u32");
-            let span = OffsetSpan { count, ..slot.span().skip(skipped as u32) };
+            let span = OffsetSpan { count, ..slot.offset_span().skip(skipped as u32) };
             match spans.last_mut() {
                 Some(last) if last.is_followed_by(&span) => last.count += count,
                 _ => spans.push(span),
@@ -320,7 +320,7 @@ impl ProducerEntry {
         if sequence.0 - self.next_sequence.0 >= ABORT_SEQUENCES_MAX {
             return Err(Rejection::SequenceGap { expected: self.next_sequence, found: sequence });
         }
-        if self.aborted_ranges.len() >= ABORTED_RANGES_MAX && !self.ends_with_abort() {
+        if self.aborted_ranges.len() >= ABORTED_RANGES_MAX && !self.is_last_sequence_aborted() {
             return Err(Rejection::TooManyAborts { limit: ABORTED_RANGES_MAX as u64 });
         }
         Ok(Ok(self.next_sequence))
@@ -335,7 +335,7 @@ impl ProducerEntry {
     }
 
     /// Returns whether the sequence number before `next` is aborted.
-    fn ends_with_abort(&self) -> bool {
+    fn is_last_sequence_aborted(&self) -> bool {
         self.aborted_ranges.get_max().is_some_and(|(_, end)| *end == self.next_sequence)
     }
 
@@ -349,7 +349,7 @@ impl ProducerEntry {
             return Ok(SequenceOutcome::Aborted);
         }
 
-        let slot = self.window.find_batch(sequence);
+        let slot = self.dedup_window.batch_at_or_before(sequence);
         Ok(SequenceOutcome::Committed {
             offset: slot
                 .filter(|slot| slot.outcome.is_none())
@@ -380,7 +380,7 @@ impl ProducerEntry {
         let digest = batch.digest();
         let offset = position.offset;
         let topic_offset = position.topic_offset();
-        self.push_batch(
+        self.push_dedup_entry(
             DedupWindowEntry {
                 first_sequence,
                 sequence_count,
@@ -398,7 +398,7 @@ impl ProducerEntry {
         let Commit { first_sequence, sequence_count, epoch, request_digest: digest, first_unacked, .. } =
             *commit;
         let outcome = Some(commit.outcome());
-        self.push_batch(
+        self.push_dedup_entry(
             DedupWindowEntry {
                 first_sequence,
                 sequence_count,
@@ -412,11 +412,11 @@ impl ProducerEntry {
         );
     }
 
-    fn push_batch(&mut self, slot: DedupWindowEntry, settled: Sequence) {
+    fn push_dedup_entry(&mut self, slot: DedupWindowEntry, settled: Sequence) {
         self.next_sequence = slot.end_sequence();
-        self.window.push(slot);
+        self.dedup_window.push(slot);
         // Evict the batches that the client will not retry, and any beyond the in-flight limit.
-        self.window
+        self.dedup_window
             .evict_while(|len, oldest| len > IN_FLIGHT_BATCHES_MAX || oldest.end_sequence() <= settled);
     }
 
@@ -424,7 +424,7 @@ impl ProducerEntry {
         debug_assert_eq!(first, self.next_sequence, "an abort starts at the next sequence number");
         let touching = self.aborted_ranges.get_max().filter(|(_, before)| *before == first);
         let first = touching.map_or(first, |(before, _)| *before);
-        self.insert_aborted(first, end);
+        self.insert_aborted_range(first, end);
         self.next_sequence = end;
     }
 
@@ -435,13 +435,13 @@ impl ProducerEntry {
 
     pub(crate) fn apply_retire(&mut self) {
         self.is_retired = true;
-        self.window = DedupWindow::default();
+        self.dedup_window = DedupWindow::default();
         self.aborted_ranges = OrdMap::new();
-        self.aborted_hash = StateHash::default();
+        self.aborted_ranges_hash = StateHash::default();
     }
 
     pub(crate) fn describe(&self, id: ProducerId) -> wire::ProducerInfo {
-        let batches = || self.window.iter().filter(|slot| slot.outcome.is_none());
+        let batches = || self.dedup_window.iter().filter(|slot| slot.outcome.is_none());
         let omitted = batches().count().saturating_sub(REPORTED_BATCHES_MAX);
         let batches = batches().skip(omitted).map(|slot| BatchMetadata {
             first: slot.first_sequence,
@@ -471,7 +471,8 @@ impl ProducerEntry {
     pub(crate) fn state_hash(&self, id: ProducerId) -> StateHash {
         let [low, high] = split_u128(self.instance.0);
         let [text, window, aborted] =
-            [self.metadata_hash, self.window.state_hash(), self.aborted_hash].map(|StateHash(sum)| sum);
+            [self.metadata_hash, self.dedup_window.state_hash(), self.aborted_ranges_hash]
+                .map(|StateHash(sum)| sum);
         let numbers = [
             self.epoch.0,
             self.opened_at_offset.0,
@@ -481,7 +482,7 @@ impl ProducerEntry {
         ];
 
         let [epoch, opened_at, epoch_start, next, retired] = numbers;
-        let [index, part, size] = self.chain.map(BatchChain::hash_input).unwrap_or_default();
+        let [index, part, size] = self.newest_batch_chain.map(BatchChain::hash_input).unwrap_or_default();
         StateHash::of_numbers([
             id.0,
             text,
@@ -502,13 +503,13 @@ impl ProducerEntry {
 
     /// Returns whether the encoded producer takes at most a few kilobytes, so that it fits into a packed block.
     pub(crate) fn fits_packed_block(&self) -> bool {
-        self.window.len() + self.aborted_ranges.len() <= SMALL_ITEMS_MAX
+        self.dedup_window.len() + self.aborted_ranges.len() <= SMALL_ITEMS_MAX
     }
 
-    fn insert_aborted(&mut self, first: Sequence, end: Sequence) {
-        self.aborted_hash += StateHash::of_numbers([first.0, end.0]);
+    fn insert_aborted_range(&mut self, first: Sequence, end: Sequence) {
+        self.aborted_ranges_hash += StateHash::of_numbers([first.0, end.0]);
         if let Some(before) = self.aborted_ranges.insert(first, end) {
-            self.aborted_hash -= StateHash::of_numbers([first.0, before.0]);
+            self.aborted_ranges_hash -= StateHash::of_numbers([first.0, before.0]);
         }
     }
 }
@@ -531,12 +532,12 @@ pub(crate) struct EncodedProducer {
     aborted_ranges: Vec<(Sequence, Sequence)>,
     is_retired: bool,
     annotation: String,
-    chain: Option<BatchChain>,
+    newest_batch_chain: Option<BatchChain>,
 }
 
 impl From<&ProducerEntry> for EncodedProducer {
     fn from(producer: &ProducerEntry) -> Self {
-        let dedup_entries = producer.window.iter().copied().collect();
+        let dedup_entries = producer.dedup_window.iter().copied().collect();
         let aborted_ranges = producer.aborted_ranges.iter().map(|(&first, &end)| (first, end)).collect();
         let ProducerEntry {
             epoch,
@@ -545,7 +546,7 @@ impl From<&ProducerEntry> for EncodedProducer {
             epoch_start_sequence,
             next_sequence,
             is_retired,
-            chain,
+            newest_batch_chain,
             ..
         } = *producer;
 
@@ -562,7 +563,7 @@ impl From<&ProducerEntry> for EncodedProducer {
             aborted_ranges,
             is_retired,
             annotation,
-            chain,
+            newest_batch_chain,
         }
     }
 }
@@ -573,14 +574,14 @@ impl From<EncodedProducer> for ProducerEntry {
         let EncodedProducer { epoch, instance, epoch_start_sequence, next_sequence, is_retired, .. } =
             encoded;
         producer.epoch = epoch;
-        producer.chain = encoded.chain;
+        producer.newest_batch_chain = encoded.newest_batch_chain;
         producer.apply_annotation(&encoded.annotation);
         producer.instance = instance;
         producer.epoch_start_sequence = epoch_start_sequence;
         producer.next_sequence = next_sequence;
         producer.is_retired = is_retired;
-        encoded.dedup_entries.into_iter().for_each(|slot| producer.window.push(slot));
-        encoded.aborted_ranges.into_iter().for_each(|(first, end)| producer.insert_aborted(first, end));
+        encoded.dedup_entries.into_iter().for_each(|slot| producer.dedup_window.push(slot));
+        encoded.aborted_ranges.into_iter().for_each(|(first, end)| producer.insert_aborted_range(first, end));
         producer
     }
 }

@@ -27,7 +27,7 @@ const PACKING_ATTEMPTS_MAX: usize = 4;
 pub(super) struct ProducerStore {
     active: OrdMap<ProducerId, ProducerEntry>,
     /// Maps a big-endian id to an [`EncodedProducer`].
-    packed_idle: PackedMap,
+    packed_idle_producers: PackedMap,
     ids_by_name: PackedMap,
     /// The last id that was considered for packing. Producers take turns in id order.
     packing_cursor: u64,
@@ -55,14 +55,17 @@ fn decode_entry(content: &[u8]) -> ProducerEntry {
 
 impl ProducerStore {
     pub(super) fn get(&self, id: ProducerId) -> Option<Cow<'_, ProducerEntry>> {
-        let idle =
-            || self.packed_idle.get(&id.0.to_be_bytes()).map(|content| Cow::Owned(decode_entry(content)));
+        let idle = || {
+            self.packed_idle_producers
+                .get(&id.0.to_be_bytes())
+                .map(|content| Cow::Owned(decode_entry(content)))
+        };
         self.active.get(&id).map(Cow::Borrowed).or_else(idle)
     }
 
     /// Returns the name of a producer, which is empty for a session.
     pub(super) fn name(&self, id: ProducerId) -> Option<&str> {
-        let idle = || self.packed_idle.get(&id.0.to_be_bytes()).map(decode);
+        let idle = || self.packed_idle_producers.get(&id.0.to_be_bytes()).map(decode);
         self.active.get(&id).map(|producer| &*producer.name).or_else(idle)
     }
 
@@ -71,17 +74,17 @@ impl ProducerStore {
     }
 
     /// Iterates over the ids of the named producers in name order, starting at the name `from`.
-    pub(super) fn named_ids(&self, from: &str) -> impl Iterator<Item = ProducerId> {
+    pub(super) fn named_producer_ids(&self, from: &str) -> impl Iterator<Item = ProducerId> {
         self.ids_by_name.range(from.as_bytes(), None).map(|entry| decode(entry.content))
     }
 
-    pub(super) fn name_count(&self) -> usize {
+    pub(super) fn named_producer_count(&self) -> usize {
         self.ids_by_name.len()
     }
 
     /// Iterates over all producers and sessions, in no particular order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (ProducerId, Cow<'_, ProducerEntry>)> {
-        let idle = self.packed_idle.range(&[], None).map(|entry| {
+        let idle = self.packed_idle_producers.range(&[], None).map(|entry| {
             let id = entry.key().try_into().map(u64::from_be_bytes).expect("a key is an id");
             (ProducerId(id), Cow::Owned(decode_entry(entry.content)))
         });
@@ -93,7 +96,7 @@ impl ProducerStore {
         if !producer.name.is_empty() {
             self.ids_by_name.insert(producer.name.as_bytes(), &encode(&id));
         }
-        self.activate(id, producer);
+        self.insert_active(id, producer);
     }
 
     /// Calls `change` with a producer, if it exists. `change` must keep the name.
@@ -107,7 +110,7 @@ impl ProducerStore {
         }
         let mut producer = self.take_idle(id)?;
         let changed = change(&mut producer);
-        self.activate(id, producer);
+        self.insert_active(id, producer);
         Some(changed)
     }
 
@@ -120,12 +123,12 @@ impl ProducerStore {
     }
 
     fn take_idle(&mut self, id: ProducerId) -> Option<ProducerEntry> {
-        let producer = decode_entry(self.packed_idle.get(&id.0.to_be_bytes())?);
-        self.packed_idle.remove(&id.0.to_be_bytes());
+        let producer = decode_entry(self.packed_idle_producers.get(&id.0.to_be_bytes())?);
+        self.packed_idle_producers.remove(&id.0.to_be_bytes());
         Some(producer)
     }
 
-    fn activate(&mut self, id: ProducerId, producer: ProducerEntry) {
+    fn insert_active(&mut self, id: ProducerId, producer: ProducerEntry) {
         for _ in 0..PACKING_ATTEMPTS_MAX.min((self.active.len() + 1).saturating_sub(ACTIVE_MAX)) {
             let after = (Bound::Excluded(ProducerId(self.packing_cursor)), Bound::Unbounded);
             let next = self.active.range(after).next().or_else(|| self.active.iter().next());
@@ -139,14 +142,15 @@ impl ProducerStore {
     /// Packs an active producer, unless it is large.
     fn pack_as_idle(&mut self, id: ProducerId) {
         if let Some(producer) = self.active.get(&id).filter(|producer| producer.fits_packed_block()) {
-            self.packed_idle.insert(&id.0.to_be_bytes(), &encode(&EncodedProducer::from(producer)));
+            self.packed_idle_producers.insert(&id.0.to_be_bytes(), &encode(&EncodedProducer::from(producer)));
             self.active.remove(&id);
         }
     }
 
     /// Returns the store's metadata and blocks for a checkpoint. The blocks are shared, not copied.
     pub(super) fn to_checkpoint(&self) -> (ProducerStoreCheckpoint, Vec<Bytes>) {
-        let blocks = [&self.packed_idle, &self.ids_by_name].map(|map| map.blocks().collect::<Vec<_>>());
+        let blocks =
+            [&self.packed_idle_producers, &self.ids_by_name].map(|map| map.blocks().collect::<Vec<_>>());
         let checkpoint = ProducerStoreCheckpoint {
             active: self.active.iter().map(|(id, producer)| (*id, producer.into())).collect(),
             block_lengths: blocks.each_ref().map(|blocks| blocks.iter().map(Bytes::len).collect()),
@@ -162,13 +166,14 @@ impl ProducerStore {
         let ProducerStoreCheckpoint { active, block_lengths: [idle, ids_by_name] } = checkpoint;
         let mut store = Self {
             active: active.into_iter().map(|(id, producer)| (id, ProducerEntry::from(producer))).collect(),
-            packed_idle: PackedMap::from_checkpoint_blocks(&mut blocks, idle)?,
+            packed_idle_producers: PackedMap::from_checkpoint_blocks(&mut blocks, idle)?,
             ids_by_name: PackedMap::from_checkpoint_blocks(&mut blocks, ids_by_name)?,
             packing_cursor: 0,
         };
-        let idle_names = store.packed_idle.range(&[], None).map(|entry| decode::<&str>(entry.content));
+        let idle_names =
+            store.packed_idle_producers.range(&[], None).map(|entry| decode::<&str>(entry.content));
         let names = store.active.values().map(|producer| &*producer.name).chain(idle_names);
-        let is_indexed = names.filter(|name| !name.is_empty()).count() == store.name_count()
+        let is_indexed = names.filter(|name| !name.is_empty()).count() == store.named_producer_count()
             && store.ids_by_name.range(&[], None).all(|entry| {
                 store.name(decode(entry.content)).is_some_and(|name| name.as_bytes() == entry.key())
             });
@@ -204,7 +209,7 @@ mod tests {
         let store = filled_store();
         let bytes: usize = store.to_checkpoint().1.iter().map(Bytes::len).sum();
         assert_eq!(store.active.len(), ACTIVE_MAX);
-        assert!(bytes < 100 * store.packed_idle.len(), "{bytes}");
+        assert!(bytes < 100 * store.packed_idle_producers.len(), "{bytes}");
     }
 
     #[test]
@@ -219,7 +224,7 @@ mod tests {
         let store = ProducerStore::from_checkpoint(checkpoint, blocks.concat().into()).unwrap();
         assert!(store.active.is_empty());
         let expected: Vec<_> = (1..COUNT).filter(|id| *id != 2).map(ProducerId).collect();
-        assert_eq!(store.named_ids("").collect::<Vec<_>>(), expected);
+        assert_eq!(store.named_producer_ids("").collect::<Vec<_>>(), expected);
         assert_eq!(store.iter().count(), expected.len());
         for id in expected {
             assert_eq!((store.id_by_name(&name(id.0)), store.name(id)), (Some(id), Some(&*name(id.0))));

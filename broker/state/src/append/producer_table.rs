@@ -42,7 +42,7 @@ use crate::{keys::evaluated_txn::Commit, pagination::take_page, state_hash::Stat
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTable {
     store: ProducerStore,
-    index: ProducerIndex,
+    batch_index: ProducerIndex,
     state_hash: StateHash,
 }
 
@@ -134,7 +134,7 @@ impl ProducerTable {
     /// Returns one page of at most `limit` producers in name order, starting at the name `from`.
     #[must_use]
     pub fn list(&self, from: &str, limit: u32) -> wire::ProducerPage {
-        let all = self.store.named_ids(from).filter_map(|id| self.describe_by_id(id));
+        let all = self.store.named_producer_ids(from).filter_map(|id| self.describe_by_id(id));
         let (producers, next) = take_page(all, limit, encoded_size);
         wire::ProducerPage { producers, next: next.map(|next| next.name) }
     }
@@ -154,7 +154,7 @@ impl ProducerTable {
     /// Returns the number of names in the table, including retired ones.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.store.name_count()
+        self.store.named_producer_count()
     }
 
     /// Returns whether the table has no names.
@@ -164,35 +164,35 @@ impl ProducerTable {
     }
 
     /// Returns the location of a named producer's newest batch.
-    pub(crate) fn last_batch(&self, id: ProducerId) -> Option<BatchLocation> {
-        Some(self.store.get(id)?.chain?.last_location)
+    pub(crate) fn last_batch_location(&self, id: ProducerId) -> Option<BatchLocation> {
+        Some(self.store.get(id)?.newest_batch_chain?.last_location)
     }
 
     /// Returns the last batch of the producer's first chain that may have a record at or after the offset `from`, and
     /// the offset at which its next chain starts, if there is one. Returns `None` if the name has no records.
     #[must_use]
-    pub fn chain_from(&self, name: &str, from: Offset) -> Option<(BatchLocation, Option<Offset>)> {
+    pub fn first_chain_from(&self, name: &str, from: Offset) -> Option<(BatchLocation, Option<Offset>)> {
         let id = self.store.id_by_name(name)?;
-        match self.index.find(id, from) {
+        match self.batch_index.first_chain_from(id, from) {
             Some((_, until, last)) => Some((last, Some(until))),
-            None => Some((self.last_batch(id)?, None)),
+            None => Some((self.last_batch_location(id)?, None)),
         }
     }
 
     /// See [`ProducerIndex::remove_trimmed`].
     pub(crate) fn remove_trimmed_chains(&mut self, first: Offset) {
-        self.index.remove_trimmed(first);
+        self.batch_index.remove_trimmed(first);
     }
 
     /// Returns the hash of all producers and of their index.
     pub(crate) fn state_hash(&self) -> StateHash {
-        StateHash::of_numbers([self.state_hash.0, self.index.state_hash().0])
+        StateHash::of_numbers([self.state_hash.0, self.batch_index.state_hash().0])
     }
 
     /// Returns the table's metadata and blocks for a checkpoint.
     pub(crate) fn to_checkpoint(&self) -> (ProducerTableCheckpoint, Vec<Bytes>) {
         let (store, blocks) = self.store.to_checkpoint();
-        ((store, self.index.to_checkpoint()), blocks)
+        ((store, self.batch_index.to_checkpoint()), blocks)
     }
 
     /// Restores the table from a checkpoint. Returns `None` if it is malformed.
@@ -203,7 +203,7 @@ impl ProducerTable {
         let store = ProducerStore::from_checkpoint(checkpoint, blocks)?;
         let mut state_hash = StateHash::default();
         store.iter().for_each(|(id, producer)| state_hash += producer.state_hash(id));
-        Some(Self { store, index: ProducerIndex::from_checkpoint(chains), state_hash })
+        Some(Self { store, batch_index: ProducerIndex::from_checkpoint(chains), state_hash })
     }
 
     pub(crate) fn apply_open(
@@ -248,15 +248,16 @@ impl ProducerTable {
             if producer.name.is_empty() {
                 return None;
             }
-            let extended =
-                producer.chain.and_then(|chain| chain.with_batch_appended(location, chain_bytes_max));
+            let extended = producer
+                .newest_batch_chain
+                .and_then(|chain| chain.with_batch_appended(location, chain_bytes_max));
             producer
-                .chain
+                .newest_batch_chain
                 .replace(extended.unwrap_or(BatchChain::new(location)))
                 .filter(|_| extended.is_none())
         });
         if let Some(full) = full {
-            self.index.insert((batch.producer(), position.offset, full.last_location));
+            self.batch_index.insert((batch.producer(), position.offset, full.last_location));
         }
     }
 

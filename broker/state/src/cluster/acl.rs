@@ -49,7 +49,7 @@ impl Principal {
 /// changes.
 #[derive(Debug, Default)]
 pub struct AclTable {
-    grants: BTreeMap<String, PrincipalGrants>,
+    grants_by_principal: BTreeMap<String, PrincipalGrants>,
     quotas: BTreeMap<String, Quotas>,
 }
 
@@ -119,7 +119,7 @@ impl AclTable {
                     limits.entry(quota).and_modify(|current| *current = max.min(*current)).or_insert(max);
                 }
                 Some((client, rule)) => {
-                    let grants = access.grants.entry(client.to_owned()).or_default();
+                    let grants = access.grants_by_principal.entry(client.to_owned()).or_default();
                     for grant in rule.permissions() {
                         cpu_cost::charge_units(4);
                         grants.add(grant);
@@ -129,9 +129,11 @@ impl AclTable {
             }
         }
 
-        let fence_reports =
-            any_kind::range_without_kind(&Namespace::FENCE.all()).expect("the keys are in one namespace");
-        for grants in access.grants.values_mut().filter(|grants| !grants.writable_keys.is_empty()) {
+        let fence_reports = any_kind::range_without_kind(&Namespace::FENCE.all_keys())
+            .expect("the keys are in one namespace");
+        for grants in
+            access.grants_by_principal.values_mut().filter(|grants| !grants.writable_keys.is_empty())
+        {
             cpu_cost::charge_units(8);
             grants.add(AclPermission::Keys { keys: fence_reports.clone(), write: true });
         }
@@ -140,7 +142,7 @@ impl AclTable {
 
     /// Returns the grants of a principal.
     pub(super) fn grants_of(&self, client: &str) -> &PrincipalGrants {
-        self.grants.get(client).unwrap_or(&NO_GRANTS)
+        self.grants_by_principal.get(client).unwrap_or(&NO_GRANTS)
     }
 
     /// Returns the quotas of a principal, or `None` if it has none.
@@ -149,14 +151,14 @@ impl AclTable {
     }
 
     /// Returns each principal that has a key size quota, with the keys that it may write and the quota in bytes.
-    pub(crate) fn key_quotas(&self) -> impl Iterator<Item = (&str, &KeyRanges, u64)> + Clone {
+    pub(crate) fn key_size_quotas(&self) -> impl Iterator<Item = (&str, &KeyRanges, u64)> + Clone {
         let limited =
             self.quotas.iter().filter_map(|(client, limits)| Some((client, limits.get(&QuotaKind::Keys)?)));
         limited.map(|(client, limit)| (&client[..], &self.grants_of(client).writable_keys, *limit))
     }
 
     /// Returns the keys that count towards a principal's key size quota, or `None` if it has no such quota.
-    pub fn quota_keys_of(&self, client: &str) -> Option<&KeyRanges> {
+    pub fn quota_key_ranges(&self, client: &str) -> Option<&KeyRanges> {
         self.quotas(client)?.contains_key(&QuotaKind::Keys).then(|| &self.grants_of(client).writable_keys)
     }
 

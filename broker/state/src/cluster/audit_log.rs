@@ -80,7 +80,7 @@ impl Operation {
 
 impl StateMachine {
     /// Returns the auditable changes in `effects`. Call this before the effects are applied.
-    pub fn audit_changes(&self, principal: &Principal, effects: &[EntryEffect]) -> AuditedChangeList {
+    pub fn auditable_changes(&self, principal: &Principal, effects: &[EntryEffect]) -> AuditedChangeList {
         let mut changes = AuditedChangeList::default();
         for effect in effects {
             let change = match effect {
@@ -89,7 +89,7 @@ impl StateMachine {
                         .key_writes
                         .iter()
                         .for_each(|written| self.collect_key_changes(written, &mut changes));
-                    let unfenced = done.op.fences.iter().filter(|(_, lease)| lease.is_none());
+                    let unfenced = done.op.fence_changes.iter().filter(|(_, lease)| lease.is_none());
                     changes.extend(unfenced.map(|(scope, _)| ("fence removed", scope.to_string())));
                     continue;
                 }
@@ -156,7 +156,7 @@ impl StateMachine {
 
     /// Collects the changes of deleting a range of reserved keys that starts at `from`.
     fn collect_range_deletion(&self, keys: &KeyRange, from: &[u8], changes: &mut AuditedChangeList) {
-        let mut audited = vec![kinds::ACL_RULE.all(), kinds::GROUP_OFFSET.all()];
+        let mut audited = vec![kinds::ACL_RULE.all_keys(), kinds::GROUP_OFFSET.all_keys()];
         match any_kind::range_without_kind(keys).and(any_kind::namespace_prefix(from)) {
             Some(namespace) => {
                 audited.push(KeyRange::prefix([namespace, kinds::DEFINITION.as_bytes(), b"\0"].concat()));
@@ -176,7 +176,7 @@ impl StateMachine {
     /// Returns the effect that writes the audit records for `changes`, or `None` if there are no changes. The effect
     /// also deletes the oldest records beyond the limit.
     #[must_use]
-    pub fn audit_effect(
+    pub fn build_audit_effect(
         &self,
         principal: &Principal,
         at_ms: i64,
@@ -205,17 +205,17 @@ impl StateMachine {
             };
             let value = audited.encode();
             let bytes = u32::try_from(value.len()).expect("the names in an audit record are bounded");
-            let key = AuditEntry::key(at.plus(1), number);
+            let key = AuditEntry::storage_key(at.plus(1), number);
             written.push(KeyWrite::Put { key, bytes, created: at.plus(1), version: 1, lease: None });
             values.extend(value);
         }
 
-        let surplus =
-            (kv.count_in_range(&kinds::AUDIT_ENTRY.all()) + changes.len()).saturating_sub(AUDIT_ENTRIES_MAX);
-        let oldest = kv.iter_live(kinds::AUDIT_ENTRY).take(surplus).map(|(key, _)| key);
+        let surplus = (kv.count_in_range(&kinds::AUDIT_ENTRY.all_keys()) + changes.len())
+            .saturating_sub(AUDIT_ENTRIES_MAX);
+        let oldest = kv.iter_live_of_kind(kinds::AUDIT_ENTRY).take(surplus).map(|(key, _)| key);
         written.extend(oldest.map(|key| KeyWrite::Delete { keys: KeyRange::One(key), count: 1 }));
         let commit = Commit::new_internal(at, written, values.into());
-        let effect = EntryEffect::Commit(LoggedOp { op: commit, assignment: () });
+        let effect = EntryEffect::Commit(LoggedOp { op: commit, leader_assignment: () });
         debug_assert!(effect.encoded_bytes() <= AUDIT_BYTES_MAX, "space was reserved for the audit records");
         Some(effect)
     }

@@ -52,34 +52,34 @@ impl RequiredPermission {
 
     /// Returns the requirement to read these keys.
     #[must_use]
-    pub fn read_keys(keys: &KeyRange) -> Self {
+    pub fn for_key_read(keys: &KeyRange) -> Self {
         Self::Grant(AclPermission::Keys { keys: keys.clone(), write: false })
     }
 
     /// Returns the requirement to read a topic, or the whole log.
     #[must_use]
-    pub fn read_records(topic: Option<&str>) -> Self {
-        topic.map_or(Self::READ_LOG, |name| Self::topic(TopicAccess::Read, name))
+    pub fn for_record_read(topic: Option<&str>) -> Self {
+        topic.map_or(Self::READ_LOG, |name| Self::for_topic(TopicAccess::Read, name))
     }
 
     /// Returns the requirements to append this batch.
     #[must_use]
-    pub fn append_batch(batch: &Batch) -> Vec<Self> {
+    pub fn for_append(batch: &Batch) -> Vec<Self> {
         match batch.topic() {
-            Some(name) => vec![Self::Producer(batch.producer()), Self::topic(TopicAccess::Append, name)],
+            Some(name) => vec![Self::Producer(batch.producer()), Self::for_topic(TopicAccess::Append, name)],
             None => vec![Self::Append(batch.producer())],
         }
     }
 
-    fn topic(access: TopicAccess, name: &str) -> Self {
+    fn for_topic(access: TopicAccess, name: &str) -> Self {
         Self::Grant(AclPermission::Topics(access, name.into()))
     }
 
-    fn write_keys(keys: KeyRange) -> Self {
+    fn for_key_write(keys: KeyRange) -> Self {
         Self::Grant(AclPermission::Keys { keys, write: true })
     }
 
-    fn producer_name(name: &str) -> Self {
+    fn for_producer_name(name: &str) -> Self {
         Self::Grant(AclPermission::Producers(name.into()))
     }
 
@@ -103,10 +103,10 @@ impl Operation {
 
     fn resource_permissions(&self) -> Vec<RequiredPermission> {
         vec![match self {
-            Self::Append(write) => return RequiredPermission::append_batch(&write.batch),
-            Self::ChangeTopic(request) => RequiredPermission::topic(TopicAccess::Manage, &request.name),
+            Self::Append(write) => return RequiredPermission::for_append(&write.batch),
+            Self::ChangeTopic(request) => RequiredPermission::for_topic(TopicAccess::Manage, &request.name),
             Self::Txn(transaction) => return transaction_permissions(transaction),
-            Self::OpenProducer(open) => RequiredPermission::producer_name(&open.name),
+            Self::OpenProducer(open) => RequiredPermission::for_producer_name(&open.name),
             Self::Resolve(request) => RequiredPermission::Producer(request.producer),
             Self::Annotate(request) => RequiredPermission::Producer(request.producer),
             Self::Retire(request) => RequiredPermission::Producer(request.producer),
@@ -149,16 +149,16 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         Request::ListFences(_) | Request::Retain(_) => RequiredPermission::any_rule(AclRule::ReadState),
         // A client looks up a producer's next sequence number before it opens the producer.
         Request::ListProducers(request) if request.limit == 1 => {
-            RequiredPermission::producer_name(&request.from)
+            RequiredPermission::for_producer_name(&request.from)
         }
-        Request::Subscribe(request) => RequiredPermission::read_records(request.filter.topic.as_deref()),
+        Request::Subscribe(request) => RequiredPermission::for_record_read(request.filter.topic.as_deref()),
         // Like the end offset of the log, the offsets of a topic are no secret from a client that knows its name.
         Request::ListTopics(request) if request.limit == 1 => {
             RequiredPermission::any_rule(AclRule::Topic(TopicAccess::Read, (&*request.from).into()))
         }
-        Request::Range(request) => RequiredPermission::read_keys(&request.query.keys),
-        Request::Watch(request) => RequiredPermission::read_keys(&request.keys),
-        Request::ListGroups(request) => RequiredPermission::read_keys(&request.keys),
+        Request::Range(request) => RequiredPermission::for_key_read(&request.query.keys),
+        Request::Watch(request) => RequiredPermission::for_key_read(&request.keys),
+        Request::ListGroups(request) => RequiredPermission::for_key_read(&request.keys),
         Request::Resolve(request) => RequiredPermission::Producer(request.producer),
         // Any principal with an ACL rule may query the time to live of one lease. Listing its keys needs more
         // permissions.
@@ -187,9 +187,9 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
 fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission> {
     let request = &transaction.request;
     let of_scope = |scope: &FenceScope| match scope {
-        FenceScope::Prefix(prefix) => RequiredPermission::write_keys(KeyRange::prefix(prefix.clone())),
-        FenceScope::Producer(name) => RequiredPermission::producer_name(name),
-        FenceScope::Topic(name) => RequiredPermission::topic(TopicAccess::Append, name),
+        FenceScope::Prefix(prefix) => RequiredPermission::for_key_write(KeyRange::prefix(prefix.clone())),
+        FenceScope::Producer(name) => RequiredPermission::for_producer_name(name),
+        FenceScope::Topic(name) => RequiredPermission::for_topic(TopicAccess::Append, name),
         FenceScope::Log => RequiredPermission::EVERYTHING,
     };
 
@@ -198,22 +198,25 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
     if request.idempotency_key.is_none() {
         needs.push(RequiredPermission::Producer(request.producer));
     }
-    needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::read_keys));
+    needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::for_key_read));
 
     for (branch, batches) in [true, false].map(|holds| transaction.selected_branch(holds)) {
-        needs.extend(batches.iter().flat_map(RequiredPermission::append_batch));
+        needs.extend(batches.iter().flat_map(RequiredPermission::for_append));
         for step in &branch.ops {
             match step {
-                Op::Get(query) => needs.push(RequiredPermission::read_keys(&query.keys)),
+                Op::Get(query) => needs.push(RequiredPermission::for_key_read(&query.keys)),
                 Op::Put { key, lease, .. } => {
-                    needs.push(RequiredPermission::write_keys(KeyRange::One(key.clone())));
+                    needs.push(RequiredPermission::for_key_write(KeyRange::One(key.clone())));
                     needs.extend(lease.map(|lease| RequiredPermission::Producer(lease.into())));
                 }
                 Op::Add { key, .. } => {
                     let key = KeyRange::One(key.clone());
-                    needs.extend([RequiredPermission::read_keys(&key), RequiredPermission::write_keys(key)]);
+                    needs.extend([
+                        RequiredPermission::for_key_read(&key),
+                        RequiredPermission::for_key_write(key),
+                    ]);
                 }
-                Op::Delete { keys, .. } => needs.push(RequiredPermission::write_keys(keys.clone())),
+                Op::Delete { keys, .. } => needs.push(RequiredPermission::for_key_write(keys.clone())),
                 Op::Fence { scope, lease } => {
                     needs.extend([of_scope(scope), RequiredPermission::Producer((*lease).into())]);
                 }
@@ -306,18 +309,18 @@ impl StateMachine {
 
 /// Binds a request to open a session to the principal's certificate, so that the same instance id from different
 /// certificates opens different sessions.
-pub fn bind_to_principal(principal: &Principal, mut request: Request) -> Request {
+pub fn bind_session_to_principal(principal: &Principal, mut request: Request) -> Request {
     if let Request::OpenSession(OpenSessionRequest { instance: Instance(bytes), .. }) = &mut request {
-        bytes[..8].copy_from_slice(&certificate_digest(principal));
+        bytes[..8].copy_from_slice(&certificate_name_digest(principal));
     }
     request
 }
 
 pub(crate) fn is_owned_by(Instance(bytes): Instance, principal: &Principal) -> bool {
-    bytes[..8] == certificate_digest(principal)
+    bytes[..8] == certificate_name_digest(principal)
 }
 
 /// Returns the digest of the certificate's name, which prefixes the instance ids of the sessions that it opens.
-pub fn certificate_digest(principal: &Principal) -> [u8; 8] {
+pub fn certificate_name_digest(principal: &Principal) -> [u8; 8] {
     xxh3_64(principal.certificate_name().as_bytes()).to_le_bytes()
 }

@@ -62,7 +62,7 @@ pub struct Member {
 const PRODUCERS_MAX: u64 = 1_000_000;
 /// The default of [`ClusterWideSettings::topics_max`].
 const TOPICS_MAX: u64 = 250_000;
-/// The default of [`ClusterWideSettings::chain_bytes_max`].
+/// The default of [`ClusterWideSettings::batch_chain_bytes_max`].
 const CHAIN_BYTES_MAX: u32 = 256 << 10;
 
 /// Settings that must be equal on every broker of the cluster.
@@ -77,7 +77,7 @@ pub struct ClusterWideSettings {
     pub topics_max: u64,
     /// Maximum size in bytes of a chain of batches in the index, unless it has one batch. A chain must fit into an
     /// entry, so only simulations with small segments need another value than the default.
-    pub chain_bytes_max: u32,
+    pub batch_chain_bytes_max: u32,
 }
 
 impl Default for ClusterWideSettings {
@@ -86,7 +86,7 @@ impl Default for ClusterWideSettings {
             feature_level: FEATURE_LEVEL,
             producers_max: PRODUCERS_MAX,
             topics_max: TOPICS_MAX,
-            chain_bytes_max: CHAIN_BYTES_MAX,
+            batch_chain_bytes_max: CHAIN_BYTES_MAX,
         }
     }
 }
@@ -178,7 +178,9 @@ impl InitialClusterConfig {
             if !(1..=ADDRESS_BYTES_MAX).contains(&member.address.len()) {
                 return Err(InitialConfigError::BadAddress { id: member.id, bytes: member.address.len() });
             }
-            if let Some(shared) = members[..at].iter().find_map(|earlier| find_duplicate(earlier, member)) {
+            if let Some(shared) =
+                members[..at].iter().find_map(|earlier| find_member_conflict(earlier, member))
+            {
                 return Err(shared);
             }
         }
@@ -211,7 +213,7 @@ impl InitialClusterConfig {
 
     /// Returns the initial cluster state as the checkpoint at index 0.
     #[must_use]
-    pub fn checkpoint(&self, cluster: ClusterId) -> Checkpoint {
+    pub fn to_checkpoint(&self, cluster: ClusterId) -> Checkpoint {
         let sections = self.encode().into_iter().map(|(id, content)| FileSection::new(id, content)).collect();
         let EntryId { index, term, chained_crc } = EntryId::before_first_entry(&cluster.0);
         Checkpoint { index, term, chained_crc, sections }
@@ -241,7 +243,7 @@ impl InitialClusterConfig {
 }
 
 /// Finds a value that two members share although it must be unique.
-fn find_duplicate(a: &Member, b: &Member) -> Option<InitialConfigError> {
+fn find_member_conflict(a: &Member, b: &Member) -> Option<InitialConfigError> {
     let what = if a.id == b.id {
         "id"
     } else if a.address == b.address {

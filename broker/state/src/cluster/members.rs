@@ -20,8 +20,8 @@
 //! next entry on disk, which proves that the joint configuration has ended (`inferred_commit_index` in
 //! `replica/raft_storage.rs`).
 //!
-//! Member ids increase and are never reused, so `highest_id` is enough to distinguish a removed broker from one that
-//! this broker does not know yet.
+//! Member ids increase and are never reused, so `highest_id_ever` is enough to distinguish a removed broker from one
+//! that this broker does not know yet.
 
 use sequor_protocol::{
     BrokerId, ChangeMemberRequest, MemberChange, MemberRole, MembershipError, Rejection, limits::MEMBERS_MAX,
@@ -45,14 +45,14 @@ pub struct MemberEntry {
 /// The members of the cluster.
 ///
 /// Invariants:
-/// 1. Members are sorted by id. No id is 0, and none is above `highest_id`.
+/// 1. Members are sorted by id. No id is 0, and none is above `highest_id_ever`.
 /// 2. At least one member is a voter or is becoming one.
 /// 3. No two members share an address or a certificate, except that a member may have the address of the member that it
 ///    replaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMembership {
     entries: Vec<MemberEntry>,
-    highest_id: BrokerId,
+    highest_id_ever: BrokerId,
 }
 
 impl ClusterMembership {
@@ -62,8 +62,8 @@ impl ClusterMembership {
         let to_entry =
             |member: &Member| MemberEntry { member: member.clone(), role: MemberRole::Voter, replaces: None };
         let entries: Vec<_> = initial_config.members().iter().map(to_entry).collect();
-        let highest_id = entries.last().map_or(BrokerId(0), |last| last.member.id);
-        Self { entries, highest_id }
+        let highest_id_ever = entries.last().map_or(BrokerId(0), |last| last.member.id);
+        Self { entries, highest_id_ever }
     }
 
     /// Iterates over all members, in ascending order of id.
@@ -79,14 +79,14 @@ impl ClusterMembership {
 
     /// Returns the highest id that any broker of this cluster ever had.
     #[must_use]
-    pub fn highest_id(&self) -> BrokerId {
-        self.highest_id
+    pub fn highest_id_ever(&self) -> BrokerId {
+        self.highest_id_ever
     }
 
     /// Returns whether the broker was once a member and has been removed. It can never rejoin with this id.
     #[must_use]
     pub fn has_left(&self, id: BrokerId) -> bool {
-        id <= self.highest_id && self.get(id).is_none()
+        id <= self.highest_id_ever && self.get(id).is_none()
     }
 
     /// Returns the members that are voters once any joint configuration ends.
@@ -102,7 +102,7 @@ impl ClusterMembership {
 
     /// Returns whether a membership change is in progress, which the leader still has to finalize.
     #[must_use]
-    pub fn is_changing(&self) -> bool {
+    pub fn is_change_in_progress(&self) -> bool {
         self.ids_with_roles(&[MemberRole::Joining, MemberRole::Leaving, MemberRole::Left]).next().is_some()
     }
 
@@ -128,7 +128,7 @@ impl ClusterMembership {
         if self.is_already_applied(request) {
             return Ok(None);
         }
-        if self.is_changing() {
+        if self.is_change_in_progress() {
             return reject(MembershipError::ChangeInProgress);
         }
 
@@ -136,8 +136,8 @@ impl ClusterMembership {
         match (&request.change, self.get(id)) {
             (MemberChange::Add { .. }, Some(_)) => return reject(MembershipError::Conflict { by: id }),
             (MemberChange::Add { address, certificate, replaces }, None) => {
-                if id <= self.highest_id {
-                    return reject(MembershipError::IdAlreadyUsed { newest: self.highest_id });
+                if id <= self.highest_id_ever {
+                    return reject(MembershipError::IdAlreadyUsed { newest: self.highest_id_ever });
                 }
                 if self.entries.len() >= MEMBERS_MAX {
                     return reject(MembershipError::TooManyMembers { limit: MEMBERS_MAX as u64 });
@@ -150,11 +150,11 @@ impl ClusterMembership {
                 }
 
                 let member = Member { id, address: address.clone(), certificate_fingerprint: *certificate };
-                if let Some(by) = self.find_conflict(&member, *replaces) {
+                if let Some(by) = self.find_conflicting_member(&member, *replaces) {
                     return reject(MembershipError::Conflict { by });
                 }
                 after.entries.push(MemberEntry { member, role: MemberRole::Learner, replaces: *replaces });
-                after.highest_id = id;
+                after.highest_id_ever = id;
             }
             (_, None) => return reject(MembershipError::UnknownMember),
             (MemberChange::Promote, Some(learner)) => {
@@ -171,7 +171,7 @@ impl ClusterMembership {
             (MemberChange::TransferLeadership, Some(_)) => return reject(MembershipError::NotVoter),
             (MemberChange::SetAddress { address }, Some(existing)) => {
                 let moved = Member { address: address.clone(), ..existing.member.clone() };
-                if let Some(by) = self.find_conflict(&moved, existing.replaces) {
+                if let Some(by) = self.find_conflicting_member(&moved, existing.replaces) {
                     return reject(MembershipError::Conflict { by });
                 }
                 after.update_member(id, |existing| existing.member = moved);
@@ -205,7 +205,7 @@ impl ClusterMembership {
     }
 
     /// Returns another member that has the same address or certificate as `member`.
-    fn find_conflict(&self, member: &Member, replaces: Option<BrokerId>) -> Option<BrokerId> {
+    fn find_conflicting_member(&self, member: &Member, replaces: Option<BrokerId>) -> Option<BrokerId> {
         let shares = |other: &&MemberEntry| {
             let other = &other.member;
             let has_address = other.address == member.address && replaces != Some(other.id);

@@ -3,7 +3,7 @@
 
 use sequor_protocol::{AclRule, QuotaKind, Rejection};
 
-use super::authorization::{Principal, certificate_digest};
+use super::authorization::{Principal, certificate_name_digest};
 use crate::{
     ops::{Commit, EntryEffect, LoggedOp},
     state_machine::StateMachine,
@@ -14,7 +14,7 @@ pub const RETRY_AFTER_MS: u64 = 1000;
 
 /// Returns the rejection for a principal that has exceeded a quota. The client may retry after `after_ms` milliseconds.
 #[must_use]
-pub fn quota_exceeded(client: &str, quota: QuotaKind, max: u64, after_ms: u64) -> Rejection {
+pub fn quota_exceeded_rejection(client: &str, quota: QuotaKind, max: u64, after_ms: u64) -> Rejection {
     let limit = AclRule::Limit(quota, max).to_string();
     Rejection::QuotaExceeded { client: client.to_owned(), limit, retry_after_ms: after_ms }
 }
@@ -28,12 +28,17 @@ impl StateMachine {
             Some(max)
                 if self
                     .sessions()
-                    .ids_with_instance_prefix(certificate_digest(principal))
+                    .ids_with_instance_prefix(certificate_name_digest(principal))
                     .take(*max as usize)
                     .count() as u64
                     == *max =>
             {
-                Err(quota_exceeded(principal.certificate_name(), QuotaKind::Leases, *max, RETRY_AFTER_MS))
+                Err(quota_exceeded_rejection(
+                    principal.certificate_name(),
+                    QuotaKind::Leases,
+                    *max,
+                    RETRY_AFTER_MS,
+                ))
             }
             _ => Ok(()),
         }
@@ -44,7 +49,7 @@ impl StateMachine {
     pub fn check_key_quota(&self, principal: &Principal, effects: &[EntryEffect]) -> Result<(), Rejection> {
         let access = self.kv().acl();
         let (Some(keys), Some(limits)) =
-            (access.quota_keys_of(&principal.name), access.quotas(&principal.name))
+            (access.quota_key_ranges(&principal.name), access.quotas(&principal.name))
         else {
             return Ok(());
         };
@@ -52,8 +57,11 @@ impl StateMachine {
         let max = limits[&QuotaKind::Keys];
         let mut after = self.kv().clone();
         for effect in effects {
-            if let EntryEffect::Commit(LoggedOp { op: Commit { key_writes, values, .. }, .. }) = effect {
-                after.apply(key_writes, values, 0, 0);
+            if let EntryEffect::Commit(LoggedOp {
+                op: Commit { key_writes, concatenated_values, .. }, ..
+            }) = effect
+            {
+                after.apply(key_writes, concatenated_values, 0, 0);
             }
         }
 

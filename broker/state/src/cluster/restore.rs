@@ -6,7 +6,7 @@
 //! | issued by the old cluster | in the new cluster |
 //! |---|---|
 //! | sessions and leases | all have ended, and their keys are deleted |
-//! | fencing tokens, which are revisions | revisions continue far higher: see `revision_bump` |
+//! | fencing tokens, which are revisions | revisions continue far higher: see `restore_revision_increment` |
 //! | session and producer ids | ids continue far higher too |
 
 use sequor_protocol::TopicRetention;
@@ -28,7 +28,7 @@ const BUMP_PER_SECOND: u64 = 1 << 23;
 const BUMP_EPOCH_S: u64 = 1_577_836_800;
 
 /// Returns the amount by which a restore at `now_s` increases revisions and ids.
-fn revision_bump(revision: u64, now_s: u64) -> u64 {
+fn restore_revision_increment(revision: u64, now_s: u64) -> u64 {
     (now_s.saturating_sub(BUMP_EPOCH_S) * BUMP_PER_SECOND).saturating_sub(revision).max(BUMP_MIN)
 }
 
@@ -37,7 +37,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// Returns [`InitialConfigError`] if [`InitialClusterConfig::new`] rejects the members.
-    pub fn initial_config_for(
+    pub fn restored_cluster_config(
         &self,
         members: Vec<Member>,
     ) -> Result<InitialClusterConfig, InitialConfigError> {
@@ -58,8 +58,8 @@ impl StateMachine {
 
             let kept = later.topics.get(name).filter(|kept| kept.id() == topic.id());
             self.topics.update(name, |topic| {
-                topic.trim(kept.map_or(last_trimmed.end_offset, |kept| {
-                    kept.first_offset().min(last_trimmed.end_offset)
+                topic.trim(kept.map_or(last_trimmed.end_topic_offset, |kept| {
+                    kept.first_offset().min(last_trimmed.end_topic_offset)
                 }));
                 // The topic may have kept its records only because of a later change of its retention.
                 if let Some(kept) = kept.filter(|_| topic.retention() == TopicRetention::Log) {
@@ -78,13 +78,13 @@ impl StateMachine {
         let sessions: Vec<_> =
             self.sessions.to_checkpoint().into_iter().map(|(session, _)| session).collect();
         for session in sessions {
-            let op: EndSession = self.end_session_op(session, true);
-            self.apply_unchecked(&EntryEffect::EndSession(LoggedOp { op, assignment: () }));
+            let op: EndSession = self.build_end_session_op(session, true);
+            self.apply_unchecked(&EntryEffect::EndSession(LoggedOp { op, leader_assignment: () }));
         }
 
-        let bump = revision_bump(self.kv.revision().0, now_s);
+        let bump = restore_revision_increment(self.kv.revision().0, now_s);
         self.id_counter = self.id_counter.plus(bump);
-        self.kv.bump_revision(bump);
+        self.kv.bump_revision_and_compact(bump);
         let first = Self::new(initial_config);
         self.initial_config = first.initial_config;
         self.initial_config_hash = first.initial_config_hash;
@@ -101,11 +101,19 @@ mod tests {
     fn later_restore_starts_above_the_revisions_of_an_earlier_restore() {
         let backup = 1_000;
         let now_s = BUMP_EPOCH_S + 200_000_000;
-        let first = backup + revision_bump(backup, now_s);
-        let second = backup + revision_bump(backup, now_s + 60);
+        let first = backup + restore_revision_increment(backup, now_s);
+        let second = backup + restore_revision_increment(backup, now_s + 60);
         assert!(second - first >= 60 * 1_000_000, "more than any cluster can write in a minute");
-        assert_eq!(revision_bump(first, now_s), BUMP_MIN, "the minimum applies if the clock stands still");
-        assert_eq!(revision_bump(backup, 0), BUMP_MIN, "the minimum applies if the clock is wrong");
+        assert_eq!(
+            restore_revision_increment(first, now_s),
+            BUMP_MIN,
+            "the minimum applies if the clock stands still"
+        );
+        assert_eq!(
+            restore_revision_increment(backup, 0),
+            BUMP_MIN,
+            "the minimum applies if the clock is wrong"
+        );
         assert!(second < 1 << 53);
     }
 }

@@ -36,17 +36,17 @@ pub struct Commit {
     /// The revision at which the leader evaluated the transaction.
     pub base_revision: Revision,
     /// Zero-based index of the compare that failed, if any.
-    pub failed_compare: Option<u32>,
+    pub failed_compare_index: Option<u32>,
     /// The result of the first delete or add op: the number of deleted keys, or the new sum.
-    pub numeric_result: u64,
+    pub delete_count_or_sum: u64,
     /// The writes to keys, in the order of the ops.
     pub key_writes: Vec<KeyWrite>,
     /// The scopes that the transaction fences, each with the holder's lease; `None` removes the fence. The fencing
     /// token is the revision that the transaction creates.
-    pub fences: Vec<(FenceScope, Option<ProducerId>)>,
+    pub fence_changes: Vec<(FenceScope, Option<ProducerId>)>,
     /// The written values, concatenated.
     #[serde(skip)]
-    pub values: Bytes,
+    pub concatenated_values: Bytes,
     /// Byte offset of the values in the entry's data.
     #[serde(skip)]
     pub values_byte_offset: usize,
@@ -57,21 +57,22 @@ pub struct Commit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnOutcome {
     pub(crate) base_revision: Revision,
-    pub(crate) failed_compare: Option<u32>,
+    pub(crate) failed_compare_index: Option<u32>,
     /// Whether the transaction created a new revision.
     pub(crate) has_writes: bool,
-    pub(crate) numeric_result: u64,
+    pub(crate) delete_count_or_sum: u64,
 }
 
 impl TxnOutcome {
     /// Returns the outcome's contribution to the state hash.
     pub(crate) fn state_hash(self) -> StateHash {
-        let failed_compare = self.failed_compare.map_or(0, |failed_compare| u64::from(failed_compare) + 1);
+        let failed_compare =
+            self.failed_compare_index.map_or(0, |failed_compare| u64::from(failed_compare) + 1);
         StateHash::of_numbers([
             self.base_revision.0,
             failed_compare,
             self.has_writes.into(),
-            self.numeric_result,
+            self.delete_count_or_sum,
         ])
     }
 }
@@ -81,7 +82,11 @@ impl Commit {
     pub(crate) const OPCODE: u16 = 0x4002;
 
     /// Creates a commit that no client requested, such as an audit record or a key imported from another system.
-    pub fn new_internal(base_revision: Revision, key_writes: Vec<KeyWrite>, values: Bytes) -> Self {
+    pub fn new_internal(
+        base_revision: Revision,
+        key_writes: Vec<KeyWrite>,
+        concatenated_values: Bytes,
+    ) -> Self {
         Self {
             producer: ProducerId(0),
             epoch: Epoch(0),
@@ -92,11 +97,11 @@ impl Commit {
             idempotency_key: None,
             request_digest: [0; 16],
             base_revision,
-            failed_compare: None,
-            numeric_result: 0,
+            failed_compare_index: None,
+            delete_count_or_sum: 0,
             key_writes,
-            fences: Vec::new(),
-            values,
+            fence_changes: Vec::new(),
+            concatenated_values,
             values_byte_offset: 0,
         }
     }
@@ -105,9 +110,9 @@ impl Commit {
     pub(crate) fn outcome(&self) -> TxnOutcome {
         TxnOutcome {
             base_revision: self.base_revision,
-            failed_compare: self.failed_compare,
+            failed_compare_index: self.failed_compare_index,
             has_writes: !self.key_writes.is_empty(),
-            numeric_result: self.numeric_result,
+            delete_count_or_sum: self.delete_count_or_sum,
         }
     }
 

@@ -45,12 +45,12 @@ impl FenceTable {
     /// # Errors
     /// Returns [`Rejection::FenceOverlaps`] if a scope overlaps a different fenced scope or occurs twice, and
     /// [`Rejection::TooMany`] if the limit on fences would be exceeded.
-    pub(crate) fn validate(&self, scopes: &[&FenceScope]) -> Result<(), Rejection> {
+    pub(crate) fn check_can_fence(&self, scopes: &[&FenceScope]) -> Result<(), Rejection> {
         // The existing scopes, plus the new ones checked so far.
         let mut all = self.by_scope.clone();
         let mut seen = BTreeSet::new();
         for &scope in scopes {
-            cpu_cost::charge_bytes(scope.name_bytes());
+            cpu_cost::charge_bytes(scope.name_len());
             let is_new = !all.contains_key(scope);
             let is_repeated = !seen.insert(scope);
             let by = if is_new { find_overlapping_scope(&all, scope) } else { is_repeated.then_some(scope) };
@@ -69,16 +69,16 @@ impl FenceTable {
     }
 
     /// Fences a scope for this lease, or removes the fence if `lease` is `None`.
-    pub(crate) fn apply(&mut self, scope: &FenceScope, lease: Option<ProducerId>, token: Token) {
+    pub(crate) fn set_or_remove(&mut self, scope: &FenceScope, lease: Option<ProducerId>, token: Token) {
         let before = match lease {
             Some(lease) => self.by_scope.insert(scope.clone(), FenceHolder { token, lease }),
             None => self.by_scope.remove(scope),
         };
         if let Some(before) = before {
-            self.state_hash -= hash_of(scope, before);
+            self.state_hash -= hash_fence(scope, before);
         }
         if let Some(now) = self.by_scope.get(scope) {
-            self.state_hash += hash_of(scope, *now);
+            self.state_hash += hash_fence(scope, *now);
         }
     }
 
@@ -161,7 +161,7 @@ impl FenceTable {
         let from = from.map_or(Bound::Unbounded, Bound::Included);
         let (items, next) =
             take_page(self.by_scope.range::<_, FenceScope>((from, Bound::Unbounded)), limit, |(scope, _)| {
-                scope.name_bytes()
+                scope.name_len()
             });
 
         let describe = |(scope, holder): (&FenceScope, &FenceHolder)| {
@@ -192,9 +192,9 @@ impl FenceTable {
     /// Restores the fences from a checkpoint.
     pub(crate) fn from_checkpoint(images: Vec<(FenceScope, FenceHolder)>) -> Self {
         let mut fences = Self::default();
-        images
-            .into_iter()
-            .for_each(|(scope, FenceHolder { token, lease })| fences.apply(&scope, Some(lease), token));
+        images.into_iter().for_each(|(scope, FenceHolder { token, lease })| {
+            fences.set_or_remove(&scope, Some(lease), token);
+        });
         fences
     }
 }
@@ -215,7 +215,7 @@ pub(crate) fn next_fencing_token(at: Revision) -> Token {
     Token(at.plus(1).0)
 }
 
-fn hash_of(scope: &FenceScope, FenceHolder { token, lease }: FenceHolder) -> StateHash {
+fn hash_fence(scope: &FenceScope, FenceHolder { token, lease }: FenceHolder) -> StateHash {
     let scope = postcard::to_stdvec(scope).expect("a decoded scope is serializable");
     StateHash::of_numbers([StateHash::of_bytes(&scope).0, token.0, lease.0])
 }
@@ -229,8 +229,8 @@ mod tests {
         let mut fences = FenceTable::default();
         let prefix = |prefix: &'static str| FenceScope::Prefix(prefix.into());
         for scope in [prefix("a/"), prefix("c"), FenceScope::Producer("p".into())] {
-            fences.validate(&[&scope]).unwrap();
-            fences.apply(&scope, Some(ProducerId(1)), Token(7));
+            fences.check_can_fence(&[&scope]).unwrap();
+            fences.set_or_remove(&scope, Some(ProducerId(1)), Token(7));
         }
 
         for (key, fence) in [("a/", "a/"), ("a/b", "a/"), ("c", "c"), ("cc", "c")] {
@@ -247,10 +247,10 @@ mod tests {
         assert!(between("b", "c").is_empty());
         assert_eq!(between("", "d"), [&prefix("a/"), &prefix("c")]);
         for overlapping in [prefix("a/b"), prefix(""), FenceScope::Log] {
-            assert!(fences.validate(&[&overlapping]).is_err(), "{overlapping}");
+            assert!(fences.check_can_fence(&[&overlapping]).is_err(), "{overlapping}");
         }
-        assert!(fences.validate(&[&prefix("c")]).is_ok(), "a new holder may fence the same scope");
-        fences.apply(&prefix("c"), None, Token(8));
+        assert!(fences.check_can_fence(&[&prefix("c")]).is_ok(), "a new holder may fence the same scope");
+        fences.set_or_remove(&prefix("c"), None, Token(8));
         assert_eq!(fences.scope_for_key(b"c"), None);
     }
 }

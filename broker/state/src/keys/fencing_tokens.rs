@@ -26,7 +26,7 @@ impl StateMachine {
         }
 
         let granted = effects.iter().flat_map(|effect| match effect {
-            EntryEffect::Commit(done) => &done.op.fences[..],
+            EntryEffect::Commit(done) => &done.op.fence_changes[..],
             _ => &[],
         });
         let granted: Vec<_> = granted.collect();
@@ -83,7 +83,7 @@ impl StateMachine {
                 KeyWrite::Put { lease, .. } => *lease,
                 KeyWrite::Delete { .. } => None,
             });
-            let mut leases = of_keys.chain(commit.fences.iter().filter_map(|(_, lease)| *lease));
+            let mut leases = of_keys.chain(commit.fence_changes.iter().filter_map(|(_, lease)| *lease));
             if let Some(lease) = leases.find(|lease| is_expired(*lease)) {
                 return Err(Rejection::NoSuchLease { lease: lease.into() });
             }

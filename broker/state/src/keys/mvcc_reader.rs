@@ -21,7 +21,7 @@ use super::{
     fences::next_fencing_token,
     key_ranges::KeyRanges,
     kv::{
-        DeletedRanges, KeyWrite, KvView, deletion_bytes_max,
+        DeletedRanges, KeyWrite, KvView, encoded_deletion_bytes_max,
         merge_iter::{KeyIter, MergeIter},
         version_encoding::{KeyVersion, StoredValueRef, ValueReader},
     },
@@ -74,17 +74,17 @@ impl VisibleVersion<'_> {
 pub struct KvReader<'a> {
     kv: &'a KvView,
     revision: Revision,
-    values: &'a dyn ValueReader,
+    value_reader: &'a dyn ValueReader,
     /// Remaining capacity of the response in bytes.
     remaining_response_bytes: usize,
     budget: CostBudget<'a>,
     /// Single keys that earlier ops have written or deleted.
-    pending_versions: BTreeMap<Bytes, Option<VisibleVersion<'a>>>,
+    buffered_versions: BTreeMap<Bytes, Option<VisibleVersion<'a>>>,
     /// Key ranges that earlier ops have deleted. None of them contains a key that the transaction writes.
     deleted_ranges: KeyRanges,
     key_writes: Vec<KeyWrite>,
-    fences: Vec<(FenceScope, Option<ProducerId>)>,
-    put_values: Vec<u8>,
+    fence_changes: Vec<(FenceScope, Option<ProducerId>)>,
+    buffered_values: Vec<u8>,
     /// For each lease, the size in bytes of the keys that the ops attach to it.
     attached_bytes_by_lease: BTreeMap<ProducerId, usize>,
 }
@@ -95,25 +95,25 @@ impl<'a> KvReader<'a> {
         Self { budget: CostBudget::new(PAGE_WORK_MAX, values), ..Self::new(kv, at, values) }
     }
 
-    pub(crate) fn new(kv: &'a KvView, at: Revision, values: &'a dyn ValueReader) -> Self {
+    pub(crate) fn new(kv: &'a KvView, at: Revision, value_reader: &'a dyn ValueReader) -> Self {
         Self {
             kv,
             revision: at,
-            values,
+            value_reader,
             remaining_response_bytes: KV_BYTES_MAX,
-            budget: CostBudget::new(TRANSACTION_WORK_UNITS_MAX, values),
-            pending_versions: BTreeMap::new(),
+            budget: CostBudget::new(TRANSACTION_WORK_UNITS_MAX, value_reader),
+            buffered_versions: BTreeMap::new(),
             deleted_ranges: KeyRanges::default(),
             key_writes: Vec::new(),
-            fences: Vec::new(),
-            put_values: Vec::new(),
+            fence_changes: Vec::new(),
+            buffered_values: Vec::new(),
             attached_bytes_by_lease: BTreeMap::new(),
         }
     }
 
     /// Charges the CPU budget for finding a key in the history.
     pub fn charge_history_read(&self, key: &[u8]) {
-        self.budget.charge_history_read(key.len(), self.kv.pending_bulk_deletions());
+        self.budget.charge_history_read(key.len(), self.kv.bulk_deletion_count());
     }
 
     /// Charges the CPU budget for finding a key at the reader's revision.
@@ -143,7 +143,7 @@ impl<'a> KvReader<'a> {
 
     /// Builds the watch event for a change, with the previous version if requested. Returns `None` if the response is
     /// full. The first event always fits, and may fill a whole message.
-    pub fn watch_event(
+    pub fn build_watch_event(
         &mut self,
         (now, before): (KeyValue, Revision),
         with_previous: bool,
@@ -166,7 +166,7 @@ impl<'a> KvReader<'a> {
         // Ignoring an error is safe here, because `values` records it. If two large values do not fit into one message,
         // the previous version is sent without its value.
         let mut item_for = |previous: &VisibleVersion<'_>, with_value| {
-            self.response_item(&now.key, previous, with_value).ok().flatten()
+            self.build_item_if_fits(&now.key, previous, with_value).ok().flatten()
         };
         let previous = previous.map(VisibleVersion::from);
         let previous =
@@ -177,7 +177,7 @@ impl<'a> KvReader<'a> {
 
     /// Returns the version of a key, including the buffered writes of the transaction's earlier ops.
     fn find_version(&self, key: &Bytes) -> Option<VisibleVersion<'a>> {
-        if let Some(pending) = self.pending_versions.get(key) {
+        if let Some(pending) = self.buffered_versions.get(key) {
             return pending.clone();
         }
         self.charge_read(key);
@@ -202,37 +202,36 @@ impl<'a> KvReader<'a> {
         let state = self.kv.scan_at_revision(keys, self.revision, descending);
 
         // A scan at an old revision merges all pending bulk deletions.
-        let sources =
-            if self.revision == self.kv.revision() { 1 } else { 1 + self.kv.pending_bulk_deletions() };
+        let sources = if self.revision == self.kv.revision() { 1 } else { 1 + self.kv.bulk_deletion_count() };
         self.budget.charge(sources);
         let state = state.inspect(|(key, _)| self.charge_read(key));
         let state = state.map(|(key, version)| (key, version.map(VisibleVersion::from)));
-        if self.pending_versions.is_empty() && self.deleted_ranges.is_empty() {
+        if self.buffered_versions.is_empty() && self.deleted_ranges.is_empty() {
             return Box::new(state);
         }
 
         let state = state.map(|(key, found)| {
-            let is_changed = self.pending_versions.contains_key(&key) || self.deleted_ranges.contains(&key);
+            let is_changed = self.buffered_versions.contains_key(&key) || self.deleted_ranges.contains(&key);
             (key, found.filter(|_| !is_changed))
         });
         let pending =
-            self.pending_in_range(from, until.as_ref()).map(|(key, found)| (key.clone(), found.clone()));
+            self.buffered_in_range(from, until.as_ref()).map(|(key, found)| (key.clone(), found.clone()));
         let pending: KeyIter<'b, _> = if descending { Box::new(pending.rev()) } else { Box::new(pending) };
         Box::new(MergeIter::new([pending, Box::new(state)], descending))
     }
 
-    fn pending_in_range(
+    fn buffered_in_range(
         &self,
         from: &Bytes,
         until: Option<&Bytes>,
     ) -> impl DoubleEndedIterator<Item = (&Bytes, &Option<VisibleVersion<'a>>)> {
         let until = until.map_or(Bound::Unbounded, |until| Bound::Excluded(until.max(from)));
-        let pending = self.pending_versions.range::<Bytes, _>((Bound::Included(from), until));
+        let pending = self.buffered_versions.range::<Bytes, _>((Bound::Included(from), until));
         pending.inspect(|(key, _)| self.budget.charge_read(key.len()))
     }
 
     /// Returns how many of `keys` exist, including the buffered writes of the transaction's earlier ops.
-    fn count(&self, keys: &KeyRange) -> u64 {
+    fn count_keys(&self, keys: &KeyRange) -> u64 {
         let (from, until) = match keys {
             KeyRange::Between { from, until } if self.revision == self.kv.revision() => {
                 (from, until.as_ref())
@@ -253,29 +252,29 @@ impl<'a> KvReader<'a> {
         let deleted_ranges: usize =
             self.deleted_ranges.intersect(from, until).map(|(from, until)| count(from, until)).sum();
         let mut found = count(from, until) - deleted_ranges;
-        for (key, pending) in self.pending_in_range(from, until) {
+        for (key, pending) in self.buffered_in_range(from, until) {
             let was_there = self.kv.get(key, self.revision).is_some() && !self.deleted_ranges.contains(key);
             found = found + usize::from(pending.is_some()) - usize::from(was_there);
         }
         found as u64
     }
 
-    fn value(&self, found: &VisibleVersion<'_>) -> Result<Bytes, Rejection> {
+    fn read_value(&self, found: &VisibleVersion<'_>) -> Result<Bytes, Rejection> {
         match &found.value {
             ValueSource::Pending(value) => Ok(value.clone()),
             ValueSource::State(StoredValueRef::Inline(value)) => Ok(Bytes::copy_from_slice(value)),
-            ValueSource::State(StoredValueRef::InLog(location)) => self.values.value(*location),
+            ValueSource::State(StoredValueRef::InLog(location)) => self.value_reader.value(*location),
         }
     }
 
     /// Builds the response item for a deleted key. Returns `None` if the response is full.
-    pub(crate) fn deletion_item(&mut self, key: &Bytes, at: Revision) -> Option<KeyValue> {
+    pub(crate) fn build_deleted_item(&mut self, key: &Bytes, at: Revision) -> Option<KeyValue> {
         self.remaining_response_bytes = self.remaining_response_bytes.checked_sub(ITEM_BYTES + key.len())?;
         Some(KeyValue { key: key.clone(), value: None, created: at, modified: at, version: 0, lease: None })
     }
 
     /// Builds the response item for a key. Returns `None` if the response is full.
-    pub(crate) fn response_item(
+    pub(crate) fn build_item_if_fits(
         &mut self,
         key: &Bytes,
         found: &VisibleVersion<'_>,
@@ -288,8 +287,8 @@ impl<'a> KvReader<'a> {
         };
 
         self.remaining_response_bytes = capacity;
-        self.values.record_work(UNITS_PER_ITEM + value_bytes / BYTES_SENT_PER_UNIT);
-        let value = with_value.then(|| self.value(found)).transpose()?;
+        self.value_reader.record_work(UNITS_PER_ITEM + value_bytes / BYTES_SENT_PER_UNIT);
+        let value = with_value.then(|| self.read_value(found)).transpose()?;
         let VisibleVersion { create_revision: created, mod_revision: modified, version, lease, .. } = *found;
         Ok(Some(KeyValue {
             key: key.clone(),
@@ -326,7 +325,7 @@ impl<'a> KvReader<'a> {
         }
 
         for (key, found) in &chosen {
-            let Some(item) = self.response_item(key, found, query.values)? else {
+            let Some(item) = self.build_item_if_fits(key, found, query.values)? else {
                 selection.rest = rest(key);
                 break;
             };
@@ -334,7 +333,7 @@ impl<'a> KvReader<'a> {
         }
 
         // At an old revision, counting examines each key, so the count is incomplete if the budget ran out.
-        let count = query.count.then(|| self.count(&query.keys));
+        let count = query.count.then(|| self.count_keys(&query.keys));
         selection.count =
             count.filter(|_| self.revision == self.kv.revision() || !self.is_budget_exhausted());
         Ok(selection)
@@ -349,7 +348,7 @@ impl<'a> KvReader<'a> {
     ) -> Result<Option<FailedCompare>, Rejection> {
         for (at, compare) in (0..).zip(when) {
             let failure = match compare.keys() {
-                Some(keys) => self.evaluate_compare(compare, keys)?,
+                Some(keys) => self.find_compare_failure(compare, keys)?,
                 None => (!offset_holds(at, compare)).then_some(None),
             };
             self.budget.check_not_exhausted()?;
@@ -361,7 +360,7 @@ impl<'a> KvReader<'a> {
     }
 
     /// Evaluates one compare. Returns `Some` if it fails, with the key that made it fail, if there is one.
-    fn evaluate_compare(
+    fn find_compare_failure(
         &mut self,
         compare: &Compare,
         keys: &KeyRange,
@@ -388,8 +387,8 @@ impl<'a> KvReader<'a> {
         if let Some((key, found)) = failing {
             // If the value does not fit into the response, return the key without it. The client can read the value
             // separately.
-            let item = match self.response_item(&key, &found, true)? {
-                None => self.response_item(&key, &found, false)?,
+            let item = match self.build_item_if_fits(&key, &found, true)? {
+                None => self.build_item_if_fits(&key, &found, false)?,
                 item => item,
             };
             return Ok(Some(item));
@@ -418,7 +417,7 @@ impl<'a> KvReader<'a> {
             return Ok(is == CompareOp::NotEqual);
         }
         self.budget.charge(found.value_bytes() / BYTES_PER_UNIT);
-        Ok(is.evaluate(&self.value(found)?, value))
+        Ok(is.evaluate(&self.read_value(found)?, value))
     }
 
     /// Executes the ops of a branch. `failed_compare` counts towards the size limit of the response.
@@ -453,18 +452,19 @@ impl<'a> KvReader<'a> {
             .iter()
             .try_for_each(|(lease, bytes)| self.check_lease_size(*lease, *bytes))?;
 
-        let DeletedRanges { key_by_key, bulk } = self.kv.deleted_ranges(&self.key_writes);
-        for key in self.kv.keys_within(&key_by_key) {
+        let DeletedRanges { deleted_per_key, deleted_in_bulk } =
+            self.kv.classify_range_deletions(&self.key_writes);
+        for key in self.kv.keys_within(&deleted_per_key) {
             self.budget.charge_deletion(key.len());
             self.budget.check_not_exhausted()?;
         }
 
-        let found = bulk.len() as u64;
+        let found = deleted_in_bulk.len() as u64;
         let limit = BULK_DELETIONS_MAX as u64;
         if found > limit {
             return Err(Rejection::TooLarge { what: InvalidRequestPart::BulkDeletions, found, limit });
         }
-        if found > 0 && found + self.kv.pending_bulk_deletions() as u64 > limit {
+        if found > 0 && found + self.kv.bulk_deletion_count() as u64 > limit {
             return Err(Rejection::TooMany { of: LimitedResourceKind::BulkDeletions, limit });
         }
         Ok(())
@@ -473,9 +473,9 @@ impl<'a> KvReader<'a> {
     /// Checks that attaching keys of `new_bytes` bytes keeps a lease within its size limit.
     fn check_lease_size(&self, lease: ProducerId, new_bytes: usize) -> Result<(), Rejection> {
         let mut bytes = self.kv.lease_deletion_bytes_max(lease) + new_bytes;
-        if bytes > LEASE_KEYS_BYTES_MAX && self.kv.pending_bulk_deletions() > 0 {
+        if bytes > LEASE_KEYS_BYTES_MAX && self.kv.bulk_deletion_count() > 0 {
             let keys = self.kv.lease_keys(lease, &[]).inspect(|key| self.budget.charge_read(key.len()));
-            bytes = keys.map(|key| deletion_bytes_max(&key)).sum::<usize>() + new_bytes;
+            bytes = keys.map(|key| encoded_deletion_bytes_max(&key)).sum::<usize>() + new_bytes;
             self.budget.check_not_exhausted()?;
         }
 
@@ -491,8 +491,8 @@ impl<'a> KvReader<'a> {
     /// Converts the buffered writes into a commit without a producer.
     pub(super) fn into_commit(self) -> Commit {
         Commit {
-            fences: self.fences,
-            ..Commit::new_internal(self.revision, self.key_writes, self.put_values.into())
+            fence_changes: self.fence_changes,
+            ..Commit::new_internal(self.revision, self.key_writes, self.buffered_values.into())
         }
     }
 
@@ -508,7 +508,7 @@ impl<'a> KvReader<'a> {
             Op::Put { key, value, previous, lease, keeps_lease } => {
                 let before = self.find_version(key);
                 let previous = match before.as_ref().filter(|_| *previous) {
-                    Some(found) => Some(self.required_response_item(key, found)?),
+                    Some(found) => Some(self.build_item_or_reject(key, found)?),
                     None => None,
                 };
                 let kept = before.as_ref().and_then(|found| found.lease).filter(|_| *keeps_lease);
@@ -533,12 +533,12 @@ impl<'a> KvReader<'a> {
                     }
                     (selected.items.len() as u64, selected.items)
                 } else {
-                    (self.count(keys), Vec::new())
+                    (self.count_keys(keys), Vec::new())
                 };
 
                 if count > 0 {
                     match keys {
-                        KeyRange::One(key) => _ = self.pending_versions.insert(key.clone(), None),
+                        KeyRange::One(key) => _ = self.buffered_versions.insert(key.clone(), None),
                         KeyRange::Between { from, until } => self.deleted_ranges.add(from, until.as_ref()),
                     }
                     self.key_writes.push(KeyWrite::Delete { keys: keys.clone(), count });
@@ -546,11 +546,11 @@ impl<'a> KvReader<'a> {
                 Ok(OpResult::Deleted { count, previous })
             }
             Op::Fence { scope, lease } => {
-                self.fences.push((scope.clone(), Some((*lease).into())));
+                self.fence_changes.push((scope.clone(), Some((*lease).into())));
                 Ok(OpResult::Fenced { token: next_fencing_token(self.revision) })
             }
             Op::Unfence(scope) => {
-                self.fences.push((scope.clone(), None));
+                self.fence_changes.push((scope.clone(), None));
                 Ok(OpResult::Unfenced)
             }
         }
@@ -569,12 +569,12 @@ impl<'a> KvReader<'a> {
             before.map_or((mod_revision, 1), |found| (found.create_revision, found.version + 1));
         let bytes = u32::try_from(value.len()).expect("a transaction is below 1 MiB");
         self.key_writes.push(KeyWrite::Put { key: key.clone(), bytes, created, version, lease });
-        self.put_values.extend_from_slice(&value);
+        self.buffered_values.extend_from_slice(&value);
         if let Some(lease) = lease.filter(|lease| before.is_none_or(|found| found.lease != Some(*lease))) {
-            *self.attached_bytes_by_lease.entry(lease).or_default() += deletion_bytes_max(key);
+            *self.attached_bytes_by_lease.entry(lease).or_default() += encoded_deletion_bytes_max(key);
         }
 
-        self.pending_versions.insert(
+        self.buffered_versions.insert(
             key.clone(),
             Some(VisibleVersion {
                 create_revision: created,
@@ -591,16 +591,16 @@ impl<'a> KvReader<'a> {
         if matches!(&found.value, ValueSource::State(value) if value.value_bytes() > COUNTER_BYTES_MAX) {
             return Ok(None);
         }
-        let digits = self.value(found)?;
+        let digits = self.read_value(found)?;
         Ok(str::from_utf8(&digits).ok().and_then(|digits| digits.parse().ok()))
     }
 
-    fn required_response_item(
+    fn build_item_or_reject(
         &mut self,
         key: &Bytes,
         found: &VisibleVersion<'_>,
     ) -> Result<KeyValue, Rejection> {
-        self.response_item(key, found, true)?.ok_or_else(response_too_large)
+        self.build_item_if_fits(key, found, true)?.ok_or_else(response_too_large)
     }
 }
 

@@ -43,8 +43,8 @@ impl Transaction {
     /// Returns [`Rejection::Malformed`] if its producer fields or sequence numbers are inconsistent,
     /// [`Rejection::TooLarge`] if it exceeds the size limit, or the rejection for an invalid batch.
     pub(crate) fn from_request(request: TxnRequest) -> Result<Self, Rejection> {
-        let then_batches = read_batches(&request.then, &request)?;
-        let otherwise_batches = read_batches(&request.otherwise, &request)?;
+        let then_batches = parse_branch_batches(&request.then, &request)?;
+        let otherwise_batches = parse_branch_batches(&request.otherwise, &request)?;
         let records = record_count(&then_batches).max(record_count(&otherwise_batches));
         let has_no_producer =
             (request.producer, request.epoch, request.first) == (ProducerId(0), Epoch(0), Sequence(0));
@@ -130,8 +130,11 @@ impl Transaction {
             first_unacked: request.first_unacked,
             idempotency_key: request.idempotency_key,
             request_digest: self.digest,
-            failed_compare: response.failed_compare.as_ref().map(|failed_compare| failed_compare.compare),
-            numeric_result: numeric_result.unwrap_or_default(),
+            failed_compare_index: response
+                .failed_compare
+                .as_ref()
+                .map(|failed_compare| failed_compare.compare),
+            delete_count_or_sum: numeric_result.unwrap_or_default(),
             ..reader.into_commit()
         }
     }
@@ -140,25 +143,25 @@ impl Transaction {
     /// before the original transaction.
     pub(crate) fn duplicate_response(
         &self,
-        TxnOutcome { base_revision, failed_compare, has_writes, numeric_result }: TxnOutcome,
+        TxnOutcome { base_revision, failed_compare_index, has_writes, delete_count_or_sum }: TxnOutcome,
         end: Offset,
     ) -> TransactionResult {
-        let (branch, batches) = self.selected_branch(failed_compare.is_none());
-        let mut numeric_result = Some(numeric_result);
+        let (branch, batches) = self.selected_branch(failed_compare_index.is_none());
+        let mut delete_count_or_sum = Some(delete_count_or_sum);
         let mut result = |op: &Op| match op {
             Op::Put { previous: false, .. } => Some(OpResult::Put { previous: None }),
             Op::Delete { previous, .. } => {
-                let count = numeric_result.take().filter(|_| !previous)?;
+                let count = delete_count_or_sum.take().filter(|_| !previous)?;
                 Some(OpResult::Deleted { count, previous: Vec::new() })
             }
-            Op::Add { .. } => Some(OpResult::Added { sum: numeric_result.take()? }),
+            Op::Add { .. } => Some(OpResult::Added { sum: delete_count_or_sum.take()? }),
             Op::Fence { .. } => Some(OpResult::Fenced { token: next_fencing_token(base_revision) }),
             Op::Unfence(_) => Some(OpResult::Unfenced),
             Op::Put { .. } | Op::Get(_) => None,
         };
 
         TransactionResult {
-            failed_compare: failed_compare.map(|compare| FailedCompare { compare, found: None }),
+            failed_compare: failed_compare_index.map(|compare| FailedCompare { compare, found: None }),
             results: branch.ops.iter().map(|op| result(op).unwrap_or(OpResult::Unavailable)).collect(),
             revision: base_revision.plus(has_writes.into()),
             offset: batches.first().map(|_| end),
@@ -175,7 +178,7 @@ pub(crate) fn record_count(batches: &[Batch]) -> u32 {
 }
 
 /// Validates the batches of a branch. They must use the last of the transaction's sequence numbers, in order.
-fn read_batches(branch: &TxnBranch, request: &TxnRequest) -> Result<Vec<Batch>, Rejection> {
+fn parse_branch_batches(branch: &TxnBranch, request: &TxnRequest) -> Result<Vec<Batch>, Rejection> {
     let malformed = Rejection::Malformed { what: InvalidRequestPart::Transaction };
     let mut batches = Vec::new();
     let mut end = request.first.plus(request.count.into());

@@ -92,7 +92,7 @@ impl SessionTable {
     ///
     /// # Errors
     /// Returns [`Rejection::TooMany`] if the limit for `purpose` is reached.
-    pub(crate) fn validate_open(
+    pub(crate) fn find_or_check_capacity(
         &self,
         instance: Instance,
         purpose: SessionPurpose,
@@ -159,7 +159,7 @@ impl SessionTable {
     }
 
     /// Returns the earliest deadline of the untracked sessions, in log time, or `None` if there is none.
-    pub fn first_deadline_ms(&self) -> Option<u64> {
+    pub fn earliest_deadline_ms(&self) -> Option<u64> {
         self.by_deadline.get_min().map(|(deadline, _)| *deadline)
     }
 
@@ -196,7 +196,7 @@ impl SessionTable {
     }
 
     /// Restarts the TTL of a session, and makes it untracked.
-    pub(crate) fn apply_extension(&mut self, id: ProducerId, log_time_ms: u64) {
+    pub(crate) fn apply_ttl_extension(&mut self, id: ProducerId, log_time_ms: u64) {
         self.update(id, |session| {
             let deadline_ms = log_time_ms.saturating_add(session.ttl_ms);
             inject_bug!(LeaseEarlyAfterElection, let deadline_ms = session.deadline_ms);
@@ -302,14 +302,14 @@ mod tests {
         assert_eq!(expired(&sessions, 1000), [1], "only the leader knows the deadline of a tracked session");
         assert_eq!(Vec::from_iter(sessions.tracked_ids_from(ProducerId(0))), [ProducerId(2)]);
 
-        sessions.apply_extension(ProducerId(2), 60);
+        sessions.apply_ttl_extension(ProducerId(2), 60);
         assert_eq!(expired(&sessions, 109), [1]);
         assert_eq!(expired(&sessions, 110), [1, 2]);
         assert!(sessions.is_expired(ProducerId(2), 110) && !sessions.is_expired(ProducerId(2), 109));
 
         sessions.apply_expiry(ProducerId(1));
         assert_eq!((expired(&sessions, 200), sessions.len()), (vec![2], 1));
-        let validated = |id| sessions.validate_open(instance(id), SessionPurpose::Writer);
+        let validated = |id| sessions.find_or_check_capacity(instance(id), SessionPurpose::Writer);
         assert_eq!(validated(1), Ok(None), "the instance is removed with its session");
         assert_eq!(validated(2), Ok(Some(ProducerId(2))));
     }
@@ -326,24 +326,28 @@ mod tests {
                     purpose: full,
                     requested_id: None,
                 };
-                assert_eq!(sessions.validate_open(request.instance, full), Ok(None));
+                assert_eq!(sessions.find_or_check_capacity(request.instance, full), Ok(None));
                 sessions.apply_open(ProducerId(id), &request, 0);
             }
 
             for purpose in SessionPurpose::ALL {
-                let validated = sessions.validate_open(instance(0), purpose);
+                let validated = sessions.find_or_check_capacity(instance(0), purpose);
                 let rejected = Err(Rejection::TooMany { of: full.resource_kind(), limit });
                 assert_eq!(validated, if purpose == full { rejected } else { Ok(None) }, "{purpose:?}");
             }
 
             assert_eq!(
-                sessions.validate_open(instance(7), full),
+                sessions.find_or_check_capacity(instance(7), full),
                 Ok(Some(ProducerId(7))),
                 "the session already exists"
             );
 
             sessions.apply_expiry(ProducerId(7));
-            assert_eq!(sessions.validate_open(instance(0), full), Ok(None), "the expiry frees capacity");
+            assert_eq!(
+                sessions.find_or_check_capacity(instance(0), full),
+                Ok(None),
+                "the expiry frees capacity"
+            );
             let read = SessionTable::from_checkpoint(sessions.to_checkpoint());
             assert_eq!((read.count(full), read.state_hash()), (sessions.count(full), sessions.state_hash()));
         }

@@ -40,11 +40,11 @@ pub(crate) struct CommittedTxn {
 
 /// The unexpired idempotency keys and the outcomes of their transactions.
 ///
-/// Invariant: `hash` is the sum of the hashes of `committed`.
+/// Invariant: `hash` is the sum of the hashes of `txns_by_expiry`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IdempotencyKeys {
     /// Keyed by `until_ms` and id, so the keys that expire first come first, and new keys are adjacent.
-    committed: OrdMap<(u64, [u8; 16]), CommittedTxn>,
+    txns_by_expiry: OrdMap<(u64, [u8; 16]), CommittedTxn>,
     hash: StateHash,
 }
 
@@ -71,7 +71,7 @@ impl IdempotencyKeys {
     ) -> Result<TxnDedupResult, Rejection> {
         let IdempotencyKey { id, until_ms } = key;
         if let Some(CommittedTxn { request_digest: stored_digest, outcome, end_offset: end }) =
-            self.committed.get(&(until_ms, id))
+            self.txns_by_expiry.get(&(until_ms, id))
         {
             let is_same = *stored_digest == digest;
             let outcome = *outcome;
@@ -92,7 +92,7 @@ impl IdempotencyKeys {
             });
         }
 
-        if self.committed.len() >= IDEMPOTENCY_KEYS_MAX {
+        if self.txns_by_expiry.len() >= IDEMPOTENCY_KEYS_MAX {
             return Err(Rejection::TooMany {
                 of: LimitedResourceKind::IdempotencyKeys,
                 limit: IDEMPOTENCY_KEYS_MAX as u64,
@@ -110,23 +110,23 @@ impl IdempotencyKeys {
     pub(crate) fn insert(&mut self, key: IdempotencyKey, txn: CommittedTxn) {
         inject_bug!(IdempotencyKeyNotStored, return);
         self.hash += entry_hash(key, txn);
-        self.committed.insert((key.until_ms, key.id), txn);
+        self.txns_by_expiry.insert((key.until_ms, key.id), txn);
     }
 
     /// Removes the keys whose deadlines have passed at the given log time.
-    pub(crate) fn expire(&mut self, log_time_ms: u64) {
-        while let Some(&((until_ms, id), known)) = self.committed.get_min()
+    pub(crate) fn remove_expired(&mut self, log_time_ms: u64) {
+        while let Some(&((until_ms, id), known)) = self.txns_by_expiry.get_min()
             && until_ms <= log_time_ms
         {
             cpu_cost::charge_units(2);
-            self.committed.remove(&(until_ms, id));
+            self.txns_by_expiry.remove(&(until_ms, id));
             self.hash -= entry_hash(IdempotencyKey { id, until_ms }, known);
         }
     }
 
     /// Returns the number of stored keys.
     pub(crate) fn len(&self) -> usize {
-        self.committed.len()
+        self.txns_by_expiry.len()
     }
 
     pub(crate) fn state_hash(&self) -> StateHash {
@@ -138,7 +138,7 @@ impl IdempotencyKeys {
         let image = |(&(until_ms, id), known): (&(u64, [u8; 16]), &CommittedTxn)| {
             (IdempotencyKey { id, until_ms }, *known)
         };
-        self.committed.iter().map(image).collect()
+        self.txns_by_expiry.iter().map(image).collect()
     }
 
     pub(crate) fn from_checkpoint(images: Vec<(IdempotencyKey, CommittedTxn)>) -> Self {
@@ -160,9 +160,9 @@ mod tests {
         let mut done = IdempotencyKeys::default();
         let outcome = TxnOutcome {
             base_revision: Revision(7),
-            failed_compare: None,
+            failed_compare_index: None,
             has_writes: true,
-            numeric_result: 0,
+            delete_count_or_sum: 0,
         };
         let known = CommittedTxn { request_digest: [2; 16], outcome, end_offset: Offset(3) };
         assert_eq!(done.check_duplicate(key, known.request_digest, 100), Ok(TxnDedupResult::Next));
@@ -177,9 +177,9 @@ mod tests {
             "a different transaction reuses the id"
         );
 
-        done.expire(499);
+        done.remove_expired(499);
         assert_eq!((done.len(), done.check_duplicate(key, known.request_digest, 499)), (1, again));
-        done.expire(500);
+        done.remove_expired(500);
         assert_eq!(
             done.check_duplicate(key, known.request_digest, 500),
             Err(Rejection::DeadlinePassed { log_time_ms: 500 })
@@ -192,9 +192,9 @@ mod tests {
         let key = |number: usize| IdempotencyKey { id: (number as u128).to_be_bytes(), until_ms: 500 };
         let outcome = TxnOutcome {
             base_revision: Revision(7),
-            failed_compare: None,
+            failed_compare_index: None,
             has_writes: true,
-            numeric_result: 0,
+            delete_count_or_sum: 0,
         };
 
         let mut done = IdempotencyKeys::default();

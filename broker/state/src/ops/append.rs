@@ -83,7 +83,7 @@ impl StateMachine {
         });
         BatchPosition {
             offset: self.end_offset,
-            previous: self.producers.last_batch(batch.producer()),
+            previous: self.producers.last_batch_location(batch.producer()),
             topic,
         }
     }
@@ -92,7 +92,7 @@ impl StateMachine {
     /// where the batches before it are in the entry, which the evaluation does not know.
     pub fn assign_batch_position(&self, effect: &mut EntryEffect) {
         if let EntryEffect::Append(logged) = effect {
-            logged.assignment = self.next_batch_position(&logged.op.batch);
+            logged.leader_assignment = self.next_batch_position(&logged.op.batch);
         }
     }
 }
@@ -109,12 +109,12 @@ impl WriteOp for AppendOp {
             AppendDedupResult::Next => {
                 let position = state.next_batch_position(&self.batch);
                 if position.topic.is_some_and(|topic| topic.id == state.topics.next_id()) {
-                    state.check_topics_max(1)?;
+                    state.check_room_for_topics(1)?;
                 }
                 WriteEvaluation::Write(position)
             }
             AppendDedupResult::Duplicate(span) => WriteEvaluation::AlreadyApplied(Response::Append(
-                state.append_response(span, true, Vec::new()),
+                state.build_append_response(span, true, Vec::new()),
             )),
             AppendDedupResult::Rebatched { .. } => WriteEvaluation::Rebatched(self.batch.clone()),
         })
@@ -125,7 +125,7 @@ impl WriteOp for AppendOp {
         let offset = position.offset;
         let count = self.batch.record_count();
         let epoch = self.batch.epoch();
-        let bytes = position.prefix_bytes() + self.batch.bytes().len();
+        let bytes = position.encoded_prefix_len() + self.batch.bytes().len();
         let location = BatchLocation {
             index: state.entry_index,
             at: self.batch_byte_offset as u32,
@@ -134,7 +134,7 @@ impl WriteOp for AppendOp {
 
         // A sequence number that is not written yet cannot have been acknowledged.
         let first_unacked = self.first_unacked.min(self.batch.first_sequence());
-        let chain_bytes_max = state.initial_config.settings().chain_bytes_max;
+        let chain_bytes_max = state.initial_config.settings().batch_chain_bytes_max;
         state.producers.apply_append(&self.batch, first_unacked, &position, location, chain_bytes_max);
 
         if let Some((name, TopicPosition { id, written_ms, .. })) = self.batch.topic().zip(position.topic) {
@@ -159,24 +159,24 @@ impl WriteOp for AppendOp {
 
         state.end_offset = state.end_offset.plus(count.into());
         let span = OffsetSpan { offset, topic_offset: position.topic_offset(), count, epoch };
-        Response::Append(state.append_response(span, false, Vec::new()))
+        Response::Append(state.build_append_response(span, false, Vec::new()))
     }
 }
 
 impl LoggedOp<AppendOp> {
     pub(super) fn encode(&self, out: &mut BytesMut) {
-        StoredBatch::encode_into(out, &self.assignment, self.op.first_unacked, self.op.batch.bytes());
+        StoredBatch::encode_into(out, &self.leader_assignment, self.op.first_unacked, self.op.batch.bytes());
     }
 
     /// Decodes the body of an effect that ends at byte `end` of the entry's data.
     pub(super) fn decode(has_topic: bool, body: Bytes, end: usize) -> Result<Self, EntryDecodeError> {
         let StoredBatch { position, first_unacked, batch } =
             StoredBatch::from_body(has_topic, body).map_err(|_| EntryDecodeError::Malformed)?;
-        let batch_byte_offset = end - position.prefix_bytes() - batch.len();
+        let batch_byte_offset = end - position.encoded_prefix_len() - batch.len();
         let batch = Batch::parse_trusted(batch).map_err(EntryDecodeError::Batch)?;
         if batch.topic().is_some() != has_topic {
             return Err(EntryDecodeError::Malformed);
         }
-        Ok(Self { op: AppendOp { batch, first_unacked, batch_byte_offset }, assignment: position })
+        Ok(Self { op: AppendOp { batch, first_unacked, batch_byte_offset }, leader_assignment: position })
     }
 }

@@ -30,7 +30,7 @@ impl WriteOp for Commit {
             KeyWrite::Delete { .. } => true,
         };
 
-        let holders_live = self.fences.iter().all(|(_, lease)| is_alive(lease));
+        let holders_live = self.fence_changes.iter().all(|(_, lease)| is_alive(lease));
         if is_in_sequence
             && holders_live
             && self.base_revision == state.kv.revision()
@@ -42,19 +42,24 @@ impl WriteOp for Commit {
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        state.apply_commit(self);
-        state.kv.apply(&self.key_writes, &self.values, state.entry_index, self.values_byte_offset);
+        state.apply_commit_except_keys(self);
+        state.kv.apply(
+            &self.key_writes,
+            &self.concatenated_values,
+            state.entry_index,
+            self.values_byte_offset,
+        );
         // This response is unused. `txn.rs` has already built the response for the client.
         Response::Rejected(Rejection::OutcomeUnknown)
     }
 
     fn payload(&self) -> &[u8] {
-        &self.values
+        &self.concatenated_values
     }
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
         let is_valid = self.key_writes.iter().map(KeyWrite::value_bytes).sum::<usize>() == tail.len();
-        self.values = tail;
+        self.concatenated_values = tail;
         self.values_byte_offset = at;
         is_valid
     }

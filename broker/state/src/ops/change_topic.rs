@@ -18,7 +18,7 @@ impl WriteOp for ChangeTopicRequest {
         };
         let is_needed = match self.change {
             TopicChange::Create(retention) => match topic {
-                None => state.check_topics_max(1).map(|()| true)?,
+                None => state.check_room_for_topics(1).map(|()| true)?,
                 Some(topic) if topic.retention() == retention => false,
                 Some(_) => return Err(TopicError::Exists.into_rejection(name)),
             },

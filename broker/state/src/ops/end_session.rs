@@ -36,7 +36,7 @@ impl EndSession {
 
 impl StateMachine {
     /// Builds the operation that ends a session and deletes its current keys.
-    pub fn end_session_op(&self, session: ProducerId, is_revoked: bool) -> EndSession {
+    pub fn build_end_session_op(&self, session: ProducerId, is_revoked: bool) -> EndSession {
         let keys = self.kv.lease_keys(session, &[]);
         let key_deletions = keys.map(|key| KeyWrite::Delete { keys: KeyRange::One(key), count: 1 }).collect();
         EndSession { session, is_revoked, base_revision: self.kv.revision(), key_deletions }
@@ -44,7 +44,7 @@ impl StateMachine {
 
     /// Evaluates a request to revoke a session. The request is idempotent.
     pub(super) fn evaluate_revoke(&self, RevokeRequest { session }: RevokeRequest) -> EvaluationResult {
-        match self.evaluate(&Operation::EndSession(self.end_session_op(session, true))) {
+        match self.evaluate(&Operation::EndSession(self.build_end_session_op(session, true))) {
             EvaluationResult::Reject(_) if self.was_id_assigned(session) => {
                 EvaluationResult::AlreadyApplied(Response::Revoke(()))
             }

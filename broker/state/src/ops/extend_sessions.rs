@@ -34,7 +34,9 @@ impl WriteOp for ExtendSessions {
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        self.sessions.iter().for_each(|session| state.sessions.apply_extension(*session, state.log_time_ms));
+        self.sessions
+            .iter()
+            .for_each(|session| state.sessions.apply_ttl_extension(*session, state.log_time_ms));
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }

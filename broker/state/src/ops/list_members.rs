@@ -22,7 +22,7 @@ impl ReadOp for ListMembersRequest {
             EncodedInitialConfig { timeline: view.timeline, sections: view.state.initial_config.encode() };
         Ok(ListMembersResponse {
             members: members.collect(),
-            newest: view.state.members.highest_id(),
+            newest: view.state.members.highest_id_ever(),
             leader: None,
             genesis,
         })

@@ -150,7 +150,7 @@ pub struct ReadContext<'a> {
     /// The current log time in milliseconds.
     pub log_time_ms: u64,
     /// Reads values from the log.
-    pub values: &'a dyn ValueReader,
+    pub value_reader: &'a dyn ValueReader,
 }
 
 /// Returns whether no later entry can change this evaluation. The leader can then respond without a ReadIndex.
@@ -185,7 +185,7 @@ pub struct LoggedOp<C: WriteOp> {
     /// The operation, as the client sent it.
     pub op: C,
     /// The values that the leader assigned: an id, an epoch or an offset.
-    pub assignment: C::Assignment,
+    pub leader_assignment: C::Assignment,
 }
 
 impl<C: WriteOp + Serialize + DeserializeOwned> LoggedOp<C>
@@ -194,12 +194,12 @@ where
 {
     /// Returns the encoded size of the operation in an entry, in bytes.
     fn encoded_bytes(&self) -> usize {
-        EFFECT_HEADER_BYTES + encoded_size(&(&self.op, &self.assignment)) + self.op.payload().len()
+        EFFECT_HEADER_BYTES + encoded_size(&(&self.op, &self.leader_assignment)) + self.op.payload().len()
     }
 
     fn decode_body(body: &Bytes, end: usize) -> Result<Self, EntryDecodeError> {
-        let ((op, assignment), tail) = decode_effect::<(C, C::Assignment)>(body)?;
-        let mut done = Self { op, assignment };
+        let ((op, leader_assignment), tail) = decode_effect::<(C, C::Assignment)>(body)?;
+        let mut done = Self { op, leader_assignment };
         let at = end - tail.len();
         if done.op.set_payload(tail, at) { Ok(done) } else { Err(EntryDecodeError::Malformed) }
     }
@@ -207,7 +207,7 @@ where
 
 impl<C: WriteOp> LoggedOp<C> {
     fn matches_evaluation(&self, state: &StateMachine) -> bool {
-        matches!(self.op.evaluate(state), Ok(WriteEvaluation::Write(assignment)) if assignment == self.assignment)
+        matches!(self.op.evaluate(state), Ok(WriteEvaluation::Write(assignment)) if assignment == self.leader_assignment)
     }
 }
 
@@ -364,9 +364,9 @@ macro_rules! operations {
             /// client.
             pub(crate) fn apply(&self, state: &mut StateMachine) -> Response {
                 match self {
-                    Self::Append(logged) => logged.op.apply(logged.assignment, state),
-                    $(Self::$op(logged) => logged.op.apply(logged.assignment, state),)+
-                    $(Self::$internal(logged) => logged.op.apply(logged.assignment, state),)+
+                    Self::Append(logged) => logged.op.apply(logged.leader_assignment, state),
+                    $(Self::$op(logged) => logged.op.apply(logged.leader_assignment, state),)+
+                    $(Self::$internal(logged) => logged.op.apply(logged.leader_assignment, state),)+
                 }
             }
 
@@ -404,9 +404,13 @@ macro_rules! operations {
             /// batches.
             pub fn set_end_byte_offset(&mut self, end: usize) {
                 match self {
-                    Self::Commit(logged) => logged.op.values_byte_offset = end - logged.op.values.len(),
-                    Self::RelocateValues(logged) => logged.op.values_byte_offset = end - logged.op.values.len(),
-                    Self::RelocateChanges(logged) => logged.op.values_byte_offset = end - logged.op.values.len(),
+                    Self::Commit(logged) => logged.op.values_byte_offset = end - logged.op.concatenated_values.len(),
+                    Self::RelocateValues(logged) => {
+                        logged.op.values_byte_offset = end - logged.op.concatenated_values.len()
+                    }
+                    Self::RelocateChanges(logged) => {
+                        logged.op.values_byte_offset = end - logged.op.concatenated_values.len()
+                    }
                     Self::RelocateRecords(logged) => logged.op.batches_byte_offset = end - logged.op.batches.len(),
                     Self::Append(logged) => logged.op.batch_byte_offset = end - logged.op.stored_bytes(),
                     _ => {}
@@ -417,10 +421,10 @@ macro_rules! operations {
                 match self {
                     Self::Append(logged) => logged.encode(out),
                     $(Self::$op(logged) => {
-                        encode_effect($request::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out);
+                        encode_effect($request::OPCODE, &(&logged.op, &logged.leader_assignment), logged.op.payload(), out);
                     })+
                     $(Self::$internal(logged) => {
-                        encode_effect($internal::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out);
+                        encode_effect($internal::OPCODE, &(&logged.op, &logged.leader_assignment), logged.op.payload(), out);
                     })+
                 }
             }
@@ -442,9 +446,9 @@ macro_rules! operations {
         impl Serialize for EntryEffect {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 match self {
-                    Self::Append(logged) => (&logged.op, &logged.assignment).serialize(serializer),
-                    $(Self::$op(logged) => (&logged.op, &logged.assignment).serialize(serializer),)+
-                    $(Self::$internal(logged) => (&logged.op, &logged.assignment).serialize(serializer),)+
+                    Self::Append(logged) => (&logged.op, &logged.leader_assignment).serialize(serializer),
+                    $(Self::$op(logged) => (&logged.op, &logged.leader_assignment).serialize(serializer),)+
+                    $(Self::$internal(logged) => (&logged.op, &logged.leader_assignment).serialize(serializer),)+
                 }
             }
         }
@@ -459,21 +463,21 @@ pub struct KeyChanges<'a> {
     /// The writes to keys, in order. Never empty.
     pub key_writes: &'a [KeyWrite],
     /// The concatenated values.
-    pub values: Bytes,
+    pub concatenated_values: Bytes,
 }
 
 impl KeyChanges<'_> {
     /// Returns the encoded size of the writes and their values, in bytes.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
-        encoded_size(&self.key_writes) + self.values.len()
+        encoded_size(&self.key_writes) + self.concatenated_values.len()
     }
 }
 
 impl EntryEffect {
-    /// Returns the number of key writes in this effect. See `KeyWrite::change_count`.
+    /// Returns the number of key writes in this effect. See `KeyWrite::changed_key_count`.
     pub fn key_write_count(&self) -> usize {
-        self.key_changes().map_or(0, |change| change.key_writes.iter().map(KeyWrite::change_count).sum())
+        self.key_changes().map_or(0, |change| change.key_writes.iter().map(KeyWrite::changed_key_count).sum())
     }
 
     /// Returns the changes that this effect makes to keys, if any.
@@ -483,12 +487,12 @@ impl EntryEffect {
             Self::Commit(done) => KeyChanges {
                 prev_revision: done.op.base_revision,
                 key_writes: &done.op.key_writes,
-                values: done.op.values.clone(),
+                concatenated_values: done.op.concatenated_values.clone(),
             },
             Self::EndSession(done) => KeyChanges {
                 prev_revision: done.op.base_revision,
                 key_writes: &done.op.key_deletions,
-                values: Bytes::new(),
+                concatenated_values: Bytes::new(),
             },
             _ => return None,
         };
@@ -515,8 +519,8 @@ fn evaluate_write_op<C: WriteOp>(
     effect: impl FnOnce(LoggedOp<C>) -> EntryEffect,
 ) -> EvaluationResult {
     match op.evaluate(state) {
-        Ok(WriteEvaluation::Write(assignment)) => {
-            EvaluationResult::Write(effect(LoggedOp { op: op.clone(), assignment }))
+        Ok(WriteEvaluation::Write(leader_assignment)) => {
+            EvaluationResult::Write(effect(LoggedOp { op: op.clone(), leader_assignment }))
         }
         Ok(WriteEvaluation::AlreadyApplied(response)) => EvaluationResult::AlreadyApplied(response),
         Ok(WriteEvaluation::Rebatched(batch)) => EvaluationResult::Rebatched(batch),

@@ -17,7 +17,7 @@ impl WriteOp for OpenSessionRequest {
     type Assignment = AssignedSessionId;
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<AssignedSessionId>, Rejection> {
-        let Some(id) = state.sessions.validate_open(self.instance, self.purpose)? else {
+        let Some(id) = state.sessions.find_or_check_capacity(self.instance, self.purpose)? else {
             return match self.requested_id {
                 Some(lease) if state.sessions.is_alive(lease) => {
                     Err(Rejection::LeaseExists { lease: lease.into() })

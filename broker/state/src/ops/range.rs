@@ -15,7 +15,8 @@ impl ReadOp for RangeRequest {
         let query = &self.query;
         let page = match &query.keys {
             KeyRange::One(key) if self.history => key_history_page(key, query, view)?,
-            _ => KvReader::for_page(kv, kv.resolve_revision(query.at)?, view.values).into_key_page(query)?,
+            _ => KvReader::for_page(kv, kv.resolve_read_revision(query.at)?, view.value_reader)
+                .into_key_page(query)?,
         };
         Ok(RangeResult { page, revision: kv.revision(), end: view.state.end_offset })
     }
@@ -23,7 +24,7 @@ impl ReadOp for RangeRequest {
 
 fn key_history_page(key: &Bytes, query: &RangeQuery, view: ReadContext<'_>) -> Result<KeyPage, Rejection> {
     let kv = &view.state.kv;
-    let mut reader = KvReader::for_page(kv, kv.revision(), view.values);
+    let mut reader = KvReader::for_page(kv, kv.revision(), view.value_reader);
     let mut page = KeyPage::default();
     let limit = if query.limit == 0 { VERSIONS_MAX } else { VERSIONS_MAX.min(query.limit as usize) };
     let before = query.at.map(|at| Revision(at.0.saturating_add(1)));
@@ -32,8 +33,8 @@ fn key_history_page(key: &Bytes, query: &RangeQuery, view: ReadContext<'_>) -> R
         let is_full = page.items.len() == limit;
         let item = match version {
             _ if is_full => None,
-            Some(version) => reader.response_item(key, &version.into(), query.values)?,
-            None => reader.deletion_item(key, revision),
+            Some(version) => reader.build_item_if_fits(key, &version.into(), query.values)?,
+            None => reader.build_deleted_item(key, revision),
         };
         let Some(item) = item else {
             page.rest = Some(KeyRange::One(key.clone()));

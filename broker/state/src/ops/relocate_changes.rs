@@ -22,10 +22,10 @@ pub struct RelocateChanges {
     /// The writes of each revision.
     pub writes_by_revision: Vec<Vec<KeyWrite>>,
     /// Every change that an entry before this index made is now copied or compacted.
-    pub scanned_index: Index,
+    pub relocated_before_index: Index,
     /// The written values, concatenated.
     #[serde(skip)]
-    pub values: Bytes,
+    pub concatenated_values: Bytes,
     /// Byte offset of the values in the entry's data.
     #[serde(skip)]
     pub values_byte_offset: usize,
@@ -37,11 +37,11 @@ impl RelocateChanges {
 
     /// Iterates over the copied changes, oldest first.
     pub fn changes(&self) -> impl Iterator<Item = KeyChanges<'_>> {
-        let mut rest = self.values.clone();
+        let mut rest = self.concatenated_values.clone();
         (0..).zip(&self.writes_by_revision).map(move |(number, key_writes)| KeyChanges {
             prev_revision: self.prev_revision.plus(number),
             key_writes,
-            values: rest.split_to(key_writes.iter().map(KeyWrite::value_bytes).sum()),
+            concatenated_values: rest.split_to(key_writes.iter().map(KeyWrite::value_bytes).sum()),
         })
     }
 }
@@ -51,7 +51,7 @@ impl WriteOp for RelocateChanges {
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let last = Revision(self.prev_revision.0.saturating_add(self.writes_by_revision.len() as u64));
-        if last <= state.kv.revision() && self.scanned_index <= state.entry_index {
+        if last <= state.kv.revision() && self.relocated_before_index <= state.entry_index {
             Ok(WriteEvaluation::Write(()))
         } else {
             Err(Rejection::Unavailable)
@@ -63,7 +63,7 @@ impl WriteOp for RelocateChanges {
         for change in self.changes() {
             for written in change.key_writes {
                 let KeyWrite::Put { key, .. } = written else { continue };
-                let value = &self.values[start..start + written.value_bytes()];
+                let value = &self.concatenated_values[start..start + written.value_bytes()];
                 let copy = StoredValueRef::new(value, state.entry_index, self.values_byte_offset + start);
                 state.kv.relocate_value(key, change.prev_revision.plus(1), copy);
                 start += value.len();
@@ -75,13 +75,13 @@ impl WriteOp for RelocateChanges {
     }
 
     fn payload(&self) -> &[u8] {
-        &self.values
+        &self.concatenated_values
     }
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
-        self.values = tail;
+        self.concatenated_values = tail;
         self.values_byte_offset = at;
         self.writes_by_revision.iter().flatten().map(KeyWrite::value_bytes).sum::<usize>()
-            == self.values.len()
+            == self.concatenated_values.len()
     }
 }

@@ -31,7 +31,7 @@ impl RelocateRecords {
     pub(super) const OPCODE: u16 = 0x4006;
 
     /// Returns whether the batches are exactly those of `topic` from `first_offset` to the end of their extent.
-    fn is_whole_extent(&self, topic: &Topic) -> Option<bool> {
+    fn covers_whole_extent(&self, topic: &Topic) -> Option<bool> {
         let extent = topic.extents_from(self.first_offset).next()?;
         let mut rest = self.batches.clone();
         let mut next = None;
@@ -46,8 +46,8 @@ impl RelocateRecords {
         }
 
         Some(
-            self.first_offset == extent.start_offset.max(topic.first_offset())
-                && next == Some(extent.end_offset),
+            self.first_offset == extent.first_topic_offset.max(topic.first_offset())
+                && next == Some(extent.end_topic_offset),
         )
     }
 }
@@ -56,7 +56,7 @@ impl WriteOp for RelocateRecords {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        match state.topics.get(&self.topic_name).and_then(|topic| self.is_whole_extent(topic)) {
+        match state.topics.get(&self.topic_name).and_then(|topic| self.covers_whole_extent(topic)) {
             Some(true) => Ok(WriteEvaluation::Write(())),
             _ => Err(Rejection::Unavailable),
         }

@@ -30,10 +30,10 @@ pub struct RelocateValues {
     /// The keys, in ascending order.
     pub keys: Vec<RelocatedKey>,
     /// Whether this operation ends a relocation, so that new checkpoints let the brokers delete segments.
-    pub frees_space: bool,
+    pub ends_relocation: bool,
     /// The concatenated values of the keys.
     #[serde(skip)]
-    pub values: Bytes,
+    pub concatenated_values: Bytes,
     /// Byte offset of the values in the entry's data.
     #[serde(skip)]
     pub values_byte_offset: usize,
@@ -42,15 +42,20 @@ pub struct RelocateValues {
 impl RelocateValues {
     /// Creates a relocation of no values: a no-op entry that only advances the applied index.
     pub fn empty(frees: bool) -> Self {
-        Self { keys: Vec::new(), frees_space: frees, values: Bytes::new(), values_byte_offset: 0 }
+        Self {
+            keys: Vec::new(),
+            ends_relocation: frees,
+            concatenated_values: Bytes::new(),
+            values_byte_offset: 0,
+        }
     }
 
     /// The opcode in the log.
     pub(super) const OPCODE: u16 = 0x4003;
 
-    /// Requests that the trimmed segments be deleted, if `frees_space` is set.
-    pub(crate) fn request_reclaim(&self, state: &mut StateMachine) {
-        if self.frees_space {
+    /// Requests that the trimmed segments be deleted, if `ends_relocation` is set.
+    pub(crate) fn request_segment_reclaim(&self, state: &mut StateMachine) {
+        if self.ends_relocation {
             state.last_reclaim_index = state.entry_index;
         }
     }
@@ -61,7 +66,7 @@ impl RelocateValues {
         self.keys.iter().map(move |relocated| {
             let value = start..start + relocated.value_bytes as usize;
             start = value.end;
-            (relocated, &self.values[value.clone()], self.values_byte_offset + value.start)
+            (relocated, &self.concatenated_values[value.clone()], self.values_byte_offset + value.start)
         })
     }
 }
@@ -77,19 +82,19 @@ impl WriteOp for RelocateValues {
         for (RelocatedKey { key, mod_revision, .. }, value, at) in self.keys_with_values() {
             state.kv.relocate_value(key, *mod_revision, StoredValueRef::new(value, state.entry_index, at));
         }
-        self.request_reclaim(state);
+        self.request_segment_reclaim(state);
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }
 
     fn payload(&self) -> &[u8] {
-        &self.values
+        &self.concatenated_values
     }
 
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
         let is_valid = self.keys.iter().map(|relocated| u64::from(relocated.value_bytes)).sum::<u64>()
             == tail.len() as u64;
-        self.values = tail;
+        self.concatenated_values = tail;
         self.values_byte_offset = at;
         is_valid
     }

@@ -23,7 +23,7 @@ pub struct SplitExtent {
     /// The name of the topic.
     pub topic_name: String,
     /// The new extents, in order.
-    parts: Vec<Extent>,
+    new_extents: Vec<Extent>,
 }
 
 /// A batch of the extent that is split.
@@ -36,11 +36,11 @@ pub struct ExtentBatch {
     /// Number of records.
     pub record_count: u32,
     /// The stored size in bytes.
-    pub bytes: u32,
+    pub stored_bytes: u32,
     /// When the batch was written, in milliseconds since the Unix epoch.
     pub written_at_ms: u64,
     /// The location from which a chain that ends with this batch is read.
-    pub chain_end: BatchLocation,
+    pub chain_end_location: BatchLocation,
 }
 
 impl SplitExtent {
@@ -66,10 +66,10 @@ impl SplitExtent {
                 .clamp(from_last_ms, extent.last_log_time_ms)
         };
 
-        let size = |batches: &[ExtentBatch]| batches.iter().map(|batch| batch.bytes).sum::<u32>();
-        let mut newer_bytes = topic.stored_bytes() - extent.bytes() + u64::from(size(batches));
+        let size = |batches: &[ExtentBatch]| batches.iter().map(|batch| batch.stored_bytes).sum::<u32>();
+        let mut newer_bytes = topic.stored_bytes() - extent.stored_bytes() + u64::from(size(batches));
         let excess = batches.iter().take_while(|batch| {
-            newer_bytes -= u64::from(batch.bytes);
+            newer_bytes -= u64::from(batch.stored_bytes);
             topic.retention().size_limit_bytes().is_some_and(|limit| newer_bytes >= limit)
                 || topic
                     .retention()
@@ -82,34 +82,37 @@ impl SplitExtent {
             let first = batches.first()?;
             let last = batches.last()?;
             Some(Extent {
-                start_offset: first.topic_offset,
-                end_offset: last.topic_offset.plus(last.record_count.into()),
+                first_topic_offset: first.topic_offset,
+                end_topic_offset: last.topic_offset.plus(last.record_count.into()),
                 first_log_offset: first.log_offset.max(extent.first_log_offset),
                 end_log_offset: last.log_offset.plus(last.record_count.into()),
-                first_index: first.chain_end.index,
+                first_entry_index: first.chain_end_location.index,
                 first_log_time_ms: time_ms(first),
                 last_log_time_ms: batches.iter().map(time_ms).max()?,
                 last_written_at_ms: last.written_at_ms,
-                chain: BatchChain::from_batches(last.chain_end, size(batches), batches.len()),
+                chain: BatchChain::from_batches(last.chain_end_location, size(batches), batches.len()),
             })
         };
-        Self { topic_name, parts: [older, newer].into_iter().filter_map(part).collect() }
+        Self { topic_name, new_extents: [older, newer].into_iter().filter_map(part).collect() }
     }
 
     /// Returns whether the parts are valid, and have exactly the readable records of the oldest extent of `topic`.
     fn covers_oldest_extent(&self, topic: &Topic) -> Option<bool> {
         let oldest = topic.oldest_extent()?;
-        let first = self.parts.first()?;
+        let first = self.new_extents.first()?;
         let is_valid = |part: &Extent| {
-            part.start_offset < part.end_offset
-                && part.bytes() <= oldest.bytes()
+            part.first_topic_offset < part.end_topic_offset
+                && part.stored_bytes() <= oldest.stored_bytes()
                 && [part.first_log_time_ms, part.last_log_time_ms, oldest.last_log_time_ms].is_sorted()
         };
         Some(
-            (first.start_offset..first.end_offset).contains(&topic.first_offset())
-                && self.parts.last()?.end_offset == oldest.end_offset
-                && self.parts.windows(2).all(|pair| pair[0].end_offset == pair[1].start_offset)
-                && self.parts.iter().all(is_valid),
+            (first.first_topic_offset..first.end_topic_offset).contains(&topic.first_offset())
+                && self.new_extents.last()?.end_topic_offset == oldest.end_topic_offset
+                && self
+                    .new_extents
+                    .windows(2)
+                    .all(|pair| pair[0].end_topic_offset == pair[1].first_topic_offset)
+                && self.new_extents.iter().all(is_valid),
         )
     }
 }
@@ -125,7 +128,7 @@ impl WriteOp for SplitExtent {
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        state.topics.update(&self.topic_name, |topic| topic.replace_oldest_extent(&self.parts));
+        state.topics.update(&self.topic_name, |topic| topic.replace_oldest_extent(&self.new_extents));
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }

@@ -33,7 +33,7 @@ impl WriteOp for TrimRequest {
         if self.reclaim_now {
             state.request_urgent_reclaim();
         } else {
-            state.urgent_reclaim_until_ms = 0;
+            state.urgent_reclaim_deadline_ms = 0;
         }
         Response::Trim(TrimResponse { first: state.first_offset })
     }

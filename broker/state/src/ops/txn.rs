@@ -60,9 +60,9 @@ impl StateMachine {
 
         // Reading at an old revision costs more than the first attempt did, so a retry may exceed the CPU budget. The
         // transaction is committed and must not be rejected, so fall back to the stored outcome.
-        let replayed = self.kv.resolve_revision(Some(at)).and_then(|at| {
+        let replayed = self.kv.resolve_read_revision(Some(at)).and_then(|at| {
             // End offsets have no history, but the outcome says which compare failed.
-            let offset_holds = |index, _: &Compare| outcome.failed_compare != Some(index);
+            let offset_holds = |index, _: &Compare| outcome.failed_compare_index != Some(index);
             execute_txn(transaction, &mut KvReader::new(&self.kv, at, values), end, offset_holds, |_| Ok(()))
         });
         let response = replayed.unwrap_or_else(|_| transaction.duplicate_response(outcome, end));
@@ -96,13 +96,13 @@ impl StateMachine {
             _ => unreachable!("all other compares have keys"),
         };
         let response = execute_txn(transaction, &mut reader, self.end_offset, offset_holds, |ops| {
-            self.check_leases(ops)
+            self.check_leases_and_fences(ops)
         })?;
         reader.check_write_limits()?;
 
         let mut effects = vec![EntryEffect::Commit(LoggedOp {
             op: transaction.build_commit(reader, &response),
-            assignment: (),
+            leader_assignment: (),
         })];
         let (_, batches) = transaction.selected_branch(response.failed_compare.is_none());
         let topic_offsets = self.next_topic_offsets(batches)?;
@@ -110,7 +110,7 @@ impl StateMachine {
         // `StateMachine::assign_batch_position` completes these effects.
         effects.extend(batches.iter().map(|batch| {
             let op = AppendOp::new(batch.clone(), transaction.request.first_unacked);
-            EntryEffect::Append(LoggedOp { op, assignment: BatchPosition::default() })
+            EntryEffect::Append(LoggedOp { op, leader_assignment: BatchPosition::default() })
         }));
         Ok(EvaluationResult::Commit(effects, Response::Txn(TransactionResult { topic_offsets, ..response })))
     }
@@ -124,12 +124,12 @@ impl StateMachine {
             let end = ends.entry(name).or_insert_with(|| self.topics.readable_offsets(name).end);
             offsets.push(std::mem::replace(end, end.plus(count.into())));
         }
-        self.check_topics_max(ends.keys().filter(|name| self.topics.get(name).is_none()).count())?;
+        self.check_room_for_topics(ends.keys().filter(|name| self.topics.get(name).is_none()).count())?;
         Ok(offsets)
     }
 
     /// Checks that the leases in these ops are alive, and that their scopes can be fenced.
-    fn check_leases(&self, ops: &[Op]) -> Result<(), Rejection> {
+    fn check_leases_and_fences(&self, ops: &[Op]) -> Result<(), Rejection> {
         let mut scopes: Vec<&FenceScope> = Vec::new();
         for op in ops {
             let lease = match op {
@@ -144,7 +144,7 @@ impl StateMachine {
                 return Err(Rejection::NoSuchLease { lease });
             }
         }
-        self.fences.validate(&scopes)
+        self.fences.check_can_fence(&scopes)
     }
 }
 

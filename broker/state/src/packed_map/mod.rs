@@ -17,7 +17,7 @@ use imbl::OrdMap;
 use smallvec::SmallVec;
 
 use self::prefix_compressed_block::{
-    HEADER_BYTES, KeyBlock, KeyBlockEntry, common_prefix_len, encode_block, entries_bytes,
+    HEADER_BYTES, KeyBlock, KeyBlockEntry, common_prefix_len, encode_block, encoded_entries_bytes,
 };
 use crate::cpu_cost;
 
@@ -111,8 +111,8 @@ impl PackedMap {
             _ => entries.len() / 2,
         };
         let (lower, upper) = entries.split_at(middle);
-        self.put_blocks(shortest_separator(&lower[middle - 1].key(), &upper[0].key()), upper);
-        self.put_blocks(separator, lower);
+        self.insert_as_blocks(shortest_separator(&lower[middle - 1].key(), &upper[0].key()), upper);
+        self.insert_as_blocks(separator, lower);
     }
 
     /// Removes a key. Returns whether the key existed.
@@ -122,7 +122,7 @@ impl PackedMap {
         let block = KeyBlock::new(bytes);
         let Ok(at) = block.binary_search(key) else { return false };
         self.len -= 1;
-        if block.len() > 1 && block.bytes() - block.prefix().len() >= BLOCK_BYTES_MIN {
+        if block.len() > 1 && block.size_bytes() - block.prefix().len() >= BLOCK_BYTES_MIN {
             *bytes = block.without_entry(at);
             return true;
         }
@@ -181,17 +181,17 @@ impl PackedMap {
 
     /// Replaces a block with these entries. Merges them with a neighbour if they are few.
     fn replace_block(&mut self, separator: BlockSeparator, entries: &[KeyBlockEntry<'_>]) {
-        match entries_bytes(entries, common_prefix_len(entries)) {
+        match encoded_entries_bytes(entries, common_prefix_len(entries)) {
             bytes @ ..BLOCK_BYTES_MIN => self.merge_small_block(separator, entries, bytes),
-            _ => self.put_blocks(separator, entries),
+            _ => self.insert_as_blocks(separator, entries),
         }
     }
 
     /// Encodes the entries, which must not be empty, into as many blocks as they need.
-    fn put_blocks(&mut self, separator: BlockSeparator, entries: &[KeyBlockEntry<'_>]) {
+    fn insert_as_blocks(&mut self, separator: BlockSeparator, entries: &[KeyBlockEntry<'_>]) {
         // Any subset of the entries has at least this prefix, so it is no larger than measured here.
         let common = common_prefix_len(entries);
-        let all = entries_bytes(entries, common);
+        let all = encoded_entries_bytes(entries, common);
         let each = all.div_ceil(all.div_ceil(block_capacity_bytes(common)));
         let mut rest = entries;
         let mut separator = separator;
@@ -250,7 +250,7 @@ impl PackedMap {
     }
 
     /// Returns the number of keys from `from` up to, but not including, `until`. Visits each block, but not each key.
-    pub(crate) fn count(&self, from: &[u8], until: Option<&[u8]>) -> usize {
+    pub(crate) fn count_in_range(&self, from: &[u8], until: Option<&[u8]>) -> usize {
         let blocks = self.blocks_in_range(from, until).map(|(_, block)| KeyBlock::new(block));
         let mut count = 0;
         let mut last = None;
@@ -266,9 +266,9 @@ impl PackedMap {
 
     /// Returns whether there are more than `keys` keys from `from` up to, but not including, `until`. The cost does not
     /// grow with the size of the range.
-    pub(crate) fn has_more_than(&self, keys: usize, from: &[u8], until: Option<&[u8]>) -> bool {
+    pub(crate) fn range_count_exceeds(&self, keys: usize, from: &[u8], until: Option<&[u8]>) -> bool {
         // Every block except the first and the last has at least one key in the range.
-        self.blocks_in_range(from, until).nth(keys + 2).is_some() || self.count(from, until) > keys
+        self.blocks_in_range(from, until).nth(keys + 2).is_some() || self.count_in_range(from, until) > keys
     }
 
     /// Iterates over the blocks that can hold keys from `from` up to, but not including, `until`.
@@ -306,7 +306,7 @@ impl PackedMap {
         let merged = |neighbour: &[u8], is_after: bool| {
             let neighbour = KeyBlock::new(neighbour);
             // This cheap check avoids the exact measurement in most cases.
-            if neighbour.bytes() - neighbour.prefix().len() + bytes > BLOCK_BYTES_MAX - BLOCK_BYTES_MIN {
+            if neighbour.size_bytes() - neighbour.prefix().len() + bytes > BLOCK_BYTES_MAX - BLOCK_BYTES_MIN {
                 return None;
             }
             let all: Vec<_> = if is_after {
@@ -380,14 +380,14 @@ fn block_capacity_bytes(common: usize) -> usize {
 /// Returns whether these entries fit into one block with `spare` bytes left.
 fn fits_in_block(entries: &[KeyBlockEntry<'_>], spare: usize) -> bool {
     let common = common_prefix_len(entries);
-    entries_bytes(entries, common) + spare <= block_capacity_bytes(common)
+    encoded_entries_bytes(entries, common) + spare <= block_capacity_bytes(common)
 }
 
 /// Returns whether a block's entries are within its capacity. They are not if it has a single large entry, or if it is
 /// an oversized block from an earlier build's checkpoint.
 fn is_within_capacity(block: KeyBlock<'_>) -> bool {
     let common = block.prefix().len();
-    block.bytes() - HEADER_BYTES - common <= block_capacity_bytes(common)
+    block.size_bytes() - HEADER_BYTES - common <= block_capacity_bytes(common)
 }
 
 /// Returns the shortest separator that is above `lower` and not above `upper`.
@@ -410,7 +410,7 @@ mod tests {
         entries.map(|entry| (entry.key(), entry.content.to_vec())).collect()
     }
 
-    fn keys() -> impl Strategy<Value = Vec<u8>> {
+    fn arbitrary_key() -> impl Strategy<Value = Vec<u8>> {
         let few = prop::collection::vec(prop::sample::select(vec![0u8, b'a', b'b', 255]), 0..5);
         let many = (0..2000u32).prop_map(|n| format!("registry/pods/ns-{}/name-{n}", n % 7).into_bytes());
         let long = (0..9u8, 200..1000usize).prop_map(|(byte, length)| vec![byte; length]);
@@ -431,8 +431,8 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
         #[test]
         fn packed_map_matches_a_btree_map_model(
-            steps in prop::collection::vec((keys(), prop::option::weighted(0.6, 0..60u8)), 1..1500),
-            bounds in prop::collection::vec((keys(), prop::option::of(keys())), 10),
+            steps in prop::collection::vec((arbitrary_key(), prop::option::weighted(0.6, 0..60u8)), 1..1500),
+            bounds in prop::collection::vec((arbitrary_key(), prop::option::of(arbitrary_key())), 10),
         ) {
             let mut packed = PackedMap::default();
             let mut model = Model::new();
@@ -472,8 +472,8 @@ mod tests {
                     prop_assert_eq!(&found, &expected);
                     prop_assert_eq!(&backwards, &expected);
                     prop_assert_eq!(packed.get(from), model.get(from).map(|content| &content[..]));
-                    prop_assert_eq!(packed.count(from, until.as_deref()), expected.len());
-                    prop_assert_eq!(packed.has_more_than(3, from, until.as_deref()), expected.len() > 3);
+                    prop_assert_eq!(packed.count_in_range(from, until.as_deref()), expected.len());
+                    prop_assert_eq!(packed.range_count_exceeds(3, from, until.as_deref()), expected.len() > 3);
                     let mut rest = packed.clone();
                     let taken = rest.take_range(from, until.as_deref());
                     prop_assert_eq!((taken.len(), rest.len()), (expected.len(), model.len() - expected.len()));

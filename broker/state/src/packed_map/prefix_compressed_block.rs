@@ -75,7 +75,7 @@ impl<'a> KeyBlock<'a> {
     }
 
     /// Returns the size of the block in bytes.
-    pub(super) fn bytes(self) -> usize {
+    pub(super) fn size_bytes(self) -> usize {
         self.0.len()
     }
 
@@ -163,7 +163,7 @@ impl<'a> KeyBlock<'a> {
 
     /// Returns a copy of this block in which the entries in `replaced` are replaced by one encoded entry, or removed.
     fn splice(self, replaced: Range<usize>, entry: Option<&[u8]>) -> Arc<[u8]> {
-        cpu_cost::charge_bytes(self.bytes() / 4);
+        cpu_cost::charge_bytes(self.size_bytes() / 4);
         let ends = HEADER_BYTES + self.u16_at(2);
         let entries = &self.0[ends + 2 * self.len()..];
         let end = |count: usize| count.checked_sub(1).map_or(0, |last| self.u16_at(ends + 2 * last));
@@ -171,14 +171,14 @@ impl<'a> KeyBlock<'a> {
         let rest = end(replaced.end);
         let new = entry.unwrap_or_default();
         let count = self.len() + usize::from(entry.is_some()) - replaced.len();
-        let mut out = Vec::with_capacity(self.bytes() + 2 + new.len());
-        out.extend_from_slice(&u16_of(count).to_le_bytes());
+        let mut out = Vec::with_capacity(self.size_bytes() + 2 + new.len());
+        out.extend_from_slice(&length_to_u16(count).to_le_bytes());
         out.extend_from_slice(&self.0[2..ends + 2 * replaced.start]);
         if entry.is_some() {
-            out.extend_from_slice(&u16_of(begin + new.len()).to_le_bytes());
+            out.extend_from_slice(&length_to_u16(begin + new.len()).to_le_bytes());
         }
         for later in replaced.end..self.len() {
-            out.extend_from_slice(&u16_of(end(later + 1) - rest + begin + new.len()).to_le_bytes());
+            out.extend_from_slice(&length_to_u16(end(later + 1) - rest + begin + new.len()).to_le_bytes());
         }
 
         for part in [&entries[..begin], new, &entries[rest..]] {
@@ -192,7 +192,7 @@ impl<'a> KeyBlock<'a> {
 fn put_entry(out: &mut Vec<u8>, length: usize, put_suffix: impl FnOnce(&mut Vec<u8>), content: &[u8]) {
     match u8::try_from(length) {
         Ok(short @ 0..0x80) => out.push(short),
-        _ => out.extend_from_slice(&(u16_of(length) | 0x8000).to_be_bytes()),
+        _ => out.extend_from_slice(&(length_to_u16(length) | 0x8000).to_be_bytes()),
     }
     put_suffix(out);
     out.extend_from_slice(content);
@@ -213,12 +213,12 @@ pub(super) fn common_prefix_len(entries: &[KeyBlockEntry<'_>]) -> usize {
 pub(super) fn encode_block(entries: &[KeyBlockEntry<'_>]) -> Arc<[u8]> {
     let first = &entries[0];
     let common = common_prefix_len(entries);
-    let bytes = HEADER_BYTES + common + entries_bytes(entries, common);
+    let bytes = HEADER_BYTES + common + encoded_entries_bytes(entries, common);
     cpu_cost::charge_units((entries.len() / 8 + bytes / cpu_cost::BYTES_PER_UNIT) as u64);
 
     let mut out = Vec::with_capacity(bytes);
-    out.extend_from_slice(&u16_of(entries.len()).to_le_bytes());
-    out.extend_from_slice(&u16_of(common).to_le_bytes());
+    out.extend_from_slice(&length_to_u16(entries.len()).to_le_bytes());
+    out.extend_from_slice(&length_to_u16(common).to_le_bytes());
     out.extend(first.iter_key_bytes().take(common));
     let ends = out.len();
     let begin = ends + 2 * entries.len();
@@ -227,18 +227,18 @@ pub(super) fn encode_block(entries: &[KeyBlockEntry<'_>]) -> Arc<[u8]> {
     for (at, entry) in entries.iter().enumerate() {
         let length = entry.key_len() - common;
         put_entry(&mut out, length, |out| entry.write_key_suffix(common, out), entry.content);
-        let end = u16_of(out.len() - begin).to_le_bytes();
+        let end = length_to_u16(out.len() - begin).to_le_bytes();
         out[ends + 2 * at..][..2].copy_from_slice(&end);
     }
     out.into()
 }
 
 /// Returns the exact size in bytes of these entries in a block with a prefix of `common` bytes.
-pub(super) fn entries_bytes(entries: &[KeyBlockEntry<'_>], common: usize) -> usize {
+pub(super) fn encoded_entries_bytes(entries: &[KeyBlockEntry<'_>], common: usize) -> usize {
     entries.iter().map(|entry| entry.encoded_bytes(common)).sum()
 }
 
-fn u16_of(length: usize) -> u16 {
+fn length_to_u16(length: usize) -> u16 {
     u16::try_from(length).expect("the map checks the size of a block's entries before it encodes them")
 }
 

@@ -11,15 +11,15 @@ use crate::{append::batch_chain::BatchChain, state_hash::StateHash};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The topic offset of the first record.
-    pub start_offset: Offset,
+    pub first_topic_offset: Offset,
     /// The topic offset after the last record.
-    pub end_offset: Offset,
+    pub end_topic_offset: Offset,
     /// A lower bound for the log offset of the first record that is not trimmed.
     pub first_log_offset: Offset,
     /// The log offset after the last record.
     pub end_log_offset: Offset,
     /// A lower bound for the entries that hold the records that are not trimmed. The log is retained from there.
-    pub first_index: Index,
+    pub first_entry_index: Index,
     /// The log time of the first batch, in milliseconds.
     pub first_log_time_ms: u64,
     /// The log time of the last batch, in milliseconds.
@@ -38,21 +38,22 @@ impl Extent {
 
     /// Returns the stored size of the batches in bytes.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.chain.bytes.into()
+    pub fn stored_bytes(&self) -> u64 {
+        self.chain.total_bytes.into()
     }
 
     pub(super) fn state_hash(&self) -> StateHash {
         let [index, part, size] = self.chain.hash_input();
-        let offsets = [self.start_offset, self.end_offset, self.first_log_offset, self.end_log_offset];
+        let offsets =
+            [self.first_topic_offset, self.end_topic_offset, self.first_log_offset, self.end_log_offset];
         let [start, end, first_log, end_log] = offsets.map(|offset| offset.0);
-        let Self { first_index, first_log_time_ms, last_log_time_ms, last_written_at_ms, .. } = *self;
+        let Self { first_entry_index, first_log_time_ms, last_log_time_ms, last_written_at_ms, .. } = *self;
         StateHash::of_numbers([
             start,
             end,
             first_log,
             end_log,
-            first_index,
+            first_entry_index,
             first_log_time_ms,
             last_log_time_ms,
             last_written_at_ms,

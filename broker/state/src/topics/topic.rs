@@ -123,7 +123,7 @@ impl Topic {
     /// Iterates over the extents that have records at or after the topic offset `from`.
     pub fn extents_from(&self, from: Offset) -> impl Iterator<Item = &Extent> {
         let older = self.older_extents.range(from.plus(1)..).map(|(_, extent)| &**extent);
-        older.chain(self.newest_extent.iter().filter(move |newest| newest.end_offset > from))
+        older.chain(self.newest_extent.iter().filter(move |newest| newest.end_topic_offset > from))
     }
 
     /// Returns the extent with the first readable record.
@@ -139,10 +139,10 @@ impl Topic {
         while !offsets.is_empty() {
             let middle = self.extents_from(Offset(offsets.start.midpoint(offsets.end - 1))).next()?;
             if is_reached(middle) {
-                offsets.end = middle.start_offset.0;
+                offsets.end = middle.first_topic_offset.0;
                 found = Some(middle);
             } else {
-                offsets.start = middle.end_offset.0;
+                offsets.start = middle.end_topic_offset.0;
             }
         }
         found
@@ -180,22 +180,22 @@ impl Topic {
         let Some((last, earlier)) = parts.split_last() else { return };
         self.update_extent(self.first_offset, |oldest| *oldest = *last);
         for part in earlier {
-            self.stored_bytes += part.bytes();
+            self.stored_bytes += part.stored_bytes();
             self.older_extents_hash += part.state_hash();
-            self.older_extents.insert(part.end_offset, Arc::new(*part));
+            self.older_extents.insert(part.end_topic_offset, Arc::new(*part));
         }
         self.enforce_size_limit();
     }
 
     pub(crate) fn append(&mut self, batch: AppendedBatch, chain_bytes_max: u32) {
-        let start_offset = self.end_offset;
-        let end_offset = self.end_offset.plus(batch.record_count.into());
+        let first_topic_offset = self.end_offset;
+        let end_topic_offset = self.end_offset.plus(batch.record_count.into());
         let alone = Extent {
-            start_offset,
-            end_offset,
+            first_topic_offset,
+            end_topic_offset,
             first_log_offset: batch.log_offset,
             end_log_offset: batch.log_offset.plus(batch.record_count.into()),
-            first_index: batch.location.index,
+            first_entry_index: batch.location.index,
             first_log_time_ms: batch.log_time_ms,
             last_log_time_ms: batch.log_time_ms,
             last_written_at_ms: batch.written_at_ms,
@@ -203,15 +203,29 @@ impl Topic {
         };
 
         let merged = self.newest_extent.and_then(|newest| {
-            let Extent { start_offset, first_log_offset, first_index, first_log_time_ms, chain, .. } = newest;
+            let Extent {
+                first_topic_offset,
+                first_log_offset,
+                first_entry_index,
+                first_log_time_ms,
+                chain,
+                ..
+            } = newest;
             let chain = chain.with_batch_appended(batch.location, chain_bytes_max)?;
-            Some(Extent { start_offset, first_log_offset, first_index, first_log_time_ms, chain, ..alone })
+            Some(Extent {
+                first_topic_offset,
+                first_log_offset,
+                first_entry_index,
+                first_log_time_ms,
+                chain,
+                ..alone
+            })
         });
         match merged.filter(|merged| self.fits_retention_granularity(merged)) {
             Some(merged) => self.newest_extent = Some(merged),
             None => self.push_extent(alone),
         }
-        self.end_offset = end_offset;
+        self.end_offset = end_topic_offset;
         self.stored_bytes += u64::from(batch.location.bytes);
         self.enforce_size_limit();
     }
@@ -219,7 +233,7 @@ impl Topic {
     fn fits_retention_granularity(&self, extent: &Extent) -> bool {
         let fits =
             |amount: u64, limit: Option<u64>| limit.is_none_or(|limit| amount <= limit / EXTENTS_PER_LIMIT);
-        fits(extent.bytes(), self.retention.size_limit_bytes())
+        fits(extent.stored_bytes(), self.retention.size_limit_bytes())
             && fits(extent.last_log_time_ms - extent.first_log_time_ms, self.retention.age_limit_ms())
     }
 
@@ -227,16 +241,16 @@ impl Topic {
     fn push_extent(&mut self, extent: Extent) {
         if let Some(full) = self.newest_extent.replace(extent) {
             self.older_extents_hash += full.state_hash();
-            self.older_extents.insert(full.end_offset, Arc::new(full));
+            self.older_extents.insert(full.end_topic_offset, Arc::new(full));
         }
     }
 
     fn enforce_size_limit(&mut self) {
         let Some(limit) = self.retention.size_limit_bytes() else { return };
         while let Some(oldest) =
-            self.oldest_extent().filter(|oldest| self.stored_bytes - oldest.bytes() >= limit)
+            self.oldest_extent().filter(|oldest| self.stored_bytes - oldest.stored_bytes() >= limit)
         {
-            self.trim(oldest.end_offset);
+            self.trim(oldest.end_topic_offset);
         }
     }
 
@@ -249,15 +263,16 @@ impl Topic {
     pub(crate) fn trim(&mut self, before: Offset) {
         let first = self.first_offset;
         self.first_offset = first.max(before);
-        let removed = self.extents_from(first).take_while(|extent| extent.start_offset.max(first) < before);
+        let removed =
+            self.extents_from(first).take_while(|extent| extent.first_topic_offset.max(first) < before);
         self.last_removed_record_index = removed
             .map(|extent| extent.last_batch_location().index)
             .fold(self.last_removed_record_index, Index::max);
 
-        while let Some(&oldest) = self.oldest_extent().filter(|oldest| oldest.end_offset <= before) {
+        while let Some(&oldest) = self.oldest_extent().filter(|oldest| oldest.end_topic_offset <= before) {
             cpu_cost::charge_units(2);
-            self.stored_bytes -= oldest.bytes();
-            match self.older_extents.remove(&oldest.end_offset) {
+            self.stored_bytes -= oldest.stored_bytes();
+            match self.older_extents.remove(&oldest.end_topic_offset) {
                 Some(_) => self.older_extents_hash -= oldest.state_hash(),
                 None => {
                     self.newest_extent = None;
@@ -271,7 +286,7 @@ impl Topic {
     pub(crate) fn set_first_record_location(&mut self, log_offset: Offset, index: Index) {
         self.update_extent(self.first_offset, |oldest| {
             oldest.first_log_offset = log_offset;
-            oldest.first_index = index;
+            oldest.first_entry_index = index;
         });
     }
 
@@ -279,7 +294,7 @@ impl Topic {
     pub(crate) fn relocate_extent(&mut self, offset: Offset, location: BatchLocation) {
         self.update_extent(offset, |extent| {
             extent.chain = BatchChain::new(location);
-            extent.first_index = location.index;
+            extent.first_entry_index = location.index;
         });
     }
 
@@ -288,14 +303,14 @@ impl Topic {
         let Some(&before) = self.extents_from(offset).next() else { return };
         let mut after = before;
         change(&mut after);
-        self.stored_bytes = self.stored_bytes - before.bytes() + after.bytes();
+        self.stored_bytes = self.stored_bytes - before.stored_bytes() + after.stored_bytes();
 
-        if after.end_offset == self.end_offset {
+        if after.end_topic_offset == self.end_offset {
             self.newest_extent = Some(after);
         } else {
             self.older_extents_hash -= before.state_hash();
             self.older_extents_hash += after.state_hash();
-            self.older_extents.insert(after.end_offset, Arc::new(after));
+            self.older_extents.insert(after.end_topic_offset, Arc::new(after));
         }
     }
 
@@ -341,7 +356,7 @@ impl From<EncodedTopic> for Topic {
     fn from(
         EncodedTopic { id, retention, first_offset, end_offset, last_removed_record_index, extents }: EncodedTopic,
     ) -> Self {
-        let stored_bytes = extents.iter().map(Extent::bytes).sum();
+        let stored_bytes = extents.iter().map(Extent::stored_bytes).sum();
         let mut topic = Self {
             first_offset,
             end_offset,

@@ -16,17 +16,17 @@ use crate::{cpu_cost, state_hash::StateHash};
 ///
 /// Invariants:
 /// 1. No id is above `newest_id`, which never decreases.
-/// 2. `by_deadline` has exactly the topics that have a trim deadline.
+/// 2. `by_trim_deadline` has exactly the topics that have a trim deadline.
 /// 3. `topics_hash` is the sum of the hashes of all topics.
 #[derive(Clone, Debug, Default)]
 pub struct TopicTable {
     by_name: OrdMap<Arc<str>, Arc<Topic>>,
-    by_deadline: OrdSet<(TrimDeadline, Arc<str>)>,
+    by_trim_deadline: OrdSet<(TrimDeadline, Arc<str>)>,
     newest_id: TopicId,
     topics_hash: StateHash,
 }
 
-fn hash_of(name_hash: StateHash, topic: &Topic) -> StateHash {
+fn hash_topic(name_hash: StateHash, topic: &Topic) -> StateHash {
     StateHash::of_numbers([name_hash.0, topic.state_hash().0])
 }
 
@@ -67,7 +67,7 @@ impl TopicTable {
 
     /// Returns a lower bound for the log offsets of the records in all topics that have the log's retention.
     pub(crate) fn oldest_log_offset(&self) -> Option<Offset> {
-        match self.by_deadline.get_min()? {
+        match self.by_trim_deadline.get_min()? {
             (TrimDeadline::LogOffset(offset), _) => Some(*offset),
             (TrimDeadline::LogTime(_), _) => None,
         }
@@ -75,8 +75,8 @@ impl TopicTable {
 
     /// Returns the log time in milliseconds at which the next records exceed the age limit of their topic.
     #[must_use]
-    pub fn next_expiry_ms(&self) -> Option<u64> {
-        match self.by_deadline.get_next(&(TrimDeadline::LogTime(0), Arc::default()))? {
+    pub fn next_retention_expiry_ms(&self) -> Option<u64> {
+        match self.by_trim_deadline.get_next(&(TrimDeadline::LogTime(0), Arc::default()))? {
             (TrimDeadline::LogTime(time_ms), _) => Some(*time_ms),
             (TrimDeadline::LogOffset(_), _) => None,
         }
@@ -90,9 +90,10 @@ impl TopicTable {
         log_time_ms: u64,
     ) -> impl Iterator<Item = (&Arc<str>, &Topic)> {
         let at = |deadline| (deadline, Arc::<str>::default());
-        let by_offset = self.by_deadline.range(..at(TrimDeadline::LogOffset(log_first)));
-        let by_time =
-            self.by_deadline.range(at(TrimDeadline::LogTime(0))..at(TrimDeadline::LogTime(log_time_ms + 1)));
+        let by_offset = self.by_trim_deadline.range(..at(TrimDeadline::LogOffset(log_first)));
+        let by_time = self
+            .by_trim_deadline
+            .range(at(TrimDeadline::LogTime(0))..at(TrimDeadline::LogTime(log_time_ms + 1)));
         by_offset.chain(by_time).map(|(_, name)| (name, &*self.by_name[name]))
     }
 
@@ -104,16 +105,16 @@ impl TopicTable {
 
     fn insert(&mut self, name: Arc<str>, topic: Topic) {
         cpu_cost::charge_units(8);
-        self.topics_hash += hash_of(StateHash::of_bytes(name.as_bytes()), &topic);
-        self.by_deadline.extend(topic.trim_deadline().map(|deadline| (deadline, Arc::clone(&name))));
+        self.topics_hash += hash_topic(StateHash::of_bytes(name.as_bytes()), &topic);
+        self.by_trim_deadline.extend(topic.trim_deadline().map(|deadline| (deadline, Arc::clone(&name))));
         self.by_name.insert(name, Arc::new(topic));
     }
 
     pub(crate) fn remove(&mut self, name: &str) {
         let Some((name, topic)) = self.by_name.remove_with_key(name) else { return };
-        self.topics_hash -= hash_of(StateHash::of_bytes(name.as_bytes()), &topic);
+        self.topics_hash -= hash_topic(StateHash::of_bytes(name.as_bytes()), &topic);
         if let Some(deadline) = topic.trim_deadline() {
-            self.by_deadline.remove(&(deadline, name));
+            self.by_trim_deadline.remove(&(deadline, name));
         }
     }
 
@@ -124,14 +125,14 @@ impl TopicTable {
         let topic = Arc::make_mut(topic);
         let name_hash = StateHash::of_bytes(name.as_bytes());
         let deadline = topic.trim_deadline();
-        self.topics_hash -= hash_of(name_hash, topic);
+        self.topics_hash -= hash_topic(name_hash, topic);
         change(topic);
-        self.topics_hash += hash_of(name_hash, topic);
+        self.topics_hash += hash_topic(name_hash, topic);
         if topic.trim_deadline() != deadline {
             if let Some(deadline) = deadline {
-                self.by_deadline.remove(&(deadline, Arc::clone(name)));
+                self.by_trim_deadline.remove(&(deadline, Arc::clone(name)));
             }
-            self.by_deadline.extend(topic.trim_deadline().map(|deadline| (deadline, Arc::clone(name))));
+            self.by_trim_deadline.extend(topic.trim_deadline().map(|deadline| (deadline, Arc::clone(name))));
         }
     }
 

@@ -78,7 +78,7 @@ pub struct CronExpr {
     text: String,
     minutes: CronField,
     hours: CronField,
-    days: CronField,
+    days_of_month: CronField,
     months: CronField,
     weekdays: CronField,
     zone: TimeZone,
@@ -87,16 +87,16 @@ pub struct CronExpr {
 /// The values that one field of a cron expression matches, as a bit set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CronField {
-    bits: u64,
+    value_bitmask: u64,
     /// Whether the field starts with `*`.
     is_wildcard: bool,
     /// Whether the field includes `L`, the last day of the month.
-    last_day: bool,
+    has_last_day_of_month: bool,
 }
 
 impl CronField {
     fn contains(self, value: i8) -> bool {
-        u32::try_from(value).is_ok_and(|value| self.bits & 1 << value != 0)
+        u32::try_from(value).is_ok_and(|value| self.value_bitmask & 1 << value != 0)
     }
 
     fn values(self) -> impl Iterator<Item = i8> {
@@ -109,27 +109,28 @@ struct FieldSpec {
     name: &'static str,
     min: u32,
     max: u32,
-    names: &'static [&'static str],
+    value_names: &'static [&'static str],
 }
 
 const MONTHS: &[&str] = &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 const FIELD_SPECS: [FieldSpec; 5] = [
-    FieldSpec { name: "minute", min: 0, max: 59, names: &[] },
-    FieldSpec { name: "hour", min: 0, max: 23, names: &[] },
-    FieldSpec { name: "day of the month", min: 1, max: 31, names: &[] },
-    FieldSpec { name: "month", min: 1, max: 12, names: MONTHS },
-    FieldSpec { name: "day of the week", min: 0, max: 7, names: WEEKDAYS },
+    FieldSpec { name: "minute", min: 0, max: 59, value_names: &[] },
+    FieldSpec { name: "hour", min: 0, max: 23, value_names: &[] },
+    FieldSpec { name: "day of the month", min: 1, max: 31, value_names: &[] },
+    FieldSpec { name: "month", min: 1, max: 12, value_names: MONTHS },
+    FieldSpec { name: "day of the week", min: 0, max: 7, value_names: WEEKDAYS },
 ];
 
 impl FieldSpec {
     fn parse(&self, text: &str) -> Result<CronField, CronExprError> {
         let invalid =
             |reason: String| CronExprError::InvalidField { field: self.name, text: text.to_owned(), reason };
-        let mut field = CronField { bits: 0, is_wildcard: text.starts_with('*'), last_day: false };
+        let mut field =
+            CronField { value_bitmask: 0, is_wildcard: text.starts_with('*'), has_last_day_of_month: false };
         for part in text.split(',') {
             if part.eq_ignore_ascii_case("l") && self.name == "day of the month" {
-                field.last_day = true;
+                field.has_last_day_of_month = true;
                 continue;
             }
 
@@ -139,9 +140,11 @@ impl FieldSpec {
             };
             let (from, to) = match range.split_once('-') {
                 _ if range == "*" => (self.min, self.max),
-                Some((from, to)) => (self.value(from).map_err(invalid)?, self.value(to).map_err(invalid)?),
+                Some((from, to)) => {
+                    (self.parse_value(from).map_err(invalid)?, self.parse_value(to).map_err(invalid)?)
+                }
                 None => {
-                    let value = self.value(range).map_err(invalid)?;
+                    let value = self.parse_value(range).map_err(invalid)?;
                     if step.is_some() {
                         return Err(invalid(format!("a step needs a range, such as {value}-{}/2", self.max)));
                     }
@@ -164,14 +167,14 @@ impl FieldSpec {
             };
             for value in (from..=to).step_by(step as usize) {
                 // Sunday is 0 and 7.
-                field.bits |= 1 << if self.names == WEEKDAYS { value % 7 } else { value };
+                field.value_bitmask |= 1 << if self.value_names == WEEKDAYS { value % 7 } else { value };
             }
         }
         Ok(field)
     }
 
-    fn value(&self, text: &str) -> Result<u32, String> {
-        let named = self.names.iter().position(|name| name.eq_ignore_ascii_case(text));
+    fn parse_value(&self, text: &str) -> Result<u32, String> {
+        let named = self.value_names.iter().position(|name| name.eq_ignore_ascii_case(text));
         // January is 1, and Sunday 0.
         let named = named.and_then(|at| u32::try_from(at).ok()).map(|at| at + self.min);
         let value = named.or_else(|| text.parse().ok()).filter(|value| (self.min..=self.max).contains(value));
@@ -199,18 +202,18 @@ impl CronExpr {
 
         let words: Vec<_> = expanded.split_whitespace().collect();
         let words = <[&str; 5]>::try_from(words).map_err(|_| CronExprError::FieldCount(text.to_owned()))?;
-        let [minutes, hours, days, months, weekdays] =
+        let [minutes, hours, days_of_month, months, weekdays] =
             [0, 1, 2, 3, 4].map(|at| FIELD_SPECS[at].parse(words[at]));
         let zone =
             TimeZoneDatabase::bundled().get(zone).map_err(|_| CronExprError::UnknownZone(zone.to_owned()))?;
         let text = text.trim().to_owned();
         let minutes = minutes?;
         let hours = hours?;
-        let days = days?;
+        let days_of_month = days_of_month?;
         let months = months?;
         let weekdays = weekdays?;
-        let calendar = Self { text, minutes, hours, days, months, weekdays, zone };
-        match calendar.next(0) {
+        let calendar = Self { text, minutes, hours, days_of_month, months, weekdays, zone };
+        match calendar.first_fire_time_after(0) {
             Some(_) => Ok(calendar),
             None => Err(CronExprError::NeverFires(calendar.text)),
         }
@@ -225,7 +228,7 @@ impl CronExpr {
     /// Returns the first fire time after `after_ms`, or `None` if there is none within eight years. Both times are Unix
     /// time in milliseconds.
     #[must_use]
-    pub fn next(&self, after_ms: i64) -> Option<i64> {
+    pub fn first_fire_time_after(&self, after_ms: i64) -> Option<i64> {
         let after = Timestamp::from_millisecond(after_ms).ok()?;
         let next = if self.hours.is_wildcard {
             self.next_by_elapsed_time(after)
@@ -238,13 +241,13 @@ impl CronExpr {
     /// Returns the last fire time at or before `until_ms`, or `None` if there was none within eight years. Both times
     /// are Unix time in milliseconds.
     #[must_use]
-    pub fn last(&self, until_ms: i64) -> Option<i64> {
+    pub fn last_fire_time(&self, until_ms: i64) -> Option<i64> {
         // Widen the window exponentially, so that the first non-empty window contains few fire times.
         let lookbacks =
             (0..).map(|times| MINUTE_MS << (2 * times)).take_while(|back_ms| *back_ms <= LOOK_BACK_MS);
-        let first = |back_ms| self.next(until_ms - back_ms).filter(|due| *due <= until_ms);
+        let first = |back_ms| self.first_fire_time_after(until_ms - back_ms).filter(|due| *due <= until_ms);
         let mut last = lookbacks.chain([LOOK_BACK_MS]).find_map(first)?;
-        while let Some(next) = self.next(last).filter(|next| *next <= until_ms) {
+        while let Some(next) = self.first_fire_time_after(last).filter(|next| *next <= until_ms) {
             last = next;
         }
         Some(last)
@@ -311,10 +314,10 @@ impl CronExpr {
     }
 
     fn matches_date(&self, date: Date) -> bool {
-        let day =
-            self.days.contains(date.day()) || (self.days.last_day && date.day() == date.days_in_month());
+        let day = self.days_of_month.contains(date.day())
+            || (self.days_of_month.has_last_day_of_month && date.day() == date.days_in_month());
         let weekday = self.weekdays.contains(date.weekday().to_sunday_zero_offset());
-        let both = self.days.is_wildcard || self.weekdays.is_wildcard;
+        let both = self.days_of_month.is_wildcard || self.weekdays.is_wildcard;
         self.months.contains(date.month()) && if both { day && weekday } else { day || weekday }
     }
 }
@@ -344,7 +347,7 @@ mod tests {
         let mut at = format!("{from}T00:00:00Z").parse::<Timestamp>().unwrap().as_millisecond();
         let mut due = Vec::new();
         for _ in 0..count {
-            at = calendar.next(at).unwrap();
+            at = calendar.first_fire_time_after(at).unwrap();
             let instant = Timestamp::from_millisecond(at).unwrap().to_zoned_datetime(calendar.zone.clone());
             due.push(instant.strftime("%m-%d %H:%M %z").to_string());
         }
@@ -386,9 +389,9 @@ mod tests {
         {
             let calendar = CronExpr::new(text, "Europe/Berlin").unwrap();
             let now = format!("{from}T07:00:00Z").parse::<Timestamp>().unwrap().as_millisecond();
-            let last = calendar.last(now).unwrap();
-            assert!(last <= now && calendar.next(last).unwrap() > now, "{text}");
-            assert_eq!(calendar.last(last), Some(last), "{text}: the upper bound is inclusive");
+            let last = calendar.last_fire_time(now).unwrap();
+            assert!(last <= now && calendar.first_fire_time_after(last).unwrap() > now, "{text}");
+            assert_eq!(calendar.last_fire_time(last), Some(last), "{text}: the upper bound is inclusive");
         }
     }
 

@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ScheduleClient, ScheduleError,
-    keys::{HISTORY, LAST_FAILURE, PENDING_RUN, TASKS, none_exists, parse_run_key, run_key, run_keys},
+    keys::{
+        HISTORY, LAST_FAILURE, PENDING_RUN, TASKS, keys_absent_compare, parse_run_key, run_key, run_key_range,
+    },
 };
 use crate::task::{TaskRecord, TaskState, TaskSummary};
 
@@ -89,7 +91,7 @@ impl ScheduleClient {
     /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, and [`ScheduleError::Kv`] if a read fails
     /// or a value cannot be decoded.
     pub async fn history(&self, name: &str, limit: u32) -> Result<Vec<ScheduleHistoryEntry>, ScheduleError> {
-        self.find(name).await?;
+        self.read_schedule(name).await?;
         Ok(self.newest_outcomes(name, 0, limit).await?)
     }
 
@@ -100,11 +102,12 @@ impl ScheduleClient {
         from_ms: i64,
         limit: u32,
     ) -> Result<Vec<ScheduleHistoryEntry>, KvError> {
-        let query = RangeQuery::new(run_keys(HISTORY, name, from_ms..i64::MAX)).descending().limit(limit);
+        let query =
+            RangeQuery::new(run_key_range(HISTORY, name, from_ms..i64::MAX)).descending().limit(limit);
         let history = self.kv.all(query).await?;
         let Some(oldest) = history.page.items.last() else { return Ok(Vec::new()) };
 
-        let task_keys = run_keys(TASKS.record, name, parse_run_key(oldest)?.1..i64::MAX);
+        let task_keys = run_key_range(TASKS.record_kind, name, parse_run_key(oldest)?.1..i64::MAX);
         let tasks = self.kv.all(RangeQuery::new(task_keys).at(history.revision)).await?.page.items;
         let tasks: BTreeMap<_, _> = tasks.iter().map(|item| (&item.key, item)).collect();
 
@@ -114,9 +117,9 @@ impl ScheduleClient {
             let outcome = match HistoryRecord::decode(item)? {
                 HistoryRecord::Skipped(reason) => ScheduledRunOutcome::Skipped(reason),
                 HistoryRecord::Started => {
-                    let task = tasks.get(&run_key(TASKS.record, name, fire_time_ms));
+                    let task = tasks.get(&run_key(TASKS.record_kind, name, fire_time_ms));
                     let task = task.ok_or_else(|| DecodeError::malformed(&item.key))?;
-                    ScheduledRunOutcome::Started(TaskRecord::from_item(task)?.summary(
+                    ScheduledRunOutcome::Started(TaskRecord::from_item(task)?.into_summary(
                         name,
                         task.modified,
                         false,
@@ -136,25 +139,25 @@ impl ScheduleClient {
     /// fails.
     pub async fn prune_history(&self, name: &str, kept: u32) -> Result<u64, ScheduleError> {
         // Keep the outcomes of future fire times: without them, those runs could start a second time.
-        let mut until_ms = self.find(name).await?.0.next_ms;
+        let mut until_ms = self.read_schedule(name).await?.0.next_ms;
         if kept > 0 {
-            let query = RangeQuery::new(HISTORY.range(name)).descending().keys_only().limit(kept);
+            let query = RangeQuery::new(HISTORY.range_for_name(name)).descending().keys_only().limit(kept);
             let Some(oldest) = self.kv.all(query).await?.page.items.pop() else { return Ok(0) };
             until_ms = until_ms.min(parse_run_key(&oldest)?.1);
         }
 
         // The task of a pending run must stay. A later call deletes the tasks that follow it.
-        let pending = RangeQuery::new(run_keys(PENDING_RUN, name, 0..until_ms)).keys_only().limit(1);
+        let pending = RangeQuery::new(run_key_range(PENDING_RUN, name, 0..until_ms)).keys_only().limit(1);
         loop {
             let first_pending = self.kv.range(pending.clone()).await?.page.items.pop();
             let finished =
                 0..first_pending.as_ref().map(parse_run_key).transpose()?.map_or(until_ms, |(_, ms)| ms);
             let txn = Transaction::new()
-                .when(none_exists(run_keys(PENDING_RUN, name, finished.clone())))
-                .then(Op::delete(run_keys(HISTORY, name, 0..until_ms)))
-                .then(Op::delete(run_keys(LAST_FAILURE, name, 0..until_ms)))
-                .then(Op::delete(run_keys(TASKS.record, name, finished.clone())))
-                .then(Op::delete(run_keys(TASKS.result, name, finished)));
+                .when(keys_absent_compare(run_key_range(PENDING_RUN, name, finished.clone())))
+                .then(Op::delete(run_key_range(HISTORY, name, 0..until_ms)))
+                .then(Op::delete(run_key_range(LAST_FAILURE, name, 0..until_ms)))
+                .then(Op::delete(run_key_range(TASKS.record_kind, name, finished.clone())))
+                .then(Op::delete(run_key_range(TASKS.result_kind, name, finished)));
             if let Some(OpResult::Deleted { count, .. }) = self.kv.transact(txn).await?.results.first() {
                 return Ok(*count);
             }

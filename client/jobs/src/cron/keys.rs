@@ -15,7 +15,7 @@ use sequor_client::{
 };
 
 use crate::{
-    stored_types::parse_key,
+    stored_types::parse_name_and_suffix,
     task::{TaskKinds, TaskStore},
 };
 
@@ -37,7 +37,7 @@ pub(super) const LAST_FAILURE: KeyKind = NAMESPACE.kind("last-failure");
 /// schedule, so that a health check can count the restored schedules without reading them.
 pub(super) const ACTIVE_PREFIX: &str = "\0cron\0active.";
 
-pub(super) fn active_key(cluster: ClusterId, name: &str) -> Bytes {
+pub(super) fn active_schedule_key(cluster: ClusterId, name: &str) -> Bytes {
     format!("{ACTIVE_PREFIX}{cluster}\0{name}\0").into()
 }
 
@@ -46,21 +46,21 @@ pub(super) fn task_store(kv: &Kv, name: &str, fire_time_ms: i64) -> TaskStore {
 }
 
 pub(super) fn run_key(kind: KeyKind, name: &str, fire_time_ms: i64) -> Bytes {
-    kind.subkey(name, format!("{fire_time_ms:016x}"))
+    kind.key_with_suffix(name, format!("{fire_time_ms:016x}"))
 }
 
-pub(super) fn run_keys(kind: KeyKind, name: &str, fire_times_ms: Range<i64>) -> KeyRange {
+pub(super) fn run_key_range(kind: KeyKind, name: &str, fire_times_ms: Range<i64>) -> KeyRange {
     KeyRange::between(run_key(kind, name, fire_times_ms.start), run_key(kind, name, fire_times_ms.end))
 }
 
 /// Returns the keys of one schedule, or of all.
-pub(super) fn keys_of(kind: KeyKind, name: Option<&str>) -> KeyRange {
-    name.map_or(kind.all(), |name| kind.range(name))
+pub(super) fn schedule_key_range(kind: KeyKind, name: Option<&str>) -> KeyRange {
+    name.map_or(kind.all_keys(), |name| kind.range_for_name(name))
 }
 
 /// Returns the schedule and the fire time of a run's key.
 pub(super) fn parse_run_key(item: &KeyValue) -> Result<(&str, i64), DecodeError> {
-    let (name, suffix) = parse_key(item)?;
+    let (name, suffix) = parse_name_and_suffix(item)?;
     let digits =
         if REJECTION.parse(&item.key).is_some() { suffix.get(..16).unwrap_or_default() } else { suffix };
     let fire_time_ms = i64::from_str_radix(digits, 16).ok().filter(|ms| format!("{ms:016x}") == digits);
@@ -68,17 +68,17 @@ pub(super) fn parse_run_key(item: &KeyValue) -> Result<(&str, i64), DecodeError>
 }
 
 /// Returns a compare that succeeds if neither the schedule nor its next fire time has changed since `revision`.
-pub(super) fn unchanged(name: &str, revision: Revision) -> Compare {
+pub(super) fn schedule_unchanged_compare(name: &str, revision: Revision) -> Compare {
     Compare::Modified(KeyRange::One(NEXT_FIRE_TIME.key(name)), CompareOp::Equal, revision)
 }
 
 /// Returns a compare that succeeds if none of the keys exists.
-pub(super) fn none_exists(keys: KeyRange) -> Compare {
+pub(super) fn keys_absent_compare(keys: KeyRange) -> Compare {
     Compare::Version(keys, CompareOp::Equal, 0)
 }
 
 /// Extends a transaction to record that a run has failed or was skipped.
-pub(super) fn mark_failure(txn: Transaction, name: &str, fire_time_ms: i64) -> Transaction {
-    txn.then(Op::delete(run_keys(LAST_FAILURE, name, 0..fire_time_ms)))
+pub(super) fn with_failure_marker(txn: Transaction, name: &str, fire_time_ms: i64) -> Transaction {
+    txn.then(Op::delete(run_key_range(LAST_FAILURE, name, 0..fire_time_ms)))
         .then(Op::put(run_key(LAST_FAILURE, name, fire_time_ms), ""))
 }

@@ -13,12 +13,12 @@ pub struct Listing<T> {
     /// The decoded items.
     pub items: Vec<T>,
     /// The keys whose items are missing. The caller must report them.
-    pub undecodable: Vec<DecodeError>,
+    pub decode_errors: Vec<DecodeError>,
 }
 
 impl<T> Default for Listing<T> {
     fn default() -> Self {
-        Self { items: Vec::new(), undecodable: Vec::new() }
+        Self { items: Vec::new(), decode_errors: Vec::new() }
     }
 }
 
@@ -28,13 +28,13 @@ impl<T> Listing<T> {
     /// # Errors
     ///
     /// Returns [`KvError::Decode`] for the first undecodable key.
-    pub fn into_complete(self) -> Result<Vec<T>, KvError> {
-        self.undecodable.into_iter().next().map_or(Ok(self.items), |error| Err(error.into()))
+    pub fn try_into_items(self) -> Result<Vec<T>, KvError> {
+        self.decode_errors.into_iter().next().map_or(Ok(self.items), |error| Err(error.into()))
     }
 
     /// Returns the names of the schedules that have an undecodable key. Nothing may be decided about them.
-    pub(super) fn incomplete_schedules(&self) -> BTreeSet<String> {
-        self.undecodable
+    pub(super) fn undecodable_schedules(&self) -> BTreeSet<String> {
+        self.decode_errors
             .iter()
             .filter_map(|error| Some(ReservedKey::parse(&error.key)?.name.to_owned()))
             .collect()
@@ -44,7 +44,7 @@ impl<T> Listing<T> {
     pub(super) fn push(&mut self, read: Result<Option<T>, KvError>) -> Result<(), KvError> {
         match read {
             Ok(item) => self.items.extend(item),
-            Err(KvError::Decode(error)) => self.undecodable.push(error),
+            Err(KvError::Decode(error)) => self.decode_errors.push(error),
             Err(error) => return Err(error),
         }
         Ok(())

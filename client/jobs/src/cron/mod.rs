@@ -28,13 +28,14 @@ use sequor_client::{
     CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, LockError, Op, RangeQuery,
     Transaction, WatchQuery, Watcher,
     protocol::{Revision, SessionPurpose, limits::NAME_BYTES_MAX},
-    stored::{DecodeError, StoredValue, is_valid_name},
+    stored::{DecodeError, StoredValue, is_valid_object_name},
 };
 use thiserror::Error;
 
 use self::keys::{
     CANCELLATION, CLAIM, DEFINITION, HISTORY, LAST_FAILURE, LAST_SUCCESS, NAMESPACE, NEXT_FIRE_TIME,
-    PENDING_RUN, REJECTION, TASKS, active_key, keys_of, none_exists, unchanged,
+    PENDING_RUN, REJECTION, TASKS, active_schedule_key, keys_absent_compare, schedule_key_range,
+    schedule_unchanged_compare,
 };
 #[cfg(test)]
 pub(crate) use self::scheduled_run::RunClaim;
@@ -51,7 +52,7 @@ pub use self::{
 pub(crate) use self::{history::HistoryRecord, rejections::RejectionRecord, scheduled_run::PendingRunRecord};
 use crate::{
     TaskUpdateError, UnsafeRetries,
-    stored_types::{Timestamp, parse_key},
+    stored_types::{Timestamp, parse_name_and_suffix},
 };
 
 /// Maximum size of a command, its check and their arguments, in bytes.
@@ -128,7 +129,7 @@ impl From<DecodeError> for ScheduleError {
 /// let lease = schedules.lease(Duration::from_secs(30)).await?;
 /// let lock = schedules.scheduler_lock().acquire().await?; // one worker is the scheduler
 /// schedules.tick(&lock, client.time_ms().await?).await?;
-/// for pending in schedules.next_runs().await?.items {
+/// for pending in schedules.oldest_pending_runs().await?.items {
 ///     if let Some(claimed) = schedules.claim(&pending, "me", &lease).await? {
 ///         let mut attempt = schedules.attempt(&claimed, &lease);
 ///         if attempt.next_action().await? == TaskAction::Work {
@@ -158,8 +159,8 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`CallError`] if the cluster does not respond or rejects the request.
-    pub async fn lease(&self, ttl: Duration) -> Result<Lease, CallError> {
-        self.client.lease_for(SessionPurpose::Lock, ttl).await
+    pub async fn grant_worker_lease(&self, ttl: Duration) -> Result<Lease, CallError> {
+        self.client.lease_for_purpose(SessionPurpose::Lock, ttl).await
     }
 
     /// Creates a schedule and returns it as stored. Its first fire time is the first one after `now_ms`; the given
@@ -172,11 +173,11 @@ impl ScheduleClient {
     /// [`ScheduleError::Retries`] if the retry options are inconsistent,
     /// [`ScheduleError::Exists`] if the name is taken, and [`ScheduleError::Kv`] if the write fails.
     pub async fn add(&self, name: &str, schedule: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
-        if !is_valid_name(name) {
+        if !is_valid_object_name(name) {
             return Err(ScheduleError::InvalidName);
         }
 
-        let schedule = self.validate(schedule, now_ms)?;
+        let schedule = self.prepare_new_schedule(schedule, now_ms)?;
         let none = Transaction::new().when(Compare::absent(DEFINITION.key(name)));
         let created = self.kv.transact(put_schedule(none, name, &schedule)).await?;
         if created.failed_compare.is_none() {
@@ -187,7 +188,7 @@ impl ScheduleClient {
     }
 
     /// Validates a new schedule, and sets its cluster and its first fire time.
-    fn validate(&self, schedule: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
+    fn prepare_new_schedule(&self, schedule: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
         if schedule.command.is_empty() {
             return Err(ScheduleError::NoCommand);
         }
@@ -209,10 +210,10 @@ impl ScheduleClient {
     ///
     /// Returns the validation errors of [`ScheduleClient::add`], and [`ScheduleError::Kv`] if a request fails.
     pub async fn replace(&self, name: &str, new: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
-        let new = self.validate(new, now_ms)?;
+        let new = self.prepare_new_schedule(new, now_ms)?;
         loop {
             // Fire times that have elapsed under the old expression must not be lost.
-            let (old, revision) = match self.bring_up_to_date(name, now_ms).await {
+            let (old, revision) = match self.tick_until_caught_up(name, now_ms).await {
                 Err(ScheduleError::NotFound(_)) => match self.add(name, new.clone(), now_ms).await {
                     Err(ScheduleError::Exists(_)) => continue,
                     created => return created,
@@ -225,7 +226,7 @@ impl ScheduleClient {
             let is_same = (&old.calendar, &old.zone) == (&new.calendar, &new.zone);
             let next_ms = if is_same { old.next_ms } else { new.next_ms };
             let new = Schedule { pause: old.pause, next_ms, ..new.clone() };
-            if self.put(name, &new, revision).await? {
+            if self.put_if_unchanged(name, &new, revision).await? {
                 return Ok(new);
             }
         }
@@ -239,9 +240,9 @@ impl ScheduleClient {
     /// fails.
     pub async fn pause(&self, name: &str) -> Result<(), ScheduleError> {
         loop {
-            let (schedule, revision) = self.find(name).await?;
+            let (schedule, revision) = self.read_schedule(name).await?;
             let paused = Schedule { pause: Some(PauseReason::Manual), ..schedule };
-            if self.put(name, &paused, revision).await? {
+            if self.put_if_unchanged(name, &paused, revision).await? {
                 return Ok(());
             }
         }
@@ -256,34 +257,44 @@ impl ScheduleClient {
     /// fails.
     pub async fn resume(&self, name: &str, now_ms: i64) -> Result<(), ScheduleError> {
         loop {
-            let (schedule, revision) = self.bring_up_to_date(name, now_ms).await?;
+            let (schedule, revision) = self.tick_until_caught_up(name, now_ms).await?;
             if schedule.pause.is_none() {
                 return Ok(());
             }
-            if self.put(name, &Schedule { pause: None, ..schedule }, revision).await? {
+            if self.put_if_unchanged(name, &Schedule { pause: None, ..schedule }, revision).await? {
                 return Ok(());
             }
         }
     }
 
     /// Stores a schedule if it is unchanged since `revision`. Returns whether it was stored.
-    async fn put(&self, name: &str, schedule: &Schedule, revision: Revision) -> Result<bool, KvError> {
-        let same = self.delete_restored_key(Transaction::new().when(unchanged(name, revision)), name).await?;
+    async fn put_if_unchanged(
+        &self,
+        name: &str,
+        schedule: &Schedule,
+        revision: Revision,
+    ) -> Result<bool, KvError> {
+        let same = self
+            .delete_stale_active_key(
+                Transaction::new().when(schedule_unchanged_compare(name, revision)),
+                name,
+            )
+            .await?;
         Ok(self.kv.transact(put_schedule(same, name, schedule)).await?.failed_compare.is_none())
     }
 
     /// Extends a transaction to delete the schedule's `active` key from the time before a restore, if it has one.
-    async fn delete_restored_key(&self, txn: Transaction, name: &str) -> Result<Transaction, KvError> {
+    async fn delete_stale_active_key(&self, txn: Transaction, name: &str) -> Result<Transaction, KvError> {
         // An undecodable schedule can still be removed.
         let stored = self.kv.get(DEFINITION.key(name)).await?.and_then(|item| Schedule::decode(&item).ok());
         Ok(match stored.filter(|stored| stored.cluster != self.client.config().cluster) {
-            Some(stored) => txn.then(Op::delete(KeyRange::One(active_key(stored.cluster, name)))),
+            Some(stored) => txn.then(Op::delete(KeyRange::One(active_schedule_key(stored.cluster, name)))),
             None => txn,
         })
     }
 
-    async fn find(&self, name: &str) -> Result<(Schedule, Revision), ScheduleError> {
-        let known = self.read_schedules(Some(name)).await?.into_complete()?.pop();
+    async fn read_schedule(&self, name: &str) -> Result<(Schedule, Revision), ScheduleError> {
+        let known = self.read_schedules(Some(name)).await?.try_into_items()?.pop();
         let known = known.map(|(_, schedule, revision)| (schedule, revision));
         known.ok_or_else(|| ScheduleError::NotFound(name.to_owned()))
     }
@@ -296,21 +307,23 @@ impl ScheduleClient {
     /// otherwise run the command concurrently. Returns [`ScheduleError::NotFound`] if the schedule does not exist.
     pub async fn remove(&self, name: &str) -> Result<(), ScheduleError> {
         let exists = Compare::Version(KeyRange::One(DEFINITION.key(name)), CompareOp::Greater, 0);
-        let mut remove = Transaction::new().when(exists).when(none_exists(CLAIM.range(name)));
+        let mut remove =
+            Transaction::new().when(exists).when(keys_absent_compare(CLAIM.range_for_name(name)));
         let schedule_kinds = [DEFINITION, NEXT_FIRE_TIME, LAST_SUCCESS, LAST_FAILURE];
-        let run_kinds = [PENDING_RUN, CANCELLATION, REJECTION, HISTORY, TASKS.record, TASKS.result];
+        let run_kinds = [PENDING_RUN, CANCELLATION, REJECTION, HISTORY, TASKS.record_kind, TASKS.result_kind];
         for kind in schedule_kinds.into_iter().chain(run_kinds) {
-            remove = remove.then(Op::delete(kind.range(name)));
+            remove = remove.then(Op::delete(kind.range_for_name(name)));
         }
-        remove = remove.then(Op::delete(KeyRange::One(active_key(self.client.config().cluster, name))));
+        remove =
+            remove.then(Op::delete(KeyRange::One(active_schedule_key(self.client.config().cluster, name))));
 
-        let remove = self.delete_restored_key(remove, name).await?;
+        let remove = self.delete_stale_active_key(remove, name).await?;
         match self.kv.transact(remove).await?.failed_compare {
             None => Ok(()),
             Some(unmet) if unmet.compare == 0 => Err(ScheduleError::NotFound(name.to_owned())),
             Some(_) => {
                 let mut open = self.pending_runs(Some(name)).await?.items.into_iter();
-                let worker = open.find_map(|due| due.worker).unwrap_or_else(|| "a worker".to_owned());
+                let worker = open.find_map(|due| due.claimed_by).unwrap_or_else(|| "a worker".to_owned());
                 Err(ScheduleError::Running { name: name.to_owned(), worker })
             }
         }
@@ -322,9 +335,9 @@ impl ScheduleClient {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn list(&self) -> Result<Listing<(String, Schedule)>, KvError> {
-        let Listing { items, undecodable } = self.read_schedules(None).await?;
+        let Listing { items, decode_errors } = self.read_schedules(None).await?;
         let items = items.into_iter().map(|(name, schedule, _)| (name, schedule)).collect();
-        Ok(Listing { items, undecodable })
+        Ok(Listing { items, decode_errors })
     }
 
     /// Reads one schedule or all, each with the revision that last wrote its next fire time.
@@ -332,18 +345,20 @@ impl ScheduleClient {
         &self,
         name: Option<&str>,
     ) -> Result<Listing<(String, Schedule, Revision)>, KvError> {
-        let definitions = self.kv.all(RangeQuery::new(keys_of(DEFINITION, name))).await?;
+        let definitions = self.kv.all(RangeQuery::new(schedule_key_range(DEFINITION, name))).await?;
         let mut schedules = Listing::default();
         if definitions.page.items.is_empty() {
             return Ok(schedules);
         }
 
-        let query = RangeQuery::new(keys_of(NEXT_FIRE_TIME, name)).at(definitions.revision);
+        let query = RangeQuery::new(schedule_key_range(NEXT_FIRE_TIME, name)).at(definitions.revision);
         let fire_times = self.kv.all(query).await?.page.items;
         let fire_times: BTreeMap<_, _> = fire_times.iter().map(|item| (&item.key, item)).collect();
         let decode = |item: &KeyValue| {
             // The brokers do not audit a key with a suffix, so it must never count as a definition.
-            let (name, "") = parse_key(item)? else { return Err(DecodeError::malformed(&item.key).into()) };
+            let (name, "") = parse_name_and_suffix(item)? else {
+                return Err(DecodeError::malformed(&item.key).into());
+            };
             let schedule = Schedule::decode(item)?.for_cluster(self.client.config().cluster);
             let next_key = NEXT_FIRE_TIME.key(name);
             let next = fire_times.get(&next_key).ok_or_else(|| DecodeError::malformed(&next_key))?;
@@ -360,13 +375,13 @@ impl ScheduleClient {
     ///
     /// Returns [`KvError`] if the watch cannot be opened.
     pub async fn watch(&self) -> Result<Watcher, KvError> {
-        self.kv.watch(WatchQuery::new(NAMESPACE.all())).await
+        self.kv.watch(WatchQuery::new(NAMESPACE.all_keys())).await
     }
 }
 
 fn put_schedule(txn: Transaction, name: &str, schedule: &Schedule) -> Transaction {
     let put = Op::put(DEFINITION.key(name), schedule.encode());
-    let active = active_key(schedule.cluster, name);
+    let active = active_schedule_key(schedule.cluster, name);
     let index =
         if schedule.pause.is_none() { Op::put(active, "") } else { Op::delete(KeyRange::One(active)) };
     txn.then(put).then(Op::put(NEXT_FIRE_TIME.key(name), Timestamp(schedule.next_ms).encode())).then(index)

@@ -151,7 +151,7 @@ impl Schedule {
 
     /// Returns the last fire time at or before `until_ms`, if any.
     pub(super) fn last_fire_time(&self, until_ms: i64) -> Result<Option<i64>, CronExprError> {
-        Ok(CronExpr::new(&self.calendar, &self.zone)?.last(until_ms))
+        Ok(CronExpr::new(&self.calendar, &self.zone)?.last_fire_time(until_ms))
     }
 
     /// Returns whether the schedule fires at `at_ms`. This can be false for the stored next fire time, if its writer
@@ -176,6 +176,8 @@ impl Schedule {
     /// Returns the first fire time after `after_ms`.
     pub(super) fn first_fire_time_after(&self, after_ms: i64) -> Result<i64, CronExprError> {
         let calendar = CronExpr::new(&self.calendar, &self.zone)?;
-        calendar.next(after_ms).ok_or_else(|| CronExprError::NeverFires(self.calendar.clone()))
+        calendar
+            .first_fire_time_after(after_ms)
+            .ok_or_else(|| CronExprError::NeverFires(self.calendar.clone()))
     }
 }

@@ -26,7 +26,8 @@ use super::{
     SkipReason,
     keys::{
         CANCELLATION, CLAIM, DEFINITION, HISTORY, LAST_FAILURE, LAST_SUCCESS, PENDING_RUN, REJECTION,
-        keys_of, mark_failure, none_exists, parse_run_key, run_key, run_keys, task_store,
+        keys_absent_compare, parse_run_key, run_key, run_key_range, schedule_key_range, task_store,
+        with_failure_marker,
     },
 };
 use crate::{
@@ -34,29 +35,29 @@ use crate::{
     task::{StoredTask, TaskAttempt, TaskLock, TaskOptions, TaskResolution, quote_for_shell},
 };
 
-/// Maximum number of unclaimed runs per schedule that [`ScheduleClient::next_runs`] returns.
+/// Maximum number of unclaimed runs per schedule that [`ScheduleClient::oldest_pending_runs`] returns.
 const UNCLAIMED_PER_SCHEDULE_MAX: usize = 64;
-/// Number of runs that [`ScheduleClient::next_runs`] reads per request.
+/// Number of runs that [`ScheduleClient::oldest_pending_runs`] reads per request.
 const PAGE_RUNS_MAX: u32 = 128;
 
 /// A pending run of a schedule: its fire time has passed, and it has no outcome yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScheduledRun {
     /// The schedule's name.
-    pub name: String,
+    pub schedule_name: String,
     /// The fire time, as Unix time in milliseconds.
     pub fire_time_ms: i64,
     /// The schedule as it was defined when the run was read.
     pub schedule: Schedule,
     /// The worker that holds the run's claim, if any.
-    pub worker: Option<String>,
+    pub claimed_by: Option<String>,
     /// The task as the last worker left it. It is read only while no worker holds the claim.
     pub(super) task: StoredTask,
     /// Whether the last worker left the run after its cancellation was requested.
     is_cancelled: bool,
     /// Whether the schedule's check or `retry_on` was replaced after the last claim. The new ones say nothing about
     /// the command that ran.
-    is_recovery_replaced: bool,
+    has_retry_policy_changed: bool,
     pub(super) revision: Revision,
     /// The revision at which the run was read. Its schedule was read at this revision or later.
     read_revision: Revision,
@@ -64,28 +65,29 @@ pub struct ScheduledRun {
 
 impl ScheduledRun {
     /// Returns whether the run needs no further worker.
-    pub(super) fn is_over(&self) -> bool {
-        let needs_operator = self.is_recovery_replaced || self.schedule.retry.policy().needs_operator();
+    pub(super) fn is_finished(&self) -> bool {
+        let needs_operator =
+            self.has_retry_policy_changed || self.schedule.retry.policy().needs_manual_resolution();
         self.is_cancelled
             || self
                 .task
                 .record
                 .as_ref()
-                .is_some_and(|task| task.is_done() || task.is_open() && needs_operator)
+                .is_some_and(|task| task.is_done() || task.is_running_or_unknown() && needs_operator)
     }
 
     pub(super) fn key(&self, kind: KeyKind) -> Bytes {
-        run_key(kind, &self.name, self.fire_time_ms)
+        run_key(kind, &self.schedule_name, self.fire_time_ms)
     }
 
-    pub(super) fn unchanged(&self) -> Compare {
+    pub(super) fn unchanged_compare(&self) -> Compare {
         Compare::Modified(KeyRange::One(self.key(PENDING_RUN)), CompareOp::Equal, self.revision)
     }
 
     /// Returns an op that deletes all workers' rejections for this run's schedule. A worker applies it when it claims
     /// or finishes a run, so that stale rejections do not make later runs expire.
-    fn clear_rejections(&self) -> Op {
-        Op::delete(REJECTION.range(&self.name))
+    fn delete_declines_op(&self) -> Op {
+        Op::delete(REJECTION.range_for_name(&self.schedule_name))
     }
 }
 
@@ -103,7 +105,7 @@ pub(crate) struct PendingRunRecord {
 pub(crate) struct RunClaim {
     pub(crate) worker: String,
     pub(crate) cluster: ClusterId,
-    /// The [`recovery_digest`] of the schedule at that time.
+    /// The [`retry_policy_digest`] of the schedule at that time.
     pub(crate) recovery_digest: u64,
 }
 
@@ -112,14 +114,14 @@ impl RunClaim {
         Self {
             worker: worker.to_owned(),
             cluster: schedule.cluster,
-            recovery_digest: recovery_digest(schedule),
+            recovery_digest: retry_policy_digest(schedule),
         }
     }
 }
 
 /// Returns a digest of the options that let a worker continue after an unknown outcome.
-fn recovery_digest(Schedule { retry, .. }: &Schedule) -> u64 {
-    xxh3_64_with_seed(retry.check.join("\0").as_bytes(), retry.policy().retries_any.into())
+fn retry_policy_digest(Schedule { retry, .. }: &Schedule) -> u64 {
+    xxh3_64_with_seed(retry.check.join("\0").as_bytes(), retry.policy().retries_any_failure.into())
 }
 
 impl StoredValue for PendingRunRecord {
@@ -133,7 +135,7 @@ impl ScheduleClient {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn pending_runs(&self, name: Option<&str>) -> Result<Listing<ScheduledRun>, KvError> {
-        let all = self.kv.all(RangeQuery::new(keys_of(PENDING_RUN, name))).await?;
+        let all = self.kv.all(RangeQuery::new(schedule_key_range(PENDING_RUN, name))).await?;
         self.load_runs(name, &all.page.items, all.revision).await
     }
 
@@ -143,13 +145,14 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn next_runs(&self) -> Result<Listing<ScheduledRun>, KvError> {
+    pub async fn oldest_pending_runs(&self) -> Result<Listing<ScheduledRun>, KvError> {
         let mut from = PENDING_RUN.key("");
         let mut items = Vec::new();
         let mut first_revision = None;
         let mut unclaimed_counts: BTreeMap<String, usize> = BTreeMap::new();
         loop {
-            let query = RangeQuery::new(PENDING_RUN.all().remaining_from(&from, false)).limit(PAGE_RUNS_MAX);
+            let query =
+                RangeQuery::new(PENDING_RUN.all_keys().remaining_from(&from, false)).limit(PAGE_RUNS_MAX);
             let read = self.kv.all(query).await?;
             let read_revision = *first_revision.get_or_insert(read.revision);
             let is_last = read.page.items.len() < PAGE_RUNS_MAX as usize;
@@ -185,17 +188,19 @@ impl ScheduleClient {
             return Ok(Listing::default());
         }
 
-        let (schedules, claims) =
-            tokio::try_join!(self.read_schedules(name), self.kv.all(RangeQuery::new(keys_of(CLAIM, name))))?;
+        let (schedules, claims) = tokio::try_join!(
+            self.read_schedules(name),
+            self.kv.all(RangeQuery::new(schedule_key_range(CLAIM, name)))
+        )?;
         let claims = claims.page.items.into_iter().map(|item| item.key).collect();
-        let mut runs = Listing { items: Vec::new(), undecodable: schedules.undecodable };
+        let mut runs = Listing { items: Vec::new(), decode_errors: schedules.decode_errors };
         let schedules = schedules.items.into_iter().map(|(name, schedule, _)| (name, schedule)).collect();
         for item in items {
             runs.push(self.load_run(item, &schedules, &claims, read_revision).await)?;
         }
 
-        let incomplete = runs.incomplete_schedules();
-        runs.items.retain(|run| run.worker.is_some() || !incomplete.contains(&run.name));
+        let incomplete = runs.undecodable_schedules();
+        runs.items.retain(|run| run.claimed_by.is_some() || !incomplete.contains(&run.schedule_name));
         Ok(runs)
     }
 
@@ -210,25 +215,25 @@ impl ScheduleClient {
         let PendingRunRecord { next_ms, last_claim } = PendingRunRecord::decode(item)?;
         let Some(schedule) = schedules.get(name) else { return Ok(None) };
         let mut run = ScheduledRun {
-            name: name.to_owned(),
+            schedule_name: name.to_owned(),
             fire_time_ms,
             schedule: Schedule { next_ms, ..schedule.clone() },
-            worker: None,
+            claimed_by: None,
             task: StoredTask::default(),
             is_cancelled: false,
-            is_recovery_replaced: false,
+            has_retry_policy_changed: false,
             revision: item.modified,
             read_revision,
         };
         let Some(claim) = last_claim else { return Ok(Some(run)) };
-        run.is_recovery_replaced = claim.recovery_digest != recovery_digest(schedule);
+        run.has_retry_policy_changed = claim.recovery_digest != retry_policy_digest(schedule);
 
         // A run that was claimed before a backup may have finished since, even if its schedule has been resumed.
         if claim.cluster != self.client.config().cluster {
             run.schedule.pause.get_or_insert(PauseReason::Restored);
         }
         if claims.contains(&run.key(CLAIM)) {
-            run.worker = Some(claim.worker);
+            run.claimed_by = Some(claim.worker);
         } else {
             run.task = task_store(&self.kv, name, fire_time_ms).read().await?;
             run.is_cancelled = self.kv.get(run.key(CANCELLATION)).await?.is_some();
@@ -242,7 +247,7 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn lease_of(&self, run: &ScheduledRun) -> Result<Option<LeaseId>, KvError> {
+    pub async fn claim_holder_lease(&self, run: &ScheduledRun) -> Result<Option<LeaseId>, KvError> {
         Ok(self.kv.get(run.key(CLAIM)).await?.and_then(|claim| claim.lease))
     }
 
@@ -252,59 +257,63 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError`] if the write fails. If its outcome is unknown ([`KvError::outcome`]), call
-    /// [`ScheduleClient::lease_of`] to find out whether the claim succeeded. If so, abandon the run.
+    /// [`ScheduleClient::claim_holder_lease`] to find out whether the claim succeeded. If so, abandon the run.
     pub async fn claim(
         &self,
         run: &ScheduledRun,
         worker: &str,
         lease: &Lease,
     ) -> Result<Option<ScheduledRun>, KvError> {
-        if run.worker.is_some() || run.schedule.pause.is_some() || run.is_over() {
+        if run.claimed_by.is_some() || run.schedule.pause.is_some() || run.is_finished() {
             return Ok(None);
         }
 
         let last_claim = Some(RunClaim::new(worker, &run.schedule));
         let record = PendingRunRecord { next_ms: run.schedule.next_ms, last_claim };
         // Any client with write access can create a run, but the command always comes from the schedule.
-        let definition = KeyRange::One(DEFINITION.key(&run.name));
+        let definition = KeyRange::One(DEFINITION.key(&run.schedule_name));
         let mut claim = Transaction::new()
-            .when(run.unchanged())
+            .when(run.unchanged_compare())
             .when(Compare::Modified(definition, CompareOp::Less, run.read_revision.plus(1)))
             .when(Compare::absent(run.key(CANCELLATION)))
             .then(Op::put(run.key(PENDING_RUN), record.encode()))
             .then(Op::put(run.key(CLAIM), "").with_lease(lease.id()))
-            .then(run.clear_rejections());
+            .then(run.delete_declines_op());
         if run.schedule.overlap != OverlappingRunPolicy::Allow {
             // Earlier runs go first. A later run can be executing if an operator has resolved this one.
             claim = claim
-                .when(none_exists(run_keys(PENDING_RUN, &run.name, 0..run.fire_time_ms)))
-                .when(none_exists(CLAIM.range(&run.name)));
+                .when(keys_absent_compare(run_key_range(
+                    PENDING_RUN,
+                    &run.schedule_name,
+                    0..run.fire_time_ms,
+                )))
+                .when(keys_absent_compare(CLAIM.range_for_name(&run.schedule_name)));
         }
 
         let done = self.kv.transact(claim).await?;
         let claimed =
-            ScheduledRun { worker: Some(worker.to_owned()), revision: done.revision, ..run.clone() };
+            ScheduledRun { claimed_by: Some(worker.to_owned()), revision: done.revision, ..run.clone() };
         Ok(done.failed_compare.is_none().then_some(claimed))
     }
 
     /// Returns a call of the task of a run that was claimed with `lease`. Follow its actions, and then call
-    /// [`ScheduleClient::finish`] or [`ScheduleClient::abandon`].
+    /// [`ScheduleClient::finish_run`] or [`ScheduleClient::release_claim`].
     #[must_use]
-    pub fn attempt(&self, run: &ScheduledRun, lease: &Lease) -> TaskAttempt {
+    pub fn task_attempt(&self, run: &ScheduledRun, lease: &Lease) -> TaskAttempt {
         let fire_time = format_fire_time(run.fire_time_ms);
         let options = TaskOptions {
-            name: format!("{} at {fire_time}", run.name),
-            resolve_arguments: format!("cron resolve {} {fire_time} ", quote_for_shell(&run.name)),
-            worker: run.worker.clone().unwrap_or_default(),
+            display_name: format!("{} at {fire_time}", run.schedule_name),
+            resolve_cli_args: format!("cron resolve {} {fire_time} ", quote_for_shell(&run.schedule_name)),
+            worker: run.claimed_by.clone().unwrap_or_default(),
             policy: run.schedule.retry.policy(),
-            outlasts_outages: true,
+            retries_through_outages: true,
             ..TaskOptions::default()
         };
 
         let is_claimed = Compare::Modified(KeyRange::One(run.key(CLAIM)), CompareOp::Equal, run.revision);
         let is_held = Box::new(Transaction::new().when(is_claimed));
         let lock = TaskLock::Borrowed { token: Token(run.revision.0), validity: lease.validity(), is_held };
-        TaskAttempt::new(options, task_store(&self.kv, &run.name, run.fire_time_ms), lock)
+        TaskAttempt::new(options, task_store(&self.kv, &run.schedule_name, run.fire_time_ms), lock)
     }
 
     /// Moves a run that this worker has claimed to the history, with the current state of its task. Returns `false` if
@@ -313,14 +322,14 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError`] if a request fails or its outcome is unknown. The call is safe to retry.
-    pub async fn finish(&self, run: &ScheduledRun) -> Result<bool, KvError> {
+    pub async fn finish_run(&self, run: &ScheduledRun) -> Result<bool, KvError> {
         let mut run = run.clone();
         loop {
-            run.task = task_store(&self.kv, &run.name, run.fire_time_ms).read().await?;
+            run.task = task_store(&self.kv, &run.schedule_name, run.fire_time_ms).read().await?;
             let txn = self
                 .move_to_history(Transaction::new(), &run, SkipReason::Cancelled)
                 .then(Op::delete(KeyRange::One(run.key(CLAIM))))
-                .then(run.clear_rejections());
+                .then(run.delete_declines_op());
             match self.kv.transact(txn).await?.failed_compare {
                 // An earlier worker has just recorded its outcome.
                 Some(failed) if failed.compare > 0 => {}
@@ -337,16 +346,16 @@ impl ScheduleClient {
         run: &ScheduledRun,
         skip_reason: SkipReason,
     ) -> Transaction {
-        let store = task_store(&self.kv, &run.name, run.fire_time_ms);
+        let store = task_store(&self.kv, &run.schedule_name, run.fire_time_ms);
         let record = if run.task.record.is_some() {
             HistoryRecord::Started
         } else {
             HistoryRecord::Skipped(skip_reason)
         };
-        let is_task_unchanged = run.task.record.is_some().then(|| store.is_unchanged(run.task.revision));
+        let is_task_unchanged = run.task.record.is_some().then(|| store.unchanged_compare(run.task.revision));
         let txn = is_task_unchanged
             .into_iter()
-            .fold(txn.when(run.unchanged()), Transaction::when)
+            .fold(txn.when(run.unchanged_compare()), Transaction::when)
             .then(Op::delete(KeyRange::One(run.key(PENDING_RUN))))
             .then(Op::delete(KeyRange::One(run.key(CANCELLATION))))
             .then(Op::delete(KeyRange::prefix(run.key(REJECTION))))
@@ -354,10 +363,14 @@ impl ScheduleClient {
 
         match &run.task.record {
             Some(task) if task.is_done() => txn
-                .then(Op::put(LAST_SUCCESS.key(&run.name), Timestamp(run.fire_time_ms).encode()))
-                .then(Op::delete(run_keys(LAST_FAILURE, &run.name, 0..run.fire_time_ms.saturating_add(1)))),
+                .then(Op::put(LAST_SUCCESS.key(&run.schedule_name), Timestamp(run.fire_time_ms).encode()))
+                .then(Op::delete(run_key_range(
+                    LAST_FAILURE,
+                    &run.schedule_name,
+                    0..run.fire_time_ms.saturating_add(1),
+                ))),
             _ if record == HistoryRecord::Skipped(SkipReason::Paused) => txn,
-            _ => mark_failure(txn, &run.name, run.fire_time_ms),
+            _ => with_failure_marker(txn, &run.schedule_name, run.fire_time_ms),
         }
     }
 
@@ -367,9 +380,9 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError`] if the write fails or its outcome is unknown. The call is safe to retry.
-    pub async fn abandon(&self, run: &ScheduledRun) -> Result<(), KvError> {
+    pub async fn release_claim(&self, run: &ScheduledRun) -> Result<(), KvError> {
         let release = Op::delete(KeyRange::One(run.key(CLAIM)));
-        self.kv.transact(Transaction::new().when(run.unchanged()).then(release)).await.map(drop)
+        self.kv.transact(Transaction::new().when(run.unchanged_compare()).then(release)).await.map(drop)
     }
 
     /// Records an operator's decision about a run that has started. After [`TaskResolution::Again`], the run is pending
@@ -382,7 +395,7 @@ impl ScheduleClient {
     /// - [`ScheduleError::Task`] as for [`RunOnceBuilder::resolve`](crate::RunOnceBuilder::resolve). A run counts as
     ///   running while a worker holds its claim.
     /// - [`ScheduleError::Kv`] if a read fails.
-    pub async fn resolve(
+    pub async fn resolve_run(
         &self,
         name: &str,
         fire_time_ms: i64,
@@ -390,7 +403,7 @@ impl ScheduleClient {
     ) -> Result<(), ScheduleError> {
         const OPERATOR: &str = "an operator";
 
-        let (schedule, _) = self.find(name).await?;
+        let (schedule, _) = self.read_schedule(name).await?;
         let store = task_store(&self.kv, name, fire_time_ms);
         let mut requeue = Vec::new();
         if resolution == TaskResolution::Again {
@@ -419,12 +432,13 @@ impl ScheduleClient {
     ///
     /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, and [`ScheduleError::Kv`] if a read or write
     /// fails.
-    pub async fn cancel(&self, name: &str) -> Result<Vec<ScheduledRun>, ScheduleError> {
-        self.find(name).await?;
+    pub async fn cancel_active_runs(&self, name: &str) -> Result<Vec<ScheduledRun>, ScheduleError> {
+        self.read_schedule(name).await?;
         let mut running = Vec::new();
-        for run in self.pending_runs(Some(name)).await?.into_complete()? {
-            let request = Transaction::new().when(run.unchanged()).then(Op::put(run.key(CANCELLATION), ""));
-            if run.worker.is_some() && self.kv.transact(request).await?.failed_compare.is_none() {
+        for run in self.pending_runs(Some(name)).await?.try_into_items()? {
+            let request =
+                Transaction::new().when(run.unchanged_compare()).then(Op::put(run.key(CANCELLATION), ""));
+            if run.claimed_by.is_some() && self.kv.transact(request).await?.failed_compare.is_none() {
                 running.push(run);
             }
         }
@@ -436,7 +450,7 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError`] if the watch cannot be opened, or fails.
-    pub async fn cancelled(&self, run: &ScheduledRun) -> Result<(), KvError> {
+    pub async fn wait_for_cancellation(&self, run: &ScheduledRun) -> Result<(), KvError> {
         let request = WatchQuery::new(KeyRange::One(run.key(CANCELLATION))).with_snapshot();
         let mut watcher = self.kv.watch(request).await?;
         loop {

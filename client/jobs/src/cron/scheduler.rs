@@ -16,8 +16,8 @@ use super::{
     CronExprError, DeclinedRunNotice, HistoryRecord, PendingRunRecord, Schedule, ScheduleClient,
     ScheduleError, ScheduledRun, SkipReason,
     keys::{
-        HISTORY, NAMESPACE, NEXT_FIRE_TIME, PENDING_RUN, REJECTION, TASKS, mark_failure, parse_run_key,
-        run_key, run_keys, unchanged,
+        HISTORY, NAMESPACE, NEXT_FIRE_TIME, PENDING_RUN, REJECTION, TASKS, parse_run_key, run_key,
+        run_key_range, schedule_unchanged_compare, with_failure_marker,
     },
     schedule_definition::LATE_THRESHOLD_MS,
 };
@@ -30,20 +30,20 @@ const RUNS_PER_TXN_MAX: usize = 100;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SchedulerTickResult {
     /// The earliest next fire time of all schedules, as Unix time in milliseconds. `None` if there are no schedules.
-    pub next_ms: Option<i64>,
+    pub next_fire_time_ms: Option<i64>,
     /// The schedules whose fire times this process cannot compute, for example because it does not know their time
     /// zone.
-    pub invalid: Vec<(String, CronExprError)>,
+    pub invalid_schedules: Vec<(String, CronExprError)>,
     /// The keys that this process cannot decode. Their schedules or runs make no progress.
-    pub undecodable: Vec<DecodeError>,
+    pub decode_errors: Vec<DecodeError>,
 }
 
 impl SchedulerTickResult {
     /// Keeps an error that affects only the schedule `name`, and returns any other error.
-    fn keep_error(&mut self, name: &str, error: ScheduleError) -> Result<(), ScheduleError> {
+    fn record_schedule_error(&mut self, name: &str, error: ScheduleError) -> Result<(), ScheduleError> {
         match error {
-            ScheduleError::CronExpr(error) => self.invalid.push((name.to_owned(), error)),
-            ScheduleError::Kv(KvError::Decode(error)) => self.undecodable.push(error),
+            ScheduleError::CronExpr(error) => self.invalid_schedules.push((name.to_owned(), error)),
+            ScheduleError::Kv(KvError::Decode(error)) => self.decode_errors.push(error),
             error => return Err(error),
         }
         Ok(())
@@ -62,7 +62,7 @@ impl ScheduleClient {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn has_scheduler(&self) -> Result<bool, KvError> {
+    pub async fn is_scheduler_running(&self) -> Result<bool, KvError> {
         Ok(!self.client.locks().holders(&NAMESPACE.lock_name("")).await?.is_empty())
     }
 
@@ -74,47 +74,49 @@ impl ScheduleClient {
     /// Returns [`ScheduleError::Lock`] if the scheduler lock was lost, and [`ScheduleError::Kv`] if a read or write
     /// fails.
     pub async fn tick(&self, lock: &Lock, now_ms: i64) -> Result<SchedulerTickResult, ScheduleError> {
-        let scheduler = Scheduler { schedules: self, lock: Some(lock), now_ms };
+        let scheduler = Scheduler { client: self, lock: Some(lock), now_ms };
         let schedules = self.read_schedules(None).await?;
-        let pending = self.next_runs().await?;
-        let incomplete = pending.incomplete_schedules();
-        let undecodable = [schedules.undecodable, pending.undecodable].concat();
-        let mut result = SchedulerTickResult { undecodable, ..SchedulerTickResult::default() };
-        for runs in pending.items.chunk_by(|one, other| one.name == other.name) {
-            if let Err(error) = scheduler.reap_runs(runs).await {
-                result.keep_error(&runs[0].name, error)?;
+        let pending = self.oldest_pending_runs().await?;
+        let incomplete = pending.undecodable_schedules();
+        let decode_errors = [schedules.decode_errors, pending.decode_errors].concat();
+        let mut result = SchedulerTickResult { decode_errors, ..SchedulerTickResult::default() };
+        for runs in pending.items.chunk_by(|one, other| one.schedule_name == other.schedule_name) {
+            if let Err(error) = scheduler.reap_finished_runs(runs).await {
+                result.record_schedule_error(&runs[0].schedule_name, error)?;
             }
         }
 
-        let busy: BTreeSet<_> = self.next_runs().await?.items.into_iter().map(|run| run.name).collect();
+        let busy: BTreeSet<_> =
+            self.oldest_pending_runs().await?.items.into_iter().map(|run| run.schedule_name).collect();
         for (name, mut schedule, revision) in schedules.items {
             if incomplete.contains(&name) {
                 continue;
             }
             if let Err(error) =
-                scheduler.create_runs(&name, &mut schedule, revision, busy.contains(&name)).await
+                scheduler.create_due_runs(&name, &mut schedule, revision, busy.contains(&name)).await
             {
-                result.keep_error(&name, error)?;
+                result.record_schedule_error(&name, error)?;
             }
             if schedule.next_ms > now_ms {
-                result.next_ms =
-                    Some(result.next_ms.map_or(schedule.next_ms, |next| next.min(schedule.next_ms)));
+                result.next_fire_time_ms = Some(
+                    result.next_fire_time_ms.map_or(schedule.next_ms, |next| next.min(schedule.next_ms)),
+                );
             }
         }
         Ok(result)
     }
 
     /// Runs a tick for one schedule, and returns the schedule once nothing is left to do.
-    pub(super) async fn bring_up_to_date(
+    pub(super) async fn tick_until_caught_up(
         &self,
         name: &str,
         now_ms: i64,
     ) -> Result<(Schedule, Revision), ScheduleError> {
-        let scheduler = Scheduler { schedules: self, lock: None, now_ms };
+        let scheduler = Scheduler { client: self, lock: None, now_ms };
         loop {
-            let (mut schedule, revision) = self.find(name).await?;
-            let runs = self.pending_runs(Some(name)).await?.into_complete()?;
-            if scheduler.reap_runs(&runs).await? {
+            let (mut schedule, revision) = self.read_schedule(name).await?;
+            let runs = self.pending_runs(Some(name)).await?.try_into_items()?;
+            if scheduler.reap_finished_runs(&runs).await? {
                 continue;
             }
 
@@ -122,7 +124,7 @@ impl ScheduleClient {
             if schedule.next_ms > now_ms || schedule.first_fire_time_after(schedule.next_ms).is_err() {
                 return Ok((schedule, revision));
             }
-            scheduler.create_runs(name, &mut schedule, revision, !runs.is_empty()).await?;
+            scheduler.create_due_runs(name, &mut schedule, revision, !runs.is_empty()).await?;
         }
     }
 
@@ -133,30 +135,40 @@ impl ScheduleClient {
     ///
     /// Returns [`ScheduleError::Lock`] if the scheduler lock was lost, and [`ScheduleError::Kv`] if a read or write
     /// fails.
-    pub async fn expire(&self, lock: &Lock, now_ms: i64, timeout_ms: i64) -> Result<(), ScheduleError> {
-        let listing = self.rejections(None).await?;
-        let incomplete = listing.incomplete_schedules();
+    pub async fn expire_declined_runs(
+        &self,
+        lock: &Lock,
+        now_ms: i64,
+        timeout_ms: i64,
+    ) -> Result<(), ScheduleError> {
+        let listing = self.declined_runs(None).await?;
+        let incomplete = listing.undecodable_schedules();
         let rejections = listing.items;
-        if rejections.iter().all(|rejected| rejected.at_capacity || now_ms - rejected.since_ms < timeout_ms) {
+        if rejections.iter().all(|rejected| {
+            rejected.is_worker_at_capacity || now_ms - rejected.first_declined_at_ms < timeout_ms
+        }) {
             return Ok(());
         }
 
-        let open = self.next_runs().await?.items;
+        let open = self.oldest_pending_runs().await?.items;
         let running: BTreeSet<_> =
-            open.iter().filter(|run| run.worker.is_some()).map(|run| &run.name).collect();
-        for run in open.iter().filter(|run| !running.contains(&run.name) && !incomplete.contains(&run.name)) {
+            open.iter().filter(|run| run.claimed_by.is_some()).map(|run| &run.schedule_name).collect();
+        for run in open
+            .iter()
+            .filter(|run| !running.contains(&run.schedule_name) && !incomplete.contains(&run.schedule_name))
+        {
             let is_of_run = |rejected: &&DeclinedRunNotice| {
-                rejected.name == run.name && rejected.fire_time_ms == run.fire_time_ms
+                rejected.schedule_name == run.schedule_name && rejected.fire_time_ms == run.fire_time_ms
             };
             let by: Vec<_> = rejections.iter().filter(is_of_run).collect();
-            let is_recent = by.iter().all(|rejected| now_ms - rejected.since_ms < timeout_ms);
-            if is_recent || by.iter().any(|rejected| rejected.at_capacity) {
+            let is_recent = by.iter().all(|rejected| now_ms - rejected.first_declined_at_ms < timeout_ms);
+            if is_recent || by.iter().any(|rejected| rejected.is_worker_at_capacity) {
                 continue;
             }
 
             let rejected_by = by.into_iter().map(|rejected| rejected.worker.clone()).collect();
-            Scheduler { schedules: self, lock: Some(lock), now_ms }
-                .close(run, SkipReason::Expired { rejected_by })
+            Scheduler { client: self, lock: Some(lock), now_ms }
+                .move_to_history(run, SkipReason::Expired { rejected_by })
                 .await?;
         }
         Ok(())
@@ -165,14 +177,14 @@ impl ScheduleClient {
 
 /// Makes the decisions of one tick.
 struct Scheduler<'a> {
-    schedules: &'a ScheduleClient,
+    client: &'a ScheduleClient,
     lock: Option<&'a Lock>,
     now_ms: i64,
 }
 
 impl Scheduler<'_> {
     /// Creates or skips a run for each elapsed fire time of one schedule, and advances its next fire time.
-    async fn create_runs(
+    async fn create_due_runs(
         &self,
         name: &str,
         schedule: &mut Schedule,
@@ -185,16 +197,18 @@ impl Scheduler<'_> {
         let expected_ms = schedule.first_fire_time_after(now_ms + LATE_THRESHOLD_MS);
         if expected_ms.is_ok_and(|next_ms| next_ms < schedule.next_ms) && schedule.fires_at(schedule.next_ms)
         {
-            let Some(written) = self.roll_back(name, schedule, revision).await? else { return Ok(()) };
+            let Some(written) = self.recover_from_clock_jump(name, schedule, revision).await? else {
+                return Ok(());
+            };
             revision = written;
         }
         if schedule.next_ms > now_ms {
             return Ok(());
         }
 
-        let started = self.runs_created_early(name, schedule.next_ms, is_busy).await?;
+        let started = self.premature_fire_times(name, schedule.next_ms, is_busy).await?;
         while schedule.next_ms <= now_ms {
-            let mut txn = self.transaction().when(unchanged(name, revision));
+            let mut txn = self.lock_guarded_txn().when(schedule_unchanged_compare(name, revision));
             let mut last_skipped_ms = None;
             for _ in 0..RUNS_PER_TXN_MAX {
                 let fire_time_ms = schedule.next_ms;
@@ -223,7 +237,8 @@ impl Scheduler<'_> {
                 });
             }
 
-            let txn = last_skipped_ms.into_iter().fold(txn, |txn, at_ms| mark_failure(txn, name, at_ms));
+            let txn =
+                last_skipped_ms.into_iter().fold(txn, |txn, at_ms| with_failure_marker(txn, name, at_ms));
             let txn = txn.then(Op::put(NEXT_FIRE_TIME.key(name), Timestamp(schedule.next_ms).encode()));
             // The compare fails if a client changed or removed the schedule. The next tick handles that.
             let Some(written) = self.commit(txn).await? else { break };
@@ -235,16 +250,16 @@ impl Scheduler<'_> {
     /// Recovers after the clocks were set too far ahead: undoes the scheduling decisions for future fire times and for
     /// the latest past one. A run that has started does not start again. Returns `None` if a client changes the
     /// schedule concurrently.
-    async fn roll_back(
+    async fn recover_from_clock_jump(
         &self,
         name: &str,
         schedule: &mut Schedule,
         revision: Revision,
     ) -> Result<Option<Revision>, ScheduleError> {
         let last_ms = schedule.last_fire_time(self.now_ms)?.unwrap_or(self.now_ms);
-        let premature = RangeQuery::new(run_keys(HISTORY, name, last_ms..i64::MAX));
+        let premature = RangeQuery::new(run_key_range(HISTORY, name, last_ms..i64::MAX));
         let mut to_delete = Vec::new();
-        for item in self.schedules.kv.all(premature).await?.page.items {
+        for item in self.client.kv.all(premature).await?.page.items {
             if HistoryRecord::decode(&item)? != HistoryRecord::Started {
                 to_delete.push((item.key, item.modified));
             }
@@ -254,11 +269,11 @@ impl Scheduler<'_> {
         schedule.next_ms =
             if is_last_skipped { last_ms } else { schedule.first_fire_time_after(self.now_ms)? };
 
-        let pending = self.schedules.pending_runs(Some(name)).await?.into_complete()?;
+        let pending = self.client.pending_runs(Some(name)).await?.try_into_items()?;
         let waiting = pending.iter().filter(|run| !has_started(run) && run.fire_time_ms > self.now_ms);
         to_delete.extend(waiting.map(|run| (run.key(PENDING_RUN), run.revision)));
         for chunk in to_delete.chunks(RUNS_PER_TXN_MAX) {
-            let mut txn = self.transaction().when(unchanged(name, revision));
+            let mut txn = self.lock_guarded_txn().when(schedule_unchanged_compare(name, revision));
             for (key, revision) in chunk {
                 let key = KeyRange::One(key.clone());
                 txn = txn.when(Compare::Modified(key.clone(), CompareOp::Equal, *revision));
@@ -270,47 +285,47 @@ impl Scheduler<'_> {
         }
 
         let put = Op::put(NEXT_FIRE_TIME.key(name), Timestamp(schedule.next_ms).encode());
-        self.commit(self.transaction().when(unchanged(name, revision)).then(put)).await
+        self.commit(self.lock_guarded_txn().when(schedule_unchanged_compare(name, revision)).then(put)).await
     }
 
     /// Returns the elapsed fire times from `from_ms` on whose runs were created early, while the clocks were ahead. If
     /// `is_busy`, some of those runs may still be pending.
-    async fn runs_created_early(
+    async fn premature_fire_times(
         &self,
         name: &str,
         from_ms: i64,
         is_busy: bool,
     ) -> Result<BTreeSet<i64>, KvError> {
         let read =
-            |kind| self.schedules.kv.all(RangeQuery::new(run_keys(kind, name, from_ms..self.now_ms + 1)));
+            |kind| self.client.kv.all(RangeQuery::new(run_key_range(kind, name, from_ms..self.now_ms + 1)));
         // Read the pending runs first: a run that finishes in between then appears among the tasks.
         let pending = if is_busy { read(PENDING_RUN).await?.page.items } else { Vec::new() };
-        let tasks = read(TASKS.record).await?.page.items;
+        let tasks = read(TASKS.record_kind).await?.page.items;
         pending.iter().chain(&tasks).map(|item| Ok(parse_run_key(item)?.1)).collect()
     }
 
     /// Moves those pending runs of one schedule to the history that are over or must be skipped. Returns whether it has
     /// found any.
-    async fn reap_runs(&self, runs: &[ScheduledRun]) -> Result<bool, ScheduleError> {
+    async fn reap_finished_runs(&self, runs: &[ScheduledRun]) -> Result<bool, ScheduleError> {
         // If a run is executing or waiting for a retry, the next run may keep waiting.
         let may_wait = runs.iter().any(has_started);
         let mut has_found = false;
         let mut paused = Vec::new();
-        for run in runs.iter().filter(|run| run.worker.is_none()) {
+        for run in runs.iter().filter(|run| run.claimed_by.is_none()) {
             let is_paused = run.schedule.pause.is_some();
             if is_paused && !has_started(run) {
                 paused.push(run);
-            } else if is_paused || run.is_over() {
+            } else if is_paused || run.is_finished() {
                 has_found = true;
-                self.close(run, SkipReason::Cancelled).await?;
+                self.move_to_history(run, SkipReason::Cancelled).await?;
             } else if !may_wait && run.schedule.should_skip_unclaimed(run.fire_time_ms, self.now_ms) {
                 has_found |= self.skip_unclaimed(run).await?;
             }
         }
 
         for chunk in paused.chunks(RUNS_PER_TXN_MAX) {
-            let skip = |txn, run| self.schedules.move_to_history(txn, run, SkipReason::Paused);
-            self.commit(chunk.iter().copied().fold(self.transaction(), skip)).await?;
+            let skip = |txn, run| self.client.move_to_history(txn, run, SkipReason::Paused);
+            self.commit(chunk.iter().copied().fold(self.lock_guarded_txn(), skip)).await?;
         }
         Ok(has_found || !paused.is_empty())
     }
@@ -319,28 +334,32 @@ impl Scheduler<'_> {
     /// its command, the run waits until it expires instead, and the result is `false`.
     async fn skip_unclaimed(&self, run: &ScheduledRun) -> Result<bool, ScheduleError> {
         let rejections =
-            self.schedules.rejections_in(KeyRange::prefix(run.key(REJECTION))).await?.into_complete()?;
+            self.client.declined_runs_in(KeyRange::prefix(run.key(REJECTION))).await?.try_into_items()?;
         let full: Vec<_> =
-            rejections.iter().filter(|it| it.at_capacity).map(|it| it.worker.clone()).collect();
+            rejections.iter().filter(|it| it.is_worker_at_capacity).map(|it| it.worker.clone()).collect();
         if full.is_empty() && !rejections.is_empty() {
             return Ok(false);
         }
-        self.close(run, SkipReason::Unclaimed { full }).await.map(|()| true)
+        self.move_to_history(run, SkipReason::Unclaimed { full }).await.map(|()| true)
     }
 
     /// Moves a run to the history, unless it has changed. `skip_reason` applies only if its task has never started.
-    async fn close(&self, run: &ScheduledRun, skip_reason: SkipReason) -> Result<(), ScheduleError> {
-        self.commit(self.schedules.move_to_history(self.transaction(), run, skip_reason)).await.map(drop)
+    async fn move_to_history(
+        &self,
+        run: &ScheduledRun,
+        skip_reason: SkipReason,
+    ) -> Result<(), ScheduleError> {
+        self.commit(self.client.move_to_history(self.lock_guarded_txn(), run, skip_reason)).await.map(drop)
     }
 
-    fn transaction(&self) -> Transaction {
+    fn lock_guarded_txn(&self) -> Transaction {
         self.lock.map_or_else(Transaction::new, Lock::transaction)
     }
 
     /// Commits a scheduler transaction and returns its revision. Returns `None` if the run or its schedule changed
     /// concurrently.
     async fn commit(&self, txn: Transaction) -> Result<Option<Revision>, ScheduleError> {
-        let done = self.schedules.kv.transact(txn).await?;
+        let done = self.client.kv.transact(txn).await?;
         match done.failed_compare {
             // The first compare checks the scheduler lock.
             Some(unmet) if unmet.compare == 0 && self.lock.is_some() => Err(LockError::Lost.into()),
@@ -350,5 +369,5 @@ impl Scheduler<'_> {
 }
 
 fn has_started(run: &ScheduledRun) -> bool {
-    run.worker.is_some() || run.task.record.is_some()
+    run.claimed_by.is_some() || run.task.record.is_some()
 }

@@ -12,7 +12,7 @@ use sequor_client::{
 use serde::{Deserialize, Serialize};
 
 use super::keys::{CANCELLATION, HISTORY, NAMESPACE, RUN, TASKS, lock_name, step_keys};
-use crate::stored_types::parse_key;
+use crate::stored_types::parse_name_and_suffix;
 
 /// The state of a job run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub enum JobRunState {
     Complete {
         /// The names of the steps.
         steps: Vec<String>,
-        /// A digest of the job definition that was passed to `JobStepRunner::complete`.
+        /// A digest of the job definition that was passed to `JobStepRunner::mark_run_complete`.
         content: u64,
         /// Whether the run's history and results were purged.
         is_purged: bool,
@@ -52,7 +52,7 @@ impl StoredValue for JobRunRecord {
     const FORMAT: u8 = 1;
 }
 
-/// The summary of a job run, as returned by [`runs`].
+/// The summary of a job run, as returned by [`list_runs`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobRunSummary {
     /// The name of the job.
@@ -60,11 +60,11 @@ pub struct JobRunSummary {
     /// The ID of the run.
     pub id: String,
     /// The time of the last event, in milliseconds since the Unix epoch.
-    pub at_ms: i64,
+    pub updated_at_ms: i64,
     /// The state of the run.
     pub state: JobRunState,
     /// The worker that currently holds the run's lock, if any.
-    pub worker: Option<String>,
+    pub current_worker: Option<String>,
     /// The worker that recorded the last event.
     pub last_worker: String,
     /// Whether the run is cancelled.
@@ -76,7 +76,9 @@ impl JobRunSummary {
     /// Returns whether the run is incomplete and has no worker, although it is not cancelled.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
-        !matches!(self.state, JobRunState::Complete { .. }) && self.worker.is_none() && !self.is_cancelled
+        !matches!(self.state, JobRunState::Complete { .. })
+            && self.current_worker.is_none()
+            && !self.is_cancelled
     }
 }
 
@@ -86,28 +88,30 @@ impl JobRunSummary {
 ///
 /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
 /// [`KvError::Decode`] if a stored value cannot be decoded.
-pub async fn runs(client: &Client, job: Option<&str>) -> Result<Vec<JobRunSummary>, KvError> {
+pub async fn list_runs(client: &Client, job: Option<&str>) -> Result<Vec<JobRunSummary>, KvError> {
     let kv = client.kv();
-    let read = |kind: KeyKind| kv.all(RangeQuery::new(job.map_or(kind.all(), |job| kind.range(job))));
+    let read =
+        |kind: KeyKind| kv.all(RangeQuery::new(job.map_or(kind.all_keys(), |job| kind.range_for_name(job))));
     let items = read(RUN).await?.page.items;
     let cancelled: BTreeSet<_> =
         read(CANCELLATION).await?.page.items.into_iter().map(|item| item.key).collect();
     let lock_prefix = job.map_or(NAMESPACE.lock_name(""), |job| lock_name(job, ""));
-    let holders: BTreeMap<_, _> = client.locks().held(&lock_prefix).await?.into_iter().collect();
+    let holders: BTreeMap<_, _> =
+        client.locks().holders_with_prefix(&lock_prefix).await?.into_iter().collect();
 
     let mut runs = Vec::new();
     for item in &items {
-        let (job, id) = parse_key(item)?;
+        let (job, id) = parse_name_and_suffix(item)?;
         let record = JobRunRecord::decode(item)?;
         let holder = holders.get(&lock_name(job, id));
         runs.push(JobRunSummary {
             job: job.to_owned(),
             id: id.to_owned(),
-            at_ms: record.at_ms,
+            updated_at_ms: record.at_ms,
             state: record.state,
-            worker: holder.map(|holder| String::from_utf8_lossy(&holder.value).into_owned()),
+            current_worker: holder.map(|holder| String::from_utf8_lossy(&holder.value).into_owned()),
             last_worker: record.worker,
-            is_cancelled: cancelled.contains(&CANCELLATION.subkey(job, id)),
+            is_cancelled: cancelled.contains(&CANCELLATION.key_with_suffix(job, id)),
             revision: item.modified,
         });
     }
@@ -123,23 +127,23 @@ pub async fn runs(client: &Client, job: Option<&str>) -> Result<Vec<JobRunSummar
 /// Returns a [`KvError`] if a request is rejected or times out, or if the client is closed. Some runs may have been
 /// purged; it is safe to retry.
 pub async fn purge_runs(client: &Client, job: &str, kept: usize) -> Result<u64, KvError> {
-    let mut complete = runs(client, Some(job)).await?;
+    let mut complete = list_runs(client, Some(job)).await?;
     complete.retain(|run| matches!(run.state, JobRunState::Complete { is_purged: false, .. }));
 
     let kv = client.kv();
     let mut purged = 0;
     // A worker that has restarted a run may need its results.
-    for mut run in complete.into_iter().rev().skip(kept).filter(|run| run.worker.is_none()) {
+    for mut run in complete.into_iter().rev().skip(kept).filter(|run| run.current_worker.is_none()) {
         if let JobRunState::Complete { is_purged, .. } = &mut run.state {
             *is_purged = true;
         }
-        let record = JobRunRecord { at_ms: run.at_ms, state: run.state, worker: run.last_worker };
-        let key = RUN.subkey(job, &run.id);
+        let record = JobRunRecord { at_ms: run.updated_at_ms, state: run.state, worker: run.last_worker };
+        let key = RUN.key_with_suffix(job, &run.id);
         let txn = Transaction::new()
             .when(Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, run.revision))
-            .when(Compare::Version(LOCK_ENTRY.range(&lock_name(job, &run.id)), CompareOp::Equal, 0))
+            .when(Compare::Version(LOCK_ENTRY.range_for_name(&lock_name(job, &run.id)), CompareOp::Equal, 0))
             .then(Op::delete(step_keys(HISTORY, job, &run.id)))
-            .then(Op::delete(step_keys(TASKS.result, job, &run.id)))
+            .then(Op::delete(step_keys(TASKS.result_kind, job, &run.id)))
             .then(Op::put(key, record.encode()));
         purged += u64::from(kv.transact(txn).await?.failed_compare.is_none());
     }

@@ -10,7 +10,7 @@ use super::{JobRunRecord, JobRunState};
 use crate::task::{StoredState, TaskKinds, TaskRecord, TaskStore};
 
 pub(super) const NAMESPACE: Namespace = Namespace::new("job");
-pub(crate) const TASKS: TaskKinds = TaskKinds::new(NAMESPACE, index_ops);
+pub(crate) const TASKS: TaskKinds = TaskKinds::new(NAMESPACE, index_update_ops);
 /// The summary of a run, so that a listing of runs reads no steps.
 pub(crate) const RUN: KeyKind = NAMESPACE.kind("run");
 /// A copy of each record of a step. No decision depends on these copies.
@@ -24,7 +24,7 @@ pub(super) fn task_store(kv: Kv, job: &str, run: &str, step: &str) -> TaskStore 
 
 /// Returns the keys of one kind of all steps of a run.
 pub(super) fn step_keys(kind: KeyKind, job: &str, run: &str) -> KeyRange {
-    KeyRange::prefix(kind.subkey(job, format!("{run}\0")))
+    KeyRange::prefix(kind.key_with_suffix(job, format!("{run}\0")))
 }
 
 /// Returns the name of a run's lock. The run id is percent-encoded, because a job name can also contain slashes.
@@ -33,9 +33,10 @@ pub(super) fn lock_name(job: &str, run: &str) -> String {
     NAMESPACE.lock_name(&format!("{job}/{run}"))
 }
 
-fn index_ops(store: &TaskStore, replaced: Revision, record: Option<&TaskRecord>) -> Vec<Op> {
+fn index_update_ops(store: &TaskStore, replaced: Revision, record: Option<&TaskRecord>) -> Vec<Op> {
     let Some(record) = record else { return Vec::new() };
-    let (run, step) = store.suffix.split_once('\0').expect("`task_store` has joined the run and the step");
+    let (run, step) =
+        store.key_suffix.split_once('\0').expect("`task_store` has joined the run and the step");
     let step = step.to_owned();
     let state = match &record.state {
         StoredState::Failed(reason) => JobRunState::Failed { step, reason: reason.clone() },
@@ -48,6 +49,10 @@ fn index_ops(store: &TaskStore, replaced: Revision, record: Option<&TaskRecord>)
     };
 
     let summary = JobRunRecord { at_ms: record.at_ms, state, worker: record.worker.clone() };
-    let history_key = HISTORY.subkey(&store.name, format!("{}\0{:016x}", store.suffix, replaced.0));
-    vec![Op::put(RUN.subkey(&store.name, run), summary.encode()), Op::put(history_key, record.encode())]
+    let history_key =
+        HISTORY.key_with_suffix(&store.key_name, format!("{}\0{:016x}", store.key_suffix, replaced.0));
+    vec![
+        Op::put(RUN.key_with_suffix(&store.key_name, run), summary.encode()),
+        Op::put(history_key, record.encode()),
+    ]
 }

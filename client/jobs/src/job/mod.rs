@@ -13,7 +13,7 @@ use bytes::Bytes;
 use sequor_client::{
     CasResult, Client, KeyRange, KeyValue, KvError, LockBuilder, RangeQuery,
     protocol::limits::NAME_BYTES_MAX,
-    stored::{KeyKind, StoredValue, is_valid_name},
+    stored::{KeyKind, StoredValue, is_valid_object_name},
 };
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
@@ -21,11 +21,11 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) use self::job_runs::JobRunRecord;
 use self::keys::{CANCELLATION, HISTORY, RUN, TASKS, lock_name, step_keys, task_store};
 pub use self::{
-    job_runs::{JobRunState, JobRunSummary, purge_runs, runs},
+    job_runs::{JobRunState, JobRunSummary, list_runs, purge_runs},
     step_runner::JobStepRunner,
 };
 use crate::{
-    stored_types::parse_key,
+    stored_types::parse_name_and_suffix,
     task::{RetainedResult, TaskError, TaskRecord, TaskSummary},
 };
 
@@ -58,21 +58,21 @@ pub struct JobRunHandle {
     client: Client,
     job: String,
     run: String,
-    wait: Option<Duration>,
+    wait_timeout: Option<Duration>,
 }
 
 impl JobRunHandle {
     /// Creates a handle to a run of a job.
     #[must_use]
     pub fn new(client: &Client, job: impl Into<String>, run: impl Into<String>) -> Self {
-        Self { client: client.clone(), job: job.into(), run: run.into(), wait: None }
+        Self { client: client.clone(), job: job.into(), run: run.into(), wait_timeout: None }
     }
 
     /// Sets how long [`JobRunHandle::run`] and its runner wait in total, for another worker and for the end of grace
     /// periods. With `None`, the default, there is no limit.
     #[must_use]
-    pub fn wait(self, wait: Option<Duration>) -> Self {
-        Self { wait, ..self }
+    pub fn wait_timeout(self, wait_timeout: Option<Duration>) -> Self {
+        Self { wait_timeout, ..self }
     }
 
     /// Returns the steps that have started, in the order of their first start.
@@ -81,10 +81,10 @@ impl JobRunHandle {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
     /// [`KvError::Decode`] if a stored value cannot be decoded.
-    pub async fn steps(&self) -> Result<Vec<TaskSummary>, KvError> {
+    pub async fn started_steps(&self) -> Result<Vec<TaskSummary>, KvError> {
         // The lock is read twice, so that a worker that arrives or leaves during this call does not count as lost.
         let mut holders = self.client.locks().holders(&self.lock_name()).await?;
-        let mut items = self.read_step_keys(TASKS.record).await?;
+        let mut items = self.read_step_keys(TASKS.record_kind).await?;
         holders.extend(self.client.locks().holders(&self.lock_name()).await?);
 
         items.sort_unstable_by_key(|item| item.created);
@@ -100,7 +100,7 @@ impl JobRunHandle {
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
     /// [`KvError::Decode`] if a stored value cannot be decoded.
     pub async fn history(&self) -> Result<Vec<TaskSummary>, KvError> {
-        let mut items = self.read_step_keys(TASKS.record).await?;
+        let mut items = self.read_step_keys(TASKS.record_kind).await?;
         items.extend(self.read_step_keys(HISTORY).await?);
         items.sort_unstable_by_key(|item| item.modified);
         items.dedup_by_key(|item| item.modified);
@@ -113,20 +113,21 @@ impl JobRunHandle {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
     /// [`KvError::Decode`] if a stored value cannot be decoded.
-    pub async fn result(&self, step: &str) -> Result<Option<RetainedResult>, KvError> {
+    pub async fn step_result(&self, step: &str) -> Result<Option<RetainedResult>, KvError> {
         let store = task_store(self.client.kv(), &self.job, &self.run, step);
         store.read_result(&store.read().await?).await
     }
 
-    /// Returns `false` if the run was completed with a different `content` ([`JobStepRunner::complete`]), which means
-    /// that a different job definition used the same name. Returns `true` otherwise, including for an incomplete run.
+    /// Returns `false` if the run was completed with a different `content` ([`JobStepRunner::mark_run_complete`]),
+    /// which means that a different job definition used the same name. Returns `true` otherwise, including for an
+    /// incomplete run.
     ///
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
     /// [`KvError::Decode`] if a stored value cannot be decoded.
-    pub async fn matches_content(&self, content: &[u8]) -> Result<bool, KvError> {
-        Ok(self.completed_content().await?.is_none_or(|digest| digest == xxh3_64(content)))
+    pub async fn matches_definition(&self, content: &[u8]) -> Result<bool, KvError> {
+        Ok(self.completed_definition_digest().await?.is_none_or(|digest| digest == xxh3_64(content)))
     }
 
     /// Returns the worker that currently holds the run's lock, if any.
@@ -134,7 +135,7 @@ impl JobRunHandle {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
-    pub async fn worker(&self) -> Result<Option<String>, KvError> {
+    pub async fn current_worker(&self) -> Result<Option<String>, KvError> {
         let holders = self.client.locks().holders(&self.lock_name()).await?;
         Ok(holders.first().map(|holder| String::from_utf8_lossy(&holder.value).into_owned()))
     }
@@ -145,18 +146,18 @@ impl JobRunHandle {
     /// # Errors
     ///
     /// - [`TaskError::InvalidJobRun`] if the job name or the run ID is empty, too long or has a control character.
-    /// - [`TaskError::Lock`] if the wait exceeds [`JobRunHandle::wait`], a request fails (for example, because `ttl` is
-    ///   out of range), or the client is closed.
+    /// - [`TaskError::Lock`] if the wait exceeds [`JobRunHandle::wait_timeout`], a request fails (for example, because
+    ///   `ttl` is out of range), or the client is closed.
     pub async fn run(&self, worker: impl Into<String>, ttl: Duration) -> Result<JobStepRunner, TaskError> {
         // Runs with an accidentally empty id would skip each other's steps.
-        if self.job.is_empty() || self.run.is_empty() || !is_valid_name(&self.lock_name()) {
+        if self.job.is_empty() || self.run.is_empty() || !is_valid_object_name(&self.lock_name()) {
             return Err(TaskError::InvalidJobRun);
         }
 
         let worker = worker.into();
-        let wait_deadline = self.wait.and_then(|wait| Instant::now().checked_add(wait));
+        let wait_deadline = self.wait_timeout.and_then(|wait| Instant::now().checked_add(wait));
         let lock = self.client.lock(self.lock_name()).allow_reserved_name().ttl(ttl).value(worker.clone());
-        let lock = self.wait.into_iter().fold(lock, LockBuilder::wait).acquire().await?;
+        let lock = self.wait_timeout.into_iter().fold(lock, LockBuilder::wait).acquire().await?;
         Ok(JobStepRunner { handle: self.clone(), lock, worker, wait_deadline })
     }
 
@@ -191,7 +192,7 @@ impl JobRunHandle {
     }
 
     /// Returns the digest of the job definition if the run is complete.
-    async fn completed_content(&self) -> Result<Option<u64>, KvError> {
+    async fn completed_definition_digest(&self) -> Result<Option<u64>, KvError> {
         let Some(item) = self.client.kv().get(self.key(RUN)).await? else { return Ok(None) };
         let JobRunState::Complete { content, .. } = JobRunRecord::decode(&item)?.state else {
             return Ok(None);
@@ -208,14 +209,14 @@ impl JobRunHandle {
     }
 
     fn key(&self, kind: KeyKind) -> Bytes {
-        kind.subkey(&self.job, &self.run)
+        kind.key_with_suffix(&self.job, &self.run)
     }
 }
 
 /// Decodes the record of a step. `has_worker` says whether the holder of a fencing token still has the lock.
 fn step_summary(item: &KeyValue, has_worker: impl Fn(u64) -> bool) -> Result<TaskSummary, KvError> {
-    let step = parse_key(item)?.1.split('\0').nth(1).unwrap_or_default();
+    let step = parse_name_and_suffix(item)?.1.split('\0').nth(1).unwrap_or_default();
     let record = TaskRecord::from_item(item)?;
     let has_worker = has_worker(record.token);
-    Ok(record.summary(step, item.modified, has_worker))
+    Ok(record.into_summary(step, item.modified, has_worker))
 }

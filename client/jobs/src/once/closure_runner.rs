@@ -23,13 +23,13 @@ type ErrorFilter = Arc<dyn Fn(&WorkError) -> bool + Send + Sync>;
 /// The closures that configure [`RunOnceBuilder::run`].
 #[derive(Clone, Default)]
 pub(super) struct Callbacks {
-    check: Option<Check>,
-    safe_errors: Vec<ErrorFilter>,
+    effect_check: Option<Check>,
+    retryable_error_filters: Vec<ErrorFilter>,
 }
 
 impl fmt::Debug for Callbacks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Callbacks").field("has_check", &self.check.is_some()).finish_non_exhaustive()
+        f.debug_struct("Callbacks").field("has_check", &self.effect_check.is_some()).finish_non_exhaustive()
     }
 }
 
@@ -45,7 +45,7 @@ impl RunOnceBuilder {
         T: Into<Bytes>,
         E: fmt::Display,
     {
-        self.callbacks.check = Some(Arc::new(move || {
+        self.callbacks.effect_check = Some(Arc::new(move || {
             let answer = check();
             Box::pin(async move {
                 match answer.await {
@@ -64,7 +64,9 @@ impl RunOnceBuilder {
         mut self,
         is_safe: impl Fn(&E) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.callbacks.safe_errors.push(Arc::new(move |error| error.downcast_ref().is_some_and(&is_safe)));
+        self.callbacks
+            .retryable_error_filters
+            .push(Arc::new(move |error| error.downcast_ref().is_some_and(&is_safe)));
         self
     }
 
@@ -98,7 +100,7 @@ impl RunOnceBuilder {
         T: Into<Bytes>,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
-        let mut attempt = match Box::pin(self.claim(self.callbacks.check.is_some())).await? {
+        let mut attempt = match Box::pin(self.claim(self.callbacks.effect_check.is_some())).await? {
             RunOnceClaimResult::Done(done) => return Ok(done),
             RunOnceClaimResult::Acquired(attempt) => attempt,
         };
@@ -108,12 +110,12 @@ impl RunOnceBuilder {
             Box::pin(async move { working.await.map(Into::into).map_err(Into::into) })
         });
         let mut enclosing = ENCLOSING_TASKS.try_with(Vec::clone).unwrap_or_default();
-        enclosing.push(self.identity());
+        enclosing.push(self.cluster_and_task_name());
 
         let (caller, _caller_is_waiting) = oneshot::channel();
         let task = self.client.spawn(|_| {
             ENCLOSING_TASKS.scope(enclosing, async move {
-                let done = Box::pin(follow_actions(&mut attempt, &self.callbacks, work, caller)).await;
+                let done = Box::pin(drive_attempt(&mut attempt, &self.callbacks, work, caller)).await;
                 // If the release fails, the next caller waits for the lease to expire.
                 let _best_effort = Box::pin(attempt.release()).await;
                 done
@@ -123,17 +125,17 @@ impl RunOnceBuilder {
         match task.await {
             Ok(done) => done,
             Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-            Err(_runtime_stopped) => Err(closed()),
+            Err(_runtime_stopped) => Err(client_closed_error()),
         }
     }
 }
 
-fn closed() -> TaskError {
+fn client_closed_error() -> TaskError {
     LockError::Call(CallError::Closed).into()
 }
 
 /// Follows the attempt's actions. The channel `caller` closes when the caller is cancelled.
-async fn follow_actions(
+async fn drive_attempt(
     attempt: &mut TaskAttempt,
     callbacks: &Callbacks,
     work: Work,
@@ -146,11 +148,12 @@ async fn follow_actions(
         let lost = attempt.validity().lost_within(Duration::ZERO);
         action = match action {
             Ok(TaskAction::Check) => {
-                let check = callbacks.check.as_ref().expect("only a call with a check is told to run it");
+                let check =
+                    callbacks.effect_check.as_ref().expect("only a call with a check is told to run it");
                 let outcome = tokio::select! {
                     biased;
                     () = lost => CheckOutcome::Failed(LockError::Lost.to_string()),
-                    () = caller.closed(), if work.is_some() => return Err(closed()),
+                    () = caller.closed(), if work.is_some() => return Err(client_closed_error()),
                     outcome = check() => outcome,
                 };
                 attempt.report_check(outcome).await
@@ -158,7 +161,7 @@ async fn follow_actions(
             Ok(TaskAction::Wait(rest)) => tokio::select! {
                 biased;
                 () = lost => return Err(LockError::Lost.into()),
-                () = caller.closed() => return Err(closed()),
+                () = caller.closed() => return Err(client_closed_error()),
                 () = sleep(rest) => attempt.next_action().await,
             },
             Ok(TaskAction::Work) if caller.is_closed() || attempt.validity().remaining().is_zero() => {
@@ -173,7 +176,8 @@ async fn follow_actions(
                         Ok(result) => WorkOutcome::Done(TaskResult::Value(result)),
                         Err(error) => {
                             let error = &*work_error.insert(WorkError::from(error));
-                            let is_declared_safe = callbacks.safe_errors.iter().any(|is_safe| is_safe(error));
+                            let is_declared_safe =
+                                callbacks.retryable_error_filters.iter().any(|is_safe| is_safe(error));
                             WorkOutcome::Failed { reason: error.to_string(), is_declared_safe }
                         }
                     },

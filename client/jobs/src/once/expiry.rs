@@ -10,7 +10,7 @@ use sequor_client::{
 };
 
 use super::keys::{EXPIRY, task_store};
-use crate::stored_types::{Timestamp, parse_key, set_or_delete};
+use crate::stored_types::{Timestamp, parse_name_and_suffix, put_or_delete_op};
 
 /// Number of tasks that one sweep checks for expiry in each of its two key ranges.
 const TASKS_PER_SWEEP_MAX: u32 = 4;
@@ -24,16 +24,16 @@ const PAUSED_PREFIXES_MAX: usize = 64;
 struct SweepSchedule(Mutex<Vec<(String, i64)>>);
 
 impl SweepSchedule {
-    fn paused(&self) -> MutexGuard<'_, Vec<(String, i64)>> {
+    fn lock_paused_prefixes(&self) -> MutexGuard<'_, Vec<(String, i64)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_due(&self, prefix: &str, now_ms: i64) -> bool {
-        !self.paused().iter().any(|(paused, until_ms)| paused == prefix && now_ms < *until_ms)
+        !self.lock_paused_prefixes().iter().any(|(paused, until_ms)| paused == prefix && now_ms < *until_ms)
     }
 
-    fn finish(&self, prefix: &str, now_ms: i64, next_expiry_ms: i64) {
-        let mut paused = self.paused();
+    fn schedule_next_sweep(&self, prefix: &str, now_ms: i64, next_expiry_ms: i64) {
+        let mut paused = self.lock_paused_prefixes();
         paused.retain(|(other, until_ms)| other != prefix && now_ms < *until_ms);
         if paused.len() < PAUSED_PREFIXES_MAX {
             paused.push((prefix.to_owned(), next_expiry_ms.min(now_ms + SWEEP_PAUSE_MS)));
@@ -43,7 +43,7 @@ impl SweepSchedule {
 
 /// Deletes a few expired results and tasks with the same name prefix as the task `name`. It looks at the first names in
 /// sort order, which are the oldest if names increase over time, and at the names from `name` on.
-pub(super) async fn sweep(kv: &Kv, name: &str, now_ms: i64) -> Result<(), KvError> {
+pub(super) async fn sweep_expired_tasks(kv: &Kv, name: &str, now_ms: i64) -> Result<(), KvError> {
     let prefix_until = |slash: Option<usize>| &name[..slash.map_or(0, |at| at + 1)];
     let top_level = prefix_until(name.find('/'));
     let schedule = kv.client().extension_state::<SweepSchedule>();
@@ -58,13 +58,13 @@ pub(super) async fn sweep(kv: &Kv, name: &str, now_ms: i64) -> Result<(), KvErro
         }
         swept => swept,
     }?;
-    schedule.finish(top_level, now_ms, next_expiry_ms);
+    schedule.schedule_next_sweep(top_level, now_ms, next_expiry_ms);
     Ok(())
 }
 
 /// Returns the earliest expiry that it has seen, including those that have passed.
 async fn sweep_prefix(kv: &Kv, prefix: &str, name: &str, now_ms: i64) -> Result<i64, KvError> {
-    let keys = EXPIRY.names_with_prefix(prefix);
+    let keys = EXPIRY.range_for_name_prefix(prefix);
     let read = |keys| kv.range(RangeQuery::new(keys).limit(TASKS_PER_SWEEP_MAX));
     let (behind, first) =
         tokio::try_join!(read(keys.remaining_from(&EXPIRY.key(name), false)), read(keys.clone()))?;
@@ -86,12 +86,14 @@ async fn sweep_prefix(kv: &Kv, prefix: &str, name: &str, now_ms: i64) -> Result<
 
 /// Deletes the task of an expiry key if it has expired, and otherwise its result.
 async fn delete_expired(kv: &Kv, expiry: &KeyValue) -> Result<(), KvError> {
-    let store = task_store(kv.clone(), parse_key(expiry)?.0);
+    let store = task_store(kv.clone(), parse_name_and_suffix(expiry)?.0);
     let task = store.read().await?;
     let is_due = Compare::Modified(KeyRange::One(expiry.key.clone()), CompareOp::Equal, expiry.modified);
     let ops = match task.record {
-        Some(record) => vec![set_or_delete(expiry.key.clone(), record.expires_ms().map(Timestamp).as_ref())],
-        None => store.record_ops(task.revision, None),
+        Some(record) => {
+            vec![put_or_delete_op(expiry.key.clone(), record.expires_at_ms().map(Timestamp).as_ref())]
+        }
+        None => store.record_update_ops(task.revision, None),
     };
     let txn = Transaction::new().when(is_due).then(store.delete_result_op());
     kv.transact(ops.into_iter().fold(txn, Transaction::then)).await.map(drop)

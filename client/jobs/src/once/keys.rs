@@ -7,12 +7,12 @@ use sequor_client::{
 };
 
 use crate::{
-    stored_types::{Timestamp, set_or_delete},
+    stored_types::{Timestamp, put_or_delete_op},
     task::{TaskKinds, TaskRecord, TaskStore},
 };
 
 pub(super) const NAMESPACE: Namespace = Namespace::new("once");
-pub(crate) const TASKS: TaskKinds = TaskKinds::new(NAMESPACE, index_ops);
+pub(crate) const TASKS: TaskKinds = TaskKinds::new(NAMESPACE, index_update_ops);
 /// A copy of a task's record while the task is running or unknown, so that a health check scans no finished tasks.
 pub(crate) const OPEN_TASK: KeyKind = NAMESPACE.kind("open-task");
 /// When the result or the task can be deleted.
@@ -22,11 +22,11 @@ pub(super) fn task_store(kv: Kv, name: &str) -> TaskStore {
     TaskStore::new(kv, TASKS, name, String::new())
 }
 
-fn index_ops(store: &TaskStore, _replaced: Revision, record: Option<&TaskRecord>) -> Vec<Op> {
-    let expiry_ms =
-        record.and_then(|record| record.result_expires_ms().into_iter().chain(record.expires_ms()).min());
+fn index_update_ops(store: &TaskStore, _replaced: Revision, record: Option<&TaskRecord>) -> Vec<Op> {
+    let expiry_ms = record
+        .and_then(|record| record.result_expires_at_ms().into_iter().chain(record.expires_at_ms()).min());
     vec![
-        set_or_delete(store.key(OPEN_TASK), record.filter(|record| record.is_open())),
-        set_or_delete(store.key(EXPIRY), expiry_ms.map(Timestamp).as_ref()),
+        put_or_delete_op(store.key(OPEN_TASK), record.filter(|record| record.is_running_or_unknown())),
+        put_or_delete_op(store.key(EXPIRY), expiry_ms.map(Timestamp).as_ref()),
     ]
 }

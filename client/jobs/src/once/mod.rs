@@ -19,7 +19,7 @@ use std::time::Duration;
 use sequor_client::{
     Client, KvError, LockBuilder, LockError,
     protocol::{ClusterId, Revision, limits::NAME_BYTES_MAX},
-    stored::is_valid_name,
+    stored::is_valid_object_name,
 };
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
@@ -66,15 +66,17 @@ pub enum RunOnceClaimResult {
 }
 
 impl RunOnceBuilder {
-    pub(crate) fn new(client: &Client, name: String) -> Self {
+    pub(crate) fn new(client: &Client, display_name: String) -> Self {
         let options = TaskOptions {
-            resolve_arguments: format!("once {} --resolve ", quote_for_shell(&name)),
-            name,
+            resolve_cli_args: format!("once {} --resolve ", quote_for_shell(&display_name)),
+            display_name,
             worker: format!("process {}", std::process::id()),
-            reads_result: true,
-            work: "work".to_owned(),
-            retention: Some(Duration::from_secs(30 * 24 * 3600)),
-            sweep: Some(|store, now_ms| Box::pin(expiry::sweep(&store.kv, &store.name, now_ms))),
+            returns_stored_result: true,
+            work_name: "work".to_owned(),
+            result_retention: Some(Duration::from_secs(30 * 24 * 3600)),
+            expiry_sweep: Some(|store, now_ms| {
+                Box::pin(expiry::sweep_expired_tasks(&store.kv, &store.key_name, now_ms))
+            }),
             ..TaskOptions::default()
         };
         Self {
@@ -90,7 +92,7 @@ impl RunOnceBuilder {
     /// Sets the name of the function or program, which other clients can read. A call with the same task name and
     /// different work fails with [`TaskError::Conflict`]. Default: `work`.
     pub fn work(mut self, work: impl Into<String>) -> Self {
-        self.options.work = work.into();
+        self.options.work_name = work.into();
         self
     }
 
@@ -125,14 +127,14 @@ impl RunOnceBuilder {
     /// another attempt only after this time. After a crash, the time counts from when a caller first notices the crash.
     /// Default: 30 s.
     pub fn grace(mut self, grace: Duration) -> Self {
-        self.options.policy.grace = grace;
+        self.options.policy.grace_period = grace;
         self
     }
 
     /// Sets how long the task's result is kept. Afterwards the task stays done, and a call fails
     /// with [`TaskError::ResultUnavailable`]. Default: 30 days.
     pub fn retention(mut self, keep: Duration) -> Self {
-        self.options.retention = Some(keep);
+        self.options.result_retention = Some(keep);
         self
     }
 
@@ -146,14 +148,14 @@ impl RunOnceBuilder {
     /// Declares that the work is safe to repeat after any failure, including a crash. Use this only for idempotent
     /// work. If the call also has a check, the check decides.
     pub fn retry_on_any(mut self) -> Self {
-        self.options.policy.retries_any = true;
+        self.options.policy.retries_any_failure = true;
         self
     }
 
     /// Declares that the caller does not need the result of an earlier call. The call then does not read it, and never
     /// fails with [`TaskError::ResultUnavailable`].
     pub fn ignore_result(mut self) -> Self {
-        self.options.reads_result = false;
+        self.options.returns_stored_result = false;
         self
     }
 
@@ -183,22 +185,24 @@ impl RunOnceBuilder {
     ///
     /// Fails under the same conditions as [`RunOnceBuilder::claim`].
     pub async fn claim_with_policy(&self, policy: RetryPolicy) -> Result<RunOnceClaimResult, TaskError> {
-        if !is_valid_name(&self.options.name) || self.options.name.len() > TASK_NAME_BYTES_MAX {
+        if !is_valid_object_name(&self.options.display_name)
+            || self.options.display_name.len() > TASK_NAME_BYTES_MAX
+        {
             return Err(TaskError::InvalidName);
         }
-        if ENCLOSING_TASKS.try_with(|tasks| tasks.contains(&self.identity())).unwrap_or(false) {
-            return Err(TaskError::Nested(self.options.name.clone()));
+        if ENCLOSING_TASKS.try_with(|tasks| tasks.contains(&self.cluster_and_task_name())).unwrap_or(false) {
+            return Err(TaskError::Nested(self.options.display_name.clone()));
         }
 
         let options = TaskOptions {
             policy,
             wait_deadline: self.wait.and_then(|wait| Instant::now().checked_add(wait)),
-            fingerprint: self.fingerprint(),
+            work_fingerprint: self.work_fingerprint(),
             ..self.options.clone()
         };
-        let store = self.store();
+        let store = self.task_store();
         let task = store.read().await?;
-        if let Some(done) = options.stored_output(&store, &task).await? {
+        if let Some(done) = options.read_stored_output(&store, &task).await? {
             return Ok(RunOnceClaimResult::Done(done));
         }
         if task.revision == Revision(0)
@@ -217,14 +221,14 @@ impl RunOnceBuilder {
         let lock = match acquired {
             Err(LockError::Held { .. } | LockError::TimedOut) => {
                 // The holder may be a caller that only reads the result.
-                let done = options.stored_output(&store, &store.read().await?).await?;
+                let done = options.read_stored_output(&store, &store.read().await?).await?;
                 return done
                     .map(RunOnceClaimResult::Done)
-                    .ok_or_else(|| TaskError::Busy(self.options.name.clone()));
+                    .ok_or_else(|| TaskError::Busy(self.options.display_name.clone()));
             }
             lock => lock?,
         };
-        let store = task_store(lock.kv().clone(), &self.options.name);
+        let store = task_store(lock.kv().clone(), &self.options.display_name);
         Ok(RunOnceClaimResult::Acquired(Box::new(TaskAttempt::new(options, store, TaskLock::Queued(lock)))))
     }
 
@@ -245,7 +249,7 @@ impl RunOnceBuilder {
         loop {
             sleep(interval).await;
             if let Ok(task) = store.read().await
-                && let Ok(Some(done)) = options.stored_output(store, &task).await
+                && let Ok(Some(done)) = options.read_stored_output(store, &task).await
             {
                 return done;
             }
@@ -253,20 +257,20 @@ impl RunOnceBuilder {
         }
     }
 
-    fn identity(&self) -> (ClusterId, String) {
-        (self.client.config().cluster, self.options.name.clone())
+    fn cluster_and_task_name(&self) -> (ClusterId, String) {
+        (self.client.config().cluster, self.options.display_name.clone())
     }
 
-    fn store(&self) -> TaskStore {
-        task_store(self.client.kv(), &self.options.name)
+    fn task_store(&self) -> TaskStore {
+        task_store(self.client.kv(), &self.options.display_name)
     }
 
     fn lock_name(&self) -> String {
-        NAMESPACE.lock_name(&self.options.name)
+        NAMESPACE.lock_name(&self.options.display_name)
     }
 
     /// Returns the digest that identifies the work and its arguments.
-    fn fingerprint(&self) -> u128 {
-        xxh3_128(&[&self.arguments_digest.to_le_bytes(), self.options.work.as_bytes()].concat())
+    fn work_fingerprint(&self) -> u128 {
+        xxh3_128(&[&self.arguments_digest.to_le_bytes(), self.options.work_name.as_bytes()].concat())
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures_util::future::try_join_all;
 use sequor_client::{
     Client, KeyValue, Kv, KvError, RangeQuery, Transaction,
-    stored::{KeyKind, is_valid_name},
+    stored::{KeyKind, is_valid_object_name},
 };
 
 use super::{
@@ -13,7 +13,7 @@ use super::{
     keys::{NAMESPACE, OPEN_TASK, TASKS, task_store},
 };
 use crate::{
-    stored_types::parse_key,
+    stored_types::parse_name_and_suffix,
     task::{StoredState, StoredTask, TaskRecord, TaskResolution, TaskState, TaskSummary, TaskUpdateError},
 };
 
@@ -26,7 +26,7 @@ pub struct DeletedTasks {
     /// Number of tasks that were deleted.
     pub deleted: u64,
     /// Number of tasks that were kept, because they are running or their outcome is unknown.
-    pub kept: u64,
+    pub kept_count: u64,
 }
 
 impl RunOnceBuilder {
@@ -41,9 +41,16 @@ impl RunOnceBuilder {
     /// - [`TaskUpdateError::ResultTooLarge`] if the result exceeds 16 MiB.
     /// - [`TaskUpdateError::Kv`] if a request fails.
     pub async fn resolve(&self, resolution: TaskResolution) -> Result<(), TaskUpdateError> {
-        let task = self.read_idle().await?;
-        self.store()
-            .resolve(&self.options.name, &task, resolution, "an operator", Transaction::new(), Vec::new())
+        let task = self.read_idle_task().await?;
+        self.task_store()
+            .resolve(
+                &self.options.display_name,
+                &task,
+                resolution,
+                "an operator",
+                Transaction::new(),
+                Vec::new(),
+            )
             .await
     }
 
@@ -57,28 +64,28 @@ impl RunOnceBuilder {
     /// - [`TaskUpdateError::Unknown`] if the task's outcome is unknown. Resolve it first.
     /// - [`TaskUpdateError::Kv`] if a request fails.
     pub async fn delete(&self) -> Result<(), TaskUpdateError> {
-        let task = self.read_idle().await?;
-        if let Some(record) = task.record.filter(TaskRecord::is_open) {
+        let task = self.read_idle_task().await?;
+        if let Some(record) = task.record.filter(TaskRecord::is_running_or_unknown) {
             return Err(TaskUpdateError::Unknown(Box::new(self.options.unknown_outcome(&record))));
         }
 
-        let is_deleted = self.store().replace(task.revision, None).await?;
-        if is_deleted { Ok(()) } else { Err(TaskUpdateError::Running(self.options.name.clone())) }
+        let is_deleted = self.task_store().replace_if_unchanged(task.revision, None).await?;
+        if is_deleted { Ok(()) } else { Err(TaskUpdateError::Running(self.options.display_name.clone())) }
     }
 
     /// Reads a task that exists, and whose work is not running.
-    async fn read_idle(&self) -> Result<StoredTask, TaskUpdateError> {
-        let not_found = || TaskUpdateError::NotFound(self.options.name.clone());
-        if !is_valid_name(&self.options.name) {
+    async fn read_idle_task(&self) -> Result<StoredTask, TaskUpdateError> {
+        let not_found = || TaskUpdateError::NotFound(self.options.display_name.clone());
+        if !is_valid_object_name(&self.options.display_name) {
             return Err(not_found());
         }
 
-        let task = self.store().read().await?;
+        let task = self.task_store().read().await?;
         let record = task.record.as_ref().ok_or_else(not_found)?;
         let holders = self.client.locks().holders(&self.lock_name()).await?;
         let has_worker = holders.iter().any(|holder| holder.token.is_some_and(|it| it.0 == record.token));
         if record.state == StoredState::Running && has_worker {
-            return Err(TaskUpdateError::Running(self.options.name.clone()));
+            return Err(TaskUpdateError::Running(self.options.display_name.clone()));
         }
         Ok(task)
     }
@@ -91,7 +98,7 @@ impl RunOnceBuilder {
 /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
 /// [`KvError::Decode`] if a task cannot be decoded.
 pub async fn list_tasks(client: &Client, prefix: &str) -> Result<Vec<TaskSummary>, KvError> {
-    let mut tasks = summaries(client, TASKS.record, prefix).await?;
+    let mut tasks = read_task_summaries(client, TASKS.record_kind, prefix).await?;
     let now_ms = client.time_ms().await?;
     tasks.retain(|task| task.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms));
     Ok(tasks)
@@ -104,27 +111,31 @@ pub async fn list_tasks(client: &Client, prefix: &str) -> Result<Vec<TaskSummary
 ///
 /// Fails under the same conditions as [`list_tasks`].
 pub async fn unknown_tasks(client: &Client, prefix: &str) -> Result<Vec<TaskSummary>, KvError> {
-    let mut tasks = summaries(client, OPEN_TASK, prefix).await?;
+    let mut tasks = read_task_summaries(client, OPEN_TASK, prefix).await?;
     tasks.retain(|task| matches!(task.state, TaskState::Unknown(_)));
     Ok(tasks)
 }
 
-async fn summaries(client: &Client, kind: KeyKind, prefix: &str) -> Result<Vec<TaskSummary>, KvError> {
+async fn read_task_summaries(
+    client: &Client,
+    kind: KeyKind,
+    prefix: &str,
+) -> Result<Vec<TaskSummary>, KvError> {
     let kv = client.kv();
-    let items = kv.all(RangeQuery::new(kind.names_with_prefix(prefix))).await?.page.items;
+    let items = kv.all(RangeQuery::new(kind.range_for_name_prefix(prefix))).await?.page.items;
     if items.is_empty() {
         return Ok(Vec::new());
     }
 
-    let holders = client.locks().held(&NAMESPACE.lock_name(prefix)).await?;
+    let holders = client.locks().holders_with_prefix(&NAMESPACE.lock_name(prefix)).await?;
     let tokens: BTreeSet<_> = holders.iter().filter_map(|(_, holder)| Some(holder.token?.0)).collect();
     // A task that has ended between the two reads has no lock either, but its worker is not lost.
-    let open = kv.all(RangeQuery::new(OPEN_TASK.names_with_prefix(prefix)).keys_only()).await?.page.items;
+    let open = kv.all(RangeQuery::new(OPEN_TASK.range_for_name_prefix(prefix)).keys_only()).await?.page.items;
     let still_open: BTreeSet<_> = open.iter().map(|item| item.modified).collect();
     let summary = |item: &KeyValue| {
         let record = TaskRecord::from_item(item)?;
         let has_worker = tokens.contains(&record.token) || !still_open.contains(&item.modified);
-        Ok(record.summary(parse_key(item)?.0, item.modified, has_worker))
+        Ok(record.into_summary(parse_name_and_suffix(item)?.0, item.modified, has_worker))
     };
     items.iter().map(summary).collect()
 }
@@ -143,23 +154,25 @@ pub async fn delete_tasks(client: &Client, prefix: &str) -> Result<DeletedTasks,
 
     let kv = client.kv();
     let mut counts = DeletedTasks::default();
-    let mut keys = TASKS.record.names_with_prefix(prefix);
+    let mut keys = TASKS.record_kind.range_for_name_prefix(prefix);
     loop {
         let items = kv.range(RangeQuery::new(keys.clone()).limit(DELETES_IN_FLIGHT_MAX)).await?.page.items;
         let Some(last) = items.last() else { return Ok(counts) };
         keys = keys.remaining_from(&[&last.key[..], b"\0"].concat().into(), false);
-        let deletes: Vec<_> = items.into_iter().map(|item| delete_if_closed(kv.clone(), item)).collect();
+        let deletes: Vec<_> =
+            items.into_iter().map(|item| delete_if_outcome_known(kv.clone(), item)).collect();
         for is_deleted in try_join_all(deletes).await? {
             if is_deleted {
                 counts.deleted += 1;
             } else {
-                counts.kept += 1;
+                counts.kept_count += 1;
             }
         }
     }
 }
 
-async fn delete_if_closed(kv: Kv, item: KeyValue) -> Result<bool, KvError> {
-    let store = task_store(kv, parse_key(&item)?.0);
-    Ok(!TaskRecord::from_item(&item)?.is_open() && store.replace(item.modified, None).await?)
+async fn delete_if_outcome_known(kv: Kv, item: KeyValue) -> Result<bool, KvError> {
+    let store = task_store(kv, parse_name_and_suffix(&item)?.0);
+    Ok(!TaskRecord::from_item(&item)?.is_running_or_unknown()
+        && store.replace_if_unchanged(item.modified, None).await?)
 }

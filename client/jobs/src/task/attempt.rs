@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     CheckOutcome, StoredResult, StoredState, StoredTask, TaskAction, TaskError, TaskLock, TaskOptions,
     TaskOutput, TaskRecord, TaskResult, TaskStore, UnknownOutcome, WorkOutcome, retry_policy::RetryStep,
-    task_options::truncated, task_record::INTERRUPTED_REASON,
+    task_options::truncate_text, task_record::INTERRUPTED_REASON,
 };
 use crate::CHUNKED_VALUE_BYTES_MAX;
 
@@ -42,11 +42,11 @@ pub struct TaskAttempt {
     /// The task as this call last read or wrote it.
     task: StoredTask,
     /// The remaining steps for `task`. `None` if the task must be read again.
-    plan: Option<VecDeque<RetryStep>>,
+    remaining_retry_steps: Option<VecDeque<RetryStep>>,
     /// Set while this call's work runs: the record that its start replaced, if any, and when it started.
-    started: Option<(Option<TaskRecord>, Instant)>,
+    running_work: Option<(Option<TaskRecord>, Instant)>,
     /// When this call recorded an outcome, in cluster time.
-    ended_ms: Option<i64>,
+    ended_at_ms: Option<i64>,
 }
 
 impl TaskAttempt {
@@ -59,10 +59,11 @@ impl TaskAttempt {
         ttl: Duration,
     ) -> Option<Self> {
         let client = store.kv.client();
-        let record = options.running_record(None, Token(0), client.wall_clock_ms());
-        let start = Transaction::new().when(store.is_unchanged(Revision(0)));
-        let start = store.record_ops(Revision(0), Some(&record)).into_iter().fold(start, Transaction::then);
-        let undo = store.record_ops(Revision(0), None);
+        let record = options.new_running_record(None, Token(0), client.wall_clock_ms());
+        let start = Transaction::new().when(store.unchanged_compare(Revision(0)));
+        let start =
+            store.record_update_ops(Revision(0), Some(&record)).into_iter().fold(start, Transaction::then);
+        let undo = store.record_update_ops(Revision(0), None);
         let holder = options.worker.clone().into();
         let lock = SharedLeaseLock::try_acquire(client, lock_name, holder, ttl, start, undo).await?;
 
@@ -71,11 +72,19 @@ impl TaskAttempt {
         let mut store = store.clone();
         store.kv = lock.kv().clone();
         let attempt = Self::new(options.clone(), store, TaskLock::Shared(lock));
-        Some(Self { task, plan: Some([RetryStep::Run].into()), ..attempt })
+        Some(Self { task, remaining_retry_steps: Some([RetryStep::Run].into()), ..attempt })
     }
 
     pub(crate) fn new(options: TaskOptions, store: TaskStore, lock: TaskLock) -> Self {
-        Self { options, lock, store, task: StoredTask::default(), plan: None, started: None, ended_ms: None }
+        Self {
+            options,
+            lock,
+            store,
+            task: StoredTask::default(),
+            remaining_retry_steps: None,
+            running_work: None,
+            ended_at_ms: None,
+        }
     }
 
     /// Returns the fencing token, which is higher than that of every earlier holder of the lock.
@@ -100,24 +109,24 @@ impl TaskAttempt {
     /// - [`TaskError::Lock`] if a request fails or the lock is lost. Do not run the work.
     pub async fn next_action(&mut self) -> Result<TaskAction, TaskError> {
         loop {
-            let Some(plan) = &mut self.plan else {
-                match Box::pin(self.read_and_plan()).await? {
+            let Some(plan) = &mut self.remaining_retry_steps else {
+                match Box::pin(self.read_output_or_plan_retry()).await? {
                     Some(done) => return Ok(TaskAction::Return(done)),
                     None => continue,
                 }
             };
             match plan.front().copied() {
-                None => return Err(self.unknown(None, None)),
+                None => return Err(self.unknown_outcome_error(None, None)),
                 Some(RetryStep::Check) => return Ok(TaskAction::Check),
                 Some(RetryStep::WaitUntil(end)) => match end.saturating_duration_since(Instant::now()) {
                     Duration::ZERO => _ = plan.pop_front(),
                     rest if self.options.wait_deadline.is_some_and(|deadline| deadline < end) => {
-                        return Err(self.unknown(None, Some(rest)));
+                        return Err(self.unknown_outcome_error(None, Some(rest)));
                     }
                     rest => return Ok(TaskAction::Wait(rest)),
                 },
                 Some(RetryStep::Run) => {
-                    if Box::pin(self.start()).await? {
+                    if Box::pin(self.try_record_start()).await? {
                         return Ok(TaskAction::Work);
                     }
                 }
@@ -137,26 +146,26 @@ impl TaskAttempt {
     ///
     /// Panics if the last action was not `Check`.
     pub async fn report_check(&mut self, outcome: CheckOutcome) -> Result<TaskAction, TaskError> {
-        let step = self.plan.as_mut().and_then(VecDeque::pop_front);
+        let step = self.remaining_retry_steps.as_mut().and_then(VecDeque::pop_front);
         assert_eq!(step, Some(RetryStep::Check), "a check is reported only after `TaskAction::Check`");
         match outcome {
             CheckOutcome::Done(result) => {
                 let is_unavailable = matches!(result, TaskResult::Discarded | TaskResult::Tail { .. })
-                    && self.options.reads_result;
+                    && self.options.returns_stored_result;
                 let done = Box::pin(self.record_done(result)).await?;
                 if is_unavailable {
-                    Err(TaskError::ResultUnavailable(self.options.name.clone()))
+                    Err(TaskError::ResultUnavailable(self.options.display_name.clone()))
                 } else {
                     Ok(done)
                 }
             }
-            CheckOutcome::NotDone if self.ended_ms.is_some() => {
-                self.retry().ok_or_else(|| self.unknown(None, Some(self.options.policy.grace)))
-            }
+            CheckOutcome::NotDone if self.ended_at_ms.is_some() => self
+                .retry()
+                .ok_or_else(|| self.unknown_outcome_error(None, Some(self.options.policy.grace_period))),
             CheckOutcome::NotDone => self.next_action().await,
             CheckOutcome::Failed(error) => {
-                self.plan = Some(VecDeque::new());
-                Err(self.unknown(Some(error), None))
+                self.remaining_retry_steps = Some(VecDeque::new());
+                Err(self.unknown_outcome_error(Some(error), None))
             }
         }
     }
@@ -178,7 +187,7 @@ impl TaskAttempt {
     /// Panics if the last action was not `Work`.
     pub async fn report_work(&mut self, outcome: WorkOutcome) -> Result<TaskAction, TaskError> {
         let (replaced, started_at) =
-            self.started.take().expect("work is reported only after `TaskAction::Work`");
+            self.running_work.take().expect("work is reported only after `TaskAction::Work`");
         if let Some(record) = &mut self.task.record {
             record.duration = Some(started_at.elapsed());
         }
@@ -186,14 +195,14 @@ impl TaskAttempt {
         let (state, reason) = match outcome {
             WorkOutcome::Done(result) => return Box::pin(self.record_done(result)).await,
             WorkOutcome::NotStarted => {
-                let restored = self.store.replace(self.task.revision, replaced.as_ref()).await;
+                let restored = self.store.replace_if_unchanged(self.task.revision, replaced.as_ref()).await;
                 return if matches!(restored, Ok(true)) {
                     Ok(TaskAction::Fail)
                 } else {
-                    Err(self.unknown(None, None))
+                    Err(self.unknown_outcome_error(None, None))
                 };
             }
-            WorkOutcome::Failed { reason, is_declared_safe } => match truncated(&reason) {
+            WorkOutcome::Failed { reason, is_declared_safe } => match truncate_text(&reason) {
                 reason if self.options.policy.is_safe_failure(is_declared_safe) => {
                     (StoredState::Failed(reason.clone()), reason)
                 }
@@ -203,14 +212,14 @@ impl TaskAttempt {
         let lost = self.validity().lost_within(Duration::ZERO);
         let is_recorded = tokio::select! {
             biased;
-            recorded = Box::pin(self.record_end(&state, &[])) => matches!(recorded, Ok(true)),
+            recorded = Box::pin(self.record_outcome(&state, &[])) => matches!(recorded, Ok(true)),
             () = async { lost.await; sleep(LATE_FAILURE_TIMEOUT).await } => false,
         };
         match state {
             StoredState::Failed(_) if is_recorded => Ok(self.retry().unwrap_or(TaskAction::Fail)),
             // The work may have taken effect although it failed, for example if only its response was lost.
             _ if is_recorded && self.options.policy.has_check && !self.validity().remaining().is_zero() => {
-                self.plan = Some([RetryStep::Check].into());
+                self.remaining_retry_steps = Some([RetryStep::Check].into());
                 Ok(TaskAction::Check)
             }
             _ => {
@@ -218,16 +227,16 @@ impl TaskAttempt {
                     .record
                     .iter_mut()
                     .for_each(|record| record.state = StoredState::Unknown(reason.clone()));
-                Err(self.unknown(None, None))
+                Err(self.unknown_outcome_error(None, None))
             }
         }
     }
 
     /// Returns the wait before this call's next attempt, if it has a retry left. Discards the current plan.
     fn retry(&mut self) -> Option<TaskAction> {
-        let backoff = self.options.policy.take_retry()?;
-        self.plan = None;
-        self.ended_ms = None;
+        let backoff = self.options.policy.take_retry_delay()?;
+        self.remaining_retry_steps = None;
+        self.ended_at_ms = None;
         Some(TaskAction::Wait(backoff))
     }
 
@@ -243,7 +252,7 @@ impl TaskAttempt {
             return Ok(());
         }
         self.lock.release().await?;
-        if let Some((sweep, now_ms)) = self.options.sweep.zip(self.ended_ms) {
+        if let Some((sweep, now_ms)) = self.options.expiry_sweep.zip(self.ended_at_ms) {
             // An ACL may deny this client access to other tasks. Another client then deletes them.
             let _best_effort = sweep(&self.store, now_ms).await;
         }
@@ -252,14 +261,14 @@ impl TaskAttempt {
 
     /// Reads the task, and returns its output if it is done. Otherwise sets the plan, unless the task has changed
     /// again.
-    async fn read_and_plan(&mut self) -> Result<Option<TaskOutput>, TaskError> {
+    async fn read_output_or_plan_retry(&mut self) -> Result<Option<TaskOutput>, TaskError> {
         self.task = self.store.read().await?;
-        if let Some(done) = self.options.stored_output(&self.store, &self.task).await? {
+        if let Some(done) = self.options.read_stored_output(&self.store, &self.task).await? {
             return Ok(Some(done));
         }
 
         let now_ms = async || self.store.kv.client().time_ms().await.map_err(KvError::from);
-        self.plan = match self.task.record.clone() {
+        self.remaining_retry_steps = match self.task.record.clone() {
             None | Some(TaskRecord { state: StoredState::Reset(_), .. }) => Some([RetryStep::Run].into()),
             Some(TaskRecord { state: StoredState::Failed(_), .. }) => {
                 Some(self.options.policy.plan_after_safe_failure())
@@ -272,7 +281,7 @@ impl TaskAttempt {
             Some(running) => {
                 let at_ms = now_ms().await?;
                 let state = StoredState::Unknown(INTERRUPTED_REASON.to_owned());
-                let is_written = self.write_as_holder(TaskRecord { state, at_ms, ..running }).await?;
+                let is_written = self.write_if_lock_held(TaskRecord { state, at_ms, ..running }).await?;
                 is_written.then(|| self.options.policy.plan_after_unknown(at_ms, at_ms))
             }
         };
@@ -280,7 +289,7 @@ impl TaskAttempt {
     }
 
     /// Records the start of the work. Returns `false` if the task has changed since the plan was made.
-    async fn start(&mut self) -> Result<bool, TaskError> {
+    async fn try_record_start(&mut self) -> Result<bool, TaskError> {
         // A shared lock was acquired together with that record.
         if let TaskLock::Shared(lock) = &mut self.lock
             && self.task.revision.0 == lock.token().0
@@ -289,28 +298,32 @@ impl TaskAttempt {
                 return Err(LockError::Lost.into());
             }
             lock.clear_undo_ops();
-            self.plan = Some(VecDeque::new());
-            self.started = Some((None, Instant::now()));
+            self.remaining_retry_steps = Some(VecDeque::new());
+            self.running_work = Some((None, Instant::now()));
             return Ok(true);
         }
 
         let replaced = self.task.record.clone();
-        let record = self.options.running_record(
+        let record = self.options.new_running_record(
             replaced.as_ref(),
             self.token(),
             self.store.kv.client().wall_clock_ms(),
         );
-        let is_started = self.write_as_holder(record).await?;
-        self.plan = is_started.then(VecDeque::new);
-        self.started = is_started.then(|| (replaced, Instant::now()));
+        let is_started = self.write_if_lock_held(record).await?;
+        self.remaining_retry_steps = is_started.then(VecDeque::new);
+        self.running_work = is_started.then(|| (replaced, Instant::now()));
         Ok(is_started)
     }
 
     /// Replaces the record while this call holds the lock. Returns `false` if another client has changed the task.
-    async fn write_as_holder(&mut self, record: TaskRecord) -> Result<bool, TaskError> {
+    async fn write_if_lock_held(&mut self, record: TaskRecord) -> Result<bool, TaskError> {
         let revision = loop {
-            let is_held = self.lock.transaction();
-            match self.store.write(is_held, self.task.revision, Some(&record), &[], Vec::new()).await {
+            let is_held = self.lock.lock_guarded_txn();
+            match self
+                .store
+                .write_if_unchanged(is_held, self.task.revision, Some(&record), &[], Vec::new())
+                .await
+            {
                 Err(error) if error.is_outage() && !self.validity().remaining().is_zero() => {
                     sleep(RETRY_DELAY).await;
                 }
@@ -342,13 +355,13 @@ impl TaskAttempt {
         };
         let bytes = if bytes.len() > CHUNKED_VALUE_BYTES_MAX { Bytes::new() } else { bytes };
 
-        self.plan = None;
-        let name = self.options.name.clone();
+        self.remaining_retry_steps = None;
+        let name = self.options.display_name.clone();
         let state = StoredState::Done(stored);
-        let recorded = match self.record_end(&state, &bytes).await {
+        let recorded = match self.record_outcome(&state, &bytes).await {
             Err(error) if matches!(error.rejection(), Some(Rejection::StorageQuotaExceeded { .. })) => {
                 tracing::warn!(name, %error, "the result of this work is not stored");
-                self.record_end(&state, &[]).await
+                self.record_outcome(&state, &[]).await
             }
             recorded => recorded,
         };
@@ -357,7 +370,7 @@ impl TaskAttempt {
             Ok(false) => Err(TaskError::Superseded(name)),
             Err(source) => Err(TaskError::Unrecorded {
                 name,
-                resolve_arguments: self.options.resolve_arguments.clone(),
+                resolve_arguments: self.options.resolve_cli_args.clone(),
                 source: Box::new(source),
             }),
         }
@@ -365,12 +378,13 @@ impl TaskAttempt {
 
     /// Records the outcome of the task's last attempt, with or without the lock. Returns `false` if a later attempt has
     /// started or the task was deleted.
-    async fn record_end(&mut self, state: &StoredState, result: &[u8]) -> Result<bool, KvError> {
+    async fn record_outcome(&mut self, state: &StoredState, result: &[u8]) -> Result<bool, KvError> {
         let deadline = Instant::now() + RECORD_TIMEOUT.max(self.validity().remaining());
         loop {
-            match self.try_record_end(state, result).await {
+            match self.try_record_outcome(state, result).await {
                 Err(error)
-                    if error.is_outage() && (self.options.outlasts_outages || Instant::now() < deadline) =>
+                    if error.is_outage()
+                        && (self.options.retries_through_outages || Instant::now() < deadline) =>
                 {
                     sleep(RETRY_DELAY).await;
                 }
@@ -379,12 +393,13 @@ impl TaskAttempt {
         }
     }
 
-    async fn try_record_end(&mut self, state: &StoredState, result: &[u8]) -> Result<bool, KvError> {
+    async fn try_record_outcome(&mut self, state: &StoredState, result: &[u8]) -> Result<bool, KvError> {
         let attempt = self.task.record.clone().expect("an outcome belongs to a recorded attempt");
         let client = self.store.kv.client();
         let is_done = matches!(state, StoredState::Done(_));
         // Only the time of a failure has to be exact, because the grace period starts then.
-        let at_ms = if is_done { client.estimated_time_ms().await? } else { client.time_ms().await? };
+        let at_ms =
+            if is_done { client.estimated_cluster_time_ms().await? } else { client.time_ms().await? };
         let record = TaskRecord { state: state.clone(), at_ms, ..attempt };
         let mut revision = self.task.revision;
         loop {
@@ -392,14 +407,16 @@ impl TaskAttempt {
                 TaskLock::Shared(lock) if is_done => vec![lock.release_op()],
                 _ => Vec::new(),
             };
-            if let Some(revision) =
-                self.store.write(Transaction::new(), revision, Some(&record), result, release).await?
+            if let Some(revision) = self
+                .store
+                .write_if_unchanged(Transaction::new(), revision, Some(&record), result, release)
+                .await?
             {
                 if let (TaskLock::Shared(lock), true) = (&mut self.lock, is_done) {
                     lock.mark_released();
                 }
                 self.task = StoredTask { record: Some(record), revision };
-                self.ended_ms = Some(at_ms);
+                self.ended_at_ms = Some(at_ms);
                 return Ok(true);
             }
 
@@ -417,7 +434,7 @@ impl TaskAttempt {
         }
     }
 
-    fn unknown(&self, check_error: Option<String>, retry_after: Option<Duration>) -> TaskError {
+    fn unknown_outcome_error(&self, check_error: Option<String>, retry_after: Option<Duration>) -> TaskError {
         let record = self.task.record.as_ref().expect("an unknown outcome belongs to a recorded attempt");
         let outcome = UnknownOutcome { check_error, retry_after, ..self.options.unknown_outcome(record) };
         TaskError::Unknown { outcome: Box::new(outcome), source: None }

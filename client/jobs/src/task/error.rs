@@ -25,7 +25,7 @@ pub struct UnknownOutcome {
     /// Set if this call's check reported "not done" too early: the rest of the grace period.
     pub retry_after: Option<Duration>,
     /// The arguments of `sequor` that resolve the task, if `done` or `again` is appended to them.
-    pub resolve_arguments: String,
+    pub resolve_cli_args: String,
 }
 
 impl UnknownOutcome {
@@ -43,7 +43,7 @@ impl UnknownOutcome {
             (None, None) => "Find".to_owned(),
         };
 
-        let resolve = format!("{program} {}", self.resolve_arguments);
+        let resolve = format!("{program} {}", self.resolve_cli_args);
         format!(
             "the outcome of {name} on {worker} is unknown: {reason}. {check} out whether it took effect. If it did, \
              run `{resolve}done`. If it did not, and none of its requests can still arrive, run `{resolve}again` \
@@ -126,7 +126,7 @@ pub enum TaskError {
     Unrecorded {
         /// The name of the task.
         name: String,
-        /// See [`UnknownOutcome::resolve_arguments`].
+        /// See [`UnknownOutcome::resolve_cli_args`].
         resolve_arguments: String,
         /// Why the write failed.
         source: Box<KvError>,

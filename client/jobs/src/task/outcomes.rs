@@ -142,9 +142,9 @@ pub struct TaskSummary {
     /// The worker that started the last attempt.
     pub worker: String,
     /// Number of times that the work was started.
-    pub attempts: u32,
+    pub attempt_count: u32,
     /// How long the last attempt ran, if its worker reported its end.
-    pub duration: Option<Duration>,
+    pub last_attempt_duration: Option<Duration>,
     /// The revision that recorded the state.
     pub revision: Revision,
     /// When the name expires, in milliseconds since the Unix epoch.

@@ -14,19 +14,20 @@ pub struct RetryOptions {
     /// A command that exits with 0 if the work took effect, and with 1 and nothing on stderr if it did not. Empty if
     /// there is no check.
     pub check: Vec<String>,
-    /// See [`RetryPolicy::grace`].
+    /// See [`RetryPolicy::grace_period`].
     pub grace: Duration,
     /// The failures that are safe to retry.
     pub retry_on: Option<RetryOn>,
-    /// See [`RetryPolicy::retries`].
+    /// See [`RetryPolicy::retries_max`].
     pub retries: u32,
-    /// See [`RetryPolicy::backoff`].
+    /// See [`RetryPolicy::initial_backoff`].
     pub backoff: Duration,
 }
 
 impl Default for RetryOptions {
     fn default() -> Self {
-        let RetryPolicy { grace, retries, backoff, .. } = RetryPolicy::default();
+        let RetryPolicy { grace_period: grace, retries_max: retries, initial_backoff: backoff, .. } =
+            RetryPolicy::default();
         Self { check: Vec::new(), grace, retry_on: None, retries, backoff }
     }
 }
@@ -37,16 +38,16 @@ impl RetryOptions {
     pub fn policy(&self) -> RetryPolicy {
         RetryPolicy {
             has_check: !self.check.is_empty(),
-            retries_any: self.retry_on == Some(RetryOn::Any),
-            grace: self.grace,
-            retries: self.retries,
-            backoff: self.backoff,
+            retries_any_failure: self.retry_on == Some(RetryOn::Any),
+            grace_period: self.grace,
+            retries_max: self.retries,
+            initial_backoff: self.backoff,
         }
     }
 
     /// Returns whether [`RetryOptions::retry_on`] lists this exit code explicitly.
     #[must_use]
-    pub fn is_safe_exit_code(&self, code: u8) -> bool {
+    pub fn is_retryable_exit_code(&self, code: u8) -> bool {
         matches!(&self.retry_on, Some(RetryOn::Codes(codes)) if codes.iter().any(|safe| safe.get() == code))
     }
 

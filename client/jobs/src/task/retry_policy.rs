@@ -26,23 +26,23 @@ pub struct RetryPolicy {
     /// Whether the caller has a check that reports if the work took effect.
     pub has_check: bool,
     /// Whether the work is safe to repeat after any failure, including a crash. A check takes precedence.
-    pub retries_any: bool,
+    pub retries_any_failure: bool,
     /// How long after the end of an attempt its effect can still arrive. Default: 30 s.
-    pub grace: Duration,
+    pub grace_period: Duration,
     /// How often one call repeats failed work, provided that the other fields permit it. Default: 0.
-    pub retries: u32,
+    pub retries_max: u32,
     /// The delay before the first retry. It doubles with each retry, up to an hour. Default: 1 s.
-    pub backoff: Duration,
+    pub initial_backoff: Duration,
 }
 
 impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
             has_check: false,
-            retries_any: false,
-            grace: Duration::from_secs(30),
-            retries: 0,
-            backoff: Duration::from_secs(1),
+            retries_any_failure: false,
+            grace_period: Duration::from_secs(30),
+            retries_max: 0,
+            initial_backoff: Duration::from_secs(1),
         }
     }
 }
@@ -60,22 +60,22 @@ pub(super) enum RetryStep {
 
 impl RetryPolicy {
     /// Returns whether only an operator can continue after an unknown outcome.
-    pub(crate) fn needs_operator(&self) -> bool {
-        !self.has_check && !self.retries_any
+    pub(crate) fn needs_manual_resolution(&self) -> bool {
+        !self.has_check && !self.retries_any_failure
     }
 
     /// Uses up one retry, and returns the delay before it. Returns `None` if no retry is left.
-    pub(super) fn take_retry(&mut self) -> Option<Duration> {
-        self.retries = self.retries.checked_sub(1)?;
-        let delay = self.backoff;
-        self.backoff = delay.saturating_mul(2).min(BACKOFF_MAX);
+    pub(super) fn take_retry_delay(&mut self) -> Option<Duration> {
+        self.retries_max = self.retries_max.checked_sub(1)?;
+        let delay = self.initial_backoff;
+        self.initial_backoff = delay.saturating_mul(2).min(BACKOFF_MAX);
         Some(delay)
     }
 
     /// Returns whether a failure is known to permit another attempt. `is_declared_safe` says whether the caller has
     /// declared this particular failure safe. Every other failure leaves the outcome unknown.
     pub(super) fn is_safe_failure(&self, is_declared_safe: bool) -> bool {
-        is_declared_safe || self.retries_any && !self.has_check
+        is_declared_safe || self.retries_any_failure && !self.has_check
     }
 
     /// Returns the plan after a safe failure.
@@ -86,7 +86,7 @@ impl RetryPolicy {
     /// Returns the plan after an attempt with an unknown outcome that ended at `ended_ms`. Both times are cluster
     /// times ([`Client::time_ms`](sequor_client::Client::time_ms)). The plan is empty if only an operator can continue.
     pub(super) fn plan_after_unknown(&self, ended_ms: i64, now_ms: i64) -> VecDeque<RetryStep> {
-        if self.needs_operator() {
+        if self.needs_manual_resolution() {
             return VecDeque::new();
         }
         if !self.has_check {
@@ -94,7 +94,7 @@ impl RetryPolicy {
         }
 
         let elapsed = Duration::from_millis(now_ms.saturating_sub(ended_ms).try_into().unwrap_or(0));
-        match self.grace.min(GRACE_MAX).saturating_sub(elapsed) {
+        match self.grace_period.min(GRACE_MAX).saturating_sub(elapsed) {
             Duration::ZERO => [RetryStep::Check, RetryStep::Run].into(),
             // The first check only avoids the wait if the effect has already arrived.
             rest => {

@@ -31,9 +31,9 @@ impl TaskLock {
     }
 
     /// Returns a transaction with a compare that holds only while the lock is held.
-    pub(super) fn transaction(&self) -> Transaction {
+    pub(super) fn lock_guarded_txn(&self) -> Transaction {
         match self {
-            Self::Shared(lock) => lock.transaction(),
+            Self::Shared(lock) => lock.transaction_if_held(),
             Self::Queued(lock) => lock.transaction(),
             Self::Borrowed { is_held, .. } => Transaction::clone(is_held),
         }

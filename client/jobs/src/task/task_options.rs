@@ -21,28 +21,28 @@ type Sweep = fn(&TaskStore, i64) -> BoxFuture<'_, Result<(), KvError>>;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TaskOptions {
     /// How errors call the task.
-    pub(crate) name: String,
-    /// See [`UnknownOutcome::resolve_arguments`].
-    pub(crate) resolve_arguments: String,
+    pub(crate) display_name: String,
+    /// See [`UnknownOutcome::resolve_cli_args`].
+    pub(crate) resolve_cli_args: String,
     pub(crate) worker: String,
     pub(crate) policy: RetryPolicy,
     /// Until when the call may wait for the end of a grace period.
     pub(crate) wait_deadline: Option<Instant>,
     /// Whether the call returns the result of an earlier call.
-    pub(crate) reads_result: bool,
+    pub(crate) returns_stored_result: bool,
     /// Whether the worker tries to record a success for as long as an outage lasts, because no caller waits for it.
-    pub(crate) outlasts_outages: bool,
-    pub(crate) work: String,
+    pub(crate) retries_through_outages: bool,
+    pub(crate) work_name: String,
     /// Identifies the work and its arguments. 0 if the task is not bound to them.
-    pub(crate) fingerprint: u128,
-    pub(crate) retention: Option<Duration>,
+    pub(crate) work_fingerprint: u128,
+    pub(crate) result_retention: Option<Duration>,
     pub(crate) expire_after: Option<Duration>,
-    pub(crate) sweep: Option<Sweep>,
+    pub(crate) expiry_sweep: Option<Sweep>,
 }
 
 impl TaskOptions {
     /// Returns the record of an attempt that starts after `previous`.
-    pub(super) fn running_record(
+    pub(super) fn new_running_record(
         &self,
         previous: Option<&TaskRecord>,
         token: Token,
@@ -51,33 +51,33 @@ impl TaskOptions {
         TaskRecord {
             state: StoredState::Running,
             at_ms,
-            work: truncated(&self.work),
-            fingerprint: self.fingerprint,
-            worker: truncated(&self.worker),
+            work: truncate_text(&self.work_name),
+            fingerprint: self.work_fingerprint,
+            worker: truncate_text(&self.worker),
             token: token.0,
             attempts: previous.map_or(0, |record| record.attempts).saturating_add(1),
             duration: None,
-            retention: self.retention,
+            retention: self.result_retention,
             expire_after: self.expire_after,
         }
     }
 
     /// Returns the output of a task that is done. Rejects a task that belongs to other work.
-    pub(crate) async fn stored_output(
+    pub(crate) async fn read_stored_output(
         &self,
         store: &TaskStore,
         task: &StoredTask,
     ) -> Result<Option<TaskOutput>, TaskError> {
         let Some(record) = &task.record else { return Ok(None) };
         // An operator has confirmed that a reset task had no effect, so a corrected call may take its name.
-        if record.fingerprint != self.fingerprint && !matches!(record.state, StoredState::Reset(_)) {
-            return Err(TaskError::Conflict { name: self.name.clone(), work: record.work.clone() });
+        if record.fingerprint != self.work_fingerprint && !matches!(record.state, StoredState::Reset(_)) {
+            return Err(TaskError::Conflict { name: self.display_name.clone(), work: record.work.clone() });
         }
 
         let StoredState::Done(result) = record.state else { return Ok(None) };
-        let result = if self.reads_result && result != StoredResult::Absent {
+        let result = if self.returns_stored_result && result != StoredResult::Absent {
             let complete = store.read_result(task).await?.filter(|result| result.is_complete);
-            Some(complete.ok_or_else(|| TaskError::ResultUnavailable(self.name.clone()))?.bytes)
+            Some(complete.ok_or_else(|| TaskError::ResultUnavailable(self.display_name.clone()))?.bytes)
         } else {
             None
         };
@@ -90,16 +90,16 @@ impl TaskOptions {
             _ => INTERRUPTED_REASON,
         };
         UnknownOutcome {
-            name: self.name.clone(),
+            name: self.display_name.clone(),
             worker: record.worker.clone(),
             reason: reason.to_owned(),
             check_error: None,
             retry_after: None,
-            resolve_arguments: self.resolve_arguments.clone(),
+            resolve_cli_args: self.resolve_cli_args.clone(),
         }
     }
 }
 
-pub(super) fn truncated(text: &str) -> String {
+pub(super) fn truncate_text(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }

@@ -72,8 +72,8 @@ impl TaskRecord {
     }
 
     /// Returns the summary of the record that was written at `revision`. A running task without a worker is unknown.
-    pub(crate) fn summary(self, name: &str, revision: Revision, has_worker: bool) -> TaskSummary {
-        let expires_ms = self.expires_ms();
+    pub(crate) fn into_summary(self, name: &str, revision: Revision, has_worker: bool) -> TaskSummary {
+        let expires_ms = self.expires_at_ms();
         let state = match self.state {
             StoredState::Running if has_worker => TaskState::Running,
             StoredState::Running => TaskState::Unknown(INTERRUPTED_REASON.to_owned()),
@@ -83,7 +83,16 @@ impl TaskRecord {
             StoredState::Done(_) => TaskState::Done,
         };
         let Self { at_ms, worker, attempts, duration, .. } = self;
-        TaskSummary { name: name.to_owned(), state, at_ms, worker, attempts, duration, revision, expires_ms }
+        TaskSummary {
+            name: name.to_owned(),
+            state,
+            at_ms,
+            worker,
+            attempt_count: attempts,
+            last_attempt_duration: duration,
+            revision,
+            expires_ms,
+        }
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -91,21 +100,21 @@ impl TaskRecord {
     }
 
     /// Returns whether the task is running or its outcome is unknown.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn is_running_or_unknown(&self) -> bool {
         matches!(self.state, StoredState::Running | StoredState::Unknown(_))
     }
 
-    pub(crate) fn expires_ms(&self) -> Option<i64> {
-        self.expire_after.filter(|_| !self.is_open()).map(|time| self.after(time))
+    pub(crate) fn expires_at_ms(&self) -> Option<i64> {
+        self.expire_after.filter(|_| !self.is_running_or_unknown()).map(|time| self.timestamp_after_ms(time))
     }
 
     /// Returns when the result expires. An empty result needs no key, and therefore never expires.
-    pub(crate) fn result_expires_ms(&self) -> Option<i64> {
+    pub(crate) fn result_expires_at_ms(&self) -> Option<i64> {
         let has_result = matches!(self.state, StoredState::Done(StoredResult::Sized(1..)));
-        self.retention.filter(|_| has_result).map(|time| self.after(time))
+        self.retention.filter(|_| has_result).map(|time| self.timestamp_after_ms(time))
     }
 
-    fn after(&self, time: Duration) -> i64 {
+    fn timestamp_after_ms(&self, time: Duration) -> i64 {
         self.at_ms.saturating_add(time.as_millis().try_into().unwrap_or(i64::MAX))
     }
 }

@@ -18,7 +18,7 @@ use sequor_client::{
 use super::{
     RetainedResult, StoredResult, StoredState, StoredTask, TaskRecord, TaskResolution, TaskUpdateError,
 };
-use crate::{CHUNKED_VALUE_BYTES_MAX, chunked_value, stored_types::set_or_delete};
+use crate::{CHUNKED_VALUE_BYTES_MAX, chunked_value, stored_types::put_or_delete_op};
 
 /// Returns the operations that update an owner's indexes when a record replaces the one of the given revision.
 type IndexOps = fn(&TaskStore, Revision, Option<&TaskRecord>) -> Vec<Op>;
@@ -26,14 +26,14 @@ type IndexOps = fn(&TaskStore, Revision, Option<&TaskRecord>) -> Vec<Op>;
 /// The kinds of keys that hold the tasks of one namespace.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TaskKinds {
-    pub(crate) record: KeyKind,
-    pub(crate) result: KeyKind,
-    index_ops: IndexOps,
+    pub(crate) record_kind: KeyKind,
+    pub(crate) result_kind: KeyKind,
+    index_update_ops: IndexOps,
 }
 
 impl TaskKinds {
-    pub(crate) const fn new(namespace: Namespace, index_ops: IndexOps) -> Self {
-        Self { record: namespace.kind("task"), result: namespace.kind("result"), index_ops }
+    pub(crate) const fn new(namespace: Namespace, index_update_ops: IndexOps) -> Self {
+        Self { record_kind: namespace.kind("task"), result_kind: namespace.kind("result"), index_update_ops }
     }
 }
 
@@ -41,28 +41,28 @@ impl TaskKinds {
 #[derive(Clone, Debug)]
 pub(crate) struct TaskStore {
     pub(crate) kv: Kv,
-    kinds: TaskKinds,
+    key_kinds: TaskKinds,
     /// The name in the keys, to which ACL rules apply.
-    pub(crate) name: String,
+    pub(crate) key_name: String,
     /// Distinguishes the tasks of one job or schedule.
-    pub(crate) suffix: String,
+    pub(crate) key_suffix: String,
 }
 
 impl TaskStore {
-    pub(crate) fn new(kv: Kv, kinds: TaskKinds, name: &str, suffix: String) -> Self {
-        Self { kv, kinds, name: name.to_owned(), suffix }
+    pub(crate) fn new(kv: Kv, key_kinds: TaskKinds, name: &str, key_suffix: String) -> Self {
+        Self { kv, key_kinds, key_name: name.to_owned(), key_suffix }
     }
 
     pub(crate) fn key(&self, kind: KeyKind) -> Bytes {
-        kind.subkey(&self.name, &self.suffix)
+        kind.key_with_suffix(&self.key_name, &self.key_suffix)
     }
 
     pub(crate) async fn read(&self) -> Result<StoredTask, KvError> {
-        let Some(item) = self.kv.get(self.key(self.kinds.record)).await? else {
+        let Some(item) = self.kv.get(self.key(self.key_kinds.record_kind)).await? else {
             return Ok(StoredTask::default());
         };
         let record = TaskRecord::from_item(&item)?;
-        let is_expired = self.has_passed(record.expires_ms()).await?;
+        let is_expired = self.has_deadline_passed(record.expires_at_ms()).await?;
         Ok(StoredTask { record: (!is_expired).then_some(record), revision: item.modified })
     }
 
@@ -78,7 +78,7 @@ impl TaskStore {
 
         let (read, is_expired) = tokio::try_join!(
             self.kv.all(RangeQuery::new(self.result_keys())),
-            self.has_passed(record.result_expires_ms())
+            self.has_deadline_passed(record.result_expires_at_ms())
         )?;
         let bytes = match chunked_value::reassemble(read.page.items)?.pop() {
             Some((item, bytes)) if !is_expired && item.modified == task.revision => bytes,
@@ -88,20 +88,20 @@ impl TaskStore {
         Ok(Some(RetainedResult { bytes, truncated_bytes, is_complete: truncated_bytes == 0 }))
     }
 
-    async fn has_passed(&self, time_ms: Option<i64>) -> Result<bool, KvError> {
+    async fn has_deadline_passed(&self, time_ms: Option<i64>) -> Result<bool, KvError> {
         let Some(time_ms) = time_ms else { return Ok(false) };
         Ok(time_ms <= self.kv.client().time_ms().await?)
     }
 
     /// Returns the compare that holds while the task's record is the one that was written at `revision`.
-    pub(crate) fn is_unchanged(&self, revision: Revision) -> Compare {
-        Compare::Modified(KeyRange::One(self.key(self.kinds.record)), CompareOp::Equal, revision)
+    pub(crate) fn unchanged_compare(&self, revision: Revision) -> Compare {
+        Compare::Modified(KeyRange::One(self.key(self.key_kinds.record_kind)), CompareOp::Equal, revision)
     }
 
     /// Replaces the record that was written at `replaced` and its result, or deletes them if `record` is `None`.
     /// `other_ops` join the last transaction. Returns the new revision, or `None` if the task has changed or a compare
     /// of `conditions` has failed.
-    pub(crate) async fn write(
+    pub(crate) async fn write_if_unchanged(
         &self,
         conditions: Transaction,
         replaced: Revision,
@@ -109,30 +109,32 @@ impl TaskStore {
         result: &[u8],
         other_ops: Vec<Op>,
     ) -> Result<Option<Revision>, KvError> {
-        let conditions = conditions.when(self.is_unchanged(replaced));
+        let conditions = conditions.when(self.unchanged_compare(replaced));
         let result_ops = if result.is_empty() {
             Some(vec![self.delete_result_op()])
         } else {
-            chunked_value::put(&self.kv, &conditions, &self.key(self.kinds.result), result).await?
+            chunked_value::write_chunks(&self.kv, &conditions, &self.key(self.key_kinds.result_kind), result)
+                .await?
         };
         let Some(result_ops) = result_ops else { return Ok(None) };
 
-        let ops = result_ops.into_iter().chain(self.record_ops(replaced, record)).chain(other_ops);
+        let ops = result_ops.into_iter().chain(self.record_update_ops(replaced, record)).chain(other_ops);
         let done = self.kv.transact(ops.fold(conditions, Transaction::then)).await?;
         Ok(done.failed_compare.is_none().then_some(done.revision))
     }
 
-    /// Like [`TaskStore::write`], without further conditions and without a result. Returns whether it was written.
-    pub(crate) async fn replace(
+    /// Like [`TaskStore::write_if_unchanged`], without further conditions and without a result. Returns whether it was
+    /// written.
+    pub(crate) async fn replace_if_unchanged(
         &self,
         replaced: Revision,
         record: Option<&TaskRecord>,
     ) -> Result<bool, KvError> {
-        Ok(self.write(Transaction::new(), replaced, record, &[], Vec::new()).await?.is_some())
+        Ok(self.write_if_unchanged(Transaction::new(), replaced, record, &[], Vec::new()).await?.is_some())
     }
 
     /// Records an operator's decision about `task`, which errors call `task_name`. The caller ensures that its work is
-    /// not running. `conditions` and `other_ops` are those of [`TaskStore::write`].
+    /// not running. `conditions` and `other_ops` are those of [`TaskStore::write_if_unchanged`].
     pub(crate) async fn resolve(
         &self,
         task_name: &str,
@@ -162,14 +164,15 @@ impl TaskStore {
         };
 
         let record = TaskRecord { state, at_ms: self.kv.client().time_ms().await?, ..record };
-        let written = self.write(conditions, task.revision, Some(&record), &result, other_ops).await?;
+        let written =
+            self.write_if_unchanged(conditions, task.revision, Some(&record), &result, other_ops).await?;
         written.map(drop).ok_or_else(|| TaskUpdateError::Running(task_name.to_owned()))
     }
 
     /// Returns the operations that replace the record of the revision `replaced`, or that delete it.
-    pub(crate) fn record_ops(&self, replaced: Revision, record: Option<&TaskRecord>) -> Vec<Op> {
-        let mut ops = (self.kinds.index_ops)(self, replaced, record);
-        ops.push(set_or_delete(self.key(self.kinds.record), record));
+    pub(crate) fn record_update_ops(&self, replaced: Revision, record: Option<&TaskRecord>) -> Vec<Op> {
+        let mut ops = (self.key_kinds.index_update_ops)(self, replaced, record);
+        ops.push(put_or_delete_op(self.key(self.key_kinds.record_kind), record));
         ops
     }
 
@@ -179,7 +182,7 @@ impl TaskStore {
 
     /// Returns the key of the result and those of its chunks, but not those of a task with a longer suffix.
     fn result_keys(&self) -> KeyRange {
-        let key = self.key(self.kinds.result);
+        let key = self.key(self.key_kinds.result_kind);
         KeyRange::between(key.clone(), [&key[..], b"\x01"].concat())
     }
 }

@@ -37,7 +37,7 @@ impl QuotaKind {
     }
 
     /// Returns the units of the amount, largest first.
-    fn units(self) -> &'static [(&'static str, u64)] {
+    fn unit_multipliers(self) -> &'static [(&'static str, u64)] {
         match self {
             Self::Connections | Self::Requests | Self::Leases => &[("", 1)],
             Self::Bytes => &[("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1000), ("", 1)],
@@ -55,12 +55,12 @@ impl QuotaKind {
             let is_number = number.bytes().all(|byte| byte.is_ascii_digit());
             number.parse::<u64>().ok().filter(|_| is_number)?.checked_mul(*size)
         };
-        Some((quota, quota.units().iter().find_map(read).filter(|max| *max > 0)?))
+        Some((quota, quota.unit_multipliers().iter().find_map(read).filter(|max| *max > 0)?))
     }
 
     pub(super) fn format(self, max: u64) -> String {
         let fits = |(_, size): &&(&str, u64)| max.is_multiple_of(*size);
-        let (unit, size) = self.units().iter().find(fits).expect("the last unit is 1");
+        let (unit, size) = self.unit_multipliers().iter().find(fits).expect("the last unit is 1");
         format!("limit {}:{}{unit}{}", self.keyword(), max / size, self.rate_suffix())
     }
 }

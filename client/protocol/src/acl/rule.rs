@@ -8,7 +8,7 @@ use thiserror::Error;
 use super::{AclPermission, NamePattern, QuotaKind, TopicAccess};
 use crate::{
     KeyRange,
-    stored::{GROUP_PRODUCER_PREFIX, Namespace, is_identifier, kinds},
+    stored::{GROUP_PRODUCER_PREFIX, Namespace, is_valid_namespace_or_kind, kinds},
 };
 
 /// The first words of the rules that are not about a namespace.
@@ -150,7 +150,7 @@ impl AclRule {
         let (namespace, names) = owner.unwrap_or((namespace, &names));
 
         // A listing of all objects does not need the right to change them.
-        if is_grantable(namespace) && (write || names != "*") {
+        if is_grantable_namespace(namespace) && (write || names != "*") {
             Self::Use { namespace: namespace.to_owned(), names: names.into() }
         } else if write {
             Self::Admin
@@ -165,15 +165,15 @@ impl AclRule {
     pub fn replaced_quota_keys(&self, client: &str) -> Vec<KeyRange> {
         let Self::Limit(quota, _) = self else { return Vec::new() };
         let key = self.storage_key(client);
-        let before = kinds::ACL_RULE.subkey(client, format!("limit {}:", quota.keyword()));
-        let after = kinds::ACL_RULE.subkey(client, format!("limit {};", quota.keyword()));
+        let before = kinds::ACL_RULE.key_with_suffix(client, format!("limit {}:", quota.keyword()));
+        let after = kinds::ACL_RULE.key_with_suffix(client, format!("limit {};", quota.keyword()));
         vec![KeyRange::between(before, key.clone()), KeyRange::between([&key[..], b"\0"].concat(), after)]
     }
 
     /// Returns the key that stores this rule for a client.
     #[must_use]
     pub fn storage_key(&self, client: &str) -> Bytes {
-        kinds::ACL_RULE.subkey(client, self.to_string())
+        kinds::ACL_RULE.key_with_suffix(client, self.to_string())
     }
 
     /// Parses an ACL key into the client name and the rule.
@@ -220,8 +220,10 @@ fn is_one_of(namespace: &str, candidates: &[Namespace]) -> bool {
 }
 
 /// Returns whether `NAMESPACE NAME` is a rule.
-fn is_grantable(namespace: &str) -> bool {
-    is_identifier(namespace) && !KEYWORDS.contains(&namespace) && !is_one_of(namespace, &PROTECTED_NAMESPACES)
+fn is_grantable_namespace(namespace: &str) -> bool {
+    is_valid_namespace_or_kind(namespace)
+        && !KEYWORDS.contains(&namespace)
+        && !is_one_of(namespace, &PROTECTED_NAMESPACES)
 }
 
 impl fmt::Display for AclRule {
@@ -273,7 +275,9 @@ impl FromStr for AclRule {
             ("limit", (keyword, max)) => QuotaKind::parse(keyword, max)
                 .map(|(quota, max)| Self::Limit(quota, max))
                 .ok_or_else(invalid)?,
-            _ if is_grantable(keyword) => Self::Use { namespace: keyword.to_owned(), names: names(on)? },
+            _ if is_grantable_namespace(keyword) => {
+                Self::Use { namespace: keyword.to_owned(), names: names(on)? }
+            }
             _ => return Err(invalid()),
         })
     }
@@ -346,11 +350,11 @@ mod tests {
 
     #[test]
     fn exact_name_does_not_match_longer_names() {
-        assert!(may_write("lock deploy", kinds::LOCK_ENTRY.range("deploy")));
-        assert!(!may_write("lock deploy", kinds::LOCK_ENTRY.range("deploy2")));
-        assert!(!may_write("lock deploy", kinds::LOCK_ENTRY.range("deploy/eu")));
-        assert!(may_write("lock deploy*", kinds::LOCK_ENTRY.range("deploy2")));
-        assert!(!may_write("lock deploy*", kinds::LOCK_ENTRY.range("dep")));
+        assert!(may_write("lock deploy", kinds::LOCK_ENTRY.range_for_name("deploy")));
+        assert!(!may_write("lock deploy", kinds::LOCK_ENTRY.range_for_name("deploy2")));
+        assert!(!may_write("lock deploy", kinds::LOCK_ENTRY.range_for_name("deploy/eu")));
+        assert!(may_write("lock deploy*", kinds::LOCK_ENTRY.range_for_name("deploy2")));
+        assert!(!may_write("lock deploy*", kinds::LOCK_ENTRY.range_for_name("dep")));
     }
 
     #[test]
@@ -358,16 +362,18 @@ mod tests {
         let invoice = BILLING.kind("invoice");
         for (name, is_covered) in [("eu", true), ("eu/7", true), ("europe", false), ("us", false)] {
             let qualified = BILLING.lock_name(name);
-            for keys in
-                [invoice.range(name), kinds::LOCK_ENTRY.range(&qualified), kinds::GAUGE.range(&qualified)]
-            {
+            for keys in [
+                invoice.range_for_name(name),
+                kinds::LOCK_ENTRY.range_for_name(&qualified),
+                kinds::GAUGE.range_for_name(&qualified),
+            ] {
                 assert_eq!(may_write("example.billing eu", keys.clone()), is_covered, "{keys:?}");
                 assert!(!may_write("example.bill *", keys));
             }
         }
 
         let across_kinds = KeyRange::between(invoice.key("eu"), BILLING.kind("refund").key("eu"));
-        for keys in [across_kinds, invoice.all(), BILLING.all()] {
+        for keys in [across_kinds, invoice.all_keys(), BILLING.all_keys()] {
             assert!(!may_write("example.billing eu", keys.clone()), "{keys:?}");
             assert!(may_write("example.billing *", keys));
         }
@@ -377,7 +383,7 @@ mod tests {
     #[test]
     fn only_an_administrator_may_write_rules() {
         for rule in RULES.into_iter().chain(["write keys:", "impersonate *"]) {
-            assert_eq!(may_write(rule, kinds::ACL_RULE.range("shop-eu")), rule == "admin", "{rule}");
+            assert_eq!(may_write(rule, kinds::ACL_RULE.range_for_name("shop-eu")), rule == "admin", "{rule}");
         }
     }
 
@@ -396,14 +402,14 @@ mod tests {
         for (permission, rule) in [
             (write_permission(KeyRange::one("invoices/7")), "write keys:invoices/7"),
             (read_permission(KeyRange::all()), "read keys:"),
-            (read_permission(invoice.range("eu")), "example.billing eu"),
-            (read_permission(invoice.names_with_prefix("eu/")), "example.billing eu/*"),
-            (write_permission(invoice.all()), "example.billing *"),
-            (read_permission(BILLING.all()), "read state"),
-            (write_permission(kinds::LOCK_ENTRY.range("@group/billing")), "group billing"),
+            (read_permission(invoice.range_for_name("eu")), "example.billing eu"),
+            (read_permission(invoice.range_for_name_prefix("eu/")), "example.billing eu/*"),
+            (write_permission(invoice.all_keys()), "example.billing *"),
+            (read_permission(BILLING.all_keys()), "read state"),
+            (write_permission(kinds::LOCK_ENTRY.range_for_name("@group/billing")), "group billing"),
             (AclPermission::Producers("consumer/billing".into()), "group billing"),
-            (write_permission(kinds::ACL_RULE.range("shop")), "admin"),
-            (read_permission(kinds::AUDIT_ENTRY.all()), "read state"),
+            (write_permission(kinds::ACL_RULE.range_for_name("shop")), "admin"),
+            (read_permission(kinds::AUDIT_ENTRY.all_keys()), "read state"),
         ] {
             assert_eq!(AclRule::for_permission(&permission).to_string(), rule);
         }

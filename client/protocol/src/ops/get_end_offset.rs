@@ -35,7 +35,7 @@ pub enum OffsetSpec {
 impl GetEndRequest {
     /// Requests the current end offset.
     #[must_use]
-    pub fn now() -> Self {
+    pub fn current() -> Self {
         Self { at: OffsetSpec::Now, topic: None }
     }
 }

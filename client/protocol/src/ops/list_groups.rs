@@ -9,7 +9,7 @@ use crate::{ConsumerGroupState, KeyRange, Offset, Rejection, Revision, StreamKin
 /// Requests a page of consumer groups with their lag. The brokers read no records to compute it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListGroupsRequest {
-    /// The [keys](ConsumerGroupState::key) of the groups. A partitioned group is represented by its partitions.
+    /// The [keys](ConsumerGroupState::storage_key) of the groups. A partitioned group is represented by its partitions.
     pub keys: KeyRange,
 }
 

@@ -38,7 +38,7 @@ pub struct ProducerPage {
 impl ProducerPage {
     /// Returns the first producer of the page if it has this name.
     #[must_use]
-    pub fn named(self, name: &str) -> Option<ProducerInfo> {
+    pub fn into_first_if_named(self, name: &str) -> Option<ProducerInfo> {
         self.producers.into_iter().next().filter(|first| first.name == name)
     }
 }

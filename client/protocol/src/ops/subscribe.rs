@@ -132,7 +132,7 @@ impl RecordFilter {
     /// unreadable batch.
     #[must_use]
     #[doc(hidden)]
-    pub fn may_match(&self, producer: &str, batch: &Batch, first: Offset) -> bool {
+    pub fn may_match_batch(&self, producer: &str, batch: &Batch, first: Offset) -> bool {
         if !self.matches_producer(producer) {
             return false;
         }
@@ -224,7 +224,7 @@ mod tests {
 
         for codec in [CompressionCodec::None, CompressionCodec::Lz4] {
             let batch = batch(&["a/1", "b/1"], codec);
-            let matches = |filter: RecordFilter| filter.may_match("p", &batch, Offset(0));
+            let matches = |filter: RecordFilter| filter.may_match_batch("p", &batch, Offset(0));
             assert!(
                 matches(filter(None, None))
                     && matches(filter(Some("p"), None))

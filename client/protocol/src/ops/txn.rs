@@ -323,7 +323,7 @@ impl TxnBranch {
                 Op::Put { key, .. } | Op::Add { key, .. } if kinds::AUDIT_ENTRY.contains(key) => {
                     return Err(Rejection::Malformed { what: InvalidRequestPart::Audit });
                 }
-                Op::Delete { keys, .. } if keys.intersection(&kinds::AUDIT_ENTRY.all()).is_some() => {
+                Op::Delete { keys, .. } if keys.intersection(&kinds::AUDIT_ENTRY.all_keys()).is_some() => {
                     return Err(Rejection::Malformed { what: InvalidRequestPart::Audit });
                 }
                 Op::Put { key, .. } | Op::Add { key, .. } => {

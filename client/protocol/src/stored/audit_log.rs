@@ -37,7 +37,7 @@ impl StoredValue for AuditEntry {
 impl AuditEntry {
     /// Returns the key of the change with the given index within a revision.
     #[must_use]
-    pub fn key(revision: Revision, index: u8) -> Bytes {
-        kinds::AUDIT_ENTRY.subkey(&format!("{:016x}", revision.0), format!("{index:02x}"))
+    pub fn storage_key(revision: Revision, index: u8) -> Bytes {
+        kinds::AUDIT_ENTRY.key_with_suffix(&format!("{:016x}", revision.0), format!("{index:02x}"))
     }
 }

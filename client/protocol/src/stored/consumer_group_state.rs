@@ -85,20 +85,20 @@ impl StoredValue for ConsumerGroupState {
     fn decode(item: &KeyValue) -> Result<Self, DecodeError> {
         let group = Self::from_bytes(item.value.as_deref().unwrap_or_default());
         let group = group.map_err(|kind| DecodeError { key: item.key.clone(), kind })?;
-        if group.key() == item.key { Ok(group) } else { Err(DecodeError::malformed(&item.key)) }
+        if group.storage_key() == item.key { Ok(group) } else { Err(DecodeError::malformed(&item.key)) }
     }
 }
 
 impl ConsumerGroupState {
     /// Returns the key under which the group is stored.
     #[must_use]
-    pub fn key(&self) -> Bytes {
+    pub fn storage_key(&self) -> Bytes {
         kinds::GROUP_OFFSET.key(&self.name)
     }
 
     /// Returns the name of the parent group if this is a partition, and otherwise the group's own name.
     #[must_use]
-    pub fn base_name(&self) -> &str {
+    pub fn parent_or_own_name(&self) -> &str {
         let of_partition =
             |partition: HashPartition| self.name.strip_suffix(&format!("/{}", partition.number));
         self.filter.partition.and_then(of_partition).unwrap_or(&self.name)
@@ -106,7 +106,7 @@ impl ConsumerGroupState {
 
     /// Returns the producer name under which the group appends its output records.
     #[must_use]
-    pub fn producer_name(&self) -> String {
+    pub fn output_producer_name(&self) -> String {
         format!("{GROUP_PRODUCER_PREFIX}{}", self.name)
     }
 

@@ -12,6 +12,6 @@ pub use consumer_group_state::{
     ConsumerGroupState, GROUP_HEADER, GROUP_PRODUCER_PREFIX, InitialBacklogCount, ProcessedRecordCounts,
 };
 pub use extension_metrics::{Gauge, Heartbeat};
-pub(crate) use namespace::is_identifier;
-pub use namespace::{KeyKind, Namespace, ReservedKey, is_valid_name};
+pub(crate) use namespace::is_valid_namespace_or_kind;
+pub use namespace::{KeyKind, Namespace, ReservedKey, is_valid_object_name};
 pub use value::{Counter, DecodeError, DecodeErrorKind, StoredType, StoredValue};

@@ -39,7 +39,10 @@ impl Namespace {
     /// compile error.
     #[must_use]
     pub const fn new(name: &'static str) -> Self {
-        assert!(is_identifier(name), "a namespace has 1 to 64 lowercase letters, digits, hyphens and dots");
+        assert!(
+            is_valid_namespace_or_kind(name),
+            "a namespace has 1 to 64 lowercase letters, digits, hyphens and dots"
+        );
         Self(name)
     }
 
@@ -56,13 +59,16 @@ impl Namespace {
     /// Panics if `kind` breaks the rules of [`Namespace::new`].
     #[must_use]
     pub const fn kind(self, kind: &'static str) -> KeyKind {
-        assert!(is_identifier(kind), "a kind has 1 to 64 lowercase letters, digits, hyphens and dots");
+        assert!(
+            is_valid_namespace_or_kind(kind),
+            "a kind has 1 to 64 lowercase letters, digits, hyphens and dots"
+        );
         KeyKind { namespace: self, kind }
     }
 
     /// Returns the keys of all kinds and names. Access to them requires the ACL rule `NAMESPACE *`.
     #[must_use]
-    pub fn all(self) -> KeyRange {
+    pub fn all_keys(self) -> KeyRange {
         KeyRange::prefix(format!("\0{}\0", self.0))
     }
 
@@ -99,15 +105,16 @@ impl KeyKind {
         self.kind
     }
 
-    /// Returns the key of an object, without a suffix. `name` must not contain a zero byte: see [`is_valid_name`].
+    /// Returns the key of an object, without a suffix. `name` must not contain a zero byte: see
+    /// [`is_valid_object_name`].
     #[must_use]
     pub fn key(self, name: &str) -> Bytes {
-        self.subkey(name, "")
+        self.key_with_suffix(name, "")
     }
 
     /// Returns the key of an object with a suffix, which may contain any bytes.
     #[must_use]
-    pub fn subkey(self, name: &str, suffix: impl AsRef<[u8]>) -> Bytes {
+    pub fn key_with_suffix(self, name: &str, suffix: impl AsRef<[u8]>) -> Bytes {
         let parts =
             [b"", self.namespace.0.as_bytes(), self.kind.as_bytes(), name.as_bytes(), suffix.as_ref()];
         parts.join(&0).into()
@@ -115,23 +122,23 @@ impl KeyKind {
 
     /// Returns the keys of one object, with any suffix.
     #[must_use]
-    pub fn range(self, name: &str) -> KeyRange {
+    pub fn range_for_name(self, name: &str) -> KeyRange {
         KeyRange::prefix(self.key(name))
     }
 
     /// Returns the keys of the objects whose names start with `prefix`.
     #[must_use]
-    pub fn names_with_prefix(self, prefix: &str) -> KeyRange {
+    pub fn range_for_name_prefix(self, prefix: &str) -> KeyRange {
         KeyRange::prefix(format!("\0{}\0{}\0{prefix}", self.namespace.0, self.kind))
     }
 
     /// Returns the keys of all objects.
     #[must_use]
-    pub fn all(self) -> KeyRange {
-        self.names_with_prefix("")
+    pub fn all_keys(self) -> KeyRange {
+        self.range_for_name_prefix("")
     }
 
-    /// Returns whether a key is in [`KeyKind::all`]. Does not allocate.
+    /// Returns whether a key is in [`KeyKind::all_keys`]. Does not allocate.
     #[must_use]
     pub fn contains(self, key: &[u8]) -> bool {
         let parts = ["\0", self.namespace.0, "\0", self.kind, "\0"];
@@ -174,12 +181,12 @@ impl<'a> ReservedKey<'a> {
 /// A zero byte would make the object's keys collide with those of another name. Other control characters usually come
 /// from Windows line endings, and would make two names look the same.
 #[must_use]
-pub fn is_valid_name(name: &str) -> bool {
+pub fn is_valid_object_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control)
 }
 
 /// Returns whether `text` is valid as a namespace or a kind.
-pub(crate) const fn is_identifier(text: &str) -> bool {
+pub(crate) const fn is_valid_namespace_or_kind(text: &str) -> bool {
     const BYTES_MAX: usize = 64;
 
     let mut unchecked = text.as_bytes();
@@ -197,7 +204,7 @@ mod tests {
 
     #[test]
     fn key_round_trips_with_zero_bytes_in_its_suffix() {
-        let key = INVOICE.subkey("eu", "x\0a");
+        let key = INVOICE.key_with_suffix("eu", "x\0a");
         assert_eq!(key, "\0example.billing\0invoice\0eu\0x\0a".as_bytes());
         assert_eq!(INVOICE.parse(&key), Some(("eu", &b"x\0a"[..])));
         assert_eq!(INVOICE.namespace().kind("in").parse(&key), None);
@@ -205,8 +212,8 @@ mod tests {
 
     #[test]
     fn range_of_a_name_excludes_longer_names() {
-        assert!(INVOICE.range("eu").contains(&INVOICE.subkey("eu", "7")));
-        assert!(!INVOICE.range("eu").contains(&INVOICE.key("europe")));
-        assert!(INVOICE.names_with_prefix("eu").contains(&INVOICE.key("europe")));
+        assert!(INVOICE.range_for_name("eu").contains(&INVOICE.key_with_suffix("eu", "7")));
+        assert!(!INVOICE.range_for_name("eu").contains(&INVOICE.key("europe")));
+        assert!(INVOICE.range_for_name_prefix("eu").contains(&INVOICE.key("europe")));
     }
 }

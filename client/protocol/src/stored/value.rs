@@ -120,7 +120,7 @@ pub enum DecodeErrorKind {
 pub struct StoredType {
     /// The keys that hold values of this type.
     pub kind: KeyKind,
-    verify: fn(&KeyValue) -> Result<(), DecodeError>,
+    check_decodable: fn(&KeyValue) -> Result<(), DecodeError>,
     type_name: fn() -> &'static str,
 }
 
@@ -128,7 +128,7 @@ impl StoredType {
     /// Declares that all keys of `kind` hold a `T`.
     #[must_use]
     pub const fn new<T: StoredValue>(kind: KeyKind) -> Self {
-        Self { kind, verify: |item| T::decode(item).map(drop), type_name: type_name::<T> }
+        Self { kind, check_decodable: |item| T::decode(item).map(drop), type_name: type_name::<T> }
     }
 
     /// Checks that the value of a key can be decoded.
@@ -136,8 +136,8 @@ impl StoredType {
     /// # Errors
     ///
     /// Returns the error of [`StoredValue::decode`].
-    pub fn verify(&self, item: &KeyValue) -> Result<(), DecodeError> {
-        (self.verify)(item)
+    pub fn check_decodable(&self, item: &KeyValue) -> Result<(), DecodeError> {
+        (self.check_decodable)(item)
     }
 
     /// Returns the name of the Rust type, for diagnostics.

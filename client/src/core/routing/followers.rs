@@ -22,36 +22,43 @@ const CONNECT_WAIT: Duration = Duration::from_millis(50);
 impl BrokerRouter {
     /// Returns the connected follower for subscriptions, if there is one.
     pub(in crate::core) fn subscription_follower(&mut self, now: MonotonicInstant) -> Option<BrokerId> {
-        let is_usable = |id: &BrokerId| self.is_up(*id) && self.is_follower(now, *id, &self.brokers[id]);
-        self.follower = self.follower.filter(is_usable).or_else(|| self.next_follower(now).filter(is_usable));
-        self.follower
+        let is_usable =
+            |id: &BrokerId| self.is_connected(*id) && self.is_usable_follower(now, *id, &self.brokers[id]);
+        self.follower_for_subscriptions = self
+            .follower_for_subscriptions
+            .filter(is_usable)
+            .or_else(|| self.preferred_follower(now).filter(is_usable));
+        self.follower_for_subscriptions
     }
 
     /// Opens the standby connections without the usual delay. Returns whether a subscription should wait for the
     /// connection to a follower, instead of starting at the leader.
-    pub(in crate::core) fn wait_for_follower(
+    pub(in crate::core) fn start_or_check_follower_wait(
         &mut self,
         now: MonotonicInstant,
         out: &mut impl Extend<IoAction>,
     ) -> bool {
-        if self.is_target_confirmed && self.follower.is_none() && !self.keeps_standby_connections(now) {
-            self.keep_standbys_from = Some(now);
+        if self.is_leader_confirmed
+            && self.follower_for_subscriptions.is_none()
+            && !self.keeps_standby_connections(now)
+        {
+            self.standby_connect_at = Some(now);
             self.follower_wait_until =
-                now.after(CONNECT_WAIT + self.round_trip(self.target) * HEDGE_ROUND_TRIPS);
+                now.after(CONNECT_WAIT + self.round_trip(self.presumed_leader) * HEDGE_ROUND_TRIPS);
             self.connect_standbys(now, out);
         }
-        self.follower.is_none() && self.next_follower(now).is_some()
+        self.follower_for_subscriptions.is_none() && self.preferred_follower(now).is_some()
     }
 
     /// Returns the preferred follower that is connected, or whose connection is worth waiting for. Different clients
     /// prefer different followers.
-    fn next_follower(&self, now: MonotonicInstant) -> Option<BrokerId> {
+    fn preferred_follower(&self, now: MonotonicInstant) -> Option<BrokerId> {
         let followers = self
             .brokers
             .iter()
-            .filter(|(id, broker)| self.is_target_confirmed && self.is_follower(now, **id, broker));
+            .filter(|(id, broker)| self.is_leader_confirmed && self.is_usable_follower(now, **id, broker));
         let count = followers.clone().count();
-        let round_trip_max = self.round_trip(self.target) + EXTRA_ROUND_TRIP_MAX;
+        let round_trip_max = self.round_trip(self.presumed_leader) + EXTRA_ROUND_TRIP_MAX;
         let mut by_preference =
             followers.cycle().skip(self.read_balancing_seed.checked_rem(count)?).take(count);
         let found = by_preference.find(|(id, broker)| match broker.link {
@@ -63,13 +70,15 @@ impl BrokerRouter {
     }
 
     /// Returns whether a broker is presumably a working follower.
-    fn is_follower(&self, now: MonotonicInstant, id: BrokerId, broker: &BrokerState) -> bool {
-        let is_leader = self.is_target_confirmed && id == self.target;
-        !is_leader && broker.is_member && !broker.is_unresponsive && now >= broker.avoided_until
+    fn is_usable_follower(&self, now: MonotonicInstant, id: BrokerId, broker: &BrokerState) -> bool {
+        let is_leader = self.is_leader_confirmed && id == self.presumed_leader;
+        !is_leader && broker.is_member && !broker.is_unresponsive && now >= broker.avoid_as_follower_until
     }
 
     /// Keeps subscriptions away from a follower for a while.
     pub(in crate::core) fn avoid_follower(&mut self, now: MonotonicInstant, id: BrokerId) {
-        self.brokers.entry(id).and_modify(|broker| broker.avoided_until = now.after(AVOID_DURATION));
+        self.brokers
+            .entry(id)
+            .and_modify(|broker| broker.avoid_as_follower_until = now.after(AVOID_DURATION));
     }
 }

@@ -81,15 +81,15 @@ const STANDBY_SLOW_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) broker: BrokerId,
-    pub(super) generation: u64,
+    pub(super) routing_generation: u64,
     /// Whether the broker is known to serve the request: it is confirmed as the leader, or need not be the leader.
-    pub(super) is_confirmed: bool,
+    pub(super) is_broker_confirmed: bool,
 }
 
 impl Route {
     /// Returns the route of a request that goes to this broker whether or not it is the leader.
     pub(super) fn direct(broker: BrokerId) -> Self {
-        Self { broker, generation: 0, is_confirmed: true }
+        Self { broker, routing_generation: 0, is_broker_confirmed: true }
     }
 }
 
@@ -126,16 +126,16 @@ struct BrokerState {
     /// Whether the broker is in the latest known membership.
     is_member: bool,
     /// Number of failed or broken connections since the broker's last successful response.
-    connection_failures: u32,
+    failures_since_response: u32,
     /// Number of failed connection attempts since the last successful one.
-    failed_connects: u32,
+    consecutive_dial_failures: u32,
     link: LinkState,
     /// Whether the client switched away from the broker without a response, and has received nothing from it since.
     is_unresponsive: bool,
     /// The shortest round trip of the latest connection, from its handshake and its responses.
-    round_trip: Option<Duration>,
+    min_round_trip: Option<Duration>,
     /// The broker gets no subscriptions as a follower before this time.
-    avoided_until: MonotonicInstant,
+    avoid_as_follower_until: MonotonicInstant,
 }
 
 impl BrokerState {
@@ -150,21 +150,21 @@ impl BrokerState {
             is_address_verified: false,
             is_from_config,
             is_member: true,
-            connection_failures: 0,
-            failed_connects: 0,
+            failures_since_response: 0,
+            consecutive_dial_failures: 0,
             link,
             is_unresponsive: false,
-            round_trip: None,
-            avoided_until: MonotonicInstant(0),
+            min_round_trip: None,
+            avoid_as_follower_until: MonotonicInstant(0),
         }
     }
 
     /// Returns the address to dial. If the configured address has never worked, it alternates with the advertised one.
-    fn next_address(&self) -> &str {
+    fn address_to_dial(&self) -> &str {
         let other = self
             .advertised_address
             .as_ref()
-            .filter(|_| !self.is_address_verified && self.failed_connects % 2 == 1);
+            .filter(|_| !self.is_address_verified && self.consecutive_dial_failures % 2 == 1);
         other.unwrap_or(&self.address)
     }
 
@@ -172,7 +172,9 @@ impl BrokerState {
     fn standby_retry_at(&self) -> Option<MonotonicInstant> {
         match self.link {
             LinkState::Down { .. } if !self.is_member => Some(MonotonicInstant::NEVER),
-            LinkState::Down { retry_at: not_before } if self.failed_connects >= STANDBY_FAST_RETRIES => {
+            LinkState::Down { retry_at: not_before }
+                if self.consecutive_dial_failures >= STANDBY_FAST_RETRIES =>
+            {
                 Some(not_before.after(STANDBY_SLOW_INTERVAL))
             }
             LinkState::Down { retry_at: not_before } => Some(not_before),
@@ -201,18 +203,18 @@ enum LinkState {
 #[derive(Debug)]
 pub(super) struct BrokerRouter {
     brokers: BTreeMap<BrokerId, BrokerState>,
-    target: BrokerId,
+    presumed_leader: BrokerId,
     generation: u64,
-    is_target_confirmed: bool,
-    suspect_broker: Option<(BrokerId, MonotonicInstant)>,
+    is_leader_confirmed: bool,
+    suspect_broker_until: Option<(BrokerId, MonotonicInstant)>,
     /// Number of switches since the last success or leader notification.
-    failed_switches: u32,
+    switches_since_success: u32,
     /// Number of those switches that a timeout caused.
-    timeout_switches: u32,
+    timeout_switch_count: u32,
     /// The highest term of a leader notification.
     highest_leader_term: u64,
     /// The time from which standby connections are kept. `None` before the first success.
-    keep_standbys_from: Option<MonotonicInstant>,
+    standby_connect_at: Option<MonotonicInstant>,
     /// The moving average of the response latency.
     average_latency: Duration,
     backoff_until: MonotonicInstant,
@@ -221,7 +223,7 @@ pub(super) struct BrokerRouter {
     /// A random number that spreads the reads of different clients over the brokers.
     read_balancing_seed: usize,
     /// The follower that serves the subscriptions: see `followers.rs`.
-    follower: Option<BrokerId>,
+    follower_for_subscriptions: Option<BrokerId>,
     /// Until this time, a subscription may wait for the connection to a follower.
     follower_wait_until: MonotonicInstant,
     rng: ChaCha8Rng,
@@ -236,39 +238,43 @@ impl BrokerRouter {
         mut rng: ChaCha8Rng,
     ) -> Self {
         assert!(!members.is_empty(), "a client needs at least one broker to begin with");
-        let target = members[rng.random_range(0..members.len())].id;
+        let presumed_leader = members[rng.random_range(0..members.len())].id;
         let brokers =
             members.iter().map(|member| (member.id, BrokerState::new(&member.address, true))).collect();
         Self {
             brokers,
-            target,
+            presumed_leader,
             generation: 1,
-            is_target_confirmed: false,
-            suspect_broker: None,
-            failed_switches: 0,
-            timeout_switches: 0,
+            is_leader_confirmed: false,
+            suspect_broker_until: None,
+            switches_since_success: 0,
+            timeout_switch_count: 0,
             highest_leader_term: 0,
-            keep_standbys_from: None,
+            standby_connect_at: None,
             average_latency: Duration::ZERO,
             backoff_until: MonotonicInstant(0),
             backoff,
             connect_timeout,
             read_balancing_seed: rng.random::<u16>().into(),
-            follower: None,
+            follower_for_subscriptions: None,
             follower_wait_until: MonotonicInstant(0),
             rng,
         }
     }
 
     /// Returns the route to the target if it is usable now. Requests a connection if there is none.
-    pub(super) fn route(&mut self, now: MonotonicInstant, out: &mut impl Extend<IoAction>) -> Option<Route> {
+    pub(super) fn try_route_to_leader(
+        &mut self,
+        now: MonotonicInstant,
+        out: &mut impl Extend<IoAction>,
+    ) -> Option<Route> {
         if now < self.backoff_until {
             return None;
         }
-        self.ensure_connected(now, self.target, out).then_some(Route {
-            broker: self.target,
-            generation: self.generation,
-            is_confirmed: self.is_target_confirmed,
+        self.ensure_connected(now, self.presumed_leader, out).then_some(Route {
+            broker: self.presumed_leader,
+            routing_generation: self.generation,
+            is_broker_confirmed: self.is_leader_confirmed,
         })
     }
 
@@ -284,19 +290,19 @@ impl BrokerRouter {
         if let LinkState::Down { retry_at: not_before } = broker.link
             && not_before <= now
         {
-            let times = if self.keep_standbys_from.is_none() { COLD_START_TIMEOUT_FACTOR } else { 1 };
+            let times = if self.standby_connect_at.is_none() { COLD_START_TIMEOUT_FACTOR } else { 1 };
             let timeout = (self.connect_timeout * times).max(round_trip * CONNECT_TIMEOUT_ROUND_TRIPS);
             let hedge_at = now.after(HEDGE_DELAY.max(round_trip * HEDGE_ROUND_TRIPS));
             broker.link = LinkState::Connecting { started_at: now, hedge_at, deadline: now.after(timeout) };
-            out.extend([IoAction::Connect { broker: id, address: broker.next_address().to_owned() }]);
+            out.extend([IoAction::Connect { broker: id, address: broker.address_to_dial().to_owned() }]);
         }
         broker.link == LinkState::Up
     }
 
     /// Requests standby connections to the other brokers, once the client has been active for a while.
     pub(super) fn connect_standbys(&mut self, now: MonotonicInstant, out: &mut impl Extend<IoAction>) {
-        if self.is_target_confirmed && self.keep_standbys_from.is_none() {
-            self.keep_standbys_from =
+        if self.is_leader_confirmed && self.standby_connect_at.is_none() {
+            self.standby_connect_at =
                 Some(now.after(STANDBY_DELAY.max(self.average_latency * TIMEOUT_LATENCY_FACTOR)));
         }
         if self.keeps_standby_connections(now) {
@@ -310,7 +316,7 @@ impl BrokerRouter {
     }
 
     fn keeps_standby_connections(&self, now: MonotonicInstant) -> bool {
-        self.keep_standbys_from.is_some_and(|from| from <= now)
+        self.standby_connect_at.is_some_and(|from| from <= now)
     }
 
     /// Whether this broker is known.
@@ -332,8 +338,9 @@ impl BrokerRouter {
         has_copy: impl Fn(BrokerId) -> bool,
     ) -> Option<BrokerId> {
         let connected = self.brokers.iter().filter(|(_, broker)| broker.link == LinkState::Up);
-        let (mut followers, leading): (Vec<_>, Vec<_>) =
-            connected.map(|(id, _)| *id).partition(|id| !self.is_target_confirmed || *id != self.target);
+        let (mut followers, leading): (Vec<_>, Vec<_>) = connected
+            .map(|(id, _)| *id)
+            .partition(|id| !self.is_leader_confirmed || *id != self.presumed_leader);
         if let Some(first) = self.read_balancing_seed.checked_rem(followers.len()) {
             followers.rotate_left(first);
         }
@@ -360,47 +367,47 @@ impl BrokerRouter {
         let Some(broker) = self.brokers.get_mut(&id) else { return false };
         let LinkState::Connecting { started_at: since, .. } = broker.link else { return false };
 
-        broker.is_address_verified |= broker.next_address() == broker.address;
+        broker.is_address_verified |= broker.address_to_dial() == broker.address;
         broker.link = LinkState::Up;
-        broker.failed_connects = 0;
-        broker.round_trip = Some(since.until(now) / CONNECT_ROUND_TRIPS);
-        if self.keep_standbys_from.is_none() && since.until(now) > HEDGE_DELAY {
+        broker.consecutive_dial_failures = 0;
+        broker.min_round_trip = Some(since.until(now) / CONNECT_ROUND_TRIPS);
+        if self.standby_connect_at.is_none() && since.until(now) > HEDGE_DELAY {
             self.average_latency = since.until(now) / TIMEOUT_LATENCY_FACTOR;
         }
         self.update_members(members);
         self.mark_alive(id);
 
-        if id == self.target {
+        if id == self.presumed_leader {
             match leader.filter(|leader| self.is_usable_leader_hint(now, *leader)) {
                 Some(leader) => self.switch_to(now, leader),
                 None => {
                     self.generation += 1;
-                    self.is_target_confirmed = leader == Some(id);
+                    self.is_leader_confirmed = leader == Some(id);
                 }
             }
         } else if leader == Some(id) && self.leader().is_none() {
             self.reset_backoff();
             self.switch_to(now, id);
-            self.is_target_confirmed = true;
+            self.is_leader_confirmed = true;
         }
         true
     }
 
-    fn is_up(&self, id: BrokerId) -> bool {
+    fn is_connected(&self, id: BrokerId) -> bool {
         self.brokers.get(&id).is_some_and(|broker| broker.link == LinkState::Up)
     }
 
     fn is_usable_leader_hint(&self, now: MonotonicInstant, leader: BrokerId) -> bool {
-        leader != self.target && self.is_known_broker(leader) && !self.is_suspect(now, leader)
+        leader != self.presumed_leader && self.is_known_broker(leader) && !self.is_suspect(now, leader)
     }
 
     fn is_suspect(&self, now: MonotonicInstant, id: BrokerId) -> bool {
-        self.suspect_broker.is_some_and(|(suspect, until)| suspect == id && now < until)
+        self.suspect_broker_until.is_some_and(|(suspect, until)| suspect == id && now < until)
     }
 
     /// Records that a message arrived from the broker.
     pub(super) fn mark_alive(&mut self, id: BrokerId) {
-        self.suspect_broker.take_if(|(suspect, _)| *suspect == id);
+        self.suspect_broker_until.take_if(|(suspect, _)| *suspect == id);
         if let Some(broker) = self.brokers.get_mut(&id) {
             broker.is_unresponsive = false;
         }
@@ -408,31 +415,36 @@ impl BrokerRouter {
 
     /// Returns the confirmed leader, if it is connected.
     pub(super) fn leader(&self) -> Option<BrokerId> {
-        (self.is_target_confirmed && self.is_up(self.target)).then_some(self.target)
+        (self.is_leader_confirmed && self.is_connected(self.presumed_leader)).then_some(self.presumed_leader)
     }
 
     /// Returns whether the target is confirmed as the leader.
     pub(super) fn has_confirmed_leader(&self) -> bool {
-        self.is_target_confirmed
+        self.is_leader_confirmed
     }
 
     /// Confirms the target, because a request of generation `generation` got a response that only a leader sends.
-    pub(super) fn confirm_target(&mut self, generation: u64) {
-        self.is_target_confirmed |= generation == self.generation;
+    pub(super) fn confirm_presumed_leader(&mut self, generation: u64) {
+        self.is_leader_confirmed |= generation == self.generation;
     }
 
     /// Handles a probe's response in which a broker declares itself the leader of `term`, and makes that broker the
     /// confirmed target. Returns false, and does nothing, if the client knows a later term or another leader.
-    pub(super) fn confirm_leader(&mut self, now: MonotonicInstant, id: BrokerId, term: u64) -> bool {
+    pub(super) fn confirm_leader_from_probe(
+        &mut self,
+        now: MonotonicInstant,
+        id: BrokerId,
+        term: u64,
+    ) -> bool {
         if term < self.highest_leader_term || self.leader().is_some_and(|leader| leader != id) {
             return false;
         }
 
-        if id != self.target {
-            self.failed_switches = 0;
+        if id != self.presumed_leader {
+            self.switches_since_success = 0;
             self.switch_to(now, id);
         }
-        self.is_target_confirmed = true;
+        self.is_leader_confirmed = true;
         self.backoff_until = now;
         true
     }
@@ -453,7 +465,7 @@ impl BrokerRouter {
             }
         }
 
-        let target = self.target;
+        let target = self.presumed_leader;
         self.brokers.retain(|id, broker| {
             broker.is_member = members.iter().any(|member| member.id == *id);
             let gone = matches!(broker.link, LinkState::Down { .. }) && *id != target;
@@ -469,21 +481,21 @@ impl BrokerRouter {
             // During cold start, a slow failure suggests an overloaded broker, so back off for longer. If nothing
             // listens, the attempt fails immediately and the normal backoff applies.
             LinkState::Connecting { started_at: since, .. }
-                if self.keep_standbys_from.is_none() && since.until(now) > HEDGE_DELAY =>
+                if self.standby_connect_at.is_none() && since.until(now) > HEDGE_DELAY =>
             {
                 ExponentialBackoff { min: self.backoff.max, max: COLD_START_BACKOFF_MAX }
-                    .delay(broker.failed_connects, &mut self.rng)
+                    .delay(broker.consecutive_dial_failures, &mut self.rng)
             }
-            LinkState::Up => self.backoff.reconnect_delay(broker.connection_failures, &mut self.rng),
-            LinkState::Connecting { .. } => self.backoff.delay(broker.connection_failures, &mut self.rng),
+            LinkState::Up => self.backoff.reconnect_delay(broker.failures_since_response, &mut self.rng),
+            LinkState::Connecting { .. } => self.backoff.delay(broker.failures_since_response, &mut self.rng),
         };
 
-        broker.connection_failures = broker.connection_failures.saturating_add(1);
-        broker.failed_connects =
-            broker.failed_connects.saturating_add(u32::from(broker.link != LinkState::Up));
+        broker.failures_since_response = broker.failures_since_response.saturating_add(1);
+        broker.consecutive_dial_failures =
+            broker.consecutive_dial_failures.saturating_add(u32::from(broker.link != LinkState::Up));
         broker.link = LinkState::Down { retry_at: now.after(pause) };
-        if id == self.target {
-            let next = self.next_candidate(now);
+        if id == self.presumed_leader {
+            let next = self.next_broker_to_try(now);
             self.switch_to(now, next);
         }
     }
@@ -494,15 +506,15 @@ impl BrokerRouter {
             LinkState::Connecting { hedge_at, .. } => hedge_at <= now,
             LinkState::Down { .. } | LinkState::Up => false,
         };
-        if self.brokers.get(&self.target).is_some_and(slow) {
-            let next = self.next_candidate(now);
+        if self.brokers.get(&self.presumed_leader).is_some_and(slow) {
+            let next = self.next_broker_to_try(now);
             self.switch_to(now, next);
         }
     }
 
     /// Returns the brokers whose connection attempts have timed out, and marks them as disconnected. Also calls
     /// [`Self::switch_if_slow_to_connect`].
-    pub(super) fn expire_connects(&mut self, now: MonotonicInstant) -> Vec<BrokerId> {
+    pub(super) fn expire_connect_attempts(&mut self, now: MonotonicInstant) -> Vec<BrokerId> {
         self.switch_if_slow_to_connect(now);
         let overdue = |broker: &BrokerState| matches!(broker.link, LinkState::Connecting { deadline: until, .. } if until <= now);
         let late: Vec<_> =
@@ -513,12 +525,12 @@ impl BrokerRouter {
 
     /// Records a successful response from a broker.
     pub(super) fn record_success(&mut self, id: BrokerId) {
-        if id == self.target {
+        if id == self.presumed_leader {
             self.reset_backoff();
-            self.is_target_confirmed = true;
+            self.is_leader_confirmed = true;
         }
         if let Some(broker) = self.brokers.get_mut(&id) {
-            broker.connection_failures = 0;
+            broker.failures_since_response = 0;
         }
     }
 
@@ -529,13 +541,13 @@ impl BrokerRouter {
             return;
         }
         let named = leader.filter(|leader| self.is_usable_leader_hint(now, *leader));
-        let next = named.unwrap_or_else(|| self.next_candidate(now));
+        let next = named.unwrap_or_else(|| self.next_broker_to_try(now));
         self.switch_to(now, next);
     }
 
     fn reset_backoff(&mut self) {
-        self.failed_switches = 0;
-        self.timeout_switches = 0;
+        self.switches_since_success = 0;
+        self.timeout_switch_count = 0;
     }
 
     /// Handles a notification from broker `reporter` that there is a new leader. The leader is dialled immediately,
@@ -548,7 +560,7 @@ impl BrokerRouter {
         reporter: BrokerId,
         LeaderChanged { term, leader }: LeaderChanged,
     ) -> bool {
-        self.brokers.entry(reporter).and_modify(|broker| broker.avoided_until = now);
+        self.brokers.entry(reporter).and_modify(|broker| broker.avoid_as_follower_until = now);
         let Some(broker) = self.brokers.get_mut(&leader).filter(|_| term > self.highest_leader_term) else {
             return false;
         };
@@ -561,29 +573,29 @@ impl BrokerRouter {
         self.highest_leader_term = term;
         self.mark_alive(leader);
         self.reset_backoff();
-        if leader != self.target && reporter != self.target {
-            self.mark_target_unresponsive();
+        if leader != self.presumed_leader && reporter != self.presumed_leader {
+            self.mark_leader_unresponsive();
         }
-        if leader != self.target || !self.is_target_confirmed || is_stale {
+        if leader != self.presumed_leader || !self.is_leader_confirmed || is_stale {
             self.switch_to(now, leader);
-            self.is_target_confirmed = true;
+            self.is_leader_confirmed = true;
         }
         is_stale
     }
 
     /// Handles the response timeout of the target of generation `generation`.
-    pub(super) fn on_timeout(&mut self, now: MonotonicInstant, generation: u64) {
+    pub(super) fn on_response_timeout(&mut self, now: MonotonicInstant, generation: u64) {
         if generation == self.generation {
-            self.timeout_switches = self.timeout_switches.saturating_add(1);
-            self.suspect_broker = Some((self.target, now.after(SUSPECT_DURATION)));
-            self.mark_target_unresponsive();
+            self.timeout_switch_count = self.timeout_switch_count.saturating_add(1);
+            self.suspect_broker_until = Some((self.presumed_leader, now.after(SUSPECT_DURATION)));
+            self.mark_leader_unresponsive();
             self.redirect(now, generation, None);
         }
     }
 
     /// Marks the target as unresponsive, because the client is switching away without having had a response from it.
-    fn mark_target_unresponsive(&mut self) {
-        if let Some(left) = self.brokers.get_mut(&self.target) {
+    fn mark_leader_unresponsive(&mut self) {
+        if let Some(left) = self.brokers.get_mut(&self.presumed_leader) {
             left.is_unresponsive = true;
         }
     }
@@ -597,7 +609,7 @@ impl BrokerRouter {
     /// Records an upper bound for the round-trip time to a connected broker.
     pub(super) fn record_round_trip(&mut self, id: BrokerId, sample: Duration) {
         if let Some(broker) = self.brokers.get_mut(&id) {
-            broker.round_trip = broker.round_trip.map(|shortest| shortest.min(sample));
+            broker.min_round_trip = broker.min_round_trip.map(|shortest| shortest.min(sample));
         }
     }
 
@@ -605,26 +617,27 @@ impl BrokerRouter {
     fn round_trip(&self, id: BrokerId) -> Duration {
         self.brokers
             .get(&id)
-            .and_then(|broker| broker.round_trip)
+            .and_then(|broker| broker.min_round_trip)
             .unwrap_or_else(|| self.longest_round_trip())
     }
 
     /// Returns the round-trip time to the most distant broker that was ever connected.
     pub(super) fn longest_round_trip(&self) -> Duration {
-        self.brokers.values().filter_map(|broker| broker.round_trip).max().unwrap_or_default()
+        self.brokers.values().filter_map(|broker| broker.min_round_trip).max().unwrap_or_default()
     }
 
     /// Returns how long a broker may send nothing while a request waits for it. The timeout is at least `min`, and
     /// grows with the round-trip time, the average latency and each consecutive timeout.
     pub(super) fn response_timeout(&self, id: BrokerId, min: Duration) -> Duration {
         let latency = self.average_latency.max(self.round_trip(id));
-        min.max(latency * TIMEOUT_LATENCY_FACTOR).saturating_mul(1 << self.timeout_switches.min(3))
+        min.max(latency * TIMEOUT_LATENCY_FACTOR).saturating_mul(1 << self.timeout_switch_count.min(3))
     }
 
     /// Returns the next broker in round-robin order, preferring one that is connected or may be dialled now.
-    fn next_candidate(&self, now: MonotonicInstant) -> BrokerId {
-        let after = self.brokers.range((std::ops::Bound::Excluded(self.target), std::ops::Bound::Unbounded));
-        let ring: Vec<_> = after.chain(self.brokers.range(..=self.target)).collect();
+    fn next_broker_to_try(&self, now: MonotonicInstant) -> BrokerId {
+        let after =
+            self.brokers.range((std::ops::Bound::Excluded(self.presumed_leader), std::ops::Bound::Unbounded));
+        let ring: Vec<_> = after.chain(self.brokers.range(..=self.presumed_leader)).collect();
         let usable = |(id, broker): &&(&BrokerId, &BrokerState)| match broker.link {
             _ if self.is_suspect(now, **id) => false,
             LinkState::Up => true,
@@ -632,18 +645,18 @@ impl BrokerRouter {
             LinkState::Down { retry_at: not_before } => not_before <= now,
         };
         let best = ring.iter().find(usable).or(ring.first());
-        best.map_or(self.target, |(id, _)| **id)
+        best.map_or(self.presumed_leader, |(id, _)| **id)
     }
 
     fn switch_to(&mut self, now: MonotonicInstant, target: BrokerId) {
-        self.target = target;
+        self.presumed_leader = target;
         self.generation += 1;
-        self.is_target_confirmed = false;
-        self.backoff_until = match self.failed_switches.checked_sub(SWITCHES_WITHOUT_BACKOFF) {
+        self.is_leader_confirmed = false;
+        self.backoff_until = match self.switches_since_success.checked_sub(SWITCHES_WITHOUT_BACKOFF) {
             Some(retry) => now.after(self.backoff.delay(retry, &mut self.rng)),
             None => now,
         };
-        self.failed_switches = self.failed_switches.saturating_add(1);
+        self.switches_since_success = self.switches_since_success.saturating_add(1);
     }
 
     /// Returns the backoff for a request that was rejected temporarily.
@@ -652,7 +665,7 @@ impl BrokerRouter {
     }
 
     /// Returns the backoff for a subscription whose stream has ended.
-    pub(super) fn reconnect_delay(&mut self, retry: u32) -> Duration {
+    pub(super) fn resubscribe_delay(&mut self, retry: u32) -> Duration {
         self.backoff.reconnect_delay(retry, &mut self.rng)
     }
 
@@ -662,11 +675,15 @@ impl BrokerRouter {
         let keeps_standbys = self.keeps_standby_connections(now);
         let later = |at: MonotonicInstant| if at > now { at } else { MonotonicInstant::NEVER };
         let link = |(id, broker): (&BrokerId, &BrokerState)| match broker.link {
-            LinkState::Connecting { hedge_at, deadline, .. } if *id == self.target && hedge_at > now => {
+            LinkState::Connecting { hedge_at, deadline, .. }
+                if *id == self.presumed_leader && hedge_at > now =>
+            {
                 hedge_at.min(deadline)
             }
             LinkState::Connecting { deadline: until, .. } => until,
-            LinkState::Down { retry_at: not_before } if *id == self.target || wanted.contains(id) => {
+            LinkState::Down { retry_at: not_before }
+                if *id == self.presumed_leader || wanted.contains(id) =>
+            {
                 later(not_before)
             }
             LinkState::Down { .. } if keeps_standbys => {
@@ -679,7 +696,7 @@ impl BrokerRouter {
         let own = [
             self.backoff_until,
             self.follower_wait_until,
-            self.keep_standbys_from.unwrap_or(MonotonicInstant::NEVER),
+            self.standby_connect_at.unwrap_or(MonotonicInstant::NEVER),
         ]
         .map(later);
         links.chain(own).min().unwrap_or(MonotonicInstant::NEVER)

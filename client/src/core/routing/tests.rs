@@ -19,7 +19,7 @@ fn run_until_routed(
 ) -> Route {
     loop {
         let mut out = Vec::new();
-        if let Some(route) = routing.route(*now, &mut out) {
+        if let Some(route) = routing.try_route_to_leader(*now, &mut out) {
             return route;
         }
         for transmit in out {
@@ -43,7 +43,7 @@ fn routing_follows_the_leader_hint_in_a_hello() {
 fn configured_addresses_are_kept_and_new_members_are_discovered() {
     let mut routing = new_router();
     let mut out = Vec::new();
-    assert_eq!(routing.route(MonotonicInstant(0), &mut out), None);
+    assert_eq!(routing.try_route_to_leader(MonotonicInstant(0), &mut out), None);
     let Some(IoAction::Connect { broker, .. }) = out.pop() else { panic!("expected a connect") };
     let advertised = |id| Member { id: BrokerId(id), address: format!("10.0.0.{id}:7400") };
     routing.on_connected(MonotonicInstant(0), broker, &[1, 2, 3, 4].map(advertised), None);
@@ -55,7 +55,7 @@ fn configured_addresses_are_kept_and_new_members_are_discovered() {
 fn advertised_address_is_tried_when_the_configured_one_fails() {
     let mut routing = new_router();
     let mut out = Vec::new();
-    assert_eq!(routing.route(MonotonicInstant(0), &mut out), None);
+    assert_eq!(routing.try_route_to_leader(MonotonicInstant(0), &mut out), None);
 
     let Some(IoAction::Connect { broker, .. }) = out.pop() else { panic!("expected a connect") };
     let advertised = |id| Member { id: BrokerId(id), address: format!("10.0.0.{id}:7400") };
@@ -88,7 +88,7 @@ fn removed_member_is_not_dialled() {
     assert_eq!(out, []);
 
     routing.on_disconnected(now, target);
-    routing.route(now, &mut out);
+    routing.try_route_to_leader(now, &mut out);
     assert_eq!(out.len(), 1, "only the remaining member is dialled");
 }
 
@@ -98,11 +98,11 @@ fn only_the_first_redirect_of_a_generation_counts() {
     let mut now = MonotonicInstant(0);
     let route = run_until_routed(&mut routing, &mut now, None);
     let leader = BrokerId(route.broker.0 % 3 + 1);
-    routing.redirect(now, route.generation, Some(leader));
+    routing.redirect(now, route.routing_generation, Some(leader));
     let redirected = run_until_routed(&mut routing, &mut now, None);
     assert_eq!(redirected.broker, leader);
-    routing.redirect(now, route.generation, None);
-    assert_eq!(routing.generation(), redirected.generation);
+    routing.redirect(now, route.routing_generation, None);
+    assert_eq!(routing.generation(), redirected.routing_generation);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn routing_backs_off_while_there_is_no_leader() {
     let mut switches = 0;
     while now < MonotonicInstant(10_000_000) {
         let route = run_until_routed(&mut routing, &mut now, None);
-        routing.redirect(now, route.generation, None);
+        routing.redirect(now, route.routing_generation, None);
         switches += 1;
     }
     assert!((20..80).contains(&switches), "{switches} switches in 10 s with a backoff of at most 500 ms");
@@ -125,7 +125,7 @@ fn routing_backs_off_when_every_connection_fails() {
     let mut tries = 0;
     while now < MonotonicInstant(10_000_000) {
         let mut out = Vec::new();
-        assert_eq!(routing.route(now, &mut out), None);
+        assert_eq!(routing.try_route_to_leader(now, &mut out), None);
         if out.is_empty() {
             now = routing.next_wake(now, &[]);
         }
@@ -143,17 +143,17 @@ fn leader_hint_for_a_suspect_broker_is_ignored() {
     let mut routing = new_router();
     let mut now = MonotonicInstant(0);
     let unresponsive = run_until_routed(&mut routing, &mut now, None);
-    routing.on_timeout(now, unresponsive.generation);
+    routing.on_response_timeout(now, unresponsive.routing_generation);
 
     for _ in 0..5 {
         let route = run_until_routed(&mut routing, &mut now, Some(unresponsive.broker));
         assert_ne!(route.broker, unresponsive.broker);
-        routing.redirect(now, route.generation, Some(unresponsive.broker));
+        routing.redirect(now, route.routing_generation, Some(unresponsive.broker));
     }
 
     routing.mark_alive(unresponsive.broker);
     let route = run_until_routed(&mut routing, &mut now, None);
-    routing.redirect(now, route.generation, Some(unresponsive.broker));
+    routing.redirect(now, route.routing_generation, Some(unresponsive.broker));
     assert_eq!(run_until_routed(&mut routing, &mut now, None).broker, unresponsive.broker);
 }
 
@@ -162,10 +162,10 @@ fn slow_connect_is_hedged_with_another_broker() {
     let mut routing = new_router();
     let mut now = MonotonicInstant(0);
     let mut out = Vec::new();
-    assert_eq!(routing.route(now, &mut out), None);
+    assert_eq!(routing.try_route_to_leader(now, &mut out), None);
     let Some(IoAction::Connect { broker: dead, .. }) = out.pop() else { panic!("expected a connect") };
     now = routing.next_wake(now, &[]);
-    assert_eq!(routing.expire_connects(now), []);
+    assert_eq!(routing.expire_connect_attempts(now), []);
     assert_ne!(run_until_routed(&mut routing, &mut now, None).broker, dead);
     assert!(now < MonotonicInstant(500_000), "{now:?}");
 }
@@ -185,15 +185,15 @@ fn timeouts_grow_with_the_round_trip_of_the_handshake() {
     let mut routing = new_router();
     let mut out = Vec::new();
     let round_trip = Duration::from_millis(400);
-    assert_eq!(routing.route(MonotonicInstant(0), &mut out), None);
+    assert_eq!(routing.try_route_to_leader(MonotonicInstant(0), &mut out), None);
 
     let Some(IoAction::Connect { broker: follower, .. }) = out.pop() else { panic!("expected a connect") };
     let leader = BrokerId(follower.0 % 3 + 1);
     let now = MonotonicInstant(0).after(2 * round_trip);
     routing.on_connected(now, follower, &[], Some(leader));
-    assert_eq!(routing.route(now, &mut out), None);
+    assert_eq!(routing.try_route_to_leader(now, &mut out), None);
     assert_eq!(routing.next_wake(now, &[]), now.after(3 * round_trip), "a normal handshake is not hedged");
-    assert_eq!(routing.expire_connects(now.after(5 * round_trip)), []);
+    assert_eq!(routing.expire_connect_attempts(now.after(5 * round_trip)), []);
     assert_eq!(routing.response_timeout(follower, Duration::ZERO), 4 * round_trip);
     routing.record_latency(follower, Duration::ZERO);
     assert_eq!(routing.longest_round_trip(), Duration::ZERO, "a fast response corrects a slow handshake");
@@ -205,9 +205,9 @@ fn leader_notification_with_a_higher_term_resets_the_backoff() {
     let mut now = MonotonicInstant(0);
     for _ in 0..10 {
         let route = run_until_routed(&mut routing, &mut now, None);
-        routing.on_timeout(now, route.generation);
+        routing.on_response_timeout(now, route.routing_generation);
     }
-    assert_eq!(routing.route(now, &mut Vec::new()), None, "the routing backs off");
+    assert_eq!(routing.try_route_to_leader(now, &mut Vec::new()), None, "the routing backs off");
 
     for leader in [1, 2, 3].map(BrokerId) {
         let term = 10 + leader.0;
@@ -226,11 +226,11 @@ fn leader_notification_with_a_higher_term_resets_the_backoff() {
             leader,
             LeaderChanged { term, leader: BrokerId(leader.0 % 3 + 1) }
         ));
-        assert_eq!(routing.target, leader, "a term has only one leader");
+        assert_eq!(routing.presumed_leader, leader, "a term has only one leader");
     }
 
     assert!(!routing.on_leader_changed(now, BrokerId(9), LeaderChanged { term: 100, leader: BrokerId(9) }));
-    assert_eq!(routing.target, BrokerId(3), "an unknown broker cannot become the target");
+    assert_eq!(routing.presumed_leader, BrokerId(3), "an unknown broker cannot become the target");
 }
 
 #[test]
@@ -269,7 +269,7 @@ fn new_leader_is_redialled_if_its_connect_is_pending() {
     assert!(!routing.on_leader_changed(now, leader, LeaderChanged { term: 7, leader }));
 
     out.clear();
-    assert_eq!(routing.route(now, &mut out), None);
+    assert_eq!(routing.try_route_to_leader(now, &mut out), None);
     assert!(matches!(out[..], [IoAction::Connect { broker, .. }] if broker == leader), "{out:?}");
 }
 
@@ -292,7 +292,7 @@ fn unresponsive_former_leader_is_redialled_when_reelected() {
     );
     assert!(routing.generation() > generation, "the requests to it are resent");
     let mut out = Vec::new();
-    assert_eq!(routing.route(now, &mut out), None);
+    assert_eq!(routing.try_route_to_leader(now, &mut out), None);
     assert!(matches!(out[..], [IoAction::Connect { broker, .. }] if broker == first), "{out:?}");
     routing.on_connected(now, first, &[], Some(first));
 
@@ -314,7 +314,7 @@ fn unresponsive_former_leader_is_redialled_when_reelected() {
     );
 
     let generation = routing.generation();
-    routing.on_timeout(now, generation);
+    routing.on_response_timeout(now, generation);
     assert!(
         routing.on_leader_changed(now, third, elected(8, first)),
         "a request to the first broker timed out"
@@ -384,13 +384,16 @@ fn success_resets_the_switch_backoff() {
     let mut now = MonotonicInstant(0);
     for _ in 0..10 {
         let route = run_until_routed(&mut routing, &mut now, None);
-        routing.redirect(now, route.generation, None);
+        routing.redirect(now, route.routing_generation, None);
     }
 
     let route = run_until_routed(&mut routing, &mut now, None);
     routing.record_success(route.broker);
-    routing.redirect(now, route.generation, None);
-    assert!(routing.route(now, &mut Vec::new()).is_some(), "the first switch after a success has no backoff");
+    routing.redirect(now, route.routing_generation, None);
+    assert!(
+        routing.try_route_to_leader(now, &mut Vec::new()).is_some(),
+        "the first switch after a success has no backoff"
+    );
 }
 
 #[test]
@@ -398,13 +401,13 @@ fn routing_switches_to_a_connected_leader_while_the_target_is_connecting() {
     let mut routing = new_router();
     let now = MonotonicInstant(0);
     let mut out = Vec::new();
-    assert_eq!(routing.route(now, &mut out), None);
+    assert_eq!(routing.try_route_to_leader(now, &mut out), None);
 
     let Some(IoAction::Connect { broker, .. }) = out.pop() else { panic!("expected a connect") };
     let leader = BrokerId(broker.0 % 3 + 1);
     routing.ensure_connected(now, leader, &mut out);
     routing.on_connected(now, leader, &[], Some(leader));
-    assert_eq!(routing.route(now, &mut out).map(|route| route.broker), Some(leader));
+    assert_eq!(routing.try_route_to_leader(now, &mut out).map(|route| route.broker), Some(leader));
     assert_eq!(routing.leader(), Some(leader));
 }
 
@@ -415,8 +418,8 @@ fn cold_start_limits_handshakes_with_overloaded_brokers() {
     let mut now = MonotonicInstant(0);
     let mut out = Vec::new();
     while now < MonotonicInstant(60_000_000) {
-        routing.expire_connects(now);
-        assert_eq!(routing.route(now, &mut out), None);
+        routing.expire_connect_attempts(now);
+        assert_eq!(routing.try_route_to_leader(now, &mut out), None);
         now = now.after(Duration::from_millis(10));
     }
     assert!((12..=40).contains(&out.len()), "{}", out.len());

@@ -76,12 +76,12 @@ impl CarrierReader {
     }
 
     async fn read_frame(&mut self, bytes_max: u16) -> io::Result<&[u8]> {
-        let length = self.stream.read_u16_le().await.map_err(explain_end_of_stream)?;
+        let length = self.stream.read_u16_le().await.map_err(reword_eof_error)?;
         if length > bytes_max {
             return Err(invalid_data(format!("a frame has {length} bytes, but the limit is {bytes_max}")));
         }
         self.frame_buffer.resize(length.into(), 0);
-        self.stream.read_exact(&mut self.frame_buffer).await.map_err(explain_end_of_stream)?;
+        self.stream.read_exact(&mut self.frame_buffer).await.map_err(reword_eof_error)?;
         Ok(&self.frame_buffer)
     }
 }
@@ -133,7 +133,7 @@ fn invalid_data(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> i
 }
 
 /// Replaces the libraries' texts for the end of a stream, which is how every tunnel ends.
-fn explain_end_of_stream(error: io::Error) -> io::Error {
+fn reword_eof_error(error: io::Error) -> io::Error {
     match error.kind() {
         kind @ io::ErrorKind::UnexpectedEof => io::Error::new(kind, "the other end closed the connection"),
         _ => error,

@@ -62,7 +62,7 @@ impl TunnelLayer {
 
     /// Adds the mark and the transport settings of this layer to the configuration of a client.
     #[must_use]
-    pub fn configure(self, mut config: ClientConfig, settings: QuicSettings) -> ClientConfig {
+    pub fn apply_to_client_config(self, mut config: ClientConfig, settings: QuicSettings) -> ClientConfig {
         config.transport_config(self.transport_config(QuicEndpointRole::Client, settings));
         config.initial_dst_cid_provider(Arc::new(move || {
             let mut id = [0; MARKED_ID_BYTES];
@@ -123,7 +123,7 @@ pub fn tcp_listener(address: SocketAddr) -> io::Result<TcpListener> {
 /// # Errors
 ///
 /// Returns an error if the connection has already failed.
-pub fn configure_tcp(stream: &TcpStream) -> io::Result<()> {
+pub fn configure_low_latency_tcp(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     // Without this option, the window of the relayed connection still limits the buffer.
     #[cfg(target_os = "linux")]

@@ -166,7 +166,7 @@ impl Default for CdcSource {
 impl CdcSource {
     /// Returns the table names as the user specified them.
     #[must_use]
-    pub fn tables(&self) -> &[String] {
+    pub fn table_names(&self) -> &[String] {
         match self {
             Self::Outbox(tables) | Self::Tables(tables) => tables,
             Self::Messages(_) => &[],
@@ -199,7 +199,7 @@ impl CdcState {
 
     /// Formats the source, the column options and the topic prefix as command-line flags.
     #[must_use]
-    pub fn to_flags(&self) -> String {
+    pub fn to_cli_flags(&self) -> String {
         let option = |name, value: &Option<String>| {
             value.as_ref().map(|it| format!(" --{name} {it}")).unwrap_or_default()
         };
@@ -239,8 +239,8 @@ impl CdcState {
     /// Extends `transaction` to delete this capture. Its records stay in the log.
     #[must_use]
     pub fn add_delete_ops(&self, transaction: Transaction) -> Transaction {
-        let deletions = [STATE, TABLE].map(|kind| Op::delete(kind.range(&self.name)));
-        deletions.into_iter().chain(self.health_keys().delete_all()).fold(transaction, Transaction::then)
+        let deletions = [STATE, TABLE].map(|kind| Op::delete(kind.range_for_name(&self.name)));
+        deletions.into_iter().chain(self.health_keys().delete_all_ops()).fold(transaction, Transaction::then)
     }
 
     /// Returns the status of every capture, sorted by name.
@@ -249,7 +249,7 @@ impl CdcState {
     /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a stored capture
     /// cannot be decoded.
     pub async fn list_statuses(client: &Client) -> Result<Vec<CdcStatus>, KvError> {
-        let captures = client.kv().all(RangeQuery::new(STATE.all())).await?.page.items;
+        let captures = client.kv().all(RangeQuery::new(STATE.all_keys())).await?.page.items;
         let healths = health::read(client, Some(NAMESPACE)).await?;
 
         let status = |item| {

@@ -79,7 +79,7 @@ impl CdcTable {
     /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a stored value cannot
     /// be decoded.
     pub async fn read_all(client: &Client, name: &str) -> Result<BTreeMap<u32, Self>, KvError> {
-        let items = client.kv().all(RangeQuery::new(TABLE.range(name))).await?.page.items;
+        let items = client.kv().all(RangeQuery::new(TABLE.range_for_name(name))).await?.page.items;
         let tables = items.iter().map(|item| Self::decode(item).map(|table| (table.schema.id, table)));
         Ok(tables.collect::<Result<_, _>>()?)
     }
@@ -88,7 +88,7 @@ impl CdcTable {
     /// Also returns the operation's size in bytes.
     #[must_use]
     pub fn write_op_and_size(name: &str, id: u32, table: Option<&Self>) -> (Op, usize) {
-        let key = TABLE.subkey(name, id.to_string());
+        let key = TABLE.key_with_suffix(name, id.to_string());
         let value = table.map(Self::encode);
         let bytes = key.len() + value.as_deref().map_or(0, <[u8]>::len);
         match value {

@@ -35,17 +35,17 @@ pub struct CdcProgress {
 
 impl CdcProgress {
     /// Returns the ops that store the heartbeat and the gauges.
-    pub fn put_ops(self, keys: &HealthKeys) -> impl Iterator<Item = Op> {
+    pub fn heartbeat_put_ops(self, keys: &HealthKeys) -> impl Iterator<Item = Op> {
         let gauges = GAUGES.into_iter().zip([self.lag_s, self.lag_bytes, self.retained_wal_bytes]);
         gauges
-            .map(|(gauge, value)| keys.put_gauge(gauge, value))
-            .chain([keys.put_heartbeat(self.last_read_at_ms)])
+            .map(|(gauge, value)| keys.put_gauge_op(gauge, value))
+            .chain([keys.put_heartbeat_op(self.last_read_at_ms)])
     }
 
     pub(crate) fn from_health(health: &ObjectHealth) -> Self {
         let [lag_s, lag_bytes, retained_wal_bytes] =
             GAUGES.map(|gauge| health.gauges.get(gauge).copied().unwrap_or(0));
-        Self { last_read_at_ms: health.heartbeat_ms, lag_s, lag_bytes, retained_wal_bytes }
+        Self { last_read_at_ms: health.last_heartbeat_unix_ms, lag_s, lag_bytes, retained_wal_bytes }
     }
 
     /// Returns the health report of a capture with this progress.
@@ -53,7 +53,7 @@ impl CdcProgress {
     pub fn health_report(self, capture: &CdcState) -> HealthReport {
         let CdcState { name, database, .. } = capture;
         if let Some(gap) = &capture.gap {
-            let message = format!("the capture {name} has stopped: {}", truncate(&gap.description));
+            let message = format!("the capture {name} has stopped: {}", truncate_detail(&gap.description));
             let advice = format!(
                 "`sequor capture run {name} --accept-new-history`, with its other options, resumes it. Until then, \
                  an existing replication slot fills the disk of the database {database}"
@@ -61,8 +61,9 @@ impl CdcProgress {
             return HealthReport { problem: Some(Problem::critical(message, advice)), liveness: None };
         }
 
-        let cause = capture.last_error.as_ref().map(|error| format!(" (last error: {})", truncate(error)));
-        let flags = Some(capture.to_flags()).filter(|flags| flags.len() <= DETAIL_BYTES_MAX);
+        let cause =
+            capture.last_error.as_ref().map(|error| format!(" (last error: {})", truncate_detail(error)));
+        let flags = Some(capture.to_cli_flags()).filter(|flags| flags.len() <= DETAIL_BYTES_MAX);
         let liveness = Liveness {
             timeout_s: HEARTBEAT_TIMEOUT_S,
             impact: format!(
@@ -74,14 +75,17 @@ impl CdcProgress {
                 flags.as_deref().unwrap_or("OPTIONS")
             ),
         };
-        HealthReport { problem: self.warning(capture), liveness: Some(liveness) }
+        HealthReport { problem: self.health_warning(capture), liveness: Some(liveness) }
     }
 
-    fn warning(self, CdcState { name, database, warnings, .. }: &CdcState) -> Option<Problem> {
+    fn health_warning(self, CdcState { name, database, warnings, .. }: &CdcState) -> Option<Problem> {
         let retained = ByteSize(self.retained_wal_bytes);
         if let Some(warning) = warnings.first() {
             Some(Problem::warning(
-                format!("a prerequisite of the capture {name} is no longer met: {}", truncate(warning)),
+                format!(
+                    "a prerequisite of the capture {name} is no longer met: {}",
+                    truncate_detail(warning)
+                ),
                 "`sequor capture list` shows all unmet prerequisites",
             ))
         } else if self.lag_s >= LAG_MAX_S {
@@ -103,7 +107,7 @@ impl CdcProgress {
     }
 }
 
-fn truncate(detail: &str) -> &str {
+fn truncate_detail(detail: &str) -> &str {
     &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)]
 }
 
@@ -112,7 +116,7 @@ mod tests {
     use super::*;
     use crate::CdcGap;
 
-    fn report(change: fn(&mut CdcState, &mut CdcProgress)) -> HealthReport {
+    fn health_report_with(change: fn(&mut CdcState, &mut CdcProgress)) -> HealthReport {
         let mut capture =
             CdcState { name: "orders".into(), database: "db/shop".into(), ..CdcState::default() };
         let mut progress = CdcProgress::default();
@@ -122,8 +126,10 @@ mod tests {
 
     #[test]
     fn lag_retained_wal_and_unmet_prerequisites_are_warnings() {
-        let message = |change| report(change).problem.filter(|problem| !problem.is_critical).unwrap().message;
-        assert_eq!(report(|_, _| {}).problem, None);
+        let message = |change| {
+            health_report_with(change).problem.filter(|problem| !problem.is_critical).unwrap().message
+        };
+        assert_eq!(health_report_with(|_, _| {}).problem, None);
         assert!(message(|capture, _| capture.warnings = vec!["no key".into()]).ends_with("met: no key"));
         assert!(message(|_, progress| progress.lag_s = 300).contains("is 300 s behind"));
         assert!(
@@ -133,13 +139,14 @@ mod tests {
 
     #[test]
     fn stalled_capture_is_reported_with_its_last_error() {
-        let liveness = report(|capture, _| capture.last_error = Some("no route".into())).liveness.unwrap();
+        let liveness =
+            health_report_with(|capture, _| capture.last_error = Some("no route".into())).liveness.unwrap();
         assert!(liveness.impact.ends_with("(last error: no route)"), "{liveness:?}");
     }
 
     #[test]
     fn gap_is_critical_whether_or_not_the_capture_runs() {
-        let HealthReport { problem, liveness } = report(|capture, _| {
+        let HealthReport { problem, liveness } = health_report_with(|capture, _| {
             capture.gap = Some(CdcGap { description: "gone".into(), is_undecodable: false });
         });
         assert!(

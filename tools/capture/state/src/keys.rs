@@ -52,6 +52,6 @@ mod tests {
         };
 
         let samples = GoldenSamples::default().with(&state).with(&table);
-        samples.assert_match(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
+        samples.assert_matches_file(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
     }
 }

@@ -121,35 +121,37 @@ impl BrokerMetrics {
 /// The per-broker state that is kept between polls.
 #[derive(Debug, Default)]
 pub(super) struct BrokerTracker {
-    last_metrics: BTreeMap<u64, BrokerMetrics>,
+    last_metrics_by_broker: BTreeMap<u64, BrokerMetrics>,
     /// For each broker that responded to the last poll: the report at the start of the current rate window, and the
     /// latest rates.
-    rates: BTreeMap<u64, (GetStatusResponse, Option<BrokerRates>)>,
+    rate_windows_by_broker: BTreeMap<u64, (GetStatusResponse, Option<BrokerRates>)>,
 }
 
 impl BrokerTracker {
     /// Updates the tracker with the status reports of one poll, and returns the overview of every broker.
-    pub(super) fn update(
+    pub(super) fn record_poll(
         &mut self,
         rows: &[BrokerStatusRow],
         reports: BTreeMap<u64, GetStatusResponse>,
         at_ms: i64,
     ) -> Vec<BrokerOverview> {
-        self.last_metrics.retain(|id, _| rows.iter().any(|row| row.id == *id));
-        self.rates.retain(|id, _| reports.contains_key(id));
+        self.last_metrics_by_broker.retain(|id, _| rows.iter().any(|row| row.id == *id));
+        self.rate_windows_by_broker.retain(|id, _| reports.contains_key(id));
         for (id, report) in reports {
-            let (base, rates) = self.rates.entry(id).or_insert_with(|| (report.clone(), None));
+            let (base, rates) =
+                self.rate_windows_by_broker.entry(id).or_insert_with(|| (report.clone(), None));
             let since_ms = report.activity.uptime_ms.checked_sub(base.activity.uptime_ms);
             if since_ms.is_none_or(|ms| ms >= RATE_WINDOW_MIN_MS) {
                 *rates = report.rates_since(base);
                 *base = report.clone();
             }
-            self.last_metrics.insert(id, BrokerMetrics::from_report(&report, *rates, at_ms));
+            self.last_metrics_by_broker.insert(id, BrokerMetrics::from_report(&report, *rates, at_ms));
         }
 
-        let committed = self.last_metrics.values().map(|metrics| metrics.commit).max().unwrap_or_default();
+        let committed =
+            self.last_metrics_by_broker.values().map(|metrics| metrics.commit).max().unwrap_or_default();
         let broker = |row: &BrokerStatusRow| {
-            let metrics = self.last_metrics.get(&row.id).cloned();
+            let metrics = self.last_metrics_by_broker.get(&row.id).cloned();
             BrokerOverview {
                 id: row.id,
                 address: printable_excerpt(row.address.as_bytes()),

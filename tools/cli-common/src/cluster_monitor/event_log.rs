@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use super::{BrokerOverview, LockParticipant};
-use crate::terminal::{humanize::format_count, sanitize::printable_excerpt};
+use crate::terminal::{humanize::format_count_with_noun, sanitize::printable_excerpt};
 
 /// Number of broker events that are kept. Lock events have a separate limit of the same size, so that a busy lock
 /// cannot evict an election.
@@ -49,7 +49,7 @@ pub enum ClusterEventKind {
 /// The recent broker and lock events.
 #[derive(Debug)]
 pub(super) struct EventLog {
-    brokers: BrokerEventTracker,
+    broker_event_tracker: BrokerEventTracker,
     broker_events: VecDeque<ClusterEvent>,
     lock_events: VecDeque<ClusterEvent>,
     lock_event_rx: mpsc::Receiver<ClusterEvent>,
@@ -63,7 +63,7 @@ impl EventLog {
         let mut watching = JoinSet::new();
         watching.spawn(watch_locks(client.clone(), event_tx));
         Self {
-            brokers: BrokerEventTracker::default(),
+            broker_event_tracker: BrokerEventTracker::default(),
             broker_events: VecDeque::new(),
             lock_events: VecDeque::new(),
             lock_event_rx: watched,
@@ -72,13 +72,13 @@ impl EventLog {
     }
 
     /// Adds the events of one poll, and returns all retained events in time order.
-    pub(super) fn update(
+    pub(super) fn record_poll(
         &mut self,
         at_ms: i64,
         leader: Option<u64>,
         brokers: &[BrokerOverview],
     ) -> Vec<ClusterEvent> {
-        let new_events = self.brokers.events_since_last_poll(leader, brokers);
+        let new_events = self.broker_event_tracker.events_since_last_poll(leader, brokers);
         self.broker_events.extend(new_events.into_iter().map(|(kind, text)| ClusterEvent {
             at_ms,
             kind,
@@ -163,7 +163,7 @@ impl BrokerEventTracker {
     ) -> Vec<(ClusterEventKind, String)> {
         let mut events = Vec::new();
         for now in brokers {
-            self.diff_broker(now, leader.is_some(), &mut events);
+            self.push_broker_change_events(now, leader.is_some(), &mut events);
         }
 
         let leading =
@@ -200,7 +200,7 @@ impl BrokerEventTracker {
         events
     }
 
-    fn diff_broker(
+    fn push_broker_change_events(
         &mut self,
         now: &BrokerOverview,
         has_leader: bool,
@@ -247,7 +247,7 @@ impl BrokerEventTracker {
         let earlier =
             before.metrics.as_ref().filter(|_| !has_restarted).map_or(metrics.fenced, |it| it.fenced);
         if metrics.fenced > earlier {
-            let writes = format_count(metrics.fenced - earlier, "write");
+            let writes = format_count_with_noun(metrics.fenced - earlier, "write");
             events.push((
                 ClusterEventKind::Rejected,
                 format!("Broker {id} rejected {writes} with a stale fencing token or epoch."),
@@ -262,7 +262,7 @@ mod tests {
 
     use super::{super::BrokerMetrics, *};
 
-    fn broker(id: u64, term: u64, end_offset: u64, uptime_ms: u64) -> BrokerOverview {
+    fn broker_overview(id: u64, term: u64, end_offset: u64, uptime_ms: u64) -> BrokerOverview {
         let metrics = BrokerMetrics {
             at_ms: 0,
             role: RaftRole::Follower,
@@ -305,22 +305,24 @@ mod tests {
     #[test]
     fn failure_election_and_restart_each_produce_one_event() {
         let tracker = &mut BrokerEventTracker::default();
-        let one = broker(1, 2, 7, 5000);
-        let two = broker(2, 2, 7, 5000);
+        let one = broker_overview(1, 2, 7, 5000);
+        let two = broker_overview(2, 2, 7, 5000);
         let dead = BrokerOverview { reachable: false, ..one.clone() };
         let both = [one, two.clone()];
         assert_eq!(event_texts(tracker, Some(1), &both), ["Broker 1 is the leader in term 2."]);
         assert!(event_texts(tracker, Some(1), &both).is_empty());
 
         let unled = [dead.clone(), two];
-        let led = [dead, broker(2, 3, 7, 6000)];
+        let led = [dead, broker_overview(2, 3, 7, 6000)];
         let death = event_texts(tracker, None, &unled);
         assert_eq!(death[0], "Broker 1 is unreachable. It was the leader.");
         assert!(death[1].starts_with("There is no leader.") && event_texts(tracker, None, &unled).is_empty());
         let elected = "Broker 2 was elected leader in term 3. It has every record that was committed before.";
         assert_eq!(event_texts(tracker, Some(2), &led), [elected]);
 
-        let back = |lag| [BrokerOverview { lag_entries: Some(lag), ..broker(1, 3, 7, 100) }, led[1].clone()];
+        let back = |lag| {
+            [BrokerOverview { lag_entries: Some(lag), ..broker_overview(1, 3, 7, 100) }, led[1].clone()]
+        };
         assert_eq!(event_texts(tracker, Some(2), &back(4)), ["Broker 1 restarted with version 0.2.0."]);
         assert_eq!(
             event_texts(tracker, Some(2), &back(0)),
@@ -332,8 +334,8 @@ mod tests {
     #[test]
     fn no_data_loss_is_claimed_only_when_the_end_offsets_show_it() {
         let tracker = &mut BrokerEventTracker::default();
-        event_texts(tracker, Some(1), &[broker(1, 2, 7, 0), broker(2, 2, 6, 0)]);
-        let next = event_texts(tracker, Some(2), &[broker(1, 3, 7, 0), broker(2, 3, 6, 0)]);
+        event_texts(tracker, Some(1), &[broker_overview(1, 2, 7, 0), broker_overview(2, 2, 6, 0)]);
+        let next = event_texts(tracker, Some(2), &[broker_overview(1, 3, 7, 0), broker_overview(2, 3, 6, 0)]);
         assert_eq!(next, ["Broker 2 was elected leader in term 3."]);
     }
 }

@@ -127,7 +127,7 @@ impl<T> Default for TruncatedRowList<T> {
 
 impl<T> TruncatedRowList<T> {
     /// Stores the result of a read. The old rows are kept during an outage, but cleared if access is denied.
-    fn update(&mut self, read: Result<Vec<T>, CliError>) {
+    fn store_fetch_result(&mut self, read: Result<Vec<T>, CliError>) {
         match read {
             Ok(mut rows) => {
                 let more = rows.len().saturating_sub(ROWS_MAX);
@@ -146,15 +146,15 @@ impl<T> TruncatedRowList<T> {
 
 impl ClusterResourceTables {
     /// Stores the lists that were read, and returns the membership that was read with them.
-    pub(super) fn update(&mut self, read: FetchedOverviewLists) -> Option<KnownBrokers> {
-        self.groups.update(read.groups);
-        self.locks.update(read.locks);
-        self.schedules.update(read.schedules);
+    pub(super) fn store_fetched_lists(&mut self, read: FetchedOverviewLists) -> Option<KnownBrokers> {
+        self.groups.store_fetch_result(read.groups);
+        self.locks.store_fetch_result(read.locks);
+        self.schedules.store_fetch_result(read.schedules);
         read.members
     }
 
     /// Returns the total number of rows that the cluster sent, including omitted ones.
-    pub(super) fn total_rows(&self) -> u32 {
+    pub(super) fn total_row_count(&self) -> u32 {
         let listed = self.groups.rows.len() + self.locks.rows.len() + self.schedules.rows.len();
         u32::try_from(listed + self.groups.more + self.locks.more + self.schedules.more).unwrap_or(u32::MAX)
     }
@@ -176,8 +176,10 @@ impl FetchedOverviewLists {
             with_read_timeout(fetch_lock_rows(&client)),
             with_read_timeout(fetch_schedule_rows(&client))
         );
-        let members =
-            KnownBrokers::discover(&client, timeout).await.ok().filter(|members| members.is_from_leader);
+        let members = KnownBrokers::discover(&client, timeout)
+            .await
+            .ok()
+            .filter(|members| members.is_confirmed_by_leader);
         Self { groups, locks, schedules, members }
     }
 }
@@ -243,24 +245,24 @@ async fn fetch_lock_rows(client: &Client) -> Result<Vec<LockRow>, CliError> {
 }
 
 async fn fetch_schedule_rows(client: &Client) -> Result<Vec<ScheduleRow>, CliError> {
-    let Listing { items: mut statuses, undecodable } = ScheduleClient::new(client).statuses().await?;
+    let Listing { items: mut statuses, decode_errors } = ScheduleClient::new(client).statuses().await?;
     if statuses.len() > ROWS_MAX {
-        statuses.sort_by_key(|status| Reverse(status.failures()));
+        statuses.sort_by_key(|status| Reverse(status.failure_count_since_success()));
     }
-    if statuses.is_empty() && undecodable.is_empty() {
+    if statuses.is_empty() && decode_errors.is_empty() {
         return Ok(Vec::new());
     }
 
     let waiting = PendingRuns::load(client, None).await?;
     let schedule = |status: &sequor_jobs::ScheduleStatus| {
-        let last = status.recent.last().map(RunOutcomeJson::new);
+        let last = status.runs_from_last_success.last().map(RunOutcomeJson::new);
         ScheduleRow {
             name: printable_excerpt(status.name.as_bytes()),
             when: printable_excerpt(status.schedule.calendar.as_bytes()),
             next_ms: status.schedule.pause.is_none().then_some(status.schedule.next_ms),
             last_ms: last.as_ref().map(|last| last.fire_time_ms),
             last: last.map(|last| printable_excerpt(last.describe().as_bytes())),
-            failures: status.failures(),
+            failures: status.failure_count_since_success(),
             state: waiting.describe_oldest_run(&status.name).map(|now| printable_excerpt(now.as_bytes())),
         }
     };
@@ -274,7 +276,7 @@ async fn fetch_schedule_rows(client: &Client) -> Result<Vec<ScheduleRow>, CliErr
         failures: 0,
         state: Some(printable_excerpt(format!("blocked: {error}").as_bytes())),
     };
-    Ok(undecodable.iter().map(undecodable_row).chain(statuses.iter().map(schedule)).collect())
+    Ok(decode_errors.iter().map(undecodable_row).chain(statuses.iter().map(schedule)).collect())
 }
 
 #[cfg(test)]
@@ -284,11 +286,11 @@ mod tests {
     #[test]
     fn rows_survive_an_outage_but_are_cleared_when_access_is_denied() {
         let mut list = TruncatedRowList::default();
-        list.update(Ok(vec![0; ROWS_MAX + 3]));
+        list.store_fetch_result(Ok(vec![0; ROWS_MAX + 3]));
         assert_eq!((list.rows.len(), list.more, &list.error), (ROWS_MAX, 3, &None));
-        list.update(Err(CliExitCode::Unreachable.with_message("silence")));
+        list.store_fetch_result(Err(CliExitCode::Unreachable.with_message("silence")));
         assert_eq!((list.rows.len(), list.error.as_deref()), (ROWS_MAX, Some("silence")));
-        list.update(Err(CliExitCode::NotAllowed.with_message("no rule")));
+        list.store_fetch_result(Err(CliExitCode::NotAllowed.with_message("no rule")));
         assert_eq!((list.rows.len(), list.more, list.error.as_deref()), (0, 0, Some(ACCESS_DENIED)));
     }
 }

@@ -38,7 +38,7 @@ pub use self::{
 };
 pub use crate::terminal::sanitize::printable_excerpt;
 use crate::{
-    cluster_status::{self, KnownBrokers, extend_by_round_trips},
+    cluster_status::{self, KnownBrokers, timeout_plus_round_trips},
     exit_codes::CliError,
 };
 
@@ -46,7 +46,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between polls, which applies after a leader change.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// Timeout for the responses of one poll, before [`extend_by_round_trips`]. A slower broker counts as unreachable.
+/// Timeout for the responses of one poll, before [`timeout_plus_round_trips`]. A slower broker counts as unreachable.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Each row of a list delays the next read of the lists by this much, so that a thousand groups put no more load on the
 /// leader than a hundred.
@@ -76,14 +76,14 @@ pub struct ClusterOverview {
 pub struct OverviewPoller {
     client: Client,
     members: KnownBrokers,
-    brokers: BrokerTracker,
-    lists: ClusterResourceTables,
+    broker_tracker: BrokerTracker,
+    resource_tables: ClusterResourceTables,
     /// The task that reads the lists. There is at most one, and it can span several polls.
-    list_fetch: JoinSet<FetchedOverviewLists>,
+    list_fetch_task: JoinSet<FetchedOverviewLists>,
     next_list_fetch_at: Instant,
     event_log: EventLog,
     /// When the last poll started, and which broker the client considered the leader then.
-    last_poll: (Instant, Option<BrokerId>),
+    last_poll_time_and_leader: (Instant, Option<BrokerId>),
 }
 
 impl OverviewPoller {
@@ -94,48 +94,49 @@ impl OverviewPoller {
     pub async fn new(client: Client) -> Result<Self, CliError> {
         Ok(Self {
             members: KnownBrokers::discover(&client, POLL_TIMEOUT).await?,
-            brokers: BrokerTracker::default(),
-            lists: ClusterResourceTables::default(),
-            list_fetch: JoinSet::new(),
+            broker_tracker: BrokerTracker::default(),
+            resource_tables: ClusterResourceTables::default(),
+            list_fetch_task: JoinSet::new(),
             next_list_fetch_at: Instant::now(),
             event_log: EventLog::new(&client),
-            last_poll: (Instant::now(), None),
+            last_poll_time_and_leader: (Instant::now(), None),
             client,
         })
     }
 
     /// Polls the cluster once. Rates are available from the second poll on.
     pub async fn poll(&mut self) -> ClusterOverview {
-        self.last_poll = (Instant::now(), self.client.health().borrow().leader);
+        self.last_poll_time_and_leader = (Instant::now(), self.client.health().borrow().leader);
         let at_ms = self.client.wall_clock_ms();
-        let poll_timeout = extend_by_round_trips(&self.client, POLL_TIMEOUT);
-        if self.list_fetch.is_empty() && self.next_list_fetch_at <= self.last_poll.0 {
-            self.list_fetch.spawn(FetchedOverviewLists::fetch(self.client.clone(), poll_timeout));
+        let poll_timeout = timeout_plus_round_trips(&self.client, POLL_TIMEOUT);
+        if self.list_fetch_task.is_empty() && self.next_list_fetch_at <= self.last_poll_time_and_leader.0 {
+            self.list_fetch_task.spawn(FetchedOverviewLists::fetch(self.client.clone(), poll_timeout));
         }
 
         let (reports, read) = tokio::join!(
             self.members.fetch_status_reports(&self.client, POLL_TIMEOUT),
-            timeout(poll_timeout, self.list_fetch.join_next())
+            timeout(poll_timeout, self.list_fetch_task.join_next())
         );
         let rows = self.members.build_status_rows(&reports);
         if let Ok(Some(Ok(read))) = read {
-            if let Some(members) = self.lists.update(read) {
+            if let Some(members) = self.resource_tables.store_fetched_lists(read) {
                 self.members = members;
             }
-            self.next_list_fetch_at = self.last_poll.0 + LIST_DELAY_PER_ROW * self.lists.total_rows();
+            self.next_list_fetch_at = self.last_poll_time_and_leader.0
+                + LIST_DELAY_PER_ROW * self.resource_tables.total_row_count();
         }
 
         let leader_result = cluster_status::find_quorum_leader(&rows);
-        let brokers = self.brokers.update(&rows, reports, at_ms);
+        let brokers = self.broker_tracker.record_poll(&rows, reports, at_ms);
         let leader = leader_result.as_ref().ok().copied();
         let failure = leader_result.err();
-        let events = self.event_log.update(at_ms, leader, &brokers);
-        ClusterOverview { at_ms, leader, brokers, lists: self.lists.clone(), events, failure }
+        let events = self.event_log.record_poll(at_ms, leader, &brokers);
+        ClusterOverview { at_ms, leader, brokers, lists: self.resource_tables.clone(), events, failure }
     }
 
     /// Waits until the next poll is due: after a second, or sooner if the leader changes. Cancel safe.
     pub async fn wait_for_next_poll(&self) {
-        let (started, leader) = self.last_poll;
+        let (started, leader) = self.last_poll_time_and_leader;
         let mut health = self.client.health();
         let has_changed = async {
             if health.wait_for(|health| health.leader != leader).await.is_err() {
@@ -152,7 +153,7 @@ impl OverviewPoller {
     /// Polls twice, a second apart, and returns the second overview, which has rates.
     pub async fn poll_with_rates(&mut self) -> ClusterOverview {
         self.poll().await;
-        sleep_until(self.last_poll.0 + POLL_INTERVAL).await;
+        sleep_until(self.last_poll_time_and_leader.0 + POLL_INTERVAL).await;
         self.poll().await
     }
 }

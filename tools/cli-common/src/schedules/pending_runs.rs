@@ -20,11 +20,11 @@ pub struct PendingRunJson {
 #[derive(Debug)]
 pub struct PendingRuns {
     runs: Vec<ScheduledRun>,
-    rejections: Vec<DeclinedRunNotice>,
+    declined_run_notices: Vec<DeclinedRunNotice>,
     /// Whether any worker is running. Without one, no runs are scheduled.
     pub has_worker: bool,
     /// The keys that could not be decoded.
-    pub undecodable: Vec<DecodeError>,
+    pub decode_errors: Vec<DecodeError>,
 }
 
 impl PendingRuns {
@@ -35,18 +35,18 @@ impl PendingRuns {
     pub async fn load(client: &Client, name: Option<&str>) -> Result<Self, CliError> {
         let schedules = ScheduleClient::new(client);
         let runs = schedules.pending_runs(name).await?;
-        let rejections = schedules.rejections(name).await?;
+        let rejections = schedules.declined_runs(name).await?;
         Ok(Self {
             runs: runs.items,
-            rejections: rejections.items,
-            undecodable: [runs.undecodable, rejections.undecodable].concat(),
+            declined_run_notices: rejections.items,
+            decode_errors: [runs.decode_errors, rejections.decode_errors].concat(),
             has_worker: has_worker(client).await?,
         })
     }
 
     /// Returns the pending runs of a schedule with their states, oldest first.
     pub fn runs_of_schedule(&self, name: &str) -> Vec<PendingRunJson> {
-        let open = self.runs.iter().filter(|due| due.name == name);
+        let open = self.runs.iter().filter(|due| due.schedule_name == name);
         open.map(|due| PendingRunJson { fire_time_ms: due.fire_time_ms, state: self.describe_run_state(due) })
             .collect()
     }
@@ -58,21 +58,28 @@ impl PendingRuns {
     }
 
     fn describe_run_state(&self, due: &ScheduledRun) -> String {
-        let of_due =
-            self.rejections.iter().filter(|it| it.name == due.name && it.fire_time_ms == due.fire_time_ms);
+        let of_due = self
+            .declined_run_notices
+            .iter()
+            .filter(|it| it.schedule_name == due.schedule_name && it.fire_time_ms == due.fire_time_ms);
         let workers = |is_full| -> Vec<_> {
-            of_due.clone().filter(|it| it.at_capacity == is_full).map(|it| it.worker.clone()).collect()
+            of_due
+                .clone()
+                .filter(|it| it.is_worker_at_capacity == is_full)
+                .map(|it| it.worker.clone())
+                .collect()
         };
         let full = workers(true);
         let rejected = workers(false);
 
-        match &due.worker {
+        match &due.claimed_by {
             Some(worker) => format!("running on {worker}"),
             None if !self.has_worker => NO_WORKER.to_owned(),
             None if !full.is_empty() => format!("blocked: {}", at_capacity_message(&full)),
             None if rejected.is_empty() => {
-                let is_earlier =
-                    |other: &ScheduledRun| other.name == due.name && other.fire_time_ms < due.fire_time_ms;
+                let is_earlier = |other: &ScheduledRun| {
+                    other.schedule_name == due.schedule_name && other.fire_time_ms < due.fire_time_ms
+                };
                 let waits_for =
                     if self.runs.iter().any(is_earlier) { "the previous run" } else { "a worker" };
                 format!("waiting for {waits_for}")
@@ -84,7 +91,7 @@ impl PendingRuns {
 
 /// Returns `false` if no worker is running. A client with the ACL rule of only one schedule cannot find that out.
 pub async fn has_worker(client: &Client) -> Result<bool, CliError> {
-    match ScheduleClient::new(client).has_scheduler().await {
+    match ScheduleClient::new(client).is_scheduler_running().await {
         Err(error) if matches!(error.rejection(), Some(Rejection::PermissionDenied { .. })) => Ok(true),
         has_scheduler => Ok(has_scheduler?),
     }

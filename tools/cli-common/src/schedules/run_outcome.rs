@@ -34,8 +34,10 @@ impl RunOutcomeJson {
                 outcome: task.state.as_str(),
                 reason: task.state.reason().map(str::to_owned),
                 worker: Some(task.worker.clone()),
-                duration_ms: task.duration.and_then(|duration| duration.as_millis().try_into().ok()),
-                attempts: task.attempts,
+                duration_ms: task
+                    .last_attempt_duration
+                    .and_then(|duration| duration.as_millis().try_into().ok()),
+                attempts: task.attempt_count,
             },
             ScheduledRunOutcome::Skipped(reason) => Self {
                 fire_time_ms,

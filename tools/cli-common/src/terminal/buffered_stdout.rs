@@ -126,7 +126,7 @@ pub fn print_best_effort(text: &str) -> Result<(), CliError> {
 /// # Errors
 /// Returns the error of an earlier write, as [`BufferedStdout::flush`] does.
 pub fn print(text: &str) -> Result<(), CliError> {
-    output_queue::check_stdout()?;
+    output_queue::check_stdout_write_error()?;
     StdStream::Out.push(text.as_bytes());
     Ok(())
 }

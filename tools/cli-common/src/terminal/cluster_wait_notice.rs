@@ -92,12 +92,12 @@ async fn with_outage_notices_pinned<T>(
     let brokers =
         if done.is_err() { client.cluster().brokers().await.unwrap_or_default() } else { Vec::new() };
     done.map_err(|failure| {
-        failure.with_cluster_state(|| leaderless_note(&client.health().borrow(), &brokers))
+        failure.with_cluster_state(|| no_leader_error_note(&client.health().borrow(), &brokers))
     })
 }
 
 /// Returns a note that no leader is reachable, if that is the case, to add to an error.
-fn leaderless_note(health: &ConnectionHealth, brokers: &[Member]) -> Option<String> {
+fn no_leader_error_note(health: &ConnectionHealth, brokers: &[Member]) -> Option<String> {
     health.leader.is_none().then(|| no_leader_message(brokers))
 }
 
@@ -128,7 +128,7 @@ async fn wait_for_health(
 }
 
 fn describe_outage(health: &ConnectionHealth, brokers: &[Member], had_leader: bool) -> String {
-    if let Some(rejection) = &health.rejection {
+    if let Some(rejection) = &health.transient_rejection {
         return format!("waiting for the cluster: {rejection}");
     }
     let state = if had_leader { "lost the cluster, retrying" } else { "waiting for the cluster" };
@@ -161,7 +161,7 @@ mod tests {
         );
 
         health.leader = Some(BrokerId(1));
-        health.rejection =
+        health.transient_rejection =
             Some(Rejection::ResourceExhausted { resource: SegmentResourceKind::Disk, segment_bytes: 7 });
         assert!(describe_outage(&health, &brokers, true).contains("its disk is full"));
     }

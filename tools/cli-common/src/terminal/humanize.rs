@@ -31,12 +31,12 @@ pub fn format_number(value: f64) -> String {
 }
 
 /// Formats a count with a pluralized noun: 1 record, 34,924 records.
-pub fn format_count(number: u64, noun: &str) -> String {
+pub fn format_count_with_noun(number: u64, noun: &str) -> String {
     format!("{} {}", format_thousands(number), pluralize(number, noun))
 }
 
 /// Formats a count without thousands separators, for output that scripts may parse: 34924 records.
-pub fn format_plain_count(number: u64, noun: &str) -> String {
+pub fn format_ungrouped_count(number: u64, noun: &str) -> String {
     format!("{number} {}", pluralize(number, noun))
 }
 
@@ -50,10 +50,14 @@ pub fn format_range(range: Range<u64>, noun: &str) -> String {
 }
 
 /// Describes the records from the offset `first` to the end offset `end`: `1,000 records (offsets 0 to 999)`.
-pub fn describe_records(first: Offset, end: Offset) -> String {
+pub fn describe_record_range(first: Offset, end: Offset) -> String {
     match end.0.saturating_sub(first.0) {
         0 => format!("no records (the next one gets offset {end})"),
-        count => format!("{} ({})", format_count(count, "record"), format_range(first.0..end.0, "offset")),
+        count => format!(
+            "{} ({})",
+            format_count_with_noun(count, "record"),
+            format_range(first.0..end.0, "offset")
+        ),
     }
 }
 
@@ -129,17 +133,17 @@ mod tests {
 
     #[test]
     fn nouns_are_pluralized_except_for_one() {
-        assert_eq!(format_count(0, "line"), "0 lines");
-        assert_eq!(format_count(1, "batch"), "1 batch");
-        assert_eq!(format_count(350, "batch"), "350 batches");
-        assert_eq!(format_count(34_924, "record"), "34,924 records");
-        assert_eq!(format_plain_count(34_924, "record"), "34924 records");
+        assert_eq!(format_count_with_noun(0, "line"), "0 lines");
+        assert_eq!(format_count_with_noun(1, "batch"), "1 batch");
+        assert_eq!(format_count_with_noun(350, "batch"), "350 batches");
+        assert_eq!(format_count_with_noun(34_924, "record"), "34,924 records");
+        assert_eq!(format_ungrouped_count(34_924, "record"), "34924 records");
     }
 
     #[test]
     fn ranges_are_printed_with_their_last_number() {
         let described =
-            [(0, 1015), (7, 8), (7, 7)].map(|(first, end)| describe_records(Offset(first), Offset(end)));
+            [(0, 1015), (7, 8), (7, 7)].map(|(first, end)| describe_record_range(Offset(first), Offset(end)));
         assert_eq!(
             described,
             [

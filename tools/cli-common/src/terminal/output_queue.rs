@@ -36,8 +36,8 @@ use rustix::{
 use tokio::{sync::Notify, time::timeout};
 
 use crate::{
-    exit_codes::{CliError, cannot_error},
-    terminal::humanize::format_plain_count,
+    exit_codes::{CliError, wrap_action_error},
+    terminal::humanize::format_ungrouped_count,
 };
 
 /// Maximum number of bytes queued for stderr.
@@ -103,7 +103,7 @@ struct QueuedWriter {
     thread_wakeup: Condvar,
     task_wakeup: Notify,
     /// Whether the writer thread could be spawned.
-    has_thread: OnceLock<bool>,
+    has_writer_thread: OnceLock<bool>,
 }
 
 /// Invariant: for each stream, `queued_bytes` is the size of its `chunks` plus the chunk that is being written.
@@ -111,12 +111,12 @@ struct QueuedWriter {
 struct OutputQueue {
     chunks: VecDeque<OutputChunk>,
     /// Queued bytes, indexed by stream.
-    queued_bytes: [usize; 2],
+    queued_bytes_by_stream: [usize; 2],
     is_writing: bool,
     /// When the reader last consumed output, or the queue was last empty.
-    last_progress: Instant,
+    last_progress_at: Instant,
     /// Number of unread bytes in the pipe at the last check.
-    unread_bytes: u64,
+    unread_pipe_bytes: u64,
     /// The first error from writing to stdout that has not been reported yet.
     write_error: Option<Errno>,
     /// Whether the last byte written to stderr was a newline.
@@ -150,11 +150,11 @@ impl StdStream {
     pub fn push(self, bytes: &[u8]) {
         let writer = self.writer();
         let mut queue = writer.lock();
-        while self == Self::Out && queue.queued_bytes[self as usize] >= OUT_BYTES_MAX {
-            queue = writer.wait(queue);
+        while self == Self::Out && queue.queued_bytes_by_stream[self as usize] >= OUT_BYTES_MAX {
+            queue = writer.wait_for_change(queue);
         }
         queue.push_or_drop(self, bytes, self.max_queued_bytes());
-        writer.wake(queue);
+        writer.wake_writer_thread(queue);
     }
 
     /// Queues the program's final message, even if the queue is full.
@@ -162,7 +162,7 @@ impl StdStream {
         let writer = self.writer();
         let mut queue = writer.lock();
         queue.push_or_drop(self, bytes, 2 * self.max_queued_bytes());
-        writer.wake(queue);
+        writer.wake_writer_thread(queue);
     }
 
     /// Queues output that a child command wrote to `pipe`. If the reader of this stream is slow, waits, which slows the
@@ -170,19 +170,19 @@ impl StdStream {
     /// because a blocked command would hold its lock forever.
     pub async fn forward_child_output(self, bytes: &[u8], pipe: BorrowedFd<'_>) {
         let has_capacity = |queue: &mut OutputQueue| {
-            let queued_bytes = queue.queued_bytes[self as usize];
+            let queued_bytes = queue.queued_bytes_by_stream[self as usize];
             queued_bytes < FORWARDED_BYTES_MAX
                 // If the command has closed its pipe, accept more: at most one pipe buffer remains, and the caller is
                 // waiting for the last line.
                 || queued_bytes < ERR_BYTES_MAX / 2 && is_closed(pipe)
-                || queue.idle_time(self) >= DEFAULT_DRAIN_TIMEOUT.idle
+                || queue.reader_idle_time(self) >= DEFAULT_DRAIN_TIMEOUT.idle
         };
 
         let writer = self.writer();
         writer.wait_until(has_capacity).await;
         let mut queue = writer.lock();
         queue.push_or_drop(self, bytes, ERR_BYTES_MAX);
-        writer.wake(queue);
+        writer.wake_writer_thread(queue);
     }
 }
 
@@ -192,7 +192,7 @@ impl QueuedWriter {
             queue: Mutex::new(OutputQueue::new()),
             thread_wakeup: Condvar::new(),
             task_wakeup: Notify::new(),
-            has_thread: OnceLock::new(),
+            has_writer_thread: OnceLock::new(),
         }
     }
 
@@ -201,7 +201,7 @@ impl QueuedWriter {
     }
 
     /// Waits until the queue changes or the poll interval elapses.
-    fn wait<'a>(&self, queue: MutexGuard<'a, OutputQueue>) -> MutexGuard<'a, OutputQueue> {
+    fn wait_for_change<'a>(&self, queue: MutexGuard<'a, OutputQueue>) -> MutexGuard<'a, OutputQueue> {
         self.thread_wakeup.wait_timeout(queue, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -216,26 +216,26 @@ impl QueuedWriter {
         }
     }
 
-    fn wake(&'static self, queue: MutexGuard<'_, OutputQueue>) {
+    fn wake_writer_thread(&'static self, queue: MutexGuard<'_, OutputQueue>) {
         drop(queue);
         let start = || thread::Builder::new().name("sequor-output".to_owned()).spawn(|| self.run()).is_ok();
-        if *self.has_thread.get_or_init(start) {
+        if *self.has_writer_thread.get_or_init(start) {
             self.thread_wakeup.notify_all();
         } else {
             // Without a writer thread, write synchronously, so that the program can still report why it exits.
-            while self.write_next() {}
+            while self.write_next_chunk() {}
         }
     }
 
     fn run(&self) {
         loop {
             drop(self.thread_wakeup.wait_while(self.lock(), |queue| queue.chunks.is_empty()));
-            self.write_next();
+            self.write_next_chunk();
         }
     }
 
     /// Writes the oldest chunk. Returns false if the queue is empty.
-    fn write_next(&self) -> bool {
+    fn write_next_chunk(&self) -> bool {
         let mut queue = self.lock();
         let Some(chunk) = queue.chunks.pop_front() else { return false };
         let is_line_ended = queue.stderr_ends_with_newline;
@@ -245,19 +245,20 @@ impl QueuedWriter {
         let (stream, queued_bytes, bytes) = match chunk {
             OutputChunk::Bytes(stream, bytes) => (stream, bytes.len(), bytes),
             OutputChunk::Gap { lines, bytes } if !std::ptr::eq(self, StdStream::Err.writer()) => {
-                StdStream::Err.push((dropped_notice(lines, bytes, "standard output") + "\n").as_bytes());
+                StdStream::Err
+                    .push((dropped_output_notice(lines, bytes, "standard output") + "\n").as_bytes());
                 (StdStream::Out, 0, Vec::new())
             }
             OutputChunk::Gap { lines, bytes } => {
                 let line = if is_line_ended { "" } else { "\n" };
-                let dropped = dropped_notice(lines, bytes, "standard error");
+                let dropped = dropped_output_notice(lines, bytes, "standard error");
                 (StdStream::Err, 0, format!("{line}{dropped}\n").into_bytes())
             }
         };
 
         let written = stream.with_fd(|fd| self.write(stream, fd, &bytes));
         let mut queue = self.lock();
-        queue.queued_bytes[stream as usize] -= queued_bytes;
+        queue.queued_bytes_by_stream[stream as usize] -= queued_bytes;
         queue.is_writing = false;
         match stream {
             StdStream::Out => queue.write_error = queue.write_error.or(written.err()),
@@ -279,7 +280,7 @@ impl QueuedWriter {
                 Ok(0) => return Err(Errno::IO),
                 Ok(count) => {
                     bytes = &bytes[count..];
-                    self.lock().last_progress = Instant::now();
+                    self.lock().last_progress_at = Instant::now();
                 }
                 Err(Errno::INTR) => {}
                 // Another program has made the pipe non-blocking.
@@ -294,13 +295,13 @@ impl QueuedWriter {
 impl OutputQueue {
     fn new() -> Self {
         let chunks = VecDeque::new();
-        let last_progress = Instant::now();
+        let last_progress_at = Instant::now();
         Self {
             chunks,
-            queued_bytes: [0; 2],
+            queued_bytes_by_stream: [0; 2],
             is_writing: false,
-            last_progress,
-            unread_bytes: 0,
+            last_progress_at,
+            unread_pipe_bytes: 0,
             write_error: None,
             stderr_ends_with_newline: true,
         }
@@ -317,10 +318,10 @@ impl OutputQueue {
         }
 
         if self.is_empty() {
-            self.last_progress = Instant::now();
+            self.last_progress_at = Instant::now();
         }
 
-        if self.queued_bytes[stream as usize] >= max_bytes {
+        if self.queued_bytes_by_stream[stream as usize] >= max_bytes {
             let ends = new.iter().filter(|byte| **byte == b'\n').count();
             match self.chunks.back_mut() {
                 Some(OutputChunk::Gap { lines, bytes }) => {
@@ -332,7 +333,7 @@ impl OutputQueue {
             return;
         }
 
-        self.queued_bytes[stream as usize] += new.len();
+        self.queued_bytes_by_stream[stream as usize] += new.len();
         match self.chunks.back_mut() {
             Some(OutputChunk::Bytes(last, bytes))
                 if *last == stream && bytes.len() + new.len() <= ATOMIC_WRITE_BYTES =>
@@ -345,42 +346,42 @@ impl OutputQueue {
 
     /// Returns how long the reader has made no progress. A pipe accepts writes again only after a whole page is read,
     /// so this also checks how many bytes the pipe holds.
-    fn idle_time(&mut self, stream: StdStream) -> Duration {
+    fn reader_idle_time(&mut self, stream: StdStream) -> Duration {
         let unread = stream.with_fd(|fd| ioctl_fionread(fd)).unwrap_or(0);
-        if std::mem::replace(&mut self.unread_bytes, unread) > unread {
-            self.last_progress = Instant::now();
+        if std::mem::replace(&mut self.unread_pipe_bytes, unread) > unread {
+            self.last_progress_at = Instant::now();
         }
-        self.last_progress.elapsed()
+        self.last_progress_at.elapsed()
     }
 
     /// Returns whether a termination signal has arrived, and the short drain timeout has expired.
     fn is_timed_out_after_signal(&mut self, stream: StdStream) -> bool {
         static SINCE: OnceLock<Instant> = OnceLock::new();
         SIGNAL.load(Ordering::Relaxed) != 0
-            && self.is_timed_out(stream, SIGNAL_DRAIN_TIMEOUT, *SINCE.get_or_init(Instant::now))
+            && self.is_drain_timed_out(stream, SIGNAL_DRAIN_TIMEOUT, *SINCE.get_or_init(Instant::now))
     }
 
-    fn is_timed_out(&mut self, stream: StdStream, timeout: DrainTimeout, since: Instant) -> bool {
-        self.idle_time(stream) >= timeout.idle || since.elapsed() >= timeout.total
+    fn is_drain_timed_out(&mut self, stream: StdStream, timeout: DrainTimeout, since: Instant) -> bool {
+        self.reader_idle_time(stream) >= timeout.idle || since.elapsed() >= timeout.total
     }
 
     fn take_error(&mut self) -> Result<(), CliError> {
-        self.write_error.take().map_or(Ok(()), |error| Err(stdout_failure(error.into())))
+        self.write_error.take().map_or(Ok(()), |error| Err(stdout_write_error(error.into())))
     }
 }
 
 /// Converts an error from writing to stdout into a failure.
-pub fn stdout_failure(error: io::Error) -> CliError {
+pub fn stdout_write_error(error: io::Error) -> CliError {
     match error.kind() {
         io::ErrorKind::BrokenPipe => CliError::BrokenPipe,
-        _ => cannot_error("write to standard output")(error),
+        _ => wrap_action_error("write to standard output")(error),
     }
 }
 
 /// Returns the line that replaces dropped output.
-fn dropped_notice(lines: usize, bytes: usize, output: &str) -> String {
-    let line_count = format_plain_count(lines as u64, "line");
-    let size = format_plain_count(bytes as u64, "byte");
+fn dropped_output_notice(lines: usize, bytes: usize, output: &str) -> String {
+    let line_count = format_ungrouped_count(lines as u64, "line");
+    let size = format_ungrouped_count(bytes as u64, "byte");
     let message = format!("dropped {line_count} ({size}) here: {output} was not read in time");
     if IS_LOG_JSON.load(Ordering::Relaxed) {
         let timestamp = jiff::Timestamp::now().to_string();
@@ -403,17 +404,20 @@ fn is_closed(pipe: BorrowedFd<'_>) -> bool {
 ///
 /// # Errors
 /// Returns the write error. Each error is returned only once.
-pub fn check_stdout() -> Result<(), CliError> {
+pub fn check_stdout_write_error() -> Result<(), CliError> {
     StdStream::Out.writer().lock().take_error()
 }
 
 /// Waits until everything queued for stdout has been written.
 ///
 /// # Errors
-/// Fails in the same cases as [`check_stdout`].
+/// Fails in the same cases as [`check_stdout_write_error`].
 pub async fn flush_stdout() -> Result<(), CliError> {
-    StdStream::Out.writer().wait_until(|queue| queue.queued_bytes[StdStream::Out as usize] == 0).await;
-    check_stdout()
+    StdStream::Out
+        .writer()
+        .wait_until(|queue| queue.queued_bytes_by_stream[StdStream::Out as usize] == 0)
+        .await;
+    check_stdout_write_error()
 }
 
 /// Like [`flush_stdout`], but blocks the thread. Call it at the end of a command.
@@ -423,34 +427,34 @@ pub async fn flush_stdout() -> Result<(), CliError> {
 pub fn flush_stdout_blocking() -> Result<(), CliError> {
     let writer = StdStream::Out.writer();
     let mut queue = writer.lock();
-    while queue.queued_bytes[StdStream::Out as usize] > 0 {
+    while queue.queued_bytes_by_stream[StdStream::Out as usize] > 0 {
         if queue.is_timed_out_after_signal(StdStream::Out) {
             return Err(CliError::Code(128 + u8::try_from(SIGNAL.load(Ordering::Relaxed)).unwrap_or(0)));
         }
-        queue = writer.wait(queue);
+        queue = writer.wait_for_change(queue);
     }
     queue.take_error()
 }
 
 /// Waits for stderr to drain for as long as its reader makes progress, up to a limit.
 pub(crate) fn flush_stderr_blocking() {
-    wait_for_stderr(DEFAULT_DRAIN_TIMEOUT);
+    wait_for_stderr_drain(DEFAULT_DRAIN_TIMEOUT);
 }
 
 /// Waits briefly for stderr to drain, because the process may be about to die.
 pub(crate) fn flush_stderr_briefly() {
-    wait_for_stderr(DrainTimeout { idle: 5 * POLL_INTERVAL, total: 5 * POLL_INTERVAL });
+    wait_for_stderr_drain(DrainTimeout { idle: 5 * POLL_INTERVAL, total: 5 * POLL_INTERVAL });
 }
 
-fn wait_for_stderr(timeout: DrainTimeout) {
+fn wait_for_stderr_drain(timeout: DrainTimeout) {
     let writer = StdStream::Err.writer();
     let since = Instant::now();
     let mut queue = writer.lock();
     while !(queue.is_empty()
         || queue.is_timed_out_after_signal(StdStream::Err)
-        || queue.is_timed_out(StdStream::Err, timeout, since))
+        || queue.is_drain_timed_out(StdStream::Err, timeout, since))
     {
-        queue = writer.wait(queue);
+        queue = writer.wait_for_change(queue);
     }
 }
 
@@ -478,6 +482,6 @@ mod tests {
         });
         let expected = [r"Err one\ntwo\n", "3 lines, 16 bytes", r"Out data\n", r"Err last\n"];
         assert_eq!(rendered.collect::<Vec<_>>(), expected);
-        assert_eq!(queue.queued_bytes, [5, 13]);
+        assert_eq!(queue.queued_bytes_by_stream, [5, 13]);
     }
 }

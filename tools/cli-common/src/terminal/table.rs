@@ -50,7 +50,7 @@ pub struct Table {
     leading_columns: comfy_table::Table,
     /// The last column, including its header. It is not padded, because it can hold long values and nothing follows it.
     last_column: Vec<String>,
-    styles: Vec<RowStyle>,
+    row_styles: Vec<RowStyle>,
     /// Whether one space separates the columns, instead of two.
     is_compact: bool,
 }
@@ -64,7 +64,7 @@ impl Table {
         let mut leading_columns = comfy_table::Table::new();
         leading_columns.load_style(presets::NOTHING);
         leading_columns.set_header(header);
-        Self { leading_columns, last_column, styles: Vec::new(), is_compact: false }
+        Self { leading_columns, last_column, row_styles: Vec::new(), is_compact: false }
     }
 
     /// Adds a row. Untrusted text must already be escaped (`sanitize.rs`).
@@ -72,7 +72,7 @@ impl Table {
         let mut cells = cells.into();
         self.last_column.extend(cells.pop());
         self.leading_columns.add_row(cells);
-        self.styles.push(style);
+        self.row_styles.push(style);
     }
 
     /// Renders the table, right-aligning the columns `numeric_columns`. Uses color if stdout is a terminal.
@@ -121,8 +121,8 @@ impl Table {
             self.last_column.iter_mut().for_each(|number| *number = format!("{number:>width$}"));
         }
 
-        let sgr_codes =
-            std::iter::once(Some(HEADER_SGR)).chain(self.styles.iter().map(|style| style.ansi_sgr_params()));
+        let sgr_codes = std::iter::once(Some(HEADER_SGR))
+            .chain(self.row_styles.iter().map(|style| style.ansi_sgr_params()));
         let line = |(line, command): (String, Option<&str>)| match command.filter(|_| in_colour) {
             Some(command) => format!("\u{1b}[{command}m{}\u{1b}[0m\n", line.trim_end()),
             None => format!("{}\n", line.trim_end()),
@@ -141,7 +141,7 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn table() -> Table {
+    fn sample_table() -> Table {
         let mut table = Table::new(["name", "next", "state"]);
         let row = |name: &str, next: &str, state: &str| [name.to_owned(), next.to_owned(), state.to_owned()];
         table.add_row(RowStyle::Plain, row("a", "7", ""));
@@ -156,7 +156,7 @@ name    next  state
 a          7
 longer  1000  retired
 ";
-        assert_eq!(table().render(1..2, false), expected);
+        assert_eq!(sample_table().render(1..2, false), expected);
     }
 
     #[test]
@@ -169,14 +169,15 @@ longer  1000  retired
 
     #[test]
     fn narrow_table_loses_its_gaps_before_its_optional_columns() {
-        let header =
-            |width| table().render_plain_to_width(1..2, width, &[1]).lines().next().unwrap().to_owned();
+        let header = |width| {
+            sample_table().render_plain_to_width(1..2, width, &[1]).lines().next().unwrap().to_owned()
+        };
         assert_eq!([19, 17, 16].map(header), ["name    next  state", "name   next state", "name   state"]);
     }
 
     #[test]
     fn colors_do_not_change_the_layout() {
-        let coloured = table().render(1..2, true);
+        let coloured = sample_table().render(1..2, true);
         let lines: Vec<_> = coloured.lines().collect();
         assert_eq!(
             lines,

@@ -15,7 +15,7 @@ use axum::{
     http::{StatusCode, Uri, header},
     response::{IntoResponse as _, Response},
 };
-use sequor_cli_common::cluster_status::extend_by_round_trips;
+use sequor_cli_common::cluster_status::timeout_plus_round_trips;
 use sequor_client::{
     Client,
     protocol::{
@@ -54,7 +54,7 @@ pub(crate) struct GatewayMember {
     pub(super) cluster_id: u64,
     pub(super) id: u64,
     /// The latest Raft term that this gateway has seen.
-    pub(super) term: AtomicU64,
+    pub(super) latest_raft_term: AtomicU64,
 }
 
 /// Derives a 63-bit ID from a name, because some clients parse IDs as signed integers.
@@ -67,7 +67,8 @@ impl GatewayMember {
     pub(crate) async fn register(client: Client, timeline: u64, url: String) -> Arc<Self> {
         let cluster = id_from_name(&timeline.to_le_bytes());
         let id = id_from_name(url.as_bytes());
-        let member = Arc::new(Self { client, url, cluster_id: cluster, id, term: AtomicU64::new(1) });
+        let member =
+            Arc::new(Self { client, url, cluster_id: cluster, id, latest_raft_term: AtomicU64::new(1) });
         tokio::spawn(Arc::clone(&member).track_raft_term());
         let joined = REGISTRY.register_gateway(member.client.clone(), member.url.clone());
         let _later = timeout(member.broker_timeout(), joined).await;
@@ -75,14 +76,14 @@ impl GatewayMember {
     }
 
     fn broker_timeout(&self) -> Duration {
-        extend_by_round_trips(&self.client, BROKER_TIMEOUT)
+        timeout_plus_round_trips(&self.client, BROKER_TIMEOUT)
     }
 
     async fn track_raft_term(self: Arc<Self>) {
         let mut health = self.client.health();
         loop {
             if let Ok(report) = self.client.call(GetStatusRequest).await {
-                self.term.fetch_max(report.status.term, Ordering::Relaxed);
+                self.latest_raft_term.fetch_max(report.status.term, Ordering::Relaxed);
             }
             if health.changed().await.is_err() {
                 return;
@@ -151,9 +152,9 @@ pub(super) async fn status(ctx: CallContext, Empty {}: Empty) -> Result<StatusRe
     let (report, all) = tokio::join!(ctx.member.fetch_broker_status(), ctx.member.gateway_urls());
     let GetStatusResponse { status, health, .. } = *report?;
     let header = match status.leader {
-        Some(_) => ctx.current_header().await?,
+        Some(_) => ctx.fetch_current_header().await?,
         None => ctx.response_header(
-            ctx.client().read(GetEndRequest::now(), ReadConsistency::Stale).await.or_status()?.revision,
+            ctx.client().read(GetEndRequest::current(), ReadConsistency::Stale).await.or_status()?.revision,
         ),
     };
     let leaderless = status.leader.is_none().then(|| no_leader().message().to_owned());
@@ -190,7 +191,7 @@ pub(super) async fn alarms(ctx: CallContext, request: AlarmRequest) -> Result<Al
     let is_full = request.action == GET && ctx.member.fetch_broker_status().await?.status.exhausted.is_some();
     let alarms =
         is_full.then_some(AlarmMember { member_id: ctx.member.id, alarm: NOSPACE }).into_iter().collect();
-    Ok(AlarmResponse { header: ctx.current_header().await?, alarms })
+    Ok(AlarmResponse { header: ctx.fetch_current_header().await?, alarms })
 }
 
 pub(super) async fn check_health(ctx: CallContext) -> Result<HealthCheckResponse> {

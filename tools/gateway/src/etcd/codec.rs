@@ -278,7 +278,7 @@ mod tests {
     use super::*;
     use crate::etcd::messages::RangeRequest;
 
-    async fn decode_gzipped(key_bytes: usize) -> Result<usize> {
+    async fn decode_gzipped_request(key_bytes: usize) -> Result<usize> {
         let message =
             RangeRequest { key: vec![b'k'; key_bytes].into(), ..RangeRequest::default() }.encode_to_vec();
         let mut compressed = Vec::new();
@@ -289,7 +289,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_is_decompressed_up_to_the_limit() {
-        assert_eq!(decode_gzipped(1000).await.unwrap(), 1000);
-        assert_eq!(decode_gzipped(REQUEST_BYTES_MAX).await.unwrap_err().code(), Code::ResourceExhausted);
+        assert_eq!(decode_gzipped_request(1000).await.unwrap(), 1000);
+        assert_eq!(
+            decode_gzipped_request(REQUEST_BYTES_MAX).await.unwrap_err().code(),
+            Code::ResourceExhausted
+        );
     }
 }

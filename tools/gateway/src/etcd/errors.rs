@@ -6,7 +6,7 @@ use sequor_client::{
 };
 use tonic::{Code, Status};
 
-use crate::server::{error_response::error_chain, watch_limit::TooManyWatches};
+use crate::server::{error_response::format_error_chain, watch_limit::TooManyWatches};
 
 pub(super) type Result<T> = std::result::Result<T, Status>;
 
@@ -49,7 +49,7 @@ pub(super) fn unsupported(advice: &str) -> Status {
 pub(super) fn to_status(failure: impl Into<KvError>) -> Status {
     let failure = failure.into();
     let Some(rejection) = failure.rejection() else {
-        tracing::warn!("etcd request failed: {}", error_chain(&failure));
+        tracing::warn!("etcd request failed: {}", format_error_chain(&failure));
         return timed_out();
     };
     rejection_to_status(rejection)

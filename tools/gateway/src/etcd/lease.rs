@@ -66,7 +66,7 @@ pub(super) async fn grant(ctx: CallContext, request: LeaseGrantRequest) -> Resul
         requested_id: chosen,
     });
 
-    let (opened, header) = tokio::join!(open, ctx.current_header());
+    let (opened, header) = tokio::join!(open, ctx.fetch_current_header());
     Ok(LeaseResponse {
         id: to_lease_id(opened.or_status()?.id),
         ttl: ms_to_seconds(ttl_ms),
@@ -102,7 +102,7 @@ pub(super) async fn find_existing_lease(ctx: &CallContext, id: i64) -> Result<Le
 pub(super) async fn revoke(ctx: CallContext, request: LeaseRequest) -> Result<HeaderResponse> {
     let lease = find_existing_lease(&ctx, request.id).await?;
     ctx.client().leases().revoke(lease.session.into()).await.or_status()?;
-    Ok(HeaderResponse { header: ctx.current_header().await? })
+    Ok(HeaderResponse { header: ctx.fetch_current_header().await? })
 }
 
 pub(super) fn keep_alive(
@@ -113,7 +113,7 @@ pub(super) fn keep_alive(
         let ctx = ctx.clone();
         async move {
             let renewal = ctx.client().call(KeepAliveRequest { sessions: vec![to_session_id(id)] });
-            let (alive, header) = tokio::join!(renewal, ctx.current_header());
+            let (alive, header) = tokio::join!(renewal, ctx.fetch_current_header());
             // A TTL of 0 means that the lease has expired. Clients rely on the reported seconds, so round down, but not
             // to 0.
             let ttl =
@@ -129,7 +129,7 @@ pub(super) async fn time_to_live(
     LeaseRequest { id, keys }: LeaseRequest,
 ) -> Result<LeaseResponse> {
     let (mut found, header) =
-        tokio::try_join!(find_lease(&ctx, id, keys.then(Bytes::new)), ctx.current_header())?;
+        tokio::try_join!(find_lease(&ctx, id, keys.then(Bytes::new)), ctx.fetch_current_header())?;
     let mut all = Vec::new();
     while let Some(lease) = found {
         all.extend(lease.keys);
@@ -153,7 +153,7 @@ pub(super) async fn list(ctx: CallContext, Empty {}: Empty) -> Result<LeaseLease
         leases.extend(user_leases.map(|lease| LeaseRequest { id: to_lease_id(lease.session), keys: false }));
         next = page.next;
     }
-    Ok(LeaseLeasesResponse { header: ctx.current_header().await?, leases })
+    Ok(LeaseLeasesResponse { header: ctx.fetch_current_header().await?, leases })
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ fn to_unknown_status(status: Status) -> Status {
 }
 
 /// Returns a request for the oldest or the newest key of a queue, depending on `sort_order`.
-fn queue_range_request(name: &[u8], sort_order: i32) -> RangeRequest {
+fn queue_head_or_tail_request(name: &[u8], sort_order: i32) -> RangeRequest {
     let key = [name, b"/"].concat().into();
     let range_end = [name, b"0"].concat().into();
     RangeRequest { key, range_end, sort_order, sort_target: CREATE, limit: 1, ..RangeRequest::default() }
@@ -59,7 +59,7 @@ fn create_revision_compare(key: &Bytes, created: i64) -> Compare {
 /// A caller's key in a lock or election queue. If the call is cancelled while it is still waiting, the key is deleted.
 struct LockWaiterKey {
     ctx: CallContext,
-    leader: LeaderKey,
+    leader_key: LeaderKey,
     is_waiting: bool,
 }
 
@@ -67,7 +67,7 @@ impl Drop for LockWaiterKey {
     fn drop(&mut self) {
         if self.is_waiting {
             let kv = self.ctx.kv.clone();
-            let LeaderKey { key, rev, .. } = &self.leader;
+            let LeaderKey { key, rev, .. } = &self.leader_key;
             let leave = Transaction::new()
                 .when(create_revision_compare(key, *rev))
                 .then(Op::delete(KeyRange::One(key.clone())));
@@ -100,7 +100,7 @@ async fn join_queue(
     let mut response = txn::transact(&ctx, vec![same], vec![own.clone()], vec![put, own]).await?;
     let own = response.responses.pop().and_then(|read| read.response_range?.kvs.pop());
     let rev = own.expect("the transaction either read the key or created it").create_revision;
-    Ok(LockWaiterKey { ctx, leader: LeaderKey { name, key, rev, lease }, is_waiting: true })
+    Ok(LockWaiterKey { ctx, leader_key: LeaderKey { name, key, rev, lease }, is_waiting: true })
 }
 
 /// Joins a queue and waits until the caller's key is the oldest.
@@ -114,7 +114,7 @@ async fn join_and_wait_for_turn(
     let joined = tokio::spawn(join_queue(ctx.clone(), request, is_candidate)).await;
     let mut entry =
         joined.map_err(|error| Status::internal(error.to_string()))?.map_err(to_unknown_status)?;
-    let LeaderKey { name, key, rev, .. } = &entry.leader;
+    let LeaderKey { name, key, rev, .. } = &entry.leader_key;
 
     let mut permit = None;
     loop {
@@ -123,7 +123,7 @@ async fn join_and_wait_for_turn(
             max_create_revision: *rev,
             limit: 2,
             keys_only: true,
-            ..queue_range_request(name, DESCEND)
+            ..queue_head_or_tail_request(name, DESCEND)
         };
         let RangeResponse { header, kvs, .. } = range::range(ctx.clone(), last).await?;
         if kvs.iter().all(|own| (&own.key, own.create_revision) != (key, *rev)) {
@@ -132,13 +132,13 @@ async fn join_and_wait_for_turn(
 
         let Some(before) = kvs.into_iter().find(|other| other.create_revision < *rev) else {
             entry.is_waiting = false;
-            return Ok((header, entry.leader.clone()));
+            return Ok((header, entry.leader_key.clone()));
         };
 
         // Only a waiter needs a watch permit. It keeps the permit as the queue advances, so that it never loses its
         // position by hitting the watch limit.
         if permit.is_none() {
-            permit = Some(ctx.watches.acquire()?);
+            permit = Some(ctx.watch_limit.acquire()?);
         }
 
         let next = Revision(header.unwrap_or_default().revision.cast_unsigned() + 1);
@@ -207,7 +207,7 @@ pub(super) async fn resign(
 
 pub(super) async fn leader(ctx: CallContext, request: QueueRequest) -> Result<LeaderResponse> {
     let RangeResponse { header, mut kvs, .. } =
-        range::range(ctx, queue_range_request(&request.name, ASCEND)).await?;
+        range::range(ctx, queue_head_or_tail_request(&request.name, ASCEND)).await?;
     let kv = kvs.pop().ok_or_else(|| Status::unknown("election: no leader"))?;
     Ok(LeaderResponse { header, kv: Some(kv) })
 }
@@ -215,8 +215,8 @@ pub(super) async fn leader(ctx: CallContext, request: QueueRequest) -> Result<Le
 /// Implements `Election/Observe`: streams each new leader, and each new value of the leader.
 pub(super) fn observe(ctx: CallContext, request: QueueRequest) -> EtcdMessageStream<LeaderResponse> {
     let observed = async move {
-        let _permit = ctx.watches.acquire()?;
-        let RangeRequest { key, range_end, .. } = queue_range_request(&request.name, ASCEND);
+        let _watch_permit = ctx.watch_limit.acquire()?;
+        let RangeRequest { key, range_end, .. } = queue_head_or_tail_request(&request.name, ASCEND);
         let watcher = ctx
             .kv
             .watch(WatchQuery::new(range::to_key_range(&key, &range_end)).with_snapshot())
@@ -225,10 +225,10 @@ pub(super) fn observe(ctx: CallContext, request: QueueRequest) -> EtcdMessageStr
         let observer = ElectionObserver {
             ctx,
             watcher,
-            _permit,
+            _watch_permit,
             candidate_keys: BTreeMap::new(),
-            last_change: None,
-            last_sent: Revision(0),
+            last_change_revision: None,
+            last_sent_revision: Revision(0),
         };
         let next = async |mut observer: ElectionObserver| Ok(Some((observer.next().await?, observer)));
         Ok::<_, Status>(stream::try_unfold(observer, next))
@@ -239,12 +239,12 @@ pub(super) fn observe(ctx: CallContext, request: QueueRequest) -> EtcdMessageStr
 struct ElectionObserver {
     ctx: CallContext,
     watcher: Watcher,
-    _permit: OwnedSemaphorePermit,
+    _watch_permit: OwnedSemaphorePermit,
     candidate_keys: BTreeMap<Bytes, protocol::KeyValue>,
     /// The revision of the last change. `None` while a snapshot is being received.
-    last_change: Option<Revision>,
+    last_change_revision: Option<Revision>,
     /// The revision of the value that was last sent to the client.
-    last_sent: Revision,
+    last_sent_revision: Revision,
 }
 
 impl ElectionObserver {
@@ -255,22 +255,22 @@ impl ElectionObserver {
             let complete_revision = match &event {
                 WatchEvent::Progress(until) => Some(*until),
                 WatchEvent::Changed(changed) => {
-                    self.last_change.filter(|last| *last < changed.current.modified)
+                    self.last_change_revision.filter(|last| *last < changed.current.modified)
                 }
                 WatchEvent::Reset => None,
             };
 
             let first = self.candidate_keys.values().min_by_key(|item| item.created);
-            let update =
-                complete_revision.zip(first.filter(|first| first.modified != self.last_sent).cloned());
+            let update = complete_revision
+                .zip(first.filter(|first| first.modified != self.last_sent_revision).cloned());
             match event {
                 WatchEvent::Reset => {
                     self.candidate_keys.clear();
-                    self.last_change = None;
+                    self.last_change_revision = None;
                 }
-                WatchEvent::Progress(until) => self.last_change = Some(until),
+                WatchEvent::Progress(until) => self.last_change_revision = Some(until),
                 WatchEvent::Changed(changed) => {
-                    self.last_change = self.last_change.map(|_| changed.current.modified);
+                    self.last_change_revision = self.last_change_revision.map(|_| changed.current.modified);
                     match changed.current.version {
                         0 => self.candidate_keys.remove(&changed.current.key),
                         _ => self.candidate_keys.insert(changed.current.key.clone(), changed.current),
@@ -279,7 +279,7 @@ impl ElectionObserver {
             }
 
             if let Some((revision, leader)) = update {
-                self.last_sent = leader.modified;
+                self.last_sent_revision = leader.modified;
                 return Ok(LeaderResponse {
                     header: self.ctx.response_header(revision),
                     kv: Some(to_etcd_key_value(leader)),

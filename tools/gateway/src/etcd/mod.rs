@@ -161,9 +161,9 @@ impl EtcdCall {
         let needs_leader =
             ["hasleader", "grpc-metadata-hasleader"].iter().any(|name| request.headers().contains_key(*name));
         let own = CallContext {
-            kv: gateway.own_user.kv.clone(),
-            watches: gateway.own_user.watches.clone(),
-            user: api.users.get(&gateway.own_user),
+            kv: gateway.gateway_user.kv.clone(),
+            watch_limit: gateway.gateway_user.watch_limit.clone(),
+            user_state: api.users.get(&gateway.gateway_user),
             member: Arc::clone(&api.member),
             needs_leader,
         };
@@ -186,7 +186,7 @@ impl EtcdCall {
                 Box::pin(encoding.serve_unary(request, |message| authenticate(own, auth, peer, message)))
                     .await
             }
-            name => match caller_context(own, gateway, api, peer, request.headers()).await {
+            name => match authenticate_caller(own, gateway, api, peer, request.headers()).await {
                 Ok(ctx) => {
                     peer.mark_authenticated();
                     AuthenticatedCall { ctx, encoding, request }.dispatch(name, auth.is_required()).await
@@ -199,7 +199,7 @@ impl EtcdCall {
 
 /// Authenticates a request by its token or certificate, and returns the caller's context. `own` is the context with
 /// the gateway's own permissions.
-async fn caller_context(
+async fn authenticate_caller(
     own: CallContext,
     gateway: &GatewayState,
     api: &EtcdApi,
@@ -216,10 +216,17 @@ async fn caller_context(
         Some(token) => auth
             .find_principal(token.strip_prefix("Bearer ").unwrap_or(token))
             .ok_or_else(|| etcd_status(Code::Unauthenticated, "invalid auth token"))?,
-        None => peer.certified_user(headers).ok_or_else(|| invalid_argument("user name is empty"))?,
+        None => peer
+            .certificate_user_for_request(headers)
+            .ok_or_else(|| invalid_argument("user name is empty"))?,
     };
-    let user = Box::pin(gateway.user(Some(caller))).await.map_err(|_| no_leader())?;
-    Ok(CallContext { kv: user.kv.clone(), watches: user.watches.clone(), user: api.users.get(&user), ..own })
+    let user = Box::pin(gateway.resolve_user(Some(caller))).await.map_err(|_| no_leader())?;
+    Ok(CallContext {
+        kv: user.kv.clone(),
+        watch_limit: user.watch_limit.clone(),
+        user_state: api.users.get(&user),
+        ..own
+    })
 }
 
 /// Implements `Auth/Authenticate`. A user is an entry in the gateway's bearer token file, and its password is its
@@ -237,7 +244,7 @@ async fn authenticate(
         return Err(invalid_argument("authentication failed, invalid user ID or password"));
     }
     peer.mark_authenticated();
-    Ok(AuthenticateResponse { header: own.current_header().await?, token: message.password })
+    Ok(AuthenticateResponse { header: own.fetch_current_header().await?, token: message.password })
 }
 
 /// The state that the etcd calls of one user share.
@@ -246,15 +253,15 @@ struct EtcdUserState {
     /// The latest revision that the gateway has reported to the user or read for the user's watches.
     known_revision: AtomicU64,
     shared_watches: SharedWatches,
-    range_counts: RangeCounts,
+    range_count_cache: RangeCounts,
 }
 
 /// The context of one call: access to the cluster with the caller's permissions.
 #[derive(Clone, Debug)]
 struct CallContext {
     kv: Kv,
-    watches: WatchLimit,
-    user: Arc<EtcdUserState>,
+    watch_limit: WatchLimit,
+    user_state: Arc<EtcdUserState>,
     member: Arc<GatewayMember>,
     /// Whether the call should fail fast when the cluster has no leader (etcd's `hasleader` metadata).
     needs_leader: bool,
@@ -268,12 +275,12 @@ impl CallContext {
     /// Returns the revision after which a new watch starts. It includes every response that the user has received from
     /// this gateway.
     fn known_revision(&self) -> Revision {
-        Revision(self.user.known_revision.load(Ordering::Relaxed))
+        Revision(self.user_state.known_revision.load(Ordering::Relaxed))
     }
 
     /// Records that the cluster has committed a revision.
     fn observe_revision(&self, revision: Revision) {
-        self.user.known_revision.fetch_max(revision.0, Ordering::Relaxed);
+        self.user_state.known_revision.fetch_max(revision.0, Ordering::Relaxed);
     }
 
     /// Returns the header of a response. The revision must be committed, because new watches start after it.
@@ -281,12 +288,12 @@ impl CallContext {
         self.observe_revision(revision);
         let member = &self.member;
         let revision = revision.0.cast_signed();
-        let raft_term = member.term.load(Ordering::Relaxed);
+        let raft_term = member.latest_raft_term.load(Ordering::Relaxed);
         Some(Header { cluster_id: member.cluster_id, member_id: member.id, revision, raft_term })
     }
 
     /// Returns a header with the current revision, for broker responses that carry no revision.
-    async fn current_header(&self) -> Result<Option<Header>> {
+    async fn fetch_current_header(&self) -> Result<Option<Header>> {
         Ok(self.response_header(self.kv.revision().await.or_status()?.0))
     }
 
@@ -345,7 +352,7 @@ impl AuthenticatedCall {
             "Auth/AuthStatus" => {
                 let status = move |ctx: CallContext, Empty {}| async move {
                     Ok(AuthStatusResponse {
-                        header: ctx.current_header().await?,
+                        header: ctx.fetch_current_header().await?,
                         enabled: is_auth_enabled,
                         auth_revision: 1,
                     })
@@ -393,7 +400,7 @@ impl AuthenticatedCall {
         Box::pin(encoding.serve_unary(request, |message| async {
             if ctx.needs_leader && ctx.client().health().borrow().leader.is_none() {
                 tokio::select! {
-                    header = ctx.current_header() => header?,
+                    header = ctx.fetch_current_header() => header?,
                     status = ctx.wait_until_leaderless() => return Err(status),
                 };
             }

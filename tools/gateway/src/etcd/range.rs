@@ -92,7 +92,7 @@ impl RangePlan<'_> {
     }
 
     /// Returns the query to send to the brokers.
-    pub(super) fn query(&self) -> Result<RangeQuery> {
+    pub(super) fn to_broker_query(&self) -> Result<RangeQuery> {
         if !(UNSORTED..=DESCEND).contains(&self.0.sort_order) || !(KEY..=VALUE).contains(&self.0.sort_target)
         {
             return Err(invalid_argument("invalid sort option"));
@@ -125,7 +125,11 @@ impl RangePlan<'_> {
         }
 
         kvs.sort_by(|one, other| {
-            if self.0.sort_order == DESCEND { self.order(other, one) } else { self.order(one, other) }
+            if self.0.sort_order == DESCEND {
+                self.compare_in_sort_order(other, one)
+            } else {
+                self.compare_in_sort_order(one, other)
+            }
         });
         let more =
             if self.can_push_down() { count.cast_unsigned() > limit as u64 } else { kvs.len() > limit };
@@ -144,7 +148,7 @@ impl RangePlan<'_> {
             && within(self.0.min_create_revision, kv.create_revision, self.0.max_create_revision)
     }
 
-    fn order(&self, one: &KeyValue, other: &KeyValue) -> Ordering {
+    fn compare_in_sort_order(&self, one: &KeyValue, other: &KeyValue) -> Ordering {
         match self.0.sort_target {
             VERSION => one.version.cmp(&other.version),
             CREATE => one.create_revision.cmp(&other.create_revision),
@@ -154,15 +158,15 @@ impl RangePlan<'_> {
         }
     }
 
-    fn reader(&self, ctx: &CallContext) -> Kv {
+    fn kv_with_read_consistency(&self, ctx: &CallContext) -> Kv {
         ctx.kv.with_reads(if self.0.serializable { ReadConsistency::Stale } else { ReadConsistency::Leader })
     }
 }
 
 pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<RangeResponse> {
-    let kv = RangePlan(&request).reader(&ctx);
-    let query = RangePlan(&request).query()?;
-    let known_count = ctx.user.range_counts.cached_count(&kv, &query).await;
+    let kv = RangePlan(&request).kv_with_read_consistency(&ctx);
+    let query = RangePlan(&request).to_broker_query()?;
+    let known_count = ctx.user_state.range_count_cache.cached_count(&kv, &query).await;
     let query = RangeQuery { count: query.count && known_count.is_none(), ..query };
     let mut backoff = CasBackoff::new(ctx.client());
     let read = loop {
@@ -171,7 +175,7 @@ pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<Ran
             Err(error)
                 if query.at.is_none() && matches!(error.rejection(), Some(Rejection::Compacted { .. })) =>
             {
-                backoff.pause().await.or_status()?;
+                backoff.sleep_after_conflict().await.or_status()?;
             }
             read => break read.or_status()?,
         }
@@ -181,7 +185,7 @@ pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<Ran
         Some(count) => count,
         None => count_matching_keys(&kv, &query, &read, read.page.items.len()).await?,
     };
-    ctx.user.range_counts.cache_remaining_count(&query, &read, count);
+    ctx.user_state.range_count_cache.cache_remaining_count(&query, &read, count);
     Ok(RangeResponse {
         header: ctx.response_header(read.revision),
         ..RangePlan(&request).build_response(read.page.items, count)
@@ -197,7 +201,7 @@ pub(super) fn range_stream(
         sort_target: if request.sort_order == UNSORTED { KEY } else { request.sort_target },
         ..request
     };
-    let first = match RangePlan(&request).query() {
+    let first = match RangePlan(&request).to_broker_query() {
         Ok(_)
             if request.sort_order == DESCEND
                 || request.sort_order == ASCEND && request.sort_target != KEY =>
@@ -218,7 +222,7 @@ pub(super) fn range_stream(
         let request = request.clone();
         async move {
             let Some((query, sent, first)) = state else { return Ok(None) };
-            let kv = RangePlan(&request).reader(&ctx);
+            let kv = RangePlan(&request).kv_with_read_consistency(&ctx);
             let query = query?;
             let mut page = kv.range(query.clone()).await.or_status()?;
             let (revision, counted) = first.unwrap_or((page.revision, page.page.count));
@@ -257,7 +261,7 @@ pub(super) async fn compact(ctx: CallContext, request: AtRevision) -> Result<Hea
         return Err(revision_compacted());
     }
     ctx.kv.compact(requested).await.or_status()?;
-    Ok(HeaderResponse { header: ctx.current_header().await? })
+    Ok(HeaderResponse { header: ctx.fetch_current_header().await? })
 }
 
 /// Returns a hash of all keys at a revision. All gateways of a cluster return the same hash, but it differs from the

@@ -25,7 +25,7 @@ const COUNTS_MAX: usize = 128;
 struct RangeCount {
     keys: KeyRange,
     revision: Revision,
-    count: u64,
+    key_count: u64,
 }
 
 /// The counts of the keys that remained after recent pages, oldest first.
@@ -33,8 +33,8 @@ struct RangeCount {
 pub(super) struct RangeCounts(Mutex<VecDeque<RangeCount>>);
 
 impl RangeCounts {
-    /// Remembers how many keys remain after a page of a range that has `count` keys.
-    pub(super) fn cache_remaining_count(&self, query: &RangeQuery, read: &RangeResult, count: u64) {
+    /// Remembers how many keys remain after a page of a range that has `key_count` keys.
+    pub(super) fn cache_remaining_count(&self, query: &RangeQuery, read: &RangeResult, key_count: u64) {
         let (KeyRange::Between { from, until }, Some(last), Some(_)) =
             (query.keys.clone(), read.page.items.last(), &read.page.rest)
         else {
@@ -47,12 +47,12 @@ impl RangeCounts {
             KeyRange::Between { from: [&last.key[..], &[0]].concat().into(), until }
         };
         let revision = query.at.unwrap_or(read.revision);
-        let count = count - read.page.items.len() as u64;
+        let key_count = key_count - read.page.items.len() as u64;
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if counts.len() == COUNTS_MAX {
             counts.pop_front();
         }
-        counts.push_back(RangeCount { keys, revision, count });
+        counts.push_back(RangeCount { keys, revision, key_count });
     }
 
     /// Returns the number of keys that match a query, if it continues a remembered page.
@@ -61,8 +61,8 @@ impl RangeCounts {
         let (known, skipped) = {
             let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let usable = counts.iter().filter(|known| known.revision == at);
-            let usable =
-                usable.filter_map(|known| Some((known.count, skipped_keys(&known.keys, &query.keys)?)));
+            let usable = usable
+                .filter_map(|known| Some((known.key_count, key_range_difference(&known.keys, &query.keys)?)));
             usable.min_by_key(|(count, _)| *count)?
         };
         let Some(keys) = skipped else { return Some(known) };
@@ -75,7 +75,7 @@ impl RangeCounts {
 
 /// Returns the keys of `known` that `keys` lacks at one of its ends: `Some(None)` if the ranges are equal, and `None`
 /// if they differ in any other way.
-fn skipped_keys(known: &KeyRange, keys: &KeyRange) -> Option<Option<KeyRange>> {
+fn key_range_difference(known: &KeyRange, keys: &KeyRange) -> Option<Option<KeyRange>> {
     let (KeyRange::Between { from: known_from, until: known_until }, KeyRange::Between { from, until }) =
         (known, keys)
     else {

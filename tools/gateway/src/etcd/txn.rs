@@ -23,7 +23,7 @@ use super::{
     },
     range::{self, RangePlan, to_etcd_key_value, to_required_key_range},
 };
-use crate::server::error_response::error_chain;
+use crate::server::error_response::format_error_chain;
 
 /// Response size in bytes at which the gateway stops reading results for a transaction. Without a limit, one small
 /// request could read a large value thousands of times.
@@ -64,7 +64,7 @@ pub(super) enum EtcdOp {
 
 impl EtcdOp {
     pub(super) fn range(request: RangeRequest) -> Result<Self> {
-        RangePlan(&request).query().map(|query| Self::Range(request, query))
+        RangePlan(&request).to_broker_query().map(|query| Self::Range(request, query))
     }
 
     pub(super) fn put(put: PutRequest) -> Result<Self> {
@@ -188,16 +188,16 @@ pub(super) async fn txn(ctx: CallContext, request: TxnRequest) -> Result<TxnResp
 }
 
 pub(super) async fn put(ctx: CallContext, request: PutRequest) -> Result<PutResponse> {
-    let (header, response) = transact_single(&ctx, EtcdOp::put(request)?).await?;
+    let (header, response) = transact_single_op(&ctx, EtcdOp::put(request)?).await?;
     Ok(PutResponse { header, ..response.response_put.unwrap_or_default() })
 }
 
 pub(super) async fn delete(ctx: CallContext, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
-    let (header, response) = transact_single(&ctx, EtcdOp::delete(&request)?).await?;
+    let (header, response) = transact_single_op(&ctx, EtcdOp::delete(&request)?).await?;
     Ok(DeleteRangeResponse { header, ..response.response_delete_range.unwrap_or_default() })
 }
 
-async fn transact_single(ctx: &CallContext, op: EtcdOp) -> Result<(Option<Header>, ResponseOp)> {
+async fn transact_single_op(ctx: &CallContext, op: EtcdOp) -> Result<(Option<Header>, ResponseOp)> {
     let mut committed = transact(ctx, Vec::new(), vec![op], Vec::new()).await?;
     Ok((committed.header, committed.responses.pop().unwrap_or_default()))
 }
@@ -209,8 +209,11 @@ pub(super) async fn transact(
     otherwise: Vec<EtcdOp>,
 ) -> Result<TxnResponse> {
     let is_only_op = when.is_empty() && then.len() == 1;
-    let all =
-        build_transaction(when.iter().cloned(), native_ops(&then, is_only_op), native_ops(&otherwise, false));
+    let all = build_transaction(
+        when.iter().cloned(),
+        to_native_ops(&then, is_only_op),
+        to_native_ops(&otherwise, false),
+    );
     if !then.iter().chain(&otherwise).all(EtcdOp::has_native_equivalent) {
         // Validate both branches here, because the brokers will not see the branch that is not taken.
         let request = all.into_idempotent_request(IdempotencyKey { id: [0; 16], until_ms: 0 });
@@ -223,7 +226,7 @@ pub(super) async fn transact(
     build_response(ctx, succeeded, if succeeded { then } else { otherwise }, committed, is_only_op).await
 }
 
-fn native_ops(ops: &[EtcdOp], is_only_op: bool) -> impl Iterator<Item = Op> {
+fn to_native_ops(ops: &[EtcdOp], is_only_op: bool) -> impl Iterator<Item = Op> {
     ops.iter().filter_map(move |op| op.to_native(is_only_op))
 }
 
@@ -292,12 +295,12 @@ async fn transact_optimistically(
             }
         }
 
-        let write = build_transaction(same, native_ops(&ops, false), std::iter::empty());
+        let write = build_transaction(same, to_native_ops(&ops, false), std::iter::empty());
         let committed = ctx.kv.transact(write).await.or_status()?;
         if committed.failed_compare.is_none() {
             return build_response(ctx, probed.failed_compare.is_none(), ops, committed, false).await;
         }
-        backoff.pause().await.or_status()?;
+        backoff.sleep_after_conflict().await.or_status()?;
     }
 }
 
@@ -396,7 +399,7 @@ async fn read_mid_transaction(
             if after > before {
                 incomplete_response_error(
                     after,
-                    &format!("its results cannot be read: {}", error_chain(&error)),
+                    &format!("its results cannot be read: {}", format_error_chain(&error)),
                 )
             } else {
                 timed_out()

@@ -136,8 +136,8 @@ pub(super) async fn serve_connection(
 
 impl Connection {
     /// Reads the user's current permissions.
-    pub(super) async fn permissions(&self) -> Result<Permissions, KafkaError> {
-        self.server.users.permissions(&self.user).await
+    pub(super) async fn fetch_permissions(&self) -> Result<Permissions, KafkaError> {
+        self.server.users.fetch_permissions(&self.user).await
     }
 
     /// Waits until all requests before the one that the reader is handling have their responses.
@@ -172,7 +172,9 @@ impl Connection {
                 Arc::clone(&self.user.request_memory_budget).acquire_many_owned((length >> 10) as u32).await;
             drop(large);
             let response = match request::decode(frame)? {
-                (header, Some(Request::Produce(request))) => produce::submit(self, header, request).await,
+                (header, Some(Request::Produce(request))) => {
+                    produce::submit_produce_request(self, header, request).await
+                }
                 (header, request) => Box::pin(dispatch::handle_request(self, header, request)),
             };
             let _writer_has_failed =
@@ -190,13 +192,13 @@ impl Connection {
             let next = tokio::select! {
                 biased;
                 next = queue.recv() => next,
-                never = self.tails.close_when_unused() => match never {},
+                never = self.tails.run_idle_close_loop() => match never {},
             };
             let Some((response, _slot, memory)) = next else { return Ok(()) };
             let response = response.await?;
             drop(memory);
             if is_writable && !response.is_empty() {
-                let sent = timeout(TRANSFER_TIMEOUT, send_response(&mut socket, &response)).await;
+                let sent = timeout(TRANSFER_TIMEOUT, try_send_response(&mut socket, &response)).await;
                 is_writable =
                     sent.map_err(|_| ProtocolError::Failed("it does not read its responses".into()))?;
             }
@@ -229,7 +231,7 @@ async fn read_frame(socket: &mut (impl AsyncRead + Unpin), length: usize) -> Opt
 }
 
 /// Returns whether the response was sent.
-async fn send_response(socket: &mut (impl AsyncWrite + Unpin), response: &[u8]) -> bool {
+async fn try_send_response(socket: &mut (impl AsyncWrite + Unpin), response: &[u8]) -> bool {
     socket.write_all(response).await.is_ok() && socket.flush().await.is_ok()
 }
 
@@ -255,7 +257,7 @@ async fn authenticate(
                 header.encode_response(&response.with_error_code(error_code))
             }
             Some(Request::SaslAuthenticate(credentials)) => {
-                let name = check_credentials(server, &credentials.auth_bytes);
+                let name = verify_sasl_plain(server, &credentials.auth_bytes);
                 let response = SaslAuthenticateResponse::default()
                     .with_error_code(name.error_code())
                     .with_error_message(name.error_message());
@@ -267,18 +269,18 @@ async fn authenticate(
                     }
                     Err(_) => None,
                 };
-                send_response(socket, &header.encode_response(&response)?).await;
+                try_send_response(socket, &header.encode_response(&response)?).await;
                 return Ok(user);
             }
             Some(_) => Err(ProtocolError::Unauthenticated),
         };
-        send_response(socket, &response?).await;
+        try_send_response(socket, &response?).await;
     }
     Ok(None)
 }
 
 /// Returns the principal of a SASL PLAIN message, whose password must be one of that principal's bearer tokens.
-fn check_credentials(server: &KafkaServer, message: &[u8]) -> Result<Arc<str>, KafkaError> {
+fn verify_sasl_plain(server: &KafkaServer, message: &[u8]) -> Result<Arc<str>, KafkaError> {
     if let [acts_as, name, token] = String::from_utf8_lossy(message).split('\0').collect::<Vec<_>>()[..]
         && let Some(AuthenticatedUser(principal)) = server.auth.find_principal(token)
         && *principal == *name

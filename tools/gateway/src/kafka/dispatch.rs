@@ -44,7 +44,7 @@ pub(super) async fn handle_request(
         Request::InitProducerId(it) => {
             header.encode_response(&produce::init_producer_id(&it, connection.user.client.wall_clock_ms()))
         }
-        Request::Produce(it) => produce::submit(connection, header, it).await.await,
+        Request::Produce(it) => produce::submit_produce_request(connection, header, it).await.await,
         Request::Fetch(it) => header.encode_response(&fetch::fetch(connection, it).await),
         Request::ListOffsets(it) => header.encode_response(&list_offsets::list_offsets(connection, it).await),
         Request::Metadata(it) => {

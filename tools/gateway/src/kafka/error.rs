@@ -9,10 +9,10 @@ use sequor_client::{
 };
 
 pub(super) use super::wire::error::{ErrorFields, KafkaError, Result};
-use crate::server::error_response::error_chain;
+use crate::server::error_response::format_error_chain;
 
 /// Checks that a partition exists.
-pub(super) fn check_partition(index: i32) -> Result<()> {
+pub(super) fn check_partition_exists(index: i32) -> Result<()> {
     match index {
         0 => Ok(()),
         _ => Err(KafkaError::new(ResponseError::UnknownTopicOrPartition, "a topic has only partition 0")),
@@ -71,8 +71,10 @@ impl From<CallError> for KafkaError {
     fn from(error: CallError) -> Self {
         match error {
             CallError::Rejected(rejection) => rejection.into(),
-            CallError::Unknown { .. } => Self::new(ResponseError::RequestTimedOut, error_chain(&error)),
-            _ => Self::unavailable(error_chain(&error)),
+            CallError::Unknown { .. } => {
+                Self::new(ResponseError::RequestTimedOut, format_error_chain(&error))
+            }
+            _ => Self::unavailable(format_error_chain(&error)),
         }
     }
 }
@@ -90,7 +92,7 @@ impl From<KvError> for KafkaError {
         }
         match error.rejection() {
             Some(rejection) => rejection.clone().into(),
-            None => Self::new(ResponseError::RequestTimedOut, error_chain(&error)),
+            None => Self::new(ResponseError::RequestTimedOut, format_error_chain(&error)),
         }
     }
 }
@@ -103,8 +105,8 @@ impl From<TailError> for KafkaError {
                 deleted @ Rejection::Topic { reason: TopicError::Deleted, .. },
             )) => Self::new(ResponseError::OffsetOutOfRange, deleted.to_string()),
             TailError::Failed(SubscriptionFailure::Rejected(rejection)) => rejection.into(),
-            TailError::Closed => Self::unavailable(error_chain(&error)),
-            _ => Self::new_logged(ResponseError::NotLeaderOrFollower, error_chain(&error)),
+            TailError::Closed => Self::unavailable(format_error_chain(&error)),
+            _ => Self::new_logged(ResponseError::NotLeaderOrFollower, format_error_chain(&error)),
         }
     }
 }

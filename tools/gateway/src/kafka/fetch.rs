@@ -29,8 +29,8 @@ use tokio::{
 
 use super::{
     connection::Connection,
-    error::{ErrorFields as _, Result, check_partition},
-    topics::existing_bounds,
+    error::{ErrorFields as _, Result, check_partition_exists},
+    topics::fetch_topic_bounds,
     user::User,
     wire::record_encoder::RecordEncoder,
 };
@@ -69,7 +69,7 @@ struct Cursor {
 
 impl Cursor {
     async fn open_at(client: &Client, topic: &str, offset: i64) -> Result<Self> {
-        let bounds = existing_bounds(client, topic).await?;
+        let bounds = fetch_topic_bounds(client, topic).await?;
         let next_offset =
             u64::try_from(offset).map(Offset).ok().filter(|it| (bounds.first..=bounds.end).contains(it));
         let next_offset = next_offset.ok_or(ResponseError::OffsetOutOfRange)?;
@@ -121,7 +121,7 @@ impl OpenTails {
     }
 
     /// Closes the tails if the connection stays without requests.
-    pub(super) async fn close_when_unused(&self) -> Infallible {
+    pub(super) async fn run_idle_close_loop(&self) -> Infallible {
         if !self.lock().is_empty() {
             sleep(UNUSED_TIMEOUT).await;
             self.close_unused();
@@ -140,14 +140,19 @@ struct PartitionRead<'a> {
 
 impl PartitionRead<'_> {
     /// Returns whether the read has no records yet, although some are on their way.
-    fn awaits_backlog(&self) -> bool {
+    fn is_waiting_for_backlog(&self) -> bool {
         self.records.len_bytes() == 0
             && self.cursor.as_ref().is_ok_and(|it| it.has_backlog() && it.tail.is_some())
     }
 
     /// Adds the batches that have arrived, while the response's `total_bytes` stay within `limit`. The first batch of a
     /// response may exceed all limits (KIP-74). Returns whether the response should be sent without waiting.
-    fn read_available(&mut self, context: &mut Context<'_>, total_bytes: &mut usize, limit: usize) -> bool {
+    fn encode_ready_batches(
+        &mut self,
+        context: &mut Context<'_>,
+        total_bytes: &mut usize,
+        limit: usize,
+    ) -> bool {
         let Ok(cursor) = &mut self.cursor else { return true };
         let partition_limit = usize::try_from(self.request.partition_max_bytes).unwrap_or(0);
         loop {
@@ -168,7 +173,7 @@ impl PartitionRead<'_> {
             }
 
             let max_bytes = if *total_bytes == 0 { usize::MAX } else { before + room };
-            if !self.records.extend(batch.first_offset, batch.borrowed_records(), max_bytes) {
+            if !self.records.try_extend(batch.first_offset, batch.borrowed_records(), max_bytes) {
                 cursor.unsent_batch = Some(batch);
                 return true;
             }
@@ -187,7 +192,7 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
         request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (&topic.topic, it)));
     let reads = partitions.map(async |(topic, request)| {
         let cursor = async {
-            check_partition(request.partition)?;
+            check_partition_exists(request.partition)?;
             let open = connection.tails.lock().remove(topic.as_str());
             match open.filter(|cursor| cursor.next_offset.0 as i64 == request.fetch_offset) {
                 Some(cursor) => Ok(cursor),
@@ -213,9 +218,10 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> Fet
     let mut timer = pin!(sleep_until(started + wait));
     let mut backlog_timer = pin!(sleep_until(started + BACKLOG_WAIT_MIN));
     let collect = poll_fn(|context| {
-        let must_send =
-            reads.iter_mut().fold(false, |any, it| it.read_available(context, &mut total_bytes, limit) | any);
-        let awaits_backlog = reads.iter().any(PartitionRead::awaits_backlog)
+        let must_send = reads
+            .iter_mut()
+            .fold(false, |any, it| it.encode_ready_batches(context, &mut total_bytes, limit) | any);
+        let awaits_backlog = reads.iter().any(PartitionRead::is_waiting_for_backlog)
             && backlog_timer.as_mut().poll(context).is_pending();
         let is_due = total_bytes >= min_bytes || timer.as_mut().poll(context).is_ready();
         if must_send || is_due && !awaits_backlog { Poll::Ready(()) } else { Poll::Pending }
@@ -243,7 +249,7 @@ async fn open_tails(user: &User, reads: &mut [PartitionRead<'_>]) {
             backlogs += 1;
             backlogs <= BACKLOG_TAILS_MAX
         } else {
-            cursor.watch_permit = cursor.watch_permit.take().or_else(|| user.watches.try_acquire_many(1));
+            cursor.watch_permit = cursor.watch_permit.take().or_else(|| user.watch_limit.try_acquire_many(1));
             cursor.watch_permit.is_some()
         };
 

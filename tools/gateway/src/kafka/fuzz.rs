@@ -19,7 +19,7 @@ pub(crate) fn check(data: &[u8]) {
 
     if let Some(stored) = fix_batch_header(data).and_then(to_native_batch) {
         let mut encoder = RecordEncoder::default();
-        encoder.extend(Offset(0), stored.records().into_borrowed().map_while(Result::ok), usize::MAX);
+        encoder.try_extend(Offset(0), stored.records().into_borrowed().map_while(Result::ok), usize::MAX);
         let fetched =
             split_batches(encoder.finish()).map(|batch| to_native_batch(batch).expect("the batch is valid"));
         let fetched = fetched.flat_map(|batch| Vec::from_iter(batch.records()));

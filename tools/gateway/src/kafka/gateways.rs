@@ -11,7 +11,7 @@ use sequor_client::{Client, KvError, WatchEvent, WatchQuery};
 use tokio::{sync::watch, time::sleep};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::server::{error_response::error_chain, registry::Registry};
+use crate::server::{error_response::format_error_chain, registry::Registry};
 
 /// The TTL is how long clients are still directed to a dead gateway.
 const REGISTRY: Registry =
@@ -28,7 +28,7 @@ pub(crate) struct AdvertisedAddress {
 
 impl AdvertisedAddress {
     /// Returns the broker id, which is derived from the address so that it survives a restart.
-    pub(super) fn id(&self) -> BrokerId {
+    pub(super) fn broker_id(&self) -> BrokerId {
         // The Java client uses `i32::MAX - id` for its connection to a coordinator, so ids stay in the lower half.
         BrokerId((xxh3_64(self.to_string().as_bytes()) >> 34) as i32)
     }
@@ -66,7 +66,7 @@ impl Gateways {
     pub(super) async fn register(client: &Client, own_address: AdvertisedAddress) -> Self {
         let gateways = Self { live_addresses: watch::Sender::new([own_address.clone()].into()), own_address };
         REGISTRY.register_gateway(client.clone(), gateways.own_address.to_string()).await;
-        let _retried_later = gateways.refresh(client).await;
+        let _retried_later = gateways.refresh_live_addresses(client).await;
         gateways
     }
 
@@ -74,7 +74,7 @@ impl Gateways {
     pub(super) async fn track_live_gateways(&self, client: &Client) {
         loop {
             let Err(error) = self.watch_registrations(client).await;
-            tracing::debug!("cannot watch the other gateways: {}", error_chain(&error));
+            tracing::debug!("cannot watch the other gateways: {}", format_error_chain(&error));
             sleep(BACKOFF).await;
         }
     }
@@ -84,12 +84,12 @@ impl Gateways {
             client.kv().watch(WatchQuery::new(REGISTRY.registration_keys()).with_snapshot()).await?;
         loop {
             if !matches!(watcher.recv().await?, WatchEvent::Progress(_)) {
-                self.refresh(client).await?;
+                self.refresh_live_addresses(client).await?;
             }
         }
     }
 
-    async fn refresh(&self, client: &Client) -> Result<(), KvError> {
+    async fn refresh_live_addresses(&self, client: &Client) -> Result<(), KvError> {
         let registered =
             REGISTRY.gateway_addresses(client).await?.into_iter().filter_map(|it| it.parse().ok());
         self.live_addresses.send_replace(registered.chain([self.own_address.clone()]).collect());

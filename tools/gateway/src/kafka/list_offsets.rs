@@ -16,8 +16,8 @@ use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
     connection::Connection,
-    error::{ErrorFields as _, KafkaError, Result, check_partition},
-    topics::existing_bounds,
+    error::{ErrorFields as _, KafkaError, Result, check_partition_exists},
+    topics::fetch_topic_bounds,
     wire::record_batch::TIMESTAMP_AHEAD_MS_MAX,
 };
 
@@ -41,7 +41,7 @@ pub(super) async fn list_offsets(
         let _permit = permits.acquire().await;
         let mut responses = Vec::new();
         for partition in partitions {
-            let found = look_up_offset(&connection.user.client, &name, &partition).await;
+            let found = find_offset_and_timestamp(&connection.user.client, &name, &partition).await;
             let (offset, timestamp) = *found.as_ref().unwrap_or(&(NONE, NONE));
             let response =
                 ListOffsetsPartitionResponse::default().with_partition_index(partition.partition_index);
@@ -55,13 +55,13 @@ pub(super) async fn list_offsets(
 }
 
 /// Returns an offset and the timestamp of its record.
-async fn look_up_offset(
+async fn find_offset_and_timestamp(
     client: &Client,
     topic: &str,
     partition: &ListOffsetsPartition,
 ) -> Result<(i64, i64)> {
-    check_partition(partition.partition_index)?;
-    let bounds = existing_bounds(client, topic).await?;
+    check_partition_exists(partition.partition_index)?;
+    let bounds = fetch_topic_bounds(client, topic).await?;
     match partition.timestamp {
         LATEST => Ok((bounds.end.0 as i64, NONE)),
         EARLIEST => Ok((bounds.first.0 as i64, NONE)),

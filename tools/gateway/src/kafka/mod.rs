@@ -51,7 +51,7 @@ pub(crate) struct KafkaServer {
     gateways: Arc<Gateways>,
     coordinator: Coordinator,
     /// Identifies the cluster's timeline. It is part of the cluster id and of each topic id.
-    timeline: u64,
+    timeline_hash: u64,
 }
 
 impl KafkaServer {
@@ -60,7 +60,7 @@ impl KafkaServer {
         config: &Config,
         auth: Authenticator,
         address: AdvertisedAddress,
-        timeline: u64,
+        timeline_hash: u64,
         watches_max: u16,
     ) -> Result<Arc<Self>, ConnectError> {
         let request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
@@ -68,13 +68,13 @@ impl KafkaServer {
         let gateways = Arc::new(Gateways::register(&client, address).await);
         let coordinator = Coordinator::new(client.kv(), Arc::clone(&gateways));
         let users = Users::new(client.clone(), watches_max);
-        let server = Arc::new(Self { auth, users, gateways, coordinator, timeline });
+        let server = Arc::new(Self { auth, users, gateways, coordinator, timeline_hash });
         let shared = Arc::clone(&server);
         tokio::spawn(async move {
             tokio::join!(
                 shared.gateways.track_live_gateways(&client),
                 shared.coordinator.run(),
-                stored::verify_periodically(&client),
+                stored::run_stored_value_checks(&client),
                 produce::expiry::run_expiry_sweeps(&client)
             )
         });
@@ -82,7 +82,7 @@ impl KafkaServer {
     }
 
     /// Ends this gateway's registration, so that the others take over at once.
-    pub(crate) async fn close(&self) {
+    pub(crate) async fn unregister_gateway(&self) {
         self.users.gateway_user.client.clone().close_without_flush().await;
     }
 }
@@ -90,11 +90,11 @@ impl KafkaServer {
 impl Protocol for KafkaServer {
     fn serve(
         self: Arc<Self>,
-        Connection { socket, peer, certified, stopping }: Connection,
+        Connection { socket, peer, certificate_user, shutdown_rx }: Connection,
     ) -> BoxFuture<'static, ()> {
         // A Kafka client never closes its connection unprompted, so a shutdown does not wait for it.
-        drop(stopping);
-        Box::pin(connection::serve_connection(self, socket, peer.ip(), certified))
+        drop(shutdown_rx);
+        Box::pin(connection::serve_connection(self, socket, peer.ip(), certificate_user))
     }
 
     /// Kafka's protocol has no such response. Its clients reconnect with backoff.

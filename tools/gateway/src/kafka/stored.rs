@@ -6,7 +6,7 @@ use sequor_client::{
     Client, KvError, Offset, Transaction,
     protocol::TopicId,
     stored::{
-        KeyKind, Namespace, StoredType, StoredValue, find_undecodable,
+        KeyKind, Namespace, StoredType, StoredValue, find_undecodable_values,
         health::{self, HealthKeys, HealthReport, Problem},
     },
 };
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{groups::GROUP_TYPE, topics::config::TopicConfig};
-use crate::server::{error_response::error_chain, registry::NAMESPACE};
+use crate::server::{error_response::format_error_chain, registry::NAMESPACE};
 
 /// The members of a group. The group's ACL rule covers the key, so that a commit can compare it.
 pub(super) const GROUP_MEMBERS: KeyKind = Namespace::GROUP.kind("kafka-members");
@@ -55,23 +55,27 @@ impl StoredValue for ProducerSweep {
 }
 
 /// Reports undecodable values to `sequor check`, which does not know these types. Never returns.
-pub(super) async fn verify_periodically(client: &Client) {
+pub(super) async fn run_stored_value_checks(client: &Client) {
     loop {
-        if let Err(error) = verify(client).await {
-            tracing::warn!("cannot verify the stored state of Kafka's clients: {}", error_chain(&error));
+        if let Err(error) = report_undecodable_values(client).await {
+            tracing::warn!(
+                "cannot verify the stored state of Kafka's clients: {}",
+                format_error_chain(&error)
+            );
         }
         sleep(VERIFY_INTERVAL).await;
     }
 }
 
-async fn verify(client: &Client) -> Result<(), KvError> {
+async fn report_undecodable_values(client: &Client) -> Result<(), KvError> {
     const OBJECT: &str = "kafka";
 
-    let problem = find_undecodable(&client.kv(), STORED_TYPES, None).await?.pop().map(Problem::from);
+    let problem = find_undecodable_values(&client.kv(), STORED_TYPES, None).await?.pop().map(Problem::from);
     let reported =
         health::read(client, Some(NAMESPACE)).await?.into_iter().find(|object| object.name == OBJECT);
     if problem != reported.and_then(|object| object.report.problem) {
-        let report = HealthKeys::new(NAMESPACE, OBJECT).put_report(&HealthReport { problem, liveness: None });
+        let report =
+            HealthKeys::new(NAMESPACE, OBJECT).put_report_op(&HealthReport { problem, liveness: None });
         client.kv().transact(Transaction::new().then(report)).await?;
     }
     Ok(())
@@ -84,16 +88,16 @@ mod tests {
     use sequor_client::stored::GoldenSamples;
 
     use super::*;
-    use crate::kafka::groups::golden_samples;
+    use crate::kafka::groups::add_golden_samples;
 
     const SWEEP: ProducerSweep = ProducerSweep { at_ms: 1000, log_end: Offset(300) };
 
     #[test]
     fn stored_values_match_their_golden_bytes() {
-        golden_samples(GoldenSamples::default())
+        add_golden_samples(GoldenSamples::default())
             .with(&SWEEP)
             .with(&StoredTopicConfig { topic: TopicId(7), config: TopicConfig::default() })
-            .assert_match(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
+            .assert_matches_file(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
     }
 
     #[tokio::test]
@@ -102,7 +106,7 @@ mod tests {
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         let problem_with = async |value: Bytes| {
             client.kv().put(PRODUCER_SWEEP.key("last"), value).await.unwrap();
-            verify(&client).await.unwrap();
+            report_undecodable_values(&client).await.unwrap();
             health::read(&client, None).await.unwrap().remove(0).report.problem
         };
 

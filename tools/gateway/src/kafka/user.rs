@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::error::{KafkaError, Result};
 use crate::server::{
-    anonymous_sessions::SessionPool, error_response::error_chain, per_principal_clients::PerPrincipal,
+    anonymous_sessions::SessionPool, error_response::format_error_chain, per_principal_clients::PerPrincipal,
     request_body::BODIES_KIB_PER_USER, watch_limit::WatchLimit,
 };
 
@@ -29,13 +29,13 @@ pub(super) struct User {
     pub(super) client: Client,
     pub(super) kv: Kv,
     /// The sessions for producers that are not idempotent.
-    pub(super) sessions: SessionPool,
+    pub(super) anonymous_sessions: SessionPool,
     /// The memory budget for requests. One permit is 1 KiB.
     pub(super) request_memory_budget: Arc<Semaphore>,
     /// One permit for each large request that is being received.
     pub(super) large_request_permits: Semaphore,
     /// Counts the tails that wait for new records.
-    pub(super) watches: WatchLimit,
+    pub(super) watch_limit: WatchLimit,
 }
 
 impl User {
@@ -45,10 +45,10 @@ impl User {
             name,
             kv: client.kv(),
             client,
-            sessions: SessionPool::default(),
+            anonymous_sessions: SessionPool::default(),
             request_memory_budget,
             large_request_permits: Semaphore::new(LARGE_REQUESTS_MAX),
-            watches: WatchLimit::new(watches_max),
+            watch_limit: WatchLimit::new(watches_max),
         })
     }
 }
@@ -73,19 +73,19 @@ impl Users {
         let user = self
             .by_name
             .get_or_connect(&name, |client| {
-                User::new(Some(Arc::clone(&name)), client, self.gateway_user.watches.max)
+                User::new(Some(Arc::clone(&name)), client, self.gateway_user.watch_limit.max)
             })
             .await;
-        user.map_err(|error| KafkaError::unavailable(error_chain(&error)))
+        user.map_err(|error| KafkaError::unavailable(format_error_chain(&error)))
     }
 
     /// Reads the current permissions of a user.
-    pub(super) async fn permissions(&self, user: &User) -> Result<Permissions> {
+    pub(super) async fn fetch_permissions(&self, user: &User) -> Result<Permissions> {
         let Some(name) = &user.name else {
             return Ok(Permissions { user: "".into(), granted: vec![AclPermission::Everything] });
         };
 
-        let keys = kinds::ACL_RULE.range(name);
+        let keys = kinds::ACL_RULE.range_for_name(name);
         let stored = self.gateway_user.kv.all(RangeQuery::new(keys).keys_only()).await?.page.items;
         let rules = stored.iter().filter_map(|item| Some(AclRule::from_key(&item.key)?.1));
         let mut granted: Vec<_> = rules.flat_map(|rule| rule.permissions()).collect();

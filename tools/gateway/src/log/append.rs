@@ -14,13 +14,13 @@ use serde_json::value::RawValue;
 
 use super::{
     NEXT_OFFSET, RequestContext,
-    offset::{HttpOffset, generation},
+    offset::{HttpOffset, offset_generation},
     producer,
     record_keys::RecordKeySource,
     request_headers::RequestHeaders,
 };
 use crate::server::{
-    error_response::{HttpError, error_chain},
+    error_response::{HttpError, format_error_chain},
     response::ResponseBuilder,
 };
 
@@ -28,13 +28,13 @@ use crate::server::{
 ///
 /// # Errors
 /// Fails if the request is invalid, if the brokers reject the records, or if the outcome is unknown.
-pub(super) async fn post(
+pub(super) async fn handle_post(
     context: &RequestContext,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let RequestContext { user, state, .. } = context;
-    let (body, _permits) = user.body_memory.read_body(headers, body).await?;
+    let RequestContext { user, user_state, .. } = context;
+    let (body, _permits) = user.request_body_budget.read_body(headers, body).await?;
     let keys = RecordKeySource::from_headers(headers)?;
     let headers = RequestHeaders(headers);
     headers.require_json()?;
@@ -42,9 +42,10 @@ pub(super) async fn post(
     let batch = build_batch(context, &body, keys.as_ref())?;
 
     let mut response = ResponseBuilder::new(StatusCode::NO_CONTENT);
-    let written = if let Some(request) = headers.producer()? {
-        let _turn = state.request_order.wait_for_turn(&request).await;
-        let (written, last_sequence) = producer::append(&user.client, &request, &batch, &tokens).await?;
+    let written = if let Some(request) = headers.parse_producer_seq()? {
+        let _turn = user_state.producer_request_order.wait_for_turn(&request).await;
+        let (written, last_sequence) =
+            producer::append_idempotent(&user.client, &request, &batch, &tokens).await?;
         response =
             response.with_header("producer-epoch", request.epoch).with_header("producer-seq", last_sequence);
         if !written.duplicate {
@@ -52,13 +53,17 @@ pub(super) async fn post(
         }
         written
     } else {
-        state.sessions.append(&user.client, batch, &tokens).await.map_err(HttpError::from_call_error)?
+        user_state
+            .anonymous_sessions
+            .append(&user.client, batch, &tokens)
+            .await
+            .map_err(HttpError::from_call_error)?
     };
 
-    Ok(response.with_header(NEXT_OFFSET, offset_after(context, &written).await).build(Body::empty()))
+    Ok(response.with_header(NEXT_OFFSET, offset_after_append(context, &written).await).build(Body::empty()))
 }
 
-async fn offset_after(context: &RequestContext, written: &AppendResponse) -> HttpOffset {
+async fn offset_after_append(context: &RequestContext, written: &AppendResponse) -> HttpOffset {
     let topic_id = match &context.topic {
         // The records are stored, so a failed lookup must not make the client retry. It gets an offset that no read of
         // the topic accepts instead.
@@ -66,7 +71,7 @@ async fn offset_after(context: &RequestContext, written: &AppendResponse) -> Htt
         None => None,
     };
     let position = written.topic_offset.unwrap_or(written.first).0 + u64::from(written.count);
-    HttpOffset { position, generation: generation(context.timeline, topic_id) }
+    HttpOffset { position, generation: offset_generation(context.timeline_hash, topic_id) }
 }
 
 fn build_batch(
@@ -76,12 +81,12 @@ fn build_batch(
 ) -> Result<BatchBuilder, HttpError> {
     let timestamp = context.user.client.wall_clock_ms();
     let mut batch = BatchBuilder::new();
-    for (number, message) in (1..).zip(parse_messages(body)?) {
-        let key = keys.map(|keys| keys.key(number, message)).transpose()?;
+    for (number, message) in (1..).zip(split_json_messages(body)?) {
+        let key = keys.map(|keys| keys.key_for_message(number, message)).transpose()?;
         let value = body.slice_ref(message.get().as_bytes());
         let record = Record { timestamp, key, topic: context.topic.clone(), ..Record::new(value) };
         batch.push(&record).map_err(|error| {
-            let error = error_chain(&error);
+            let error = format_error_chain(&error);
             HttpError::new(413, format!("the records do not fit into one batch: {error}. Split the request"))
         })?;
     }
@@ -89,7 +94,7 @@ fn build_batch(
 }
 
 /// Returns the messages of a body: the elements of an array, or any other JSON value as one message.
-fn parse_messages(body: &[u8]) -> Result<Vec<&RawValue>, HttpError> {
+fn split_json_messages(body: &[u8]) -> Result<Vec<&RawValue>, HttpError> {
     let messages = if body.trim_ascii_start().starts_with(b"[") {
         serde_json::from_slice(body)
     } else {
@@ -110,12 +115,13 @@ mod tests {
 
     #[test]
     fn top_level_array_is_flattened_by_one_level() {
-        let parse = |body| parse_messages(body).unwrap().into_iter().map(RawValue::get).collect::<Vec<_>>();
+        let parse =
+            |body| split_json_messages(body).unwrap().into_iter().map(RawValue::get).collect::<Vec<_>>();
         assert_eq!(parse(br#" {"a": 1} "#), [r#"{"a": 1}"#]);
         assert_eq!(parse(b"[ 1 , [2, 3] ]"), ["1", "[2, 3]"]);
         assert_eq!(parse(b"[[1,2]]"), ["[1,2]"]);
         for bad in ["", "[]", "{", "1 2", "[1,]", "\u{1}"] {
-            assert_eq!(parse_messages(bad.as_bytes()).unwrap_err().status(), 400, "{bad}");
+            assert_eq!(split_json_messages(bad.as_bytes()).unwrap_err().status(), 400, "{bad}");
         }
     }
 }

@@ -40,8 +40,8 @@ impl Feeds {
             return Ok(FeedSubscription(feed.subscribe()));
         }
 
-        let permit = user.watches.acquire().map_err(|error| HttpError::unavailable(error.to_string()))?;
-        let (feed, receiver) = watch::channel(FeedBuffer { end: position, ..FeedBuffer::default() });
+        let permit = user.watch_limit.acquire().map_err(|error| HttpError::unavailable(error.to_string()))?;
+        let (feed, receiver) = watch::channel(FeedBuffer { end_position: position, ..FeedBuffer::default() });
         let feed = Arc::new(feed);
         feeds.retain(|_, feed| feed.strong_count() > 0);
         feeds.insert(source.clone(), Arc::downgrade(&feed));
@@ -51,7 +51,7 @@ impl Feeds {
         tokio::spawn(async move {
             tokio::select! {
                 () = feed.closed() => {}
-                Err(error) = publish(&client, &source, position, &feed) => {
+                Err(error) = tail_into_feed(&client, &source, position, &feed) => {
                     tracing::debug!("the feed of {source:?} has ended: {error:?}");
                 }
             }
@@ -64,16 +64,17 @@ impl Feeds {
 }
 
 /// Adds each batch from `position` on to the feed's buffer.
-async fn publish(
+async fn tail_into_feed(
     client: &Client,
     source: &Source,
     position: u64,
     feed: &watch::Sender<FeedBuffer>,
 ) -> Result<Infallible, HttpError> {
-    let mut tail = source.tail(client, position).await?;
+    let mut tail = source.open_tail(client, position).await?;
     loop {
         let batch = tail.next_batch().await?;
-        let page = Page::new(batch.first_offset.0..batch.end_offset().0, &source.encode(&batch)?);
+        let page =
+            Page::new(batch.first_offset.0..batch.end_offset().0, &source.encode_json_messages(&batch)?);
         feed.send_modify(|buffer| buffer.push(page));
     }
 }
@@ -85,8 +86,8 @@ pub(super) struct FeedSubscription(watch::Receiver<FeedBuffer>);
 impl FeedSubscription {
     /// Waits for the page that starts at `position`, and returns whether it is the newest. Returns `None` if the page
     /// is not buffered, or if the feed has ended.
-    pub(super) async fn page_at(&mut self, position: u64) -> Option<(Arc<Page>, bool)> {
-        let buffer = self.0.wait_for(|buffer| buffer.end > position).await.ok()?;
+    pub(super) async fn wait_for_page_at(&mut self, position: u64) -> Option<(Arc<Page>, bool)> {
+        let buffer = self.0.wait_for(|buffer| buffer.end_position > position).await.ok()?;
         let index = buffer.pages.binary_search_by_key(&position, |page| page.offsets.start).ok()?;
         Some((Arc::clone(&buffer.pages[index]), index + 1 == buffer.pages.len()))
     }
@@ -96,21 +97,21 @@ impl FeedSubscription {
 #[derive(Debug, Default)]
 struct FeedBuffer {
     pages: VecDeque<Arc<Page>>,
-    bytes: usize,
+    buffered_bytes: usize,
     /// The position of the next page.
-    end: u64,
+    end_position: u64,
 }
 
 impl FeedBuffer {
     fn push(&mut self, page: Page) {
-        self.bytes += page.json.len();
-        while (self.pages.len() >= PAGES_MAX || self.bytes > BUFFER_BYTES_MAX)
+        self.buffered_bytes += page.json.len();
+        while (self.pages.len() >= PAGES_MAX || self.buffered_bytes > BUFFER_BYTES_MAX)
             && let Some(oldest) = self.pages.pop_front()
         {
-            self.bytes -= oldest.json.len();
+            self.buffered_bytes -= oldest.json.len();
         }
 
-        self.end = page.offsets.end;
+        self.end_position = page.offsets.end;
         self.pages.push_back(Arc::new(page));
     }
 }
@@ -129,7 +130,7 @@ mod tests {
         }
         let mut subscription = FeedSubscription(receiver);
         let mut poll = |position| {
-            let found = subscription.page_at(position).now_or_never()?;
+            let found = subscription.wait_for_page_at(position).now_or_never()?;
             Some(found.map(|(page, is_newest)| (page.offsets.end, is_newest)))
         };
 

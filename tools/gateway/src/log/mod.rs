@@ -48,14 +48,14 @@ pub(crate) fn is_log_path(path: &str) -> bool {
 /// The state that all requests to the log share.
 #[derive(Debug)]
 pub(crate) struct LogApi {
-    timeline: u64,
+    timeline_hash: u64,
     long_poll_timeout: Duration,
     users: PerUser<LogUserState>,
 }
 
 impl LogApi {
-    pub(crate) fn new(timeline: u64, long_poll_timeout: Duration) -> Self {
-        Self { timeline, long_poll_timeout, users: PerUser::default() }
+    pub(crate) fn new(timeline_hash: u64, long_poll_timeout: Duration) -> Self {
+        Self { timeline_hash, long_poll_timeout, users: PerUser::default() }
     }
 
     /// Serves a request whose path satisfies [`is_log_path`].
@@ -63,12 +63,17 @@ impl LogApi {
         let (parts, body) = request.into_parts();
         RequestHeaders(&parts.headers).reject_unsupported(&parts.method)?;
         let topic = parts.uri.path().strip_prefix(TOPICS_PATH).map(parse_topic).transpose()?;
-        let context = RequestContext { state: self.users.get(&user), user, topic, timeline: self.timeline };
+        let context = RequestContext {
+            user_state: self.users.get(&user),
+            user,
+            topic,
+            timeline_hash: self.timeline_hash,
+        };
 
         match parts.method {
-            Method::POST => append::post(&context, &parts.headers, body).await,
-            Method::GET => read::get(context, &parts, self.long_poll_timeout).await,
-            Method::HEAD => read::head(&context).await,
+            Method::POST => append::handle_post(&context, &parts.headers, body).await,
+            Method::GET => read::handle_get(context, &parts, self.long_poll_timeout).await,
+            Method::HEAD => read::handle_head(&context).await,
             _ => {
                 let text = "the log and its topics support only GET, HEAD and POST. The first POST creates a topic, \
                             and `sequor topic` manages topics";
@@ -89,30 +94,30 @@ fn parse_topic(encoded: &str) -> Result<Arc<str>, HttpError> {
 #[derive(Debug)]
 struct RequestContext {
     user: Arc<User>,
-    state: Arc<LogUserState>,
+    user_state: Arc<LogUserState>,
     /// `None` for the whole log.
     topic: Option<Arc<str>>,
     /// A hash of the cluster's timeline.
-    timeline: u64,
+    timeline_hash: u64,
 }
 
 /// The state that the requests of one user share.
 #[derive(Debug)]
 struct LogUserState {
-    sessions: SessionPool,
-    request_order: RequestOrder,
+    anonymous_sessions: SessionPool,
+    producer_request_order: RequestOrder,
     feeds: Feeds,
     /// One permit for each page that is being read from the brokers.
-    page_reads: Semaphore,
+    page_read_permits: Semaphore,
 }
 
 impl Default for LogUserState {
     fn default() -> Self {
         Self {
-            sessions: SessionPool::default(),
-            request_order: RequestOrder::default(),
+            anonymous_sessions: SessionPool::default(),
+            producer_request_order: RequestOrder::default(),
             feeds: Feeds::default(),
-            page_reads: Semaphore::new(LOG_READS_MAX),
+            page_read_permits: Semaphore::new(LOG_READS_MAX),
         }
     }
 }

@@ -21,7 +21,7 @@ const DIGITS: usize = 16;
 const OFFSET_PART_LIMIT: u64 = 10_u64.pow(DIGITS as u32);
 
 /// Returns the generation of the offsets of a topic, or of the log.
-pub(super) fn generation(timeline: u64, topic: Option<TopicId>) -> u64 {
+pub(super) fn offset_generation(timeline: u64, topic: Option<TopicId>) -> u64 {
     topic.map_or(timeline, |id| xxh3_64_with_seed(&id.0.to_le_bytes(), timeline)) % OFFSET_PART_LIMIT
 }
 

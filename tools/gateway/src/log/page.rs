@@ -13,12 +13,16 @@ pub(super) struct Page {
     pub(super) offsets: Range<u64>,
     pub(super) json: Bytes,
     /// A cursor, and the server-sent events that were last encoded with it. Readers that are up to date share them.
-    pub(super) cached_events: Mutex<Option<(u64, Bytes)>>,
+    pub(super) cached_sse_events: Mutex<Option<(u64, Bytes)>>,
 }
 
 impl Page {
     pub(super) fn new(offsets: Range<u64>, messages: &[String]) -> Self {
-        Self { offsets, json: format!("[{}]", messages.join(",")).into(), cached_events: Mutex::default() }
+        Self {
+            offsets,
+            json: format!("[{}]", messages.join(",")).into(),
+            cached_sse_events: Mutex::default(),
+        }
     }
 
     pub(super) fn empty(position: u64) -> Self {

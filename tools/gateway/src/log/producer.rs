@@ -43,31 +43,31 @@ pub(super) struct ProducerSeq {
     pub(super) sequence: u64,
 }
 
-fn instance(request: &ProducerSeq) -> Instance {
+fn encode_as_instance(request: &ProducerSeq) -> Instance {
     let high = INSTANCE_TAG << NUMBER_BITS | u128::from(request.epoch);
     Instance((high << NUMBER_BITS | u128::from(request.sequence)).to_le_bytes())
 }
 
 /// Returns the number of batches of the producer's current epoch.
-fn batches_in_epoch(producer: &ProducerInfo) -> usize {
+fn count_batches_in_epoch(producer: &ProducerInfo) -> usize {
     producer.batches.iter().filter(|batch| batch.epoch == producer.epoch).count()
 }
 
 /// Returns the `Producer-Epoch` and the next `Producer-Seq`, or `None` if no gateway opened the current epoch.
-fn position(producer: &ProducerInfo) -> Option<(u64, u64)> {
+fn epoch_and_next_sequence(producer: &ProducerInfo) -> Option<(u64, u64)> {
     let bits = u128::from_le_bytes(producer.instance.0);
     let number = |shift: u32| (bits >> shift) as u64 & ((1 << NUMBER_BITS) - 1);
     (bits >> (2 * NUMBER_BITS) == INSTANCE_TAG)
-        .then(|| (number(NUMBER_BITS), number(0) + batches_in_epoch(producer) as u64))
+        .then(|| (number(NUMBER_BITS), number(0) + count_batches_in_epoch(producer) as u64))
 }
 
-fn fenced(epoch: u64, advice: &str) -> HttpError {
+fn fenced_error(epoch: u64, advice: &str) -> HttpError {
     HttpError::new(403, format!("another program has opened this producer: {advice}"))
         .with_header("producer-epoch", epoch)
 }
 
 /// Returns 403, because the official clients would treat a duplicate as success, and lose the new records.
-fn sequence_reused(ProducerSeq { epoch, sequence, .. }: &ProducerSeq) -> HttpError {
+fn sequence_reused_error(ProducerSeq { epoch, sequence, .. }: &ProducerSeq) -> HttpError {
     let text = format!(
         "Producer-Seq {sequence} of this epoch was already used for a different message. If this is a retry of the \
          same work, it is already stored: do nothing. A restarted program with new work, or a second program, must \
@@ -76,26 +76,32 @@ fn sequence_reused(ProducerSeq { epoch, sequence, .. }: &ProducerSeq) -> HttpErr
     HttpError::new(403, text).with_header("producer-epoch", epoch)
 }
 
-fn sequence_conflict(text: String, expected: u64, received: u64) -> HttpError {
+fn sequence_conflict_error(text: String, expected: u64, received: u64) -> HttpError {
     HttpError::conflict(text)
         .with_header("producer-expected-seq", expected)
         .with_header("producer-received-seq", received)
 }
 
 /// Checks the request's epoch and sequence number. Returns the next `Producer-Seq` of its epoch.
-fn check_order(producer: Option<&ProducerInfo>, request: &ProducerSeq) -> Result<u64, HttpError> {
+fn check_epoch_and_sequence(
+    producer: Option<&ProducerInfo>,
+    request: &ProducerSeq,
+) -> Result<u64, HttpError> {
     let ProducerSeq { epoch, sequence, .. } = *request;
-    let next = match producer.map(|producer| (producer, position(producer))) {
+    let next = match producer.map(|producer| (producer, epoch_and_next_sequence(producer))) {
         Some((producer, _)) if producer.retired => {
             return Err(HttpError::from_call_error(CallError::Rejected(Rejection::Retired)));
         }
         Some((_, Some((current, _)))) if epoch < current => {
-            return Err(fenced(current, &format!("to take it back, use a Producer-Epoch above {current}")));
+            return Err(fenced_error(
+                current,
+                &format!("to take it back, use a Producer-Epoch above {current}"),
+            ));
         }
         Some((_, Some((current, next)))) if epoch == current => next,
         // A native client has replaced the instance ID, so a retry can no longer be told from a new epoch.
         Some((_, None)) => {
-            return Err(fenced(epoch, "it does not use HTTP, so continue with another Producer-Id"));
+            return Err(fenced_error(epoch, "it does not use HTTP, so continue with another Producer-Id"));
         }
         Some(_) if sequence > 0 => {
             return Err(HttpError::malformed("a new Producer-Epoch must start with Producer-Seq 0"));
@@ -105,7 +111,7 @@ fn check_order(producer: Option<&ProducerInfo>, request: &ProducerSeq) -> Result
 
     if sequence > next {
         let text = format!("Producer-Seq {next} is missing before {sequence}");
-        return Err(sequence_conflict(text, next, sequence));
+        return Err(sequence_conflict_error(text, next, sequence));
     }
     Ok(next)
 }
@@ -115,7 +121,7 @@ fn check_order(producer: Option<&ProducerInfo>, request: &ProducerSeq) -> Result
 /// # Errors
 /// 403 if the producer is fenced or the sequence number was used for other records, and 409 if the sequence number is
 /// too far ahead or too old to compare. Also fails if the brokers reject the batch, or if the outcome is unknown.
-pub(super) async fn append(
+pub(super) async fn append_idempotent(
     client: &Client,
     request: &ProducerSeq,
     batch: &BatchBuilder,
@@ -125,11 +131,11 @@ pub(super) async fn append(
     for _ in 0..ATTEMPTS_MAX {
         let producer =
             client.producers().get(&*request.producer).await.map_err(HttpError::from_read_error)?;
-        let next = check_order(producer.as_ref(), request)?;
+        let next = check_epoch_and_sequence(producer.as_ref(), request)?;
         let is_retry = sequence < next;
         let has_room = |producer: &ProducerInfo| {
-            position(producer).is_some_and(|(current, _)| current == epoch)
-                && batches_in_epoch(producer) < REPORTED_BATCHES_MAX
+            epoch_and_next_sequence(producer).is_some_and(|(current, _)| current == epoch)
+                && count_batches_in_epoch(producer) < REPORTED_BATCHES_MAX
         };
         let producer = match producer {
             Some(producer) if is_retry || has_room(&producer) => producer,
@@ -137,7 +143,7 @@ pub(super) async fn append(
                 let expected_epoch = other.map_or(Epoch(0), |producer| producer.epoch);
                 let open = OpenProducerRequest {
                     name: request.producer.clone(),
-                    instance: instance(request),
+                    instance: encode_as_instance(request),
                     expected_epoch,
                 };
                 match client.call_with_tokens(open, tokens.to_vec()).await {
@@ -154,13 +160,13 @@ pub(super) async fn append(
             {
                 stored.first
             }
-            Some((after, _)) if after == sequence + 1 => return Err(sequence_reused(request)),
+            Some((after, _)) if after == sequence + 1 => return Err(sequence_reused_error(request)),
             _ => {
                 let text = format!(
                     "Producer-Seq {sequence} is already stored, and too old to compare with this request: continue \
                      with {next}, or use the next Producer-Epoch for new work"
                 );
-                return Err(sequence_conflict(text, next, sequence));
+                return Err(sequence_conflict_error(text, next, sequence));
             }
         };
 
@@ -173,7 +179,7 @@ pub(super) async fn append(
         match client.call_with_tokens(append, tokens.to_vec()).await {
             Ok(written) => return Ok((written, sequence.max(next.saturating_sub(1)))),
             Err(CallError::Rejected(Rejection::SequenceReused { .. })) => {
-                return Err(sequence_reused(request));
+                return Err(sequence_reused_error(request));
             }
             Err(CallError::Rejected(
                 Rejection::Fenced { .. }

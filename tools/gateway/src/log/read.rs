@@ -22,14 +22,14 @@ use super::{
 use crate::server::{error_response::HttpError, response::ResponseBuilder};
 
 /// Responds with the end offset.
-pub(super) async fn head(context: &RequestContext) -> Result<Response, HttpError> {
-    let found = Source::lookup(context, MessageFormat::Value).await?;
+pub(super) async fn handle_head(context: &RequestContext) -> Result<Response, HttpError> {
+    let found = Source::look_up_with_bounds(context, MessageFormat::Value).await?;
     let (source, bounds) = found.ok_or_else(|| topic_not_found(context.topic.as_deref()))?;
-    Ok(read_response(StatusCode::OK, source.http_offset(bounds.end), false).build(Body::empty()))
+    Ok(read_response_builder(StatusCode::OK, source.http_offset(bounds.end), false).build(Body::empty()))
 }
 
 /// Responds with the records that the query selects.
-pub(super) async fn get(
+pub(super) async fn handle_get(
     context: RequestContext,
     request: &Parts,
     long_poll_timeout: Duration,
@@ -38,21 +38,23 @@ pub(super) async fn get(
     let start = params.start.unwrap_or(ReadStartPosition::Beginning);
     let mut reader = Reader::open(context, start, params.format).await?;
 
-    match params.live {
+    match params.live_mode {
         None if start == ReadStartPosition::Now => {
-            let response = read_response(StatusCode::OK, reader.next_offset(), true);
+            let response = read_response_builder(StatusCode::OK, reader.next_offset(), true);
             // The read only checks the permission. Records that it finds are left for the next request.
             reader.read_page().await?;
             Ok(response.build("[]".into()))
         }
-        None => catch_up(reader, &request.headers).await,
-        Some(LiveMode::LongPoll) => long_poll(reader, params.cursor, long_poll_timeout).await,
-        Some(LiveMode::Sse) => sse::respond(reader, params.cursor).await,
+        None => serve_catch_up_read(reader, &request.headers).await,
+        Some(LiveMode::LongPoll) => {
+            serve_long_poll(reader, params.cache_busting_cursor, long_poll_timeout).await
+        }
+        Some(LiveMode::Sse) => sse::serve_event_stream(reader, params.cache_busting_cursor).await,
     }
 }
 
 /// Responds with the next page, or with 304 if the client has cached it.
-async fn catch_up(mut reader: Reader, headers: &HeaderMap) -> Result<Response, HttpError> {
+async fn serve_catch_up_read(mut reader: Reader, headers: &HeaderMap) -> Result<Response, HttpError> {
     let page = reader.read_page().await?;
     // The offset includes the generation, because after a restore the same positions may hold other records.
     let etag = format!("\"{}:{}:{}\"", page.offsets.start, reader.next_offset(), reader.is_up_to_date());
@@ -63,26 +65,26 @@ async fn catch_up(mut reader: Reader, headers: &HeaderMap) -> Result<Response, H
             .build(Body::empty()));
     }
 
-    Ok(read_response(StatusCode::OK, reader.next_offset(), reader.is_up_to_date())
+    Ok(read_response_builder(StatusCode::OK, reader.next_offset(), reader.is_up_to_date())
         .with_header("etag", etag)
         .with_header("cache-control", "private, no-cache")
         .build(page.json.into()))
 }
 
 /// Responds with the next records, or with 204 if none arrive in time.
-async fn long_poll(
+async fn serve_long_poll(
     mut reader: Reader,
     cursor: Option<u64>,
     timeout: Duration,
 ) -> Result<Response, HttpError> {
     let page = reader.wait_for_page(Instant::now() + timeout).await?;
     let status = if page.is_some() { StatusCode::OK } else { StatusCode::NO_CONTENT };
-    Ok(read_response(status, reader.next_offset(), reader.is_up_to_date())
+    Ok(read_response_builder(status, reader.next_offset(), reader.is_up_to_date())
         .with_header("stream-cursor", next_cursor(cursor))
         .build(page.map_or_else(Body::empty, |page| page.json.clone().into())))
 }
 
-fn read_response(status: StatusCode, next: HttpOffset, is_up_to_date: bool) -> ResponseBuilder {
+fn read_response_builder(status: StatusCode, next: HttpOffset, is_up_to_date: bool) -> ResponseBuilder {
     ResponseBuilder::new(status)
         .with_header("content-type", JSON)
         .with_header("cache-control", "no-store")
@@ -90,7 +92,7 @@ fn read_response(status: StatusCode, next: HttpOffset, is_up_to_date: bool) -> R
         .with_flag_header("stream-up-to-date", is_up_to_date)
 }
 
-/// How a read waits for new messages: the `live` query parameter.
+/// How a read waits for new messages: the `live_mode` query parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LiveMode {
     LongPoll,
@@ -101,8 +103,8 @@ enum LiveMode {
 #[derive(Clone, Copy, Debug, Default)]
 struct ReadParams {
     start: Option<ReadStartPosition>,
-    live: Option<LiveMode>,
-    cursor: Option<u64>,
+    live_mode: Option<LiveMode>,
+    cache_busting_cursor: Option<u64>,
     format: MessageFormat,
 }
 
@@ -118,7 +120,7 @@ impl ReadParams {
                 }
                 "offset" => params.start = Some(ReadStartPosition::parse(&value)?),
                 "live" => {
-                    params.live = match &*value {
+                    params.live_mode = match &*value {
                         "long-poll" => Some(LiveMode::LongPoll),
                         "sse" => Some(LiveMode::Sse),
                         _ => return Err(HttpError::malformed("`live` must be `long-poll` or `sse`")),
@@ -128,12 +130,12 @@ impl ReadParams {
                 "show" => {
                     return Err(HttpError::malformed("`show` must be `records`"));
                 }
-                "cursor" => params.cursor = value.parse().ok(),
+                "cursor" => params.cache_busting_cursor = value.parse().ok(),
                 _ => {}
             }
         }
 
-        if params.live.is_some() && params.start.is_none() {
+        if params.live_mode.is_some() && params.start.is_none() {
             return Err(HttpError::malformed(
                 "a live read requires a start position: `offset=-1`, `offset=now` or an offset",
             ));

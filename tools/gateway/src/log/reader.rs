@@ -9,7 +9,7 @@ use super::{
     feed::FeedSubscription,
     offset::{HttpOffset, ReadStartPosition},
     page::{MessageFormat, Page},
-    source::{Source, topic_deleted, topic_not_found, trimmed},
+    source::{Source, offset_trimmed_error, topic_deleted, topic_not_found},
 };
 use crate::server::error_response::HttpError;
 
@@ -34,7 +34,7 @@ impl Reader {
         start: ReadStartPosition,
         format: MessageFormat,
     ) -> Result<Self, HttpError> {
-        let Some((source, bounds)) = Source::lookup(&context, format).await? else {
+        let Some((source, bounds)) = Source::look_up_with_bounds(&context, format).await? else {
             let topic = context.topic.as_deref();
             let has_existed = matches!(start, ReadStartPosition::At(offset) if offset.position > 0);
             return Err(if has_existed { topic_deleted(topic) } else { topic_not_found(topic) });
@@ -43,7 +43,7 @@ impl Reader {
         let position = match start {
             ReadStartPosition::Beginning => 0,
             ReadStartPosition::Now => bounds.end,
-            ReadStartPosition::At(offset) => checked_position(offset, &source, bounds)?,
+            ReadStartPosition::At(offset) => validate_read_offset(offset, &source, bounds)?,
         };
         Ok(Self { context, source, position, is_up_to_date: false, feed: None })
     }
@@ -71,8 +71,8 @@ impl Reader {
     /// 503 if the user has reached the watch limit.
     pub(super) fn subscribe_if_up_to_date(&mut self) -> Result<(), HttpError> {
         if self.is_up_to_date && self.feed.is_none() {
-            let RequestContext { user, state, .. } = &self.context;
-            self.feed = Some(state.feeds.subscribe(user, &self.source, self.position)?);
+            let RequestContext { user, user_state, .. } = &self.context;
+            self.feed = Some(user_state.feeds.subscribe(user, &self.source, self.position)?);
         }
         Ok(())
     }
@@ -82,7 +82,7 @@ impl Reader {
         loop {
             self.subscribe_if_up_to_date()?;
             if let Some(feed) = &mut self.feed {
-                let Ok(buffered) = timeout_at(deadline, feed.page_at(self.position)).await else {
+                let Ok(buffered) = timeout_at(deadline, feed.wait_for_page_at(self.position)).await else {
                     return Ok(None);
                 };
                 if let Some((page, is_newest)) = buffered {
@@ -105,7 +105,7 @@ impl Reader {
 }
 
 /// Returns the position of an offset, if a reader can continue there.
-fn checked_position(offset: HttpOffset, source: &Source, bounds: Range<u64>) -> Result<u64, HttpError> {
+fn validate_read_offset(offset: HttpOffset, source: &Source, bounds: Range<u64>) -> Result<u64, HttpError> {
     let position = offset.position;
     if offset != source.http_offset(position) {
         let text = "this offset belongs to another or a deleted topic, or to the cluster before a restore: read from \
@@ -115,7 +115,7 @@ fn checked_position(offset: HttpOffset, source: &Source, bounds: Range<u64>) -> 
     }
 
     if position < bounds.start {
-        return Err(trimmed(bounds.start));
+        return Err(offset_trimmed_error(bounds.start));
     }
     if position > bounds.end {
         return Err(HttpError::malformed("this offset is beyond the end: use a `Stream-Next-Offset`"));

@@ -41,10 +41,10 @@ impl RecordKeySource {
     ///
     /// # Errors
     /// 400 if the message has no key, or if its key is too long.
-    pub(super) fn key(&self, number: usize, message: &RawValue) -> Result<Bytes, HttpError> {
+    pub(super) fn key_for_message(&self, number: usize, message: &RawValue) -> Result<Bytes, HttpError> {
         let key = match self {
             Self::Same(key) => key.clone(),
-            Self::Field(name) => field(message, name).ok_or_else(|| {
+            Self::Field(name) => json_field_bytes(message, name).ok_or_else(|| {
                 HttpError::malformed(format!(
                     "message {number} has no string or number in the field {name:?}"
                 ))
@@ -59,7 +59,7 @@ impl RecordKeySource {
 }
 
 /// Returns a field of a JSON object: a string without its quotes, or a number with all its digits.
-fn field(message: &RawValue, name: &str) -> Option<Bytes> {
+fn json_field_bytes(message: &RawValue, name: &str) -> Option<Bytes> {
     let fields: HashMap<String, &RawValue> = serde_json::from_str(message.get()).ok()?;
     let value = fields.get(name)?.get();
     if value.starts_with(|first: char| first == '-' || first.is_ascii_digit()) {

@@ -33,7 +33,7 @@ impl RequestHeaders<'_> {
 
     /// Checks that the content type is JSON. The protocol prescribes 409 for another type.
     pub(super) fn require_json(&self) -> Result<(), HttpError> {
-        match self.text("content-type")?.and_then(|text| text.split(';').next()) {
+        match self.get_str("content-type")?.and_then(|text| text.split(';').next()) {
             Some(given) if given.trim().eq_ignore_ascii_case(JSON) => Ok(()),
             Some(given) => Err(HttpError::conflict(format!("Content-Type must be {JSON}, not {given}"))),
             None => Err(HttpError::malformed(format!("Content-Type is required, and must be {JSON}"))),
@@ -42,7 +42,7 @@ impl RequestHeaders<'_> {
 
     /// Parses the fencing tokens. As in `SEQUOR_FENCING_TOKEN`, nested locks give a comma-separated list.
     pub(super) fn fencing_tokens(&self) -> Result<Vec<Token>, HttpError> {
-        let Some(text) = self.text("fencing-token")? else { return Ok(Vec::new()) };
+        let Some(text) = self.get_str("fencing-token")? else { return Ok(Vec::new()) };
         let tokens = text.split(',').map(|token| token.trim().parse().map(Token)).collect();
         let tokens: Result<Vec<_>, _> = tokens;
         let tokens = tokens.ok().filter(|tokens| tokens.len() <= TOKENS_MAX);
@@ -54,8 +54,8 @@ impl RequestHeaders<'_> {
     }
 
     /// Parses the headers of an idempotent producer.
-    pub(super) fn producer(&self) -> Result<Option<ProducerSeq>, HttpError> {
-        match (self.text("producer-id")?, self.number("producer-epoch")?, self.number("producer-seq")?) {
+    pub(super) fn parse_producer_seq(&self) -> Result<Option<ProducerSeq>, HttpError> {
+        match (self.get_str("producer-id")?, self.get_u64("producer-epoch")?, self.get_u64("producer-seq")?) {
             (None, None, None) => Ok(None),
             (Some(id), ..) if id.is_empty() || id.len() > NAME_BYTES_MAX => {
                 Err(HttpError::malformed(format!("Producer-Id must have 1 to {NAME_BYTES_MAX} bytes")))
@@ -69,14 +69,14 @@ impl RequestHeaders<'_> {
         }
     }
 
-    fn text(&self, name: &str) -> Result<Option<&str>, HttpError> {
+    fn get_str(&self, name: &str) -> Result<Option<&str>, HttpError> {
         let text = self.0.get(name).map(|value| value.to_str()).transpose();
         text.map_err(|_| HttpError::malformed(format!("{name} must be visible ASCII")))
     }
 
     /// Parses a header that has only digits: `7`, but not `+7` or `7.0`.
-    fn number(&self, name: &str) -> Result<Option<u64>, HttpError> {
-        let Some(text) = self.text(name)? else { return Ok(None) };
+    fn get_u64(&self, name: &str) -> Result<Option<u64>, HttpError> {
+        let Some(text) = self.get_str(name)? else { return Ok(None) };
         match text.parse() {
             Ok(number @ ..=INTEGER_MAX) if !text.starts_with('+') => Ok(Some(number)),
             _ => Err(HttpError::malformed(format!("{name} must be an integer from 0 to {INTEGER_MAX}"))),

@@ -10,10 +10,10 @@ use sequor_client::{
 
 use super::{
     RequestContext,
-    offset::{HttpOffset, generation},
+    offset::{HttpOffset, offset_generation},
     page::{MessageFormat, Page},
 };
-use crate::server::error_response::{HttpError, error_chain};
+use crate::server::error_response::{HttpError, format_error_chain};
 
 /// The amount of data after which a page ends, in bytes.
 const PAGE_BYTES: usize = 1 << 20;
@@ -24,13 +24,13 @@ pub(super) struct Source {
     /// `None` for the whole log.
     topic: Option<Arc<str>>,
     topic_id: Option<TopicId>,
-    generation: u64,
+    offset_generation: u64,
     format: MessageFormat,
 }
 
 impl Source {
     /// Returns the source of a request and its current offsets, or `None` if there is no such topic.
-    pub(super) async fn lookup(
+    pub(super) async fn look_up_with_bounds(
         context: &RequestContext,
         format: MessageFormat,
     ) -> Result<Option<(Self, Range<u64>)>, HttpError> {
@@ -42,12 +42,17 @@ impl Source {
             return Ok(None);
         }
 
-        let source = Self { topic, topic_id, generation: generation(context.timeline, topic_id), format };
+        let source = Self {
+            topic,
+            topic_id,
+            offset_generation: offset_generation(context.timeline_hash, topic_id),
+            format,
+        };
         Ok(Some((source, bounds.first.0..bounds.end.0)))
     }
 
     pub(super) fn http_offset(&self, position: u64) -> HttpOffset {
-        HttpOffset { position, generation: self.generation }
+        HttpOffset { position, generation: self.offset_generation }
     }
 
     /// Reads the page at `position`, and returns whether it reaches the end. Position 0 stands for the first record
@@ -61,11 +66,12 @@ impl Source {
         context: &RequestContext,
         position: u64,
     ) -> Result<(Page, bool), HttpError> {
-        let current = Self::lookup(context, self.format).await?.filter(|(source, _)| source == self);
+        let current =
+            Self::look_up_with_bounds(context, self.format).await?.filter(|(source, _)| source == self);
         let (_, bounds) = current.ok_or_else(|| topic_deleted(self.topic.as_deref()))?;
         let first = if position == 0 { bounds.start } else { position };
         if first < bounds.start {
-            return Err(trimmed(bounds.start));
+            return Err(offset_trimmed_error(bounds.start));
         }
 
         let client = &context.user.client;
@@ -75,15 +81,15 @@ impl Source {
             return Ok((Page::empty(first), true));
         }
 
-        let _permit = context.state.page_reads.acquire().await;
-        let mut tail = self.tail(client, first).await?;
+        let _permit = context.user_state.page_read_permits.acquire().await;
+        let mut tail = self.open_tail(client, first).await?;
         let mut messages = Vec::new();
         let mut bytes = 0;
         let mut end = first;
         while bytes < PAGE_BYTES
             && let Some(batch) = tail.next_batch_before(Offset(bounds.end)).await?
         {
-            let encoded = self.encode(&batch)?;
+            let encoded = self.encode_json_messages(&batch)?;
             bytes += encoded.iter().map(String::len).sum::<usize>();
             messages.extend(encoded);
             end = batch.end_offset().0;
@@ -91,7 +97,7 @@ impl Source {
         Ok((Page::new(first..end, &messages), end >= bounds.end))
     }
 
-    pub(super) async fn tail(&self, client: &Client, position: u64) -> Result<Tail, TailError> {
+    pub(super) async fn open_tail(&self, client: &Client, position: u64) -> Result<Tail, TailError> {
         let filter = self.topic.as_deref().map(RecordFilter::topic).unwrap_or_default();
         client.tail_filtered(Offset(position), filter).await
     }
@@ -100,7 +106,7 @@ impl Source {
     ///
     /// # Errors
     /// 410 if the batch belongs to a newer topic with the same name.
-    pub(super) fn encode(&self, batch: &TailBatch) -> Result<Vec<String>, HttpError> {
+    pub(super) fn encode_json_messages(&self, batch: &TailBatch) -> Result<Vec<String>, HttpError> {
         if self.topic.is_some() && batch.position.topic.map(|topic| topic.id) != self.topic_id {
             return Err(topic_deleted(self.topic.as_deref()));
         }
@@ -116,7 +122,7 @@ pub(super) fn topic_deleted(topic: Option<&str>) -> HttpError {
     HttpError::new(410, TopicError::Deleted.into_rejection(topic.unwrap_or_default()).to_string())
 }
 
-pub(super) fn trimmed(first: u64) -> HttpError {
+pub(super) fn offset_trimmed_error(first: u64) -> HttpError {
     HttpError::new(410, format!("the records before offset {first} were trimmed: read from `offset=-1`"))
 }
 
@@ -129,6 +135,8 @@ impl From<TailError> for HttpError {
             TailError::Failed(SubscriptionFailure::Rejected(other)) => Self::from_permission_denied(other),
             _ => None,
         };
-        rejected.unwrap_or_else(|| Self::new(503, format!("the log cannot be read: {}", error_chain(&error))))
+        rejected.unwrap_or_else(|| {
+            Self::new(503, format!("the log cannot be read: {}", format_error_chain(&error)))
+        })
     }
 }

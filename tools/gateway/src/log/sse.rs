@@ -20,7 +20,10 @@ const LIFETIME: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// Fails if the first read fails, or if the user has reached the watch limit.
-pub(super) async fn respond(mut reader: Reader, cursor: Option<u64>) -> Result<Response, HttpError> {
+pub(super) async fn serve_event_stream(
+    mut reader: Reader,
+    cursor: Option<u64>,
+) -> Result<Response, HttpError> {
     let page = reader.read_page().await?;
     reader.subscribe_if_up_to_date()?;
     let first = encode_events(&reader, &page, next_cursor(cursor));
@@ -28,7 +31,7 @@ pub(super) async fn respond(mut reader: Reader, cursor: Option<u64>) -> Result<R
     let deadline = Instant::now() + LIFETIME;
     let others = stream::unfold(reader, move |mut reader| async move {
         let page = reader.wait_for_page(deadline).await.ok()??;
-        Some((shared_events(&reader, &page, next_cursor(cursor)), reader))
+        Some((encode_events_cached(&reader, &page, next_cursor(cursor)), reader))
     });
 
     Ok(ResponseBuilder::new(StatusCode::OK)
@@ -40,12 +43,12 @@ pub(super) async fn respond(mut reader: Reader, cursor: Option<u64>) -> Result<R
 }
 
 /// Like [`encode_events`], but the readers that are up to date share one copy.
-fn shared_events(reader: &Reader, page: &Page, cursor: u64) -> Bytes {
+fn encode_events_cached(reader: &Reader, page: &Page, cursor: u64) -> Bytes {
     if !reader.is_up_to_date() {
         return encode_events(reader, page, cursor);
     }
 
-    let mut cached = page.cached_events.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cached = page.cached_sse_events.lock().unwrap_or_else(PoisonError::into_inner);
     cached.take_if(|(cached_cursor, _)| *cached_cursor != cursor);
     cached.get_or_insert_with(|| (cursor, encode_events(reader, page, cursor))).1.clone()
 }
@@ -55,7 +58,7 @@ fn encode_events(reader: &Reader, page: &Page, cursor: u64) -> Bytes {
     let mut events = Vec::new();
     if !page.offsets.is_empty() {
         events.extend_from_slice(b"event: data\n");
-        write_text(&mut events, &page.json);
+        write_data_lines(&mut events, &page.json);
         events.push(b'\n');
     }
 
@@ -68,7 +71,7 @@ fn encode_events(reader: &Reader, page: &Page, cursor: u64) -> Bytes {
 
 /// Writes text as the `data:` lines of an event. Splits at LF, CR and CRLF, so that the text cannot terminate the
 /// event.
-fn write_text(event: &mut Vec<u8>, mut rest: &[u8]) {
+fn write_data_lines(event: &mut Vec<u8>, mut rest: &[u8]) {
     loop {
         let end = rest.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
         let line = &rest[..end.unwrap_or(rest.len())];
@@ -93,7 +96,7 @@ mod tests {
     #[test]
     fn line_breaks_in_text_cannot_terminate_the_event() {
         let mut event = Vec::new();
-        write_text(&mut event, b"a\r\nb\r\rc\n d\n");
+        write_data_lines(&mut event, b"a\r\nb\r\rc\n d\n");
         assert_eq!(event, b"data:a\ndata:b\ndata:\ndata:c\ndata:  d\ndata:\n");
     }
 }

@@ -27,12 +27,12 @@ const SESSION_USE: Duration = Duration::from_millis(SESSION_TTL_MS / 2);
 pub(crate) struct SessionPool {
     permits: Semaphore,
     /// The idle sessions, with the times at which they were opened.
-    idle: Mutex<Vec<(ProducerInfo, Instant)>>,
+    idle_sessions: Mutex<Vec<(ProducerInfo, Instant)>>,
 }
 
 impl Default for SessionPool {
     fn default() -> Self {
-        Self { permits: Semaphore::new(SESSIONS_MAX), idle: Mutex::default() }
+        Self { permits: Semaphore::new(SESSIONS_MAX), idle_sessions: Mutex::default() }
     }
 }
 
@@ -48,11 +48,11 @@ impl SessionPool {
         tokens: &[Token],
     ) -> Result<AppendResponse, CallError> {
         let _permit = self.permits.acquire().await;
-        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = || self.idle_sessions.lock().unwrap_or_else(PoisonError::into_inner);
         let reused = idle().pop().filter(|(_, opened)| opened.elapsed() < SESSION_USE);
         let (mut session, opened) = match reused {
             Some(reused) => reused,
-            None => open(client).await?,
+            None => open_session(client).await?,
         };
         let batch = batch.seal(session.id, session.epoch, session.next);
         let request = AppendRequest { acks: Acks::Quorum, first_unacked: session.next, batch };
@@ -76,7 +76,7 @@ impl SessionPool {
     }
 }
 
-async fn open(client: &Client) -> Result<(ProducerInfo, Instant), CallError> {
+async fn open_session(client: &Client) -> Result<(ProducerInfo, Instant), CallError> {
     let instance = Instance(rand::random());
     let opened = Instant::now();
     let request = OpenSessionRequest {

@@ -73,7 +73,7 @@ pub(crate) struct ConnectionAuth {
 }
 
 /// Checks that a gateway can act on behalf of a principal with this name.
-pub(super) fn check_principal(name: &str) -> Result<(), String> {
+pub(super) fn validate_principal_name(name: &str) -> Result<(), String> {
     if name == ADMINISTRATOR {
         return Err("a gateway cannot act as the administrator: give the program its own name".into());
     }
@@ -92,7 +92,7 @@ impl ConnectionAuth {
 
     /// Returns the principal of the client's certificate, unless a foreign web page has sent the request: a browser
     /// presents its certificate for any page.
-    pub(crate) fn certified_user(&self, headers: &HeaderMap) -> Option<AuthenticatedUser> {
+    pub(crate) fn certificate_user_for_request(&self, headers: &HeaderMap) -> Option<AuthenticatedUser> {
         let is_foreign = match headers.get(SEC_FETCH_SITE) {
             Some(site) => site != "same-origin" && site != "none",
             None => headers.contains_key(header::ORIGIN),
@@ -118,7 +118,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the file cannot be read, if a line is invalid, or if the file has no tokens.
-    pub(crate) fn with_tokens(path: &Path) -> io::Result<Self> {
+    pub(crate) fn from_token_file(path: &Path) -> io::Result<Self> {
         let mut tokens: Vec<BearerToken> = Vec::new();
         let with_path =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
@@ -136,7 +136,7 @@ impl Authenticator {
                     )));
                 }
                 [name, token] => {
-                    check_principal(name).map_err(|reason| invalid(&reason))?;
+                    validate_principal_name(name).map_err(|reason| invalid(&reason))?;
                     let digest = token_digest(token);
                     if tokens.iter().any(|known| known.digest == digest && *known.principal != *name) {
                         return Err(invalid("another name has this token"));
@@ -174,7 +174,7 @@ impl Authenticator {
             return self.check_local_request(headers).map(|()| None);
         }
         if !headers.contains_key(header::AUTHORIZATION)
-            && let Some(certified) = connection.certified_user(headers)
+            && let Some(certified) = connection.certificate_user_for_request(headers)
         {
             return Ok(Some(certified));
         }
@@ -372,7 +372,7 @@ mod tests {
     fn bearer_token_authenticates_its_principal() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "# who\nshop 0123456789abcdef\n\nweb fedcba9876543210\n").unwrap();
-        let auth = Authenticator::with_tokens(file.path()).unwrap();
+        let auth = Authenticator::from_token_file(file.path()).unwrap();
         let authenticate = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::AUTHORIZATION, value.parse().unwrap());
@@ -391,7 +391,7 @@ mod tests {
             ("shop 0123456789abcdef\nweb 0123456789abcdef", "line 2: another name has this token"),
         ] {
             fs::write(&file, bad).unwrap();
-            assert!(Authenticator::with_tokens(file.path()).unwrap_err().to_string().contains(message));
+            assert!(Authenticator::from_token_file(file.path()).unwrap_err().to_string().contains(message));
         }
     }
 }

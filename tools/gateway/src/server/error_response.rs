@@ -69,8 +69,8 @@ impl HttpError {
         if let Some(missing) = broker_rejection(error).and_then(Self::from_permission_denied) {
             return missing;
         }
-        tracing::warn!("cannot read: {}", error_chain(error));
-        Self::unavailable(format!("the cluster is not responding: {}", error_chain(error)))
+        tracing::warn!("cannot read: {}", format_error_chain(error));
+        Self::unavailable(format!("the cluster is not responding: {}", format_error_chain(error)))
     }
 
     /// Converts the error of a failed call that modifies state.
@@ -83,7 +83,7 @@ impl HttpError {
             return missing;
         }
 
-        tracing::warn!("cannot write: {}", error_chain(error));
+        tracing::warn!("cannot write: {}", format_error_chain(error));
         match broker_rejection(error) {
             Some(rejected @ BrokerRejection::FencingTokenRequired { .. }) => {
                 Self::new(423, format!("nothing was stored: {rejected}"))
@@ -95,13 +95,13 @@ impl HttpError {
                 Self::conflict(format!("nothing was stored: {rejected}"))
             }
             Some(BrokerRejection::TooLarge { .. }) => {
-                Self::new(413, format!("the request is too large: {}", error_chain(error)))
+                Self::new(413, format!("the request is too large: {}", format_error_chain(error)))
             }
             _ if error.outcome() != WriteOutcome::NotDone => Self::unavailable(
                 "the outcome is unknown, because the cluster did not respond in time. Retry with the same \
                  Producer-Seq, and the data is stored exactly once",
             ),
-            _ => Self::unavailable(format!("nothing was stored: {}", error_chain(error))),
+            _ => Self::unavailable(format!("nothing was stored: {}", format_error_chain(error))),
         }
     }
 
@@ -143,6 +143,6 @@ fn broker_rejection(error: &KvError) -> Option<&BrokerRejection> {
 }
 
 /// Formats an error with its chain of causes.
-pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
+pub(crate) fn format_error_chain(error: &(dyn Error + 'static)) -> String {
     [vec![error.to_string()], exit_codes::cause_messages(error)].concat().join(": ")
 }

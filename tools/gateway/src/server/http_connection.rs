@@ -38,11 +38,11 @@ const _: () = assert!(STREAMS_MAX > WATCHES_MAX as u32);
 /// Serves a connection until it ends. Shuts it down gracefully when the gateway stops, or when its client has not
 /// authenticated in time: HTTP/2 clients receive GOAWAY, and requests in flight complete.
 pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
-    Connection { socket, certified, mut stopping, .. }: Connection,
+    Connection { socket, certificate_user, shutdown_rx: mut stopping, .. }: Connection,
     auth: &Authenticator,
     handler: impl Fn(ConnectionAuth, Request) -> F + Send + Sync,
 ) {
-    let peer = ConnectionAuth::new(certified);
+    let peer = ConnectionAuth::new(certificate_user);
     if !auth.is_required() {
         peer.mark_authenticated();
     }
@@ -50,31 +50,31 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
     let service = service_fn(|request: Request<Incoming>| {
         handler(peer.clone(), request.map(Body::new)).map(Ok::<_, Infallible>)
     });
-    let server = server();
+    let server = http_server_builder();
     let mut connection = pin!(server.serve_connection(TokioIo::new(socket), service));
     // The errors of a connection are not logged: its client sees them.
     tokio::select! {
         biased;
         _ = &mut connection => return,
         _ = stopping.changed() => {}
-        () = unauthenticated_after(&peer, AUTH_TIMEOUT) => {}
+        () = wait_for_auth_timeout(&peer, AUTH_TIMEOUT) => {}
     }
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         _ = connection => {}
-        () = unauthenticated_after(&peer, DRAIN_TIMEOUT) => {}
+        () = wait_for_auth_timeout(&peer, DRAIN_TIMEOUT) => {}
     }
 }
 
 /// Completes after `time`, unless the client has authenticated by then.
-async fn unauthenticated_after(peer: &ConnectionAuth, time: Duration) {
+async fn wait_for_auth_timeout(peer: &ConnectionAuth, time: Duration) {
     sleep(time).await;
     if peer.is_authenticated() {
         pending::<()>().await;
     }
 }
 
-fn server() -> auto::Builder<TokioExecutor> {
+fn http_server_builder() -> auto::Builder<TokioExecutor> {
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HEADER_BYTES_MAX);
     let max_header = u32::try_from(HEADER_BYTES_MAX).expect("it is small");

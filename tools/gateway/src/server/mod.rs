@@ -59,9 +59,9 @@ pub(crate) struct Connection {
     pub(crate) socket: Box<dyn ClientSocket>,
     pub(crate) peer: SocketAddr,
     /// The principal of the client's certificate.
-    pub(crate) certified: Option<AuthenticatedUser>,
+    pub(crate) certificate_user: Option<AuthenticatedUser>,
     /// Changes when the gateway stops. The gateway then waits a few seconds for this receiver to be dropped.
-    pub(crate) stopping: watch::Receiver<()>,
+    pub(crate) shutdown_rx: watch::Receiver<()>,
 }
 
 /// A socket, with or without TLS.
@@ -107,12 +107,12 @@ pub(crate) async fn serve(
         // Responses are small and latency-sensitive.
         let _ignored = socket.set_nodelay(true);
         let tls = tls.as_mut().map(ReloadingAcceptor::current_acceptor);
-        let stopping = shutdown.subscribe();
+        let shutdown_rx = shutdown.subscribe();
         tokio::spawn(async move {
-            let (certified, socket): (_, Box<dyn ClientSocket>) = match tls {
+            let (certificate_user, socket): (_, Box<dyn ClientSocket>) = match tls {
                 None => (None, Box::new(socket)),
                 Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await {
-                    Ok(Ok(socket)) => (tls::certified_user(socket.get_ref().1), Box::new(socket)),
+                    Ok(Ok(socket)) => (tls::user_from_certificate(socket.get_ref().1), Box::new(socket)),
                     Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                         return tracing::warn!("the TLS handshake with {peer} failed: {error}. {TLS_ADVICE}");
                     }
@@ -120,7 +120,7 @@ pub(crate) async fn serve(
                     _ => return,
                 },
             };
-            protocol.serve(Connection { socket, peer, certified, stopping }).await;
+            protocol.serve(Connection { socket, peer, certificate_user, shutdown_rx }).await;
             drop(permit);
         });
     }

@@ -8,7 +8,7 @@ use sequor_client::{
 };
 use tokio::{sync::oneshot, time::sleep};
 
-use super::error_response::error_chain;
+use super::error_response::format_error_chain;
 
 /// The namespace of the gateways' keys and locks.
 pub(crate) const NAMESPACE: Namespace = Namespace::new("gateway");
@@ -45,7 +45,7 @@ impl Registry {
                 let slot = slot.value(address.clone()).acquire().await;
                 if let (Some(_), Err(error)) = (attempted.take(), &slot) {
                     let role = self.role_description;
-                    let error = error_chain(error);
+                    let error = format_error_chain(error);
                     tracing::warn!(
                         "cannot register this gateway, so others will not list it as {role}: {error}"
                     );
@@ -71,6 +71,6 @@ impl Registry {
 
     /// Returns the keys that change when a gateway joins or leaves.
     pub(crate) fn registration_keys(self) -> KeyRange {
-        kinds::LOCK_ENTRY.range(&NAMESPACE.lock_name(self.lock_name))
+        kinds::LOCK_ENTRY.range_for_name(&NAMESPACE.lock_name(self.lock_name))
     }
 }

@@ -33,22 +33,25 @@ const BODY_MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The memory budgets that a user's request bodies count against. One permit is 1 KiB.
 #[derive(Debug)]
 pub(crate) struct BodyMemory {
-    user: Arc<Semaphore>,
-    gateway: Arc<Semaphore>,
+    user_budget: Arc<Semaphore>,
+    gateway_budget: Arc<Semaphore>,
 }
 
 impl BodyMemory {
     /// Creates the gateway's budget. Its own user may use all of it.
     pub(super) fn for_gateway() -> Self {
         Self {
-            user: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
-            gateway: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
+            user_budget: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
+            gateway_budget: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
         }
     }
 
     /// Creates a share of the gateway's budget for another user.
     pub(super) fn for_user(&self) -> Self {
-        Self { user: Arc::new(Semaphore::new(BODIES_KIB_PER_USER)), gateway: Arc::clone(&self.gateway) }
+        Self {
+            user_budget: Arc::new(Semaphore::new(BODIES_KIB_PER_USER)),
+            gateway_budget: Arc::clone(&self.gateway_budget),
+        }
     }
 
     /// Reads a request body. The caller holds the returned memory permits until it has responded.
@@ -81,8 +84,8 @@ impl BodyMemory {
         let kib = length.unwrap_or(BODY_BYTES_MAX).min(BODY_BYTES_MAX) / 1024 + 1;
         let kib = u32::try_from(kib).expect("a body is bounded");
         let acquire = async {
-            let own = Arc::clone(&self.user).acquire_many_owned(kib).await?;
-            Ok::<_, AcquireError>([own, Arc::clone(&self.gateway).acquire_many_owned(kib).await?])
+            let own = Arc::clone(&self.user_budget).acquire_many_owned(kib).await?;
+            Ok::<_, AcquireError>([own, Arc::clone(&self.gateway_budget).acquire_many_owned(kib).await?])
         };
         let permits = timeout(BODY_MEMORY_TIMEOUT, acquire).await.ok().and_then(Result::ok);
         permits.ok_or_else(|| {

@@ -9,7 +9,7 @@ use sequor_client::{Client, Kv};
 
 use super::{
     auth::Authenticator,
-    error_response::{HttpError, error_chain},
+    error_response::{HttpError, format_error_chain},
     per_principal_clients::{AuthenticatedUser, PerPrincipal},
     request_body::BodyMemory,
     watch_limit::WatchLimit,
@@ -20,29 +20,38 @@ use super::{
 pub(crate) struct GatewayState {
     pub(crate) auth: Authenticator,
     /// The gateway itself. Requests that need no authentication run as this user.
-    pub(crate) own_user: Arc<User>,
+    pub(crate) gateway_user: Arc<User>,
     users: PerPrincipal<Arc<User>>,
 }
 
 impl GatewayState {
     pub(crate) fn new(auth: Authenticator, client: Client, watches_max: u16) -> Self {
         let users = PerPrincipal::new(client.config().clone());
-        let own_user = User::new(None, client, watches_max, BodyMemory::for_gateway());
-        Self { auth, own_user, users }
+        let gateway_user = User::new(None, client, watches_max, BodyMemory::for_gateway());
+        Self { auth, gateway_user, users }
     }
 
     /// Returns the user that a request runs as. A principal's first request connects to the brokers.
     ///
     /// # Errors
     /// 503 if that connection fails.
-    pub(crate) async fn user(&self, caller: Option<AuthenticatedUser>) -> Result<Arc<User>, HttpError> {
-        let own = &self.own_user;
+    pub(crate) async fn resolve_user(
+        &self,
+        caller: Option<AuthenticatedUser>,
+    ) -> Result<Arc<User>, HttpError> {
+        let own = &self.gateway_user;
         let Some(AuthenticatedUser(name)) = caller else { return Ok(Arc::clone(own)) };
 
-        let build =
-            |client| User::new(Some(Arc::clone(&name)), client, own.watches.max, own.body_memory.for_user());
+        let build = |client| {
+            User::new(
+                Some(Arc::clone(&name)),
+                client,
+                own.watch_limit.max,
+                own.request_body_budget.for_user(),
+            )
+        };
         self.users.get_or_connect(&name, build).await.map_err(|error| {
-            let error = error_chain(&error);
+            let error = format_error_chain(&error);
             HttpError::unavailable(format!("nothing was done: the cluster cannot be reached: {error}"))
         })
     }
@@ -55,26 +64,37 @@ pub(crate) struct User {
     pub(crate) name: Option<Arc<str>>,
     pub(crate) client: Client,
     pub(crate) kv: Kv,
-    pub(crate) watches: WatchLimit,
-    pub(crate) body_memory: BodyMemory,
+    pub(crate) watch_limit: WatchLimit,
+    pub(crate) request_body_budget: BodyMemory,
 }
 
 impl User {
-    fn new(name: Option<Arc<str>>, client: Client, watches_max: u16, body_memory: BodyMemory) -> Arc<Self> {
-        Arc::new(Self { name, kv: client.kv(), client, watches: WatchLimit::new(watches_max), body_memory })
+    fn new(
+        name: Option<Arc<str>>,
+        client: Client,
+        watches_max: u16,
+        request_body_budget: BodyMemory,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            name,
+            kv: client.kv(),
+            client,
+            watch_limit: WatchLimit::new(watches_max),
+            request_body_budget,
+        })
     }
 }
 
 /// The state that one protocol keeps for each [`User`].
 #[derive(Debug, Default)]
 pub(crate) struct PerUser<T> {
-    own: Arc<T>,
+    gateway_value: Arc<T>,
     by_name: Mutex<HashMap<Arc<str>, Arc<T>>>,
 }
 
 impl<T: Default> PerUser<T> {
     pub(crate) fn get(&self, user: &User) -> Arc<T> {
-        let Some(name) = &user.name else { return Arc::clone(&self.own) };
+        let Some(name) = &user.name else { return Arc::clone(&self.gateway_value) };
         let mut by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(by_name.entry(Arc::clone(name)).or_default())
     }

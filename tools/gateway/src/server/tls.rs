@@ -15,7 +15,7 @@ use rustls::{
 use sequor_transport::certificate::common_name;
 use tokio_rustls::TlsAcceptor;
 
-use super::{auth::check_principal, per_principal_clients::AuthenticatedUser};
+use super::{auth::validate_principal_name, per_principal_clients::AuthenticatedUser};
 
 /// The PEM files of a gateway.
 #[derive(Debug)]
@@ -40,13 +40,13 @@ fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
 }
 
 impl TlsPaths {
-    fn versions(&self) -> FileVersions {
+    fn read_file_versions(&self) -> FileVersions {
         let version =
             |path| fs::metadata(path).ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
         [&self.cert, &self.key].into_iter().chain(&self.client_ca).map(version).collect()
     }
 
-    fn load(&self) -> io::Result<TlsAcceptor> {
+    fn load_acceptor(&self) -> io::Result<TlsAcceptor> {
         #[expect(
             deprecated,
             reason = "rustls calls its provider on ring deprecated, because it has no post-quantum exchange"
@@ -81,7 +81,7 @@ impl TlsPaths {
 /// A TLS acceptor that follows its files, so that a renewed certificate needs no restart.
 pub(crate) struct ReloadingAcceptor {
     paths: TlsPaths,
-    versions: FileVersions,
+    loaded_file_versions: FileVersions,
     acceptor: TlsAcceptor,
 }
 
@@ -89,16 +89,16 @@ impl ReloadingAcceptor {
     /// # Errors
     /// Fails if a file cannot be read, if a certificate or the key is invalid, or if the two do not match.
     pub(crate) fn new(paths: TlsPaths) -> io::Result<Self> {
-        Ok(Self { versions: paths.versions(), acceptor: paths.load()?, paths })
+        Ok(Self { loaded_file_versions: paths.read_file_versions(), acceptor: paths.load_acceptor()?, paths })
     }
 
     /// Returns the acceptor for a new connection. While the files are invalid, as they are between the renewal of the
     /// certificate and that of its key, it is the last valid one.
     pub(super) fn current_acceptor(&mut self) -> TlsAcceptor {
-        let versions = self.paths.versions();
-        if versions != self.versions {
-            self.versions = versions;
-            match self.paths.load() {
+        let versions = self.paths.read_file_versions();
+        if versions != self.loaded_file_versions {
+            self.loaded_file_versions = versions;
+            match self.paths.load_acceptor() {
                 Ok(acceptor) => self.acceptor = acceptor,
                 Err(error) => tracing::warn!("still using the previous certificate: {error}"),
             }
@@ -108,9 +108,10 @@ impl ReloadingAcceptor {
 }
 
 /// Returns the principal that the common name of a verified client certificate names.
-pub(super) fn certified_user(connection: &ServerConnection) -> Option<AuthenticatedUser> {
+pub(super) fn user_from_certificate(connection: &ServerConnection) -> Option<AuthenticatedUser> {
     let name = common_name(connection.peer_certificates()?.first()?)
         .ok_or("it needs exactly one common name".into());
-    let checked = name.and_then(|name| check_principal(&name).map(|()| AuthenticatedUser(name.into())));
+    let checked =
+        name.and_then(|name| validate_principal_name(&name).map(|()| AuthenticatedUser(name.into())));
     checked.inspect_err(|reason| tracing::warn!("ignoring a client certificate: {reason}")).ok()
 }

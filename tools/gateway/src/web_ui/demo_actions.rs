@@ -24,7 +24,7 @@ impl WebUi {
         user: &User,
         request: Request,
     ) -> Result<Response, HttpError> {
-        let Some(dir) = &self.dev_dir else {
+        let Some(dir) = &self.dev_cluster_dir else {
             return Err(HttpError::new(
                 404,
                 "buttons are available only on a gateway started by `sequor dev`",
@@ -35,7 +35,7 @@ impl WebUi {
             return Err(HttpError::new(405, "this endpoint supports only POST").with_header("allow", "POST"));
         }
 
-        if !is_same_origin(&parts.headers, self.is_secure) {
+        if !is_same_origin(&parts.headers, self.uses_tls) {
             return Err(HttpError::new(
                 403,
                 "button requests are accepted only from this gateway's own web UI. A proxy must forward the Host \
@@ -43,7 +43,7 @@ impl WebUi {
             ));
         }
 
-        let (body, _permits) = user.body_memory.read_body(&parts.headers, body).await?;
+        let (body, _permits) = user.request_body_budget.read_body(&parts.headers, body).await?;
         if body.len() > PRESS_BYTES_MAX {
             return Err(HttpError::new(
                 413,
@@ -63,12 +63,12 @@ impl WebUi {
 }
 
 fn is_same_origin(headers: &HeaderMap, is_secure: bool) -> bool {
-    headers.get("origin").is_some_and(|given| *given == *origin(headers, is_secure))
+    headers.get("origin").is_some_and(|given| *given == *gateway_origin(headers, is_secure))
         && headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin")
 }
 
 /// Returns the gateway's origin as the client sees it. A reverse proxy may terminate TLS.
-fn origin(headers: &HeaderMap, is_secure: bool) -> String {
+fn gateway_origin(headers: &HeaderMap, is_secure: bool) -> String {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let scheme = if is_secure || text("x-forwarded-proto") == Some("https") { "https" } else { "http" };
     format!("{scheme}://{}", text("host").unwrap_or("localhost"))

@@ -98,7 +98,7 @@ impl WebUiView for RecordsView {
 fn newest_record_rows(batch: &TailBatch) -> Vec<RecordRow> {
     let count = usize::try_from(batch.end_offset().0 - batch.first_offset.0).unwrap_or(usize::MAX);
     let last = (batch.first_offset.0..).zip(batch.borrowed_records()).skip(count.saturating_sub(ROWS_MAX));
-    let first_sequence = batch.batch.first_sequence().0 + u64::from(batch.skip);
+    let first_sequence = batch.batch.first_sequence().0 + u64::from(batch.records_to_skip);
     let mut rows: Vec<_> = last
         .map(|(offset, record)| RecordRow {
             offset,

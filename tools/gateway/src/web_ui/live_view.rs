@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use sequor_cli_common::{
     cluster_monitor::printable_excerpt,
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::format_count,
+    terminal::humanize::format_count_with_noun,
 };
 use sequor_client::Client;
 use serde::Serialize;
@@ -46,7 +46,7 @@ pub(super) trait WebUiView: Default + Serialize + Send {
 pub(super) fn format_value(bytes: &[u8]) -> String {
     match str::from_utf8(bytes) {
         Ok(_) => printable_excerpt(bytes),
-        Err(_) => format!("(binary: {})", format_count(bytes.len() as u64, "byte")),
+        Err(_) => format!("(binary: {})", format_count_with_noun(bytes.len() as u64, "byte")),
     }
 }
 

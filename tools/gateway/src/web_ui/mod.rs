@@ -60,9 +60,9 @@ pub(crate) const BUTTON_PATH: &str = "/page/press";
 #[derive(Debug)]
 pub(crate) struct WebUi {
     /// The directory of the `sequor dev` process that started this gateway.
-    dev_dir: Option<PathBuf>,
+    dev_cluster_dir: Option<PathBuf>,
     /// Whether the gateway serves TLS.
-    is_secure: bool,
+    uses_tls: bool,
     /// Signals that a button was pressed, so that the overview is refreshed immediately.
     button_pressed: Arc<Notify>,
     /// Overview feeds, by user.
@@ -73,10 +73,10 @@ pub(crate) struct WebUi {
 }
 
 impl WebUi {
-    pub(crate) fn new(dev: Option<PathBuf>, is_secure: bool) -> Self {
+    pub(crate) fn new(dev: Option<PathBuf>, uses_tls: bool) -> Self {
         Self {
-            dev_dir: dev,
-            is_secure,
+            dev_cluster_dir: dev,
+            uses_tls,
             button_pressed: Arc::default(),
             overview_feeds: SharedFeeds::default(),
             record_feeds: SharedFeeds::default(),
@@ -105,7 +105,7 @@ impl WebUi {
         let keys = self
             .key_feeds
             .subscribe(feed_key, |sender| publish_view::<KeysView>(client.clone(), keys, sender))?;
-        let dev = self.dev_dir.clone();
+        let dev = self.dev_cluster_dir.clone();
         let pressed = Arc::clone(&self.button_pressed);
         let overviews = self.overview_feeds.subscribe(name.clone(), |sender| {
             cluster_status_feed::publish_overviews(client.clone(), dev, pressed, sender)

@@ -15,7 +15,7 @@ use kafka_protocol::{
     protocol::Encodable as _,
 };
 use sequor_broker::testing::Cluster;
-use sequor_cli_common::free_ports::free_addresses;
+use sequor_cli_common::free_ports::reserve_free_addresses;
 use sequor_client::TopicRetention;
 
 use super::test_client::*;
@@ -124,7 +124,7 @@ async fn a_coordinator_with_an_outdated_copy_of_a_group_cannot_commit() {
     let cluster = Cluster::start(1).await.unwrap();
     // With the same advertised address, both gateways coordinate every group.
     let gateways = [0, 1].map(|_| {
-        let address = free_addresses(1).unwrap()[0].to_string();
+        let address = reserve_free_addresses(1).unwrap()[0].to_string();
         let mut gateway = Gateway::start_with_args(
             &cluster,
             &["--kafka-listen", &address, "--kafka-advertise", "shared:1"],

@@ -23,8 +23,8 @@ const STANDALONE_MARKER: &str = "/* sequor alone */ ";
 pub(crate) struct MariadbConnection {
     connection: Conn,
     /// The name of the advisory lock.
-    lock_name: String,
-    database: String,
+    advisory_lock_name: String,
+    database_name: String,
 }
 
 impl std::fmt::Debug for MariadbConnection {
@@ -52,7 +52,7 @@ pub(crate) enum SessionActivity {
 }
 
 /// Removes the options that are meant for other clients from a URL. Returns the new URL and the removed option names.
-pub(super) fn strip_foreign_options(url: &str) -> (String, Vec<String>) {
+pub(super) fn strip_ignorable_options(url: &str) -> (String, Vec<String>) {
     let mut url = url.to_owned();
     let mut ignored = Vec::new();
     while let Err(UrlError::UnknownParameter { param }) = self::parse_url_options(&url)
@@ -104,7 +104,7 @@ impl MariadbConnection {
     ) -> Result<Self, DatabaseError> {
         let options =
             parse_url_options(url).map_err(|error| DatabaseError::connect_failed(display_name, error))?;
-        let database = options.db_name().unwrap_or_default().to_owned();
+        let database_name = options.db_name().unwrap_or_default().to_owned();
         let connected = timeout(CONNECT_TIMEOUT, Conn::new(options))
             .await
             .map_err(|elapsed| DatabaseError::connect_failed(display_name, elapsed))?;
@@ -112,8 +112,8 @@ impl MariadbConnection {
 
         // Lock names are global to the server and case-insensitive, so hash the database name into them.
         let lock =
-            format!("sequor-{:016x}", xxh3_64(format!("{}\0{database}", mark.migration_set).as_bytes()));
-        let mut mariadb = Self { connection, lock_name: lock, database };
+            format!("sequor-{:016x}", xxh3_64(format!("{}\0{database_name}", mark.migration_set).as_bytes()));
+        let mut mariadb = Self { connection, advisory_lock_name: lock, database_name };
         mariadb.init_session().await?;
         Ok(mariadb)
     }
@@ -125,13 +125,13 @@ impl MariadbConnection {
     }
 
     /// Returns the database name from the URL.
-    pub(crate) fn database(&self) -> &str {
-        &self.database
+    pub(crate) fn database_name(&self) -> &str {
+        &self.database_name
     }
 
     /// Returns the database name, quoted for SQL.
     pub(crate) fn quoted_database_name(&self) -> String {
-        format!("`{}`", self.database.replace('`', "``"))
+        format!("`{}`", self.database_name.replace('`', "``"))
     }
 
     pub(super) async fn run(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
@@ -149,14 +149,16 @@ impl MariadbConnection {
         Ok(response)
     }
 
-    pub(super) async fn run_standalone(&mut self, sql: &str) -> Result<(), DatabaseError> {
+    pub(super) async fn run_outside_transaction(&mut self, sql: &str) -> Result<(), DatabaseError> {
         self.run(&format!("{STANDALONE_MARKER}{sql}")).await.map(drop)
     }
 
     /// Tries to take the advisory lock. If another session holds it, the inner error contains that session, or `None`
     /// if that session has just released it.
-    pub(crate) async fn try_lock(&mut self) -> Result<Result<(), Option<LockHolder>>, DatabaseError> {
-        let lock = self.lock_name.clone();
+    pub(crate) async fn try_advisory_lock(
+        &mut self,
+    ) -> Result<Result<(), Option<LockHolder>>, DatabaseError> {
+        let lock = self.advisory_lock_name.clone();
         if self.query_value(&format!("SELECT GET_LOCK('{lock}', 0)")).await?.as_deref() == Some("1") {
             return Ok(Ok(()));
         }

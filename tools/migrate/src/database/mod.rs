@@ -49,7 +49,7 @@ impl std::str::FromStr for DatabaseAddress {
         }
 
         if text.starts_with("mysql://") || text.starts_with("mariadb://") {
-            let (url, ignored) = mariadb::strip_foreign_options(text);
+            let (url, ignored) = mariadb::strip_ignorable_options(text);
             report_ignored_options(&ignored);
             let display_name = mariadb::display_name(&url).map_err(invalid)?;
             return Ok(Self::Mariadb { url, display_name });
@@ -151,7 +151,7 @@ impl DatabaseConnection {
             ),
             Self::Mariadb(mariadb) => format!(
                 "SELECT column_name FROM information_schema.columns WHERE table_schema = {} AND table_name = {}",
-                mariadb::hex_literal(mariadb.database()),
+                mariadb::hex_literal(mariadb.database_name()),
                 quote_literal(table)
             ),
             Self::Sqlite(_) => format!("SELECT name FROM pragma_table_info({})", quote_literal(table)),
@@ -169,10 +169,10 @@ impl DatabaseConnection {
     ///
     /// # Errors
     /// Returns [`DatabaseError`] if the database rejects the statement, or if the connection fails.
-    pub(crate) async fn run_standalone(&mut self, sql: &str) -> Result<(), DatabaseError> {
+    pub(crate) async fn run_outside_transaction(&mut self, sql: &str) -> Result<(), DatabaseError> {
         match self {
-            Self::Postgres(postgres) => postgres.run_standalone(sql).await,
-            Self::Mariadb(mariadb) => mariadb.run_standalone(sql).await,
+            Self::Postgres(postgres) => postgres.run_outside_transaction(sql).await,
+            Self::Mariadb(mariadb) => mariadb.run_outside_transaction(sql).await,
             Self::Sqlite(sqlite) => sqlite.run(sql).await.map(drop),
         }
     }
@@ -215,7 +215,7 @@ impl DatabaseConnection {
     ///
     /// # Errors
     /// Returns [`DatabaseError`] if the query fails.
-    pub(crate) async fn find_index(
+    pub(crate) async fn index_name_and_validity(
         &mut self,
         name: &str,
         table: &str,
@@ -234,7 +234,7 @@ impl DatabaseConnection {
     }
 
     /// Returns the statement that starts a write transaction.
-    pub(crate) fn begin_statement(&self) -> &'static str {
+    pub(crate) fn begin_transaction_sql(&self) -> &'static str {
         match self {
             Self::Postgres(_) => "BEGIN",
             Self::Mariadb(_) => "START TRANSACTION",

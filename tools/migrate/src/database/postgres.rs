@@ -33,7 +33,7 @@ pub(crate) struct PostgresConnection {
     client: Client,
     /// The task that drives the connection. Its result holds the reason for a disconnect. `None` once that reason was
     /// reported.
-    driver: Option<JoinHandle<Result<(), tokio_postgres::Error>>>,
+    connection_task: Option<JoinHandle<Result<(), tokio_postgres::Error>>>,
     tag: RunnerTag,
     /// Whether the URL specifies the schema.
     pub(crate) url_sets_schema: bool,
@@ -51,7 +51,7 @@ impl PostgresConnection {
         display_name: &str,
         tag: &RunnerTag,
     ) -> Result<Self, DatabaseError> {
-        let PgConnectOptions { mut config, tls, schema, .. } = PgConnectOptions::parse(url)
+        let PgConnectOptions { mut config, tls, search_path, .. } = PgConnectOptions::parse(url)
             .map_err(|reason| DatabaseError::connect_failed(display_name, reason))?;
         if config.get_password().is_none()
             && let Ok(password) = env::var("PGPASSWORD")
@@ -80,7 +80,8 @@ impl PostgresConnection {
             (client, tokio::spawn(driver))
         } else {
             let tls = MakeRustlsConnect::new(
-                tls.config().map_err(|error| DatabaseError::connect_failed(display_name, error))?,
+                tls.build_client_config()
+                    .map_err(|error| DatabaseError::connect_failed(display_name, error))?,
             );
             let (client, driver) = config
                 .connect(tls)
@@ -88,8 +89,12 @@ impl PostgresConnection {
                 .map_err(|error| DatabaseError::connect_failed(display_name, error))?;
             (client, tokio::spawn(driver))
         };
-        let mut postgres =
-            Self { client, driver: Some(driver), tag: tag.clone(), url_sets_schema: schema.is_some() };
+        let mut postgres = Self {
+            client,
+            connection_task: Some(driver),
+            tag: tag.clone(),
+            url_sets_schema: search_path.is_some(),
+        };
         postgres.run("SET standard_conforming_strings = on; SET client_min_messages = warning").await?;
         Ok(postgres)
     }
@@ -98,7 +103,7 @@ impl PostgresConnection {
         self.run_tagged(&format!("{} {sql}", self.tag.to_sql_comment(false))).await
     }
 
-    pub(super) async fn run_standalone(&mut self, sql: &str) -> Result<(), DatabaseError> {
+    pub(super) async fn run_outside_transaction(&mut self, sql: &str) -> Result<(), DatabaseError> {
         self.run_tagged(&format!("{} {sql}", self.tag.to_sql_comment(true))).await.map(drop)
     }
 
@@ -124,7 +129,9 @@ impl PostgresConnection {
 
     /// Returns the error for a closed connection, with the server's reason if it sent one.
     async fn connection_lost_error(&mut self, error: tokio_postgres::Error) -> DatabaseError {
-        let Some(driver) = self.driver.take() else { return DatabaseError::ConnectionLost(error.into()) };
+        let Some(driver) = self.connection_task.take() else {
+            return DatabaseError::ConnectionLost(error.into());
+        };
         match timeout(POLL_INTERVAL, driver).await {
             Ok(Ok(Err(reason))) => DatabaseError::ConnectionLost(reason.into()),
             _ => DatabaseError::ConnectionLost(error.into()),
@@ -147,7 +154,9 @@ impl PostgresConnection {
 
         loop {
             let mut timeout_message = None;
-            for StaleSession { pid, user, activity } in self.stale_sessions(includes_other_clusters).await? {
+            for StaleSession { pid, user, activity } in
+                self.list_stale_sessions(includes_other_clusters).await?
+            {
                 let connection = format!("connection {pid} of the previous runner (user {user})");
                 let hint = format!("`SELECT pg_terminate_backend({pid})`");
                 let message = match &activity {
@@ -194,7 +203,7 @@ impl PostgresConnection {
     /// Lists the sessions of previous runners. PostgreSQL shows a statement only to roles with the privileges of its
     /// user, so the query runs as the login user, not as the current role. For other users' sessions, only the
     /// application name and the locks are visible.
-    async fn stale_sessions(
+    async fn list_stale_sessions(
         &mut self,
         includes_other_clusters: bool,
     ) -> Result<Vec<StaleSession>, DatabaseError> {
@@ -288,7 +297,7 @@ impl RunnerTag {
 
     fn to_text(&self, is_standalone: bool) -> String {
         // Use hashes, because PostgreSQL truncates and sanitizes application names.
-        let [name, cluster] = [&self.migration_set, &self.cluster].map(|text| xxh3_64(text.as_bytes()));
+        let [name, cluster] = [&self.migration_set, &self.cluster_id].map(|text| xxh3_64(text.as_bytes()));
         let suffix = if is_standalone { "-alone" } else { "" };
         format!("sequor-{name:016x}-{cluster:016x}-{}{suffix}", self.fencing_token)
     }
@@ -326,7 +335,7 @@ fn convert_error(error: tokio_postgres::Error, sql: &str) -> DatabaseError {
         &SqlState::CRASH_SHUTDOWN => DatabaseError::ConnectionLost(error.into()),
         code => {
             let location = match db_error.position() {
-                Some(ErrorPosition::Original(at)) => line_at(sql, *at as usize),
+                Some(ErrorPosition::Original(at)) => line_at_char_position(sql, *at as usize),
                 _ => None,
             };
             let location = location.map(|line| format!(", in the line: {line}")).unwrap_or_default();
@@ -350,7 +359,7 @@ fn error_hint(code: &str) -> &'static str {
 }
 
 /// Returns the line that contains the 1-based position `character`, without the runner's tag.
-fn line_at(sql: &str, character: usize) -> Option<&str> {
+fn line_at_char_position(sql: &str, character: usize) -> Option<&str> {
     let at = sql.char_indices().nth(character.checked_sub(1)?)?.0;
     let line = sql[..at].rfind('\n').map_or(0, |end| end + 1);
     let line = sql[line..].lines().next()?;
@@ -365,9 +374,9 @@ mod tests {
 
     #[test]
     fn error_position_maps_to_its_line() {
-        assert_eq!(line_at("/* sequor-1-2 */ SELEC 1;\nSELECT 2", 18), Some("SELEC 1;"));
-        assert_eq!(line_at("/* sequor-1-2 */ SELECT 'ä';\n  SELEC 2", 33), Some("SELEC 2"));
-        assert_eq!(line_at("SELECT 1", 90), None);
+        assert_eq!(line_at_char_position("/* sequor-1-2 */ SELEC 1;\nSELECT 2", 18), Some("SELEC 1;"));
+        assert_eq!(line_at_char_position("/* sequor-1-2 */ SELECT 'ä';\n  SELEC 2", 33), Some("SELEC 2"));
+        assert_eq!(line_at_char_position("SELECT 1", 90), None);
     }
 
     #[test]
@@ -384,7 +393,7 @@ mod tests {
             assert_eq!(own.predecessor_is_standalone(&other.to_text(false), false), None, "{other:?}");
         }
 
-        let other = RunnerTag { cluster: "another".into(), ..tag("shop", 9) };
+        let other = RunnerTag { cluster_id: "another".into(), ..tag("shop", 9) };
         assert_eq!(
             own.predecessor_is_standalone(&other.to_text(true), false),
             None,

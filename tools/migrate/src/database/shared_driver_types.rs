@@ -11,7 +11,7 @@ pub(crate) struct RunnerTag {
     /// The name of the migration set.
     pub(crate) migration_set: String,
     /// The cluster that issued the fencing token.
-    pub(crate) cluster: String,
+    pub(crate) cluster_id: String,
     /// The runner's fencing token, or 0 for a connection that only reads.
     pub(crate) fencing_token: u64,
 }

@@ -28,7 +28,7 @@ pub(crate) enum ObjectKind {
 }
 
 /// Returns the outcome check for a statement that commits implicitly, or `None` if it can run in a transaction.
-pub(super) fn outcome_check(tokens: &[Token]) -> Option<OutcomeCheck> {
+pub(super) fn standalone_outcome_check(tokens: &[Token]) -> Option<OutcomeCheck> {
     let words: Vec<&str> = tokens.iter().map(unquoted_word).collect();
     let at = |number: usize| words.get(number).copied().unwrap_or("");
     match at(0) {
@@ -42,15 +42,15 @@ pub(super) fn outcome_check(tokens: &[Token]) -> Option<OutcomeCheck> {
         | "ROLLBACK" | "LOAD" => None,
         "" if tokens[0] == Token::Symbol(b'(') => None,
         "CREATE" | "DROP" if at(1) == "TEMPORARY" => None,
-        "CREATE" => Some(create_outcome_check(tokens, &words)),
+        "CREATE" => Some(outcome_check_for_create(tokens, &words)),
         "DROP" => {
             Some(find_object_kind(&words).map_or(OutcomeCheck::NonAtomic, |(at, kind)| match words[at] {
-                "INDEX" => tables_outcome_check(tokens, "ON", false),
-                _ => objects_outcome_check(kind, parse_names(&tokens[at + 1..])),
+                "INDEX" => outcome_check_for_tables(tokens, "ON", false),
+                _ => outcome_check_for_objects(kind, parse_object_names(&tokens[at + 1..])),
             }))
         }
-        "ALTER" => Some(alter_outcome_check(tokens, &words)),
-        "RENAME" if at(1) == "TABLE" => Some(tables_outcome_check(tokens, at(1), true)),
+        "ALTER" => Some(outcome_check_for_alter(tokens, &words)),
+        "RENAME" if at(1) == "TABLE" => Some(outcome_check_for_tables(tokens, at(1), true)),
         "ANALYZE" | "OPTIMIZE" | "CHECK" | "REPAIR" | "FLUSH" | "GRANT" => Some(OutcomeCheck::Idempotent),
         // CALL and REVOKE are not atomic: changes made before an error are kept.
         "CALL" | "REVOKE" => Some(OutcomeCheck::NonAtomic),
@@ -83,20 +83,23 @@ fn find_object_kind(words: &[&str]) -> Option<(usize, ObjectKind)> {
     })
 }
 
-fn create_outcome_check(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
+fn outcome_check_for_create(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
     // Without a known object keyword, the statement may be partly applied. For example, CREATE USER can create several
     // users at once.
     let Some((at, kind)) = find_object_kind(words) else { return OutcomeCheck::NonAtomic };
     match words[at] {
-        "INDEX" => tables_outcome_check(tokens, "ON", false),
+        "INDEX" => outcome_check_for_tables(tokens, "ON", false),
         // CREATE OR REPLACE is idempotent for a definition, but a table loses its rows.
         "TABLE" | "SEQUENCE" if words[1] == "OR" => OutcomeCheck::Unverifiable,
         _ if words[1] == "OR" => OutcomeCheck::Idempotent,
-        _ => objects_outcome_check(kind, parse_names(&tokens[at + 1..]).into_iter().take(1).collect()),
+        _ => outcome_check_for_objects(
+            kind,
+            parse_object_names(&tokens[at + 1..]).into_iter().take(1).collect(),
+        ),
     }
 }
 
-fn alter_outcome_check(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
+fn outcome_check_for_alter(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
     let has = |word| words.contains(&word);
     match find_object_kind(words) {
         Some((at, ObjectKind::Table)) if words[at] == "TABLE" => {
@@ -106,28 +109,28 @@ fn alter_outcome_check(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
                 return OutcomeCheck::Unverifiable;
             }
 
-            let mut all: Vec<_> = parse_names(&tokens[at + 1..]).into_iter().take(1).collect();
+            let mut all: Vec<_> = parse_object_names(&tokens[at + 1..]).into_iter().take(1).collect();
             let renamed = words.iter().position(|word| *word == "RENAME").map(|at| at + 1);
             if let Some(to) =
                 renamed.filter(|to| !matches!(words.get(*to), Some(&("COLUMN" | "INDEX" | "KEY"))))
             {
-                all.extend(parse_names(&tokens[to..]).into_iter().take(1));
+                all.extend(parse_object_names(&tokens[to..]).into_iter().take(1));
             }
-            objects_outcome_check(ObjectKind::Table, all)
+            outcome_check_for_objects(ObjectKind::Table, all)
         }
         Some(_) if !has("RENAME") && !has("SEQUENCE") => OutcomeCheck::Idempotent,
         _ => OutcomeCheck::Unverifiable,
     }
 }
 
-fn tables_outcome_check(tokens: &[Token], word: &str, is_list: bool) -> OutcomeCheck {
+fn outcome_check_for_tables(tokens: &[Token], word: &str, is_list: bool) -> OutcomeCheck {
     let at =
         tokens.iter().position(|token| *token == Token::Word(word.into())).map_or(tokens.len(), |at| at + 1);
-    let all = parse_names(&tokens[at..]).into_iter();
-    objects_outcome_check(ObjectKind::Table, all.take(if is_list { usize::MAX } else { 1 }).collect())
+    let all = parse_object_names(&tokens[at..]).into_iter();
+    outcome_check_for_objects(ObjectKind::Table, all.take(if is_list { usize::MAX } else { 1 }).collect())
 }
 
-fn objects_outcome_check(kind: ObjectKind, names: Vec<(Option<String>, String)>) -> OutcomeCheck {
+fn outcome_check_for_objects(kind: ObjectKind, names: Vec<(Option<String>, String)>) -> OutcomeCheck {
     if names.is_empty() {
         OutcomeCheck::Unverifiable
     } else {
@@ -138,7 +141,7 @@ fn objects_outcome_check(kind: ObjectKind, names: Vec<(Option<String>, String)>)
 }
 
 /// Parses the leading list of object names, separated by commas or TO.
-fn parse_names(tokens: &[Token]) -> Vec<(Option<String>, String)> {
+fn parse_object_names(tokens: &[Token]) -> Vec<(Option<String>, String)> {
     let is_skipped = |token: &&Token| matches!(unquoted_word(token), "IF" | "NOT" | "EXISTS" | "TO" | "AS");
     let mut rest = tokens.iter().skip_while(is_skipped).peekable();
     let name = |token: Option<&Token>| match token {
@@ -174,7 +177,8 @@ impl SessionState {
         part: usize,
         line: usize,
     ) -> Result<(), SqlError> {
-        let mentioned: Vec<String> = (0..tokens.len()).filter_map(|at| name_at(tokens, at)).collect();
+        let mentioned: Vec<String> =
+            (0..tokens.len()).filter_map(|at| uppercase_name_at(tokens, at)).collect();
         let lost = self.0.iter().find(|(name, since)| *since != part && mentioned.contains(name));
         if let Some((name, _)) = lost {
             return Err(SqlError::SessionStateLost { line, name: name.to_lowercase() });
@@ -190,7 +194,7 @@ impl SessionState {
                     .position(|token| unquoted_word(token) == "TABLE")
                     .map_or(tokens.len(), |at| at + 1);
                 self.0.extend(
-                    parse_names(&tokens[at..])
+                    parse_object_names(&tokens[at..])
                         .into_iter()
                         .take(1)
                         .map(|(_, name)| (name.to_uppercase(), part)),
@@ -217,7 +221,7 @@ impl SessionState {
 }
 
 /// Returns the name at token `at` in uppercase, with a leading `@` for a user variable.
-fn name_at(tokens: &[Token], at: usize) -> Option<String> {
+fn uppercase_name_at(tokens: &[Token], at: usize) -> Option<String> {
     let (Token::Word(name) | Token::Quoted(name)) = &tokens[at] else { return None };
     let is_sign = |back: usize| at >= back && tokens[at - back] == Token::Symbol(b'@');
     let mark = if is_sign(1) && !is_sign(2) { "@" } else { "" };
@@ -233,21 +237,23 @@ pub(super) fn is_session_setting(tokens: &[Token]) -> bool {
 /// Returns all names and keywords in `sql`, in uppercase, and the number of statements.
 pub(crate) fn words_and_statement_count(sql: &str) -> (Vec<String>, usize) {
     let all = split_statements(sql, Dialect::Mariadb).unwrap_or_default();
-    let words = |tokens: &[Token]| (0..tokens.len()).filter_map(|at| name_at(tokens, at)).collect::<Vec<_>>();
+    let words = |tokens: &[Token]| {
+        (0..tokens.len()).filter_map(|at| uppercase_name_at(tokens, at)).collect::<Vec<_>>()
+    };
     (all.iter().flat_map(|statement| words(&statement.tokens)).collect(), all.len())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql_splitter::{ScriptPart, setting_statements, split_script};
+    use crate::sql_splitter::{ScriptPart, session_setting_statements, split_script};
 
     fn split_parts(script: &str) -> Result<Vec<ScriptPart>, SqlError> {
         split_script(script, false, Dialect::Mariadb)
     }
 
     /// Describes the outcome check of a standalone statement: its object names, or the variant name.
-    fn describe_check(script: &str) -> String {
+    fn describe_outcome_check(script: &str) -> String {
         match &split_parts(script).unwrap()[..] {
             [ScriptPart::Standalone(_, OutcomeCheck::Definitions(all))] => {
                 let name = |object: &SchemaObject| {
@@ -268,23 +274,23 @@ mod tests {
 
     #[test]
     fn implicit_commit_statement_is_standalone_and_names_its_objects() {
-        assert_eq!(describe_check("CREATE TABLE IF NOT EXISTS `Orders` (id int)"), "orders");
+        assert_eq!(describe_outcome_check("CREATE TABLE IF NOT EXISTS `Orders` (id int)"), "orders");
         assert_eq!(
-            describe_check("ALTER TABLE shop.orders ADD COLUMN a int, RENAME INDEX a TO b"),
+            describe_outcome_check("ALTER TABLE shop.orders ADD COLUMN a int, RENAME INDEX a TO b"),
             "shop.orders"
         );
-        assert_eq!(describe_check("ALTER TABLE a ADD b int, RENAME TO c"), "a c");
-        assert_eq!(describe_check("CREATE UNIQUE INDEX i ON t (a)"), "t");
-        assert_eq!(describe_check("DROP TABLE IF EXISTS a, s.b"), "a s.b");
-        assert_eq!(describe_check("RENAME TABLE a TO b, c TO d"), "a b c d");
-        assert_eq!(describe_check("CREATE OR REPLACE VIEW v AS SELECT 1"), "Idempotent");
-        assert_eq!(describe_check("TRUNCATE TABLE t"), "Unverifiable");
-        assert_eq!(describe_check("ALTER TABLE t EXCHANGE PARTITION p WITH TABLE u"), "Unverifiable");
+        assert_eq!(describe_outcome_check("ALTER TABLE a ADD b int, RENAME TO c"), "a c");
+        assert_eq!(describe_outcome_check("CREATE UNIQUE INDEX i ON t (a)"), "t");
+        assert_eq!(describe_outcome_check("DROP TABLE IF EXISTS a, s.b"), "a s.b");
+        assert_eq!(describe_outcome_check("RENAME TABLE a TO b, c TO d"), "a b c d");
+        assert_eq!(describe_outcome_check("CREATE OR REPLACE VIEW v AS SELECT 1"), "Idempotent");
+        assert_eq!(describe_outcome_check("TRUNCATE TABLE t"), "Unverifiable");
+        assert_eq!(describe_outcome_check("ALTER TABLE t EXCHANGE PARTITION p WITH TABLE u"), "Unverifiable");
         assert_eq!(
-            (&*describe_check("CALL p()"), &*describe_check("CREATE USER a, b")),
+            (&*describe_outcome_check("CALL p()"), &*describe_outcome_check("CREATE USER a, b")),
             ("NonAtomic", "NonAtomic")
         );
-        assert_eq!(describe_check("a_word_of_the_next_version"), "Unverifiable");
+        assert_eq!(describe_outcome_check("a_word_of_the_next_version"), "Unverifiable");
     }
 
     #[test]
@@ -303,7 +309,7 @@ mod tests {
         let body = "CREATE DEFINER=`root`@`localhost` PROCEDURE p() BEGIN IF 1 THEN SELECT 1; END IF; \
                     CASE 1 WHEN 1 THEN SELECT CASE 1 WHEN 1 THEN 2 END; END CASE; END";
         assert_eq!(split_parts(&format!("{body}; SELECT 1")).unwrap().len(), 2);
-        assert_eq!(describe_check(body), "p");
+        assert_eq!(describe_outcome_check(body), "p");
     }
 
     #[test]
@@ -312,7 +318,7 @@ mod tests {
             "/*!40101 SET @old = @@sql_mode, sql_mode = '' */; CREATE TABLE a (b int); SET sql_mode = @old;";
         let all = split_parts(dump).unwrap();
         assert_eq!(
-            setting_statements(&all[..1], Dialect::Mariadb),
+            session_setting_statements(&all[..1], Dialect::Mariadb),
             ["/*!40101 SET @old = @@sql_mode, sql_mode = '' */"]
         );
 

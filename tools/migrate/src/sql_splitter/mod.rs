@@ -194,8 +194,8 @@ pub(crate) fn split_script(
         }
 
         let standalone = match dialect {
-            Dialect::Postgres => postgres::outcome_check(&tokens, no_transaction),
-            Dialect::Mariadb => mariadb::outcome_check(&tokens),
+            Dialect::Postgres => postgres::standalone_outcome_check(&tokens, no_transaction),
+            Dialect::Mariadb => mariadb::standalone_outcome_check(&tokens),
             Dialect::Sqlite => (word(0) == "VACUUM" || (no_transaction && word(0) == "PRAGMA"))
                 .then_some(OutcomeCheck::Idempotent),
         };
@@ -224,7 +224,7 @@ pub(crate) fn split_script(
 
 /// Returns the statements in `split_parts` that change session settings. A runner that resumes after these parts must
 /// replay them first.
-pub(crate) fn setting_statements(parts: &[ScriptPart], dialect: Dialect) -> Vec<String> {
+pub(crate) fn session_setting_statements(parts: &[ScriptPart], dialect: Dialect) -> Vec<String> {
     let mut all = Vec::new();
     for part in parts {
         let ScriptPart::Transactional(sql) = part else { continue };
@@ -348,7 +348,7 @@ fn next_token(script: &str, at: usize, dialect: Dialect) -> Result<(usize, Optio
         // shell commands.
         b'\\' if dialect == Dialect::Postgres && is_psql_restrict(script, at) => (until("\n", at), None),
         b'/' if is_mariadb
-            && !is_never_executed(rest)
+            && !is_disabled_version_comment(rest)
             && (rest.starts_with("/*!") || rest.starts_with("/*M!")) =>
         {
             // Skip the version number before the comment's text.
@@ -399,7 +399,7 @@ fn is_psql_restrict(script: &str, at: usize) -> bool {
 
 /// Returns whether a MariaDB executable comment requires server version 999999, so that it never runs. `mariadb-dump`
 /// starts its output with such a comment, which is meant for the client.
-fn is_never_executed(comment: &str) -> bool {
+fn is_disabled_version_comment(comment: &str) -> bool {
     comment.starts_with("/*!999999") || comment.starts_with("/*M!999999")
 }
 
@@ -458,7 +458,7 @@ mod tests {
         super::split_script(script, no_transaction, Dialect::Postgres)
     }
 
-    fn transactional(text: &str) -> ScriptPart {
+    fn transactional_part(text: &str) -> ScriptPart {
         ScriptPart::Transactional(text.into())
     }
 
@@ -466,7 +466,7 @@ mod tests {
     fn transactional_statements_form_one_part() {
         let script = "-- a comment; with a semicolon\nCREATE TABLE a (b text DEFAULT ';');\nINSERT INTO a VALUES ('it''s');";
         let text = "CREATE TABLE a (b text DEFAULT ';')\n;\nINSERT INTO a VALUES ('it''s')";
-        assert_eq!(split_parts(script, false).unwrap(), [transactional(text)]);
+        assert_eq!(split_parts(script, false).unwrap(), [transactional_part(text)]);
         assert_eq!(split_parts(script, true).unwrap().len(), 2);
         assert_eq!(split_parts(" ;; -- nothing\n", false).unwrap(), []);
     }
@@ -488,8 +488,8 @@ mod tests {
         );
         assert_eq!(of("VACUUM ANALYZE t"), OutcomeCheck::Idempotent);
         let mixed = split_parts("SELECT 1; VACUUM; SELECT 2; SELECT 3", false).unwrap();
-        assert_eq!(mixed[0], transactional("SELECT 1"));
-        assert_eq!(mixed[2], transactional("SELECT 2\n;\nSELECT 3"));
+        assert_eq!(mixed[0], transactional_part("SELECT 1"));
+        assert_eq!(mixed[2], transactional_part("SELECT 2\n;\nSELECT 3"));
     }
 
     #[test]
@@ -508,7 +508,10 @@ mod tests {
     fn unterminated_comments_and_psql_commands_are_rejected() {
         let nested = "/* from schema/*.sql */ SELECT 1;";
         assert_eq!(split_parts(nested, false), Err(SqlError::UnterminatedComment { line: 1 }));
-        assert_eq!(super::split_script(nested, false, Dialect::Sqlite).unwrap(), [transactional("SELECT 1")]);
+        assert_eq!(
+            super::split_script(nested, false, Dialect::Sqlite).unwrap(),
+            [transactional_part("SELECT 1")]
+        );
         assert_eq!(split_parts("SELECT 1;\n\\connect other", false), Err(SqlError::Psql { line: 2 }));
 
         for own in ["DROP TABLE IF EXISTS sequor_migrations", "DELETE FROM public.\"sequor_migrations\""] {
@@ -520,11 +523,17 @@ mod tests {
 
         assert!(split_parts("COPY a FROM stdin;", false).is_err());
         let dump = "--\n\n\\restrict dGhlIGtleQ\n\nSELECT 1;\n\n\\unrestrict dGhlIGtleQ\n\n";
-        assert_eq!(split_parts(dump, false).unwrap(), [transactional("SELECT 1")]);
+        assert_eq!(split_parts(dump, false).unwrap(), [transactional_part("SELECT 1")]);
         let dump = "/*M!999999\\- enable the sandbox mode */ \n-- MariaDB dump\nSELECT 1;";
-        assert_eq!(super::split_script(dump, false, Dialect::Mariadb).unwrap(), [transactional("SELECT 1")]);
+        assert_eq!(
+            super::split_script(dump, false, Dialect::Mariadb).unwrap(),
+            [transactional_part("SELECT 1")]
+        );
         let trigger = "CREATE TRIGGER t AFTER INSERT ON e BEGIN UPDATE e SET end = new.end; END";
-        assert_eq!(super::split_script(trigger, false, Dialect::Sqlite).unwrap(), [transactional(trigger)]);
+        assert_eq!(
+            super::split_script(trigger, false, Dialect::Sqlite).unwrap(),
+            [transactional_part(trigger)]
+        );
     }
 
     #[test]
@@ -539,7 +548,7 @@ mod tests {
         ] {
             assert_eq!(
                 split_parts(script, false).unwrap(),
-                [transactional(script.trim_end_matches(';'))],
+                [transactional_part(script.trim_end_matches(';'))],
                 "{script}"
             );
         }

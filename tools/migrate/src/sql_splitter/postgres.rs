@@ -11,7 +11,7 @@ use super::{OutcomeCheck, SqlError, Token, unquoted_word};
 /// Returns the outcome check for a statement that cannot run in a transaction, or `None` if it can.
 ///
 /// PostgreSQL 15 rejects these statements in a transaction (error 25001).
-pub(super) fn outcome_check(tokens: &[Token], no_transaction: bool) -> Option<OutcomeCheck> {
+pub(super) fn standalone_outcome_check(tokens: &[Token], no_transaction: bool) -> Option<OutcomeCheck> {
     let words: Vec<&str> = tokens.iter().map(unquoted_word).collect();
     let has = |word| words.contains(&word);
     let at = |number: usize| words.get(number).copied().unwrap_or("");
@@ -164,7 +164,7 @@ pub(super) fn is_session_setting(tokens: &[Token]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql_splitter::{Dialect, ScriptPart, setting_statements, split_script};
+    use crate::sql_splitter::{Dialect, ScriptPart, session_setting_statements, split_script};
 
     fn split_parts(script: &str) -> Result<Vec<ScriptPart>, SqlError> {
         split_script(script, false, Dialect::Postgres)
@@ -175,7 +175,7 @@ mod tests {
         let script =
             "SET search_path = a; SET LOCAL x = 1; DELETE FROM t; RESET search_path; VACUUM t; DELETE FROM t";
         assert_eq!(
-            setting_statements(&split_parts(script).unwrap()[..1], Dialect::Postgres),
+            session_setting_statements(&split_parts(script).unwrap()[..1], Dialect::Postgres),
             ["SET search_path = a", "RESET search_path"]
         );
 

@@ -35,7 +35,7 @@ impl TargetDatabase {
         let mut last_reported = String::new();
         loop {
             let DatabaseConnection::Mariadb(mariadb) = &mut self.connection else { return Ok(()) };
-            let Err(holder) = mariadb.try_lock().await? else { return Ok(()) };
+            let Err(holder) = mariadb.try_advisory_lock().await? else { return Ok(()) };
 
             self.raise_fencing_token().await?;
             let is_hidden = holder.as_ref().is_some_and(|holder| holder.activity == SessionActivity::Hidden);

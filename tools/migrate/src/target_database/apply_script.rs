@@ -6,7 +6,7 @@ use super::{ApplyScriptError, REVERT_PREFIX, ScriptState, TargetDatabase};
 use crate::{
     database::DatabaseConnection,
     migration_files::ScriptDirectives,
-    sql_splitter::{Dialect, ScriptPart, SqlError, setting_statements, split_script},
+    sql_splitter::{Dialect, ScriptPart, SqlError, session_setting_statements, split_script},
 };
 
 /// The parts of an up script or a down script, ready to execute.
@@ -14,18 +14,18 @@ use crate::{
 pub(super) struct ScriptPlan<'a> {
     pub(super) script: &'a str,
     /// The digest of the up script, or an empty string for a down script.
-    digest: String,
+    up_script_digest: String,
     parts: Vec<ScriptPart>,
 }
 
 impl ScriptPlan<'_> {
     fn is_revert(&self) -> bool {
-        self.digest.is_empty()
+        self.up_script_digest.is_empty()
     }
 }
 
 /// Returns the digest of the parts that a runner has started. The rest of the script may still change.
-fn digest(parts: &[ScriptPart]) -> String {
+fn digest_of_parts(parts: &[ScriptPart]) -> String {
     let text = |part: &ScriptPart| match part {
         ScriptPart::Transactional(sql) | ScriptPart::Standalone(sql, _) => sql.clone(),
     };
@@ -49,12 +49,13 @@ impl TargetDatabase {
 
     /// Returns whether the recorded `state` matches this version of the script. If the script is not fully applied,
     /// only its started parts must match.
-    pub(crate) fn matches_state(&self, script: &MigrationScript, state: &ScriptState) -> bool {
-        let started = state.applied_parts + usize::from(state.is_in_doubt);
+    pub(crate) fn script_matches_state(&self, script: &MigrationScript, state: &ScriptState) -> bool {
+        let started = state.applied_part_count + usize::from(state.is_in_doubt);
         state.digest == script.digest()
             || (!state.is_done
                 && self.split_into_parts(&script.up).is_ok_and(|parts| {
-                    started == 0 || parts.get(..started).is_some_and(|parts| state.digest == digest(parts))
+                    started == 0
+                        || parts.get(..started).is_some_and(|parts| state.digest == digest_of_parts(parts))
                 }))
     }
 
@@ -81,16 +82,16 @@ impl TargetDatabase {
         if state.is_some_and(|state| state.is_reverting) {
             return Err(ApplyScriptError::PartiallyReverted);
         }
-        if state.is_some_and(|state| !self.matches_state(script, state)) {
+        if state.is_some_and(|state| !self.script_matches_state(script, state)) {
             return Err(ApplyScriptError::AppliedPartChanged);
         }
 
-        let plan = ScriptPlan { script: &script.name, digest: script.digest(), parts };
-        let first = state.map_or(0, |state| state.applied_parts);
+        let plan = ScriptPlan { script: &script.name, up_script_digest: script.digest(), parts };
+        let first = state.map_or(0, |state| state.applied_part_count);
         self.execute_plan(
             &plan,
             first,
-            state.filter(|state| state.is_in_doubt).map(|state| &*state.prior_definition_hashes),
+            state.filter(|state| state.is_in_doubt).map(|state| &*state.schema_hashes_before_ddl),
         )
         .await
     }
@@ -106,10 +107,11 @@ impl TargetDatabase {
         down: &str,
         state: &ScriptState,
     ) -> Result<(), ApplyScriptError> {
-        let plan = ScriptPlan { script: name, digest: String::new(), parts: self.split_into_parts(down)? };
+        let plan =
+            ScriptPlan { script: name, up_script_digest: String::new(), parts: self.split_into_parts(down)? };
         let evidence_before =
-            (state.is_reverting && state.is_in_doubt).then_some(&*state.prior_definition_hashes);
-        self.execute_plan(&plan, state.reverted_parts, evidence_before).await.map(drop)
+            (state.is_reverting && state.is_in_doubt).then_some(&*state.schema_hashes_before_ddl);
+        self.execute_plan(&plan, state.reverted_part_count, evidence_before).await.map(drop)
     }
 
     /// Executes a script's parts, starting at part `first`. If that part is in doubt, `evidence_before` is the state
@@ -122,7 +124,9 @@ impl TargetDatabase {
     ) -> Result<Option<String>, ApplyScriptError> {
         self.reset_session().await?;
         if let DatabaseConnection::Mariadb(_) = self.connection {
-            for setting in setting_statements(plan.parts.get(..first).unwrap_or_default(), Dialect::Mariadb) {
+            for setting in
+                session_setting_statements(plan.parts.get(..first).unwrap_or_default(), Dialect::Mariadb)
+            {
                 self.connection.run(&setting).await?;
             }
         }
@@ -130,13 +134,13 @@ impl TargetDatabase {
         // Only PostgreSQL needs the settings replayed in each transaction. MariaDB keeps them in the session.
         let dialect = self.dialect();
         let settings_to_replay = |parts| {
-            if dialect == Dialect::Postgres { setting_statements(parts, dialect) } else { Vec::new() }
+            if dialect == Dialect::Postgres { session_setting_statements(parts, dialect) } else { Vec::new() }
         };
         let mut replayed = settings_to_replay(plan.parts.get(..first).unwrap_or_default());
         let mut resolution = None;
         for (at, part) in plan.parts.iter().enumerate().skip(first) {
-            let done = self.progress_sql(plan, at + 1, None);
-            match self.as_standalone(part, evidence_before.is_some()).await? {
+            let done = self.record_progress_sql(plan, at + 1, None);
+            match self.as_standalone_statement(part, evidence_before.is_some()).await? {
                 Some(statement) => {
                     let found = self.apply_standalone(statement, (plan, at), evidence_before.take()).await?;
                     resolution = found.or(resolution);
@@ -152,7 +156,7 @@ impl TargetDatabase {
         }
 
         if first >= plan.parts.len() {
-            self.run_fenced("", &self.progress_sql(plan, plan.parts.len(), None)).await?;
+            self.run_fenced("", &self.record_progress_sql(plan, plan.parts.len(), None)).await?;
         }
         Ok(resolution)
     }
@@ -164,38 +168,38 @@ impl TargetDatabase {
     pub(crate) async fn mark_applied(&mut self, script: &MigrationScript) -> Result<(), ApplyScriptError> {
         // Another tool may have applied a script that this runner would reject.
         let parts = self.split_into_parts(&script.up).unwrap_or_default();
-        let plan = ScriptPlan { script: &script.name, digest: script.digest(), parts };
-        self.run_fenced("", &self.progress_sql(&plan, plan.parts.len(), None)).await
+        let plan = ScriptPlan { script: &script.name, up_script_digest: script.digest(), parts };
+        self.run_fenced("", &self.record_progress_sql(&plan, plan.parts.len(), None)).await
     }
 
     /// Records an operator's resolution of an in-doubt standalone statement.
     ///
     /// # Errors
     /// Returns [`ApplyScriptError`] if the script is invalid, if the write fails, or if this runner was superseded.
-    pub(crate) async fn record_resolution(
+    pub(crate) async fn record_in_doubt_resolution(
         &mut self,
         script: &MigrationScript,
         state: &ScriptState,
         is_done: bool,
     ) -> Result<(), ApplyScriptError> {
-        let (text, digest, before) = if state.is_reverting {
-            (script.down.as_deref().unwrap_or_default(), String::new(), state.reverted_parts)
+        let (text, up_script_digest, before) = if state.is_reverting {
+            (script.down.as_deref().unwrap_or_default(), String::new(), state.reverted_part_count)
         } else {
-            (&*script.up, script.digest(), state.applied_parts)
+            (&*script.up, script.digest(), state.applied_part_count)
         };
-        let plan = ScriptPlan { script: &script.name, digest, parts: self.split_into_parts(text)? };
-        self.run_fenced("", &self.progress_sql(&plan, before + usize::from(is_done), None)).await
+        let plan = ScriptPlan { script: &script.name, up_script_digest, parts: self.split_into_parts(text)? };
+        self.run_fenced("", &self.record_progress_sql(&plan, before + usize::from(is_done), None)).await
     }
 
     /// Returns the SQL that records `parts` applied parts in the history table. If `evidence_before` is given, also
     /// marks the next part as in doubt, and stores that state for a later outcome check.
-    pub(super) fn progress_sql(
+    pub(super) fn record_progress_sql(
         &self,
         plan: &ScriptPlan<'_>,
         parts: usize,
         evidence_before: Option<&str>,
     ) -> String {
-        let table = &self.history_table;
+        let table = &self.quoted_history_table;
         let token = self.tag.fencing_token;
         let [name, script] =
             [&self.tag.migration_set, plan.script].map(|text| self.connection.quote_literal(text));
@@ -214,8 +218,11 @@ impl TargetDatabase {
         }
 
         let started = plan.parts.get(..parts + usize::from(evidence_before.is_some())).unwrap_or(&plan.parts);
-        let digest =
-            self.connection.quote_literal(&if is_done { plan.digest.clone() } else { digest(started) });
+        let digest = self.connection.quote_literal(&if is_done {
+            plan.up_script_digest.clone()
+        } else {
+            digest_of_parts(started)
+        });
         let evidence = evidence_before
             .map_or("NULL".to_owned(), |evidence_before| self.connection.quote_literal(evidence_before));
         let alone = u8::from(evidence_before.is_some());

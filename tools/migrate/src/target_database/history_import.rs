@@ -12,7 +12,7 @@ use crate::{database::DatabaseError, migration_files};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ForeignMigrationHistory {
     /// The name of the tool.
-    pub(crate) tool: String,
+    pub(crate) tool_name: String,
     /// The version numbers or digests of the applied migrations. A number with the prefix `<=` covers all versions up
     /// to it.
     pub(crate) applied_versions: Vec<String>,
@@ -23,16 +23,16 @@ pub(crate) struct ForeignMigrationHistory {
 impl ForeignMigrationHistory {
     /// Returns whether the history lists the script as applied.
     pub(crate) fn has_applied(&self, script: &MigrationScript) -> bool {
-        is_listed(&self.applied_versions, script)
+        versions_contain_script(&self.applied_versions, script)
     }
 
     /// Returns whether the history lists the script, as applied or as failed.
     pub(crate) fn lists_script(&self, script: &MigrationScript) -> bool {
-        self.has_applied(script) || is_listed(&self.failed_versions, script)
+        self.has_applied(script) || versions_contain_script(&self.failed_versions, script)
     }
 }
 
-fn is_listed(numbers: &[String], script: &MigrationScript) -> bool {
+fn versions_contain_script(numbers: &[String], script: &MigrationScript) -> bool {
     let version = migration_files::script_version(&script.name);
     let digest = script.digest();
     numbers.iter().any(|done| match done.strip_prefix("<=") {
@@ -121,17 +121,17 @@ impl TargetDatabase {
     ///
     /// # Errors
     /// Returns [`DatabaseError`] if a query fails.
-    pub(crate) async fn foreign_history<'a>(
+    pub(crate) async fn find_foreign_history<'a>(
         &mut self,
         scripts: impl Iterator<Item = &'a MigrationScript> + Clone,
     ) -> Result<Option<ForeignMigrationHistory>, DatabaseError> {
-        let mut all = self.foreign_histories().await?;
+        let mut all = self.read_foreign_histories().await?;
         let known = all.iter().position(|history| scripts.clone().any(|script| history.lists_script(script)));
         all.drain(..known.unwrap_or(0));
         Ok(all.into_iter().next())
     }
 
-    async fn foreign_histories(&mut self) -> Result<Vec<ForeignMigrationHistory>, DatabaseError> {
+    async fn read_foreign_histories(&mut self) -> Result<Vec<ForeignMigrationHistory>, DatabaseError> {
         let mut all = Vec::new();
         let mut last = "";
         for (table, column, tool, done, failed_versions) in KNOWN_TOOLS {
@@ -142,10 +142,10 @@ impl TargetDatabase {
             }
 
             last = table;
-            let done = self.query_versions(done).await?;
-            let failed_versions = self.query_versions(failed_versions).await?;
+            let done = self.query_migration_versions(done).await?;
+            let failed_versions = self.query_migration_versions(failed_versions).await?;
             all.push(ForeignMigrationHistory {
-                tool: (*tool).to_owned(),
+                tool_name: (*tool).to_owned(),
                 applied_versions: done,
                 failed_versions,
             });
@@ -155,7 +155,7 @@ impl TargetDatabase {
             let own = self.connection.quote_literal(&self.tag.migration_set);
             let done = format!(
                 "SELECT name, digest FROM {} WHERE name <> {own} AND script <> '' AND done_at IS NOT NULL",
-                self.history_table
+                self.quoted_history_table
             );
             let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
             for row in self.connection.run(&done).await?.rows {
@@ -166,7 +166,7 @@ impl TargetDatabase {
 
             let tool = |name: &str| format!("`sequor migrate` under the name {name}");
             let named = |(name, done): (String, _)| ForeignMigrationHistory {
-                tool: tool(&name),
+                tool_name: tool(&name),
                 applied_versions: done,
                 failed_versions: Vec::new(),
             };
@@ -175,7 +175,7 @@ impl TargetDatabase {
         Ok(all)
     }
 
-    async fn query_versions(&mut self, sql: &str) -> Result<Vec<String>, DatabaseError> {
+    async fn query_migration_versions(&mut self, sql: &str) -> Result<Vec<String>, DatabaseError> {
         let rows = if sql.is_empty() { Vec::new() } else { self.connection.run(sql).await?.rows };
         Ok(rows.into_iter().filter_map(|row| row.into_iter().next().flatten()).collect())
     }
@@ -191,7 +191,7 @@ mod tests {
             let script = MigrationScript { name: name.to_owned(), up: "SELECT 1".to_owned(), down: None };
             let done = if done.is_empty() { script.digest() } else { done.to_owned() };
             ForeignMigrationHistory {
-                tool: "it".to_owned(),
+                tool_name: "it".to_owned(),
                 applied_versions: vec![done],
                 failed_versions: Vec::new(),
             }

@@ -51,7 +51,7 @@ impl TargetDatabase {
     /// Returns the column names of the history table, or an empty list if it does not exist.
     pub(super) async fn history_table_columns(&mut self) -> Result<Vec<String>, DatabaseError> {
         let table = match self.connection {
-            DatabaseConnection::Postgres(_) => &self.history_table,
+            DatabaseConnection::Postgres(_) => &self.quoted_history_table,
             DatabaseConnection::Mariadb(_) | DatabaseConnection::Sqlite(_) => HISTORY_TABLE,
         };
         self.connection.column_names(table).await

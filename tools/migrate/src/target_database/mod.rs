@@ -63,13 +63,13 @@ const REVERT_PREFIX: &str = "back ";
 fn runner_tag(name: &str, run: &MigrationRunner) -> RunnerTag {
     RunnerTag {
         migration_set: name.to_owned(),
-        cluster: run.cluster().to_string(),
-        fencing_token: run.token().0,
+        cluster_id: run.cluster_id().to_string(),
+        fencing_token: run.fencing_token().0,
     }
 }
 
 /// Returns the error for a lock that was unavailable until the retries timed out.
-fn lock_retries_exhausted(text: &str, started: Instant) -> DatabaseError {
+fn lock_timeout_error(text: &str, started: Instant) -> DatabaseError {
     DatabaseError::Locked(format!(
         "{text}. Gave up after {}. Run the command again when the table is less busy; if much of the script \
          precedes this statement, move the statement into its own script",
@@ -81,15 +81,16 @@ fn lock_retries_exhausted(text: &str, started: Instant) -> DatabaseError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ScriptState {
     pub(crate) digest: String,
-    pub(crate) applied_parts: usize,
+    pub(crate) applied_part_count: usize,
     /// Whether the next part is a standalone statement that was started, and whose outcome is unknown.
     pub(crate) is_in_doubt: bool,
     pub(crate) is_done: bool,
-    /// Whether the script is being reverted. If so, `reverted_parts` is the number of applied parts of its down script.
+    /// Whether the script is being reverted. If so, `reverted_part_count` is the number of applied parts of its down
+    /// script.
     pub(crate) is_reverting: bool,
-    pub(crate) reverted_parts: usize,
+    pub(crate) reverted_part_count: usize,
     /// A fingerprint of the objects that the in-doubt statement changes, recorded before the statement ran.
-    prior_definition_hashes: String,
+    schema_hashes_before_ddl: String,
 }
 
 /// An error from applying or reverting a script.
@@ -199,8 +200,8 @@ impl HasExitCode for ApplyScriptError {
 /// The history table's fence row, which stores the newest runner's fencing token and the database's random seed.
 #[derive(Debug)]
 struct FenceRow {
-    cluster: String,
-    token: u64,
+    cluster_id: String,
+    fencing_token: u64,
     /// The random value from which the database's identity is derived: see `unique_id.rs`.
     identity_seed: String,
 }
@@ -212,9 +213,9 @@ pub(crate) struct TargetDatabase {
     pub(crate) display_name: String,
     tag: RunnerTag,
     /// Whether this runner may take over the database from runners of other clusters.
-    supersedes_other_clusters: bool,
+    may_fence_other_clusters: bool,
     /// The name of the history table, quoted for SQL.
-    history_table: String,
+    quoted_history_table: String,
     /// The random seed of the database's identity. Empty until this runner has taken over the database.
     identity_seed: String,
     connection: DatabaseConnection,
@@ -235,19 +236,20 @@ impl TargetDatabase {
 
     async fn connect(address: &DatabaseAddress, tag: RunnerTag) -> Result<Self, ApplyScriptError> {
         let mut connection = address.connect(&tag).await?;
-        let history_table = history_table::find_history_table(&mut connection, &tag.migration_set).await?;
+        let quoted_history_table =
+            history_table::find_history_table(&mut connection, &tag.migration_set).await?;
         Ok(Self {
             display_name: address.display_name(),
             tag,
-            supersedes_other_clusters: false,
-            history_table,
+            may_fence_other_clusters: false,
+            quoted_history_table,
             identity_seed: String::new(),
             connection,
         })
     }
 
     /// Takes over the database from the previous runner: terminates that runner's sessions, and fences it. A runner of
-    /// another cluster is superseded only if `supersedes_other_clusters` is true, or if this cluster was restored from
+    /// another cluster is superseded only if `may_fence_other_clusters` is true, or if this cluster was restored from
     /// that cluster's backup. `known` lists the registered databases. Returns the connection and the database's
     /// identity.
     ///
@@ -259,25 +261,25 @@ impl TargetDatabase {
         address: &DatabaseAddress,
         name: &str,
         run: &MigrationRunner,
-        supersedes_other_clusters: bool,
+        may_fence_other_clusters: bool,
         known: &[(RegisteredDatabase, Token)],
     ) -> Result<(Self, RegisteredDatabase), ApplyScriptError> {
         let mut target =
-            Self { supersedes_other_clusters, ..Self::connect(address, runner_tag(name, run)).await? };
+            Self { may_fence_other_clusters, ..Self::connect(address, runner_tag(name, run)).await? };
         let holder = target.read_fence_row().await?;
-        if let Some(holder @ FenceRow { cluster, .. }) = &holder {
+        if let Some(holder @ FenceRow { cluster_id, .. }) = &holder {
             if target.owns_fence_row(holder) {
                 // The database already holds this runner's unique token, so this runner has taken it over under another
                 // address.
                 return Err(ApplyScriptError::DuplicateDatabase(target.display_name));
             }
-            if run.restored_from_clusters().iter().any(|earlier| earlier.to_string() == *cluster) {
+            if run.restored_from_clusters().iter().any(|earlier| earlier.to_string() == *cluster_id) {
                 print_progress(&format!(
-                    "taking over {} from the cluster {cluster}, from whose backup this cluster was restored. If \
+                    "taking over {} from the cluster {cluster_id}, from whose backup this cluster was restored. If \
                      that cluster is still running, its runners are fenced from now on",
                     target.display_name
                 ));
-                target.supersedes_other_clusters = true;
+                target.may_fence_other_clusters = true;
             }
         }
 
@@ -285,7 +287,7 @@ impl TargetDatabase {
         target.identity_seed = target.choose_identity_seed(holder, known).await?;
         target.fence_previous_runners().await?;
         target.acquire_advisory_lock().await?;
-        let identity = target.identity(&target.identity_seed.clone()).await?;
+        let identity = target.compute_identity(&target.identity_seed.clone()).await?;
         Ok((target, identity))
     }
 
@@ -295,7 +297,7 @@ impl TargetDatabase {
         let mut rejections = 0;
         let mut has_reported = false;
         loop {
-            self.connection.terminate_stale_sessions(self.supersedes_other_clusters).await?;
+            self.connection.terminate_stale_sessions(self.may_fence_other_clusters).await?;
             let Err(error) = self.raise_fencing_token().await else { return Ok(()) };
             self.rollback().await;
 
@@ -309,7 +311,7 @@ impl TargetDatabase {
                 ApplyScriptError::Database(DatabaseError::Locked(text)) => {
                     let text = format!(
                         "{text}. {}",
-                        self.connection.describe_blocking_sessions(&self.history_table).await?
+                        self.connection.describe_blocking_sessions(&self.quoted_history_table).await?
                     );
                     if started.elapsed() > LOCK_RETRY_TIMEOUT {
                         return Err(DatabaseError::Locked(text).into());
@@ -361,22 +363,24 @@ impl TargetDatabase {
 
         let holder = format!(
             "SELECT digest, token, evidence FROM {} WHERE {}",
-            self.history_table,
+            self.quoted_history_table,
             self.fence_row_condition()
         );
         let row = self.connection.run(&holder).await?.rows.into_iter().next().unwrap_or_default();
         Ok(match <[Option<String>; 3]>::try_from(row) {
-            Ok([Some(cluster), Some(token), seed]) => token.parse().ok().map(|token| FenceRow {
-                cluster,
-                token,
-                identity_seed: seed.unwrap_or_default(),
-            }),
+            Ok([Some(cluster_id), Some(fencing_token), seed]) => {
+                fencing_token.parse().ok().map(|fencing_token| FenceRow {
+                    cluster_id,
+                    fencing_token,
+                    identity_seed: seed.unwrap_or_default(),
+                })
+            }
             _ => None,
         })
     }
 
     fn owns_fence_row(&self, holder: &FenceRow) -> bool {
-        holder.cluster == self.tag.cluster && holder.token == self.tag.fencing_token
+        holder.cluster_id == self.tag.cluster_id && holder.fencing_token == self.tag.fencing_token
     }
 
     /// Returns the SQL condition that selects the fence row.
@@ -386,7 +390,7 @@ impl TargetDatabase {
 
     /// Returns the SQL condition that selects the fence row only if it holds this runner's token.
     fn own_fence_row_condition(&self) -> String {
-        let cluster = self.connection.quote_literal(&self.tag.cluster);
+        let cluster = self.connection.quote_literal(&self.tag.cluster_id);
         format!(
             "{} AND digest = {cluster} AND token = {}",
             self.fence_row_condition(),
@@ -397,8 +401,8 @@ impl TargetDatabase {
     /// Fails if the database belongs to another cluster that this runner does not supersede.
     async fn check_owning_cluster(&mut self) -> Result<(), ApplyScriptError> {
         match self.read_fence_row().await? {
-            Some(FenceRow { cluster, .. })
-                if cluster != self.tag.cluster && !self.supersedes_other_clusters =>
+            Some(FenceRow { cluster_id: cluster, .. })
+                if cluster != self.tag.cluster_id && !self.may_fence_other_clusters =>
             {
                 let database = self.display_name.clone();
                 let name = self.tag.migration_set.clone();
@@ -411,9 +415,9 @@ impl TargetDatabase {
     /// Creates the history table if necessary, and writes the fencing token and the seed to the fence row.
     async fn raise_fencing_token(&mut self) -> Result<(), ApplyScriptError> {
         let columns = self.history_table_columns().await?;
-        let table = &self.history_table;
+        let table = &self.quoted_history_table;
         let token = self.tag.fencing_token;
-        let [name, cluster, seed] = [&self.tag.migration_set, &self.tag.cluster, &self.identity_seed]
+        let [name, cluster, seed] = [&self.tag.migration_set, &self.tag.cluster_id, &self.identity_seed]
             .map(|text| self.connection.quote_literal(text));
 
         if columns.is_empty() {
@@ -435,7 +439,7 @@ impl TargetDatabase {
              VALUES ({name}, '', {cluster}, {token}, 0, 0) {more}"
         );
 
-        let is_predecessor = if self.supersedes_other_clusters {
+        let is_predecessor = if self.may_fence_other_clusters {
             format!("(digest <> {cluster} OR token <= {token})")
         } else {
             format!("digest = {cluster} AND token <= {token}")
@@ -477,7 +481,7 @@ impl TargetDatabase {
 
         let rows = format!(
             "SELECT script, digest, parts, alone, evidence, done_at FROM {} WHERE name = {} AND script <> ''",
-            self.history_table,
+            self.quoted_history_table,
             self.connection.quote_literal(&self.tag.migration_set)
         );
 
@@ -489,12 +493,12 @@ impl TargetDatabase {
             let back = evidence.strip_prefix(REVERT_PREFIX);
             let state = ScriptState {
                 digest: digest?,
-                applied_parts: parts?.parse().ok()?,
+                applied_part_count: parts?.parse().ok()?,
                 is_in_doubt: alone > 0 || back.is_some(),
                 is_done: done_at.is_some(),
                 is_reverting: alone < 0 || back.is_some(),
-                reverted_parts: usize::try_from(-alone).unwrap_or(0),
-                prior_definition_hashes: back.map(str::to_owned).unwrap_or(evidence),
+                reverted_part_count: usize::try_from(-alone).unwrap_or(0),
+                schema_hashes_before_ddl: back.map(str::to_owned).unwrap_or(evidence),
             };
             Some((script?, state))
         };
@@ -524,7 +528,7 @@ impl TargetDatabase {
             }
             let Err(ApplyScriptError::Database(DatabaseError::Locked(text))) = ended else { return ended };
             if started.elapsed() > LOCK_RETRY_TIMEOUT {
-                return Err(lock_retries_exhausted(&text, started).into());
+                return Err(lock_timeout_error(&text, started).into());
             }
             self.report_lock_wait(&text, &mut has_reported);
             sleep(LOCK_RETRY_DELAY).await;
@@ -533,7 +537,7 @@ impl TargetDatabase {
 
     async fn try_run_fenced(&mut self, sql: &str, history_sql: &str) -> Result<(), ApplyScriptError> {
         self.begin().await?;
-        let table = &self.history_table;
+        let table = &self.quoted_history_table;
         let token = self.tag.fencing_token;
         let own = self.own_fence_row_condition();
         let is_ours = match self.connection {
@@ -594,7 +598,7 @@ impl TargetDatabase {
         if let DatabaseConnection::Mariadb(_) = self.connection {
             self.connection.set_lock_timeout(LOCK_WAIT_SECONDS).await?;
         }
-        self.connection.run(self.connection.begin_statement()).await?;
+        self.connection.run(self.connection.begin_transaction_sql()).await?;
         if let DatabaseConnection::Postgres(_) = self.connection {
             self.connection.run(&format!("SET LOCAL lock_timeout = '{LOCK_WAIT_SECONDS}s'")).await?;
         }

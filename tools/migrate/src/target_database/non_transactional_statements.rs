@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     ApplyScriptError, LOCK_RETRY_DELAY, LOCK_RETRY_TIMEOUT, LOCK_WAIT_SECONDS, TargetDatabase,
-    apply_script::ScriptPlan, lock_retries_exhausted,
+    apply_script::ScriptPlan, lock_timeout_error,
 };
 use crate::{
     database::{DatabaseConnection, DatabaseError},
@@ -43,14 +43,14 @@ impl TargetDatabase {
         evidence: Option<&str>,
     ) -> Result<Option<String>, ApplyScriptError> {
         if let Some(before) = evidence
-            && self.resolve_outcome(sql, check, before).await? == StatementOutcome::Applied
+            && self.resolve_in_doubt_statement(sql, check, before).await? == StatementOutcome::Applied
         {
             let line = sql.lines().next().unwrap_or_default();
             return Ok(Some(format!("applied by the previous runner: {line}")));
         }
 
-        let before = self.definition_hashes(check).await?;
-        let started = self.progress_sql(plan, at, Some(&before));
+        let before = self.hash_object_definitions(check).await?;
+        let started = self.record_progress_sql(plan, at, Some(&before));
         self.run_fenced("", &started).await?;
 
         let ran = self.execute_standalone(sql, check).await;
@@ -58,15 +58,15 @@ impl TargetDatabase {
             // The statement failed. If it changed nothing, clear the in-doubt mark. Otherwise keep the mark but clear
             // the evidence, so that an operator must resolve the statement.
             let is_partly_applied =
-                *check == OutcomeCheck::NonAtomic || self.definition_hashes(check).await? != before;
-            let stopped = self.progress_sql(plan, at, is_partly_applied.then_some(""));
+                *check == OutcomeCheck::NonAtomic || self.hash_object_definitions(check).await? != before;
+            let stopped = self.record_progress_sql(plan, at, is_partly_applied.then_some(""));
             self.run_fenced("", &stopped).await?;
         }
         ran.map(|()| None)
     }
 
     /// Returns the statement and its outcome check, if this part must run standalone.
-    pub(super) async fn as_standalone<'a>(
+    pub(super) async fn as_standalone_statement<'a>(
         &mut self,
         part: &'a ScriptPart,
         is_in_doubt: bool,
@@ -126,7 +126,7 @@ impl TargetDatabase {
             }
 
             let started = Instant::now();
-            let done = self.connection.run_standalone(sql).await;
+            let done = self.connection.run_outside_transaction(sql).await;
             if matches!(self.connection, DatabaseConnection::Postgres(_))
                 && !matches!(done, Err(DatabaseError::ConnectionLost(_)))
             {
@@ -138,7 +138,7 @@ impl TargetDatabase {
                     // Always retry at least once, and let the retry wait for the lock as long as this attempt ran.
                     // MariaDB needs the lock again at the end of the statement, so a timeout there wastes all its work.
                     if tries > 1 && first.elapsed() > LOCK_RETRY_TIMEOUT {
-                        return Err(lock_retries_exhausted(&text, first).into());
+                        return Err(lock_timeout_error(&text, first).into());
                     }
                     self.report_lock_wait(&text, &mut has_reported);
                     seconds = seconds.max(started.elapsed().as_secs());
@@ -159,16 +159,16 @@ impl TargetDatabase {
     /// Drops the index that a statement creates, if it exists and is invalid.
     async fn drop_invalid_index(&mut self, check: &OutcomeCheck) -> Result<(), DatabaseError> {
         if let OutcomeCheck::IndexCreated { name, table } = check
-            && let Some((index, false)) = self.connection.find_index(name, table).await?
+            && let Some((index, false)) = self.connection.index_name_and_validity(name, table).await?
         {
-            self.connection.run_standalone(&format!("DROP INDEX CONCURRENTLY {index}")).await?;
+            self.connection.run_outside_transaction(&format!("DROP INDEX CONCURRENTLY {index}")).await?;
         }
         Ok(())
     }
 
     /// Determines whether a statement that the previous runner started was applied. `before` is the state of the
     /// affected objects that the runner recorded before the statement.
-    async fn resolve_outcome(
+    async fn resolve_in_doubt_statement(
         &mut self,
         sql: &str,
         check: &OutcomeCheck,
@@ -177,7 +177,7 @@ impl TargetDatabase {
         let is_done = match check {
             OutcomeCheck::IndexCreated { name, table } => {
                 self.drop_invalid_index(check).await?;
-                self.connection.find_index(name, table).await?.is_some()
+                self.connection.index_name_and_validity(name, table).await?.is_some()
             }
             OutcomeCheck::IndexDropped(name) => self
                 .connection
@@ -192,8 +192,8 @@ impl TargetDatabase {
                     == matches!(check, OutcomeCheck::DatabaseCreated(_))
             }
             OutcomeCheck::Definitions(objects) => {
-                let now = self.definition_hashes(check).await?;
-                let changes = changed_definitions(before, &now);
+                let now = self.hash_object_definitions(check).await?;
+                let changes = compare_definition_hashes(before, &now);
                 let seen = |wanted| changes.contains(&Some(wanted));
                 if before.is_empty() || (seen(true) && seen(false)) {
                     let details = objects.iter().zip(&changes).filter_map(|(object, is_changed)| {
@@ -214,11 +214,11 @@ impl TargetDatabase {
     }
 
     /// Returns a hash of the current definition of each object that a statement changes, separated by spaces.
-    async fn definition_hashes(&mut self, check: &OutcomeCheck) -> Result<String, DatabaseError> {
+    async fn hash_object_definitions(&mut self, check: &OutcomeCheck) -> Result<String, DatabaseError> {
         let OutcomeCheck::Definitions(objects) = check else { return Ok(String::new()) };
         let mut words = Vec::new();
         for object in objects {
-            let text = self.definition(object).await?;
+            let text = self.read_object_definition(object).await?;
             words.push(if text.is_empty() {
                 ABSENT.to_owned()
             } else {
@@ -229,7 +229,7 @@ impl TargetDatabase {
     }
 
     /// Returns the definition of a MariaDB object, or an empty string if it does not exist.
-    async fn definition(&mut self, object: &SchemaObject) -> Result<String, DatabaseError> {
+    async fn read_object_definition(&mut self, object: &SchemaObject) -> Result<String, DatabaseError> {
         let name = self.connection.quote_literal(&object.name);
         let schema = object
             .schema
@@ -271,7 +271,7 @@ impl TargetDatabase {
 const ABSENT: &str = "-";
 
 /// Returns for each object whether its definition changed, or `None` if it is absent both before and now.
-fn changed_definitions(before: &str, now: &str) -> Vec<Option<bool>> {
+fn compare_definition_hashes(before: &str, now: &str) -> Vec<Option<bool>> {
     let both = before.split(' ').zip(now.split(' '));
     both.map(|(before, now)| (before != ABSENT || now != ABSENT).then_some(before != now)).collect()
 }
@@ -290,17 +290,17 @@ mod tests {
     #[test]
     fn definition_changes_reveal_the_outcome_of_a_statement() {
         assert_eq!(
-            changed_definitions("a -", "a -"),
+            compare_definition_hashes("a -", "a -"),
             [Some(false), None],
             "RENAME TABLE a TO b was not applied"
         );
         assert_eq!(
-            changed_definitions("a -", "- a"),
+            compare_definition_hashes("a -", "- a"),
             [Some(true), Some(true)],
             "RENAME TABLE a TO b was applied"
         );
         assert_eq!(
-            changed_definitions("a b", "- b"),
+            compare_definition_hashes("a b", "- b"),
             [Some(true), Some(false)],
             "DROP TABLE a, b was partly applied"
         );

@@ -29,7 +29,7 @@ use crate::{
 
 impl TargetDatabase {
     /// Computes the identity of this database for the given seed.
-    pub(super) async fn identity(&mut self, seed: &str) -> Result<RegisteredDatabase, DatabaseError> {
+    pub(super) async fn compute_identity(&mut self, seed: &str) -> Result<RegisteredDatabase, DatabaseError> {
         let id = xxh3_64(format!("{seed} {}", self.storage_fingerprint().await?).as_bytes());
         Ok(RegisteredDatabase { id, address: self.display_name.clone() })
     }
@@ -41,10 +41,11 @@ impl TargetDatabase {
         holder: Option<FenceRow>,
         known: &[(RegisteredDatabase, Token)],
     ) -> Result<String, DatabaseError> {
-        if let Some(FenceRow { cluster, token, identity_seed }) = holder {
-            let id = self.identity(&identity_seed).await?.id;
-            let is_newer = |(known, last): &(RegisteredDatabase, Token)| known.id == id && last.0 > token;
-            let is_clone = cluster == self.tag.cluster && known.iter().any(is_newer);
+        if let Some(FenceRow { cluster_id, fencing_token, identity_seed }) = holder {
+            let id = self.compute_identity(&identity_seed).await?.id;
+            let is_newer =
+                |(known, last): &(RegisteredDatabase, Token)| known.id == id && last.0 > fencing_token;
+            let is_clone = cluster_id == self.tag.cluster_id && known.iter().any(is_newer);
             if !is_clone && !identity_seed.is_empty() {
                 return Ok(identity_seed);
             }
@@ -62,12 +63,12 @@ impl TargetDatabase {
         known: &[(RegisteredDatabase, Token)],
         own: ClusterId,
     ) -> Result<Option<RegisteredDatabase>, DatabaseError> {
-        let Some(FenceRow { cluster, token, identity_seed }) = self.read_fence_row().await? else {
+        let Some(FenceRow { cluster_id, fencing_token, identity_seed }) = self.read_fence_row().await? else {
             return Ok(None);
         };
-        let identity = self.identity(&identity_seed).await?;
-        let is_known = known.iter().any(|(known, last)| *known == identity && last.0 <= token);
-        Ok((is_known && cluster == own.to_string()).then_some(identity))
+        let identity = self.compute_identity(&identity_seed).await?;
+        let is_known = known.iter().any(|(known, last)| *known == identity && last.0 <= fencing_token);
+        Ok((is_known && cluster_id == own.to_string()).then_some(identity))
     }
 
     async fn storage_fingerprint(&mut self) -> Result<String, DatabaseError> {
@@ -76,13 +77,13 @@ impl TargetDatabase {
             DatabaseConnection::Mariadb(mariadb) => vec![format!(
                 "SELECT CONCAT_WS(' ', table_schema, UNIX_TIMESTAMP(create_time)) FROM information_schema.tables \
                  WHERE table_schema = {} AND table_name = '{HISTORY_TABLE}'",
-                self.connection.quote_literal(mariadb.database())
+                self.connection.quote_literal(mariadb.database_name())
             )],
             DatabaseConnection::Postgres(_) => vec![
                 format!(
                     "SELECT concat_ws(' ', current_setting('port'), oid, to_regclass({})::oid) FROM pg_database \
                      WHERE datname = current_database()",
-                    quote_literal(&self.history_table)
+                    quote_literal(&self.quoted_history_table)
                 ),
                 "SELECT system_identifier FROM pg_control_system()".to_owned(),
                 "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)".to_owned(),

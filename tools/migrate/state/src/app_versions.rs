@@ -6,7 +6,7 @@ use bytes::Bytes;
 use sequor_client::{
     Compare, CompareOp, KeyRange, Kv, KvError, Lease, Op, RangeQuery, Transaction,
     protocol::SessionPurpose,
-    stored::{DecodeError, StoredValue as _, is_valid_name},
+    stored::{DecodeError, StoredValue as _, is_valid_object_name},
 };
 
 use super::{
@@ -24,18 +24,18 @@ impl Migrator {
     /// Returns [`MigratorError::TooOld`] if a script has removed something that this version needs. The application
     /// instance must then not start.
     pub async fn register_app_instance(&self, version: u64, ttl: Duration) -> Result<Lease, MigratorError> {
-        if !is_valid_name(&self.name) {
+        if !is_valid_object_name(&self.name) {
             return Err(MigratorError::InvalidName);
         }
 
         let kv = self.client.kv();
-        let lease = self.client.lease_for(SessionPurpose::Lock, ttl).await?;
+        let lease = self.client.lease_for_purpose(SessionPurpose::Lock, ttl).await?;
         loop {
             let (min_version, unchanged) = self.read_min_app_version(&kv).await?;
             if version < min_version {
                 return Err(MigratorError::TooOld { version, min_version });
             }
-            let live = INSTANCE.subkey(&self.name, format!("{version:020}\0{:016x}", lease.id().0));
+            let live = INSTANCE.key_with_suffix(&self.name, format!("{version:020}\0{:016x}", lease.id().0));
             let live = Op::put(live, "").with_lease(lease.id());
             if kv.transact(Transaction::new().when(unchanged).then(live)).await?.failed_compare.is_none() {
                 return Ok(lease);
@@ -48,7 +48,7 @@ impl Migrator {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn running_app_versions(&self) -> Result<Vec<(u64, usize)>, KvError> {
+    pub async fn instance_counts_by_version(&self) -> Result<Vec<(u64, usize)>, KvError> {
         let prefix = INSTANCE.key(&self.name);
         let live =
             self.client.kv().all(RangeQuery::new(KeyRange::prefix(prefix.clone())).keys_only()).await?;
@@ -67,7 +67,7 @@ impl Migrator {
     /// Returns the minimum version that may start, and a compare that succeeds unless the minimum has been raised
     /// since.
     async fn read_min_app_version(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
-        let keys = MIN_VERSION.range(&self.name);
+        let keys = MIN_VERSION.range_for_name(&self.name);
         let all = kv.all(RangeQuery::new(keys.clone())).await?;
         let mut min_version = 0;
         for item in all.page.items {
@@ -77,15 +77,15 @@ impl Migrator {
     }
 
     /// Returns the key that stores the minimum version that a script requires in `database`.
-    pub(super) fn min_version_key(&self, rank: u64, database: &RegisteredDatabase) -> Bytes {
-        MIN_VERSION.subkey(&self.name, format!("{}\0{rank:020}", database.hex_id()))
+    pub(super) fn min_app_version_key(&self, rank: u64, database: &RegisteredDatabase) -> Bytes {
+        MIN_VERSION.key_with_suffix(&self.name, format!("{}\0{rank:020}", database.hex_id()))
     }
 
     /// Returns a compare that succeeds if no version older than `min_version` is running.
     pub(super) fn no_older_version_compare(&self, min_version: u64) -> Compare {
         let older = KeyRange::between(
             INSTANCE.key(&self.name),
-            INSTANCE.subkey(&self.name, format!("{min_version:020}")),
+            INSTANCE.key_with_suffix(&self.name, format!("{min_version:020}")),
         );
         Compare::Version(older, CompareOp::Equal, 0)
     }

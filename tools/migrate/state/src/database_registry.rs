@@ -45,8 +45,9 @@ impl Migrator {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if an entry cannot be
     /// decoded.
-    pub async fn databases(&self) -> Result<Vec<(RegisteredDatabase, Token)>, KvError> {
-        let items = self.client.kv().all(RangeQuery::new(DATABASE.range(&self.name))).await?.page.items;
+    pub async fn registered_databases(&self) -> Result<Vec<(RegisteredDatabase, Token)>, KvError> {
+        let items =
+            self.client.kv().all(RangeQuery::new(DATABASE.range_for_name(&self.name))).await?.page.items;
         let decode = |item: &KeyValue| {
             let id = parse_database_id(&item.key).ok_or_else(|| DecodeError::malformed(&item.key))?;
             let StoredDatabase { address, runner_token } = StoredDatabase::decode(item)?;
@@ -61,11 +62,12 @@ impl Migrator {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a key is malformed.
-    pub async fn started_ranks(
+    pub async fn started_script_ranks(
         &self,
         database: Option<&RegisteredDatabase>,
     ) -> Result<BTreeSet<u64>, KvError> {
-        let prefix = APPLIED.subkey(&self.name, database.map(RegisteredDatabase::hex_id).unwrap_or_default());
+        let prefix =
+            APPLIED.key_with_suffix(&self.name, database.map(RegisteredDatabase::hex_id).unwrap_or_default());
         let all = self.client.kv().all(RangeQuery::new(KeyRange::prefix(prefix)).keys_only()).await?;
         let items = all.page.items.into_iter();
         let rank = |item: KeyValue| {
@@ -80,13 +82,14 @@ impl Migrator {
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Decode`] if a key refers to an
     /// unregistered database.
-    pub async fn databases_that_started(
+    pub async fn databases_where_started(
         &self,
         migration: &Migration,
     ) -> Result<Vec<RegisteredDatabase>, KvError> {
-        let started = RangeQuery::new(KeyRange::prefix(self.started_prefix(migration.rank))).keys_only();
+        let started =
+            RangeQuery::new(KeyRange::prefix(self.script_started_prefix(migration.rank))).keys_only();
         let started = self.client.kv().all(started).await?.page.items;
-        let known = self.databases().await?;
+        let known = self.registered_databases().await?;
         let identity = |item: KeyValue| {
             let found = known.iter().find(|(known, _)| Some(known.id) == parse_database_id(&item.key));
             found.map(|(known, _)| known.clone()).ok_or_else(|| DecodeError::malformed(&item.key).into())
@@ -95,22 +98,22 @@ impl Migrator {
     }
 
     pub(super) fn database_key(&self, database: &RegisteredDatabase) -> Bytes {
-        DATABASE.subkey(&self.name, database.hex_id())
+        DATABASE.key_with_suffix(&self.name, database.hex_id())
     }
 
-    pub(super) fn applied_key(&self, rank: u64, database: &RegisteredDatabase) -> Bytes {
-        APPLIED.subkey(&self.name, format!("{}\0{rank:020}", database.hex_id()))
+    pub(super) fn script_applied_key(&self, rank: u64, database: &RegisteredDatabase) -> Bytes {
+        APPLIED.key_with_suffix(&self.name, format!("{}\0{rank:020}", database.hex_id()))
     }
 
     /// Returns the prefix of the keys that record in which databases a script was started. Any such key makes the
     /// script immutable.
-    pub(super) fn started_prefix(&self, rank: u64) -> Bytes {
-        STARTED.subkey(&self.name, format!("{rank:020}\0"))
+    pub(super) fn script_started_prefix(&self, rank: u64) -> Bytes {
+        STARTED.key_with_suffix(&self.name, format!("{rank:020}\0"))
     }
 
     /// Returns the key that records that a script was started in `database`, which makes the script immutable.
-    pub(super) fn started_key(&self, rank: u64, database: &RegisteredDatabase) -> Bytes {
-        [&self.started_prefix(rank)[..], database.hex_id().as_bytes()].concat().into()
+    pub(super) fn script_started_key(&self, rank: u64, database: &RegisteredDatabase) -> Bytes {
+        [&self.script_started_prefix(rank)[..], database.hex_id().as_bytes()].concat().into()
     }
 }
 

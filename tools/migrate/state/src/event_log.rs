@@ -49,14 +49,14 @@ impl StoredValue for TimedEvent {
 /// Appends events to an event log while a lock is held.
 #[derive(Debug)]
 pub(crate) struct EventWriter {
-    prefix: Bytes,
-    next_index: u32,
+    key_prefix: Bytes,
+    next_event_index: u32,
 }
 
 impl EventWriter {
     /// Creates a writer for the event log with this key prefix. Use one writer per lock acquisition.
-    pub(crate) fn new(prefix: Bytes) -> Self {
-        Self { prefix, next_index: 0 }
+    pub(crate) fn new(key_prefix: Bytes) -> Self {
+        Self { key_prefix, next_event_index: 0 }
     }
 
     /// Appends an event, atomically with the compares and ops that `extend_txn` adds to the transaction. Returns `None`
@@ -73,15 +73,16 @@ impl EventWriter {
         event: &impl StoredValue,
         extend_txn: impl Fn(Transaction) -> Transaction,
     ) -> Result<Option<u32>, LockError> {
-        let key = format!("{:016x}{:08x}", lock.token().0, self.next_index);
-        let key: Bytes = [&self.prefix[..], key.as_bytes()].concat().into();
+        let key = format!("{:016x}{:08x}", lock.token().0, self.next_event_index);
+        let key: Bytes = [&self.key_prefix[..], key.as_bytes()].concat().into();
         // The timestamp is informational only.
         let now_ms = lock.kv().client().wall_clock_ms();
         let value = TimedEvent { at_ms: now_ms, event: event.encode() }.encode();
 
         // Compare 0 checks that the lock is held. The response names the first compare that fails.
         let write = async || {
-            let Some(ops) = chunked_value::put(lock.kv(), &lock.transaction(), &key, &value).await? else {
+            let Some(ops) = chunked_value::write_chunks(lock.kv(), &lock.transaction(), &key, &value).await?
+            else {
                 return Ok::<_, KvError>(Some(0));
             };
             let txn = ops.into_iter().fold(extend_txn(lock.transaction()), Transaction::then);
@@ -91,12 +92,12 @@ impl EventWriter {
         loop {
             match write().await {
                 Ok(None) => {
-                    self.next_index += 1;
+                    self.next_event_index += 1;
                     return Ok(None);
                 }
                 Ok(Some(0)) => return Err(LockError::Lost),
                 Ok(Some(compare)) => return Ok(Some(compare - 1)),
-                Err(error) if is_denied(&error) || lock.lease().remaining().is_zero() => {
+                Err(error) if is_denied_by_acl_or_quota(&error) || lock.lease().remaining().is_zero() => {
                     return Err(error.into());
                 }
                 // Probably a transient connection loss. The write is idempotent.
@@ -107,7 +108,7 @@ impl EventWriter {
 }
 
 /// Returns whether an ACL or a storage quota denied the write, so that retrying cannot help.
-fn is_denied(error: &KvError) -> bool {
+fn is_denied_by_acl_or_quota(error: &KvError) -> bool {
     matches!(
         error.rejection(),
         Some(Rejection::PermissionDenied { .. } | Rejection::StorageQuotaExceeded { .. })
@@ -120,7 +121,7 @@ fn is_denied(error: &KvError) -> bool {
 ///
 /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
 /// [`KvError::Decode`] if an event is incomplete or cannot be decoded.
-pub(crate) async fn events<E: StoredValue>(
+pub(crate) async fn read_events<E: StoredValue>(
     kv: &Kv,
     keys: KeyRange,
 ) -> Result<Vec<(Bytes, LoggedEvent<E>)>, KvError> {

@@ -78,6 +78,6 @@ mod tests {
             .with(&event)
             .with(&TimedEvent { at_ms: 1000, event: event.encode() })
             .with(&MinVersion(300))
-            .assert_match(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
+            .assert_matches_file(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
     }
 }

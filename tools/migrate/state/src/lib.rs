@@ -27,7 +27,7 @@ use sequor_client::{
     CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, LockError, Op, RangeQuery,
     Transaction,
     protocol::{ClusterId, limits::NAME_BYTES_MAX},
-    stored::{Counter, DecodeError, StoredValue as _, is_valid_name},
+    stored::{Counter, DecodeError, StoredValue as _, is_valid_object_name},
 };
 use sequor_jobs::chunked_value::{self, CHUNKED_VALUE_BYTES_MAX};
 use thiserror::Error;
@@ -129,7 +129,7 @@ pub enum MigratorError {
 /// let mut runner = migrator.acquire_runner("host-7", std::time::Duration::from_secs(10)).await?;
 /// for migration in migrator.migrations().await? {
 ///     let script = migration.script.name.clone();
-///     runner.record_start(&migration, &database, None).await?;
+///     runner.record_script_started(&migration, &database, None).await?;
 ///     run(&migration.script.up, runner.token().0)?; // in a transaction that checks and stores the fencing token
 ///     runner.record(MigrationEvent::Done { script, database: database.to_string(), took_ms: 0 }).await?;
 /// }
@@ -165,7 +165,9 @@ impl Migrator {
     /// script exceeds the size limit; in both cases the scripts before it are published. Returns
     /// [`MigratorError::InvalidName`] if a name is invalid.
     pub async fn publish(&self, scripts: &[MigrationScript]) -> Result<usize, MigratorError> {
-        if !is_valid_name(&self.name) || scripts.iter().any(|script| !is_valid_name(&script.name)) {
+        if !is_valid_object_name(&self.name)
+            || scripts.iter().any(|script| !is_valid_object_name(&script.name))
+        {
             return Err(MigratorError::InvalidName);
         }
 
@@ -173,7 +175,7 @@ impl Migrator {
         let mut added = 0;
         // Read the script counter before the list of scripts. If the counter is unchanged at commit, the list was
         // complete.
-        let mut next = self.read_next_rank(&kv).await?;
+        let mut next = self.read_next_script_rank(&kv).await?;
         let mut published = self.migrations().await?;
         for script in scripts {
             let value = script.encode();
@@ -181,14 +183,15 @@ impl Migrator {
                 return Err(MigratorError::TooLong { script: script.name.clone(), bytes: value.len() });
             }
 
-            while let Some(ScriptPublishPlan { rank, conditions, counter_increment }) =
+            while let Some(ScriptPublishPlan { rank, conditions, script_count_increment }) =
                 self.plan_publication(&published, &next, script)
             {
-                let put = chunked_value::put(&kv, &conditions, &self.script_key(rank), &value).await?;
+                let put =
+                    chunked_value::write_chunks(&kv, &conditions, &self.script_key(rank), &value).await?;
                 let done = match put {
                     Some(put) => Some(
                         kv.transact(
-                            put.into_iter().chain(counter_increment).fold(conditions, Transaction::then),
+                            put.into_iter().chain(script_count_increment).fold(conditions, Transaction::then),
                         )
                         .await?,
                     ),
@@ -212,14 +215,14 @@ impl Migrator {
                 }
 
                 // Another client has published a script, or started this one, concurrently.
-                next = self.read_next_rank(&kv).await?;
+                next = self.read_next_script_rank(&kv).await?;
                 published = self.migrations().await?;
 
                 let existing = published.iter().find(|existing| existing.script.name == script.name);
                 if let Some(existing) =
                     existing.filter(|existing| existing.script.digest() != script.digest())
                 {
-                    let databases = self.databases_that_started(existing).await?;
+                    let databases = self.databases_where_started(existing).await?;
                     if !databases.is_empty() {
                         let published = Box::new(existing.script.clone());
                         let changed = Box::new(script.clone());
@@ -240,11 +243,11 @@ impl Migrator {
     ) -> Option<ScriptPublishPlan> {
         let Some(existing) = published.iter().find(|existing| existing.script.name == script.name) else {
             let (rank, unchanged) = next.clone();
-            let counter_increment = Some(Op::put(NEXT_RANK.key(&self.name), Counter(rank + 1).encode()));
+            let script_count_increment = Some(Op::put(NEXT_RANK.key(&self.name), Counter(rank + 1).encode()));
             return Some(ScriptPublishPlan {
                 rank,
                 conditions: Transaction::new().when(unchanged),
-                counter_increment,
+                script_count_increment,
             });
         };
 
@@ -262,12 +265,12 @@ impl Migrator {
         // The down script may change at any time. The up script may change only if no runner has started it.
         if existing.script.digest() != script.digest() {
             conditions = conditions.when(Compare::Version(
-                KeyRange::prefix(self.started_prefix(existing.rank)),
+                KeyRange::prefix(self.script_started_prefix(existing.rank)),
                 CompareOp::Equal,
                 0,
             ));
         }
-        Some(ScriptPublishPlan { rank: existing.rank, conditions, counter_increment: None })
+        Some(ScriptPublishPlan { rank: existing.rank, conditions, script_count_increment: None })
     }
 
     /// Returns the published scripts in order.
@@ -278,7 +281,7 @@ impl Migrator {
     /// decoded.
     pub async fn migrations(&self) -> Result<Vec<Migration>, KvError> {
         let kv = self.client.kv();
-        let all = kv.all(RangeQuery::new(SCRIPT.range(&self.name))).await?;
+        let all = kv.all(RangeQuery::new(SCRIPT.range_for_name(&self.name))).await?;
         let migration = |(item, value): (KeyValue, Bytes)| {
             let rank = SCRIPT.parse(&item.key).and_then(|(_, suffix)| parse_decimal(suffix));
             let rank = rank.ok_or_else(|| DecodeError::malformed(&item.key))?;
@@ -295,7 +298,9 @@ impl Migrator {
     ///
     /// Returns [`KvError`] if the events cannot be read.
     pub async fn events(&self) -> Result<Vec<LoggedEvent<MigrationEvent>>, KvError> {
-        MigrationEventReader { migrator: self.clone(), next_key: EVENT.key(&self.name) }.read().await
+        MigrationEventReader { migrator: self.clone(), next_key: EVENT.key(&self.name) }
+            .read_new_events()
+            .await
     }
 
     /// Returns a reader for the events that are recorded from now on.
@@ -305,11 +310,11 @@ impl Migrator {
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn event_reader(&self) -> Result<MigrationEventReader, KvError> {
         let first = EVENT.key(&self.name);
-        let newest = RangeQuery::new(EVENT.range(&self.name)).descending().keys_only().limit(1);
+        let newest = RangeQuery::new(EVENT.range_for_name(&self.name)).descending().keys_only().limit(1);
         let newest = self.client.kv().all(newest).await?.page.items.pop();
         Ok(MigrationEventReader {
             migrator: self.clone(),
-            next_key: newest.map_or(first, |item| key_after(&item.key)),
+            next_key: newest.map_or(first, |item| key_after_chunks(&item.key)),
         })
     }
 
@@ -328,7 +333,7 @@ impl Migrator {
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
-    pub async fn waiter_count(&self) -> Result<usize, KvError> {
+    pub async fn waiting_runner_count(&self) -> Result<usize, KvError> {
         let all = self.client.locks().entries(&self.lock_name()).await?;
         Ok(all.iter().filter(|claimant| claimant.token.is_none()).count())
     }
@@ -345,7 +350,7 @@ impl Migrator {
         runner_name: impl Into<String>,
         ttl: Duration,
     ) -> Result<MigrationRunner, MigratorError> {
-        if !is_valid_name(&self.name) {
+        if !is_valid_object_name(&self.name) {
             return Err(MigratorError::InvalidName);
         }
 
@@ -358,7 +363,7 @@ impl Migrator {
             .value(runner_name.clone())
             .acquire()
             .await?;
-        let restored_from_clusters = self.register_cluster(lock.kv()).await?;
+        let restored_from_clusters = self.add_cluster_to_lineage(lock.kv()).await?;
         let event_writer = EventWriter::new(EVENT.key(&self.name));
         Ok(MigrationRunner {
             migrator: self.clone(),
@@ -370,7 +375,7 @@ impl Migrator {
     }
 
     /// Adds this cluster to the lineage of the migration set, and returns the earlier clusters.
-    async fn register_cluster(&self, kv: &Kv) -> Result<Vec<ClusterId>, KvError> {
+    async fn add_cluster_to_lineage(&self, kv: &Kv) -> Result<Vec<ClusterId>, KvError> {
         let own = self.client.config().cluster;
         let stored = kv.get(CLUSTERS.key(&self.name)).await?;
         let ClusterLineage(mut clusters) =
@@ -384,7 +389,7 @@ impl Migrator {
     }
 
     /// Returns the rank of the next new script, and a compare that succeeds unless one has been published since.
-    async fn read_next_rank(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
+    async fn read_next_script_rank(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
         let key = NEXT_RANK.key(&self.name);
         Ok(match kv.get(key.clone()).await? {
             Some(item) => (
@@ -400,7 +405,7 @@ impl Migrator {
     }
 
     fn script_key(&self, rank: u64) -> Bytes {
-        SCRIPT.subkey(&self.name, format!("{rank:020}"))
+        SCRIPT.key_with_suffix(&self.name, format!("{rank:020}"))
     }
 }
 
@@ -409,7 +414,7 @@ fn parse_decimal(text: &[u8]) -> Option<u64> {
 }
 
 /// Returns the first key after `key` and all chunks of its value.
-fn key_after(key: &[u8]) -> Bytes {
+fn key_after_chunks(key: &[u8]) -> Bytes {
     [key, b"\x01"].concat().into()
 }
 
@@ -426,11 +431,11 @@ impl MigrationEventReader {
     /// # Errors
     ///
     /// Returns [`KvError`] if the events cannot be read. The next call continues at the same position.
-    pub async fn read(&mut self) -> Result<Vec<LoggedEvent<MigrationEvent>>, KvError> {
-        let unread = EVENT.range(&self.migrator.name).remaining_from(&self.next_key, false);
-        let events = event_log::events(&self.migrator.client.kv(), unread).await?;
+    pub async fn read_new_events(&mut self) -> Result<Vec<LoggedEvent<MigrationEvent>>, KvError> {
+        let unread = EVENT.range_for_name(&self.migrator.name).remaining_from(&self.next_key, false);
+        let events = event_log::read_events(&self.migrator.client.kv(), unread).await?;
         if let Some((key, _)) = events.last() {
-            self.next_key = key_after(key);
+            self.next_key = key_after_chunks(key);
         }
         Ok(events.into_iter().map(|(_, noted)| noted).collect())
     }
@@ -442,5 +447,5 @@ struct ScriptPublishPlan {
     /// Compares that succeed unless another client has changed the order or this script.
     conditions: Transaction,
     /// The op that increments the script counter, if the script is new.
-    counter_increment: Option<Op>,
+    script_count_increment: Option<Op>,
 }

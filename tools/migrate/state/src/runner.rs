@@ -9,7 +9,7 @@ use sequor_client::{
 use super::{
     Migration, MigrationEvent, Migrator, MigratorError, RegisteredDatabase,
     event_log::EventWriter,
-    key_after,
+    key_after_chunks,
     keys::{MinVersion, StoredDatabase},
 };
 
@@ -25,15 +25,15 @@ pub struct MigrationRunner {
 
 impl MigrationRunner {
     /// Returns the fencing token for the databases to check. It is higher than the token of every earlier runner in the
-    /// same [`MigrationRunner::cluster`].
+    /// same [`MigrationRunner::cluster_id`].
     #[must_use]
-    pub fn token(&self) -> Token {
+    pub fn fencing_token(&self) -> Token {
         self.lock.token()
     }
 
     /// Returns the cluster that issued the fencing token. Tokens of different clusters are not comparable.
     #[must_use]
-    pub fn cluster(&self) -> ClusterId {
+    pub fn cluster_id(&self) -> ClusterId {
         self.migrator.client.config().cluster
     }
 
@@ -59,7 +59,8 @@ impl MigrationRunner {
     }
 
     fn register_database_op(&self, database: &RegisteredDatabase) -> Op {
-        let value = StoredDatabase { address: database.address.clone(), runner_token: self.token() }.encode();
+        let value =
+            StoredDatabase { address: database.address.clone(), runner_token: self.fencing_token() }.encode();
         Op::put(self.migrator.database_key(database), value)
     }
 
@@ -76,10 +77,10 @@ impl MigrationRunner {
         reason: &str,
     ) -> Result<Vec<Migration>, MigratorError> {
         let mut applied = self.migrator.migrations().await?;
-        let ranks = self.migrator.started_ranks(Some(database)).await?;
+        let ranks = self.migrator.started_script_ranks(Some(database)).await?;
         applied.retain(|migration| ranks.contains(&migration.rank));
         for migration in &applied {
-            self.record_undo(migration, database, reason).await?;
+            self.record_script_reverted(migration, database, reason).await?;
         }
         self.write_fenced(Op::delete(KeyRange::One(self.migrator.database_key(database)))).await?;
         Ok(applied)
@@ -92,12 +93,15 @@ impl MigrationRunner {
     ///
     /// Fails under the same conditions as [`MigrationRunner::record_event`]. After an error, some scripts may already
     /// be withdrawn.
-    pub async fn withdraw(&self, migrations: &[&Migration]) -> Result<Vec<String>, MigratorError> {
-        let used = self.migrator.started_ranks(None).await?;
+    pub async fn unpublish_unstarted_scripts(
+        &self,
+        migrations: &[&Migration],
+    ) -> Result<Vec<String>, MigratorError> {
+        let used = self.migrator.started_script_ranks(None).await?;
         let mut withdrawn = Vec::new();
         for Migration { rank, script, .. } in migrations.iter().filter(|it| !used.contains(&it.rank)) {
             let key = self.migrator.script_key(*rank);
-            self.write_fenced(Op::delete(KeyRange::between(key.clone(), key_after(&key)))).await?;
+            self.write_fenced(Op::delete(KeyRange::between(key.clone(), key_after_chunks(&key)))).await?;
             withdrawn.push(script.name.clone());
         }
         Ok(withdrawn)
@@ -117,7 +121,7 @@ impl MigrationRunner {
     /// Returns [`MigratorError::OldVersionRunning`] if an older version is running, [`MigratorError::Republished`] if
     /// the script changed after it was read, and [`MigratorError::Lock`] if the lock was lost. Nothing is recorded in
     /// these cases.
-    pub async fn record_start(
+    pub async fn record_script_started(
         &mut self,
         migration: &Migration,
         database: &RegisteredDatabase,
@@ -145,7 +149,7 @@ impl MigrationRunner {
             Some(0) => Err(MigratorError::Republished),
             Some(_) => {
                 let version =
-                    migrator.running_app_versions().await?.first().map_or(0, |(version, _)| *version);
+                    migrator.instance_counts_by_version().await?.first().map_or(0, |(version, _)| *version);
                 Err(MigratorError::OldVersionRunning {
                     version,
                     min_version: min_version.unwrap_or_default(),
@@ -164,9 +168,10 @@ impl MigrationRunner {
     ) -> Vec<Op> {
         let migrator = &self.migrator;
         let rank = migration.rank;
-        let marks = [migrator.applied_key(rank, database), migrator.started_key(rank, database)];
+        let marks =
+            [migrator.script_applied_key(rank, database), migrator.script_started_key(rank, database)];
         let needs = min_version.map(|min_version| {
-            Op::put(migrator.min_version_key(rank, database), MinVersion(min_version).encode())
+            Op::put(migrator.min_app_version_key(rank, database), MinVersion(min_version).encode())
         });
         marks
             .into_iter()
@@ -182,7 +187,7 @@ impl MigrationRunner {
     /// # Errors
     ///
     /// Fails under the same conditions as [`MigrationRunner::record_event`].
-    pub async fn record_failure(
+    pub async fn record_script_failed(
         &mut self,
         migration: &Migration,
         database: &RegisteredDatabase,
@@ -191,16 +196,16 @@ impl MigrationRunner {
     ) -> Result<(), MigratorError> {
         let script = migration.script.name.clone();
         let event = MigrationEvent::Failed { script, database: database.to_string(), reason };
-        self.record_stop(migration, database, &event, may_change).await
+        self.record_script_stopped(migration, database, &event, may_change).await
     }
 
     /// Records whether an interrupted statement, whose outcome was unknown, turned out to be applied. `may_change` is
-    /// as in [`MigrationRunner::record_failure`].
+    /// as in [`MigrationRunner::record_script_failed`].
     ///
     /// # Errors
     ///
     /// Fails under the same conditions as [`MigrationRunner::record_event`].
-    pub async fn record_resolution(
+    pub async fn record_in_doubt_resolution(
         &mut self,
         migration: &Migration,
         database: &RegisteredDatabase,
@@ -209,17 +214,17 @@ impl MigrationRunner {
     ) -> Result<(), MigratorError> {
         let script = migration.script.name.clone();
         let event = MigrationEvent::Resolved { script, database: database.to_string(), finding };
-        self.record_stop(migration, database, &event, may_change).await
+        self.record_script_stopped(migration, database, &event, may_change).await
     }
 
-    async fn record_stop(
+    async fn record_script_stopped(
         &mut self,
         migration: &Migration,
         database: &RegisteredDatabase,
         event: &MigrationEvent,
         may_change: bool,
     ) -> Result<(), MigratorError> {
-        let free = Op::delete(KeyRange::One(self.migrator.started_key(migration.rank, database)));
+        let free = Op::delete(KeyRange::One(self.migrator.script_started_key(migration.rank, database)));
         self.record_event_with_ops(event, may_change.then_some(free).as_slice()).await
     }
 
@@ -229,7 +234,7 @@ impl MigrationRunner {
     /// # Errors
     ///
     /// Fails under the same conditions as [`MigrationRunner::record_event`].
-    pub async fn record_adoption(
+    pub async fn record_applied_externally(
         &mut self,
         migration: &Migration,
         database: &RegisteredDatabase,
@@ -249,7 +254,7 @@ impl MigrationRunner {
     /// # Errors
     ///
     /// Fails under the same conditions as [`MigrationRunner::record_event`].
-    pub async fn record_undo(
+    pub async fn record_script_reverted(
         &mut self,
         migration: &Migration,
         database: &RegisteredDatabase,
@@ -258,9 +263,9 @@ impl MigrationRunner {
         let migrator = &self.migrator;
         let rank = migration.rank;
         let keys = [
-            migrator.applied_key(rank, database),
-            migrator.started_key(rank, database),
-            migrator.min_version_key(rank, database),
+            migrator.script_applied_key(rank, database),
+            migrator.script_started_key(rank, database),
+            migrator.min_app_version_key(rank, database),
         ];
         let script = migration.script.name.clone();
         let database = database.to_string();
@@ -293,7 +298,7 @@ impl MigrationRunner {
     /// # Errors
     ///
     /// Returns [`CallError`] if the request fails. The lock is then released when its lease expires.
-    pub async fn release(self) -> Result<(), CallError> {
+    pub async fn release_lock(self) -> Result<(), CallError> {
         self.lock.release().await
     }
 }

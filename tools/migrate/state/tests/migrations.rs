@@ -30,9 +30,9 @@ fn event_reader_returns_each_event_once() {
         run.record_event(done(1)).await.unwrap();
         let mut reader = migrator.event_reader().await.unwrap();
         for took_ms in [2, 3] {
-            assert_eq!(reader.read().await.unwrap(), []);
+            assert_eq!(reader.read_new_events().await.unwrap(), []);
             run.record_event(done(took_ms)).await.unwrap();
-            let read = reader.read().await.unwrap();
+            let read = reader.read_new_events().await.unwrap();
             assert!(read.into_iter().map(|noted| noted.event).eq([done(took_ms)]));
         }
     });
@@ -88,12 +88,14 @@ fn started_script_can_change_only_after_a_correctable_failure() {
         let migration = migrator.migrations().await.unwrap().remove(0);
         let corrected = [script(1, "SELECT 1")];
 
-        run.record_start(&migration, &database(1), None).await.unwrap();
-        run.record_failure(&migration, &database(1), "nobody knows".into(), false).await.unwrap();
+        run.record_script_started(&migration, &database(1), None).await.unwrap();
+        run.record_script_failed(&migration, &database(1), "nobody knows".into(), false).await.unwrap();
         let rejected = migrator.publish(&corrected).await.unwrap_err();
         assert!(matches!(rejected, MigratorError::Changed { .. }), "{rejected}");
 
-        run.record_resolution(&migration, &database(1), "it was not done".into(), true).await.unwrap();
+        run.record_in_doubt_resolution(&migration, &database(1), "it was not done".into(), true)
+            .await
+            .unwrap();
         assert_eq!(migrator.publish(&corrected).await.unwrap(), 0);
         assert_eq!(migrator.migrations().await.unwrap()[0].script, corrected[0]);
     });
@@ -109,21 +111,21 @@ fn script_can_change_after_it_is_reverted_in_all_databases() {
         let mut run = migrator.acquire_runner("host", TTL).await.unwrap();
         let migration = migrator.migrations().await.unwrap().remove(0);
         for database in [database(1), database(2)] {
-            run.record_start(&migration, &database, None).await.unwrap();
+            run.record_script_started(&migration, &database, None).await.unwrap();
             let script = "0001".to_owned();
             let database = database.to_string();
             run.record_event(MigrationEvent::Done { script, database, took_ms: 1 }).await.unwrap();
         }
 
         let changed = [script(1, "SELECT 2")];
-        run.record_undo(&migration, &database(1), "reverted").await.unwrap();
+        run.record_script_reverted(&migration, &database(1), "reverted").await.unwrap();
         let rejected = migrator.publish(&changed).await.unwrap_err().to_string();
         assert!(
             rejected.ends_with("changed after it had been run in db/shop (0000000000000002)"),
             "{rejected}"
         );
 
-        run.record_undo(&migration, &database(2), "the database is gone").await.unwrap();
+        run.record_script_reverted(&migration, &database(2), "the database is gone").await.unwrap();
         assert_eq!(migrator.publish(&changed).await.unwrap(), 0);
         assert_eq!(migrator.migrations().await.unwrap()[0].script, changed[0]);
     });

@@ -86,7 +86,7 @@ Examples:
         /// The name in the client's certificate.
         client: String,
         /// The rules, separated by commas.
-        #[arg(required = true, value_delimiter = ',', value_parser = parse_new_rule)]
+        #[arg(required = true, value_delimiter = ',', value_parser = parse_rule_to_grant)]
         rules: Vec<AclRule>,
     },
     /// Revoke ACL rules from a client, effective from its next request.
@@ -171,7 +171,7 @@ fn parse_rule(text: &str) -> Result<AclRule, String> {
 }
 
 /// Parses a rule to grant. The brokers accept any namespace, so a misspelt one would silently grant nothing useful.
-fn parse_new_rule(text: &str) -> Result<AclRule, String> {
+fn parse_rule_to_grant(text: &str) -> Result<AclRule, String> {
     match parse_rule(text)? {
         AclRule::Use { namespace, .. } if !namespace.contains('.') && !NAMESPACES.contains(&&*namespace) => {
             Err(format!(
@@ -223,7 +223,7 @@ async fn revoke(connected: &Client, client: &str, rules: Vec<AclRule>, all: bool
     connected.acls().revoke(client, &rules).await?;
     remaining.retain(|rule| !rules.contains(rule));
     for rule in rules.iter().filter(|rule| !matches!(rule, AclRule::Limit(..))) {
-        if let Some(by) = covering_rules(&remaining, rule) {
+        if let Some(by) = format_covering_rules(&remaining, rule) {
             let text = format!("{client} still has `{rule}` through {by}");
             buffered_stdout::print_notice("sequor access", &sanitize(&text));
         }
@@ -233,7 +233,7 @@ async fn revoke(connected: &Client, client: &str, rules: Vec<AclRule>, all: bool
 
 /// Returns the rules that together allow everything that `wanted` allows, as text. Returns `None` if they do not cover
 /// it.
-fn covering_rules(rules: &[AclRule], wanted: &AclRule) -> Option<String> {
+fn format_covering_rules(rules: &[AclRule], wanted: &AclRule) -> Option<String> {
     let by = |wanted: &AclPermission| {
         rules.iter().find(|rule| rule.permissions().iter().any(|grant| grant.implies(wanted)))
     };
@@ -310,7 +310,7 @@ async fn explain_access(connected: &Client, client: &str, wanted: &AclRule) -> R
     }
 
     let rules = connected.acls().list().await?.remove(client).unwrap_or_default();
-    match covering_rules(&rules, wanted) {
+    match format_covering_rules(&rules, wanted) {
         Some(by) => {
             buffered_stdout::print(&sanitize_lines(&format!("yes: {client} has `{wanted}` through {by}\n")))
         }

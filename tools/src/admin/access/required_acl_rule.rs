@@ -54,7 +54,7 @@ pub(super) fn required_rule(program: clap::Command, command: &[OsString]) -> Res
     let has = |argument| arg_value(arguments, argument).is_some();
     let is_simple = !(has("fence") || name == "append" && has("topic") && has("producer"));
     let known = RULE_TEMPLATES.iter().find(|(command, _)| *command == name && is_simple);
-    let rule = known.and_then(|(_, rules)| rules.iter().find_map(|rule| fill_template(rule, arguments)));
+    let rule = known.and_then(|(_, rules)| rules.iter().find_map(|rule| fill_rule_template(rule, arguments)));
     rule.and_then(|rule| rule.parse().ok()).ok_or_else(|| {
         let known: Vec<_> = RULE_TEMPLATES.iter().map(|(command, _)| *command).collect();
         CliExitCode::Usage.with_message(format!(
@@ -67,7 +67,7 @@ pub(super) fn required_rule(program: clap::Command, command: &[OsString]) -> Res
 }
 
 /// Fills in the argument of a rule template. Returns `None` if that argument is not given.
-fn fill_template(rule: &str, arguments: &ArgMatches) -> Option<String> {
+fn fill_rule_template(rule: &str, arguments: &ArgMatches) -> Option<String> {
     let Some((before, name)) = rule.split_once('{') else { return Some(rule.to_owned()) };
     Some(format!("{before}{}", arg_value(arguments, name.trim_end_matches('}'))?))
 }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
     use crate::command_line::cli::Cli;
 
-    fn rule(line: &str) -> Result<String, String> {
+    fn rule_for_command_line(line: &str) -> Result<String, String> {
         let words: Vec<_> = line.split(' ').map(OsString::from).collect();
         required_rule(Cli::command(), &words)
             .map(|rule| rule.to_string())
@@ -101,10 +101,10 @@ mod tests {
             ("reboot-lock take", "reboot-lock all"),
             ("lock deploy -- make deploy", "lock deploy"),
         ] {
-            assert_eq!(rule(line).as_deref(), Ok(expected), "{line}");
+            assert_eq!(rule_for_command_line(line).as_deref(), Ok(expected), "{line}");
         }
         for line in ["lock deploy --fence a/ -- true", "kv txn", "status", "kv putt a b"] {
-            rule(line).expect_err(line);
+            rule_for_command_line(line).expect_err(line);
         }
     }
 }

@@ -14,7 +14,7 @@ use sequor_cli_common::{
     exit_codes::CliError,
     terminal::{
         buffered_stdout,
-        humanize::format_plain_count,
+        humanize::format_ungrouped_count,
         shell_quoting,
         table::{RowStyle, Table},
     },
@@ -85,7 +85,9 @@ fn describe_expiry(expires_s: Option<u64>, now_s: u64) -> (String, bool) {
     match expires_s.checked_sub(now_s).map(|left_s| left_s / DAY_S) {
         None => (format!("{day}: expired"), true),
         Some(left) if left >= NEVER_EXPIRES_DAYS => ("never".to_owned(), false),
-        Some(left) => (format!("{day}, in {}", format_plain_count(left, "day")), left < EXPIRY_WARNING_DAYS),
+        Some(left) => {
+            (format!("{day}, in {}", format_ungrouped_count(left, "day")), left < EXPIRY_WARNING_DAYS)
+        }
     }
 }
 

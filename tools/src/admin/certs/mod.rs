@@ -16,7 +16,7 @@ use sequor_cli_common::{
 };
 use sequor_client::Address;
 
-use self::validity::{DAYS_MAX, DEFAULT_CLIENT_DAYS, validity};
+use self::validity::{DAYS_MAX, DEFAULT_CLIENT_DAYS, validity_from_days};
 use crate::broker_errors::to_failure;
 
 /// Maximum number of brokers that `certs init` creates.
@@ -85,7 +85,7 @@ pub(crate) struct NewClusterArgs {
 
 impl NewClusterArgs {
     /// Returns the address of each broker.
-    pub(crate) fn addresses(&self) -> Result<Vec<Address>, AddressError> {
+    pub(crate) fn broker_addresses(&self) -> Result<Vec<Address>, AddressError> {
         broker_addresses(&self.listen, self.brokers)
     }
 }
@@ -134,17 +134,17 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), CliError> {
     match args.command {
         CertsCommand::Init(args) => {
             let NewClusterArgs { days, .. } = args.cluster;
-            let addresses = args.cluster.addresses().map_err(to_failure)?;
-            warn_about_leftovers(&args.dir);
+            let addresses = args.cluster.broker_addresses().map_err(to_failure)?;
+            warn_about_leftover_files(&args.dir);
             buffered_stdout::print(&describe_new_cluster(
-                &ClusterDir::create_with_validity(&args.dir, &addresses, validity(days))
+                &ClusterDir::create_with_validity(&args.dir, &addresses, validity_from_days(days))
                     .map_err(to_failure)?,
             ))
         }
         CertsCommand::AddClient(args) => {
             let context = ClusterDir::open(&args.dir)
                 .map_err(to_failure)?
-                .add_client(&args.name, validity(Some(args.days)))
+                .add_client(&args.name, validity_from_days(Some(args.days)))
                 .map_err(to_failure)?;
             let dir = sanitize_path(&args.dir);
             let name = &args.name;
@@ -160,7 +160,7 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), CliError> {
         CertsCommand::Renew(args) => {
             let renewed = ClusterDir::open(&args.dir)
                 .map_err(to_failure)?
-                .renew_certificates(&args.name, validity(args.days))
+                .renew_certificates(&args.name, validity_from_days(args.days))
                 .map_err(to_failure)?;
             let mut text = format!("renewed in {}: {}\n", sanitize_path(&args.dir), renewed.join(", "));
             text += "Copy each NAME.pem and NAME.key over the old ones on the machine that uses them. Running brokers \
@@ -173,7 +173,7 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), CliError> {
 }
 
 /// Prints a notice if the directory contains leftovers of an interrupted command, which are about to be removed.
-pub(crate) fn warn_about_leftovers(dir: &Path) {
+pub(crate) fn warn_about_leftover_files(dir: &Path) {
     if has_unfinished_cluster(dir) {
         let dir = sanitize_path(dir);
         stderr::write_line(&format!(
@@ -184,7 +184,7 @@ pub(crate) fn warn_about_leftovers(dir: &Path) {
 
 /// Describes a newly created cluster and the next steps.
 pub(crate) fn describe_new_cluster(created: &ClusterDir) -> String {
-    let mut text = format!("cluster {} in {}\n\n", created.cluster(), sanitize_path(created.path()));
+    let mut text = format!("cluster {} in {}\n\n", created.cluster_id(), sanitize_path(created.path()));
     for (id, address) in created.brokers() {
         text += &format!("  broker {id}  {address}  {}\n", sanitize_path(&created.config_path(*id)));
     }

@@ -11,7 +11,7 @@ use sequor_cli_common::{
     terminal::{buffered_stdout, sanitize::sanitize_path, shell_quoting},
 };
 
-use super::validity::{DAYS_MAX, validity};
+use super::validity::{DAYS_MAX, validity_from_days};
 use crate::broker_errors::to_failure;
 
 #[derive(Debug, clap::Args)]
@@ -81,7 +81,7 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), CliError> {
 
     let mut unchanged = Vec::new();
     for kind in kinds {
-        match cluster.rotate_ca(*kind, round, validity(args.days)) {
+        match cluster.rotate_ca(*kind, round, validity_from_days(args.days)) {
             // One CA may have completed this round already, if an earlier `rotate-ca` was interrupted.
             Err(error @ SetupError::NoRotation { .. }) => unchanged.push(error),
             rotated => _ = rotated.map_err(to_failure)?,
@@ -92,7 +92,8 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), CliError> {
         return Err(to_failure(unchanged.remove(0)));
     }
 
-    let mut text = format!("{}\n\n{}", describe_round(round), copy_instructions(&cluster, kinds, round)?);
+    let mut text =
+        format!("{}\n\n{}", describe_round(round), describe_files_to_copy(&cluster, kinds, round)?);
     text += "\nRunning brokers and clients reload the files within 15 seconds. A broker then logs: reloaded \
          the certificates.\n";
 
@@ -162,7 +163,7 @@ fn rotation_command_line(dir: &Path, round: CaRotationPhase, only: Option<CaName
 }
 
 /// Lists which files must be copied to which machines.
-fn copy_instructions(
+fn describe_files_to_copy(
     cluster: &ClusterDir,
     kinds: &[CaKind],
     round: CaRotationPhase,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_cli_common::{cluster_status::BrokerStatusRow, terminal::humanize::format_plain_count};
+use sequor_cli_common::{cluster_status::BrokerStatusRow, terminal::humanize::format_ungrouped_count};
 use sequor_client::protocol::{BrokerHealth, ConnectionRejectReason, ConnectionStats, RejectedClientStats};
 
 use super::finding::{Finding, Severity, usage_severity};
@@ -19,7 +19,7 @@ pub(super) fn check_client_connections(id: u64, connections: &ConnectionStats) -
     // A broker that has just started reports a limit of 0.
     let used = usage_severity(count, limit).filter(|_| limit > 0).map(|level| {
         let message =
-            format!("broker {id} has {}; the limit is {limit}", format_plain_count(count, "client"));
+            format!("broker {id} has {}; the limit is {limit}", format_ungrouped_count(count, "client"));
         Finding::new(level, message, ADVICE_CONNECTION_LIMIT)
     });
 
@@ -37,7 +37,7 @@ pub(super) fn check_client_connections(id: u64, connections: &ConnectionStats) -
                 }
             };
 
-            let times = format_plain_count(*times, "time");
+            let times = format_ungrouped_count(*times, "time");
             let message = format!("broker {id} has rejected clients {reason}: {times}, most recently {last}");
             Finding::new(Severity::Warning, message, advice)
         });

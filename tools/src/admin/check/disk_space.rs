@@ -8,7 +8,7 @@ use sequor_client::protocol::{BrokerHealth, BrokerReadiness, LogPin, LogPinHolde
 use super::finding::{Finding, Severity};
 
 /// Returns the name of a holder, and how an operator releases the segments that it pins.
-pub(crate) fn describe_holder(holder: LogPinHolder) -> (String, &'static str) {
+pub(crate) fn pin_holder_name_and_advice(holder: LogPinHolder) -> (String, &'static str) {
     match holder {
         LogPinHolder::Records => ("records".into(), "`sequor trim` deletes the oldest ones"),
         LogPinHolder::KeyHistory => (
@@ -61,7 +61,7 @@ pub(super) fn check_write_quorum(
 }
 
 /// Reports a broker that cannot be the source of a transfer.
-pub(super) fn check_transfer_source(id: u64, health: &BrokerHealth) -> Option<Finding> {
+pub(super) fn check_can_serve_snapshot(id: u64, health: &BrokerHealth) -> Option<Finding> {
     let message =
         format!("broker {id} cannot serve a backup or seed a member, because it has no usable checkpoint");
     let advice = "it writes a new one after the next log entry, which `sequor trim --before 0` creates";
@@ -70,7 +70,11 @@ pub(super) fn check_transfer_source(id: u64, health: &BrokerHealth) -> Option<Fi
 
 /// Reports what pins a broker's log. While the broker has enough space, only lasting pins on trimmed segments are of
 /// interest, and they need no action.
-pub(super) fn check_pins(id: u64, health: &BrokerHealth, lacks_space: bool) -> impl Iterator<Item = Finding> {
+pub(super) fn check_log_pins(
+    id: u64,
+    health: &BrokerHealth,
+    lacks_space: bool,
+) -> impl Iterator<Item = Finding> {
     let is_reported = move |pin: &&LogPin| match pin.holder {
         LogPinHolder::Records | LogPinHolder::Checkpoints => lacks_space,
         LogPinHolder::Snapshot(_) | LogPinHolder::Backup => true,
@@ -79,7 +83,7 @@ pub(super) fn check_pins(id: u64, health: &BrokerHealth, lacks_space: bool) -> i
         }
     };
     health.retention.pins.iter().filter(is_reported).map(move |pin| {
-        let (holder, advice) = describe_holder(pin.holder);
+        let (holder, advice) = pin_holder_name_and_advice(pin.holder);
         Finding::new(
             Severity::Ok,
             format!("broker {id} keeps {} MiB of log for {holder}", pin.bytes >> 20),

@@ -15,7 +15,7 @@ use super::finding::{Finding, Severity};
 const SAMPLED_VALUES_MAX: u32 = 1000;
 
 /// Reports the problems that extensions have published, and their objects that are not running.
-pub(super) async fn check_health(client: &Client) -> Result<Vec<Finding>, CliError> {
+pub(super) async fn check_extension_health(client: &Client) -> Result<Vec<Finding>, CliError> {
     let objects = health::read(client, None).await?;
     let problems = objects.into_iter().flat_map(|object| [liveness_problem(&object), object.report.problem]);
     Ok(problems.flatten().map(to_finding).collect())
@@ -34,7 +34,8 @@ pub(super) async fn check_values_decodable(
     ]
     .concat();
     let errors =
-        stored::find_undecodable(&client.kv(), &types, (!reads_all).then_some(SAMPLED_VALUES_MAX)).await?;
+        stored::find_undecodable_values(&client.kv(), &types, (!reads_all).then_some(SAMPLED_VALUES_MAX))
+            .await?;
     Ok(errors.into_iter().map(Problem::from).map(to_finding).collect())
 }
 
@@ -49,7 +50,7 @@ fn liveness_problem(object: &ObjectHealth) -> Option<Problem> {
         Some(_) => return None,
     };
 
-    let since = format_timestamp(object.heartbeat_ms);
+    let since = format_timestamp(object.last_heartbeat_unix_ms);
     Some(Problem::warning(
         format!("the {namespace} {name} {state} since {since}. {}", liveness.impact),
         advice,

@@ -4,12 +4,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use sequor_cli_common::{
     exit_codes::CliError,
-    terminal::{humanize::format_plain_count, sanitize::sanitize, shell_quoting},
+    terminal::{humanize::format_ungrouped_count, sanitize::sanitize, shell_quoting},
 };
 use sequor_client::Client;
 
 use super::finding::{Finding, Severity};
-use crate::consumer::{GroupStatus, all_lags, format_ms, group_statuses};
+use crate::consumer::{GroupStatus, fetch_all_group_lags, fetch_group_statuses, format_ms_as_seconds};
 
 /// A group with members counts as stalled if it has pending records and processes none for this long.
 const STALL_THRESHOLD: Duration = Duration::from_mins(5);
@@ -17,8 +17,8 @@ const STALL_THRESHOLD: Duration = Duration::from_mins(5);
 /// Checks all consumer groups. `wait` is how long records may stay unprocessed in a group that has no members.
 pub(super) async fn check_groups(client: &Client, wait: Duration) -> Result<Vec<Finding>, CliError> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for status in group_statuses(client, all_lags(client).await?).await? {
-        groups.entry(status.lag.group.base_name().to_owned()).or_default().push(status);
+    for status in fetch_group_statuses(client, fetch_all_group_lags(client).await?).await? {
+        groups.entry(status.lag.group.parent_or_own_name().to_owned()).or_default().push(status);
     }
     Ok(groups.iter().flat_map(|(group_name, partitions)| check_group(group_name, partitions, wait)).collect())
 }
@@ -34,10 +34,10 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
     let records = |count: fn(&GroupStatus) -> u64, is_counted: fn(&GroupStatus) -> bool| {
         let bound = if all.iter().all(|it| count(it) == 0 || is_counted(it)) { "" } else { "up to " };
         let sum = all.iter().map(count).sum();
-        (sum > 0).then(|| format!("{bound}{}", format_plain_count(sum, "record")))
+        (sum > 0).then(|| format!("{bound}{}", format_ungrouped_count(sum, "record")))
     };
 
-    let missed = records(|it| it.missed_records, |it| it.is_missed_count_exact);
+    let missed = records(|it| it.missed_record_count, |it| it.is_missed_count_exact);
     if let Some(missed) = &missed {
         let topic = all[0].lag.group.filter.topic.as_deref();
         let source =
@@ -58,12 +58,15 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
     let delete = format!("`sequor consumer delete {quoted}` removes a group that is no longer needed");
     let waiting_ms = lags().map(|lag| lag.waiting_ms).max().unwrap_or_default();
     let waits = Duration::from_millis(waiting_ms);
-    let waited = format_ms(waiting_ms);
+    let waited = format_ms_as_seconds(waiting_ms);
     if let Some(group) = lags().map(|lag| &lag.group).find(|it| it.last_error.is_some() || it.failures > 0) {
         let cause = match &group.last_error {
             Some(fault) => sanitize(fault),
             None => {
-                format!("its next record has failed {}", format_plain_count(group.failures.into(), "time"))
+                format!(
+                    "its next record has failed {}",
+                    format_ungrouped_count(group.failures.into(), "time")
+                )
             }
         };
 

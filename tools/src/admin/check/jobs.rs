@@ -7,14 +7,14 @@ use sequor_cli_common::{
         run_outcome::RunOutcomeJson,
     },
     terminal::{
-        humanize::{format_plain_count, format_timestamp},
+        humanize::{format_timestamp, format_ungrouped_count},
         shell_quoting,
     },
 };
 use sequor_client::{Client, KvError, stored::DecodeError};
 use sequor_jobs::{
     JobRunSummary, ScheduleClient, ScheduleHealth, ScheduleStatus, ScheduledRunOutcome, SkipReason,
-    TaskSummary, runs, unknown_tasks,
+    TaskSummary, list_runs, unknown_tasks,
 };
 
 use super::finding::{Finding, Severity};
@@ -25,12 +25,13 @@ const TASKS_LISTED_MAX: usize = 5;
 
 /// Checks all jobs and schedules of the cluster.
 pub(super) async fn check_jobs_and_schedules(client: &Client) -> Result<Vec<Finding>, CliError> {
-    let run_findings = runs(client, None).await.map(|runs| runs.iter().filter_map(check_run).collect());
-    let task_findings = unknown_tasks(client, "").await.map(|tasks| check_tasks(&tasks));
+    let run_findings =
+        list_runs(client, None).await.map(|runs| runs.iter().filter_map(check_stalled_job_run).collect());
+    let task_findings = unknown_tasks(client, "").await.map(|tasks| check_unknown_outcome_tasks(&tasks));
     let mut findings = Vec::new();
     for read in [run_findings, task_findings] {
         match read {
-            Err(KvError::Decode(error)) => findings.push(check_undecodable(&error)),
+            Err(KvError::Decode(error)) => findings.push(undecodable_value_finding(&error)),
             read => findings.extend(read?),
         }
     }
@@ -41,18 +42,25 @@ pub(super) async fn check_jobs_and_schedules(client: &Client) -> Result<Vec<Find
     }
     let waiting = PendingRuns::load(client, None).await?;
     findings.extend(
-        health.statuses.undecodable.iter().chain(&waiting.undecodable).take(1).map(check_undecodable),
+        health
+            .pending_or_failing
+            .decode_errors
+            .iter()
+            .chain(&waiting.decode_errors)
+            .take(1)
+            .map(undecodable_value_finding),
     );
     let schedule_findings = health
-        .statuses
+        .pending_or_failing
         .items
         .iter()
         .flat_map(|status| check_schedule(status, &waiting.runs_of_schedule(&status.name)));
-    findings.extend(check_workers(&health, waiting.has_worker).into_iter().chain(schedule_findings));
+    findings
+        .extend(check_schedules_can_run(&health, waiting.has_worker).into_iter().chain(schedule_findings));
     Ok(findings)
 }
 
-fn check_undecodable(error: &DecodeError) -> Finding {
+fn undecodable_value_finding(error: &DecodeError) -> Finding {
     warning_finding(
         format!("some jobs were not checked: {error}"),
         "run `sequor check` again when the key is repaired",
@@ -60,7 +68,7 @@ fn check_undecodable(error: &DecodeError) -> Finding {
 }
 
 /// Reports the tasks whose outcome is unknown.
-fn check_tasks(unknown: &[TaskSummary]) -> Vec<Finding> {
+fn check_unknown_outcome_tasks(unknown: &[TaskSummary]) -> Vec<Finding> {
     let (listed, rest) = unknown.split_at(unknown.len().min(TASKS_LISTED_MAX));
     let one = |TaskSummary { name, worker, .. }: &TaskSummary| {
         let resolve = format!("sequor once {} --resolve", shell_quoting::quote_word(name));
@@ -72,14 +80,14 @@ fn check_tasks(unknown: &[TaskSummary]) -> Vec<Finding> {
     };
 
     let more = (!rest.is_empty()).then(|| {
-        let count = format_plain_count(rest.len() as u64, "more task");
+        let count = format_ungrouped_count(rest.len() as u64, "more task");
         warning_finding(format!("the outcome of {count} is unknown"), "see `sequor once --list`")
     });
     listed.iter().map(one).chain(more).collect()
 }
 
 /// Reports a job run that is stalled or interrupted, and needs an operator.
-fn check_run(run: &JobRunSummary) -> Option<Finding> {
+fn check_stalled_job_run(run: &JobRunSummary) -> Option<Finding> {
     let job = &run.job;
     let id = &run.id;
     let advice = format!(
@@ -94,14 +102,14 @@ fn warning_finding(message: String, advice: impl Into<String>) -> Finding {
 }
 
 /// Reports schedules that have no worker, or that a restore has paused.
-fn check_workers(health: &ScheduleHealth, has_worker: bool) -> Vec<Finding> {
-    let schedules = |count| (count > 0).then(|| format_plain_count(count, "schedule"));
-    let without_worker = schedules(health.active).filter(|_| !has_worker).map(|schedules| {
+fn check_schedules_can_run(health: &ScheduleHealth, has_worker: bool) -> Vec<Finding> {
+    let schedules = |count| (count > 0).then(|| format_ungrouped_count(count, "schedule"));
+    let without_worker = schedules(health.active_count).filter(|_| !has_worker).map(|schedules| {
         let advice = "start `sequor cron run` on each machine that may run their commands";
         warning_finding(format!("no worker is running for {schedules}"), advice)
     });
 
-    let restored = schedules(health.restored).map(|schedules| {
+    let restored = schedules(health.paused_by_restore_count).map(|schedules| {
         let advice = "`sequor cron list` shows them, and `sequor cron resume --restored` resumes them";
         warning_finding(format!("the restore has paused {schedules}"), advice)
     });
@@ -109,10 +117,10 @@ fn check_workers(health: &ScheduleHealth, has_worker: bool) -> Vec<Finding> {
 }
 
 fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Finding> {
-    let ScheduleStatus { name, schedule, recent, .. } = status;
+    let ScheduleStatus { name, schedule, runs_from_last_success, .. } = status;
     let mut findings = Vec::new();
-    if let Some(last) = recent.iter().rfind(|past| past.outcome.is_failure()) {
-        let times = format_plain_count(status.failures() as u64, "time");
+    if let Some(last) = runs_from_last_success.iter().rfind(|past| past.outcome.is_failure()) {
+        let times = format_ungrouped_count(status.failure_count_since_success() as u64, "time");
         let last = RunOutcomeJson::new(last);
         let at = format_timestamp(last.fire_time_ms);
         let description = last.describe();
@@ -129,13 +137,13 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
         return findings;
     }
 
-    let skipped: Vec<_> = status.skipped().collect();
+    let skipped: Vec<_> = status.skipped_since_success().collect();
     // Tolerate a single run that was skipped because of an overlap: some commands occasionally take longer than their
     // interval.
     if let Some(last) = skipped.last()
         && (skipped.len() > 1 || last.outcome != ScheduledRunOutcome::Skipped(SkipReason::Overlapped))
     {
-        let times = format_plain_count(skipped.len() as u64, "run");
+        let times = format_ungrouped_count(skipped.len() as u64, "run");
         let last = RunOutcomeJson::new(last);
         let message = format!(
             "{times} of the schedule {name} did not start since its last success: {}",
@@ -167,7 +175,7 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
     // A schedule that queues overlapping runs builds a backlog instead of skipping them.
     let waiting: Vec<_> = open.iter().filter(|open| open.state.starts_with("waiting for")).collect();
     if let [first, _, ..] = &waiting[..] {
-        let times = format_plain_count(waiting.len() as u64, "run");
+        let times = format_ungrouped_count(waiting.len() as u64, "run");
         let since = format_timestamp(first.fire_time_ms);
         let message = format!("the schedule {name} is behind: {times} are waiting, the oldest since {since}");
         let advice = format!(
@@ -185,13 +193,18 @@ mod tests {
 
     use super::*;
 
-    fn status(outcomes: &[ScheduledRunOutcome]) -> ScheduleStatus {
+    fn status_with_outcomes(outcomes: &[ScheduledRunOutcome]) -> ScheduleStatus {
         let schedule = Schedule::new("* * * * *", ["true"]);
-        let recent = outcomes
+        let runs_from_last_success = outcomes
             .iter()
             .map(|outcome| ScheduleHistoryEntry { fire_time_ms: 0, outcome: outcome.clone() })
             .collect();
-        ScheduleStatus { name: "report".to_owned(), schedule, success_ms: None, recent }
+        ScheduleStatus {
+            name: "report".to_owned(),
+            schedule,
+            last_success_fire_time_ms: None,
+            runs_from_last_success,
+        }
     }
 
     fn exit_outcome(code: i32) -> ScheduledRunOutcome {
@@ -201,55 +214,68 @@ mod tests {
             state,
             at_ms: 0,
             worker: "w".to_owned(),
-            attempts: 1,
-            duration: None,
+            attempt_count: 1,
+            last_attempt_duration: None,
             revision: Default::default(),
             expires_ms: None,
         })
     }
 
-    fn messages(standing: &ScheduleStatus) -> Vec<String> {
+    fn finding_messages(standing: &ScheduleStatus) -> Vec<String> {
         check_schedule(standing, &[]).into_iter().map(|finding| finding.message).collect()
     }
 
     #[test]
     fn failure_is_reported_with_its_last_line_even_when_paused() {
-        assert_eq!(messages(&status(&[exit_outcome(0)])), [""; 0]);
-        let mut failing = status(&[exit_outcome(0), exit_outcome(3), exit_outcome(3)]);
-        let reported = messages(&failing);
+        assert_eq!(finding_messages(&status_with_outcomes(&[exit_outcome(0)])), [""; 0]);
+        let mut failing = status_with_outcomes(&[exit_outcome(0), exit_outcome(3), exit_outcome(3)]);
+        let reported = finding_messages(&failing);
         let expected = "the schedule report has failed 2 times since its last success; at 1970-01-01T00:00:00Z: \
                         unknown: no disk";
         assert_eq!(reported, [expected]);
         failing.schedule.pause = Some(PauseReason::Manual);
-        assert_eq!(messages(&failing), [expected], "pausing a schedule does not fix it");
+        assert_eq!(finding_messages(&failing), [expected], "pausing a schedule does not fix it");
     }
 
     #[test]
     fn skipped_runs_are_reported_except_for_a_single_overlap() {
-        assert_eq!(messages(&status(&[ScheduledRunOutcome::Skipped(SkipReason::Overlapped)])), [""; 0]);
-        let twice = messages(&status(&[
+        assert_eq!(
+            finding_messages(&status_with_outcomes(&[ScheduledRunOutcome::Skipped(SkipReason::Overlapped)])),
+            [""; 0]
+        );
+        let twice = finding_messages(&status_with_outcomes(&[
             ScheduledRunOutcome::Skipped(SkipReason::Overlapped),
             ScheduledRunOutcome::Skipped(SkipReason::Overlapped),
         ]));
         assert!(twice[0].starts_with("2 runs of the schedule report did not start"), "{twice:?}");
-        assert_eq!(messages(&status(&[ScheduledRunOutcome::Skipped(SkipReason::Late)])).len(), 1);
-        assert_eq!(messages(&status(&[ScheduledRunOutcome::Skipped(SkipReason::Paused)])), [""; 0]);
+        assert_eq!(
+            finding_messages(&status_with_outcomes(&[ScheduledRunOutcome::Skipped(SkipReason::Late)])).len(),
+            1
+        );
+        assert_eq!(
+            finding_messages(&status_with_outcomes(&[ScheduledRunOutcome::Skipped(SkipReason::Paused)])),
+            [""; 0]
+        );
     }
 
     #[test]
     fn schedule_that_falls_behind_is_reported() {
         let open = ["running on w", "waiting for the previous run", "waiting for the previous run"];
         let open = open.map(|state| PendingRunJson { fire_time_ms: 0, state: state.to_owned() });
-        assert!(check_schedule(&status(&[]), &open[..2]).is_empty());
-        assert!(check_schedule(&status(&[]), &open)[0].message.contains("is behind: 2 runs are waiting"));
+        assert!(check_schedule(&status_with_outcomes(&[]), &open[..2]).is_empty());
+        assert!(
+            check_schedule(&status_with_outcomes(&[]), &open)[0]
+                .message
+                .contains("is behind: 2 runs are waiting")
+        );
     }
 
     #[test]
     fn schedule_without_a_worker_is_reported() {
-        let active = ScheduleHealth { active: 1, ..ScheduleHealth::default() };
-        assert!(check_workers(&active, true).is_empty());
-        assert_eq!(check_workers(&active, false)[0].message, "no worker is running for 1 schedule");
-        let restored = ScheduleHealth { restored: 1, ..ScheduleHealth::default() };
-        assert_eq!(check_workers(&restored, true)[0].message, "the restore has paused 1 schedule");
+        let active = ScheduleHealth { active_count: 1, ..ScheduleHealth::default() };
+        assert!(check_schedules_can_run(&active, true).is_empty());
+        assert_eq!(check_schedules_can_run(&active, false)[0].message, "no worker is running for 1 schedule");
+        let restored = ScheduleHealth { paused_by_restore_count: 1, ..ScheduleHealth::default() };
+        assert_eq!(check_schedules_can_run(&restored, true)[0].message, "the restore has paused 1 schedule");
     }
 }

@@ -22,13 +22,13 @@ use std::{
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use sequor_broker::io::tls::certificate::{ca_expiry_unix_secs, chain_expiry_unix_secs};
 use sequor_cli_common::{
-    cluster_status::{self, BrokerStatusRow, KnownBrokers, extend_by_round_trips},
+    cluster_status::{self, BrokerStatusRow, KnownBrokers, timeout_plus_round_trips},
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_duration},
     terminal::{
         buffered_stdout,
-        humanize::{describe_clock_skew, format_plain_count},
+        humanize::{describe_clock_skew, format_ungrouped_count},
         output_queue,
         sanitize::{sanitize, sanitize_lines},
     },
@@ -124,7 +124,7 @@ pub(crate) async fn run(args: CheckArgs, global: &GlobalArgs) -> Result<(), CliE
 
 async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport, CliError> {
     let mut config = connection::load_client_config(global)?;
-    let timeout = cluster_status::shorten_timeouts(&mut config);
+    let timeout = cluster_status::apply_status_timeouts(&mut config);
     let mut findings = check_own_certificates(&config.tls.cert, &config.tls.ca, args.expiry_days);
     let summary = match Client::connect(&config).await {
         Ok(client) => {
@@ -140,7 +140,7 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
             findings.extend(check_health_reports(&rows, &healths, client.wall_clock_ms(), args));
 
             if let Some(commit_index) = leader_commit_index(&rows)
-                .filter(|commit_index| rows.iter().any(|row| has_not_applied(row, *commit_index)))
+                .filter(|commit_index| rows.iter().any(|row| is_behind_commit_index(row, *commit_index)))
             {
                 sleep(APPLY_LAG_MAX).await;
                 let mut later = members.fetch_status_rows(&client, timeout).await;
@@ -193,7 +193,7 @@ async fn check_stored_state(
         extensions::check_values_decodable(client, args.all_values),
         jobs::check_jobs_and_schedules(client),
         groups::check_groups(client, args.group_wait),
-        extensions::check_health(client),
+        extensions::check_extension_health(client),
     );
 
     let mut first_error = Ok(());
@@ -257,7 +257,7 @@ pub(crate) async fn fetch_health(
     timeout: Duration,
 ) -> BTreeMap<u64, BrokerHealth> {
     let mut requests = JoinSet::new();
-    let timeout = extend_by_round_trips(client, timeout);
+    let timeout = timeout_plus_round_trips(client, timeout);
     for BrokerId(id) in brokers.iter().map(|broker| broker.id) {
         let client = client.clone();
         requests.spawn(async move {
@@ -271,7 +271,7 @@ pub(crate) async fn fetch_health(
 fn healthy_summary(rows: &[BrokerStatusRow]) -> String {
     let leader = cluster_status::find_quorum_leader(rows)
         .map_or_else(|_| "no broker".to_owned(), |id| format!("broker {id}"));
-    format!("{leader} is the leader, {}", format_plain_count(rows.len() as u64, "broker") + " in total")
+    format!("{leader} is the leader, {}", format_ungrouped_count(rows.len() as u64, "broker") + " in total")
 }
 
 /// Returns an addition to the summary if this client has needed a relay, which works but is slower.
@@ -343,10 +343,10 @@ fn check_health_reports(
     let mut findings: Vec<_> = rejected.values().cloned().collect();
     findings.extend(leader.and_then(|leader| disk_space::check_write_quorum(rows, healths, leader)));
     for (id, health) in healths {
-        findings.extend(disk_space::check_transfer_source(*id, health));
+        findings.extend(disk_space::check_can_serve_snapshot(*id, health));
         findings.extend(connections::check_client_connections(*id, &health.connections));
-        findings.extend(check_failures(*id, health));
-        findings.extend(health.starvation_delay_ms.map(|delay_ms| starvation_finding(*id, delay_ms)));
+        findings.extend(check_panics_and_checkpoint(*id, health));
+        findings.extend(health.starvation_delay_ms.map(|delay_ms| cpu_starvation_finding(*id, delay_ms)));
         let severity_for_broker = if leader == Some(*id) { Severity::Critical } else { Severity::Warning };
         // Skip brokers that are already reported as unreachable or as rejected by their peers.
         if !rows.iter().any(|row| row.id == *id && !row.reachable) && !rejected.contains_key(id) {
@@ -357,7 +357,7 @@ fn check_health_reports(
         let low_space = health.disk_space.filter(|space| {
             u128::from(space.free) * 100 < u128::from(space.size) * u128::from(args.disk_free)
         });
-        findings.extend(disk_space::check_pins(*id, health, is_full || low_space.is_some()));
+        findings.extend(disk_space::check_log_pins(*id, health, is_full || low_space.is_some()));
 
         if let Some(disk_space) = low_space.filter(|_| !is_full) {
             let free = u128::from(disk_space.free) * 100 / u128::from(disk_space.size.max(1));
@@ -386,24 +386,30 @@ fn check_health_reports(
                     continue;
                 }
             };
-            findings.extend(check_expiry(&subject, certificate.expires, now_s(), args.expiry_days, advice));
+            findings.extend(check_certificate_expiry(
+                &subject,
+                certificate.expires,
+                now_s(),
+                args.expiry_days,
+                advice,
+            ));
         }
     }
     // All brokers have the same state, but the leader's is the most recent. The leader also defines the cluster's time.
     let reference = leader.and_then(|id| healths.get(&id)).or_else(|| healths.values().next());
     let own = reference.map(|health| ("this machine".to_owned(), own_ms - health.clock.now_ms));
     let clocks = healths.iter().map(|(id, health)| (format!("broker {id}"), health.clock.ahead_ms));
-    findings.extend(clocks.chain(own).filter_map(|(subject, ahead_ms)| check_clock(&subject, ahead_ms)));
-    findings.extend(reference.into_iter().flat_map(|health| &health.usage).filter_map(check_usage));
+    findings.extend(clocks.chain(own).filter_map(|(subject, ahead_ms)| check_clock_skew(&subject, ahead_ms)));
+    findings.extend(reference.into_iter().flat_map(|health| &health.usage).filter_map(check_resource_usage));
 
     findings
 }
 
 /// Reports the operations that panicked in a broker, and a failed checkpoint.
-fn check_failures(id: u64, health: &BrokerHealth) -> impl Iterator<Item = Finding> {
+fn check_panics_and_checkpoint(id: u64, health: &BrokerHealth) -> impl Iterator<Item = Finding> {
     let panics = health.panics.iter().map(move |OperationPanicCount { operation, count }| {
         let message =
-            format!("the operation {operation} has caused {} in broker {id}", format_plain_count(*count, "panic"));
+            format!("the operation {operation} has caused {} in broker {id}", format_ungrouped_count(*count, "panic"));
         let advice = "this is a bug in sequor, and the operation changed nothing. Please report it with the details \
              from the broker's log. Restarting the broker resets the count";
         Finding::new(Severity::Critical, message, advice)
@@ -418,14 +424,14 @@ fn check_failures(id: u64, health: &BrokerHealth) -> impl Iterator<Item = Findin
 }
 
 /// Reports a broker that is starved of CPU.
-fn starvation_finding(id: u64, delay_ms: u64) -> Finding {
+fn cpu_starvation_finding(id: u64, delay_ms: u64) -> Finding {
     let message = format!("broker {id} is starved of CPU: it repeatedly waits for about {delay_ms} ms");
     let advice = "raise its CPU limit, or move other programs off its machine; see docs/operations.md";
     Finding::new(Severity::Warning, message, advice)
 }
 
 /// Reports a clock that is far from the cluster's time.
-fn check_clock(subject: &str, ahead_ms: i64) -> Option<Finding> {
+fn check_clock_skew(subject: &str, ahead_ms: i64) -> Option<Finding> {
     let message = format!("the clock of {subject} is {} that of the brokers", describe_clock_skew(ahead_ms)?);
     let advice = "synchronize it, preferably with NTP; it has no effect as long as the clocks of a majority of the \
          brokers are correct";
@@ -433,12 +439,16 @@ fn check_clock(subject: &str, ahead_ms: i64) -> Option<Finding> {
 }
 
 /// Reports a resource that is close to its limit or quota.
-fn check_usage(usage: &ResourceUsage) -> Option<Finding> {
+fn check_resource_usage(usage: &ResourceUsage) -> Option<Finding> {
     let ResourceUsage { of, ref client, count, limit } = *usage;
     let level = usage_severity(count, limit)?;
     let subject =
         client.as_ref().map_or_else(|| "the cluster".to_owned(), |client| format!("the client {client}"));
-    Some(Finding::new(level, format!("{subject} has {count} {of}; the limit is {limit}"), of.advice()))
+    Some(Finding::new(
+        level,
+        format!("{subject} has {count} {of}; the limit is {limit}"),
+        of.cleanup_advice(),
+    ))
 }
 
 fn check_readiness(
@@ -481,14 +491,14 @@ fn leader_commit_index(rows: &[BrokerStatusRow]) -> Option<u64> {
     rows.iter().find(|row| row.id == leader)?.commit
 }
 
-fn has_not_applied(row: &BrokerStatusRow, commit_index: u64) -> bool {
+fn is_behind_commit_index(row: &BrokerStatusRow, commit_index: u64) -> bool {
     row.applied.is_some_and(|applied| applied < commit_index)
 }
 
 /// Reports the brokers that still have not applied `commit_index`, which was the leader's commit index
 /// [`APPLY_LAG_MAX`] ago.
 fn check_apply_lag(rows: &[BrokerStatusRow], commit_index: u64) -> Vec<Finding> {
-    let behind = rows.iter().filter(|row| has_not_applied(row, commit_index));
+    let behind = rows.iter().filter(|row| is_behind_commit_index(row, commit_index));
     let finding = |row: &BrokerStatusRow| {
         let applied = row.applied.unwrap_or_default();
         let message =
@@ -515,16 +525,22 @@ fn check_own_certificates(chain: &Path, ca: &Path, days: u64) -> Vec<Finding> {
     ];
 
     let check_file = |(subject, expires_s, advice): (_, Option<u64>, _)| {
-        check_expiry(subject, expires_s?, now_s(), days, advice)
+        check_certificate_expiry(subject, expires_s?, now_s(), days, advice)
     };
     files.into_iter().filter_map(check_file).collect()
 }
 
-fn check_expiry(subject: &str, expires_s: u64, now_s: u64, days: u64, advice: &str) -> Option<Finding> {
+fn check_certificate_expiry(
+    subject: &str,
+    expires_s: u64,
+    now_s: u64,
+    days: u64,
+    advice: &str,
+) -> Option<Finding> {
     match expires_s.checked_sub(now_s) {
         None => Some(Finding::new(Severity::Critical, format!("{subject} has expired"), advice)),
         Some(left_s) if left_s < days * DAY_S => {
-            let left = format_plain_count(left_s / DAY_S, "day");
+            let left = format_ungrouped_count(left_s / DAY_S, "day");
             Some(Finding::new(Severity::Warning, format!("{subject} expires in {left}"), advice))
         }
         Some(_) => None,
@@ -554,7 +570,7 @@ mod tests {
     };
 
     /// Returns the rows of three brokers, with broker 1 as the leader. The brokers in `unreachable` are unreachable.
-    fn rows(unreachable: &[u64]) -> Vec<BrokerStatusRow> {
+    fn three_broker_rows(unreachable: &[u64]) -> Vec<BrokerStatusRow> {
         let row = |id| {
             let is_reachable = !unreachable.contains(&id);
             BrokerStatusRow {
@@ -579,33 +595,37 @@ mod tests {
         (1..=3).map(row).collect()
     }
 
-    fn messages(findings: Vec<Finding>) -> Vec<String> {
+    fn finding_messages(findings: Vec<Finding>) -> Vec<String> {
         findings.into_iter().map(|finding| format!("{} {}", finding.level.label(), finding.message)).collect()
     }
 
     #[test]
     fn unreachable_broker_is_a_warning_and_no_leader_is_critical() {
-        assert_eq!(messages(check_brokers(&rows(&[]))), [""; 0]);
+        assert_eq!(finding_messages(check_brokers(&three_broker_rows(&[]))), [""; 0]);
         assert_eq!(
-            messages(check_brokers(&rows(&[3]))),
+            finding_messages(check_brokers(&three_broker_rows(&[3]))),
             ["WARNING broker 3 is unreachable at 10.0.0.3:7400"]
         );
-        let lost = check_brokers(&rows(&[2, 3]));
+        let lost = check_brokers(&three_broker_rows(&[2, 3]));
         assert_eq!(lost[0].level, Severity::Critical);
         assert!(lost[0].advice.contains("start brokers until a majority is running"), "{lost:?}");
-        assert_eq!(messages(check_brokers(&rows(&[1, 2, 3]))), ["CRITICAL none of 3 brokers responds"]);
+        assert_eq!(
+            finding_messages(check_brokers(&three_broker_rows(&[1, 2, 3]))),
+            ["CRITICAL none of 3 brokers responds"]
+        );
 
-        let leaderless = rows(&[1]).into_iter().map(|row| BrokerStatusRow { leader: None, ..row });
+        let leaderless =
+            three_broker_rows(&[1]).into_iter().map(|row| BrokerStatusRow { leader: None, ..row });
         let split = check_brokers(&leaderless.collect::<Vec<_>>());
         assert!(split[0].advice.contains("reach each other over UDP"), "a majority runs: {split:?}");
     }
 
     #[test]
     fn leader_that_only_its_followers_reach_is_the_only_finding() {
-        let findings = check_brokers(&rows(&[1]));
+        let findings = check_brokers(&three_broker_rows(&[1]));
         assert!(findings[0].advice.contains("from here to that address"), "{findings:?}");
         assert_eq!(
-            messages(findings),
+            finding_messages(findings),
             [
                 "CRITICAL broker 1 is the leader according to its followers, but this client cannot reach it at \
               10.0.0.1:7400"
@@ -613,7 +633,7 @@ mod tests {
         );
     }
 
-    fn health(readiness: BrokerReadiness, free: u64) -> BrokerHealth {
+    fn sample_health(readiness: BrokerReadiness, free: u64) -> BrokerHealth {
         BrokerHealth {
             readiness,
             disk_space: Some(DiskSpace { free, size: 1000 << 20 }),
@@ -637,18 +657,24 @@ mod tests {
 
     #[test]
     fn full_follower_is_critical_once_the_other_follower_is_down() {
-        let full = health(BrokerReadiness::Full(SegmentResourceKind::Disk), 0);
-        let healths = BTreeMap::from([(1, health(BrokerReadiness::Ready, 500 << 20)), (2, full)]);
-        let found = |down| messages(check_health_reports(&rows(down), &healths, 0, &ARGS));
+        let full = sample_health(BrokerReadiness::Full(SegmentResourceKind::Disk), 0);
+        let healths = BTreeMap::from([(1, sample_health(BrokerReadiness::Ready, 500 << 20)), (2, full)]);
+        let found =
+            |down| finding_messages(check_health_reports(&three_broker_rows(down), &healths, 0, &ARGS));
         assert_eq!(found(&[3])[0], "CRITICAL only 1 of 3 voters can write to the log, which is no quorum");
         assert!(found(&[]).iter().all(|finding| finding.starts_with("WARNING")));
     }
 
     #[test]
     fn broker_without_a_usable_checkpoint_is_critical() {
-        let mut stuck = health(BrokerReadiness::Ready, 500 << 20);
+        let mut stuck = sample_health(BrokerReadiness::Ready, 500 << 20);
         stuck.retention.has_usable_checkpoint = false;
-        let found = messages(check_health_reports(&rows(&[]), &BTreeMap::from([(2, stuck)]), 0, &ARGS));
+        let found = finding_messages(check_health_reports(
+            &three_broker_rows(&[]),
+            &BTreeMap::from([(2, stuck)]),
+            0,
+            &ARGS,
+        ));
         assert!(found[0].starts_with("CRITICAL broker 2 cannot serve a backup"), "{found:?}");
     }
 
@@ -656,11 +682,11 @@ mod tests {
     fn full_disk_on_the_leader_is_critical_and_low_space_is_a_warning() {
         let full = BrokerReadiness::Full(SegmentResourceKind::Disk);
         let healths = BTreeMap::from([
-            (1, health(full, 0)),
-            (2, health(full, 0)),
-            (3, health(BrokerReadiness::Ready, 99 << 20)),
+            (1, sample_health(full, 0)),
+            (2, sample_health(full, 0)),
+            (3, sample_health(BrokerReadiness::Ready, 99 << 20)),
         ]);
-        let found = messages(check_health_reports(&rows(&[]), &healths, 0, &ARGS));
+        let found = finding_messages(check_health_reports(&three_broker_rows(&[]), &healths, 0, &ARGS));
         let expires = |id| format!("WARNING the certificate of broker {id} expires in 10 days");
         assert_eq!(
             found,
@@ -677,7 +703,7 @@ mod tests {
 
     #[test]
     fn clock_skew_warning_names_the_broker() {
-        let messages = |ahead_ms| check_clock("broker 3", ahead_ms).map(|finding| finding.message);
+        let messages = |ahead_ms| check_clock_skew("broker 3", ahead_ms).map(|finding| finding.message);
         assert_eq!(
             messages(864_000_000).unwrap(),
             "the clock of broker 3 is 10days ahead of that of the brokers"
@@ -688,7 +714,12 @@ mod tests {
     #[test]
     fn usage_warns_at_80_percent_and_is_critical_at_the_limit() {
         let check = |count| {
-            check_usage(&ResourceUsage { of: LimitedResourceKind::Leases, client: None, count, limit: 1000 })
+            check_resource_usage(&ResourceUsage {
+                of: LimitedResourceKind::Leases,
+                client: None,
+                count,
+                limit: 1000,
+            })
         };
         assert_eq!(check(799), None);
         let warned = check(800).unwrap();
@@ -697,27 +728,32 @@ mod tests {
         assert_eq!((warned.level, check(1000).unwrap().level), (Severity::Warning, Severity::Critical));
 
         let client = Some("billing".to_owned());
-        let of_client =
-            check_usage(&ResourceUsage { of: LimitedResourceKind::KeyBytes, client, count: 99, limit: 100 })
-                .unwrap();
+        let of_client = check_resource_usage(&ResourceUsage {
+            of: LimitedResourceKind::KeyBytes,
+            client,
+            count: 99,
+            limit: 100,
+        })
+        .unwrap();
         assert_eq!(of_client.message, "the client billing has 99 bytes of keys and values; the limit is 100");
     }
 
     #[test]
     fn broker_that_has_not_applied_the_leaders_commit_is_behind() {
-        let mut rows = rows(&[3]);
+        let mut rows = three_broker_rows(&[3]);
         assert!(check_apply_lag(&rows, 90).is_empty());
         rows[1].applied = Some(40);
         assert_eq!(
-            messages(check_apply_lag(&rows, 90)),
+            finding_messages(check_apply_lag(&rows, 90)),
             ["WARNING broker 2 is behind: it is at entry 40 of at least 90"]
         );
     }
 
     #[test]
     fn certificate_warns_before_it_expires() {
-        let check =
-            |expires_s| check_expiry("it", expires_s, 1_000_000_000, 30, "").map(|finding| finding.level);
+        let check = |expires_s| {
+            check_certificate_expiry("it", expires_s, 1_000_000_000, 30, "").map(|finding| finding.level)
+        };
         assert_eq!(check(999_999_999), Some(Severity::Critical));
         assert_eq!(check(1_000_000_000 + 30 * DAY_S - 1), Some(Severity::Warning));
         assert_eq!(check(1_000_000_000 + 30 * DAY_S), None);
@@ -734,7 +770,7 @@ mod tests {
         for years in [[2020, 2200], [2200, 2020]] {
             std::fs::write(&file, years.map(pem).concat()).unwrap();
             let findings = check_own_certificates(file.path(), file.path(), 30);
-            assert_eq!(messages(findings), ["CRITICAL the certificate of this client has expired"]);
+            assert_eq!(finding_messages(findings), ["CRITICAL the certificate of this client has expired"]);
         }
     }
 

@@ -13,7 +13,7 @@ use sequor_cli_common::{
     global_flags::parse_number,
     terminal::{
         buffered_stdout,
-        humanize::{describe_records, format_count, format_timestamp},
+        humanize::{describe_record_range, format_count_with_noun, format_timestamp},
     },
 };
 use sequor_client::protocol::Offset;
@@ -21,7 +21,9 @@ use sequor_client::protocol::Offset;
 use crate::{
     admin::{
         backup::new_progress_bar,
-        certs::{NewClusterArgs, describe_new_cluster, validity::validity, warn_about_leftovers},
+        certs::{
+            NewClusterArgs, describe_new_cluster, validity::validity_from_days, warn_about_leftover_files,
+        },
     },
     broker_errors::to_failure,
 };
@@ -92,7 +94,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
     )?;
 
     let cut = match args.until {
-        Some(until) if restored.is_truncated_early => format!(
+        Some(until) if restored.ends_before_requested => format!(
             "The records from offset {} to {} are also omitted: they were written in the same request as the record \
              at {until}.\n",
             restored.end_offset,
@@ -106,30 +108,35 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
 
     buffered_stdout::print(&format!(
         "{}{cut}\n{}",
-        describe_contents(&restored),
+        describe_restored_data(&restored),
         describe_new_cluster(&cluster)
     ))
 }
 
 fn restore_from_etcd(RestoreArgs { file, dir, cluster_args, .. }: &RestoreArgs) -> Result<(), CliError> {
-    let addresses = cluster_args.addresses().map_err(to_failure)?;
+    let addresses = cluster_args.broker_addresses().map_err(to_failure)?;
     let error_context = || format!("cannot import {}", file.display());
     let read = etcd::parse_snapshot(&fs::read(file).context(error_context)?.into());
     let etcd::EtcdSnapshot { kv_data, user_count } =
         read.map_err(|reason| CliExitCode::Error.with_message(reason)).context(error_context)?;
-    warn_about_leftovers(dir);
+    warn_about_leftover_files(dir);
 
-    let cluster =
-        ClusterDir::import(dir, &addresses, validity(cluster_args.days), &kv_data, progress_callback())
-            .map_err(to_failure)
-            .context(error_context)?;
-    let keys = format_count(kv_data.keys.len() as u64, "key");
-    let leases = format_count(kv_data.lease_ttls_ms.len() as u64, "lease");
+    let cluster = ClusterDir::create_from_import(
+        dir,
+        &addresses,
+        validity_from_days(cluster_args.days),
+        &kv_data,
+        progress_callback(),
+    )
+    .map_err(to_failure)
+    .context(error_context)?;
+    let keys = format_count_with_noun(kv_data.keys.len() as u64, "key");
+    let leases = format_count_with_noun(kv_data.lease_ttls_ms.len() as u64, "lease");
     let user_count = match user_count {
         0 => String::new(),
         user_count => format!(
             "Not imported: {} of etcd. docs/etcd.md explains how to recreate them.\n",
-            format_count(user_count as u64, "user")
+            format_count_with_noun(user_count as u64, "user")
         ),
     };
 
@@ -162,7 +169,7 @@ pub(crate) fn recover_from_data_dir(
     buffered_stdout::print(&format!(
         "{}{lost}Data that only the lost brokers had is missing: the newest records, if this broker was down or \
          lagging when they were written. Verify the result against your applications.\n\n{}",
-        describe_contents(&restored),
+        describe_restored_data(&restored),
         describe_new_cluster(&cluster)
     ))
 }
@@ -173,12 +180,12 @@ fn restore_cluster(
     source: RestoreSource<'_>,
     until: Option<u64>,
 ) -> Result<(ClusterDir, RestoreSummary), CliError> {
-    let addresses = cluster_args.addresses().map_err(to_failure)?;
-    warn_about_leftovers(dir);
+    let addresses = cluster_args.broker_addresses().map_err(to_failure)?;
+    warn_about_leftover_files(dir);
     ClusterDir::restore(
         dir,
         &addresses,
-        validity(cluster_args.days),
+        validity_from_days(cluster_args.days),
         source,
         until.map(Offset),
         progress_callback(),
@@ -186,7 +193,7 @@ fn restore_cluster(
     .map_err(to_failure)
 }
 
-fn describe_contents(restored: &RestoreSummary) -> String {
+fn describe_restored_data(restored: &RestoreSummary) -> String {
     let RestoreSummary { first_offset, end_offset, last_entry_time_ms: newest_ms, .. } = restored;
     let newest = newest_ms.map_or_else(String::new, |at| {
         format!(
@@ -194,5 +201,5 @@ fn describe_contents(restored: &RestoreSummary) -> String {
             format_timestamp(i64::try_from(at).unwrap_or(i64::MAX))
         )
     });
-    format!("{}{newest}\n{JOBS_NOTICE}", describe_records(*first_offset, *end_offset))
+    format!("{}{newest}\n{JOBS_NOTICE}", describe_record_range(*first_offset, *end_offset))
 }

@@ -53,26 +53,26 @@ pub(super) struct EntrySummary {
 #[derive(Debug)]
 pub(super) struct LogComparator {
     /// The commit index recorded in each data directory.
-    commit_indexes: Vec<Index>,
+    commit_index_by_dir: Vec<Index>,
     first_difference: Option<LogComparisonResult>,
 }
 
 impl LogComparator {
     pub(super) fn new(inspections: &[&InspectionReport]) -> Self {
         Self {
-            commit_indexes: inspections.iter().map(|inspection| inspection.commit_index()).collect(),
+            commit_index_by_dir: inspections.iter().map(|inspection| inspection.commit_index()).collect(),
             first_difference: None,
         }
     }
 
     /// Compares the entries that the directories have at `index`. Must be called with increasing indexes.
-    pub(super) fn compare(&mut self, index: Index, entries: &[(usize, &RawEntry)]) {
+    pub(super) fn compare_entries_at(&mut self, index: Index, entries: &[(usize, &RawEntry)]) {
         if self.first_difference.is_some() {
             return;
         }
 
         let committed: Vec<_> =
-            entries.iter().filter(|(directory, _)| self.commit_indexes[*directory] >= index).collect();
+            entries.iter().filter(|(directory, _)| self.commit_index_by_dir[*directory] >= index).collect();
         let Some(((_, first), others)) = committed.split_first() else { return };
         if others.iter().all(|(_, other)| comparable_fields(other) == comparable_fields(first)) {
             return;
@@ -84,13 +84,13 @@ impl LogComparator {
     }
 
     /// Returns the result of the comparison.
-    pub(super) fn finish(mut self) -> LogComparisonResult {
+    pub(super) fn into_result(mut self) -> LogComparisonResult {
         self.first_difference.take().unwrap_or_else(|| {
-            self.commit_indexes.sort_unstable();
-            let least = *self.commit_indexes.first().expect("several logs are compared");
+            self.commit_index_by_dir.sort_unstable();
+            let least = *self.commit_index_by_dir.first().expect("several logs are compared");
             LogComparisonResult::Same(CommonPrefix {
                 committed_in_all_dirs: least,
-                committed_in_two_dirs: self.commit_indexes[self.commit_indexes.len() - 2],
+                committed_in_two_dirs: self.commit_index_by_dir[self.commit_index_by_dir.len() - 2],
             })
         })
     }
@@ -110,7 +110,7 @@ fn comparable_fields(raw: &RawEntry) -> (Term, EntryKind, u32, &[u8]) {
 }
 
 /// Returns two directories that belong to different clusters or timelines, if there are any.
-pub(super) fn find_unrelated_dirs(directories: &[InspectedDir]) -> Option<LogComparisonResult> {
+pub(super) fn find_cluster_mismatch(directories: &[InspectedDir]) -> Option<LogComparisonResult> {
     let known = || {
         let identity = |(at, directory): (usize, &InspectedDir)| {
             directory.inspection.identity().map(|identity| (at, identity.clone()))
@@ -120,8 +120,8 @@ pub(super) fn find_unrelated_dirs(directories: &[InspectedDir]) -> Option<LogCom
     let (first, identity) = known().next()?;
     known().find_map(|(other, found)| {
         let what = match &found {
-            found if found.cluster != identity.cluster => "cluster",
-            found if found.timeline != identity.timeline => "timeline",
+            found if found.cluster_id != identity.cluster_id => "cluster",
+            found if found.timeline_id != identity.timeline_id => "timeline",
             _ => return None,
         };
         Some(LogComparisonResult::Unrelated { directories: (first, other), what })
@@ -148,7 +148,7 @@ mod tests {
     }
 
     fn comparator(commits: &[Index]) -> LogComparator {
-        LogComparator { commit_indexes: commits.to_vec(), first_difference: None }
+        LogComparator { commit_index_by_dir: commits.to_vec(), first_difference: None }
     }
 
     #[test]
@@ -156,10 +156,10 @@ mod tests {
         let mut comparator = comparator(&[9, 3, 7]);
         let same = raw_entry(5, 1, "a");
         let other = raw_entry(5, 1, "b");
-        comparator.compare(5, &[(0, &same), (1, &other), (2, &same)]);
-        comparator.compare(8, &[(0, &raw_entry(8, 1, "a")), (2, &raw_entry(8, 1, "b"))]);
+        comparator.compare_entries_at(5, &[(0, &same), (1, &other), (2, &same)]);
+        comparator.compare_entries_at(8, &[(0, &raw_entry(8, 1, "a")), (2, &raw_entry(8, 1, "b"))]);
         assert_eq!(
-            comparator.finish(),
+            comparator.into_result(),
             LogComparisonResult::Same(CommonPrefix { committed_in_all_dirs: 3, committed_in_two_dirs: 7 })
         );
     }
@@ -171,11 +171,11 @@ mod tests {
         {
             let mut comparator = comparator(&[9, 9, 9]);
             let same = raw_entry(5, 1, "a");
-            comparator.compare(4, &[(0, &raw_entry(4, 1, "x")), (1, &raw_entry(4, 1, "x"))]);
-            comparator.compare(5, &[(0, &same), (1, &other), (2, &same)]);
-            comparator.compare(6, &[(0, &raw_entry(6, 1, "x")), (1, &raw_entry(6, 1, "y"))]);
+            comparator.compare_entries_at(4, &[(0, &raw_entry(4, 1, "x")), (1, &raw_entry(4, 1, "x"))]);
+            comparator.compare_entries_at(5, &[(0, &same), (1, &other), (2, &same)]);
+            comparator.compare_entries_at(6, &[(0, &raw_entry(6, 1, "x")), (1, &raw_entry(6, 1, "y"))]);
 
-            let LogComparisonResult::Differs { index, entries } = comparator.finish() else {
+            let LogComparisonResult::Differs { index, entries } = comparator.into_result() else {
                 panic!("{other:?}")
             };
             assert_eq!(index, 5);

@@ -67,7 +67,7 @@ impl LockedDir {
                 .caused_by(&error)
         })?;
         let mut findings = inspection.findings().clone();
-        let start = load_checkpoints(&disk, &mut findings);
+        let start = verify_and_load_checkpoints(&disk, &mut findings);
         check_peer_incarnations(&disk, &mut findings);
         Ok(InspectedDir { path, inspection, findings, startup_state: start, _disk: disk })
     }
@@ -76,15 +76,18 @@ impl LockedDir {
 impl InspectedDir {
     /// Returns the id of the broker that owns the directory, if its identity file is readable.
     pub(super) fn broker_id(&self) -> Option<u64> {
-        self.inspection.identity().map(|identity| identity.broker)
+        self.inspection.identity().map(|identity| identity.broker_id)
     }
 }
 
 /// Loads the state of each checkpoint, as a broker does at startup, and returns the newest one. Skips corrupt files,
 /// which the inspection has already reported.
-fn load_checkpoints(disk: &ReadOnlyDisk, findings: &mut CorruptionFindings) -> Option<CoreStartupState> {
+fn verify_and_load_checkpoints(
+    disk: &ReadOnlyDisk,
+    findings: &mut CorruptionFindings,
+) -> Option<CoreStartupState> {
     let mut newest = None;
-    for index in Checkpoint::list(disk).unwrap_or_default() {
+    for index in Checkpoint::list_indexes(disk).unwrap_or_default() {
         let Ok(Some(checkpoint)) = Checkpoint::load(disk, index) else { continue };
         match CoreStartupState::from_checkpoint(&checkpoint) {
             Ok(start) => _ = newest.get_or_insert(start),

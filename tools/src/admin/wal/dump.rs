@@ -17,7 +17,7 @@ use clap::{ValueEnum, ValueHint};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::parse_number,
-    terminal::{buffered_stdout::BufferedStdout, humanize::format_plain_count, sanitize::sanitize_path},
+    terminal::{buffered_stdout::BufferedStdout, humanize::format_ungrouped_count, sanitize::sanitize_path},
 };
 use sequor_wal::{RawBlock, RawEntry, RawLogItem};
 
@@ -75,7 +75,7 @@ pub(super) async fn run(args: &DumpArgs) -> Result<(), CliError> {
     let mut output = BufferedStdout::new();
     let mut left = args.count.unwrap_or(u64::MAX);
     let mut findings = findings.total_count();
-    for item in inspection.iter_raw(args.from) {
+    for item in inspection.iter_blocks_and_entries(args.from) {
         if left == 0 {
             break;
         }
@@ -100,7 +100,7 @@ pub(super) async fn run(args: &DumpArgs) -> Result<(), CliError> {
         0 => Ok(()),
         findings => Err(CliExitCode::Error.with_message(format!(
             "the dump may be incomplete: the inspection reported {} in {}. Run `sequor wal verify` for details",
-            format_plain_count(findings, "finding"),
+            format_ungrouped_count(findings, "finding"),
             sanitize_path(path)
         ))),
     }

@@ -117,13 +117,15 @@ impl<'a> EntryJson<'a> {
         };
 
         if !entry.data.is_empty() {
-            printed.error =
-                printed.decode(entry.data.clone(), values).err().map(|error| describe_error(&error));
+            printed.error = printed
+                .decode_header_and_effects(entry.data.clone(), values)
+                .err()
+                .map(|error| describe_error(&error));
         }
         printed
     }
 
-    fn decode(&mut self, data: Bytes, values: bool) -> Result<(), EntryDecodeError> {
+    fn decode_header_and_effects(&mut self, data: Bytes, values: bool) -> Result<(), EntryDecodeError> {
         let effects = EntryEffectIter::from_entry_data(data)?;
         let EntryDataHeader { feature_level, log_time_ms, wall_ms } = effects.header;
         self.envelope = Some(EntryDataHeaderJson { log_time_ms, wall_ms, feature_level });
@@ -165,7 +167,7 @@ impl<'a> DumpLine<'a> {
                 writeln!(
                     text,
                     "fault {file} offset={offset} expected={expected:?} found={found:?}{}",
-                    hidden_suffix(*hidden)
+                    hidden_label_suffix(*hidden)
                 )
             }
         };
@@ -182,7 +184,7 @@ impl BlockJson<'_> {
             text,
             "block {file} offset={offset} bytes={bytes} reason={reason} entries={entries} \
              first_index={first_index} durable={durable} commit={commit} crc={crc}{}",
-            hidden_suffix(*hidden)
+            hidden_label_suffix(*hidden)
         )
     }
 }
@@ -197,13 +199,13 @@ impl EntryJson<'_> {
         if let Some(EntryDataHeaderJson { log_time_ms, wall_ms, feature_level: level }) = envelope {
             write!(text, " log_time_ms={log_time_ms} wall_ms={wall_ms} feature_level={level}")?;
         }
-        writeln!(text, "{}", hidden_suffix(*hidden))?;
+        writeln!(text, "{}", hidden_label_suffix(*hidden))?;
         effects.iter().try_for_each(|effect| write!(text, "{effect}"))?;
         error.iter().try_for_each(|error| writeln!(text, "    error={:?}", sanitize(error)))
     }
 }
 
-fn hidden_suffix(hidden: bool) -> &'static str {
+fn hidden_label_suffix(hidden: bool) -> &'static str {
     if hidden { " hidden" } else { "" }
 }
 

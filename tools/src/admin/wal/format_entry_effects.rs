@@ -67,7 +67,9 @@ fn bytes_as_hex(value: &Value) -> Value {
 
 /// Returns the records of a batch, up to the first one that cannot be decoded.
 fn decode_records(
-    LoggedOp { op: AppendOp { batch, .. }, assignment: BatchPosition { offset, .. } }: &LoggedOp<AppendOp>,
+    LoggedOp { op: AppendOp { batch, .. }, leader_assignment: BatchPosition { offset, .. } }: &LoggedOp<
+        AppendOp,
+    >,
 ) -> Vec<RecordDump> {
     let first = batch.first_sequence();
     let Ok(unpacked) = batch.decompressed() else { return Vec::new() };

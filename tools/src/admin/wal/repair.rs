@@ -77,18 +77,18 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
     let identity = identity.map_err(|error| {
         CliExitCode::Error.with_message("cannot read the identity of the data directory").caused_by(&error)
     })?;
-    let states = Checkpoint::list(&disk).unwrap_or_default().into_iter();
+    let states = Checkpoint::list_indexes(&disk).unwrap_or_default().into_iter();
     let state = states.filter_map(|index| Checkpoint::load(&disk, index).ok()?).next();
     let table = state.as_ref().and_then(SegmentTable::from_checkpoint);
-    let start = state.map_or(EntryId::before_first_entry(&identity.cluster), |state| state.last_entry());
+    let start = state.map_or(EntryId::before_first_entry(&identity.cluster_id), |state| state.last_entry());
 
     let mut repaired: Vec<CorruptionDetails> = Vec::new();
     loop {
         let inspection = inspect(&disk).map_err(|error| {
             CliExitCode::Error.with_message("cannot inspect the data directory").caused_by(&error)
         })?;
-        let Some(corruption) = inspection.corrupt_segments().next().cloned() else {
-            if inspection.lost_log_end().is_some() {
+        let Some(corruption) = inspection.segment_findings().next().cloned() else {
+            if inspection.lost_log_end_finding().is_some() {
                 output.push_line(
                     "the end of the log is lost: the broker fetches it from its peers when it starts",
                 );
@@ -104,7 +104,7 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
         let before =
             table.as_ref().and_then(|table| table.entry_before_segment(&corruption.file)).unwrap_or(start);
         let fetched = RepairPlan::for_segment(&disk, &identity, before, &corruption.file).and_then(|plan| {
-            if !plan.is_end_known() {
+            if !plan.is_log_end_known() {
                 mark_log_end_lost(&disk)?;
             }
             plan.execute(&disk, &mut copies)

@@ -33,12 +33,12 @@ use sequor_wal::{
 /// Statistics of one log. Blocks and entries hidden by a log truncation are counted separately.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LogStats {
-    pub(super) blocks: u64,
-    pub(super) hidden_blocks: u64,
-    pub(super) entries: u64,
-    pub(super) hidden_entries: u64,
-    pub(super) batches: u64,
-    pub(super) records: u64,
+    pub(super) block_count: u64,
+    pub(super) truncated_block_count: u64,
+    pub(super) entry_count: u64,
+    pub(super) truncated_entry_count: u64,
+    pub(super) batch_count: u64,
+    pub(super) record_count: u64,
     pub(super) first_index: Option<Index>,
     pub(super) last_index: Option<Index>,
     /// Term of the last entry.
@@ -56,11 +56,11 @@ pub(super) struct EntryChecker<'a> {
     pub(super) stats: LogStats,
     findings: &'a mut CorruptionFindings,
     /// Log time of the previous entry in milliseconds.
-    log_time_ms: u64,
+    last_log_time_ms: u64,
     /// The offset that the next batch must have. `None` after a gap.
-    end_offset: Option<u64>,
+    expected_next_offset: Option<u64>,
     /// The state machine and its applied index. `None` after an entry that could not be applied.
-    state: Option<(StateMachine, Index)>,
+    state_and_applied_index: Option<(StateMachine, Index)>,
 }
 
 /// A problem in the data of an entry: its byte offset, what was expected, and what was found.
@@ -75,9 +75,16 @@ impl<'a> EntryChecker<'a> {
         findings: &'a mut CorruptionFindings,
     ) -> Self {
         let counts = LogStats::default();
-        let walk = inspection.iter_raw(0);
-        let state = start.map(|start| (start.state().clone(), start.last_index()));
-        Self { items: walk, stats: counts, findings, log_time_ms: 0, end_offset: Some(0), state }
+        let walk = inspection.iter_blocks_and_entries(0);
+        let state_and_applied_index = start.map(|start| (start.state().clone(), start.last_index()));
+        Self {
+            items: walk,
+            stats: counts,
+            findings,
+            last_log_time_ms: 0,
+            expected_next_offset: Some(0),
+            state_and_applied_index,
+        }
     }
 
     /// Validates and returns the next entry, skipping those hidden by a log truncation. Returns `None` at the end of
@@ -88,7 +95,7 @@ impl<'a> EntryChecker<'a> {
                 Ok(RawLogItem::Block(block)) => self.visit_block(block),
                 Ok(RawLogItem::Fault(_)) => {}
                 Ok(RawLogItem::Entry(entry)) if entry.is_hidden_by_truncation => {
-                    self.stats.hidden_entries += 1;
+                    self.stats.truncated_entry_count += 1;
                 }
                 Ok(RawLogItem::Entry(entry)) => {
                     self.visit_entry(&entry);
@@ -101,10 +108,10 @@ impl<'a> EntryChecker<'a> {
 
     fn visit_block(&mut self, block: RawBlock) {
         if block.is_hidden_by_truncation {
-            self.stats.hidden_blocks += 1;
+            self.stats.truncated_block_count += 1;
             return;
         }
-        self.stats.blocks += 1;
+        self.stats.block_count += 1;
         self.stats.commit_index = self.stats.commit_index.max(block.commit_index);
         self.stats.maybe_unsynced_block = Some(block).filter(|block| block.entry_count > 0);
     }
@@ -112,9 +119,9 @@ impl<'a> EntryChecker<'a> {
     fn visit_entry(&mut self, raw: &RawEntry) {
         let entry = &raw.entry;
         if entry.index != self.stats.last_index.unwrap_or(0) + 1 {
-            self.end_offset = None;
+            self.expected_next_offset = None;
         }
-        self.stats.entries += 1;
+        self.stats.entry_count += 1;
         self.stats.first_index.get_or_insert(entry.index);
         self.stats.last_index = Some(entry.index);
         self.stats.last_term = Some(entry.term);
@@ -122,10 +129,10 @@ impl<'a> EntryChecker<'a> {
         // The no-op entry of a new leader has no data to validate.
         let problems = if entry.data.is_empty() { Vec::new() } else { self.validate_entry(entry) };
         if !problems.is_empty() {
-            self.state.take_if(|(_, applied)| *applied < entry.index);
+            self.state_and_applied_index.take_if(|(_, applied)| *applied < entry.index);
         }
 
-        for (at, expected, found) in problems.into_iter().chain(self.apply(entry)) {
+        for (at, expected, found) in problems.into_iter().chain(self.apply_to_state_machine(entry)) {
             let offset = raw.file_offset + (ENTRY_HEADER_BYTES + at) as u64;
             self.findings.push(CorruptionDetails { file: raw.file.to_string(), offset, expected, found });
         }
@@ -133,8 +140,9 @@ impl<'a> EntryChecker<'a> {
 
     /// Applies an entry to the state machine, if it directly follows the applied index. Returns the problem if applying
     /// it fails.
-    fn apply(&mut self, entry: &Entry) -> Option<EntryProblem> {
-        let (mut state, _) = self.state.take_if(|(_, applied)| *applied + 1 == entry.index)?;
+    fn apply_to_state_machine(&mut self, entry: &Entry) -> Option<EntryProblem> {
+        let (mut state, _) =
+            self.state_and_applied_index.take_if(|(_, applied)| *applied + 1 == entry.index)?;
         let applied = catch_panic::catch(|| {
             let Ok(effects) = EntryEffectIter::from_entry_data(entry.data.clone()) else { return Ok(()) };
             if !state.begin_entry(entry.index, effects.header.log_time_ms, effects.header.wall_ms) {
@@ -149,7 +157,7 @@ impl<'a> EntryChecker<'a> {
 
         match applied.unwrap_or_else(|panic| Err(panic.to_string())) {
             Ok(()) => {
-                self.state = Some((state, entry.index));
+                self.state_and_applied_index = Some((state, entry.index));
                 None
             }
             Err(found) => {
@@ -172,16 +180,17 @@ impl<'a> EntryChecker<'a> {
         let effects = match EntryEffectIter::from_entry_data(entry.data.clone()) {
             Ok(effects) => effects,
             Err(error) => {
-                self.end_offset = None;
+                self.expected_next_offset = None;
                 return vec![unreadable(0, &error)];
             }
         };
         let log_time_ms = effects.header.log_time_ms;
-        if log_time_ms < self.log_time_ms {
-            let expected = format!("log time of at least {} ms in entry {}", self.log_time_ms, entry.index);
+        if log_time_ms < self.last_log_time_ms {
+            let expected =
+                format!("log time of at least {} ms in entry {}", self.last_log_time_ms, entry.index);
             problems.push((0, expected, format!("{log_time_ms} ms")));
         }
-        self.log_time_ms = self.log_time_ms.max(log_time_ms);
+        self.last_log_time_ms = self.last_log_time_ms.max(log_time_ms);
 
         let mut at = ENTRY_DATA_HEADER_BYTES;
         for effect in effects {
@@ -194,7 +203,7 @@ impl<'a> EntryChecker<'a> {
                 }
                 Err(error) => {
                     problems.push(unreadable(at, &error));
-                    self.end_offset = None;
+                    self.expected_next_offset = None;
                 }
             }
         }
@@ -204,13 +213,13 @@ impl<'a> EntryChecker<'a> {
     fn validate_batch(
         &mut self,
         at: usize,
-        LoggedOp { op: AppendOp { batch, .. }, assignment: BatchPosition { offset: base, .. } }: &LoggedOp<
+        LoggedOp { op: AppendOp { batch, .. }, leader_assignment: BatchPosition { offset: base, .. } }: &LoggedOp<
             AppendOp,
         >,
     ) -> Vec<EntryProblem> {
-        self.stats.batches += 1;
-        self.stats.records += u64::from(batch.record_count());
-        let end = self.end_offset.replace(base.0.saturating_add(batch.record_count().into()));
+        self.stats.batch_count += 1;
+        self.stats.record_count += u64::from(batch.record_count());
+        let end = self.expected_next_offset.replace(base.0.saturating_add(batch.record_count().into()));
         let misplaced = end.filter(|end| *end != base.0);
         let misplaced =
             misplaced.map(|end| (format!("a batch at offset {end}"), format!("one at offset {base}")));

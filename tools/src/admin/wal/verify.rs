@@ -10,12 +10,12 @@ use clap::ValueHint;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::OutputFormat,
-    terminal::{buffered_stdout, humanize::format_plain_count, sanitize::sanitize_path},
+    terminal::{buffered_stdout, humanize::format_ungrouped_count, sanitize::sanitize_path},
 };
 use sequor_wal::RawEntry;
 
 use super::{
-    compare_logs::{LogComparator, LogComparisonResult, find_unrelated_dirs},
+    compare_logs::{LogComparator, LogComparisonResult, find_cluster_mismatch},
     data_directory::{InspectedDir, LockedDir},
     validate_entries::EntryChecker,
     verify_report::{self, DirVerification},
@@ -79,7 +79,7 @@ fn verify(directories: Vec<InspectedDir>) -> (Vec<DirVerification>, Option<LogCo
         })
         .collect();
 
-    let comparator = (directories.len() > 1).then(|| match find_unrelated_dirs(&directories) {
+    let comparator = (directories.len() > 1).then(|| match find_cluster_mismatch(&directories) {
         Some(unrelated) => Err(unrelated),
         None => Ok(LogComparator::new(&inspections)),
     });
@@ -113,14 +113,14 @@ fn compare_in_lockstep(
             .enumerate()
             .filter_map(|(at, head)| Some((at, head.as_ref().filter(|head| head.entry.index == index)?)))
             .collect();
-        comparator.compare(index, &entries);
+        comparator.compare_entries_at(index, &entries);
         for (head, checker) in heads.iter_mut().zip(checkers.iter_mut()) {
             if head.as_ref().is_some_and(|head| head.entry.index == index) {
                 *head = checker.next_entry();
             }
         }
     }
-    comparator.finish()
+    comparator.into_result()
 }
 
 fn to_exit_result(
@@ -149,7 +149,7 @@ fn to_exit_result(
         None => Ok(()),
         Some(DirVerification { directory, findings, .. }) => {
             let path = sanitize_path(&directory.path);
-            let findings = format_plain_count(findings.total_count(), "finding");
+            let findings = format_ungrouped_count(findings.total_count(), "finding");
             Err(CliExitCode::Error.with_message(format!(
                 "verification failed with {findings} in {path}: start its broker while the others are running. The \
                  broker repairs the directory, or logs why it cannot"

@@ -94,14 +94,14 @@ fn render_table(verified: &[DirVerification]) -> String {
         let inspection = &directory.inspection;
         let cells = [
             sanitize_path(&directory.path),
-            describe_unproven_tail(directory, counts),
+            describe_maybe_unsynced_tail(directory, counts),
             number(directory.broker_id()),
             inspection.used_segment_count().to_string(),
             inspection.spare_segment_count().to_string(),
-            counts.blocks.to_string(),
-            counts.entries.to_string(),
-            counts.batches.to_string(),
-            counts.records.to_string(),
+            counts.block_count.to_string(),
+            counts.entry_count.to_string(),
+            counts.batch_count.to_string(),
+            counts.record_count.to_string(),
             number(counts.first_index),
             number(counts.last_index),
             number(counts.last_term),
@@ -114,7 +114,7 @@ fn render_table(verified: &[DirVerification]) -> String {
 }
 
 /// Describes the end of the log that is not proven to have been fsynced.
-fn describe_unproven_tail(directory: &InspectedDir, counts: &LogStats) -> String {
+fn describe_maybe_unsynced_tail(directory: &InspectedDir, counts: &LogStats) -> String {
     let unproven = counts.maybe_unsynced_block.as_ref().map(|block| {
         let first = block.prev_entry.index + 1;
         match block.entry_count {
@@ -226,16 +226,16 @@ impl<'a> DirectoryJson<'a> {
             broker: directory.broker_id(),
             segments: inspection.used_segment_count(),
             preallocated_segments: inspection.spare_segment_count(),
-            blocks: counts.blocks,
-            entries: counts.entries,
-            batches: counts.batches,
-            records: counts.records,
+            blocks: counts.block_count,
+            entries: counts.entry_count,
+            batches: counts.batch_count,
+            records: counts.record_count,
             first_index: counts.first_index,
             last_index: counts.last_index,
             term: counts.last_term,
             commit: counts.commit_index,
-            hidden_blocks: counts.hidden_blocks,
-            hidden_entries: counts.hidden_entries,
+            hidden_blocks: counts.truncated_block_count,
+            hidden_entries: counts.truncated_entry_count,
             vote: inspection.vote().map(|vote| VoteJson {
                 term: vote.term,
                 voted_for: Some(vote.voted_for).filter(|broker| *broker != 0),

@@ -7,7 +7,7 @@ use sequor_cli_common::{
     global_flags::OutputFormat,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
-        humanize::{format_count, format_timestamp},
+        humanize::{format_count_with_noun, format_timestamp},
         sanitize::sanitize,
         shell_quoting::quote_word,
         table::{RowStyle, Table},
@@ -25,7 +25,7 @@ pub(super) async fn resolve_task(
     resolution: ResolutionArg,
     result: Option<&Path>,
 ) -> Result<(), CliError> {
-    match client.once(name).resolve(resolution.resolution(result)?).await {
+    match client.once(name).resolve(resolution.into_task_resolution(result)?).await {
         Err(error @ TaskUpdateError::AlreadyDone(_)) => {
             let advice = format!("To run it a second time, run `sequor once {} --delete`", quote_word(name));
             return Err(CliExitCode::Precondition.with_message(format!("{error}. {advice}")));
@@ -43,12 +43,14 @@ pub(super) async fn delete_task(client: &Client, name: &str) -> Result<(), CliEr
 }
 
 pub(super) async fn delete_tasks_with_prefix(client: &Client, prefix: &str) -> Result<(), CliError> {
-    let DeletedTasks { deleted, kept } = delete_tasks(client, prefix).await?;
-    let kept = match kept {
+    let DeletedTasks { deleted, kept_count } = delete_tasks(client, prefix).await?;
+    let kept_count = match kept_count {
         0 => String::new(),
-        kept => format!("; kept {} whose outcome is not known", format_count(kept, "task")),
+        kept_count => {
+            format!("; kept {} whose outcome is not known", format_count_with_noun(kept_count, "task"))
+        }
     };
-    buffered_stdout::print(&format!("deleted {}{kept}\n", format_count(deleted, "task")))
+    buffered_stdout::print(&format!("deleted {}{kept_count}\n", format_count_with_noun(deleted, "task")))
 }
 
 /// The JSON output for one task in `sequor once --list`.

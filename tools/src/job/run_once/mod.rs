@@ -30,8 +30,8 @@ use sequor_jobs::{JobsExt, RunOnceBuilder, RunOnceClaimResult, TaskError, TaskOu
 use tokio::time::sleep;
 
 use super::{
-    enclosing_calls::{enclosing_variable, reject_nested_call},
-    program_with_context,
+    enclosing_calls::{enclosing_call_env_var, reject_nested_call},
+    program_with_context_flag,
     task_executor::{OutputMode, TaskEnd, TaskExecutor},
     task_flags::{ResolutionArg, RetryArgs},
 };
@@ -163,13 +163,13 @@ pub(crate) async fn run(args: RunOnceArgs, global: &GlobalArgs) -> Result<(), Cl
     done
 }
 
-fn builder(client: &Client, name: &str, args: &RunOnceArgs) -> RunOnceBuilder {
+fn run_once_builder(client: &Client, name: &str, args: &RunOnceArgs) -> RunOnceBuilder {
     let words: Vec<_> = args.command.iter().map(|word| word.as_bytes()).collect();
     let once = client
         .once(name)
         .work(Path::new(&args.command[0]).file_name().unwrap_or_default().to_string_lossy())
         .arguments(words.join(&0))
-        .worker(connection::process_name())
+        .worker(connection::default_process_name())
         .ttl(args.ttl)
         .retention(args.keep);
     let once = args.wait.max_wait().into_iter().fold(once, RunOnceBuilder::wait);
@@ -179,28 +179,28 @@ fn builder(client: &Client, name: &str, args: &RunOnceArgs) -> RunOnceBuilder {
 
 async fn run_task(
     client: Client,
-    name: &str,
+    display_name: &str,
     args: &RunOnceArgs,
     global: &GlobalArgs,
 ) -> Result<(), CliError> {
-    let call = format!("once {name}");
+    let call = format!("once {display_name}");
     reject_nested_call(&call)?;
-    let retry = args.retry.options()?;
+    let retry = args.retry.to_retry_options()?;
 
     let mut interruptions = ShutdownSignalListener::listen()?;
-    let once = builder(&client, name, args);
-    let claim = async { once.claim_with_policy(retry.policy()).await.map_err(task_failure) };
+    let once = run_once_builder(&client, display_name, args);
+    let claim = async { once.claim_with_policy(retry.policy()).await.map_err(task_error_with_hint) };
     let claim = tokio::select! {
         claim = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, claim) => claim,
-        never = log_when_waiting(&once, name) => match never {},
+        never = log_when_waiting(&once, display_name) => match never {},
         interruption = interruptions.next() => Err(interruption.into()),
     };
     let mut attempt = match claim {
         Ok(RunOnceClaimResult::Acquired(attempt)) => attempt,
         Ok(RunOnceClaimResult::Done(done)) => {
             client.close_without_flush().await;
-            replay_output(name, &done, args);
-            return flush_output(name, &mut interruptions).await;
+            print_stored_output(display_name, &done, args);
+            return flush_output(display_name, &mut interruptions).await;
         }
         Err(failure) => {
             client.close_without_flush().await;
@@ -209,36 +209,45 @@ async fn run_task(
     };
     let supervisor = Supervisor::new(attempt.validity(), FORWARD_SIGNALS, global);
     let environment = vec![
-        enclosing_variable(&call),
-        ("SEQUOR_ONCE", name.to_owned()),
+        enclosing_call_env_var(&call),
+        ("SEQUOR_ONCE", display_name.to_owned()),
         ("SEQUOR_ONCE_TOKEN", attempt.token().to_string()),
     ];
     let executor = TaskExecutor {
-        name,
+        display_name,
         log,
         command: args.command.clone(),
-        retry: &retry,
-        supervision: args.supervision,
+        retry_options: &retry,
+        supervision_args: args.supervision,
         output: OutputMode::Attached,
         environment,
-        input_files: Vec::new(),
+        input_files_by_env_var: Vec::new(),
         cancellation: None,
-        retries_revoked: None,
+        stop_retries_signal: None,
         supervisor: &supervisor,
     };
     let work = async {
-        match executor.execute(&mut attempt, &mut supervisor.reserve_slot()?).await.map_err(task_failure)? {
-            TaskEnd::Succeeded(passed_through) => passed_through.context(|| output_incomplete_message(name)),
+        match executor
+            .execute(&mut attempt, &mut supervisor.reserve_slot()?)
+            .await
+            .map_err(task_error_with_hint)?
+        {
+            TaskEnd::Succeeded(passed_through) => {
+                passed_through.context(|| output_incomplete_message(display_name))
+            }
             TaskEnd::FoundDone(output) => {
-                replay_output(name, &output, args);
+                print_stored_output(display_name, &output, args);
                 Ok(())
             }
             TaskEnd::Failed(failure) => {
-                log(&format!("{name} failed: {}. The next call runs its command again", failure.reason));
+                log(&format!(
+                    "{display_name} failed: {}. The next call runs its command again",
+                    failure.reason
+                ));
                 Err(failure.error)
             }
             TaskEnd::Unknown(outcome, failure) => {
-                let advice = outcome.describe(&program_with_context(global));
+                let advice = outcome.describe(&program_with_context_flag(global));
                 let failure =
                     failure.ok_or_else(|| CliExitCode::Precondition.with_message(sanitize(&advice)))?;
                 log(&advice);
@@ -253,7 +262,7 @@ async fn run_task(
         client.close_without_flush().await;
     }
     done?;
-    flush_output(name, &mut interruptions).await
+    flush_output(display_name, &mut interruptions).await
 }
 
 /// Waits until the output of the completed command has been written to stdout.
@@ -271,7 +280,7 @@ fn output_incomplete_message(name: &str) -> String {
 }
 
 /// Converts an error of the library, and adds the advice that applies to the command line.
-fn task_failure(error: TaskError) -> CliError {
+fn task_error_with_hint(error: TaskError) -> CliError {
     match error {
         TaskError::ResultUnavailable(_) => CliExitCode::ResultUnavailable.with_message(format!(
             "{}. Pass --ignore-result if you do not need it",
@@ -292,7 +301,7 @@ async fn log_when_waiting(once: &RunOnceBuilder, name: &str) -> Infallible {
 }
 
 /// Prints the output of a task whose command did not succeed in this call.
-fn replay_output(name: &str, done: &TaskOutput, args: &RunOnceArgs) {
+fn print_stored_output(name: &str, done: &TaskOutput, args: &RunOnceArgs) {
     let how = done.finished_earlier_ms.map_or("is done, according to its check".to_owned(), |at_ms| {
         format!("was done at {}", format_timestamp(at_ms))
     });

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use indicatif::ProgressBar;
-use sequor_cli_common::{exit_codes::CliError, terminal::humanize::format_count};
+use sequor_cli_common::{exit_codes::CliError, terminal::humanize::format_count_with_noun};
 use sequor_client::{
     Client,
     protocol::limits::{BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
@@ -53,15 +53,17 @@ impl BenchSweepArgs {
         let progress = self.progress_bar(1);
         let rows = self.measure_loads(client, NetworkLatency::default(), &progress).await?;
         progress.finish_and_clear();
-        let caption =
-            format!("Throughput with {}; p50 and p99 are the commit latency of a batch:", self.describe());
+        let caption = format!(
+            "Throughput with {}; p50 and p99 are the commit latency of a batch:",
+            self.describe_shared_params()
+        );
         Ok(tables::latency_table(caption, &rows).render_text())
     }
 
     /// Returns a progress bar for measuring every load on each of `clusters` clusters.
     pub(super) fn progress_bar(&self, clusters: usize) -> ProgressBar {
         let progress = progress_bar("{bar:40} {pos} of {len} measurements");
-        progress.set_length((clusters * self.loads(NetworkLatency::default()).len()) as u64);
+        progress.set_length((clusters * self.load_combinations(NetworkLatency::default()).len()) as u64);
         progress
     }
 
@@ -73,8 +75,8 @@ impl BenchSweepArgs {
         progress: &ProgressBar,
     ) -> Result<Vec<BenchRow>, CliError> {
         let mut rows = Vec::new();
-        for load in self.loads(latency) {
-            rows.push(load_generator::measure(&client, load).await?);
+        for load in self.load_combinations(latency) {
+            rows.push(load_generator::measure_load(&client, load).await?);
             progress.inc(1);
         }
         client.close_without_flush().await;
@@ -82,22 +84,26 @@ impl BenchSweepArgs {
     }
 
     /// Returns the distinct loads, ordered by batches in flight and then by batch size.
-    fn loads(&self, latency: NetworkLatency) -> Vec<LoadParams> {
+    fn load_combinations(&self, added_latency: NetworkLatency) -> Vec<LoadParams> {
         let pairs =
             self.in_flight.iter().flat_map(|in_flight| self.batch.iter().map(|batch| (*in_flight, *batch)));
-        let load = |(in_flight, batch_records)| LoadParams {
-            batch_records,
+        let load = |(in_flight, records_per_batch)| LoadParams {
+            records_per_batch,
             batches_in_flight: usize::try_from(in_flight).expect("clap limits the range"),
             record_bytes: self.size,
             duration: self.seconds,
-            latency,
+            added_latency,
         };
         pairs.collect::<BTreeSet<_>>().into_iter().map(load).collect()
     }
 
     /// Describes what all loads have in common.
-    pub(super) fn describe(&self) -> String {
-        format!("records of {}, {} s per result", format_count(self.size, "byte"), self.seconds.as_secs_f64())
+    pub(super) fn describe_shared_params(&self) -> String {
+        format!(
+            "records of {}, {} s per result",
+            format_count_with_noun(self.size, "byte"),
+            self.seconds.as_secs_f64()
+        )
     }
 }
 

@@ -100,12 +100,16 @@ pub(crate) async fn run(args: BenchArgs, global: &GlobalArgs) -> Result<(), CliE
     args.report.as_deref().map(bench_report::prepare_report_dir).transpose()?;
     let logs_dir = (!args.existing).then(|| args.keep.clone().unwrap_or_else(env::temp_dir));
     let machine = HostInfo::read(logs_dir.as_deref());
-    let command = command_line();
-    let setup = args.describe();
+    let command = quoted_command_line();
+    let setup = args.describe_setup();
     let mut report = BenchReport { warnings: Vec::new(), command, setup, machine, results: Vec::new() };
-    report.machine.warnings().into_iter().try_for_each(|warning| args.warn(&mut report, warning))?;
+    report
+        .machine
+        .reliability_warnings()
+        .into_iter()
+        .try_for_each(|warning| args.print_and_record_warning(&mut report, warning))?;
     // A signal cancels the measurement. Dropping its future stops and removes the cluster.
-    interruptions.run_until_signal(measure(&args, global, &mut report)).await?;
+    interruptions.run_until_signal(measure_all_rtts(&args, global, &mut report)).await?;
 
     // Print the results before writing the report, which may fail.
     buffered_stdout::print_best_effort(&match args.output {
@@ -119,7 +123,11 @@ pub(crate) async fn run(args: BenchArgs, global: &GlobalArgs) -> Result<(), CliE
 }
 
 /// Measures every load at every round-trip time, and adds the results to the report.
-async fn measure(args: &BenchArgs, global: &GlobalArgs, report: &mut BenchReport) -> Result<(), CliError> {
+async fn measure_all_rtts(
+    args: &BenchArgs,
+    global: &GlobalArgs,
+    report: &mut BenchReport,
+) -> Result<(), CliError> {
     let rtts: BTreeSet<_> =
         if args.rtt.is_empty() { [Duration::ZERO].into() } else { args.rtt.iter().copied().collect() };
     let progress = args.sweep.progress_bar(rtts.len());
@@ -132,7 +140,7 @@ async fn measure(args: &BenchArgs, global: &GlobalArgs, report: &mut BenchReport
             let (cluster, client) =
                 BenchCluster::start(dir.path(), BROKER_COUNT, latency, &[], global).await?;
             if let Some(warning) = cluster.wait_until_disks_idle().await {
-                progress.suspend(|| args.warn(report, warning))?;
+                progress.suspend(|| args.print_and_record_warning(report, warning))?;
             }
             args.sweep.measure_loads(client, latency, &progress).await?
         };
@@ -151,18 +159,18 @@ impl BenchArgs {
     }
 
     /// Describes the cluster and the records in one line.
-    fn describe(&self) -> String {
+    fn describe_setup(&self) -> String {
         let cluster = match (self.existing, self.rtt.is_empty(), self.remote_client) {
             (true, ..) => "The existing cluster".to_owned(),
             (_, true, _) => format!("{BROKER_COUNT} brokers on this machine"),
             (.., true) => format!("{BROKER_COUNT} brokers, client one RTT from the leader"),
             (.., false) => format!("{BROKER_COUNT} brokers, client beside the leader"),
         };
-        format!("{cluster}, {}", self.sweep.describe())
+        format!("{cluster}, {}", self.sweep.describe_shared_params())
     }
 
     /// Prints a warning immediately, so that it precedes the results, and adds it to the report.
-    fn warn(&self, report: &mut BenchReport, warning: String) -> Result<(), CliError> {
+    fn print_and_record_warning(&self, report: &mut BenchReport, warning: String) -> Result<(), CliError> {
         self.print_message(&format!("Warning: {warning}"))?;
         report.warnings.push(warning);
         Ok(())
@@ -179,7 +187,7 @@ impl BenchArgs {
 }
 
 /// Returns the command line of this process, quoted for a shell.
-fn command_line() -> String {
+fn quoted_command_line() -> String {
     let words = env::args_os().skip(1).map(|word| match word.to_str() {
         // `quote` is for paths, and would turn a flag into one.
         Some(flag) if flag.starts_with('-') && !flag.contains(char::is_whitespace) => flag.to_owned(),

@@ -8,7 +8,7 @@ use sequor_cli_common::{
 };
 use serde::Serialize;
 
-use super::tables::{self, ResultTable, format_rtt, limit_formula};
+use super::tables::{self, ResultTable, format_rtt, rtt_limit_formula};
 use crate::{
     bench_report::{
         self, PAGE_FILE,
@@ -40,7 +40,7 @@ pub(super) struct BenchReport {
 impl BenchReport {
     /// Renders the setup and the tables for a terminal.
     pub(super) fn render_text(&self) -> String {
-        let tables = if self.has_rtt() {
+        let tables = if self.has_added_rtt() {
             tables::throughput_tables(&self.results)
         } else {
             vec![self.latency_table()]
@@ -60,7 +60,7 @@ impl BenchReport {
         Ok((chart, bench_report::write_report_file(dir, PAGE_FILE, &self.render_html())?))
     }
 
-    fn has_rtt(&self) -> bool {
+    fn has_added_rtt(&self) -> bool {
         self.results.iter().any(|row| row.rtt_ms > 0.0)
     }
 
@@ -75,7 +75,7 @@ impl BenchReport {
         page.add_chart(&Chart { warnings: Vec::new(), ..self.throughput_chart() });
         page.add_heading("Results");
 
-        let by_rtt = if self.has_rtt() { tables::throughput_tables(&self.results) } else { Vec::new() };
+        let by_rtt = if self.has_added_rtt() { tables::throughput_tables(&self.results) } else { Vec::new() };
         for table in by_rtt.into_iter().chain([self.latency_table()]) {
             page.add_paragraph(&table.caption);
             page.add_table(&table.header, table.rows);
@@ -99,7 +99,8 @@ impl BenchReport {
                 let points = curve.iter().filter_map(|row| Some((row.batch as f64, y(row)?))).collect();
                 DataSeries { name, points, colour_index, is_dashed }
             };
-            let rtt = if self.has_rtt() { format!("RTT {}, ", format_rtt(first)) } else { String::new() };
+            let rtt =
+                if self.has_added_rtt() { format!("RTT {}, ", format_rtt(first)) } else { String::new() };
             lines.push(line(format!("{rtt}{} in flight", first.in_flight), false, |row| {
                 Some(row.records_per_second)
             }));
@@ -108,8 +109,11 @@ impl BenchReport {
                 && first.in_flight == curves[0][0].in_flight
             {
                 let batches = format_number(limit / first.batch as f64);
-                let name =
-                    format!("limit {} at {}: {batches} batches/s", limit_formula(first), format_rtt(first));
+                let name = format!(
+                    "limit {} at {}: {batches} batches/s",
+                    rtt_limit_formula(first),
+                    format_rtt(first)
+                );
                 lines.push(line(name, true, |row| row.limit_records_per_second));
             }
         }
@@ -117,7 +121,7 @@ impl BenchReport {
         let ticks = curves[0].iter().map(|row| (row.batch as f64, format_thousands(row.batch))).collect();
         let mut title = "Append throughput by batch size".to_owned();
         let mut host = format!("Host: {}, {} CPUs", self.machine.processor, self.machine.processors);
-        if self.has_rtt() {
+        if self.has_added_rtt() {
             title += " and round-trip time (RTT)";
             host += "; a proxy emulates the network";
         }
@@ -125,10 +129,10 @@ impl BenchReport {
         Chart {
             warnings: self.warnings.clone(),
             title,
-            subtitle: vec![self.setup.clone(), host],
+            subtitle_lines: vec![self.setup.clone(), host],
             x_axis: XAxis { title: "batch size (records)".to_owned(), scale: AxisScale::Log, ticks },
             y_title: "committed records per second".to_owned(),
-            format_y: format_axis_count,
+            format_y_tick: format_axis_count,
             lines,
         }
     }
@@ -138,7 +142,7 @@ impl BenchReport {
 mod tests {
     use super::*;
 
-    fn report(results: Vec<BenchRow>) -> BenchReport {
+    fn sample_report(results: Vec<BenchRow>) -> BenchReport {
         BenchReport {
             warnings: vec!["busy".to_owned()],
             command: String::new(),
@@ -154,7 +158,8 @@ mod tests {
 
     #[test]
     fn chart_has_a_line_per_round_trip_and_dashed_limits_for_the_fewest_batches_in_flight() {
-        let chart = report(tables::example_rows(&[1, 5], false, &[1, 16], &[1, 100])).throughput_chart();
+        let chart =
+            sample_report(tables::example_rows(&[1, 5], false, &[1, 16], &[1, 100])).throughput_chart();
         let expected = [
             ("RTT 1 ms, 1 in flight", 0, false),
             ("limit 1/RTT at 1 ms: 1,000 batches/s", 0, true),
@@ -169,13 +174,13 @@ mod tests {
 
     #[test]
     fn chart_without_round_trips_has_no_limits() {
-        let chart = report(tables::example_rows(&[0], false, &[1, 16], &[1])).throughput_chart();
+        let chart = sample_report(tables::example_rows(&[0], false, &[1, 16], &[1])).throughput_chart();
         assert_eq!(legend(&chart), [("1 in flight", 0, false), ("16 in flight", 1, false)]);
     }
 
     #[test]
     fn page_and_chart_start_with_the_warnings() {
-        let report = report(tables::example_rows(&[1], false, &[1], &[1]));
+        let report = sample_report(tables::example_rows(&[1], false, &[1], &[1]));
         let page = report.render_html();
         let chart = report.throughput_chart().render_svg();
         assert!(page.find("Warning: busy").unwrap() < page.find("<svg").unwrap(), "{page}");

@@ -1,7 +1,7 @@
 //! The tables of `sequor bench`, for the terminal and for the report's page.
 
 use sequor_cli_common::terminal::{
-    humanize::{format_count, format_number, format_thousands},
+    humanize::{format_count_with_noun, format_number, format_thousands},
     table::{RowStyle, Table},
 };
 
@@ -68,7 +68,7 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
     for curves in split_into_curves(rows).chunk_by(|one, next| one[0].in_flight == next[0].in_flight) {
         // The last curve has the highest round-trip time, so it shows whether the client is remote.
         let columns = curves[curves.len() - 1];
-        let in_flight = format_count(columns[0].in_flight as u64, "batch");
+        let in_flight = format_count_with_noun(columns[0].in_flight as u64, "batch");
         for start in (0..columns.len()).step_by(BATCH_COLUMNS_MAX) {
             let shown = start..columns.len().min(start + BATCH_COLUMNS_MAX);
             let has_limit = start == 0;
@@ -78,9 +78,9 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
             );
 
             if has_limit {
-                insert_limit_cells(
+                insert_rtt_limit_cells(
                     &mut header,
-                    format!("limit {}", limit_formula(&columns[0])),
+                    format!("limit {}", rtt_limit_formula(&columns[0])),
                     "of limit".to_owned(),
                 );
             }
@@ -90,8 +90,8 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
                 cells.extend(curve[shown.clone()].iter().map(|row| format_number(row.records_per_second)));
                 if has_limit {
                     let (limit, share) =
-                        format_limit_and_share(&curve[0]).unwrap_or(("-".to_owned(), "-".to_owned()));
-                    insert_limit_cells(&mut cells, limit, share);
+                        format_rtt_limit_and_share(&curve[0]).unwrap_or(("-".to_owned(), "-".to_owned()));
+                    insert_rtt_limit_cells(&mut cells, limit, share);
                 }
                 cells
             };
@@ -108,13 +108,13 @@ pub(super) fn throughput_tables(rows: &[BenchRow]) -> Vec<ResultTable> {
 }
 
 /// Inserts the limit before the cell of the smallest batch size, and the share of the limit after it.
-fn insert_limit_cells(cells: &mut Vec<String>, limit: String, share: String) {
+fn insert_rtt_limit_cells(cells: &mut Vec<String>, limit: String, share: String) {
     cells.insert(1, limit);
     cells.insert(3, share);
 }
 
 /// Formats the limit in batches per second, and the share of it that a measurement reached.
-fn format_limit_and_share(row: &BenchRow) -> Option<(String, String)> {
+fn format_rtt_limit_and_share(row: &BenchRow) -> Option<(String, String)> {
     let limit = row.limit_records_per_second?;
     Some((
         format_number(limit / row.batch as f64),
@@ -123,7 +123,7 @@ fn format_limit_and_share(row: &BenchRow) -> Option<(String, String)> {
 }
 
 /// Returns the formula of the limit in batches per second: `1/RTT`, `16/(2·RTT)`.
-pub(super) fn limit_formula(row: &BenchRow) -> String {
+pub(super) fn rtt_limit_formula(row: &BenchRow) -> String {
     format!("{}/{}", row.in_flight, if row.client_rtt_ms > 0.0 { "(2·RTT)" } else { "RTT" })
 }
 
@@ -145,17 +145,18 @@ pub(super) fn example_rows(
 
     let mut rows = Vec::new();
     for rtt_ms in rtts_ms {
-        let latency = NetworkLatency { rtt: Duration::from_millis(*rtt_ms), remote_client };
-        let batch_latency = (latency.rtt + latency.client_rtt()).max(Duration::from_micros(90)) * 10 / 9;
-        for (&batches_in_flight, &batch_records) in
+        let added_latency = NetworkLatency { rtt: Duration::from_millis(*rtt_ms), remote_client };
+        let batch_latency =
+            (added_latency.rtt + added_latency.client_rtt()).max(Duration::from_micros(90)) * 10 / 9;
+        for (&batches_in_flight, &records_per_batch) in
             batches_in_flight.iter().flat_map(|it| batches.iter().map(move |batch| (it, batch)))
         {
             let load = LoadParams {
-                batch_records,
+                records_per_batch,
                 batches_in_flight,
                 record_bytes: 128,
                 duration: batch_latency,
-                latency,
+                added_latency,
             };
             rows.push(BenchRow::new(load, vec![batch_latency; batches_in_flight], batch_latency));
         }

@@ -34,7 +34,7 @@ use tokio::{
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes and locks `dev.json`. The cluster in `dir` counts as running for as long as the returned file is open.
-pub(super) fn write_ready_file(dir: &Path, ready: &str) -> io::Result<File> {
+pub(super) fn write_and_lock_ready_file(dir: &Path, ready: &str) -> io::Result<File> {
     let mut file = File::options().create(true).truncate(false).write(true).open(dir.join("dev.json"))?;
     file.lock()?;
     file.set_len(0)?;
@@ -62,7 +62,7 @@ fn has_dev_exited(file: &File) -> io::Result<bool> {
     }
 }
 
-fn start_error(dir: &Path) -> impl Fn(io::Error) -> CliError + Copy {
+fn start_error_mapper(dir: &Path) -> impl Fn(io::Error) -> CliError + Copy {
     let text = move || format!("cannot start a process in the background, or write to {}", dir.display());
     move |error| CliError::from(error).context(text())
 }
@@ -70,7 +70,7 @@ fn start_error(dir: &Path) -> impl Fn(io::Error) -> CliError + Copy {
 /// Runs the current command line again in the background, waits until its cluster is ready, and returns its JSON
 /// status. If a `dev` is already running in `dir`, returns the status of that one.
 pub(super) async fn start_in_background(dir: &Path) -> Result<Value, CliError> {
-    let failed = start_error(dir);
+    let failed = start_error_mapper(dir);
     if let Some((ready, _)) = find_running_dev(dir).map_err(failed)? {
         return Ok(ready);
     }
@@ -112,7 +112,7 @@ pub(super) async fn stop_running_dev(dir: &Path, stop_timeout: Duration) -> Resu
         return Err(CliExitCode::Precondition.with_message(text));
     }
 
-    let failed = start_error(dir);
+    let failed = start_error_mapper(dir);
     let Some((ready, file)) = find_running_dev(dir).map_err(failed)? else { return Ok(false) };
     let pid = ready["pid"].as_i64().and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
     let pid = pid.ok_or_else(|| failed(io::Error::other(format!("dev.json has no valid pid: {ready}"))))?;

@@ -37,13 +37,13 @@ pub(super) struct DemoController<'a> {
     cluster: &'a Cluster,
     halted_brokers: RefCell<BTreeMap<u64, BrokerDownReason>>,
     /// Held while a broker is being stopped or started.
-    broker_mutex: Mutex<()>,
+    broker_start_stop_mutex: Mutex<()>,
     /// The two demo clients, each connected on first use.
     clients: [OnceCell<Client>; 2],
     writer: RefCell<Option<DemoWriter>>,
     /// The demo lock, once one of the two demo workers has acquired it, and a text that describes what happened to each
     /// worker.
-    held_lock: RefCell<Option<(Lock, String)>>,
+    held_lock_and_summary: RefCell<Option<(Lock, String)>>,
 }
 
 impl<'a> DemoController<'a> {
@@ -51,10 +51,10 @@ impl<'a> DemoController<'a> {
         Self {
             cluster,
             halted_brokers: RefCell::default(),
-            broker_mutex: Mutex::default(),
+            broker_start_stop_mutex: Mutex::default(),
             clients: Default::default(),
             writer: RefCell::default(),
-            held_lock: RefCell::default(),
+            held_lock_and_summary: RefCell::default(),
         }
     }
 
@@ -68,14 +68,14 @@ impl<'a> DemoController<'a> {
                 self.set_broker_state(broker, Some(BrokerDownReason::Frozen)).await
             }
             DemoUiCommand::Start { broker } => self.set_broker_state(broker, None).await,
-            DemoUiCommand::Append { text } => self.with_writer(|writer| writer.append(text)),
+            DemoUiCommand::Append { text } => self.with_writer(|writer| writer.enqueue_record(text)),
             DemoUiCommand::Write { on } => self.with_writer(|writer| Ok(writer.set_continuous_mode(on))),
             DemoUiCommand::Put { key, value } => with_action_timeout(self.put(key, value)).await,
-            DemoUiCommand::Contest => with_action_timeout(self.race_for_lock()).await,
+            DemoUiCommand::Contest => with_action_timeout(self.run_lock_contention_demo()).await,
             DemoUiCommand::Release => with_action_timeout(self.release_demo_lock()).await,
         };
 
-        let won = self.held_lock.borrow();
+        let won = self.held_lock_and_summary.borrow();
         let describe = |(lock, outcome): &(Lock, String)| {
             if lock.validity().remaining().is_zero() {
                 "The worker that holds the lock has not reached a leader for a while. It does not act as the \
@@ -100,7 +100,7 @@ impl<'a> DemoController<'a> {
         broker: u64,
         wanted: Option<BrokerDownReason>,
     ) -> Result<String, CliError> {
-        let _turn = self.broker_mutex.lock().await;
+        let _turn = self.broker_start_stop_mutex.lock().await;
         let id = BrokerId(broker);
         let now = self.halted_brokers.borrow().get(&broker).copied();
         let message = match (now, wanted) {
@@ -162,7 +162,7 @@ impl<'a> DemoController<'a> {
         Ok(format!("You set the key “{shown_key}” to “{shown_value}” at revision {revision}."))
     }
 
-    async fn race_for_lock(&self) -> Result<String, CliError> {
+    async fn run_lock_contention_demo(&self) -> Result<String, CliError> {
         self.release_demo_lock().await?;
         let workers = [("worker A", self.client(0).await?), ("worker B", self.client(1).await?)];
         let take = |(name, client): (&'static str, &Client)| {
@@ -189,12 +189,12 @@ impl<'a> DemoController<'a> {
             outcomes.push(format!("“{name}” {got}, and its write to a key was {write}."));
         }
 
-        self.held_lock.replace(won.map(|lock| (lock, outcomes.join(" "))));
+        self.held_lock_and_summary.replace(won.map(|lock| (lock, outcomes.join(" "))));
         Ok(format!("Two workers raced for the lock “{}”. Then both tried to write.", LOCK.0))
     }
 
     async fn release_demo_lock(&self) -> Result<String, CliError> {
-        let Some((lock, _)) = self.held_lock.take() else {
+        let Some((lock, _)) = self.held_lock_and_summary.take() else {
             return Ok("No worker holds the lock.".to_owned());
         };
         lock.release().await?;

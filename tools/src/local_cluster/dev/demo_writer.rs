@@ -63,7 +63,7 @@ impl DemoWriter {
     }
 
     /// Queues a record without waiting for its acknowledgement.
-    pub(super) fn append(&self, text: String) -> Result<String, CliError> {
+    pub(super) fn enqueue_record(&self, text: String) -> Result<String, CliError> {
         let message = format!("You sent the record “{}”.", printable_excerpt(text.as_bytes()));
         let full = |_| {
             CliExitCode::Unreachable.with_message(format!(
@@ -99,7 +99,7 @@ impl DemoWriterTask {
         let stats = self.stats.clone();
         tokio::select! {
             failed = self.write_records(&producer) => failed,
-            failed = read_back(tail, producer.initial_state().next, &stats) => failed,
+            failed = verify_tailed_sequences(tail, producer.initial_state().next, &stats) => failed,
         }
     }
 
@@ -128,7 +128,7 @@ impl DemoWriterTask {
     }
 }
 
-async fn read_back(
+async fn verify_tailed_sequences(
     mut tail: Tail,
     mut expected: Sequence,
     stats: &watch::Sender<DemoWriterStats>,

@@ -31,12 +31,12 @@ use sequor_broker::{
 };
 use sequor_cli_common::{
     context_file,
-    exit_codes::{CliError, CliExitCode, HasExitCode, cannot_error},
+    exit_codes::{CliError, CliExitCode, HasExitCode, wrap_action_error},
     flag_or_env::env_unless_empty,
     global_flags::{GlobalArgs, OutputFormat},
     signals::ShutdownSignalListener,
     terminal::{
-        buffered_stdout, humanize::format_plain_count, sanitize::sanitize_path, shell_quoting, stderr,
+        buffered_stdout, humanize::format_ungrouped_count, sanitize::sanitize_path, shell_quoting, stderr,
     },
 };
 use sequor_client::{
@@ -100,7 +100,7 @@ pub(crate) struct DevArgs {
     http: Option<SocketAddr>,
 
     /// Set a configuration key of all brokers. It overrides their files and the environment. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_shared_override)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_broker_config_override)]
     set: Vec<(String, String)>,
 
     /// Run in the background, and return once the cluster is ready. The cluster logs to dev.log in its directory.
@@ -117,7 +117,7 @@ pub(crate) struct DevArgs {
 }
 
 /// Converts an error of the cluster in `dir` into a failure with a hint for the user.
-fn cluster_failure(dir: &Path, error: ClusterError) -> CliError {
+fn cluster_error_with_hint(dir: &Path, error: ClusterError) -> CliError {
     let dir = dir.display();
     let message = match &error {
         ClusterError::Listen { address, .. } => Some(format!(
@@ -156,7 +156,7 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
     let (cluster, leader) = tokio::select! {
         biased;
         _ = stop.next() => return Ok(()),
-        started = start(&args, request_timeout) => started?,
+        started = start_dev_cluster(&args, request_timeout) => started?,
     };
 
     // Only the cluster at the default address gets a gateway at the default address. For other clusters, the gateway
@@ -180,20 +180,20 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
         .as_ref()
         .and_then(|_| ControlSocket::listen(cluster.dir().path()).inspect_err(warn_no_controls).ok());
     let ready = ready_json(cluster.dir(), leader, gateway.as_ref(), gateway_warning);
-    let written = daemonize::write_ready_file(cluster.dir().path(), &ready);
-    let _running = written.map_err(cannot_error("write dev.json in the cluster's directory"))?;
+    let written = daemonize::write_and_lock_ready_file(cluster.dir().path(), &ready);
+    let _running = written.map_err(wrap_action_error("write dev.json in the cluster's directory"))?;
     announce_ready(&args, global, cluster.dir(), leader, &ready)?;
 
     let failure = tokio::select! {
         biased;
         _ = stop.next() => None,
-        failure = cluster.failure() => Some(failure),
-        Some(never) = async { Some(gateway.as_mut()?.supervise(global).await) } => match never {},
+        failure = cluster.wait_for_failure() => Some(failure),
+        Some(never) = async { Some(gateway.as_mut()?.restart_on_exit(global).await) } => match never {},
         Some(never) = async { Some(socket.as_ref()?.serve(&DemoController::new(&cluster)).await) } => match never {},
     };
     drop(socket);
 
-    let failed = |error| cluster_failure(&args.data, error);
+    let failed = |error| cluster_error_with_hint(&args.data, error);
     match failure {
         None => tokio::select! {
             stopped = cluster.stop() => Ok(stopped.map_err(failed)?),
@@ -209,8 +209,9 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
 async fn start_detached(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let waiting = Spinner::start("starting the brokers");
     let ready = daemonize::start_in_background(&args.data).await?;
-    let dir =
-        ClusterDir::find(&args.data).map_err(to_failure)?.expect("a cluster is running in the directory");
+    let dir = ClusterDir::open_if_exists(&args.data)
+        .map_err(to_failure)?
+        .expect("a cluster is running in the directory");
     drop(waiting);
     let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
 
@@ -233,22 +234,27 @@ async fn start_detached(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliEr
 }
 
 /// Creates or opens the cluster, starts it, and waits until it accepts writes.
-async fn start(args: &DevArgs, request_timeout: Duration) -> Result<(Cluster, BrokerId), CliError> {
+async fn start_dev_cluster(
+    args: &DevArgs,
+    request_timeout: Duration,
+) -> Result<(Cluster, BrokerId), CliError> {
     let _waiting = Spinner::start("starting the brokers");
-    let failed = |error| cluster_failure(&args.data, error);
-    let existing = ClusterDir::find(&args.data).map_err(to_failure)?;
+    let failed = |error| cluster_error_with_hint(&args.data, error);
+    let existing = ClusterDir::open_if_exists(&args.data).map_err(to_failure)?;
     let defaults = PartialConfig { segment_bytes: Some(SEGMENT_BYTES), ..PartialConfig::default() };
-    let builder =
-        Cluster::builder().data(&args.data).settings(shared_broker_settings(args)?).defaults(defaults);
+    let builder = Cluster::builder()
+        .data_dir(&args.data)
+        .config_overrides(shared_broker_settings(args)?)
+        .config_defaults(defaults);
     let mut builder = builder.timeout(request_timeout);
     if let Some(brokers) = args.brokers {
-        builder = builder.brokers(brokers);
+        builder = builder.broker_count(brokers);
     }
     if let Some(listen) = args.listen.clone().or(existing.is_none().then(|| DEFAULT_LISTEN.into())) {
-        builder = builder.listen(listen);
+        builder = builder.first_listen_address(listen);
     }
     if let Some(http) = args.http {
-        builder = builder.http(http);
+        builder = builder.first_http_address(http);
     }
 
     let cluster = builder.start().await.map_err(failed)?;
@@ -294,7 +300,7 @@ fn shared_broker_settings(args: &DevArgs) -> Result<PartialConfig, CliError> {
     Ok(flags.with_fallback(environment.map_err(invalid)?))
 }
 
-fn parse_shared_override(text: &str) -> Result<(String, String), String> {
+fn parse_broker_config_override(text: &str) -> Result<(String, String), String> {
     let (key, value) = serve::parse_config_override(text)?;
     if PER_BROKER_KEYS.contains(&&*key) {
         Err(format!("`{key}` differs between the brokers: set it in their configuration files"))
@@ -321,7 +327,7 @@ fn announce_ready(
                 leader,
                 has_explicit_context: global.context.is_some(),
                 is_detached: args.detach,
-                program: &shell_quoting::program_invocation(),
+                program_name: &shell_quoting::program_invocation(),
             };
             stderr::write(words.render_text());
             Ok(())
@@ -337,7 +343,7 @@ fn announce_ready(
 fn ready_headline(brokers: usize, dir: &Path, leader: BrokerId) -> String {
     format!(
         "{} in {}; broker {leader} is the leader\n",
-        format_plain_count(brokers as u64, "broker"),
+        format_ungrouped_count(brokers as u64, "broker"),
         sanitize_path(dir)
     )
 }
@@ -379,7 +385,7 @@ fn ready_json(
     let to_json = |(id, address): &(BrokerId, Address)| BrokerJson { id: id.0, address: address.to_string() };
     let ready = ReadyJson {
         ready: true,
-        cluster: dir.cluster().to_string(),
+        cluster: dir.cluster_id().to_string(),
         context: dir.context_path().to_string_lossy().into_owned(),
         leader: leader.0,
         pid: std::process::id(),
@@ -403,7 +409,7 @@ struct ReadyBanner<'a> {
     /// Whether the cluster runs in the background.
     is_detached: bool,
     /// The name or path by which to invoke this program.
-    program: &'a str,
+    program_name: &'a str,
 }
 
 impl ReadyBanner<'_> {
@@ -429,7 +435,7 @@ impl ReadyBanner<'_> {
         } else {
             format!(" --context {}", shell_quoting::quote_path(self.context_path))
         };
-        let program = self.program;
+        let program = self.program_name;
         let (location, end) = if self.is_detached {
             ("In this directory", format!("`{program} dev --stop{again}` stops it"))
         } else {
@@ -491,7 +497,7 @@ mod tests {
         let context_path = dir.join("context.toml");
         let context_path = &*context_path;
         let leader = BrokerId(1);
-        let program = "sequor";
+        let program_name = "sequor";
         let is_detached = false;
         let text = ReadyBanner {
             dir,
@@ -500,7 +506,7 @@ mod tests {
             leader,
             has_explicit_context,
             is_detached,
-            program,
+            program_name,
         }
         .render_text();
         assert!(text.contains("\n  broker 1  127.0.0.1:7400\n"), "{text}");
@@ -534,7 +540,7 @@ mod tests {
         let message: serde_json::Value =
             serde_json::from_str(&ready_json(&created, BrokerId(1), None, None)).unwrap();
         let expected = serde_json::json!({
-            "ready": true, "cluster": created.cluster().to_string(), "context": created.context_path(), "leader": 1,
+            "ready": true, "cluster": created.cluster_id().to_string(), "context": created.context_path(), "leader": 1,
             "pid": std::process::id(), "gateway": null,
             "brokers": [{ "id": 1, "address": "127.0.0.1:7400" }],
         });

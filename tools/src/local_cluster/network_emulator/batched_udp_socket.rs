@@ -49,7 +49,7 @@ impl BatchedUdpSocket {
     }
 
     /// Returns the local address.
-    pub(super) fn address(&self) -> io::Result<SocketAddr> {
+    pub(super) fn local_address(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
 

@@ -32,7 +32,7 @@ pub(super) struct ClientRoute {
 #[derive(Debug, Default)]
 pub(super) struct ClientRoutes {
     routes: HashMap<u64, ClientRoute>,
-    route_keys: HashMap<(usize, SocketAddr), u64>,
+    route_keys_by_client: HashMap<(usize, SocketAddr), u64>,
     last_route_key: u64,
 }
 
@@ -44,7 +44,7 @@ impl ClientRoutes {
         front: usize,
         client: SocketAddr,
     ) -> io::Result<u64> {
-        if let Some(key) = self.route_keys.get(&(front, client)) {
+        if let Some(key) = self.route_keys_by_client.get(&(front, client)) {
             if let Some(route) = self.routes.get_mut(key) {
                 route.last_active = now;
             }
@@ -64,7 +64,7 @@ impl ClientRoutes {
             last_active: now,
         };
         self.routes.insert(self.last_route_key, route);
-        self.route_keys.insert((front, client), self.last_route_key);
+        self.route_keys_by_client.insert((front, client), self.last_route_key);
         Ok(self.last_route_key)
     }
 
@@ -80,7 +80,7 @@ impl ClientRoutes {
     }
 
     /// Returns the keys of all routes, in arbitrary order.
-    pub(super) fn route_keys(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn route_keys_by_client(&self) -> impl Iterator<Item = u64> {
         self.routes.keys().copied()
     }
 
@@ -93,7 +93,7 @@ impl ClientRoutes {
 
     fn evict(&mut self, key: u64) {
         if let Some(route) = self.routes.remove(&key) {
-            self.route_keys.remove(&(route.frontend_index, route.client));
+            self.route_keys_by_client.remove(&(route.frontend_index, route.client));
         }
     }
 }
@@ -111,7 +111,7 @@ mod tests {
         assert_ne!(routes.get_or_create(now, 1, client).unwrap(), key, "each broker gets a separate route");
         assert_eq!(routes.get_or_create(now + IDLE_TIMEOUT, 0, client).unwrap(), key);
         routes.evict_idle(now + IDLE_TIMEOUT + Duration::from_secs(1));
-        assert_eq!(routes.route_keys().collect::<Vec<_>>(), [key]);
+        assert_eq!(routes.route_keys_by_client().collect::<Vec<_>>(), [key]);
     }
 
     #[test]
@@ -123,6 +123,6 @@ mod tests {
         for at in 1..=ROUTES_MAX {
             routes.get_or_create(now + Duration::from_secs(1), 0, client(at)).unwrap();
         }
-        assert!(routes.get(first).is_none() && routes.route_keys().count() == ROUTES_MAX);
+        assert!(routes.get(first).is_none() && routes.route_keys_by_client().count() == ROUTES_MAX);
     }
 }

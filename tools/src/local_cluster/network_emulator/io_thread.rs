@@ -62,14 +62,14 @@ pub struct TrafficStats {
 /// State that the UDP proxy's handle shares with its I/O thread.
 #[derive(Debug, Default)]
 pub(super) struct ProxySharedState {
-    conditions: Mutex<BTreeMap<LinkEndpoints, LinkConditions>>,
+    conditions_by_link: Mutex<BTreeMap<LinkEndpoints, LinkConditions>>,
     pub(super) traffic: Mutex<TrafficStats>,
     pub(super) should_stop: AtomicBool,
 }
 
 impl ProxySharedState {
-    pub(super) fn conditions(&self) -> MutexGuard<'_, BTreeMap<LinkEndpoints, LinkConditions>> {
-        self.conditions.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn conditions_by_link(&self) -> MutexGuard<'_, BTreeMap<LinkEndpoints, LinkConditions>> {
+        self.conditions_by_link.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -89,8 +89,8 @@ impl BrokerProxySocket {
     }
 
     /// Returns the local address of the frontend socket.
-    pub(super) fn address(&self) -> io::Result<SocketAddr> {
-        self.socket.address()
+    pub(super) fn local_address(&self) -> io::Result<SocketAddr> {
+        self.socket.local_address()
     }
 }
 
@@ -126,7 +126,7 @@ impl Packet<&[u8]> {
 /// The state of the UDP proxy's I/O thread: its sockets, links and queue of delayed datagrams.
 #[derive(Debug)]
 pub(super) struct IoThread {
-    frontends: Vec<BrokerProxySocket>,
+    frontend_sockets: Vec<BrokerProxySocket>,
     /// Maps a broker's listen address to the index of its frontend socket.
     frontend_by_broker_address: HashMap<SocketAddr, usize>,
     client_routes: ClientRoutes,
@@ -135,7 +135,7 @@ pub(super) struct IoThread {
     shared: Arc<ProxySharedState>,
     traffic: TrafficStats,
     seed: u64,
-    next_eviction: Instant,
+    next_route_eviction_at: Instant,
 }
 
 impl IoThread {
@@ -145,14 +145,14 @@ impl IoThread {
                 .zip(&fronts)
                 .map(|(at, front)| (front.broker_address, at))
                 .collect(),
-            frontends: fronts,
+            frontend_sockets: fronts,
             client_routes: ClientRoutes::default(),
             links: BTreeMap::new(),
             delay_line: DelayLine::new(),
             shared,
             traffic: TrafficStats::default(),
             seed,
-            next_eviction: Instant::now(),
+            next_route_eviction_at: Instant::now(),
         }
     }
 
@@ -162,7 +162,7 @@ impl IoThread {
         let _coarser = set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NS));
         let mut buffer = vec![0; RECV_BUFFER_BYTES];
         while !self.shared.should_stop.load(Ordering::Relaxed) {
-            for socket_id in self.poll_readable() {
+            for socket_id in self.wait_for_readable_sockets() {
                 self.drain_socket(socket_id, &mut buffer);
             }
 
@@ -171,8 +171,8 @@ impl IoThread {
                 self.deliver(&packet);
             }
 
-            if now >= self.next_eviction {
-                self.next_eviction = now + EVICTION_INTERVAL;
+            if now >= self.next_route_eviction_at {
+                self.next_route_eviction_at = now + EVICTION_INTERVAL;
                 self.client_routes.evict_idle(now);
             }
             *self.shared.traffic.lock().unwrap_or_else(PoisonError::into_inner) = self.traffic;
@@ -180,10 +180,10 @@ impl IoThread {
     }
 
     /// Sleeps until a socket is readable or a datagram is due. Returns the readable sockets.
-    fn poll_readable(&self) -> Vec<SocketId> {
-        let fronts = (0..self.frontends.len()).map(SocketId::Frontend);
+    fn wait_for_readable_sockets(&self) -> Vec<SocketId> {
+        let fronts = (0..self.frontend_sockets.len()).map(SocketId::Frontend);
         let socket_ids: Vec<_> =
-            fronts.chain(self.client_routes.route_keys().map(SocketId::ClientRoute)).collect();
+            fronts.chain(self.client_routes.route_keys_by_client().map(SocketId::ClientRoute)).collect();
         let sockets = socket_ids.iter().filter_map(|socket_id| self.socket(*socket_id));
         let mut fds: Vec<_> = sockets.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let sleep =
@@ -198,7 +198,7 @@ impl IoThread {
 
     fn socket(&self, socket_id: SocketId) -> Option<&BatchedUdpSocket> {
         match socket_id {
-            SocketId::Frontend(at) => Some(&self.frontends[at].socket),
+            SocketId::Frontend(at) => Some(&self.frontend_sockets[at].socket),
             SocketId::ClientRoute(key) => {
                 self.client_routes.get(key).map(|client_route| &client_route.socket)
             }
@@ -231,10 +231,10 @@ impl IoThread {
     ) -> Option<(LinkEndpoints, SocketId, SocketAddr)> {
         match socket_id {
             SocketId::Frontend(at) => {
-                let to = LinkEnd::Broker(self.frontends[at].id);
-                let broker = self.frontends[at].broker_address;
+                let to = LinkEnd::Broker(self.frontend_sockets[at].id);
+                let broker = self.frontend_sockets[at].broker_address;
                 if let Some(peer) = self.frontend_by_broker_address.get(&from) {
-                    let from = LinkEnd::Broker(self.frontends[*peer].id);
+                    let from = LinkEnd::Broker(self.frontend_sockets[*peer].id);
                     return Some((LinkEndpoints { from, to }, SocketId::Frontend(*peer), broker));
                 }
                 // If no socket can be bound for the client, its datagram is dropped and it retransmits.
@@ -244,7 +244,7 @@ impl IoThread {
             SocketId::ClientRoute(key) => {
                 self.client_routes.touch(key, now);
                 let client_route = self.client_routes.get(key)?;
-                let front = &self.frontends[client_route.frontend_index];
+                let front = &self.frontend_sockets[client_route.frontend_index];
                 let route = LinkEndpoints { from: LinkEnd::Broker(front.id), to: LinkEnd::Clients };
                 (from == front.broker_address).then_some((
                     route,
@@ -265,7 +265,8 @@ impl IoThread {
         bytes: &[u8],
         datagram_bytes: usize,
     ) {
-        let conditions: LinkConditions = self.shared.conditions().get(&route).copied().unwrap_or_default();
+        let conditions: LinkConditions =
+            self.shared.conditions_by_link().get(&route).copied().unwrap_or_default();
         let chunk_bytes = if conditions.is_deterministic() { bytes.len() } else { datagram_bytes };
         if bytes.is_empty() {
             return self.apply_link_conditions(
@@ -350,7 +351,7 @@ mod tests {
         }
 
         fn frontend_address(&self, at: usize) -> SocketAddr {
-            self.proxy.frontends()[at]
+            self.proxy.frontend_addresses()[at]
         }
     }
 
@@ -401,7 +402,7 @@ mod tests {
         let network = TestNetwork::new();
         network.proxy.set_link_conditions(ONE, TWO, LinkConditions::CUT);
         network.brokers[0].send_to(b"lost", network.frontend_address(1)).unwrap();
-        while network.proxy.traffic().lost == 0 {
+        while network.proxy.traffic_stats().lost == 0 {
             std::thread::yield_now();
         }
         network.brokers[1].send_to(b"heard", network.frontend_address(0)).unwrap();
@@ -500,7 +501,7 @@ mod tests {
     /// Waits until `datagrams` datagrams have been handled since `before`, and returns the change in the counters.
     fn wait_for_traffic(network: &TestNetwork, before: TrafficStats, datagrams: u64) -> TrafficStats {
         loop {
-            let now = network.proxy.traffic();
+            let now = network.proxy.traffic_stats();
             let passed = TrafficStats {
                 received: now.received - before.received,
                 forwarded: now.forwarded - before.forwarded,
@@ -533,7 +534,7 @@ mod tests {
             network.proxy.set_all_link_conditions(conditions);
             for (bytes, stride) in batches {
                 let count = datagram_count(bytes.len(), stride);
-                let before = network.proxy.traffic();
+                let before = network.proxy.traffic_stats();
                 assert_eq!(gso_socket().send(network.frontend_address(1), bytes, stride), count);
                 for datagram in bytes.chunks(stride) {
                     assert!(
@@ -552,8 +553,8 @@ mod tests {
         let sender = gso_socket();
         if sender.supports_batching() {
             let broker = gso_socket();
-            let relay = UdpProxy::start(&[broker.address().unwrap()], 1).unwrap();
-            sender.send(relay.frontends()[0], b"one  two  three", 5);
+            let relay = UdpProxy::start(&[broker.local_address().unwrap()], 1).unwrap();
+            sender.send(relay.frontend_addresses()[0], b"one  two  three", 5);
             let mut buffer = [0; 64];
             let start = Instant::now();
             let batch = loop {
@@ -573,7 +574,7 @@ mod tests {
         let network = TestNetwork::new();
         let batch = vec![7; 64];
         let send_with = |conditions| {
-            let before = network.proxy.traffic();
+            let before = network.proxy.traffic_stats();
             network.proxy.set_all_link_conditions(conditions);
             gso_socket().send(network.frontend_address(1), &batch, 1);
             wait_for_traffic(&network, before, if conditions.duplicated > 0 { 128 } else { 64 })
@@ -608,7 +609,7 @@ mod tests {
             network.brokers[0].send_to(&[number], network.frontend_address(1)).unwrap();
         }
 
-        while network.proxy.traffic().received < 200 {
+        while network.proxy.traffic_stats().received < 200 {
             std::thread::yield_now();
         }
         network.proxy.clear_link_faults();
@@ -622,7 +623,7 @@ mod tests {
                 seen[usize::from(bytes[0])] += 1;
             }
             arrived += 1;
-            let traffic = network.proxy.traffic();
+            let traffic = network.proxy.traffic_stats();
             if arrived == 201 - traffic.lost + traffic.duplicated {
                 break traffic;
             }

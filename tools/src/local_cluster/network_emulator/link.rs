@@ -130,7 +130,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn link(seed: u64, from: u64) -> LinkDirectionState {
+    fn seeded_link(seed: u64, from: u64) -> LinkDirectionState {
         LinkDirectionState::new(
             seed,
             LinkEndpoints { from: LinkEnd::Broker(BrokerId(from)), to: LinkEnd::Clients },
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn default_link_delivers_immediately() {
         let now = Instant::now();
-        let delivery = link(1, 1).schedule_delivery(now, 100, &LinkConditions::default());
+        let delivery = seeded_link(1, 1).schedule_delivery(now, 100, &LinkConditions::default());
         assert_eq!(
             delivery,
             Ok(DeliverySchedule { due_at: now, duplicate_due_at: None, is_reordered: false })
@@ -167,10 +167,10 @@ mod tests {
             jitter: MS * 9,
             ..LinkConditions::default()
         };
-        let first = send_hundred_datagrams(&mut link(7, 1), now, &bad);
-        assert_eq!(first, send_hundred_datagrams(&mut link(7, 1), now, &bad));
-        assert_ne!(first, send_hundred_datagrams(&mut link(8, 1), now, &bad));
-        assert_ne!(first, send_hundred_datagrams(&mut link(7, 2), now, &bad));
+        let first = send_hundred_datagrams(&mut seeded_link(7, 1), now, &bad);
+        assert_eq!(first, send_hundred_datagrams(&mut seeded_link(7, 1), now, &bad));
+        assert_ne!(first, send_hundred_datagrams(&mut seeded_link(8, 1), now, &bad));
+        assert_ne!(first, send_hundred_datagrams(&mut seeded_link(7, 2), now, &bad));
 
         let lost = first.iter().filter(|result| **result == Err(DropReason::Lost)).count();
         let doubled = first.iter().flatten().filter(|delivery| delivery.duplicate_due_at.is_some()).count();
@@ -185,7 +185,7 @@ mod tests {
     fn jitter_preserves_order_and_minimum_delay() {
         let now = Instant::now();
         let slow = LinkConditions { delay: MS * 20, jitter: MS * 10, ..LinkConditions::default() };
-        let dues: Vec<_> = send_hundred_datagrams(&mut link(3, 1), now, &slow)
+        let dues: Vec<_> = send_hundred_datagrams(&mut seeded_link(3, 1), now, &slow)
             .into_iter()
             .map(|result| result.unwrap().due_at)
             .collect();
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn reordered_datagram_is_overtaken() {
         let now = Instant::now();
-        let mut link = link(3, 1);
+        let mut link = seeded_link(3, 1);
         let all = LinkConditions { reordered: 1000, reorder_delay: MS * 10, ..LinkConditions::default() };
         let late = link.schedule_delivery(now, 1, &all).unwrap();
         let next = link.schedule_delivery(now + MS, 1, &LinkConditions::default()).unwrap();
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn cut_or_full_link_drops_datagrams() {
         let now = Instant::now();
-        let mut link = link(1, 1);
+        let mut link = seeded_link(1, 1);
         assert_eq!(link.schedule_delivery(now, 1, &LinkConditions::CUT), Err(DropReason::Lost));
         link.on_queued(IN_FLIGHT_BYTES_MAX);
         assert_eq!(link.schedule_delivery(now, 1, &LinkConditions::default()), Err(DropReason::Overflowed));

@@ -39,7 +39,7 @@ use std::{
     thread,
 };
 
-use sequor_cli_common::exit_codes::{CliError, cannot_error};
+use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
 use sequor_client::protocol::BrokerId;
 
 use self::{
@@ -49,14 +49,14 @@ use self::{
 };
 pub use self::{io_thread::TrafficStats, link::LinkEnd, link_conditions::LinkConditions};
 
-fn listen_error(address: SocketAddr) -> impl FnOnce(io::Error) -> CliError {
-    move |error| cannot_error(format_args!("listen on {address} as a UDP proxy"))(error)
+fn listen_error_mapper(address: SocketAddr) -> impl FnOnce(io::Error) -> CliError {
+    move |error| wrap_action_error(format_args!("listen on {address} as a UDP proxy"))(error)
 }
 
 /// A running UDP proxy that injects network delays and faults. It stops when dropped.
 #[derive(Debug)]
 pub struct UdpProxy {
-    frontends: Vec<SocketAddr>,
+    frontend_addresses: Vec<SocketAddr>,
     shared: Arc<ProxySharedState>,
     thread: Option<thread::JoinHandle<()>>,
 }
@@ -81,30 +81,31 @@ impl UdpProxy {
         let shared = Arc::new(ProxySharedState::default());
         let ids = (1..).map(BrokerId);
         let fronts = ids.zip(links).map(|(id, (front, broker))| {
-            BrokerProxySocket::bind(id, *front, *broker).map_err(listen_error(*front))
+            BrokerProxySocket::bind(id, *front, *broker).map_err(listen_error_mapper(*front))
         });
         let fronts = fronts.collect::<Result<Vec<_>, _>>()?;
-        let addresses = fronts.iter().map(BrokerProxySocket::address).collect::<io::Result<Vec<_>>>()?;
+        let addresses =
+            fronts.iter().map(BrokerProxySocket::local_address).collect::<io::Result<Vec<_>>>()?;
         let io_thread = IoThread::new(fronts, Arc::clone(&shared), seed);
         let thread = thread::Builder::new().name("relay".into()).spawn(move || io_thread.run())?;
-        Ok(Self { frontends: addresses, shared, thread: Some(thread) })
+        Ok(Self { frontend_addresses: addresses, shared, thread: Some(thread) })
     }
 
     /// Returns the brokers' advertised addresses, ordered by broker ID.
-    pub fn frontends(&self) -> &[SocketAddr] {
-        &self.frontends
+    pub fn frontend_addresses(&self) -> &[SocketAddr] {
+        &self.frontend_addresses
     }
 
     /// Sets the delay and faults of the link from `from` to `to`, for datagrams that are received from now on.
     pub fn set_link_conditions(&self, from: LinkEnd, to: LinkEnd, conditions: LinkConditions) {
-        self.shared.conditions().insert(LinkEndpoints { from, to }, conditions);
+        self.shared.conditions_by_link().insert(LinkEndpoints { from, to }, conditions);
     }
 
     /// Sets the conditions of all links.
     pub fn set_all_link_conditions(&self, conditions: LinkConditions) {
-        let brokers = (1..).map(BrokerId).map(LinkEnd::Broker).take(self.frontends.len());
+        let brokers = (1..).map(BrokerId).map(LinkEnd::Broker).take(self.frontend_addresses.len());
         let ends: Vec<_> = brokers.chain([LinkEnd::Clients]).collect();
-        let mut all = self.shared.conditions();
+        let mut all = self.shared.conditions_by_link();
         for from in &ends {
             for to in ends.iter().filter(|to| *to != from) {
                 all.insert(LinkEndpoints { from: *from, to: *to }, conditions);
@@ -114,11 +115,11 @@ impl UdpProxy {
 
     /// Removes the faults of all links. Datagrams in flight keep their delivery time.
     pub fn clear_link_faults(&self) {
-        self.shared.conditions().clear();
+        self.shared.conditions_by_link().clear();
     }
 
     /// Returns the traffic counters so far.
-    pub fn traffic(&self) -> TrafficStats {
+    pub fn traffic_stats(&self) -> TrafficStats {
         *self.shared.traffic.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

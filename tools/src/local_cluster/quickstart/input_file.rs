@@ -4,7 +4,7 @@ use std::{fs::File, io::Read as _, path::Path};
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    terminal::humanize::format_plain_count,
+    terminal::humanize::format_ungrouped_count,
 };
 use sequor_client::Record;
 use tokio::io::BufReader;
@@ -21,7 +21,7 @@ const UNICODE_DATA: &[u8] = include_bytes!("../../../data/UnicodeData.txt");
 #[derive(Debug)]
 pub(crate) struct InputFile {
     /// Name to display.
-    pub(crate) name: String,
+    pub(crate) display_name: String,
     /// The contents of the file.
     pub(crate) bytes: Vec<u8>,
     /// The records parsed from the file, one per line.
@@ -34,19 +34,19 @@ impl InputFile {
     /// # Errors
     /// Fails if the file cannot be read, is too large, or has fewer than `min_lines` lines.
     pub(crate) async fn read(path: Option<&Path>, min_lines: usize) -> Result<Self, CliError> {
-        let (name, bytes) = match path {
+        let (display_name, bytes) = match path {
             Some(path) => (path.display().to_string(), read(path)?),
             None => ("UnicodeData.txt (comes with sequor)".to_owned(), UNICODE_DATA.to_vec()),
         };
         let lines = split_into_records(&bytes).await?;
         if lines.len() < min_lines {
             return Err(CliExitCode::Error.with_message(format!(
-                "{name} has {}, but a quickstart needs at least {min_lines}, so that writes are in flight when the \
+                "{display_name} has {}, but a quickstart needs at least {min_lines}, so that writes are in flight when the \
                  leader is killed",
-                format_plain_count(lines.len() as u64, "line")
+                format_ungrouped_count(lines.len() as u64, "line")
             )));
         }
-        Ok(Self { name, bytes, lines })
+        Ok(Self { display_name, bytes, lines })
     }
 }
 

@@ -23,7 +23,7 @@ use sequor_cli_common::{
     exit_codes::CliError,
     global_flags::GlobalArgs,
     signals::ShutdownSignalListener,
-    terminal::{buffered_stdout, humanize::format_count, sanitize::sanitize},
+    terminal::{buffered_stdout, humanize::format_count_with_noun, sanitize::sanitize},
 };
 use sequor_client::{Client, Config};
 
@@ -80,11 +80,11 @@ async fn run_demo(args: QuickstartArgs, global: &GlobalArgs) -> Result<(), CliEr
     config.unreachable_timeout = request_timeout;
 
     let mut report = QuickstartReport::default();
-    let lines = format_count(input.lines.len() as u64, "line");
-    let bytes = format_count(input.bytes.len() as u64, "byte");
+    let lines = format_count_with_noun(input.lines.len() as u64, "line");
+    let bytes = format_count_with_noun(input.bytes.len() as u64, "byte");
     buffered_stdout::print_best_effort(&format!(
         "sequor quickstart: {}, {lines}, {bytes}\n\n",
-        sanitize(&input.name)
+        sanitize(&input.display_name)
     ))?;
     let progress = progress_bar("{bar:40} {human_pos} of {human_len} lines");
     Scenario {
@@ -102,6 +102,6 @@ async fn run_demo(args: QuickstartArgs, global: &GlobalArgs) -> Result<(), CliEr
     let table = args.sweep.measure_and_render_table(client).await?;
     buffered_stdout::print_best_effort(&format!("\n{table}"))?;
     buffered_stdout::print_best_effort(&next_steps::suggested_commands(&work_dir, global.context.is_some()))?;
-    let held = report.finish()?;
+    let held = report.ensure_all_passed()?;
     buffered_stdout::print_best_effort(&format!("\nexactly once: {lines}, and all {held} checks passed\n"))
 }

@@ -21,7 +21,8 @@ pub(super) fn suggested_commands(work_dir: &WorkDir, has_other_context: bool) ->
         }
         WorkDir::Temporary(_) => {
             let has_addresses = context_file::dev_context_path().exists();
-            let listen = if has_addresses { None } else { find_free_port_range(DEFAULT_LISTEN, is_free) };
+            let listen =
+                if has_addresses { None } else { find_free_port_range(DEFAULT_LISTEN, is_port_free) };
             let listen = listen.map(|listen| format!(" --listen {listen}"));
             (listen.unwrap_or_default(), has_other_context.then(context_file::dev_context_path))
         }
@@ -55,7 +56,7 @@ fn find_free_port_range(
     (first != default_address.port()).then(|| at(first))
 }
 
-fn is_free(address: SocketAddr) -> bool {
+fn is_port_free(address: SocketAddr) -> bool {
     UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok()
 }
 

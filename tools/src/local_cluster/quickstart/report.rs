@@ -2,7 +2,7 @@
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    terminal::{buffered_stdout, humanize::format_count},
+    terminal::{buffered_stdout, humanize::format_count_with_noun},
 };
 
 /// Width of the left column in characters.
@@ -11,7 +11,7 @@ const TOPIC_WIDTH: usize = 16;
 /// The results of the checks so far.
 #[derive(Debug, Default)]
 pub(crate) struct QuickstartReport {
-    passed_checks: usize,
+    passed_check_count: usize,
     failed_checks: Vec<String>,
 }
 
@@ -26,7 +26,7 @@ impl QuickstartReport {
         let mark = if holds { "yes" } else { "NO" };
         buffered_stdout::print_best_effort(&format!("  {:TOPIC_WIDTH$}  {mark:>3}: {claim}\n", ""))?;
         if holds {
-            self.passed_checks += 1;
+            self.passed_check_count += 1;
         } else {
             self.failed_checks.push(claim.to_owned());
         }
@@ -37,12 +37,13 @@ impl QuickstartReport {
     ///
     /// # Errors
     /// Fails with the list of failed checks if any check failed.
-    pub(crate) fn finish(self) -> Result<usize, CliError> {
+    pub(crate) fn ensure_all_passed(self) -> Result<usize, CliError> {
         if self.failed_checks.is_empty() {
-            return Ok(self.passed_checks);
+            return Ok(self.passed_check_count);
         }
 
-        let all = format_count((self.passed_checks + self.failed_checks.len()) as u64, "check");
+        let all =
+            format_count_with_noun((self.passed_check_count + self.failed_checks.len()) as u64, "check");
         let failed = self.failed_checks;
         Err(CliExitCode::Error.with_message(format!(
             "{} of {all} failed: {}",
@@ -58,9 +59,13 @@ mod tests {
 
     #[test]
     fn one_failed_check_fails_the_report() {
-        assert_eq!(QuickstartReport { passed_checks: 3, failed_checks: vec![] }.finish().unwrap(), 3);
-        let failed =
-            QuickstartReport { passed_checks: 3, failed_checks: vec!["order".into()] }.finish().unwrap_err();
+        assert_eq!(
+            QuickstartReport { passed_check_count: 3, failed_checks: vec![] }.ensure_all_passed().unwrap(),
+            3
+        );
+        let failed = QuickstartReport { passed_check_count: 3, failed_checks: vec!["order".into()] }
+            .ensure_all_passed()
+            .unwrap_err();
         assert_eq!(failed.to_string(), "1 of 4 checks failed: order");
     }
 }

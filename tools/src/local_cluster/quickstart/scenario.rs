@@ -12,7 +12,7 @@ use indicatif::ProgressBar;
 use sequor_cli_common::{
     cluster_status, connection,
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::{format_count, format_elapsed},
+    terminal::humanize::{format_count_with_noun, format_elapsed},
 };
 use sequor_client::{
     AckFuture, AppendAck, AppendError, Client, Config, Producer, Record,
@@ -170,11 +170,11 @@ impl Scenario<'_> {
             killed_broker: killed,
             longest_stall: blocked,
         };
-        self.report_append(client, &written, size).await?;
+        self.report_append_phase(client, &written, size).await?;
         Ok(written)
     }
 
-    async fn report_append(
+    async fn report_append_phase(
         &mut self,
         client: &Client,
         written: &AppendPhase,
@@ -195,13 +195,13 @@ impl Scenario<'_> {
             "append",
             &format!(
                 "{} in {} of up to {size}, {IN_FLIGHT} in flight, in {}",
-                format_count(records, "record"),
-                format_count(batches, "batch"),
+                format_count_with_noun(records, "record"),
+                format_count_with_noun(batches, "batch"),
                 format_elapsed(*took)
             ),
         )?;
 
-        self.report.print_event("leader killed", &describe_kill(*first, *killed, *killed_after))?;
+        self.report.print_event("leader killed", &describe_broker_kill(*first, *killed, *killed_after))?;
         let leader = self.wait_for_leader(client).await?;
         self.report.print_event(
             "",
@@ -210,7 +210,7 @@ impl Scenario<'_> {
 
         let again = receipts.iter().filter(|receipt| receipt.duplicate).count() as u64;
         if again > 0 {
-            let them = format_count(again, "batch");
+            let them = format_count_with_noun(again, "batch");
             self.report.print_event(
                 "",
                 &format!(
@@ -263,7 +263,7 @@ impl Scenario<'_> {
             &format!(
                 "{} resent: {duplicates} deduplicated with their original offsets, {already_committed} reported \
                  as already committed",
-                format_count(sent, "acknowledged batch")
+                format_count_with_noun(sent, "acknowledged batch")
             ),
         )?;
 
@@ -300,11 +300,11 @@ impl Scenario<'_> {
 
     /// Restarts the killed broker and waits until it has caught up.
     async fn restart_killed_broker(&mut self, client: &Client, dead: BrokerId) -> Result<(), CliError> {
-        self.cluster.launch(dead)?;
+        self.cluster.start_broker(dead)?;
         let start = Instant::now();
         let caught_up = async {
             loop {
-                self.cluster.check_running()?;
+                self.cluster.check_brokers_running()?;
                 let rows =
                     cluster_status::fetch_status_rows(client, &self.config.brokers, STATUS_TIMEOUT).await;
                 let leader = cluster_status::find_quorum_leader(&rows)
@@ -359,7 +359,7 @@ impl Scenario<'_> {
         self.progress.finish_and_clear();
         self.report.print_event(
             "tail",
-            &format!("{} over another connection in {took}", format_count(records, "record")),
+            &format!("{} over another connection in {took}", format_count_with_noun(records, "record")),
         )?;
 
         let lines = self.input.lines.len() as u64;
@@ -383,8 +383,8 @@ fn build_batch(lines: &[Record], max_records: usize) -> BatchBuilder {
 }
 
 /// Describes which broker was killed and when, noting if the leadership had moved since the start.
-fn describe_kill(first: BrokerId, killed: BrokerId, after: u64) -> String {
-    let after = format_count(after, "acknowledged record");
+fn describe_broker_kill(first: BrokerId, killed: BrokerId, after: u64) -> String {
+    let after = format_count_with_noun(after, "acknowledged record");
     if first == killed {
         format!("broker {killed}, with SIGKILL, after {after}")
     } else {
@@ -411,9 +411,9 @@ mod tests {
 
     #[test]
     fn kill_description_mentions_a_leader_change() {
-        let stayed = describe_kill(BrokerId(1), BrokerId(1), 500);
+        let stayed = describe_broker_kill(BrokerId(1), BrokerId(1), 500);
         assert_eq!(stayed, "broker 1, with SIGKILL, after 500 acknowledged records");
-        let moved = describe_kill(BrokerId(1), BrokerId(3), 500);
+        let moved = describe_broker_kill(BrokerId(1), BrokerId(3), 500);
         assert_eq!(
             moved,
             "broker 3, which had taken over from broker 1, with SIGKILL, after 500 acknowledged records"

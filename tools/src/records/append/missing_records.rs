@@ -19,7 +19,7 @@ use std::collections::{HashMap, VecDeque};
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
-    terminal::humanize::format_plain_count,
+    terminal::humanize::format_ungrouped_count,
 };
 use sequor_client::{Record, protocol::ProducerInfo};
 use tokio::io::AsyncBufRead;
@@ -44,7 +44,7 @@ const LATE_HEADER: (&[u8], &[u8]) = (b"late", b"true");
 #[derive(Clone, Copy, Debug, Default)]
 struct ContentCount {
     /// Number of these records that have not been matched with an input record.
-    unmatched_records: u32,
+    unmatched_count: u32,
     /// Whether any of these records has the header [`LATE_HEADER`].
     has_late_header: bool,
 }
@@ -56,13 +56,13 @@ pub(super) struct WrittenRecords {
     /// Sequence number of the producer's oldest record that is still in the log.
     oldest_sequence: Option<u64>,
     /// Number of records read from the log.
-    records_read: u64,
+    read_count: u64,
     /// Number of those records that have not been matched with an input record.
     unmatched_count: u64,
     /// Whether any record is complete, as opposed to a line that may have been truncated.
     has_complete_record: bool,
     /// Missing records that were read ahead while checking that the input matches the producer's earlier records.
-    read_ahead: VecDeque<Record>,
+    buffered_missing_records: VecDeque<Record>,
 }
 
 impl WrittenRecords {
@@ -89,17 +89,17 @@ impl WrittenRecords {
     }
 
     fn add(&mut self, record: &Record) {
-        let entry = self.counts_by_digest.entry(digest(record)).or_default();
-        entry.unmatched_records += 1;
+        let entry = self.counts_by_digest.entry(record_content_digest(record)).or_default();
+        entry.unmatched_count += 1;
         self.has_complete_record |= !is_partial_line(record);
         entry.has_late_header |= record.headers.iter().any(|header| header.name == LATE_HEADER.0);
-        self.records_read += 1;
+        self.read_count += 1;
         self.unmatched_count += 1;
     }
 
     /// Returns the number of records read from the log.
     pub(super) fn read_count(&self) -> u64 {
-        self.records_read
+        self.read_count
     }
 
     /// Returns the number of the producer's records that have been trimmed.
@@ -115,7 +115,7 @@ impl WrittenRecords {
     /// # Errors
     /// Fails if no input record matches a written record. That indicates a different input or a different framing, and
     /// the whole input would be written again.
-    pub(super) async fn verify_same_input<R: AsyncBufRead + Unpin>(
+    pub(super) async fn verify_input_overlaps_log<R: AsyncBufRead + Unpin>(
         &mut self,
         input: &mut InputReader<R>,
         producer: &str,
@@ -127,14 +127,14 @@ impl WrittenRecords {
         while input.bytes_read() < LOOKAHEAD_BYTES_MAX
             && let Some(input_record) = input.next().await?
         {
-            let Some(record) = self.record_to_append(input_record) else { return Ok(()) };
-            self.read_ahead.push_back(record);
+            let Some(record) = self.keep_if_unwritten(input_record) else { return Ok(()) };
+            self.buffered_missing_records.push_back(record);
         }
 
         Err(CliExitCode::Precondition.with_message(format!(
             "nothing was written: producer {producer:?} has written none of the first {} of this input. Check that \
              it is the same input, with the same line endings and the same flags. If all of it is new, use --continue",
-            format_plain_count(self.read_ahead.len() as u64, input.record_noun())
+            format_ungrouped_count(self.buffered_missing_records.len() as u64, input.record_noun())
         )))
     }
 
@@ -142,15 +142,15 @@ impl WrittenRecords {
     ///
     /// # Errors
     /// Fails if [`InputReader::next`] fails.
-    pub(super) async fn next_missing<R: AsyncBufRead + Unpin>(
+    pub(super) async fn next_unwritten_record<R: AsyncBufRead + Unpin>(
         &mut self,
         input: &mut InputReader<R>,
     ) -> Result<Option<Record>, CliError> {
-        if let Some(record) = self.read_ahead.pop_front() {
+        if let Some(record) = self.buffered_missing_records.pop_front() {
             return Ok(Some(record));
         }
         while let Some(input_record) = input.next().await? {
-            if let Some(record) = self.record_to_append(input_record) {
+            if let Some(record) = self.keep_if_unwritten(input_record) {
                 return Ok(Some(record));
             }
         }
@@ -158,8 +158,8 @@ impl WrittenRecords {
     }
 
     /// Returns the record to append for this input record, or `None` if the producer has already written it.
-    fn record_to_append(&mut self, input_record: Record) -> Option<Record> {
-        match self.take_match(&input_record) {
+    fn keep_if_unwritten(&mut self, input_record: Record) -> Option<Record> {
+        match self.consume_matching_record(&input_record) {
             Some(_) => None,
             None if self.unmatched_count > 0 => Some(input_record.with_header(LATE_HEADER.0, LATE_HEADER.1)),
             None => Some(input_record),
@@ -167,12 +167,12 @@ impl WrittenRecords {
     }
 
     /// Matches this input record with one unmatched written record, if there is one.
-    fn take_match(&mut self, input_record: &Record) -> Option<ContentCount> {
+    fn consume_matching_record(&mut self, input_record: &Record) -> Option<ContentCount> {
         let entry = self
             .counts_by_digest
-            .get_mut(&digest(input_record))
-            .filter(|entry| entry.unmatched_records > 0)?;
-        entry.unmatched_records -= 1;
+            .get_mut(&record_content_digest(input_record))
+            .filter(|entry| entry.unmatched_count > 0)?;
+        entry.unmatched_count -= 1;
         self.unmatched_count -= 1;
         Some(*entry)
     }
@@ -186,7 +186,7 @@ impl WrittenRecords {
     ///
     /// # Errors
     /// Fails if the count shows that the input has changed among those records.
-    pub(super) async fn skip_trimmed<R: AsyncBufRead + Unpin>(
+    pub(super) async fn skip_trimmed_input_records<R: AsyncBufRead + Unpin>(
         &mut self,
         input: &mut InputReader<R>,
         trimmed: u64,
@@ -194,7 +194,7 @@ impl WrittenRecords {
     ) -> Result<(), CliError> {
         let mut left = trimmed;
         loop {
-            let found = input.next().await?.map(|input_record| self.take_match(&input_record));
+            let found = input.next().await?.map(|input_record| self.consume_matching_record(&input_record));
             match (found, left) {
                 (None | Some(Some(ContentCount { has_late_header: false, .. })), 0) => return Ok(()),
                 (Some(Some(_)), _) => {}
@@ -206,7 +206,7 @@ impl WrittenRecords {
         Err(CliExitCode::Precondition.with_message(format!(
             "nothing was written: the log no longer holds the first {} of producer {producer:?}, and the input \
              has changed in or right after those records. {}",
-            format_plain_count(trimmed, "record"),
+            format_ungrouped_count(trimmed, "record"),
             trimmed_input_hint(input.record_noun())
         )))
     }
@@ -221,7 +221,7 @@ pub(super) fn trimmed_input_hint(word: &str) -> String {
 }
 
 /// Hashes the topic, the key and the value. A line has the same hash with and without its newline.
-fn digest(record: &Record) -> [u8; 16] {
+fn record_content_digest(record: &Record) -> [u8; 16] {
     let mut hasher = Xxh3Default::new();
     hasher.update(record.topic.as_deref().unwrap_or_default().as_bytes());
     hasher.update(&[0]);
@@ -244,7 +244,7 @@ mod tests {
 
     /// Returns the lines of `input` that would be appended, if the log holds `in_log` after `trimmed` trimmed records.
     /// A star marks a late record.
-    async fn missing_lines(trimmed: u64, in_log: &str, input: &str) -> Option<String> {
+    async fn input_lines_to_append(trimmed: u64, in_log: &str, input: &str) -> Option<String> {
         let mut written = WrittenRecords::default();
         for value in in_log.split_whitespace() {
             let record = Record::new(value.trim_end_matches('*').to_owned());
@@ -259,11 +259,11 @@ mod tests {
         let mut input = InputReader::new(input.as_bytes(), RecordFraming::plain_lines());
         let mut missing = Vec::new();
         if trimmed > 0 {
-            written.skip_trimmed(&mut input, trimmed, "p").await.ok()?;
+            written.skip_trimmed_input_records(&mut input, trimmed, "p").await.ok()?;
         }
 
         while let Some(input_record) = input.next().await.unwrap() {
-            if let Some(record) = written.record_to_append(input_record) {
+            if let Some(record) = written.keep_if_unwritten(input_record) {
                 let star = if record.headers.is_empty() { "" } else { "*" };
                 missing.push(String::from_utf8(record.value.unwrap().to_vec()).unwrap() + star);
             }
@@ -282,19 +282,31 @@ mod tests {
 
     #[tokio::test]
     async fn equal_lines_are_counted() {
-        assert_eq!(missing_lines(0, "1 3 3", "1 2 3 3 3").await.unwrap(), "2* 3");
+        assert_eq!(input_lines_to_append(0, "1 3 3", "1 2 3 3 3").await.unwrap(), "2* 3");
     }
 
     #[tokio::test]
     async fn trimmed_lines_are_not_written_again() {
-        assert_eq!(missing_lines(2, "3 5", "1 2 3 4 5 6").await.unwrap(), "4* 6");
+        assert_eq!(input_lines_to_append(2, "3 5", "1 2 3 4 5 6").await.unwrap(), "4* 6");
         assert_eq!(
-            missing_lines(3, "5 2*", "1 2 3 4 5 6").await.unwrap(),
+            input_lines_to_append(3, "5 2*", "1 2 3 4 5 6").await.unwrap(),
             "6",
             "2 came late, and is still there"
         );
-        assert_eq!(missing_lines(2, "4 5", "1 2 3 4 5 6").await, None, "one of the first three is missing");
-        assert_eq!(missing_lines(2, "5 2*", "0 1 2 3 5").await, None, "0 is missing, and 3 is trimmed");
-        assert_eq!(missing_lines(3, "3 4", "1 2 3 4 5 6").await, None, "a trimmed one is not in the input");
+        assert_eq!(
+            input_lines_to_append(2, "4 5", "1 2 3 4 5 6").await,
+            None,
+            "one of the first three is missing"
+        );
+        assert_eq!(
+            input_lines_to_append(2, "5 2*", "0 1 2 3 5").await,
+            None,
+            "0 is missing, and 3 is trimmed"
+        );
+        assert_eq!(
+            input_lines_to_append(3, "3 4", "1 2 3 4 5 6").await,
+            None,
+            "a trimmed one is not in the input"
+        );
     }
 }

@@ -36,13 +36,13 @@ use clap::ValueEnum;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
-    flag_or_env::{FlagOrEnvParser, FlagOrEnvValue, env_unless_empty, invalid_env_var},
+    flag_or_env::{FlagOrEnvParser, FlagOrEnvValue, env_unless_empty, invalid_env_var_error},
     global_flags::{GlobalArgs, parse_name, parse_number},
     signals::{ShutdownSignal, ShutdownSignalListener},
     terminal::{
         buffered_stdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::format_plain_count,
+        humanize::format_ungrouped_count,
         sanitize::sanitize_path,
         shell_quoting, stderr,
     },
@@ -65,7 +65,7 @@ use tokio::{
 use self::missing_records::{WrittenRecords, trimmed_input_hint};
 use crate::records::{
     acks::{AckOutputFormat, AckTracker, AppendInvocation, AppendMode, InFlightBatch},
-    changed_input_check::{differs_only_in_line_end, first_difference, is_same_record},
+    changed_input_check::{differs_only_in_line_end, eq_ignoring_newline, first_mismatch_index},
     framing::{RecordFraming, is_partial_line},
     input_reader::{InputReader, MalformedInputPolicy, PartialLinePolicy, SkippedRecords, is_pipe},
     producer_history::{ProducerRecordReader, to_original_record},
@@ -293,7 +293,7 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
     // Reject an empty environment variable instead of falling back to an anonymous producer, with which the next run
     // would write every record again.
     if name.is_none() && env::var_os(PRODUCER_ENV_VAR).is_some() {
-        return Err(invalid_env_var(
+        return Err(invalid_env_var_error(
             PRODUCER_ENV_VAR,
             "",
             "the value is empty. Unset the variable, or set it to a producer name",
@@ -316,20 +316,21 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
         .await;
     }
 
-    let opening = prepare_append(&args, (name.as_deref(), global), &client, &mut input_records);
-    let PreparedAppend { producer, records_compared, written_records: mut written } =
+    let opening =
+        check_input_and_open_producer(&args, (name.as_deref(), global), &client, &mut input_records);
+    let PreparedAppend { producer, compared_record_count, written_records: mut written } =
         cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, opening).await?;
     let record_noun = input_records.record_noun();
 
     let run = AppendInvocation {
-        producer: name.clone().unwrap_or_else(|| format!("#{}", producer.initial_state().id)),
+        producer_name: name.clone().unwrap_or_else(|| format!("#{}", producer.initial_state().id)),
         record_noun: input_records.record_noun(),
         producer_id_and_epoch: (producer.initial_state().id, producer.epoch()),
-        records_already_written: written.as_ref().map_or(producer.initial_state().next.0, |all| {
+        already_written_count: written.as_ref().map_or(producer.initial_state().next.0, |all| {
             all.read_count() + all.trimmed_count(producer.initial_state())
         }),
-        records_compared,
-        skipped: input_records.skipped(),
+        compared_record_count,
+        skipped_records: input_records.skipped_records(),
         mode: match name {
             None => AppendMode::Anonymous,
             Some(_) if args.continues => AppendMode::Continue,
@@ -344,12 +345,12 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
     let source = RecordSource {
         input_records: &mut input_records,
         written_records: written.as_mut(),
-        overflow_record: None,
+        carried_over_record: None,
     };
     let writing = append_input(&args, source, (&client, producer), (run, ack_tracker), stopped);
     tokio::select! {
         written = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, writing) => written?,
-        abandoned = handle_signals(&mut interruptions, &stop, record_noun) => return Err(abandoned),
+        abandoned = stop_input_on_signal(&mut interruptions, &stop, record_noun) => return Err(abandoned),
     }
 
     if let Some(left @ 1..) = written.as_ref().map(WrittenRecords::unmatched_count) {
@@ -357,7 +358,7 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
             "sequor",
             &format!(
                 "the producer has {} that this input does not contain",
-                format_plain_count(left, "record")
+                format_ungrouped_count(left, "record")
             ),
         );
     }
@@ -375,14 +376,14 @@ async fn append_input<R: AsyncBufRead + Unpin>(
     stopped: watch::Receiver<Option<ShutdownSignal>>,
 ) -> Result<(), CliError> {
     let (in_flight_tx, in_flight_rx) = mpsc::channel(args.max_batches_in_flight());
-    let mut writer = BatchSender { client, producer, records_sent: 0, sent_in_earlier_sessions: 0 };
+    let mut writer = BatchSender { client, producer, records_sent: 0, earlier_sessions_record_count: 0 };
     let (sent, confirmed) = tokio::join!(
         send_batches(args, &mut source, &mut writer, in_flight_tx, stopped),
         ack_tracker.run(in_flight_rx, client)
     );
     ack_tracker.print_summary(source.written_records.map_or(0, |written| written.unmatched_count()));
 
-    let BatchSender { producer, sent_in_earlier_sessions: earlier, .. } = writer;
+    let BatchSender { producer, earlier_sessions_record_count: earlier, .. } = writer;
     if args.acks != Acks::Quorum {
         // With `--acks leader` or `none`, only `flush` reports the final outcome. Its lost-batch error is more specific
         // than a general failure.
@@ -406,7 +407,7 @@ async fn append_input<R: AsyncBufRead + Unpin>(
 }
 
 /// Stops reading the input at the first signal. Returns at the second signal, without waiting for batches in flight.
-async fn handle_signals(
+async fn stop_input_on_signal(
     interruptions: &mut ShutdownSignalListener,
     stop: &watch::Sender<Option<ShutdownSignal>>,
     noun: &'static str,
@@ -432,9 +433,9 @@ async fn handle_signals(
 struct BatchSender<'a> {
     client: &'a Client,
     producer: sequor_client::Producer,
-    /// Number of records sent in all sessions. `sent_in_earlier_sessions` counts only those of expired sessions.
+    /// Number of records sent in all sessions. `earlier_sessions_record_count` counts only those of expired sessions.
     records_sent: u64,
-    sent_in_earlier_sessions: u64,
+    earlier_sessions_record_count: u64,
 }
 
 impl BatchSender<'_> {
@@ -444,7 +445,7 @@ impl BatchSender<'_> {
             self.producer.flush().await?;
             self.producer =
                 args.configure_producer(self.client.anonymous_producer(SESSION_TTL)).open().await?;
-            self.sent_in_earlier_sessions = self.records_sent;
+            self.earlier_sessions_record_count = self.records_sent;
         }
         self.records_sent += batch.record_count() as u64;
         Ok(self.producer.send_batch(batch).await?)
@@ -455,13 +456,13 @@ impl BatchSender<'_> {
 struct PreparedAppend {
     producer: sequor_client::Producer,
     /// Number of the producer's newest records that were compared with the input.
-    records_compared: u64,
+    compared_record_count: u64,
     /// With `--missing`: the producer's records, against which each input record is checked.
     written_records: Option<WrittenRecords>,
 }
 
 /// Opens the named producer after comparing its records with the input, or opens an anonymous producer.
-async fn prepare_append<R: AsyncBufRead + Unpin>(
+async fn check_input_and_open_producer<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
     (name, global): (Option<&str>, &GlobalArgs),
     client: &Client,
@@ -469,22 +470,23 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
 ) -> Result<PreparedAppend, CliError> {
     let Some(name) = name else {
         let producer = args.configure_producer(client.anonymous_producer(SESSION_TTL)).open().await?;
-        return Ok(PreparedAppend { producer, records_compared: 0, written_records: None });
+        return Ok(PreparedAppend { producer, compared_record_count: 0, written_records: None });
     };
 
     let request_timeout = global.request_timeout.get()?;
-    let history = (args.verify || args.missing).then(|| ProducerRecordReader::new(client, request_timeout));
+    let written_record_reader =
+        (args.verify || args.missing).then(|| ProducerRecordReader::new(client, request_timeout));
     let record_noun = input_records.record_noun();
-    let skipped = input_records.skipped();
+    let skipped_records = input_records.skipped_records();
     let written_records = args.missing.then(WrittenRecords::default);
     let mut checker = ResumeCheck {
         client,
-        producer: name,
+        producer_name: name,
         topic: args.topic.as_deref(),
         request_timeout,
         record_noun,
-        skipped,
-        history,
+        skipped_records,
+        written_record_reader,
         written_records,
     };
 
@@ -504,12 +506,12 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
 
     if let Some(mut written_records) = checker.written_records {
         match written_records.trimmed_count(producer.initial_state()) {
-            0 => written_records.verify_same_input(input_records, name).await?,
-            trimmed => written_records.skip_trimmed(input_records, trimmed, name).await?,
+            0 => written_records.verify_input_overlaps_log(input_records, name).await?,
+            trimmed => written_records.skip_trimmed_input_records(input_records, trimmed, name).await?,
         }
         return Ok(PreparedAppend {
             producer,
-            records_compared: written_records.read_count(),
+            compared_record_count: written_records.read_count(),
             written_records: Some(written_records),
         });
     }
@@ -518,7 +520,7 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
     let from = if args.verify { 0 } else { compared_from.unwrap_or(0) };
     Ok(PreparedAppend {
         producer,
-        records_compared: already_written - from.min(already_written),
+        compared_record_count: already_written - from.min(already_written),
         written_records: None,
     })
 }
@@ -526,7 +528,7 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
 /// Opens the input. Also returns its size in bytes if it is a file.
 async fn open_input(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, Option<u64>), CliError> {
     let Some(path) = file else {
-        hint_if_interactive();
+        hint_if_stdin_is_terminal();
         return Ok((Box::new(stdin()), None));
     };
 
@@ -550,7 +552,7 @@ async fn open_input(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, 
 }
 
 /// Prints a hint if the command is reading from a terminal.
-fn hint_if_interactive() {
+fn hint_if_stdin_is_terminal() {
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
         stderr::write_line("reading from the terminal; press Ctrl-D at the start of a line to finish");
     }
@@ -560,14 +562,14 @@ fn hint_if_interactive() {
 #[derive(Debug)]
 struct ResumeCheck<'a> {
     client: &'a Client,
-    producer: &'a str,
+    producer_name: &'a str,
     topic: Option<&'a str>,
     request_timeout: Duration,
     /// The noun for an input record in messages: "line" or "record".
     record_noun: &'static str,
-    skipped: SkippedRecords,
+    skipped_records: SkippedRecords,
     /// The producer's whole history, with `--verify` or `--missing`.
-    history: Option<ProducerRecordReader<'a>>,
+    written_record_reader: Option<ProducerRecordReader<'a>>,
     /// The part of the history that `--missing` has read so far.
     written_records: Option<WrittenRecords>,
 }
@@ -584,26 +586,26 @@ impl ResumeCheck<'_> {
             return Ok(());
         }
 
-        if let (Some(written), Some(history)) = (&mut self.written_records, &mut self.history) {
+        if let (Some(written), Some(history)) = (&mut self.written_records, &mut self.written_record_reader) {
             written.read_new_records(history, producer_info).await?;
             if written.read_count() > 0 || written.trimmed_count(producer_info) == 0 {
                 return Ok(());
             }
             // All of the producer's records were trimmed, but the brokers still have the digests of its newest batches.
             self.written_records = None;
-            self.history = None;
+            self.written_record_reader = None;
         }
-        self.skip_written(input_records, producer_info).await
+        self.verify_and_skip_written(input_records, producer_info).await
     }
 
     /// Skips the input records that the log already has, comparing either all of them or the newest.
-    async fn skip_written<R: AsyncBufRead + Unpin>(
+    async fn verify_and_skip_written<R: AsyncBufRead + Unpin>(
         &mut self,
         input_records: &mut InputReader<R>,
         producer_info: &ProducerInfo,
     ) -> Result<(), CliError> {
         let noun = self.record_noun;
-        let producer = self.producer;
+        let producer = self.producer_name;
         let from = protocol::Sequence(input_records.next_sequence());
         let mut input_check = ResumeVerifier::new(producer_info, from).map_err(|aborted| {
             CliExitCode::Precondition.with_message(format!(
@@ -620,17 +622,17 @@ impl ResumeCheck<'_> {
                 return Err(CliExitCode::Precondition.with_message(format!(
                     "the input has changed: it ends after {}, but producer {producer:?} has written {}. Nothing was \
                      written. {}",
-                    format_plain_count(input_records.next_sequence(), noun),
+                    format_ungrouped_count(input_records.next_sequence(), noun),
                     producer_info.next,
                     self.changed_input_hint()
                 )));
             };
 
             let number = input_records.next_sequence() - 1;
-            let Some(history) = &mut self.history else {
-                match input_check.push(input_record) {
+            let Some(history) = &mut self.written_record_reader else {
+                match input_check.push_and_verify(input_record) {
                     Err(mismatch) if !differs_only_in_line_end(&mismatch) => {
-                        return Err(self.locate_mismatch(&mismatch).await?);
+                        return Err(self.first_mismatch_error(&mismatch).await?);
                     }
                     _ => continue,
                 }
@@ -638,7 +640,7 @@ impl ResumeCheck<'_> {
 
             let written = history.next(producer_info).await?.filter(|written| written.sequence.0 == number);
             match written.map(|written| (written.offset, to_original_record(written))) {
-                Some((_, written)) if is_same_record(&input_record, &written) => {}
+                Some((_, written)) if eq_ignoring_newline(&input_record, &written) => {}
                 Some((offset, written)) => return Err(self.mismatch_error(number, offset, &written)),
                 None => {
                     return Err(CliExitCode::Precondition.with_message(format!(
@@ -653,16 +655,16 @@ impl ResumeCheck<'_> {
     }
 
     /// Reads the mismatching batch from the log, and returns an error that names the first input record that differs.
-    async fn locate_mismatch(&self, mismatch: &BatchMismatch) -> Result<CliError, CliError> {
+    async fn first_mismatch_error(&self, mismatch: &BatchMismatch) -> Result<CliError, CliError> {
         let BatchMetadata { first, offset, count, .. } = mismatch.batch;
         let noun = self.record_noun;
         if offset < self.client.end().await?.first {
             return Ok(CliExitCode::Precondition.with_message(format!(
                 "the input has changed: between {noun} {} and {noun} {} it differs from what producer {:?} wrote, \
                  and those records have been trimmed. Nothing was written. {}",
-                self.skipped.input_position(first.0 + 1),
-                self.skipped.input_position(first.0 + u64::from(count)),
-                self.producer,
+                self.skipped_records.input_position_of_accepted(first.0 + 1),
+                self.skipped_records.input_position_of_accepted(first.0 + u64::from(count)),
+                self.producer_name,
                 trimmed_input_hint(noun)
             )));
         }
@@ -676,7 +678,7 @@ impl ResumeCheck<'_> {
         }
 
         // If all keys and values match, the difference must be in a timestamp or a header.
-        let at = (first_difference(&mismatch.records, &written) as u64).min(u64::from(count) - 1);
+        let at = (first_mismatch_index(&mismatch.records, &written) as u64).min(u64::from(count) - 1);
         Ok(self.mismatch_error(first.0 + at, offset.plus(at), &written[at as usize]))
     }
 
@@ -697,8 +699,8 @@ impl ResumeCheck<'_> {
             "the input has changed: {} {} is not what producer {:?} wrote as sequence {number} (offset \
              {offset}){cut}. Nothing was written. {}",
             self.record_noun,
-            self.skipped.input_position(number + 1),
-            self.producer,
+            self.skipped_records.input_position_of_accepted(number + 1),
+            self.producer_name,
             self.changed_input_hint()
         ))
     }
@@ -720,17 +722,17 @@ struct RecordSource<'a, R> {
     /// With `--missing`: the producer's records, against which each input record is checked.
     written_records: Option<&'a mut WrittenRecords>,
     /// A record that did not fit into the previous batch.
-    overflow_record: Option<Record>,
+    carried_over_record: Option<Record>,
 }
 
 impl<R: AsyncBufRead + Unpin> RecordSource<'_, R> {
     /// Like [`InputReader::next`], but skips the records that `--missing` finds in the log.
     async fn next(&mut self) -> Result<Option<Record>, CliError> {
-        if let Some(input_record) = self.overflow_record.take() {
+        if let Some(input_record) = self.carried_over_record.take() {
             return Ok(Some(input_record));
         }
         match &mut self.written_records {
-            Some(written) => written.next_missing(self.input_records).await,
+            Some(written) => written.next_unwritten_record(self.input_records).await,
             None => self.input_records.next().await,
         }
     }
@@ -803,7 +805,7 @@ async fn fill_batch<R: AsyncBufRead + Unpin>(
         match builder.push(&input_record) {
             Ok(()) => {}
             Err(BatchPushError::Full) => {
-                source.overflow_record = Some(input_record);
+                source.carried_over_record = Some(input_record);
                 return Ok(FillOutcome::Full);
             }
             Err(BatchPushError::Record(rejection)) => return Err(AppendError::Record(rejection).into()),

@@ -11,21 +11,21 @@ pub(super) const STEP: Duration = Duration::from_millis(25);
 pub(super) struct ClusterModel {
     pub(super) lease_ttl: Duration,
     /// Whether this simulation run has no faults.
-    pub(super) has_no_faults: bool,
+    pub(super) is_fault_free: bool,
     pub(super) down_until: TimeSinceBoot,
     /// Log time, which stops while the cluster is down.
     log_time: TimeSinceBoot,
     /// The expiry of each lease, in log time.
     lease_expiries: BTreeMap<u64, TimeSinceBoot>,
     last_lease_id: u64,
-    pub(super) lock_holder_leases: [Option<u64>; JOBS],
+    pub(super) holder_lease_by_job: [Option<u64>; JOBS],
     /// For each job, how long it has waited although a machine could have started it.
     pub(super) job_wait_times: [Duration; JOBS],
 }
 
 impl ClusterModel {
     pub(super) fn new(lease_ttl: Duration, is_fault_free: bool) -> Self {
-        Self { lease_ttl, has_no_faults: is_fault_free, ..Self::default() }
+        Self { lease_ttl, is_fault_free, ..Self::default() }
     }
 
     pub(super) fn grant_lease(&mut self) -> u64 {
@@ -41,24 +41,24 @@ impl ClusterModel {
 
     pub(super) fn revoke(&mut self, lease: u64) {
         self.lease_expiries.remove(&lease);
-        (0..JOBS).for_each(|job| self.unlock(job, lease));
+        (0..JOBS).for_each(|job| self.unlock_job(job, lease));
     }
 
     /// Returns the unlocked job that has waited longest, provided that `lease` is valid.
     pub(super) fn next_unlocked_job(&self, lease: u64) -> Option<usize> {
         let free = (0..JOBS).filter(|job| {
-            self.lock_holder_leases[*job].is_none() && self.lease_expiries.contains_key(&lease)
+            self.holder_lease_by_job[*job].is_none() && self.lease_expiries.contains_key(&lease)
         });
         free.max_by_key(|job| self.job_wait_times[*job])
     }
 
-    pub(super) fn claim(&mut self, job: usize, lease: u64) {
-        self.lock_holder_leases[job] = Some(lease);
+    pub(super) fn lock_job(&mut self, job: usize, lease: u64) {
+        self.holder_lease_by_job[job] = Some(lease);
         self.job_wait_times[job] = Duration::ZERO;
     }
 
-    pub(super) fn unlock(&mut self, job: usize, lease: u64) {
-        self.lock_holder_leases[job].take_if(|holder| *holder == lease);
+    pub(super) fn unlock_job(&mut self, job: usize, lease: u64) {
+        self.holder_lease_by_job[job].take_if(|holder| *holder == lease);
     }
 
     pub(super) fn step(&mut self, now: TimeSinceBoot) {

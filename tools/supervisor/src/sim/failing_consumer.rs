@@ -19,9 +19,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(Default)]
 struct Group {
     position: usize,
-    failures: u32,
+    current_record_failure_count: u32,
     consecutive_dead_letters: u32,
-    dead_letters: Vec<usize>,
+    dead_letter_offsets: Vec<usize>,
 }
 
 pub(super) fn run(seed: u64) -> CheckResult {
@@ -45,14 +45,14 @@ pub(super) fn run(seed: u64) -> CheckResult {
 
         if random.random_ratio(1, 20) {
             // Simulate a takeover by another group member, which starts with a fresh restart state.
-            restarts = RestartBackoffState::new(group.failures > 0);
+            restarts = RestartBackoffState::new(group.current_record_failure_count > 0);
         }
         now += START_TIME;
 
         let end = group.position.saturating_add(restarts.max_records_per_process()).min(RECORDS);
         while group.position < end && !outage.contains(&now) && !bad.contains(&group.position) {
             group.position += 1;
-            group.failures = 0;
+            group.current_record_failure_count = 0;
             group.consecutive_dead_letters = 0;
             now += TIME_PER_RECORD;
         }
@@ -63,7 +63,7 @@ pub(super) fn run(seed: u64) -> CheckResult {
         }
     }
 
-    let good = group.dead_letters.iter().filter(|record| !bad.contains(record)).count();
+    let good = group.dead_letter_offsets.iter().filter(|record| !bad.contains(record)).count();
     if good > policy.max_consecutive as usize {
         Err(format!("DEAD LETTERS: {good} good records"))
     } else {
@@ -81,9 +81,9 @@ impl Group {
     ) -> Duration {
         let mut cause = CommandFailureCause::Records;
         if remaining == 1 {
-            self.failures += 1;
+            self.current_record_failure_count += 1;
             cause = CommandFailureCause::Record {
-                failures: self.failures,
+                failures: self.current_record_failure_count,
                 consecutive_dead_letters: self.consecutive_dead_letters,
             };
         }
@@ -94,9 +94,9 @@ impl Group {
             }
             restart_policy::RestartDecision::DeadLetter => {
                 restarts.reset_backoff();
-                self.dead_letters.push(self.position);
+                self.dead_letter_offsets.push(self.position);
                 self.position += 1;
-                self.failures = 0;
+                self.current_record_failure_count = 0;
                 self.consecutive_dead_letters += 1;
                 Duration::ZERO
             }

@@ -82,7 +82,7 @@ pub(super) fn run(seed: u64) -> CheckResult {
         1 => SignalPolicy::ShutdownAfter(Duration::ZERO),
         _ => SignalPolicy::ShutdownAfter(random_duration_ms(&mut random, 0..3000)),
     };
-    let config = SupervisorConfig { max_slots: random.random_range(1..=JOBS), on_signal };
+    let config = SupervisorConfig { max_concurrent_commands: random.random_range(1..=JOBS), on_signal };
     let share = random.random_range(0..=4);
     let faults: Vec<_> = ALL_FAULTS.into_iter().filter(|_| random.random_ratio(share, 4)).collect();
     let cluster = ClusterModel::new(random_duration_ms(&mut random, 2000..5000), faults.is_empty());
@@ -112,7 +112,7 @@ impl World {
         let machine = &mut self.machines[at];
         let is_watched = machine.has_working_watchdogs(now);
         let is_connected = machine.is_connected(now, &self.cluster);
-        let is_awake = now >= machine.frozen_until.max(machine.suspended_until);
+        let is_awake = now >= machine.holder_frozen_until.max(machine.suspended_until);
         let tree = machine.process_trees.get_mut(pick).filter(|tree| is_awake && !tree.is_reaped);
 
         match (fault, tree) {
@@ -128,12 +128,14 @@ impl World {
                 let slot = tree.slot;
                 machine.handle(now, event(slot));
             }
-            (Fault::FreezeHolder, _) if is_watched => machine.frozen_until = machine.frozen_until.max(until),
-            (Fault::KillHolder, _) if is_watched => machine.end_holder(),
+            (Fault::FreezeHolder, _) if is_watched => {
+                machine.holder_frozen_until = machine.holder_frozen_until.max(until);
+            }
+            (Fault::KillHolder, _) if is_watched => machine.terminate_lease_holder(),
             (Fault::Suspend, _) if is_watched => machine.suspended_until = machine.suspended_until.max(until),
             (Fault::Partition, _) => machine.partitioned_until = until,
             (Fault::ClusterDown, _) => self.cluster.down_until = until,
-            (Fault::StuckLog, _) => machine.log_blocked_until = until,
+            (Fault::StuckLog, _) => machine.logging_blocked_until = until,
             // Never deny access to the first machine, so that one machine can always run jobs.
             (Fault::DenyAccess, _) if at > 0 => machine.is_access_revoked = true,
             (Fault::Signal, _) if is_awake => {
@@ -142,7 +144,7 @@ impl World {
             // A lease holder may notice a manual revocation late, which an operator accepts. So inject a revocation
             // only if the holder would notice it at once.
             (Fault::Revoke, _) if is_watched && is_connected => {
-                machine.holder.iter().for_each(|holder| self.cluster.revoke(holder.lease));
+                machine.holder.iter().for_each(|holder| self.cluster.revoke(holder.lease_id));
                 machine.handle(now, SupervisorEvent::Lost);
             }
             _ => {}
@@ -156,8 +158,9 @@ impl World {
             for tree in machine.process_trees.iter_mut().filter(|tree| tree.is_running()) {
                 // A suspended command does not count as running. But if it no longer holds its lock, its exit code
                 // becomes invalid.
-                running[tree.job] += usize::from(now >= machine.suspended_until);
-                tree.is_exit_code_invalid |= self.cluster.lock_holder_leases[tree.job] != Some(tree.lease);
+                running[tree.job_index] += usize::from(now >= machine.suspended_until);
+                tree.is_exit_code_invalid |=
+                    self.cluster.holder_lease_by_job[tree.job_index] != Some(tree.lease_id);
             }
         }
 

@@ -19,11 +19,11 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct SimLeaseHolder {
     pub(super) supervisor: Supervisor,
-    pub(super) lease: u64,
+    pub(super) lease_id: u64,
     renew_at: TimeSinceBoot,
     next_tick: Option<TimeSinceBoot>,
     /// The job in each slot, and whether its command has ended.
-    pub(super) jobs: BTreeMap<ConcurrencySlotId, (usize, bool)>,
+    pub(super) jobs_by_slot: BTreeMap<ConcurrencySlotId, (usize, bool)>,
     has_warned_slots_full: bool,
 }
 
@@ -32,12 +32,12 @@ pub(super) struct SimMachine {
     pub(super) holder: Option<SimLeaseHolder>,
     pub(super) process_trees: Vec<ProcessTree>,
     /// Until this time the holder is frozen, while its watchdogs and commands keep running.
-    pub(super) frozen_until: TimeSinceBoot,
+    pub(super) holder_frozen_until: TimeSinceBoot,
     /// Until this time the whole machine is suspended.
     pub(super) suspended_until: TimeSinceBoot,
     pub(super) partitioned_until: TimeSinceBoot,
     /// Until this time the holder's log output is not drained, so in the worst case logging blocks.
-    pub(super) log_blocked_until: TimeSinceBoot,
+    pub(super) logging_blocked_until: TimeSinceBoot,
     /// Whether the holder's ACL rule was removed. It can still renew and release its lease.
     pub(super) is_access_revoked: bool,
 }
@@ -51,7 +51,11 @@ fn lease_valid_until(now: TimeSinceBoot, ttl: Duration) -> TimeSinceBoot {
 impl SimMachine {
     /// Returns whether the holder is running and can reach the cluster.
     pub(super) fn is_connected(&self, now: TimeSinceBoot, cluster: &ClusterModel) -> bool {
-        now >= self.frozen_until.max(self.suspended_until).max(self.partitioned_until).max(cluster.down_until)
+        now >= self
+            .holder_frozen_until
+            .max(self.suspended_until)
+            .max(self.partitioned_until)
+            .max(cluster.down_until)
     }
 
     /// Returns whether the machine could start a job now.
@@ -61,8 +65,9 @@ impl SimMachine {
         cluster: &ClusterModel,
         config: SupervisorConfig,
     ) -> bool {
-        let has_capacity =
-            |it: &SimLeaseHolder| it.supervisor.stop_reason().is_none() && it.jobs.len() < config.max_slots;
+        let has_capacity = |it: &SimLeaseHolder| {
+            it.supervisor.stop_reason().is_none() && it.jobs_by_slot.len() < config.max_concurrent_commands
+        };
         self.is_connected(now, cluster)
             && !self.is_access_revoked
             && self.holder.as_ref().is_none_or(has_capacity)
@@ -76,7 +81,7 @@ impl SimMachine {
         }
     }
 
-    pub(super) fn end_holder(&mut self) {
+    pub(super) fn terminate_lease_holder(&mut self) {
         self.holder = None;
         self.process_trees.iter_mut().for_each(ProcessTree::orphan_watchdog);
     }
@@ -92,7 +97,7 @@ impl SimMachine {
             return Ok(());
         }
 
-        if now >= self.frozen_until {
+        if now >= self.holder_frozen_until {
             if self.is_connected(now, cluster) {
                 self.sync_with_cluster(now, cluster, config);
             }
@@ -116,10 +121,10 @@ impl SimMachine {
         let Some(holder) = &mut self.holder else {
             self.holder = (!self.is_access_revoked).then(|| SimLeaseHolder {
                 supervisor: Supervisor::new(config, ttl, lease_valid_until(now, ttl)),
-                lease: cluster.grant_lease(),
+                lease_id: cluster.grant_lease(),
                 renew_at: now + ttl / 3,
                 next_tick: Some(now),
-                jobs: BTreeMap::new(),
+                jobs_by_slot: BTreeMap::new(),
                 has_warned_slots_full: false,
             });
             return;
@@ -128,7 +133,7 @@ impl SimMachine {
         let mut events = Vec::new();
         if now >= holder.renew_at {
             holder.renew_at = now + ttl / 3;
-            events.push(if cluster.renew(holder.lease) {
+            events.push(if cluster.renew(holder.lease_id) {
                 SupervisorEvent::Renewed(lease_valid_until(now, ttl))
             } else {
                 SupervisorEvent::Lost
@@ -138,8 +143,8 @@ impl SimMachine {
         if self.is_access_revoked {
             events.push(SupervisorEvent::Rejected);
         } else {
-            for (slot, (job, _)) in holder.jobs.extract_if(.., |_, (_, has_ended)| *has_ended) {
-                cluster.unlock(job, holder.lease);
+            for (slot, (job, _)) in holder.jobs_by_slot.extract_if(.., |_, (_, has_ended)| *has_ended) {
+                cluster.unlock_job(job, holder.lease_id);
                 events.push(SupervisorEvent::Release(slot));
             }
         }
@@ -170,25 +175,25 @@ impl SimMachine {
         let Some(holder) = &mut self.holder else { return Ok(()) };
         let mut is_before_next_tick = holder.next_tick.is_none_or(|at| now < at);
         let mut is_full = false;
-        if let Some(job) = cluster.next_unlocked_job(holder.lease).filter(|_| may_claim) {
+        if let Some(job) = cluster.next_unlocked_job(holder.lease_id).filter(|_| may_claim) {
             is_before_next_tick = false;
             match holder.supervisor.acquire_slot(now) {
                 Some(slot) => {
-                    cluster.claim(job, holder.lease);
-                    holder.jobs.insert(slot, (job, false));
+                    cluster.lock_job(job, holder.lease_id);
+                    holder.jobs_by_slot.insert(slot, (job, false));
                     let until = holder
                         .supervisor
                         .start_command(now, slot, Some(COMMAND_TIMEOUT))
                         .expect("the slot was just acquired");
                     self.process_trees.push(ProcessTree::new(
-                        (holder.lease, slot, job),
+                        (holder.lease_id, slot, job),
                         cluster.lease_ttl,
                         until,
                     ));
                 }
                 None => {
-                    is_full =
-                        holder.supervisor.stop_reason().is_none() && holder.jobs.len() >= config.max_slots;
+                    is_full = holder.supervisor.stop_reason().is_none()
+                        && holder.jobs_by_slot.len() >= config.max_concurrent_commands;
                 }
             }
         }
@@ -219,8 +224,8 @@ impl SimMachine {
         let is_connected = self.is_connected(now, cluster);
         let is_watched = self.has_working_watchdogs(now);
         let holder = self.holder.as_mut().expect("the holder emitted the action");
-        let lease = holder.lease;
-        let is_at = |slot| move |tree: &&mut ProcessTree| (tree.lease, tree.slot) == (lease, slot);
+        let lease = holder.lease_id;
+        let is_at = |slot| move |tree: &&mut ProcessTree| (tree.lease_id, tree.slot) == (lease, slot);
 
         match action {
             SupervisorAction::Send(slot, message) => {
@@ -233,28 +238,28 @@ impl SimMachine {
                 });
             }
             SupervisorAction::Ended(slot, ending) => {
-                holder.jobs.entry(slot).and_modify(|(_, has_ended)| *has_ended = true);
+                holder.jobs_by_slot.entry(slot).and_modify(|(_, has_ended)| *has_ended = true);
                 if ending == CommandOutcome::Code(0)
                     && self.process_trees.iter_mut().filter(is_at(slot)).any(|tree| tree.is_exit_code_invalid)
                 {
                     return Err(format!("FALSE SUCCESS at {now:?}"));
                 }
-                if ending == CommandOutcome::Lost && cluster.has_no_faults {
+                if ending == CommandOutcome::Lost && cluster.is_fault_free {
                     return Err(format!("FALSE ALARM at {now:?}"));
                 }
             }
             SupervisorAction::Warn(warning) => {
                 holder.has_warned_slots_full |= matches!(warning, SupervisorWarning::Full(_));
                 if is_watched {
-                    self.frozen_until = self.frozen_until.max(self.log_blocked_until);
+                    self.holder_frozen_until = self.holder_frozen_until.max(self.logging_blocked_until);
                 }
             }
             SupervisorAction::ReleaseLease if is_connected => cluster.revoke(lease),
             SupervisorAction::ReleaseLease => {}
             SupervisorAction::Exit => {
                 // The process exits shortly after it has released its lease.
-                self.frozen_until = now + Duration::from_millis(100);
-                self.end_holder();
+                self.holder_frozen_until = now + Duration::from_millis(100);
+                self.terminate_lease_holder();
             }
         }
         Ok(())

@@ -15,21 +15,21 @@ use crate::{
 };
 
 struct Process {
-    is_command: bool,
+    is_main_process: bool,
     ends_at: TimeSinceBoot,
     /// How long the process takes to exit after SIGTERM, or `None` if it ignores SIGTERM.
     sigterm_exit_delay: Option<Duration>,
 }
 
 impl Process {
-    fn random(random: &mut ChaCha8Rng, now: TimeSinceBoot, is_command: bool) -> Self {
+    fn random(random: &mut ChaCha8Rng, now: TimeSinceBoot, is_main_process: bool) -> Self {
         let ends_at = if random.random_ratio(1, 6) {
             TimeSinceBoot::MAX
         } else {
             now + random_duration_ms(random, 0..4000)
         };
         let cleanup_time = random.random_ratio(2, 3).then(|| random_duration_ms(random, 0..1500));
-        Self { is_command, ends_at, sigterm_exit_delay: cleanup_time }
+        Self { is_main_process, ends_at, sigterm_exit_delay: cleanup_time }
     }
 
     fn terminate(&mut self, now: TimeSinceBoot) {
@@ -38,9 +38,9 @@ impl Process {
 }
 
 pub(super) struct ProcessTree {
-    pub(super) lease: u64,
+    pub(super) lease_id: u64,
     pub(super) slot: ConcurrencySlotId,
-    pub(super) job: usize,
+    pub(super) job_index: usize,
     /// The watchdog's state machine. `None` after the watchdog has exited.
     watchdog: Option<Watchdog>,
     events: VecDeque<WatchdogEvent>,
@@ -60,14 +60,14 @@ pub(super) struct ProcessTree {
 
 impl ProcessTree {
     pub(super) fn new(
-        (lease, slot, job): (u64, ConcurrencySlotId, usize),
+        (lease_id, slot, job_index): (u64, ConcurrencySlotId, usize),
         ttl: Duration,
         until: TimeSinceBoot,
     ) -> Self {
         Self {
-            lease,
+            lease_id,
             slot,
-            job,
+            job_index,
             watchdog: Some(Watchdog::new(ttl, until, false)),
             events: VecDeque::new(),
             next_tick: TimeSinceBoot::ZERO,
@@ -120,7 +120,7 @@ impl ProcessTree {
     }
 
     pub(super) fn step(&mut self, now: TimeSinceBoot, random: &mut ChaCha8Rng) -> CheckResult {
-        self.end_processes(now);
+        self.reap_exited_processes(now);
         if self.is_watchdog_stopped || now < self.watchdog_hangs_until {
             return Ok(());
         }
@@ -138,7 +138,7 @@ impl ProcessTree {
             self.execute(action, now, random);
         }
 
-        self.end_processes(now);
+        self.reap_exited_processes(now);
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl ProcessTree {
                 self.processes = (0..count).map(|at| Process::random(random, now, at == 0)).collect();
             }
             WatchdogAction::Signal(UnixSignal::Terminate) => {
-                self.processes.iter_mut().filter(|it| it.is_command).for_each(|it| it.terminate(now));
+                self.processes.iter_mut().filter(|it| it.is_main_process).for_each(|it| it.terminate(now));
             }
             WatchdogAction::TerminateAll => self.processes.iter_mut().for_each(|it| it.terminate(now)),
             WatchdogAction::KillAll => {
@@ -165,11 +165,11 @@ impl ProcessTree {
         }
     }
 
-    fn end_processes(&mut self, now: TimeSinceBoot) {
+    fn reap_exited_processes(&mut self, now: TimeSinceBoot) {
         let ran = self.is_running();
         for ended in self.processes.extract_if(.., |process| now >= process.ends_at) {
             // The exit code is 0 even after SIGTERM, as with many real programs.
-            self.events.extend(ended.is_command.then_some(WatchdogEvent::CommandExited(0)));
+            self.events.extend(ended.is_main_process.then_some(WatchdogEvent::CommandExited(0)));
         }
         self.events.extend((ran && !self.is_running()).then_some(WatchdogEvent::AllExited));
     }

@@ -8,7 +8,8 @@
 //! Directory entries also have a live and a durable state: syncing a file makes its content durable, but not its name.
 //! [`Disk::create`], [`Disk::replace`] and [`Disk::remove`] sync the directory themselves, so only a crash *within* one
 //! of them can lose the change. To crash at such a point, make the n-th write or sync fail. The operation then stops
-//! there, and every operation fails until [`MemoryDisk::crash`] or [`MemoryDisk::simulate_process_kill`].
+//! there, and every operation fails until [`MemoryDisk::simulate_power_failure`] or
+//! [`MemoryDisk::simulate_process_kill`].
 //!
 //! Trailing zeros in a sector take no memory, and neither does a deleted file that is no longer open, so the log of a
 //! simulated month fits in memory.
@@ -42,9 +43,9 @@ pub struct MemoryDisk {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileIoCounters {
     /// Number of syncs, including those inside other operations.
-    pub syncs: u64,
+    pub sync_count: u64,
     /// Number of writes, including those inside other operations.
-    pub writes: u64,
+    pub write_count: u64,
     /// Number of bytes written.
     pub written_bytes: u64,
 }
@@ -54,14 +55,14 @@ struct DiskState {
     /// A counter that increases with every crash and kill. I/O fails on files that were opened in an earlier
     /// generation.
     crash_generation: u64,
-    copied_bytes: u64,
+    bytes_copied_by_reads: u64,
     file_ids_by_name: BTreeMap<String, FileId>,
     /// Directory changes since the last directory sync: each name with the file that it referred to before. A crash
     /// keeps or loses each group atomically.
     unsynced_directory_changes: Vec<Vec<(String, Option<FileId>)>>,
     files: Vec<File>,
     /// Files that are durably deleted but still take memory.
-    removed_files: Vec<FileId>,
+    deleted_unfreed_files: Vec<FileId>,
     counters: FileIoCounters,
     /// Number of writes that succeed before the injected write failure; `None` if no failure is scheduled.
     writes_until_failure: Option<u64>,
@@ -81,11 +82,11 @@ type Sector = Box<[u8]>;
 #[derive(Debug, Default)]
 struct File {
     size_bytes: usize,
-    live_sectors: Vec<Sector>,
+    current_sectors: Vec<Sector>,
     /// The last synced content of each sector that has been written since the last sync.
-    synced_content: BTreeMap<usize, Sector>,
+    dirty_sector_preimages: BTreeMap<usize, Sector>,
     /// Counts the open handles to the file.
-    open_handles: Arc<()>,
+    open_handle_refcount: Arc<()>,
     /// Whether the file's length is not synced yet, in which case a crash may leave a shorter file.
     is_length_unsynced: bool,
     counters: FileIoCounters,
@@ -111,17 +112,17 @@ impl MemoryDisk {
 
     /// Returns the number of bytes that were read with [`FixedSizeFile::read_into`].
     #[must_use]
-    pub fn copied_bytes(&self) -> u64 {
-        self.lock().copied_bytes
+    pub fn bytes_copied_by_reads(&self) -> u64 {
+        self.lock().bytes_copied_by_reads
     }
 
     /// Simulates a power failure. The seed decides which unsynced sectors and directory changes are lost. Everything
     /// that remains is durable. All open file handles become invalid, and all scheduled faults are cleared.
-    pub fn crash(&self, seed: u64) {
+    pub fn simulate_power_failure(&self, seed: u64) {
         let mut state = self.lock();
         let mut random = SplitMix64(seed);
         for file in &mut state.files {
-            file.crash(&mut random);
+            file.simulate_power_failure(&mut random);
         }
 
         let unsynced = std::mem::take(&mut state.unsynced_directory_changes);
@@ -150,7 +151,11 @@ impl MemoryDisk {
         assert!(at < file.size_bytes, "{name} has no byte {at}");
 
         let number = at / SECTOR_BYTES;
-        for sector in file.synced_content.get_mut(&number).into_iter().chain([&mut file.live_sectors[number]])
+        for sector in file
+            .dirty_sector_preimages
+            .get_mut(&number)
+            .into_iter()
+            .chain([&mut file.current_sectors[number]])
         {
             let byte = sector.get(at % SECTOR_BYTES).unwrap_or(&0) ^ 1 << bit;
             *sector = patched_sector(sector, at % SECTOR_BYTES, &[byte]);
@@ -161,7 +166,7 @@ impl MemoryDisk {
     ///
     /// # Panics
     /// Panics if the file does not exist, or if the range extends past its end.
-    pub fn overwrite(&self, name: &str, position: u64, content: &[u8]) {
+    pub fn overwrite_durably(&self, name: &str, position: u64, content: &[u8]) {
         for (at, byte) in (position..).zip(content) {
             let found =
                 self.lock().file_named(name).read(usize::try_from(at).expect("a position in memory"), 1)[0];
@@ -224,7 +229,7 @@ impl MemoryDisk {
 
     /// Returns what was read from the disk since the last call of [`Self::set_page_cache_cold`].
     #[must_use]
-    pub fn cold_reads(&self) -> ColdReadCounters {
+    pub fn cold_read_counters(&self) -> ColdReadCounters {
         self.lock().page_cache.as_ref().map(|cache| cache.counters).unwrap_or_default()
     }
 
@@ -265,7 +270,7 @@ impl MemoryDisk {
             id,
             name: name.into(),
             size_bytes: state.files[id].size_bytes as u64,
-            _open_handle: Arc::clone(&state.files[id].open_handles),
+            _open_handle: Arc::clone(&state.files[id].open_handle_refcount),
         })
     }
 }
@@ -278,7 +283,7 @@ impl DiskState {
         self.has_fault_fired = false;
     }
 
-    fn check_alive(&self, generation: u64) -> io::Result<()> {
+    fn check_not_crashed(&self, generation: u64) -> io::Result<()> {
         if self.has_fault_fired || generation != self.crash_generation {
             Err(io::Error::other("this disk is down"))
         } else {
@@ -291,7 +296,7 @@ impl DiskState {
         &mut self.files[id]
     }
 
-    fn find(&self, name: &str) -> io::Result<FileId> {
+    fn file_id_by_name(&self, name: &str) -> io::Result<FileId> {
         let missing = || io::Error::new(io::ErrorKind::NotFound, format!("there is no file {name}"));
         self.file_ids_by_name.get(name).copied().ok_or_else(missing)
     }
@@ -302,17 +307,17 @@ impl DiskState {
         let done = if fails { content.len() / 2 / SECTOR_BYTES * SECTOR_BYTES } else { content.len() };
         self.files[id].write(position, &content[..done]);
         for counters in [&mut self.counters, &mut self.files[id].counters] {
-            counters.writes += 1;
+            counters.write_count += 1;
             counters.written_bytes += done as u64;
         }
-        self.fail_if(fails, "injected write failure")
+        self.inject_fault_if(fails, "injected write failure")
     }
 
     fn sync(&mut self, id: FileId) -> io::Result<()> {
         let fails = count_down_to_fault(&mut self.syncs_until_failure);
-        self.counters.syncs += 1;
-        self.files[id].counters.syncs += 1;
-        self.fail_if(fails, "injected sync failure")?;
+        self.counters.sync_count += 1;
+        self.files[id].counters.sync_count += 1;
+        self.inject_fault_if(fails, "injected sync failure")?;
         self.files[id].sync();
         Ok(())
     }
@@ -323,16 +328,16 @@ impl DiskState {
         }
 
         let fails = count_down_to_fault(&mut self.syncs_until_failure);
-        self.counters.syncs += 1;
-        self.fail_if(fails, "injected sync failure")?;
+        self.counters.sync_count += 1;
+        self.inject_fault_if(fails, "injected sync failure")?;
         let before = self.unsynced_directory_changes.drain(..).flatten().filter_map(|(_, before)| before);
-        self.removed_files
+        self.deleted_unfreed_files
             .extend(before.filter(|id| !self.file_ids_by_name.values().any(|named| named == id)));
-        self.removed_files.retain(|&id| !self.files[id].free_if_unused());
+        self.deleted_unfreed_files.retain(|&id| !self.files[id].free_if_unused());
         Ok(())
     }
 
-    fn fail_if(&mut self, fails: bool, message: &str) -> io::Result<()> {
+    fn inject_fault_if(&mut self, fails: bool, message: &str) -> io::Result<()> {
         self.has_fault_fired |= fails;
         if fails { Err(io::Error::other(message)) } else { Ok(()) }
     }
@@ -415,16 +420,16 @@ fn split_by_sector(position: usize, bytes: usize) -> impl Iterator<Item = (usize
 impl File {
     fn resize(&mut self, bytes: usize) {
         self.size_bytes = bytes;
-        self.live_sectors.resize(bytes.div_ceil(SECTOR_BYTES), Sector::default());
+        self.current_sectors.resize(bytes.div_ceil(SECTOR_BYTES), Sector::default());
     }
 
     fn write(&mut self, position: usize, content: &[u8]) {
         self.resize(self.size_bytes.max(position + content.len()));
         for (number, at, part) in split_by_sector(position, content.len()) {
-            let new = patched_sector(&self.live_sectors[number], at, &content[part]);
-            let old = std::mem::replace(&mut self.live_sectors[number], new);
+            let new = patched_sector(&self.current_sectors[number], at, &content[part]);
+            let old = std::mem::replace(&mut self.current_sectors[number], new);
             if !self.is_length_unsynced {
-                self.synced_content.entry(number).or_insert(old);
+                self.dirty_sector_preimages.entry(number).or_insert(old);
             }
         }
     }
@@ -432,7 +437,7 @@ impl File {
     fn read(&self, position: usize, bytes: usize) -> Vec<u8> {
         let mut read = vec![0; bytes];
         for (number, at, part) in split_by_sector(position, bytes) {
-            let stored = self.live_sectors[number].get(at..).unwrap_or_default();
+            let stored = self.current_sectors[number].get(at..).unwrap_or_default();
             let bytes = stored.len().min(part.len());
             read[part][..bytes].copy_from_slice(&stored[..bytes]);
         }
@@ -448,7 +453,7 @@ impl File {
     fn zero_rest_of_page(&mut self, end: usize) {
         let rest = end.next_multiple_of(PAGE_BYTES).min(self.size_bytes) - end;
         let is_used = |(number, at, _): (usize, usize, _)| {
-            self.live_sectors[number].iter().skip(at).any(|&byte| byte != 0)
+            self.current_sectors[number].iter().skip(at).any(|&byte| byte != 0)
         };
         if split_by_sector(end, rest).any(is_used) {
             self.write(end, &vec![0; rest]);
@@ -456,21 +461,21 @@ impl File {
     }
 
     fn sync(&mut self) {
-        self.synced_content.clear();
+        self.dirty_sector_preimages.clear();
         self.is_length_unsynced = false;
     }
 
     fn durable_copy(&self) -> Self {
-        let mut live_sectors = self.live_sectors.clone();
-        self.synced_content.iter().for_each(|(number, old)| live_sectors[*number].clone_from(old));
-        Self { size_bytes: self.size_bytes, live_sectors, ..Self::default() }
+        let mut current_sectors = self.current_sectors.clone();
+        self.dirty_sector_preimages.iter().for_each(|(number, old)| current_sectors[*number].clone_from(old));
+        Self { size_bytes: self.size_bytes, current_sectors, ..Self::default() }
     }
 
     /// Frees the memory of a deleted file, unless it is open or a crash can still change it. Returns whether it was
     /// freed.
     fn free_if_unused(&mut self) -> bool {
-        let is_unused = Arc::strong_count(&self.open_handles) == 1
-            && self.synced_content.is_empty()
+        let is_unused = Arc::strong_count(&self.open_handle_refcount) == 1
+            && self.dirty_sector_preimages.is_empty()
             && !self.is_length_unsynced;
         if is_unused {
             *self = Self::default();
@@ -478,10 +483,10 @@ impl File {
         is_unused
     }
 
-    fn crash(&mut self, random: &mut SplitMix64) {
-        for (number, old) in std::mem::take(&mut self.synced_content) {
+    fn simulate_power_failure(&mut self, random: &mut SplitMix64) {
+        for (number, old) in std::mem::take(&mut self.dirty_sector_preimages) {
             if random.next_bool() {
-                self.live_sectors[number] = old;
+                self.current_sectors[number] = old;
             }
         }
         if std::mem::take(&mut self.is_length_unsynced) {
@@ -489,7 +494,7 @@ impl File {
             // zeros.
             let sectors = self.size_bytes / SECTOR_BYTES + 1;
             self.resize(self.size_bytes.min(random.next_below(sectors as u64 + 1) as usize * SECTOR_BYTES));
-            self.live_sectors
+            self.current_sectors
                 .iter_mut()
                 .filter(|_| random.next_bool())
                 .for_each(|sector| *sector = Sector::default());
@@ -500,14 +505,14 @@ impl File {
 impl Disk for MemoryDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut state = self.lock();
-        state.check_alive(state.crash_generation)?;
+        state.check_not_crashed(state.crash_generation)?;
         state.sync_directory()?;
         Ok(state.file_ids_by_name.keys().filter(|name| !is_temporary(name)).cloned().collect())
     }
 
     fn create(&self, name: &str, bytes: u64, _priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
         let mut state = self.lock();
-        state.check_alive(state.crash_generation)?;
+        state.check_not_crashed(state.crash_generation)?;
         if state.file_ids_by_name.contains_key(name) {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{name} already exists")));
         }
@@ -525,14 +530,14 @@ impl Disk for MemoryDisk {
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         let state = self.lock();
-        state.check_alive(state.crash_generation)?;
-        let id = state.find(name)?;
+        state.check_not_crashed(state.crash_generation)?;
+        let id = state.file_id_by_name(name)?;
         Ok(self.open_handle(&state, name, id))
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Bytes>> {
         let state = self.lock();
-        state.check_alive(state.crash_generation)?;
+        state.check_not_crashed(state.crash_generation)?;
         let Some(&id) = state.file_ids_by_name.get(name) else { return Ok(None) };
         let file = &state.files[id];
         if file.size_bytes as u64 > SMALL_FILE_BYTES_MAX {
@@ -546,7 +551,7 @@ impl Disk for MemoryDisk {
 
     fn replace_with(&self, name: &str, chunks: &[&[u8]], _priority: &IoPriority) -> io::Result<()> {
         let mut state = self.lock();
-        state.check_alive(state.crash_generation)?;
+        state.check_not_crashed(state.crash_generation)?;
         let id = state.new_file();
         let temporary = format!("{name}{TEMPORARY_SUFFIX}");
         state.set_directory_entry(&temporary, Some(id));
@@ -559,16 +564,16 @@ impl Disk for MemoryDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.lock();
-        state.check_alive(state.crash_generation)?;
-        let id = state.find(from)?;
+        state.check_not_crashed(state.crash_generation)?;
+        let id = state.file_id_by_name(from)?;
         state.set_directory_entries(&[(from, None), (to, Some(id))]);
         state.sync_directory()
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.lock();
-        state.check_alive(state.crash_generation)?;
-        state.find(name)?;
+        state.check_not_crashed(state.crash_generation)?;
+        state.file_id_by_name(name)?;
         state.set_directory_entry(name, None);
         state.sync_directory()
     }
@@ -583,7 +588,7 @@ fn is_temporary(name: &str) -> bool {
 impl MemoryRegion {
     fn lock(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let state = self.state.lock().expect("no operation panics while it holds the lock");
-        state.check_alive(self.crash_generation)?;
+        state.check_not_crashed(self.crash_generation)?;
         Ok(state)
     }
 
@@ -607,7 +612,7 @@ impl FixedSizeFile for MemoryRegion {
         let at = self.checked_position(position, content.len())?;
         let mut state = self.lock()?;
         if let Some(cache) = &mut state.page_cache {
-            cache.insert(self.id, position, content.len() as u64);
+            cache.insert_and_count_misses(self.id, position, content.len() as u64);
         }
         state.write(self.id, at, &content)
     }
@@ -627,7 +632,7 @@ impl FixedSizeFile for MemoryRegion {
         let at = self.checked_position(position, bytes)?;
         let mut state = self.lock()?;
         if let Some(cache) = &mut state.page_cache {
-            cache.counters.page_faults += cache.insert(self.id, position, bytes as u64);
+            cache.counters.page_faults += cache.insert_and_count_misses(self.id, position, bytes as u64);
         }
         Ok(state.files[self.id].read(at, bytes).into())
     }
@@ -635,7 +640,7 @@ impl FixedSizeFile for MemoryRegion {
     fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
         let at = self.checked_position(position, into.len())?;
         into.copy_from_slice(&self.lock()?.files[self.id].read(at, into.len()));
-        self.lock()?.copied_bytes += into.len() as u64;
+        self.lock()?.bytes_copied_by_reads += into.len() as u64;
         Ok(())
     }
 
@@ -643,7 +648,11 @@ impl FixedSizeFile for MemoryRegion {
         if let Ok(mut state) = self.lock()
             && let Some(cache) = &mut state.page_cache
         {
-            let pages = cache.insert(self.id, position, bytes.min(self.size_bytes.saturating_sub(position)));
+            let pages = cache.insert_and_count_misses(
+                self.id,
+                position,
+                bytes.min(self.size_bytes.saturating_sub(position)),
+            );
             cache.counters.loaded_bytes += pages * PAGE_BYTES as u64;
         }
     }

@@ -22,7 +22,7 @@ pub(super) struct ColdPageCache {
 
 impl ColdPageCache {
     /// Adds the pages of a range, and returns how many were missing.
-    pub(super) fn insert(&mut self, file: FileId, position: u64, bytes: u64) -> u64 {
+    pub(super) fn insert_and_count_misses(&mut self, file: FileId, position: u64, bytes: u64) -> u64 {
         page_range(position, bytes).filter(|page| self.resident_pages.insert((file, *page))).count() as u64
     }
 

@@ -14,7 +14,7 @@ fn a_crash_keeps_or_loses_each_unsynced_sector() {
     for seed in 0..64 {
         let disk = MemoryDisk::new();
         file_with_unsynced_writes(&disk);
-        disk.crash(seed);
+        disk.simulate_power_failure(seed);
         let image = disk.file_content("file").unwrap();
         seen.insert((image[512], image[1024], image[1536]));
     }
@@ -33,7 +33,7 @@ fn append_at_zeroes_the_rest_of_the_page() {
     let image = disk.file_content("file").unwrap();
     assert_eq!((image[1023], image[1024], image[3000], &image[4096..4101]), (1, 0, 0, &b"there"[..]));
 
-    disk.crash(1);
+    disk.simulate_power_failure(1);
     let kept = disk.file_content("file").unwrap()[1024];
     assert!(kept == 0 || kept == b't', "a crash keeps either the zeros or the old data");
     assert!(disk.open("file").unwrap().append_at(8192, &[Bytes::from_static(b"x")]).is_err());
@@ -45,7 +45,7 @@ fn synced_data_survives_every_crash() {
         let disk = MemoryDisk::new();
         let region = file_with_unsynced_writes(&disk);
         region.sync().unwrap();
-        disk.crash(seed);
+        disk.simulate_power_failure(seed);
         assert_eq!(&disk.file_content("file").unwrap()[1535..1537], [1, 2]);
     }
 }
@@ -79,7 +79,7 @@ fn crash_after_kill_can_still_lose_unsynced_writes() {
         let disk = MemoryDisk::new();
         file_with_unsynced_writes(&disk);
         disk.simulate_process_kill();
-        disk.crash(seed);
+        disk.simulate_power_failure(seed);
         disk.file_content("file").unwrap()[512] == 0
     });
     assert!(lost);
@@ -103,7 +103,7 @@ fn injected_fault_fails_all_operations_until_a_crash() {
     assert!(region.sync().is_err());
     assert!(region.write_at(0, &[Bytes::from_static(b"x")]).is_err());
     assert!(disk.list().is_err());
-    disk.crash(1);
+    disk.simulate_power_failure(1);
     assert_eq!(disk.list().unwrap(), ["file"]);
 }
 
@@ -118,7 +118,7 @@ fn replace_is_atomic_under_every_fault() {
                 syncs => disk.fail_nth_sync(syncs - 1),
             }
             assert!(disk.replace("small", &[2; 3000]).is_err());
-            disk.crash(seed);
+            disk.simulate_power_failure(seed);
             let content = disk.read("small").unwrap().unwrap();
             assert!(content == vec![1; 2000] || content == vec![2; 3000], "seed {seed}, fault {fail}");
         }
@@ -130,8 +130,8 @@ fn a_flipped_bit_and_overwritten_bytes_survive_a_crash() {
     let disk = MemoryDisk::new();
     file_with_unsynced_writes(&disk);
     disk.flip_bit("file", 512, 3);
-    disk.overwrite("file", 4000, b"edited");
-    disk.crash(5);
+    disk.overwrite_durably("file", 4000, b"edited");
+    disk.simulate_power_failure(5);
     let image = disk.file_content("file").unwrap();
     assert!(image[512] == 1 ^ 8 || image[512] == 8);
     assert_eq!(&image[4000..4006], b"edited");
@@ -146,7 +146,7 @@ fn rename_is_atomic_across_a_crash() {
         disk.replace("new", b"replaced").unwrap();
         disk.fail_nth_sync(1);
         disk.rename("old", "new").unwrap_err();
-        disk.crash(seed);
+        disk.simulate_power_failure(seed);
 
         let [old, new] = ["old", "new"].map(|name| disk.read(name).unwrap());
         match &old {

@@ -10,7 +10,7 @@ use crate::consistency_check::{
 
 impl HistoryChecker {
     pub(super) fn check_end_offsets(&mut self) {
-        let (reported, id) = self.max_reported_end;
+        let (reported, id) = self.max_end_offset_and_query_id;
         if reported > self.reference_log.end_offset() {
             self.report_violation(GuaranteeViolation::EndBeyondLog {
                 id,
@@ -23,11 +23,12 @@ impl HistoryChecker {
         let expected = self.reference_log.end_offset();
         let batches = self.reference_log.batches.len();
         let markers = self.reference_log.markers.len();
-        let others: Vec<_> = std::mem::take(&mut self.log_comparisons).into_iter().collect();
+        let others: Vec<_> = std::mem::take(&mut self.log_comparison_by_broker).into_iter().collect();
 
         for (broker, comparison) in others {
             match comparison.end_offset {
-                None => self.report_malformed(format!("the log of broker {broker} was not read to its end")),
+                None => self
+                    .report_malformed_history(format!("the log of broker {broker} was not read to its end")),
                 Some(_) if comparison.has_diverged => {}
                 Some(end) if end != expected => {
                     self.report_violation(GuaranteeViolation::EndsDiffer {
@@ -38,7 +39,8 @@ impl HistoryChecker {
                     });
                 }
                 Some(_)
-                    if (comparison.compared_batches, comparison.compared_markers) != (batches, markers) =>
+                    if (comparison.compared_batch_count, comparison.compared_marker_count)
+                        != (batches, markers) =>
                 {
                     self.report_violation(GuaranteeViolation::LogsDiffer {
                         broker,
@@ -52,10 +54,10 @@ impl HistoryChecker {
     }
 
     /// Checks every batch in the log: a client sent it, with this content, and it was not rejected.
-    pub(super) fn check_log(&mut self) {
+    pub(super) fn check_logged_batches_were_sent(&mut self) {
         for at in 0..self.reference_log.batches.len() {
             let batch = self.reference_log.batches[at];
-            let attempts = &self.attempts[batch.producer as usize];
+            let attempts = &self.attempts[batch.producer_id as usize];
             let mut next = batch.first_sequence;
             let mut rejected = None;
             for attempt in attempts.overlapping(batch.epoch, batch.first_sequence, batch.end_sequence()) {
@@ -98,7 +100,7 @@ impl HistoryChecker {
     }
 
     /// Checks that every acknowledged record is in the log, at its acknowledged offset.
-    pub(super) fn check_attempts(&mut self) {
+    pub(super) fn check_acked_records_in_log(&mut self) {
         for producer in 0..self.attempts.len() {
             let id = u32::try_from(producer).expect("less than four billion producers");
             for at in 0..self.attempts[producer].count() {
@@ -106,7 +108,7 @@ impl HistoryChecker {
                 match attempt.outcome {
                     AppendAttemptOutcome::Unknown | AppendAttemptOutcome::Rejected => {}
                     AppendAttemptOutcome::Written(ref ranges) => {
-                        self.check_offsets(id, attempt.first_sequence, ranges);
+                        self.check_sequence_offsets(id, attempt.first_sequence, ranges);
                     }
                     AppendAttemptOutcome::AlreadyWritten => {
                         self.check_sequences_written(id, attempt.first_sequence, attempt.end_sequence());
@@ -133,7 +135,9 @@ impl HistoryChecker {
     fn check_writer_epoch(&mut self, producer: u32, epoch: u64, first: u64, end: u64) {
         let mut sequence = first;
         while sequence < end {
-            let Some(batch) = self.reference_log.batch_of(producer, sequence).copied() else { return };
+            let Some(batch) = self.reference_log.batch_at_sequence(producer, sequence).copied() else {
+                return;
+            };
             if batch.epoch != epoch {
                 let offset = batch.offset + (sequence - batch.first_sequence);
                 let by = batch.epoch;
@@ -151,7 +155,7 @@ impl HistoryChecker {
     }
 
     /// Checks that the sequence numbers starting at `first` are at these offsets. Reports the first one that is not.
-    fn check_offsets(&mut self, producer: u32, first: u64, ranges: &[OffsetRange]) {
+    fn check_sequence_offsets(&mut self, producer: u32, first: u64, ranges: &[OffsetRange]) {
         let mut sequence = first;
         for range in ranges {
             let end = range.end_offset();
@@ -165,10 +169,10 @@ impl HistoryChecker {
             while offset < end {
                 let batch = self.reference_log.batch_at_offset(offset).filter(|batch| {
                     let number = batch.first_sequence + (offset - batch.offset);
-                    batch.producer == producer && number == sequence
+                    batch.producer_id == producer && number == sequence
                 });
                 let Some(batch) = batch else {
-                    let found = self.reference_log.offset_of(producer, sequence);
+                    let found = self.reference_log.offset_of_sequence(producer, sequence);
                     let producer = self.producer_name(producer);
                     return self.report_violation(match found {
                         Some(found) => {
@@ -187,18 +191,18 @@ impl HistoryChecker {
 
     fn check_sequences_written(&mut self, producer: u32, first: u64, end: u64) {
         if let Some(sequence) =
-            (first..end).find(|number| self.reference_log.offset_of(producer, *number).is_none())
+            (first..end).find(|number| self.reference_log.offset_of_sequence(producer, *number).is_none())
         {
             let producer = self.producer_name(producer);
             self.report_violation(GuaranteeViolation::Missing { producer, sequence });
         }
     }
 
-    pub(super) fn check_sequence_reports(&mut self) {
-        for report in std::mem::take(&mut self.sequence_reports) {
+    pub(super) fn check_observed_sequence_states(&mut self) {
+        for report in std::mem::take(&mut self.observed_sequence_states) {
             match report {
                 ObservedSequenceState::Aborted { producer, sequence } => {
-                    let offset = self.reference_log.offset_of(producer, sequence);
+                    let offset = self.reference_log.offset_of_sequence(producer, sequence);
                     let is_used_up = self.reference_log.is_sequence_used(producer, sequence);
                     let producer = self.producer_name(producer);
                     match offset {
@@ -222,7 +226,11 @@ impl HistoryChecker {
                     match offset {
                         None => self.check_sequences_written(producer, sequence, sequence.saturating_add(1)),
                         Some(offset) => {
-                            self.check_offsets(producer, sequence, &[OffsetRange { offset, count: 1 }]);
+                            self.check_sequence_offsets(
+                                producer,
+                                sequence,
+                                &[OffsetRange { offset, count: 1 }],
+                            );
                         }
                     }
                     if let Some(epoch) = epoch {
@@ -257,10 +265,10 @@ impl HistoryChecker {
     fn matches_log(&self, read: &IndexedBatch) -> bool {
         self.reference_log.batch_at_offset(read.offset).is_some_and(|logged| {
             let skip = read.offset - logged.offset;
-            let same = logged.producer == read.producer && logged.epoch == read.epoch;
+            let same = logged.producer_id == read.producer_id && logged.epoch == read.epoch;
             let fits = logged.first_sequence + skip == read.first_sequence
                 && logged.end_offset() == read.end_offset();
-            let sent = &self.attempts[read.producer as usize];
+            let sent = &self.attempts[read.producer_id as usize];
             let is_content = match skip {
                 0 => logged.digest == read.digest,
                 _ => {

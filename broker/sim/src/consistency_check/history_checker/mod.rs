@@ -1,8 +1,8 @@
 //! The history checker: consumes a history event by event, and reports the violated guarantees at the end.
 //!
 //! Some checks run on each event: logs are compared with each other, each reader's offsets must be contiguous, and
-//! returned end offsets are compared with earlier acknowledgements. The other checks run in [`HistoryChecker::finish`],
-//! because only then are the contents of the log known.
+//! returned end offsets are compared with earlier acknowledgements. The other checks run in
+//! [`HistoryChecker::run_final_checks`], because only then are the contents of the log known.
 
 mod end_of_history_checks;
 
@@ -75,8 +75,8 @@ impl HistoryCheckResult {
 /// The progress of comparing one log with the reference log.
 #[derive(Debug, Default)]
 struct LogComparison {
-    compared_batches: usize,
-    compared_markers: usize,
+    compared_batch_count: usize,
+    compared_marker_count: usize,
     has_diverged: bool,
     end_offset: Option<u64>,
 }
@@ -98,7 +98,7 @@ enum ObservedSequenceState {
 }
 
 /// Checks a history against sequor's guarantees. Feed it the events in order with [`HistoryChecker::process_event`],
-/// and then call [`HistoryChecker::finish`] for the result.
+/// and then call [`HistoryChecker::run_final_checks`] for the result.
 #[derive(Debug, Default)]
 pub struct HistoryChecker {
     /// Number of brokers, or `None` until a history event has given it.
@@ -106,21 +106,21 @@ pub struct HistoryChecker {
     producer_ids: HashMap<String, u32>,
     attempts: Vec<ProducerAttempts>,
     /// Attempts without an outcome: the producer, and the index in its list of attempts.
-    pending_attempts: HashMap<u64, (u32, usize)>,
-    sequence_reports: Vec<ObservedSequenceState>,
+    pending_attempt_index_by_id: HashMap<u64, (u32, usize)>,
+    observed_sequence_states: Vec<ObservedSequenceState>,
     /// Pending end offset queries, each with a lower bound for the end offset when it was sent.
-    pending_end_queries: HashMap<u64, u64>,
+    min_end_offset_by_query: HashMap<u64, u64>,
     /// Pending sequence number queries: the producer, and a lower bound for its used sequence numbers when the query
     /// was sent.
-    pending_sequence_queries: HashMap<u64, (u32, u64)>,
+    min_sequence_by_query: HashMap<u64, (u32, u64)>,
     /// One past the highest offset that a client knows to be written.
     known_end_offset: u64,
     /// The highest end offset in any response, and the ID of its query.
-    max_reported_end: (u64, u64),
+    max_end_offset_and_query_id: (u64, u64),
     reference_log: ReferenceLog,
     /// The broker whose log the other brokers' logs are compared with.
     reference_broker: Option<u64>,
-    log_comparisons: BTreeMap<u64, LogComparison>,
+    log_comparison_by_broker: BTreeMap<u64, LogComparison>,
     readers: BTreeMap<u64, ReaderState>,
     kv_checker: KvChecker,
     stats: HistoryStats,
@@ -144,26 +144,27 @@ impl HistoryChecker {
             HistoryEvent::Written { id, ranges, duplicate } => {
                 self.on_append_written(*id, ranges, *duplicate);
             }
-            HistoryEvent::AlreadyWritten { id } => self.on_already_written(*id),
+            HistoryEvent::AlreadyWritten { id } => self.on_append_already_written(*id),
             HistoryEvent::Rejected { id, .. } => {
                 self.stats.rejected += 1;
                 self.record_outcome(*id, AppendAttemptOutcome::Rejected);
             }
-            // Attempts that never get an outcome are counted as unknown too, in `finish`.
+            // Attempts that never get an outcome are counted as unknown too, in `run_final_checks`.
             HistoryEvent::Unknown { id, .. } => {
                 self.stats.unknown += 1;
                 self.record_outcome(*id, AppendAttemptOutcome::Unknown);
             }
             HistoryEvent::Aborted { producer, sequence } => {
-                let producer = self.mark_used_up_to(producer, sequence.saturating_add(1));
-                self.sequence_reports.push(ObservedSequenceState::Aborted { producer, sequence: *sequence });
+                let producer = self.mark_sequences_used_below(producer, sequence.saturating_add(1));
+                self.observed_sequence_states
+                    .push(ObservedSequenceState::Aborted { producer, sequence: *sequence });
             }
             HistoryEvent::Committed { producer, sequence, offset, epoch } => {
-                let producer = self.mark_used_up_to(producer, sequence.saturating_add(1));
+                let producer = self.mark_sequences_used_below(producer, sequence.saturating_add(1));
                 let sequence = *sequence;
                 let offset = *offset;
                 let epoch = *epoch;
-                self.sequence_reports.push(ObservedSequenceState::Committed {
+                self.observed_sequence_states.push(ObservedSequenceState::Committed {
                     producer,
                     sequence,
                     offset,
@@ -173,14 +174,15 @@ impl HistoryChecker {
             HistoryEvent::SequenceQuery { id, producer } => self.on_sequence_query(*id, producer),
             HistoryEvent::NextSequence { id, next } => {
                 if let Some(producer) = self.on_sequence_unused(*id, *next) {
-                    self.attempts[producer as usize].mark_used_up_to(*next);
-                    self.sequence_reports.push(ObservedSequenceState::UsedUpTo { producer, next: *next });
+                    self.attempts[producer as usize].mark_sequences_used_below(*next);
+                    self.observed_sequence_states
+                        .push(ObservedSequenceState::UsedUpTo { producer, next: *next });
                 }
             }
             HistoryEvent::SequenceUnused { id, sequence } => _ = self.on_sequence_unused(*id, *sequence),
             HistoryEvent::EndQuery { id } => {
-                if self.pending_end_queries.insert(*id, self.known_end_offset).is_some() {
-                    self.report_malformed(format!("query {id} is sent twice"));
+                if self.min_end_offset_by_query.insert(*id, self.known_end_offset).is_some() {
+                    self.report_malformed_history(format!("query {id} is sent twice"));
                 }
             }
             HistoryEvent::EndResponse { id, end } => self.on_end_offset_response(*id, *end),
@@ -203,10 +205,10 @@ impl HistoryChecker {
         }
     }
 
-    fn on_already_written(&mut self, id: u64) {
+    fn on_append_already_written(&mut self, id: u64) {
         self.stats.already_written += 1;
         if let Some((producer, attempt)) = self.record_outcome(id, AppendAttemptOutcome::AlreadyWritten) {
-            self.attempts[producer as usize].mark_used_up_to(attempt.end_sequence());
+            self.attempts[producer as usize].mark_sequences_used_below(attempt.end_sequence());
         }
     }
 
@@ -218,12 +220,15 @@ impl HistoryChecker {
 
     /// Runs the final checks on the complete history, and returns the result.
     #[must_use]
-    pub fn finish(mut self) -> HistoryCheckResult {
-        self.stats.unknown += self.pending_attempts.len() as u64;
+    pub fn run_final_checks(mut self) -> HistoryCheckResult {
+        self.stats.unknown += self.pending_attempt_index_by_id.len() as u64;
         match self.broker_count {
-            None => self.report_malformed("it does not state the number of brokers".into()),
+            None => self.report_malformed_history("it does not state the number of brokers".into()),
             Some(brokers) if brokers != self.stats.logs => {
-                self.report_malformed(format!("it has {brokers} brokers, but {} logs", self.stats.logs));
+                self.report_malformed_history(format!(
+                    "it has {brokers} brokers, but {} logs",
+                    self.stats.logs
+                ));
             }
             Some(_) => {}
         }
@@ -231,18 +236,23 @@ impl HistoryChecker {
         self.stats.log_records = self.reference_log.end_offset();
         self.stats.records = self.attempts.iter().map(ProducerAttempts::acknowledged_record_count).sum();
         for producer in 0..self.attempts.len() {
-            if let Some(epoch) = self.attempts[producer].sort() {
+            if let Some(epoch) = self.attempts[producer].sort_and_find_duplicate_epoch() {
                 let name = &self.attempts[producer].name;
-                self.report_malformed(format!("sequence numbers of {name} were sent twice in epoch {epoch}"));
+                self.report_malformed_history(format!(
+                    "sequence numbers of {name} were sent twice in epoch {epoch}"
+                ));
             }
         }
 
         self.check_end_offsets();
-        self.check_log();
-        self.check_attempts();
-        self.check_sequence_reports();
+        self.check_logged_batches_were_sent();
+        self.check_acked_records_in_log();
+        self.check_observed_sequence_states();
         self.check_readers();
-        self.kv_checker.finish().into_iter().for_each(|broken| self.report_violation(broken.into()));
+        self.kv_checker
+            .run_final_checks()
+            .into_iter()
+            .for_each(|broken| self.report_violation(broken.into()));
         HistoryCheckResult {
             stats: self.stats,
             violations: self.violations,
@@ -257,7 +267,7 @@ impl HistoryChecker {
         }
     }
 
-    fn report_malformed(&mut self, reason: String) {
+    fn report_malformed_history(&mut self, reason: String) {
         self.report_violation(GuaranteeViolation::Malformed(reason));
     }
 
@@ -285,26 +295,27 @@ impl HistoryChecker {
         let number = self.producer_id(producer);
         let attempts = &mut self.attempts[number as usize];
         let index = attempts.count();
-        let same = attempts.add(*epoch, *first, *count, *digest, log_end);
+        let same = attempts.add_and_check_content(*epoch, *first, *count, *digest, log_end);
         if *count == 0 || !same {
-            self.report_malformed(format!(
+            self.report_malformed_history(format!(
                 "attempt {id}: {producer}/{first} was sent with different content before, or is empty"
             ));
         }
 
-        if self.pending_attempts.insert(*id, (number, index)).is_some() {
-            self.report_malformed(format!("attempt {id} starts twice"));
+        if self.pending_attempt_index_by_id.insert(*id, (number, index)).is_some() {
+            self.report_malformed_history(format!("attempt {id} starts twice"));
         }
     }
 
     fn on_append_split(&mut self, id: u64, count: u32, rest: u64) {
-        let second = self.pending_attempts.get(&id).copied().and_then(|(producer, index)| {
+        let second = self.pending_attempt_index_by_id.get(&id).copied().and_then(|(producer, index)| {
             let position = self.attempts[producer as usize].split(index, count)?;
             Some((producer, position))
         });
-        let is_split = second.is_some_and(|behind| self.pending_attempts.insert(rest, behind).is_none());
+        let is_split =
+            second.is_some_and(|behind| self.pending_attempt_index_by_id.insert(rest, behind).is_none());
         if !is_split {
-            self.report_malformed(format!(
+            self.report_malformed_history(format!(
                 "attempt {id} cannot be split after {count} records into the new attempt {rest}"
             ));
         }
@@ -320,16 +331,16 @@ impl HistoryChecker {
             return;
         };
 
-        let AppendAttempt { min_offset, first_sequence: mut first, record_count, .. } = attempt;
+        let AppendAttempt { min_allowed_offset, first_sequence: mut first, record_count, .. } = attempt;
         if acknowledged != u64::from(record_count) {
-            self.report_malformed(format!(
+            self.report_malformed_history(format!(
                 "attempt {id} has {record_count} records, but {acknowledged} were acknowledged"
             ));
         }
 
-        self.attempts[producer as usize].mark_used_up_to(attempt.end_sequence());
+        self.attempts[producer as usize].mark_sequences_used_below(attempt.end_sequence());
         for range in ranges {
-            if range.offset < min_offset {
+            if range.offset < min_allowed_offset {
                 let producer = self.producer_name(producer);
                 let sequence = first;
                 let offset = range.offset;
@@ -337,7 +348,7 @@ impl HistoryChecker {
                     producer,
                     sequence,
                     offset,
-                    end: min_offset,
+                    end: min_allowed_offset,
                 });
             }
 
@@ -348,8 +359,8 @@ impl HistoryChecker {
 
     /// Records the outcome of an attempt. Returns its producer and the attempt.
     fn record_outcome(&mut self, id: u64, outcome: AppendAttemptOutcome) -> Option<(u32, AppendAttempt)> {
-        let Some((producer, index)) = self.pending_attempts.remove(&id) else {
-            self.report_malformed(format!(
+        let Some((producer, index)) = self.pending_attempt_index_by_id.remove(&id) else {
+            self.report_malformed_history(format!(
                 "attempt {id} has an outcome but was never started, or has two outcomes"
             ));
             return None;
@@ -361,24 +372,24 @@ impl HistoryChecker {
 
     /// Records that a client knows all sequence numbers of a producer below `next` to be used. Returns the producer's
     /// ID.
-    fn mark_used_up_to(&mut self, producer: &str, next: u64) -> u32 {
+    fn mark_sequences_used_below(&mut self, producer: &str, next: u64) -> u32 {
         let producer = self.producer_id(producer);
-        self.attempts[producer as usize].mark_used_up_to(next);
+        self.attempts[producer as usize].mark_sequences_used_below(next);
         producer
     }
 
     fn on_sequence_query(&mut self, id: u64, producer: &str) {
         let producer = self.producer_id(producer);
         let used = self.attempts[producer as usize].used_end_sequence();
-        if self.pending_sequence_queries.insert(id, (producer, used)).is_some() {
-            self.report_malformed(format!("query {id} is sent twice"));
+        if self.min_sequence_by_query.insert(id, (producer, used)).is_some() {
+            self.report_malformed_history(format!("query {id} is sent twice"));
         }
     }
 
     /// Handles a response that reports this sequence number as unused. Returns the producer.
     fn on_sequence_unused(&mut self, id: u64, reported: u64) -> Option<u32> {
-        let Some((producer, used)) = self.pending_sequence_queries.remove(&id) else {
-            self.report_malformed(format!("query {id} has a response but was never sent"));
+        let Some((producer, used)) = self.min_sequence_by_query.remove(&id) else {
+            self.report_malformed_history(format!("query {id} has a response but was never sent"));
             return None;
         };
         if reported < used {
@@ -391,21 +402,21 @@ impl HistoryChecker {
     fn on_end_offset_response(&mut self, id: u64, reported: u64) {
         self.stats.ends += 1;
         self.known_end_offset = self.known_end_offset.max(reported);
-        self.max_reported_end = self.max_reported_end.max((reported, id));
+        self.max_end_offset_and_query_id = self.max_end_offset_and_query_id.max((reported, id));
 
-        match self.pending_end_queries.remove(&id) {
+        match self.min_end_offset_by_query.remove(&id) {
             Some(end) if reported < end => {
                 self.report_violation(GuaranteeViolation::StaleEnd { id, reported, end });
             }
             Some(_) => {}
-            None => self.report_malformed(format!("query {id} has a response but was never sent")),
+            None => self.report_malformed_history(format!("query {id} has a response but was never sent")),
         }
     }
 
     fn on_subscribed(&mut self, reader: u64, from: u64) {
         let reader_state = ReaderState { next_offset: Some(from), batches: Vec::new() };
         if self.readers.insert(reader, reader_state).is_some() {
-            self.report_malformed(format!("reader {reader} subscribes twice"));
+            self.report_malformed_history(format!("reader {reader} subscribes twice"));
         }
     }
 
@@ -428,9 +439,9 @@ impl HistoryChecker {
         let producer = self.producer_id(&run.producer);
         let batch = IndexedBatch::new(producer, run);
         if *self.reference_broker.get_or_insert(broker) != broker {
-            return self.compare_with_reference(broker, batch.offset, |comparison, reference| {
-                comparison.compared_batches += 1;
-                reference.batches.get(comparison.compared_batches - 1) == Some(&batch)
+            return self.compare_with_reference_log(broker, batch.offset, |comparison, reference| {
+                comparison.compared_batch_count += 1;
+                reference.batches.get(comparison.compared_batch_count - 1) == Some(&batch)
             });
         }
 
@@ -444,29 +455,33 @@ impl HistoryChecker {
         }
 
         let continuity = self.reference_log.push(batch);
-        self.check_continuity(continuity, producer, batch.epoch, batch.first_sequence, batch.offset);
+        self.check_sequence_continuity(continuity, producer, batch.epoch, batch.first_sequence, batch.offset);
     }
 
-    fn on_log_marker(&mut self, broker: u64, producer: &str, kind: ProducerMarkerKind) {
-        let producer = self.producer_id(producer);
+    fn on_log_marker(&mut self, broker: u64, producer_id: &str, kind: ProducerMarkerKind) {
+        let producer_id = self.producer_id(producer_id);
         let offset = self.reference_log.end_offset();
         if *self.reference_broker.get_or_insert(broker) != broker {
-            return self.compare_with_reference(broker, offset, |comparison, reference| {
-                comparison.compared_markers += 1;
-                let mark = ProducerMarker { batches_before: comparison.compared_batches, producer, kind };
-                reference.markers.get(comparison.compared_markers - 1) == Some(&mark)
+            return self.compare_with_reference_log(broker, offset, |comparison, reference| {
+                comparison.compared_marker_count += 1;
+                let mark = ProducerMarker {
+                    preceding_batch_count: comparison.compared_batch_count,
+                    producer_id,
+                    kind,
+                };
+                reference.markers.get(comparison.compared_marker_count - 1) == Some(&mark)
             });
         }
 
-        let continuity = self.reference_log.push_marker(producer, kind);
+        let continuity = self.reference_log.push_marker(producer_id, kind);
         let (epoch, sequence) = match kind {
             ProducerMarkerKind::Skip { first, .. } => (0, first),
             ProducerMarkerKind::Epoch { epoch } => (epoch, 0),
         };
-        self.check_continuity(continuity, producer, epoch, sequence, offset);
+        self.check_sequence_continuity(continuity, producer_id, epoch, sequence, offset);
     }
 
-    fn check_continuity(
+    fn check_sequence_continuity(
         &mut self,
         continuity: SequenceContinuity,
         producer: u32,
@@ -493,13 +508,13 @@ impl HistoryChecker {
     }
 
     /// Compares the next item of a log with the reference log. Stops comparing that log after the first difference.
-    fn compare_with_reference(
+    fn compare_with_reference_log(
         &mut self,
         broker: u64,
         offset: u64,
         same: impl FnOnce(&mut LogComparison, &ReferenceLog) -> bool,
     ) {
-        let comparison = self.log_comparisons.entry(broker).or_default();
+        let comparison = self.log_comparison_by_broker.entry(broker).or_default();
         if comparison.has_diverged || same(comparison, &self.reference_log) {
             return;
         }
@@ -516,7 +531,7 @@ impl HistoryChecker {
                 self.report_violation(GuaranteeViolation::NotContiguous { broker, expected: end, found });
             }
         } else {
-            self.log_comparisons.entry(broker).or_default().end_offset = Some(end);
+            self.log_comparison_by_broker.entry(broker).or_default().end_offset = Some(end);
         }
     }
 }

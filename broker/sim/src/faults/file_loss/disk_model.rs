@@ -37,7 +37,7 @@ pub(super) struct Block {
 
 impl Block {
     /// Returns the lowest log index that is affected if this block is lost, or `None` for a sync marker.
-    fn first_affected_index(&self) -> Option<Index> {
+    fn first_index_affected_by_loss(&self) -> Option<Index> {
         self.truncates_after.map(|kept| kept + 1).or_else(|| self.entries.first().map(|entry| entry.index))
     }
 }
@@ -48,12 +48,12 @@ pub(super) struct DiskModel {
     pub(super) has_identity: bool,
     pub(super) vote: Option<Vote>,
     /// The newest segment in which a block was started, according to the vote file.
-    pub(super) newest_segment: u64,
+    pub(super) newest_started_segment_id: u64,
     /// The blocks of each segment. A preallocated segment has none.
-    pub(super) segments: BTreeMap<u64, Vec<Block>>,
+    pub(super) blocks_by_segment: BTreeMap<u64, Vec<Block>>,
     /// The segments that end in a torn write, each with the index of the next expected entry. A later truncation block
     /// supersedes each torn write, but that block can be lost too.
-    pub(super) torn_segment_ends: BTreeMap<u64, Index>,
+    pub(super) next_index_by_torn_segment: BTreeMap<u64, Index>,
 }
 
 /// How a file loss affects a data directory.
@@ -82,25 +82,25 @@ impl DiskModel {
         assert_eq!(found, None, "the disk was corrupt before the loss");
 
         let ids = names.iter().filter_map(|name| segment_id(name));
-        let mut segments: BTreeMap<u64, Vec<Block>> = ids.map(|id| (id, Vec::new())).collect();
+        let mut blocks_by_segment: BTreeMap<u64, Vec<Block>> = ids.map(|id| (id, Vec::new())).collect();
         let mut torn = BTreeMap::new();
         let mut last = 0;
         let mut last_index = 0;
-        for item in inspection.iter_raw(0).filter_map(Result::ok) {
+        for item in inspection.iter_blocks_and_entries(0).filter_map(Result::ok) {
             match item {
                 RawLogItem::Block(block) => {
                     last = segment_id(&block.file).expect("a block is stored in a segment");
                     let truncates_after =
                         (block.kind == BlockKind::Truncation).then_some(block.prev_entry.index);
                     last_index = block.prev_entry.index;
-                    let blocks = segments.get_mut(&last).expect("the segment was listed");
+                    let blocks = blocks_by_segment.get_mut(&last).expect("the segment was listed");
                     blocks.push(Block { truncates_after, entries: Vec::new() });
                 }
                 RawLogItem::Entry(walked) => {
                     let index = walked.entry.index;
                     let term = walked.entry.term;
                     last_index = index;
-                    let block = segments.get_mut(&last).and_then(|blocks| blocks.last_mut());
+                    let block = blocks_by_segment.get_mut(&last).and_then(|blocks| blocks.last_mut());
                     let block = block.expect("an entry comes after its block");
                     block.entries.push(EntryId { index, term, chained_crc: walked.chained_crc });
                 }
@@ -115,16 +115,16 @@ impl DiskModel {
         Self {
             has_identity,
             vote: inspection.vote(),
-            newest_segment: inspection.newest_segment_id(),
-            segments,
-            torn_segment_ends: torn,
+            newest_started_segment_id: inspection.newest_segment_id(),
+            blocks_by_segment,
+            next_index_by_torn_segment: torn,
         }
     }
 
     /// Returns the log that the broker recovers at startup, provided that the directory is consistent.
-    pub(super) fn visible_log(&self) -> Vec<EntryId> {
+    pub(super) fn recoverable_entries(&self) -> Vec<EntryId> {
         let mut log: Vec<EntryId> = Vec::new();
-        for block in self.segments.values().flatten() {
+        for block in self.blocks_by_segment.values().flatten() {
             if let Some(kept) = block.truncates_after {
                 log.truncate(usize::try_from(kept).expect("an index fits a usize"));
             }
@@ -135,22 +135,22 @@ impl DiskModel {
 
     /// Returns the last index of the visible log.
     pub(super) fn last_index(&self) -> Index {
-        self.visible_log().last().map_or(0, |last| last.index)
+        self.recoverable_entries().last().map_or(0, |last| last.index)
     }
 
     /// Returns whether a file is a segment without blocks.
-    pub(super) fn is_preallocated(&self, name: &str) -> bool {
-        segment_id(name).and_then(|id| self.segments.get(&id)).is_some_and(Vec::is_empty)
+    pub(super) fn is_empty_segment(&self, name: &str) -> bool {
+        segment_id(name).and_then(|id| self.blocks_by_segment.get(&id)).is_some_and(Vec::is_empty)
     }
 
     /// Classifies the loss that turns this directory into `after`.
     pub(super) fn classify_loss(&self, after: &Self) -> FileLossImpact {
-        if let Some(file) = self.inconsistent_file(after) {
+        if let Some(file) = self.file_revealing_loss(after) {
             return FileLossImpact::Inconsistent { file };
         }
 
-        let old = self.visible_log();
-        let new = after.visible_log();
+        let old = self.recoverable_entries();
+        let new = after.recoverable_entries();
         if old == new && self.vote == after.vote {
             return FileLossImpact::Nothing;
         }
@@ -162,31 +162,33 @@ impl DiskModel {
 
     /// Returns the file that reveals the loss in `after`, because it is missing or contradicts the other files. Returns
     /// `None` if the files are consistent.
-    fn inconsistent_file(&self, after: &Self) -> Option<String> {
+    fn file_revealing_loss(&self, after: &Self) -> Option<String> {
         if !after.has_identity {
             return Some(IDENTITY_FILE.into());
         }
-        if after.newest_segment > 0 && !after.segments.contains_key(&after.newest_segment) {
-            return Some(segment_file_name(after.newest_segment));
+        if after.newest_started_segment_id > 0
+            && !after.blocks_by_segment.contains_key(&after.newest_started_segment_id)
+        {
+            return Some(segment_file_name(after.newest_started_segment_id));
         }
         if let Some((next_index, _)) =
-            (1..).zip(after.segments.keys()).find(|(next_index, id)| next_index != *id)
+            (1..).zip(after.blocks_by_segment.keys()).find(|(next_index, id)| next_index != *id)
         {
             return Some(segment_file_name(next_index));
         }
 
         if let Some(id) =
-            self.segments.iter().find_map(|(id, blocks)| after.segment_revealing_gap(*id, blocks))
+            self.blocks_by_segment.iter().find_map(|(id, blocks)| after.segment_revealing_gap(*id, blocks))
         {
             // If the truncation that covered a torn end is lost, the torn end looks like corrupt synced data.
-            let torn = after.torn_segment_ends.iter().find(|(torn, next_index)| {
+            let torn = after.next_index_by_torn_segment.iter().find(|(torn, next_index)| {
                 **torn < id && !after.is_truncated_by_later_segment(**torn, **next_index)
             });
             return Some(segment_file_name(torn.map_or(id, |(torn, _)| *torn)));
         }
 
         let is_outdated = match after.vote {
-            None => !after.segments.is_empty(),
+            None => !after.blocks_by_segment.is_empty(),
             Some(vote) => vote.term < after.latest_term(),
         };
         is_outdated.then(|| VOTE_FILE.into())
@@ -194,21 +196,21 @@ impl DiskModel {
 
     /// Returns the next segment, if its first block reveals that blocks are missing from segment `id`.
     fn segment_revealing_gap(&self, id: u64, blocks: &[Block]) -> Option<u64> {
-        let remaining = self.segments.get(&id).map_or(0, Vec::len);
+        let remaining = self.blocks_by_segment.get(&id).map_or(0, Vec::len);
         let missing = blocks.get(remaining..).unwrap_or_default();
-        let first = missing.iter().find_map(Block::first_affected_index)?;
-        let (next, _) = self.segments.range(id + 1..).find(|(_, blocks)| !blocks.is_empty())?;
+        let first = missing.iter().find_map(Block::first_index_affected_by_loss)?;
+        let (next, _) = self.blocks_by_segment.range(id + 1..).find(|(_, blocks)| !blocks.is_empty())?;
         (!self.is_truncated_by_later_segment(id, first)).then_some(*next)
     }
 
     /// Returns whether a segment after segment `id` truncates the log before `index`.
     fn is_truncated_by_later_segment(&self, id: u64, index: Index) -> bool {
-        let later = self.segments.range(id + 1..).flat_map(|(_, blocks)| blocks);
+        let later = self.blocks_by_segment.range(id + 1..).flat_map(|(_, blocks)| blocks);
         later.filter_map(|block| block.truncates_after).any(|kept| kept < index)
     }
 
     fn latest_term(&self) -> Term {
-        let entries = self.segments.values().flatten().flat_map(|block| &block.entries);
+        let entries = self.blocks_by_segment.values().flatten().flat_map(|block| &block.entries);
         entries.map(|entry| entry.term).max().unwrap_or_default()
     }
 }
@@ -234,15 +236,21 @@ mod tests {
 
     /// Returns four segments: the second has a torn end, the third truncates it, and the fourth is preallocated.
     fn intact_disk() -> DiskModel {
-        let segments = [
+        let blocks_by_segment = [
             vec![block_with_entries(1, 3, 1), block_with_entries(4, 5, 1)],
             vec![block_with_entries(6, 6, 1), block_with_entries(7, 9, 1), SYNC_MARKER],
             vec![truncating_block(8, 10, 2), block_with_entries(11, 11, 2)],
             vec![],
         ];
         let torn = BTreeMap::from([(2, 10)]);
-        let segments = (1..).zip(segments).collect();
-        DiskModel { has_identity: true, vote: vote(3), newest_segment: 3, segments, torn_segment_ends: torn }
+        let blocks_by_segment = (1..).zip(blocks_by_segment).collect();
+        DiskModel {
+            has_identity: true,
+            vote: vote(3),
+            newest_started_segment_id: 3,
+            blocks_by_segment,
+            next_index_by_torn_segment: torn,
+        }
     }
 
     fn loss_impact_of(change: impl FnOnce(&mut DiskModel)) -> FileLossImpact {
@@ -257,7 +265,7 @@ mod tests {
 
     #[test]
     fn truncated_entries_are_not_part_of_the_log() {
-        let log = intact_disk().visible_log();
+        let log = intact_disk().recoverable_entries();
         assert!((1..).zip(&log).all(|(index, entry)| entry.index == index));
         assert_eq!(log.iter().map(|entry| entry.term).collect::<Vec<_>>(), [1, 1, 1, 1, 1, 1, 1, 2, 2, 2, 2]);
     }
@@ -268,7 +276,7 @@ mod tests {
         assert_eq!(loss_impact_of(|after| after.vote = None), inconsistent_at(VOTE_FILE));
         for id in 1..=3 {
             assert_eq!(
-                loss_impact_of(|after| drop(after.segments.remove(&id))),
+                loss_impact_of(|after| drop(after.blocks_by_segment.remove(&id))),
                 inconsistent_at(segment_file_name(id))
             );
         }
@@ -276,15 +284,15 @@ mod tests {
 
     #[test]
     fn lost_preallocated_segment_is_harmless_and_vote_file_reveals_lost_last_segment() {
-        assert_eq!(loss_impact_of(|after| drop(after.segments.remove(&4))), FileLossImpact::Nothing);
+        assert_eq!(loss_impact_of(|after| drop(after.blocks_by_segment.remove(&4))), FileLossImpact::Nothing);
         assert_eq!(
-            loss_impact_of(|after| after.segments.retain(|id, _| *id < 3)),
+            loss_impact_of(|after| after.blocks_by_segment.retain(|id, _| *id < 3)),
             inconsistent_at(segment_file_name(3))
         );
 
         let last_two = |after: &mut DiskModel| {
-            after.segments.retain(|id, _| *id < 3);
-            after.newest_segment = 2;
+            after.blocks_by_segment.retain(|id, _| *id < 3);
+            after.newest_started_segment_id = 2;
         };
         let last = EntryId { index: 9, term: 1, chained_crc: 91 };
         let expected = DurableState { last_entry: Some(last), vote: intact_disk().vote.unwrap() };
@@ -297,8 +305,9 @@ mod tests {
 
     #[test]
     fn stale_segment_is_inconsistent_unless_a_later_truncation_hides_it() {
-        let keep =
-            |id, blocks| move |after: &mut DiskModel| after.segments.get_mut(&id).unwrap().truncate(blocks);
+        let keep = |id, blocks| {
+            move |after: &mut DiskModel| after.blocks_by_segment.get_mut(&id).unwrap().truncate(blocks)
+        };
         assert_eq!(loss_impact_of(keep(1, 1)), inconsistent_at(segment_file_name(2)));
         assert_eq!(loss_impact_of(keep(1, 0)), inconsistent_at(segment_file_name(2)));
         assert_eq!(
@@ -317,10 +326,10 @@ mod tests {
         ));
 
         let mut before = intact_disk();
-        before.segments.get_mut(&2).unwrap()[1] = block_with_entries(7, 7, 1);
-        before.segments.get_mut(&2).unwrap()[2] = block_with_entries(8, 9, 1);
+        before.blocks_by_segment.get_mut(&2).unwrap()[1] = block_with_entries(7, 7, 1);
+        before.blocks_by_segment.get_mut(&2).unwrap()[2] = block_with_entries(8, 9, 1);
         let mut after = before.clone();
-        after.segments.get_mut(&2).unwrap().truncate(2);
+        after.blocks_by_segment.get_mut(&2).unwrap().truncate(2);
         assert_eq!(
             before.classify_loss(&after),
             FileLossImpact::Nothing,
@@ -331,26 +340,28 @@ mod tests {
     #[test]
     fn torn_end_without_its_truncation_is_the_first_inconsistency() {
         let mut before = intact_disk();
-        before.segments.insert(4, vec![block_with_entries(12, 12, 2)]);
+        before.blocks_by_segment.insert(4, vec![block_with_entries(12, 12, 2)]);
         let mut after = before.clone();
-        after.segments.insert(3, vec![]);
+        after.blocks_by_segment.insert(3, vec![]);
         assert_eq!(before.classify_loss(&after), inconsistent_at(segment_file_name(2)));
-        after.torn_segment_ends.clear();
+        after.next_index_by_torn_segment.clear();
         assert_eq!(before.classify_loss(&after), inconsistent_at(segment_file_name(4)));
     }
 
     #[test]
     fn stale_vote_is_detected_if_an_entry_has_a_later_term() {
         assert_eq!(loss_impact_of(|after| after.vote = vote(1)), inconsistent_at(VOTE_FILE));
-        let expected =
-            DurableState { last_entry: intact_disk().visible_log().last().copied(), vote: vote(2).unwrap() };
+        let expected = DurableState {
+            last_entry: intact_disk().recoverable_entries().last().copied(),
+            vote: vote(2).unwrap(),
+        };
         assert_eq!(
             loss_impact_of(|after| after.vote = vote(2)),
             FileLossImpact::Undetectable { remaining_index: 11, expected }
         );
 
         let hidden = |after: &mut DiskModel| {
-            after.segments.get_mut(&2).unwrap()[2] = block_with_entries(10, 10, 4);
+            after.blocks_by_segment.get_mut(&2).unwrap()[2] = block_with_entries(10, 10, 4);
         };
         let mut before = intact_disk();
         hidden(&mut before);
@@ -360,10 +371,10 @@ mod tests {
     #[test]
     fn older_copy_of_the_directory_is_always_consistent() {
         let older = |after: &mut DiskModel| {
-            after.segments.remove(&4);
-            after.newest_segment = 2;
-            after.segments.insert(3, vec![]);
-            after.segments.insert(2, vec![block_with_entries(6, 6, 1)]);
+            after.blocks_by_segment.remove(&4);
+            after.newest_started_segment_id = 2;
+            after.blocks_by_segment.insert(3, vec![]);
+            after.blocks_by_segment.insert(2, vec![block_with_entries(6, 6, 1)]);
             after.vote = vote(1);
         };
         assert!(matches!(loss_impact_of(older), FileLossImpact::Undetectable { remaining_index: 6, .. }));

@@ -97,13 +97,13 @@ struct DiskCopy {
 struct PendingRejoin {
     broker: u64,
     kind: FileLossKind,
-    loss: FileLossImpact,
+    loss_impact: FileLossImpact,
     /// The disk before the loss.
     disk_before_loss: DiskCopy,
     /// The latest term in which the broker may have voted.
-    voted_term: Term,
+    max_voted_term: Term,
     /// The leader at the last check, and the last entry that it had.
-    previous_leader: Option<ObservedLeader>,
+    leader_at_last_check: Option<ObservedLeader>,
 }
 
 /// The broker that all running brokers follow.
@@ -130,13 +130,13 @@ pub(crate) struct FileLossTracker {
     enabled: bool,
     disk_copies: Vec<DiskCopy>,
     /// The last index that a broker has acknowledged to the leader of a term.
-    acked_indexes: BTreeMap<(Term, u64), Index>,
+    acked_index_by_term_and_broker: BTreeMap<(Term, u64), Index>,
     pending_rejoin: Option<PendingRejoin>,
     pending_detection: Option<PendingLossDetection>,
     /// The broker that lost files, and when it last rejoined with missing data.
-    last_rejoin: Option<(u64, MonotonicTime)>,
+    last_rejoin_broker_and_time: Option<(u64, MonotonicTime)>,
     /// The time of the last broker fault.
-    last_fault: MonotonicTime,
+    last_fault_at: MonotonicTime,
 }
 
 impl FileLossTracker {
@@ -155,21 +155,22 @@ impl FileLossTracker {
     }
 
     /// Returns whether the broker is not waiting to rejoin after a loss, and has not rejoined after time `at`.
-    pub(crate) fn is_stable_since(&self, broker: u64, at: MonotonicTime) -> bool {
-        let is_late =
-            self.last_rejoin.is_some_and(|(victim, rejoined_at)| victim == broker && rejoined_at > at);
+    pub(crate) fn has_no_data_loss_since(&self, broker: u64, at: MonotonicTime) -> bool {
+        let is_late = self
+            .last_rejoin_broker_and_time
+            .is_some_and(|(victim, rejoined_at)| victim == broker && rejoined_at > at);
         !is_late && !self.must_stay_down(broker)
     }
 
     /// Records the index that follower `from` acknowledges to its leader, if `message` is such an acknowledgement.
-    pub(crate) fn record_ack(&mut self, core: &BrokerCore, from: u64, message: &Message) {
+    pub(crate) fn record_follower_ack(&mut self, core: &BrokerCore, from: u64, message: &Message) {
         let is_ack = self.enabled
             && message.get_msg_type() == MessageType::MsgAppendResponse
             && !message.reject
             && core.is_leader()
             && core.status().term == message.term;
         if is_ack {
-            let acked_index = self.acked_indexes.entry((message.term, from)).or_default();
+            let acked_index = self.acked_index_by_term_and_broker.entry((message.term, from)).or_default();
             *acked_index = message.index.max(*acked_index);
         }
     }
@@ -186,7 +187,7 @@ impl FileLossTracker {
                 | Fault::LoseFiles { .. }
         );
         if disturbs {
-            self.last_fault = now;
+            self.last_fault_at = now;
         }
     }
 }
@@ -206,7 +207,7 @@ impl SimWorld {
     }
 
     /// Kills a broker, and applies a loss to its disk.
-    pub(crate) fn lose_files(
+    pub(crate) fn crash_and_lose_files(
         &mut self,
         broker: u64,
         kind: FileLossKind,
@@ -214,7 +215,7 @@ impl SimWorld {
         down_us: u64,
     ) -> Result<(), InvariantViolation> {
         if self.machine(broker).is_halted
-            || self.machine(broker).must_detect_data_loss
+            || self.machine(broker).has_lost_acked_entries
             || self.file_losses.pending_rejoin.is_some()
         {
             return Ok(());
@@ -229,27 +230,27 @@ impl SimWorld {
         };
 
         replace_files(&after.files, machine.disk());
-        self.coverage.record(Fault::LoseFiles { broker, kind, crash_kind, down_us }.name());
-        let loss = before.model.classify_loss(&after.model);
+        self.coverage.record(Fault::LoseFiles { broker, kind, crash_kind, down_us }.coverage_label());
+        let loss_impact = before.model.classify_loss(&after.model);
         let voted = before.model.vote.map_or(0, |vote| vote.term);
         self.file_losses.pending_rejoin = Some(PendingRejoin {
             broker,
             kind,
-            loss,
+            loss_impact,
             disk_before_loss: before,
-            voted_term: voted,
-            previous_leader: None,
+            max_voted_term: voted,
+            leader_at_last_check: None,
         });
         self.schedule_after(down_us, SimEvent::Rejoin { broker });
         Ok(())
     }
 
     /// Restarts a broker whose disk has lost data, if that is safe by now.
-    pub(crate) fn try_rejoin(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn try_rejoin_after_loss(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         let Some(mut rejoin) = self.file_losses.pending_rejoin.take() else { return Ok(()) };
-        match rejoin.loss.clone() {
+        match rejoin.loss_impact.clone() {
             FileLossImpact::Nothing => {
-                self.coverage.record(rejoin.kind.nothing_lost_label());
+                self.coverage.record(rejoin.kind.nothing_lost_coverage_label());
                 self.start_broker(broker)
             }
             FileLossImpact::Inconsistent { file } => {
@@ -276,13 +277,17 @@ impl SimWorld {
 
                 // Discard the disk copies: the broker's log may diverge from them from now on.
                 self.file_losses.disk_copies.clear();
-                self.file_losses.last_rejoin = Some((broker, self.now));
+                self.file_losses.last_rejoin_broker_and_time = Some((broker, self.now));
                 self.machine(broker).set_expected_durable_state(expected);
 
-                let acked_index =
-                    self.file_losses.acked_indexes.get(&(leader.term, broker)).copied().unwrap_or_default();
+                let acked_index = self
+                    .file_losses
+                    .acked_index_by_term_and_broker
+                    .get(&(leader.term, broker))
+                    .copied()
+                    .unwrap_or_default();
                 if acked_index > left {
-                    self.machine(broker).must_detect_data_loss = true;
+                    self.machine(broker).has_lost_acked_entries = true;
                     self.file_losses.pending_detection = Some(PendingLossDetection {
                         leader,
                         fault_free_since: self.now,
@@ -291,7 +296,9 @@ impl SimWorld {
                     });
                 } else {
                     self.coverage.record(
-                        rejoin.kind.undetected_label(left < rejoin.disk_before_loss.model.last_index()),
+                        rejoin
+                            .kind
+                            .undetected_coverage_label(left < rejoin.disk_before_loss.model.last_index()),
                     );
                 }
 
@@ -322,7 +329,7 @@ impl SimWorld {
                         "broker {broker} starts although {file} is missing or outdated: {kind:?}"
                     ));
                 }
-                Err(error) if blames_file(&error, file) => {}
+                Err(error) if error_names_file(&error, file) => {}
                 Err(error) => {
                     return violation_error(format!(
                         "broker {broker} fails to start, but not because of {file} ({kind:?}): {error}"
@@ -331,14 +338,14 @@ impl SimWorld {
             }
 
             let found = files_of(self.machine(broker).disk(), MemoryDisk::file_content);
-            if let Some(changed) = first_illegal_change(remains, &left, &found) {
+            if let Some(changed) = first_illegally_changed_file(remains, &left, &found) {
                 return violation_error(format!(
                     "broker {broker} fails to start ({kind:?}), but modifies {changed}"
                 ));
             }
         }
 
-        self.coverage.record(kind.start_failed_label());
+        self.coverage.record(kind.start_failed_coverage_label());
         Ok(())
     }
 
@@ -350,7 +357,7 @@ impl SimWorld {
             self.machines.iter().filter(|machine| machine.id != rejoin.broker).collect();
         let cores: Vec<&BrokerCore> = others
             .iter()
-            .filter(|machine| machine.is_awake())
+            .filter(|machine| machine.is_running_unpaused())
             .filter_map(|machine| machine.core.as_ref())
             .collect();
         let status = cores
@@ -362,7 +369,7 @@ impl SimWorld {
             term: status.term,
             last_entry,
         });
-        let before = std::mem::replace(&mut rejoin.previous_leader, leader);
+        let before = std::mem::replace(&mut rejoin.leader_at_last_check, leader);
         let leader = leader?;
         let before = before?;
         let has_all = |core: &&BrokerCore| {
@@ -374,17 +381,17 @@ impl SimWorld {
 
         let is_safe = cores.len() == others.len()
             && (before.id, before.term) == (leader.id, leader.term)
-            && leader.term >= rejoin.voted_term
+            && leader.term >= rejoin.max_voted_term
             && cores.iter().all(has_all);
         is_safe.then_some(leader)
     }
 
     /// Records that a broker has stopped because it detected data loss. The broker stays down.
-    pub(crate) fn stop_for_data_loss(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+    pub(crate) fn handle_data_loss_halt(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         self.coverage.record("stopped after detecting data loss");
         let machine = self.machine(broker);
         machine.is_halted = true;
-        machine.must_detect_data_loss = false;
+        machine.has_lost_acked_entries = false;
         self.file_losses.pending_detection = None;
         self.crash_broker(broker, CrashKind::Kill, Some(0))
     }
@@ -411,7 +418,7 @@ impl SimWorld {
             return Ok(());
         }
 
-        if self.file_losses.last_fault > since || !self.is_broker_awake(broker) {
+        if self.file_losses.last_fault_at > since || !self.is_broker_running_unpaused(broker) {
             self.file_losses.pending_detection = Some(PendingLossDetection {
                 leader,
                 fault_free_since: now,
@@ -447,22 +454,22 @@ impl DiskCopy {
             FileLossKind::Segment => {
                 let id = self.pick_segment(random)?;
                 after.files.remove(&segment_file_name(id));
-                after.model.segments.remove(&id);
-                after.model.torn_segment_ends.remove(&id);
+                after.model.blocks_by_segment.remove(&id);
+                after.model.next_index_by_torn_segment.remove(&id);
                 return Some(after);
             }
             FileLossKind::NewestSegments => {
                 let first = self.pick_segment(random)?;
-                for id in after.model.segments.split_off(&first).into_keys() {
+                for id in after.model.blocks_by_segment.split_off(&first).into_keys() {
                     after.files.remove(&segment_file_name(id));
-                    after.model.torn_segment_ends.remove(&id);
+                    after.model.next_index_by_torn_segment.remove(&id);
                 }
                 return Some(after);
             }
             FileLossKind::Vote => {
                 after.files.remove(VOTE_FILE)?;
                 after.model.vote = None;
-                after.model.newest_segment = 0;
+                after.model.newest_started_segment_id = 0;
                 return Some(after);
             }
             FileLossKind::Identity => {
@@ -486,7 +493,7 @@ impl DiskCopy {
             FileLossKind::OlderVote => {
                 after.files.insert(VOTE_FILE.into(), older.files.get(VOTE_FILE)?.clone());
                 after.model.vote = older.model.vote;
-                after.model.newest_segment = older.model.newest_segment;
+                after.model.newest_started_segment_id = older.model.newest_started_segment_id;
             }
             FileLossKind::OlderIdentity => {
                 after.files.insert(IDENTITY_FILE.into(), older.files.get(IDENTITY_FILE)?.clone());
@@ -494,10 +501,10 @@ impl DiskCopy {
             _ => {
                 let id = self.pick_common_segment(older, random)?;
                 after.files.insert(segment_file_name(id), older.files.get(&segment_file_name(id))?.clone());
-                after.model.segments.insert(id, older.model.segments.get(&id)?.clone());
-                match older.model.torn_segment_ends.get(&id) {
-                    Some(due) => after.model.torn_segment_ends.insert(id, *due),
-                    None => after.model.torn_segment_ends.remove(&id),
+                after.model.blocks_by_segment.insert(id, older.model.blocks_by_segment.get(&id)?.clone());
+                match older.model.next_index_by_torn_segment.get(&id) {
+                    Some(due) => after.model.next_index_by_torn_segment.insert(id, *due),
+                    None => after.model.next_index_by_torn_segment.remove(&id),
                 };
             }
         }
@@ -505,7 +512,7 @@ impl DiskCopy {
     }
 
     fn pick_segment(&self, random: &mut ChaCha8Rng) -> Option<u64> {
-        let highest = *self.model.segments.keys().next_back()?;
+        let highest = *self.model.blocks_by_segment.keys().next_back()?;
         let is_late = chance_per_mille(random, RECENT_SEGMENT_PER_MILLE);
         let steps_back = random_in_range(
             random,
@@ -516,8 +523,8 @@ impl DiskCopy {
 
     /// Picks a segment that also exists in the older copy.
     fn pick_common_segment(&self, older: &Self, random: &mut ChaCha8Rng) -> Option<u64> {
-        let now = &self.model.segments;
-        let then = &older.model.segments;
+        let now = &self.model.blocks_by_segment;
+        let then = &older.model.blocks_by_segment;
         let common: Vec<u64> = now.keys().copied().filter(|id| then.contains_key(id)).collect();
         let changed: Vec<u64> = common.iter().copied().filter(|id| now.get(id) != then.get(id)).collect();
         let wants_change = chance_per_mille(random, CHANGED_PER_MILLE);
@@ -545,25 +552,25 @@ fn replace_files(files: &Files, disk: &MemoryDisk) {
 }
 
 /// Returns whether the start error names `file` as its cause.
-fn blames_file(error: &StartError, file: &str) -> bool {
+fn error_names_file(error: &StartError, file: &str) -> bool {
     let has_expected_kind = match error {
         StartError::Identity(error) => matches!(error, IdentityFileError::NotInitialised),
         StartError::Log(_) => file != VOTE_FILE,
         StartError::Vote(..) => file == VOTE_FILE,
         StartError::Disk(_) | StartError::Checkpoint(_) | StartError::LogDiscarded => false,
     };
-    has_expected_kind && error.blamed_file() == Some(file)
+    has_expected_kind && error.offending_file() == Some(file)
 }
 
 /// Returns the first file that a failed broker start has changed illegally. A failed start may only delete preallocated
 /// segments, and create an empty vote file if the vote file is missing.
-fn first_illegal_change(remains: &DiskModel, left: &Files, found: &Files) -> Option<String> {
+fn first_illegally_changed_file(remains: &DiskModel, left: &Files, found: &Files) -> Option<String> {
     let is_kept = |name: &&String| match found.get(*name) {
         Some(bytes) => {
             left.get(*name) == Some(bytes)
                 || (*name == VOTE_FILE && bytes.is_empty() && !left.contains_key(VOTE_FILE))
         }
-        None => remains.is_preallocated(name),
+        None => remains.is_empty_segment(name),
     };
     left.keys().chain(found.keys()).find(|name| !is_kept(name)).cloned()
 }

@@ -31,7 +31,7 @@ pub(crate) trait ResponseSink: Debug + Send {
 /// The undelivered messages of a muted broker.
 #[derive(Debug)]
 pub(super) struct HeldMessages {
-    muted_at: MonotonicTime,
+    held_since: MonotonicTime,
     messages: Vec<(u64, MessageToClient)>,
 }
 
@@ -50,7 +50,7 @@ impl SimWorld {
     }
 
     /// Delivers a message to an external client.
-    pub(super) fn deliver_to_external(
+    pub(super) fn deliver_to_external_client(
         &mut self,
         connection: u64,
         message: MessageToClient,
@@ -60,7 +60,7 @@ impl SimWorld {
             self.connections.open_by_id.remove(&connection);
             return Ok(());
         }
-        if let Some(held) = self.connections.held_messages.get_mut(&open.broker) {
+        if let Some(held) = self.connections.held_messages_by_broker.get_mut(&open.broker) {
             held.messages.push((connection, message));
             return Ok(());
         }
@@ -103,17 +103,18 @@ impl SimWorld {
     }
 
     /// Mutes a broker: holds back all of its messages to external clients.
-    pub(crate) fn mute_broker(&mut self, broker: u64) {
+    pub(crate) fn hold_client_responses(&mut self, broker: u64) {
         let since = self.now;
         self.connections
-            .held_messages
+            .held_messages_by_broker
             .entry(broker)
-            .or_insert(HeldMessages { muted_at: since, messages: Vec::new() });
+            .or_insert(HeldMessages { held_since: since, messages: Vec::new() });
     }
 
     /// Unmutes a broker. Sends its held messages, unless the connections have timed out.
-    pub(crate) fn unmute_broker(&mut self, broker: u64) {
-        let Some(HeldMessages { muted_at: since, messages }) = self.connections.held_messages.remove(&broker)
+    pub(crate) fn release_client_responses(&mut self, broker: u64) {
+        let Some(HeldMessages { held_since: since, messages }) =
+            self.connections.held_messages_by_broker.remove(&broker)
         else {
             return;
         };
@@ -128,13 +129,13 @@ impl SimWorld {
 
     /// Drops the held messages of a muted broker.
     pub(super) fn drop_held_messages(&mut self, broker: u64) {
-        if let Some(held) = self.connections.held_messages.get_mut(&broker) {
+        if let Some(held) = self.connections.held_messages_by_broker.get_mut(&broker) {
             held.messages.clear();
         }
     }
 
     /// Returns whether any broker is muted.
-    pub(crate) fn is_any_broker_muted(&self) -> bool {
-        !self.connections.held_messages.is_empty()
+    pub(crate) fn are_client_responses_held(&self) -> bool {
+        !self.connections.held_messages_by_broker.is_empty()
     }
 }

@@ -27,7 +27,7 @@ use self::delivery_checker::DeliveryChecker;
 pub(crate) use self::external_clients::ResponseSink;
 use super::Endpoint;
 use crate::{
-    brokers::cluster::{charge_send_cost, machine_index},
+    brokers::cluster::{charge_send_cpu_cost, machine_index},
     checks::{invariants::InvariantViolation, response_checker::ArrivalIndexes},
     faults::Fault,
     random::{chance_per_mille, random_in_range},
@@ -121,7 +121,7 @@ pub(crate) struct Connections {
     last_id: u64,
     /// The messages that are held back for each muted broker.
     #[cfg(feature = "virtual")]
-    held_messages: BTreeMap<u64, external_clients::HeldMessages>,
+    held_messages_by_broker: BTreeMap<u64, external_clients::HeldMessages>,
 }
 
 impl Connections {
@@ -194,7 +194,7 @@ impl SimWorld {
                 let notice = random_in_range(&mut self.random, IDLE_TIMEOUT_US);
                 return self.schedule_after(notice, SimEvent::ToBroker { connection, message });
             }
-            return self.drop_message(connection, is_first_loss);
+            return self.record_lost_message(connection, is_first_loss);
         }
 
         open.last_arrival_at_broker = (open.last_arrival_at_broker + 1).max(self.now + delay);
@@ -209,7 +209,7 @@ impl SimWorld {
             && (open.has_lost_message_to_client || self.network.is_cut(broker, client))
         {
             let is_first_loss = !mem::replace(&mut open.has_lost_message_to_client, true);
-            return self.drop_message(connection, is_first_loss);
+            return self.record_lost_message(connection, is_first_loss);
         }
 
         open.last_arrival_at_client = (open.last_arrival_at_client + 1).max(self.now + delay);
@@ -218,7 +218,7 @@ impl SimWorld {
     }
 
     /// Records that a message was lost on a partitioned connection. The connection times out after a while.
-    fn drop_message(&mut self, connection: u64, is_first_loss: bool) {
+    fn record_lost_message(&mut self, connection: u64, is_first_loss: bool) {
         if is_first_loss {
             self.coverage.record("client message lost");
             self.schedule_idle_timeout(connection);
@@ -262,7 +262,7 @@ impl SimWorld {
     }
 
     /// Breaks the connections of all clients several times, so that all clients reconnect at the same time.
-    pub(crate) fn inject_retry_storm(&mut self, times: u64) {
+    pub(crate) fn inject_reconnect_storm(&mut self, times: u64) {
         for client in 0..self.clients.len() {
             self.reset_client_connections(client);
         }
@@ -306,7 +306,7 @@ impl SimWorld {
                 self.handle_client_left(broker, connection);
             }
             // A running broker immediately resets a connection that it does not know.
-            _ if hung_up && self.is_broker_awake(broker) => {
+            _ if hung_up && self.is_broker_running_unpaused(broker) => {
                 self.send_to_client(connection, MessageToClient::Closed);
             }
             _ if hung_up => {}
@@ -352,35 +352,35 @@ impl SimWorld {
 
         let now = self.local_time(broker);
         let caller = RequestOrigin { stream: StreamId(connection), id, ..RequestOrigin::default() };
-        self.response_checker.check_not_resent(caller.stream, &request)?;
-        self.track_request(broker, caller, &context, &request);
-        self.meter = cpu_cost::CostMeter::start();
+        self.response_checker.check_no_pending_duplicate(caller.stream, &request)?;
+        self.record_request_for_checkers(broker, caller, &context, &request);
+        self.cpu_cost_meter = cpu_cost::CostMeter::start();
         if let Some(core) = self.core(broker) {
             // The broker responds to some reads within this call.
             core.handle_request(now, caller, &context, request);
-            self.charge_cpu_time(broker);
+            self.block_for_used_cpu_time(broker);
         }
 
-        self.schedule_iteration(broker);
+        self.schedule_loop_iteration(broker);
         Ok(())
     }
 
     /// Records a request so that the checkers can verify its response, if a simulated client sent it.
-    fn track_request(
+    fn record_request_for_checkers(
         &mut self,
         broker: u64,
         caller: RequestOrigin,
         context: &RequestMetadata,
         request: &Request,
     ) {
-        let committed = self
+        let cluster_commit_index = self
             .machines
             .iter()
             .filter_map(|machine| machine.core.as_ref())
             .map(BrokerCore::commit_index)
             .max();
 
-        let applied = self.core(broker).map(|core| core.applied_index());
+        let local_applied_index = self.core(broker).map(|core| core.applied_index());
         if let Some(&ClientEnd::Client { number, .. }) = self.client_end_of(caller.stream.0)
             && let Some(checker) = &mut self.flow_control_checker
             && request.is_write()
@@ -389,15 +389,15 @@ impl SimWorld {
             checker.on_small_write(caller, self.now);
         }
 
-        if let (Some(ClientEnd::Client { .. }), Some(applied), Some(committed)) =
-            (self.client_end_of(caller.stream.0), applied, committed)
+        if let (Some(ClientEnd::Client { .. }), Some(local_applied_index), Some(cluster_commit_index)) =
+            (self.client_end_of(caller.stream.0), local_applied_index, cluster_commit_index)
         {
-            self.session_expiry.on_request(caller, request, self.now);
+            self.session_expiry_checker.on_request(caller, request, self.now);
             self.response_checker.record_request(
                 caller,
                 context,
                 request,
-                ArrivalIndexes { applied, committed },
+                ArrivalIndexes { local_applied_index, cluster_commit_index },
             );
         }
     }
@@ -448,11 +448,11 @@ impl SimWorld {
             self.core(broker).map(|core| (core.commit_index(), core.log_time_ms(now)))
         {
             self.response_checker.record_response(reply, commit, log_time_ms);
-            self.session_expiry.on_response(reply, self.now);
+            self.session_expiry_checker.on_response(reply, self.now);
         }
 
         if let Some(checker) = &mut self.flow_control_checker {
-            checker.on_response(reply.caller, self.now);
+            checker.check_response_latency(reply.caller, self.now);
         }
 
         let connection = reply.caller.stream.0;
@@ -473,7 +473,7 @@ impl SimWorld {
     }
 
     /// Sends an unsolicited event to all clients of a broker.
-    pub(crate) fn broadcast(&mut self, broker: u64, event: &Response) {
+    pub(crate) fn broadcast_to_clients(&mut self, broker: u64, event: &Response) {
         for connection in self.connections.ids_for_broker(broker) {
             if self.connections.broker_of(connection).is_some() {
                 self.send_response(connection, RequestId::NONE, event);
@@ -484,20 +484,22 @@ impl SimWorld {
     fn send_response(&mut self, connection: u64, id: RequestId, response: &Response) {
         let frame = frame::encode_response(id, response).expect("a broker's responses are within the limits");
         let bytes = frame_to_bytes(frame);
-        charge_send_cost(&bytes);
+        charge_send_cpu_cost(&bytes);
         self.send_to_client(connection, MessageToClient::Frame(bytes));
     }
 
     /// Sends the next deliveries to the readers.
-    pub(crate) fn send_deliveries(&mut self, broker: u64) -> Result<(), InvariantViolation> {
-        while let Some(delivery) = self.core(broker).and_then(|core| core.poll_delivery(DELIVERY_BYTES)) {
+    pub(crate) fn send_subscription_deliveries(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+        while let Some(delivery) =
+            self.core(broker).and_then(|core| core.poll_subscriber_delivery(DELIVERY_BYTES))
+        {
             if let (Response::Delivery(records), Some(core)) =
                 (&delivery.response, &self.machines[machine_index(broker)].core)
             {
                 let topic = self.connections.topic_of(delivery.caller);
                 delivery_checker::check_committed(records, core.state().readable_offsets(topic).end)?;
                 if let Some(name) = topic {
-                    self.recorder.topics.check_delivery(core, name, records, &mut self.coverage)?;
+                    self.recorder.topic_checker.check_delivery(core, name, records, &mut self.coverage)?;
                 }
             }
 
@@ -518,7 +520,7 @@ impl SimWorld {
         let Some(broker) = self.connections.broker_of(connection) else { return };
         if let Some(core) = self.core(broker) {
             core.handle_delivery_consumed(StreamId(connection), id);
-            self.schedule_iteration(broker);
+            self.schedule_loop_iteration(broker);
         }
     }
 
@@ -536,7 +538,7 @@ impl SimWorld {
         let (client, generation) = match open.client_end {
             ClientEnd::Client { number, generation } => (number, generation),
             #[cfg(feature = "virtual")]
-            ClientEnd::Program(_) => return self.deliver_to_external(connection, message),
+            ClientEnd::Program(_) => return self.deliver_to_external_client(connection, message),
         };
 
         match message {
@@ -562,7 +564,7 @@ impl SimWorld {
                 self.handle_client_disconnected(client, generation, broker);
             }
         }
-        self.wake_client(client)
+        self.run_client_until_idle(client)
     }
 
     /// Returns the client side of a connection, or `None` if the connection has ended.

@@ -46,7 +46,7 @@ impl InFlightAppends {
         }
     }
 
-    fn bytes(&self, peer: u64) -> u64 {
+    fn bytes_to_peer(&self, peer: u64) -> u64 {
         self.0.get(&peer).into_iter().flatten().map(|(_, bytes)| bytes).sum()
     }
 }
@@ -58,7 +58,7 @@ impl RaftNode {
         let index = message.index;
         let is_current = self.is_leader() && message.term == self.term();
         match (message.get_msg_type(), message.reject) {
-            (MessageType::MsgHeartbeatResponse, _) if is_current && self.must_wait_for_peer(peer) => {
+            (MessageType::MsgHeartbeatResponse, _) if is_current && self.is_peer_window_full(peer) => {
                 self.step_without_appending(message);
                 self.send_empty_append(peer);
             }
@@ -80,13 +80,13 @@ impl RaftNode {
     }
 
     /// Returns whether a follower must respond to the appends in flight before it gets more entries.
-    fn must_wait_for_peer(&self, peer: u64) -> bool {
+    fn is_peer_window_full(&self, peer: u64) -> bool {
         self.raw.raft.prs().get(peer).is_some_and(|progress| match progress.state {
             ProgressState::Probe => {
                 inject_bug!(NarrowProbeRepeated, return false);
                 progress.is_paused()
             }
-            _ => progress.is_paused() && self.in_flight.bytes(peer) >= CATCH_UP_BYTES_MAX,
+            _ => progress.is_paused() && self.in_flight.bytes_to_peer(peer) >= CATCH_UP_BYTES_MAX,
         })
     }
 
@@ -108,7 +108,7 @@ impl RaftNode {
         let Some(log_term) = self.term_of(index).filter(|_| index + 1 >= self.log().first_index()) else {
             return;
         };
-        if !self.raw.raft.store().prepare_empty_append(index + 1) {
+        if !self.raw.raft.store().poll_prev_checksum_ready(index + 1) {
             // The next heartbeat response causes another attempt.
             return;
         }
@@ -147,7 +147,7 @@ impl RaftNode {
 
         let peers = raft.prs().iter().filter(|(id, _)| **id != raft.id);
         let bounds = peers.filter_map(|(id, progress)| match progress.state {
-            ProgressState::Replicate if self.in_flight.bytes(*id) <= IN_FLIGHT_BYTES_MAX => {
+            ProgressState::Replicate if self.in_flight.bytes_to_peer(*id) <= IN_FLIGHT_BYTES_MAX => {
                 (progress.next_idx > last).then_some((*id, IN_FLIGHT_MESSAGES_MAX))
             }
             _ => Some((*id, CATCH_UP_MESSAGES_MAX)),

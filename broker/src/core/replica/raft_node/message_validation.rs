@@ -34,7 +34,7 @@ impl RaftNode {
             MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > last => {
                 return Err(HaltReason::LostEntries { commit: message.commit, last });
             }
-            MessageType::MsgHeartbeat if self.conflicts_with_acknowledged(message) => {
+            MessageType::MsgHeartbeat if self.has_commit_term_conflict(message) => {
                 return Err(HaltReason::AcknowledgedEntryDiffers { index: message.commit });
             }
             MessageType::MsgTimeoutNow => raft.leader_id == from && message.term == raft.term,
@@ -63,7 +63,7 @@ impl RaftNode {
     /// Returns whether the entry at a heartbeat's commit index has a different term here than on the leader. A
     /// heartbeat never carries a commit index beyond what this broker has acknowledged, so the two entries must be
     /// equal. A leader that no longer has that entry sends term 0, and a snapshot may have replaced it here.
-    fn conflicts_with_acknowledged(&self, message: &Message) -> bool {
+    fn has_commit_term_conflict(&self, message: &Message) -> bool {
         let is_current = message.term >= self.term() && message.log_term != 0;
         let is_trimmed = message.commit < self.log().first_index() - 1;
         is_current && !is_trimmed && self.term_of(message.commit) != Some(message.log_term)

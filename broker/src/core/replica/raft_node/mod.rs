@@ -40,7 +40,7 @@ use sequor_protocol::{RaftRole, limits::ENTRY_BYTES_MAX};
 use sequor_wal::{Index, Log, ReadBlockingPolicy, ReadError, Term, Vote};
 
 use self::flow_control::{IN_FLIGHT_MESSAGES_MAX, InFlightAppends};
-use super::raft_storage::{EntryFetchRequest, LogStorage, from_raft};
+use super::raft_storage::{EntryFetchRequest, LogStorage, from_raft_entry};
 use crate::core::{HaltReason, RaftTiming};
 
 /// Maximum size of the entries in one message to a peer, in bytes.
@@ -76,9 +76,9 @@ pub(super) struct RaftNode {
     /// Number of ticks so far.
     tick_count: u64,
     random: ChaCha8Rng,
-    timeout_term_and_role: (Term, StateRole),
+    timeout_randomized_for: (Term, StateRole),
     election_timeout_ticks: usize,
-    unpersisted: VecDeque<UnpersistedReady>,
+    unpersisted_readies: VecDeque<UnpersistedReady>,
     /// The term, vote and commit index as of the last `Ready`.
     staged_hard_state: HardState,
     in_flight: InFlightAppends,
@@ -90,7 +90,7 @@ pub(super) struct RaftNode {
 /// A `Ready` whose data is not durable yet.
 struct UnpersistedReady {
     number: u64,
-    generation: u64,
+    log_write_generation: u64,
     messages: Vec<Message>,
 }
 
@@ -145,9 +145,9 @@ impl RaftNode {
             timing,
             tick_count: 0,
             random,
-            timeout_term_and_role: (Term::MAX, StateRole::Follower),
+            timeout_randomized_for: (Term::MAX, StateRole::Follower),
             election_timeout_ticks: 0,
-            unpersisted: VecDeque::new(),
+            unpersisted_readies: VecDeque::new(),
             in_flight: InFlightAppends::default(),
             boot_id,
         };
@@ -232,7 +232,7 @@ impl RaftNode {
     }
 
     /// Returns whether another entry of the maximum size fits within the limit on uncommitted entries.
-    pub(super) fn can_propose(&self) -> bool {
+    pub(super) fn has_proposal_capacity(&self) -> bool {
         let uncommitted = self.raw.raft.uncommitted_size() as u64;
         uncommitted + ENTRY_BYTES_MAX as u64 <= UNCOMMITTED_BYTES_MAX
     }
@@ -240,7 +240,8 @@ impl RaftNode {
     /// Returns whether so much data waits for the disk that this broker drops all messages. It then soon looks dead
     /// to its peers.
     pub(super) fn is_write_backlog_full(&self) -> bool {
-        self.unpersisted.len() >= UNPERSISTED_READIES_MAX || self.log().unsynced_bytes() >= UNSYNCED_BYTES_MAX
+        self.unpersisted_readies.len() >= UNPERSISTED_READIES_MAX
+            || self.log().unsynced_bytes() >= UNSYNCED_BYTES_MAX
     }
 
     /// Advances by one tick. Only every `multiplier`-th tick reaches Raft (`election_timeout.rs`), because the crate
@@ -342,7 +343,7 @@ impl RaftNode {
 
     /// Adds the term of this broker's last entry to a response to a vote request, in a field that Raft does not use
     /// there.
-    pub(super) fn annotate_vote_response(&self, message: &mut Message) {
+    pub(super) fn add_last_term_to_vote_response(&self, message: &mut Message) {
         if is_vote_response(message) {
             message.log_term = self.raw.raft.raft_log.last_term();
         }
@@ -360,7 +361,7 @@ impl RaftNode {
     }
 
     /// Returns whether a peer is responding to this leader, but lacks entries that are committed and durable here.
-    pub(super) fn is_catching_up(&self, peer: u64) -> bool {
+    pub(super) fn is_peer_catching_up(&self, peer: u64) -> bool {
         let raft = &self.raw.raft;
         let stored = self.commit_index().min(self.log().durable_index());
         let progress = raft.prs().get(peer).filter(|_| self.is_leader() && peer != raft.id);
@@ -428,12 +429,12 @@ impl RaftNode {
             !self.is_leader() || self.can_evaluate_requests(),
             "raft drops a read before the first commit of a term"
         );
-        self.raw.read_index([self.read_context_prefix(), number.to_le_bytes().to_vec()].concat());
+        self.raw.read_index([self.read_index_context_prefix(), number.to_le_bytes().to_vec()].concat());
     }
 
     /// Returns a message that tells a follower the commit index: a ReadIndex response that belongs to no round. Unlike
     /// an append or a heartbeat, it gets no response. Only valid on the leader.
-    pub(super) fn commit_notice(&self, to: u64) -> Message {
+    pub(super) fn commit_index_message(&self, to: u64) -> Message {
         let from = self.raw.raft.id;
         let term = self.term();
         let index = self.commit_index();
@@ -446,13 +447,13 @@ impl RaftNode {
 
     /// Returns the prefix of this broker's ReadIndex contexts. The leader can tell the rounds of different brokers
     /// apart only by this prefix.
-    fn read_context_prefix(&self) -> Vec<u8> {
+    fn read_index_context_prefix(&self) -> Vec<u8> {
         [self.raw.raft.id, self.boot_id].map(u64::to_le_bytes).concat()
     }
 
     /// Returns the number of a ReadIndex round, if this run of the process started it.
     fn parse_read_index_round(&self, context: &[u8]) -> Option<u64> {
-        let number = context.strip_prefix(&self.read_context_prefix()[..])?;
+        let number = context.strip_prefix(&self.read_index_context_prefix()[..])?;
         number.try_into().ok().map(u64::from_le_bytes)
     }
 
@@ -556,7 +557,7 @@ impl RaftNode {
     ///
     /// Returns a [`ReadError`] if the log cannot be read. The broker must halt.
     pub(super) fn next_output(&mut self) -> Result<Option<RaftOutput>, ReadError> {
-        if let Some(error) = self.storage_mut().take_failure() {
+        if let Some(error) = self.storage_mut().take_read_error() {
             return Err(error);
         }
         if !self.has_output() {
@@ -577,15 +578,15 @@ impl RaftNode {
             committed_entries: ready.take_committed_entries(),
             read_states: reads.collect(),
         };
-        if let Some(error) = self.storage_mut().take_failure() {
+        if let Some(error) = self.storage_mut().take_read_error() {
             return Err(error);
         }
 
         self.stage_ready(&ready)?;
         let number = ready.number();
-        self.unpersisted.push_back(UnpersistedReady {
+        self.unpersisted_readies.push_back(UnpersistedReady {
             number,
-            generation: self.log().generation(),
+            log_write_generation: self.log().write_generation(),
             messages: after_persist,
         });
         self.raw.advance_append_async(ready);
@@ -597,7 +598,7 @@ impl RaftNode {
     fn stage_ready(&mut self, ready: &raft::Ready) -> Result<(), ReadError> {
         let log = &mut self.raw.raft.mut_store().log;
         if !ready.entries().is_empty() {
-            log.append(ready.entries().iter().map(from_raft).collect())?;
+            log.append(ready.entries().iter().map(from_raft_entry).collect())?;
         }
 
         if let Some(hard_state) = ready.hs() {
@@ -614,10 +615,10 @@ impl RaftNode {
     /// Notifies Raft of what has become durable, and returns the messages that waited for it.
     pub(super) fn on_log_persisted(&mut self) -> Vec<Message> {
         let durable = self.log().durable_generation();
-        inject_bug!(AckBeforeSync if !self.is_leader(), let durable = self.log().generation());
+        inject_bug!(AckBeforeSync if !self.is_leader(), let durable = self.log().write_generation());
         let mut messages = Vec::new();
-        while self.unpersisted.front().is_some_and(|first| first.generation <= durable) {
-            let Some(persisted) = self.unpersisted.pop_front() else { break };
+        while self.unpersisted_readies.front().is_some_and(|first| first.log_write_generation <= durable) {
+            let Some(persisted) = self.unpersisted_readies.pop_front() else { break };
             self.raw.on_persist_ready(persisted.number);
             messages.extend(persisted.messages);
         }
@@ -629,11 +630,11 @@ impl RaftNode {
     fn apply_seeded_election_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         let now = (raft.term, raft.state);
-        if now != self.timeout_term_and_role {
+        if now != self.timeout_randomized_for {
             let election = u64::from(self.timing.election_ticks);
             let drawn = election + self.random.next_u64() % election;
             self.election_timeout_ticks = usize::try_from(drawn).expect("twice a u32 fits a usize");
-            self.timeout_term_and_role = now;
+            self.timeout_randomized_for = now;
         }
         raft.set_randomized_election_timeout(self.election_timeout_ticks);
     }

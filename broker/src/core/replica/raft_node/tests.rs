@@ -15,9 +15,13 @@ const ENTRIES_ABOVE_SCAN_LIMIT: Index = ELECTION_SCAN_BYTES_MAX / ENTRY_BYTES as
 
 /// Returns one of three voters, with `count` committed entries that share one buffer.
 fn follower_with_unapplied_entries(count: Index) -> RaftNode {
-    let identity =
-        BrokerIdentity { cluster: [1; 16], timeline: [1; 16], broker: 1, incarnation: Some([1; 16]) };
-    let settings = LogSettings { segment_bytes: 8 << 20, spare_segments: 1, ..LogSettings::default() };
+    let identity = BrokerIdentity {
+        cluster_id: [1; 16],
+        timeline_id: [1; 16],
+        broker_id: 1,
+        incarnation: Some([1; 16]),
+    };
+    let settings = LogSettings { segment_bytes: 8 << 20, spare_segment_count: 1, ..LogSettings::default() };
     let mut log = sequor_wal::open(Arc::new(MemoryDisk::new()), &identity, settings).unwrap().log;
 
     let data = Bytes::from(vec![0; ENTRY_BYTES]);

@@ -70,14 +70,14 @@ impl PackedList {
         }
         cpu_cost::charge_units(1);
         let (block, at) = block_and_index_of(id);
-        block_items(&self.blocks[block - block_and_index_of(self.first_id).0]).nth(at)
+        iter_block_items(&self.blocks[block - block_and_index_of(self.first_id).0]).nth(at)
     }
 
     /// Replaces the item with this id, which must not be trimmed. Copies its block.
     pub(super) fn replace(&mut self, id: u64, item: &[u8]) {
         let (block, at) = block_and_index_of(id);
         let block = &mut self.blocks[block - block_and_index_of(self.first_id).0];
-        let mut lengths = block_items(block).map(|item| size_of::<u16>() + item.len());
+        let mut lengths = iter_block_items(block).map(|item| size_of::<u16>() + item.len());
         let start: usize = lengths.by_ref().take(at).sum();
         let end = start + lengths.next().expect("the item exists");
         drop(lengths);
@@ -87,8 +87,11 @@ impl PackedList {
 
     /// Iterates over all items with their ids.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        let items =
-            self.blocks.iter().flat_map(|block| block_items(block)).skip(block_and_index_of(self.first_id).1);
+        let items = self
+            .blocks
+            .iter()
+            .flat_map(|block| iter_block_items(block))
+            .skip(block_and_index_of(self.first_id).1);
         (self.first_id..).zip(items.inspect(|_| cpu_cost::charge_units(1)))
     }
 
@@ -130,7 +133,7 @@ fn length_prefix(item: &[u8]) -> [u8; 2] {
 }
 
 /// Iterates over the items of a block.
-fn block_items(mut block: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn iter_block_items(mut block: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = block.split_first_chunk()?;
         let item;

@@ -35,14 +35,14 @@ impl BulkDeletion {
 
     /// Returns the encoded last version of a key. Checks the bounds first, because every write of a new key searches
     /// all pending deletions.
-    pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
+    pub(super) fn encoded_last_version(&self, key: &[u8]) -> Option<&[u8]> {
         let [first, last] = &self.key_bounds;
         (&first[..]..=&last[..]).contains(&key).then(|| self.remaining_keys.get(key))?
     }
 
     /// Removes and returns the next batch of keys for the history. The batch grows with `others`, the number of other
     /// pending deletions.
-    pub(super) fn take_batch(&mut self, others: usize) -> PackedMap {
+    pub(super) fn take_next_keys(&mut self, others: usize) -> PackedMap {
         let batch = (BATCH_KEYS * (others + 1)).min(BATCH_KEYS_MAX);
         let next = self.remaining_keys.range(&[], None).nth(batch).map(|entry| entry.key());
         self.remaining_keys.take_range(&[], next.as_deref())

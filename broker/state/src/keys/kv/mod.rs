@@ -93,7 +93,7 @@ impl KeyWrite {
     }
 
     /// Returns the number of keys that are changed individually. A bulk deletion counts as one.
-    pub(crate) fn change_count(&self) -> usize {
+    pub(crate) fn changed_key_count(&self) -> usize {
         match self {
             Self::Put { .. } => 1,
             Self::Delete { count, .. } => {
@@ -107,7 +107,7 @@ impl KeyWrite {
             Self::Put { key, .. } | Self::Delete { keys: KeyRange::One(key), .. } => {
                 kinds::ACL_RULE.contains(key)
             }
-            Self::Delete { keys, .. } => kinds::ACL_RULE.all().intersection(keys).is_some(),
+            Self::Delete { keys, .. } => kinds::ACL_RULE.all_keys().intersection(keys).is_some(),
         }
     }
 }
@@ -127,16 +127,16 @@ pub struct KvView {
     /// Bulk deletions whose keys have not yet moved to `history`, oldest first.
     bulk_deletions: Vector<BulkDeletion>,
     /// An index of (lease, key) for each key with a lease. It may still include keys in `bulk_deletions`.
-    lease_index: PackedMap,
+    keys_by_lease: PackedMap,
     /// For each lease, the number of bytes that deleting its keys would write to the log.
-    lease_deletion_bytes: OrdMap<ProducerId, usize>,
+    deletion_bytes_by_lease: OrdMap<ProducerId, usize>,
     revision: Revision,
     /// The oldest revision that clients can read.
     oldest_revision: Revision,
     /// Retention of old versions, in milliseconds of log time.
     history_retention_ms: u64,
     /// Samples of the newest revision at past log times, for time-based compaction.
-    revision_samples: OrdMap<u64, Revision>,
+    revisions_by_log_time: OrdMap<u64, Revision>,
     /// The ACL table, derived from the rule keys.
     acl: Arc<AclTable>,
     /// The size of the keys that principals with a key size quota may write.
@@ -148,9 +148,9 @@ pub struct KvView {
 #[derive(Debug, Default)]
 pub(crate) struct DeletedRanges<'a> {
     /// The union of the ranges with few keys, so that a key in several of them is copied only once.
-    pub(crate) key_by_key: KeyRanges,
+    pub(crate) deleted_per_key: KeyRanges,
     /// The start and end of each range that is deleted in bulk: see `bulk_deletion.rs`.
-    pub(crate) bulk: Vec<(&'a [u8], Option<&'a [u8]>)>,
+    pub(crate) deleted_in_bulk: Vec<(&'a [u8], Option<&'a [u8]>)>,
 }
 
 /// The latest state of a key: live or deleted.
@@ -170,12 +170,12 @@ impl Default for KvView {
             live_keys: PackedMap::default(),
             history: VersionHistory::default(),
             bulk_deletions: Vector::new(),
-            lease_index: PackedMap::default(),
-            lease_deletion_bytes: OrdMap::new(),
+            keys_by_lease: PackedMap::default(),
+            deletion_bytes_by_lease: OrdMap::new(),
             revision: Revision(1),
             oldest_revision: Revision(1),
             history_retention_ms: HISTORY_MS,
-            revision_samples: OrdMap::new(),
+            revisions_by_log_time: OrdMap::new(),
             acl: Arc::default(),
             quota_usage: QuotaUsage::default(),
             state_hash: StateHash::default(),
@@ -210,7 +210,7 @@ impl KvView {
 
     /// Returns the number of old versions that the view still holds.
     #[must_use]
-    pub fn history_len(&self) -> usize {
+    pub fn old_version_count(&self) -> usize {
         self.history.len()
     }
 
@@ -230,7 +230,7 @@ impl KvView {
     /// # Errors
     /// Returns [`Rejection::Compacted`] if the revision has been compacted, and [`Rejection::FutureRevision`] if it
     /// does not exist yet.
-    pub(crate) fn resolve_revision(&self, requested: Option<Revision>) -> Result<Revision, Rejection> {
+    pub(crate) fn resolve_read_revision(&self, requested: Option<Revision>) -> Result<Revision, Rejection> {
         match requested {
             Some(requested) if requested > self.revision => {
                 Err(Rejection::FutureRevision { requested, newest: self.revision })
@@ -259,11 +259,13 @@ impl KvView {
     fn newest_key_state(&self, key: &[u8]) -> Option<KeyState<'_>> {
         let live = || self.live_keys.get(key).map(|live| KeyState::Live(KeyVersion::decode(live)));
         let erased = || {
-            let at_and_last =
-                self.bulk_deletions.iter().find_map(|deletion| Some((deletion.revision, deletion.get(key)?)));
+            let at_and_last = self
+                .bulk_deletions
+                .iter()
+                .find_map(|deletion| Some((deletion.revision, deletion.encoded_last_version(key)?)));
             at_and_last.map(|(at, last)| KeyState::BulkDeleted(KeyVersion::decode(last), at))
         };
-        live().or_else(erased).or_else(|| self.history.deleted_chain(key).map(KeyState::Deleted))
+        live().or_else(erased).or_else(|| self.history.deleted_key_chain(key).map(KeyState::Deleted))
     }
 
     /// Returns the version that a key had at revision `at`. If that version ended with the key's deletion, also returns
@@ -279,7 +281,7 @@ impl KvView {
             KeyState::BulkDeleted(version, until) if version.mod_revision <= at => {
                 return Some((version, Some(until)));
             }
-            KeyState::Live(version) | KeyState::BulkDeleted(version, _) => version.chain,
+            KeyState::Live(version) | KeyState::BulkDeleted(version, _) => version.older_versions,
             KeyState::Deleted(chain) => chain,
         };
         let (old, _) = self.history.seek_back_while(chain, |old| old.end_revision > at);
@@ -348,7 +350,7 @@ impl KvView {
 
     /// Returns the number of keys from `from` up to, but not including, `until`.
     pub(crate) fn count_between(&self, from: &[u8], until: Option<&[u8]>) -> usize {
-        self.live_keys.count(from, until)
+        self.live_keys.count_in_range(from, until)
     }
 
     /// Returns at most `limit` versions of a key, newest first, and only those before the revision `before` if it is
@@ -370,8 +372,10 @@ impl KvView {
 
         let (chain, has_more) = match self.newest_key_state(key) {
             None => return all,
-            Some(KeyState::Live(version)) => (version.chain, visit(version, Revision(u64::MAX), false)),
-            Some(KeyState::BulkDeleted(version, at)) => (version.chain, visit(version, at, true)),
+            Some(KeyState::Live(version)) => {
+                (version.older_versions, visit(version, Revision(u64::MAX), false))
+            }
+            Some(KeyState::BulkDeleted(version, at)) => (version.older_versions, visit(version, at, true)),
             Some(KeyState::Deleted(chain)) => (chain, true),
         };
 
@@ -426,7 +430,7 @@ impl KvView {
                         version: *version,
                         value,
                         lease,
-                        chain: VersionChain::default(),
+                        older_versions: VersionChain::default(),
                     };
                     changes.push((key.clone(), Some(version)));
                     begin = end;
@@ -436,10 +440,10 @@ impl KvView {
             }
         }
 
-        let DeletedRanges { key_by_key, bulk } = self.deleted_ranges(written);
-        changes.extend(self.keys_within(&key_by_key).map(|key| (key.into(), None)));
+        let DeletedRanges { deleted_per_key, deleted_in_bulk } = self.classify_range_deletions(written);
+        changes.extend(self.keys_within(&deleted_per_key).map(|key| (key.into(), None)));
         self.apply_changes(changes);
-        bulk.into_iter().for_each(|(from, until)| self.bulk_delete(from, until));
+        deleted_in_bulk.into_iter().for_each(|(from, until)| self.bulk_delete(from, until));
         if written.iter().any(KeyWrite::changes_acl) {
             self.rebuild_acl();
         }
@@ -447,14 +451,14 @@ impl KvView {
 
     /// Splits the range deletions among these writes into key-by-key and bulk deletions, as [`Self::apply`] applies
     /// them.
-    pub(crate) fn deleted_ranges<'a>(&self, written: &'a [KeyWrite]) -> DeletedRanges<'a> {
+    pub(crate) fn classify_range_deletions<'a>(&self, written: &'a [KeyWrite]) -> DeletedRanges<'a> {
         let mut ranges = DeletedRanges::default();
         for written in written {
             let KeyWrite::Delete { keys: KeyRange::Between { from, until }, .. } = written else { continue };
-            if self.live_keys.has_more_than(BULK_DELETION_KEYS, from, until.as_deref()) {
-                ranges.bulk.push((from, until.as_deref()));
+            if self.live_keys.range_count_exceeds(BULK_DELETION_KEYS, from, until.as_deref()) {
+                ranges.deleted_in_bulk.push((from, until.as_deref()));
             } else {
-                ranges.key_by_key.add(from, until.as_ref());
+                ranges.deleted_per_key.add(from, until.as_ref());
             }
         }
         ranges
@@ -470,14 +474,15 @@ impl KvView {
     /// Returns the number of bulk deletions whose keys still have to move to the history. Each log entry moves some
     /// keys.
     #[must_use]
-    pub fn pending_bulk_deletions(&self) -> usize {
+    pub fn bulk_deletion_count(&self) -> usize {
         self.bulk_deletions.len()
     }
 
     fn rebuild_acl(&mut self) {
-        self.acl = Arc::new(AclTable::from_rule_keys(self.iter_live(kinds::ACL_RULE).map(|(key, _)| key)));
+        self.acl =
+            Arc::new(AclTable::from_rule_keys(self.iter_live_of_kind(kinds::ACL_RULE).map(|(key, _)| key)));
         self.quota_usage = QuotaUsage::compute(
-            self.acl.key_quotas().map(|(_, keys, _)| keys),
+            self.acl.key_size_quotas().map(|(_, keys, _)| keys),
             &self.live_keys,
             &self.quota_usage,
         );
@@ -502,7 +507,7 @@ impl KvView {
 
         let mut live = Vec::with_capacity(changes.len());
         for (key, version) in changes {
-            let chain = match self.live_keys.get(&key).map(<[u8]>::to_vec) {
+            let older_versions = match self.live_keys.get(&key).map(<[u8]>::to_vec) {
                 Some(before) => {
                     let before = KeyVersion::decode(&before);
                     self.state_hash -= before.state_hash(&key);
@@ -517,12 +522,12 @@ impl KvView {
                     }
                 }
                 None if version.is_none() => continue,
-                None => {
-                    self.recreate_bulk_deleted(&key).unwrap_or_else(|| self.history.take_deleted_chain(&key))
-                }
+                None => self
+                    .recreate_bulk_deleted(&key)
+                    .unwrap_or_else(|| self.history.take_deleted_key_chain(&key)),
             };
 
-            let version = version.map(|version| KeyVersion { chain, ..version });
+            let version = version.map(|version| KeyVersion { older_versions, ..version });
             if let Some(version) = &version {
                 self.state_hash += version.state_hash(&key);
                 self.quota_usage.add(&key, version);
@@ -547,10 +552,10 @@ impl KvView {
     }
 
     /// Moves the next batch of bulk-deleted keys to `history`.
-    fn drain_bulk_deletion(&mut self) {
+    fn advance_bulk_deletion(&mut self) {
         let Some(mut deletion) = self.bulk_deletions.pop_front() else { return };
         self.state_hash -= deletion.state_hash();
-        for entry in deletion.take_batch(self.bulk_deletions.len()).range(&[], None) {
+        for entry in deletion.take_next_keys(self.bulk_deletions.len()).range(&[], None) {
             let key = entry.key();
             let version = KeyVersion::decode(entry.content);
             self.release_bulk_deleted(&key, version);
@@ -570,7 +575,8 @@ impl KvView {
     /// its version chain. Returns `None` if the key is in no such deletion.
     fn recreate_bulk_deleted(&mut self, key: &[u8]) -> Option<VersionChain> {
         let found = self.bulk_deletions.iter().enumerate();
-        let mut found = found.filter_map(|(at, deletion)| Some((at, deletion.get(key)?.to_vec())));
+        let mut found =
+            found.filter_map(|(at, deletion)| Some((at, deletion.encoded_last_version(key)?.to_vec())));
         let (at, version) = found.next()?;
         drop(found);
         let mut deletion = self.bulk_deletions.remove(at);
@@ -603,14 +609,14 @@ impl KvView {
             Some(KeyState::Live(version)) => (version, None),
             Some(KeyState::BulkDeleted(version, at)) => (version, Some(at)),
         };
-        let chain = newest.chain;
+        let chain = newest.older_versions;
         let Some(relocated) = newest.with_relocated_value(modified, copy).map(|version| version.encode())
         else {
             return self.history.relocate_value(chain, modified, copy);
         };
 
-        let deletion =
-            deleted_at.and_then(|_| self.bulk_deletions.iter_mut().find(|it| it.get(key).is_some()));
+        let deletion = deleted_at
+            .and_then(|_| self.bulk_deletions.iter_mut().find(|it| it.encoded_last_version(key).is_some()));
         deletion.map_or(&mut self.live_keys, |deletion| &mut deletion.remaining_keys).insert(key, &relocated);
     }
 
@@ -636,8 +642,8 @@ impl KvView {
     }
 
     /// Returns the current keys of one kind, in ascending order.
-    pub(crate) fn iter_live(&self, kind: KeyKind) -> impl Iterator<Item = (Bytes, KeyVersion<'_>)> {
-        let (KeyRange::One(from) | KeyRange::Between { from, .. }) = kind.all();
+    pub(crate) fn iter_live_of_kind(&self, kind: KeyKind) -> impl Iterator<Item = (Bytes, KeyVersion<'_>)> {
+        let (KeyRange::One(from) | KeyRange::Between { from, .. }) = kind.all_keys();
         self.iter_live_from(&from).take_while(move |(key, _)| kind.contains(key))
     }
 
@@ -653,7 +659,7 @@ impl KvView {
     pub fn value_locations(
         &self,
     ) -> (impl Iterator<Item = ValueLocation>, impl Iterator<Item = ValueLocation>) {
-        let location = |version: KeyVersion<'_>| version.location();
+        let location = |version: KeyVersion<'_>| version.value_location();
         let live = self
             .live_keys
             .range(&[], None)
@@ -669,22 +675,22 @@ impl KvView {
 
     fn attach_to_lease(&mut self, key: &[u8], lease: Option<ProducerId>) {
         if let Some(lease) = lease {
-            self.lease_index.insert(&lease_index_key(lease, key), &[]);
-            *self.lease_deletion_bytes.entry(lease).or_default() += deletion_bytes_max(key);
+            self.keys_by_lease.insert(&lease_index_key(lease, key), &[]);
+            *self.deletion_bytes_by_lease.entry(lease).or_default() += encoded_deletion_bytes_max(key);
         }
     }
 
     fn detach_from_lease(&mut self, key: &[u8], lease: Option<ProducerId>) {
         let Some(lease) = lease else { return };
         let load = self
-            .lease_deletion_bytes
+            .deletion_bytes_by_lease
             .remove(&lease)
             .unwrap_or_default()
-            .saturating_sub(deletion_bytes_max(key));
+            .saturating_sub(encoded_deletion_bytes_max(key));
         if load > 0 {
-            self.lease_deletion_bytes.insert(lease, load);
+            self.deletion_bytes_by_lease.insert(lease, load);
         }
-        self.lease_index.remove(&lease_index_key(lease, key));
+        self.keys_by_lease.remove(&lease_index_key(lease, key));
     }
 
     /// Iterates in order over the keys that are attached to a session, starting at the key `from`.
@@ -695,7 +701,7 @@ impl KvView {
     ) -> impl Iterator<Item = Bytes> + use<'_> {
         let begin = lease_index_key(session, from);
         let end = lease_index_key(session.plus(1), &[]);
-        let all = self.lease_index.range(&begin, Some(&end));
+        let all = self.keys_by_lease.range(&begin, Some(&end));
         let all = all.map(|entry| Bytes::from(entry.key()).slice(size_of::<u64>()..));
         all.filter(move |key| {
             self.live_keys.get(key).map(KeyVersion::decode).is_some_and(|live| live.lease == Some(session))
@@ -705,7 +711,7 @@ impl KvView {
     /// Returns an upper bound in bytes for the key deletions that are logged when this session ends. Keys in pending
     /// bulk deletions are included.
     pub(crate) fn lease_deletion_bytes_max(&self, session: ProducerId) -> usize {
-        self.lease_deletion_bytes.get(&session).copied().unwrap_or_default()
+        self.deletion_bytes_by_lease.get(&session).copied().unwrap_or_default()
     }
 
     /// Compacts the view up to a revision, which must exist.
@@ -714,12 +720,12 @@ impl KvView {
     }
 
     /// Increases the revision by `by`, and drops all old versions.
-    pub(crate) fn bump_revision(&mut self, by: u64) {
+    pub(crate) fn bump_revision_and_compact(&mut self, by: u64) {
         while !self.bulk_deletions.is_empty() {
-            self.drain_bulk_deletion();
+            self.advance_bulk_deletion();
         }
         self.history.clear();
-        self.revision_samples = OrdMap::default();
+        self.revisions_by_log_time = OrdMap::default();
         self.revision = self.revision.plus(by);
         self.oldest_revision = self.revision;
     }
@@ -728,7 +734,7 @@ impl KvView {
     /// unreadable.
     pub(crate) fn set_initial_revision(&mut self, revision: Revision) {
         self.revision = revision;
-        self.bump_revision(0);
+        self.bump_revision_and_compact(0);
     }
 
     /// Returns the retention of old versions, in milliseconds of log time.
@@ -743,27 +749,29 @@ impl KvView {
 
     /// Returns whether an entry at this log time would compact versions that have exceeded the retention.
     pub fn is_compaction_due(&self, log_time_ms: u64) -> bool {
-        self.revision_samples.get_min().is_some_and(|(at, _)| at + self.history_retention_ms <= log_time_ms)
+        self.revisions_by_log_time
+            .get_min()
+            .is_some_and(|(at, _)| at + self.history_retention_ms <= log_time_ms)
     }
 
     /// Compacts the versions that have exceeded the retention, and frees a batch of compacted ones. Called at the start
     /// of each log entry.
-    pub(crate) fn advance_time(&mut self, log_time_ms: u64) {
+    pub(crate) fn compact_expired_versions(&mut self, log_time_ms: u64) {
         while self.is_compaction_due(log_time_ms)
-            && let Some(&(at, revision)) = self.revision_samples.get_min()
+            && let Some(&(at, revision)) = self.revisions_by_log_time.get_min()
         {
-            self.revision_samples.remove(&at);
+            self.revisions_by_log_time.remove(&at);
             self.compact(revision);
         }
 
-        let last = self.revision_samples.get_max().copied();
+        let last = self.revisions_by_log_time.get_max().copied();
         if last.is_none_or(|(at, revision)| {
             revision < self.revision && at + self.history_retention_ms / AGE_BUCKETS <= log_time_ms
         }) {
-            self.revision_samples.insert(log_time_ms, self.revision);
+            self.revisions_by_log_time.insert(log_time_ms, self.revision);
         }
 
-        self.drain_bulk_deletion();
+        self.advance_bulk_deletion();
         self.history.compact(self.oldest_revision, COMPACTION_BATCH);
     }
 
@@ -780,7 +788,7 @@ impl KvView {
             live_block_lengths: lengths(&mut self.live_keys.blocks()),
             history_block_lengths: lengths(&mut past.blocks()),
             history_id_range: past.id_range(),
-            deleted_block_lengths: lengths(&mut deleted.blocks()),
+            deleted_key_block_lengths: lengths(&mut deleted.blocks()),
             bulk_deletions: self
                 .bulk_deletions
                 .iter()
@@ -788,7 +796,11 @@ impl KvView {
                 .collect(),
             newest_and_oldest_revision: [self.revision, self.oldest_revision],
             history_retention_ms: self.history_retention_ms,
-            revision_samples: self.revision_samples.iter().map(|(&at, &revision)| (at, revision)).collect(),
+            revisions_by_log_time: self
+                .revisions_by_log_time
+                .iter()
+                .map(|(&at, &revision)| (at, revision))
+                .collect(),
         };
         (checkpoint, all)
     }
@@ -808,7 +820,7 @@ impl KvView {
         }
 
         let sizes = QuotaUsage::compute(
-            self.acl.key_quotas().map(|(_, keys, _)| keys),
+            self.acl.key_size_quotas().map(|(_, keys, _)| keys),
             &self.live_keys,
             &QuotaUsage::default(),
         );
@@ -821,11 +833,11 @@ impl KvView {
             live_block_lengths: live,
             history_block_lengths: past,
             history_id_range: past_numbers,
-            deleted_block_lengths,
+            deleted_key_block_lengths,
             bulk_deletions: erased,
             newest_and_oldest_revision,
             history_retention_ms,
-            revision_samples,
+            revisions_by_log_time,
         } = checkpoint;
 
         let live = PackedMap::from_checkpoint_blocks(&mut blocks, live)?;
@@ -833,7 +845,7 @@ impl KvView {
         let past = PackedList::from_blocks(past.collect::<Option<Vec<_>>>()?, past_numbers);
         let past = VersionHistory::from_parts(
             past,
-            PackedMap::from_checkpoint_blocks(&mut blocks, deleted_block_lengths)?,
+            PackedMap::from_checkpoint_blocks(&mut blocks, deleted_key_block_lengths)?,
         );
         let erased = erased.into_iter().map(|(at, keys)| {
             Some(BulkDeletion::new(at, PackedMap::from_checkpoint_blocks(&mut blocks, keys)?))
@@ -844,7 +856,7 @@ impl KvView {
         }
 
         let [revision, oldest_revision] = newest_and_oldest_revision;
-        let revision_samples = revision_samples.into_iter().collect();
+        let revisions_by_log_time = revisions_by_log_time.into_iter().collect();
         let mut kv = Self {
             live_keys: live,
             history: past,
@@ -864,9 +876,10 @@ impl KvView {
             kv.attach_to_lease(&entry.key(), KeyVersion::decode(entry.content).lease);
         }
 
-        let access = Arc::new(AclTable::from_rule_keys(kv.iter_live(kinds::ACL_RULE).map(|(key, _)| key)));
+        let access =
+            Arc::new(AclTable::from_rule_keys(kv.iter_live_of_kind(kinds::ACL_RULE).map(|(key, _)| key)));
         Some(
-            Self { history_retention_ms, revision_samples, acl: access, ..kv }
+            Self { history_retention_ms, revisions_by_log_time, acl: access, ..kv }
                 .with_recomputed_hash_and_sizes(),
         )
     }
@@ -878,7 +891,7 @@ fn lease_index_key(session: ProducerId, key: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the maximum size in bytes of a key's deletion in the log.
-pub fn deletion_bytes_max(key: &[u8]) -> usize {
+pub fn encoded_deletion_bytes_max(key: &[u8]) -> usize {
     key.len() + 8
 }
 
@@ -890,10 +903,10 @@ pub(crate) struct KvCheckpoint {
     history_block_lengths: Vec<usize>,
     /// The ids of the first old version and of the next one.
     history_id_range: [u64; 2],
-    deleted_block_lengths: Vec<usize>,
+    deleted_key_block_lengths: Vec<usize>,
     bulk_deletions: Vec<(Revision, Vec<usize>)>,
     /// The newest revision, and the oldest revision that clients can read.
     newest_and_oldest_revision: [Revision; 2],
     history_retention_ms: u64,
-    revision_samples: Vec<(u64, Revision)>,
+    revisions_by_log_time: Vec<(u64, Revision)>,
 }

@@ -28,7 +28,7 @@ use crate::{keys::key_ranges::KeyRanges, packed_map::PackedMap};
 pub(super) struct QuotaUsage(OrdMap<Bytes, Option<u64>>);
 
 /// Returns the total size in bytes of the keys in `from..until` and their values.
-fn range_bytes(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
+fn stored_bytes_in_range(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
     let sizes = keys
         .range(from, until)
         .map(|entry| key_value_bytes(entry.key_len(), &KeyVersion::decode(entry.content)));
@@ -36,10 +36,10 @@ fn range_bytes(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
 }
 
 /// Returns the total size in bytes of the keys that count towards the part `from..until`.
-fn interval_bytes(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
+fn quota_bytes_in_interval(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
     let Some((namespace, all_names)) = any_kind::namespace_prefix(from).zip(any_kind::kind_prefix(from))
     else {
-        return range_bytes(keys, from, until);
+        return stored_bytes_in_range(keys, from, until);
     };
     let namespace_end = any_kind::prefix_end(namespace);
     let first_name = &from[all_names.len()..];
@@ -55,7 +55,7 @@ fn interval_bytes(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
         };
         cursor = any_kind::prefix_end(kind);
         let end = end_name.map_or_else(|| cursor.clone(), |name| [kind, name].concat());
-        size += range_bytes(keys, &[kind, first_name].concat(), Some(&end));
+        size += stored_bytes_in_range(keys, &[kind, first_name].concat(), Some(&end));
     }
     size
 }
@@ -86,7 +86,7 @@ impl QuotaUsage {
             let cached = before.0.get(from).copied().flatten().filter(|_| before.interval_end(from) == until);
             sizes.0.insert(
                 from.clone(),
-                cached.or_else(|| Some(interval_bytes(live, from, until.map(|until| &until[..])))),
+                cached.or_else(|| Some(quota_bytes_in_interval(live, from, until.map(|until| &until[..])))),
             );
         }
         sizes
@@ -122,7 +122,8 @@ impl QuotaUsage {
         let parts: Vec<_> =
             self.0.iter().filter(|(_, size)| size.is_some()).map(|(from, _)| from.clone()).collect();
         for from in parts {
-            let removed = interval_bytes(keys, &from, self.interval_end(&from).map(|until| &until[..]));
+            let removed =
+                quota_bytes_in_interval(keys, &from, self.interval_end(&from).map(|until| &until[..]));
             *self.interval_bytes_mut(&from).expect("the part has a size") -= removed;
         }
     }

@@ -49,7 +49,7 @@ fn assert_matches_model(kv: &KvView, model: &RevisionModel) {
     let StateHash(tally) = kv.state_hash;
     let rebuilt = kv.with_recomputed_hash_and_sizes();
     assert_eq!(tally, rebuilt.state_hash.0, "the incremental hash matches the recomputed hash");
-    assert_eq!(kv.history.state_hash(), kv.history.recompute_hash().state_hash());
+    assert_eq!(kv.history.state_hash(), kv.history.with_recomputed_hash().state_hash());
     assert_eq!(kv.quota_usage, rebuilt.quota_usage, "the incremental sizes match the recomputed sizes");
 
     let from = key(700);
@@ -95,7 +95,7 @@ proptest! {
         let mut index = 0;
         for step in steps {
             index += 1;
-            kv.advance_time(0);
+            kv.compact_expired_versions(0);
             let mut now = model.last_key_value().expect("the model has the first revision").1.clone();
             let next = kv.revision.plus(1);
             let written: Vec<_> = match step {
@@ -122,7 +122,7 @@ proptest! {
                     KeyWrite::Delete { keys, count: 0 }
                 }).collect(),
                 TestAction::Idle(entries) => {
-                    (0..entries).for_each(|_| kv.advance_time(0));
+                    (0..entries).for_each(|_| kv.compact_expired_versions(0));
                     assert_matches_model(&kv, &model);
                     continue;
                 }
@@ -150,7 +150,7 @@ fn hot_key_is_readable_at_every_revision() {
     let key = key(0);
     let is_deletion = |revision: u64| revision.is_multiple_of(1500);
     for revision in 2..=10_000 {
-        kv.advance_time(0);
+        kv.compact_expired_versions(0);
         let written = if is_deletion(revision) {
             KeyWrite::Delete { keys: KeyRange::One(key.clone()), count: 1 }
         } else {
@@ -171,9 +171,9 @@ fn hot_key_is_readable_at_every_revision() {
             let known = (revision.saturating_sub(2).max(oldest).max(2)..=revision).rev();
             assert_eq!(actual, known.map(|revision| (revision, is_deletion(revision))).collect::<Vec<_>>());
         }
-        (0..100).for_each(|_| kv.advance_time(0));
+        (0..100).for_each(|_| kv.compact_expired_versions(0));
     }
-    assert!(kv.history_len() < 6_100, "compacted versions are freed");
+    assert!(kv.old_version_count() < 6_100, "compacted versions are freed");
 }
 
 /// Ten revisions are retained, and each revision replaces a thousand versions.
@@ -181,7 +181,7 @@ fn hot_key_is_readable_at_every_revision() {
 fn compaction_frees_versions_as_fast_as_they_are_written() {
     let mut kv = KvView::default();
     for _ in 0..200 {
-        kv.advance_time(0);
+        kv.compact_expired_versions(0);
         let written = (0..1000).map(key).map(|key| {
             let (created, version) = kv.next_version(&key);
             KeyWrite::Put { key, bytes: 0, created, version, lease: None }
@@ -190,7 +190,7 @@ fn compaction_frees_versions_as_fast_as_they_are_written() {
         kv.apply(&written, &[], 1, 0);
         kv.compact(Revision(kv.revision.0.saturating_sub(10)));
     }
-    assert!(kv.history_len() < 15_000, "{} old versions", kv.history_len());
+    assert!(kv.old_version_count() < 15_000, "{} old versions", kv.old_version_count());
 }
 
 #[test]
@@ -209,9 +209,9 @@ fn bulk_deleted_key_keeps_its_history() {
     assert_eq!(kv.lease_keys(ProducerId(7), &[]).count(), 0);
 
     put(&mut kv);
-    let load = 2000 * deletion_bytes_max(&key(0));
+    let load = 2000 * encoded_deletion_bytes_max(&key(0));
     for entries in [0, 3, 9] {
-        (0..entries).for_each(|_| kv.advance_time(0));
+        (0..entries).for_each(|_| kv.compact_expired_versions(0));
         let history = |before, limit| -> Vec<_> {
             kv.history(&key(9), before, limit)
                 .into_iter()

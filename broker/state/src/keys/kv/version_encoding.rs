@@ -31,7 +31,7 @@ pub struct KeyVersion<'a> {
     /// The lease that the key is attached to.
     pub(crate) lease: Option<ProducerId>,
     /// Links to the older versions of the key.
-    pub(super) chain: VersionChain,
+    pub(super) older_versions: VersionChain,
 }
 
 /// Links to the older versions of a key, which are stored in the history (`version_history.rs`). The linked versions
@@ -83,7 +83,7 @@ pub struct ValueLocation {
     /// Byte offset of the value in the entry's data.
     pub byte_offset: u32,
     /// Length of the value in bytes.
-    pub bytes: u32,
+    pub value_bytes: u32,
     /// CRC-32 of the value. A broker reads the value without the rest of the entry, so the entry's checksum cannot
     /// protect it.
     pub crc: u32,
@@ -112,9 +112,9 @@ impl ValueReader for () {
 impl ValueReader for Vec<Bytes> {
     fn value(
         &self,
-        ValueLocation { entry_index, byte_offset, bytes, .. }: ValueLocation,
+        ValueLocation { entry_index, byte_offset, value_bytes, .. }: ValueLocation,
     ) -> Result<Bytes, Rejection> {
-        Ok(self[entry_index as usize].slice(byte_offset as usize..(byte_offset + bytes) as usize))
+        Ok(self[entry_index as usize].slice(byte_offset as usize..(byte_offset + value_bytes) as usize))
     }
 }
 
@@ -125,15 +125,15 @@ impl<'a> StoredValueRef<'a> {
             return Self::Inline(value);
         }
         let byte_offset = u32::try_from(byte_offset).expect("an entry has less than 2 MiB");
-        let bytes = u32::try_from(value.len()).expect("a value is smaller than an entry");
-        Self::InLog(ValueLocation { entry_index, byte_offset, bytes, crc: crc32fast::hash(value) })
+        let value_bytes = u32::try_from(value.len()).expect("a value is smaller than an entry");
+        Self::InLog(ValueLocation { entry_index, byte_offset, value_bytes, crc: crc32fast::hash(value) })
     }
 
     /// Returns the length of the value in bytes.
     pub(crate) fn value_bytes(&self) -> usize {
         match self {
             Self::Inline(value) => value.len(),
-            Self::InLog(location) => location.bytes as usize,
+            Self::InLog(location) => location.value_bytes as usize,
         }
     }
 
@@ -148,7 +148,7 @@ impl<'a> StoredValueRef<'a> {
 impl<'a> KeyVersion<'a> {
     /// Returns the location of the value in the log, or `None` if the value is inline.
     #[must_use]
-    pub fn location(&self) -> Option<ValueLocation> {
+    pub fn value_location(&self) -> Option<ValueLocation> {
         match self.value {
             StoredValueRef::InLog(location) => Some(location),
             StoredValueRef::Inline(_) => None,
@@ -157,8 +157,8 @@ impl<'a> KeyVersion<'a> {
 
     /// Returns this version with its value at `copy`, if the revision `modified` wrote it and the copy matches.
     pub(super) fn with_relocated_value(self, modified: Revision, copy: ValueLocation) -> Option<Self> {
-        let original = self.location().filter(|_| self.mod_revision == modified)?;
-        let is_same = original.bytes == copy.bytes && original.crc == copy.crc;
+        let original = self.value_location().filter(|_| self.mod_revision == modified)?;
+        let is_same = original.value_bytes == copy.value_bytes && original.crc == copy.crc;
         is_same.then_some(Self { value: StoredValueRef::InLog(copy), ..self })
     }
 
@@ -170,8 +170,9 @@ impl<'a> KeyVersion<'a> {
     pub(super) fn encode_into(&self, out: Vec<u8>) -> Vec<u8> {
         let age = self.mod_revision.0 - self.create_revision.0;
         let content = (self.mod_revision.0, age, self.version, self.value);
-        let out =
-            self.chain.encode_into(postcard::to_extend(&content, out).expect("a version always serializes"));
+        let out = self
+            .older_versions
+            .encode_into(postcard::to_extend(&content, out).expect("a version always serializes"));
         // Most keys have no lease, so an absent lease takes no bytes.
         match self.lease {
             Some(lease) => postcard::to_extend(&lease, out).expect("an integer always serializes"),
@@ -191,7 +192,7 @@ impl<'a> KeyVersion<'a> {
             version,
             value,
             lease,
-            chain: trail,
+            older_versions: trail,
         }
     }
 

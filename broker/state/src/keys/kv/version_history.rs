@@ -132,13 +132,16 @@ impl VersionHistory {
         let old = OldVersion { version, end_revision: until, end_reason };
         self.state_hash += old.state_hash();
 
-        let len = version.chain.len + 1;
+        let len = version.older_versions.len + 1;
         let newest_id = self.versions.push(&old.encode());
-        let milestone =
-            if version.chain.len.is_multiple_of(STRIDE) { newest_id } else { version.chain.jump_target_id };
+        let milestone = if version.older_versions.len.is_multiple_of(STRIDE) {
+            newest_id
+        } else {
+            version.older_versions.jump_target_id
+        };
         let jump_of = |id| {
             self.get(id)
-                .map(|older| older.version.chain.jump_target_id)
+                .map(|older| older.version.older_versions.jump_target_id)
                 .filter(|jump_target_id| *jump_target_id > 0)
         };
         let jump_target_id = if len.is_multiple_of(STRIDE) && jump_distance(len / STRIDE) > 1 {
@@ -151,15 +154,15 @@ impl VersionHistory {
     }
 
     /// Removes a key from the deleted keys because it is being re-created, and returns its version chain.
-    pub(super) fn take_deleted_chain(&mut self, key: &[u8]) -> VersionChain {
-        let Some(chain) = self.deleted_chain(key) else { return VersionChain::default() };
+    pub(super) fn take_deleted_key_chain(&mut self, key: &[u8]) -> VersionChain {
+        let Some(chain) = self.deleted_key_chain(key) else { return VersionChain::default() };
         self.state_hash -= hash_deleted_key(key, chain);
         self.deleted_keys.remove(key);
         chain
     }
 
     /// Returns the version chain of a deleted key.
-    pub(super) fn deleted_chain(&self, key: &[u8]) -> Option<VersionChain> {
+    pub(super) fn deleted_key_chain(&self, key: &[u8]) -> Option<VersionChain> {
         self.deleted_keys.get(key).map(|chain| VersionChain::decode(chain).0)
     }
 
@@ -190,7 +193,7 @@ impl VersionHistory {
             nearer.find(|old| is_later(old))
         };
         while let Some(old) = next(chain) {
-            chain = old.version.chain;
+            chain = old.version.older_versions;
             last = Some(old);
         }
         (last, chain)
@@ -209,7 +212,7 @@ impl VersionHistory {
 
     /// Iterates over all versions of a chain, newest first.
     pub(super) fn iter_chain(&self, chain: VersionChain) -> impl Iterator<Item = OldVersion<'_>> {
-        std::iter::successors(self.get(chain.newest_id), |old| self.get(old.version.chain.newest_id))
+        std::iter::successors(self.get(chain.newest_id), |old| self.get(old.version.older_versions.newest_id))
     }
 
     /// Iterates over all versions.
@@ -231,9 +234,9 @@ impl VersionHistory {
             self.state_hash -= state_hash;
             self.versions.trim_before(id + 1);
             if let Some(key) =
-                key.filter(|key| self.deleted_chain(key).is_some_and(|chain| chain.newest_id == id))
+                key.filter(|key| self.deleted_key_chain(key).is_some_and(|chain| chain.newest_id == id))
             {
-                self.take_deleted_chain(&key);
+                self.take_deleted_key_chain(&key);
             }
         }
     }
@@ -245,7 +248,7 @@ impl VersionHistory {
     }
 
     /// Returns a copy whose hash is recomputed from all items.
-    pub(super) fn recompute_hash(&self) -> Self {
+    pub(super) fn with_recomputed_hash(&self) -> Self {
         let mut state_hash = StateHash::default();
         self.iter().for_each(|old| state_hash += old.state_hash());
         self.deleted_keys(&[], None).for_each(|(key, chain)| state_hash += hash_deleted_key(&key, chain));
@@ -258,7 +261,7 @@ impl VersionHistory {
     }
 
     pub(super) fn from_parts(versions: PackedList, deleted_keys: PackedMap) -> Self {
-        Self { versions, deleted_keys, state_hash: StateHash::default() }.recompute_hash()
+        Self { versions, deleted_keys, state_hash: StateHash::default() }.with_recomputed_hash()
     }
 }
 
@@ -278,15 +281,21 @@ mod tests {
     #[test]
     fn finding_an_old_version_takes_logarithmic_time() {
         let mut history = VersionHistory::default();
-        let mut chain = VersionChain::default();
+        let mut older_versions = VersionChain::default();
         let newest = 5000;
         for revision in 1..newest {
             let create_revision = Revision(1);
             let mod_revision = Revision(revision);
             let value = StoredValueRef::Inline(b"");
-            let version =
-                KeyVersion { create_revision, mod_revision, version: revision, value, lease: None, chain };
-            chain = history.push((b"key", version), Revision(revision + 1), false);
+            let version = KeyVersion {
+                create_revision,
+                mod_revision,
+                version: revision,
+                value,
+                lease: None,
+                older_versions,
+            };
+            older_versions = history.push((b"key", version), Revision(revision + 1), false);
         }
 
         for at in 1..newest {
@@ -295,7 +304,7 @@ mod tests {
                 visits.set(visits.get() + 1);
                 old.end_revision > Revision(at)
             };
-            let (found, _) = history.seek_back_while(chain, is_later);
+            let (found, _) = history.seek_back_while(older_versions, is_later);
             assert_eq!(found.unwrap().version.mod_revision, Revision(at));
             assert!(visits.get() <= 60, "{} versions visited for revision {at}", visits.get());
         }

@@ -18,7 +18,7 @@ use tracing_subscriber::{
 
 use self::warning_dedup::DedupLayer;
 pub use self::warning_dedup::LogDedupOverrides;
-pub(crate) use self::warning_dedup::flush_summaries;
+pub(crate) use self::warning_dedup::flush_repeat_counts;
 use crate::{
     exit_codes::CliError,
     global_flags::{GlobalArgs, LogFormat},
@@ -67,7 +67,7 @@ pub fn init(global: &GlobalArgs, default_level: LevelFilter) -> Result<(), CliEr
 ///
 /// # Errors
 /// Fails in the same cases as [`init`].
-pub fn env_vars(global: &GlobalArgs) -> Result<Vec<(&'static str, String)>, CliError> {
+pub fn subcommand_env_vars(global: &GlobalArgs) -> Result<Vec<(&'static str, String)>, CliError> {
     let mut variables = Vec::new();
     if let Some(filter) = &global.log {
         variables.push(("SEQUOR_LOG", filter.get()?.to_string()));

@@ -33,9 +33,9 @@ const WARNINGS_MAX: usize = 1000;
 pub struct LogDedupOverrides {
     /// Targets that are never deduplicated. They warn only when a state changes, so their newest line must always be
     /// logged.
-    pub never_deduplicated: &'static [&'static str],
+    pub exempt_targets: &'static [&'static str],
     /// Targets whose `info` lines are deduplicated too, because they log one each time a remote host connects.
-    pub deduplicated_at_info: &'static [&'static str],
+    pub deduplicated_info_targets: &'static [&'static str],
 }
 
 static DEDUP_OVERRIDES: OnceLock<LogDedupOverrides> = OnceLock::new();
@@ -58,16 +58,17 @@ impl<S: Subscriber> Layer<S> for DedupLayer {
         let level = *event.metadata().level();
         let target = event.metadata().target();
         let special = DEDUP_OVERRIDES.get().copied().unwrap_or_default();
-        let is_counted =
-            level == Level::WARN || level == Level::INFO && special.deduplicated_at_info.contains(&target);
-        if !is_counted || target == TARGET || special.never_deduplicated.contains(&target) {
+        let is_counted = level == Level::WARN
+            || level == Level::INFO && special.deduplicated_info_targets.contains(&target);
+        if !is_counted || target == TARGET || special.exempt_targets.contains(&target) {
             return true;
         }
         static SUMMARY_THREAD: Once = Once::new();
 
         // If the thread cannot be spawned, the counts are logged when the program exits.
-        SUMMARY_THREAD
-            .call_once(|| drop(thread::Builder::new().name("sequor-repeats".to_owned()).spawn(summary_loop)));
+        SUMMARY_THREAD.call_once(|| {
+            drop(thread::Builder::new().name("sequor-repeats".to_owned()).spawn(run_repeat_count_logger));
+        });
 
         // Each broker of `sequor dev` has its own span.
         let span_id = context.current_span().id().map(tracing::Id::into_u64);
@@ -81,20 +82,20 @@ fn lock_repeat_tracker() -> MutexGuard<'static, RepeatTracker> {
     TRACKER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn summary_loop() {
+fn run_repeat_count_logger() {
     loop {
         thread::sleep(POLL_INTERVAL);
-        log_summaries(Instant::now());
+        log_due_repeat_counts(Instant::now());
     }
 }
 
 /// Logs the pending repeat counts of suppressed warnings. Called when the program exits.
-pub(crate) fn flush_summaries() {
-    log_summaries(Instant::now() + SUPPRESS_INTERVAL);
+pub(crate) fn flush_repeat_counts() {
+    log_due_repeat_counts(Instant::now() + SUPPRESS_INTERVAL);
 }
 
-fn log_summaries(now: Instant) {
-    let due = lock_repeat_tracker().take_due(now);
+fn log_due_repeat_counts(now: Instant) {
+    let due = lock_repeat_tracker().take_due_repeat_counts(now);
     for (Warning { message, fields, .. }, times) in due {
         tracing::warn!(times, "repeated in the last minute: {message}{fields}");
     }
@@ -140,7 +141,7 @@ impl RepeatTracker {
     }
 
     /// Returns the warnings whose interval has ended, with their counts. Evicts those that did not repeat.
-    fn take_due(&mut self, now: Instant) -> Vec<(Warning, u64)> {
+    fn take_due_repeat_counts(&mut self, now: Instant) -> Vec<(Warning, u64)> {
         let mut due = Vec::new();
         self.0.retain(|warning, (logged_at, times)| {
             if now < *logged_at + SUPPRESS_INTERVAL {
@@ -165,11 +166,11 @@ mod tests {
         let start = Instant::now();
         let new = ["a", "a", "b", "a"].map(|message| seen.should_log(warning(message), start));
         assert_eq!(new, [true, false, true, false]);
-        assert_eq!(seen.take_due(start + SUPPRESS_INTERVAL / 2), []);
-        assert_eq!(seen.take_due(start + SUPPRESS_INTERVAL), [(warning("a"), 2)]);
+        assert_eq!(seen.take_due_repeat_counts(start + SUPPRESS_INTERVAL / 2), []);
+        assert_eq!(seen.take_due_repeat_counts(start + SUPPRESS_INTERVAL), [(warning("a"), 2)]);
         assert!(!seen.should_log(warning("a"), start + SUPPRESS_INTERVAL), "the warning is still repeating");
-        assert_eq!(seen.take_due(start + 2 * SUPPRESS_INTERVAL), [(warning("a"), 1)]);
-        assert_eq!(seen.take_due(start + 3 * SUPPRESS_INTERVAL), []);
+        assert_eq!(seen.take_due_repeat_counts(start + 2 * SUPPRESS_INTERVAL), [(warning("a"), 1)]);
+        assert_eq!(seen.take_due_repeat_counts(start + 3 * SUPPRESS_INTERVAL), []);
         assert!(
             seen.should_log(warning("a"), start + 3 * SUPPRESS_INTERVAL),
             "the warning had stopped repeating"

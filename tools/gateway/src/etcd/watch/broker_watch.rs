@@ -20,14 +20,15 @@ use crate::etcd::{
 pub(super) struct EventBatch {
     pub(super) events: Vec<Arc<Event>>,
     /// The batch completes all revisions up to this one, and has no later event.
-    pub(super) revision: Revision,
+    pub(super) complete_up_to: Revision,
 }
 
 impl EventBatch {
-    /// Removes and returns the events up to `revision`.
-    pub(super) fn take_until(&mut self, revision: Revision) -> Self {
-        let later = self.events.split_off(self.events.partition_point(|event| event.revision() <= revision));
-        Self { events: mem::replace(&mut self.events, later), revision }
+    /// Removes and returns the events up to `complete_up_to`.
+    pub(super) fn take_until(&mut self, complete_up_to: Revision) -> Self {
+        let later =
+            self.events.split_off(self.events.partition_point(|event| event.revision() <= complete_up_to));
+        Self { events: mem::replace(&mut self.events, later), complete_up_to }
     }
 }
 

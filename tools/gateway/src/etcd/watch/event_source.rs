@@ -37,7 +37,7 @@ pub(super) struct EventSource {
     /// Whether the watch has been detached from a feed.
     was_detached_from_feed: bool,
     /// All events up to this revision have been read.
-    revision: Revision,
+    last_read_revision: Revision,
     /// The revision that the stream waits for. The source reports when it gets there, even without events.
     awaited_revision: watch::Receiver<Revision>,
 }
@@ -55,7 +55,7 @@ impl EventSource {
         WatchQuery::new(keys.clone()).check().map_err(|rejection| rejection_to_status(&rejection))?;
         let subscription = FeedSubscription::start(&ctx, &keys, wants_previous_values).await?;
         let current = subscription.as_ref().map_or_else(|| ctx.known_revision(), |it| it.start_after);
-        let revision = from.map_or(current, |from| Revision(from.0 - 1));
+        let last_read_revision = from.map_or(current, |from| Revision(from.0 - 1));
         let feed = subscription.map_or(FeedState::Unavailable, FeedState::Subscribed);
         Ok((
             Self {
@@ -65,34 +65,36 @@ impl EventSource {
                 feed,
                 catch_up: None,
                 was_detached_from_feed: false,
-                revision,
+                last_read_revision,
                 awaited_revision,
             },
             current,
         ))
     }
 
-    pub(super) fn revision(&self) -> Revision {
-        self.revision
+    pub(super) fn last_read_revision(&self) -> Revision {
+        self.last_read_revision
     }
 
     /// Waits for the next events or progress. Returns `None` if the next revision has been compacted.
     pub(super) async fn read(&mut self) -> Result<Option<EventBatch>> {
         let Some(mut batch) = self.read_batch().await? else { return Ok(None) };
         // The feed repeats the events that the watch has read while it caught up, or that precede a future start.
-        batch.events.retain(|event| event.revision() > self.revision);
-        self.revision = self.revision.max(batch.revision);
-        Ok(Some(EventBatch { revision: self.revision, ..batch }))
+        batch.events.retain(|event| event.revision() > self.last_read_revision);
+        self.last_read_revision = self.last_read_revision.max(batch.complete_up_to);
+        Ok(Some(EventBatch { complete_up_to: self.last_read_revision, ..batch }))
     }
 
     async fn read_batch(&mut self) -> Result<Option<EventBatch>> {
         loop {
             // The rarely needed futures are boxed, so that an idle watch needs little memory.
             match &self.feed {
-                FeedState::Subscribed(subscription) if subscription.start_after <= self.revision => {
+                FeedState::Subscribed(subscription)
+                    if subscription.start_after <= self.last_read_revision =>
+                {
                     self.catch_up = None;
-                    let awaited =
-                        Some(*self.awaited_revision.borrow_and_update()).filter(|it| *it > self.revision);
+                    let awaited = Some(*self.awaited_revision.borrow_and_update())
+                        .filter(|it| *it > self.last_read_revision);
                     let Delivery { batch, is_detached_from_feed } = tokio::select! {
                         delivery = subscription.recv(awaited) => delivery?,
                         Ok(()) = self.awaited_revision.changed() => continue,
@@ -122,7 +124,7 @@ impl EventSource {
         let watch = match &mut self.catch_up {
             Some(watch) => watch,
             none => {
-                let request = WatchQuery::new(self.keys.clone()).since(self.revision.plus(1));
+                let request = WatchQuery::new(self.keys.clone()).since(self.last_read_revision.plus(1));
                 let request = WatchQuery { previous, replay_from_log, ..request };
                 none.insert(Box::new(BrokerWatch::start(&self.ctx.kv, request).await?))
             }

@@ -43,7 +43,7 @@ struct Feed {
     dispatched_revision: Revision,
     subscribers: PrefixIndex,
     /// The subscribers that wait for a revision after `revision`, even if it brings no event for them.
-    awaiting_progress: BTreeSet<SubscriberId>,
+    progress_waiters: BTreeSet<SubscriberId>,
     /// Asks the feed's task for progress. The task stops when this sender is dropped.
     progress_requests: watch::Sender<()>,
 }
@@ -53,11 +53,11 @@ struct Subscriber {
     keys: KeyRange,
     /// `None` once the subscriber is detached.
     feed: Option<FeedId>,
-    /// The events that the subscriber has not taken. Its feed adds only events after `queue.revision`.
-    queue: EventBatch,
+    /// The events that the subscriber has not taken. Its feed adds only events after `queued_events.revision`.
+    queued_events: EventBatch,
     queued_bytes: usize,
     /// The error that ended the feed.
-    error: Option<Status>,
+    feed_error: Option<Status>,
     waker: Option<Waker>,
 }
 
@@ -71,7 +71,7 @@ impl Subscriber {
     /// Leaves a feed that has dispatched all events up to `revision`.
     fn detach(&mut self, revision: Revision) {
         self.feed = None;
-        self.queue.revision = self.queue.revision.max(revision);
+        self.queued_events.complete_up_to = self.queued_events.complete_up_to.max(revision);
         self.wake();
     }
 }
@@ -95,7 +95,7 @@ pub(super) struct Delivery {
 }
 
 /// Returns whether a feed of `outer` has all events of `inner`, which may be empty.
-pub(super) fn covers(outer: &KeyRange, inner: &KeyRange) -> bool {
+pub(super) fn range_covers(outer: &KeyRange, inner: &KeyRange) -> bool {
     outer == inner || outer.contains_all(inner)
 }
 
@@ -105,25 +105,25 @@ pub(super) fn covers(outer: &KeyRange, inner: &KeyRange) -> bool {
 ///
 /// 1. A subscriber is in the index of the feed that it names, and of no other.
 /// 2. A subscriber's queue has received each event of its keys exactly once, from its start up to the later of
-///    `queue.revision` and its feed's revision.
+///    `queued_events.revision` and its feed's revision.
 /// 3. There are at most [`FEEDS_MAX`] feeds. A queue holds at most [`QUEUE_BYTES_MAX`] plus one batch.
 #[derive(Debug, Default)]
 pub(super) struct FeedRegistry {
     feeds: BTreeMap<FeedId, Feed>,
     subscribers: HashMap<SubscriberId, Subscriber>,
-    last_id: u64,
+    last_allocated_id: u64,
 }
 
 impl FeedRegistry {
     /// Returns the narrowest feed that covers `keys`.
     pub(super) fn find_feed(&self, keys: &KeyRange) -> Option<FeedId> {
-        let covering = self.feeds.iter().filter(|(_, feed)| covers(&feed.keys, keys));
+        let covering = self.feeds.iter().filter(|(_, feed)| range_covers(&feed.keys, keys));
         covering.max_by_key(|(_, feed)| feed.enclosing_prefix.len()).map(|(id, _)| *id)
     }
 
     /// Returns the longest prefix of `keys` that has enough feeds to merge them. Feeds without a common prefix are
     /// merged only if there is no room for another feed, because the merged feed receives every write.
-    pub(super) fn prefix_to_merge(&self, keys: &KeyRange) -> Option<Bytes> {
+    pub(super) fn find_mergeable_prefix(&self, keys: &KeyRange) -> Option<Bytes> {
         let prefix = enclosing_prefix(keys);
         let is_full = self.feeds.len() == FEEDS_MAX;
         let mut lengths: Vec<_> =
@@ -140,18 +140,18 @@ impl FeedRegistry {
             return None;
         }
 
-        self.last_id += 1;
+        self.last_allocated_id += 1;
         let (sender, progress_requests) = watch::channel(());
         let feed = Feed {
             keys: keys.clone(),
             enclosing_prefix: enclosing_prefix(&keys),
             dispatched_revision: start_after,
             subscribers: PrefixIndex::default(),
-            awaiting_progress: BTreeSet::new(),
+            progress_waiters: BTreeSet::new(),
             progress_requests: sender,
         };
-        self.feeds.insert(self.last_id, feed);
-        Some(NewFeed { id: self.last_id, keys, start_after, progress_requests })
+        self.feeds.insert(self.last_allocated_id, feed);
+        Some(NewFeed { id: self.last_allocated_id, keys, start_after, progress_requests })
     }
 
     /// Like [`FeedRegistry::add_feed`], for a feed that replaces all feeds within `prefix`. It starts early enough for
@@ -168,7 +168,7 @@ impl FeedRegistry {
             for id in feed.subscribers.into_ids() {
                 let mut subscriber = self.subscribers.remove(&id).expect("an indexed subscriber exists");
                 subscriber.detach(feed.dispatched_revision);
-                self.attach(new.id, id, subscriber);
+                self.attach_subscriber(new.id, id, subscriber);
             }
         }
         Some(new)
@@ -182,39 +182,42 @@ impl FeedRegistry {
         keys: KeyRange,
         after: Revision,
     ) -> (SubscriberId, Revision) {
-        self.last_id += 1;
-        let id = self.last_id;
-        let revision = after.max(self.feeds[&feed].dispatched_revision);
-        let queue = EventBatch { events: Vec::new(), revision };
-        self.attach(
+        self.last_allocated_id += 1;
+        let id = self.last_allocated_id;
+        let complete_up_to = after.max(self.feeds[&feed].dispatched_revision);
+        let queued_events = EventBatch { events: Vec::new(), complete_up_to };
+        self.attach_subscriber(
             feed,
             id,
-            Subscriber { keys, feed: None, queue, queued_bytes: 0, error: None, waker: None },
+            Subscriber { keys, feed: None, queued_events, queued_bytes: 0, feed_error: None, waker: None },
         );
-        (id, revision)
+        (id, complete_up_to)
     }
 
-    fn attach(&mut self, feed_id: FeedId, id: SubscriberId, subscriber: Subscriber) {
+    fn attach_subscriber(&mut self, feed_id: FeedId, id: SubscriberId, subscriber: Subscriber) {
         let feed = self.feeds.get_mut(&feed_id).expect("the caller has just found or added the feed");
-        assert!(feed.dispatched_revision <= subscriber.queue.revision, "the subscriber would miss events");
+        assert!(
+            feed.dispatched_revision <= subscriber.queued_events.complete_up_to,
+            "the subscriber would miss events"
+        );
         feed.subscribers.insert(&subscriber.keys, id);
         self.subscribers.insert(id, Subscriber { feed: Some(feed_id), ..subscriber });
     }
 
     pub(super) fn unsubscribe(&mut self, id: SubscriberId) {
-        self.leave_feed(id);
+        self.detach_subscriber(id);
         self.subscribers.remove(&id);
     }
 
     /// Detaches a subscriber, and closes its feed if that is now much wider than its subscribers need.
-    fn leave_feed(&mut self, id: SubscriberId) {
+    fn detach_subscriber(&mut self, id: SubscriberId) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let Some(feed_id) = subscriber.feed else { return };
 
         let feed = self.feeds.get_mut(&feed_id).expect("the feed of an attached subscriber exists");
         subscriber.detach(feed.dispatched_revision);
         feed.subscribers.remove(&subscriber.keys, id);
-        feed.awaiting_progress.remove(&id);
+        feed.progress_waiters.remove(&id);
         if feed.subscribers.prefix_count() < WATCHED_PREFIXES_MIN
             && !feed.subscribers.has_prefix(&feed.enclosing_prefix)
         {
@@ -227,20 +230,20 @@ impl FeedRegistry {
         let Some(feed) = self.feeds.remove(&id) else { return };
         for id in feed.subscribers.into_ids() {
             let subscriber = self.subscribers.get_mut(&id).expect("an indexed subscriber exists");
-            subscriber.error = error.cloned();
+            subscriber.feed_error = error.cloned();
             subscriber.detach(feed.dispatched_revision);
         }
     }
 
     /// Queues the next events of a feed for the subscribers of their keys.
-    pub(super) fn dispatch(&mut self, id: FeedId, batch: &EventBatch) {
+    pub(super) fn dispatch_events(&mut self, id: FeedId, batch: &EventBatch) {
         let Some(feed) = self.feeds.get(&id) else { return };
         let mut matches: BTreeMap<SubscriberId, (Vec<Arc<Event>>, usize)> = BTreeMap::new();
         for event in &batch.events {
             let size = size_of::<Event>() + event.encoded_len();
             for id in feed.subscribers.ids_under_prefixes_of(event.key()) {
-                let Subscriber { keys, queue, .. } = &self.subscribers[&id];
-                if event.revision() > queue.revision && keys.contains(event.key()) {
+                let Subscriber { keys, queued_events, .. } = &self.subscribers[&id];
+                if event.revision() > queued_events.complete_up_to && keys.contains(event.key()) {
                     let (events, bytes) = matches.entry(id).or_default();
                     events.push(Arc::clone(event));
                     *bytes += size;
@@ -251,19 +254,19 @@ impl FeedRegistry {
         // Detach before the feed advances, because a detached subscriber resumes after the feed's revision.
         for id in matches.keys() {
             if self.subscribers[id].queued_bytes >= QUEUE_BYTES_MAX {
-                self.leave_feed(*id);
+                self.detach_subscriber(*id);
             }
         }
 
         let Some(feed) = self.feeds.get_mut(&id) else { return };
-        feed.dispatched_revision = feed.dispatched_revision.max(batch.revision);
-        for id in mem::take(&mut feed.awaiting_progress) {
+        feed.dispatched_revision = feed.dispatched_revision.max(batch.complete_up_to);
+        for id in mem::take(&mut feed.progress_waiters) {
             matches.entry(id).or_default();
         }
 
         for (id, (events, bytes)) in matches {
             if let Some(subscriber) = self.subscribers.get_mut(&id).filter(|it| it.feed.is_some()) {
-                subscriber.queue.events.extend(events);
+                subscriber.queued_events.events.extend(events);
                 subscriber.queued_bytes += bytes;
                 subscriber.wake();
             }
@@ -274,7 +277,7 @@ impl FeedRegistry {
     pub(super) fn feed_revision_if_lagging(&self, id: FeedId) -> Option<Revision> {
         self.feeds
             .get(&id)
-            .filter(|feed| !feed.awaiting_progress.is_empty())
+            .filter(|feed| !feed.progress_waiters.is_empty())
             .map(|feed| feed.dispatched_revision)
     }
 
@@ -288,16 +291,18 @@ impl FeedRegistry {
     ) -> Poll<Result<Delivery>> {
         let subscriber = self.subscribers.get_mut(&id).expect("a subscriber exists until it unsubscribes");
         let feed = subscriber.feed.and_then(|id| self.feeds.get_mut(&id));
-        let revision =
-            subscriber.queue.revision.max(feed.as_ref().map_or(Revision(0), |feed| feed.dispatched_revision));
-        let is_detached_from_feed = feed.is_none() && subscriber.error.is_none();
+        let complete_up_to = subscriber
+            .queued_events
+            .complete_up_to
+            .max(feed.as_ref().map_or(Revision(0), |feed| feed.dispatched_revision));
+        let is_detached_from_feed = feed.is_none() && subscriber.feed_error.is_none();
 
-        if subscriber.queue.events.is_empty() {
-            if let Some(error) = &subscriber.error {
+        if subscriber.queued_events.events.is_empty() {
+            if let Some(error) = &subscriber.feed_error {
                 return Poll::Ready(Err(error.clone()));
             }
-            if let Some(feed) = feed.filter(|_| awaited.is_none_or(|awaited| revision < awaited)) {
-                if awaited.is_some() && feed.awaiting_progress.insert(id) {
+            if let Some(feed) = feed.filter(|_| awaited.is_none_or(|awaited| complete_up_to < awaited)) {
+                if awaited.is_some() && feed.progress_waiters.insert(id) {
                     feed.progress_requests.send_replace(());
                 }
                 subscriber.waker = Some(waker.clone());
@@ -306,7 +311,7 @@ impl FeedRegistry {
         }
 
         subscriber.queued_bytes = 0;
-        let batch = EventBatch { events: mem::take(&mut subscriber.queue.events), revision };
+        let batch = EventBatch { events: mem::take(&mut subscriber.queued_events.events), complete_up_to };
         Poll::Ready(Ok(Delivery { batch, is_detached_from_feed }))
     }
 }
@@ -324,7 +329,7 @@ mod tests {
         after: u64,
     ) -> SubscriberId {
         if registry.find_feed(&keys).is_none() {
-            started.extend(match registry.prefix_to_merge(&keys) {
+            started.extend(match registry.find_mergeable_prefix(&keys) {
                 Some(prefix) => registry.merge_feeds(&prefix, Revision(after)),
                 None => registry.add_feed(keys.clone(), Revision(after)),
             });
@@ -341,7 +346,7 @@ mod tests {
         };
         EventBatch {
             events: revisions.iter().map(put).collect(),
-            revision: Revision(revisions[revisions.len() - 1]),
+            complete_up_to: Revision(revisions[revisions.len() - 1]),
         }
     }
 
@@ -354,7 +359,7 @@ mod tests {
         };
         (
             batch.events.iter().map(|event| event.revision().0).collect(),
-            batch.revision.0,
+            batch.complete_up_to.0,
             is_detached_from_feed,
         )
     }
@@ -374,7 +379,7 @@ mod tests {
         assert_eq!(feed_ranges(&registry), [KeyRange::one("other"), KeyRange::prefix("w/")]);
         assert!(started.len() <= 3 * MERGED_FEEDS_MIN, "{}", started.len());
 
-        registry.dispatch(started.last().unwrap().id, &put_event_batch("w/0001", &[5], 0));
+        registry.dispatch_events(started.last().unwrap().id, &put_event_batch("w/0001", &[5], 0));
         ids[2..].iter().for_each(|id| registry.unsubscribe(*id));
         assert_eq!(feed_ranges(&registry), [KeyRange::one("other")]);
         assert_eq!(take_delivery(&mut registry, ids[0]), (vec![], 5, true));
@@ -399,14 +404,14 @@ mod tests {
         let mut registry = FeedRegistry::default();
         let mut started = Vec::new();
         let ahead = watch(&mut registry, &mut started, KeyRange::one("a/1"), 1);
-        registry.dispatch(started[0].id, &put_event_batch("a/1", &[2, 3], 0));
+        registry.dispatch_events(started[0].id, &put_event_batch("a/1", &[2, 3], 0));
         let behind = registry.add_feed(KeyRange::prefix("a/1"), Revision(1)).unwrap();
         let (behind, _) = registry.subscribe(behind.id, KeyRange::prefix("a/1"), Revision(1));
 
         let merged = registry.merge_feeds(&"a/".into(), Revision(9)).unwrap();
         assert_eq!(merged.start_after, Revision(1));
-        registry.dispatch(started[0].id, &put_event_batch("a/1", &[4], 0));
-        registry.dispatch(merged.id, &put_event_batch("a/1", &[2, 3, 4], 0));
+        registry.dispatch_events(started[0].id, &put_event_batch("a/1", &[4], 0));
+        registry.dispatch_events(merged.id, &put_event_batch("a/1", &[2, 3, 4], 0));
         for id in [ahead, behind] {
             assert_eq!(take_delivery(&mut registry, id), (vec![2, 3, 4], 4, false));
         }
@@ -418,7 +423,7 @@ mod tests {
         let mut started = Vec::new();
         let [slow, fast] = [(); 2].map(|()| watch(&mut registry, &mut started, KeyRange::one("a"), 1));
         for revision in 2..10 {
-            registry.dispatch(started[0].id, &put_event_batch("a", &[revision], QUEUE_BYTES_MAX / 2));
+            registry.dispatch_events(started[0].id, &put_event_batch("a", &[revision], QUEUE_BYTES_MAX / 2));
             assert_eq!(take_delivery(&mut registry, fast), (vec![revision], revision, false));
         }
         assert_eq!(take_delivery(&mut registry, slow), (vec![2, 3], 3, true));

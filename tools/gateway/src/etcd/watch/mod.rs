@@ -77,9 +77,9 @@ pub(super) fn serve(
         responses: responses.clone(),
         watches: BTreeMap::new(),
         pending_reads: FuturesUnordered::new(),
-        next_id: 0,
-        progress: None,
-        queued_progress_requests: 0,
+        next_watch_id: 0,
+        pending_progress: None,
+        queued_progress_request_count: 0,
         awaited_revision: watch::Sender::default(),
     };
 
@@ -100,10 +100,10 @@ struct WatchState {
     /// Whether the watch has sent no events since the last round of progress notifications.
     is_idle: bool,
     /// Whether the watch owes a progress notification as soon as its source reports its revision.
-    is_notification_due: bool,
+    is_progress_notify_due: bool,
     /// Aborts the watch's [`EventSource`].
-    abort: AbortHandle,
-    _permit: OwnedSemaphorePermit,
+    source_abort_handle: AbortHandle,
+    _watch_permit: OwnedSemaphorePermit,
 }
 
 impl WatchState {
@@ -118,7 +118,7 @@ type SourceRead = (i64, EventSource, Result<Option<EventBatch>>);
 
 /// Progress requests that have not been responded to yet.
 struct PendingProgressRequests {
-    revision: Revision,
+    target_revision: Revision,
     request_count: usize,
     /// The watches that have not sent all events up to `revision`.
     lagging_watch_ids: BTreeSet<i64>,
@@ -132,11 +132,11 @@ struct WatchStream {
     responses: mpsc::Sender<Result<WatchResponse>>,
     watches: BTreeMap<i64, WatchState>,
     pending_reads: FuturesUnordered<BoxFuture<'static, std::result::Result<SourceRead, Aborted>>>,
-    next_id: i64,
-    progress: Option<PendingProgressRequests>,
-    /// The progress requests that have arrived after those in `progress`. They wait for the next round, because a
-    /// steady flow of requests would otherwise keep moving its revision.
-    queued_progress_requests: usize,
+    next_watch_id: i64,
+    pending_progress: Option<PendingProgressRequests>,
+    /// The progress requests that have arrived after those in `pending_progress`. They wait for the next round, because
+    /// a steady flow of requests would otherwise keep moving its revision.
+    queued_progress_request_count: usize,
     /// Asks the idle sources to report when they have reached a revision.
     awaited_revision: watch::Sender<Revision>,
 }
@@ -156,9 +156,9 @@ impl WatchStream {
                 }
                 Some(read) = self.pending_reads.next() => match read {
                     Ok((id, source, Ok(Some(batch)))) => self.send_events(id, source, batch).await?,
-                    Ok((id, _, Ok(None))) => self.cancel_compacted(id).await?,
+                    Ok((id, _, Ok(None))) => self.cancel_compacted_watch(id).await?,
                     Ok((id, _, Err(status))) if status.code() == Code::PermissionDenied => {
-                        self.cancel(id, watch_cancel_reason(&status)).await?;
+                        self.cancel_watch(id, watch_cancel_reason(&status)).await?;
                     }
                     // The client resumes on a new stream, possibly on another gateway.
                     Ok((_, _, Err(status))) => return Err(status),
@@ -168,8 +168,8 @@ impl WatchStream {
             }
 
             self.send_progress_if_ready().await?;
-            if self.progress.is_none() && self.queued_progress_requests > 0 {
-                self.request_progress().await?;
+            if self.pending_progress.is_none() && self.queued_progress_request_count > 0 {
+                self.start_progress_round().await?;
                 self.send_progress_if_ready().await?;
             }
         }
@@ -185,15 +185,15 @@ impl WatchStream {
 
     async fn handle_request(&mut self, request: WatchRequest) -> Result<()> {
         match request {
-            WatchRequest { create_request: Some(create), .. } => match self.create(create).await {
+            WatchRequest { create_request: Some(create), .. } => match self.create_watch(create).await {
                 Ok(created) => {
                     let id = created.watch_id;
                     self.send(created).await?;
-                    self.add_to_pending_progress(id).await
+                    self.delay_progress_for_watch(id).await
                 }
                 Err(status) if status.code() == Code::Unavailable => Err(status),
                 Err(status) => {
-                    let header = self.ctx.current_header().await.unwrap_or_default();
+                    let header = self.ctx.fetch_current_header().await.unwrap_or_default();
                     let cancel_reason = watch_cancel_reason(&status);
                     let rejected =
                         WatchResponse { created: true, canceled: true, ..WatchResponse::default() };
@@ -201,17 +201,17 @@ impl WatchStream {
                 }
             },
             WatchRequest { cancel_request: Some(cancel), .. } => {
-                self.cancel(cancel.watch_id, String::new()).await
+                self.cancel_watch(cancel.watch_id, String::new()).await
             }
             WatchRequest { progress_request: Some(_), .. } => {
-                self.queued_progress_requests += 1;
+                self.queued_progress_request_count += 1;
                 Ok(())
             }
             _ => Ok(()),
         }
     }
 
-    async fn create(&mut self, request: WatchCreateRequest) -> Result<WatchResponse> {
+    async fn create_watch(&mut self, request: WatchCreateRequest) -> Result<WatchResponse> {
         if request.start_revision < 0 {
             return Err(revision_compacted());
         }
@@ -231,7 +231,7 @@ impl WatchStream {
             return Err(Status::unknown("mvcc: duplicate watch ID provided on the WatchStream"));
         }
 
-        let _permit = self.ctx.watches.acquire()?;
+        let _watch_permit = self.ctx.watch_limit.acquire()?;
         let (source, current) = EventSource::start(
             self.ctx.clone(),
             to_key_range(&request.key, &request.range_end),
@@ -241,28 +241,34 @@ impl WatchStream {
         )
         .await?;
 
-        let id = if request.watch_id == 0 { self.allocate_id() } else { request.watch_id };
-        let sent_revision = source.revision();
-        let abort = AbortHandle::new_pair().0;
-        let state =
-            WatchState { request, sent_revision, is_idle: true, is_notification_due: false, abort, _permit };
+        let id = if request.watch_id == 0 { self.allocate_watch_id() } else { request.watch_id };
+        let sent_revision = source.last_read_revision();
+        let source_abort_handle = AbortHandle::new_pair().0;
+        let state = WatchState {
+            request,
+            sent_revision,
+            is_idle: true,
+            is_progress_notify_due: false,
+            source_abort_handle,
+            _watch_permit,
+        };
         self.watches.insert(id, state);
-        self.poll_source(id, source);
+        self.start_source_read(id, source);
         Ok(WatchResponse { created: true, ..self.empty_response(id, current) })
     }
 
-    fn allocate_id(&mut self) -> i64 {
-        let id = (self.next_id..)
+    fn allocate_watch_id(&mut self) -> i64 {
+        let id = (self.next_watch_id..)
             .find(|id| !self.watches.contains_key(id))
             .expect("the number of watches is bounded");
-        self.next_id = id + 1;
+        self.next_watch_id = id + 1;
         id
     }
 
-    fn poll_source(&mut self, id: i64, mut source: EventSource) {
+    fn start_source_read(&mut self, id: i64, mut source: EventSource) {
         if let Some(state) = self.watches.get_mut(&id) {
             let (abort, registration) = AbortHandle::new_pair();
-            state.abort = abort;
+            state.source_abort_handle = abort;
             let read = async move {
                 let batch = source.read().await;
                 (id, source, batch)
@@ -272,26 +278,26 @@ impl WatchStream {
     }
 
     /// Removes a watch. Returns the revision up to which its events were sent.
-    fn remove(&mut self, id: i64) -> Option<Revision> {
+    fn remove_watch(&mut self, id: i64) -> Option<Revision> {
         let state = self.watches.remove(&id)?;
-        state.abort.abort();
-        if let Some(progress) = &mut self.progress {
+        state.source_abort_handle.abort();
+        if let Some(progress) = &mut self.pending_progress {
             progress.lagging_watch_ids.remove(&id);
             progress.paused_watches.remove(&id);
         }
         Some(state.sent_revision)
     }
 
-    async fn cancel(&mut self, id: i64, cancel_reason: String) -> Result<()> {
-        if self.remove(id).is_none() {
+    async fn cancel_watch(&mut self, id: i64, cancel_reason: String) -> Result<()> {
+        if self.remove_watch(id).is_none() {
             return Ok(());
         }
         let revision = self.ctx.known_revision();
         self.send(WatchResponse { canceled: true, cancel_reason, ..self.empty_response(id, revision) }).await
     }
 
-    async fn cancel_compacted(&mut self, id: i64) -> Result<()> {
-        let Some(until) = self.remove(id) else { return Ok(()) };
+    async fn cancel_compacted_watch(&mut self, id: i64) -> Result<()> {
+        let Some(until) = self.remove_watch(id) else { return Ok(()) };
         // Report a `compact_revision` beyond the revision at which this watch failed, so that a client that restarts
         // there makes progress.
         let compact_revision = range::oldest_revision(&self.ctx).await?.max(until.plus(2)).0.cast_signed();
@@ -302,8 +308,10 @@ impl WatchStream {
     /// Sends a watch's events to the client, but none past the revision of a pending progress request.
     async fn send_events(&mut self, id: i64, source: EventSource, mut batch: EventBatch) -> Result<()> {
         let Some(state) = self.watches.get_mut(&id) else { return Ok(()) };
-        let until =
-            self.progress.as_ref().map_or(batch.revision, |progress| progress.revision.min(batch.revision));
+        let until = self
+            .pending_progress
+            .as_ref()
+            .map_or(batch.complete_up_to, |progress| progress.target_revision.min(batch.complete_up_to));
         let events = batch.take_until(until).events.into_iter();
         let events = events.filter(|event| !state.request.filters.contains(&event.kind));
         let mut events: Vec<_> = events.map(Arc::unwrap_or_clone).collect();
@@ -311,7 +319,8 @@ impl WatchStream {
         state.is_idle = state.is_idle && events.is_empty();
 
         let size_limit = if state.request.fragment { RESPONSE_BYTES } else { usize::MAX };
-        if mem::take(&mut state.is_notification_due) && state.is_idle && !state.is_before_start_revision() {
+        if mem::take(&mut state.is_progress_notify_due) && state.is_idle && !state.is_before_start_revision()
+        {
             let revision = state.sent_revision;
             self.send(self.empty_response(id, revision)).await?;
         }
@@ -325,49 +334,53 @@ impl WatchStream {
             self.send(WatchResponse { events, fragment, ..self.empty_response(id, until) }).await?;
         }
 
-        if let Some(progress) = self.progress.as_mut().filter(|progress| progress.revision == until) {
+        if let Some(progress) =
+            self.pending_progress.as_mut().filter(|progress| progress.target_revision == until)
+        {
             progress.lagging_watch_ids.remove(&id);
-            if until < batch.revision {
+            if until < batch.complete_up_to {
                 progress.paused_watches.insert(id, (source, batch));
                 return Ok(());
             }
         }
 
-        self.poll_source(id, source);
+        self.start_source_read(id, source);
         Ok(())
     }
 
     /// Makes the pending progress response wait for a new watch. Moves its revision if the watch starts past it.
-    async fn add_to_pending_progress(&mut self, id: i64) -> Result<()> {
-        let Some(progress) = &mut self.progress else { return Ok(()) };
-        match self.watches[&id].sent_revision.cmp(&progress.revision) {
+    async fn delay_progress_for_watch(&mut self, id: i64) -> Result<()> {
+        let Some(progress) = &mut self.pending_progress else { return Ok(()) };
+        match self.watches[&id].sent_revision.cmp(&progress.target_revision) {
             Ordering::Less => _ = progress.lagging_watch_ids.insert(id),
             Ordering::Equal => {}
-            Ordering::Greater => self.request_progress().await?,
+            Ordering::Greater => self.start_progress_round().await?,
         }
         Ok(())
     }
 
     /// Starts a round at the latest revision, for all pending and queued progress requests.
-    async fn request_progress(&mut self) -> Result<()> {
-        let new_requests = mem::take(&mut self.queued_progress_requests);
-        let revision = self.ctx.kv.revision().await.or_status()?.0;
+    async fn start_progress_round(&mut self) -> Result<()> {
+        let new_requests = mem::take(&mut self.queued_progress_request_count);
+        let target_revision = self.ctx.kv.revision().await.or_status()?.0;
         let (requests, paused) = self
-            .progress
+            .pending_progress
             .take()
             .map(|pending| (pending.request_count, pending.paused_watches))
             .unwrap_or_default();
 
         // As in etcd, no response is sent if there is no watch, or while a watch waits for a future revision.
-        if !self.watches.is_empty() && self.watches.values().all(|state| state.sent_revision <= revision) {
-            let lagging = self.watches.iter().filter(|(_, state)| state.sent_revision < revision);
-            self.progress = Some(PendingProgressRequests {
-                revision,
+        if !self.watches.is_empty()
+            && self.watches.values().all(|state| state.sent_revision <= target_revision)
+        {
+            let lagging = self.watches.iter().filter(|(_, state)| state.sent_revision < target_revision);
+            self.pending_progress = Some(PendingProgressRequests {
+                target_revision,
                 request_count: requests + new_requests,
                 lagging_watch_ids: lagging.map(|(id, _)| *id).collect(),
                 paused_watches: BTreeMap::new(),
             });
-            self.set_awaited_revision(revision);
+            self.set_awaited_revision(target_revision);
         }
         self.resume_paused_watches(paused).await
     }
@@ -389,13 +402,13 @@ impl WatchStream {
     }
 
     async fn send_progress_if_ready(&mut self) -> Result<()> {
-        let Some(PendingProgressRequests { revision, request_count, paused_watches, .. }) =
-            self.progress.take_if(|pending| pending.lagging_watch_ids.is_empty())
+        let Some(PendingProgressRequests { target_revision, request_count, paused_watches, .. }) =
+            self.pending_progress.take_if(|pending| pending.lagging_watch_ids.is_empty())
         else {
             return Ok(());
         };
         for _ in 0..request_count {
-            self.send(self.empty_response(NO_WATCH, revision)).await?;
+            self.send(self.empty_response(NO_WATCH, target_revision)).await?;
         }
         self.resume_paused_watches(paused_watches).await
     }
@@ -407,13 +420,13 @@ impl WatchStream {
         let mut up_to_date = Vec::new();
         for (id, state) in self.watches.iter_mut().filter(|(_, state)| state.request.progress_notify) {
             let was_idle = mem::replace(&mut state.is_idle, true);
-            state.is_notification_due = was_idle && state.sent_revision < known;
-            if was_idle && !state.is_notification_due && !state.is_before_start_revision() {
+            state.is_progress_notify_due = was_idle && state.sent_revision < known;
+            if was_idle && !state.is_progress_notify_due && !state.is_before_start_revision() {
                 up_to_date.push((*id, state.sent_revision));
             }
         }
 
-        if self.watches.values().any(|state| state.is_notification_due) {
+        if self.watches.values().any(|state| state.is_progress_notify_due) {
             self.set_awaited_revision(known);
         }
         for (id, revision) in up_to_date {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use sequor_client::{KeyRange, protocol::entries_at_prefixes};
+use sequor_client::{KeyRange, protocol::entries_prefixing};
 
 /// Returns the length of the common prefix of two keys.
 pub(super) fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
@@ -57,7 +57,7 @@ impl PrefixIndex {
 
     /// Returns the IDs that are stored under `key` or any of its prefixes.
     pub(super) fn ids_under_prefixes_of(&self, key: &[u8]) -> impl Iterator<Item = u64> {
-        entries_at_prefixes(&self.0, key).flat_map(|(_, ids)| ids).copied()
+        entries_prefixing(&self.0, key).flat_map(|(_, ids)| ids).copied()
     }
 }
 

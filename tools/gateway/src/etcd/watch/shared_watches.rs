@@ -18,7 +18,7 @@ use tonic::Code;
 
 use super::{
     broker_watch::{BrokerWatch, EventBatch},
-    feed_registry::{Delivery, FeedId, FeedRegistry, NewFeed, SubscriberId, covers},
+    feed_registry::{Delivery, FeedId, FeedRegistry, NewFeed, SubscriberId, range_covers},
 };
 use crate::etcd::{
     CallContext,
@@ -56,7 +56,7 @@ impl FeedSubscription {
     ///
     /// Holds no lock while it waits, because a stream does not poll its watches while its client is slow.
     pub(super) async fn start(ctx: &CallContext, keys: &KeyRange, previous: bool) -> Result<Option<Self>> {
-        let shared = &ctx.user.shared_watches.0[usize::from(previous)];
+        let shared = &ctx.user_state.shared_watches.0[usize::from(previous)];
         let mut readable = None;
         let mut may_merge = true;
         loop {
@@ -71,9 +71,9 @@ impl FeedSubscription {
                     return Ok(Some(subscribe(&mut registry, feed)));
                 }
 
-                let prefix = registry.prefix_to_merge(keys).filter(|_| may_merge);
+                let prefix = registry.find_mergeable_prefix(keys).filter(|_| may_merge);
                 let range = prefix.clone().map_or_else(|| keys.clone(), KeyRange::prefix);
-                if readable.as_ref().is_some_and(|readable| covers(readable, &range)) {
+                if readable.as_ref().is_some_and(|readable| range_covers(readable, &range)) {
                     let feed = match prefix {
                         Some(prefix) => registry.merge_feeds(&prefix, start_after),
                         None => registry.add_feed(range, start_after),
@@ -149,8 +149,8 @@ impl FeedTask {
     async fn dispatch_events(&self, after: Revision, previous: bool) -> Result<()> {
         let mut watch = BrokerWatch::start(&self.ctx.kv, self.watch_request(after, previous)).await?;
         while let Some(batch) = watch.read().await? {
-            self.ctx.observe_revision(batch.revision);
-            self.registry.lock().dispatch(self.id, &batch);
+            self.ctx.observe_revision(batch.complete_up_to);
+            self.registry.lock().dispatch_events(self.id, &batch);
         }
         Ok(())
     }
@@ -162,11 +162,13 @@ impl FeedTask {
             sleep(PROBE_DELAY).await;
             requests.mark_unchanged();
             let Some(after) = self.registry.lock().feed_revision_if_lagging(self.id) else { continue };
-            if let Some(_permit) = self.ctx.watches.try_acquire_many(1)
+            if let Some(_permit) = self.ctx.watch_limit.try_acquire_many(1)
                 && let Ok(mut probe) = self.ctx.kv.watch(self.watch_request(after, false)).await
-                && let Ok(WatchEvent::Progress(revision)) = probe.recv().await
+                && let Ok(WatchEvent::Progress(complete_up_to)) = probe.recv().await
             {
-                self.registry.lock().dispatch(self.id, &EventBatch { events: Vec::new(), revision });
+                self.registry
+                    .lock()
+                    .dispatch_events(self.id, &EventBatch { events: Vec::new(), complete_up_to });
             }
         }
     }

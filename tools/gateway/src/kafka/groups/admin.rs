@@ -20,8 +20,8 @@ use sequor_client::{
 };
 
 use super::{
-    authorize,
-    coordinator::{StoredGroup, group_unchanged_compare, stored_groups},
+    authorize_group,
+    coordinator::{StoredGroup, group_unchanged_compare, list_stored_groups},
     group::{Group, GroupSummary},
     group_id::GroupId,
     member::MemberSummary,
@@ -41,25 +41,27 @@ pub(in crate::kafka) async fn list(
         let states = &request.states_filter;
         states.is_empty() || states.iter().any(|state| state.eq_ignore_ascii_case(&group.group_state))
     };
-    let groups = coordinated_groups(connection).await.map_err(KafkaError::into_coordinator_error);
+    let groups = list_coordinated_groups(connection).await.map_err(KafkaError::into_coordinator_error);
     let response = ListGroupsResponse::default().with_error_code(groups.error_code());
     response.with_groups(groups.into_iter().flatten().filter(is_wanted).collect())
 }
 
 /// Returns the groups that this gateway coordinates and that the user may see. Clients ask every gateway.
-async fn coordinated_groups(connection: &Connection) -> Result<Vec<ListedGroup>> {
+async fn list_coordinated_groups(connection: &Connection) -> Result<Vec<ListedGroup>> {
     let server = &connection.server;
-    let permissions = connection.permissions().await?;
+    let permissions = connection.fetch_permissions().await?;
     let kv = &server.users.gateway_user.kv;
     let live = server.gateways.subscribe().borrow().clone();
-    let with_members: BTreeSet<_> = stored_groups(kv).await?.into_iter().collect();
-    let lags = kv.client().groups().lags_within(GroupId::keys_of_all_groups(kinds::GROUP_OFFSET)).await?;
+    let with_members: BTreeSet<_> = list_stored_groups(kv).await?.into_iter().collect();
+    let lags =
+        kv.client().groups().lags_in_key_range(GroupId::keys_of_all_groups(kinds::GROUP_OFFSET)).await?;
     let with_offsets =
         lags.iter().filter_map(|lag| Some(GroupId::split_group_and_topic(&lag.group.name)?.0)).collect();
 
     let mut listed = Vec::new();
     for id in with_members.union(&with_offsets) {
-        let is_visible = permissions.allows(&AclRule::ReadState) || permissions.allows(&id.acl_rule());
+        let is_visible =
+            permissions.allows(&AclRule::ReadState) || permissions.allows(&id.required_acl_rule());
         if is_visible && *responsible_gateway(id.as_str(), &live) == server.gateways.own_address {
             let group = if with_members.contains(id) {
                 StoredGroup::load(kv, id).await?.group
@@ -108,9 +110,9 @@ pub(in crate::kafka) async fn describe(
 /// Returns `None` if the group has neither members nor offsets.
 async fn summarize_group(connection: &Connection, name: &str) -> Result<Option<GroupSummary>> {
     let id = GroupId::new(name)?;
-    let permissions = connection.permissions().await?;
+    let permissions = connection.fetch_permissions().await?;
     if !permissions.allows(&AclRule::ReadState) {
-        permissions.require(&id.acl_rule())?;
+        permissions.require(&id.required_acl_rule())?;
     }
     let (summary, _) = connection.server.coordinator.update_group(&id, |group| group.summary()).await?;
     let exists = !summary.members.is_empty()
@@ -132,7 +134,7 @@ pub(in crate::kafka) async fn delete(
 }
 
 async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
-    let (id, _) = authorize(connection, name).await?;
+    let (id, _) = authorize_group(connection, name).await?;
     let kv = &connection.user.kv;
     let (is_empty, revision) =
         connection.server.coordinator.update_group(&id, |group| group.is_empty()).await?;

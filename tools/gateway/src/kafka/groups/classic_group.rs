@@ -42,12 +42,12 @@ struct Member {
 }
 
 impl Member {
-    fn metadata(&self, protocol: &str) -> Option<&Bytes> {
+    fn protocol_metadata(&self, protocol: &str) -> Option<&Bytes> {
         self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, metadata)| metadata)
     }
 
     /// Returns what the assignment depends on, without the details that change with each restart.
-    fn subscriptions(&self) -> Vec<(&String, Option<BTreeSet<String>>)> {
+    fn topics_by_protocol(&self) -> Vec<(&String, Option<BTreeSet<String>>)> {
         self.protocols.iter().map(|(name, it)| (name, decode_subscription(it).map(|it| it.topics))).collect()
     }
 }
@@ -87,7 +87,7 @@ impl ClassicGroup {
         let summarize = |(id, member): (&String, &Member)| MemberSummary {
             id: id.clone(),
             session: member.session.clone(),
-            metadata: member.metadata(&self.protocol).cloned().unwrap_or_default(),
+            metadata: member.protocol_metadata(&self.protocol).cloned().unwrap_or_default(),
             assignment: member.assignment.clone(),
             owned_topics: member.owned.clone(),
         };
@@ -99,14 +99,15 @@ impl ClassicGroup {
         let instance_id = join.session.instance_id.as_deref();
         let now = join.session.last_contact.at;
         if !join.is_new_member {
-            self.check_member(id, instance_id)?;
+            self.validate_member_identity(id, instance_id)?;
         }
 
         // A new static member replaces the one with its instance id.
         let previous_id = self.static_member_id(instance_id).unwrap_or(id).clone();
         let others =
             || self.members.iter().filter(|(other, _)| **other != previous_id).map(|(_, member)| member);
-        let is_common = |(name, _): &(String, Bytes)| others().all(|other| other.metadata(name).is_some());
+        let is_common =
+            |(name, _): &(String, Bytes)| others().all(|other| other.protocol_metadata(name).is_some());
         if !join.protocols.iter().any(is_common)
             || others().count() > 0 && join.protocol_type != self.protocol_type
         {
@@ -123,7 +124,9 @@ impl ClassicGroup {
         let protocols = join.protocols.clone();
         let member = Member { session, protocols, assignment, owned, is_waiting: false };
         let keeps_generation = previous.is_some_and(|previous| match self.phase {
-            Phase::Stable if join.is_new_member => previous.subscriptions() == member.subscriptions(),
+            Phase::Stable if join.is_new_member => {
+                previous.topics_by_protocol() == member.topics_by_protocol()
+            }
             Phase::Stable if *id == self.leader => false,
             _ => !join.is_new_member && previous.protocols == member.protocols,
         });
@@ -182,14 +185,19 @@ impl ClassicGroup {
     pub(super) fn leave(&mut self, member_id: &str, instance_id: Option<&str>, now: Instant) -> Result<()> {
         let by_instance = self.static_member_id(instance_id).filter(|_| member_id.is_empty());
         let id = by_instance.map_or(member_id, String::as_str).to_owned();
-        self.check_member(&id, instance_id)?;
+        self.validate_member_identity(&id, instance_id)?;
         self.remove_members(now, |other, _| other == id);
         Ok(())
     }
 
     /// Checks that the caller may commit an offset of a topic. A member may still commit a topic that it has just given
     /// up, until another member owns it.
-    pub(super) fn check_commit(&mut self, caller: Caller<'_>, topic: &str, now: Instant) -> Result<()> {
+    pub(super) fn validate_offset_commit(
+        &mut self,
+        caller: Caller<'_>,
+        topic: &str,
+        now: Instant,
+    ) -> Result<()> {
         let member = self.member_in_generation(caller)?;
         member.session.last_contact.at = now;
         let is_owner = member.owned.contains(topic);
@@ -230,7 +238,7 @@ impl ClassicGroup {
             .map(|(id, _)| id)
     }
 
-    fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<()> {
+    fn validate_member_identity(&self, member_id: &str, instance_id: Option<&str>) -> Result<()> {
         match self.static_member_id(instance_id) {
             Some(current) if current != member_id => Err(ResponseError::FencedInstanceId),
             None if instance_id.is_some() => Err(ResponseError::UnknownMemberId),
@@ -240,7 +248,7 @@ impl ClassicGroup {
     }
 
     fn member_in_generation(&mut self, caller: Caller<'_>) -> Result<&mut Member> {
-        self.check_member(caller.member_id, caller.instance_id)?;
+        self.validate_member_identity(caller.member_id, caller.instance_id)?;
         let member = self.members.get_mut(caller.member_id).filter(|_| caller.generation == self.generation);
         member.ok_or(ResponseError::IllegalGeneration)
     }
@@ -260,7 +268,8 @@ impl ClassicGroup {
             return self.enter_phase(Phase::Stable, now);
         };
 
-        let is_common = |name: &&String| self.members.values().all(|member| member.metadata(name).is_some());
+        let is_common =
+            |name: &&String| self.members.values().all(|member| member.protocol_metadata(name).is_some());
         let protocol = leader.protocols.iter().map(|(name, _)| name).find(is_common);
         self.protocol =
             protocol.expect("a member joins only with a protocol that all others support").clone();
@@ -285,7 +294,10 @@ impl ClassicGroup {
             generation: self.generation,
             protocol: self.protocol.clone(),
             leader_member_id: self.leader.clone(),
-            members: members.into_iter().map(|it| (it.id, it.session.instance_id, it.metadata)).collect(),
+            member_metadata: members
+                .into_iter()
+                .map(|it| (it.id, it.session.instance_id, it.metadata))
+                .collect(),
         }
     }
 }
@@ -301,12 +313,12 @@ mod tests {
 
     const MOMENT: Duration = Duration::from_secs(1);
 
-    fn generation(joined: Poll<Result<Joined>>) -> Poll<i32> {
+    fn joined_generation(joined: Poll<Result<Joined>>) -> Poll<i32> {
         joined.map(|joined| joined.unwrap().generation)
     }
 
     /// Lets the leader `a` assign the topic `orders` to `owner`.
-    fn assign(group: &mut ClassicGroup, owner: &str, contact: Contact) {
+    fn assign_orders_topic(group: &mut ClassicGroup, owner: &str, contact: Contact) {
         let assignments = [(owner.to_owned(), encode_assignment(["orders".to_owned()].iter()))].into();
         assert!(group.sync(caller("a", group.generation), &assignments, contact).is_ready());
     }
@@ -314,8 +326,8 @@ mod tests {
     /// Returns a stable group whose only member is `a`.
     fn single_member_group(first: &MemberSession) -> ClassicGroup {
         let mut group = ClassicGroup::default();
-        assert_eq!(generation(group.join(&join("a", first.clone()))), Poll::Ready(1));
-        assign(&mut group, "a", first.last_contact.clone());
+        assert_eq!(joined_generation(group.join(&join_request("a", first.clone()))), Poll::Ready(1));
+        assign_orders_topic(&mut group, "a", first.last_contact.clone());
         group
     }
 
@@ -323,23 +335,23 @@ mod tests {
     fn a_topic_changes_hands_after_all_members_have_joined_again() {
         let mut group = single_member_group(&session(None, None));
         let now = Instant::now();
-        let rejoin = |id| Join { is_new_member: false, ..join(id, session(None, None)) };
-        assert!(group.join(&join("b", session(None, None))).is_pending());
+        let rejoin = |id| Join { is_new_member: false, ..join_request(id, session(None, None)) };
+        assert!(group.join(&join_request("b", session(None, None))).is_pending());
         assert_eq!(
             group.heartbeat(caller("a", 1), Contact::default()),
             Err(ResponseError::RebalanceInProgress)
         );
-        assert_eq!(group.check_commit(caller("a", 1), "orders", now), Ok(()));
-        assert_eq!(generation(group.join(&rejoin("a"))), Poll::Ready(2));
-        assert_eq!(generation(group.join(&rejoin("b"))), Poll::Ready(2));
+        assert_eq!(group.validate_offset_commit(caller("a", 1), "orders", now), Ok(()));
+        assert_eq!(joined_generation(group.join(&rejoin("a"))), Poll::Ready(2));
+        assert_eq!(joined_generation(group.join(&rejoin("b"))), Poll::Ready(2));
         assert!(group.sync(caller("b", 2), &BTreeMap::new(), Contact::default()).is_pending());
 
-        assign(&mut group, "b", Contact::default());
+        assign_orders_topic(&mut group, "b", Contact::default());
         for generation in [1, 2] {
-            let commit = group.check_commit(caller("a", generation), "orders", now);
+            let commit = group.validate_offset_commit(caller("a", generation), "orders", now);
             assert_eq!(commit, Err(ResponseError::IllegalGeneration));
         }
-        assert_eq!(group.check_commit(caller("b", 2), "orders", now), Ok(()));
+        assert_eq!(group.validate_offset_commit(caller("b", 2), "orders", now), Ok(()));
     }
 
     #[test]
@@ -347,7 +359,9 @@ mod tests {
         let (of_join, first) = Liveness::channel();
         let (of_heartbeat, second) = Liveness::channel();
         let mut group = single_member_group(&session(None, Some(first)));
-        group.heartbeat(caller("a", 1), Contact { connection: Some(second), ..Contact::default() }).unwrap();
+        group
+            .heartbeat(caller("a", 1), Contact { connection_liveness: Some(second), ..Contact::default() })
+            .unwrap();
         drop(of_join);
         group.expire_members(Instant::now());
         assert_eq!(group.state_name(), "Stable");
@@ -361,7 +375,10 @@ mod tests {
     fn a_static_member_restarts_without_a_rebalance_and_fences_its_predecessor() {
         let mut group = single_member_group(&session(Some("pod"), Some(Liveness::channel().1)));
         group.expire_members(Instant::now() + SESSION_TIMEOUT - MOMENT);
-        assert_eq!(generation(group.join(&join("b", session(Some("pod"), None)))), Poll::Ready(1));
+        assert_eq!(
+            joined_generation(group.join(&join_request("b", session(Some("pod"), None)))),
+            Poll::Ready(1)
+        );
         assert!(group.members()[0].owned_topics.contains("orders"));
         let old = Caller { instance_id: Some("pod"), ..caller("a", 1) };
         assert_eq!(group.heartbeat(old, Contact::default()), Err(ResponseError::FencedInstanceId));
@@ -372,7 +389,7 @@ mod tests {
     #[test]
     fn a_member_that_does_not_join_again_is_removed_after_the_rebalance_timeout() {
         let mut group = single_member_group(&session(None, None));
-        assert!(group.join(&join("b", session(None, None))).is_pending());
+        assert!(group.join(&join_request("b", session(None, None))).is_pending());
         group.expire_members(Instant::now() + REBALANCE_TIMEOUT - MOMENT);
         assert_eq!(group.state_name(), "PreparingRebalance");
         group.expire_members(Instant::now() + REBALANCE_TIMEOUT + MOMENT);
@@ -394,8 +411,10 @@ mod tests {
     #[test]
     fn a_member_without_a_common_protocol_is_rejected() {
         let mut group = single_member_group(&session(None, None));
-        let other =
-            Join { protocols: vec![("sticky".into(), Bytes::new())], ..join("b", session(None, None)) };
+        let other = Join {
+            protocols: vec![("sticky".into(), Bytes::new())],
+            ..join_request("b", session(None, None))
+        };
         assert_eq!(group.join(&other), Poll::Ready(Err(ResponseError::InconsistentGroupProtocol)));
         assert_eq!(group.state_name(), "Stable");
     }

@@ -51,7 +51,7 @@ pub(super) struct Subscription {
 #[derive(Clone, Debug)]
 pub(super) struct Heartbeat {
     pub(super) member_id: String,
-    pub(super) epoch: i32,
+    pub(super) member_epoch: i32,
     /// Only `last_contact` counts, unless the member joins.
     pub(super) session: MemberSession,
     /// The subscription with the topics that it selects, if it was resolved for this request.
@@ -164,7 +164,11 @@ impl ConsumerGroup {
     }
 
     /// Returns a member's subscription, and whether it is time to resolve it again.
-    pub(super) fn subscription(&self, member_id: &str, now: Instant) -> Option<(Subscription, bool)> {
+    pub(super) fn subscription_and_staleness(
+        &self,
+        member_id: &str,
+        now: Instant,
+    ) -> Option<(Subscription, bool)> {
         let member = self.members.get(member_id)?;
         let interval = RESOLVE_INTERVAL * self.members.len().div_ceil(RESOLVES_PER_INTERVAL_MAX) as u32;
         Some((member.subscription.clone(), member.resolved_at.is_none_or(|at| now > at + interval)))
@@ -172,24 +176,26 @@ impl ConsumerGroup {
 
     /// Returns the member's epoch and its assignment.
     pub(super) fn heartbeat(&mut self, request: Heartbeat) -> Result<(i32, TopicIds)> {
-        let Heartbeat { member_id: id, epoch, session, subscription, owned_topic_ids } = request;
+        let Heartbeat { member_id: id, member_epoch, session, subscription, owned_topic_ids } = request;
         let contact = session.last_contact.clone();
-        if epoch == JOIN_EPOCH {
+        if member_epoch == JOIN_EPOCH {
             self.add_member(&id, &session, false)?;
         }
 
         let member = self.members.get_mut(&id).ok_or(ResponseError::UnknownMemberId)?;
-        if epoch == STATIC_LEAVE_EPOCH && member.session.instance_id.is_some() {
-            member.epoch = epoch;
+        if member_epoch == STATIC_LEAVE_EPOCH && member.session.instance_id.is_some() {
+            member.epoch = member_epoch;
             self.has_changed = true;
-            return Ok((epoch, TopicIds::new()));
+            return Ok((member_epoch, TopicIds::new()));
         }
 
-        if [LEAVE_EPOCH, STATIC_LEAVE_EPOCH].contains(&epoch) {
+        if [LEAVE_EPOCH, STATIC_LEAVE_EPOCH].contains(&member_epoch) {
             self.remove_members(|other, _| other == id);
-            return Ok((epoch, TopicIds::new()));
+            return Ok((member_epoch, TopicIds::new()));
         }
-        if member.epoch == STATIC_LEAVE_EPOCH || ![member.epoch, member.previous_epoch].contains(&epoch) {
+        if member.epoch == STATIC_LEAVE_EPOCH
+            || ![member.epoch, member.previous_epoch].contains(&member_epoch)
+        {
             return Err(ResponseError::FencedMemberEpoch);
         }
 
@@ -205,7 +211,7 @@ impl ConsumerGroup {
             self.has_changed |= member.subscription != subscription;
             member.subscription = subscription;
             member.resolved_at = Some(now);
-            self.subscribe(&id, topics);
+            self.set_member_subscription(&id, topics);
         }
 
         let member = self.reconcile_assignment(&id);
@@ -227,7 +233,7 @@ impl ConsumerGroup {
         member.owned.retain(|topic, _| subscription.owned_topics.contains(topic));
         member.assigned.retain(|topic, _| subscription.owned_topics.contains(topic));
         self.has_changed = true;
-        self.subscribe(&join.member_id, topics_without_ids(subscription.topics));
+        self.set_member_subscription(&join.member_id, topics_without_ids(subscription.topics));
         Ok(Joined {
             generation: self.reconcile_assignment(&join.member_id).epoch,
             protocol,
@@ -236,13 +242,17 @@ impl ConsumerGroup {
     }
 
     pub(super) fn sync_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<Bytes> {
-        Ok(encode_assignment(self.record_classic_contact(caller, contact)?.assigned.keys()))
+        Ok(encode_assignment(self.touch_classic_member(caller, contact)?.assigned.keys()))
     }
 
     /// Handles `Heartbeat`. The member is told to join again whenever its assignment has to change.
     pub(super) fn heartbeat_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
-        self.record_classic_contact(caller, contact)?;
-        if self.assignable_topics(caller.member_id).keys().eq(self.members[caller.member_id].owned.keys()) {
+        self.touch_classic_member(caller, contact)?;
+        if self
+            .available_target_topics(caller.member_id)
+            .keys()
+            .eq(self.members[caller.member_id].owned.keys())
+        {
             Ok(())
         } else {
             Err(ResponseError::RebalanceInProgress)
@@ -260,7 +270,7 @@ impl ConsumerGroup {
 
     /// Checks that the caller may commit an offset of a topic: one that it owns, or in its current epoch one that no
     /// member owns.
-    pub(super) fn check_commit(&self, caller: Caller<'_>, topic: &str) -> Result<()> {
+    pub(super) fn validate_offset_commit(&self, caller: Caller<'_>, topic: &str) -> Result<()> {
         let member = self.members.get(caller.member_id).ok_or(ResponseError::UnknownMemberId)?;
         let is_allowed = if member.owned.contains_key(topic) {
             caller.generation <= member.epoch
@@ -310,13 +320,13 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    fn record_classic_contact(&mut self, caller: Caller<'_>, contact: Contact) -> Result<&Member> {
+    fn touch_classic_member(&mut self, caller: Caller<'_>, contact: Contact) -> Result<&Member> {
         let member = self.members.get_mut(caller.member_id).ok_or(ResponseError::UnknownMemberId)?;
         member.session.last_contact = contact;
         if caller.generation == member.epoch { Ok(member) } else { Err(ResponseError::IllegalGeneration) }
     }
 
-    fn subscribe(&mut self, id: &str, topics: TopicIds) {
+    fn set_member_subscription(&mut self, id: &str, topics: TopicIds) {
         if let Some(member) = self.members.get_mut(id).filter(|member| member.subscribed != topics) {
             member.subscribed = topics;
             self.update_target_assignments();
@@ -344,7 +354,7 @@ impl ConsumerGroup {
     }
 
     /// Returns the part of a member's target that no other member owns.
-    fn assignable_topics(&self, id: &str) -> TopicIds {
+    fn available_target_topics(&self, id: &str) -> TopicIds {
         let member = &self.members[id];
         let is_free = |topic: &String| {
             member.owned.contains_key(topic)
@@ -357,7 +367,7 @@ impl ConsumerGroup {
 
     /// Moves a member's assignment towards its target, in a new epoch.
     fn reconcile_assignment(&mut self, id: &str) -> &Member {
-        let available = self.assignable_topics(id);
+        let available = self.available_target_topics(id);
         let member = self.members.get_mut(id).expect("the caller is a member");
         if member.assigned != available || member.epoch == JOIN_EPOCH {
             self.epoch += 1;
@@ -386,7 +396,7 @@ mod tests {
             let subscription = Some((Subscription::default(), topics));
             Self(Heartbeat {
                 member_id: id.into(),
-                epoch: JOIN_EPOCH,
+                member_epoch: JOIN_EPOCH,
                 session,
                 subscription,
                 owned_topic_ids: None,
@@ -396,7 +406,7 @@ mod tests {
         /// Sends a heartbeat, and returns the ids of the assigned topics. The next heartbeat reports those as owned.
         fn heartbeat(&mut self, group: &mut ConsumerGroup) -> Result<Vec<u128>> {
             let (epoch, assigned) = group.heartbeat(self.0.clone())?;
-            self.0.epoch = epoch;
+            self.0.member_epoch = epoch;
             self.0.owned_topic_ids = Some(assigned.values().copied().collect());
             Ok(assigned.into_values().collect())
         }
@@ -411,10 +421,13 @@ mod tests {
         assert_eq!(new.heartbeat(&mut group), Ok(vec![]));
         assert_eq!(old.heartbeat(&mut group), Ok(vec![2]));
         assert_eq!(new.heartbeat(&mut group), Ok(vec![]));
-        assert_eq!(group.check_commit(caller("x", 1), "a"), Ok(()));
+        assert_eq!(group.validate_offset_commit(caller("x", 1), "a"), Ok(()));
         assert_eq!(old.heartbeat(&mut group), Ok(vec![2]));
         assert_eq!(new.heartbeat(&mut group), Ok(vec![1]));
-        assert_eq!(group.check_commit(caller("x", old.0.epoch), "a"), Err(ResponseError::StaleMemberEpoch));
+        assert_eq!(
+            group.validate_offset_commit(caller("x", old.0.member_epoch), "a"),
+            Err(ResponseError::StaleMemberEpoch)
+        );
         assert_eq!(group.state_name(), "Stable");
     }
 
@@ -438,7 +451,7 @@ mod tests {
         let mut new = Consumer::new("y", Some("pod"));
         old.heartbeat(&mut group).unwrap();
         assert_eq!(new.heartbeat(&mut group), Err(ResponseError::UnreleasedInstanceId));
-        old.0.epoch = STATIC_LEAVE_EPOCH;
+        old.0.member_epoch = STATIC_LEAVE_EPOCH;
         old.heartbeat(&mut group).unwrap();
         assert_eq!(new.heartbeat(&mut group), Ok(vec![1, 2]));
     }
@@ -446,7 +459,7 @@ mod tests {
     #[test]
     fn a_classic_member_keeps_its_topic_when_its_group_is_converted() {
         let mut classic = ClassicGroup::default();
-        assert!(classic.join(&join("old", session(None, None))).is_ready());
+        assert!(classic.join(&join_request("old", session(None, None))).is_ready());
         let assignments = [("old".to_owned(), encode_assignment(["orders".to_owned()].iter()))].into();
         assert!(classic.sync(caller("old", 1), &assignments, Contact::default()).is_ready());
 

@@ -13,7 +13,7 @@ use sequor_client::protocol::{TopicAccess, check_topic_name};
 use uuid::Uuid;
 
 use super::{
-    authorize,
+    authorize_group,
     consumer_group::{Heartbeat, JOIN_EPOCH, Subscription, TopicIds},
     membership::{new_member_id, new_member_session},
 };
@@ -67,7 +67,7 @@ async fn apply_heartbeat(
     member_id: &str,
     client_id: &str,
 ) -> Result<(i32, TopicIds)> {
-    let (id, permissions) = authorize(connection, &request.group_id).await?;
+    let (id, permissions) = authorize_group(connection, &request.group_id).await?;
     let coordinator = &connection.server.coordinator;
     if request.server_assignor.as_deref().is_some_and(|name| !ASSIGNORS.contains(&name)) {
         return Err(KafkaError::new(
@@ -78,8 +78,9 @@ async fn apply_heartbeat(
 
     let timeouts = (SESSION_TIMEOUT_MS, request.rebalance_timeout_ms);
     let session = new_member_session(connection, client_id, request.instance_id.as_deref(), timeouts);
-    let (known, _) =
-        coordinator.update_group(&id, |group| group.subscription(member_id, session.last_contact.at)).await?;
+    let (known, _) = coordinator
+        .update_group(&id, |group| group.subscription_and_staleness(member_id, session.last_contact.at))
+        .await?;
     let (known, is_due) =
         known.filter(|_| request.member_epoch != JOIN_EPOCH).unwrap_or((Subscription::default(), true));
     let names =
@@ -104,7 +105,7 @@ async fn apply_heartbeat(
 
     let heartbeat = Heartbeat {
         member_id: member_id.into(),
-        epoch: request.member_epoch,
+        member_epoch: request.member_epoch,
         session,
         subscription,
         owned_topic_ids,
@@ -140,6 +141,6 @@ async fn resolve_subscription(
 
     Ok(topics
         .into_iter()
-        .map(|topic| (topic.name, topic_uuid(server.timeline, topic.id).as_u128()))
+        .map(|topic| (topic.name, topic_uuid(server.timeline_hash, topic.id).as_u128()))
         .collect())
 }

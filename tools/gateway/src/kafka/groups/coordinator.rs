@@ -58,9 +58,11 @@ impl StoredGroup {
         } else {
             Op::put(id.members_key(), self.group.encode())
         };
-        let gained = owned.difference(&self.owned_topics).map(|topic| Op::put(id.owner_key(topic), ""));
-        let lost =
-            self.owned_topics.difference(&owned).map(|topic| Op::delete(KeyRange::One(id.owner_key(topic))));
+        let gained = owned.difference(&self.owned_topics).map(|topic| Op::put(id.topic_owner_key(topic), ""));
+        let lost = self
+            .owned_topics
+            .difference(&owned)
+            .map(|topic| Op::delete(KeyRange::One(id.topic_owner_key(topic))));
         let transaction = Transaction::new().when(group_unchanged_compare(id, self.revision)).then(members);
         let done = kv.transact(gained.chain(lost).fold(transaction, Transaction::then)).await?;
         if done.failed_compare.is_some() {
@@ -83,7 +85,7 @@ pub(super) fn group_unchanged_compare(id: &GroupId, revision: Revision) -> Compa
 }
 
 /// Returns the groups that have members.
-pub(super) async fn stored_groups(kv: &Kv) -> Result<Vec<GroupId>> {
+pub(super) async fn list_stored_groups(kv: &Kv) -> Result<Vec<GroupId>> {
     let keys =
         kv.all(RangeQuery::new(GroupId::keys_of_all_groups(GROUP_MEMBERS)).keys_only()).await?.page.items;
     Ok(keys.iter().filter_map(|item| GroupId::from_members_key(&item.key)).collect())
@@ -178,7 +180,7 @@ impl Coordinator {
         let mut gateways = self.gateways.subscribe();
         let mut needs_adoption = true;
         loop {
-            if needs_adoption && let Ok(stored) = stored_groups(&self.kv).await {
+            if needs_adoption && let Ok(stored) = list_stored_groups(&self.kv).await {
                 stored.iter().for_each(|id| drop(self.group_slot(id)));
                 needs_adoption = false;
             }

@@ -141,18 +141,22 @@ impl Group {
         }
     }
 
-    /// See [`ConsumerGroup::subscription`].
-    pub(super) fn subscription(&self, member_id: &str, now: Instant) -> Option<(Subscription, bool)> {
+    /// See [`ConsumerGroup::subscription_and_staleness`].
+    pub(super) fn subscription_and_staleness(
+        &self,
+        member_id: &str,
+        now: Instant,
+    ) -> Option<(Subscription, bool)> {
         match self {
             Self::Classic(_) => None,
-            Self::Consumer(group) => group.subscription(member_id, now),
+            Self::Consumer(group) => group.subscription_and_staleness(member_id, now),
         }
     }
 
     /// See [`ConsumerGroup::heartbeat`].
     pub(super) fn consumer_heartbeat(&mut self, request: Heartbeat) -> Result<(i32, TopicIds)> {
         match self {
-            Self::Classic(group) if request.epoch == JOIN_EPOCH => {
+            Self::Classic(group) if request.member_epoch == JOIN_EPOCH => {
                 *self =
                     Self::Consumer(ConsumerGroup::from_classic(group).ok_or(ResponseError::GroupIdNotFound)?);
                 self.consumer_heartbeat(request)
@@ -163,24 +167,29 @@ impl Group {
     }
 
     /// Checks that the caller may commit an offset of a topic. A client that is no member may if the group is empty.
-    pub(super) fn check_commit(&mut self, caller: Caller<'_>, topic: &str, now: Instant) -> Result<()> {
+    pub(super) fn validate_offset_commit(
+        &mut self,
+        caller: Caller<'_>,
+        topic: &str,
+        now: Instant,
+    ) -> Result<()> {
         match self {
             _ if self.is_empty() && caller.generation < 0 => Ok(()),
-            Self::Classic(group) => group.check_commit(caller, topic, now),
-            Self::Consumer(group) => group.check_commit(caller, topic),
+            Self::Classic(group) => group.validate_offset_commit(caller, topic, now),
+            Self::Consumer(group) => group.validate_offset_commit(caller, topic),
         }
     }
 }
 
 /// Adds a group of each protocol to the golden samples.
 #[cfg(test)]
-pub(in crate::kafka) fn golden_samples(
+pub(in crate::kafka) fn add_golden_samples(
     samples: sequor_client::stored::GoldenSamples,
 ) -> sequor_client::stored::GoldenSamples {
-    use super::member::test_members::{join, session};
+    use super::member::test_members::{join_request, session};
 
     let mut classic = Group::default();
-    let _pending = classic.join(&join("a", session(Some("pod"), None)));
+    let _pending = classic.join(&join_request("a", session(Some("pod"), None)));
 
     let mut consumer = Group::default();
     let subscription = Some((Subscription::default(), [("orders".to_owned(), 2)].into()));
@@ -188,7 +197,7 @@ pub(in crate::kafka) fn golden_samples(
     consumer
         .consumer_heartbeat(Heartbeat {
             member_id: "a".into(),
-            epoch: JOIN_EPOCH,
+            member_epoch: JOIN_EPOCH,
             session,
             subscription,
             owned_topic_ids: None,

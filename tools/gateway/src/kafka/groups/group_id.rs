@@ -53,7 +53,7 @@ impl GroupId {
 
     /// Returns the keys of this kind of all Kafka groups.
     pub(super) fn keys_of_all_groups(kind: KeyKind) -> KeyRange {
-        kind.names_with_prefix(PREFIX)
+        kind.range_for_name_prefix(PREFIX)
     }
 
     /// Returns the name as Kafka clients know it.
@@ -66,7 +66,7 @@ impl GroupId {
     }
 
     /// Returns the rule that allows using the group.
-    pub(super) fn acl_rule(&self) -> AclRule {
+    pub(super) fn required_acl_rule(&self) -> AclRule {
         AclRule::TopicGroup(self.as_str().into())
     }
 
@@ -77,22 +77,22 @@ impl GroupId {
 
     /// Returns the group's keys of this kind for all topics.
     pub(super) fn keys_of_all_topics(&self, kind: KeyKind) -> KeyRange {
-        kind.names_with_prefix(&self.native_group_name(""))
+        kind.range_for_name_prefix(&self.native_group_name(""))
     }
 
     pub(super) fn members_key(&self) -> Bytes {
         GROUP_MEMBERS.key(&self.0)
     }
 
-    pub(super) fn position_key(&self, topic: &str) -> Bytes {
+    pub(super) fn committed_offset_key(&self, topic: &str) -> Bytes {
         kinds::GROUP_OFFSET.key(&self.native_group_name(topic))
     }
 
-    pub(super) fn metadata_key(&self, topic: &str) -> Bytes {
-        STATE.subkey(&self.native_group_name(topic), "metadata")
+    pub(super) fn offset_metadata_key(&self, topic: &str) -> Bytes {
+        STATE.key_with_suffix(&self.native_group_name(topic), "metadata")
     }
 
-    pub(super) fn owner_key(&self, topic: &str) -> Bytes {
+    pub(super) fn topic_owner_key(&self, topic: &str) -> Bytes {
         kinds::GROUP_MEMBER.key(&self.native_group_name(topic))
     }
 }
@@ -111,7 +111,7 @@ mod tests {
                 Some((id.clone(), "account/42"))
             );
             assert_eq!(GroupId::from_members_key(&id.members_key()), Some(id.clone()));
-            assert_eq!(id.acl_rule().to_string().parse(), Ok(id.acl_rule()));
+            assert_eq!(id.required_acl_rule().to_string().parse(), Ok(id.required_acl_rule()));
         }
     }
 }

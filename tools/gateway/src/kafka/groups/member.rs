@@ -35,25 +35,25 @@ pub(super) struct MemberSession {
 pub(super) struct Contact {
     pub(super) at: Instant,
     /// `None` if the member has not contacted this coordinator yet.
-    pub(super) connection: Option<Liveness>,
+    pub(super) connection_liveness: Option<Liveness>,
 }
 
 impl Default for Contact {
     fn default() -> Self {
-        Self { at: Instant::now(), connection: None }
+        Self { at: Instant::now(), connection_liveness: None }
     }
 }
 
 impl MemberSession {
     /// Returns whether the connection of the member's latest heartbeat, or join, has ended.
     pub(super) fn is_disconnected(&self) -> bool {
-        self.last_contact.connection.as_ref().is_some_and(Liveness::is_closed)
+        self.last_contact.connection_liveness.as_ref().is_some_and(Liveness::is_closed)
     }
 
     /// Returns whether the member is gone. A dynamic member is gone as soon as it is disconnected. A member that waits
     /// for a response sends no heartbeats, so it does not time out.
     pub(super) fn has_expired(&self, now: Instant, is_waiting: bool) -> bool {
-        let timeout = match (&self.last_contact.connection, &self.instance_id) {
+        let timeout = match (&self.last_contact.connection_liveness, &self.instance_id) {
             (None, None) => self.session_timeout.min(FAILOVER_TIMEOUT),
             _ => self.session_timeout,
         };
@@ -105,7 +105,7 @@ pub(super) struct Joined {
     pub(super) protocol: String,
     pub(super) leader_member_id: String,
     /// For the leader: the id, the instance id and the metadata of each member.
-    pub(super) members: Vec<(String, Option<String>, Bytes)>,
+    pub(super) member_metadata: Vec<(String, Option<String>, Bytes)>,
 }
 
 #[cfg(test)]
@@ -135,13 +135,13 @@ pub(super) mod test_members {
             rebalance_timeout: REBALANCE_TIMEOUT,
             last_contact: Contact {
                 at: Instant::now(),
-                connection: connection.or_else(|| Some(OPEN.1.clone())),
+                connection_liveness: connection.or_else(|| Some(OPEN.1.clone())),
             },
         }
     }
 
     /// Returns the first request of a consumer of the topic `orders`.
-    pub(in crate::kafka::groups) fn join(member_id: &str, session: MemberSession) -> Join {
+    pub(in crate::kafka::groups) fn join_request(member_id: &str, session: MemberSession) -> Join {
         let protocols = vec![("range".into(), encode_subscription(["orders".to_owned()].iter()))];
         Join {
             member_id: member_id.into(),

@@ -17,7 +17,7 @@ use kafka_protocol::{
 };
 
 use super::{
-    authorize,
+    authorize_group,
     group_id::GroupId,
     member::{Caller, Contact, Join, Joined, MemberSession},
 };
@@ -34,7 +34,7 @@ const TRANSACTION_KEY: i8 = 1;
 const SESSION_TIMEOUTS_MS: RangeInclusive<i32> = 1000..=1_800_000;
 
 pub(super) fn contact_now(connection: &Connection) -> Contact {
-    Contact { at: Instant::now(), connection: Some(connection.liveness.clone()) }
+    Contact { at: Instant::now(), connection_liveness: Some(connection.liveness.clone()) }
 }
 
 pub(super) fn new_member_session(
@@ -74,7 +74,7 @@ pub(in crate::kafka) fn find_coordinator(
         .with_error_message(found.error_message());
     let Ok(id) = found else { return response.with_node_id(BrokerId(-1)).with_port(-1) };
     let address = responsible_gateway(id.as_str(), &connection.server.gateways.subscribe().borrow()).clone();
-    response.with_node_id(address.id()).with_port(address.port.into()).with_host(address.host.into())
+    response.with_node_id(address.broker_id()).with_port(address.port.into()).with_host(address.host.into())
 }
 
 pub(in crate::kafka) async fn join(
@@ -93,7 +93,7 @@ pub(in crate::kafka) async fn join(
     };
 
     let joined = async {
-        let (id, _) = authorize(connection, &request.group_id).await?;
+        let (id, _) = authorize_group(connection, &request.group_id).await?;
         if !SESSION_TIMEOUTS_MS.contains(&request.session_timeout_ms) {
             return Err(ResponseError::InvalidSessionTimeout.into());
         }
@@ -108,7 +108,7 @@ pub(in crate::kafka) async fn join(
 
     let joined: Result<Joined> = joined.await;
     let response = JoinGroupResponse::default().with_error_code(joined.error_code());
-    let Ok(Joined { generation, protocol, leader_member_id, members }) = joined else {
+    let Ok(Joined { generation, protocol, leader_member_id, member_metadata }) = joined else {
         return response.with_member_id(request.member_id);
     };
 
@@ -121,7 +121,7 @@ pub(in crate::kafka) async fn join(
         .with_generation_id(generation)
         .with_protocol_name(Some(protocol.into()))
         .with_leader(leader_member_id.into())
-        .with_members(members.into_iter().map(describe).collect())
+        .with_members(member_metadata.into_iter().map(describe).collect())
 }
 
 pub(in crate::kafka) async fn sync(connection: &Connection, request: SyncGroupRequest) -> SyncGroupResponse {
@@ -131,7 +131,7 @@ pub(in crate::kafka) async fn sync(connection: &Connection, request: SyncGroupRe
     let assignments =
         request.assignments.iter().map(|it| (it.member_id.to_string(), it.assignment.clone())).collect();
     let assignment = async {
-        let (id, _) = authorize(connection, &request.group_id).await?;
+        let (id, _) = authorize_group(connection, &request.group_id).await?;
         let coordinator = &connection.server.coordinator;
         coordinator
             .poll_group_until_ready(&id, &connection.liveness, |group| {
@@ -153,7 +153,7 @@ pub(in crate::kafka) async fn heartbeat(
     let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id };
     let handled = async {
-        let (id, _) = authorize(connection, &request.group_id).await?;
+        let (id, _) = authorize_group(connection, &request.group_id).await?;
         let coordinator = &connection.server.coordinator;
         Ok(coordinator.update_group(&id, |group| group.heartbeat(caller, contact_now(connection))).await?.0?)
     };
@@ -166,7 +166,7 @@ pub(in crate::kafka) async fn leave(
     version: i16,
 ) -> LeaveGroupResponse {
     let remove = async |member_id: &str, instance_id: Option<&str>| -> Result<Result<()>> {
-        let (id, _) = authorize(connection, &request.group_id).await?;
+        let (id, _) = authorize_group(connection, &request.group_id).await?;
         let coordinator = &connection.server.coordinator;
         let (left, _) = coordinator
             .update_group(&id, |group| group.leave(member_id, instance_id, Instant::now()))

@@ -25,7 +25,7 @@ pub(super) mod offsets;
 
 pub(super) use group::GROUP_TYPE;
 #[cfg(test)]
-pub(super) use group::golden_samples;
+pub(super) use group::add_golden_samples;
 use group_id::GroupId;
 
 use super::{
@@ -35,9 +35,9 @@ use super::{
 };
 
 /// Parses a group's name, and checks that the user may use the group.
-async fn authorize(connection: &Connection, name: &str) -> Result<(GroupId, Permissions)> {
+async fn authorize_group(connection: &Connection, name: &str) -> Result<(GroupId, Permissions)> {
     let id = GroupId::new(name)?;
-    let permissions = connection.permissions().await.map_err(KafkaError::into_coordinator_error)?;
-    permissions.require(&id.acl_rule()).map_err(KafkaError::into_coordinator_error)?;
+    let permissions = connection.fetch_permissions().await.map_err(KafkaError::into_coordinator_error)?;
+    permissions.require(&id.required_acl_rule()).map_err(KafkaError::into_coordinator_error)?;
     Ok((id, permissions))
 }

@@ -32,7 +32,7 @@ impl CommittedOffset {
 /// Returns a group's offsets by topic, without their metadata. The rule `read state` allows this.
 pub(super) async fn read_offsets(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
     let lags =
-        kv.client().groups().lags_within(id.keys_of_all_topics(kinds::GROUP_OFFSET)).await?.into_iter();
+        kv.client().groups().lags_in_key_range(id.keys_of_all_topics(kinds::GROUP_OFFSET)).await?.into_iter();
     let committed = |lag: GroupLag| {
         Some((lag.group.filter.topic.clone()?, CommittedOffset { lag, metadata: String::new() }))
     };
@@ -48,7 +48,7 @@ pub(super) async fn read_offsets_with_metadata(
     let (mut offsets, texts) = tokio::try_join!(read_offsets(kv, id), texts)?;
     let texts: HashMap<_, _> = texts.into_iter().map(|item| (item.key.clone(), item)).collect();
     for (topic, committed) in &mut offsets {
-        if let Some(item) = texts.get(&id.metadata_key(topic)) {
+        if let Some(item) = texts.get(&id.offset_metadata_key(topic)) {
             committed.metadata = String::from_utf8_lossy(&ApplicationState::decode(item)?.0).into_owned();
         }
     }
@@ -89,19 +89,22 @@ pub(super) fn commit_ops(
             updated_ms: now_ms,
             ..ConsumerGroupState::default()
         };
-        ops.push(Op::put(state.key(), state.encode()));
+        ops.push(Op::put(state.storage_key(), state.encode()));
     }
 
     match metadata {
         _ if metadata == before.map_or("", |before| &before.metadata) => {}
-        "" => ops.push(Op::delete(KeyRange::One(id.metadata_key(topic)))),
-        _ => ops.push(Op::put(id.metadata_key(topic), ApplicationState(metadata.to_owned().into()).encode())),
+        "" => ops.push(Op::delete(KeyRange::One(id.offset_metadata_key(topic)))),
+        _ => ops.push(Op::put(
+            id.offset_metadata_key(topic),
+            ApplicationState(metadata.to_owned().into()).encode(),
+        )),
     }
     ops
 }
 
 fn delete_ops(id: &GroupId, topic: &str) -> [Op; 2] {
-    [id.position_key(topic), id.metadata_key(topic)].map(|key| Op::delete(KeyRange::One(key)))
+    [id.committed_offset_key(topic), id.offset_metadata_key(topic)].map(|key| Op::delete(KeyRange::One(key)))
 }
 
 /// Deletes the offsets that Kafka's groups have committed for a topic.
@@ -119,7 +122,7 @@ pub(in crate::kafka) async fn delete_topic_offsets(kv: &Kv, topic: &str) -> Resu
         .filter(|lag| lag.group.filter.topic.as_deref() == Some(topic))
     {
         let Some((id, _)) = GroupId::split_group_and_topic(&lag.group.name) else {
-            let group = lag.group.base_name();
+            let group = lag.group.parent_or_own_name();
             let text = format!("topic {topic} was not deleted: run `sequor consumer delete {group}` first");
             return Err(KafkaError::new_logged(ResponseError::PolicyViolation, text));
         };

@@ -17,12 +17,12 @@ use sequor_client::{
 };
 
 use super::{
-    authorize, coordinator::group_unchanged_compare, group_id::GroupId, member::Caller, offset_store,
+    authorize_group, coordinator::group_unchanged_compare, group_id::GroupId, member::Caller, offset_store,
 };
 use crate::kafka::{
     connection::Connection,
-    error::{ErrorFields as _, KafkaError, Result, check_partition},
-    topics::existing_bounds,
+    error::{ErrorFields as _, KafkaError, Result, check_partition_exists},
+    topics::fetch_topic_bounds,
 };
 
 /// Maximum length in bytes of the text that is committed with an offset. Kafka's default is the same.
@@ -37,8 +37,9 @@ pub(in crate::kafka) async fn commit(
     let partitions =
         request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (topic.name.as_str(), it)));
     let partitions: Vec<_> = partitions.collect();
-    let results =
-        commit_all(connection, &request, &partitions).await.map_err(KafkaError::into_coordinator_error);
+    let results = commit_allowed_offsets(connection, &request, &partitions)
+        .await
+        .map_err(KafkaError::into_coordinator_error);
     let mut codes =
         (0..).map(|index| results.as_ref().map_or(results.error_code(), |each| each[index].error_code()));
     let topics = request.topics.iter().map(|topic| {
@@ -55,14 +56,14 @@ pub(in crate::kafka) async fn commit(
 }
 
 /// Commits the allowed offsets in one transaction, and returns the result for each partition.
-async fn commit_all(
+async fn commit_allowed_offsets(
     connection: &Connection,
     request: &OffsetCommitRequest,
     partitions: &[(&str, &OffsetCommitRequestPartition)],
 ) -> Result<Vec<Result<()>>> {
     let user = &connection.user;
     let coordinator = &connection.server.coordinator;
-    let (id, permissions) = authorize(connection, &request.group_id).await?;
+    let (id, permissions) = authorize_group(connection, &request.group_id).await?;
     let member_id = request.member_id.as_str();
     let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id_or_member_epoch };
@@ -73,13 +74,13 @@ async fn commit_all(
         let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
         let validate = async {
             permissions.require(&AclRule::Topic(TopicAccess::Read, topic.into()))?;
-            check_partition(partition.partition_index)?;
+            check_partition_exists(partition.partition_index)?;
             if metadata.len() > METADATA_BYTES_MAX {
                 return Err(ResponseError::OffsetMetadataTooLarge.into());
             }
             // A topic cannot be deleted while it has a committed offset.
             if !before.contains_key(topic) {
-                existing_bounds(&user.client, topic).await.map_err(KafkaError::into_coordinator_error)?;
+                fetch_topic_bounds(&user.client, topic).await.map_err(KafkaError::into_coordinator_error)?;
             }
             let commit = (partition.committed_offset, metadata);
             Ok(offset_store::commit_ops(&id, topic, commit, before.get(topic), user.client.wall_clock_ms()))
@@ -93,7 +94,7 @@ async fn commit_all(
             .update_group(&id, |group| {
                 let check = |(topic, ops): &(&str, Result<Vec<_>>)| {
                     let ops = ops.clone()?;
-                    group.check_commit(caller, topic, Instant::now())?;
+                    group.validate_offset_commit(caller, topic, Instant::now())?;
                     ops_by_topic.insert(topic.to_string(), ops);
                     Ok(())
                 };
@@ -122,12 +123,12 @@ pub(in crate::kafka) async fn fetch(
 ) -> OffsetFetchResponse {
     let committed = async {
         let id = GroupId::new(&request.group_id)?;
-        let permissions = connection.permissions().await?;
+        let permissions = connection.fetch_permissions().await?;
         let kv = &connection.user.kv;
-        if permissions.allows(&AclRule::ReadState) && !permissions.allows(&id.acl_rule()) {
+        if permissions.allows(&AclRule::ReadState) && !permissions.allows(&id.required_acl_rule()) {
             return offset_store::read_offsets(kv, &id).await;
         }
-        permissions.require(&id.acl_rule())?;
+        permissions.require(&id.required_acl_rule())?;
         offset_store::read_offsets_with_metadata(kv, &id).await
     };
 

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::idempotent::{EpochStart, NAME_PREFIX};
 use crate::{
     kafka::stored::{PRODUCER_SWEEP, ProducerSweep},
-    server::error_response::error_chain,
+    server::error_response::format_error_chain,
 };
 
 /// Minimum time between two sweeps, in milliseconds.
@@ -47,7 +47,10 @@ pub(in crate::kafka) async fn run_expiry_sweeps(client: &Client) {
     loop {
         sleep(CHECK_INTERVAL).await;
         if let Err(error) = async { sweep_if_due(client, client.time_ms().await?).await }.await {
-            tracing::warn!("cannot delete the producers of idle Kafka clients: {}", error_chain(&error));
+            tracing::warn!(
+                "cannot delete the producers of idle Kafka clients: {}",
+                format_error_chain(&error)
+            );
         }
     }
 }
@@ -109,7 +112,7 @@ mod tests {
 
     use super::*;
     use crate::kafka::{
-        produce::idempotent::append_with_current_state, wire::record_batch::ProducerSequence,
+        produce::idempotent::reload_producer_and_append, wire::record_batch::ProducerSequence,
     };
 
     #[test]
@@ -129,7 +132,7 @@ mod tests {
             let mut batch = BatchBuilder::new();
             let sequence = ProducerSequence { producer_id: 1, epoch: 0, sequence };
             batch.push(&Record::new("x")).unwrap();
-            append_with_current_state(client, name, sequence, batch, Ok(())).await.unwrap();
+            reload_producer_and_append(client, name, sequence, batch, Ok(())).await.unwrap();
         };
 
         let names_after_sweep = async |now_ms| {

@@ -39,7 +39,7 @@ type Key = (u64, i64, i16);
 #[derive(Debug, Default)]
 pub(in crate::kafka) struct FailedBatches(Mutex<HashMap<Key, (i32, Instant)>>);
 
-fn key(topic: &str, batch: ProducerSequence) -> Key {
+fn producer_topic_key(topic: &str, batch: ProducerSequence) -> Key {
     (xxh3_64(topic.as_bytes()), batch.producer_id, batch.epoch)
 }
 
@@ -50,24 +50,29 @@ impl FailedBatches {
 
     /// Returns by how many records a failed batch precedes this one, or 0 if this one has failed before.
     fn records_since_failure(&self, topic: &str, batch: ProducerSequence) -> Option<i32> {
-        let (failed, at) = *self.lock().get(&key(topic, batch))?;
+        let (failed, at) = *self.lock().get(&producer_topic_key(topic, batch))?;
         // Sequence numbers wrap at 2^31.
         let distance = batch.sequence.wrapping_sub(failed) & i32::MAX;
         (distance <= i32::MAX / 2 && at.elapsed() < FAILURE_TTL).then_some(distance)
     }
 
     /// Returns whether this batch has failed before, and no earlier one has.
-    pub(super) fn is_retry(&self, topic: &str, batch: ProducerSequence) -> bool {
+    pub(super) fn is_retry_of_first_failure(&self, topic: &str, batch: ProducerSequence) -> bool {
         self.records_since_failure(topic, batch) == Some(0)
     }
 
     /// Checks that an unknown producer may start with this batch.
-    pub(super) fn check_first_batch(&self, topic: &str, batch: ProducerSequence, now_ms: i64) -> Result<()> {
+    pub(super) fn check_producer_may_start(
+        &self,
+        topic: &str,
+        batch: ProducerSequence,
+        now_ms: i64,
+    ) -> Result<()> {
         if batch.sequence == 0 {
             Ok(())
         } else if !may_have_expired(batch.producer_id, now_ms) {
             Err(ResponseError::UnknownProducerId.into())
-        } else if self.is_retry(topic, batch) {
+        } else if self.is_retry_of_first_failure(topic, batch) {
             Ok(())
         } else {
             Err(KafkaError::new(
@@ -80,13 +85,13 @@ impl FailedBatches {
     /// Records whether a batch was stored.
     pub(super) fn record_outcome(&self, topic: &str, batch: ProducerSequence, is_stored: bool) {
         if is_stored {
-            self.lock().remove(&key(topic, batch));
+            self.lock().remove(&producer_topic_key(topic, batch));
         } else if self.records_since_failure(topic, batch).is_none_or(|distance| distance == 0) {
             let mut entries = self.lock();
             if entries.len() == ENTRIES_MAX {
                 entries.clear();
             }
-            entries.insert(key(topic, batch), (batch.sequence, Instant::now()));
+            entries.insert(producer_topic_key(topic, batch), (batch.sequence, Instant::now()));
         }
     }
 }

@@ -63,7 +63,7 @@ pub(super) struct EpochStart {
     /// Kafka's first sequence number. It is 0, unless the producer had expired.
     first_kafka_sequence: i32,
     /// The sequence number that stands for `first_kafka_sequence`.
-    base_sequence: Sequence,
+    first_native_sequence: Sequence,
 }
 
 impl EpochStart {
@@ -71,11 +71,11 @@ impl EpochStart {
     pub(super) fn from_producer_info(producer: &ProducerInfo) -> Option<Self> {
         let bits = u128::from_le_bytes(producer.instance.0);
         let fields = bits >> BASE_BITS;
-        let base_sequence = Sequence(bits as u64 % (1 << BASE_BITS));
+        let first_native_sequence = Sequence(bits as u64 % (1 << BASE_BITS));
         (fields >> 48 == INSTANCE_TAG).then_some(Self {
             kafka_epoch: (fields >> 32) as i16,
             first_kafka_sequence: fields as i32,
-            base_sequence,
+            first_native_sequence,
         })
     }
 
@@ -83,7 +83,7 @@ impl EpochStart {
         let fields = INSTANCE_TAG << 48
             | u128::from(self.kafka_epoch as u16) << 32
             | u128::from(self.first_kafka_sequence as u32);
-        Instance((fields << BASE_BITS | u128::from(self.base_sequence.0)).to_le_bytes())
+        Instance((fields << BASE_BITS | u128::from(self.first_native_sequence.0)).to_le_bytes())
     }
 }
 
@@ -102,9 +102,9 @@ impl ProducerState {
     fn to_native_sequence(&self, kafka_sequence: i32) -> Sequence {
         let lowest = self
             .epoch_start
-            .base_sequence
+            .first_native_sequence
             .plus((kafka_sequence.wrapping_sub(self.epoch_start.first_kafka_sequence) & i32::MAX) as u64);
-        let newest = self.recent_batch_sequences.back().unwrap_or(&self.epoch_start.base_sequence);
+        let newest = self.recent_batch_sequences.back().unwrap_or(&self.epoch_start.first_native_sequence);
         let wraps = (newest.0 + SEQUENCE_PERIOD / 2).saturating_sub(lowest.0) / SEQUENCE_PERIOD;
         lowest.plus(wraps * SEQUENCE_PERIOD)
     }
@@ -115,7 +115,7 @@ impl ProducerState {
             .iter()
             .rev()
             .nth(RETRIED_BATCHES_MAX - 1)
-            .unwrap_or(&self.epoch_start.base_sequence);
+            .unwrap_or(&self.epoch_start.first_native_sequence);
         AppendRequest { acks: Acks::Quorum, first_unacked, batch: batch.seal(self.id, self.epoch, first) }
     }
 
@@ -148,7 +148,7 @@ impl ProducerCache {
 
 /// Sends a batch to the brokers, without waiting for the earlier batches of the connection if its producer is cached.
 /// The returned future must be awaited after those of the earlier batches.
-pub(super) async fn submit<'a>(
+pub(super) async fn submit_idempotent_batch<'a>(
     connection: &'a Connection,
     topic: &str,
     sequence: ProducerSequence,
@@ -161,7 +161,7 @@ pub(super) async fn submit<'a>(
         cache.lock().get(&name).filter(|state| state.epoch_start.kafka_epoch == sequence.epoch).cloned();
     let topic = topic.to_owned();
     let check_start =
-        move || connection.failed_batches.check_first_batch(&topic, sequence, client.wall_clock_ms());
+        move || connection.failed_batches.check_producer_may_start(&topic, sequence, client.wall_clock_ms());
     let state = match cached {
         Some(state) => state,
         None => {
@@ -190,7 +190,7 @@ pub(super) async fn submit<'a>(
             Err(CallError::Rejected(rejection))
                 if is_stale_producer_state(&rejection) || is_out_of_order(&rejection) =>
             {
-                append_with_current_state(client, &name, sequence, batch, check_start()).await
+                reload_producer_and_append(client, &name, sequence, batch, check_start()).await
             }
             result => Ok(result?),
         }
@@ -211,7 +211,7 @@ fn is_out_of_order(rejection: &Rejection) -> bool {
     )
 }
 
-pub(super) async fn append_with_current_state(
+pub(super) async fn reload_producer_and_append(
     client: &Client,
     name: &str,
     sequence: ProducerSequence,
@@ -267,7 +267,7 @@ async fn load_or_open_producer(
             Some((producer, epoch_start)) if epoch_start.kafka_epoch == sequence.epoch => {
                 let of_epoch = producer.batches.iter().filter(|batch| batch.epoch == producer.epoch);
                 let recent_batch_sequences: VecDeque<_> = of_epoch.map(|batch| batch.first).collect();
-                if producer.next == epoch_start.base_sequence || !recent_batch_sequences.is_empty() {
+                if producer.next == epoch_start.first_native_sequence || !recent_batch_sequences.is_empty() {
                     return Ok(ProducerState {
                         id: producer.id,
                         epoch: producer.epoch,
@@ -284,10 +284,11 @@ async fn load_or_open_producer(
             None => may_start.clone().map(|()| sequence.sequence)?,
         };
 
-        let (expected_epoch, base_sequence) =
+        let (expected_epoch, first_native_sequence) =
             current.map_or((Epoch(0), Sequence(0)), |it| (it.epoch, it.next));
-        let instance = EpochStart { kafka_epoch: sequence.epoch, first_kafka_sequence, base_sequence }
-            .encode_as_instance();
+        let instance =
+            EpochStart { kafka_epoch: sequence.epoch, first_kafka_sequence, first_native_sequence }
+                .encode_as_instance();
         let open = OpenProducerRequest { name: name.into(), instance, expected_epoch };
         current = match client.call(open).await {
             Err(CallError::Rejected(Rejection::Fenced { .. })) => client.producers().get(name).await?,
@@ -304,7 +305,7 @@ mod tests {
     #[test]
     fn sequence_numbers_continue_when_kafkas_wrap() {
         let epoch_start =
-            EpochStart { kafka_epoch: 0, first_kafka_sequence: 0, base_sequence: Sequence(100) };
+            EpochStart { kafka_epoch: 0, first_kafka_sequence: 0, first_native_sequence: Sequence(100) };
         let sequence = |newest: u64, kafka_sequence| {
             let id = ProducerId(1);
             let epoch = Epoch(1);

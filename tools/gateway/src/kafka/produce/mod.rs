@@ -19,7 +19,7 @@ use sequor_client::protocol::{AppendResponse, check_topic_name};
 
 use super::{
     connection::{Connection, PendingResponse},
-    error::{ErrorFields as _, KafkaError, Result, check_partition},
+    error::{ErrorFields as _, KafkaError, Result, check_partition_exists},
     wire::{
         record_batch::{self, ProducerSequence},
         request::RequestHeader,
@@ -39,7 +39,7 @@ pub(super) fn init_producer_id(request: &InitProducerIdRequest, now_ms: i64) -> 
 }
 
 /// Submits the batches of idempotent producers. The returned future appends the others, and computes the response.
-pub(super) async fn submit(
+pub(super) async fn submit_produce_request(
     connection: &Connection,
     header: RequestHeader,
     request: ProduceRequest,
@@ -52,7 +52,7 @@ pub(super) async fn submit(
                 // Decompression takes CPU time, and a request can have thousands of batches.
                 tokio::task::consume_budget().await;
                 let index = partition.index;
-                let producer = partition.records.as_deref().and_then(record_batch::producer_sequence);
+                let producer = partition.records.as_deref().and_then(record_batch::peek_producer_sequence);
                 let append = submit_batch(connection, &name, partition, acks).await;
                 partitions.push((
                     index,
@@ -72,7 +72,7 @@ pub(super) async fn submit(
                 if let (0, Err(error)) = (acks, &result) {
                     tracing::warn!("lost a batch that a Kafka client sent with acks=0: {}", error.message);
                 }
-                partition_response(connection, topic, producer, &result).with_index(index)
+                finish_partition_write(connection, topic, producer, &result).with_index(index)
             });
             let partitions = join_all(partitions).await;
             TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
@@ -83,7 +83,7 @@ pub(super) async fn submit(
 }
 
 /// Records the result of a batch in the connection, and returns the response for it.
-fn partition_response(
+fn finish_partition_write(
     connection: &Connection,
     topic: &str,
     producer: Option<ProducerSequence>,
@@ -91,7 +91,7 @@ fn partition_response(
 ) -> PartitionProduceResponse {
     let failed = &connection.failed_batches;
     let needs_new_epoch = result.error_code() == ResponseError::UnknownProducerId.code()
-        && producer.is_some_and(|it| failed.is_retry(topic, it));
+        && producer.is_some_and(|it| failed.is_retry_of_first_failure(topic, it));
     if let Some(producer) = producer {
         failed.record_outcome(topic, producer, result.is_ok());
     }
@@ -115,11 +115,11 @@ async fn submit_batch<'a>(
     }
 
     check_topic_name(topic)?;
-    check_partition(partition.index)?;
+    check_partition_exists(partition.index)?;
     let user = &connection.user;
     let records = partition.records.unwrap_or_default();
     let received_bytes = records.len();
-    let producer = record_batch::producer_sequence(&records);
+    let producer = record_batch::peek_producer_sequence(&records);
     let batch = record_batch::decode(records, topic.into(), user.client.wall_clock_ms())?;
 
     // The request holds permits for its own size. Waiting for more could deadlock with other requests.
@@ -128,8 +128,8 @@ async fn submit_batch<'a>(
     let memory =
         memory.map_err(|_| KafkaError::unavailable("too many batches of this user are in flight"))?;
     let append: PendingAppend<'a> = match producer {
-        Some(sequence) => idempotent::submit(connection, topic, sequence, batch).await?,
-        None => Box::pin(async move { Ok(user.sessions.append(&user.client, batch, &[]).await?) }),
+        Some(sequence) => idempotent::submit_idempotent_batch(connection, topic, sequence, batch).await?,
+        None => Box::pin(async move { Ok(user.anonymous_sessions.append(&user.client, batch, &[]).await?) }),
     };
     Ok(Box::pin(async move {
         let _memory = memory;

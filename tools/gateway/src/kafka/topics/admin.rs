@@ -25,10 +25,10 @@ use sequor_client::{
     protocol::{AclRule, ChangeTopicRequest, Rejection, TopicAccess, TopicChange},
 };
 
-use super::{config::TopicConfig, existing_topic};
+use super::{config::TopicConfig, fetch_topic_info};
 use crate::kafka::{
     connection::Connection,
-    error::{ErrorFields as _, KafkaError, Result, check_partition},
+    error::{ErrorFields as _, KafkaError, Result, check_partition_exists},
     groups::offset_store,
 };
 
@@ -44,7 +44,7 @@ const RESET: i8 = 1;
 const DELETE_ATTEMPTS_MAX: usize = 4;
 
 async fn require_manage_permission(connection: &Connection, topic: &str) -> Result<()> {
-    connection.permissions().await?.require(&AclRule::Topic(TopicAccess::Manage, topic.into()))
+    connection.fetch_permissions().await?.require(&AclRule::Topic(TopicAccess::Manage, topic.into()))
 }
 
 pub(in crate::kafka) async fn create_topics(
@@ -109,7 +109,7 @@ pub(in crate::kafka) async fn create_partitions(
         let count = topic.count;
         let checked = async {
             require_manage_permission(connection, name).await?;
-            existing_topic(&connection.user.client, name).await?;
+            fetch_topic_info(&connection.user.client, name).await?;
             if count <= 1 {
                 return Err(KafkaError::new(
                     ResponseError::InvalidPartitions,
@@ -163,7 +163,7 @@ pub(in crate::kafka) async fn delete_records(
     for topic in request.topics {
         let mut partitions = Vec::new();
         for partition in &topic.partitions {
-            let first = trim(connection, &topic.name, partition).await;
+            let first = trim_topic(connection, &topic.name, partition).await;
             partitions.push(
                 DeleteRecordsPartitionResult::default()
                     .with_partition_index(partition.partition_index)
@@ -177,9 +177,13 @@ pub(in crate::kafka) async fn delete_records(
 }
 
 /// Trims a topic without regard to its consumer groups, as Kafka does. Returns the topic's first offset.
-async fn trim(connection: &Connection, name: &str, partition: &DeleteRecordsPartition) -> Result<Offset> {
-    check_partition(partition.partition_index)?;
-    let topic = existing_topic(&connection.user.client, name).await?;
+async fn trim_topic(
+    connection: &Connection,
+    name: &str,
+    partition: &DeleteRecordsPartition,
+) -> Result<Offset> {
+    check_partition_exists(partition.partition_index)?;
+    let topic = fetch_topic_info(&connection.user.client, name).await?;
     let before = match partition.offset {
         -1 => topic.end,
         offset if (0..=topic.end.0 as i64).contains(&offset) => Offset(offset as u64),
@@ -217,12 +221,12 @@ async fn describe_config(
         return Ok(Vec::new());
     }
 
-    connection.permissions().await?.require_describe(&resource.resource_name)?;
-    let topic = existing_topic(&connection.user.client, &resource.resource_name).await?;
+    connection.fetch_permissions().await?.require_describe(&resource.resource_name)?;
+    let topic = fetch_topic_info(&connection.user.client, &resource.resource_name).await?;
     let config = TopicConfig::load(&connection.server.users.gateway_user.kv, &topic).await?;
     let wanted = resource.configuration_keys.as_deref().unwrap_or_default();
     let entries = config
-        .entries()
+        .describe_settings()
         .into_iter()
         .filter(|(name, ..)| wanted.is_empty() || wanted.contains(&(*name).into()));
 
@@ -271,7 +275,7 @@ async fn alter_config(
     }
 
     require_manage_permission(connection, name).await?;
-    let mut config = TopicConfig::load(kv, &existing_topic(client, name).await?).await?;
+    let mut config = TopicConfig::load(kv, &fetch_topic_info(client, name).await?).await?;
     for change in &resource.configs {
         let value = change.value.as_deref().filter(|_| change.config_operation == SET);
         if ![SET, RESET].contains(&change.config_operation) || !config.set(&change.name, value)? {

@@ -105,7 +105,7 @@ impl TopicConfig {
     }
 
     /// Returns the name and value of each setting, and whether it was set for this topic.
-    pub(super) fn entries(&self) -> [(&'static str, String, bool); 5] {
+    pub(super) fn describe_settings(&self) -> [(&'static str, String, bool); 5] {
         let limit = |name, setting: Option<i64>| (name, setting.unwrap_or(-1).to_string(), setting.is_some());
         let policy = match self.policy {
             CleanupPolicy::Delete => "delete",

@@ -33,14 +33,18 @@ pub(in crate::kafka) async fn metadata(
 ) -> Result<MetadataResponse, ProtocolError> {
     let server = &connection.server;
     let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
-        Some(topics) => requested_topics(connection, topics, request.allow_auto_topic_creation).await,
-        None => all_topics(connection).await.map_err(|error| ProtocolError::Failed(error.message))?,
+        Some(topics) => look_up_requested_topics(connection, topics, request.allow_auto_topic_creation).await,
+        None => {
+            list_visible_topics(connection).await.map_err(|error| ProtocolError::Failed(error.message))?
+        }
     };
 
     let live = server.gateways.subscribe().borrow().clone();
     let describe_topic = |(name, id, error): TopicLookup| {
-        let leader =
-            name.as_ref().filter(|_| error.is_none()).map(|name| responsible_gateway(name, &live).id());
+        let leader = name
+            .as_ref()
+            .filter(|_| error.is_none())
+            .map(|name| responsible_gateway(name, &live).broker_id());
         let partition = leader.map(|leader| {
             let partition = MetadataResponsePartition::default().with_leader_id(leader);
             partition.with_replica_nodes(vec![leader]).with_isr_nodes(vec![leader])
@@ -53,36 +57,36 @@ pub(in crate::kafka) async fn metadata(
     };
 
     let describe_broker = |address: &AdvertisedAddress| {
-        let broker = MetadataResponseBroker::default().with_node_id(address.id());
+        let broker = MetadataResponseBroker::default().with_node_id(address.broker_id());
         broker.with_host(address.host.clone().into()).with_port(address.port.into())
     };
     Ok(MetadataResponse::default()
-        .with_cluster_id(Some(format!("sequor-{:x}", server.timeline).into()))
-        .with_controller_id(server.gateways.own_address.id())
+        .with_cluster_id(Some(format!("sequor-{:x}", server.timeline_hash).into()))
+        .with_controller_id(server.gateways.own_address.broker_id())
         .with_brokers(live.iter().map(describe_broker).collect())
         .with_topics(topics.into_iter().map(describe_topic).collect()))
 }
 
 /// Returns the topics that the user may describe.
-async fn all_topics(connection: &Connection) -> Result<Vec<TopicLookup>> {
+async fn list_visible_topics(connection: &Connection) -> Result<Vec<TopicLookup>> {
     let server = &connection.server;
-    let permissions = connection.permissions().await?;
+    let permissions = connection.fetch_permissions().await?;
     let topics = server.users.gateway_user.client.topics().list("").await?.into_iter();
     let visible = topics.filter(|topic| permissions.can_describe(&topic.name));
     Ok(visible
-        .map(|it| (Some(TopicName(it.name.into())), topic_uuid(server.timeline, it.id), None))
+        .map(|it| (Some(TopicName(it.name.into())), topic_uuid(server.timeline_hash, it.id), None))
         .collect())
 }
 
-async fn requested_topics(
+async fn look_up_requested_topics(
     connection: &Connection,
     topics: Vec<MetadataRequestTopic>,
     may_create: bool,
 ) -> Vec<TopicLookup> {
-    let permissions = &connection.permissions().await;
+    let permissions = &connection.fetch_permissions().await;
     // The brokers have no lookup by id. Only a consumer that was just assigned a topic needs one.
     let has_ids = topics.iter().any(|topic| !topic.topic_id.is_nil());
-    let all = &if has_ids { all_topics(connection).await } else { Ok(Vec::new()) };
+    let all = &if has_ids { list_visible_topics(connection).await } else { Ok(Vec::new()) };
     let lookups = topics.into_iter().map(|MetadataRequestTopic { name, topic_id, .. }| async move {
         let found = async {
             if let Some(name) = name.as_ref().filter(|_| topic_id.is_nil()) {
@@ -135,5 +139,5 @@ async fn find_or_create_topic(
         None if may_create && permissions.allows_topic(TopicAccess::Append, name) => return Ok(Uuid::nil()),
         None => return Err(ResponseError::UnknownTopicOrPartition.into()),
     };
-    Ok(topic_uuid(connection.server.timeline, topic.id))
+    Ok(topic_uuid(connection.server.timeline_hash, topic.id))
 }

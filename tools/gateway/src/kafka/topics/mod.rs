@@ -19,13 +19,13 @@ pub(super) fn topic_uuid(timeline: u64, id: TopicId) -> Uuid {
 }
 
 /// Returns the offset range of a topic, or `UnknownTopicOrPartition`.
-pub(super) async fn existing_bounds(client: &Client, topic: &str) -> Result<LogBounds> {
+pub(super) async fn fetch_topic_bounds(client: &Client, topic: &str) -> Result<LogBounds> {
     let bounds = client.bounds(Some(topic)).await?;
     bounds.topic_id.ok_or_else(|| TopicError::NotFound.into_rejection(topic))?;
     Ok(bounds)
 }
 
 /// Returns the state of a topic, or `UnknownTopicOrPartition`.
-pub(super) async fn existing_topic(client: &Client, topic: &str) -> Result<TopicInfo> {
+pub(super) async fn fetch_topic_info(client: &Client, topic: &str) -> Result<TopicInfo> {
     Ok(client.topics().get(topic).await?.ok_or_else(|| TopicError::NotFound.into_rejection(topic))?)
 }

@@ -32,7 +32,7 @@ pub(in crate::kafka) struct ClassicSubscription {
 fn decode<M: Decodable>(message: &Bytes, layout: &Field) -> Option<M> {
     let mut message = message.clone();
     let version = message.try_get_i16().ok()?.min(1);
-    LayoutChecker::new(&message, version, false).skip(layout)?;
+    LayoutChecker::new(&message, version, false).skip_field(layout)?;
     M::decode(&mut message, version).ok()
 }
 

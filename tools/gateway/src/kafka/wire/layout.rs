@@ -43,7 +43,7 @@ impl<'a> LayoutChecker<'a> {
         self.unread_bytes.len()
     }
 
-    pub(super) fn skip(&mut self, field: &Field) -> Option<()> {
+    pub(super) fn skip_field(&mut self, field: &Field) -> Option<()> {
         match field {
             Field::Fixed(bytes) => self.advance(*bytes),
             Field::Text if !self.is_flexible_version => {
@@ -54,14 +54,14 @@ impl<'a> LayoutChecker<'a> {
             Field::List(element) => {
                 let count = self.read_array_length()?;
                 self.elements_left = self.elements_left.checked_sub(count)?;
-                (0..count).try_for_each(|_| self.skip(element))
+                (0..count).try_for_each(|_| self.skip_field(element))
             }
             Field::Struct(fields) => {
-                fields.iter().try_for_each(|field| self.skip(field))?;
+                fields.iter().try_for_each(|field| self.skip_field(field))?;
                 self.skip_tagged_fields()
             }
-            Field::Since(first, field) if self.version >= *first => self.skip(field),
-            Field::Until(last, field) if self.version <= *last => self.skip(field),
+            Field::Since(first, field) if self.version >= *first => self.skip_field(field),
+            Field::Until(last, field) if self.version <= *last => self.skip_field(field),
             Field::Since(..) | Field::Until(..) => Some(()),
         }
     }
@@ -105,7 +105,7 @@ mod tests {
     use super::{Field::*, *};
 
     fn matches_layout(layout: &Field, message: &[u8]) -> bool {
-        LayoutChecker::new(message, 0, false).skip(layout).is_some()
+        LayoutChecker::new(message, 0, false).skip_field(layout).is_some()
     }
 
     #[test]

@@ -67,7 +67,7 @@ fn invalid_batch_error(text: impl Into<String>) -> KafkaError {
 }
 
 /// Returns the producer of a batch without validating the batch, or `None` if the producer is not idempotent.
-pub(in crate::kafka) fn producer_sequence(batch: &[u8]) -> Option<ProducerSequence> {
+pub(in crate::kafka) fn peek_producer_sequence(batch: &[u8]) -> Option<ProducerSequence> {
     let mut fields = batch.get(PRODUCER_ID_OFFSET..HEADER_BYTES)?;
     let producer_id = fields.get_i64();
     let epoch = fields.get_i16();
@@ -87,7 +87,7 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
     }
 
     let checksum = crc32c::crc32c(&batch[CRC_END..]);
-    let producer = producer_sequence(&batch);
+    let producer = peek_producer_sequence(&batch);
     let _base_offset = batch.get_i64();
     let length = batch.get_u32();
     let _leader_epoch = batch.get_i32();
@@ -190,14 +190,15 @@ impl KafkaRecord<'_> {
 }
 
 fn take_record<'a>(rest: &mut &'a [u8]) -> Option<KafkaRecord<'a>> {
-    let body = &mut take_bytes(rest)??;
+    let body = &mut take_nullable_bytes(rest)??;
     let _attributes = body.try_get_u8().ok()?;
     let timestamp_delta = take_varint(body)?;
     let _offset_delta = take_varint(body)?;
-    let key = take_bytes(body)?;
-    let value = take_bytes(body)?;
+    let key = take_nullable_bytes(body)?;
+    let value = take_nullable_bytes(body)?;
     let count = usize::try_from(take_varint(body)?).ok().filter(|count| *count <= HEADERS_MAX)?;
-    let headers = (0..count).map(|_| Some((take_bytes(body)??, take_bytes(body)?.unwrap_or_default())));
+    let headers = (0..count)
+        .map(|_| Some((take_nullable_bytes(body)??, take_nullable_bytes(body)?.unwrap_or_default())));
     let headers = headers.collect::<Option<_>>()?;
     body.is_empty().then_some(KafkaRecord { timestamp_delta, key, value, headers })
 }
@@ -207,7 +208,7 @@ fn take_varint(rest: &mut &[u8]) -> Option<i64> {
 }
 
 /// Returns `None` if the array is malformed, and `Some(None)` if it is null.
-fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
+fn take_nullable_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     match take_varint(rest)? {
         -1 => Some(None),
         length => rest.split_off(..usize::try_from(length).ok()?).map(Some),
@@ -231,7 +232,11 @@ mod tests {
         let mut builder = BatchBuilder::new();
         let mut encoder = RecordEncoder::default();
         records.iter().for_each(|record| builder.push(record).unwrap());
-        encoder.extend(Offset(7), seal(builder).records().into_borrowed().map(Result::unwrap), usize::MAX);
+        encoder.try_extend(
+            Offset(7),
+            seal(builder).records().into_borrowed().map(Result::unwrap),
+            usize::MAX,
+        );
         encoder.finish().into()
     }
 

@@ -48,7 +48,7 @@ impl RecordEncoder {
     }
 
     /// Adds records with consecutive offsets. Adds none, and returns false, if the size would exceed `limit` bytes.
-    pub(in crate::kafka) fn extend<'a>(
+    pub(in crate::kafka) fn try_extend<'a>(
         &mut self,
         first: Offset,
         records: impl Iterator<Item = RecordRef<'a>>,
@@ -124,12 +124,13 @@ impl RecordEncoder {
 
 fn put_record(out: &mut Vec<u8>, record: &RecordRef<'_>, timestamp_delta: i64, offset_delta: i64) {
     let (header_count, header_bytes) = record.headers().fold((0, 0), |(count, bytes), (name, value)| {
-        (count + 1, bytes + bytes_len(Some(name)) + bytes_len(Some(value)))
+        (count + 1, bytes + encoded_bytes_len(Some(name)) + encoded_bytes_len(Some(value)))
     });
     let integer_bytes = varint_len(timestamp_delta) + varint_len(offset_delta) + varint_len(header_count);
     put_varint(
         out,
-        (1 + integer_bytes + bytes_len(record.key) + bytes_len(record.value) + header_bytes) as i64,
+        (1 + integer_bytes + encoded_bytes_len(record.key) + encoded_bytes_len(record.value) + header_bytes)
+            as i64,
     );
     out.push(0);
     put_varint(out, timestamp_delta);
@@ -162,7 +163,7 @@ fn put_varint(out: &mut Vec<u8>, value: i64) {
     out.push(rest as u8);
 }
 
-fn bytes_len(bytes: Option<&[u8]>) -> usize {
+fn encoded_bytes_len(bytes: Option<&[u8]>) -> usize {
     bytes.map_or(1, |bytes| varint_len(bytes.len() as i64) + bytes.len())
 }
 
@@ -181,11 +182,16 @@ mod tests {
 
     use super::*;
 
-    fn extend(encoder: &mut RecordEncoder, first: u64, timestamps: &[i64], limit: usize) -> bool {
+    fn try_extend_with_timestamps(
+        encoder: &mut RecordEncoder,
+        first: u64,
+        timestamps: &[i64],
+        limit: usize,
+    ) -> bool {
         let mut builder = BatchBuilder::new();
         timestamps.iter().for_each(|timestamp| builder.push_value(None, b"value", *timestamp).unwrap());
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap();
-        encoder.extend(Offset(first), batch.records().into_borrowed().map(Result::unwrap), limit)
+        encoder.try_extend(Offset(first), batch.records().into_borrowed().map(Result::unwrap), limit)
     }
 
     /// Returns the offsets and timestamps of each batch.
@@ -201,9 +207,9 @@ mod tests {
     fn records_share_a_batch_until_a_timestamp_is_distant_or_changes_its_sign() {
         let mut encoder = RecordEncoder::default();
         let distant = 1 << 40;
-        assert!(extend(&mut encoder, 7, &[10, 5], usize::MAX));
-        assert!(extend(&mut encoder, 9, &[20, distant], usize::MAX));
-        assert!(extend(&mut encoder, 11, &[-1, 5], usize::MAX));
+        assert!(try_extend_with_timestamps(&mut encoder, 7, &[10, 5], usize::MAX));
+        assert!(try_extend_with_timestamps(&mut encoder, 9, &[20, distant], usize::MAX));
+        assert!(try_extend_with_timestamps(&mut encoder, 11, &[-1, 5], usize::MAX));
         let offsets =
             decode_batches(encoder).into_iter().map(|batch| Vec::from_iter(batch.into_iter().map(|it| it.0)));
         assert_eq!(Vec::from_iter(offsets), [vec![7, 8, 9], vec![10], vec![11], vec![12]]);
@@ -212,10 +218,10 @@ mod tests {
     #[test]
     fn records_that_exceed_the_limit_leave_no_trace() {
         let mut encoder = RecordEncoder::default();
-        assert!(extend(&mut encoder, 0, &[1], usize::MAX));
+        assert!(try_extend_with_timestamps(&mut encoder, 0, &[1], usize::MAX));
         let limit = encoder.len_bytes() + HEADER_BYTES;
-        assert!(!extend(&mut encoder, 1, &[2, 1 << 40], limit));
-        assert!(extend(&mut encoder, 1, &[3], limit));
+        assert!(!try_extend_with_timestamps(&mut encoder, 1, &[2, 1 << 40], limit));
+        assert!(try_extend_with_timestamps(&mut encoder, 1, &[3], limit));
         assert_eq!(decode_batches(encoder), [[(0, 1), (1, 3)]]);
     }
 }

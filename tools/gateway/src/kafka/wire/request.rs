@@ -141,7 +141,9 @@ impl RequestHeader {
 /// Decodes a frame without its length prefix. The request is `None` for a newer version of `ApiVersions`, which gets a
 /// response in version 0 (KIP-511).
 pub(in crate::kafka) fn decode(mut frame: Bytes) -> Result<(RequestHeader, Option<Request>), ProtocolError> {
-    LayoutChecker::new(&frame, 0, false).skip(&Struct(&[Fixed(8), Text])).ok_or(ProtocolError::Malformed)?;
+    LayoutChecker::new(&frame, 0, false)
+        .skip_field(&Struct(&[Fixed(8), Text]))
+        .ok_or(ProtocolError::Malformed)?;
     let key = frame.get_i16();
     let version = frame.get_i16();
     let correlation_id = frame.get_i32();
@@ -158,9 +160,9 @@ pub(in crate::kafka) fn decode(mut frame: Bytes) -> Result<(RequestHeader, Optio
     let mut checker = LayoutChecker::new(&frame, version, api.request_header_version(version) == 2);
 
     // The tagged fields of the header.
-    checker.skip(&Struct(&[])).ok_or(ProtocolError::Malformed)?;
+    checker.skip_field(&Struct(&[])).ok_or(ProtocolError::Malformed)?;
     let mut body = frame.slice(frame.len() - checker.remaining_bytes()..);
-    checker.skip(layout).ok_or(ProtocolError::Malformed)?;
+    checker.skip_field(layout).ok_or(ProtocolError::Malformed)?;
 
     let request = decode_body(api, version, &mut body).ok_or(ProtocolError::Malformed)?;
     debug_assert_eq!(
@@ -190,7 +192,7 @@ mod tests {
     use super::*;
 
     /// Returns a request whose body consists of these bytes.
-    fn frame(api: ApiKey, version: i16, body: &[u8]) -> Bytes {
+    fn build_request_frame(api: ApiKey, version: i16, body: &[u8]) -> Bytes {
         [&(api as i16).to_be_bytes()[..], &version.to_be_bytes(), &[0; 6], body].concat().into()
     }
 
@@ -203,7 +205,7 @@ mod tests {
         ) {
             for &(api, min, max) in VERSIONS {
                 for version in min..=max {
-                    let decoded = decode(frame(api, version, &body));
+                    let decoded = decode(build_request_frame(api, version, &body));
                     prop_assert!(matches!(decoded, Ok((_, Some(_))) | Err(ProtocolError::Malformed)));
                 }
             }
@@ -212,8 +214,11 @@ mod tests {
 
     #[test]
     fn only_api_versions_is_decoded_in_an_unknown_version() {
-        let (header, request) = decode(frame(ApiKey::ApiVersions, 9, &[])).unwrap();
+        let (header, request) = decode(build_request_frame(ApiKey::ApiVersions, 9, &[])).unwrap();
         assert!(header.version == 0 && request.is_none());
-        assert!(matches!(decode(frame(ApiKey::Produce, 2, &[])), Err(ProtocolError::Unsupported { .. })));
+        assert!(matches!(
+            decode(build_request_frame(ApiKey::Produce, 2, &[])),
+            Err(ProtocolError::Unsupported { .. })
+        ));
     }
 }
