@@ -8,7 +8,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 200, ..ProptestConfig::default() })]
     #[test]
     fn no_request_at_the_limits_violates_an_invariant(decisions in prop::collection::vec(any::<u8>(), 100..500)) {
-        sequor_sim::fuzz::fuzz_limits(&decisions);
+        sequor_sim::fuzz::limits(&decisions);
     }
 }
 

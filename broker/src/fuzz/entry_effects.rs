@@ -10,7 +10,7 @@ use super::core::initial_config;
 
 /// Decodes the input as a sequence of entries, each with a length prefix (u16, little endian), and applies them to one
 /// state machine. If an effect differs from what the state machine evaluates, the evaluated effect is applied instead.
-pub fn fuzz_effects(data: &[u8]) {
+pub fn effects(data: &[u8]) {
     let mut machine = StateMachine::new(&initial_config());
     let mut rest = data;
     while let Some((length, after)) = rest.split_first_chunk::<2>() {

@@ -11,7 +11,7 @@ use super::core::initial_config;
 
 /// Parses the input as a metadata file: as the initial cluster configuration, as the pinned peer incarnations, and then
 /// as the contents of one section of the initial configuration.
-pub fn fuzz_sections(data: &[u8]) {
+pub fn sections(data: &[u8]) {
     check_file(data);
     let mut fixed = data.to_vec();
     seal_sections(&mut fixed);

@@ -25,30 +25,30 @@ mod peer_messages;
 
 use std::path::Path;
 
-pub use entry_effects::fuzz_effects;
-pub use metadata_files::fuzz_sections;
-pub use peer_messages::fuzz_peer_message;
+pub use entry_effects::effects;
+pub use metadata_files::sections;
+pub use peer_messages::peer_message;
 
 pub use self::core::core;
 use crate::config::{Config, PartialConfig};
-pub use crate::io::fuzz::fuzz_peer_stream;
+pub use crate::io::fuzz::peer_stream;
 
 /// The name of a target, and its entry point.
 pub type BrokerFuzzTarget = (&'static str, fn(&[u8]));
 
 /// All fuzz targets of this crate.
 pub const TARGETS: &[BrokerFuzzTarget] = &[
-    ("broker_peer_message", fuzz_peer_message),
-    ("broker_peer_stream", fuzz_peer_stream),
+    ("broker_peer_message", peer_message),
+    ("broker_peer_stream", peer_stream),
     ("broker_core", core),
-    ("broker_effects", fuzz_effects),
-    ("broker_sections", fuzz_sections),
-    ("broker_config", fuzz_config),
+    ("broker_effects", effects),
+    ("broker_sections", sections),
+    ("broker_config", config),
 ];
 
 /// Fuzzes the configuration parser. An accepted configuration must be within its bounds, and an error must have a
 /// message.
-pub fn fuzz_config(data: &[u8]) {
+pub fn config(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let layer = match PartialConfig::parse(Path::new("folder/broker.toml"), &text) {
         Ok(layer) => layer,

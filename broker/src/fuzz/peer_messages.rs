@@ -12,7 +12,7 @@ const CONTEXT_BYTES_MAX: usize = 64;
 const ENTRY_HEADER_BYTES: usize = 24;
 
 /// Decodes the input as a peer message: first as it is, then with its lengths, counts and checksum fixed up.
-pub fn fuzz_peer_message(data: &[u8]) {
+pub fn peer_message(data: &[u8]) {
     check_round_trip(data);
     let mut fixed = data.to_vec();
     fix_lengths_and_checksum(&mut fixed);

@@ -39,7 +39,7 @@ type StreamContents = (Vec<Bytes>, Result<(), String>);
 
 /// Parses the input as a peer's stream: once as a handshake message, and once as a stream of Raft messages. The first
 /// byte decides how the rest is split into chunks.
-pub fn fuzz_peer_stream(data: &[u8]) {
+pub fn peer_stream(data: &[u8]) {
     let Some((&chunk_size, stream)) = data.split_first() else { return };
     for limit in [PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX] {
         let whole = expect_ready_future(read_in_chunks(stream, stream.len().max(1), limit));

@@ -129,7 +129,7 @@ impl ClusterBuilder {
     }
 
     /// Creates or opens the cluster, starts all its brokers, and waits until they have recovered their logs. The
-    /// brokers then elect a leader. [`Cluster::wait_for_leader`] and clients both wait for the election.
+    /// brokers then elect a leader. [`Cluster::leader`] and clients both wait for the election.
     ///
     /// # Errors
     ///

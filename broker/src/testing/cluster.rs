@@ -151,7 +151,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails like [`Cluster::wait_for_leader`]. Also returns [`ClusterError::Full`] immediately if the log of a broker
+    /// Fails like [`Cluster::leader`]. Also returns [`ClusterError::Full`] immediately if the log of a broker
     /// cannot grow.
     pub async fn ready(&self) -> Result<BrokerId, ClusterError> {
         let ready = |states: &BrokerStates| match (

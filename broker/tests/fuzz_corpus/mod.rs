@@ -24,7 +24,7 @@ const SEED_PREFIX: &str = "seed-";
 fn targets() -> Vec<sequor_wal::fuzz::WalFuzzTarget> {
     let parts = [sequor_client::fuzz::TARGETS, sequor_wal::fuzz::TARGETS, sequor_broker::fuzz::TARGETS];
     let mut targets = parts.concat();
-    targets.push(("broker_limits", sequor_sim::fuzz::fuzz_limits));
+    targets.push(("broker_limits", sequor_sim::fuzz::limits));
     targets
 }
 

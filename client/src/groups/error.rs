@@ -194,7 +194,7 @@ impl ConsumerError {
         }
     }
 
-    /// Returns the error for a group that has [missed](crate::Groups::missed_records) `records` records.
+    /// Returns the error for a group that has [missed](crate::Groups::count_trimmed_unprocessed) `records` records.
     pub(crate) fn from_trimmed_records(lag: &GroupLag, records: u64) -> Self {
         let group = lag.group.parent_or_own_name().to_owned();
         Self::Trimmed { group, records, is_counted: lag.is_exact, offsets: lag.first_unprocessed..lag.first }

@@ -202,8 +202,8 @@ impl Groups<'_> {
         Ok(true)
     }
 
-    /// Moves a group that has [missed](Self::missed_records) trimmed records to the first record of the log, so that it
-    /// can continue. Partitions that missed nothing keep their position, so no record is processed twice.
+    /// Moves a group that has [missed](Self::count_trimmed_unprocessed) trimmed records to the first record of the log,
+    /// so that it can continue. Partitions that missed nothing keep their position, so no record is processed twice.
     ///
     /// Returns the previous lag of each moved partition, with the number of records that it skips.
     ///

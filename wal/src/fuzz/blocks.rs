@@ -16,7 +16,7 @@ const SALT: ChecksumSalt = ChecksumSalt { incarnation: INCARNATION, segment_id: 
 const ALIGNMENT: u32 = 512;
 
 /// Decodes the input as a block, and as the header of an entry.
-pub fn fuzz_block(data: &[u8]) {
+pub fn block(data: &[u8]) {
     if let Some(header) = entry::EntryHeader::decode(data) {
         let mut reencoded = Vec::new();
         header.encode(&mut reencoded);
@@ -67,7 +67,7 @@ fn assert_canonical_encoding(block: &Block, bytes: &[u8], salt: &ChecksumSalt, a
 }
 
 /// Decodes the input as the complete file of segment 1.
-pub fn fuzz_segment(data: &[u8]) {
+pub fn segment(data: &[u8]) {
     check_segment(data);
     let mut sealed = data.to_vec();
     fix_checksums::fix_segment(&mut sealed, 1);

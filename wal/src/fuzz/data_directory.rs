@@ -39,7 +39,7 @@ pub(super) struct RecoveredState {
 }
 
 /// Builds a data directory from the input, and checks that recovery either rejects it or opens a consistent log.
-pub fn fuzz_data_directory(data: &[u8]) {
+pub fn directory(data: &[u8]) {
     let disk = MemoryDisk::new();
     let mut rest = data;
     while let Some((head, after)) = rest.split_first_chunk::<FILE_HEADER_BYTES>() {

@@ -55,7 +55,7 @@ struct LastBlock {
 }
 
 /// Writes a log, corrupts it as the input specifies, and checks the result of recovery.
-pub fn fuzz_disk_corruption(data: &[u8]) {
+pub fn mutations(data: &[u8]) {
     let (steps, mutations) = split_script_and_mutations(data);
     let history = write_scripted_log(steps);
     let last = history.files_after_each_sync.last().expect("the initial state was recorded");

@@ -20,7 +20,7 @@ const CRC_OFFSETS: [usize; 2] = [32, 44];
 
 /// Decodes the input as a vote file in three ways: as the raw file, as the vote records of its four pages, and as pages
 /// with corrected checksums.
-pub fn fuzz_vote_file(data: &[u8]) {
+pub fn vote(data: &[u8]) {
     check_vote(data);
     let mut file = vec![0; PAGES * PAGE_BYTES];
     for (page, copy) in data.chunks(VOTE_BYTES).take(PAGES).enumerate() {
@@ -65,7 +65,7 @@ fn check_vote(content: &[u8]) {
 }
 
 /// Reads the input as a plain sections file, as an identity, and as the checkpoint at index 0.
-pub fn fuzz_sections_file(data: &[u8]) {
+pub fn sections(data: &[u8]) {
     check_sections(data);
     let mut sealed = data.to_vec();
     fix_checksums::fix_sections(&mut sealed);

@@ -25,11 +25,11 @@ mod fix_checksums;
 mod metadata_files;
 mod seed_corpus;
 
-pub use blocks::{fuzz_block, fuzz_segment};
-pub use data_directory::fuzz_data_directory;
-pub use disk_corruption::fuzz_disk_corruption;
+pub use blocks::{block, segment};
+pub use data_directory::directory;
+pub use disk_corruption::mutations;
 pub use fix_checksums::fix_sections as seal_sections;
-pub use metadata_files::{fuzz_sections_file, fuzz_vote_file};
+pub use metadata_files::{sections, vote};
 pub use seed_corpus::seeds;
 
 use crate::{BrokerIdentity, LogSettings};
@@ -39,12 +39,12 @@ pub type WalFuzzTarget = (&'static str, fn(&[u8]));
 
 /// All targets of this crate.
 pub const TARGETS: &[WalFuzzTarget] = &[
-    ("wal_block", fuzz_block),
-    ("wal_segment", fuzz_segment),
-    ("wal_vote", fuzz_vote_file),
-    ("wal_sections", fuzz_sections_file),
-    ("wal_directory", fuzz_data_directory),
-    ("wal_mutations", fuzz_disk_corruption),
+    ("wal_block", block),
+    ("wal_segment", segment),
+    ("wal_vote", vote),
+    ("wal_sections", sections),
+    ("wal_directory", directory),
+    ("wal_mutations", mutations),
 ];
 
 const CLUSTER: [u8; 16] = *b"cluster-of-three";

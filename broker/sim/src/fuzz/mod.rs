@@ -35,7 +35,7 @@ const IDEMPOTENCY_MS: u64 = 60_000;
 
 /// Runs the input as a sequence of valid requests at the limits, mixed with checkpoints, trims, backups and restarts.
 /// Panics if the broker's state diverges from a model, or an iteration exceeds its CPU budget.
-pub fn fuzz_limits(data: &[u8]) {
+pub fn limits(data: &[u8]) {
     let broker = SingleNodeBroker::new();
     let generator = RequestGenerator::new(LIST_MAX + 88);
     let mut harness = LimitsHarness {

@@ -9,7 +9,7 @@
 //! | `peer_messaging.rs`, `peer_protocol.rs` | the messages between brokers, and their wire format |
 //! | `follower_subscriptions.rs` | when a follower may serve subscriptions, and how it learns of commits |
 //! | `snapshot_catch_up.rs` | snapshot catch-up |
-//! | `lost_vote_recovery.rs`, `data_loss_estimate.rs` | recovery of a lost vote; an estimate of the data in lost entries |
+//! | `lost_vote_recovery.rs`, `data_loss_estimate.rs` | recovery of a lost vote; an estimate of lost data |
 //! | `election_timeout.rs`, `round_trips.rs` | the adaptive election timeout; the round-trip times to the peers |
 //! | `disk_stall.rs`, `pending_fsync.rs`, `disk_full.rs` | handling a stalled or full disk |
 //! | `cpu_starvation.rs` | handling a leader that is starved of CPU |

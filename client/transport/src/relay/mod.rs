@@ -99,7 +99,7 @@ impl TunnelLayer {
     }
 }
 
-/// Listens for TCP carriers. `[::]` is dual-stack, as for [`quic::socket`]. Must be called within a tokio runtime.
+/// Listens for TCP carriers. `[::]` is dual-stack, as for [`quic::bind_socket`]. Must be called within a tokio runtime.
 ///
 /// # Errors
 ///
