@@ -162,6 +162,9 @@ pub enum SurvivingDataDirError {
     /// The checkpoints cannot be listed.
     #[error("cannot read the directory's checkpoints")]
     Checkpoint(#[from] CheckpointError),
+    /// The intact checkpoints cannot be decoded, usually because another version has written them.
+    #[error("cannot decode the directory's checkpoints")]
+    State(#[source] StateDecodeError),
     /// No readable checkpoint matches the log.
     #[error(
         "none of the directory's checkpoints (the files `checkpoint-…`) is readable and matches the log: use the \
@@ -326,11 +329,15 @@ impl SurvivingDataDir {
 
         let has_lost_tail = inspection.lost_log_end_finding().is_some()
             || checkpoints.first().is_some_and(|newest| *newest > last);
-        let mut usable = checkpoints.into_iter().filter(|index| *index <= last);
-        let start = usable
-            .find_map(|index| CoreStartupState::from_checkpoint(&Checkpoint::load(&disk, index).ok()??).ok());
-        let start = start.ok_or(SurvivingDataDirError::NoCheckpoint)?;
-        Ok(Self { dir: dir.to_path_buf(), inspection, checkpoint: start, has_lost_tail, _disk: disk })
+        let mut start = Err(SurvivingDataDirError::NoCheckpoint);
+        for index in checkpoints.into_iter().filter(|index| *index <= last) {
+            let Ok(Some(checkpoint)) = Checkpoint::load(&disk, index) else { continue };
+            start = CoreStartupState::from_checkpoint(&checkpoint).map_err(SurvivingDataDirError::State);
+            if start.is_ok() {
+                break;
+            }
+        }
+        Ok(Self { dir: dir.to_path_buf(), inspection, checkpoint: start?, has_lost_tail, _disk: disk })
     }
 
     /// Returns whether the newest log segments are missing. The remaining log can still be restored.

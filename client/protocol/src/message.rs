@@ -27,7 +27,7 @@ pub const VERSION: u16 = 2;
 pub const ALPN_CLIENT: &[u8] = b"sequor-client/1";
 
 /// ALPN protocol between brokers.
-pub const ALPN_PEER: &[u8] = b"sequor-peer/1";
+pub const ALPN_PEER: &[u8] = b"sequor-peer/2";
 
 /// The kind of a QUIC stream, sent as its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

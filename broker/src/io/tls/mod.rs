@@ -6,7 +6,7 @@
 //! ```text
 //! ALPN              leaf chains to     and names                              may
 //! sequor-client/1   the client CA                                             append, tail, query
-//! sequor-peer/1     the peer CA        broker-<id>.sequor, and the cluster    send Raft messages as that broker
+//! sequor-peer/2     the peer CA        broker-<id>.sequor, and the cluster    send Raft messages as that broker
 //! sequor-relay/1    the client CA                                             open a tunnel (`relay/mod.rs`)
 //! ```
 //!

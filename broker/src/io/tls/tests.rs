@@ -165,7 +165,7 @@ fn role_depends_on_alpn_and_certificate() {
         (ALPN_PEER, Some(&other_cluster), "NotOfThisCluster"),
         (ALPN_PEER, Some(&foreign), "no handshake"),
         (ALPN_PEER, None, "no handshake"),
-        (b"sequor-peer/2", Some(member), "no handshake"),
+        (b"sequor-peer/9", Some(member), "no handshake"),
         (b"h3", Some(&client), "no handshake"),
     ];
 
