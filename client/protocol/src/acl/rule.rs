@@ -104,6 +104,15 @@ impl AclRule {
             Self::Use { namespace, names } if namespace == Namespace::GROUP.as_str() => {
                 [group_permissions(names), vec![AclPermission::ReadLog]].concat()
             }
+            // The internal locks, whose names start with `@`, belong to other namespaces. They can only be listed.
+            Self::Use { namespace, names } if namespace == Namespace::LOCK.as_str() && names.0 == "*" => {
+                let bound = |rest| format!("\0{namespace}\0{rest}");
+                vec![
+                    read_permission(names.keys_in_namespace(namespace)),
+                    write_permission(KeyRange::between(bound("\0"), bound("\0@"))),
+                    write_permission(KeyRange::between(bound("\0A"), bound("\x01"))),
+                ]
+            }
             Self::Use { namespace, names } if is_one_of(namespace, &[Namespace::LOCK, Namespace::IDS]) => {
                 vec![write_permission(names.keys_in_namespace(namespace))]
             }
@@ -355,6 +364,13 @@ mod tests {
         assert!(!may_write("lock deploy", kinds::LOCK_ENTRY.range_for_name("deploy/eu")));
         assert!(may_write("lock deploy*", kinds::LOCK_ENTRY.range_for_name("deploy2")));
         assert!(!may_write("lock deploy*", kinds::LOCK_ENTRY.range_for_name("dep")));
+    }
+
+    #[test]
+    fn rule_for_all_locks_excludes_internal_locks() {
+        for (name, is_covered) in [("1", true), ("?", true), ("@group/a", false), ("A", true), ("é", true)] {
+            assert_eq!(may_write("lock *", kinds::LOCK_ENTRY.range_for_name(name)), is_covered, "{name}");
+        }
     }
 
     #[test]
