@@ -188,6 +188,10 @@ mod tests {
             parse_step_order(&step("command = ['x']\nretries = 1")).unwrap_err().contains("needs `check`")
         );
 
+        for key in ["grace", "backoff"] {
+            let error = parse_step_order(&step(&format!("command = ['x']\n{key} = '1s'"))).unwrap_err();
+            assert!(error.contains("has no effect without"), "{error}");
+        }
         for safe in ["check = ['y']", "retry_on = 'any'", "retry_on = [75]"] {
             parse_step_order(&step(&format!("command = ['x']\nretries = 1\n{safe}"))).unwrap();
         }

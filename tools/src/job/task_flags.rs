@@ -20,7 +20,7 @@ pub(crate) struct RetryArgs {
 
     /// How long after a failed attempt its effect can still arrive. The command runs again only if --check reports not
     /// done after this time. Default: 30s.
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "check")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(super) grace: Option<Duration>,
 
     /// Exit codes that mean that the command had no effect, such as 75 or 6,7. `any` declares the command safe to
@@ -33,13 +33,20 @@ pub(crate) struct RetryArgs {
     pub(super) retries: u32,
 
     /// Delay before the first retry. It doubles with each retry, up to 1h. Default: 1s.
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "retries")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(super) backoff: Option<Duration>,
 }
 
 impl RetryArgs {
-    /// Returns the options with their defaults. Fails if nothing could permit the retries.
+    /// Returns the options with their defaults. Fails if one of them could have no effect.
     pub(crate) fn to_retry_options(&self) -> Result<RetryOptions, CliError> {
+        if self.grace.is_some() && self.check.is_none() {
+            return Err(CliExitCode::Usage.with_message("`grace` has no effect without `check`"));
+        }
+        if self.backoff.is_some() && self.retries == 0 {
+            return Err(CliExitCode::Usage.with_message("`backoff` has no effect without `retries`"));
+        }
+
         let mut options = RetryOptions::default();
         options.check = self.check.clone().map(|CommandArgv(words)| words).unwrap_or_default();
         options.grace = self.grace.unwrap_or(options.grace);
