@@ -42,6 +42,25 @@ async fn live_readers_get_each_message_once_from_any_gateway() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn event_source_resumes_after_its_last_event_id() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start(&cluster);
+    let http = Http::new();
+    let url = format!("{}/v1/log/chat", gateway.url);
+
+    let mut last_id = String::new();
+    for number in 0..3 {
+        http.send(producer_append(&url, "p", 0, number), &number.to_string()).await;
+        let request = Request::get(format!("{url}?offset=-1&live=sse")).header("last-event-id", last_id);
+        let mut reader = http.send_streaming(request, "").await.unwrap().into_body();
+        let events = read_until(&mut reader, "upToDate").await;
+        assert!(events.starts_with(&format!("event: data\ndata:[{number}]\n")), "{events}");
+        last_id = events.lines().find_map(|line| line.strip_prefix("id:")).unwrap().to_owned();
+    }
+    cluster.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http_and_native_clients_read_each_others_records() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);

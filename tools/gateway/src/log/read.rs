@@ -35,7 +35,13 @@ pub(super) async fn handle_get(
     long_poll_timeout: Duration,
 ) -> Result<Response, HttpError> {
     let params = ReadParams::parse(request.uri.query().unwrap_or_default())?;
-    let start = params.start.unwrap_or(ReadStartPosition::Beginning);
+    // A browser's `EventSource` reconnects to the same URL, and sends its position in this header.
+    let start = match request.headers.get("last-event-id") {
+        Some(id) if params.live_mode == Some(LiveMode::Sse) && !id.is_empty() => {
+            ReadStartPosition::parse(&String::from_utf8_lossy(id.as_bytes()))?
+        }
+        _ => params.start.unwrap_or(ReadStartPosition::Beginning),
+    };
     let mut reader = Reader::open(context, start, params.format).await?;
 
     match params.live_mode {

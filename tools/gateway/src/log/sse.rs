@@ -1,5 +1,6 @@
 //! Live reads over server-sent events (SSE). Each data event is followed by a control event with the next offset. Both
-//! are sent in one write, so a client that loses the connection has both or neither.
+//! are sent in one write, so a client that loses the connection has both or neither. The next offset is also the id of
+//! both events.
 
 use std::{convert::Infallible, sync::PoisonError, time::Duration};
 
@@ -55,17 +56,17 @@ fn encode_events_cached(reader: &Reader, page: &Page, cursor: u64) -> Bytes {
 
 /// Encodes the data event and the control event for the page that `reader` has just read.
 fn encode_events(reader: &Reader, page: &Page, cursor: u64) -> Bytes {
+    let offset = reader.next_offset();
     let mut events = Vec::new();
     if !page.offsets.is_empty() {
         events.extend_from_slice(b"event: data\n");
         write_data_lines(&mut events, &page.json);
-        events.push(b'\n');
+        events.extend_from_slice(format!("id:{offset}\n\n").as_bytes());
     }
 
-    let offset = reader.next_offset();
     let up_to_date = if reader.is_up_to_date() { r#","upToDate":true"# } else { "" };
     let control = format!(r#"{{"streamNextOffset":"{offset}","streamCursor":"{cursor}"{up_to_date}}}"#);
-    events.extend_from_slice(format!("event: control\ndata:{control}\n\n").as_bytes());
+    events.extend_from_slice(format!("event: control\ndata:{control}\nid:{offset}\n\n").as_bytes());
     events.into()
 }
 
