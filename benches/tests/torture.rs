@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::process_helpers::lab_command;
 
-/// Returns a `torture_command` command with JSON output and a fixed seed.
+/// Returns a `torture` command with JSON output and a fixed seed.
 fn torture_command(args: &[&str]) -> Command {
     let mut command = lab_command();
     command.args(["torture", "-o", "json", "--seed", "7"]).args(args);

@@ -27,7 +27,7 @@ const SECOND_NS: u128 = 1_000_000_000;
 /// Size in bytes of the expiration count that is read from a timerfd.
 const EXPIRATIONS_BYTES: usize = 8;
 
-/// The send schedule for requests of `batch` records at `rate` records per second.
+/// The send schedule for requests of `records_per_batch` records at `records_per_s` records per second.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SendSchedule {
     start: Instant,

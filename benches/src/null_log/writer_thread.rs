@@ -20,7 +20,8 @@ pub(crate) struct LogWriter {
 impl LogWriter {
     /// Queues a chunk for writing. Chunks are written in order.
     pub(crate) fn queue_chunk(&self, chunk: Bytes) {
-        // If the writer thread has exited, it has logged the error, and waiters see that the `bytes` channel is closed.
+        // If the writer thread has exited, it has logged the error, and waiters see that the `durable_bytes_rx` channel
+        // is closed.
         let _ended = self.chunk_tx.send(chunk);
     }
 

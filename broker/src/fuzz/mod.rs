@@ -14,7 +14,7 @@
 //! | `broker_core` | `core.rs` | messages to the core that no correct peer would send |
 //! | `broker_effects` | `entry_effects.rs` | entry data, applied to the state machine |
 //! | `broker_sections` | `metadata_files.rs`, `io/fuzz.rs` | the initial configuration; pinned peer incarnations |
-//! | `broker_quic_config` | here | the configuration file |
+//! | `broker_config` | here | the configuration file |
 //!
 //! The entry point of `broker_limits` is in `sequor-sim`, because it uses the simulator's request generator.
 

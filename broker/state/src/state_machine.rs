@@ -52,15 +52,15 @@ const URGENT_RECLAIM_MS: u64 = 300_000;
 /// clone is O(1).
 ///
 /// Invariants:
-/// 1. `end` is the number of records in all applied entries, because offsets have no gaps. `first` never decreases, and
-///    is not above `end`.
+/// 1. `end_offset` is the number of records in all applied entries, because offsets have no gaps. `first_offset` never
+///    decreases, and is not above `end_offset`.
 /// 2. `id_counter` never decreases. Each new producer or session id is allocated by incrementing it.
 /// 3. `log_time_ms` is that of the last applied entry, and never decreases.
 /// 4. The anonymous producers are exactly those in `sessions`.
 /// 5. `producers` holds at most as many names as the settings allow. When it is full, it rejects new names and evicts
 ///    none.
-/// 6. `first` is at most `trim_target`. It is below it only while a topic with the log's retention may have a record
-///    before the target.
+/// 6. `first_offset` is at most `trim_target`. It is below it only while a topic with the log's retention may have a
+///    record before the target.
 #[derive(Clone, Debug)]
 pub struct StateMachine {
     /// The initial members, and the settings that all brokers share.

@@ -3,7 +3,7 @@
 use sequor_broker::testing::Cluster;
 use sequor_client::{Client, Producer, Record, Tail, protocol::Offset};
 
-/// A well-behaved client with a producer and a tail. `end` is the expected end offset.
+/// A well-behaved client with a producer and a tail. `end_offset` is the expected end offset.
 pub(crate) struct Canary {
     pub(crate) client: Client,
     pub(crate) producer: Producer,

@@ -57,7 +57,8 @@ pub const SERVER_HELLO: u16 = RESPONSE_BIT | 1;
 pub struct Frame {
     /// The header, and the body unless it has large values.
     pub first_chunk: Bytes,
-    /// The chunks that follow `head`: the body if it has large values, and the payload. Empty for most frame kinds.
+    /// The chunks that follow `first_chunk`: the body if it has large values, and the payload. Empty for most frame
+    /// kinds.
     pub remaining_chunks: Vec<Bytes>,
 }
 

@@ -43,7 +43,7 @@ impl TimestampEncoding {
 
 /// The timestamps of a batch that is being built.
 ///
-/// Invariant: `values_ms` has one entry per record, except that it is empty while all timestamps equal `base`.
+/// Invariant: `values_ms` has one entry per record, except that it is empty while all timestamps equal `base_ms`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Timestamps {
     count: usize,

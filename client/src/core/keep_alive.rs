@@ -19,7 +19,7 @@ const COALESCE_DIVISOR: u32 = 4;
 
 /// The keep-alive schedule of all sessions.
 ///
-/// Invariant: each session is either in `due` or in one renewal of `in_flight_renewals`, as its `state` says.
+/// Invariant: each session is either in `by_due_time` or in one renewal of `in_flight_renewals`, as its `state` says.
 #[derive(Debug, Default)]
 pub(super) struct KeepAliveSchedule {
     sessions_by_producer: BTreeMap<LocalProducerId, RenewedSession>,

@@ -1,11 +1,11 @@
 //! An open producer: its sequence numbers, its window of batches in flight, and their outcomes.
 //!
 //! ```text
-//!           first_unacked                 unsent              next
+//!           first_unacked           first_unsent_index    next_sequence
 //!                 ▼                          ▼                  ▼
 //!   …  acked    | waiting  acked  waiting | never sent, or to   | sequence numbers
 //!               | sent to the target      | be resent           | not yet assigned
-//!               └──────────────── window ──────────────────────┘
+//!               └─────────── in_flight_window ─────────────────┘
 //! ```
 //!
 //! Batches are sent in sequence order. A new leader, or a new connection, gets the whole window with the same sequence

@@ -146,7 +146,7 @@ impl ClientCore {
         }
     }
 
-    /// Registers a new attempt. Its id is `last_id + 1`.
+    /// Registers a new attempt. Its id is `last_request_id + 1`.
     pub(super) fn register_attempt(
         &mut self,
         now: MonotonicInstant,

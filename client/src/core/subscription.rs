@@ -30,7 +30,7 @@ pub(super) enum DeliveryError {
 /// The client-side state of a tail or a watch.
 ///
 /// Invariants: `position` is the offset after the last delivered record, and never decreases. At most one stream is
-/// active, identified by `stream`. `invalid_data_offset` is at most `position`.
+/// active, identified by `active_stream`. `invalid_data_offset` is at most `position`.
 #[derive(Debug)]
 pub(super) struct Subscription {
     position: Offset,

@@ -50,7 +50,7 @@ pub struct UnprocessedRecords {
     pub first_offset: Offset,
     /// Number of records.
     pub record_count: u64,
-    /// Whether `records` is exact. Otherwise it is an upper bound.
+    /// Whether `record_count` is exact. Otherwise it is an upper bound.
     pub is_count_exact: bool,
 }
 

@@ -27,7 +27,7 @@ const DELAY_MAX: Duration = Duration::from_secs(2);
 ///     let new = [old.as_deref().unwrap_or_default(), b"one more\n"].concat();
 ///     match kv.cas("guests", old, new).await? {
 ///         CasResult::Written { .. } => break,
-///         CasResult::Conflict { .. } => backoff.pause().await?,
+///         CasResult::Conflict { .. } => backoff.sleep_after_conflict().await?,
 ///     }
 /// }
 /// # Ok(())

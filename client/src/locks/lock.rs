@@ -485,7 +485,7 @@ fn build_join_queue_txn(queue: &KeyRange, same_slots: &KeyRange, claim: Op) -> T
     is_vacant.fold(Transaction::new(), Transaction::when).then(claim).otherwise(read_one)
 }
 
-/// Returns the key ranges of `queue_key_range` before and after `subrange`.
+/// Returns the key ranges of `queue` before and after `subrange`.
 fn ranges_outside(queue: &KeyRange, subrange: &KeyRange) -> Vec<KeyRange> {
     let (KeyRange::Between { from, until }, KeyRange::Between { from: first, until: end }) =
         (queue, subrange)

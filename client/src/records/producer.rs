@@ -264,7 +264,7 @@ impl Producer {
         self.submit_records(0, WriteSubmission::Invalid(error)).await?.await
     }
 
-    /// Queues a record and returns a future for its outcome. Waits only while `in_flight_bytes_max` are unacknowledged
+    /// Queues a record and returns a future for its outcome. Waits only while `in_flight_bytes` are unacknowledged
     /// (backpressure). Records that are queued while a batch is in flight share the next batch.
     ///
     /// The record is not written yet when this call returns. Await the future, or call [`Producer::flush`].

@@ -49,15 +49,15 @@ pub struct Tail {
     _subscription_permit: OwnedSemaphorePermit,
     deliveries: mpsc::UnboundedReceiver<Result<TailDelivery, TailError>>,
     buffered_batches: VecDeque<TailBatch>,
-    /// The flow-control permit for the delivery in `batches`.
+    /// The flow-control permit for the delivery in `buffered_batches`.
     backpressure_permit: Option<OwnedSemaphorePermit>,
-    /// The batch that `records` belong to.
+    /// The batch that `buffered_records` belong to.
     current_batch: Option<TailBatch>,
     buffered_records: VecDeque<TailRecord>,
     producer_names: HashMap<ProducerId, Arc<str>>,
     filter: Arc<RecordFilter>,
     position: Offset,
-    /// The tail's position once all of `batches` are consumed.
+    /// The tail's position once all of `buffered_batches` are consumed.
     buffered_end_offset: Offset,
     end: Offset,
     /// The last offset for which the tail has requested a progress notification.

@@ -20,8 +20,8 @@
 //!
 //! # async fn example(client: sequor_client::Client) -> Result<(), sequor_client::KvError> {
 //! // The ACL rule `example.billing eu` allows both requests.
-//! client.kv().put(INVOICE.subkey("eu", "7"), Invoice { cents: 950 }.encode()).await?;
-//! if let Some(item) = client.kv().get(INVOICE.subkey("eu", "7")).await? {
+//! client.kv().put(INVOICE.key_with_suffix("eu", "7"), Invoice { cents: 950 }.encode()).await?;
+//! if let Some(item) = client.kv().get(INVOICE.key_with_suffix("eu", "7")).await? {
 //!     println!("{} cents", Invoice::decode(&item)?.cents);
 //! }
 //! # Ok(())

@@ -218,7 +218,7 @@ impl CatalogTable {
         self.parts.iter().filter_map(|part| Some((part.id, part.attached_xid?))).collect()
     }
 
-    /// Returns whether a part was rewritten or truncated since the table had these `filenodes_by_partition`.
+    /// Returns whether a part was rewritten or truncated since the table had these `files`.
     pub(super) fn has_rewritten_partition(&self, files: &BTreeMap<u32, u32>) -> bool {
         self.parts.iter().any(|part| files.get(&part.id).is_some_and(|file| *file != part.file))
     }

@@ -43,7 +43,7 @@ pub(super) struct SetupIssue {
     pub(super) description: String,
     /// The SQL that fixes the issue, or an empty string if SQL cannot fix it.
     pub(super) fix_sql: String,
-    /// Whether the capture fixes the issue by running `sql` itself.
+    /// Whether the capture fixes the issue by running `fix_sql` itself.
     pub(super) is_auto_fixed: bool,
 }
 

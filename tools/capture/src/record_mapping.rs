@@ -56,7 +56,8 @@ struct ChangedRow<'a> {
     /// The new row, or the old row of a DELETE.
     row: Cells<'a>,
     old_row: Option<Cells<'a>>,
-    /// The part of `old` for the `old` header, which does not repeat the large values that an UPDATE left unchanged.
+    /// The part of `old_row` for the `old` header, which does not repeat the large values that an UPDATE left
+    /// unchanged.
     old_row_header_cells: Option<Cells<'a>>,
 }
 

@@ -4,7 +4,7 @@
 //! parsing text, so every [`CliError`] has an exit code. A command creates its own errors like this:
 //!
 //! ```text
-//!   Err(CliExitCode::Usage.because("nothing was done: pass --yes to confirm"))
+//!   Err(CliExitCode::Usage.with_message("nothing was done: pass --yes to confirm"))
 //!   fs::read(path).context(|| format!("cannot read {}", path.display()))?
 //! ```
 //!

@@ -64,7 +64,7 @@ pub(super) struct AttemptFailure {
     pub(super) last_stderr_line: Option<String>,
     /// The first unacknowledged record, if there is one.
     pub(super) first_unacked: Option<Offset>,
-    /// Whether `record` was the only unacknowledged record.
+    /// Whether `first_unacked` was the only unacknowledged record.
     pub(super) is_single_unacked_record: bool,
 }
 

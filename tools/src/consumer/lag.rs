@@ -26,7 +26,7 @@ pub(crate) struct GroupStatus {
     pub(crate) lag: GroupLag,
     /// Number of records that were trimmed before the group processed them.
     pub(crate) missed_record_count: u64,
-    /// Whether `missed` is exact. Otherwise it is an upper bound.
+    /// Whether `missed_record_count` is exact. Otherwise it is an upper bound.
     pub(crate) is_missed_count_exact: bool,
 }
 

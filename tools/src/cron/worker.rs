@@ -282,7 +282,7 @@ struct WorkerSession<'a> {
     lease: &'a Lease,
     supervisor: &'a Supervisor,
     command_tasks: JoinSet<()>,
-    /// The schedule name and fire time of each task in `commands`.
+    /// The schedule name and fire time of each task in `command_tasks`.
     claimed_runs_by_task: HashMap<task::Id, (String, i64, Arc<Notify>)>,
     /// The runs that this worker cannot claim, each with the time since which it has been unclaimed.
     unclaimed_since_by_run: BTreeMap<(String, i64), Instant>,

@@ -543,7 +543,7 @@ mod tests {
         }
     }
 
-    /// Returns the summary of a run that found `already_written_count` lines in the log and appended
+    /// Returns the summary of a run that found `already_written` lines in the log and appended
     /// `acked_batch_count` single-record batches.
     fn summary_for_counts(
         producer: &str,

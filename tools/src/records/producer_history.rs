@@ -19,7 +19,7 @@ pub(crate) struct ProducerRecordReader<'a> {
     tail: Option<Tail>,
     /// The end offset of the log when it was last requested.
     log_end_offset: Offset,
-    /// The producer's records before this sequence number are before `end`.
+    /// The producer's records before this sequence number are before `log_end_offset`.
     end_sequence: Sequence,
     /// The remaining records of the last batch read.
     buffered_records: VecDeque<TailRecord>,

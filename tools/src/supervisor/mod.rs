@@ -407,7 +407,7 @@ impl CommandSlot {
     /// Waits until the command and all of its descendants have exited. Cancel safe.
     ///
     /// # Errors
-    /// Fails if the command was stopped because the lease was lost ([`lock_lost`]), or because the supervisor is
+    /// Fails if the command was stopped because the lease was lost ([`lock_lost_error`]), or because the supervisor is
     /// stopping.
     pub(crate) async fn wait(&mut self) -> Result<CommandExit, CliError> {
         let Some(ending) = &mut self.outcome_rx else { return Ok(CommandExit::Cancelled) };

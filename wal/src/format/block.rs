@@ -19,8 +19,8 @@
 //!
 //! The log writes a block only after the sync of the previous block has returned, so the presence of a block proves
 //! that all earlier blocks were durable. A block without entries proves this too, and is called a sync marker.
-//! `durable_index` is the highest index that this broker had synced when it wrote the block. `commit_index` is never
-//! above `durable_index`.
+//! `durable` is the highest index that this broker had synced when it wrote the block. `commit` is never
+//! above `durable`.
 //!
 //! `crc` is the CRC32 of the salt (incarnation, segment and position), the first 60 bytes, and the entries. The salt
 //! makes the checksum fail for a block from another disk, file or position, and for a payload that only looks like a

@@ -3,13 +3,13 @@
 //! ```text
 //!   0        4      5       6        8           16         24        28
 //!   | length | kind | flags | zero   | index     | term     | chain   | data …
-//!   | u32    | u8   | u8    | u16    | u64       | u64      | u32     | `payload_bytes` bytes
+//!   | u32    | u8   | u8    | u16    | u64       | u64      | u32     | `length` bytes
 //! ```
 //!
 //! All integers are little endian. `flags` and `zero` are 0 in this format. An entry with other values is corrupt or
 //! has a newer format, and the broker does not serve it.
 //!
-//! `chained_crc` is a chained checksum that covers the entry and all entries before it:
+//! `chain` is a chained checksum that covers the entry and all entries before it:
 //! `chain(i) = CRC32(chain(i-1), index, term, kind, data)`, and `chain(0) = CRC32(cluster id)`. If two brokers have the
 //! same chained checksum at an index, their logs are identical up to that index. It also detects an intact entry in the
 //! wrong location, for example after a stale or misdirected write, which a per-entry checksum would miss.

@@ -50,7 +50,7 @@ const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 /// not read those segments.
 ///
 /// Invariants:
-/// - the entries of the rows are contiguous from `start` on;
+/// - the entries of the rows are contiguous from `prev_entry` on;
 /// - segment ids ascend, and the files between two rows hold only entries that later segments hide.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentTable {

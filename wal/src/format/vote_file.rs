@@ -138,7 +138,7 @@ pub(crate) struct VoteFile {
 ///
 /// Invariants:
 /// - the term never decreases, and a vote never changes within its term;
-/// - `durable <= written <= staged`.
+/// - `durable_vote_number <= written_vote_number <= staged_vote_number`.
 #[derive(Debug)]
 pub(crate) struct VoteTracker {
     /// The open vote file. `None` if it was corrupt, in which case the broker must not vote.

@@ -88,7 +88,7 @@ pub struct RepairPlan {
     superseded_segments: Vec<SegmentHeader>,
     /// Whether this is a spare segment, with nothing written after its header.
     is_spare_segment: bool,
-    /// Whether it is certain that no entries after `last` were lost.
+    /// Whether it is certain that no entries after `last_entry` were lost.
     is_log_end_known: bool,
     /// Whether the repair also trims the log up to `prev_entry`.
     trims_log: bool,

@@ -48,8 +48,8 @@ pub(super) enum PageAccess<'a> {
 /// The contiguous range of visible entries within one segment.
 ///
 /// Invariants:
-/// - the extent holds the entries `first..=last`, in contiguous blocks;
-/// - the sparse index starts with the block that holds `first`, and ascends in both index and position;
+/// - the extent holds the entries `first_index..=last_entry.index`, in contiguous blocks;
+/// - the sparse index starts with the block that holds `first_index`, and ascends in both index and position;
 /// - the bytes of the extent are never written again.
 #[derive(Debug)]
 pub(crate) struct SegmentExtent {
@@ -95,7 +95,7 @@ struct ReadCursor {
 
 /// The visible entries on disk, as one extent per segment.
 ///
-/// Invariant: the extents ascend in both segment id and index, and are contiguous from `start` on.
+/// Invariant: the extents ascend in both segment id and index, and are contiguous from `prev_index` on.
 #[derive(Debug)]
 pub(crate) struct SegmentExtents {
     /// Index of the entry that precedes the first entry of the log.

@@ -1,14 +1,14 @@
 //! The open log: tracks which entries exist, which are durable, and where each is stored.
 //!
 //! ```text
-//!   1                       durable       written              last
+//!   1                    durable_index   written_index      last_index
 //!   |--- on disk, synced ------|-- in flight --|--- staged -------|
 //!   |        extents           |               tail               |
 //! ```
 //!
 //! The log has three watermarks. Entries above `durable_index` are in the in-memory tail. Entries at or below
-//! `durable_index` are read from disk. `last_entry` is the end of the block in flight, if there is one; the next block
-//! starts there.
+//! `durable_index` are read from disk. `written_index` is the end of the block in flight, if there is one; the next
+//! block starts there.
 //!
 //! No block is ever overwritten. Raft may replace a suffix of the log (Ongaro and Ousterhout 2014, section 5.3). If
 //! part of that suffix was already written, the next block starts a new segment and is marked as a *truncation*, which
@@ -64,11 +64,12 @@ pub struct LogIoCounters {
 /// The write-ahead log of one broker: its Raft entries and its vote.
 ///
 /// Invariants:
-/// - indexes are contiguous from `start` on, terms never decrease, and each chained checksum continues the previous
-///   one;
-/// - `commit` never decreases, and nothing at or below it is ever truncated;
-/// - `durable <= written <= last`, and `durable == written` while no write task is in flight;
-/// - a block is built only after the sync of the previous block has returned, so it starts at `durable + 1`;
+/// - indexes are contiguous from `entry_before_first` on, terms never decrease, and each chained checksum continues the
+///   previous one;
+/// - `commit_index` never decreases, and nothing at or below it is ever truncated;
+/// - `durable_index <= written_index <= last_index`, and `durable_index == written_index` while no write task is in
+///   flight;
+/// - a block is built only after the sync of the previous block has returned, so it starts at `durable_index + 1`;
 /// - the tail holds exactly the entries above `durable_index`, and the extents exactly those at or below it;
 /// - no byte of a segment is written twice, except that trailing zeros may be overwritten with zeros.
 #[derive(Debug)]
@@ -82,8 +83,8 @@ pub struct Log {
     written_index: Index,
     commit_index: Index,
     active_segment: Option<ActiveSegment>,
-    /// Whether the active segment holds bytes after `last_entry` that are not part of the log. The next block must then
-    /// be a truncation that hides them.
+    /// Whether the active segment holds bytes after `written_index` that are not part of the log. The next block must
+    /// then be a truncation that hides them.
     truncation_pending: bool,
     /// Whether the next block with entries should start a new segment.
     roll_requested: bool,
@@ -525,7 +526,7 @@ impl Log {
     }
 
     /// Advances the commit index, which never decreases. This causes no write or sync: later blocks record
-    /// `min(commit, durable)`.
+    /// `min(commit_index, durable_index)`.
     ///
     /// # Panics
     /// Panics if `commit` is above the last index.

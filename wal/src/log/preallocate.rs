@@ -16,7 +16,7 @@ use crate::{
 /// Invariants:
 /// - ids are contiguous and ascend in order of use, and no file is created twice with the same id;
 /// - at most one task is in flight; otherwise a segment could be used after one with a higher id;
-/// - `exhausted` is set from the first failed task until the configured number of spare segments is ready.
+/// - `exhausted_resource` is set from the first failed task until the configured number of spare segments is ready.
 #[derive(Debug)]
 pub(crate) struct SpareSegmentPool {
     disk: Arc<dyn Disk>,

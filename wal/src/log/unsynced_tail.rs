@@ -7,7 +7,7 @@ use crate::{Entry, EntryId, Index};
 /// The entries after the durable watermark.
 ///
 /// Invariants:
-/// - the entries are contiguous and start right after `base`;
+/// - the entries are contiguous and start right after `last_durable`;
 /// - each entry is stored with its id, whose chained checksum continues that of the previous entry.
 #[derive(Debug)]
 pub(crate) struct UnsyncedEntries {

@@ -49,8 +49,9 @@ pub(crate) const FAULTS_MAX: usize = 100;
 /// The state of log replay: the visible log of all segments added so far.
 ///
 /// Invariants:
-/// - `terms` and `extents` describe exactly the entries up to `last`, all of which are verified;
-/// - while a fault is pending, the index expected at the first fault is `last + 1`, and only a truncation adds entries;
+/// - `terms` and `extents` describe exactly the entries up to `last_entry`, all of which are verified;
+/// - while a fault is pending, the index expected at the first fault is `last_entry.index + 1`, and only a truncation
+///   adds entries;
 /// - once a file is lost, no more entries are added.
 #[derive(Debug)]
 pub(crate) struct LogReplay {
@@ -90,7 +91,7 @@ pub(crate) struct RecoveryPlan {
     pub(crate) segments_to_remove: Vec<u64>,
 }
 
-/// A segment that hides the entries after `last` in all earlier segments.
+/// A segment that hides the entries after `last_kept_index` in all earlier segments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Truncation {
     pub(crate) segment_id: u64,

@@ -63,7 +63,7 @@ pub(crate) struct InvariantChecker {
     /// The last term whose leader has transferred leadership.
     last_leader_transfer_term: Term,
     applied_entries: Vec<AppliedEntry>,
-    /// The payloads of the entries in `history`.
+    /// The payloads of the entries in `applied_entries`.
     entry_payloads: Vec<Bytes>,
     /// Whether `entry_payloads` stays empty, because the run never reads it.
     pub(crate) skips_entry_payloads: bool,

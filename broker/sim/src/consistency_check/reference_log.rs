@@ -3,7 +3,7 @@
 
 use super::{BatchSummary, RecordDigest};
 
-/// A batch summary whose `producer` is an index into the checker's list of producers.
+/// A batch summary whose `producer_id` is an index into the checker's list of producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct IndexedBatch {
     pub(super) offset: u64,

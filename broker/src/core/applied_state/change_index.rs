@@ -61,7 +61,7 @@ struct CopiedRevisions {
 
 /// The locations of the relocated changes, and the sizes of all changes.
 ///
-/// Invariant: the ranges in `copies` ascend, do not overlap, and have gaps only at compacted revisions.
+/// Invariant: the ranges in `relocated_copies` ascend, do not overlap, and have gaps only at compacted revisions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ChangeIndex {
     relocated_copies: Vec<CopiedRevisions>,

@@ -37,7 +37,7 @@ const LOG_BYTES_PER_INDEX_BYTE: usize = 1024;
 
 /// The applied state machine, with its applied index and its sparse indexes into the log.
 ///
-/// Invariant: `machine` is the state after all entries up to `index`, and all of them are committed.
+/// Invariant: `machine` is the state after all entries up to `applied_index`, and all of them are committed.
 #[derive(Debug)]
 pub(in crate::core) struct AppliedState {
     machine: StateMachine,

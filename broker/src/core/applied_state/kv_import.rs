@@ -30,7 +30,7 @@ use crate::core::CoreStartupState;
 pub struct ImportedKvData {
     /// The latest revision. No key has a later one.
     pub revision: Revision,
-    /// The keys, without duplicates. The lease of each must be in `leases`.
+    /// The keys, without duplicates. The lease of each must be in `lease_ttls_ms`.
     pub keys: Vec<KeyValue>,
     /// The TTL of each lease in milliseconds, by an ID in the range [`OpenSessionRequest::CLIENT_CHOSEN_IDS`].
     pub lease_ttls_ms: BTreeMap<ProducerId, u64>,

@@ -46,8 +46,8 @@ impl PendingResponse {
 #[derive(Debug, Default)]
 pub(in crate::core) struct PendingResponses {
     awaiting_commit: BTreeMap<Index, (Term, Vec<(RequestOrigin, PendingResponse)>)>,
-    /// The index up to which the responses of committed entries have been released. Only reads remain in `entries` up
-    /// to there.
+    /// The index up to which the responses of committed entries have been released. Only reads remain in
+    /// `awaiting_commit` up to there.
     responded_through_index: Index,
     /// Early acknowledgements, which are sent as soon as the entry is durable on the leader.
     leader_only_acks: BTreeMap<Index, (Term, Vec<(RequestOrigin, Response)>)>,

@@ -152,8 +152,8 @@ impl StreamingReader {
 ///
 /// Invariants:
 /// 1. `delivery_queue` contains the readers in state [`ReaderState::Due`], and possibly some that were removed.
-/// 2. `subscription_index` and `watch_index` contain the readers in state [`ReaderState::Idle`]. Nothing was written
-///    for them since they were last served.
+/// 2. `idle_subscription_index` and `idle_watcher_index` contain the readers in state [`ReaderState::Idle`]. Nothing
+///    was written for them since they were last served.
 #[derive(Debug, Default)]
 pub(super) struct ReaderRegistry {
     readers: BTreeMap<ReaderId, StreamingReader>,

@@ -49,9 +49,9 @@ pub(super) struct Watcher {
     needs_snapshot: bool,
     /// The first revision that the watcher has not received completely.
     next_revision: Revision,
-    /// How much of the revision `next_deleted_key` the watcher has received.
+    /// How much of the revision `next_revision` the watcher has received.
     cursor: RevisionCursor,
-    /// A lower bound on the Raft index of the entry that created the revision `next_deleted_key`.
+    /// A lower bound on the Raft index of the entry that created the revision `next_revision`.
     next_scan_index: Option<Index>,
     snapshot: Option<PendingWatchSnapshot>,
     /// The latest revision that was reported to the watcher as completely delivered.

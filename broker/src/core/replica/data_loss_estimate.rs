@@ -49,7 +49,7 @@ impl DataLossEstimate {
                         let offset = done.leader_assignment.offset.0;
                         (&mut loss.lost_offsets, offset..offset + u64::from(done.op.batch.record_count()))
                     }
-                    // The transaction was evaluated at revision `at`, and created the next revision if it changed
+                    // The transaction was evaluated at `base_revision`, and created the next revision if it changed
                     // anything.
                     EntryEffect::Commit(done) => {
                         (&mut loss.lost_revisions, done.op.base_revision.0 + 1..done.op.base_revision.0 + 1)

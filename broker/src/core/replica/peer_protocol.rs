@@ -15,7 +15,7 @@
 //! ```
 //!
 //! `lag` is the sender's scheduling delay. Bit 0 of `flags` means "rejected", and bit 1 that the sender serves
-//! subscriptions. `crc` covers everything except the entry data. `prev_log_checksum` protects that data: it is the
+//! subscriptions. `crc` covers everything except the entry data. `chain` protects that data: it is the
 //! running checksum of the sender's whole log before the first entry of the message. The receiver extends it over the
 //! entries.
 //!

@@ -39,8 +39,8 @@ const GROUP_BYTES_MAX: usize = 72 << 10;
 /// All consumer groups, with the record counters from which their lag is computed. A clone is O(1).
 ///
 /// Invariants:
-/// 1. `counters` has exactly the filters of the groups, and `filter_set` has them in the same order.
-/// 2. A counter's `caught_up` has the groups with its filter whose `first_unprocessed` is `None`.
+/// 1. `counters_by_filter` has exactly the filters of the groups, and `filter_set` has them in the same order.
+/// 2. A counter's `caught_up_groups` has the groups with its filter whose `first_unprocessed` is `None`.
 /// 3. `state_hash` is the sum of the hashes of the groups and the counters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConsumerGroupTable {
@@ -77,8 +77,8 @@ struct TrackedGroup {
 /// The progress of a group through the records that match its filter.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct GroupProgress {
-    /// The revision at which the group was created or its offset was last reset. `since` is the end offset of its
-    /// topic, or of the log, at that time.
+    /// The revision at which the group was created or its offset was last reset. `end_offset_at_reset` is the end
+    /// offset of its topic, or of the log, at that time.
     revision_at_reset: Revision,
     end_offset_at_reset: Offset,
     /// The number of matching records that were already in the log at the last reset, once a client has counted them.

@@ -2,14 +2,14 @@
 //! ones. `evaluate_append` detects duplicates.
 //!
 //! ```text
-//!   0                          window                         next
+//!   0                       dedup_window                  next_sequence
 //!   │  written, evicted     │ batch │ batch │ aborted │ batch │  unused
 //!   ▼                       ▼       ▼       ▼         ▼       ▼
 //!   ├──────────┬─aborted─┬──┼───────┼───────┼─────────┼───────┼─ ─ ─
 //! ```
 //!
-//! Every sequence number below `next` has one of two permanent outcomes: written or aborted. For the newest ones, the
-//! window also stores their offsets and digests. For older ones, only the outcome is known.
+//! Every sequence number below `next_sequence` has one of two permanent outcomes: written or aborted. For the newest
+//! ones, the window also stores their offsets and digests. For older ones, only the outcome is known.
 //!
 //! A batch is checked in this order: whether the producer is retired, whether any sequence number is aborted, whether
 //! all are written (in *any* epoch), whether the epoch is current, whether some overlap written ones, and whether there
@@ -55,15 +55,17 @@ const SMALL_ITEMS_MAX: usize = 64;
 ///
 /// Invariants:
 /// 1. `epoch` is at least 1, and increases by exactly 1 each time another instance opens the producer.
-/// 2. Every sequence number below `next` is either written or in `aborted`, never both. None from `next` on is either.
-/// 3. From the first batch of `window` on, the window and `aborted` cover every sequence number below `next`. Offsets
-///    increase with sequence numbers.
+/// 2. Every sequence number below `next_sequence` is either written or in `aborted_ranges`, never both. None from
+///    `next_sequence` on is either.
+/// 3. From the first batch of `dedup_window` on, the window and `aborted_ranges` cover every sequence number below
+///    `next_sequence`. Offsets increase with sequence numbers.
 /// 4. The newest batch stays in the window even if it will not be retried, so that a successor can compare its input
 ///    with it.
-/// 5. The ranges in `aborted` neither overlap nor touch.
-/// 6. The current epoch wrote the written sequence numbers from `epoch_start` on. Older epochs wrote the earlier ones.
+/// 5. The ranges in `aborted_ranges` neither overlap nor touch.
+/// 6. The current epoch wrote the written sequence numbers from `epoch_start_sequence` on. Older epochs wrote the
+///    earlier ones.
 /// 7. A retired producer has an empty window and no aborted ranges, because they are never looked up again.
-/// 8. `aborted_ranges_hash` is the sum of the hashes of `aborted`.
+/// 8. `aborted_ranges_hash` is the sum of the hashes of `aborted_ranges`.
 #[derive(Clone, Debug)]
 pub(crate) struct ProducerEntry {
     pub(crate) name: Arc<str>,
@@ -334,7 +336,7 @@ impl ProducerEntry {
         self.check_epoch(epoch).map(|()| None)
     }
 
-    /// Returns whether the sequence number before `next` is aborted.
+    /// Returns whether the sequence number before `next_sequence` is aborted.
     fn is_last_sequence_aborted(&self) -> bool {
         self.aborted_ranges.get_max().is_some_and(|(_, end)| *end == self.next_sequence)
     }

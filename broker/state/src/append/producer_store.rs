@@ -21,7 +21,7 @@ const PACKING_ATTEMPTS_MAX: usize = 4;
 /// The producers and sessions by id, and the ids of named producers. A clone is O(1).
 ///
 /// Invariants:
-/// 1. No id is in both `active` and `idle`.
+/// 1. No id is in both `active` and `packed_idle_producers`.
 /// 2. `ids_by_name` has exactly the producers that have a name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ProducerStore {
@@ -37,7 +37,7 @@ pub(super) struct ProducerStore {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ProducerStoreCheckpoint {
     active: Vec<(ProducerId, EncodedProducer)>,
-    /// The lengths of the blocks of `idle`, and of those of `ids_by_name`.
+    /// The lengths of the blocks of `packed_idle_producers`, and of those of `ids_by_name`.
     block_lengths: [Vec<usize>; 2],
 }
 

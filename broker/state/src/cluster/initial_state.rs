@@ -118,7 +118,7 @@ pub enum InitialConfigError {
     /// Two members share a value that must be unique.
     #[error("members {first} and {second} have the same {what}")]
     Duplicate {
-        /// The kind of value: `id`, `address` or `certificate_fingerprint`.
+        /// The kind of value: `id`, `address` or `certificate`.
         what: &'static str,
         /// The first of the two members.
         first: BrokerId,

@@ -1,7 +1,8 @@
 //! Reads keys at a revision: a list page, the events for a watch, or the compares and ops of a transaction.
 //!
-//! Each op sees the writes of the ops before it. The reader buffers those writes (`pending`, `deleted_ranges`) and
-//! never changes the state. It charges its CPU cost to a `CostBudget`, and stops when the budget is exhausted.
+//! Each op sees the writes of the ops before it. The reader buffers those writes (`buffered_versions`,
+//! `deleted_ranges`) and never changes the state. It charges its CPU cost to a `CostBudget`, and stops when the budget
+//! is exhausted.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -163,8 +164,8 @@ impl<'a> KvReader<'a> {
             self.remaining_response_bytes = KV_BYTES_MAX.saturating_sub(now_bytes);
         }
 
-        // Ignoring an error is safe here, because `values` records it. If two large values do not fit into one message,
-        // the previous version is sent without its value.
+        // Ignoring an error is safe here, because `value_reader` records it. If two large values do not fit into one
+        // message, the previous version is sent without its value.
         let mut item_for = |previous: &VisibleVersion<'_>, with_value| {
             self.build_item_if_fits(&now.key, previous, with_value).ok().flatten()
         };

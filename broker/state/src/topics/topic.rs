@@ -18,9 +18,10 @@ const EXTENTS_PER_LIMIT: u64 = 8;
 /// A topic: its range of offsets, its retention, and the extents that hold its records.
 ///
 /// Invariants:
-/// 1. The extents are contiguous, and end at `end`. The oldest one contains `first`. An empty topic has none.
-/// 2. `newest` is the last extent, and `older` has the others by their end offsets.
-/// 3. `bytes` is the size of all extents, and `older_extents_hash` is the sum of the hashes of `older`.
+/// 1. The extents are contiguous, and end at `end_offset`. The oldest one contains `first_offset`. An empty topic has
+///    none.
+/// 2. `newest_extent` is the last extent, and `older_extents` has the others by their end offsets.
+/// 3. `stored_bytes` is the size of all extents, and `older_extents_hash` is the sum of the hashes of `older_extents`.
 #[derive(Clone, Debug)]
 pub struct Topic {
     id: TopicId,
@@ -237,7 +238,7 @@ impl Topic {
             && fits(extent.last_log_time_ms - extent.first_log_time_ms, self.retention.age_limit_ms())
     }
 
-    /// Adds an extent at the end. The caller updates `end` and `bytes`.
+    /// Adds an extent at the end. The caller updates `end_offset` and `stored_bytes`.
     fn push_extent(&mut self, extent: Extent) {
         if let Some(full) = self.newest_extent.replace(extent) {
             self.older_extents_hash += full.state_hash();

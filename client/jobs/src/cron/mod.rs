@@ -126,16 +126,16 @@ impl From<DecodeError> for ScheduleError {
 /// # fn run(command: &[String]) -> WorkOutcome { WorkOutcome::Done(TaskResult::Absent) }
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let schedules = ScheduleClient::new(&client);
-/// let lease = schedules.lease(Duration::from_secs(30)).await?;
+/// let lease = schedules.grant_worker_lease(Duration::from_secs(30)).await?;
 /// let lock = schedules.scheduler_lock().acquire().await?; // one worker is the scheduler
 /// schedules.tick(&lock, client.time_ms().await?).await?;
 /// for pending in schedules.oldest_pending_runs().await?.items {
 ///     if let Some(claimed) = schedules.claim(&pending, "me", &lease).await? {
-///         let mut attempt = schedules.attempt(&claimed, &lease);
+///         let mut attempt = schedules.task_attempt(&claimed, &lease);
 ///         if attempt.next_action().await? == TaskAction::Work {
 ///             attempt.report_work(run(&claimed.schedule.command)).await?;
 ///         }
-///         schedules.finish(&claimed).await?;
+///         schedules.finish_run(&claimed).await?;
 ///     }
 /// }
 /// # Ok(())

@@ -44,12 +44,12 @@ pub const RUN_NAME_BYTES_MAX: usize = NAME_BYTES_MAX - "@job//".len();
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let steps = JobRunHandle::new(&client, "close-month", "2026-12");
 /// let runner = steps.run("host-7", Duration::from_secs(10)).await?;
-/// let mut step = runner.attempt("export", RetryPolicy::default())?;
+/// let mut step = runner.step_attempt("export", RetryPolicy::default())?;
 /// if step.next_action().await? == TaskAction::Work {
 ///     step.report_work(WorkOutcome::Done(TaskResult::Value(export().into()))).await?;
 /// }
-/// runner.complete(b"load, bill").await?;
-/// runner.release().await?;
+/// runner.mark_run_complete(b"load, bill").await?;
+/// runner.release_lock().await?;
 /// # Ok(())
 /// # }
 /// ```

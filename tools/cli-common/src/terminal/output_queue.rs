@@ -98,15 +98,16 @@ enum OutputChunk {
 #[derive(Debug)]
 struct QueuedWriter {
     queue: Mutex<OutputQueue>,
-    /// Notifies waiters that a chunk was queued or written: `thread_wakeup` wakes threads, and `emptied` wakes async
-    /// tasks.
+    /// Notifies waiters that a chunk was queued or written: `thread_wakeup` wakes threads, and `task_wakeup` wakes
+    /// async tasks.
     thread_wakeup: Condvar,
     task_wakeup: Notify,
     /// Whether the writer thread could be spawned.
     has_writer_thread: OnceLock<bool>,
 }
 
-/// Invariant: for each stream, `queued_bytes` is the size of its `chunks` plus the chunk that is being written.
+/// Invariant: for each stream, `queued_bytes_by_stream` is the size of its `chunks` plus the chunk that is being
+/// written.
 #[derive(Debug)]
 struct OutputQueue {
     chunks: VecDeque<OutputChunk>,

@@ -47,7 +47,7 @@ pub(super) fn to_key_range(key: &Bytes, end: &Bytes) -> KeyRange {
     }
 }
 
-/// Like `keys`, but rejects an empty `key`.
+/// Like `to_key_range`, but rejects an empty `key`.
 pub(super) fn to_required_key_range(key: &Bytes, end: &Bytes) -> Result<KeyRange> {
     if key.is_empty() { Err(invalid_argument("key is not provided")) } else { Ok(to_key_range(key, end)) }
 }

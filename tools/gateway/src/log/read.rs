@@ -98,7 +98,7 @@ fn read_response_builder(status: StatusCode, next: HttpOffset, is_up_to_date: bo
         .with_flag_header("stream-up-to-date", is_up_to_date)
 }
 
-/// How a read waits for new messages: the `live_mode` query parameter.
+/// How a read waits for new messages: the `live` query parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LiveMode {
     LongPoll,

@@ -222,7 +222,7 @@ pub(crate) fn split_script(
     Ok(parts)
 }
 
-/// Returns the statements in `split_parts` that change session settings. A runner that resumes after these parts must
+/// Returns the statements in `parts` that change session settings. A runner that resumes after these parts must
 /// replay them first.
 pub(crate) fn session_setting_statements(parts: &[ScriptPart], dialect: Dialect) -> Vec<String> {
     let mut all = Vec::new();

@@ -130,10 +130,10 @@ pub enum MigratorError {
 /// for migration in migrator.migrations().await? {
 ///     let script = migration.script.name.clone();
 ///     runner.record_script_started(&migration, &database, None).await?;
-///     run(&migration.script.up, runner.token().0)?; // in a transaction that checks and stores the fencing token
-///     runner.record(MigrationEvent::Done { script, database: database.to_string(), took_ms: 0 }).await?;
+///     run(&migration.script.up, runner.fencing_token().0)?; // in a transaction that checks and stores the token
+///     runner.record_event(MigrationEvent::Done { script, database: database.to_string(), took_ms: 0 }).await?;
 /// }
-/// runner.release().await?;
+/// runner.release_lock().await?;
 /// # Ok(())
 /// # }
 /// ```

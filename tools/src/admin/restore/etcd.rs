@@ -70,7 +70,7 @@ pub(super) fn parse_snapshot(file: &Bytes) -> Result<EtcdSnapshot, &'static str>
         .ok_or("its format is not supported by this version")
 }
 
-/// Reads a little-endian integer of `read_usize` bytes at offset `at`.
+/// Reads a little-endian integer of `size` bytes at offset `at`.
 fn read_uint(bytes: &[u8], at: usize, size: usize) -> Option<u64> {
     Some(
         bytes
@@ -121,7 +121,7 @@ impl BoltDb {
         id.checked_mul(self.page_bytes).filter(|at| *at < self.file.len()).map(|at| self.file.slice(at..))
     }
 
-    /// Returns the keys and values of the tree at `root_page_id`, in order.
+    /// Returns the keys and values of the tree at `root`, in order.
     fn tree_entries(&self, root: Bytes) -> Option<Vec<(Bytes, Bytes)>> {
         let mut pairs = Vec::new();
         let mut pages = vec![root];

@@ -189,7 +189,7 @@ impl BenchArgs {
 /// Returns the command line of this process, quoted for a shell.
 fn quoted_command_line() -> String {
     let words = env::args_os().skip(1).map(|word| match word.to_str() {
-        // `quote` is for paths, and would turn a flag into one.
+        // `quote_path` is for paths, and would turn a flag into one.
         Some(flag) if flag.starts_with('-') && !flag.contains(char::is_whitespace) => flag.to_owned(),
         _ => shell_quoting::quote_path(Path::new(&word)),
     });

@@ -15,8 +15,8 @@ const BLOCK_ITEMS: u64 = 64;
 
 /// An append-only list of small byte strings that can be trimmed from the front. A clone is O(1).
 ///
-/// Invariant: `blocks` holds the items from `first` up to, but not including, `next`. The first block may start with
-/// trimmed items. All blocks but the last are full.
+/// Invariant: `blocks` holds the items from `first_id` up to, but not including, `next_id`. The first block may start
+/// with trimmed items. All blocks but the last are full.
 #[derive(Clone, Debug)]
 pub(super) struct PackedList {
     blocks: Vector<Arc<Vec<u8>>>,

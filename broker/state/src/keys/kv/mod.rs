@@ -2,7 +2,7 @@
 //! time.
 //!
 //! ```text
-//!   live             key -> the current version, with a link to its predecessor
+//!   live_keys        key -> the current version, with a link to its predecessor
 //!   history          id  -> an older version, and the revision that ended it
 //!   bulk_deletions   key -> the last version of a deleted key, not yet moved to `history`
 //! ```
@@ -63,10 +63,10 @@ const COMPACTION_BATCH: usize = 128;
 ///
 /// Invariants:
 /// 1. `revision` starts at 1, and increases by 1 with each transaction or session end that writes keys.
-/// 2. `live` holds the last version of each key that has not been deleted since.
-/// 3. `history` and `bulk_deletions` hold each version that was replaced or deleted at or after `oldest`.
-/// 4. A key is in at most one of `live`, an element of `bulk_deletions`, and the deleted keys of `history`.
-/// 5. `state_hash` is the sum of the hashes of the items in `live` and `bulk_deletions`.
+/// 2. `live_keys` holds the last version of each key that has not been deleted since.
+/// 3. `history` and `bulk_deletions` hold each version that was replaced or deleted at or after `oldest_revision`.
+/// 4. A key is in at most one of `live_keys`, an element of `bulk_deletions`, and the deleted keys of `history`.
+/// 5. `state_hash` is the sum of the hashes of the items in `live_keys` and `bulk_deletions`.
 #[derive(Clone, Debug)]
 pub struct KvView {
     live_keys: PackedMap,

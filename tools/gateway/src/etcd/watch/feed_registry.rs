@@ -42,7 +42,7 @@ struct Feed {
     /// All events up to this revision have been dispatched.
     dispatched_revision: Revision,
     subscribers: PrefixIndex,
-    /// The subscribers that wait for a revision after `revision`, even if it brings no event for them.
+    /// The subscribers that wait for a revision after `dispatched_revision`, even if it brings no event for them.
     progress_waiters: BTreeSet<SubscriberId>,
     /// Asks the feed's task for progress. The task stops when this sender is dropped.
     progress_requests: watch::Sender<()>,
@@ -53,7 +53,7 @@ struct Subscriber {
     keys: KeyRange,
     /// `None` once the subscriber is detached.
     feed: Option<FeedId>,
-    /// The events that the subscriber has not taken. Its feed adds only events after `queued_events.revision`.
+    /// The events that the subscriber has not taken. Its feed adds only events after `queued_events.complete_up_to`.
     queued_events: EventBatch,
     queued_bytes: usize,
     /// The error that ended the feed.
@@ -105,7 +105,7 @@ pub(super) fn range_covers(outer: &KeyRange, inner: &KeyRange) -> bool {
 ///
 /// 1. A subscriber is in the index of the feed that it names, and of no other.
 /// 2. A subscriber's queue has received each event of its keys exactly once, from its start up to the later of
-///    `queued_events.revision` and its feed's revision.
+///    `queued_events.complete_up_to` and its feed's revision.
 /// 3. There are at most [`FEEDS_MAX`] feeds. A queue holds at most [`QUEUE_BYTES_MAX`] plus one batch.
 #[derive(Debug, Default)]
 pub(super) struct FeedRegistry {

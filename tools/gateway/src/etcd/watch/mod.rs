@@ -120,9 +120,9 @@ type SourceRead = (i64, EventSource, Result<Option<EventBatch>>);
 struct PendingProgressRequests {
     target_revision: Revision,
     request_count: usize,
-    /// The watches that have not sent all events up to `revision`.
+    /// The watches that have not sent all events up to `target_revision`.
     lagging_watch_ids: BTreeSet<i64>,
-    /// The watches that have read past `revision`, with their unsent events. They are paused until the progress
+    /// The watches that have read past `target_revision`, with their unsent events. They are paused until the progress
     /// response is sent.
     paused_watches: BTreeMap<i64, (EventSource, EventBatch)>,
 }
