@@ -140,7 +140,9 @@ fn service_manager_is_notified_of_ready_watchdog_and_stopping() {
 #[test]
 fn log_that_cannot_grow_rejects_writes_with_the_reason_and_recovers() {
     // Allow so little address space that no segment can be mapped. It is a soft limit, so it can be raised again.
-    let mut service = Service::start(1, "ulimit -Sv 600000");
+    // glibc would fill that space with an arena of 64 MiB per thread, and whether the stacks of the other threads still
+    // fit would depend on the size of the binary.
+    let mut service = Service::start(1, "ulimit -Sv 600000; export MALLOC_ARENA_MAX=1");
     service.expect_notification("STATUS=rejecting writes: it has reached its memory mapping limit");
     let rejected = service.append("2s");
     let messages = String::from_utf8_lossy(&rejected.stderr);
