@@ -164,7 +164,7 @@ fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
         "lock newer --show",
         "ids newer",
         "topic delete t --yes",
-        "producer retire p --delete",
+        "producer retire p --delete --yes",
     ] {
         let (code, _, stderr) = cluster.run_with_input(&command.split(' ').collect::<Vec<_>>(), b"");
         assert!(code != 0 && stderr.contains(r"\x00newer\x00"), "{command}: {stderr}");

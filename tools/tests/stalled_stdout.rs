@@ -159,7 +159,7 @@ fn no_code_bypasses_the_output_queues() {
     // `process::exit` would skip flushing the queues.
     let direct =
         ["stderr()", "stdout()", "print!(", "println!(", "dbg!(", "process::exit(", "ProgressBar::new"];
-    let harmless = ["().is_terminal()", "_stdout()", "_stderr()", "is_closed(", "tcgetwinsize("];
+    let harmless = ["().is_terminal()", "_stdout()", "_stderr()", "was_closed_at_startup(", "tcgetwinsize("];
 
     let allowed = [
         ("tools/cli-common/src/terminal/output_queue.rs", "as_fd()"),

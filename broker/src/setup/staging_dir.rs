@@ -80,7 +80,7 @@ impl StagingDir {
         }
 
         let staging = Self { path: path.to_path_buf(), created_by_this_process, _lock: lock };
-        match staging.write_marker(initial_data) {
+        match staging.write_unfinished_marker(initial_data) {
             Ok(()) => Ok(staging),
             Err(source) => {
                 staging.delete_partial_cluster();
@@ -89,7 +89,7 @@ impl StagingDir {
         }
     }
 
-    fn write_marker(&self, initial_data: InitialClusterData) -> io::Result<()> {
+    fn write_unfinished_marker(&self, initial_data: InitialClusterData) -> io::Result<()> {
         let mut mark = File::create(self.path.join(MARKER_FILE))?;
         mark.write_all(initial_data.marker_file_contents().as_bytes())?;
         mark.sync_all()?;

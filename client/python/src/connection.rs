@@ -170,7 +170,7 @@ impl Connection {
                     Err(error) => error,
                 };
                 // Retry if this producer was fenced: another process may be writing the same records.
-                if !is_fenced(&error) || backoff.pause().await.is_err() {
+                if !is_fenced(&error) || backoff.sleep_after_conflict().await.is_err() {
                     return Err(BindingError::from_append_once(&name, &error));
                 }
             }

@@ -26,7 +26,7 @@ impl ClientCore {
         self.start_session_renewals(now);
         let wanted = self.flush_non_leader_calls(now);
         if let Some(route) = self.router.try_route_to_leader(now, &mut self.pending_io_actions) {
-            self.on_route_change(now, route);
+            self.reschedule_if_route_changed(now, route);
             self.flush_calls(now, RequestLane::Renewals, Some(route));
             self.flush_calls(now, RequestLane::Calls(TargetBroker::Leader), Some(route));
             self.flush_producers(now, route);
@@ -81,7 +81,7 @@ impl ClientCore {
 
     /// Reschedules all calls, producers and subscriptions if the router has switched brokers or confirmed its target as
     /// the leader.
-    fn on_route_change(&mut self, now: MonotonicInstant, route: Route) {
+    fn reschedule_if_route_changed(&mut self, now: MonotonicInstant, route: Route) {
         let current = (route.routing_generation, route.is_broker_confirmed);
         if std::mem::replace(&mut self.last_flush_route, current) != current {
             self.reschedule_all(now);

@@ -155,7 +155,7 @@ pub(crate) async fn first_pending_retry(
     }
 }
 
-/// Manages the dead letters of consumer groups. Created by [`DeadLetters::list`].
+/// Manages the dead letters of consumer groups. Created by [`Client::dead_letters`].
 #[derive(Clone, Copy, Debug)]
 pub struct DeadLetters<'a> {
     pub(crate) client: &'a Client,

@@ -80,7 +80,7 @@ impl GroupExt for ConsumerGroupState {
     }
 }
 
-/// Manages consumer groups: their offsets and their lag. Created by [`Groups::list`].
+/// Manages consumer groups: their offsets and their lag. Created by [`Client::groups`].
 #[derive(Clone, Copy, Debug)]
 pub struct Groups<'a> {
     pub(crate) client: &'a Client,

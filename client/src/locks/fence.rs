@@ -9,7 +9,7 @@ use crate::{
     stored::locks::FENCE_REMOVAL,
 };
 
-/// Manages the fences that locks have set. Created by [`Fences::list`].
+/// Manages the fences that locks have set. Created by [`Client::fences`].
 #[derive(Clone, Copy, Debug)]
 pub struct Fences<'a> {
     pub(crate) client: &'a Client,

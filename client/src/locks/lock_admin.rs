@@ -2,7 +2,7 @@
 
 use crate::{Client, KvError, LockQueueEntry, RangeQuery, protocol::Revision, stored::kinds::LOCK_ENTRY};
 
-/// Inspects the holders and waiters of locks. Created by [`Locks::list`].
+/// Inspects the holders and waiters of locks. Created by [`Client::locks`].
 #[derive(Clone, Copy, Debug)]
 pub struct Locks<'a> {
     pub(crate) client: &'a Client,

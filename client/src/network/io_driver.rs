@@ -134,7 +134,7 @@ pub(crate) fn spawn_driver(
         health,
         pending_producer_opens: BTreeMap::new(),
         accumulators: BTreeMap::new(),
-        active_producers: BTreeSet::new(),
+        producers_to_poll: BTreeSet::new(),
         call_replies: BTreeMap::new(),
         subscriptions: BTreeMap::new(),
         unreported_append_error: None,
@@ -167,7 +167,7 @@ struct ClientDriver {
     accumulators: BTreeMap<LocalProducerId, RecordAccumulator>,
     /// The producers whose record accumulators changed since the last event-loop iteration or have an open batch. An
     /// iteration skips all other producers.
-    active_producers: BTreeSet<LocalProducerId>,
+    producers_to_poll: BTreeSet<LocalProducerId>,
     call_replies: BTreeMap<CallId, ReplySender<Result<Response, CallError>>>,
     subscriptions: BTreeMap<LocalSubscriptionId, ActiveSubscription>,
     /// The first failure of a closed or dropped producer that the application has not received.
@@ -299,13 +299,13 @@ impl ClientDriver {
                 let deadline = self.to_monotonic(deadline);
                 if let Some(accumulator) = self.accumulators.get_mut(&producer) {
                     accumulator.submit(&mut self.core, now, content, deadline, caller);
-                    self.active_producers.insert(producer);
+                    self.producers_to_poll.insert(producer);
                 }
             }
             DriverCommand::Flush { producer, reply } => {
                 if let Some(accumulator) = self.accumulators.get_mut(&producer) {
                     accumulator.flush(&mut self.core, now, reply);
-                    self.active_producers.insert(producer);
+                    self.producers_to_poll.insert(producer);
                 }
             }
             DriverCommand::TakeLost { producer, reply } => {
@@ -350,7 +350,7 @@ impl ClientDriver {
             }
             DriverCommand::Brokers(reply) => _ = reply.send(self.core.brokers().collect()),
             DriverCommand::CloseProducers(reply) => {
-                self.active_producers.extend(self.accumulators.keys());
+                self.producers_to_poll.extend(self.accumulators.keys());
                 self.for_each_active_producer(|accumulator, core| accumulator.start_closing(core, now));
                 self.producer_close_waiters.push(reply);
             }
@@ -376,7 +376,7 @@ impl ClientDriver {
                 let now = self.now();
                 if let Some(accumulator) = self.accumulators.get_mut(key) {
                     accumulator.mark_producer_dropped(&mut self.core, now);
-                    self.active_producers.insert(*key);
+                    self.producers_to_poll.insert(*key);
                 }
             }
             DroppedHandle::Tail(key) => {
@@ -482,7 +482,7 @@ impl ClientDriver {
     }
 
     fn remove_finished_producers(&mut self) {
-        self.active_producers.retain(|key| {
+        self.producers_to_poll.retain(|key| {
             let Some(accumulator) = self.accumulators.get_mut(key) else { return false };
             if !accumulator.is_dropped_and_drained() {
                 return accumulator.has_open_batch();
@@ -503,7 +503,7 @@ impl ClientDriver {
     }
 
     fn for_each_active_producer(&mut self, mut visit: impl FnMut(&mut RecordAccumulator, &mut ClientCore)) {
-        for key in &self.active_producers {
+        for key in &self.producers_to_poll {
             if let Some(accumulator) = self.accumulators.get_mut(key) {
                 visit(accumulator, &mut self.core);
             }
@@ -694,7 +694,7 @@ impl ClientDriver {
                 }
                 if let Some(accumulator) = self.accumulators.get_mut(&producer) {
                     accumulator.waiters.handle_outcome(first, count, outcome, link_error);
-                    self.active_producers.insert(producer);
+                    self.producers_to_poll.insert(producer);
                 }
             }
             ClientCoreEvent::Records { subscription, batches, names, next, end } => {
@@ -749,7 +749,7 @@ impl ClientDriver {
             accumulator.start_closing(&mut self.core, now);
         }
         self.accumulators.insert(producer, accumulator);
-        self.active_producers.insert(producer);
+        self.producers_to_poll.insert(producer);
     }
 
     fn on_producer_open_failed(&mut self, producer: LocalProducerId, reason: OpenProducerFailure) {

@@ -150,7 +150,7 @@ impl WriteWaiters {
     }
 
     /// Fails a write that was not added.
-    pub(crate) fn reject_unqueued_write(&mut self, caller: WriteWaiter, error: &AppendError) {
+    pub(crate) fn fail_before_enqueue(&mut self, caller: WriteWaiter, error: &AppendError) {
         self.fail_waiter(WriteWaiter { write_index: self.submitted_write_count, ..caller }, error);
         self.submitted_write_count += 1;
     }

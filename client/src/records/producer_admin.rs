@@ -8,7 +8,7 @@ use crate::{
     },
 };
 
-/// Manages producer names and their sequence numbers. Created by [`Producers::list`].
+/// Manages producer names and their sequence numbers. Created by [`Client::producers`].
 #[derive(Clone, Copy, Debug)]
 pub struct Producers<'a> {
     pub(crate) client: &'a Client,

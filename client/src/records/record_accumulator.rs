@@ -119,7 +119,7 @@ impl RecordAccumulator {
         caller: WriteWaiter,
     ) {
         if let Some(error) = self.shared.fatal_error.get() {
-            return self.waiters.reject_unqueued_write(caller, error);
+            return self.waiters.fail_before_enqueue(caller, error);
         }
 
         let (sequence_count, submitted) = match content {
@@ -175,7 +175,7 @@ impl RecordAccumulator {
     /// Fails an invalid write. If sequence numbers have an external meaning, no write can follow, because it would get
     /// the sequence number of the invalid one.
     fn reject_invalid_write(&mut self, caller: WriteWaiter, error: &AppendError) {
-        self.waiters.reject_unqueued_write(caller, error);
+        self.waiters.fail_before_enqueue(caller, error);
         if self.sequence_mode == SequenceMode::External {
             let _set_before = self.shared.fatal_error.set(AppendError::Broken);
         }

@@ -9,7 +9,7 @@ use crate::{
     },
 };
 
-/// Manages topics and their retention. Created by [`Topics::list`].
+/// Manages topics and their retention. Created by [`Client::topics`].
 #[derive(Clone, Copy, Debug)]
 pub struct Topics<'a> {
     pub(crate) client: &'a Client,

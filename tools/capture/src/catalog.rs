@@ -214,7 +214,7 @@ impl CatalogTable {
         self.parts.iter().map(|part| (part.id, part.file)).collect()
     }
 
-    pub(super) fn attach_xids_by_partition(&self) -> BTreeMap<u32, u32> {
+    pub(super) fn partition_attachment_xids(&self) -> BTreeMap<u32, u32> {
         self.parts.iter().filter_map(|part| Some((part.id, part.attached_xid?))).collect()
     }
 

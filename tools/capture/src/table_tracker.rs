@@ -104,7 +104,7 @@ pub(super) async fn store_new_tables(
             since: position.map_or(0, |position| position.end),
             publication_fingerprint,
             files: now.filenodes_by_partition(),
-            attachments: now.attach_xids_by_partition(),
+            attachments: now.partition_attachment_xids(),
             columns_fingerprint: now.columns_fingerprint(),
             ..CdcTable::default()
         };
@@ -196,7 +196,7 @@ fn unstreamed_change_reason(stored: &CdcTable, now: &CatalogTable) -> Option<&'s
     } else if stored.files.keys().chain(&stored.new_partitions).any(is_gone) {
         Some("a partition was detached or dropped, with any rows that it had")
     } else if now
-        .attach_xids_by_partition()
+        .partition_attachment_xids()
         .iter()
         .any(|(id, xid)| stored.attachments.get(id).is_some_and(|it| it != xid))
     {
@@ -431,7 +431,7 @@ impl<'a> TableTracker<'a> {
 
             let stored = CdcTable {
                 files: now.filenodes_by_partition(),
-                attachments: now.attach_xids_by_partition(),
+                attachments: now.partition_attachment_xids(),
                 columns_fingerprint: now.columns_fingerprint(),
                 new_partitions: BTreeSet::new(),
                 is_truncated: false,

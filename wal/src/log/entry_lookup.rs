@@ -237,7 +237,7 @@ impl SegmentExtents {
         wait: ReadBlockingPolicy,
     ) -> Result<(Entry, EntryId), ReadError> {
         let extent = self.extent_of(index);
-        let indexed = extent.nearest_indexed_block(index);
+        let indexed = extent.cursor_at_or_before(index);
         let access = self.page_access(extent, &indexed, wait);
         let cursor = self
             .take_cursor(extent.segment_id, index)
@@ -274,7 +274,7 @@ impl SegmentExtents {
         wait: ReadBlockingPolicy,
     ) -> Result<Bytes, ReadError> {
         let extent = self.extent_of(index);
-        let access = self.page_access(extent, &extent.nearest_indexed_block(index), wait);
+        let access = self.page_access(extent, &extent.cursor_at_or_before(index), wait);
         let (position, bytes) = extent.locate_entry_data(index, part, access)?;
         extent.read_bytes(position, bytes, access)
     }
@@ -283,7 +283,7 @@ impl SegmentExtents {
     pub(crate) fn is_in_memory(&self, index: Index) -> bool {
         let extent = self.extent_of(index);
         let wait = ReadBlockingPolicy::Never;
-        matches!(self.page_access(extent, &extent.nearest_indexed_block(index), wait), PageAccess::Fault)
+        matches!(self.page_access(extent, &extent.cursor_at_or_before(index), wait), PageAccess::Fault)
             || !matches!(self.read_data_range(index, 0..usize::MAX, wait), Err(ReadError::NotInMemory { .. }))
     }
 
@@ -312,8 +312,8 @@ impl SegmentExtents {
         let first = self.extent_of(from);
         let last = self.extent_of(to);
         let end = (last.segment_id - first.segment_id) * first.handle.bytes()
-            + last.nearest_indexed_block(to).position;
-        end - first.nearest_indexed_block(from).position + INDEX_INTERVAL_BYTES
+            + last.cursor_at_or_before(to).position;
+        end - first.cursor_at_or_before(from).position + INDEX_INTERVAL_BYTES
     }
 
     /// Returns a copy of the extents that hold `entries`, for use on another thread.
@@ -339,7 +339,7 @@ impl SegmentExtents {
     /// Builds a corruption error for the entry at `index`, which is on disk.
     pub(crate) fn corruption_error(&self, index: Index, expected: String, found: String) -> ReadError {
         let extent = self.extent_of(index);
-        extent.corruption_error(extent.nearest_indexed_block(index).position, expected, found)
+        extent.corruption_error(extent.cursor_at_or_before(index).position, expected, found)
     }
 
     fn extent_of(&self, index: Index) -> &SegmentExtent {
@@ -384,7 +384,7 @@ impl SegmentExtent {
     /// Returns a copy of this extent that indexes only the block needed to find the entry at `index`.
     fn clone_for_entry(&self, index: Index) -> Self {
         let handle = Arc::clone(&self.handle);
-        let ReadCursor { next_index: first_index, position, .. } = self.nearest_indexed_block(index);
+        let ReadCursor { next_index: first_index, position, .. } = self.cursor_at_or_before(index);
         Self { handle, sparse_index: Arc::new(vec![SparseIndexEntry { first_index, position }]), ..*self }
     }
 
@@ -395,7 +395,7 @@ impl SegmentExtent {
         part: Range<usize>,
         access: PageAccess<'_>,
     ) -> Result<(u64, usize), ReadError> {
-        let mut cursor = self.nearest_indexed_block(index);
+        let mut cursor = self.cursor_at_or_before(index);
         loop {
             let head = self.next_entry_header(&mut cursor, access)?;
             if cursor.next_index == index {
@@ -425,7 +425,7 @@ impl SegmentExtent {
         self.sparse_index.last().is_some_and(|latest| position + RECENT_BYTES > latest.position)
     }
 
-    fn nearest_indexed_block(&self, index: Index) -> ReadCursor {
+    fn cursor_at_or_before(&self, index: Index) -> ReadCursor {
         let after = self.sparse_index.partition_point(|indexed| indexed.first_index <= index);
         let indexed = self.sparse_index[after - 1];
         // Position the cursor at the end of a block, so that the reader takes the chained checksum from the next block
