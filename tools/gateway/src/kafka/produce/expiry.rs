@@ -14,10 +14,8 @@ use sequor_client::{
 use tokio::time::sleep;
 
 use super::idempotent::{EpochStart, NAME_PREFIX};
-use crate::{
-    kafka::stored::{PRODUCER_SWEEP, ProducerSweep},
-    server::error_response::format_error_chain,
-};
+use crate::kafka::stored::{PRODUCER_SWEEP, ProducerSweep};
+use crate::server::error_response::format_error_chain;
 
 /// Minimum time between two sweeps, in milliseconds.
 const SWEEP_INTERVAL_MS: i64 = 24 * 3_600_000;
