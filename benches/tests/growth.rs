@@ -13,8 +13,8 @@ fn programs_dir() -> &'static Path {
 
 #[test]
 fn growth_measures_every_row_and_deletes_its_files() {
-    let is_complete = ["sequor", "sequor-gateway"].iter().all(|name| programs_dir().join(name).exists())
-        && Command::new("etcd").arg("--version").output().is_ok();
+    let is_complete =
+        programs_dir().join("sequor").exists() && Command::new("etcd").arg("--version").output().is_ok();
     if !is_complete {
         assert!(
             env::var_os("SEQUOR_TEST_ALL").is_none(),

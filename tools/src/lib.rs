@@ -8,8 +8,6 @@
 //! | `consumer/` | `consumer`: consumer groups that process each record once |
 //! | `job/`, `cron/`, `rotate/` | `once` and `run`; scheduled commands; log rotation, once per period |
 //! | `id_allocation.rs`, `register_app_version.rs` | `ids`: unique ids; `instance`: registers running application versions |
-//! | `migrate_and_capture_launcher.rs` | `migrate` and `capture`, which run `tools/migrate` and `tools/capture` |
-//! | `gateway.rs` | `gateway`, which runs `tools/gateway` |
 //! | `admin/` | `certs`, `serve`, `status`, `check`, `member`, `access`, `backup`, `restore`, `wal` |
 //! | `top/` | `top`: a live dashboard |
 //! | `local_cluster/` | `dev`, `quickstart`, `bench`: commands that start their own cluster |
@@ -20,6 +18,8 @@
 //! | `supervisor/` | child processes: a child and its descendants are terminated when its lock is lost |
 //! | `bench_report/` | the pages and charts of benchmark reports |
 //! | `broker_errors.rs` | the exit codes for the errors of the broker and the WAL |
+//!
+//! `migrate`, `capture` and `gateway` are separate crates, each behind the Cargo feature of its name.
 //!
 //! The global flags, the cluster connection, terminal output, exit codes and signals are in `sequor-cli-common`.
 //!
@@ -34,13 +34,11 @@ pub mod broker_errors;
 pub mod command_line;
 mod consumer;
 mod cron;
-mod gateway;
 mod id_allocation;
 mod job;
 mod kv;
 pub mod local_cluster;
 mod locks;
-mod migrate_and_capture_launcher;
 pub mod records;
 mod register_app_version;
 mod rotate;
@@ -76,7 +74,7 @@ pub fn main() -> ExitCode {
         }
         Err(exit) => return exit,
     };
-    run_program("sequor", &cli.global.clone(), cli.default_log_level(), || run(cli))
+    run_program(cli.message_prefix(), &cli.global.clone(), cli.default_log_level(), || run(cli))
 }
 
 /// Sets up logging for a process that may run brokers. Call it before [`run_program`].
@@ -113,9 +111,9 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::Run(args) => block_on(job::run(args, &global)),
         Command::Cron(args) => block_on(cron::run(args, &global)),
         Command::Rotate(args) => block_on(rotate::run(args, &global)),
-        Command::Migrate(args) => migrate_and_capture_launcher::MIGRATE.run(&args, &global),
-        Command::Capture(args) => migrate_and_capture_launcher::CAPTURE.run(&args, &global),
-        Command::Gateway(args) => gateway::GATEWAY.run(&args, &global),
+        Command::Migrate(args) => args.run(&global),
+        Command::Capture(args) => args.run(&global),
+        Command::Gateway(args) => args.run(&global),
         Command::Instance(args) => block_on(register_app_version::run(args, &global)),
         Command::Watchdog(args) if args.exec => supervisor::exec_command(&args),
         Command::Watchdog(args) => block_on(supervisor::run_watchdog(&args)),

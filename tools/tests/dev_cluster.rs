@@ -127,20 +127,6 @@ fn detached_cluster_runs_in_the_background_until_it_is_stopped() {
 }
 
 #[test]
-fn missing_gateway_is_reported_with_its_install_command() {
-    // A hard link in another directory has no gateway beside it.
-    let temp_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let program = temp_dir.path().join("sequor");
-    fs::hard_link(env!("CARGO_BIN_EXE_sequor"), &program).unwrap();
-    let mut command = Command::new(program);
-    command.current_dir(&temp_dir).env_clear().env("SEQUOR_GATEWAY_LISTEN", free_ports().to_string());
-    command.args(["dev", "--detach", "--brokers", "1", "--listen", &free_ports().to_string()]);
-    let stderr = String::from_utf8(command.output().unwrap().stderr).unwrap();
-    run_in(temp_dir.path(), &["dev", "--stop"], "");
-    assert!(stderr.contains("is not installed") && stderr.contains("--path tools/gateway`"), "{stderr}");
-}
-
-#[test]
 fn appended_records_survive_a_restart() {
     let temp_dir = tempfile::tempdir().unwrap();
     let working_dir = temp_dir.path();

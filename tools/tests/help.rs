@@ -43,11 +43,7 @@ fn all_help_texts() -> Vec<(Vec<String>, String)> {
         let (command, help) = all[next].clone();
         for name in listed_subcommands(&help) {
             let command = [&command[..], &[name.to_owned()]].concat();
-            // `migrate --help` is handled by an external subcommand, which may not be installed.
-            let args: Vec<_> = match name {
-                "migrate" | "capture" | "gateway" => vec!["help", name],
-                _ => command.iter().map(String::as_str).chain(["--help"]).collect(),
-            };
+            let args: Vec<_> = command.iter().map(String::as_str).chain(["--help"]).collect();
             let help = run_for_output(&args);
             all.push((command, help));
         }

@@ -165,12 +165,10 @@ fn only_allowed_modules_spawn_processes() {
     let allowed = [
         "tools/src/supervisor/command.rs",
         "tools/src/supervisor/watchdog.rs",
-        // These files start sequor's own programs, without a lock: brokers, `dev --detach`, `sequor-migrate` and
-        // `sequor-gateway`.
+        // These files start sequor itself, without a lock: brokers, `dev --detach` and its gateway.
         "tools/src/local_cluster/cluster.rs",
         "tools/src/local_cluster/dev/daemonize.rs",
-        "tools/src/command_line/external_subcommands.rs",
-        "tools/src/gateway.rs",
+        "tools/src/local_cluster/dev/gateway.rs",
     ];
 
     let starts = |line: &str| {

@@ -44,13 +44,12 @@ impl EtcdApiServers {
     ) -> Result<Self, CliError> {
         let address = reserve_free_addresses(1)?[0];
         let mut servers = Self::new(address, cluster.broker_pids());
-        let flags =
-            [format!("--listen={address}"), format!("--context={}", cluster.context_file_path()?.display())];
-        servers.spawn_server(
-            &sibling_binary_path("sequor-gateway")?,
-            &flags,
-            settings.dir.join("gateway.log"),
-        )?;
+        let flags = [
+            "gateway".to_owned(),
+            format!("--listen={address}"),
+            format!("--context={}", cluster.context_file_path()?.display()),
+        ];
+        servers.spawn_server(&sibling_binary_path("sequor")?, &flags, settings.dir.join("gateway.log"))?;
         servers.wait_until_ready().await?;
         Ok(servers)
     }

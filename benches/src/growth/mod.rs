@@ -59,7 +59,7 @@ pub(crate) struct GrowthArgs {
     /// Sizes to measure in place of each row's own, separated by commas.
     #[arg(long, value_name = "N", value_delimiter = ',', requires = "only")]
     sizes: Vec<u64>,
-    /// Directory with `sequor-lab`, `sequor` and `sequor-gateway` of another build. The builds take turns at each size.
+    /// Directory with `sequor-lab` and `sequor` of another build. The builds take turns at each size.
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
     /// The etcd server to compare with.
@@ -148,7 +148,7 @@ fn sibling_binary_path(name: &str) -> Result<PathBuf, CliError> {
         .map_err(wrap_action_error("find the path of this executable"))?
         .with_file_name(name);
     if !path.exists() {
-        let text = format!("{} does not exist: run `cargo build --release --workspace`", path.display());
+        let text = format!("{} does not exist: run `cargo build --release --workspace --features full`", path.display());
         return Err(CliExitCode::Error.with_message(text));
     }
     Ok(path)

@@ -119,7 +119,7 @@ class Cluster:
         os.environ["SEQUOR_CONTEXT"] = "cluster/context.toml"
         self.machines = [Machine(number) for number in (1, 2, 3)]
         self.wait_until_caught_up()
-        self.gateway = Process("gateway", f"sequor-gateway --kafka-listen {KAFKA_ADDRESS}")
+        self.gateway = Process("gateway", f"sequor gateway --kafka-listen {KAFKA_ADDRESS}")
         wait_for("the gateway", self._is_gateway_up)
 
     def _is_gateway_up(self):

@@ -119,7 +119,7 @@ class SequorClient:
         return self.host.start(unique(name), "sequor", "--context", self.context, *arguments, stdout=stdout)
 
     def start_gateway(self):
-        self.gateway = self.host.start(f"gateway-{self.host.number}", "sequor-gateway", "--context", self.context,
+        self.gateway = self.host.start(f"gateway-{self.host.number}", "sequor", "gateway", "--context", self.context,
                                        "--listen", self.GATEWAY)
 
     def connect(self):

@@ -37,12 +37,11 @@ mod table_tracker;
 mod text_encoding;
 mod undecodable_wal;
 
-use std::{ffi::OsStr, path::PathBuf, process::ExitCode, time::Duration};
+use std::{ffi::OsStr, path::PathBuf, time::Duration};
 
-use clap::{ArgGroup, Parser, Subcommand, ValueHint, builder::TypedValueParser, error::ErrorKind};
+use clap::{ArgGroup, Subcommand, ValueHint, builder::TypedValueParser, error::ErrorKind};
 use sequor_capture_state::{CdcGap, CdcSource};
 use sequor_cli_common::{
-    arg_parsing,
     exit_codes::{CliError, CliExitCode, ErrorContext as _, HasExitCode},
     flag_or_env::env_unless_empty,
     global_flags::GlobalArgs,
@@ -51,7 +50,6 @@ use sequor_cli_common::{
 use sequor_client::{Client, Lock};
 use sequor_postgres::url::{ESCAPES, redact_passwords};
 use tokio::time::sleep;
-use tracing_subscriber::filter::LevelFilter;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
@@ -76,12 +74,10 @@ Examples:
   sequor capture list
   sequor capture delete orders --database postgres://shop@db/shop";
 
-/// Copy the changes of a PostgreSQL database into the log, each exactly once.
-#[derive(Debug, Parser)]
-#[command(name = "sequor capture", bin_name = "sequor capture", version, after_help = EXAMPLES, max_term_width = 110)]
-struct Cli {
-    #[command(flatten)]
-    global: GlobalArgs,
+/// Copy the changes of a PostgreSQL database into the log exactly once (CDC).
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct CaptureArgs {
     #[command(subcommand)]
     command: Command,
 }
@@ -280,23 +276,19 @@ impl From<connection::PostgresError> for StopReason {
     }
 }
 
-/// The entry point: parses the command line and runs the subcommand.
-pub fn main() -> ExitCode {
-    let Cli { global, command } = match arg_parsing::parse_args() {
-        Ok(cli) => cli,
-        Err(exit) => return exit,
-    };
-    sequor_cli_common::process_lifecycle::run_program(
-        "sequor capture",
-        &global,
-        Some(LevelFilter::WARN),
-        || match command {
-            Command::Run(args) => block_on(run_command::run(args, &global)),
+impl CaptureArgs {
+    /// Runs the subcommand.
+    ///
+    /// # Errors
+    /// Returns the message and the exit code of a subcommand that has failed.
+    pub fn run(self, global: &GlobalArgs) -> Result<(), CliError> {
+        match self.command {
+            Command::Run(args) => block_on(run_command::run(args, global)),
             Command::Check(args) => block_on(admin_commands::check_database(args)),
-            Command::List(args) => block_on(admin_commands::list_captures(args, &global)),
-            Command::Delete(args) => block_on(admin_commands::delete_capture(args, &global)),
-        },
-    )
+            Command::List(args) => block_on(admin_commands::list_captures(args, global)),
+            Command::Delete(args) => block_on(admin_commands::delete_capture(args, global)),
+        }
+    }
 }
 
 /// Checks the database's prerequisites. Returns the unmet ones, a replication connection if the role may open one, and
@@ -386,14 +378,4 @@ async fn terminate_stale_slot_reader(
         sleep(Duration::from_millis(20)).await;
     }
     Err(CliExitCode::Unreachable.with_message(format!("the replication slot {slot} is still in use")))
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory as _;
-
-    #[test]
-    fn the_command_line_is_consistent() {
-        super::Cli::command().debug_assert();
-    }
 }

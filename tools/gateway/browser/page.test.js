@@ -198,7 +198,7 @@ test("a button request from another local origin gets 403", async (t) => {
 test("a gateway with bearer tokens prompts for one, and applies its ACL", async (t) => {
   writeFileSync("tokens", "reader 0123456789abcdef\n");
   sequor(["access", "grant", "reader", "read log"]);
-  const gateway = spawn("sequor-gateway", ["--listen", "127.0.0.1:0", "--bearer-tokens", "tokens"]);
+  const gateway = spawn("sequor", ["gateway", "--listen", "127.0.0.1:0", "--bearer-tokens", "tokens"]);
   t.after(() => gateway.kill("SIGKILL"));
   const [firstLine] = await once(gateway.stderr, "data", { signal: AbortSignal.timeout(TIMEOUT_MS) });
   const secured = await open(String(firstLine).match(/http:\/\/[^/]+\//)[0]);

@@ -1,5 +1,5 @@
-//! `sequor gateway` serves the log over HTTP, etcd's API, Kafka's protocol and the web UI. It is a separate binary, so
-//! that brokers need neither HTTP nor gRPC.
+//! `sequor gateway` serves the log over HTTP, etcd's API, Kafka's protocol and the web UI. It is a separate process,
+//! so that brokers serve neither HTTP nor gRPC.
 //!
 //! | module | contents |
 //! |---|---|
@@ -19,12 +19,12 @@ mod log;
 mod server;
 mod web_ui;
 
-use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use axum::http::Uri;
-use clap::{Parser, ValueHint};
+use clap::ValueHint;
 use sequor_cli_common::{
-    arg_parsing, connection,
+    connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _, wrap_action_error},
     flag_or_env::env_unless_empty,
     global_flags::{GlobalArgs, parse_duration},
@@ -43,7 +43,6 @@ use server::{
     watch_limit::WATCHES_MAX,
 };
 use tokio::runtime;
-use tracing_subscriber::filter::LevelFilter;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -71,13 +70,10 @@ Examples:
   sequor gateway --kafka-listen 127.0.0.1:9092
   sequor gateway --listen 0.0.0.0:4437 --tls-cert gateway.pem --tls-key gateway.key --bearer-tokens tokens.txt";
 
-/// Serve topics over HTTP, Kafka's protocol, etcd's API and the web UI.
-#[derive(Debug, Parser)]
-#[command(name = "sequor gateway", bin_name = "sequor gateway", version, after_help = EXAMPLES, max_term_width = 110)]
-struct Cli {
-    #[command(flatten)]
-    global: GlobalArgs,
-
+/// Serve HTTP, Kafka and etcd clients, and the web UI.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct GatewayArgs {
     /// Addresses to listen on, separated by commas. A non-loopback address requires TLS and authentication.
     #[arg(long, env = env_unless_empty("SEQUOR_GATEWAY_LISTEN"), value_name = "IP:PORT", default_value = "127.0.0.1:4437")]
     #[arg(value_delimiter = ',')]
@@ -149,61 +145,54 @@ fn advertised_host(address: SocketAddr) -> String {
     }
 }
 
-/// The entry point: parses the command line and runs the gateway.
-pub fn main() -> ExitCode {
-    let cli: Cli = match arg_parsing::parse_args() {
-        Ok(cli) => cli,
-        Err(exit) => return exit,
-    };
-    let global = cli.global.clone();
-    sequor_cli_common::process_lifecycle::run_program(
-        "sequor gateway",
-        &global,
-        Some(LevelFilter::WARN),
-        || {
-            let runtime = runtime::Builder::new_multi_thread().enable_all().build();
-            let runtime = runtime.map_err(wrap_action_error("start the runtime"))?;
-            let done = runtime.block_on(run(cli));
-            runtime.shutdown_background();
-            done
-        },
-    )
+impl GatewayArgs {
+    /// Runs the gateway until a signal stops it.
+    ///
+    /// # Errors
+    /// Fails if a file or an address in the arguments is unusable, or if the cluster cannot be reached at startup.
+    pub fn run(self, global: &GlobalArgs) -> Result<(), CliError> {
+        let runtime = runtime::Builder::new_multi_thread().enable_all().build();
+        let runtime = runtime.map_err(wrap_action_error("start the runtime"))?;
+        let served = runtime.block_on(serve(self, global));
+        runtime.shutdown_background();
+        served
+    }
 }
 
-async fn run(cli: Cli) -> Result<(), CliError> {
-    let public = cli.listen.iter().chain(&cli.kafka_listen).find(|address| !address.ip().is_loopback());
+async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let public = args.listen.iter().chain(&args.kafka_listen).find(|address| !address.ip().is_loopback());
     if let Some(public) = public
-        .filter(|_| cli.tls_cert.is_none() || cli.bearer_tokens.is_none() && cli.tls_client_ca.is_none())
+        .filter(|_| args.tls_cert.is_none() || args.bearer_tokens.is_none() && args.tls_client_ca.is_none())
     {
         return Err(CliExitCode::Usage.with_message(format!(
             "{public} is reachable from other machines: pass --tls-cert, --tls-key and either --bearer-tokens or \
              --tls-client-ca, or listen on 127.0.0.1"
         )));
     }
-    let tls = match (&cli.tls_cert, &cli.tls_key) {
+    let tls = match (&args.tls_cert, &args.tls_key) {
         (Some(cert), Some(key)) => {
             let paths =
-                TlsPaths { cert: cert.clone(), key: key.clone(), client_ca: cli.tls_client_ca.clone() };
+                TlsPaths { cert: cert.clone(), key: key.clone(), client_ca: args.tls_client_ca.clone() };
             Some(ReloadingAcceptor::new(paths).context(|| "cannot use the certificate".to_owned())?)
         }
         _ => None,
     };
-    let auth = match &cli.bearer_tokens {
+    let auth = match &args.bearer_tokens {
         Some(path) => {
             Authenticator::from_token_file(path).context(|| "cannot load the bearer tokens".to_owned())?
         }
-        None if cli.tls_client_ca.is_some() => Authenticator::certificates_only(),
+        None if args.tls_client_ca.is_some() => Authenticator::certificates_only(),
         None => Authenticator::default(),
     };
     let mut stop = ShutdownSignalListener::listen()?;
-    let mut config = connection::load_client_config(&cli.global)?;
-    if !cli.global.request_timeout.is_explicit() {
+    let mut config = connection::load_client_config(global)?;
+    if !global.request_timeout.is_explicit() {
         config.request_timeout = REQUEST_TIMEOUT;
     }
     let scheme = if tls.is_some() { "https" } else { "http" };
     // `sequor dev` waits for the last HTTP address, so this one is bound first.
     let kafka_listener =
-        match cli.kafka_listen {
+        match args.kafka_listen {
             Some(address) => Some(server::listen(address).await.context(|| {
                 format!("cannot listen on {address}: choose another address with --kafka-listen")
             })?),
@@ -211,7 +200,7 @@ async fn run(cli: Cli) -> Result<(), CliError> {
         };
     let mut http_listeners = Vec::new();
     let mut addresses = Vec::new();
-    for address in &cli.listen {
+    for address in &args.listen {
         let (listener, address) = server::listen(*address).await.context(|| {
             format!("cannot listen on {address}: choose another address with --listen. Note that `sequor dev` also \
                  runs a gateway")
@@ -231,19 +220,19 @@ async fn run(cli: Cli) -> Result<(), CliError> {
     let mut kafka = None;
     if let Some((listener, address)) = kafka_listener {
         let default = || advertised_host(address).parse().expect("it has a host and a port");
-        let advertised = cli.kafka_advertise.unwrap_or_else(default);
+        let advertised = args.kafka_advertise.unwrap_or_else(default);
         let server =
-            KafkaServer::start(&config, auth.clone(), advertised.clone(), timeline, cli.max_watches).await?;
+            KafkaServer::start(&config, auth.clone(), advertised.clone(), timeline, args.max_watches).await?;
         listeners.push((listener, Arc::clone(kafka.insert(server)) as Arc<dyn Protocol>));
         buffered_stdout::print_notice("sequor gateway", &format!("Kafka clients connect to {advertised}"));
     }
 
-    let url = cli.advertise.unwrap_or_else(|| format!("{scheme}://{}", advertised_host(last)));
+    let url = args.advertise.unwrap_or_else(|| format!("{scheme}://{}", advertised_host(last)));
     let dispatcher: Arc<dyn Protocol> = Arc::new(Dispatcher {
-        gateway: GatewayState::new(auth, client.clone(), cli.max_watches),
+        gateway: GatewayState::new(auth, client.clone(), args.max_watches),
         etcd: EtcdApi::start(client.clone(), timeline, url.clone()).await,
-        log: LogApi::new(timeline, cli.long_poll),
-        ui: WebUi::new(cli.dev, tls.is_some()),
+        log: LogApi::new(timeline, args.long_poll),
+        ui: WebUi::new(args.dev, tls.is_some()),
     });
     listeners.extend(http_listeners.into_iter().map(|listener| (listener, Arc::clone(&dispatcher))));
 
@@ -270,16 +259,4 @@ async fn connect_and_hash_timeline(config: &Config) -> Result<(Client, u64), Cli
     // A stale read suffices: every broker knows the timeline, and any client may read it.
     let Timeline(timeline) = client.read(ListMembersRequest, ReadConsistency::Stale).await?.genesis.timeline;
     Ok((client, xxh3_64(&timeline)))
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory as _;
-
-    use super::*;
-
-    #[test]
-    fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
-    }
 }

@@ -1,5 +1,4 @@
-//! `sequor migrate`: applies each schema migration exactly once. It is a separate binary, because it contains database
-//! drivers, which most users of `sequor` do not need.
+//! `sequor migrate`: applies each schema migration exactly once.
 //!
 //! | module | contents |
 //! |---|---|
@@ -30,14 +29,10 @@ mod status;
 mod target_database;
 mod up;
 
-use std::process::ExitCode;
-
-use clap::{Parser, Subcommand};
+use clap::Subcommand;
 use sequor_cli_common::{
-    arg_parsing, connection::with_client, exit_codes::CliError, global_flags::GlobalArgs,
-    process_lifecycle::block_on,
+    connection::with_client, exit_codes::CliError, global_flags::GlobalArgs, process_lifecycle::block_on,
 };
-use tracing_subscriber::filter::LevelFilter;
 
 const EXAMPLES: &str = "\
 Publish the scripts when they are merged, and apply them when you deploy, from any number of machines at once. \
@@ -51,12 +46,10 @@ Examples:
   sequor migrate adopt migrations --name shop --database postgres://shop@db/shop    golang-migrate, sqlx, goose, Flyway, dbmate
   sequor migrate why 0007_add_index --name shop";
 
-/// Apply schema migrations, each exactly once.
-#[derive(Debug, Parser)]
-#[command(name = "sequor migrate", bin_name = "sequor migrate", version, after_help = EXAMPLES, max_term_width = 110)]
-struct Cli {
-    #[command(flatten)]
-    global: GlobalArgs,
+/// Run schema migrations: each script once per database.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct MigrateArgs {
     #[command(subcommand)]
     command: Command,
 }
@@ -81,18 +74,14 @@ enum Command {
     Why(status::WhyArgs),
 }
 
-/// The entry point: parses the command line and runs the subcommand.
-pub fn main() -> ExitCode {
-    let Cli { global, command } = match arg_parsing::parse_args() {
-        Ok(cli) => cli,
-        Err(exit) => return exit,
-    };
-    sequor_cli_common::process_lifecycle::run_program(
-        "sequor migrate",
-        &global,
-        Some(LevelFilter::WARN),
-        || block_on(run(command, &global)),
-    )
+impl MigrateArgs {
+    /// Runs the subcommand.
+    ///
+    /// # Errors
+    /// Returns the message and the exit code of a subcommand that has failed.
+    pub fn run(self, global: &GlobalArgs) -> Result<(), CliError> {
+        block_on(run(self.command, global))
+    }
 }
 
 async fn run(command: Command, global: &GlobalArgs) -> Result<(), CliError> {
@@ -115,14 +104,15 @@ async fn run(command: Command, global: &GlobalArgs) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
+    use clap::Parser;
 
     use super::*;
     use crate::database::DatabaseAddress;
 
-    #[test]
-    fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+    #[derive(Parser)]
+    struct Cli {
+        #[command(subcommand)]
+        command: Command,
     }
 
     #[test]

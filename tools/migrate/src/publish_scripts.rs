@@ -28,6 +28,9 @@ use crate::{lock_wait::acquire_runner, migration_files, options::MigrationSetArg
 const TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  sequor migrate publish migrations --name shop")]
 pub(crate) struct PublishArgs {
     /// The directory with the scripts, such as 0001_create_orders.sql.
     #[arg(value_hint = ValueHint::DirPath)]

@@ -23,11 +23,12 @@ use crate::{
         restore::RestoreArgs, serve::ServeArgs, status::StatusArgs, wal::WalArgs,
     },
     command_line::{
-        completions::CompletionsArgs, external_subcommands::ExternalSubcommandArgs, man_pages::ManArgs,
+        completions::CompletionsArgs,
+        man_pages::ManArgs,
+        optional_commands::{CaptureArgs, GatewayArgs, MigrateArgs},
     },
     consumer::ConsumerArgs,
     cron::CronArgs,
-    gateway,
     id_allocation::IdsArgs,
     job::{JobArgs, run_once::RunOnceArgs},
     kv::KvArgs,
@@ -38,7 +39,6 @@ use crate::{
         lock::{ElectArgs, LockArgs},
         reboot_lock::RebootLockArgs,
     },
-    migrate_and_capture_launcher,
     records::{append::AppendArgs, producer::ProducerArgs, tail::TailArgs, topic::TopicArgs, trim::TrimArgs},
     register_app_version::InstanceArgs,
     rotate::RotateArgs,
@@ -78,6 +78,16 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
+    /// Returns the prefix of the command's errors and progress messages.
+    pub(crate) fn message_prefix(&self) -> &'static str {
+        match self.command {
+            Command::Migrate(_) => "sequor migrate",
+            Command::Capture(_) => "sequor capture",
+            Command::Gateway(_) => "sequor gateway",
+            _ => "sequor",
+        }
+    }
+
     /// Returns the default log level of the command, or `None` if the command does not log.
     pub(crate) fn default_log_level(&self) -> Option<LevelFilter> {
         match self.command {
@@ -247,14 +257,11 @@ pub(crate) enum Command {
     /// Rotate log files once per period, on every machine or on one of many.
     Rotate(RotateArgs),
     /// Run schema migrations: each script once per database.
-    #[command(disable_help_flag = true, after_help = migrate_and_capture_launcher::MIGRATE_HELP)]
-    Migrate(ExternalSubcommandArgs),
+    Migrate(MigrateArgs),
     /// Copy the changes of a PostgreSQL database into the log exactly once (CDC).
-    #[command(disable_help_flag = true, after_help = migrate_and_capture_launcher::CAPTURE_HELP)]
-    Capture(ExternalSubcommandArgs),
+    Capture(CaptureArgs),
     /// Serve HTTP, Kafka and etcd clients, and the web UI.
-    #[command(disable_help_flag = true, after_help = gateway::HELP)]
-    Gateway(ExternalSubcommandArgs),
+    Gateway(GatewayArgs),
     /// Run an application and register its version, for migrations to check.
     Instance(InstanceArgs),
     /// Run a command for as long as the parent process renews a lease.

@@ -116,6 +116,13 @@ pub(crate) fn interrupt_signal() -> Signal {
     if is_signal_ignored(2) { Signal::TERM } else { Signal::INT }
 }
 
+/// Returns the command `sequor NAME`.
+pub(crate) fn subcommand(name: &str) -> Command {
+    let mut command = sequor();
+    command.arg(name);
+    command
+}
+
 /// Three broker processes, and a temporary directory for the test.
 #[derive(Debug)]
 pub(crate) struct Cluster {

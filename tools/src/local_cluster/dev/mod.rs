@@ -7,12 +7,13 @@
 //! On Ctrl-C, SIGTERM or SIGHUP, the brokers fsync and stop, and the command exits with code 0, as `serve` does. A
 //! second signal makes it exit immediately. With `--detach` it runs in the background until `--stop`.
 //!
-//! If a gateway is installed, its web UI has demo controls: see `demo_controls.rs`.
+//! If this build has a gateway, its web UI has demo controls: see `demo_controls.rs`.
 
 mod control_socket;
 mod daemonize;
 mod demo_controls;
 mod demo_writer;
+mod gateway;
 
 use std::{
     ffi::OsString,
@@ -47,10 +48,9 @@ use sequor_wal::disk::mmap::OpenDirError;
 use serde::Serialize;
 use tokio::time::timeout;
 
+use self::gateway::DevGateway;
 use self::{control_socket::ControlSocket, demo_controls::DemoController};
-use crate::{
-    admin::serve, broker_errors::to_failure, gateway::DevGateway, local_cluster::cluster::PER_BROKER_KEYS,
-};
+use crate::{admin::serve, broker_errors::to_failure, local_cluster::cluster::PER_BROKER_KEYS};
 
 /// Default address of the first broker.
 pub(crate) const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400);
@@ -67,7 +67,7 @@ The brokers are threads of one process. Their data is as durable as with `serve`
 it. Each broker reserves 24 MiB of disk, because its segments are smaller than those of `serve`; set segment_bytes \
 to change that. While `dev` is stopped, `serve` can run the same brokers from the same directory, one process each.
 
-If sequor-gateway is installed in the same directory as sequor, a cluster at the default address has a web UI at \
+If this build includes `sequor gateway`, a cluster at the default address has a web UI at \
 http://127.0.0.1:4437/, with buttons that stop and start brokers. The gateway also serves topics over HTTP at \
 http://127.0.0.1:4437/v1/log/TOPIC, the etcd API at 127.0.0.1:2379, and Kafka clients at 127.0.0.1:9092. \
 SEQUOR_GATEWAY_LISTEN and SEQUOR_KAFKA_LISTEN set other addresses, for any cluster. The gateway \
@@ -365,7 +365,7 @@ struct ReadyJson {
     /// The gateway's address for Kafka clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     kafka: Option<String>,
-    /// A warning if the gateway is not installed, or if another program uses one of its addresses.
+    /// A warning if this build has no gateway, or if another program uses one of its addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
     gateway_warning: Option<String>,
 }

@@ -1,0 +1,99 @@
+//! SASL PLAIN with the gateway's bearer tokens, and the ACL rules of Kafka clients.
+
+use kafka_protocol::{
+    ResponseError::*,
+    messages::{MetadataRequest, SaslAuthenticateRequest, SaslHandshakeRequest},
+};
+use sequor_broker::{setup::CertificateValidity, testing::Cluster};
+use sequor_client::TopicRetention;
+
+use super::{
+    groups::Member,
+    test_client::*,
+    topics::{create, delete, partition_count},
+};
+use crate::gateway::{
+    access_control::{rules, start_with_tokens},
+    gateway_harness::Gateway,
+};
+
+const TOKENS: &str = "shop 0123456789abcdef0123\nops fedcba9876543210fedc\n";
+
+async fn log_in(gateway: &Gateway, user: &str, password: &str) -> Result<KafkaClient> {
+    let mut kafka = KafkaClient::connect(gateway).await;
+    error_code_to_result(
+        kafka
+            .call(1, &SaslHandshakeRequest::default().with_mechanism(to_str_bytes("PLAIN")))
+            .await
+            .error_code,
+        (),
+    )?;
+
+    let credentials =
+        SaslAuthenticateRequest::default().with_auth_bytes(format!("\0{user}\0{password}").into());
+    error_code_to_result(kafka.call(1, &credentials).await.error_code, kafka)
+}
+
+#[tokio::test]
+async fn a_client_needs_its_own_token() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let (gateway, ..) = start_with_tokens(&cluster, TOKENS, &KAFKA_LISTEN).await;
+    let mut anonymous = KafkaClient::connect(&gateway).await;
+    anonymous.send(4, &MetadataRequest::default()).await;
+    assert!(anonymous.receive::<MetadataRequest>(4).await.is_none());
+    assert_eq!(log_in(&gateway, "shop", "not the token at all").await.err(), Some(SaslAuthenticationFailed));
+    assert_eq!(log_in(&gateway, "ops", "0123456789abcdef0123").await.err(), Some(SaslAuthenticationFailed));
+    assert!(log_in(&gateway, "shop", "0123456789abcdef0123").await.is_ok());
+}
+
+#[tokio::test]
+async fn each_request_needs_the_documented_rules() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();
+    let args = [&KAFKA_LISTEN[..], &["--context", context.to_str().unwrap()]].concat();
+    let (gateway, _, admin) = start_with_tokens(&cluster, TOKENS, &args).await;
+    admin.acls().grant("gateway", &rules("impersonate shop, gateway *")).await.unwrap();
+    admin
+        .acls()
+        .grant("gateway", &rules("read state, topic-group kafka/*, append producer:kafka/*"))
+        .await
+        .unwrap();
+    admin.topics().create("secret", TopicRetention::Log).await.unwrap();
+    let grant = async |text| admin.acls().grant("shop", &rules(text)).await.unwrap();
+    let kafka = &mut log_in(&gateway, "shop", "0123456789abcdef0123").await.unwrap();
+    assert_eq!(partition_count(kafka, "orders", true).await, Err(TopicAuthorizationFailed));
+    assert_eq!(kafka.produce("orders", ANONYMOUS, &["a"]).await, Err(TopicAuthorizationFailed));
+
+    grant("append topic:orders").await;
+    assert_eq!(partition_count(kafka, "orders", true).await, Ok(1));
+    assert_eq!(kafka.produce("orders", ANONYMOUS, &["a"]).await, Ok(0));
+    let denied = kafka.call(8, &produce_request("orders", &records((9, 0, 0), &["b"]))).await;
+    let advice = denied.responses[0].partition_responses[0].error_message.clone().unwrap();
+    assert!(advice.contains("sequor access grant shop 'append producer:kafka/shop/*'"), "{advice}");
+    grant("append producer:kafka/shop/*").await;
+    assert_eq!(kafka.produce("orders", (9, 0, 0), &["b"]).await, Ok(1));
+    assert_eq!(kafka.produce("secret", (9, 0, 0), &["b"]).await, Err(TopicAuthorizationFailed));
+    assert_eq!(kafka.call(4, &MetadataRequest::default().with_topics(None)).await.topics.len(), 1);
+
+    assert_eq!(kafka.fetch("orders", 0).await, Err(TopicAuthorizationFailed));
+    assert_eq!(Member::join(kafka, "billing").await.err(), Some(GroupAuthorizationFailed));
+    assert_eq!(kafka.committed_offset("billing").await, Err(GroupAuthorizationFailed));
+    grant("topic-group kafka/billing").await;
+    assert_eq!(kafka.commit("billing", ("", -1), 1).await, Err(TopicAuthorizationFailed));
+    grant("read topic:orders").await;
+    assert!(kafka.fetch("orders", 0).await.is_ok());
+    assert_eq!(kafka.commit("billing", ("", -1), 1).await, Ok(()));
+    assert!(Member::join(kafka, "billing").await.is_ok());
+    assert_eq!(Member::join(kafka, "billing/other").await.err(), Some(GroupAuthorizationFailed));
+
+    admin.acls().grant("gateway", &rules("impersonate ops")).await.unwrap();
+    admin.acls().grant("ops", &rules("read state")).await.unwrap();
+    let monitor = &mut log_in(&gateway, "ops", "fedcba9876543210fedc").await.unwrap();
+    assert_eq!(monitor.committed_offset("billing").await, Ok((1, String::new())));
+    assert_eq!(monitor.commit("billing", ("", -1), 0).await, Err(GroupAuthorizationFailed));
+
+    assert_eq!(delete(kafka, "orders").await, Err(TopicAuthorizationFailed));
+    assert_eq!(create(kafka, "new", &[]).await, Err(TopicAuthorizationFailed));
+    grant("manage topic:orders").await;
+    assert_eq!(delete(kafka, "orders").await, Ok(()));
+}

@@ -1,0 +1,64 @@
+//! Topics after a restore from a backup: which records survive, and which responses readers of the old cluster get.
+
+use std::{fs, net::UdpSocket};
+
+use axum::http::Request;
+use sequor_broker::{
+    setup::{BackupFile, CertificateValidity, ClusterDir},
+    testing::Cluster,
+};
+use sequor_client::{Address, Client};
+
+use crate::gateway::gateway_harness::{Gateway, Http, producer_append};
+
+/// Restores a backup into a new cluster in the directory `dir`, and starts it.
+async fn restore(backup: &[u8], dir: &std::path::Path) -> Cluster {
+    let file = dir.with_extension("backup");
+    fs::write(&file, backup).unwrap();
+    // Find a free port. The socket is closed immediately, so the cluster can bind the port.
+    let free = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let address: Address = free.to_string().parse().unwrap();
+    let backup = BackupFile::open(&file).unwrap();
+    let source = backup.restore_source().unwrap();
+    ClusterDir::restore(dir, &[address], CertificateValidity::default(), source, None, |_, _| {}).unwrap();
+    Cluster::builder().data_dir(dir).start().await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_keeps_topics_and_producers_and_rejects_offsets_of_the_old_cluster() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start(&cluster);
+    let http = Http::new();
+    let urls = |gateway: &Gateway| ["log", "log/orders"].map(|path| format!("{}/v1/{path}", gateway.url));
+    let [log, topic] = urls(&gateway);
+    http.send(producer_append(&topic, "shop", 0, 0), r#""kept""#).await;
+    let backup = {
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        let mut backup = client.cluster().backup().await.unwrap();
+        let mut bytes = Vec::new();
+        while let Some(chunk) = backup.next().await.unwrap() {
+            bytes.extend_from_slice(&chunk);
+        }
+        bytes
+    };
+
+    // The old cluster accepts more writes after the backup.
+    http.send(producer_append(&topic, "shop", 0, 1), r#""lost""#).await;
+    let old_reads = [http.send(Request::get(log), "").await, http.send(Request::get(topic), "").await];
+    drop(gateway);
+    cluster.stop().await.unwrap();
+
+    let temp_dir = tempfile::tempdir().unwrap();
+    let cluster = restore(&backup, &temp_dir.path().join("made")).await;
+    let gateway = Gateway::start(&cluster);
+    let [log, topic] = urls(&gateway);
+    assert_eq!(http.send(producer_append(&topic, "shop", 0, 1), r#""new""#).await.status, 200);
+
+    for (url, old) in [log, topic].iter().zip(old_reads) {
+        let resume = format!("{url}?offset={}", old.header("stream-next-offset").unwrap());
+        assert_eq!(http.send(Request::get(resume), "").await.status, 410, "{url}");
+        let cached = Request::get(url).header("if-none-match", old.header("etag").unwrap());
+        assert_eq!(http.send(cached, "").await.body, r#"["kept","new"]"#, "{url}");
+    }
+    cluster.stop().await.unwrap();
+}
