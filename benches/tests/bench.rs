@@ -13,7 +13,7 @@ use std::{
 use sequor_broker::testing::Cluster;
 use serde_json::Value;
 
-use crate::process_helpers::{is_signal_ignored, lab_command};
+use crate::process_helpers::lab_command;
 
 /// Runs a benchmark with its own temporary directory, and asserts that it leaves no files behind.
 fn run_bench(args: &[&str]) -> Output {
@@ -94,10 +94,6 @@ fn sweep_reports_each_combination_and_writes_an_html_report() {
 #[test]
 fn results_so_far_are_printed_after_a_signal() {
     const SIGINT: u8 = 2;
-
-    if is_signal_ignored(SIGINT.into()) {
-        return;
-    }
 
     let dir = tempfile::tempdir().unwrap();
     // The sweep would take twenty seconds, but the test waits only for its first measurement.

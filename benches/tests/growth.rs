@@ -2,6 +2,7 @@
 
 use std::{env, fs, path::Path, process::Command};
 
+use sequor_test_support::{find_program, mark_skipped};
 use serde_json::Value;
 
 use crate::process_helpers::lab_command;
@@ -13,15 +14,10 @@ fn programs_dir() -> &'static Path {
 
 #[test]
 fn growth_measures_every_row_and_deletes_its_files() {
-    let is_complete =
-        programs_dir().join("sequor").exists() && Command::new("etcd").arg("--version").output().is_ok();
-    if !is_complete {
-        assert!(
-            env::var_os("SEQUOR_TEST_ALL").is_none(),
-            "this test needs etcd and `cargo test --workspace`"
-        );
-        return eprintln!("skipped: this test needs etcd and `cargo test --workspace`");
+    if !programs_dir().join("sequor").exists() {
+        return mark_skipped("`sequor` is not built: run `cargo test --workspace`");
     }
+    let Some(_) = find_program("etcd") else { return };
 
     let temporary = tempfile::tempdir().unwrap();
     let output = lab_command()

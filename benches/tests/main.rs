@@ -2,9 +2,15 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+// Replaces `#[test]`.
+#[macro_use]
+extern crate sequor_test_support;
+
 mod bench;
 mod growth;
 mod null_log;
 mod process_helpers;
 mod simulate;
 mod torture;
+
+use sequor_test_support::harness::main;

@@ -1,7 +1,6 @@
 //! Test helpers: running the `sequor-lab` binary, and waiting for conditions.
 
 use std::{
-    fs,
     process::Command,
     time::{Duration, Instant},
 };
@@ -18,13 +17,6 @@ pub(crate) fn lab_command() -> Command {
         }
     }
     command
-}
-
-/// Returns whether this process ignores a signal, as under `nohup`. A child would inherit that and ignore it too.
-pub(crate) fn is_signal_ignored(number: u32) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
-    u64::from_str_radix(mask.trim(), 16).unwrap() & 1 << (number - 1) != 0
 }
 
 /// Polls `condition` until it returns a value.

@@ -5,7 +5,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use crate::process_helpers::{is_signal_ignored, wait_for};
+use crate::process_helpers::wait_for;
 
 fn simulate(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_sequor-lab")).arg("simulate").args(args).output().unwrap()
@@ -84,10 +84,6 @@ fn cpu_ticks(running: &Child) -> u64 {
 
 #[test]
 fn sigterm_prints_the_results_so_far() {
-    if is_signal_ignored(15) {
-        return;
-    }
-
     let mut command = Command::new(env!("CARGO_BIN_EXE_sequor-lab"));
     command.args(["simulate", "--seeds", "1000", "--threads", "2", "-o", "json"]);
     let running = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::cluster::{
     Cluster,
     append_process::{AppendProcess, Input, append, assert_log_is},
-    is_signal_ignored, run_suggested_line, sequor, shell_exit_code, wait_for,
+    run_suggested_line, sequor, shell_exit_code, wait_for,
 };
 
 fn json_lines(text: &[u8]) -> Vec<Value> {
@@ -360,10 +360,6 @@ fn quickstart_runs_to_the_end_even_if_its_stdout_is_closed() {
 #[test]
 fn interrupted_quickstart_leaves_no_files() {
     for (signal, code) in [("-INT", 130), ("-TERM", 143), ("-HUP", 129)] {
-        if is_signal_ignored(code - 128) {
-            continue;
-        }
-
         let dir = tempfile::tempdir().unwrap();
         let mut child = sequor()
             .args(["quickstart", "--seconds", "600"])

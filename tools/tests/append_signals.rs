@@ -5,7 +5,7 @@ use std::{
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
 };
 
-use crate::cluster::{Cluster, append_process::append, is_signal_ignored, shell_exit_code, wait_for};
+use crate::cluster::{Cluster, append_process::append, shell_exit_code, wait_for};
 
 /// A running `append` whose input the test writes. It is killed when dropped.
 struct RunningAppend {
@@ -81,10 +81,6 @@ fn interrupted_append_writes_what_it_read_and_reports_its_progress() {
     let signals = [("-INT", 130, "SIGINT"), ("-TERM", 143, "SIGTERM"), ("-HUP", 129, "SIGHUP")];
     let mut all = String::new();
     for (signal, code, name) in signals {
-        if is_signal_ignored(code - 128) {
-            continue;
-        }
-
         let mut running =
             RunningAppend::start(cluster.command(&["append", "-o", "json", "--producer", name]));
         running.append("a\n");
@@ -132,10 +128,6 @@ fn interrupted_append_warns_if_rerunning_it_would_duplicate_records() {
 
 #[test]
 fn first_signal_waits_for_batches_in_flight_and_the_second_exits_at_once() {
-    if is_signal_ignored(2) {
-        return;
-    }
-
     let mut cluster = Cluster::start();
     let mut running = RunningAppend::start(cluster.command(&["append", "-o", "json", "--producer", "p"]));
     running.append("a\n");

@@ -10,6 +10,7 @@ use std::{
     time::Instant,
 };
 
+use sequor_test_support::mark_skipped;
 use tempfile::TempDir;
 
 use crate::{
@@ -364,7 +365,7 @@ fn full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
     let output = shell.wait_with_output().unwrap();
     let log = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
     if exit_code_of(&output) == MAY_NOT_MOUNT || stderr_of(&output).starts_with("unshare: ") {
-        return eprintln!("skipped: mounting a small disk is not permitted here: {}", stderr_of(&output));
+        return mark_skipped(&format!("mounting a small disk is not permitted here: {}", stderr_of(&output)));
     }
 
     let codes = String::from_utf8_lossy(&output.stdout).into_owned();

@@ -10,9 +10,10 @@ use std::{
 
 use rustix::process::Signal;
 use sequor_cli_common::free_ports::reserve_free_addresses;
+use sequor_test_support::mark_skipped;
 use serde_json::Value;
 
-use crate::cluster::{interrupt_signal, send_signal, sequor, wait_for};
+use crate::cluster::{send_signal, sequor, wait_for};
 
 /// A running `sequor dev` that is ready. It is killed when dropped.
 struct Dev {
@@ -144,7 +145,7 @@ fn appended_records_survive_a_restart() {
     assert_eq!(tail(working_dir), "a\nb\n");
     let summary = append(working_dir, "a\nb\nc\n");
     assert!(summary.contains("2 lines were already there; appended 1 in"), "{summary}");
-    assert_eq!(again.stop(interrupt_signal()), Some(0));
+    assert_eq!(again.stop(Signal::INT), Some(0));
 }
 
 /// Runs `cp -r project other`.
@@ -344,7 +345,7 @@ fn too_small_disk_fails_immediately_and_creates_nothing() {
     let output = shell.env("SEQUOR", env!("CARGO_BIN_EXE_sequor")).stdin(Stdio::null()).output().unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     if output.status.code() == Some(77) || stderr.starts_with("unshare: ") {
-        return eprintln!("skipped: mounting a small disk is not permitted here: {stderr}");
+        return mark_skipped(&format!("mounting a small disk is not permitted here: {stderr}"));
     }
 
     assert_eq!(output.status.code(), Some(1), "{stderr}");

@@ -5,6 +5,8 @@ use std::{
     process::{Command, Stdio},
 };
 
+use sequor_test_support::mark_skipped;
+
 use crate::cluster::{exit_code_of, free_listen_addresses, stderr_of};
 
 /// Shell functions for a cluster of one broker. Any failing command ends the script.
@@ -55,8 +57,7 @@ fn trim_frees_a_disk_without_a_free_byte_although_the_checkpoints_have_grown() {
 fn trim_frees_a_full_disk(key_transactions: u32) {
     let mounted = in_mount_namespace("mount").args(["-t", "tmpfs", "none", "/mnt"]).output();
     if !mounted.is_ok_and(|output| output.status.success()) {
-        assert!(std::env::var_os("SEQUOR_TEST_ALL").is_none(), "mounting a small disk is not permitted");
-        return eprintln!("skipped: mounting a small disk is not permitted here");
+        return mark_skipped("mounting a small disk is not permitted here");
     }
 
     let mut shell = in_mount_namespace("sh");

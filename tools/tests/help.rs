@@ -10,6 +10,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use sequor_test_support::find_program;
 use snapbox::{Assert, Data, assert::Action};
 
 use crate::cluster::{sequor, stderr_of};
@@ -123,7 +124,8 @@ fn completions_are_generated_for_every_shell() {
         for word in [word, "quickstart", "verify", "key-separator"] {
             assert!(script.contains(word), "{word} is not in the {shell} completions");
         }
-        let Ok(mut child) = Command::new(shell).arg("-n").stdin(Stdio::piped()).spawn() else { continue };
+        let Some(program) = find_program(shell) else { continue };
+        let mut child = Command::new(program).arg("-n").stdin(Stdio::piped()).spawn().unwrap();
         std::io::Write::write_all(&mut child.stdin.take().unwrap(), script.as_bytes()).unwrap();
         assert!(child.wait().unwrap().success(), "{shell} reads its script");
     }

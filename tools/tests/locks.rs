@@ -89,6 +89,8 @@ fn lock_runs_one_command_at_a_time_and_propagates_its_exit_code() {
         assert!(group.status.success(), "{group:?}");
         let message = String::from_utf8(group.stdout).unwrap();
         assert_eq!(message.trim(), getpgrp().to_string(), "the command can read from the terminal");
+    } else {
+        sequor_test_support::mark_skipped("creating a PID namespace is not permitted here");
     }
 }
 

@@ -2,6 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+// Replaces `#[test]`.
+#[macro_use]
+extern crate sequor_test_support;
+
 mod access_control;
 mod append_and_tail;
 mod append_crashes;
@@ -45,3 +49,13 @@ mod topics;
 mod trim;
 mod wal;
 mod zombie_lock_holders;
+
+use sequor_test_support::harness::main;
+
+/// Tokio's attribute expands to the built-in one, whose tests this harness would silently omit.
+#[test]
+fn no_test_of_this_harness_uses_the_attribute_of_tokio() {
+    let mut grep = std::process::Command::new("grep");
+    grep.args(["-rnE", "tokio::(test)", "tests", "../benches/tests"]).current_dir(env!("CARGO_MANIFEST_DIR"));
+    assert_eq!(grep.status().unwrap().code(), Some(1), "write `#[test] async fn` instead");
+}

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     env, fs,
-    io::{self, Read as _, Write as _},
+    io::{Read as _, Write as _},
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
@@ -13,6 +13,7 @@ use std::{
 
 use sequor_capture_state::{CdcProgress, CdcState};
 use sequor_client::{Client, Config, Transaction, protocol::Revision};
+use sequor_test_support::find_program;
 use serde_json::Value;
 
 use crate::{
@@ -83,17 +84,12 @@ fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Validates a text or a file with Prometheus's `promtool`. If it is not installed, the check is skipped with a note on
-/// stderr, or fails if `SEQUOR_TEST_ALL` is set.
+/// Validates a text or a file with Prometheus's `promtool`.
 fn promtool(args: &[&str], input: &str) {
-    let mut tool = Command::new("promtool");
+    let Some(program) = find_program("promtool") else { return };
+    let mut tool = Command::new(program);
     tool.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let Ok(mut child) = tool.spawn() else {
-        assert!(env::var_os("SEQUOR_TEST_ALL").is_none(), "promtool is not installed");
-        // `eprintln` would only be seen if the test fails.
-        let _ = writeln!(io::stderr(), "promtool is not installed: `promtool {}` is not run", args.join(" "));
-        return;
-    };
+    let mut child = tool.spawn().unwrap();
 
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();

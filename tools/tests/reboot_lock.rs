@@ -5,6 +5,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use sequor_test_support::mark_skipped;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, wait_for};
@@ -107,7 +108,7 @@ fn systemd_units_in_the_documentation_are_valid() {
 
     assert_eq!(units.len(), 3);
     match Command::new("systemd-analyze").arg("verify").args(&units).output() {
-        Err(absent) => eprintln!("skipped: systemd-analyze: {absent}"),
+        Err(absent) => mark_skipped(&format!("systemd-analyze: {absent}")),
         Ok(verified) => {
             let stderr = String::from_utf8_lossy(&verified.stderr);
             let own = stderr.lines().filter(|line| line.contains("fleet-"));

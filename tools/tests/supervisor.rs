@@ -15,7 +15,7 @@ use rustix::{
 use sequor_jobs::{MissedRunPolicy, RetryOn};
 
 use crate::{
-    cluster::{Cluster, is_signal_ignored, send_signal, sequor, wait_for},
+    cluster::{Cluster, send_signal, sequor, wait_for},
     cron::{add_due_schedule, default_schedule, schedule_with},
     locks::{find_processes, watchdog_pids},
     stalled_stdout::{full_pipe, production_lines},
@@ -336,11 +336,7 @@ print('read', input(), flush=True)
 while True:
     print(signal.sigwait(kinds).name, flush=True)";
 
-    if is_signal_ignored(2) {
-        return;
-    }
-
-    let cluster = Cluster::start();
+    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
     grantpt(&terminal).and_then(|()| unlockpt(&terminal)).unwrap();
     let name = ptsname(&terminal, Vec::new()).unwrap().into_string().unwrap();

@@ -9,11 +9,10 @@ use std::{
 };
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
+use sequor_test_support::mark_skipped;
 use tempfile::TempDir;
 
-use crate::cluster::{
-    Cluster, WAIT_TIMEOUT, free_listen_addresses, interrupt_signal, is_signal_ignored, sequor, wait_for,
-};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, free_listen_addresses, sequor, wait_for};
 
 /// The shell command that starts a broker without a terminal, after any `ulimit` commands.
 const SERVE_COMMAND: &str =
@@ -188,13 +187,11 @@ fn unrelated_signals_are_harmless() {
     service.must_append();
 
     let reloaded = "the certificate files match the certificates in use";
-    if !is_signal_ignored(1) {
-        wait_for("SIGHUP to trigger a certificate reload", || {
-            service.read_log().contains(reloaded).then_some(())
-        });
-    }
+    wait_for("SIGHUP to trigger a certificate reload", || {
+        service.read_log().contains(reloaded).then_some(())
+    });
 
-    service.send(interrupt_signal());
+    service.send(Signal::INT);
     assert_eq!(service.wait_for_exit().code(), Some(0), "{}", service.read_log());
 }
 
@@ -238,7 +235,7 @@ fn as_pid_1_the_broker_reaps_orphans_and_stops_on_sigterm() {
     let allowed =
         Command::new("unshare").args(["--map-root-user", "--pid", "--fork", "true"]).output().unwrap();
     if !allowed.status.success() {
-        return eprintln!("skipped: creating a PID namespace is not permitted here: {allowed:?}");
+        return mark_skipped(&format!("creating a PID namespace is not permitted here: {allowed:?}"));
     }
 
     let mut service = Service::start(1, AS_PID_1);
@@ -258,7 +255,7 @@ fn packaged_systemd_unit_is_valid() {
     fs::write(&unit, text.replace("/usr/bin/sequor", env!("CARGO_BIN_EXE_sequor"))).unwrap();
 
     match Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&unit).output() {
-        Err(absent) => eprintln!("skipped: systemd-analyze: {absent}"),
+        Err(absent) => mark_skipped(&format!("systemd-analyze: {absent}")),
         Ok(verified) => {
             let messages = String::from_utf8_lossy(&verified.stderr);
             let own = messages.lines().filter(|line| line.contains("sequor@1"));

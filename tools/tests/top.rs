@@ -7,6 +7,7 @@ use std::{
     process::{Command, Output},
 };
 
+use sequor_test_support::find_program;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, wait_for};
@@ -18,11 +19,8 @@ impl Tmux {
     /// Runs a shell command in a terminal of 80 by 24 characters. Returns `None` if tmux is not installed.
     fn start(cluster: &Cluster, command: &str) -> Option<Self> {
         let tmux = Self(cluster.path("tmux"));
-        if tmux.run(&["new-session", "-d", "-x", "80", "-y", "24", command]).is_err() {
-            assert!(std::env::var_os("SEQUOR_TEST_ALL").is_none(), "tmux is not installed");
-            eprintln!("skipped: tmux is not installed");
-            return None;
-        }
+        find_program("tmux")?;
+        tmux.run(&["new-session", "-d", "-x", "80", "-y", "24", command]).unwrap();
         Some(tmux)
     }
 
@@ -37,12 +35,8 @@ impl Tmux {
 
     /// Waits for a line that has these words in this order. Returns the whole screen.
     fn wait_for_line(&self, words: &[&str]) -> String {
-        let mut last = String::new();
         wait_for(&format!("{words:?} on the screen"), || {
             let screen = String::from_utf8(self.run(&["capture-pane", "-p"]).unwrap().stdout).unwrap();
-            if std::mem::replace(&mut last, screen.clone()) != screen {
-                eprintln!("{screen}");
-            }
             let has_all = |line: &str| {
                 let mut found = line.split_whitespace();
                 words.iter().all(|word| found.any(|found| found == *word))
@@ -54,6 +48,11 @@ impl Tmux {
 
 impl Drop for Tmux {
     fn drop(&mut self) {
+        if std::thread::panicking()
+            && let Ok(screen) = self.run(&["capture-pane", "-p"])
+        {
+            eprintln!("{}", String::from_utf8_lossy(&screen.stdout));
+        }
         let _gone = self.run(&["kill-server"]);
     }
 }

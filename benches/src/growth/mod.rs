@@ -148,7 +148,10 @@ fn sibling_binary_path(name: &str) -> Result<PathBuf, CliError> {
         .map_err(wrap_action_error("find the path of this executable"))?
         .with_file_name(name);
     if !path.exists() {
-        let text = format!("{} does not exist: run `cargo build --release --workspace --features full`", path.display());
+        let text = format!(
+            "{} does not exist: run `cargo build --release --workspace --features full`",
+            path.display()
+        );
         return Err(CliExitCode::Error.with_message(text));
     }
     Ok(path)

@@ -1,20 +1,19 @@
 //! The locally installed SQL databases, for tests of fencing outside the cluster.
 //!
-//! A database that is not installed is skipped, with a note on stderr. If `SEQUOR_TEST_ALL` is set, that is a failure
-//! instead.
+//! If a database is not installed, a test uses the others, and is reported as skipped.
 
 use std::{
-    env, fs,
-    io::{self, Write as _},
+    fs,
+    io::Write as _,
     os::unix::{fs::chown, process::CommandExt as _},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, Stdio},
 };
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::TempDir;
 
-use crate::wait_for;
+use crate::{find_program, wait_for};
 
 /// PostgreSQL does not run as root, so root runs it as the user `nobody`.
 pub const NOBODY: u32 = 65534;
@@ -103,27 +102,6 @@ impl Drop for Databases {
             let _ = postgres.wait();
         }
     }
-}
-
-/// Finds an installed program. Debian installs the PostgreSQL programs in one directory per version.
-pub fn find_program(program: &str) -> Option<PathBuf> {
-    let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
-    let debian = debian.map(|version| version.unwrap().path().join("bin"));
-    // `/usr/sbin` is not in every user's `PATH`.
-    let servers = PathBuf::from("/usr/sbin");
-    let path = env::var_os("PATH").unwrap_or_default();
-
-    // Resolve links, because related programs are looked up in the same directory.
-    let found = debian
-        .chain(env::split_paths(&path))
-        .chain([servers])
-        .find_map(|dir| dir.join(program).canonicalize().ok());
-    if found.is_none() {
-        assert!(env::var_os("SEQUOR_TEST_ALL").is_none(), "{program} is not installed");
-        // `eprintln` would only be seen if the test fails.
-        let _ = writeln!(io::stderr(), "{program} is not installed: the tests that need it are skipped");
-    }
-    found
 }
 
 /// Starts a server that listens on a Unix socket in `dir`, and on no port.

@@ -4,8 +4,13 @@
 
 mod command_output;
 pub mod databases;
+pub mod harness;
 pub mod postgres_tls;
+mod programs;
 mod wait;
 
 pub use command_output::{combined_output, run_and_assert_success};
+pub use harness::mark_skipped;
+pub use programs::find_program;
+pub use sequor_test_macros::test;
 pub use wait::wait_for;

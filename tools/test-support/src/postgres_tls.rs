@@ -14,11 +14,7 @@ use std::{
 use rcgen::generate_simple_self_signed;
 use rustix::process::geteuid;
 
-use crate::{
-    combined_output,
-    databases::{NOBODY, find_program},
-    run_and_assert_success, wait_for,
-};
+use crate::{combined_output, databases::NOBODY, find_program, run_and_assert_success, wait_for};
 
 /// A PostgreSQL server on a local TCP port.
 struct Server(Child);

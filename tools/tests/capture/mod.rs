@@ -22,9 +22,7 @@ use sequor_broker::testing::Cluster;
 use sequor_capture_state::{CdcState, CdcStatus};
 use sequor_client::{Client, Record};
 use sequor_test_support::{
-    combined_output,
-    databases::{NOBODY, find_program},
-    postgres_tls, run_and_assert_success, wait_for,
+    combined_output, databases::NOBODY, find_program, postgres_tls, run_and_assert_success, wait_for,
 };
 use tempfile::{NamedTempFile, TempDir};
 use tokio::runtime::Runtime;
@@ -277,8 +275,6 @@ impl CaptureProcess {
         self.wait_for_output(expected);
         let ended = wait_for("the capture to stop", || self.process.try_wait().unwrap());
         assert_eq!(ended.code(), Some(3), "{}", self.stderr_text());
-        // `--nocapture` shows the messages.
-        println!("{}", self.stderr_text());
     }
 }
 

@@ -85,13 +85,6 @@ fn shell(line: &str) -> Command {
     shell
 }
 
-/// Returns whether the test process ignores a signal, as under `nohup`. The program under test then ignores it too.
-pub(crate) fn is_signal_ignored(number: u32) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
-    u64::from_str_radix(mask.trim(), 16).unwrap() & 1 << (number - 1) != 0
-}
-
 /// Returns the exit code of a process, or 128 plus the signal number, as a shell reports it.
 pub(crate) fn shell_exit_code(status: ExitStatus) -> Option<i32> {
     status.code().or_else(|| status.signal().map(|signal| 128 + signal))
@@ -109,11 +102,6 @@ pub(crate) fn stderr_of(output: &Output) -> String {
 
 pub(crate) fn send_signal(child: &Child, signal: Signal) {
     kill_process(Pid::from_child(child), signal).unwrap();
-}
-
-/// Returns SIGINT, or SIGTERM if the test process ignores SIGINT.
-pub(crate) fn interrupt_signal() -> Signal {
-    if is_signal_ignored(2) { Signal::TERM } else { Signal::INT }
 }
 
 /// Returns the command `sequor NAME`.
@@ -138,6 +126,11 @@ impl Cluster {
         let mut cluster = Self::create("127.0.0.1");
         (0..3).for_each(|broker| cluster.launch(broker));
         cluster
+    }
+
+    /// Starts a cluster for a test that needs `program`. Without it, marks the test as skipped.
+    pub(crate) fn start_if_installed(program: &str) -> Option<Self> {
+        sequor_test_support::find_program(program).map(|_| Self::start())
     }
 
     /// Creates a cluster on free ports of `host`, without starting any broker.

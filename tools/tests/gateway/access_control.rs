@@ -61,7 +61,7 @@ fn request(url: &str, method: &str, path: &str, body: &str, number: u64) -> Buil
     request.method(method)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn each_request_requires_its_own_acl_rule() {
     let cluster = Cluster::start(1).await.unwrap();
     let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();
@@ -125,7 +125,7 @@ async fn each_request_requires_its_own_acl_rule() {
 }
 
 /// A live reader receives nothing more once its permission is revoked, while other readers of the topic continue.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn revoking_permission_disconnects_a_live_reader() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http, admin) = start_with_tokens(&cluster, TOKENS, &[]).await;
@@ -163,7 +163,7 @@ async fn revoking_permission_disconnects_a_live_reader() {
 }
 
 /// A user that announces large bodies and never sends them exhausts only its own memory budget.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn slow_sender_does_not_block_other_users() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http, admin) = start_with_tokens(&cluster, TOKENS, &[]).await;

@@ -1,9 +1,6 @@
 //! Authentication, and rejection of malformed or oversized requests.
 
-use std::{
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use axum::http::Request;
 use sequor_broker::{setup::CertificateValidity, testing::Cluster};
@@ -19,7 +16,7 @@ use crate::gateway::{
     gateway_harness::{Gateway, Http, create_topic, post},
 };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn invalid_requests_get_the_right_status_and_a_message() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
@@ -67,7 +64,7 @@ async fn invalid_requests_get_the_right_status_and_a_message() {
     cluster.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn requests_without_a_valid_bearer_token_are_rejected() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http, client) = start_with_tokens(&cluster, "shop 0123456789abcdef0123\n", &[]).await;
@@ -88,7 +85,7 @@ async fn requests_without_a_valid_bearer_token_are_rejected() {
 }
 
 /// The gateway soon closes unauthenticated connections, to free capacity. An authenticated connection may stay idle.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn unauthenticated_connections_are_closed_after_a_timeout() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, _, admin) = start_with_tokens(&cluster, "shop 0123456789abcdef0123\n", &[]).await;
@@ -125,7 +122,7 @@ async fn unauthenticated_connections_are_closed_after_a_timeout() {
 }
 
 /// A permanent rejection is returned immediately, with a status that clients do not retry.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn gateway_reports_its_own_missing_acl_rule() {
     let cluster = Cluster::start(1).await.unwrap();
     let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();

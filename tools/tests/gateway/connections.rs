@@ -34,7 +34,7 @@ fn post(path: &str, body: impl Into<Body>) -> Request<Body> {
     Request::post(format!("http://localhost/v3/{path}")).body(body.into()).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn auth_timeout_fails_no_request_and_applies_only_when_tokens_are_required() {
     let cluster = Cluster::start(1).await.unwrap();
     let (with_tokens, ..) = start_with_tokens(&cluster, "shop 0123456789abcdef0123\n", &[]).await;
@@ -70,7 +70,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 
 /// gRPC clients cancel many requests at once when their deadlines expire together. The test uses raw frames to send
 /// everything in one write.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn cancelling_many_requests_at_once_leaves_the_connection_open() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);

@@ -140,7 +140,7 @@ pub(crate) fn broker_counters(cluster: &Cluster) -> BrokerCounters {
     cluster.status(BrokerId(1)).unwrap().counters
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn etcd_api_shares_keys_and_fences_and_hides_internal_keys() {
     let (_cluster, _gateway, etcd, client) = start(1).await;
     let revision = etcd.put("a", "one").await;
@@ -180,7 +180,7 @@ async fn etcd_api_shares_keys_and_fences_and_hides_internal_keys() {
     assert_eq!(foreign.status, 403);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn responses_larger_than_a_broker_message_are_complete() {
     let (_cluster, _gateway, etcd, client) = start(1).await;
     for key in ["a/1", "a/2", "a/3", "a/4"] {
@@ -211,7 +211,7 @@ async fn responses_larger_than_a_broker_message_are_complete() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn paging_at_an_old_revision_counts_the_keys_once_per_gateway() {
     const KEYS: i64 = 16_000;
     const PAGE: i64 = 500;
@@ -251,7 +251,7 @@ async fn paging_at_an_old_revision_counts_the_keys_once_per_gateway() {
     assert_eq!(count(&gateways[0], &key(700), &key(KEYS), "ASCEND", revision + 1).await, KEYS - 701);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn oversized_txn_response_reports_the_limit_and_the_commit() {
     let (_cluster, _gateway, etcd, client) = start(1).await;
     client.kv().put("large", vec![0; 950_000]).await.unwrap();
@@ -263,7 +263,7 @@ async fn oversized_txn_response_reports_the_limit_and_the_commit() {
     assert!(error.contains("limit of 268435456 bytes"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn watch_from_a_compacted_revision_replays_from_the_log_where_possible() {
     let (_cluster, _gateway, etcd, _) = start(1).await;
     let first = etcd.put("a/1", "one").await;
@@ -290,7 +290,7 @@ async fn watch_from_a_compacted_revision_replays_from_the_log_where_possible() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn progress_response_follows_all_earlier_events_and_precedes_later_ones() {
     let (_cluster, _gateway, etcd, _) = start(1).await;
     let first = etcd.put("busy/1", "").await;
@@ -314,7 +314,7 @@ async fn progress_response_follows_all_earlier_events_and_precedes_later_ones() 
     assert!(revisions.iter().copied().eq(first..first + revisions.len() as i64), "{revisions:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn locks_and_watches_survive_leader_and_gateway_failures() {
     let (cluster, mut first, one, _) = start(3).await;
     let second = Gateway::start(&cluster);
@@ -358,7 +358,7 @@ async fn locks_and_watches_survive_leader_and_gateway_failures() {
     assert_eq!(other.http.send(Request::get(format!("{}/health", other.url)), "").await.status, 503);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start_with_args(&cluster, &["--max-watches", "2"]);
@@ -405,7 +405,7 @@ async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
     timeout(Duration::from_secs(60), accepted).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn a_write_that_fails_with_no_leader_is_never_committed() {
     let (cluster, _gateway, etcd, client) = start(1).await;
     cluster.kill(BrokerId(1)).await.unwrap();
@@ -432,7 +432,7 @@ async fn a_write_that_fails_with_no_leader_is_never_committed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn acls_apply_to_every_key_including_keys_attached_to_a_lease() {
     const SHOP: &str = "0123456789abcdef0123";
     const OPS: &str = "fedcba9876543210fedc";

@@ -3,11 +3,11 @@
 use std::{
     fs,
     io::Write as _,
-    path::Path,
     process::{Child, Command, Output, Stdio},
 };
 
 use sequor_cli_common::free_ports::reserve_free_addresses;
+use sequor_test_support::find_program;
 use serde_json::Value;
 
 /// A child process that is killed on drop.
@@ -36,10 +36,7 @@ fn etcdctl_json(endpoint: &str, command_line: &str) -> Value {
 
 #[test]
 fn restore_preserves_revisions_and_leases_and_reports_oversized_keys() {
-    if Command::new("etcd").arg("--version").output().and(Command::new("etcdctl").output()).is_err() {
-        assert!(std::env::var_os("SEQUOR_TEST_ALL").is_none(), "etcd and etcdctl are not installed");
-        return eprintln!("skipped: etcd and etcdctl are not installed");
-    }
+    let Some(_) = find_program("etcd").and(find_program("etcdctl")) else { return };
     let here = tempfile::tempdir().unwrap();
     let addresses = reserve_free_addresses(4).unwrap();
     let [old, peer, broker, new] = [0, 1, 2, 3].map(|at| addresses[at].to_string());

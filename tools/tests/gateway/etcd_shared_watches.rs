@@ -31,7 +31,7 @@ fn events(response: &Value) -> impl Iterator<Item = &Value> {
     response["events"].as_array().into_iter().flatten()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn thousands_of_watches_cost_the_brokers_little_and_receive_only_their_keys() {
     let (cluster, _gateway, etcd, client) = start(1).await;
     let before = broker_counters(&cluster);
@@ -60,7 +60,7 @@ async fn thousands_of_watches_cost_the_brokers_little_and_receive_only_their_key
     assert_eq!(lines.next_line().await["watch_id"], "-1");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn watches_from_the_past_have_no_gap_or_repeat_while_their_feeds_merge_and_split() {
     const KEYS: usize = 24;
     const ROUNDS: usize = 6;
@@ -112,7 +112,7 @@ async fn watches_from_the_past_have_no_gap_or_repeat_while_their_feeds_merge_and
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn a_client_that_does_not_read_delays_no_other_and_misses_nothing() {
     let (_cluster, _gateway, etcd, client) = start(1).await;
     let mut slow = watch_all(&etcd, [prefix_request("a", json!({}))]).await;
@@ -134,7 +134,7 @@ async fn a_client_that_does_not_read_delays_no_other_and_misses_nothing() {
     assert_eq!(received.into_iter().skip(1).step_by(2).collect::<Vec<_>>(), written);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn shared_watches_follow_the_acl_of_their_user() {
     const SHOP: &str = "0123456789abcdef0123";
     const OPS: &str = "fedcba9876543210fedc";
@@ -173,7 +173,7 @@ async fn shared_watches_follow_the_acl_of_their_user() {
     assert_eq!(responses, (0..20).map(|id| (id, (id != 1, usize::from(id == 1)))).collect());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn progress_requests_share_their_reads_and_cancellations_need_none() {
     const COUNT: usize = 200;
 

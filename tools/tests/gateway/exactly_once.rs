@@ -45,7 +45,7 @@ pub(crate) fn assert_exactly_once(all: &[serde_json::Value], sent: impl Iterator
     assert_eq!(next.collect::<BTreeMap<_, _>>(), sent.collect());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn two_gateways_write_to_one_topic_concurrently() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
@@ -81,7 +81,7 @@ async fn two_gateways_write_to_one_topic_concurrently() {
     cluster.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn messages_are_stored_once_when_leaders_and_gateways_are_killed() {
     let cluster = Cluster::start(3).await.unwrap();
     let mut first = Gateway::start(&cluster);
@@ -115,7 +115,7 @@ async fn messages_are_stored_once_when_leaders_and_gateways_are_killed() {
 }
 
 /// The official clients never retry, so an error during an election would be fatal for them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn an_append_waits_for_a_leader() {
     let cluster = Cluster::start(3).await.unwrap();
     let gateway = Gateway::start(&cluster);

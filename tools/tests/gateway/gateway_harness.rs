@@ -4,6 +4,8 @@ use std::{
     io::{BufRead as _, BufReader},
     net::{Ipv4Addr, SocketAddr, SocketAddrV4},
     process::{Child, Command, Stdio},
+    sync::{Mutex, mpsc},
+    thread,
     time::Duration,
 };
 
@@ -28,6 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A running gateway. It is killed when it is dropped.
 pub(crate) struct Gateway {
     process: Child,
+    /// What the gateway has logged since it was ready. It is printed if the test fails.
+    log_lines: Mutex<mpsc::Receiver<String>>,
     /// The gateway's base URL: `http://127.0.0.1:PORT`.
     pub(crate) url: String,
     /// The advertised address for Kafka clients, if the gateway serves them.
@@ -77,8 +81,9 @@ impl Gateway {
             Some(url)
         });
         let url = ready.expect("the gateway prints its URL");
-        std::thread::spawn(move || lines.map_while(Result::ok).for_each(|line| eprintln!("gateway: {line}")));
-        Self { process, url, kafka_address }
+        let (sender, log_lines) = mpsc::channel();
+        thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        Self { process, log_lines: Mutex::new(log_lines), url, kafka_address }
     }
 
     /// Sends a signal to the process, to pause or resume it.
@@ -96,6 +101,9 @@ impl Drop for Gateway {
     fn drop(&mut self) {
         let _ignored = self.process.kill();
         let _ignored = self.process.wait();
+        if thread::panicking() {
+            self.log_lines.get_mut().unwrap().iter().for_each(|line| eprintln!("gateway: {line}"));
+        }
     }
 }
 

@@ -18,7 +18,7 @@ async fn wait_for_readiness(gateway: &Gateway, text: &str) {
     timeout(Duration::from_secs(60), responds).await.unwrap_or_else(|_| panic!("/readyz never said {text}"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn gateway_that_reaches_only_followers_is_alive_but_not_ready() {
     let cluster = Cluster::start(3).await.unwrap();
     let leader = cluster.ready().await.unwrap();

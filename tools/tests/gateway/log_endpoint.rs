@@ -9,7 +9,7 @@ use sequor_client::{
 
 use crate::gateway::gateway_harness::{Gateway, Http, producer_append, read_until};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn http_and_native_producers_share_one_name_and_the_native_one_fences() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
@@ -59,7 +59,7 @@ async fn http_and_native_producers_share_one_name_and_the_native_one_fences() {
     cluster.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn fenced_log_requires_the_current_fencing_token() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
@@ -101,7 +101,7 @@ async fn fenced_log_requires_the_current_fencing_token() {
     cluster.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn records_get_their_keys_from_a_header_or_from_a_field() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
@@ -129,7 +129,7 @@ async fn records_get_their_keys_from_a_header_or_from_a_field() {
     cluster.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn record_readers_and_value_readers_can_read_concurrently() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);

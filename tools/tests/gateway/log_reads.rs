@@ -9,7 +9,7 @@ use crate::gateway::gateway_harness::{
     Gateway, Http, create_topic, post, producer_append, read_to_end, read_until,
 };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn live_readers_get_each_message_once_from_any_gateway() {
     let cluster = Cluster::start(1).await.unwrap();
     let writing = Gateway::start(&cluster);
@@ -43,7 +43,7 @@ async fn live_readers_get_each_message_once_from_any_gateway() {
     cluster.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn event_source_resumes_after_its_last_event_id() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
@@ -62,7 +62,7 @@ async fn event_source_resumes_after_its_last_event_id() {
     cluster.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn http_and_native_clients_read_each_others_records() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
@@ -95,7 +95,7 @@ async fn http_and_native_clients_read_each_others_records() {
     cluster.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn reads_report_the_end_a_cached_page_and_offsets_out_of_range() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start_with_args(&cluster, &["--long-poll", "50ms"]);

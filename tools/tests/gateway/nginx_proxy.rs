@@ -1,10 +1,9 @@
 //! Tests the nginx configuration from `docs/http.md`, verbatim, in front of two gateways that get killed.
 
 use std::{
-    env, fs,
-    io::Write as _,
+    fs,
     net::SocketAddr,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command},
     sync::{
         Arc,
@@ -16,6 +15,7 @@ use std::{
 use axum::http::Request;
 use sequor_broker::testing::Cluster;
 use sequor_cli_common::free_ports::reserve_free_addresses;
+use sequor_test_support::find_program;
 use tokio::{net::TcpStream, task::JoinHandle, time::sleep};
 
 use crate::gateway::{
@@ -71,28 +71,9 @@ impl Drop for Nginx {
     }
 }
 
-/// Returns the path of nginx, or `None` if it is not installed. Under `.ci/run`, a missing nginx fails the test.
-fn find_nginx() -> Option<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let found = env::split_paths(&path)
-        .chain(["/usr/sbin".into()])
-        .map(|dir| dir.join("nginx"))
-        .find(|nginx| nginx.exists());
-
-    if found.is_none() {
-        assert!(env::var_os("SEQUOR_TEST_ALL").is_none(), "nginx is not installed");
-        // Write to stderr directly, because the output of `eprintln` is shown only if the test fails.
-        let _ = writeln!(
-            std::io::stderr(),
-            "nginx is not installed: the configuration in docs/http.md is not tested"
-        );
-    }
-    found
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn nginx_retries_requests_that_a_killed_gateway_did_not_respond_to() {
-    let Some(program) = find_nginx() else { return };
+    let Some(program) = find_program("nginx") else { return };
     let cluster = Cluster::start(1).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     let addresses = reserve_free_addresses(3).unwrap();

@@ -28,7 +28,7 @@ fn leadership(cluster: &Cluster) -> BTreeMap<BrokerId, (u64, Option<BrokerId>)> 
     cluster.brokers().into_iter().filter_map(seen).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn frozen_gateway_blocks_no_other_and_resumes_correctly() {
     let cluster = Cluster::start(3).await.unwrap();
     let frozen = Gateway::start(&cluster);
@@ -96,7 +96,7 @@ async fn raw_exchange(address: &str, request: &str) -> String {
     String::from_utf8(response).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn flooded_gateway_rejects_connections_while_others_keep_serving() {
     let cluster = Cluster::start(3).await.unwrap();
     let flooded = Gateway::start_with_file_limit(&cluster, FILES);

@@ -24,7 +24,7 @@ async fn restore(backup: &[u8], dir: &std::path::Path) -> Cluster {
     Cluster::builder().data_dir(dir).start().await.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn restore_keeps_topics_and_producers_and_rejects_offsets_of_the_old_cluster() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);

@@ -76,7 +76,7 @@ async fn request_status_code(
     String::from_utf8_lossy(&response).split(' ').nth(1).unwrap_or_default().to_owned()
 }
 
-#[tokio::test]
+#[test]
 async fn a_client_certificate_is_a_principal_in_every_protocol() {
     let cluster = Cluster::start(1).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -112,7 +112,7 @@ async fn a_client_certificate_is_a_principal_in_every_protocol() {
     assert!(kafka.produce("other", ANONYMOUS, &["a"]).await.is_err());
 }
 
-#[tokio::test]
+#[test]
 async fn a_renewed_certificate_is_used_once_its_key_is_there_too() {
     let cluster = Cluster::start(1).await.unwrap();
     let dir = tempfile::tempdir().unwrap();

@@ -7,7 +7,7 @@ use sequor_client::Client;
 
 use crate::gateway::gateway_harness::{Gateway, Http, post, producer_append, read_to_end, read_until};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn concurrent_appends_and_retries_through_two_gateways_are_stored_once() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
@@ -39,7 +39,7 @@ async fn concurrent_appends_and_retries_through_two_gateways_are_stored_once() {
     cluster.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn reader_gets_topic_offsets_and_an_error_once_the_topic_is_deleted() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);

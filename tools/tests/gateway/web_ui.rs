@@ -60,7 +60,7 @@ fn shows_permission_error(list: &Value) -> bool {
     list["error"].as_str().is_some_and(|error| error.contains("sequor access grant"))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn web_ui_shows_only_what_the_users_current_acl_allows() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http, admin) =
@@ -111,7 +111,7 @@ async fn web_ui_shows_only_what_the_users_current_acl_allows() {
     rejected().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn web_ui_shows_the_latest_records_and_a_filter_finds_older_ones() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
@@ -149,7 +149,7 @@ async fn web_ui_shows_the_latest_records_and_a_filter_finds_older_ones() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn web_ui_lists_the_keys_with_a_prefix() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
@@ -168,7 +168,7 @@ async fn web_ui_lists_the_keys_with_a_prefix() {
     assert_eq!(keys("b/").await, ["b/1"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn web_ui_serves_the_whole_value_of_a_record_and_of_each_revision_of_a_key() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
@@ -198,7 +198,7 @@ async fn web_ui_serves_the_whole_value_of_a_record_and_of_each_revision_of_a_key
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn buttons_require_same_origin_and_the_dev_socket_is_owner_only() {
     /// Stops the cluster on drop, even if the test fails.
     struct StopOnDrop<F: FnMut()>(F);

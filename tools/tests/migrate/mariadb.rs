@@ -16,8 +16,8 @@ use std::{
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use sequor_test_support::{
     combined_output,
-    databases::{Databases, NOBODY, find_program},
-    run_and_assert_success, wait_for,
+    databases::{Databases, NOBODY},
+    find_program, run_and_assert_success, wait_for,
 };
 
 use super::{FIRST, TestEnv, blocking_commands::wait_for_output, expect_rejection, round_count};
@@ -30,11 +30,11 @@ const CLEANUP_WRAPPER: &str =
 /// Starts the shared server, and returns the directory that contains its socket. Returns `None` if MariaDB is not
 /// installed.
 fn shared_server_dir() -> Option<&'static Path> {
-    static SERVER: OnceLock<Option<(PathBuf, ChildStdin)>> = OnceLock::new();
+    static SERVER: OnceLock<(PathBuf, ChildStdin)> = OnceLock::new();
 
-    let server = SERVER.get_or_init(|| {
-        let program = find_program("mariadbd")?;
-        let install = find_program("mariadb-install-db")?;
+    let program = find_program("mariadbd")?;
+    let install = find_program("mariadb-install-db")?;
+    let (dir, _) = SERVER.get_or_init(|| {
         let dir = tempfile::tempdir().unwrap().keep();
         let data = dir.join("data");
         let command = |program: &Path| {
@@ -73,9 +73,9 @@ fn shared_server_dir() -> Option<&'static Path> {
         let shell =
             shell.current_dir("/").process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
         let input = shell.spawn().unwrap().stdin.take().unwrap();
-        Some((dir, input))
+        (dir, input)
     });
-    server.as_ref().map(|(dir, _)| dir.as_path())
+    Some(dir)
 }
 
 /// Creates a MariaDB database for a test, and returns its URL.

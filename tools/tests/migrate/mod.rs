@@ -20,8 +20,8 @@ use sequor_broker::testing::Cluster;
 use sequor_client::Client;
 use sequor_test_support::{
     combined_output,
-    databases::{Databases, NOBODY, find_program},
-    postgres_tls, run_and_assert_success, wait_for,
+    databases::{Databases, NOBODY},
+    find_program, postgres_tls, run_and_assert_success, wait_for,
 };
 use tempfile::TempDir;
 use tokio::runtime::Runtime;

@@ -34,7 +34,7 @@ async fn log_in(gateway: &Gateway, user: &str, password: &str) -> Result<KafkaCl
     error_code_to_result(kafka.call(1, &credentials).await.error_code, kafka)
 }
 
-#[tokio::test]
+#[test]
 async fn a_client_needs_its_own_token() {
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, ..) = start_with_tokens(&cluster, TOKENS, &KAFKA_LISTEN).await;
@@ -46,7 +46,7 @@ async fn a_client_needs_its_own_token() {
     assert!(log_in(&gateway, "shop", "0123456789abcdef0123").await.is_ok());
 }
 
-#[tokio::test]
+#[test]
 async fn each_request_needs_the_documented_rules() {
     let cluster = Cluster::start(1).await.unwrap();
     let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();

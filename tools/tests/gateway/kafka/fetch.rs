@@ -15,7 +15,7 @@ use sequor_client::{Offset, Record, TopicRetention, UnprocessedPolicy};
 use super::test_client::*;
 use crate::gateway::gateway_harness::Gateway;
 
-#[tokio::test]
+#[test]
 async fn kafka_clients_and_native_clients_read_each_others_records() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -43,7 +43,7 @@ async fn kafka_clients_and_native_clients_read_each_others_records() {
     assert_eq!(kafka.fetch("t", 1).await.unwrap()[0].offset, 1, "a seek into a batch");
 }
 
-#[tokio::test]
+#[test]
 async fn a_reader_of_many_topics_gets_each_record_once_in_small_responses() {
     let (_cluster, gateway, _) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -70,7 +70,7 @@ async fn a_reader_of_many_topics_gets_each_record_once_in_small_responses() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn a_request_does_not_wait_for_the_bytes_of_backlogs_that_it_does_not_read() {
     let (_cluster, gateway, _) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -83,7 +83,7 @@ async fn a_request_does_not_wait_for_the_bytes_of_backlogs_that_it_does_not_read
     assert_eq!(kafka.call(11, &request).await.responses.len(), topics.len());
 }
 
-#[tokio::test]
+#[test]
 async fn topics_beyond_the_limit_of_watches_are_polled() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start_with_args(&cluster, &[&KAFKA_LISTEN[..], &["--max-watches", "1"]].concat());
@@ -101,7 +101,7 @@ async fn topics_beyond_the_limit_of_watches_are_polled() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn a_reader_is_told_to_reset_if_its_offset_is_gone() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -118,7 +118,7 @@ async fn a_reader_is_told_to_reset_if_its_offset_is_gone() {
     assert_eq!(kafka.fetch("t", 2).await, Err(OffsetOutOfRange), "Kafka would skip two records");
 }
 
-#[tokio::test]
+#[test]
 async fn a_timestamp_finds_the_first_record_in_log_order_that_is_not_older() {
     let (_cluster, gateway, _) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;

@@ -1,6 +1,6 @@
 //! Consumer groups and their offsets. The state machines have their own tests.
 
-use std::{path::Path, process::Command, time::Duration};
+use std::{process::Command, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::future::try_join_all;
@@ -77,7 +77,7 @@ async fn find_coordinator(kafka: &mut KafkaClient, group: &str) -> Option<String
     Some(format!("{}:{}", found.host, found.port))
 }
 
-#[tokio::test]
+#[test]
 async fn a_member_is_replaced_when_its_connection_ends_and_can_then_no_longer_commit() {
     let (_cluster, gateway, native) = start().await;
     native.topics().create("orders", TopicRetention::Log).await.unwrap();
@@ -97,7 +97,7 @@ async fn a_member_is_replaced_when_its_connection_ends_and_can_then_no_longer_co
     assert_eq!(second.commit("billing", new.unwrap().id_and_generation(), 6).await, Ok(()));
 }
 
-#[tokio::test]
+#[test]
 async fn another_gateway_takes_over_a_group_without_a_rebalance() {
     let (cluster, survivor, native) = start().await;
     native.topics().create("orders", TopicRetention::Log).await.unwrap();
@@ -119,7 +119,7 @@ async fn another_gateway_takes_over_a_group_without_a_rebalance() {
     assert_eq!(at_survivor.commit(&group, member.id_and_generation(), 1).await, Ok(()));
 }
 
-#[tokio::test]
+#[test]
 async fn a_coordinator_with_an_outdated_copy_of_a_group_cannot_commit() {
     let cluster = Cluster::start(1).await.unwrap();
     // With the same advertised address, both gateways coordinate every group.
@@ -144,7 +144,7 @@ async fn a_coordinator_with_an_outdated_copy_of_a_group_cannot_commit() {
     assert_eq!(current.committed_offset("g").await, Ok((-1, String::new())));
 }
 
-#[tokio::test]
+#[test]
 async fn the_brokers_compute_the_lag_of_a_kafka_group() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -166,7 +166,7 @@ async fn the_brokers_compute_the_lag_of_a_kafka_group() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn the_command_line_changes_a_kafka_group_only_after_its_members_have_left() {
     let (cluster, gateway, _) = start().await;
     let sequor = |args: &str| {
@@ -194,7 +194,7 @@ async fn the_command_line_changes_a_kafka_group_only_after_its_members_have_left
     assert_eq!((sequor(delete).0, kafka.committed_offset("g").await.unwrap().0), (0, -1));
 }
 
-#[tokio::test]
+#[test]
 async fn groups_are_listed_and_described_and_only_an_empty_one_is_deleted() {
     let (_cluster, gateway, native) = start().await;
     native.topics().create("orders", TopicRetention::Log).await.unwrap();
@@ -215,7 +215,7 @@ async fn groups_are_listed_and_described_and_only_an_empty_one_is_deleted() {
     assert_eq!(described, [("Stable", 1), ("Dead", 0), ("Dead", 0)]);
 }
 
-#[tokio::test]
+#[test]
 async fn a_group_holds_many_members_with_long_subscriptions() {
     let (_cluster, gateway, native) = start().await;
     let topics: Vec<_> = (0..100).map(|number| format!("{}-{number}", "t".repeat(200))).collect();
@@ -233,7 +233,7 @@ async fn a_group_holds_many_members_with_long_subscriptions() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn a_pattern_subscribes_to_the_topics_whose_whole_name_it_matches() {
     let (_cluster, gateway, native) = start().await;
     for topic in ["orders", "orders-eu", "old-orders"] {

@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::test_client::*;
 use crate::gateway::gateway_harness::Gateway;
 
-#[tokio::test]
+#[test]
 async fn a_retry_through_another_gateway_gets_the_original_offset() {
     let (cluster, first, native) = start().await;
     let second = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
@@ -41,7 +41,7 @@ async fn a_retry_through_another_gateway_gets_the_original_offset() {
     assert_eq!(stored_values(&native, "t").await, ["other", "0", "1", "2", "3", "4", "5", "6"]);
 }
 
-#[tokio::test]
+#[test]
 async fn batches_out_of_order_are_rejected_and_use_no_sequence_number() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -55,7 +55,7 @@ async fn batches_out_of_order_are_rejected_and_use_no_sequence_number() {
 }
 
 /// The Java client starts a new epoch if the response has a log start offset.
-#[tokio::test]
+#[test]
 async fn an_unknown_producer_is_prompted_to_start_a_new_epoch_only_when_it_retries() {
     let (_cluster, gateway, _) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -67,7 +67,7 @@ async fn an_unknown_producer_is_prompted_to_start_a_new_epoch_only_when_it_retri
     }
 }
 
-#[tokio::test]
+#[test]
 async fn an_expired_producer_resumes_with_the_earliest_batch_that_it_retries() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -92,7 +92,7 @@ async fn an_expired_producer_resumes_with_the_earliest_batch_that_it_retries() {
     assert_eq!(stored_values(&native, "t").await, ["a", "b", "c"]);
 }
 
-#[tokio::test]
+#[test]
 async fn a_newer_epoch_starts_at_zero_and_fences_the_older_one() {
     let (_cluster, gateway, native) = start().await;
     let mut old = KafkaClient::connect(&gateway).await;
@@ -105,7 +105,7 @@ async fn a_newer_epoch_starts_at_zero_and_fences_the_older_one() {
     assert_eq!(stored_values(&native, "t").await, ["a", "b", "c"]);
 }
 
-#[tokio::test]
+#[test]
 async fn pipelined_batches_of_many_producers_are_stored_once_and_in_order_across_an_election() {
     let cluster = Cluster::start(3).await.unwrap();
     let gateway = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
@@ -147,7 +147,7 @@ async fn pipelined_batches_of_many_producers_are_stored_once_and_in_order_across
     }
 }
 
-#[tokio::test]
+#[test]
 async fn batches_without_acknowledgement_are_stored_in_order_after_the_client_has_left() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -161,7 +161,7 @@ async fn batches_without_acknowledgement_are_stored_in_order_after_the_client_ha
     }
 }
 
-#[tokio::test]
+#[test]
 async fn a_batch_of_kafkas_default_maximum_is_stored_and_a_larger_one_is_rejected_whole() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -175,7 +175,7 @@ async fn a_batch_of_kafkas_default_maximum_is_stored_and_a_larger_one_is_rejecte
     assert_eq!(native.topics().get(&topic).await.unwrap().unwrap().record_count(), 1041);
 }
 
-#[tokio::test]
+#[test]
 async fn transactions_are_refused_at_once() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -196,7 +196,7 @@ async fn transactions_are_refused_at_once() {
     assert_eq!(native.topics().get("t").await.unwrap(), None);
 }
 
-#[tokio::test]
+#[test]
 async fn a_bad_request_ends_only_its_own_connection() {
     let (_cluster, gateway, _) = start().await;
     let mut healthy = KafkaClient::connect(&gateway).await;

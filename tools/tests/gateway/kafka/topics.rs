@@ -61,7 +61,7 @@ async fn alter_topic_setting(kafka: &mut KafkaClient, topic: &str, key: &str, va
     error_code_to_result(kafka.call(1, &request).await.responses[0].error_code, ())
 }
 
-#[tokio::test]
+#[test]
 async fn metadata_creates_a_topic_on_request_and_finds_it_in_every_version() {
     let (_cluster, gateway, _) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -81,7 +81,7 @@ async fn metadata_creates_a_topic_on_request_and_finds_it_in_every_version() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn the_configuration_of_a_topic_is_its_retention() {
     let (_cluster, gateway, native) = start().await;
     let kafka = &mut KafkaClient::connect(&gateway).await;
@@ -112,7 +112,7 @@ async fn the_configuration_of_a_topic_is_its_retention() {
     assert_eq!(retention("back").await, TopicRetention::Log);
 }
 
-#[tokio::test]
+#[test]
 async fn deleting_records_moves_the_first_offset() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
@@ -129,7 +129,7 @@ async fn deleting_records_moves_the_first_offset() {
     assert_eq!(stored_values(&native, "t").await, ["c"]);
 }
 
-#[tokio::test]
+#[test]
 async fn deleting_a_topic_deletes_the_offsets_of_kafka_groups_unless_a_native_group_reads_it() {
     let (cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
