@@ -12,7 +12,7 @@
 set -euo pipefail
 
 # The install directory for software that does not come from the system's package manager.
-PEERS_HOME=${SEQUOR_PEERS:-${XDG_CACHE_HOME:-$HOME/.cache}/sequor-peers}
+export PEERS_HOME=${SEQUOR_PEERS:-${XDG_CACHE_HOME:-$HOME/.cache}/sequor-peers}
 pids=()
 
 # Exits with 69, which `compare` reports as a skipped system.
