@@ -45,7 +45,7 @@ impl TestCase {
         match thread.join().unwrap_or_else(|panic| resume_unwind(panic)) {
             reasons if reasons.is_empty() => Ok(Completion::Completed),
             reasons if allows_skip => Ok(Completion::ignored_with(reasons)),
-            reasons => Err(format!("SEQUOR_TEST_ALL allows no skipped test, but {reasons}").into()),
+            reasons => Err(format!("this run allows no skipped test, but {reasons}").into()),
         }
     }
 }
@@ -68,7 +68,8 @@ pub fn mark_skipped(reason: &str) {
 pub fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert_with(default_thread_count);
-    let allows_skip = env::var_os("SEQUOR_TEST_ALL").is_none();
+    // Nextest sees only the exit code, and would report a skipped test as passed.
+    let allows_skip = ["SEQUOR_TEST_ALL", "NEXTEST"].iter().all(|name| env::var_os(name).is_none());
     let to_trial = |&test: &TestCase| Trial::ignorable_test(test.name(), move || test.run(allows_skip));
     let mut trials: Vec<_> = inventory::iter::<TestCase>().map(to_trial).collect();
     trials.sort_unstable_by(|left, right| left.name().cmp(right.name()));

@@ -1,0 +1,28 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  checks:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: new-seeds
+            recipes: simulate 100 ${{ github.run_number }}0000
+          - name: injected-bugs
+            recipes: all-injected-bugs
+          - name: fuzz
+            recipes: fuzz
+          - name: aging
+            recipes: aging 100
+    uses: ./.github/workflows/checks.yml
+    with:
+      name: ${{ matrix.name }}
+      recipes: ${{ matrix.recipes }}

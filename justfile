@@ -1,0 +1,166 @@
+# The checks of this repository. `just` lists them, and `just NAME` runs one. `.ci/install.sh` installs what they need.
+
+set shell := ["bash", "-uo", "pipefail", "-c"]
+
+cargo_with_bugs := 'RUSTC_WORKSPACE_WRAPPER="$PWD/tools/scripts/with-bugs" cargo'
+
+_list:
+    @{{ quote(just_executable()) }} --list --unsorted
+
+# Check the formatting of the Rust code
+[group('lint')]
+fmt:
+    cargo fmt --all --check
+    cargo fmt --manifest-path tools/fuzz/Cargo.toml --check
+    cargo fmt --manifest-path benches/peers/driver/Cargo.toml --check
+
+# Check the links and paths in the documentation
+[group('lint')]
+links:
+    tools/scripts/links
+
+# Run ShellCheck and Ruff
+[group('lint')]
+scripts:
+    PATH=$PWD/target/tools/bin:$PATH tools/scripts/lint-scripts.sh
+
+# Check the licences and sources of the dependencies
+[group('lint')]
+dependencies:
+    target/tools/bin/cargo-deny --locked check licenses bans sources
+
+# Validate the deployment manifests, the alerts and the workflows
+[group('lint')]
+manifests:
+    target/tools/bin/python -c 'import sys, yaml; [list(yaml.safe_load_all(open(file))) for file in sys.argv[1:]]' \
+        docs/monitoring/alerts.yml tools/package/compose.yaml
+    target/tools/bin/kubernetes-validate --strict --kubernetes-version 1.33 tools/package/kubernetes.yaml
+    GOBIN=$PWD/target/tools/bin go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+    target/tools/bin/actionlint .github/workflows/*.yml
+
+# Run Clippy, also on the build without the optional commands
+[group('lint')]
+clippy:
+    cargo clippy --locked --workspace --all-targets -- -D warnings
+    cargo clippy --locked --workspace -- -D warnings
+
+# Build the API documentation, and check that the client's has no wire types
+[group('lint')]
+rustdoc:
+    RUSTDOCFLAGS=-Dwarnings cargo doc --locked --workspace --no-deps
+    grep -rhoP 'href="[^"]*sequor_(protocol|client)/[^"]*(Request|Response|\.Rpc\w*|\.Batch)\.html' \
+        "${CARGO_TARGET_DIR:-target}/doc/sequor_client"; test $? = 1
+
+# Check the dependencies between crates and modules
+[group('lint')]
+boundaries:
+    tools/scripts/boundaries.sh
+
+# Compile the fuzz targets, without libFuzzer
+[group('lint')]
+fuzz-targets:
+    CUSTOM_LIBFUZZER_PATH=/dev/null/libfuzzer.a cargo check --locked --manifest-path tools/fuzz/Cargo.toml
+
+# Build the tests and programs. They contain the injected bugs, with none enabled
+[group('test')]
+build:
+    {{ cargo_with_bugs }} test --locked --workspace --no-run
+
+# Run the tests. A test that cannot run fails
+[group('test')]
+test *arguments:
+    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --workspace {{ arguments }}
+
+# Simulate each fault profile, with `factor` times the default number of seeds
+[group('test')]
+simulate factor='1' start='0': build
+    for profile in swarm:20 loss:8 members:10 busy:2 limits:5 narrow:2 congested:2; do \
+        target/debug/sequor-lab simulate --profile "${profile%:*}" --start {{ start }} \
+            --seeds $((${profile#*:} * {{ factor }})) || exit; \
+    done
+
+# Check that the simulator finds one injected bug, and shrinks its faults
+[group('test')]
+injected-bug: build
+    SEQUOR_BUG=AckBeforeSync target/debug/sequor-lab simulate --seeds 20 > target/injected-bug.log 2>&1; test $? = 1
+    grep 'violates a guarantee' target/injected-bug.log
+    grep 'Violation with these faults' target/injected-bug.log
+
+# Run the quickstart, the commands in the documentation, and the library's examples
+[group('system')]
+examples: build
+    target/debug/sequor quickstart
+    tools/scripts/readme target/debug
+    client/examples/check target/debug
+
+# Build and test the Python package
+[group('system')]
+python: build
+    client/python/check target/debug
+
+# Test the web UI in Chromium
+[group('system')]
+web-ui: build
+    tools/gateway/browser/run target/debug
+
+# Run the HTTP clients of docs/http.md
+[group('system')]
+http-clients +languages='typescript': build
+    tools/gateway/clients/run target/debug {{ languages }}
+
+# Run Kafka clients against the gateway
+[group('system')]
+kafka-clients: build
+    benches/system/compat/kafka-clients/run --rest 0 target/debug librdkafka kafka-python kafkajs
+
+# Compare the gateway's responses with etcd's
+[group('system')]
+etcd-differential: build
+    PROGRAMS=target/debug benches/system/compat/etcd-differential --operations 2000
+
+_install-etcd:
+    benches/system/compat/etcd-differential --install
+
+# Kill and freeze the processes of jobs
+[group('system')]
+chaos-jobs: build
+    benches/system/chaos/jobs --rounds 5 target/debug
+
+# Run a cluster through retention windows. Needs the permission to mount
+[group('system')]
+aging windows='10': build
+    benches/system/aging/run --windows {{ windows }} target/debug
+
+# Run a cluster on slow and restricted networks. Needs network namespaces
+[group('system')]
+networks: build
+    benches/system/networks/run --short target/debug
+
+# Compile the broker alone, a downstream crate, and the peers' driver without librdkafka
+[group('slow')]
+other-builds:
+    cargo check --locked -p sequor-broker
+    tools/scripts/downstream
+    PROTOC=/usr/bin/protoc cargo check --locked --all-targets --manifest-path benches/peers/driver/Cargo.toml \
+        --config "target.$(rustc --print host-tuple).rdkafka.rustc-link-lib=[]"
+
+# Run programs that were written for etcd
+[group('slow')]
+etcd-programs: build
+    benches/system/compat/etcd-programs/run --rest 0 target/debug aetcd etcd3gw tooz node-etcd3 prometheus
+
+# Kill a capture's processes, and change its tables
+[group('slow')]
+chaos-capture: build
+    benches/system/chaos/capture fire --changes 20000 --large 10000 target/debug
+    benches/system/chaos/capture schema --rounds 5 target/debug
+
+# Check that the simulator finds every injected bug
+[group('slow')]
+all-injected-bugs:
+    tools/scripts/hunt --starts 0
+
+# Fuzz each target. Needs a nightly toolchain and cargo-fuzz
+[group('slow')]
+fuzz seconds='120':
+    tools/fuzz/run --seconds {{ seconds }}
