@@ -34,9 +34,10 @@ const CRASHES_PER_MILLE: u64 = 50;
 impl SimWorld {
     /// Schedules the recovery of a broker that has lost its newest segments.
     pub(crate) fn start_log_tail_recovery(&mut self, broker: u64) {
+        let commit_index = self.invariant_checker.highest_applied_index();
         let machine = self.machine(broker);
         machine.is_halted = true;
-        machine.has_lost_log_tail = true;
+        machine.log_tail_recovery_index = Some(commit_index);
         mark_log_end_lost(machine.disk()).expect("no disk fails in this profile");
         self.schedule_after(QUERY_INTERVAL_US, SimEvent::RecoverLogTail { broker });
     }
@@ -72,6 +73,14 @@ impl SimWorld {
             }
         }
 
+        // The broker may have been in the quorum of any committed entry, so it must not vote without that entry.
+        let last_index = truncated.last_entry_id().index;
+        if let Some(commit_index) = machine.log_tail_recovery_index.filter(|&index| index > last_index) {
+            return violation_error(format!(
+                "broker {broker} recovered its log up to entry {last_index}, but entry {commit_index} was committed"
+            ));
+        }
+
         let vote = Vote { term: vote.term.max(truncated.highest_durable_term()), ..vote };
         let expected = DurableState { last_entry: Some(truncated.last_entry_id()), vote };
         truncated
@@ -81,7 +90,7 @@ impl SimWorld {
         let machine = self.machine(broker);
         machine.set_expected_durable_state(expected);
         machine.is_halted = false;
-        machine.has_lost_log_tail = false;
+        machine.log_tail_recovery_index = None;
         machine.vote_recovery = None;
         self.coverage.record("recovered the log tail");
         self.start_broker(broker)
@@ -96,7 +105,7 @@ impl SimWorld {
                 .as_ref()
                 .filter(|_| machine.is_running_unpaused())
                 .and_then(BrokerCore::raft_state_report);
-            let recovering = || machine.vote_recovery.as_ref().filter(|_| !machine.has_lost_log_tail);
+            let recovering = || machine.vote_recovery.as_ref().filter(|_| machine.log_tail_recovery_index.is_none());
             if let Some(report) = running.or_else(|| Some(recovering()?.own_report().clone()))
                 && chance_per_mille(&mut self.random, RESPONSES_PER_MILLE)
             {

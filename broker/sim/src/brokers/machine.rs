@@ -142,8 +142,8 @@ pub(crate) struct SimMachine {
     pub(crate) is_halted: bool,
     /// The state of vote recovery, if the broker has lost its vote.
     pub(crate) vote_recovery: Option<VoteRecovery>,
-    /// The broker has lost its newest log segments.
-    pub(crate) has_lost_log_tail: bool,
+    /// The cluster's commit index when the broker began to recover its newest log segments, until it has them.
+    pub(crate) log_tail_recovery_index: Option<Index>,
     /// The snapshot transfer in progress, if the broker has shut down its core to receive one.
     pub(super) snapshot_receiver: Option<SnapshotReceiver>,
     /// The last synced entry of a log that a snapshot has replaced, until the broker has started.
@@ -223,7 +223,7 @@ impl SimMachine {
             is_waiting_to_join: false,
             is_halted: false,
             vote_recovery: None,
-            has_lost_log_tail: false,
+            log_tail_recovery_index: None,
             snapshot_receiver: None,
             log_end_before_snapshot: None,
             has_lost_acked_entries: false,

@@ -170,6 +170,11 @@ impl InvariantChecker {
         self.check_state_hash(id, core)
     }
 
+    /// Returns the index of the last entry that any broker has applied.
+    pub(crate) fn highest_applied_index(&self) -> Index {
+        self.applied_entries.last().map_or(0, |applied| applied.position.index)
+    }
+
     /// Returns the payloads of all entries that any broker has applied, starting at index 1.
     pub(crate) fn entry_payloads(&self) -> &[Bytes] {
         &self.entry_payloads
