@@ -2,7 +2,7 @@
 
 set shell := ["bash", "-uo", "pipefail", "-c"]
 
-cargo_with_bugs := 'RUSTC_WORKSPACE_WRAPPER="$PWD/tools/scripts/with-bugs" cargo'
+cargo_with_bugs := 'RUSTC_WORKSPACE_WRAPPER="$PWD/tools/scripts/with-bugs.sh" cargo'
 
 _list:
     @{{ quote(just_executable()) }} --list --unsorted
@@ -17,7 +17,7 @@ fmt:
 # Check the links and paths in the documentation
 [group('lint')]
 links:
-    tools/scripts/links
+    tools/scripts/links.py
 
 # Run ShellCheck and Ruff
 [group('lint')]
@@ -90,77 +90,77 @@ injected-bug: build
 [group('system')]
 examples: build
     target/debug/sequor quickstart
-    tools/scripts/readme target/debug
-    client/examples/check target/debug
+    tools/scripts/readme.sh target/debug
+    client/examples/check.py target/debug
 
 # Build and test the Python package
 [group('system')]
 python: build
-    client/python/check target/debug
+    client/python/check.sh target/debug
 
 # Test the web UI in Chromium
 [group('system')]
 web-ui: build
-    tools/gateway/browser/run target/debug
+    tools/gateway/browser/run.sh target/debug
 
 # Run the HTTP clients of docs/http.md
 [group('system')]
 http-clients +languages='typescript': build
-    tools/gateway/clients/run target/debug {{ languages }}
+    tools/gateway/clients/run.sh target/debug {{ languages }}
 
 # Run Kafka clients against the gateway
 [group('system')]
 kafka-clients: build
-    benches/system/compat/kafka-clients/run --rest 0 target/debug librdkafka kafka-python kafkajs
+    benches/system/compat/kafka-clients/run.py --rest 0 target/debug librdkafka kafka-python kafkajs
 
 # Compare the gateway's responses with etcd's
 [group('system')]
 etcd-differential: build
-    PROGRAMS=target/debug benches/system/compat/etcd-differential --operations 2000
+    PROGRAMS=target/debug benches/system/compat/etcd-differential.sh --operations 2000
 
 _install-etcd:
-    benches/system/compat/etcd-differential --install
+    benches/system/compat/etcd-differential.sh --install
 
 # Kill and freeze the processes of jobs
 [group('system')]
 chaos-jobs: build
-    benches/system/chaos/jobs --rounds 5 target/debug
+    benches/system/chaos/jobs.py --rounds 5 target/debug
 
 # Run a cluster through retention windows. Needs the permission to mount
 [group('system')]
 aging windows='10': build
-    benches/system/aging/run --windows {{ windows }} target/debug
+    benches/system/aging/run.py --windows {{ windows }} target/debug
 
 # Run a cluster on slow and restricted networks. Needs network namespaces
 [group('system')]
 networks: build
-    benches/system/networks/run --short target/debug
+    benches/system/networks/run.py --short target/debug
 
 # Compile the broker alone, a downstream crate, and the peers' driver without librdkafka
 [group('slow')]
 other-builds:
     cargo check --locked -p sequor-broker
-    tools/scripts/downstream
+    tools/scripts/downstream.sh
     PROTOC=/usr/bin/protoc cargo check --locked --all-targets --manifest-path benches/peers/driver/Cargo.toml \
         --config "target.$(rustc --print host-tuple).rdkafka.rustc-link-lib=[]"
 
 # Run programs that were written for etcd
 [group('slow')]
 etcd-programs: build
-    benches/system/compat/etcd-programs/run --rest 0 target/debug aetcd etcd3gw tooz node-etcd3 prometheus
+    benches/system/compat/etcd-programs/run.py --rest 0 target/debug aetcd etcd3gw tooz node-etcd3 prometheus
 
 # Kill a capture's processes, and change its tables
 [group('slow')]
 chaos-capture: build
-    benches/system/chaos/capture fire --changes 20000 --large 10000 target/debug
-    benches/system/chaos/capture schema --rounds 5 target/debug
+    benches/system/chaos/capture.py fire --changes 20000 --large 10000 target/debug
+    benches/system/chaos/capture.py schema --rounds 5 target/debug
 
 # Check that the simulator finds every injected bug
 [group('slow')]
 all-injected-bugs:
-    tools/scripts/hunt --starts 0
+    tools/scripts/hunt.sh --starts 0
 
 # Fuzz each target. Needs a nightly toolchain and cargo-fuzz
 [group('slow')]
 fuzz seconds='120':
-    tools/fuzz/run --seconds {{ seconds }}
+    tools/fuzz/run.sh --seconds {{ seconds }}

@@ -15,7 +15,7 @@ set -euo pipefail
 export PEERS_HOME=${SEQUOR_PEERS:-${XDG_CACHE_HOME:-$HOME/.cache}/sequor-peers}
 pids=()
 
-# Exits with 69, which `compare` reports as a skipped system.
+# Exits with 69, which `compare.py` reports as a skipped system.
 skip() {
     echo "skipped: cannot install $*"
     exit 69

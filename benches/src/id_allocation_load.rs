@@ -1,5 +1,5 @@
-//! `sequor-lab ids`: allocates unique IDs as fast as possible. `benches/perf/ids` runs several instances while it kills
-//! leaders.
+//! `sequor-lab ids`: allocates unique IDs as fast as possible. `benches/perf/ids.sh` runs several instances while it
+//! kills leaders.
 
 use std::{collections::BTreeSet, path::PathBuf, time::Instant};
 

@@ -1,6 +1,6 @@
 //! `sequor-lab leases`: keeps many leases alive from many clients, and prints how many are left at the end.
 //!
-//! `benches/perf/leases` compares this command with `peers/etcd.d/leases`, which runs the same load with etcd's own
+//! `benches/perf/leases.sh` compares this command with `peers/etcd.d/leases`, which runs the same load with etcd's own
 //! client.
 
 use std::{panic::resume_unwind, path::PathBuf, time::Duration};

@@ -1,15 +1,20 @@
 #!/usr/bin/env bash
-# Runs ShellCheck and Ruff on each script, also on those that no check runs. The shebang or the suffix selects the tool.
+# Runs ShellCheck and Ruff on each script, also on those that no check runs. The suffix selects the tool.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 python=() findings=() shell=()
 while IFS= read -r file; do
-    IFS= read -r first < "$file" || true
-    case $first:$file in
-        '#!'*python*:* | *.py) python+=("$file") ;;
-        *:findings/*.sh) findings+=("$file") ;;
-        '#!/bin/sh':* | '#!'*bash:* | *.bash | *.sh) shell+=("$file") ;;
+    case $file in
+        *.py) python+=("$file") ;;
+        findings/*.sh) findings+=("$file") ;;
+        *.sh | *.bash | .ci/run | tools/package/debian/*) shell+=("$file") ;;
+        *)
+            if [[ ${file##*/} != *.* ]] && read -rn 2 first < "$file" && [ "$first" = '#!' ]; then
+                echo "$file: a script needs the suffix of its language" >&2
+                exit 1
+            fi
+            ;;
     esac
 done < <(git grep -lI '')
 

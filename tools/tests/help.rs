@@ -89,7 +89,7 @@ fn help_man_page_and_image_have_the_description_of_the_manifest() {
     let description = env!("CARGO_PKG_DESCRIPTION");
     assert_eq!(run_for_output(&["--help"]).lines().next(), Some(description));
     assert!(run_for_output(&["man"]).replace("\\-", "-").contains(&format!("sequor - {description}\n")));
-    assert!(include_str!("../package/image").contains(&format!("image.description\": \"{description}\"")));
+    assert!(include_str!("../package/image.py").contains(&format!("image.description\": \"{description}\"")));
 }
 
 #[test]

@@ -371,7 +371,7 @@ fn check_reports_why_peers_reject_a_broker() {
     assert!(log(&cluster, 2).matches("rejected a peer").count() <= 1);
 }
 
-/// Needs a build with the injected bugs, as in `.ci/run`: see `tools/scripts/with-bugs`.
+/// Needs a build with the injected bugs, as in `.ci/run`: see `tools/scripts/with-bugs.sh`.
 #[cfg(sequor_bugs)]
 #[test]
 fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_critical() {

@@ -114,7 +114,7 @@ def linearizable(trial):
     wait_for("the gateways", lambda: all(client.put() for client in clients.values()))
     term, histories, recorders = cluster.term(), [], []
     for host, client in clients.items():
-        # The suffix makes `run` keep the history with the logs if the scene fails.
+        # The suffix makes `run.py` keep the history with the logs if the scene fails.
         histories.append(SCRATCH / f"history-{host.number}.log")
         with open(histories[-1], "wb") as history:
             recorders.append(host.start(f"recorder-{host.number}", "porcupine", "record", "--endpoint", client.GATEWAY,

@@ -5,8 +5,8 @@
     host3 ──┘   (delay line)    └── host9
 
 Hosts 1 to 3 run the servers, and hosts 8 and 9 the clients. Host N has the address 10.77.N.2. The router is the network
-namespace of this process. `run` gives each scene its own network, mount and PID namespaces, so nothing in this file has
-to be undone: the kernel removes all processes, devices and files when the scene's process exits.
+namespace of this process. `run.py` gives each scene its own network, mount and PID namespaces, so nothing in this file
+has to be undone: the kernel removes all processes, devices and files when the scene's process exits.
 """
 import contextlib, ctypes, http.client, json, os, pathlib, socket, subprocess, time
 

@@ -1,4 +1,4 @@
-// Takes the README's screenshot: the web UI shortly after the leader was stopped. `tools/scripts/pictures` runs it.
+// Takes the README's screenshot: the web UI shortly after the leader was stopped. `tools/scripts/pictures.sh` runs it.
 
 import { PAGE, PICTURES, browser, open } from "./setup.js";
 

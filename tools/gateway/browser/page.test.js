@@ -1,4 +1,4 @@
-// Browser tests of the web UI of `sequor dev`. They run in order and share one page. `run` starts them.
+// Browser tests of the web UI of `sequor dev`. They run in order and share one page. `run.sh` starts them.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";

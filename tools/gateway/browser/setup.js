@@ -1,4 +1,4 @@
-// What the scripts that `with-cluster` runs share: the browser, and the command line of the cluster.
+// What the scripts that `with-cluster.sh` runs share: the browser, and the command line of the cluster.
 
 import { execFileSync } from "node:child_process";
 

@@ -15,7 +15,7 @@ macro_rules! define_bugs {
 }
 
 define_bugs! {
-    // Found by `tools/scripts/hunt`, which reads this section. A prefix such as `Member` selects the fault profile.
+    // Found by `tools/scripts/hunt.sh`, which reads this section. A prefix such as `Member` selects the fault profile.
 
     /// A follower acknowledges entries before their fsync.
     AckBeforeSync,

@@ -1,7 +1,7 @@
 //! Deliberate bugs that sequor's checkers must find. This crate is internal to sequor, and has no stable API.
 //!
-//! The bugs exist only in a build with `--cfg sequor_bugs`, which `tools/scripts/with-bugs` sets and no Cargo feature
-//! does. In such a build, the environment variable `SEQUOR_BUG` names the active variant of `Bug` (`bug.rs`).
+//! The bugs exist only in a build with `--cfg sequor_bugs`, which `tools/scripts/with-bugs.sh` sets and no Cargo
+//! feature does. In such a build, the environment variable `SEQUOR_BUG` names the active variant of `Bug` (`bug.rs`).
 
 #![cfg_attr(not(sequor_bugs), no_std)]
 

@@ -1,5 +1,5 @@
 //! Tests of captures against a real PostgreSQL. Each test sets up one scenario. The chaos test
-//! `benches/system/chaos/capture fire` covers random process kills.
+//! `benches/system/chaos/capture.py fire` covers random process kills.
 //!
 //! `SEQUOR_TEST_POSTGRES` selects a directory with the binaries of a different PostgreSQL installation.
 

@@ -1,5 +1,5 @@
 //! Tests of the etcd API where it meets sequor's own features: internal keys, fences, ACLs, the log, and multiple
-//! gateways. `benches/system/compat/etcd-differential` compares the responses with etcd's, and
+//! gateways. `benches/system/compat/etcd-differential.sh` compares the responses with etcd's, and
 //! `benches/system/compat/etcd-programs` runs real clients.
 
 use std::{collections::BTreeSet, time::Duration};

@@ -19,7 +19,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `load.rs` | the closed loop |
-//! | `keys.rs` | the etcd key-value workload, for `benches/perf/keys` |
+//! | `keys.rs` | the etcd key-value workload, for `benches/perf/keys.sh` |
 //! | `etcd.rs`, `nats.rs`, `zookeeper.rs`, `kafka.rs` | how to send one request to each system |
 
 mod etcd;

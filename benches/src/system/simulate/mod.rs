@@ -114,7 +114,7 @@ impl From<FaultProfileArg> for sequor_sim::FaultProfile {
     }
 }
 
-/// Returns the command that replays a seed. `tools/scripts/hunt` depends on how this command starts.
+/// Returns the command that replays a seed. `tools/scripts/hunt.sh` depends on how this command starts.
 fn replay_command(seed: u64, profile: FaultProfileArg) -> String {
     let profile = match profile {
         FaultProfileArg::Swarm => "",
@@ -260,7 +260,7 @@ mod tests {
     fn violation_message_contains_a_valid_replay_command() {
         for profile in FaultProfileArg::value_variants() {
             let message = violation_message(4711, *profile, "a lost; b");
-            // Split the message the way `tools/scripts/hunt` does.
+            // Split the message the way `tools/scripts/hunt.sh` does.
             let (what, hint) = message.rsplit_once("; `").unwrap();
             assert_eq!(what, "seed 4711 violates a guarantee: a lost; b");
             let (command, _) = hint.split_once('`').unwrap();

@@ -4,7 +4,7 @@
 //	etcd-client load --endpoints A,B --op put|get [--in-flight N] [--seconds S] [--keys N] [--size BYTES]
 //	etcd-client fill --endpoints A,B [--keys N] [--size BYTES]
 //
-// `benches/system/compat/etcd-differential` and `benches/perf/etcd-gateway` start the servers for it.
+// `benches/system/compat/etcd-differential.sh` and `benches/perf/etcd-gateway.py` start the servers for it.
 package main
 
 import (

@@ -1,4 +1,4 @@
-# Shared by the `install` scripts of the Go programs.
+# Shared by the `install.sh` scripts of the Go programs.
 set -euo pipefail
 
 # build MODULE@VERSION...: builds ./program from $SOURCE/main.go and rounds.go, unless it is up to date. All programs

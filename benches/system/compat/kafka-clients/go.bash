@@ -1,4 +1,4 @@
-# Shared by the `install` scripts of the Go clients.
+# Shared by the `install.sh` scripts of the Go clients.
 set -euo pipefail
 
 # build MODULE@VERSION: builds ./program from $SOURCE/main.go and driver.go, unless it is up to date.

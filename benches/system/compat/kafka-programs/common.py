@@ -1,4 +1,7 @@
-"""Installs Kafka's jars and manages processes, for `run` and `benches/perf/kafka`. Requires Java 17 and Maven."""
+"""Installs Kafka's jars and manages processes, for `run.py` and `benches/perf/kafka-gateway.py`.
+
+Requires Java 17 and Maven.
+"""
 import contextlib, filecmp, glob, os, shutil, socket, subprocess, time
 
 HERE = os.path.dirname(os.path.realpath(__file__))

@@ -74,7 +74,7 @@ fn no_seed_violates_an_invariant() {
     }
 }
 
-/// Needs a build with the injected bugs, as in `.ci/run`: see `tools/scripts/with-bugs`.
+/// Needs a build with the injected bugs, as in `.ci/run`: see `tools/scripts/with-bugs.sh`.
 #[cfg(sequor_bugs)]
 #[test]
 fn checker_finds_every_injected_bug() {

@@ -1,4 +1,4 @@
-"""Two Patroni nodes, each with its own PostgreSQL. Shared by `start` and `kills`."""
+"""Two Patroni nodes, each with its own PostgreSQL. Shared by `start.py` and `kills.py`."""
 import contextlib, json, os, shutil, signal, socket, subprocess, sys, tempfile, time
 
 import psutil, psycopg2

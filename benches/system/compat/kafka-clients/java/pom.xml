@@ -1,4 +1,4 @@
-<!-- Lists the jars that `install` downloads. -->
+<!-- Lists the jars that `install.sh` downloads. -->
 <project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>sequor</groupId>

@@ -1,0 +1,198 @@
+#!/usr/bin/env python3
+"""Compares the append throughput and latency of sequor, the null log and every installed peer on this machine.
+
+  benches/perf/compare.py --quick         smoke test, in a few minutes
+  benches/perf/compare.py --install       installs the peers, then measures for several hours
+  benches/perf/compare.py --only sequor,etcd --point 1x1,1000x16 --rounds 5
+
+Rounds are interleaved: all systems run at one point before the next point, so noise on the machine affects them alike.
+Each run starts three new nodes on loopback and on one disk. The table shows the median, minimum and maximum of the
+rounds.
+
+Writes benches/out/comparison.md and benches/out/results.json.
+"""
+
+import argparse
+import json
+import math
+import os
+import pathlib
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+PEERS = ROOT / "benches/peers"
+TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
+LAB, DRIVER = TARGET / "release/sequor-lab", TARGET / "peer-driver/release/peer-driver"
+QUICK = "1x1,1x256,1000x16"
+FULL = "1x1,100x1,1000x1,1x16,100x16,1000x16,1x256,1x1000"
+# How a system sends a batch: as individual records, as a transaction, or as one value that holds all records.
+BATCH_MODES = {
+    "null": ["each"], "null-in-place": ["each"], "sequor": ["each"],
+    "etcd": ["txn", "value"], "etcd-latest": ["txn", "value"],
+    "nats": ["each", "value"], "nats-latest": ["each", "txn", "value"],
+    "zookeeper": ["txn", "value"], "kafka": ["each"], "kafka-default": ["each"],
+}
+OWN = {"null": "stores bytes only", "null-in-place": "stores bytes only, reusing one segment", "sequor": "defaults"}
+# sequor and the null log preallocate three segments of 64 MiB. To include that cost, a run must write
+# four times as much.
+MIN_RUN_BYTES = 4 * 3 * (64 << 20)
+
+
+class RunFailed(Exception):
+    """A run produced no result. The message gives the reason."""
+
+
+def run(*arguments, **options):
+    """Runs a program and returns its output. On failure, raises RunFailed with the last line that it printed."""
+    done = subprocess.run([str(word) for word in arguments], capture_output=True, text=True, **options)
+    if done.returncode:
+        lines = (done.stderr.strip() or done.stdout.strip() or "no output").splitlines()
+        raise RunFailed(lines[-1])
+    return done.stdout
+
+
+def free_ports(count):
+    sockets = [socket.socket() for _ in range(count)]
+    for one in sockets:
+        one.bind(("127.0.0.1", 0))
+    ports = [str(one.getsockname()[1]) for one in sockets]
+    for one in sockets:
+        one.close()
+    return ports
+
+
+def measure(args, system, mode, point, seconds):
+    """Does one run. Returns the result, and the durability and settings of the system."""
+    with tempfile.TemporaryDirectory(dir=args.data) as directory:
+        if system in OWN:
+            common = [f"--size={args.size}", f"--seconds={seconds}", "-o=json"]
+            batch, in_flight = point.split("x")
+            arguments = ["bench", "append", f"--batch={batch}", f"--in-flight={in_flight}"]
+            if system != "sequor":
+                arguments = ["null-log", "run", f"--point={point}", f"--data={directory}"]
+            if system == "null-in-place":
+                arguments += ["--in-place", "--segment-bytes=268435456"]
+            printed = run(LAB, *arguments, *common, env={**os.environ, "TMPDIR": directory})
+            setup = {"durability": "fsync by a majority", "settings": f"{OWN[system]}, TLS"}
+        else:
+            ports = free_ports(9)
+            lists = {name: " ".join(ports[at:at + 3]) for at, name in [(0, "CLIENT"), (3, "PEER"), (6, "PEER2")]}
+            nodes = subprocess.Popen([PEERS / f"{system}.sh", "start", directory], env={**os.environ, **lists},
+                                     stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+            try:
+                line = nodes.stdout.readline()
+                if not line:
+                    raise RunFailed((nodes.stderr.read().strip() or "the nodes did not start").splitlines()[-1])
+                setup = json.loads(line)
+                arguments = [system.split("-")[0], "--endpoint=" + ",".join(f"127.0.0.1:{port}" for port in ports[:3]),
+                             f"--point={point}", f"--how={mode}", f"--size={args.size}", f"--seconds={seconds}",
+                             f"--warm-up={min(seconds, 10)}", "--process=" + ",".join(map(str, setup["processes"]))]
+                printed = run(DRIVER, *arguments, *(["--flush-messages=1"] if system == "kafka" else []))
+            finally:
+                nodes.stdin.close()
+                nodes.wait()
+    return json.loads(printed)["results"][0], setup
+
+
+def seconds_for(args, system, mode, point):
+    """Returns the run time. A system that preallocates segments must run long enough to write MIN_RUN_BYTES."""
+    if system not in ("sequor", "null") or args.seconds == args.seconds_max:
+        return args.seconds
+    probe, _ = measure(args, system, mode, point, 3)
+    wanted = math.ceil(MIN_RUN_BYTES / max(probe["bytes_per_s"], 1))
+    return min(max(wanted, args.seconds), args.seconds_max)
+
+
+def title(system, mode, point):
+    name = {"null": "null log", "null-in-place": "null log, in place"}.get(system, system)
+    return name if mode == "each" or point.startswith("1x") else f"{name}, {mode}"
+
+
+def table(args, results, setups, skipped):
+    cpu, cores = next((line.split(": ")[1].strip() for line in open("/proc/cpuinfo") if line.startswith("model name")),
+                      "unknown processor"), os.cpu_count()
+    text = [f"Records of {args.size} bytes, three nodes on loopback, {args.rounds} rounds of {args.seconds} to "
+            f"{args.seconds_max} s; {cpu}, {cores} cores, Linux {os.uname().release}.", ""]
+    for point, rows in results.items():
+        batch, in_flight = point.split("x")
+        text += [f"## {batch} record{'s' * (batch != '1')} per request, {in_flight} in flight", "",
+                 "| | records/s (min - max) | p50 ms | p99 ms | CPU us/record |", "|---|---:|---:|---:|---:|"]
+        for name, runs in rows.items():
+            rates = [run["records_per_s"] for run in runs]
+            median = lambda field: statistics.median(run.get(field) or 0 for run in runs)
+            bad = sum(run.get("errors", 0) + run.get("elections", 0) for run in runs)
+            warning = f"; {bad} errors or elections" * bool(bad)
+            text.append(f"| {name}{warning} | {statistics.median(rates):,.0f} "
+                        f"({min(rates):,.0f} - {max(rates):,.0f}) | "
+                        f"{median('p50_us') / 1000:.2f} | {median('p99_us') / 1000:.2f} | "
+                        f"{median('broker_cpu_us_per_record'):.2f} |")
+        text.append("")
+    text += ["| | acknowledges after | settings |", "|---|---|---|"]
+    text += [f"| {name} | {setup['durability']} | {setup['settings']} |" for name, setup in setups.items()]
+    return "\n".join(text + [""] + [f"{name}: no results: {error}" for name, error in skipped.items()]) + "\n"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="three points, one round of 2 s. Not for publication")
+    parser.add_argument("--install", action="store_true", help="first install the peers that are missing")
+    parser.add_argument("--only", default=",".join(BATCH_MODES), help="comma-separated systems (default: all)")
+    parser.add_argument("--point", help="comma-separated RECORDSxIN_FLIGHT: records per request, requests in flight")
+    parser.add_argument("--size", type=int, default=128, help="record size in bytes")
+    parser.add_argument("--rounds", type=int)
+    parser.add_argument("--seconds", type=int, help="shortest run (default: 30)")
+    parser.add_argument("--seconds-max", type=int, help="longest run (default: 120)")
+    parser.add_argument("--data", help="a directory on the disk to measure (default: the temporary directory)")
+    args = parser.parse_args()
+    systems = args.only.split(",")
+    if unknown := set(systems) - set(BATCH_MODES):
+        parser.error(f"unknown system {', '.join(unknown)}; choose from {', '.join(BATCH_MODES)}")
+    args.rounds = args.rounds or (1 if args.quick else 3)
+    args.seconds = args.seconds or (2 if args.quick else 30)
+    args.seconds_max = max(args.seconds_max or (2 if args.quick else 120), args.seconds)
+
+    subprocess.run(["cargo", "build", "--locked", "--release", "-p", "sequor-lab"], cwd=ROOT, check=True)
+    if set(systems) - set(OWN):
+        build = [PEERS / "driver/install.sh"] if args.install else \
+            ["cargo", "build", "--locked", "--release", f"--manifest-path={PEERS / 'driver/Cargo.toml'}"]
+        subprocess.run(build, check=True, env={**os.environ, "CARGO_TARGET_DIR": str(TARGET / "peer-driver")})
+    if (load := os.getloadavg()[0]) > 0.5:
+        print(f"warning: the machine is busy: load average {load:.1f}", file=sys.stderr)
+
+    results, setups, skipped = {}, {}, {}
+    for system in set(systems) - set(OWN):
+        try:
+            if args.install:
+                run(PEERS / f"{system}.sh", "install")
+            run(PEERS / f"{system}.sh", "version")
+        except RunFailed as error:
+            skipped[system] = f"not installed ({error}); pass --install"
+    for round_number in range(1, args.rounds + 1):
+        for point in (args.point or (QUICK if args.quick else FULL)).split(","):
+            for system in (system for system in systems if system not in skipped):
+                for mode in ["each"] if point.startswith("1x") else BATCH_MODES[system]:
+                    name = title(system, mode, point)
+                    try:
+                        result, setups[system] = measure(args, system, mode, point,
+                                                         seconds_for(args, system, mode, point))
+                    except RunFailed as error:
+                        print(f"round {round_number}  {point:>8}  {name}: failed: {error}", file=sys.stderr)
+                        continue
+                    results.setdefault(point, {}).setdefault(name, []).append(result)
+                    print(f"round {round_number}  {point:>8}  {name:<24} {result['records_per_s']:>10,.0f} records/s  "
+                          f"p99 {result['p99_us'] / 1000:.2f} ms", file=sys.stderr)
+        if not results:
+            sys.exit("no system produced a result: see the errors above")
+        out = ROOT / "benches/out"
+        out.mkdir(exist_ok=True)
+        (out / "comparison.md").write_text(table(args, results, setups, skipped))
+        raw = {"results": results, "setups": setups, "skipped": skipped}
+        (out / "results.json").write_text(json.dumps(raw, indent=1))
+    print(table(args, results, setups, skipped))
+
+
+main()

@@ -1,0 +1,166 @@
+#!/usr/bin/env python3
+"""Compares sequor's gateway with Kafka, using Kafka's own tools and alternating within one run.
+
+    benches/perf/kafka-gateway.py [--rounds 5] PROGRAMS    PROGRAMS has a release build of `sequor` (feature `gateway`)
+
+Requires Linux, Java 17 and Maven. sequor has three brokers and one gateway. Kafka has three combined nodes with the
+JVM options of kafka-server-start.sh, three replicas and flush.messages=1. Each round uses new topics with one
+partition, records of 128 bytes, and idempotent producers with acks=all. Other client settings are the defaults.
+
+| row | measured with |
+|---|---|
+| one record at a time | kafka-producer-perf-test with batch.size=0, linger.ms=0 and one request in flight |
+| batched producing | kafka-producer-perf-test |
+| consuming a backlog | kafka-consumer-perf-test on that topic, without the time to join the group |
+| anonymous memory | the sum of RssAnon of all server processes after each round |
+| takeover | two kafka-console-consumer in one group: the one that receives records is killed |
+
+Each rate includes the warm-up of the tool's JVM. The first round warms up the servers, and is discarded.
+"""
+import argparse, collections, concurrent.futures, os, re, statistics, sys, tempfile, time
+
+sys.dont_write_bytecode = True
+sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../system/compat/kafka-programs"))
+from common import TOOLS, Processes, expect, free_addresses, install, java, start_sequor, version, wait_for
+from common import wait_for_listener
+
+JVM = "-XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 -XX:+ExplicitGCInvokesConcurrent"
+SERVER_JVM, TOOL_JVM = f"-Xmx1G -Xms1G {JVM}".split(), f"-Xmx512M {JVM}".split()
+GROUP_TOOL = "consumer.group.ConsumerGroupCommand"
+PROTOCOLS = ["classic", "consumer"]
+UNBATCHED = "batch.size=0 linger.ms=0 max.in.flight.requests.per.connection=1"
+
+
+def start_kafka(processes):
+    addresses = free_addresses(6)
+    nodes = list(zip(range(3), addresses[:3], addresses[3:]))
+    for node, broker, controller in nodes:
+        file = processes.append(f"node-{node}.properties", [
+            f"node.id={node}", "process.roles=broker,controller", f"log.dirs=node-{node}",
+            f"listeners=PLAINTEXT://{broker},CONTROLLER://{controller}", "controller.listener.names=CONTROLLER",
+            "controller.quorum.voters=" + ",".join(f"{voter}@{address}" for voter, _, address in nodes),
+            "default.replication.factor=3", "min.insync.replicas=2", "log.flush.interval.messages=1",
+            "group.initial.rebalance.delay.ms=0",
+        ])
+        processes.run(java("kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file))
+    for node, _, _ in nodes:
+        processes.start(f"node-{node}", java(*SERVER_JVM, "kafka.Kafka", f"node-{node}.properties"))
+    for _, broker, _ in nodes:
+        wait_for_listener(broker)
+    return ",".join(addresses[:3])
+
+
+class System:
+    def __init__(self, processes, address):
+        self.processes, self.address, self.servers = processes, address, list(processes.running.values())
+
+    def command(self, tool, arguments):
+        return java(*TOOL_JVM, f"{TOOLS}.{tool}", "--bootstrap-server", self.address, *arguments.split())
+
+    def tool(self, tool, arguments):
+        return self.processes.run(self.command(tool, arguments))
+
+    def create(self, topic):
+        self.tool("TopicCommand", f"--create --topic {topic} --partitions 1 --replication-factor 3")
+
+    def produce(self, topic, count, settings=""):
+        self.create(topic)
+        printed = self.tool("ProducerPerformance", f"--topic {topic} --num-records {count} --record-size 128 "
+                                                   f"--throughput -1 --command-property acks=all {settings}")
+        sent, rate = re.findall(r"(\d+) records sent, ([\d.]+) records/sec", printed)[-1]
+        expect("acknowledged records", int(sent), count)
+        return float(rate)
+
+    def consume(self, topic, count):
+        printed = self.tool("ConsumerPerformance", f"--topic {topic} --num-records {count} --timeout 120000 "
+                                                   f"--group {topic}")
+        result = dict(zip(*(line.split(", ") for line in printed.splitlines()[:2])))
+        expect("consumed records", int(result["data.consumed.in.nMsg"]), count)
+        return float(result["fetch.nMsg.sec"])
+
+    def memory(self):
+        total_kib = 0
+        for server in self.servers:
+            with open(f"/proc/{server.pid}/status") as status:
+                total_kib += int(re.search(r"RssAnon:\s+(\d+)", status.read())[1])
+        return total_kib / 1024
+
+    def takeover(self, topic, protocol):
+        """Returns the seconds from the kill of the active consumer to the first record of the standby."""
+        group = f"{topic}-{protocol}"
+        first, second = names = f"{group}-first", f"{group}-second"
+        received = lambda name: len(self.processes.lines(f"{name}.out"))
+        describe = f"--describe --state --group {group} --timeout 120000"
+        for name in names:
+            arguments = f"--topic {topic} --group {group} --command-property group.protocol={protocol}"
+            self.processes.start(name, self.command("consumer.ConsoleConsumer", arguments))
+            wait_for("the first record", lambda: received(first))
+        wait_for("a stable group", lambda: re.search(r"Stable\s+2", self.tool(GROUP_TOOL, describe)))
+        before = {name: received(name) for name in names}
+        active = wait_for("a record", lambda: [name for name in names if received(name) > before[name]])[0]
+        standby, killed = first if active == second else second, time.monotonic()
+        self.processes.kill(active)
+        expect("records of the standby", received(standby), before[standby])
+        wait_for("the takeover", lambda: received(standby) > before[standby], 0.01)
+        took = time.monotonic() - killed
+        self.processes.kill(standby)
+        return took
+
+    def takeovers(self, number):
+        """Measures both protocols at once, because a takeover mostly waits for timers."""
+        self.create(topic := f"ticks-{number}")
+        ticks = f"--topic {topic} --num-records 1000000 --record-size 128 --throughput 20"
+        self.processes.start("ticks", self.command("ProducerPerformance", ticks))
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            took = list(pool.map(lambda protocol: self.takeover(topic, protocol), PROTOCOLS))
+        self.processes.kill("ticks")
+        return {f"takeover with group.protocol={protocol}, ms": 1000 * each for protocol, each in zip(PROTOCOLS, took)}
+
+    def rates(self, number, options):
+        return {
+            "one record at a time, records/s": self.produce(f"single-{number}", options.single, UNBATCHED),
+            "batched producing, records/s": self.produce(f"batched-{number}", options.batched),
+            "consuming a backlog, records/s": self.consume(f"batched-{number}", options.batched),
+            "anonymous memory, MiB": self.memory(),
+        }
+
+
+def alternate(systems, rounds, measure):
+    """Returns the values of each row for each system. The systems take turns to go first."""
+    results = collections.defaultdict(lambda: {name: [] for name in systems})
+    for number in rounds:
+        for name in sorted(systems, reverse=number % 2):
+            for row, value in measure(systems[name], number).items():
+                print(f"round {number}, {name}, {row}: {value:,.0f}", file=sys.stderr)
+                results[row][name].append(value)
+    return results
+
+
+def main():
+    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options.add_argument("--rounds", type=int, default=5)
+    options.add_argument("--takeovers", type=int, default=3, help="rounds of takeovers, each over a minute long")
+    options.add_argument("--single", type=int, default=3000, help="records that are produced one at a time")
+    options.add_argument("--batched", type=int, default=1_000_000, help="records that are produced in batches")
+    options.add_argument("programs")
+    options = options.parse_args()
+    install()
+    load_average, rates = os.getloadavg()[0], lambda system, number: system.rates(number, options)
+    with (tempfile.TemporaryDirectory() as directory, Processes(f"{directory}/sequor") as ours,
+          Processes(f"{directory}/kafka") as theirs):
+        systems = {"sequor": System(ours, start_sequor(ours, os.path.realpath(options.programs))[0]),
+                   "Kafka": System(theirs, start_kafka(theirs))}
+        alternate(systems, [0], rates)
+        results = alternate(systems, range(1, 1 + options.rounds), rates)
+        results |= alternate(systems, range(options.takeovers), System.takeovers)
+    print(f"{os.cpu_count()} cores, load average {load_average:.1f} at the start; median (min to max)\n")
+    print(f"| | sequor | Kafka {version('kafka_2.13')} | times Kafka |\n|---|--:|--:|--:|")
+    for row, by_system in results.items():
+        values = by_system.values()
+        medians = [statistics.median(each) for each in values]
+        cells = [f"{median:,.0f} ({min(each):,.0f} to {max(each):,.0f})" for median, each in zip(medians, values)]
+        print(f"| {row} | {cells[0]} | {cells[1]} | {medians[0] / medians[1]:.2f} |")
+
+
+if __name__ == "__main__":
+    main()

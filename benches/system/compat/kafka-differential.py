@@ -1,0 +1,631 @@
+#!/usr/bin/env python3
+"""Sends the same random, well-formed requests to Kafka 4.4 and to sequor, and compares the responses.
+
+    benches/system/compat/kafka-differential.py [--seed N] [--operations N] PROGRAMS
+
+PROGRAMS is the directory with `sequor` (feature `gateway`).
+
+A run consists of episodes, each with its own topics and group. An episode ends early if a difference leaves the servers
+in different states. Fails on a difference that is not in KNOWN, or whose row is not in docs/kafka.md.
+Needs Java 17, Maven and pip.
+"""
+import argparse, collections, contextlib, functools, glob, itertools, os, random, re, select, socket, subprocess, sys
+import tempfile, time, zipfile
+
+CACHE = os.path.join(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "sequor-peers")
+HOME = os.environ.get("SEQUOR_PEERS", CACHE) + "/kafka-differential-4.4.0"
+PACKAGES = ["kafka-python==3.0.13", "python-snappy==0.7.3", "lz4==4.4.5", "zstandard==0.26.0"]
+POM = """<project><modelVersion>4.0.0</modelVersion><groupId>peer</groupId><artifactId>peer</artifactId>
+<version>1</version><dependencies><dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId>
+<version>4.4.0</version></dependency></dependencies></project>"""
+# One node, without the delays and the background work that would make its responses depend on timing.
+SETTINGS = """node.id=1 process.roles=broker,controller controller.listener.names=CONTROLLER log.cleaner.enable=false
+listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT offsets.topic.replication.factor=1
+offsets.topic.num.partitions=1 group.initial.rebalance.delay.ms=0 group.consumer.assignment.interval.ms=0
+group.consumer.assignor.offload.enable=false log.initial.task.delay.ms=86400000 log.index.size.max.bytes=65536"""
+TIMEOUT_S, NOW_MS, HOUR_MS = 120, int(time.time() * 1000), 3_600_000
+# Texts, addresses and random ids, and the leader epochs that sequor does not offer.
+IGNORED = {"throttle_time_ms", "error_message", "record_errors", "cluster_id", "controller_id", "node_id", "port",
+           "leader_id", "replica_nodes", "isr_nodes", "producer_id", "leader_epoch", "committed_leader_epoch"}
+ERROR, ANY = "error_code", "(?s).*"
+# By row of docs/kafka.md: the APIs, a fact about the request, and patterns for the field, Kafka's value and sequor's.
+KNOWN = {
+    "partitions": [("Metadata", "3 partitions", r"partitions\.\[[12]\].*", ANY, "None")],
+    "a first batch whose sequence number is not 0": [("Produce", "first batch", ERROR, "0", "59")],
+    "a used sequence number with other records": [("Produce", "other records", ERROR, "0", "45")],
+    "a retry of a batch older than the last five": [("Produce", "old retry", ERROR, "45", "0|46")],
+    "size of a batch": [("Produce", "large batch", ERROR, "0", "10")],
+    "keys and headers": [("Produce", "large key or headers", ERROR, "0", "87")],
+    "a header whose value is null": [("Fetch", "", "header", "None", "b''")],
+    "`Produce` to a topic that does not exist": [("Produce", "no topic", ERROR, "3", "0|59")],
+    "a `Produce` response": [("Produce", "", "log_start_offset|log_append_time_ms", r"\d+", "-1")],
+    "`DeleteRecords` under a running consumer": [
+        ("Fetch", "continues", ERROR, "1", "0"), ("Fetch", "continues", "log_start_offset", ANY, r"\d+")],
+    "topic names": [("CreateTopics DeleteTopics Metadata DescribeConfigs IncrementalAlterConfigs", "odd name",
+                     ERROR, "3|17|42", "0|3|17")],
+    "`Metadata` that creates a topic": [("Metadata", "creates", ERROR, "3", "0")],
+    "default retention": [("DescribeConfigs", "", r"\['retention.ms'\].value", "604800000", "-1")],
+    "the source of a setting": [("DescribeConfigs", "", "config_source", "1|5", "1|5")],
+    "other settings of a topic": [("IncrementalAlterConfigs", "segment.ms", ERROR, "0", "40")],
+    "a request with several errors": [
+        ("Produce", "", ERROR, "3", "10|21|32|87"), ("OffsetCommit", "", ERROR, "[1-9].*", "12"),
+        ("CreateTopics IncrementalAlterConfigs", "wrong value", ERROR, "40", "3|17|37|38"),
+        ("CreateTopics IncrementalAlterConfigs", "odd name", ERROR, "17", "37|38|40")],
+    "a first `JoinGroup`": [("JoinGroup", "first join", ERROR, "79", "0")],
+    "a commit for a topic that another member owns": [("OffsetCommit", "other owner", ERROR, "0", "22|113")],
+    "a commit of a negative offset": [("OffsetFetch", "negative", "name|partitions.*", ANY, "None|-1|")],
+    "a group without members and offsets": [
+        ("OffsetCommit ConsumerGroupHeartbeat", "Dead", ERROR, "22|69", "25"),
+        ("DeleteGroups", "Dead", ERROR, "0", "69"),
+        ("ConsumerGroupHeartbeat", "Empty", ERROR, "69", "25"), ("ListGroups", "Dead", ".*", ANY, "None"),
+        ("DescribeGroups", "Dead", "group_state|protocol_type", "Empty|consumer", "Dead|")],
+    "a group that is not stable, or has only offsets": [
+        ("DescribeGroups", "Rebalance", "protocol_data|member_metadata|member_assignment", "|b''", ANY),
+        ("ListGroups DescribeGroups", "Empty", "protocol_type", "", "consumer")],
+    "a static classic member restarts with other topics": [
+        ("DescribeGroups JoinGroup", "other topics", "is_joining|leader|members.*", "False|member-.*|None", ANY)],
+    "heartbeat interval of KIP-848": [("ConsumerGroupHeartbeat", "", "heartbeat_interval_ms", "0|5000", "3000")],
+    "a KIP-848 group": [
+        ("DescribeGroups", "KIP-848", ".*", "Dead|None|", ANY), ("OffsetCommit", "KIP-848", ERROR, "35", "0|113")],
+}
+
+
+class EndOfEpisode(Exception):
+    pass
+
+
+def install():
+    if not os.path.exists(f"{HOME}/python/common"):
+        os.makedirs(HOME, exist_ok=True)
+        with open(f"{HOME}/pom.xml", "w") as pom:
+            pom.write(POM)
+        copy = "org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies"
+        subprocess.run(["mvn", "-B", "-q", copy, "-DoutputDirectory=kafka"], cwd=HOME, check=True)
+        subprocess.run([sys.executable, "-m", "pip", "-q", "install", "-t", f"{HOME}/python", *PACKAGES], check=True)
+        # kafka-python generates its codecs from Kafka's schemas, but does not ship all of them.
+        with zipfile.ZipFile(*glob.glob(f"{HOME}/kafka/kafka-clients-*.jar")) as jar:
+            jar.extractall(f"{HOME}/python", [name for name in jar.namelist() if name.startswith("common/message/")])
+    sys.path.insert(0, f"{HOME}/python")
+    global kafka
+    import kafka.protocol.api_message, kafka.protocol.consumer, kafka.record.default_records
+
+
+def wait_for(what, condition):
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
+        with contextlib.suppress(ConnectionRefusedError):
+            if found := condition():
+                return found
+        time.sleep(0.005)
+    raise SystemExit(f"timed out waiting for {what}")
+
+
+def start_servers(stack, programs):
+    """Returns the ports of Kafka and of sequor's gateway."""
+    def start(*command):
+        process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+        stack.callback(process.kill)
+
+    work = stack.enter_context(tempfile.TemporaryDirectory())
+    run = functools.partial(subprocess.run, capture_output=True)
+    sockets = [socket.socket(type=kind) for kind in [socket.SOCK_STREAM] * 4 + [socket.SOCK_DGRAM]]
+    ports = [each.bind(("127.0.0.1", 0)) or each.getsockname()[1] for each in sockets]
+    node, gateway, controller, http, broker = [each.close() or f"127.0.0.1:{it}" for each, it in zip(sockets, ports)]
+    with open(f"{work}/kafka.properties", "w") as file:
+        print(*SETTINGS.split(), f"log.dirs={work}/kafka", f"controller.quorum.voters=1@{controller}",
+              f"listeners=PLAINTEXT://{node},CONTROLLER://{controller}", sep="\n", file=file)
+    java = ["java", "-Xmx400m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{HOME}/kafka/*"]
+    run([*java, "kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file.name], check=True)
+    start(*java, "kafka.Kafka", file.name)
+    sequor, context = f"{programs}/sequor", ["--context", f"{work}/cluster/context.toml"]
+    run([sequor, "certs", "init", f"{work}/cluster", "--brokers", "1", "--listen", broker], check=True)
+    start(sequor, "serve", "--config", f"{work}/cluster/broker-1.toml")
+    wait_for("sequor", lambda: run([sequor, *context, "topic", "list"]).returncode == 0)
+    start(f"{sequor}-gateway", *context, "--listen", http, "--kafka-listen", gateway)
+    return ports[:2]
+
+
+@functools.cache
+def message(name):
+    base = kafka.protocol.api_message.ApiMessage
+    return type(base)(name, (base,), {}, load_json="common.message")
+
+
+def build(kind, fields):
+    """Converts nested dictionaries to kafka-python's classes."""
+    return kind(**{name: [build(kind.fields[name].data_class, it) for it in value]
+                   if value and kind.fields[name].is_struct_array() else value for name, value in fields.items()})
+
+
+def flatten(value, names={}, path=""):
+    """Returns the leaves of a response by path. `names` replaces the ids that a server has chosen."""
+    if isinstance(value, list) and value and isinstance(value[0], dict):
+        key = next((key for key in ["name", "group_id", "member_id", "offset"] if key in value[0]), None)
+        value = {f"[{names.get(it[key], it[key]) if key else index!r:.40}]": it for index, it in enumerate(value)}
+    if not isinstance(value, dict):
+        return {} if value in ([], None) else {path: str(names.get(str(value), value))}
+    parts = (flatten(it, names, f"{path}.{name}") for name, it in value.items() if name not in IGNORED)
+    return {path: leaf for part in parts for path, leaf in part.items()}
+
+
+def one(topic, partition_index=0, **fields):
+    return [dict(name=topic, partitions=[dict(partition_index=partition_index, **fields)])]
+
+
+class Server:
+    """One side of the comparison. Each member of a group has its own connection, which `via` names."""
+
+    def __init__(self, port):
+        self.sockets = collections.defaultdict(lambda: socket.create_connection(("127.0.0.1", port), TIMEOUT_S))
+        self.ids, self.epochs, self.owned = {}, collections.defaultdict(int), collections.defaultdict(list)
+
+    def send(self, api, version, via=None, **fields):
+        request = build(message(f"{api}Request"), fields)
+        request.API_VERSION = version
+        request.with_header(client_id="differential")
+        self.sockets[via].sendall(request.encode(header=True, framed=True))
+
+    def receive(self, api, version, via=None):
+        with self.sockets[via].makefile("rb") as file:
+            frame = file.read(int.from_bytes(file.read(4), "big"))
+        assert frame, f"a server has closed the connection after {api} v{version}"
+        return message(f"{api}Response").decode(frame, version=version, header=True).to_dict(json=False)
+
+    def call(self, api, version, via=None, **fields):
+        self.send(api, version, via, **fields)
+        return self.receive(api, version, via)
+
+    def barrier(self):
+        """Waits until Kafka's broker has applied the controller's changes. It has when it starts on a later one."""
+        topic = dict(resource_type=2, resource_name="barrier")
+        for value in str(time.time_ns()), str(time.time_ns() + 1):
+            configs = [dict(name="retention.bytes", value=value)]
+            self.call("IncrementalAlterConfigs", 1, resources=[topic | dict(configs=configs)])
+            resources = [topic | dict(configuration_keys=["retention.bytes"])]
+            wait_for("Kafka's metadata", lambda: value in str(self.call("DescribeConfigs", 1, resources=resources)))
+
+    def end(self, topic):
+        """Returns the end offset of a topic, or -1 if it does not exist."""
+        response = self.call("ListOffsets", 1, replica_id=-1, topics=one(topic, timestamp=-1))
+        return response["topics"][0]["partitions"][0]["offset"]
+
+    def state(self, group):
+        return self.call("DescribeGroups", 0, groups=[group])["groups"][0]["group_state"]
+
+
+class Episode:
+    """Random operations, which a subclass lists in WEIGHTS. The first two topics exist at the start."""
+
+    def __init__(self, run, number):
+        self.run, self.random, self.history, self.facts = run, random.Random(f"{run.seed} {number}"), [], {""}
+        self.servers = self.kafka, self.sequor = [Server(port) for port in run.ports]
+        self.topics = [f"t{number}-{index}-{self.pick('a', 'A.b', 'x' * 230)}" for index in range(3)]
+        self.group = f"g{number}-" + self.pick("a", "a/b *,%\né", "x" * 2000)
+        self.members, self.names = {}, (f"member-{index}" for index in range(1000))
+        topics = [dict(name=name, num_partitions=1, replication_factor=1) for name in self.topics[:2]]
+        self.both("CreateTopics", dict(topics=topics))
+
+    def pick(self, *choices):
+        return self.random.choice(choices)
+
+    def rarely(self, usual, *unusual, chance=0.08):
+        return self.pick(*unusual) if self.random.random() < chance else usual
+
+    def version(self, api, lowest=0):
+        schema = message(f"{api}Request")
+        return self.random.randint(max(lowest, schema.valid_versions[0]), self.run.versions[schema.API_KEY])
+
+    def both(self, api, fields, facts=[], version=None, via=None, view=lambda server, response: response):
+        """Sends a request to both servers, and compares the responses. `fields` may be a function of the server."""
+        version = self.version(api) if version is None else version
+        requests = [fields(server) if callable(fields) else fields for server in self.servers]
+        responses = [view(server, server.call(api, version, via, **it)) for server, it in zip(self.servers, requests)]
+        if api in ("CreateTopics", "DeleteTopics", "IncrementalAlterConfigs"):
+            self.kafka.barrier()
+        return self.compare(api, version, requests[0], responses, facts)
+
+    def compare(self, api, version, request, responses, facts=[]):
+        """Counts the known differences, and prints the others. Returns whether Kafka has reported no error."""
+        facts = {*self.facts, *filter(None, facts)}
+        if "Group" in api or api == "OffsetCommit":
+            facts.add(re.sub("Preparing|Completing", "", self.sequor.state(self.group)))
+        self.history.append(re.sub(r"(.)\1{20,}", r"\1…", f"{api} v{version} {sorted(facts)[1:]} {request}")[:600])
+        left, right = (flatten(it, {id: name for name, id in server.ids.items()})
+                       for server, it in zip(self.servers, responses))
+        leaves = {path: (left.get(path, "None"), right.get(path, "None")) for path in left | right}
+        errors = {path: pair for path, pair in leaves.items() if path.endswith(ERROR) and {*pair} - {"0", "None"}}
+        scopes, rows, unknown = tuple(path.removesuffix(ERROR) for path in errors), set(), []
+        for path, pair in leaves.items():
+            # Next to an error, the other fields have no meaning.
+            if pair[0] != pair[1] and (path in errors or not path.startswith(scopes)):
+                known = {row for row in KNOWN for apis, fact, field, *values in KNOWN[row] if api in apis.split()
+                         and fact in facts and all(map(re.fullmatch, [rf".*\.(?:{field})", *values], [path, *pair]))}
+                rows |= known
+                unknown += [] if known else ["{}: Kafka {:.200}, sequor {:.200}".format(path, *pair)]
+        self.run.requests[api].update(["all", *{pair[0] for pair in errors.values()} - {"0", "None"}])
+        self.run.known.update(rows)
+        if unknown:
+            kind = re.sub(r"\[.*?\]", "[]", f"{api} {unknown[0]}")
+            self.run.unknown[kind] += 1
+            if self.run.unknown[kind] == 1:
+                print("DIFFERENCE after", *self.history[-3:], *unknown[:6], sep="\n  ", flush=True)
+        changes_nothing = {"Fetch", "Metadata", "DescribeConfigs", "other records", "old retry", "first join"}
+        if any("0" in pair for pair in errors.values()) and not changes_nothing & {api, *facts}:
+            raise EndOfEpisode
+        return all(pair[0] == "0" for pair in errors.values())
+
+    def commit(self, topic=None, identity=lambda server: {}, facts=[], route=()):
+        """`route` is the version and the connection."""
+        topic, offset = topic or self.pick(*self.topics), self.rarely(self.random.randrange(20), -1, 1 << 62)
+        text = self.rarely(self.pick("", "é", None), "x" * 4096, "x" * 4097)
+        topics = one(topic, self.rarely(0, 1), committed_offset=offset, committed_metadata=text)
+        self.facts.add("negative" if offset < 0 else "")
+        self.both("OffsetCommit", lambda it: identity(it) | dict(group_id=self.group, topics=topics), facts, *route)
+
+    def fetch_offsets(self):
+        version, topics = self.version("OffsetFetch"), [dict(name=it, partition_indexes=[0, 1]) for it in self.topics]
+        topics = self.pick(topics, None) if version > 1 else topics
+        self.both("OffsetFetch", dict(group_id=self.group, topics=topics), version=version)
+
+    def inspect_group(self):
+        own = lambda _, body: body | dict(groups=[it for it in body["groups"] if it["group_id"] == self.group])
+        self.both("ListGroups", dict(states_filter=self.pick([], [], ["Stable"], ["empty"])), view=own)
+        if all(name in self.sequor.ids for name in self.members):  # A new member learns its id when the join ends.
+            self.both("DescribeGroups", dict(groups=[self.group]))
+        self.both("FindCoordinator", dict(key=self.group))
+
+    def delete_group(self):
+        self.both("DeleteGroups", dict(groups_names=[self.group]))
+
+
+class Records(Episode):
+    WEIGHTS = dict(produce=6, produce_idempotent=14, fetch=8, list_offsets=5, delete_records=1, init_producer=1)
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.stored = collections.defaultdict(list)  # The batches of each producer and partition.
+        self.read_to = {}  # Where the last fetch of each topic has ended.
+
+    def target(self):
+        return self.rarely((self.pick(0, 0, 0, 1), 0), (2, 0), (0, 1), chance=0.04)
+
+    def timestamp(self):
+        return self.rarely(NOW_MS + self.random.randrange(-50, 50), 0, NOW_MS - 900 * HOUR_MS, NOW_MS + HOUR_MS // 2)
+
+    def records(self, count):
+        data = lambda: self.pick(None, b"", self.random.randbytes(5), b"compressible " * self.random.randrange(300))
+        headers = lambda: [(self.pick("a", "b", "", "é"), data()) for _ in range(self.pick(0, 0, 1, 3))]
+        return [(self.timestamp(), data(), data(), headers()) for _ in range(count)]
+
+    def append(self, topic, index, records, producer, facts):
+        version = self.version("Produce")
+        codec = self.random.randrange(5 if version >= 7 else 4)
+        builder = kafka.record.default_records.DefaultRecordBatchBuilder(2, codec, False, *producer, 1 << 30)
+        for offset, record in enumerate(records):
+            builder.append(offset, *record)
+        data = [dict(name=self.topics[topic], partition_data=[dict(index=index, records=bytes(builder.build()))])]
+        fields = dict(transactional_id=None, acks=self.rarely(self.pick(-1, 1), 2), timeout_ms=30_000, topic_data=data)
+        self.both("Produce", fields, [*facts, topic == 2 and "no topic", f"{codec=} {producer=}"], version)
+
+    def produce(self):
+        fact, *record = self.rarely(
+            ("", -1, None, None, []), ("future", NOW_MS + 48 * HOUR_MS, None, b"", []),
+            ("large batch", 0, None, bytes(1_200_000), []), ("large key or headers", 0, bytes(70_000), b"", []),
+            ("large key or headers", 0, None, b"", [("a", b"")] * 65), chance=0.05)
+        self.append(*self.target(), self.records(self.pick(0, 1, 20)) + [record], (-1, -1, -1), [fact])
+
+    def produce_idempotent(self):
+        (topic, index), producer, records = self.target(), self.pick(1, 1, 1, 2), self.records(self.pick(1, 2, 3))
+        stored, end = self.stored[producer, topic, index], self.kafka.end(self.topics[topic])
+        kinds = ["next"] * 16 + ["retry"] * 5 + ["other records", "gap", "overlap", "new epoch", "old epoch"]
+        kind, (epoch, first, last) = (self.pick(*kinds), stored[-1]) if stored else ("first batch", (0, 0, []))
+        following, age = first + len(last), self.random.randrange(len(stored) or 1)
+        batch = {"first batch": (0, self.rarely(0, 3), records), "next": (epoch, following, records),
+                 "retry": stored and stored[-1 - age], "other records": (epoch, first, self.records(len(last))),
+                 "gap": (epoch, following + self.pick(1, 1000), records),
+                 "overlap": (epoch, following - 1, self.records(2)), "old epoch": (epoch - 1, following, records),
+                 "new epoch": (epoch + 1, self.pick(0, 0, following), records)}[kind]
+        facts = [kind, kind == "retry" and age >= 5 and "old retry"]
+        self.append(topic, index, batch[2], (producer, max(batch[0], 0), batch[1]), facts)
+        stored += [(max(batch[0], 0), *batch[1:])] if self.kafka.end(self.topics[topic]) > end else []
+
+    def init_producer(self):
+        self.both("InitProducerId", dict(transactional_id=None, transaction_timeout_ms=60_000))
+
+    def fetch(self):
+        """Reads to the end of a topic, because the servers may divide the records into responses differently."""
+        def read(server):
+            records, offset = [], start
+            while True:
+                partitions = [dict(partition=index, fetch_offset=offset, partition_max_bytes=limit)]
+                topics = [dict(topic=self.topics[topic], partitions=partitions)]
+                response = server.call("Fetch", version, topics=topics, **fields)
+                [partition] = response["responses"][0]["partitions"]
+                for batch in kafka.record.MemoryRecords(bytes(partition["records"] or b"")):
+                    assert batch.validate_crc()
+                    records += [dict(offset=it.offset, timestamp=it.timestamp, key=it.key, value=it.value,
+                                     headers=[dict(key=key, header=value) for key, value in it.headers])
+                                for it in batch if it.offset >= offset]
+                previous, offset = offset, start + len(records)
+                if partition[ERROR] or offset in (previous, end):
+                    self.read_to[topic, index] = offset
+                    return response | dict(responses=partition | dict(records=records))
+
+        (topic, index), version, limit = self.target(), self.version("Fetch"), self.pick(1, 5000, 1 << 20)
+        end, position = self.kafka.end(self.topics[topic]), self.read_to.get((topic, index), 0)
+        start = self.rarely(self.pick(position, self.random.randint(0, max(end, 0))), end + 1, -1)
+        # A gateway that has read to the end learns of new records a moment after their acknowledgement.
+        fields = dict(max_wait_ms=5000 * (start < end), min_bytes=1, max_bytes=limit, isolation_level=self.pick(0, 1))
+        responses, facts = list(map(read, self.servers)), [start == position and "continues"]
+        self.compare("Fetch", version, (self.topics[topic], index, start, fields), responses, facts)
+
+    def list_offsets(self):
+        (topic, index), timestamp = self.target(), self.pick(-1, -2, self.timestamp(), self.timestamp())
+        topics = one(self.topics[topic], index, timestamp=timestamp)
+        self.both("ListOffsets", dict(replica_id=-1, isolation_level=self.pick(0, 1), topics=topics))
+
+    def delete_records(self):
+        topic, index = self.target()
+        offset = self.rarely(self.random.randint(0, self.kafka.end(self.topics[topic]) + 1), -1, -2)
+        self.both("DeleteRecords", dict(topics=one(self.topics[topic], index, offset=offset), timeout_ms=30_000))
+
+
+class Topics(Episode):
+    WEIGHTS = dict(create=4, delete=2, metadata=4, alter=4, describe=5, commit=3, fetch_offsets=3, inspect_group=1,
+                   delete_group=1)
+    VALUES = {"retention.ms": ["-1", "86400000"], "retention.bytes": ["-1", "1000000000"],
+              "cleanup.policy": ["delete", "compact", "compact,delete"]}
+
+    def name(self):
+        name = self.rarely(self.pick(*self.topics), "", *(self.topics[0] + end for end in [" a", "é", "/a", "x" * 250]))
+        self.facts = self.facts - {"odd name"} if name in self.topics else self.facts | {"odd name"}
+        return name
+
+    def setting(self):
+        name = self.pick(*self.VALUES)
+        name, value = self.rarely((name, self.pick(*self.VALUES[name])), (name, "wrong"), ("segment.ms", "86400000"))
+        return dict(name=name, value=value), [name, f"{value} value"]
+
+    def create(self):
+        (setting, facts), name, count = self.setting(), self.name(), self.rarely(self.pick(1, -1), 0, 3)
+        topic = dict(name=name, num_partitions=count, configs=self.pick([], [setting]),
+                     replication_factor=self.rarely(self.pick(1, -1), 0) if count else 1)
+        if self.both("CreateTopics", dict(topics=[topic], validate_only=self.rarely(False, True)), facts) and count > 1:
+            self.both("Metadata", dict(topics=[dict(name=name)], allow_auto_topic_creation=False), ["3 partitions"], 4)
+            raise EndOfEpisode
+
+    def delete(self):
+        self.both("DeleteTopics", dict(topic_names=[self.name()], timeout_ms=30_000))
+
+    def metadata(self):
+        own = lambda _, body: body | dict(topics=[it | dict(topic_id=bool(it.get("topic_id"))) for it in body["topics"]
+                                                  if names or it["name"] in self.topics])
+        version, names = self.version("Metadata"), self.pick([], [self.name()])
+        creates = version < 4 or self.pick(False, True)
+        topics = [dict(name=name) for name in names] or (None if version else [])
+        fields = dict(topics=topics, allow_auto_topic_creation=creates)
+        self.both("Metadata", fields, [creates and "creates"], version, view=own)
+        if names and creates and self.sequor.end(*names) >= 0:
+            if "odd name" in self.facts:
+                raise EndOfEpisode
+            wait_for("Kafka to create a topic", lambda: self.kafka.end(*names) >= 0)
+
+    def alter(self):
+        setting, facts = self.setting()
+        configs = [setting | dict(config_operation=self.pick(0, 0, 1))]
+        resources = [dict(resource_type=2, resource_name=self.name(), configs=configs)]
+        self.both("IncrementalAlterConfigs", dict(resources=resources, validate_only=self.rarely(False, True)), facts)
+
+    def describe(self):
+        resource = dict(resource_type=2, resource_name=self.name(), configuration_keys=list(self.VALUES))
+        self.both("DescribeConfigs", dict(resources=[resource]))
+
+
+class ClassicGroup(Episode):
+    """`members` has the instance id of each member, and `waiting` the JoinGroup requests that have no response yet."""
+    WEIGHTS = dict(join=6, sync=6, heartbeat=5, leave=2, member_commit=6, commit=1, fetch_offsets=2, inspect_group=3,
+                   delete_group=1)
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.waiting, self.owners, self.subscribed, self.leader = {}, {}, {}, None
+
+    def caller(self, generation="generation_id", leader=None):
+        """Returns a member, and a function for the fields that identify it. Those of a follower may be wrong."""
+        idle, former = ([it for it in names if it not in self.waiting] for names in (self.members, self.sequor.ids))
+        name = leader or self.rarely(self.pick(*idle or ["stranger"]), "stranger", *former)
+        own = self.members.get(name)
+        instance, shift = self.rarely((own, 0), (own, -1), (own, 1), ("a", 0), chance=0 if leader else 0.15)
+        return name, lambda server: {"group_id": self.group, "member_id": server.ids.get(name, name),
+                                     "group_instance_id": instance, generation: server.epochs[name] + shift}
+
+    def send_join(self, name):
+        topics, instance = self.rarely(self.topics[:2], self.topics), self.members[name]
+        metadata = kafka.protocol.consumer.ConsumerProtocolSubscription(0, topics=topics, user_data=None).encode()
+        if instance and name not in self.sequor.ids and self.subscribed.get(instance, topics) != topics:
+            self.facts.add("other topics")
+        version, self.subscribed[instance] = self.version("JoinGroup", 5 if instance else 0), topics
+        fields = dict(group_id=self.group, session_timeout_ms=600_000, rebalance_timeout_ms=600_000,
+                      group_instance_id=instance, protocol_type="consumer",
+                      protocols=[dict(name="range", metadata=metadata)])
+        if name not in self.kafka.ids and version >= 4 and not instance:
+            response = self.kafka.call("JoinGroup", version, name, **fields)
+            self.compare("JoinGroup", version, fields, [response, {ERROR: 0}], ["first join"])
+            self.kafka.ids[name] = response["member_id"]
+        for server in self.servers:
+            server.send("JoinGroup", version, name, member_id=server.ids.get(name, ""), **fields)
+            wait_for("a join", lambda: select.select([server.sockets[name]], [], [], 0)[0] or self.is_joining(server))
+        self.waiting[name] = version, fields | dict(member_id=name)
+
+    def is_joining(self, server):
+        return server.state(self.group) == "PreparingRebalance"
+
+    def join(self):
+        if was_joining := self.is_joining(self.kafka):
+            names = [name for name in self.members if name not in self.waiting]
+        elif self.random.random() < len(self.members) / 4:
+            names = [self.pick(*self.members)]
+        else:
+            names, instance = [next(self.names)], self.pick(None, None, "a", "b")
+            self.members = {name: it for name, it in self.members.items() if not it or it != instance}
+            self.members[names[0]] = instance
+        for name in names:
+            self.send_join(name)
+        self.collect(was_joining or len(self.members) == 1)
+
+    def collect(self, is_complete=False):
+        """Compares the responses to JoinGroup, unless the group is still waiting for members."""
+        states = [dict(is_joining=not is_complete and self.is_joining(server)) for server in self.servers]
+        self.compare("DescribeGroups", 0, self.waiting, states)
+        if states[0] != states[1]:
+            raise EndOfEpisode
+        waiting, self.waiting = ({}, self.waiting) if states[0]["is_joining"] else (self.waiting, {})
+        responses = {name: [it.receive("JoinGroup", waiting[name][0], name) for it in self.servers] for name in waiting}
+        for name, pair in responses.items():
+            for server, it in zip(self.servers, pair):
+                server.ids[name], generation = it["member_id"], it["generation_id"]
+                it["generation_id"], server.epochs[name] = generation > server.epochs[name], generation
+        for name, pair in responses.items():
+            # A static leader that restarts is told its predecessor's id.
+            leaders = [next((member for member in self.members if server.ids[member] == it["leader"]), name)
+                       for server, it in zip(self.servers, pair)]
+            if self.leader not in self.members and leaders[0] != leaders[1]:
+                raise EndOfEpisode  # Any member may succeed a leader that has left.
+            self.compare("JoinGroup", *waiting[name], pair)
+            self.leader = leaders[0]
+        if "other topics" in self.facts:
+            raise EndOfEpisode
+
+    def sync(self):
+        assignments, is_syncing = {}, self.kafka.state(self.group) == "CompletingRebalance"
+        name, identity = self.caller(leader=is_syncing and self.leader)
+        self.owners = {topic: self.pick(*self.members) for topic in self.topics[:2]} if is_syncing else self.owners
+        for member in self.members if is_syncing else []:
+            owned = [(topic, [0]) for topic, owner in self.owners.items() if owner == member]
+            assignments[member] = kafka.protocol.consumer.ConsumerProtocolAssignment(0, owned, None).encode()
+        self.both("SyncGroup", lambda server: identity(server) | dict(assignments=[
+            dict(member_id=server.ids[member], assignment=it) for member, it in assignments.items()]), via=name)
+
+    def heartbeat(self):
+        name, identity = self.caller()
+        self.both("Heartbeat", identity, via=name)
+
+    def leave(self):
+        name, _ = self.caller()
+        instance = self.members.pop(name, None)
+        id, by_instance = lambda server: server.ids.get(name, name), instance and self.pick(True, False)
+        self.both("LeaveGroup", lambda server: dict(group_id=self.group, member_id=id(server), members=[
+            dict(member_id="" if by_instance else id(server), group_instance_id=instance)]), via=name)
+        self.collect()
+
+    def member_commit(self):
+        name, identity = self.caller("generation_id_or_member_epoch")
+        owned = [topic for topic, owner in self.owners.items() if owner == name]
+        topic = self.rarely(self.pick(*owned or self.topics[2:]), *self.topics)
+        self.commit(topic, identity, [self.owners.get(topic, name) != name and "other owner"], (None, name))
+
+
+class ConsumerGroup(Episode):
+    """KIP-848. The assignors differ, so the members converge after each change, and only the result is compared."""
+    WEIGHTS = dict(join=4, subscribe=2, leave=2, wrong_heartbeat=3, member_commit=6, commit=1, fetch_offsets=2,
+                   inspect_group=1, delete_group=1)
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.instances, self.facts = {}, {"", "KIP-848"}
+
+    def apply(self, server, response):
+        if not response[ERROR]:
+            name, assignment = response["member_id"], response["assignment"]
+            server.ids[name], server.epochs[name] = name, response["member_epoch"]
+            server.owned[name] = assignment["topic_partitions"] if assignment else server.owned[name]
+        return response | dict(member_epoch=min(response["member_epoch"], 1), assignment=None)
+
+    def heartbeat(self, name, epoch=None, shift=0, **fields):
+        fields |= dict(group_id=self.group, member_id=name, instance_id=self.instances.get(name))
+        request = lambda server: fields | dict(member_epoch=server.epochs[name] + shift if epoch is None else epoch)
+        return self.both("ConsumerGroupHeartbeat", request, via=name, view=self.apply)
+
+    def owners(self, server, topic):
+        [found] = server.call("Metadata", 12, topics=[dict(name=topic)], allow_auto_topic_creation=False)["topics"]
+        return [name for name in self.members if any(it["topic_id"] == found["topic_id"] for it in server.owned[name])]
+
+    def converge(self):
+        def result(server):
+            # A member learns of a revocation and confirms it. Then another one gets the topic, and confirms that.
+            codes = {self.apply(server, server.call(
+                "ConsumerGroupHeartbeat", 1, it, group_id=self.group, member_id=it, member_epoch=server.epochs[it],
+                topic_partitions=server.owned[it]))[ERROR] for it in [*self.members] * 4}
+            owners = {topic: [topic in self.members[it] for it in self.owners(server, topic)] for topic in self.topics}
+            return owners | dict(codes=sorted(codes))
+
+        self.compare("ConsumerGroupHeartbeat", 1, dict(converge=self.members), list(map(result, self.servers)))
+
+    def join(self, instance=None):
+        name, topics = next(self.names), self.random.sample(self.topics, self.pick(1, 2, 3))
+        self.instances[name] = instance or self.pick(None, None, "a")
+        if self.heartbeat(name, 0, rebalance_timeout_ms=600_000, subscribed_topic_names=topics, topic_partitions=[],
+                          server_assignor=None if instance else self.rarely(self.pick(None, "uniform"), "unknown")):
+            self.members[name] = topics
+        self.converge()
+
+    def subscribe(self):
+        name, topics = self.pick(*self.members or ["stranger"]), self.random.sample(self.topics, self.pick(0, 1, 2))
+        if self.heartbeat(name, None if self.members else 1, subscribed_topic_names=topics):
+            self.members[name] = topics
+        self.converge()
+
+    def leave(self):
+        name = self.pick(*self.members or ["stranger"])
+        restarts = self.instances.get(name) and self.pick(True, False)
+        self.heartbeat(name, -2 if restarts else -1)
+        self.members.pop(name, None)
+        self.join(self.instances[name]) if restarts else self.converge()
+
+    def wrong_heartbeat(self):
+        self.heartbeat(self.pick("stranger", *self.members), shift=1000)
+
+    def member_commit(self):
+        topic, shift = self.pick(*self.topics), self.rarely(0, 1000)
+        owners = self.owners(self.sequor, topic)
+        name = self.rarely(self.pick(*owners or self.members or ["stranger"]), "stranger", *self.members)
+        identity = lambda server: dict(member_id=name, generation_id_or_member_epoch=server.epochs[name] + shift)
+        self.commit(topic, identity, [owners not in ([], [name]) and "other owner"], (self.rarely(9, 8), name))
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--operations", type=int, default=5000, help="the minimum number of compared requests")
+    parser.add_argument("programs")
+    run, number = parser.parse_args(), 0
+    kinds = itertools.cycle([Records, ClassicGroup, Records, Topics, Records, ConsumerGroup])
+    run.requests = collections.defaultdict(collections.Counter)
+    run.known, run.unknown = collections.Counter(), collections.Counter()
+    install()
+    print("seed", run.seed, flush=True)
+    with contextlib.ExitStack() as stack:
+        run.ports = start_servers(stack, run.programs)
+        for server in map(Server, run.ports):
+            wait_for("a server", lambda: server.call("InitProducerId", 0, transactional_id=None)[ERROR] == 0)
+            server.call("CreateTopics", 4, topics=[dict(name="barrier", num_partitions=1, replication_factor=1)])
+            wait_for("groups", lambda: server.call("FindCoordinator", 0, key="g") and server.state("g") == "Dead")
+        run.versions = {it["api_key"]: it["max_version"] for it in server.call("ApiVersions", 0)["api_keys"]}
+        while sum(counts["all"] for counts in run.requests.values()) < run.operations:
+            with contextlib.suppress(EndOfEpisode):
+                episode = next(kinds)(run, number := number + 1)
+                for name in episode.random.choices([*episode.WEIGHTS], episode.WEIGHTS.values(), k=100):
+                    getattr(episode, name)()
+    with open(os.path.realpath(f"{__file__}/../../../../docs/kafka.md")) as guide:
+        missing = KNOWN.keys() - {line.split("|")[1].strip() for line in guide if line.startswith("|")}
+    for api, counts in sorted(run.requests.items()):
+        print(f"{counts.pop('all'):6} {api:24} Kafka's error codes:", *sorted(counts, key=lambda it: (len(it), it)))
+    for row in KNOWN:
+        print(f"{run.known[row]:6} known: {row}" + " (NOT IN docs/kafka.md)" * (row in missing))
+    for kind, count in sorted(run.unknown.items()):
+        print(f"{count:6} UNKNOWN: {kind}")
+    sys.exit(1 if run.unknown or missing else 0)
+
+
+if __name__ == "__main__":
+    main()

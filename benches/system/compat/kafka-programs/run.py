@@ -1,0 +1,343 @@
+#!/usr/bin/env python3
+"""Runs real Kafka programs, unchanged, against three brokers and a gateway, and checks the result of each.
+
+    benches/system/compat/kafka-programs/run.py PROGRAMS [NAME...]        PROGRAMS has `sequor` (feature `gateway`)
+
+Requires Java 17, Maven and kcat (apt-get install kcat). Kafka and Spring come from Maven Central. The scenarios run one
+after another, each on a new cluster. A scenario also fails if the gateway logs an error.
+"""
+import argparse, collections, json, os, re, shutil, subprocess, sys, tempfile, time, urllib.request
+
+sys.dont_write_bytecode = True
+from common import HERE, JARS, TOOLS, Failed, Processes, expect, free_addresses, install, java, start_sequor
+from common import version, wait_for
+
+SCENARIOS = {}
+
+
+def scenario(function):
+    SCENARIOS[function.__name__] = function
+    return function
+
+
+def small_java(*arguments):
+    return java("-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", *arguments)
+
+
+def numbered(start, stop, prefix=""):
+    return [f"{prefix}{number}" for number in range(start, stop)]
+
+
+def expect_match(pattern, text):
+    if not re.search(pattern, text):
+        raise Failed(f"expected {pattern!r} in {text!r:.600}")
+
+
+class Cluster(Processes):
+    def start_servers(self, programs):
+        self.address, context = start_sequor(self, programs)
+        os.environ.update(SEQUOR_CONTEXT=context, PATH=f"{programs}:{os.environ['PATH']}")
+
+    def tool_command(self, tool, arguments):
+        return small_java(f"{TOOLS}.{tool}", "--bootstrap-server", self.address, *arguments.split())
+
+    def tool(self, tool, arguments, **kwargs):
+        return self.run(self.tool_command(tool, arguments), **kwargs)
+
+    def kcat(self, arguments, lines=()):
+        return self.run(["kcat", "-b", self.address, *arguments.split()], lines).splitlines()
+
+    def produce(self, topic, lines, arguments=""):
+        self.kcat(f"-P -t {topic} -X enable.idempotence=true {arguments}", lines)
+
+    def consume(self, topic, arguments=""):
+        return self.kcat(f"-C -t {topic} -e -q {arguments}")
+
+    def offset(self, topic, timestamp):
+        return int(self.kcat(f"-Q -t {topic}:0:{timestamp}")[0].split()[-1])
+
+    def lags(self, group):
+        """Returns the lag of a group in each topic for which it has committed an offset."""
+        listed = map(json.loads, self.run(["sequor", "consumer", "list", "-o", "json"]).splitlines())
+        return [each["lag"] for each in listed if each["group"].startswith(f"kafka/{group}/")]
+
+
+def example(cluster, language):
+    with open(f"{HERE}/../../../../docs/kafka.md") as page:
+        code = re.search(rf"```{language}\n(.*?)```", page.read(), re.DOTALL)[1]
+    return code.replace("localhost:9092", cluster.address)
+
+
+@scenario
+def guide(cluster):
+    """the shell and Java examples of docs/kafka.md"""
+    for line in example(cluster, "sh").splitlines():
+        if not line.startswith("sequor dev"):
+            printed = cluster.run(["sh", "-c", line])
+            for quoted in re.findall(r'# "(.*)"', line):
+                expect_match(re.escape(quoted), printed)
+    packages = ["clients.producer", "clients.consumer", "common.serialization"]
+    imports = [f"import {name}.*;" for name in ["java.time", "java.util", *(f"org.apache.kafka.{p}" for p in packages)]]
+    main = "class Example { public static void main(String[] arguments) throws Exception {"
+    cluster.start("java", small_java(cluster.append("Example.java", [*imports, main, example(cluster, "java"), "}}"])))
+    expect("records after kcat's commit", wait_for("a record", lambda: cluster.lines("java.out")), ["order 1"])
+
+
+@scenario
+def kcat(cluster):
+    """each codec, keys, headers, null values, offsets by position and by time, a group that resumes"""
+    codecs = ["none", "gzip", "snappy", "lz4", "zstd"]
+    for codec in codecs:
+        cluster.produce("t", numbered(0, 2000, codec), f"-X compression.codec={codec}")
+    values = [value for codec in codecs for value in numbered(0, 2000, codec)]
+    expect("values", cluster.consume("t", "-X check.crcs=true"), values)
+    expect("the last three", cluster.consume("t", "-o -3"), values[-3:])
+    expect("a group", cluster.kcat("-G g -X auto.offset.reset=earliest -e t"), values)
+    now_ms = time.time_ns() // 10**6
+    cluster.produce("t", ["a:1", "b:"], "-K: -Z -H h=x")
+    expect("the offset by time", cluster.offset("t", now_ms), len(values))
+    resumed = cluster.kcat(r"-G g -X auto.offset.reset=earliest -e -Z -f %o,%k,%s,%h\n t")
+    expect("the resumed group", resumed, ["10000,a,1,h=x", "10001,b,NULL,h=x"])
+    topics = json.loads(cluster.kcat("-L -J")[0])["topics"]
+    expect("metadata", [(each["topic"], len(each["partitions"])) for each in topics], [("t", 1)])
+
+
+@scenario
+def console(cluster):
+    """kafka-console-producer and kafka-console-consumer, with keys and headers"""
+    lines = [f"h:{number}\tkey-{number}\tvalue-{number}" for number in range(1000)]
+    cluster.tool("ConsoleProducer", "--topic t --reader-property parse.key=true --reader-property parse.headers=true",
+                 lines=lines)
+    consume = "--topic t --formatter-property print.key=true --formatter-property print.headers=true --max-messages"
+    for arguments, expected in [
+        ("600 --group g --from-beginning", lines[:600]),
+        ("400 --group g --isolation-level read_committed --command-property group.protocol=consumer", lines[600:]),
+        ("10 --partition 0 --offset 990", lines[990:]),
+    ]:
+        expect(arguments, cluster.tool("consumer.ConsoleConsumer", f"{consume} {arguments}").splitlines(), expected)
+
+
+@scenario
+def topics(cluster):
+    """kafka-topics, kafka-configs, kafka-get-offsets and kafka-delete-records"""
+    cluster.tool("TopicCommand", "--create --topic t --partitions 3 --config retention.ms=900000")
+    expect_match("already exists", cluster.tool("TopicCommand", "--create --topic t", check=False))
+    cluster.produce("u", numbered(0, 10))
+    expect("--list", cluster.tool("TopicCommand", "--list").split(), ["t", "u"])
+    described = cluster.tool("TopicCommand", "--describe --topic t")
+    expect_match(r"PartitionCount: 1\s.*retention.ms=900000.*\n.*Partition: 0\s+Leader: \d", described)
+    for change, expected in [
+        ("--add-config retention.bytes=50000000", ["retention.bytes=50000000", "retention.ms=900000"]),
+        ("--delete-config retention.bytes,retention.ms", []),
+    ]:
+        cluster.tool("ConfigCommand", f"--topic t --alter {change}")
+        described = cluster.tool("ConfigCommand", "--topic t --describe")
+        expect(f"settings after {change}", sorted(re.findall(r"(?m)^ +(retention\S+)", described)), expected)
+    trim = {"version": 1, "partitions": [{"topic": "u", "partition": 0, "offset": 4}]}
+    cluster.tool("DeleteRecordsCommand", f"--offset-json-file {cluster.append('trim.json', [json.dumps(trim)])}")
+    expect("latest offsets", cluster.tool("GetOffsetShell", "").split(), ["t:0:0", "u:0:10"])
+    expect("earliest offsets", cluster.tool("GetOffsetShell", "--time earliest").split(), ["t:0:0", "u:0:4"])
+    cluster.tool("TopicCommand", "--delete --topic u")
+    expect("--list after --delete", cluster.tool("TopicCommand", "--list").split(), ["t"])
+
+
+@scenario
+def groups(cluster):
+    """kafka-consumer-groups with both protocols: list, describe, reset offsets, delete"""
+    names = ["classic", "consumer"]
+    both = "--group classic --group consumer"
+
+    def tool(arguments, **kwargs):
+        return cluster.tool("consumer.group.ConsumerGroupCommand", arguments, **kwargs)
+
+    def expect_rows(arguments, *columns):
+        rows = [line.split() for line in tool(f"{both} {arguments}").splitlines()]
+        rows = sorted(row for row in rows if row and row[0] in names)
+        expect(f"groups of {arguments}", [row[0] for row in rows], names)
+        for row in rows:
+            expect_match(f"^{' '.join(columns)}$", " ".join(row[1:]))
+
+    cluster.produce("t", numbered(0, 100))
+    for name in names:
+        arguments = f"--topic t --from-beginning --group {name} --command-property group.protocol={name}"
+        cluster.start(name, cluster.tool_command("consumer.ConsoleConsumer", arguments))
+        wait_for(f"the commit of {name}", lambda: cluster.lags(name) == [0])
+    expect("--list", sorted(tool("--list").split()), names)
+    expect_rows("--describe", "t 0 100 100 0", r"\S{2,}", r"/?127\.0\.0\.1", "console-consumer")
+    expect_rows("--describe --state", ".*", "Stable 1")
+    expect_rows("--describe --members --verbose", ".*", "console-consumer 1 .*t:0.*")
+    expect("live groups that --delete rejects", tool(f"{both} --delete", check=False).count("GroupNotEmpty"), 2)
+    cluster.kill(*names)
+    cluster.produce("t", numbered(100, 130))
+    expect_rows("--describe", "t 0 100 130 30 - - -")
+    expect_rows("--reset-offsets --topic t --shift-by -3 --execute", "t 0 97")
+    resumed = "--topic t --group consumer --command-property group.protocol=consumer --max-messages 33"
+    expect("records after the reset", cluster.tool("consumer.ConsoleConsumer", resumed).split(), numbered(97, 130))
+    expect_rows("--reset-offsets --all-topics --by-duration PT1H --execute", "t 0 0")
+    expect("sequor's lags", [cluster.lags(name) for name in names], [[130], [130]])
+    tool(f"{both} --delete")
+    expect("--list after --delete", tool("--list").split(), [])
+
+
+@scenario
+def perf(cluster):
+    """kafka-producer-perf-test, kafka-consumer-perf-test and kafka-e2e-latency"""
+    produced = cluster.tool("ProducerPerformance", "--topic t --num-records 50000 --record-size 128 --throughput -1")
+    expect_match(r"(?m)^50000 records sent.*99.9th", produced)
+    expect("the end offset", cluster.offset("t", -1), 50000)
+    consumed = cluster.tool("ConsumerPerformance", "--topic t --num-records 50000 --timeout 60000")
+    expect("consumed records", consumed.splitlines()[-1].split(", ")[4], "50000")
+    latencies = cluster.tool("EndToEndLatency", "--topic e --num-records 100 --producer-acks all --record-size 128")
+    expect_match("Percentiles", latencies)
+
+
+@scenario
+def connect(cluster):
+    """two distributed workers copy a file through a topic, and each is killed in turn"""
+    workers, lines = free_addresses(2), []
+    converter = "org.apache.kafka.connect.storage.StringConverter"
+
+    def start(worker):
+        settings = [
+            f"bootstrap.servers={cluster.address}", "group.id=connect", f"listeners=http://{worker}",
+            f"key.converter={converter}", f"value.converter={converter}", "plugin.discovery=service_load",
+            "offset.flush.interval.ms=1000", "scheduled.rebalance.max.delay.ms=0", f"plugin.path={JARS}/plugins",
+            *(f"{kind}.storage.topic=connect-{kind}" for kind in ["config", "offset", "status"]),
+        ]
+        file = cluster.append(f"{worker}.properties", settings)
+        cluster.start(worker, small_java("org.apache.kafka.connect.cli.ConnectDistributed", file))
+
+    def rest(worker, path, body=None):
+        request = urllib.request.Request(f"http://{worker}/{path}", body and json.dumps(body).encode(),
+                                         {"content-type": "application/json"}, method="PUT" if body else "GET")
+        with urllib.request.urlopen(request, timeout=30) as response:
+            return json.load(response)
+
+    def busy_workers(worker):
+        tasks = [task for name in ["Source", "Sink"] for task in rest(worker, f"connectors/{name}/status")["tasks"]]
+        return sorted(task["worker_id"] for task in tasks if task["state"] == "RUNNING")
+
+    def copy_more(worker):
+        """Waits for both commits, so that a task that resumes elsewhere must repeat nothing."""
+        lines.extend(more := numbered(len(lines), len(lines) + 1000))
+        cluster.append("Source.txt", more)
+        wait_for("the sink's last line", lambda: lines[-1] in cluster.lines("Sink.txt"))
+        expect("the sink's file", cluster.lines("Sink.txt"), lines)
+        for name, offset in ("Source", {"position": len("\n".join(lines)) + 1}), ("Sink", {"kafka_offset": len(lines)}):
+            offsets = lambda: [each["offset"] for each in rest(worker, f"connectors/{name}/offsets")["offsets"]]
+            wait_for(f"the offset of {name}", lambda: offsets() == [offset])
+
+    for worker in workers:
+        start(worker)
+    for worker in workers:
+        wait_for("a healthy worker", lambda: rest(worker, "health"))
+    cluster.append("Source.txt", [])
+    for worker, name, topic in zip(workers, ["Source", "Sink"], ["topic", "topics"]):
+        config = {"connector.class": f"FileStream{name}", "file": f"{name}.txt", topic: "lines"}
+        wait_for(f"the creation of {name}", lambda: rest(worker, f"connectors/{name}/config", config))
+    for victim, survivor in workers, reversed(workers):
+        if survivor not in cluster.running:
+            start(survivor)
+        wait_for("a task on each worker", lambda: busy_workers(survivor) == sorted(workers))
+        copy_more(survivor)
+        cluster.kill(victim)
+        wait_for("both tasks on the survivor", lambda: busy_workers(survivor) == [survivor] * 2)
+        copy_more(survivor)
+
+
+@scenario
+def streams(cluster):
+    """counts words in RocksDB, is killed while it works, and restores its state into an empty directory"""
+    words, committed, in_flight = numbered(0, 10, "word-"), 300, 50
+
+    def counts():
+        found = collections.defaultdict(list)
+        for word, count in (line.split(":") for line in cluster.consume("counts", "-K:")):
+            found[word].append(int(count))
+        return found
+
+    cluster.run(["sequor", "topic", "create", "counts"])
+    cluster.produce("words", words * committed)
+    cluster.start("first", small_java(f"{HERE}/WordCount.java", cluster.address, "first-state"))
+    wait_for("all counts", lambda: cluster.offset("counts", -1) >= len(words) * committed)
+    expect("counts", dict(counts()), {word: list(range(1, committed + 1)) for word in words})
+    wait_for("the commits", lambda: cluster.lags("word-count") == [0, 0])
+    repartition = re.search(r"word-count-\S+-repartition", cluster.run(["sequor", "topic", "list"]))[0]
+    wait_for("the purge of the repartition topic", lambda: cluster.offset(repartition, -2) > 0)
+    cluster.produce("words", words * in_flight)
+    wait_for("a new count", lambda: cluster.offset("counts", -1) > len(words) * committed, 0)
+    cluster.kill("first")
+    cluster.produce("words", [*words, "end"])
+    cluster.start("second", small_java(f"{HERE}/WordCount.java", cluster.address, "second-state"))
+    final = wait_for("the last word", lambda: "end" in (found := counts()) and found)
+    for word in words:
+        # Each of the two subtopologies can repeat the records that were in flight.
+        repeated = final[word][-1] - (committed + in_flight + 1)
+        expect(f"{word} is counted {repeated} times too often", 0 <= repeated <= 2 * in_flight, True)
+        expect(f"restarts of {word} at 1", final[word].count(1), 1)
+
+
+@scenario
+def spring(cluster):
+    """two listeners in one group share two topics, and one is killed"""
+    names = ["first", "second"]
+
+    def assigned(name):
+        return [line.split()[1] for line in cluster.lines(f"{name}.out") if line.startswith("assigned")][-1:]
+
+    def received(name):
+        return [line for line in cluster.lines(f"{name}.out") if re.fullmatch(r"(left|right)\d+", line)]
+
+    def produce(start, stop):
+        for topic in "left", "right":
+            cluster.produce(topic, numbered(start, stop, topic), "-k key")
+        wait_for("the commits", lambda: cluster.lags("spring") == [0, 0])
+        return [numbered(start, stop, topic) for topic in ("left", "right")]
+
+    cluster.run(["javac", "-proc:none", "-cp", f"{JARS}/*", "-d", ".", f"{HERE}/Listener.java"])
+    for name in names:
+        cluster.start(name, small_java("-cp", f".:{JARS}/*", "Listener", cluster.address))
+        wait_for(f"an assignment of {name}", lambda: assigned(name) or cluster.running[name].poll() is not None)
+        expect(f"exit status of {name}", cluster.running[name].poll(), None)
+    wait_for("a topic for each listener", lambda: [assigned(name) for name in names] == [["1"], ["1"]])
+    sent = produce(0, 500)
+    expect("records of the listeners", sorted(map(received, names)), sent)
+    cluster.kill("first")
+    left, right = produce(500, 1000)
+    expect("records after the kill", sorted(received("second")[500:]), sorted(left + right))
+    expect("Spring's errors", [line for name in names for line in cluster.lines(f"{name}.out") if "ERROR" in line], [])
+
+
+def main():
+    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options.add_argument("--keep", action="store_true", help="keep the logs, even if all scenarios pass")
+    options.add_argument("programs")
+    options.add_argument("names", nargs="*", help=", ".join(SCENARIOS))
+    options = options.parse_args()
+    if unknown := set(options.names) - set(SCENARIOS):
+        sys.exit(f"unknown scenarios: {', '.join(unknown)}")
+    install()
+    kcat_version = re.search(r"Version (\S+)", subprocess.check_output(["kcat", "-V"], text=True))[1]
+    print(f"Kafka {version('kafka-tools')}, Spring Kafka {version('spring-kafka')}, kcat {kcat_version}\n")
+    print("| name | scenario | result | seconds |\n|---|---|---|--:|", flush=True)
+    directory, failed = tempfile.mkdtemp(prefix="kafka-programs-"), False
+    for name in options.names or SCENARIOS:
+        started, result = time.monotonic(), "ok"
+        try:
+            with Cluster(f"{directory}/{name}") as cluster:
+                cluster.start_servers(os.path.realpath(options.programs))
+                SCENARIOS[name](cluster)
+                expect("the gateway's errors", [line for line in cluster.lines("gateway.log") if '"ERROR"' in line], [])
+        except (Failed, subprocess.TimeoutExpired) as failure:
+            failed, result = True, f"FAILED: {failure}"
+        shutil.rmtree(f"{directory}/{name}/cluster")
+        print(f"| {name} | {SCENARIOS[name].__doc__} | {result} | {time.monotonic() - started:.0f} |", flush=True)
+    if failed or options.keep:
+        print(f"the logs are in {directory}", file=sys.stderr)
+    else:
+        shutil.rmtree(directory)
+    sys.exit(failed)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,250 @@
+#!/usr/bin/env python3
+"""Runs the examples for sequor's three uses on three brokers, and kills the leader while each example is working.
+
+    cargo build --workspace --bins --examples
+    client/examples/check.py target/debug        the directory with `sequor` and `examples/`
+
+The examples run unmodified, but in steps: a preloaded library stops an example after every few datagrams that it sends.
+The script reads the example's progress before each further step, so the example cannot finish before the kill, however
+the processes are scheduled.
+
+Requires a C compiler.
+"""
+import argparse, json, os, re, signal, socket, subprocess, tempfile, time
+
+TIMEOUT_S = 120
+# The constants of the examples.
+ORDERS = 1000
+IDS_PER_RANGE = 1000
+# Each example needs at least 100 consecutive requests, which are five steps.
+RANGES_PER_PROCESS = 100
+
+# An LD_PRELOAD library. While the file $STEPPING exists, it stops the process after every 20 datagrams.
+STEP = """
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+ssize_t sendmsg(int fd, const struct msghdr *message, int flags) {
+    static _Atomic unsigned calls;
+    if (++calls % 20 == 0 && !access(getenv("STEPPING"), F_OK)) raise(SIGSTOP);
+    __typeof__(sendmsg) *real = dlsym(RTLD_NEXT, "sendmsg");
+    return real(fd, message, flags);
+}
+"""
+
+
+def expect(is_true, violation):
+    if not is_true:
+        raise SystemExit(violation)
+
+
+def expect_equal(what, found, expected):
+    for index, (one, other) in enumerate(zip(found, expected)):
+        expect(one == other, f"{what}: item {index} is {one!r} instead of {other!r}")
+    expect(len(found) == len(expected), f"{what}: found {len(found)} items instead of {len(expected)}")
+
+
+def wait_for(what, condition, examples=()):
+    """Returns the first true value of `condition`. After each false one, the examples run one more step."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (found := condition()):
+        expect(time.monotonic() < deadline, f"timed out waiting for {what}")
+        for example in examples:
+            expect(not example.poll(), f"{example.args[0]} exited with code {example.returncode}")
+            example.send_signal(signal.SIGCONT)
+        time.sleep(0.02)
+    return found
+
+
+class Process(subprocess.Popen):
+    """A process whose output goes to a file. Its standard error is that of this script."""
+
+    def __init__(self, command, path, **kwargs):
+        self.path = path
+        with open(path, "w") as output:
+            super().__init__(command, stdin=subprocess.DEVNULL, stdout=output, **kwargs)
+
+    def lines(self):
+        """Returns the complete lines that the process has printed."""
+        with open(self.path) as output:
+            return output.read().split("\n")[:-1]
+
+    def destroy(self):
+        self.kill()
+        self.wait()
+
+
+class Cluster:
+    def __init__(self, programs, scratch):
+        self.programs, self.scratch, self.processes, self.brokers = programs, scratch, [], {}
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("SEQUOR_")}
+        self.environment["SEQUOR_CONTEXT"] = f"{scratch}/cluster/context.toml"
+        self.environment["STEPPING"] = f"{scratch}/stepping"
+        compile_library = ["cc", "-shared", "-fPIC", "-o", f"{scratch}/step.so", "-xc", "-"]
+        subprocess.run(compile_library, input=STEP.encode(), check=True)
+
+    def start_brokers(self):
+        sockets = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(3)]
+        for each in sockets:
+            each.bind(("127.0.0.1", 0))
+        listen = ",".join(f"127.0.0.1:{each.getsockname()[1]}" for each in sockets)
+        self.sequor("certs", "init", f"{self.scratch}/cluster", "--listen", listen)
+        for each in sockets:
+            each.close()
+        for broker in (1, 2, 3):
+            self.start_broker(broker)
+        wait_for("a leader", self.leader)
+
+    def start_broker(self, broker):
+        config = f"{self.scratch}/cluster/broker-{broker}.toml"
+        self.brokers[broker] = self.start("sequor", "serve", "--config", config, SEQUOR_LOG="error")
+
+    def start(self, program, *arguments, **environment):
+        command, output = [f"{self.programs}/{program}", *arguments], f"{self.scratch}/output-{len(self.processes)}"
+        self.processes.append(Process(command, output, env=self.environment | environment))
+        return self.processes[-1]
+
+    def start_in_steps(self, example, *arguments):
+        """Starts an example that advances only in `wait_for`, until `stop_stepping` is called."""
+        open(self.environment["STEPPING"], "w").close()
+        return self.start(f"examples/{example}", *arguments, LD_PRELOAD=f"{self.scratch}/step.so")
+
+    def stop_stepping(self):
+        os.remove(self.environment["STEPPING"])
+
+    def finish(self, examples):
+        """Runs the examples to their end at full speed."""
+        self.stop_stepping()
+        wait_for("the example to exit", lambda: all(example.poll() == 0 for example in examples), examples)
+
+    def sequor(self, *arguments, check=True):
+        """Runs the command `sequor`, and returns the lines of its output."""
+        command = [f"{self.programs}/sequor", *arguments]
+        done = subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=TIMEOUT_S)
+        expect(done.returncode == 0 or not check, f"sequor {' '.join(arguments)} failed: {done.stderr}")
+        return done.stdout.splitlines()
+
+    def values(self, topic):
+        """Returns the values of a topic's records. The first append creates the topic."""
+        exists = any(json.loads(line)["name"] == topic for line in self.sequor("topic", "list", "-o", "json"))
+        return self.sequor("tail", "--from", "start", "--topic", topic) if exists else []
+
+    def leader(self):
+        status = json.loads("".join(self.sequor("status", "-o", "json", check=False)) or "{}")
+        leaders = [each["id"] for each in status.get("brokers", []) if each.get("role") == "leader"]
+        return leaders[0] if len(leaders) == 1 else None
+
+    def kill_leader(self):
+        """Kills the leader with SIGKILL, and restarts it once the other brokers have elected its successor."""
+        leader = wait_for("a leader", self.leader)
+        self.brokers[leader].destroy()
+        self.sequor("producer", "list")  # This linearizable read waits for a leader.
+        self.start_broker(leader)
+
+
+def report_kill(victim, done, total, unit):
+    """Verifies that a kill has interrupted the work."""
+    expect(0 < done < total, f"the {victim} was not killed in the middle of the work: {done} of {total} {unit}")
+    print(f"killed the {victim} after {done} of {total} {unit}", flush=True)
+
+
+def append_and_tail(cluster):
+    orders, invoices = lambda: cluster.values("orders"), lambda: cluster.values("invoices")
+    tail, elected = cluster.start("examples/tail", "orders"), cluster.start_in_steps("orders")
+    wait_for("the first order", orders, [elected])
+    wait_for("the tail to print it", tail.lines, [tail])
+    cluster.kill_leader()
+    written = len(orders())
+    report_kill("leader", written, ORDERS, "orders")
+
+    wait_for("an order at the new leader", lambda: len(orders()) > written, [elected])
+    holder = json.loads(cluster.sequor("lock", "shop", "--show", "-o", "json")[0])
+    standbys = [cluster.start_in_steps("orders") for _ in range(2)]
+    elected.destroy()
+    report_kill("elected producer", len(orders()), ORDERS, "orders")
+
+    # A standby takes over when the lease of the killed process ends. Revoking the lease saves the wait for its TTL.
+    cluster.sequor("lease", "revoke", str(holder["lease"]))
+    wait_for("the first invoice", invoices, standbys)
+    cluster.kill_leader()
+    report_kill("leader", len(invoices()), ORDERS, "invoices")
+
+    cluster.stop_stepping()
+    wait_for("the last invoice", lambda: min(len(tail.lines()), len(invoices())) >= ORDERS, [tail, *standbys])
+    for example in (tail, *standbys):
+        expect(example.poll() is None, f"{example.args[0]} exited with code {example.returncode}")
+        example.destroy()
+    expect_equal("orders", orders(), [f"order {number}" for number in range(ORDERS)])
+    expect_equal("invoices", invoices(), [f"invoice for order {number}" for number in range(ORDERS)])
+    log = map(json.loads, cluster.sequor("tail", "--topic", "orders", "--from", "start", "-o", "json"))
+    expect_equal("tail", tail.lines(), ["{offset}\t{producer}\t{value}".format_map(record) for record in log])
+    print(f"the topics have {ORDERS} orders and their invoices, each once and in order")
+
+
+def key_ranges(cluster):
+    processes = [cluster.start_in_steps("ranges", "users", str(RANGES_PER_PROCESS)) for _ in range(3)]
+    for process in processes:
+        wait_for("the first range", process.lines, [process])
+    cluster.kill_leader()
+    total = len(processes) * RANGES_PER_PROCESS
+    report_kill("leader", sum(len(process.lines()) for process in processes), total, "ranges")
+
+    cluster.finish(processes)
+    ranges = sorted(tuple(map(int, re.findall(r"\d+", line))) for process in processes for line in process.lines())
+    end = total * IDS_PER_RANGE
+    expect_equal("ranges", ranges, [(first, first + IDS_PER_RANGE - 1) for first in range(0, end, IDS_PER_RANGE)])
+    expect_equal("the next id", cluster.sequor("ids", "users"), [str(end)])
+    print(f"{len(processes)} processes took {total} ranges without an overlap or a gap")
+
+
+def throughput(cluster):
+    records = lambda: cluster.values("throughput")
+    example = cluster.start_in_steps("throughput")
+    wait_for("the first record", records, [example])
+    cluster.kill_leader()
+    written = len(records())
+
+    cluster.finish([example])
+    total = int(re.fullmatch(r"wrote (\d+) records", example.lines()[-1])[1])
+    report_kill("leader", written, total, "records")
+    expect_equal("records", records(), [f"record {number}" for number in range(total)])
+    print(f"the log has the {total} records that the example reported, each once and in order")
+
+
+def copy_into_table(cluster):
+    database = ["sqlite3", "-bail", "-cmd", ".timeout 60000", f"{cluster.scratch}/copy.db"]
+    # A restored cluster differs from the original in its ID, which the example has stored with its position.
+    example = cluster.start("examples/copy", *database)
+    wait_for("the first rows", example.lines, [example])
+    example.destroy()
+    holder = json.loads(cluster.sequor("lock", "copy", "--show", "-o", "json")[0])
+    cluster.sequor("lease", "revoke", str(holder["lease"]))
+    subprocess.run([*database, "UPDATE copied SET cluster = 'original'"], check=True)
+    example = cluster.start("examples/copy", *database)
+    expect(example.wait(TIMEOUT_S) == 1 and not example.lines(), "copy continued at an offset of another cluster")
+    print("copy refuses to continue at an offset of another cluster")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("programs", type=os.path.realpath)
+    programs = parser.parse_args().programs
+    for program in ("sequor", "examples/orders", "examples/tail", "examples/ranges", "examples/throughput"):
+        expect(os.path.exists(f"{programs}/{program}"), f"{programs}/{program} does not exist: see --help")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with tempfile.TemporaryDirectory(prefix="sequor-examples-") as scratch:
+        cluster = Cluster(programs, scratch)
+        try:
+            cluster.start_brokers()
+            for use in (append_and_tail, key_ranges, throughput, copy_into_table):
+                use(cluster)
+        finally:
+            for process in cluster.processes:
+                process.destroy()
+
+
+main()

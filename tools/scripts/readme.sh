@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# Runs the shell blocks of README.md, docs/tour.md and docs/topics.md verbatim and in order, each page in an empty
+# directory. Skips blocks that run `cargo`.
+#
+#     tools/scripts/readme.sh target/debug        # the directory with `sequor` and its helper programs
+#
+# Every command must succeed. A block must print every text that its comments have in "quotes". A command whose comment
+# says "until Ctrl-C" receives SIGINT after 5 s. No line of code may exceed 90 columns, at which a browser cuts it off.
+set -euo pipefail
+root=$(realpath "$(dirname "$0")/../..")
+PATH=$(realpath "$1"):$PATH
+unset SEQUOR_CONTEXT
+
+run_page() (
+    page=$1 scratch=$(mktemp -d)
+    mkdir "$scratch/here" "$scratch/blocks"
+    cd "$scratch/here"
+    trap 'sequor dev --stop > "$scratch/stopped" 2>&1 || true; rm -rf "$scratch"' EXIT
+
+    awk -v directory="$scratch/blocks" '
+        /^```/ { is_code = /sh|rust/; file = /sh/ ? sprintf("%s/%02d", directory, ++count) : ""; next }
+        is_code && length > 90 { print FILENAME ":" FNR ": the line exceeds 90 columns"; exit 1 }
+        file { print > file }' "$root/$page"
+
+    for block in "$scratch/blocks"/*; do
+        if grep -q '^cargo ' "$block"; then continue; fi
+        sed -E '/ # .*until Ctrl-C/ s/^(.*[^ ]) +# .*$/timeout -s INT 5 \1 || [ $? = 124 ]/' "$block" > "$scratch/block"
+        # Each block runs in its own session, so that its background processes can be killed with it.
+        code=0
+        setsid --wait bash -c 'bash -euo pipefail "$1"; code=$?; trap "" TERM; kill 0; exit $code' - "$scratch/block" \
+            > "$scratch/printed" 2>&1 < /dev/null || code=$?
+        missing=$(sed -En 's/^(.* )?# //p' "$block" | { grep -o '"[^"]*"' || true; } | tr -d '"' |
+            while read -r expected; do grep -qF -- "$expected" "$scratch/printed" || echo "$expected"; done)
+        if [ "$code" != 0 ] || [ -n "$missing" ]; then
+            printf '%s\n' "== this block of $page" "$(< "$block")" "== exited with code $code and printed" \
+                "$(< "$scratch/printed")" "== missing from the output" "$missing"
+            exit 1
+        fi
+        printf '%3d lines of %s passed: %s …\n' "$(wc -l < "$block")" "$page" "$(head -n 1 "$block" | cut -c1-60)"
+    done
+)
+
+run_page README.md
+run_page docs/tour.md
+run_page docs/topics.md
