@@ -155,6 +155,11 @@ chaos-capture: build
     benches/system/chaos/capture.py fire --changes 20000 --large 10000 target/debug
     benches/system/chaos/capture.py schema --rounds 5 target/debug
 
+# Run the tests with more rounds, more random cases and a longer soak
+[group('slow')]
+long-tests *arguments:
+    SEQUOR_TEST_ROUNDS=20 SEQUOR_TEST_WEEKS=22 PROPTEST_CASES=512 {{ quote(just_executable()) }} test {{ arguments }}
+
 # Check that the simulator finds every injected bug
 [group('slow')]
 all-injected-bugs:

@@ -18,6 +18,8 @@ jobs:
             recipes: simulate 100 ${{ github.run_number }}0000
           - name: injected-bugs
             recipes: all-injected-bugs
+          - name: long-tests
+            recipes: long-tests
           - name: fuzz
             recipes: fuzz
           - name: aging

@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use sequor_broker::testing::Cluster;
 use serde_json::Value;
 
@@ -80,7 +81,8 @@ fn sweep_reports_each_combination_and_writes_an_html_report() {
         }
     }
 
-    assert!(report["limits"]["fdatasync_p50_us"].as_u64() > Some(0), "{report}");
+    let limits = report["limits"].as_object().unwrap();
+    assert!(limits.values().all(|limit| limit.as_f64() > Some(0.0)), "{report}");
     assert!(report["machine"]["processors"].as_u64() > Some(0), "{report}");
     assert!(
         report["advice"][0].as_str().unwrap().contains("sequential single-record appends reach"),
@@ -110,7 +112,7 @@ fn results_so_far_are_printed_after_a_signal() {
         .unwrap();
     let mut stderr = BufReader::new(sweep.stderr.take().unwrap()).lines();
     assert!(stderr.any(|line| line.unwrap().contains(": 1 of 20: ")), "the first is done");
-    assert!(Command::new("kill").args(["-INT", &sweep.id().to_string()]).status().unwrap().success());
+    kill_process(Pid::from_child(&sweep), Signal::INT).unwrap();
 
     let rest: Vec<_> = stderr.map(Result::unwrap).collect();
     let output = sweep.wait_with_output().unwrap();

@@ -5,7 +5,8 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use crate::process_helpers::wait_for;
+use rustix::process::{Pid, Signal, kill_process};
+use sequor_test_support::wait_for;
 
 fn simulate(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_sequor-lab")).arg("simulate").args(args).output().unwrap()
@@ -88,8 +89,7 @@ fn sigterm_prints_the_results_so_far() {
     command.args(["simulate", "--seeds", "1000", "--threads", "2", "-o", "json"]);
     let running = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_for("the first seeds", || (cpu_ticks(&running) > 20).then_some(()));
-    let id = running.id().to_string();
-    assert!(Command::new("kill").args(["-TERM", &id]).status().unwrap().success());
+    kill_process(Pid::from_child(&running), Signal::TERM).unwrap();
 
     let out = running.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&out.stderr);

@@ -133,6 +133,7 @@ fn privileged_faults_run_where_permitted() {
         if output.status.code() == Some(2) {
             let stderr = String::from_utf8_lossy(&output.stderr);
             assert!(stderr.contains(fault) && stderr.contains("needs"), "{stderr}");
+            sequor_test_support::mark_skipped(stderr.trim());
             continue;
         }
 

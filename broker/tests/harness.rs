@@ -1,6 +1,10 @@
 //! Helpers that run a test with its own in-process cluster and a client.
 
-use std::{rc::Rc, time::Duration};
+use std::{
+    pin::{Pin, pin},
+    rc::Rc,
+    time::Duration,
+};
 
 use sequor_broker::testing::Cluster;
 use sequor_client::Client;
@@ -11,6 +15,11 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Runs a test that starts its own cluster, and fails it after `TEST_TIMEOUT`. The brokers have their own threads.
 pub(crate) fn run_with_timeout(test: impl Future<Output = ()>) {
+    run_pinned(pin!(test));
+}
+
+/// The non-generic part of `run_with_timeout`, so that the runtime is not compiled once for each test.
+fn run_pinned(test: Pin<&mut dyn Future<Output = ()>>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async { timeout(TEST_TIMEOUT, test).await.expect("the test hangs") });
 }

@@ -2,6 +2,8 @@
 
 use std::process::Output;
 
+use sequor_client::protocol::AclRule;
+
 use crate::cluster::{Cluster, sequor};
 
 /// Runs a command as the client with this name.
@@ -12,6 +14,14 @@ fn run_as(cluster: &Cluster, client: &str, args: &[&str]) -> Output {
 
 fn exit_code_as(cluster: &Cluster, client: &str, args: &[&str]) -> i32 {
     run_as(cluster, client, args).status.code().unwrap()
+}
+
+/// Returns whether the rule `granted` gives all permissions of the rule `wanted`.
+fn implies(granted: &str, wanted: &str) -> bool {
+    let permissions = |rule: &str| rule.parse::<AclRule>().unwrap().permissions();
+    permissions(wanted)
+        .iter()
+        .all(|wanted| permissions(granted).iter().any(|granted| granted.implies(wanted)))
 }
 
 /// A consumer command that acknowledges each record.
@@ -63,14 +73,11 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
     for (rule, args) in COMMANDS {
         assert_eq!(exit_code_as(&cluster, "billing", args), 6, "{args:?} without a rule");
         // Skip rules that also imply the rule under test.
-        let is_unrelated = |other: &&&str| {
-            cluster.run_ok(&["access", "grant", "shipping", other]);
-            let is_allowed = cluster.run(&["access", "explain", "shipping", rule]).status.success();
-            cluster.run_ok(&["access", "revoke", "shipping", "--all"]);
-            !(is_allowed || rule == "lock deploy" && other.starts_with("lock"))
-        };
+        let is_unrelated =
+            |other: &&&str| !(implies(other, rule) || rule == "lock deploy" && other.starts_with("lock"));
         let others: Vec<_> = others.iter().filter(is_unrelated).copied().collect();
         cluster.run_ok(&["access", "grant", "shipping", &others.join(",")]);
+        assert_eq!(cluster.run(&["access", "explain", "shipping", rule]).status.code(), Some(6), "{rule}");
         let rejected = run_as(&cluster, "shipping", args);
         assert_eq!(rejected.status.code(), Some(6), "{args:?} with {others:?}: {rejected:?}");
         let stderr = String::from_utf8(rejected.stderr).unwrap();
@@ -96,6 +103,7 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
             }
         };
         cluster.run_ok(&["access", "grant", "billing", rule]);
+        cluster.run_ok(&["access", "explain", "billing", rule]);
         let done = run_as(&cluster, "billing", args);
         assert!(done.status.success(), "{args:?} with `{rule}`: {done:?}");
         cluster.run_ok(&["access", "revoke", "billing", "--all"]);

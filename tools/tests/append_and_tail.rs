@@ -7,12 +7,13 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::{
     Cluster,
     append_process::{AppendProcess, Input, append, assert_log_is},
-    run_suggested_line, sequor, shell_exit_code, wait_for,
+    run_suggested_line, send_signal, sequor, shell_exit_code, wait_for,
 };
 
 fn json_lines(text: &[u8]) -> Vec<Value> {
@@ -300,8 +301,7 @@ fn broker_transfers_leadership_and_exits_cleanly_on_sigterm() {
     assert_eq!(append(&cluster, &["--producer", "p"], b"a\n").0, 0);
 
     let mut child = cluster.take_process(leader);
-    let kill_status = Command::new("kill").args(["-TERM", &child.id().to_string()]).status().unwrap();
-    assert!(kill_status.success());
+    send_signal(&child, Signal::TERM);
     let status = wait_for("the broker to exit", || child.try_wait().unwrap());
     assert_eq!(status.code(), Some(0), "{}", cluster.broker_log_tails());
     assert_ne!(cluster.wait_for_leader(), leader);
@@ -359,7 +359,7 @@ fn quickstart_runs_to_the_end_even_if_its_stdout_is_closed() {
 
 #[test]
 fn interrupted_quickstart_leaves_no_files() {
-    for (signal, code) in [("-INT", 130), ("-TERM", 143), ("-HUP", 129)] {
+    for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143), (Signal::HUP, 129)] {
         let dir = tempfile::tempdir().unwrap();
         let mut child = sequor()
             .args(["quickstart", "--seconds", "600"])
@@ -373,8 +373,7 @@ fn interrupted_quickstart_leaves_no_files() {
         assert!(message.is_some(), "the quickstart is running");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the cluster is created in TMPDIR");
 
-        let sent = Command::new("kill").args([signal, &child.id().to_string()]).status().unwrap();
-        assert!(sent.success());
+        send_signal(&child, signal);
         let output = child.wait_with_output().unwrap();
         assert_eq!(
             shell_exit_code(output.status),
@@ -382,6 +381,6 @@ fn interrupted_quickstart_leaves_no_files() {
             "{}",
             String::from_utf8_lossy(&output.stderr)
         );
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "{signal} leaves nothing");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "{signal:?} leaves nothing");
     }
 }

@@ -5,7 +5,9 @@ use std::{
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
 };
 
-use crate::cluster::{Cluster, append_process::append, shell_exit_code, wait_for};
+use rustix::process::Signal;
+
+use crate::cluster::{Cluster, append_process::append, send_signal, shell_exit_code, wait_for};
 
 /// A running `append` whose input the test writes. It is killed when dropped.
 struct RunningAppend {
@@ -47,9 +49,8 @@ impl RunningAppend {
         assert!(ack.contains(r#""records":1,"#), "{ack}");
     }
 
-    fn send_signal(&self, signal: &str) {
-        let id = self.child.id().to_string();
-        assert!(Command::new("kill").args([signal, &id]).status().unwrap().success());
+    fn send_signal(&self, signal: Signal) {
+        send_signal(&self.child, signal);
     }
 
     /// Waits for the process to exit. Returns its exit code and stderr.
@@ -78,7 +79,8 @@ fn read_log(cluster: &Cluster) -> String {
 #[test]
 fn interrupted_append_writes_what_it_read_and_reports_its_progress() {
     let cluster = Cluster::start();
-    let signals = [("-INT", 130, "SIGINT"), ("-TERM", 143, "SIGTERM"), ("-HUP", 129, "SIGHUP")];
+    let signals =
+        [(Signal::INT, 130, "SIGINT"), (Signal::TERM, 143, "SIGTERM"), (Signal::HUP, 129, "SIGHUP")];
     let mut all = String::new();
     for (signal, code, name) in signals {
         let mut running =
@@ -119,7 +121,7 @@ fn interrupted_append_warns_if_rerunning_it_would_duplicate_records() {
         "Running the same command again would",
     ];
     for (running, expected) in [rest, session].into_iter().zip(expected) {
-        running.send_signal("-TERM");
+        running.send_signal(Signal::TERM);
         let (code, stderr) = running.wait();
         assert_eq!(code, Some(143), "{stderr}");
         assert!(stderr.contains(expected) && stderr.contains("SIGTERM"), "{stderr}");
@@ -133,12 +135,12 @@ fn first_signal_waits_for_batches_in_flight_and_the_second_exits_at_once() {
     running.append("a\n");
     cluster.kill_all();
     running.send_without_ack(["b\n", "c\n"]);
-    running.send_signal("-INT");
+    running.send_signal(Signal::INT);
     let mut expected = String::new();
     BufReader::new(running.child.stderr.as_mut().unwrap()).read_line(&mut expected).unwrap();
     assert!(expected.contains("Ctrl-C again"), "{expected}");
 
-    running.send_signal("-TERM");
+    running.send_signal(Signal::TERM);
     let (code, stderr) = running.wait();
     assert_eq!(code, Some(143), "{stderr}");
     assert!(
@@ -159,8 +161,8 @@ fn signals_ignored_by_the_parent_stay_ignored() {
 
     let mut running = RunningAppend::start(ignoring);
     running.append("a\n");
-    running.send_signal("-INT");
-    running.send_signal("-HUP");
+    running.send_signal(Signal::INT);
+    running.send_signal(Signal::HUP);
     running.append("b\n");
     running.input = None;
     let (code, stderr) = running.wait();

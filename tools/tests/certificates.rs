@@ -19,7 +19,7 @@ use sequor_client::{
 use sequor_transport::quic;
 
 use crate::cluster::{
-    Cluster, WAIT_TIMEOUT,
+    CHECK, Cluster, WAIT_TIMEOUT,
     append_process::{AppendProcess, Input, assert_log_is},
     sequor, wait_for,
 };
@@ -281,7 +281,7 @@ fn mismatched_key_is_not_loaded_and_the_old_pair_stays_in_use() {
     wait_for("a warning", || log().contains("keeping the old ones").then_some(()));
     cluster.run_ok(&["kv", "put", "key", "value"]);
 
-    let check = || String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
+    let check = || String::from_utf8(cluster.run(CHECK).stdout).unwrap();
     let expected = "broker 1 cannot load its certificate files, and would fail to restart";
     wait_for("`check` to report the problem", || check().contains(expected).then_some(()));
     fs::write(&key, own).unwrap();

@@ -16,7 +16,7 @@ use sequor_jobs::{
 };
 
 use crate::{
-    cluster::{Cluster, env_number_or, sequor, wait_for},
+    cluster::{CHECK, Cluster, env_number_or, sequor, wait_for},
     monitoring::get,
 };
 
@@ -205,7 +205,7 @@ fn failing_command_shows_in_list_history_check_log_and_metrics() {
         default_schedule(),
     );
     add_due_schedule(&cluster, "typo", &["/bin/reprot"], default_schedule());
-    let unserved = text(&["check"]);
+    let unserved = text(CHECK);
     assert!(unserved.contains("WARNING no worker is running for 2 schedules"), "{unserved}");
 
     let log = cluster.path("worker");
@@ -220,7 +220,7 @@ fn failing_command_shows_in_list_history_check_log_and_metrics() {
     );
     let history = text(&["cron", "history", "report"]) + &text(&["cron", "history", "typo"]);
     assert!(history.contains(": no disk\n") && history.contains("cannot start /bin/reprot"), "{history}");
-    let warned = text(&["check"]);
+    let warned = text(CHECK);
     assert!(
         warned.contains("WARNING the schedule report has failed 1 time since its last success"),
         "{warned}"
@@ -246,7 +246,7 @@ fn failing_command_shows_in_list_history_check_log_and_metrics() {
     for name in ["report", "typo"] {
         assert_eq!(text(&["cron", "delete-history", name]), "1 outcome deleted\n");
     }
-    assert!(text(&["check"]).starts_with("OK"), "{}", text(&["check"]));
+    assert!(text(CHECK).starts_with("OK"), "{}", text(CHECK));
     worker.kill().unwrap();
     worker.wait().unwrap();
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::{
-    cluster::{Cluster, sequor, wait_for},
+    cluster::{CHECK, Cluster, sequor, wait_for},
     monitoring::{get, monitored_cluster, monitoring_address},
 };
 
@@ -55,7 +55,7 @@ fn extension_has_its_own_keys_acl_rule_and_health_report() {
     let write = |ops: Vec<Op>| {
         runtime.block_on(client.kv().transact(ops.into_iter().fold(Transaction::new(), Transaction::then)))
     };
-    let check = || stdout_of(&cluster, &["check"]);
+    let check = || stdout_of(&cluster, CHECK);
 
     // The rule covers the keys of its own object, and no others.
     let ledger = Ledger { currency: "EUR".into() };
@@ -151,7 +151,7 @@ fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
     let keys: Vec<_> = kinds.map(|kind| String::from_utf8(kind.key("newer").into()).unwrap()).collect();
     transact(keys.iter().map(|key| json!(["put", key, "\u{9}fields"])).collect());
 
-    let (code, report, _) = cluster.run_with_input(&["check"], b"");
+    let (code, report, _) = cluster.run_with_input(CHECK, b"");
     assert_eq!(code, 2, "{report}");
     for key in &keys {
         let finding =

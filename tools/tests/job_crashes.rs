@@ -53,9 +53,6 @@ fn payment_is_made_once_whichever_process_is_killed() {
     fs::write(dir.join("job.toml"), JOB).unwrap();
 
     let mut rng = Lcg(env_number_or("SEQUOR_TEST_SEED", 1));
-    let mut runners_killed = 0;
-    let mut brokers_killed = 0;
-    let mut interrupted = 0;
     for name in databases.names() {
         databases.try_execute_in(&name, "CREATE TABLE payments (round integer);").unwrap();
         let database = databases.scripts_dir().join(&name);
@@ -85,14 +82,12 @@ fn payment_is_made_once_whichever_process_is_killed() {
                 runners[at].kill().unwrap();
                 runners[at].wait().unwrap();
                 runners[at] = start(&cluster);
-                runners_killed += 1;
             }
 
             if rng.next_below(4) == 0 {
                 let leader = cluster.wait_for_leader();
                 cluster.kill(leader);
                 cluster.launch(leader);
-                brokers_killed += 1;
             }
 
             wait_for("both runners to succeed", || {
@@ -110,9 +105,6 @@ fn payment_is_made_once_whichever_process_is_killed() {
             let explanation =
                 String::from_utf8(cluster.run_ok(&["run", "why", "close", &format!("{name}-{round}")]))
                     .unwrap();
-            interrupted += usize::from(
-                explanation.contains("was interrupted") || explanation.matches("started by").count() > 3,
-            );
         }
 
         let paid =
@@ -125,10 +117,4 @@ fn payment_is_made_once_whichever_process_is_killed() {
             assert!(missing.is_empty(), "{name}: {file} lacks {missing:?}");
         }
     }
-
-    println!(
-        "{rounds} rounds in {}: {runners_killed} runners and {brokers_killed} leaders killed, {interrupted} runs \
-         interrupted",
-        databases.names().join(" and ")
-    );
 }

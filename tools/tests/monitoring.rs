@@ -17,7 +17,7 @@ use sequor_test_support::find_program;
 use serde_json::Value;
 
 use crate::{
-    cluster::{Cluster, WAIT_TIMEOUT, exit_code_of, sequor, wait_for},
+    cluster::{CHECK, Cluster, WAIT_TIMEOUT, exit_code_of, sequor, wait_for},
     cron::{self, add_due_schedule, default_schedule},
 };
 
@@ -127,7 +127,7 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     fs::write(&input, "a\nb\nc\n").unwrap();
     cluster.run_ok(&["consumer", "run", "g", "--producer", "p", "--until-end", "--", "cat"]);
     write_stale_capture(&cluster);
-    let reported = output_text(&cluster.run(&["check"]));
+    let reported = output_text(&cluster.run(CHECK));
     assert!(
         reported.contains("the capture orders has not been running since 1970-01-01T00:01:00Z"),
         "{reported}"
@@ -199,7 +199,7 @@ fn check_names_the_missing_brokers_and_gives_advice() {
     let mut cluster = monitored_cluster();
     // The log may still be creating its first files, and the leader may change meanwhile.
     let leader = wait_for("a cluster without a finding, and a leader that is ready", || {
-        let healthy = cluster.run(&["check"]);
+        let healthy = cluster.run(CHECK);
         let leader = cluster.wait_for_leader();
         let (status, text) = get(monitoring_address(&cluster, leader), "/readyz");
         let is_healthy = exit_code_of(&healthy) == 0
@@ -212,7 +212,7 @@ fn check_names_the_missing_brokers_and_gives_advice() {
     let one = (leader + 1) % 3;
     let two = (leader + 2) % 3;
     cluster.kill(one);
-    let warned = cluster.run(&["check"]);
+    let warned = cluster.run(CHECK);
     assert_eq!(exit_code_of(&warned), 1, "{warned:?}");
     let first = format!("WARNING: broker {} is unreachable at 127.0.0.1:", one + 1);
     assert!(
@@ -235,7 +235,7 @@ fn check_names_the_missing_brokers_and_gives_advice() {
     assert_eq!(get(address, "/livez").0, "200 OK", "a restart would not help");
 
     cluster.kill(leader);
-    let silent = cluster.run(&["check"]);
+    let silent = cluster.run(CHECK);
     assert_eq!(exit_code_of(&silent), 2, "{silent:?}");
     assert!(output_text(&silent).starts_with("CRITICAL: none of 3 brokers responds"), "{silent:?}");
 }
@@ -320,7 +320,7 @@ fn rejected_clients_show_in_check_metrics_and_the_log() {
     cluster.wait_for_leader();
     cluster.run_ok(&["certs", "add-client", cluster.path("made").to_str().unwrap(), "shop"]);
     let mut holder = cluster.command(&["tail", "-f"]).spawn().unwrap();
-    let check = || output_text(&cluster.run(&["check"]));
+    let check = || output_text(&cluster.run(CHECK));
     wait_for("all connection slots to be in use", || {
         Some(check()).filter(|text| text.starts_with("CRITICAL") && text.contains("; the limit is 1"))
     });
@@ -364,7 +364,7 @@ fn check_reports_why_peers_reject_a_broker() {
     cluster.launch(0);
 
     let text = wait_for("the true reason", || {
-        let text = output_text(&cluster.run(&["check"]));
+        let text = output_text(&cluster.run(CHECK));
         text.starts_with("WARNING: broker 1 is rejected by broker 2 and broker 3\n").then_some(text)
     });
     assert!(text.contains("`sequor member replace 1`") && !text.contains("UDP"), "{text}");
@@ -382,7 +382,7 @@ fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_criti
     assert!(exit == 1 && text.contains("internal error"), "{exit}: {text}");
     cluster.run_ok(&["kv", "put", "panic/delete", "v", "--ttl", "1s"]);
     let report = wait_for("`check` to name the expiry", || {
-        Some(cluster.run(&["check"])).filter(|output| output_text(output).contains("LeaseExpiry"))
+        Some(cluster.run(CHECK)).filter(|output| output_text(output).contains("LeaseExpiry"))
     });
     assert_eq!(exit_code_of(&report), 2, "{}", output_text(&report));
     assert!(
@@ -424,5 +424,5 @@ fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_criti
     wait_for("the lease to end", || {
         (exit_code_of(&cluster.run(&["kv", "get", "panic/delete"])) == 3).then_some(())
     });
-    assert!(!output_text(&cluster.run(&["check"])).contains("panic"));
+    assert!(!output_text(&cluster.run(CHECK)).contains("panic"));
 }

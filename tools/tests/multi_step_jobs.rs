@@ -6,7 +6,7 @@ use std::{
     process::Stdio,
 };
 
-use crate::cluster::{Cluster, run_advised_command, wait_for};
+use crate::cluster::{CHECK, Cluster, run_advised_command, wait_for};
 
 const FILE: &str = r#"
 name = "month"
@@ -128,7 +128,7 @@ fn interrupted_step_waits_for_an_operator_to_resolve_it() {
     assert_eq!(second.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&second.stderr).contains("--resolve s=done"), "{second:?}");
     assert_eq!(fs::read_to_string(&started).unwrap().lines().count(), 1, "it was not run again");
-    let check = || String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
+    let check = || String::from_utf8(cluster.run(CHECK).stdout).unwrap();
     assert!(check().contains("the run 1 of j is stalled, s failed: its worker"), "{}", check());
 
     cluster.run_ok(&["run", "cancel", "j", "1"]);

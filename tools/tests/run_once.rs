@@ -12,7 +12,7 @@ use rustix::{
 };
 use serde_json::Value;
 
-use crate::cluster::{Cluster, run_advised_command, sequor};
+use crate::cluster::{CHECK, Cluster, run_advised_command, sequor};
 
 fn command(cluster: &Cluster, flags: &[&str], script: &str) -> Command {
     let mut command = cluster.command(&[&["once"], flags, &["--", "sh", "-c", script]].concat());
@@ -52,7 +52,7 @@ fn advice_for_an_unknown_outcome_resolves_it() {
 
     fs::write(cluster.path("fixed"), "").unwrap();
     assert!(run_advised_command(&cluster, &first.2, "--resolve again").status.success());
-    let report = String::from_utf8(cluster.run(&["check"]).stdout).unwrap();
+    let report = String::from_utf8(cluster.run(CHECK).stdout).unwrap();
     assert!(run_advised_command(&cluster, &report, "--resolve done").status.success());
     assert_eq!((once(&cluster, &["it's 1"], SCRIPT).0, once(&cluster, &["it's 2"], SCRIPT).0), (0, 0));
     assert_eq!(count_runs(&cluster), 3);

@@ -1,6 +1,5 @@
-//! A hundred lock holders are frozen for longer than their TTLs. Their successors acquire the locks and write. The
-//! zombies then wake up and keep writing: to keys, and to a SQLite and a PostgreSQL table. All of their writes must be
-//! rejected.
+//! Lock holders are frozen for longer than their TTLs. Their successors acquire the locks and write. The zombies then
+//! wake up and keep writing: to keys, and to a SQLite and a PostgreSQL table. All of their writes must be rejected.
 
 use std::{
     io::{BufRead as _, BufReader, Lines, Read as _, Write as _},
@@ -14,9 +13,11 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use sequor_test_support::databases::Databases;
 
-use crate::{cluster::Cluster, locks};
+use crate::{
+    cluster::{Cluster, env_number_or},
+    locks,
+};
 
-const LOCKS: usize = 20;
 /// Number of holders after the first one of each lock. All holders but the last become zombies.
 const SUCCESSORS: usize = 5;
 /// Number of locks that are exercised concurrently. CPU-starved processes would lose their leases before they are
@@ -130,7 +131,8 @@ fn map_concurrently<T: Send, R: Send>(
 }
 
 #[test]
-fn no_write_of_a_hundred_frozen_holders_is_accepted() {
+fn no_write_of_a_frozen_holder_is_accepted() {
+    let lock_count = env_number_or("SEQUOR_TEST_ROUNDS", 3) as usize;
     let cluster = Cluster::start();
     let databases = Databases::start();
     let (_, recipe) = RECIPE.split_once("```sql\n").unwrap();
@@ -150,7 +152,7 @@ fn no_write_of_a_hundred_frozen_holders_is_accepted() {
     let targets = 1 + databases.names().len();
     let start = |name: &str| Holder::start(&cluster, name, &script, databases.scripts_dir());
 
-    let mut locks: Vec<_> = (0..LOCKS).map(|lock| (format!("{lock:02}"), None)).collect();
+    let mut locks: Vec<_> = (0..lock_count).map(|lock| (format!("{lock:02}"), None)).collect();
     for holder in 0..=SUCCESSORS {
         locks = map_concurrently(locks, |(name, last): (String, Option<Holder>)| {
             let mut next = start(&name);
@@ -175,11 +177,12 @@ fn no_write_of_a_hundred_frozen_holders_is_accepted() {
 
     let ok = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     let keys = ok(&["kv", "range", "--prefix", "work/", "-o", "json"]);
-    assert_eq!(keys.matches(&format!("holder {SUCCESSORS}")).count(), LOCKS, "{keys}");
+    assert_eq!(keys.matches(&format!("holder {SUCCESSORS}")).count(), lock_count, "{keys}");
     for rows in databases.execute_in_all("SELECT who, count(*) FROM work GROUP BY who ORDER BY who;") {
-        let expected: String = (0..=SUCCESSORS).map(|holder| format!("holder {holder}|{LOCKS}\n")).collect();
+        let expected: String =
+            (0..=SUCCESSORS).map(|holder| format!("holder {holder}|{lock_count}\n")).collect();
         assert_eq!(rows, expected);
     }
-    let json = ok(&["lock", "07", "--show", "-o", "json"]);
-    assert_eq!(json.matches(r#""rejected":{"scope":"keys:work/07""#).count(), SUCCESSORS, "{json}");
+    let json = ok(&["lock", "01", "--show", "-o", "json"]);
+    assert_eq!(json.matches(r#""rejected":{"scope":"keys:work/01""#).count(), SUCCESSORS, "{json}");
 }

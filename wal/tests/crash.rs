@@ -365,7 +365,7 @@ fn run_with_every_fault(script: &[Step], seeds: &[u64]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 8, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn recovery_returns_exactly_the_synced_state_after_any_fault(

@@ -35,7 +35,7 @@ pub(crate) fn all_seeds() -> Vec<Seed> {
 
 /// Returns the files in `client/tests/golden`, decoded, by name.
 fn golden_files() -> BTreeMap<String, Vec<u8>> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/tests/golden");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../client/tests/golden");
     let files = fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
     let bytes = |path: &Path| {
         let text = fs::read_to_string(path).unwrap();

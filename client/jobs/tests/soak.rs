@@ -1,10 +1,10 @@
-//! Soak test: five months in virtual time, from November to April.
+//! Soak test: weeks or months in virtual time, from November on.
 //!
 //! A server runs three nightly schedules. Each run appends a report, and a consumer group on a laptop counts the
-//! reports. The brokers retain records for a week. All three time zones have a DST transition. The laptop is suspended
-//! each weekend while it holds the scheduler lock and its group. Each weekend also injects a fault ([`WeekendFault`]).
+//! reports. The brokers retain records for a week. The laptop is suspended each weekend while it holds the scheduler
+//! lock and its group. Each weekend also injects a fault ([`WeekendFault`]).
 //!
-//! `SEQUOR_TEST_SEEDS=100..200` runs other seeds.
+//! `SEQUOR_TEST_SEEDS=100..200` runs other seeds. `SEQUOR_TEST_WEEKS=22` reaches a DST transition in each time zone.
 
 use std::{
     error::Error,
@@ -21,7 +21,8 @@ use tokio::time::sleep;
 const HOUR: Duration = Duration::from_secs(3600);
 const HOUR_MS: i64 = 3_600_000;
 const WEEK_MS: i64 = 7 * 24 * HOUR_MS;
-const WEEKS: u32 = 22;
+/// The default duration, in which each fault occurs once.
+const WEEKS: u32 = 4;
 /// The time from the start of the simulation (a Tuesday night) to Friday evening. `WEEKEND` lasts until Monday morning.
 const UNTIL_FRIDAY: Duration = Duration::from_hours(68);
 const WEEKEND: Duration = Duration::from_hours(62);
@@ -48,9 +49,9 @@ enum WeekendFault {
 impl WeekendFault {
     fn for_week(week: u32) -> Self {
         match week % 11 {
-            2 => Self::LeaderSuspended,
-            4 | 9 => Self::AllSuspended,
-            6 => Self::CertificateExpiry,
+            1 => Self::LeaderSuspended,
+            2 | 9 => Self::AllSuspended,
+            3 => Self::CertificateExpiry,
             _ => Self::PowerCut,
         }
     }
@@ -87,6 +88,10 @@ impl WeekendFault {
         suspended.iter().for_each(|id| cluster.resume(*id).unwrap());
         server.thaw();
     }
+}
+
+fn week_count() -> u32 {
+    std::env::var("SEQUOR_TEST_WEEKS").map_or(WEEKS, |weeks| weeks.parse().unwrap())
 }
 
 /// Executes the schedules. Holds the scheduler lock only while working, because months of keep-alives would take
@@ -153,7 +158,7 @@ async fn run_scenario(cluster: SimulatedCluster) {
 
     let worker = server.spawn(run_worker(client.clone(), runs.clone()));
     sleep(UNTIL_FRIDAY).await;
-    for week in 0..WEEKS {
+    for week in 0..week_count() {
         let (mut member, counted) = count(&on_laptop).await;
         assert_eq!(counted, runs.lock().unwrap().len() as u64, "week {week}: each run writes one report");
         let lock = ScheduleClient::new(&on_laptop).scheduler_lock().acquire().await.unwrap();
@@ -193,7 +198,7 @@ fn check_runs(zone: &str, runs: &[(String, i64, i64)]) {
     let local =
         |fire_time_ms| Timestamp::from_millisecond(fire_time_ms).unwrap().in_tz(zone).unwrap().datetime();
     let times: Vec<DateTime> = runs.iter().map(|(_, fire_time_ms, _)| local(*fire_time_ms)).collect();
-    assert!(times.len() >= 7 * WEEKS as usize, "{zone}: {times:?}");
+    assert!(times.len() >= 7 * week_count() as usize, "{zone}: {times:?}");
 
     for (before, time) in times.iter().zip(&times[1..]) {
         assert_eq!(time.date(), before.date().tomorrow().unwrap(), "{zone}");
@@ -207,8 +212,8 @@ fn check_runs(zone: &str, runs: &[(String, i64, i64)]) {
 }
 
 #[test]
-fn each_night_of_five_months_has_one_run_and_each_report_is_counted_once() {
+fn each_night_has_one_run_and_each_report_is_counted_once() {
     for seed in super::seeds(0..1) {
-        SimulationBuilder::new(seed).time_limit(WEEK * (WEEKS + 1)).retention(WEEK).run(run_scenario);
+        SimulationBuilder::new(seed).time_limit(WEEK * (week_count() + 1)).retention(WEEK).run(run_scenario);
     }
 }

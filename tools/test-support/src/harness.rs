@@ -4,7 +4,7 @@
 //! `#[macro_use] extern crate sequor_test_support;`. That attribute also accepts `async` functions. The harness does
 //! not capture output, so a test should print only when it fails.
 
-use std::{cell::RefCell, env, num::NonZero, panic::resume_unwind, process::ExitCode, sync::Arc, thread};
+use std::{cell::RefCell, env, panic::resume_unwind, pin::Pin, process::ExitCode, sync::Arc, thread};
 
 #[doc(hidden)]
 pub use inventory::submit as register;
@@ -50,6 +50,12 @@ impl TestCase {
     }
 }
 
+/// Runs an async test. The future is boxed, so that the runtime is not compiled once for each test.
+pub fn block_on(test: Pin<Box<dyn Future<Output = ()>>>) {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    runtime.unwrap().block_on(test);
+}
+
 /// Marks the current test as skipped. The test may continue with the checks that it can run, and may still fail.
 ///
 /// # Panics
@@ -67,7 +73,9 @@ pub fn mark_skipped(reason: &str) {
 /// Runs the tests that the command line selects. With `SEQUOR_TEST_ALL` in the environment, a skipped test fails.
 pub fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
-    arguments.test_threads.get_or_insert_with(default_thread_count);
+    if let Ok(count) = env::var("RUST_TEST_THREADS") {
+        arguments.test_threads.get_or_insert(count.parse().expect("RUST_TEST_THREADS is a number"));
+    }
     // Nextest sees only the exit code, and would report a skipped test as passed.
     let allows_skip = ["SEQUOR_TEST_ALL", "NEXTEST"].iter().all(|name| env::var_os(name).is_none());
     let to_trial = |&test: &TestCase| Trial::ignorable_test(test.name(), move || test.run(allows_skip));
@@ -79,14 +87,6 @@ pub fn main() -> ExitCode {
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     handle_ignored_signals();
     libtest_mimic::run(&arguments, trials).exit_code()
-}
-
-/// Returns `RUST_TEST_THREADS`, or two threads per CPU, because the tests often wait for processes and disks.
-fn default_thread_count() -> usize {
-    match env::var("RUST_TEST_THREADS") {
-        Ok(count) => count.parse().expect("RUST_TEST_THREADS is a number"),
-        Err(_) => 2 * thread::available_parallelism().map_or(1, NonZero::get),
-    }
 }
 
 /// Installs a handler without effect for each signal that this process ignores, as it does under `nohup`. A child would

@@ -13,6 +13,7 @@ pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(start.elapsed() < Duration::from_secs(60), "timed out waiting for: {what}");
-        sleep(Duration::from_millis(20));
+        // A poll often starts a process, so a long wait backs off.
+        sleep((start.elapsed() / 8).clamp(Duration::from_millis(20), Duration::from_millis(250)));
     }
 }

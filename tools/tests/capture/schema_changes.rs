@@ -313,7 +313,10 @@ fn removed_outbox_does_not_repeat_its_rows_when_it_returns() {
 
 #[test]
 fn table_that_leaves_a_published_schema_and_returns_stops_the_capture() {
-    let Some(shop) = CaptureEnv::open(ORDERS).filter(|shop| shop.postgres_version() >= 15) else { return };
+    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    if shop.postgres_version() < 15 {
+        return sequor_test_support::mark_skipped("publishing a schema needs PostgreSQL 15");
+    }
     shop.run_sql("CREATE SCHEMA other; CREATE PUBLICATION sequor_shop FOR TABLES IN SCHEMA public");
     shop.start_capture(&TABLE).terminate();
     shop.run_sql(

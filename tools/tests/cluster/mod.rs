@@ -26,6 +26,8 @@ pub(crate) use sequor_test_support::wait_for;
 
 /// Timeout for every wait. The slowest event is an election on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The arguments of a `check` whose result does not depend on how full this machine's disk is.
+pub(crate) const CHECK: &[&str] = &["check", "--disk-free", "0"];
 /// The minimum segment size, so that a broker preallocates less at startup and its log has more segments.
 const SEGMENT_BYTES: u64 = 8 << 20;
 

@@ -40,6 +40,8 @@ fn shared_server_dir() -> Option<&'static Path> {
         let command = |program: &Path| {
             let mut command = Command::new(program);
             command.arg("--no-defaults").arg(format!("--datadir={}", data.display())).current_dir(&dir);
+            // A starting server deletes the temporary tables of all servers that share its directory for them.
+            command.env("TMPDIR", &dir);
             command.arg("--innodb-log-file-size=8M").stdin(Stdio::null());
             command
         };
@@ -66,6 +68,7 @@ fn shared_server_dir() -> Option<&'static Path> {
         server.arg(format!("--socket={}", dir.join("socket").display()));
         let mut shell = Command::new("sh");
         shell.args(["-c", CLEANUP_WRAPPER, "sh"]).arg(&dir).arg(server.get_program()).args(server.get_args());
+        shell.env("TMPDIR", &dir);
         as_nobody(&mut shell);
         // The server's log file is next to its data. The wrapper has its own process group, so that it survives a
         // signal that kills the tests.

@@ -90,9 +90,13 @@ fn measure_throughput_with_flags(dir: &Path, flags: OFlags) -> Result<Option<f64
 
     let memory = vec![7; CHUNK_BYTES + PAGE_BYTES];
     let chunk = &memory[memory.as_ptr().align_offset(PAGE_BYTES)..][..CHUNK_BYTES];
+    // Leave most of the free space to other users of the disk.
+    let disk = with_context(dir, "find space for", rustix::fs::fstatvfs(&file).map_err(io::Error::from))?;
+    let bytes_max = WRITE_BYTES_MAX.min((disk.f_bavail * disk.f_frsize / 4) as usize);
+
     let start = Instant::now();
     let mut written = 0;
-    while start.elapsed() < MEASURE_DURATION && written < WRITE_BYTES_MAX {
+    while start.elapsed() < MEASURE_DURATION && written < bytes_max {
         match file.write_all_at(chunk, written as u64) {
             Err(error) if !flags.is_empty() && is_unsupported(&error) => return Ok(None),
             result => with_context(dir, "write", result)?,

@@ -178,13 +178,4 @@ mod tests {
         let disturbed = HardwareLimits { fdatasync_p50_us: 3000, fdatasync_3_p50_us: 100, ..EXAMPLE };
         assert_eq!(disturbed.sequential_records_per_s_max(&sample_result(1, 1, 0.0)), Some(5000.0));
     }
-
-    #[test]
-    fn limits_can_be_measured_and_leave_no_files() {
-        let dir = tempfile::tempdir().unwrap();
-        let limits = HardwareLimits::measure(dir.path()).unwrap();
-        let value = serde_json::to_value(limits).unwrap();
-        assert!(value.as_object().unwrap().values().all(|value| value.as_f64() > Some(0.0)), "{value}");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no files are left");
-    }
 }

@@ -79,15 +79,20 @@ pub(crate) struct HolBlockingArgs {
     #[arg(value_parser = bounded_integer_parser(1..=10_000))]
     pub(super) waiters: u64,
 
+    /// Number of clients that exceed their quotas.
+    #[arg(long, default_value = "100", default_value_if("quick", "true", "5"))]
+    #[arg(value_parser = bounded_integer_parser(1..=1000))]
+    pub(super) quota_clients: u64,
+
     /// Timeout for the workload of each case, in seconds.
     #[arg(long, value_name = "S", default_value = "300", default_value_if("quick", "true", "20"),
           value_parser = bounded_integer_parser(1..=600))]
     pub(super) seconds: u64,
 
-    /// How long to measure the baseline latency while busy-looping threads load the CPUs, in seconds.
-    #[arg(long, value_name = "S", default_value = "10", default_value_if("quick", "true", "1"),
-          value_parser = bounded_integer_parser(1..=600))]
-    pub(super) busy_seconds: u64,
+    /// How long to measure the baseline latency while busy-looping threads load the CPUs, in milliseconds.
+    #[arg(long, value_name = "MS", default_value = "10000", default_value_if("quick", "true", "200"),
+          value_parser = bounded_integer_parser(1..=600_000))]
+    pub(super) busy_ms: u64,
 
     /// Run the brokers with this `sequor` binary, for example one of another version.
     #[arg(long, value_name = "PATH", value_hint = ValueHint::FilePath)]

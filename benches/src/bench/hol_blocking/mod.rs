@@ -148,7 +148,7 @@ async fn run_case(
     let busy = measure_baseline_latency(
         &test_cluster,
         case.client_thread_count(),
-        Duration::from_secs(args.busy_seconds),
+        Duration::from_millis(args.busy_ms),
     )
     .await?;
     progress.show_activity(&case.name());

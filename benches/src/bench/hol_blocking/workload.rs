@@ -59,9 +59,7 @@ const MISSED_BYTES: u64 = 100_000;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for reading a broker's term after the workload.
 const TERM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of clients in the `quotas` case. Each has a quota of `QUOTA_PER_SECOND` requests per second, and sends ten
-/// times that rate for `QUOTA_SECONDS`.
-const QUOTA_CLIENTS: u64 = 100;
+/// The request quota of each client in the `quotas` case. A client sends ten times that rate for `QUOTA_SECONDS`.
 const QUOTA_PER_SECOND: u64 = 5;
 const QUOTA_SECONDS: u64 = 10;
 /// How long each client holds the semaphore.
@@ -96,6 +94,10 @@ impl TestCluster {
     pub(super) async fn start(dir: &Path, args: &HolBlockingArgs) -> Result<Self, CliError> {
         let mut cluster = LocalCluster::create(&dir.join("cluster"), &reserve_free_addresses(3)?)?;
         args.program.iter().for_each(|program| cluster.set_broker_binary(program));
+        if args.quick {
+            // Preallocating the default segments would take longer than the workload.
+            cluster.set_env_var("SEQUOR_SEGMENT_BYTES".into(), (8 << 20).to_string().into());
+        }
         cluster.start_all_brokers()?;
         let limit = Duration::from_secs(args.seconds);
         let request_timeout = limit.min(*Config::REQUEST_TIMEOUT_RANGE.end());
@@ -170,7 +172,7 @@ impl WorkloadCase {
             Self::Follower => catch_up_record_count(args),
             Self::Reads => args.reads * READS_EACH,
             Self::Semaphore => args.waiters,
-            Self::Quotas => QUOTA_CLIENTS * QUOTA_PER_SECOND * QUOTA_SECONDS,
+            Self::Quotas => args.quota_clients * QUOTA_PER_SECOND * QUOTA_SECONDS,
         }
     }
 
@@ -204,7 +206,7 @@ impl WorkloadCase {
             Self::Quotas => {
                 let rules =
                     [AclRule::Write(String::new()), AclRule::Limit(QuotaKind::Requests, QUOTA_PER_SECOND)];
-                for number in 0..QUOTA_CLIENTS {
+                for number in 0..args.quota_clients {
                     test_cluster.client.acls().grant(&quota_client_name(number), &rules).await?;
                 }
             }
@@ -248,7 +250,10 @@ impl WorkloadCase {
                 run_on_own_thread(limit, move || run_reads(config, count, completed)).await
             }
             Self::Semaphore => contend_for_semaphore(test_cluster, args.waiters, 2, &completed).await,
-            Self::Quotas => run_on_own_thread(limit, move || run_over_quota_clients(config, completed)).await,
+            Self::Quotas => {
+                let count = args.quota_clients;
+                run_on_own_thread(limit, move || run_over_quota_clients(config, count, completed)).await
+            }
         }
     }
 }
@@ -427,9 +432,13 @@ fn quota_client_name(number: u64) -> String {
 }
 
 /// Runs clients that each send ten times their quota, until each has completed as many requests as its quota allows.
-async fn run_over_quota_clients(config: Config, completed: ThroughputCounter) -> Result<(), CliError> {
+async fn run_over_quota_clients(
+    config: Config,
+    count: u64,
+    completed: ThroughputCounter,
+) -> Result<(), CliError> {
     let mut clients = JoinSet::new();
-    for number in 0..QUOTA_CLIENTS {
+    for number in 0..count {
         let config = config.clone().impersonating(quota_client_name(number));
         clients.spawn(async move { Ok::<_, CliError>((number, Client::connect(&config).await?)) });
     }

@@ -105,7 +105,8 @@ impl SimWorld {
                 .as_ref()
                 .filter(|_| machine.is_running_unpaused())
                 .and_then(BrokerCore::raft_state_report);
-            let recovering = || machine.vote_recovery.as_ref().filter(|_| machine.log_tail_recovery_index.is_none());
+            let recovering =
+                || machine.vote_recovery.as_ref().filter(|_| machine.log_tail_recovery_index.is_none());
             if let Some(report) = running.or_else(|| Some(recovering()?.own_report().clone()))
                 && chance_per_mille(&mut self.random, RESPONSES_PER_MILLE)
             {

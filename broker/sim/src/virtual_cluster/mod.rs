@@ -110,7 +110,7 @@ mod process_faults;
 mod simulator_handle;
 mod transport;
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use sequor_broker::core::RetentionPolicy;
 use sequor_protocol::limits::MEMBERS_MAX;
@@ -141,6 +141,8 @@ where
 {
     SimulationBuilder::new(seed).brokers(brokers).run(program)
 }
+
+type BoxedProgram<'a> = Box<dyn FnOnce(SimulatedCluster) -> Pin<Box<dyn Future<Output = ()> + 'a>> + 'a>;
 
 /// A builder for a simulation. Use it to change the defaults of [`simulate`].
 #[derive(Clone, Debug)]
@@ -204,6 +206,14 @@ impl SimulationBuilder {
     where
         P: Future<Output = T>,
     {
+        let mut output = None;
+        let slot = &mut output;
+        self.run_boxed(Box::new(|cluster| Box::pin(async move { *slot = Some(program(cluster).await) })));
+        output.expect("the program has finished")
+    }
+
+    /// The non-generic part of `run`, so that the runtime is not compiled once for each test.
+    fn run_boxed(self, program: BoxedProgram<'_>) {
         let Self { seed, time_limit, settings } = self;
         assert!(
             (1..=MEMBERS_MAX as u64).contains(&settings.broker_count),
@@ -220,16 +230,13 @@ impl SimulationBuilder {
 
         // This guard is dropped before the runtime, which then drops the remaining tasks of the program.
         let shutdown_guard = ShutdownGuard::new(Arc::clone(&bridge));
-        let outcome = runtime.block_on(async {
-            let program = Box::pin(program(SimulatedCluster::new(Arc::clone(&bridge))));
+        runtime.block_on(async {
             tokio::select! {
                 biased;
-                failure = bridge.run_until_failure(time_limit) => Err(failure),
-                outcome = program => Ok(outcome),
+                failure = bridge.run_until_failure(time_limit) => panic!("{failure}"),
+                () = program(SimulatedCluster::new(Arc::clone(&bridge))) => {}
             }
         });
-        let outcome = outcome.unwrap_or_else(|failure| panic!("{failure}"));
         drop(shutdown_guard);
-        outcome
     }
 }

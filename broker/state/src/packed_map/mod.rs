@@ -428,7 +428,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
         #[test]
         fn packed_map_matches_a_btree_map_model(
             steps in prop::collection::vec((arbitrary_key(), prop::option::weighted(0.6, 0..60u8)), 1..1500),

@@ -10,16 +10,18 @@ pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {
     parse_macro_input!(arguments as Nothing);
     let function = parse_macro_input!(item as ItemFn);
     let name = &function.sig.ident;
-    let runtime = function.sig.asyncness.map(|_| quote!(#[tokio::main(worker_threads = 2)]));
+    let call = match function.sig.asyncness {
+        Some(_) => quote!(|| sequor_test_support::harness::block_on(Box::pin(#name()))),
+        None => quote!(#name),
+    };
 
     TokenStream::from(quote! {
-        #runtime
         #function
 
         sequor_test_support::harness::register! {
             sequor_test_support::harness::TestCase {
                 path: concat!(module_path!(), "::", stringify!(#name)),
-                function: #name,
+                function: #call,
             }
         }
     })

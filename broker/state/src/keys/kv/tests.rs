@@ -87,7 +87,7 @@ fn assert_matches_model(kv: &KvView, model: &RevisionModel) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 6, ..ProptestConfig::default() })]
     #[test]
     fn every_revision_is_readable_after_bulk_deletions(steps in actions()) {
         let mut kv = KvView::default();
