@@ -159,6 +159,7 @@ chaos-capture: build
 [group('slow')]
 long-tests *arguments:
     SEQUOR_TEST_ROUNDS=20 SEQUOR_TEST_WEEKS=22 PROPTEST_CASES=512 {{ quote(just_executable()) }} test {{ arguments }}
+    SEQUOR_TEST_SEEDS=0..100 {{ quote(just_executable()) }} test client_outages
 
 # Check that the simulator finds every injected bug
 [group('slow')]

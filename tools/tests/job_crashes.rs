@@ -102,9 +102,7 @@ fn payment_is_made_once_whichever_process_is_killed() {
                 runners.iter_mut().all(done).then_some(())
             });
 
-            let explanation =
-                String::from_utf8(cluster.run_ok(&["run", "why", "close", &format!("{name}-{round}")]))
-                    .unwrap();
+            cluster.run_ok(&["run", "why", "close", &format!("{name}-{round}")]);
         }
 
         let paid =

@@ -34,7 +34,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-const SEEDS: Range<u64> = 0..20;
+const SEEDS: Range<u64> = 0..12;
 /// Seeds that have found bugs.
 const REGRESSION_SEEDS: [u64; 2] = [970, 1365];
 const SECOND: Duration = Duration::from_secs(1);

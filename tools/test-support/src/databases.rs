@@ -3,17 +3,19 @@
 //! If a database is not installed, a test uses the others, and is reported as skipped.
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::Write as _,
     os::unix::{fs::chown, process::CommandExt as _},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::{Arc, Mutex},
 };
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::TempDir;
 
-use crate::{find_program, wait_for};
+use crate::{find_program, run_and_assert_success, wait_for};
 
 /// PostgreSQL does not run as root, so root runs it as the user `nobody`.
 pub const NOBODY: u32 = 65534;
@@ -104,28 +106,47 @@ impl Drop for Databases {
     }
 }
 
-/// Starts a server that listens on a Unix socket in `dir`, and on no port.
-fn start_postgres(program: &Path, dir: &Path) -> Child {
-    let data = dir.join("postgres");
-    let command = |program: &Path| {
-        let mut command = Command::new(program);
-        command.arg("-D").arg(&data).current_dir(dir).stdin(Stdio::null());
-        if geteuid().is_root() {
-            command.uid(NOBODY).gid(NOBODY);
-        }
-        command
-    };
-
+/// Returns a command that runs `program` in `dir`, as the user of the database servers.
+pub fn server_command(program: &Path, dir: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.current_dir(dir).stdin(Stdio::null());
     if geteuid().is_root() {
         chown(dir, Some(NOBODY), Some(NOBODY)).unwrap();
+        command.uid(NOBODY).gid(NOBODY);
     }
-    let mut initdb = command(&program.with_file_name("initdb"));
-    let init_output =
-        initdb.args(["-U", "postgres", "--auth=trust", "--no-sync", "--no-locale"]).output().unwrap();
-    assert!(init_output.status.success(), "{init_output:?}");
+    command
+}
+
+/// Creates the PostgreSQL data directory `dir/data`. Only the first call runs `initdb`, which takes a second of CPU
+/// time. Later calls unpack a copy, which has the same system identifier.
+pub fn create_postgres_data_dir(initdb: &Path, dir: &Path) {
+    static ARCHIVES: Mutex<BTreeMap<PathBuf, Arc<[u8]>>> = Mutex::new(BTreeMap::new());
+    let tar = || server_command(Path::new("tar"), dir);
+    let create_archive = || {
+        let flags =
+            ["-D", "data", "-U", "postgres", "--auth=trust", "--no-sync", "--no-locale", "-E", "UTF8"];
+        run_and_assert_success(server_command(initdb, dir).args(flags));
+        tar().args(["-cf", "-", "data"]).output().unwrap().stdout.into()
+    };
+    let archive =
+        Arc::clone(ARCHIVES.lock().unwrap().entry(initdb.to_owned()).or_insert_with(create_archive));
+
+    let mut unpacking = tar().args(["-xf", "-"]).stdin(Stdio::piped()).spawn().unwrap();
+    unpacking.stdin.take().unwrap().write_all(&archive).unwrap();
+    assert!(unpacking.wait().unwrap().success());
+}
+
+/// Starts a server that listens on a Unix socket in `dir`, and on no port.
+fn start_postgres(program: &Path, dir: &Path) -> Child {
+    create_postgres_data_dir(&program.with_file_name("initdb"), dir);
 
     // The server's log is stored next to its data.
     let log = fs::File::create(dir.join("postgres.log")).unwrap();
-    let mut server = command(program);
-    server.args(["-c", "listen_addresses=", "-c", "fsync=off", "-k"]).arg(dir).stderr(log).spawn().unwrap()
+    let mut server = server_command(program, dir);
+    server
+        .args(["-D", "data", "-c", "listen_addresses=", "-c", "fsync=off", "-k"])
+        .arg(dir)
+        .stderr(log)
+        .spawn()
+        .unwrap()
 }

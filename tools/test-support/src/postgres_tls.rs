@@ -3,18 +3,19 @@
 use std::{
     fs,
     net::TcpListener,
-    os::unix::{
-        fs::{PermissionsExt as _, chown},
-        process::CommandExt as _,
-    },
+    os::unix::fs::{PermissionsExt as _, chown},
     path::Path,
-    process::{Child, Command, Output, Stdio},
+    process::{Child, Command, Output},
 };
 
 use rcgen::generate_simple_self_signed;
 use rustix::process::geteuid;
 
-use crate::{combined_output, databases::NOBODY, find_program, run_and_assert_success, wait_for};
+use crate::{
+    combined_output,
+    databases::{NOBODY, server_command},
+    find_program, run_and_assert_success, wait_for,
+};
 
 /// A PostgreSQL server on a local TCP port.
 struct Server(Child);
@@ -22,11 +23,8 @@ struct Server(Child);
 impl Server {
     fn start(postgres: &Path, dir: &Path, port: u16) -> Self {
         let command = |program: &str| {
-            let mut command = Command::new(postgres.with_file_name(program));
-            command.arg("-D").arg(dir.join("data")).current_dir(dir).stdin(Stdio::null());
-            if geteuid().is_root() {
-                command.uid(NOBODY).gid(NOBODY);
-            }
+            let mut command = server_command(&postgres.with_file_name(program), dir);
+            command.args(["-D", "data"]);
             command
         };
 
@@ -42,9 +40,6 @@ impl Server {
             }
         }
 
-        if geteuid().is_root() {
-            chown(dir, Some(NOBODY), Some(NOBODY)).unwrap();
-        }
         let mut initdb = command("initdb");
         initdb.args(["-U", "shop", "--auth=scram-sha-256", "--pwfile=password", "--no-sync", "--no-locale"]);
         run_and_assert_success(&mut initdb);

@@ -22,7 +22,9 @@ use sequor_broker::testing::Cluster;
 use sequor_capture_state::{CdcState, CdcStatus};
 use sequor_client::{Client, Record};
 use sequor_test_support::{
-    combined_output, databases::NOBODY, find_program, postgres_tls, run_and_assert_success, wait_for,
+    combined_output,
+    databases::{create_postgres_data_dir, server_command},
+    find_program, postgres_tls, run_and_assert_success, wait_for,
 };
 use tempfile::{NamedTempFile, TempDir};
 use tokio::runtime::Runtime;
@@ -59,9 +61,7 @@ impl CaptureEnv {
         let dir = tempfile::tempdir().unwrap();
         let cluster = runtime.block_on(Cluster::start(1)).unwrap();
         let client = runtime.block_on(Client::connect(&cluster.client_config())).unwrap();
-        if geteuid().is_root() {
-            chown(dir.path(), Some(NOBODY), Some(NOBODY)).unwrap();
-        }
+        create_postgres_data_dir(&postgres_bin_dir.join("initdb"), dir.path());
 
         let mut shop = Self {
             runtime,
@@ -74,41 +74,19 @@ impl CaptureEnv {
             database: "postgres",
         };
 
-        let mut initdb = shop.command_as_owner(&shop.postgres_bin_dir.join("initdb"));
-        run_and_assert_success(initdb.args([
-            "-D",
-            "data",
-            "-U",
-            "postgres",
-            "--auth=trust",
-            "--no-sync",
-            "--no-locale",
-            "-E",
-            "UTF8",
-        ]));
-
         shop.run_shell("echo 'wal_level = logical' >> data/postgresql.conf");
         shop.start_postgres();
         shop.run_sql(tables);
         Some(shop)
     }
 
-    fn command_as_owner(&self, program: &Path) -> Command {
-        let mut command = Command::new(program);
-        command.current_dir(self.dir.path()).stdin(Stdio::null());
-        if geteuid().is_root() {
-            command.uid(NOBODY).gid(NOBODY);
-        }
-        command
-    }
-
     /// Runs a shell command in the directory that contains the server's `data` directory.
     fn run_shell(&self, line: &str) {
-        run_and_assert_success(self.command_as_owner(Path::new("sh")).args(["-ec", line]));
+        run_and_assert_success(server_command(Path::new("sh"), self.dir.path()).args(["-ec", line]));
     }
 
     fn start_postgres(&mut self) {
-        let mut server = self.command_as_owner(&self.postgres_bin_dir.join("postgres"));
+        let mut server = server_command(&self.postgres_bin_dir.join("postgres"), self.dir.path());
         server.args(["-D", "data", "--listen_addresses=", "--fsync=off", "-k"]).arg(self.dir.path());
         self.server = Some(server.stderr(Stdio::null()).spawn().unwrap());
         wait_for("PostgreSQL to accept connections", || self.try_run_sql("SELECT 1").ok());

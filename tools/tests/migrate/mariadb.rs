@@ -16,7 +16,7 @@ use std::{
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use sequor_test_support::{
     combined_output,
-    databases::{Databases, NOBODY},
+    databases::{Databases, server_command},
     find_program, run_and_assert_success, wait_for,
 };
 
@@ -38,38 +38,28 @@ fn shared_server_dir() -> Option<&'static Path> {
         let dir = tempfile::tempdir().unwrap().keep();
         let data = dir.join("data");
         let command = |program: &Path| {
-            let mut command = Command::new(program);
-            command.arg("--no-defaults").arg(format!("--datadir={}", data.display())).current_dir(&dir);
+            let mut command = server_command(program, &dir);
+            command.arg("--no-defaults").arg(format!("--datadir={}", data.display()));
             // A starting server deletes the temporary tables of all servers that share its directory for them.
             command.env("TMPDIR", &dir);
-            command.arg("--innodb-log-file-size=8M").stdin(Stdio::null());
+            command.arg("--innodb-log-file-size=8M");
             command
         };
-        let as_nobody = |command: &mut Command| {
-            if geteuid().is_root() {
-                command.uid(NOBODY).gid(NOBODY);
-            }
-        };
-        if geteuid().is_root() {
-            chown(&dir, Some(NOBODY), Some(NOBODY)).unwrap();
-        }
         let mut install_db = command(&install);
         install_db.args([
             "--auth-root-authentication-method=normal",
             "--skip-test-db",
             "--skip-name-resolve",
         ]);
-        as_nobody(&mut install_db);
         let install_db = install_db.output().unwrap();
         assert!(install_db.status.success(), "{}", combined_output(&install_db));
 
         let mut server = command(&program);
         server.args(["--skip-networking", "--innodb-flush-log-at-trx-commit=0"]);
         server.arg(format!("--socket={}", dir.join("socket").display()));
-        let mut shell = Command::new("sh");
+        let mut shell = server_command(Path::new("sh"), &dir);
         shell.args(["-c", CLEANUP_WRAPPER, "sh"]).arg(&dir).arg(server.get_program()).args(server.get_args());
         shell.env("TMPDIR", &dir);
-        as_nobody(&mut shell);
         // The server's log file is next to its data. The wrapper has its own process group, so that it survives a
         // signal that kills the tests.
         let log = fs::File::create(dir.join("log")).unwrap();
