@@ -107,6 +107,13 @@ impl SignalBridge {
     }
 }
 
+/// Reaps all exited child processes, if the broker is PID 1.
+fn reap_orphans() {
+    if process::id() == 1 {
+        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+    }
+}
+
 impl SignalStreams {
     fn new() -> io::Result<Self> {
         Ok(Self {
@@ -125,6 +132,8 @@ impl SignalStreams {
         let mut stop_sender = Some(stop_sender);
         let mut stop_requested_at = Instant::now();
         let service = NotifySocket::from_environment();
+        // A process that exited before the handlers were installed sends no further SIGCHLD.
+        reap_orphans();
 
         loop {
             let kind = match timeout(TIMEOUT_EXTENSION_INTERVAL, self.next()).await {
@@ -140,9 +149,7 @@ impl SignalStreams {
 
             match kind {
                 kind if kind == SignalKind::child() => {
-                    if process::id() == 1 {
-                        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
-                    }
+                    reap_orphans();
                     continue;
                 }
                 kind if kind == SignalKind::hangup() && !has_terminal => {
