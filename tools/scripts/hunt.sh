@@ -21,8 +21,7 @@ Options:
   --list          list the bugs
   --help          print this help
 
-The build uses the Cargo profile `hunt`, which omits cross-crate optimisation to compile faster. The logs of all runs
-are kept in hunt/bugs in the target directory.
+The logs of all runs are kept in hunt/release/bugs in the target directory.
 
 Examples:
   tools/scripts/hunt.sh                                      all bugs: forty minutes on two idle cores
@@ -54,12 +53,14 @@ done
 [ ${#named[@]} -gt 0 ] || mapfile -t named < <(list_bugs)
 
 cd "$root"
-built=${CARGO_TARGET_DIR:-target}/hunt
+# A target directory of its own keeps the injected bugs out of target/release.
+export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/hunt
+built=$CARGO_TARGET_DIR/release
 logs=$built/bugs
 mkdir -p "$logs"
 
 RUSTC_WORKSPACE_WRAPPER=$PWD/tools/scripts/with-bugs.sh \
-    cargo build --locked --quiet --profile hunt -p sequor-lab >&2 || exit 2
+    cargo build --locked --quiet --release -p sequor-lab >&2 || exit 2
 
 # Runs bug $1 from start seed $2. Prints the number of seeds needed to find it, or nothing. The log keeps the violation.
 hunt() {
