@@ -2,7 +2,7 @@
 
 use std::{env, fs, path::Path, process::Command};
 
-use sequor_test_support::{find_program, mark_skipped};
+use sequor_test_support::{mark_skipped, require_program};
 use serde_json::Value;
 
 use crate::process_helpers::lab_command;
@@ -17,7 +17,7 @@ fn growth_measures_every_row_and_deletes_its_files() {
     if !programs_dir().join("sequor").exists() {
         return mark_skipped("`sequor` is not built: run `cargo test --workspace`");
     }
-    let Some(_) = find_program("etcd") else { return };
+    require_program("etcd");
 
     let temporary = tempfile::tempdir().unwrap();
     let output = lab_command()

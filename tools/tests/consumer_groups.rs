@@ -113,7 +113,7 @@ fn handler_pid(runner: &Child) -> Option<Pid> {
 fn group_processes_each_record_once_whichever_process_is_killed() {
     let records = env_number_or("SEQUOR_TEST_RECORDS", 2000);
     let kills = env_number_or("SEQUOR_TEST_KILLS", 6);
-    let Some(mut cluster) = Cluster::start_if_installed("python3") else { return };
+    let mut cluster = Cluster::start_with_python();
     let input = cluster.path("numbers");
     fs::write(&input, (0..records).map(|number| format!("{number}\n")).collect::<String>()).unwrap();
     cluster.run_ok(&["append", "--producer", "numbers", input.to_str().unwrap()]);
@@ -164,7 +164,7 @@ fn group_processes_each_record_once_whichever_process_is_killed() {
 
 #[test]
 fn frozen_member_rejoins_its_group() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let append = |numbers: &str| {
         let input = cluster.path("numbers");
         fs::write(&input, numbers).unwrap();
@@ -195,7 +195,7 @@ fn frozen_member_rejoins_its_group() {
 
 #[test]
 fn member_exits_on_sigterm_while_the_cluster_is_down() {
-    let Some(mut cluster) = Cluster::start_if_installed("python3") else { return };
+    let mut cluster = Cluster::start_with_python();
     let stderr = cluster.path("said");
     let input = cluster.path("numbers");
     fs::write(&input, "1\n").unwrap();
@@ -242,7 +242,7 @@ fn read_only_command_runs_in_the_requested_delivery_mode() {
 
 #[test]
 fn group_advances_past_filtered_records_and_reports_trimmed_ones() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let input = cluster.path("keyed");
     fs::write(&input, "a\t1\nb\t2\nb\t3\nb\t4\n").unwrap();
     cluster.run_ok(&["append", "--key-separator", "\t", "--producer", "p", input.to_str().unwrap()]);
@@ -317,7 +317,7 @@ async fn library_consumer_recovers_its_state_and_dead_letters() {
 
 #[test]
 fn trimming_other_producers_records_does_not_stop_a_filtered_group() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let append = |producer: &str, count: u64| {
         let input = cluster.path(producer);
         fs::write(&input, (0..count).map(|number| format!("{number}\n")).collect::<String>()).unwrap();
@@ -354,7 +354,7 @@ fn trimming_other_producers_records_does_not_stop_a_filtered_group() {
 
 #[test]
 fn results_still_being_read_are_not_deleted_and_harmless_trims_stop_no_group() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     fs::write(cluster.path("orders"), "1\n2\n").unwrap();
     fs::write(cluster.path("keyed"), "eu/1\ta\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
@@ -403,7 +403,7 @@ fn invoice_numbers_are_gapless_whichever_process_is_killed() {
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/examples/invoices.py");
     let run = ["consumer", "run", "invoices", "--producer", "orders", "--ttl", "3s", "--state", "1", "--"];
     let run = [&run[..], &["python3", program]].concat();
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let input = cluster.path("orders");
 
     let mut runner = start_member(&cluster, &run);
@@ -455,7 +455,7 @@ fn invoice_numbers_are_gapless_whichever_process_is_killed() {
 
 #[test]
 fn groups_that_consume_each_others_results_terminate() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     fs::write(cluster.path("hello"), "hello\n").unwrap();
     cluster.run_ok(&["append", cluster.path("hello").to_str().unwrap()]);
 
@@ -486,7 +486,7 @@ fn groups_that_consume_each_others_results_terminate() {
 
 #[test]
 fn failing_record_is_dead_lettered_and_can_be_retried() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     fs::write(cluster.path("orders"), "1\nunlucky\n2\nbad\n3\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let dead_letters =
@@ -527,7 +527,7 @@ fn failing_record_is_dead_lettered_and_can_be_retried() {
 
 #[test]
 fn failures_are_counted_across_members_and_only_if_the_record_causes_them() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     fs::write(cluster.path("orders"), "bad\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let run = ["consumer", "run", "g", "--producer", "orders", "--max-attempts", "100"];
@@ -558,7 +558,7 @@ fn failures_are_counted_across_members_and_only_if_the_record_causes_them() {
 
 #[test]
 fn failing_member_reports_the_cause_and_how_to_continue() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     fs::write(cluster.path("orders"), "0\n1\n2\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
 
@@ -589,7 +589,7 @@ fn failing_member_reports_the_cause_and_how_to_continue() {
 
 #[test]
 fn group_skips_or_repeats_records_only_on_explicit_request() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     for producer in ["a", "b"] {
         fs::write(cluster.path(producer), format!("{producer}1\n{producer}2\n")).unwrap();
         cluster.run_ok(&["append", "--producer", producer, cluster.path(producer).to_str().unwrap()]);
@@ -663,7 +663,7 @@ fn findings(cluster: &Cluster, flags: &[&str]) -> Vec<String> {
 
 #[test]
 async fn only_a_group_that_missed_records_stops_and_it_resumes_without_duplicates() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let groups = [
         ("parted", &["--producer", "daily", "--partitions", "2"][..]),
         ("keyed", &["--key", "eu"]),
@@ -709,7 +709,7 @@ async fn only_a_group_that_missed_records_stops_and_it_resumes_without_duplicate
 
 #[test]
 fn check_reports_a_stalled_group_and_lag_counts_only_its_records() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let noise = || append(&cluster, "b", &"k\tnoise\n".repeat(100));
     noise();
     append(&cluster, "a", &"k\torder\n".repeat(10));
@@ -736,7 +736,7 @@ fn check_reports_a_stalled_group_and_lag_counts_only_its_records() {
 
 #[test]
 fn largest_record_can_be_dead_lettered_and_survives_a_trim() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let input = cluster.path("large");
     let value = format!("bad{}", "x".repeat(982_909));
     fs::write(&input, format!("{value}\n")).unwrap();
@@ -794,7 +794,7 @@ async fn filtered_tail_overtaken_by_a_trim_fails_only_if_it_missed_a_record() {
 
 #[test]
 fn members_share_partitions_and_rebalance() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let orders: Vec<_> = (0..300).map(|number| format!("order {number:03}")).collect();
     let lines =
         orders.iter().enumerate().map(|(number, order)| format!("customer {}\t{order}\n", number % 20));
@@ -884,7 +884,7 @@ fn members_share_partitions_and_rebalance() {
 
 #[test]
 async fn results_of_a_transaction_are_committed_together_or_not_at_all() {
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let client = Client::connect(&Config::load(cluster.path("made/context.toml")).unwrap()).await.unwrap();
     let records = [("a", "more"), ("b", "end"), ("debit", "more"), ("bad credit", "end"), ("open", "more")];
     let records = records.map(|(value, txn)| Record::new(value).with_header("txn", txn));

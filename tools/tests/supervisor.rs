@@ -336,7 +336,7 @@ print('read', input(), flush=True)
 while True:
     print(signal.sigwait(kinds).name, flush=True)";
 
-    let Some(cluster) = Cluster::start_if_installed("python3") else { return };
+    let cluster = Cluster::start_with_python();
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
     grantpt(&terminal).and_then(|()| unlockpt(&terminal)).unwrap();
     let name = ptsname(&terminal, Vec::new()).unwrap().into_string().unwrap();

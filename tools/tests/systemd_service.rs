@@ -225,9 +225,10 @@ fn second_sigterm_exits_immediately() {
     assert_eq!(status.code(), Some(143), "{}", cluster.broker_log_tails());
 }
 
-/// Runs a broker as PID 1 of a container, with an orphaned child process.
+/// Runs a broker as PID 1 of a container, with a child that exits before the broker starts, and one that stays.
 const AS_PID_1: &str = r#"exec unshare --map-root-user --pid --fork --kill-child sh -c '
-    (sleep 0.1 &)
+    (sleep 600 &)
+    true &
     exec "$SEQUOR" serve --set segment_bytes=8388608 --config made/broker-1.toml'"#;
 
 #[test]
@@ -242,6 +243,8 @@ fn as_pid_1_the_broker_reaps_orphans_and_stops_on_sigterm() {
     service.expect_notification("READY=1");
     let children = |pid: i32| fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
     let first: i32 = children(service.pid().as_raw_nonzero().get()).trim().parse().unwrap();
+    let orphan = wait_for("the exited child to be reaped", || children(first).trim().parse().ok());
+    kill_process(Pid::from_raw(orphan).unwrap(), Signal::KILL).unwrap();
     wait_for("the orphan to be reaped", || children(first).is_empty().then_some(()));
     kill_process(Pid::from_raw(first).unwrap(), Signal::TERM).unwrap();
     assert_eq!(service.wait_for_exit().code(), Some(0), "{}", service.read_log());

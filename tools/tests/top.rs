@@ -7,7 +7,7 @@ use std::{
     process::{Command, Output},
 };
 
-use sequor_test_support::find_program;
+use sequor_test_support::require_program;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, wait_for};
@@ -16,12 +16,11 @@ use crate::cluster::{Cluster, wait_for};
 struct Tmux(PathBuf);
 
 impl Tmux {
-    /// Runs a shell command in a terminal of 80 by 24 characters. Returns `None` if tmux is not installed.
-    fn start(cluster: &Cluster, command: &str) -> Option<Self> {
+    /// Runs a shell command in a terminal of 80 by 24 characters.
+    fn start(cluster: &Cluster, command: &str) -> Self {
         let tmux = Self(cluster.path("tmux"));
-        find_program("tmux")?;
         tmux.run(&["new-session", "-d", "-x", "80", "-y", "24", command]).unwrap();
-        Some(tmux)
+        tmux
     }
 
     fn run(&self, args: &[&str]) -> std::io::Result<Output> {
@@ -73,13 +72,14 @@ fn append(cluster: &Cluster, producer: &str, records: usize) {
 
 #[test]
 fn terminal_shows_a_killed_leader_and_a_lagging_group() {
+    require_program("tmux");
     let mut cluster = start_with_group_and_schedule();
     let program = env!("CARGO_BIN_EXE_sequor");
     let context = cluster.path("made/context.toml");
     let top = format!("'{program}' --context '{}' top", context.display());
     let line =
         format!("was=$(stty -g); {top}; echo code $?; [ $(stty -g) = $was ] && echo as before; read line");
-    let Some(tmux) = Tmux::start(&cluster, &line) else { return };
+    let tmux = Tmux::start(&cluster, &line);
     let leader = cluster.wait_for_leader();
     let id = &(leader + 1).to_string();
     tmux.wait_for_line(&[id, "leader", env!("CARGO_PKG_VERSION")]);
@@ -115,6 +115,7 @@ fn terminal_shows_a_killed_leader_and_a_lagging_group() {
 
 #[test]
 fn tail_prints_a_table_on_a_terminal_and_values_into_a_pipe() {
+    require_program("tmux");
     let cluster = Cluster::start();
     append(&cluster, "first", 2);
     let tail = format!(
@@ -122,10 +123,7 @@ fn tail_prints_a_table_on_a_terminal_and_values_into_a_pipe() {
         env!("CARGO_BIN_EXE_sequor"),
         cluster.path("made/context.toml").display()
     );
-    let Some(tmux) = Tmux::start(&cluster, &format!("{tail}; {tail} | wc -c | sed 's/$/ bytes/'; read line"))
-    else {
-        return;
-    };
+    let tmux = Tmux::start(&cluster, &format!("{tail}; {tail} | wc -c | sed 's/$/ bytes/'; read line"));
 
     tmux.wait_for_line(&["offset", "time", "producer", "key", "value"]);
     tmux.wait_for_line(&["1", "first", "-", "line"]);

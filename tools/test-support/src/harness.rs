@@ -4,7 +4,15 @@
 //! `#[macro_use] extern crate sequor_test_support;`. That attribute also accepts `async` functions. The harness does
 //! not capture output, so a test should print only when it fails.
 
-use std::{cell::RefCell, env, panic::resume_unwind, pin::Pin, process::ExitCode, sync::Arc, thread};
+use std::{
+    cell::RefCell,
+    env,
+    panic::{catch_unwind, resume_unwind},
+    pin::Pin,
+    process::ExitCode,
+    sync::Arc,
+    thread,
+};
 
 #[doc(hidden)]
 pub use inventory::submit as register;
@@ -17,6 +25,9 @@ thread_local! {
     /// Why the test on this thread is skipped, if it is. `None` on a thread that runs no test.
     static SKIP_REASONS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
+
+/// The payload with which [`skip`] unwinds.
+struct SkipUnwind;
 
 /// A test that the `#[test]` attribute has registered.
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +49,11 @@ impl TestCase {
     fn run(self, allows_skip: bool) -> Result<Completion, Failed> {
         let thread = thread::Builder::new().name(self.name().to_owned()).spawn(move || {
             SKIP_REASONS.set(Some(Vec::new()));
-            (self.function)();
+            if let Err(panic) = catch_unwind(self.function)
+                && !panic.is::<SkipUnwind>()
+            {
+                resume_unwind(panic);
+            }
             SKIP_REASONS.take().unwrap().join("; ")
         })?;
 
@@ -68,6 +83,12 @@ pub fn mark_skipped(reason: &str) {
             reasons.push(reason.to_owned());
         }
     });
+}
+
+/// Ends the current test, and reports it as skipped. Like [`mark_skipped`], it needs the test's own thread.
+pub fn skip(reason: &str) -> ! {
+    mark_skipped(reason);
+    resume_unwind(Box::new(SkipUnwind))
 }
 
 /// Runs the tests that the command line selects. With `SEQUOR_TEST_ALL` in the environment, a skipped test fails.
@@ -103,14 +124,18 @@ fn handle_ignored_signals() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::find_program;
+    use crate::{find_program, require_program};
 
     #[test]
     fn missing_program_skips_or_fails_a_test_but_never_passes_it() {
-        let test = TestCase { path: "tests::example", function: || _ = find_program("no-such-program") };
-        let Ok(Completion::Ignored { reason }) = test.run(true) else { panic!("the test was not skipped") };
-        assert_eq!(reason.unwrap(), "no-such-program is not installed");
-        assert!(test.run(false).is_err());
+        for function in [|| _ = find_program("no-such-program"), || _ = require_program("no-such-program")] {
+            let test = TestCase { path: "tests::example", function };
+            let Ok(Completion::Ignored { reason }) = test.run(true) else {
+                panic!("the test was not skipped")
+            };
+            assert_eq!(reason.unwrap(), "no-such-program is not installed");
+            assert!(test.run(false).is_err());
+        }
     }
 
     #[test]

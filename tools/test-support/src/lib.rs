@@ -6,11 +6,11 @@ mod command_output;
 pub mod databases;
 pub mod harness;
 pub mod postgres_tls;
-mod programs;
+mod requirements;
 mod wait;
 
 pub use command_output::{combined_output, run_and_assert_success};
-pub use harness::mark_skipped;
-pub use programs::find_program;
+pub use harness::{mark_skipped, skip};
+pub use requirements::{find_program, require_open_files, require_program};
 pub use sequor_test_macros::test;
 pub use wait::wait_for;

@@ -14,7 +14,7 @@ use rustix::process::geteuid;
 use crate::{
     combined_output,
     databases::{NOBODY, server_command},
-    find_program, run_and_assert_success, wait_for,
+    require_program, run_and_assert_success, wait_for,
 };
 
 /// A PostgreSQL server on a local TCP port.
@@ -80,7 +80,7 @@ impl Drop for Server {
 /// Asserts that a program verifies the server as each `sslmode` demands. `connect` runs it with a URL and a password
 /// file.
 pub fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Output) {
-    let Some(postgres) = find_program("postgres") else { return };
+    let postgres = require_program("postgres");
     let dir = tempfile::tempdir().unwrap();
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let _server = Server::start(&postgres, dir.path(), port);

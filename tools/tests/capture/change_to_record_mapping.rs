@@ -15,7 +15,7 @@ fn existing_outbox_rows_come_first_and_have_the_same_format() {
                   i inet, c char(4), z text, g int GENERATED ALWAYS AS (id) STORED);
                   ALTER DATABASE postgres SET DateStyle = German; ALTER DATABASE postgres SET TimeZone = \
 'Asia/Tokyo';";
-    let Some(shop) = CaptureEnv::open(&[tables, &row(2), &row(1)].concat()) else { return };
+    let shop = CaptureEnv::open(&[tables, &row(2), &row(1)].concat());
     let mut running = shop.start_capture(&["--outbox", "\"Events\""]);
     running.wait_for_output("appended the existing outbox rows: 2 rows");
     shop.run_sql(&format!(
@@ -37,7 +37,7 @@ fn existing_outbox_rows_come_first_and_have_the_same_format() {
 fn existing_slot_and_publication_are_used_and_each_row_appears_once() {
     let tables = "CREATE TABLE events (topic text, payload bytea); CREATE ROLE app LOGIN; INSERT INTO events VALUES ('a', \
          'old')";
-    let Some(mut shop) = CaptureEnv::open(tables) else { return };
+    let mut shop = CaptureEnv::open(tables);
     shop.role = "app";
     let args = ["--outbox", "events", "--key", "topic", "--value", "payload"];
     shop.spawn_capture(&args).assert_stops_with("An administrator can run: ALTER ROLE app REPLICATION;");
@@ -66,7 +66,7 @@ fn existing_slot_and_publication_are_used_and_each_row_appears_once() {
 
 #[test]
 fn only_committed_transactional_messages_are_captured() {
-    let Some(shop) = CaptureEnv::open("") else { return };
+    let shop = CaptureEnv::open("");
     let mut running = shop.start_capture(&["--messages", "--prefix", "order"]);
     shop.run_sql(
         "BEGIN; SELECT pg_logical_emit_message(true, 'orders', 'rolled back'); ROLLBACK;
@@ -86,7 +86,7 @@ orders DEFAULT;
                   CREATE TABLE notes (id int PRIMARY KEY, long text, n int); ALTER TABLE notes ALTER long SET \
 STORAGE EXTERNAL;
                   INSERT INTO notes VALUES (1, repeat('x', 9000))";
-    let Some(shop) = CaptureEnv::open(tables) else { return };
+    let shop = CaptureEnv::open(tables);
 
     let args = ["--table", "orders", "--table", "notes"];
     shop.start_capture(&args).terminate();
@@ -121,7 +121,7 @@ fn records_identify_their_row_and_the_end_of_their_transaction() {
                   CREATE TABLE orders (id int PRIMARY KEY, customer text, total price);
                   CREATE TABLE links (customer text); CREATE TABLE ignored (id int);
                   ALTER TABLE orders REPLICA IDENTITY FULL; ALTER TABLE links REPLICA IDENTITY FULL";
-    let Some(shop) = CaptureEnv::open(tables) else { return };
+    let shop = CaptureEnv::open(tables);
     let _running = shop.start_capture(&["--table", "orders", "--table", "links", "--key", "customer"]);
     shop.run_sql(
         "BEGIN; INSERT INTO orders VALUES (1, 'a', 5); UPDATE orders SET id = 2; INSERT INTO ignored VALUES (1); COMMIT;
@@ -147,7 +147,7 @@ fn table_is_rejected_before_its_publication_could_break_the_application() {
                   CREATE UNLOGGED TABLE quick (id int PRIMARY KEY); CREATE TABLE none (id int PRIMARY KEY);
                   ALTER TABLE none REPLICA IDENTITY NOTHING;
                   CREATE TABLE made (n int, id int GENERATED ALWAYS AS (n) STORED PRIMARY KEY);";
-    let Some(shop) = CaptureEnv::open(&[ORDERS, tables].concat()) else { return };
+    let shop = CaptureEnv::open(&[ORDERS, tables].concat());
 
     for (args, message) in [
         ("--table orders --table bare", "bare has no primary key"),
@@ -171,7 +171,7 @@ fn table_is_rejected_before_its_publication_could_break_the_application() {
 
 #[test]
 fn unmappable_change_stops_the_capture_mid_transaction() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     let running = shop.start_capture(&["--outbox", "orders", "--value", "note"]);
     shop.run_sql(
         "INSERT INTO orders VALUES (1, repeat('a', 940000)), (2, repeat('b', 940000)), (3, repeat('c', 2000000)), \
@@ -202,7 +202,7 @@ fn unmappable_change_stops_the_capture_mid_transaction() {
 fn outbox_rewritten_during_startup_keeps_its_rows() {
     let setup = "INSERT INTO orders VALUES (1); CREATE PUBLICATION sequor_shop FOR ALL TABLES;
                 SELECT pg_create_logical_replication_slot('sequor_shop', 'pgoutput')";
-    let Some(shop) = CaptureEnv::open(&[ORDERS, setup].concat()) else { return };
+    let shop = CaptureEnv::open(&[ORDERS, setup].concat());
     // PostgreSQL 18 locks each table before it lists a publication. So start the transaction that rewrites the table
     // while the capture is waiting for an older transaction.
     let older = shop.hold_transaction("SELECT pg_current_xact_id()");
@@ -224,7 +224,7 @@ fn outbox_rewritten_during_startup_keeps_its_rows() {
 #[test]
 fn lock_on_another_table_does_not_block_the_capture() {
     let setup = "CREATE TABLE other (); CREATE PUBLICATION sequor_shop FOR ALL TABLES";
-    let Some(shop) = CaptureEnv::open(&[ORDERS, setup].concat()) else { return };
+    let shop = CaptureEnv::open(&[ORDERS, setup].concat());
     shop.start_capture(&["--table", "orders"]).terminate();
     let _locking = shop.hold_transaction("LOCK other");
     let _running = shop.start_capture(&["--table", "orders"]);

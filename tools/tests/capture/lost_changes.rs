@@ -21,14 +21,14 @@ impl CaptureEnv {
 
     /// Creates an environment with a copy of the server's data directory. In the copy, order 1 is in the table, but the
     /// slot has not consumed it.
-    fn with_data_dir_copy() -> Option<Self> {
-        let mut shop = Self::open(ORDERS)?;
+    fn with_data_dir_copy() -> Self {
+        let mut shop = Self::open(ORDERS);
         shop.start_capture(&TABLE).terminate();
         shop.run_sql("INSERT INTO orders VALUES (1)");
         shop.stop_postgres(Signal::QUIT);
         shop.run_shell("cp -a data copy");
         shop.start_postgres();
-        Some(shop)
+        shop
     }
 
     pub(super) fn restore_data_dir_copy(&mut self, as_standby: bool) {
@@ -40,7 +40,7 @@ impl CaptureEnv {
 
 #[test]
 fn restored_disk_is_detected_immediately() {
-    let Some(mut shop) = CaptureEnv::with_data_dir_copy() else { return };
+    let mut shop = CaptureEnv::with_data_dir_copy();
     shop.capture_sql(&format!("{NOISE} INSERT INTO orders VALUES (2)"), 2);
     shop.restore_data_dir_copy(false);
     shop.spawn_capture(&TABLE).assert_stops_with("the database's history has diverged: its WAL ends at");
@@ -52,7 +52,7 @@ fn restored_disk_is_detected_immediately() {
 
 #[test]
 fn restored_disk_is_detected_after_its_wal_has_grown_again() {
-    let Some(mut shop) = CaptureEnv::with_data_dir_copy() else { return };
+    let mut shop = CaptureEnv::with_data_dir_copy();
     shop.capture_sql("INSERT INTO orders VALUES (2)", 2);
     shop.restore_data_dir_copy(false);
 
@@ -75,7 +75,7 @@ fn restored_disk_is_detected_after_its_wal_has_grown_again() {
 
 #[test]
 fn capture_continues_after_failover_to_an_up_to_date_standby() {
-    let Some(mut shop) = CaptureEnv::with_data_dir_copy() else { return };
+    let mut shop = CaptureEnv::with_data_dir_copy();
     shop.capture_sql(NOISE, 1);
     shop.restore_data_dir_copy(true);
     let mut running = shop.spawn_capture(&TABLE);
@@ -87,7 +87,7 @@ fn capture_continues_after_failover_to_an_up_to_date_standby() {
 
 #[test]
 fn failover_to_a_lagging_standby_stops_the_capture() {
-    let Some(mut shop) = CaptureEnv::with_data_dir_copy() else { return };
+    let mut shop = CaptureEnv::with_data_dir_copy();
     shop.capture_sql("INSERT INTO orders VALUES (2)", 2);
     shop.restore_data_dir_copy(true);
     shop.run_sql("SELECT pg_promote(); INSERT INTO orders VALUES (3)");
@@ -98,7 +98,7 @@ fn failover_to_a_lagging_standby_stops_the_capture() {
 
 #[test]
 fn a_slot_that_lacks_changes_stops_the_capture() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     shop.capture_sql("INSERT INTO orders VALUES (0)", 1);
     let invalidate = "ALTER SYSTEM SET max_slot_wal_keep_size = 0; SELECT pg_reload_conf(); CREATE TABLE a (); \
                 SELECT pg_switch_wal(); CREATE TABLE b (); SELECT pg_switch_wal(); CHECKPOINT; CHECKPOINT";
@@ -135,7 +135,7 @@ fn a_slot_that_lacks_changes_stops_the_capture() {
 
 #[test]
 fn recreated_publication_costs_only_the_changes_in_between() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     shop.start_capture(&TABLE).terminate();
     shop.run_sql(
         "INSERT INTO orders VALUES (1); DROP PUBLICATION sequor_shop; INSERT INTO orders VALUES (2);
@@ -154,7 +154,7 @@ fn recreated_publication_costs_only_the_changes_in_between() {
 
 #[test]
 fn replacing_a_table_with_one_of_the_same_name_marks_a_gap() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     shop.start_capture(&TABLE).terminate();
     shop.run_sql(&format!(
         "BEGIN; INSERT INTO orders VALUES (1); ALTER TABLE orders RENAME TO old; {ORDERS} COMMIT"
@@ -172,7 +172,7 @@ fn replacing_a_table_with_one_of_the_same_name_marks_a_gap() {
 
 #[test]
 fn child_table_or_used_slot_stops_the_capture() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     shop.capture_sql("INSERT INTO orders VALUES (1)", 1);
     shop.run_sql("CREATE TABLE heir () INHERITS (orders)");
     shop.spawn_capture(&TABLE).assert_stops_with("an unlogged partition or an inheriting table");

@@ -12,19 +12,18 @@ mod table_topics;
 use std::{
     env, fs,
     io::{BufRead as _, BufReader, Write as _},
-    os::unix::{fs::chown, process::CommandExt as _},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
 
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use sequor_broker::testing::Cluster;
 use sequor_capture_state::{CdcState, CdcStatus};
 use sequor_client::{Client, Record};
 use sequor_test_support::{
     combined_output,
     databases::{create_postgres_data_dir, server_command},
-    find_program, postgres_tls, run_and_assert_success, wait_for,
+    postgres_tls, require_program, run_and_assert_success, wait_for,
 };
 use tempfile::{NamedTempFile, TempDir};
 use tokio::runtime::Runtime;
@@ -53,10 +52,10 @@ struct CaptureProcess {
 }
 
 impl CaptureEnv {
-    /// Starts the environment and runs the SQL in `tables`. Returns `None` if PostgreSQL is not installed.
-    fn open(tables: &str) -> Option<Self> {
+    /// Starts the environment and runs the SQL in `tables`. Skips the test if PostgreSQL is not installed.
+    fn open(tables: &str) -> Self {
         let named = env::var_os("SEQUOR_TEST_POSTGRES").map(PathBuf::from);
-        let postgres_bin_dir = named.or_else(|| Some(find_program("postgres")?.parent()?.to_owned()))?;
+        let postgres_bin_dir = named.unwrap_or_else(|| require_program("postgres").with_file_name(""));
         let runtime = Runtime::new().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let cluster = runtime.block_on(Cluster::start(1)).unwrap();
@@ -77,7 +76,7 @@ impl CaptureEnv {
         shop.run_shell("echo 'wal_level = logical' >> data/postgresql.conf");
         shop.start_postgres();
         shop.run_sql(tables);
-        Some(shop)
+        shop
     }
 
     /// Runs a shell command in the directory that contains the server's `data` directory.
@@ -274,7 +273,7 @@ fn value(record: &Record) -> serde_json::Value {
 
 #[test]
 fn standby_replaces_a_frozen_capture_and_delete_requires_it_stopped() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     let mut first = shop.start_capture(&TABLE);
     let mut second = shop.spawn_capture(&TABLE);
     second.wait_for_output("waiting to take over from");
@@ -313,7 +312,7 @@ fn standby_replaces_a_frozen_capture_and_delete_requires_it_stopped() {
 
 #[test]
 fn idle_capture_neither_retains_wal_nor_blocks_server_shutdown() {
-    let Some(mut shop) = CaptureEnv::open(ORDERS) else { return };
+    let mut shop = CaptureEnv::open(ORDERS);
     let mut running = shop.start_capture(&TABLE);
     let end =
         shop.run_sql("CREATE TABLE other AS SELECT generate_series(1, 100000); SELECT pg_current_wal_lsn()");

@@ -4,9 +4,7 @@ use super::{CaptureEnv, ORDERS, TABLE, combined_output, header, run_and_assert_s
 
 #[test]
 fn capture_waits_while_it_would_count_as_a_standby_or_may_not_log_in() {
-    let Some(mut shop) = CaptureEnv::open(&[ORDERS, "CREATE ROLE app SUPERUSER LOGIN"].concat()) else {
-        return;
-    };
+    let mut shop = CaptureEnv::open(&[ORDERS, "CREATE ROLE app SUPERUSER LOGIN"].concat());
 
     shop.role = "app";
     let mut running = shop.start_capture(&TABLE);
@@ -32,9 +30,7 @@ fn capture_waits_while_it_would_count_as_a_standby_or_may_not_log_in() {
 
 #[test]
 fn migration_that_breaks_the_application_is_reported() {
-    let Some(shop) = CaptureEnv::open(&[ORDERS, "ALTER TABLE orders REPLICA IDENTITY FULL"].concat()) else {
-        return;
-    };
+    let shop = CaptureEnv::open(&[ORDERS, "ALTER TABLE orders REPLICA IDENTITY FULL"].concat());
     let mut running = shop.start_capture(&TABLE);
     shop.run_sql(
         "INSERT INTO orders VALUES (1); ALTER TABLE orders ADD g int GENERATED ALWAYS AS (id) STORED",
@@ -59,7 +55,7 @@ fn migration_that_breaks_the_application_is_reported() {
 
 #[test]
 fn invalid_text_affects_only_its_own_row() {
-    let Some(mut shop) = CaptureEnv::open("") else { return };
+    let mut shop = CaptureEnv::open("");
     // The bytes of the valid text are an ä in each encoding.
     for (encoding, valid) in [("sql_ascii", r"\xc3\xa4"), ("win1252", r"\xe4")] {
         shop.database = "postgres";
@@ -88,7 +84,7 @@ fn invalid_text_affects_only_its_own_row() {
 #[test]
 fn outbox_whose_rows_can_move_is_refused() {
     let tables = "CREATE TABLE events (day int) PARTITION BY LIST (day); CREATE TABLE rest PARTITION OF events DEFAULT";
-    let Some(shop) = CaptureEnv::open(tables) else { return };
+    let shop = CaptureEnv::open(tables);
     let check = |flags: &[&str]| {
         combined_output(&shop.capture_command(&["check", "--outbox", "events"]).args(flags).output().unwrap())
     };

@@ -16,7 +16,7 @@ impl CaptureEnv {
 
 #[test]
 fn tables_come_and_go_without_losing_the_backlog() {
-    let Some(shop) = CaptureEnv::open(&[ORDERS, COUPONS].concat()) else { return };
+    let shop = CaptureEnv::open(&[ORDERS, COUPONS].concat());
     shop.start_capture(&TABLE).terminate();
     shop.run_sql("INSERT INTO orders VALUES (1)");
     shop.start_capture(&BOTH).terminate();
@@ -53,7 +53,7 @@ fn tables_come_and_go_without_losing_the_backlog() {
 #[test]
 fn recreated_table_of_a_published_database_keeps_its_rows() {
     let publication = "CREATE PUBLICATION sequor_shop FOR ALL TABLES";
-    let Some(shop) = CaptureEnv::open(&[ORDERS, publication].concat()) else { return };
+    let shop = CaptureEnv::open(&[ORDERS, publication].concat());
     shop.start_capture(&TABLE).terminate();
     let recreate = |id| format!("INSERT INTO orders VALUES ({id}); DROP TABLE orders; {ORDERS}");
     shop.run_sql(&format!("{} {} INSERT INTO orders VALUES (3)", recreate(1), recreate(2)));
@@ -74,7 +74,7 @@ fn recreated_table_of_a_published_database_keeps_its_rows() {
 
 #[test]
 fn added_outbox_gets_its_existing_rows_once() {
-    let Some(shop) = CaptureEnv::open(&[ORDERS, COUPONS].concat()) else { return };
+    let shop = CaptureEnv::open(&[ORDERS, COUPONS].concat());
     shop.start_capture(&["--outbox", "orders"]).terminate();
     shop.run_sql("INSERT INTO coupons VALUES (1); INSERT INTO orders VALUES (1)");
     let _running = shop.start_capture(&["--outbox", "orders", "--outbox", "coupons"]);
@@ -86,7 +86,7 @@ fn added_outbox_gets_its_existing_rows_once() {
 fn change_has_the_key_and_the_columns_of_its_time() {
     let table = "CREATE TABLE orders (id int PRIMARY KEY, code text, a int, b int);
                  ALTER TABLE orders REPLICA IDENTITY FULL";
-    let Some(shop) = CaptureEnv::open(table) else { return };
+    let shop = CaptureEnv::open(table);
     shop.start_capture(&TABLE).terminate();
     shop.run_sql(
         "INSERT INTO orders VALUES (1, 'x'), (2, 'x'); DELETE FROM orders WHERE id = 2;
@@ -116,7 +116,7 @@ fn changes_that_the_stream_omits_leave_a_record() {
     let tables = "CREATE TABLE prices (id int PRIMARY KEY, price int); INSERT INTO prices VALUES (1, 12);
                   CREATE TABLE days (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE filled (LIKE days);
                   CREATE TABLE weeks (id int PRIMARY KEY) PARTITION BY LIST (id);";
-    let Some(shop) = CaptureEnv::open(&[tables, ORDERS].concat()) else { return };
+    let shop = CaptureEnv::open(&[tables, ORDERS].concat());
 
     let args = ["--table", "prices", "--table", "days", "--table", "weeks", "--table", "orders"];
     let running = shop.start_capture(&args);
@@ -135,9 +135,7 @@ fn changes_that_the_stream_omits_leave_a_record() {
 
 #[test]
 fn excluded_column_stays_out_of_the_log_under_any_name() {
-    let Some(shop) = CaptureEnv::open(&[ORDERS, "ALTER TABLE orders REPLICA IDENTITY FULL"].concat()) else {
-        return;
-    };
+    let shop = CaptureEnv::open(&[ORDERS, "ALTER TABLE orders REPLICA IDENTITY FULL"].concat());
 
     shop.spawn_capture(&["--table", "orders", "--exclude-column", "nose"])
         .assert_stops_with("matches no column");
@@ -161,7 +159,7 @@ fn excluded_column_stays_out_of_the_log_under_any_name() {
 #[test]
 fn exclusion_follows_its_column_through_migrations_and_stops_at_the_key() {
     let users = "CREATE TABLE users (id int PRIMARY KEY, age int, city text, password text NOT NULL)";
-    let Some(shop) = CaptureEnv::open(users) else { return };
+    let shop = CaptureEnv::open(users);
     let mut running = shop.start_capture(&["--table", "users", "--exclude-column", "password"]);
     shop.run_sql(
         "INSERT INTO users VALUES (1, 30, 'Oslo', 'secret');
@@ -191,7 +189,7 @@ fn partitions_cannot_hide_changes_or_lose_their_key() {
     let tables = "CREATE TABLE days (id int PRIMARY KEY, code int NOT NULL) PARTITION BY LIST (id);
                   CREATE TABLE rest PARTITION OF days DEFAULT; CREATE UNIQUE INDEX by_code ON rest (code);
                   ALTER TABLE rest REPLICA IDENTITY USING INDEX by_code";
-    let Some(shop) = CaptureEnv::open(tables) else { return };
+    let shop = CaptureEnv::open(tables);
     shop.spawn_capture(&["--table", "days"]).assert_stops_with("ALTER TABLE rest REPLICA IDENTITY FULL");
     shop.run_sql("ALTER TABLE rest REPLICA IDENTITY FULL");
 
@@ -208,7 +206,7 @@ fn partitions_cannot_hide_changes_or_lose_their_key() {
 
 #[test]
 fn exclusion_survives_a_rename_followed_by_a_recreation() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     let args = ["--table", "orders", "--exclude-column", "orders.note"];
     let mut running = shop.start_capture(&args);
     shop.run_sql(
@@ -244,7 +242,7 @@ fn partition_that_is_truncated_unlogged_or_short_lived_leaves_a_gap() {
              CREATE TABLE {name}_1 PARTITION OF {name} FOR VALUES IN (1);"
         )
     };
-    let Some(shop) = CaptureEnv::open(&names.map(create).concat()) else { return };
+    let shop = CaptureEnv::open(&names.map(create).concat());
 
     let args = names.map(|name| ["--table", name]).concat();
     let running = shop.start_capture(&args);
@@ -266,7 +264,7 @@ fn partition_that_is_truncated_unlogged_or_short_lived_leaves_a_gap() {
 
 #[test]
 fn last_column_that_one_transaction_replaces_keeps_its_id_or_leaves_a_gap() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     let running = shop.start_capture(&TABLE);
     shop.run_sql("INSERT INTO orders VALUES (1, '7')");
     shop.wait_for_records(1);
@@ -293,9 +291,7 @@ fn last_column_that_one_transaction_replaces_keeps_its_id_or_leaves_a_gap() {
 
 #[test]
 fn removed_outbox_does_not_repeat_its_rows_when_it_returns() {
-    let Some(shop) = CaptureEnv::open(&[ORDERS, COUPONS, "INSERT INTO coupons VALUES (1)"].concat()) else {
-        return;
-    };
+    let shop = CaptureEnv::open(&[ORDERS, COUPONS, "INSERT INTO coupons VALUES (1)"].concat());
 
     let both = ["--outbox", "orders", "--outbox", "coupons"];
     let mut running = shop.start_capture(&both);
@@ -313,7 +309,7 @@ fn removed_outbox_does_not_repeat_its_rows_when_it_returns() {
 
 #[test]
 fn table_that_leaves_a_published_schema_and_returns_stops_the_capture() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     if shop.postgres_version() < 15 {
         return sequor_test_support::mark_skipped("publishing a schema needs PostgreSQL 15");
     }
@@ -330,7 +326,7 @@ fn table_that_leaves_a_published_schema_and_returns_stops_the_capture() {
 fn unchanged_value_in_a_partition_without_the_full_identity_is_not_null() {
     let table = "CREATE TABLE days (id int PRIMARY KEY, note text) PARTITION BY LIST (id);
                  ALTER TABLE days ALTER note SET STORAGE EXTERNAL, REPLICA IDENTITY FULL";
-    let Some(shop) = CaptureEnv::open(table) else { return };
+    let shop = CaptureEnv::open(table);
     let _running = shop.start_capture(&["--table", "days"]);
     shop.run_sql(
         "CREATE TABLE rest PARTITION OF days DEFAULT; INSERT INTO days VALUES (1, repeat('x', 5000));
@@ -343,7 +339,7 @@ fn unchanged_value_in_a_partition_without_the_full_identity_is_not_null() {
 
 #[test]
 fn table_without_a_key_is_neither_published_nor_advised_to_be() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     let mut running = shop.start_capture(&TABLE);
     shop.run_sql("DROP TABLE orders; CREATE TABLE orders (id int)");
     running.wait_for_output("public.orders cannot be published yet");

@@ -43,7 +43,7 @@ impl CaptureEnv {
 
 #[test]
 fn each_topic_has_all_records_of_its_table_and_the_log_keeps_the_commit_order() {
-    let Some(shop) = CaptureEnv::open(&[ORDERS, ITEMS].concat()) else { return };
+    let shop = CaptureEnv::open(&[ORDERS, ITEMS].concat());
     let _running = shop.start_capture(&BOTH);
     shop.run_sql(&format!(
         "BEGIN; {} ROLLBACK; {}",
@@ -68,7 +68,7 @@ fn each_topic_has_all_records_of_its_table_and_the_log_keeps_the_commit_order() 
 fn capture_that_is_killed_within_a_transaction_writes_each_change_to_its_topic_once() {
     const ROWS: usize = 8000;
 
-    let Some(mut shop) = CaptureEnv::open(&[ORDERS, ITEMS].concat()) else { return };
+    let mut shop = CaptureEnv::open(&[ORDERS, ITEMS].concat());
     shop.start_capture(&BOTH).terminate();
 
     // The short rows reach the limit for the batches of a log transaction, and the long rows that for its size.
@@ -96,7 +96,7 @@ fn capture_that_is_killed_within_a_transaction_writes_each_change_to_its_topic_o
 
 #[test]
 fn renamed_table_leaves_a_record_that_names_its_new_topic() {
-    let Some(shop) = CaptureEnv::open(&[ORDERS, ITEMS].concat()) else { return };
+    let shop = CaptureEnv::open(&[ORDERS, ITEMS].concat());
     shop.start_capture(&BOTH).terminate();
     shop.run_sql(
         r#"INSERT INTO orders VALUES (1); CREATE SCHEMA "v.2"; ALTER TABLE orders RENAME TO "all *";
@@ -114,9 +114,7 @@ fn renamed_table_leaves_a_record_that_names_its_new_topic() {
 
 #[test]
 fn topic_of_an_outbox_has_the_existing_rows_first_and_reports_a_rename() {
-    let Some(shop) = CaptureEnv::open(&[ORDERS, ITEMS, &alternating_inserts_sql(1, 2, 1)].concat()) else {
-        return;
-    };
+    let shop = CaptureEnv::open(&[ORDERS, ITEMS, &alternating_inserts_sql(1, 2, 1)].concat());
 
     let _running = shop.start_capture(&[
         "--outbox",
@@ -140,7 +138,7 @@ fn topic_of_an_outbox_has_the_existing_rows_first_and_reports_a_rename() {
 
 #[test]
 fn new_history_is_marked_in_each_topic_and_repeats_no_change_that_only_a_topic_keeps() {
-    let Some(mut shop) = CaptureEnv::open(&[ORDERS, ITEMS].concat()) else { return };
+    let mut shop = CaptureEnv::open(&[ORDERS, ITEMS].concat());
     let topics = ["shop.public.orders", "shop.public.items"];
     for topic in topics {
         shop.runtime.block_on(shop.client.topics().create(topic, TopicRetention::FOREVER)).unwrap();
@@ -170,7 +168,7 @@ fn new_history_is_marked_in_each_topic_and_repeats_no_change_that_only_a_topic_k
 
 #[test]
 fn prefix_can_neither_change_nor_be_shared() {
-    let Some(shop) = CaptureEnv::open(&[ORDERS, ITEMS].concat()) else { return };
+    let shop = CaptureEnv::open(&[ORDERS, ITEMS].concat());
     let running = shop.start_capture(&BOTH);
     shop.run_sql(&alternating_inserts_sql(1, 1, 1));
     shop.wait_for_records(2);
@@ -186,7 +184,7 @@ fn prefix_can_neither_change_nor_be_shared() {
 
 #[test]
 fn capture_without_a_prefix_creates_no_topic() {
-    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let shop = CaptureEnv::open(ORDERS);
     let _running = shop.start_capture(&TABLE);
     shop.run_sql(
         "INSERT INTO orders VALUES (1); ALTER TABLE orders RENAME TO sales; INSERT INTO sales VALUES (2)",

@@ -19,6 +19,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use sequor_cli::local_cluster::cluster::LocalCluster;
 use sequor_cli_common::free_ports::reserve_free_addresses;
 use sequor_client::protocol::BrokerId;
+use sequor_test_support::require_program;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -130,9 +131,10 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a cluster for a test that needs `program`. Without it, marks the test as skipped.
-    pub(crate) fn start_if_installed(program: &str) -> Option<Self> {
-        sequor_test_support::find_program(program).map(|_| Self::start())
+    /// Starts a cluster for a test whose commands are written in Python, or skips the test without Python.
+    pub(crate) fn start_with_python() -> Self {
+        require_program("python3");
+        Self::start()
     }
 
     /// Creates a cluster on free ports of `host`, without starting any broker.

@@ -8,6 +8,7 @@ use std::{
 use axum::http::{Request, request::Builder};
 use sequor_broker::{setup::CertificateValidity, testing::Cluster};
 use sequor_client::{Client, protocol::AclRule};
+use sequor_test_support::require_open_files;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -165,6 +166,7 @@ async fn revoking_permission_disconnects_a_live_reader() {
 /// A user that announces large bodies and never sends them exhausts only its own memory budget.
 #[test]
 async fn slow_sender_does_not_block_other_users() {
+    require_open_files(700);
     let cluster = Cluster::start(1).await.unwrap();
     let (gateway, http, admin) = start_with_tokens(&cluster, TOKENS, &[]).await;
     admin.acls().grant("ops", &rules("append topic:a")).await.unwrap();

@@ -7,7 +7,7 @@ use std::{
 };
 
 use sequor_cli_common::free_ports::reserve_free_addresses;
-use sequor_test_support::find_program;
+use sequor_test_support::require_program;
 use serde_json::Value;
 
 /// A child process that is killed on drop.
@@ -36,7 +36,8 @@ fn etcdctl_json(endpoint: &str, command_line: &str) -> Value {
 
 #[test]
 fn restore_preserves_revisions_and_leases_and_reports_oversized_keys() {
-    let Some(_) = find_program("etcd").and(find_program("etcdctl")) else { return };
+    require_program("etcd");
+    require_program("etcdctl");
     let here = tempfile::tempdir().unwrap();
     let addresses = reserve_free_addresses(4).unwrap();
     let [old, peer, broker, new] = [0, 1, 2, 3].map(|at| addresses[at].to_string());

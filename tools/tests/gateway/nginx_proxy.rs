@@ -15,7 +15,7 @@ use std::{
 use axum::http::Request;
 use sequor_broker::testing::Cluster;
 use sequor_cli_common::free_ports::reserve_free_addresses;
-use sequor_test_support::find_program;
+use sequor_test_support::require_program;
 use tokio::{net::TcpStream, task::JoinHandle, time::sleep};
 
 use crate::gateway::{
@@ -73,7 +73,7 @@ impl Drop for Nginx {
 
 #[test]
 async fn nginx_retries_requests_that_a_killed_gateway_did_not_respond_to() {
-    let Some(program) = find_program("nginx") else { return };
+    let program = require_program("nginx");
     let cluster = Cluster::start(1).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     let addresses = reserve_free_addresses(3).unwrap();

@@ -7,6 +7,7 @@ use futures_util::{StreamExt as _, stream};
 use rustix::process::Signal;
 use sequor_broker::testing::Cluster;
 use sequor_client::protocol::BrokerId;
+use sequor_test_support::require_open_files;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -98,6 +99,7 @@ async fn raw_exchange(address: &str, request: &str) -> String {
 
 #[test]
 async fn flooded_gateway_rejects_connections_while_others_keep_serving() {
+    require_open_files(CONNECTIONS);
     let cluster = Cluster::start(3).await.unwrap();
     let flooded = Gateway::start_with_file_limit(&cluster, FILES);
     let other = Gateway::start(&cluster);

@@ -4,11 +4,13 @@ use axum::http::Request;
 use futures_util::future::join_all;
 use sequor_broker::testing::Cluster;
 use sequor_client::Client;
+use sequor_test_support::require_open_files;
 
 use crate::gateway::gateway_harness::{Gateway, Http, post, producer_append, read_to_end, read_until};
 
 #[test]
 async fn concurrent_appends_and_retries_through_two_gateways_are_stored_once() {
+    require_open_files(300);
     let cluster = Cluster::start(1).await.unwrap();
     let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
     let http = Http::new();

@@ -137,12 +137,10 @@ fn up_command_as_user(env: &TestEnv, user: &str, options: &[String]) -> Command 
 
 #[test]
 fn frozen_runner_is_found_regardless_of_its_user_and_role() {
-    let Some(env) = TestEnv::with_postgres(&[(
+    let env = TestEnv::with_postgres(&[(
         "0001_a.sql",
         "CREATE TABLE a (i int); SELECT pg_sleep(pause) FROM pause;",
-    )]) else {
-        return;
-    };
+    )]);
     env.query(
         "postgres",
         "CREATE ROLE owner; GRANT ALL ON SCHEMA public TO owner; CREATE ROLE one LOGIN IN ROLE owner;
@@ -171,11 +169,8 @@ fn frozen_runner_is_found_regardless_of_its_user_and_role() {
 #[test]
 fn many_tenants_need_few_connections_and_leave_none_idle() {
     let slow = "SELECT pg_sleep(1.1) WHERE current_schema() = 't0';";
-    let Some(env) =
-        TestEnv::with_postgres(&[FIRST, ("0002_slow.sql", slow), ("0003_last.sql", "DELETE FROM notes;")])
-    else {
-        return;
-    };
+    let env =
+        TestEnv::with_postgres(&[FIRST, ("0002_slow.sql", slow), ("0003_last.sql", "DELETE FROM notes;")]);
 
     let schemas: String = (0..6).map(|at| format!("CREATE SCHEMA t{at} AUTHORIZATION shop;")).collect();
     let user = "CREATE ROLE shop LOGIN CONNECTION LIMIT 4; ALTER ROLE shop SET statement_timeout = '1s';";

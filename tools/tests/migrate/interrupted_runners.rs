@@ -31,8 +31,8 @@ fn killed_runner_needs_no_manual_recovery() {
 
 #[test]
 fn migrations_work_behind_a_transaction_pooler() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST, SECOND]) else { return };
-    let Some(_pooler) = Pooler::start(&env.databases) else { return };
+    let env = TestEnv::with_postgres(&[FIRST, SECOND]);
+    let _pooler = Pooler::start(&env.databases);
 
     let start = || env.up_command("pooled").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let runners: Vec<Child> = (0..10).map(|_| start()).collect();
@@ -57,7 +57,7 @@ fn migrations_work_behind_a_transaction_pooler() {
 
 #[test]
 fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
+    let env = TestEnv::with_postgres(&[FIRST]);
     let database = "postgres";
     run_and_assert_success(&mut env.up_command(database));
     env.write_script(
@@ -82,7 +82,7 @@ fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
 
 #[test]
 fn interrupted_index_build_completes_without_manual_recovery() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
+    let env = TestEnv::with_postgres(&[FIRST]);
     let database = "postgres";
     run_and_assert_success(&mut env.up_command(database));
     env.write_script(
@@ -111,7 +111,7 @@ fn interrupted_index_build_completes_without_manual_recovery() {
 
 #[test]
 fn script_is_retried_after_a_lock_timeout() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
+    let env = TestEnv::with_postgres(&[FIRST]);
     let database = "postgres";
     run_and_assert_success(&mut env.up_command(database));
     env.write_script("0002_new.sql", "INSERT INTO notes VALUES ('new'); ALTER TABLE notes ADD COLUMN a int;");

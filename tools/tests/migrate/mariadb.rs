@@ -4,7 +4,7 @@
 use std::{
     fs,
     io::Write as _,
-    os::unix::{fs::chown, process::CommandExt as _},
+    os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::{Child, ChildStdin, Command, Stdio},
     sync::{
@@ -13,11 +13,11 @@ use std::{
     },
 };
 
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use sequor_test_support::{
     combined_output,
     databases::{Databases, server_command},
-    find_program, run_and_assert_success, wait_for,
+    find_program, require_program, run_and_assert_success, wait_for,
 };
 
 use super::{FIRST, TestEnv, blocking_commands::wait_for_output, expect_rejection, round_count};
@@ -89,10 +89,10 @@ pub(crate) fn create_test_database(databases: &Databases) -> Option<String> {
 
 const DATABASE: &str = "mariadb";
 
-/// Creates a test environment, or returns `None` if MariaDB is not installed.
-fn mariadb_env(scripts: &[(&str, &str)]) -> Option<TestEnv> {
-    let env = TestEnv::new(scripts);
-    env.database_names().iter().any(|name| name == DATABASE).then_some(env)
+/// Creates a test environment with MariaDB, or skips the test.
+fn mariadb_env(scripts: &[(&str, &str)]) -> TestEnv {
+    require_program("mariadbd");
+    TestEnv::new(scripts)
 }
 
 fn start(env: &TestEnv) -> Child {
@@ -135,7 +135,7 @@ impl Writer {
 
 #[test]
 fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
-    let Some(env) = mariadb_env(&[FIRST]) else { return };
+    let env = mariadb_env(&[FIRST]);
     run_and_assert_success(&mut env.up_command(DATABASE));
     env.query(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_200000;");
 
@@ -161,7 +161,7 @@ fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
 
 #[test]
 fn frozen_runner_executes_no_further_statement_after_waking() {
-    let Some(env) = mariadb_env(&[FIRST]) else { return };
+    let env = mariadb_env(&[FIRST]);
     run_and_assert_success(&mut env.up_command(DATABASE));
     env.query(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_1000000;");
     env.write_script(
@@ -189,12 +189,10 @@ fn frozen_runner_executes_no_further_statement_after_waking() {
 
 #[test]
 fn unprivileged_runner_reports_the_connection_that_blocks_it() {
-    let Some(env) = mariadb_env(&[(
+    let env = mariadb_env(&[(
         "0001_slow.sql",
         "INSERT INTO pause VALUES (SLEEP(IF(USER() LIKE 'root%', 600, 0)));",
-    )]) else {
-        return;
-    };
+    )]);
 
     env.query(
         DATABASE,
@@ -217,7 +215,7 @@ fn unprivileged_runner_reports_the_connection_that_blocks_it() {
 
 #[test]
 fn statement_with_an_unknown_outcome_is_not_retried_until_resolved() {
-    let Some(env) = mariadb_env(&[FIRST]) else { return };
+    let env = mariadb_env(&[FIRST]);
     run_and_assert_success(&mut env.up_command(DATABASE));
     env.write_script("0002_empty.sql", "TRUNCATE TABLE notes; INSERT INTO notes VALUES ('new');");
     let writer = Writer::start(&env);
@@ -239,7 +237,7 @@ fn statement_with_an_unknown_outcome_is_not_retried_until_resolved() {
 
 #[test]
 fn unapplied_part_of_a_script_can_be_fixed() {
-    let Some(env) = mariadb_env(&[FIRST]) else { return };
+    let env = mariadb_env(&[FIRST]);
     let run_script = |text: &str| {
         env.write_script("0002_two.sql", text);
         let output = env.up_command(DATABASE).output().unwrap();
@@ -269,9 +267,7 @@ fn unapplied_part_of_a_script_can_be_fixed() {
 
 #[test]
 fn writes_to_non_transactional_tables_run_standalone() {
-    let Some(env) = mariadb_env(&[("0001_log.sql", "CREATE TABLE log (a int) ENGINE = MyISAM;")]) else {
-        return;
-    };
+    let env = mariadb_env(&[("0001_log.sql", "CREATE TABLE log (a int) ENGINE = MyISAM;")]);
 
     run_and_assert_success(&mut env.up_command(DATABASE));
     let rows = "INSERT INTO log VALUES (1); INSERT INTO log VALUES (2);";

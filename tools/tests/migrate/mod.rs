@@ -21,7 +21,7 @@ use sequor_client::Client;
 use sequor_test_support::{
     combined_output,
     databases::{Databases, NOBODY},
-    find_program, postgres_tls, run_and_assert_success, wait_for,
+    postgres_tls, require_program, run_and_assert_success, wait_for,
 };
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -40,7 +40,9 @@ struct TestEnv {
 }
 
 impl TestEnv {
+    /// Creates a test environment with SQLite and the other installed databases, or skips the test.
     fn new(scripts: &[(&str, &str)]) -> Self {
+        require_program("sqlite3");
         let runtime = Runtime::new().unwrap();
         let cluster = runtime.block_on(Cluster::start(1)).unwrap();
         let databases = Databases::start();
@@ -50,9 +52,10 @@ impl TestEnv {
         env
     }
 
-    /// Creates a test environment with PostgreSQL, or returns `None` if PostgreSQL is not installed.
-    fn with_postgres(scripts: &[(&str, &str)]) -> Option<Self> {
-        Some(Self::new(scripts)).filter(|env| env.database_names().contains(&"postgres".to_owned()))
+    /// Creates a test environment with PostgreSQL, or skips the test.
+    fn with_postgres(scripts: &[(&str, &str)]) -> Self {
+        require_program("postgres");
+        Self::new(scripts)
     }
 
     fn write_script(&self, name: &str, text: &str) {
@@ -136,9 +139,9 @@ const POOLER_PORT: u16 = 6432;
 struct Pooler(Child);
 
 impl Pooler {
-    /// Starts PgBouncer, or returns `None` if it is not installed.
-    fn start(databases: &Databases) -> Option<Self> {
-        let program = find_program("pgbouncer")?;
+    /// Starts PgBouncer, or skips the test.
+    fn start(databases: &Databases) -> Self {
+        let program = require_program("pgbouncer");
         let dir = databases.data_dir();
         let file = dir.join("pgbouncer.ini");
         let path = dir.display();
@@ -159,7 +162,7 @@ impl Pooler {
         let pooler = Self(command.spawn().unwrap());
         let socket = dir.join(format!(".s.PGSQL.{POOLER_PORT}"));
         wait_for("PgBouncer to listen", || socket.exists().then_some(()));
-        Some(pooler)
+        pooler
     }
 }
 
@@ -404,7 +407,7 @@ fn replacing_a_script_or_reverting_nothing_is_reported() {
 
 #[test]
 fn script_can_change_once_it_is_applied_to_no_database() {
-    let env = TestEnv::new(&[FIRST, ("0001_notes.down.sql", "DROP TABLE notes;")]);
+    let env = TestEnv::with_postgres(&[FIRST, ("0001_notes.down.sql", "DROP TABLE notes;")]);
     let [first, .., last] = &env.database_names()[..] else { panic!("there are several databases") };
     let rows = |rows: &str| {
         env.write_script(
@@ -503,9 +506,9 @@ fn a_dump_can_be_the_first_script() {
     let url = |database: &str| env.url(database).replace("mysql://", "").replace("sqlite:", "");
     for database in env.database_names() {
         let mut dump = match &*database {
-            "postgres" => Command::new(find_program("pg_dump").unwrap()),
-            "mariadb" => Command::new(find_program("mariadb-dump").unwrap()),
-            _ => Command::new(find_program("sqlite3").unwrap()),
+            "postgres" => Command::new(require_program("pg_dump")),
+            "mariadb" => Command::new(require_program("mariadb-dump")),
+            _ => Command::new(require_program("sqlite3")),
         };
 
         match &*database {
@@ -554,7 +557,7 @@ fn a_dump_can_be_the_first_script() {
 
 #[test]
 fn each_tenant_can_have_a_schema() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
+    let env = TestEnv::with_postgres(&[FIRST]);
     env.query("postgres", "CREATE SCHEMA tenant1; CREATE SCHEMA tenant2;");
     run_and_assert_success(&mut env.up_command("tenant1"));
     let output_text =
@@ -617,11 +620,8 @@ fn failed_script_is_rolled_back_and_applies_after_a_fix() {
 
 #[test]
 fn session_setting_applies_to_all_parts_of_a_script() {
-    let Some(env) =
-        TestEnv::with_postgres(&[("0001_a.sql", "CREATE SCHEMA archive; CREATE TABLE orders (a int);")])
-    else {
-        return;
-    };
+    let env =
+        TestEnv::with_postgres(&[("0001_a.sql", "CREATE SCHEMA archive; CREATE TABLE orders (a int);")]);
     let database = "postgres";
     env.write_script(
         "0002_b.sql",
@@ -669,7 +669,7 @@ fn same_database_given_twice_is_rejected() {
 
 #[test]
 fn different_search_path_does_not_rerun_scripts() {
-    let Some(env) = TestEnv::with_postgres(&[FIRST]) else { return };
+    let env = TestEnv::with_postgres(&[FIRST]);
     let rejected = env.up_command("archive").output().unwrap();
     assert!(
         combined_output(&rejected).contains("no schema on the connection's search_path exists"),
@@ -703,11 +703,7 @@ fn different_search_path_does_not_rerun_scripts() {
 
 #[test]
 fn rejected_standalone_statement_is_not_treated_as_applied_on_retry() {
-    let Some(env) =
-        TestEnv::with_postgres(&[FIRST, ("0002_index.sql", "CREATE INDEX taken ON notes (note);")])
-    else {
-        return;
-    };
+    let env = TestEnv::with_postgres(&[FIRST, ("0002_index.sql", "CREATE INDEX taken ON notes (note);")]);
     let database = "postgres";
 
     // As in pg_dump output: after this, table names must be schema-qualified.

@@ -1,10 +1,25 @@
-//! The optional programs that tests use.
+//! What some tests need from the machine. A test is skipped without it.
 
 use std::{env, fs, path::PathBuf};
 
-use crate::mark_skipped;
+use rustix::process::{Resource, getrlimit};
 
-/// Finds an installed program. If there is none, marks the current test as skipped.
+use crate::{mark_skipped, skip};
+
+/// Skips the current test unless it can open `count` files, in addition to the 1,024 that all tests share.
+pub fn require_open_files(count: usize) {
+    let needed = count as u64 + 1024;
+    if getrlimit(Resource::Nofile).current.is_some_and(|limit| limit < needed) {
+        skip(&format!("the hard limit of open files is below {needed}"));
+    }
+}
+
+/// Finds an installed program, or else skips the current test.
+pub fn require_program(program: &str) -> PathBuf {
+    find_program(program).unwrap_or_else(|| skip(&format!("{program} is not installed")))
+}
+
+/// Finds an installed program. If there is none, marks the current test as skipped, and lets it continue.
 pub fn find_program(program: &str) -> Option<PathBuf> {
     // Debian installs the PostgreSQL programs in one directory per version.
     let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
