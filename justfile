@@ -2,6 +2,7 @@
 
 set shell := ["bash", "-uo", "pipefail", "-c"]
 
+programs := quote(env('CARGO_TARGET_DIR', 'target') / 'debug')
 cargo_with_bugs := 'RUSTC_WORKSPACE_WRAPPER="$PWD/tools/scripts/with-bugs.sh" cargo'
 
 _list:
@@ -75,48 +76,48 @@ test *arguments:
 [group('test')]
 simulate factor='1' start='0': build
     for profile in swarm:20 loss:8 members:10 busy:2 limits:5 narrow:2 congested:2; do \
-        target/debug/sequor-lab simulate --profile "${profile%:*}" --start {{ start }} \
+        {{ programs }}/sequor-lab simulate --profile "${profile%:*}" --start {{ start }} \
             --seeds $((${profile#*:} * {{ factor }})) || exit; \
     done
 
 # Check that the simulator finds one injected bug, and shrinks its faults
 [group('test')]
 injected-bug: build
-    SEQUOR_BUG=AckBeforeSync target/debug/sequor-lab simulate --seeds 20 > target/injected-bug.log 2>&1; test $? = 1
+    SEQUOR_BUG=AckBeforeSync {{ programs }}/sequor-lab simulate --seeds 20 > target/injected-bug.log 2>&1; test $? = 1
     grep 'violates a guarantee' target/injected-bug.log
     grep 'Violation with these faults' target/injected-bug.log
 
 # Run the quickstart, the commands in the documentation, and the library's examples
 [group('system')]
 examples: build
-    target/debug/sequor quickstart
-    tools/scripts/readme.sh target/debug
-    client/examples/check.py target/debug
+    {{ programs }}/sequor quickstart
+    tools/scripts/readme.sh {{ programs }}
+    client/examples/check.py {{ programs }}
 
 # Build and test the Python package
 [group('system')]
 python: build
-    client/python/check.sh target/debug
+    client/python/check.sh {{ programs }}
 
 # Test the web UI in Chromium
 [group('system')]
 web-ui: build
-    tools/gateway/browser/run.sh target/debug
+    tools/gateway/browser/run.sh {{ programs }}
 
 # Run the HTTP clients of docs/http.md
 [group('system')]
 http-clients +languages='typescript': build
-    tools/gateway/clients/run.sh target/debug {{ languages }}
+    tools/gateway/clients/run.sh {{ programs }} {{ languages }}
 
 # Run Kafka clients against the gateway
 [group('system')]
 kafka-clients: build
-    benches/system/compat/kafka-clients/run.py --rest 0 target/debug librdkafka kafka-python kafkajs
+    benches/system/compat/kafka-clients/run.py --rest 0 {{ programs }} librdkafka kafka-python kafkajs
 
 # Compare the gateway's responses with etcd's
 [group('system')]
 etcd-differential: build
-    PROGRAMS=target/debug benches/system/compat/etcd-differential.sh --operations 2000
+    PROGRAMS={{ programs }} benches/system/compat/etcd-differential.sh --operations 2000
 
 _install-etcd:
     benches/system/compat/etcd-differential.sh --install
@@ -124,17 +125,17 @@ _install-etcd:
 # Kill and freeze the processes of jobs
 [group('system')]
 chaos-jobs: build
-    benches/system/chaos/jobs.py --rounds 5 target/debug
+    benches/system/chaos/jobs.py --rounds 5 {{ programs }}
 
 # Run a cluster through retention windows. Needs the permission to mount
 [group('system')]
 aging windows='10': build
-    benches/system/aging/run.py --windows {{ windows }} target/debug
+    benches/system/aging/run.py --windows {{ windows }} {{ programs }}
 
 # Run a cluster on slow and restricted networks. Needs network namespaces
 [group('system')]
 networks: build
-    benches/system/networks/run.py --short target/debug
+    benches/system/networks/run.py --short {{ programs }}
 
 # Compile the broker alone, a downstream crate, and the peers' driver without librdkafka
 [group('slow')]
@@ -147,13 +148,13 @@ other-builds:
 # Run programs that were written for etcd
 [group('slow')]
 etcd-programs: build
-    benches/system/compat/etcd-programs/run.py --rest 0 target/debug aetcd etcd3gw tooz node-etcd3 prometheus
+    benches/system/compat/etcd-programs/run.py --rest 0 {{ programs }} aetcd etcd3gw tooz node-etcd3 prometheus
 
 # Kill a capture's processes, and change its tables
 [group('slow')]
 chaos-capture: build
-    benches/system/chaos/capture.py fire --changes 20000 --large 10000 target/debug
-    benches/system/chaos/capture.py schema --rounds 5 target/debug
+    benches/system/chaos/capture.py fire --changes 20000 --large 10000 {{ programs }}
+    benches/system/chaos/capture.py schema --rounds 5 {{ programs }}
 
 # Run the tests with more rounds, more random cases and a longer soak
 [group('slow')]

@@ -27,7 +27,8 @@ done
 [ $# -eq 0 ] || { sed -n 's/^# \{0,1\}//p' "$0" >&2; exit 2; }
 
 programs=$(realpath -m "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}")
-[ -n "${PROGRAMS:-}" ] || cargo build --locked --release -p sequor -p sequor-gateway --features full --bins --example load
+[ -n "${PROGRAMS:-}" ] ||
+    cargo build --locked --release -p sequor -p sequor-gateway --features full --bins --example load
 peer=$PEERS_HOME/durable-streams/bin/durable-streams-server
 if [[ $only = *rust* && ! -x $peer ]]; then
     cargo install --quiet --locked durable-streams --version 0.1.5 --root "$PEERS_HOME/durable-streams"

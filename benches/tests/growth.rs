@@ -14,8 +14,9 @@ fn programs_dir() -> &'static Path {
 
 #[test]
 fn growth_measures_every_row_and_deletes_its_files() {
-    if !programs_dir().join("sequor").exists() {
-        return mark_skipped("`sequor` is not built: run `cargo test --workspace`");
+    let help = std::process::Command::new(programs_dir().join("sequor")).args(["help", "gateway"]).output();
+    if !help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--listen")) {
+        return mark_skipped("`sequor` is not built with its gateway: run `cargo test --workspace`");
     }
     require_program("etcd");
 

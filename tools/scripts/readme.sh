@@ -2,7 +2,7 @@
 # Runs the shell blocks of README.md, docs/tour.md and docs/topics.md verbatim and in order, each page in an empty
 # directory. Skips blocks that run `cargo`.
 #
-#     tools/scripts/readme.sh target/debug        # the directory with `sequor` and its helper programs
+#     tools/scripts/readme.sh target/debug        # the directory with `sequor`
 #
 # Every command must succeed. A block must print every text that its comments have in "quotes". A command whose comment
 # says "until Ctrl-C" receives SIGINT after 5 s. No line of code may exceed 90 columns, at which a browser cuts it off.
@@ -10,6 +10,7 @@ set -euo pipefail
 root=$(realpath "$(dirname "$0")/../..")
 PATH=$(realpath "$1"):$PATH
 unset SEQUOR_CONTEXT
+export no_proxy=localhost,127.0.0.1
 
 run_page() (
     page=$1 scratch=$(mktemp -d)

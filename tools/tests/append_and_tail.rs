@@ -375,12 +375,7 @@ fn interrupted_quickstart_leaves_no_files() {
 
         send_signal(&child, signal);
         let output = child.wait_with_output().unwrap();
-        assert_eq!(
-            shell_exit_code(output.status),
-            i32::try_from(code).ok(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        assert_eq!(shell_exit_code(output.status), Some(code), "{}", String::from_utf8_lossy(&output.stderr));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "{signal:?} leaves nothing");
     }
 }

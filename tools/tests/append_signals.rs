@@ -91,7 +91,7 @@ fn interrupted_append_writes_what_it_read_and_reports_its_progress() {
         running.send_signal(signal);
 
         let (ended, stderr) = running.wait();
-        assert_eq!(ended, i32::try_from(code).ok(), "{stderr}");
+        assert_eq!(ended, Some(code), "{stderr}");
         for expected in ["only the lines up to 2 are known to be written. Run the same command again", name] {
             assert!(stderr.contains(expected), "{expected}: {stderr}");
         }

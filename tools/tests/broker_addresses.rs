@@ -24,6 +24,10 @@ fn edit_config(cluster: &Cluster, broker: usize, from: &str, to: &str) {
 
 #[test]
 fn dual_stack_brokers_with_host_names_serve_during_certificate_renewal() {
+    if std::net::UdpSocket::bind("[::]:0").is_err() {
+        sequor_test_support::skip("this machine has no IPv6");
+    }
+
     let mut cluster = Cluster::create("localhost");
     for broker in 0..3 {
         edit_config(&cluster, broker, "listen = \"127.0.0.1:", "listen = \"[::]:");

@@ -355,7 +355,7 @@ fn resolve_applies_only_to_the_state_of_the_step_before_the_wait() {
 #[test]
 fn step_is_not_retried_after_a_failed_check_and_cannot_start_its_own_run() {
     let cluster = Cluster::start();
-    let script = format!("echo >> runs; {} run job.toml", env!("CARGO_BIN_EXE_sequor"));
+    let script = format!("echo >> runs; {:?} run job.toml", env!("CARGO_BIN_EXE_sequor"));
     let step =
         format!("command = ['sh', '-c', '{script}']\ncheck = ['cat', 'missing']\ngrace = '0s'\nretries = 1");
     fs::write(cluster.path("job.toml"), format!("name = 'job'\n[[step]]\nname = 'pay'\n{step}")).unwrap();

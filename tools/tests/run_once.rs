@@ -161,7 +161,7 @@ fn usage_that_could_duplicate_work_or_deadlock_runs_nothing() {
     let resolved = cluster.run(&["once", "-x7", "--resolve", "done"]);
     assert!(String::from_utf8_lossy(&resolved.stderr).contains("there is no task -x7"), "{resolved:?}");
 
-    let nested = format!("{0} once c -- {0} once b -- true", env!("CARGO_BIN_EXE_sequor"));
+    let nested = format!("'{0}' once c -- '{0}' once b -- true", env!("CARGO_BIN_EXE_sequor"));
     let (code, _, stderr) = once(&cluster, &["b"], &nested);
     assert!(code == 2 && stderr.contains("would deadlock"), "{stderr}");
 }
@@ -197,8 +197,10 @@ fn acl_or_quota_rejection_of_the_outcome_does_not_block_the_caller() {
         second.2
     );
 
-    let revoke =
-        format!("{} --context made/context.toml access revoke one 'once a/*'", env!("CARGO_BIN_EXE_sequor"));
+    let revoke = format!(
+        "'{}' --context made/context.toml access revoke one 'once a/*'",
+        env!("CARGO_BIN_EXE_sequor")
+    );
     let (code, _, stderr) = once(&cluster, &as_one("a/2"), &revoke);
     assert!(code == 6 && stderr.contains("a/2 is done, but"), "{stderr}");
 }

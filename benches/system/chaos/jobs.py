@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Chaos test of jobs: every side effect must happen exactly once, or be reported as interrupted.
 
-    benches/system/chaos/jobs.py [--rounds 200] [--seed 1] PROGRAMS    PROGRAMS has `sequor` and its helper programs
+    benches/system/chaos/jobs.py [--rounds 200] [--seed 1] PROGRAMS    PROGRAMS has `sequor`, with all features
 
 The test simulates three machines. Each runs a broker, a cron worker, a consumer group member, a capture and an election
 candidate. In each round:

@@ -31,7 +31,7 @@ mod missing {
 
     // The arguments of a command that this build lacks.
     #[derive(Debug, clap::Args)]
-    #[command(after_help = message())]
+    #[command(before_help = format!("Note: {}.", message()))]
     pub(crate) struct MissingCommandArgs {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         _ignored: Vec<OsString>,

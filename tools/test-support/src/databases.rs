@@ -39,15 +39,15 @@ impl Databases {
         if let Some(sqlite) = find_program("sqlite3") {
             databases.add_database(
                 "sqlite",
-                &format!("{} -bail -cmd '.timeout 60000' {data_dir}/sqlite", sqlite.display()),
+                &format!("{} -bail -cmd '.timeout 60000' '{data_dir}/sqlite'", sqlite.display()),
             );
         }
 
         if let Some(postgres) = find_program("postgres") {
             databases.postgres = Some(start_postgres(&postgres, databases.data.path()));
             let psql = postgres.with_file_name("psql");
-            let flags = "-XqAt -v ON_ERROR_STOP=1 -U postgres";
-            databases.add_database("postgres", &format!("{} {flags} -h {data_dir}", psql.display()));
+            let flags = "-XqAt -v ON_ERROR_STOP=1 -U postgres -p 5432";
+            databases.add_database("postgres", &format!("{} {flags} -h '{data_dir}'", psql.display()));
             wait_for("PostgreSQL to respond", || databases.try_execute_in("postgres", "SELECT 1;").ok());
         }
         databases
@@ -109,7 +109,7 @@ impl Drop for Databases {
 /// Returns a command that runs `program` in `dir`, as the user of the database servers.
 pub fn server_command(program: &Path, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    command.current_dir(dir).stdin(Stdio::null());
+    command.current_dir(dir).env_remove("PGPORT").stdin(Stdio::null());
     if geteuid().is_root() {
         chown(dir, Some(NOBODY), Some(NOBODY)).unwrap();
         command.uid(NOBODY).gid(NOBODY);

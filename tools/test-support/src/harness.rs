@@ -93,7 +93,8 @@ pub fn skip(reason: &str) -> ! {
 
 /// Runs the tests that the command line selects. With `SEQUOR_TEST_ALL` in the environment, a skipped test fails.
 pub fn main() -> ExitCode {
-    let mut arguments = Arguments::from_args();
+    // libtest-mimic rejects this spelling of libtest's flag, and captures nothing anyway.
+    let mut arguments = Arguments::from_iter(env::args().filter(|argument| argument != "--no-capture"));
     if let Ok(count) = env::var("RUST_TEST_THREADS") {
         arguments.test_threads.get_or_insert(count.parse().expect("RUST_TEST_THREADS is a number"));
     }

@@ -105,7 +105,7 @@ impl CaptureEnv {
 
     fn try_run_sql(&self, sql: &str) -> Result<String, String> {
         let mut psql = Command::new(self.postgres_bin_dir.join("psql"));
-        psql.args(["-XqAt", "-v", "ON_ERROR_STOP=1", &self.url("postgres")]);
+        psql.env_remove("PGPORT").args(["-XqAt", "-v", "ON_ERROR_STOP=1", &self.url("postgres")]);
         let mut psql =
             psql.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
 
@@ -126,7 +126,7 @@ impl CaptureEnv {
     /// Runs SQL in a transaction that commits when the returned guard is dropped.
     fn hold_transaction(&self, sql: &str) -> TransactionGuard {
         let mut psql = Command::new(self.postgres_bin_dir.join("psql"));
-        psql.args(["-XqAt", "-v", "ON_ERROR_STOP=1", &self.url("postgres")]);
+        psql.env_remove("PGPORT").args(["-XqAt", "-v", "ON_ERROR_STOP=1", &self.url("postgres")]);
         let mut psql = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         writeln!(psql.stdin.as_mut().unwrap(), "BEGIN; {sql}; SELECT 'held';").unwrap();
         assert!(BufReader::new(psql.stdout.as_mut().unwrap()).lines().any(|line| line.unwrap() == "held"));

@@ -55,7 +55,7 @@ fn without_sequor_variables(mut command: Command) -> Command {
 
 fn sequor_variables() -> impl Iterator<Item = OsString> {
     let names = std::env::vars_os().map(|(name, _)| name);
-    names.filter(|name| name.to_string_lossy().starts_with("SEQUOR_"))
+    names.filter(|name| name.to_string_lossy().starts_with("SEQUOR_") || name == "CLICOLOR_FORCE")
 }
 
 /// Converts a broker's index, which counts from 0, to its id, which counts from 1.

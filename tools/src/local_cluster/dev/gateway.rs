@@ -68,7 +68,10 @@ impl DevGateway {
         let default_addresses = || is_default_dir.then(|| format!("{},{DEFAULT_ETCD_ADDRESS}", LISTEN.0));
         let Some(wanted) = configured(LISTEN.1).or_else(default_addresses) else { return Ok((None, None)) };
         if !cfg!(feature = "gateway") {
-            let warning = format!("this build has no gateway, and therefore no web UI. {INSTALL_ADVICE}");
+            let warning = format!(
+                "this cluster runs a build without the gateway, and has no web UI. {INSTALL_ADVICE}. Then run \
+                 `sequor dev --stop`, and start it again"
+            );
             return Ok((None, Some(warning)));
         }
 
