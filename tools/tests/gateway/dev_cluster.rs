@@ -4,7 +4,7 @@ use std::{
     fs,
     net::{SocketAddr, TcpStream},
     path::Path,
-    process::{Command, Output},
+    process::Output,
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -14,7 +14,7 @@ use sequor_cli_common::free_ports::reserve_free_addresses;
 
 /// Runs `sequor dev` in the directory `here`, with its gateway at the given address.
 pub(crate) fn run_dev(here: &Path, gateway: SocketAddr, args: &[&str]) -> Output {
-    let mut dev = Command::new(env!("CARGO_BIN_EXE_sequor"));
+    let mut dev = crate::cluster::sequor();
     dev.current_dir(here).env("SEQUOR_GATEWAY_LISTEN", gateway.to_string()).arg("dev").args(args);
     dev.output().unwrap()
 }

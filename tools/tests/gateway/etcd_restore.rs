@@ -49,7 +49,7 @@ fn restore_preserves_revisions_and_leases_and_reports_oversized_keys() {
         Command::new("etcd").current_dir(&here).args(urls.split(' ')).stderr(Stdio::null()).spawn().unwrap(),
     );
     let sequor = |command_line: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sequor"));
+        let mut command = crate::cluster::sequor();
         command.current_dir(&here).env("SEQUOR_GATEWAY_LISTEN", &new).args(command_line.split(' '));
         command
     };

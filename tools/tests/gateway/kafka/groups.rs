@@ -1,6 +1,6 @@
 //! Consumer groups and their offsets. The state machines have their own tests.
 
-use std::{process::Command, time::Duration};
+use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::future::try_join_all;
@@ -170,7 +170,7 @@ async fn the_brokers_compute_the_lag_of_a_kafka_group() {
 async fn the_command_line_changes_a_kafka_group_only_after_its_members_have_left() {
     let (cluster, gateway, _) = start().await;
     let sequor = |args: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sequor"));
+        let mut command = crate::cluster::sequor();
         let done = command
             .env("SEQUOR_CONTEXT", cluster.dir().context_path())
             .args(args.split(' '))
