@@ -24,7 +24,7 @@ Options:
 The logs of all runs are kept in hunt/release/bugs in the target directory.
 
 Examples:
-  tools/scripts/hunt.sh                                      all bugs: forty minutes on two idle cores
+  tools/scripts/hunt.sh                                      all bugs
   tools/scripts/hunt.sh TwoVotes                             one bug
   tools/scripts/hunt.sh --starts 7000000 --seeds 2000        all bugs, with untried seeds
 END

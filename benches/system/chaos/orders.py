@@ -65,9 +65,9 @@ def serve(descriptor, bank, grace):
     charge = [once(post), once(post_in_thread)]
 
     @app.post("/orders")
-    async def create(order: Order, patience: float) -> Receipt:
+    async def create(order: Order, timeout: float) -> Receipt:
         try:
-            return await asyncio.wait_for(charge[order.id % 2](order), patience)
+            return await asyncio.wait_for(charge[order.id % 2](order), timeout)
         except sequor.Conflict as error:
             raise fastapi.HTTPException(409, str(error))
         except asyncio.TimeoutError:
@@ -142,10 +142,10 @@ def run(orders, cluster, bank, servers):
     receipts, responses, kills = collections.defaultdict(list), collections.Counter(), collections.Counter()
     kills_due = threading.Semaphore(0)
 
-    def send(order, patience=60):
+    def send(order, timeout=60):
         body = {"id": order, "amount": f"{order}.50"}
         try:
-            receipts[order].append(request(f"{random.choice(servers).url}/orders?patience={patience}", body, 120))
+            receipts[order].append(request(f"{random.choice(servers).url}/orders?timeout={timeout}", body, 120))
             responses[200] += 1
         except urllib.error.HTTPError as error:
             responses[error.code] += 1

@@ -126,7 +126,7 @@ def linearizable(trial):
 
     with open(SCRATCH / "verdict", "wb") as output:
         checker = trial.hosts[9].start("checker", "porcupine", "check", *histories, stdout=output)
-    if failure := checker.failure(trial.patience_s):
+    if failure := checker.failure(trial.timeout_s):
         raise SceneError(failure)
     verdict = json.loads((SCRATCH / "verdict").read_text())
     trial.report("completed operations", verdict["Completed"], at_least=500)

@@ -23,7 +23,7 @@ class Trial:
         self.hosts = self.network.hosts
         self.cluster = (Sequor if self.is_sequor else Etcd)(self.network)
         # How long a transfer or a recovery may take before it counts as failed.
-        self.patience_s = self.choose(full=120, short=50)
+        self.timeout_s = self.choose(full=120, short=50)
 
     def choose(self, full, short):
         return short if self.is_short else full
@@ -51,7 +51,7 @@ def run_import(trial, client, size, processes=1, flags=()):
     paths = [write_input(size // processes) for _ in range(processes)]
     start = time.monotonic()
     imports = [client.start_import(path, *flags) for path in paths]
-    trial.report_failures("failed imports", [process.failure(trial.patience_s) for process in imports])
+    trial.report_failures("failed imports", [process.failure(trial.timeout_s) for process in imports])
     return time.monotonic() - start
 
 
@@ -85,7 +85,7 @@ def write_data(trial, leader):
     """Writes the key and the record that the commands of `run_commands` read."""
     client = trial.cluster.client(leader)
     connect(client)
-    if failure := client.start_import(write_input(RECORD_BYTES)).failure(trial.patience_s):
+    if failure := client.start_import(write_input(RECORD_BYTES)).failure(trial.timeout_s):
         raise SceneError(failure)
 
 
@@ -180,7 +180,7 @@ def catch_up(trial):
     follower.limit_downlink(mbit, queue_ms=50)
     index, received, start = cluster.applied_index(cluster.leader()), follower.bytes_received(), time.monotonic()
     cluster.start_server(follower)
-    has_caught_up = poll(lambda: cluster.applied_index(follower) >= index, trial.patience_s)
+    has_caught_up = poll(lambda: cluster.applied_index(follower) >= index, trial.timeout_s)
     trial.report_transfer(size, mbit, time.monotonic() - start, follower.bytes_received() - received)
     trial.report("followers left behind", int(not has_caught_up), at_most=0)
 
@@ -199,7 +199,7 @@ def backup(trial):
     run_import(trial, cluster.client(cluster.start()), size)
     host.limit_downlink(mbit, queue_ms=100)
     start, download = time.monotonic(), cluster.client(host).start("backup", "backup", SCRATCH / "backup")
-    trial.report_failures("failed backups", [download.failure(trial.patience_s)])
+    trial.report_failures("failed backups", [download.failure(trial.timeout_s)])
     trial.report_transfer(size, mbit, time.monotonic() - start, host.bytes_received())
 
 
@@ -294,17 +294,17 @@ def import_during_kills(trial, client, relay):
     path, first, records, kills = write_input(size), end_offset(), size // RECORD_BYTES, 0
     importer = client.start_import(path)
     for thirds, victim in (1, cluster.leader), (2, lambda: relay):
-        poll(lambda: importer.poll() is not None or end_offset() - first >= records * thirds // 3, trial.patience_s)
+        poll(lambda: importer.poll() is not None or end_offset() - first >= records * thirds // 3, trial.timeout_s)
         if importer.poll() is None:
             cluster.kill(host := victim())
             cluster.start_server(host)
             kills += 1
-    trial.report_failures("failed imports", [failure := importer.failure(trial.patience_s)])
+    trial.report_failures("failed imports", [failure := importer.failure(trial.timeout_s)])
     trial.report("kills during the import", kills, at_least=1)
     if not failure:
         with open(SCRATCH / "output", "wb") as output:
             reader = client.start("tail", "tail", "--from", first, "-o", "raw", stdout=output)
-        failure = reader.failure(trial.patience_s)
+        failure = reader.failure(trial.timeout_s)
         is_equal = filecmp.cmp(path, output.name, shallow=False)
         trial.report_failures("logs that differ from the input", [failure or not is_equal and "the records differ"])
 
