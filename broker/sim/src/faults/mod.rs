@@ -263,6 +263,8 @@ const SLOW_NETWORK: usize = 6;
 const FILE_LOSS_DOWNTIME_MS: (u64, u64) = (100, 2_500);
 /// A downtime so short that the broker's peers hardly notice it, in milliseconds.
 const SHORT_DOWNTIME_MS: (u64, u64) = (100, 300);
+/// How long a peer is partitioned before a broker loses its newest segments, and after its restart, in microseconds.
+const PEER_LAG_US: u64 = 300_000;
 /// Fault-free time after a file loss, in milliseconds. The broker needs it to restart, detect the loss and be repaired.
 const FAULT_FREE_AFTER_LOSS_MS: (u64, u64) = (5_000, 8_000);
 /// Minimum time between the last file loss and the end of the fault phase, in microseconds.
@@ -296,7 +298,17 @@ fn file_loss_schedule(
             1..=3 => schedule.push((now, Fault::CopyDisk { broker: victim })),
             4..=6 if now + LAST_LOSS_BEFORE_END_US < until => {
                 schedule.extend(calm(now));
-                schedule.push((now, random_file_loss(random, victim)));
+                let loss = random_file_loss(random, victim);
+                if let Fault::LoseFiles { kind: FileLossKind::NewestSegments, down_us, .. } = loss {
+                    // One peer lacks committed entries when the victim asks its peers for the end of the log.
+                    let broker = random_other_broker(victim, brokers, random);
+                    schedule.push((now, Fault::Isolate { broker, inbound: true, outbound: false }));
+                    now = now + PEER_LAG_US;
+                    schedule.push((now, loss));
+                    schedule.push((now + down_us + PEER_LAG_US, Fault::Heal));
+                } else {
+                    schedule.push((now, loss));
+                }
                 now = now + 1000 * random_in_range(random, FAULT_FREE_AFTER_LOSS_MS);
             }
             _ if !kinds.is_empty() => {
