@@ -137,10 +137,11 @@ aging windows='10': build
 networks: build
     benches/system/networks/run.py --short {{ programs }}
 
-# Compile the broker alone, a downstream crate, and the peers' driver without librdkafka
+# Compile the broker alone, the sans-io cores without I/O, a downstream crate, and the peers' driver without librdkafka
 [group('slow')]
 other-builds:
     cargo check --locked -p sequor-broker
+    cargo check --locked -p sequor-sim --no-default-features
     tools/scripts/downstream.sh
     PROTOC=/usr/bin/protoc cargo check --locked --all-targets --manifest-path benches/peers/driver/Cargo.toml \
         --config "target.$(rustc --print host-tuple).rdkafka.rustc-link-lib=[]"

@@ -27,6 +27,3 @@ for module in server log etcd kafka web_ui; do
         exit 1
     fi
 done
-
-# The sans-io cores compile without the features that perform I/O.
-cargo check --locked -p sequor-sim --no-default-features
