@@ -7,7 +7,10 @@ use std::{
     fs::{File, OpenOptions},
     io::{self, Read as _},
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
 };
 
 use rustix::{fs::FallocateFlags, io::Errno};
@@ -20,13 +23,19 @@ pub(super) struct SpaceReserve {
     path: PathBuf,
     /// The size in bytes that was last reserved. The lock keeps new segments from taking space that is lent out.
     reserved_bytes: Mutex<u64>,
+    /// Whether the file may be smaller than `reserved_bytes`. It changes only under that lock.
+    is_lent: AtomicBool,
 }
 
 impl SpaceReserve {
     /// Adopts the reserve file of a directory, if it has one.
     pub(super) fn new(directory: &Path) -> Self {
         let path = directory.join(RESERVE);
-        Self { reserved_bytes: Mutex::new(path.metadata().map_or(0, |file| file.len())), path }
+        Self {
+            reserved_bytes: Mutex::new(path.metadata().map_or(0, |file| file.len())),
+            is_lent: AtomicBool::new(false),
+            path,
+        }
     }
 
     /// Changes the size of the reserve. After an error, the reserve is as large as before.
@@ -39,10 +48,14 @@ impl SpaceReserve {
 
     /// Takes back the space that was lent out. Fails if the disk does not have it.
     pub(super) fn refill(&self) -> io::Result<()> {
-        match *self.lock() {
-            0 => Ok(()),
-            bytes => self.allocate(bytes),
+        // A thread with the lowest priority holds the lock during a resize. If a preallocation waited for it on a busy
+        // machine, the log would use up its spare segments before it learned that the disk is full.
+        if self.is_lent.load(SeqCst) {
+            let reserved = self.lock();
+            self.allocate(*reserved)?;
+            self.is_lent.store(false, SeqCst);
         }
+        Ok(())
     }
 
     /// Runs `write`. If the disk is full, frees the reserve and runs it again.
@@ -53,6 +66,7 @@ impl SpaceReserve {
         }
 
         let reserved = self.lock();
+        self.is_lent.store(true, SeqCst);
         self.allocate(0)?;
         let result = write();
         // Other programs must not take what is left. The rest comes back when files are deleted.
@@ -91,5 +105,24 @@ fn grow_file(mut file: &File, length: u64, bytes: u64) -> io::Result<()> {
             file.sync_all()
         }
         result => Ok(result?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, thread, time::Duration};
+
+    use super::*;
+
+    #[test]
+    fn preallocation_does_not_wait_for_a_resize() {
+        let directory = tempfile::tempdir().unwrap();
+        let reserve = SpaceReserve::new(directory.path());
+        let (sender, refilled) = mpsc::channel();
+        thread::scope(|scope| {
+            let _resizing = reserve.lock();
+            scope.spawn(|| sender.send(reserve.refill()));
+            refilled.recv_timeout(Duration::from_secs(60)).unwrap().unwrap();
+        });
     }
 }
