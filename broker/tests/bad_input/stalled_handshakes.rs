@@ -19,7 +19,9 @@ use quinn::{
     udp::{RecvMeta, Transmit},
 };
 use sequor_broker::{setup::CertificateValidity, testing::Cluster};
-use sequor_client::protocol::{ALPN_CLIENT, BrokerId, StreamKind, frame::encode_client_hello};
+use sequor_client::protocol::{
+    ALPN_CLIENT, BrokerId, GetStatusRequest, StreamKind, frame::encode_client_hello,
+};
 
 use super::{BUSY, CONNECTIONS_MAX, TOO_SLOW, health_probe::Canary, start};
 use crate::{
@@ -158,6 +160,9 @@ fn connections_without_a_hello_time_out_and_release_their_slots() {
             connect(&cluster, BROKER, ALPN_CLIENT, client_cert).await.expect("a client of this cluster")
         };
         for round in 0..2 {
+            // The broker may not have seen yet that the clients of the last round are gone.
+            while canary.client.call(GetStatusRequest).await.unwrap().health.connections.clients > 1 {}
+
             let start = Instant::now();
             let mut silent = Vec::new();
             for number in 1..CONNECTIONS_MAX {
