@@ -116,7 +116,6 @@ build() {
     own=$(uname -m)
     for arch in $(printf '%s\n' "$own" "${arches[@]}" | sort --unique); do
         (cd "$source" && CARGO_TARGET_DIR=$directory/target RUSTFLAGS="${flags[*]}" \
-            CARGO_PROFILE_RELEASE_STRIP=symbols \
             cargo zigbuild --locked --release --target "$arch-unknown-linux-musl" --features full)
     done
     mkdir -p "$made"/{bin,man,completions}
