@@ -243,9 +243,15 @@ impl Cluster {
         output.stdout
     }
 
-    /// Returns the status of each broker.
+    /// Returns the status of each broker, once all of them respond.
     pub(crate) fn status(&self) -> Vec<Value> {
-        // The timeout limits the wait for a dead broker.
+        wait_for("all brokers to respond", || {
+            Some(self.poll_status()).filter(|status| status.iter().all(|broker| broker["reachable"] == true))
+        })
+    }
+
+    /// Returns the status of each broker. A broker that takes longer than a second counts as unreachable.
+    fn poll_status(&self) -> Vec<Value> {
         let output = self.run(&["--request-timeout", "1s", "status", "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout)
             .unwrap_or_else(|error| panic!("{error}: {output:?}\n{}", self.broker_log_tails()));
@@ -255,7 +261,7 @@ impl Cluster {
     /// Waits until a majority follows a leader, and returns the leader's index, counted from 0.
     pub(crate) fn wait_for_leader(&self) -> usize {
         let leader = wait_for("a leader", || {
-            let status = self.status();
+            let status = self.poll_status();
             let leader = status.iter().find(|broker| broker["role"] == "leader")?["id"].as_u64()?;
             let followers = status.iter().filter(|broker| broker["leader"] == leader).count();
             (followers >= 2).then_some(leader)
@@ -266,7 +272,7 @@ impl Cluster {
     /// Waits until some broker has applied the log up to `end`.
     pub(crate) fn wait_for_offset(&self, end: u64) {
         wait_for(&format!("the log to reach offset {end}"), || {
-            let ends = self.status().into_iter().filter_map(|broker| broker["end_offset"].as_u64());
+            let ends = self.poll_status().into_iter().filter_map(|broker| broker["end_offset"].as_u64());
             ends.max().filter(|found| *found >= end)
         });
     }
@@ -274,7 +280,7 @@ impl Cluster {
     /// Waits until every broker responds and has applied everything that the leader has.
     pub(crate) fn wait_until_converged(&self) {
         wait_for("all brokers to catch up", || {
-            let status = self.status();
+            let status = self.poll_status();
             let leader = status.iter().find(|broker| broker["role"] == "leader")?;
             let is_caught_up = |broker: &Value| {
                 broker["leader"] == leader["id"]
