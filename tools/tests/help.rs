@@ -24,6 +24,12 @@ fn run_for_output(args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// Returns an assertion that compares with a golden file, or that overwrites it if `SEQUOR_GOLDEN` is `write`.
+pub(crate) fn golden_assert() -> Assert {
+    let write = std::env::var("SEQUOR_GOLDEN").is_ok_and(|value| value == "write");
+    Assert::new().action(if write { Action::Overwrite } else { Action::Verify })
+}
+
 /// Returns the subcommands that a help text lists.
 fn listed_subcommands(help: &str) -> Vec<&str> {
     // The top-level commands are listed in several groups.
@@ -56,8 +62,7 @@ fn all_help_texts() -> Vec<(Vec<String>, String)> {
 #[test]
 fn help_of_every_command_matches_its_golden_file() {
     let out_dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let write = std::env::var("SEQUOR_GOLDEN").is_ok_and(|value| value == "write");
-    let golden = Assert::new().action(if write { Action::Overwrite } else { Action::Verify });
+    let golden = golden_assert();
     let all = all_help_texts();
     for name in ["append", "tail", "completions", "man"] {
         assert!(all.iter().any(|(command, _)| *command == [name]), "{name} is not listed");

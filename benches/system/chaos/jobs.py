@@ -306,6 +306,7 @@ def run_round(nemesis, number, databases):
         with open(f"{directory}/{number:04}_note.sql", "w") as script:
             script.write(f"{begin}INSERT INTO notes VALUES ({number});")
         up = ["sequor", "migrate", "up", directory, "--name", name, "--ttl", "2s", "--database", address]
+        up.append("--allow-non-empty")  # The jobs have tables in the same database.
         work += [(up, machine, {}) for machine in (1, 3)]
     os.makedirs(nemesis.path("job"), exist_ok=True)
     with open(nemesis.path("job/job.toml"), "w") as job:

@@ -34,6 +34,8 @@ pub enum CliExitCode {
     NotAllowed = 6,
     /// The task of `sequor once` is done, but its output is not stored.
     ResultUnavailable = 7,
+    /// `sequor migrate up --check` found pending scripts.
+    Pending = 8,
     /// The command was terminated by SIGHUP after cleaning up: 128 + 1, as a shell reports it.
     HungUp = 129,
     /// The command was terminated by SIGINT after cleaning up: 128 + 2.

@@ -94,15 +94,22 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
 
         let states = &db_state.script_states;
         let done = all.iter().skip(first.unwrap_or(0)).rev();
+        let done = done.filter(|migration| !migration.script.is_repeatable());
         let done = done.filter(|migration| states.contains_key(&migration.script.name));
         let to_revert: Vec<_> = done.take(if first.is_some() { usize::MAX } else { 1 }).collect();
         // Check all scripts first, to avoid a partial rollback.
-        if let Some(irreversible) = to_revert.iter().find(|migration| migration.script.down.is_none()) {
-            let text = format!("{} cannot be reverted: it has no down script", irreversible.script.name);
-            return Err(CliExitCode::Precondition.with_message(text));
+        for migration in &to_revert {
+            let name = &migration.script.name;
+            let Some(down) = &migration.script.down else {
+                let text = format!("{name} cannot be reverted: it has no down script");
+                return Err(CliExitCode::Precondition.with_message(text));
+            };
+            db_state.check_script_digest(migration)?;
+            if let Err(error) = db_state.placeholders.substitute_and_split(name, down, target.dialect()) {
+                return Err(CliExitCode::Usage.with_message(format!("the down script of {name}: {error}")));
+            }
         }
 
-        to_revert.iter().try_for_each(|migration| db_state.check_script_digest(migration))?;
         if to_revert.is_empty() {
             buffered_stdout::print_best_effort(&format!("{}  nothing to revert\n", target.display_name))?;
         }
@@ -112,9 +119,12 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
             let database = target.display_name.clone();
             let down = migration.script.down.as_deref().unwrap_or_default();
             let context = format!("{script} in {database}");
-            with_wait_notices(&context, target.revert_script(&script, down, &states[&script]))
-                .await
-                .context(|| context)?;
+            with_wait_notices(
+                &context,
+                target.revert_script(&script, down, &states[&script], &db_state.placeholders),
+            )
+            .await
+            .context(|| context)?;
             buffered_stdout::print_best_effort(&format!("{script}  {database}  reverted\n"))?;
             run.record_script_reverted(migration, &db_state.identity, "reverted").await?;
             if !undone.contains(&migration) {

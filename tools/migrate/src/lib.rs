@@ -2,14 +2,15 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `migration_files.rs` | reads a directory of migrations, with the file names that other tools use |
+//! | `migration_files/` | reads a directory of migrations, in the formats of other tools |
+//! | `placeholders.rs`, `preflight.rs` | substitutes `${name}`; checks scripts and databases before anything runs |
 //! | `sql_splitter/` | splits a script into statements, and finds those that cannot run in a transaction |
 //! | `database/` | database connections, which take SQL and return rows as text |
 //! | `target_database/` | the database being migrated, and its history table |
 //! | `reconcile_with_database.rs` | reconciles the cluster's record of a database with its history table |
 //! | `lock_wait.rs` | waits for the migration lock, and reports long waits |
 //! | `options.rs`, `progress_messages.rs` | the flags that the commands share; progress output |
-//! | `publish_scripts.rs`, `up.rs`, `down.rs`, `mark_applied.rs`, `status.rs` | the commands |
+//! | `new_script.rs`, `publish_scripts.rs`, `up.rs`, `down.rs`, `mark_applied.rs`, `status.rs` | the commands |
 //!
 //! The cluster stores the scripts, their order (`sequor_migrate_state::Migrator`) and the lock. A connection pooler
 //! therefore cannot break the lock, and a runner that crashes leaves nothing to clean up. The database records each
@@ -20,7 +21,10 @@ mod down;
 mod lock_wait;
 mod mark_applied;
 mod migration_files;
+mod new_script;
 mod options;
+mod placeholders;
+mod preflight;
 mod progress_messages;
 mod publish_scripts;
 mod reconcile_with_database;
@@ -40,6 +44,7 @@ One runner works while the others wait. Even if runners are killed, each script 
 database.
 
 Examples:
+  sequor migrate new migrations create_orders
   sequor migrate up migrations --name shop --database postgres://shop@db/shop
   sequor migrate up migrations --name shop --database sqlite:shop.db
   sequor migrate status --name shop --database sqlite:shop.db
@@ -56,6 +61,8 @@ pub struct MigrateArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Create the files of the next migration.
+    New(new_script::NewArgs),
     /// Publish the scripts of a directory after the existing ones. This sets their order for all databases.
     Publish(publish_scripts::PublishArgs),
     /// Apply the pending scripts.
@@ -86,6 +93,7 @@ impl MigrateArgs {
 
 async fn run(command: Command, global: &GlobalArgs) -> Result<(), CliError> {
     match command {
+        Command::New(args) => new_script::run(&args),
         Command::Publish(args) => publish_scripts::run(args, global).await,
         Command::Up(args) => up::run(args, global).await,
         Command::Down(args) => with_client(global, async |client| down::revert(args, client).await).await,

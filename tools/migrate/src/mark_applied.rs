@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::ValueHint;
 use sequor_cli_common::{
     connection::{self, with_client},
-    exit_codes::{CliError, CliExitCode},
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
     global_flags::GlobalArgs,
     terminal::buffered_stdout,
 };
@@ -14,18 +14,20 @@ use sequor_migrate_state::{Migration, MigrationScript, Migrator};
 
 use crate::{
     lock_wait::acquire_runner,
-    migration_files::{self, ScriptDirectives},
+    migration_files::{MigrationDirectory, ScriptDirectives},
     options::{MigrationSetArgs, TargetArgs, parse_script_name},
+    preflight::validate_script,
     publish_scripts::{ScriptDiff, match_published_migrations},
     reconcile_with_database,
-    target_database::ForeignMigrationHistory,
+    target_database::{ForeignMigrationHistory, TargetDatabase},
     up::script_position,
 };
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Reads the history table of golang-migrate, sqlx, goose, Flyway, refinery, dbmate, Diesel or Prisma, and leaves it \
-unchanged. If there is no such table, or if it is wrong, pass --up-to to specify which scripts are applied.
+Reads the history table of Atlas, dbmate, Diesel, Flyway, golang-migrate, goose, node-pg-migrate, Prisma, refinery, \
+sql-migrate, sqlx, tern or yoyo, and leaves it unchanged. If there is no such table, or if it is wrong, pass --up-to \
+to specify which scripts are applied.
 
 Examples:
   sequor migrate adopt migrations --name shop --database postgres://shop@db/shop
@@ -41,6 +43,12 @@ pub(crate) struct AdoptArgs {
     /// Record this script and all earlier ones as applied, regardless of another tool's history.
     #[arg(long, value_name = "SCRIPT", value_parser = parse_script_name)]
     up_to: Option<String>,
+    /// The other tool's history table, if it does not have the default name.
+    #[arg(long, value_name = "NAME", conflicts_with = "up_to")]
+    table: Option<String>,
+    /// Also adopt scripts that `migrate up` would reject. No new database can then be migrated with them.
+    #[arg(long)]
+    no_validate: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -73,15 +81,57 @@ struct OperatorResolution {
 }
 
 pub(crate) async fn run(args: AdoptArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let local_scripts = migration_files::read_scripts(&args.directory)?;
-    with_client(global, async |client| adopt_applied_scripts(args, &local_scripts, client).await).await
+    let directory = MigrationDirectory::read(&args.directory)?;
+    with_client(global, async |client| adopt_applied_scripts(args, &directory, client).await).await
+}
+
+/// Returns the history to import: that in `table`, or else one with a default name. If there are several, prefers one
+/// that lists a `pending` script.
+async fn select_history(
+    target: &mut TargetDatabase,
+    table: Option<&str>,
+    pending: &[&MigrationScript],
+) -> Result<ForeignMigrationHistory, CliError> {
+    let all = target.read_foreign_histories().await?;
+    let table = table.and_then(|qualified| qualified.rsplit('.').next());
+    let candidates =
+        all.iter().filter(|history| table.map_or(history.has_default_name, |name| name == history.table));
+    let selected =
+        candidates.min_by_key(|history| !pending.iter().any(|script| history.lists_script(script)));
+
+    let reason = match selected {
+        None if all.is_empty() && table.is_some() => String::from(
+            "has no recognizable history in that table, so `up` cannot see what the other tool applies. In \
+             PostgreSQL, add its schema to the search_path. Or stop that tool for good, and",
+        ),
+        None if all.is_empty() => "has no history from another tool:".to_owned(),
+        None => {
+            let tables: Vec<_> = all.iter().map(|history| &*history.table).collect();
+            format!("has a history only in {}: select the table with --table, or", tables.join(", "))
+        }
+        Some(history) if !history.failed_versions.is_empty() => format!(
+            "has a history from {}, in which migration {} failed or was interrupted: check how much of it was \
+             applied, fix that, and then",
+            history.tool_name,
+            history.failed_versions.join(", ")
+        ),
+        Some(history) if history.applied_versions.is_empty() => {
+            format!("has an empty history from {}: check the database, and", history.tool_name)
+        }
+        Some(history) => return Ok(history.clone()),
+    };
+    Err(CliExitCode::Precondition.with_message(format!(
+        "{} {reason} pass --up-to to specify which scripts are applied",
+        target.display_name
+    )))
 }
 
 async fn adopt_applied_scripts(
     args: AdoptArgs,
-    local_scripts: &[MigrationScript],
+    directory: &MigrationDirectory,
     client: &Client,
 ) -> Result<(), CliError> {
+    let local_scripts = &directory.scripts;
     let migrator = Migrator::new(client, &args.set.name);
     let names = local_scripts.iter().map(|script| &script.name);
     let up_to = args.up_to.as_ref().map(|name| script_position(name, names)).transpose()?;
@@ -95,47 +145,35 @@ async fn adopt_applied_scripts(
     for address in args.target_args.databases.addresses() {
         let (mut target, db_state) =
             args.target_args.take_over_database(address, &migrator, &mut run, &published).await?;
-        let other = target.find_foreign_history(local_scripts.iter()).await?;
         let database = target.display_name.clone();
-        let (done, source): (Vec<&Migration>, String) = match (up_to, other) {
-            (Some(last), _) => {
-                let done = local_scripts[..=last].iter();
-                let done = done
-                    .filter_map(|script| all.iter().copied().find(|known| known.script.name == script.name));
-                (done.collect(), connection::default_process_name())
-            }
-            (None, None) => {
-                return Err(CliExitCode::Precondition.with_message(format!(
-                    "{database} has no history from another tool: pass --up-to to specify which scripts are applied"
-                )));
-            }
-            (None, Some(ForeignMigrationHistory { tool_name, failed_versions: stuck, .. }))
-                if !stuck.is_empty() =>
-            {
-                return Err(CliExitCode::Precondition.with_message(format!(
-                    "according to {tool_name}'s history in {database}, migration {} failed or was interrupted: check \
-                     how much of it was applied, fix that, and then pass --up-to to specify which scripts are \
-                     applied",
-                    stuck.join(", ")
-                )));
-            }
-            (None, Some(history)) if history.applied_versions.is_empty() => {
-                return Err(CliExitCode::Precondition.with_message(format!(
-                    "according to {}'s history in {database}, no migration is applied: check the database, and \
-                     pass --up-to to specify which scripts are applied",
-                    history.tool_name
-                )));
-            }
-            (None, Some(history)) => (
-                all.iter().copied().filter(|known| history.has_applied(&known.script)).collect(),
-                history.tool_name,
-            ),
+        let mut adopted = all.clone();
+        adopted.retain(|migration| !db_state.script_states.contains_key(&migration.script.name));
+        let source = if let Some(last) = up_to {
+            adopted
+                .retain(|known| local_scripts[..=last].iter().any(|script| script.name == known.script.name));
+            connection::default_process_name()
+        } else {
+            let pending: Vec<_> = adopted.iter().map(|migration| &migration.script).collect();
+            let history = select_history(&mut target, args.table.as_deref(), &pending).await?;
+            adopted.retain(|migration| history.has_applied(&migration.script));
+            history.tool_name
         };
 
-        for migration in
-            done.into_iter().filter(|migration| !db_state.script_states.contains_key(&migration.script.name))
-        {
-            target.mark_applied(&migration.script).await?;
+        if adopted.is_empty() {
+            buffered_stdout::print_best_effort(&format!("{database}  nothing to adopt\n"))?;
+        }
+        for Migration { script, .. } in adopted.iter().filter(|_| !args.no_validate) {
+            validate_script(script, Some(directory), &db_state.placeholders, target.dialect()).context(|| {
+                format!(
+                    "{} could not run in a new database, and cannot change once it is adopted. Correct that first, \
+                     or pass --no-validate",
+                    script.name
+                )
+            })?;
+        }
+
+        for migration in adopted {
+            target.mark_applied(&migration.script, &db_state.placeholders).await?;
             let script = &migration.script.name;
             let what = match up_to {
                 Some(_) => "recorded as applied without running it (--up-to)".to_owned(),
@@ -179,7 +217,14 @@ pub(crate) async fn resolve_in_doubt_statement(args: ResolveArgs, client: &Clien
             )));
         }
 
-        target.record_in_doubt_resolution(&migration.script, state, args.resolution.done).await?;
+        target
+            .record_in_doubt_resolution(
+                &migration.script,
+                state,
+                args.resolution.done,
+                &db_state.placeholders,
+            )
+            .await?;
         let what = if args.resolution.done { "was applied" } else { "must run again" };
         let finding =
             format!("resolved by {}: the interrupted statement {what}", connection::default_process_name());

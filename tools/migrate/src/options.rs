@@ -8,6 +8,7 @@ use sequor_cli_common::{flag_or_env::env_unless_empty, global_flags::parse_sessi
 use crate::{
     database::{DatabaseAddress, DatabaseError},
     migration_files,
+    placeholders::Placeholders,
 };
 
 /// Selects the migration set.
@@ -32,6 +33,8 @@ pub(crate) struct DatabaseArgs {
         hide_env_values = true
     )]
     database: Vec<DatabaseAddresses>,
+    #[command(flatten)]
+    pub(crate) placeholders: Placeholders,
 }
 
 impl DatabaseArgs {

@@ -22,7 +22,12 @@ use sequor_migrate_state::{
     Migration, MigrationRunner, MigrationScript, Migrator, MigratorError, RegisteredDatabase,
 };
 
-use crate::{lock_wait::acquire_runner, migration_files, options::MigrationSetArgs, reconcile_with_database};
+use crate::{
+    lock_wait::acquire_runner,
+    migration_files::{self, MigrationDirectory},
+    options::MigrationSetArgs,
+    reconcile_with_database,
+};
 
 /// How long other runners wait if this command dies while it holds the lock.
 const TTL: Duration = Duration::from_secs(10);
@@ -46,7 +51,7 @@ pub(crate) struct PublishArgs {
 }
 
 pub(crate) async fn run(args: PublishArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let local_scripts = migration_files::read_scripts(&args.directory)?;
+    let local_scripts = MigrationDirectory::read(&args.directory)?.scripts;
     with_client(global, async |client| {
         let migrator = Migrator::new(client, &args.set.name);
         let mut published = migrator.migrations().await?;
@@ -206,6 +211,27 @@ impl<'a> ScriptDiff<'a> {
         Ok(added)
     }
 
+    /// Checks, without publishing, that the changed scripts could replace their `published` versions.
+    ///
+    /// # Errors
+    /// Returns [`PublishError::Changed`] if one of them has run.
+    pub(crate) async fn check_no_started_script_changed(
+        &self,
+        migrator: &Migrator,
+        published: &[Migration],
+    ) -> Result<(), CliError> {
+        for script in self.changed.iter().filter(|script| !script.is_repeatable()) {
+            let old = published.iter().find(|old| old.script.name == script.name);
+            let Some(old) = old.filter(|old| old.script.digest() != script.digest()) else { continue };
+            let databases = migrator.databases_where_started(old).await?;
+            if !databases.is_empty() {
+                let difference = line_diff(&old.script.up, &script.up);
+                return Err(PublishError::Changed { name: script.name.clone(), databases, difference }.into());
+            }
+        }
+        Ok(())
+    }
+
     /// Checks for new files with the same text or number as a published script whose file is missing.
     ///
     /// # Errors
@@ -221,7 +247,7 @@ impl<'a> ScriptDiff<'a> {
         let missing = self
             .missing_locally
             .iter()
-            .filter(|missing| !unused.contains(&missing.rank))
+            .filter(|missing| !unused.contains(&missing.rank) && !missing.script.is_repeatable())
             .map(|missing| &missing.script);
 
         let texts: BTreeMap<_, _> = missing.clone().map(|old| (old.digest(), &old.name)).collect();

@@ -18,6 +18,7 @@ use crate::{
     database::DatabaseAddress,
     migration_files::ScriptDirectives,
     options::TargetArgs,
+    placeholders::Placeholders,
     target_database::{ScriptState, TargetDatabase},
 };
 
@@ -26,13 +27,15 @@ use crate::{
 pub(crate) struct DatabaseState {
     pub(crate) identity: RegisteredDatabase,
     pub(crate) script_states: BTreeMap<String, ScriptState>,
+    /// The values that the scripts get in this database.
+    pub(crate) placeholders: Placeholders,
 }
 
 impl DatabaseState {
     /// Returns whether exactly this version of the script is applied to the database.
     pub(crate) fn has_applied(&self, migration: &Migration) -> bool {
         let state = self.script_states.get(&migration.script.name);
-        state.is_some_and(|state| state.is_done && state.digest == migration.script.digest())
+        state.is_some_and(|state| state.is_applied_with(&self.placeholders.digest(&migration.script)))
     }
 
     /// Detects a renamed script. Returns the name under which the same text is applied to the database, if no published
@@ -48,14 +51,15 @@ impl DatabaseState {
         same.find(|name| published.iter().all(|other| other.script.name != **name))
     }
 
-    /// Checks that the script was not applied with a different text.
+    /// Checks that the script was not applied with a different text, unless it is repeatable.
     ///
     /// # Errors
     /// Fails if the digest of the applied script differs from the published one.
     pub(crate) fn check_script_digest(&self, migration: &Migration) -> Result<(), CliError> {
         let script = &migration.script.name;
         let database = &self.identity.address;
-        if self.script_states.get(script).is_some_and(|state| state.is_done) && !self.has_applied(migration) {
+        let is_done = self.script_states.get(script).is_some_and(|state| state.is_done);
+        if is_done && !self.has_applied(migration) && !migration.script.is_repeatable() {
             return Err(CliExitCode::Precondition.with_message(format!(
                 "{script} differs from the script that was run in {database}: the database has an older version \
                  of it, perhaps from a backup. Nothing was changed. Use a database that has the current version \
@@ -136,7 +140,11 @@ impl TargetArgs {
         }
 
         run.register_database(&identity).await?;
-        let db_state = DatabaseState { identity, script_states: target.read_script_states().await? };
+        let db_state = DatabaseState {
+            identity,
+            script_states: target.read_script_states().await?,
+            placeholders: self.databases.placeholders.clone(),
+        };
         db_state.reconcile_cluster_records(migrator, run, published).await?;
         Ok((target, db_state))
     }

@@ -66,6 +66,7 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
     }
 
     let mut output = BufferedStdout::new();
+    let placeholders = &args.databases.placeholders;
     let mut table = Table::new(["script", "database", "state"]);
     for address in args.databases.addresses() {
         let mut target = TargetDatabase::connect_read_only(address, &args.set.name).await?;
@@ -73,10 +74,17 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
         for script in all.iter().map(|migration| &migration.script) {
             let (tone, state) = match states.get(&script.name) {
                 None => (RowStyle::Plain, "pending".to_owned()),
+                Some(state)
+                    if script.is_repeatable()
+                        && state.is_done
+                        && state.digest != placeholders.digest(script) =>
+                {
+                    (RowStyle::Plain, "pending".to_owned())
+                }
                 Some(state) if state.is_reverting => {
                     (RowStyle::Bad, "partially reverted: run `sequor migrate down` again".to_owned())
                 }
-                Some(state) if !target.script_matches_state(script, state) => {
+                Some(state) if !target.script_matches_state(script, state, placeholders) => {
                     let progress = if state.is_done { "done" } else { "interrupted" };
                     (RowStyle::Bad, format!("{progress}, but with a different version of the script"))
                 }

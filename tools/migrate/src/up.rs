@@ -5,7 +5,7 @@
 //! instances, it starts over.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -29,11 +29,12 @@ use tokio::time::sleep;
 use crate::{
     database::{DatabaseAddress, DatabaseError},
     lock_wait::{POLL_INTERVAL, acquire_runner, is_outage},
-    migration_files::{self, ScriptDirectives},
+    migration_files::{MigrationDirectory, ScriptDirectives},
     options::{MigrationSetArgs, TargetArgs, parse_script_name},
+    preflight::{PreflightArgs, validate_script},
     publish_scripts::{PublishError, ScriptDiff, has_different_down_script, match_published_migrations},
     reconcile_with_database::DatabaseState,
-    target_database::{ApplyScriptError, ForeignMigrationHistory, TargetDatabase},
+    target_database::{ApplyScriptError, TargetDatabase},
 };
 
 #[derive(Debug, clap::Args)]
@@ -49,6 +50,7 @@ it; it never repeats a statement blindly.
 
 Directives in a script's comments:
   -- sequor: no transaction            run each statement on its own
+  -- sequor: no placeholders           ${name} and {{ .name }} are literal text
   -- requires: no instance below 42    wait until no older version runs (see `sequor instance`); none can start afterwards
 
 Examples:
@@ -66,13 +68,14 @@ pub(crate) struct UpArgs {
     /// Stop after this script.
     #[arg(long, value_name = "SCRIPT", value_parser = parse_script_name)]
     until: Option<String>,
-    /// Skip the checks against applying a script twice: ignore another tool's history in the database, and treat a
-    /// script as new even if it has the text or the number of a published script whose file is missing.
-    #[arg(long)]
-    ignore_history: bool,
-    /// Only print what would be applied.
+    #[command(flatten)]
+    preflight: PreflightArgs,
+    /// Only check the pending scripts, and print their names.
     #[arg(long)]
     dry_run: bool,
+    /// Like --dry-run, but exit with code 8 if a script is pending.
+    #[arg(long)]
+    check: bool,
 }
 
 /// Returns the error for a migration set without published scripts.
@@ -93,17 +96,17 @@ pub(crate) fn script_position<'a>(
 }
 
 pub(crate) async fn run(args: UpArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let local_scripts = args.directory.as_deref().map(migration_files::read_scripts).transpose()?;
+    let directory = args.directory.as_deref().map(MigrationDirectory::read).transpose()?;
     with_client(global, async |client| {
         let migrator = Migrator::new(client, &args.set.name);
         let mut up = UpCommand {
             args: &args,
-            local_scripts: local_scripts.as_deref(),
+            directory: directory.as_ref(),
             migrator,
             applied_script_count: 0,
             connection: None,
         };
-        if args.dry_run {
+        if args.dry_run || args.check {
             return up.dry_run().await;
         }
 
@@ -120,7 +123,7 @@ pub(crate) async fn run(args: UpArgs, global: &GlobalArgs) -> Result<(), CliErro
 /// The state of one `migrate up` invocation.
 struct UpCommand<'a> {
     args: &'a UpArgs,
-    local_scripts: Option<&'a [MigrationScript]>,
+    directory: Option<&'a MigrationDirectory>,
     migrator: Migrator,
     /// Number of scripts applied so far, counted per database.
     applied_script_count: usize,
@@ -137,6 +140,10 @@ enum AttemptResult {
 }
 
 impl<'a> UpCommand<'a> {
+    fn local_scripts(&self) -> Option<&'a [MigrationScript]> {
+        self.directory.map(|directory| &directory.scripts[..])
+    }
+
     /// Returns how many of the scripts in `names` to apply, given `--until`.
     fn count_scripts_to_apply<'n>(
         &self,
@@ -148,7 +155,7 @@ impl<'a> UpCommand<'a> {
 
     /// Returns the migrations to apply, in order.
     fn selected_migrations<'p>(&self, published: &'p [Migration]) -> Result<Vec<&'p Migration>, CliError> {
-        let mut all = match self.local_scripts {
+        let mut all = match self.local_scripts() {
             Some(directory) => match_published_migrations(published, directory)?,
             None if published.is_empty() => return Err(nothing_published_error(&self.args.set.name)),
             None => published.iter().collect(),
@@ -157,36 +164,87 @@ impl<'a> UpCommand<'a> {
         Ok(all)
     }
 
+    /// Returns the scripts to apply, in the order that they have once the directory is published.
+    fn planned_scripts<'p>(&self, published: &'p [Migration]) -> Result<Vec<&'p MigrationScript>, CliError>
+    where
+        'a: 'p,
+    {
+        let Some(directory) = self.local_scripts() else {
+            return Ok(self
+                .selected_migrations(published)?
+                .iter()
+                .map(|migration| &migration.script)
+                .collect());
+        };
+
+        let ranks: BTreeMap<_, _> =
+            published.iter().map(|migration| (&migration.script.name, migration.rank)).collect();
+        let mut scripts: Vec<_> = directory.iter().collect();
+        // New scripts come after the published ones.
+        scripts.sort_by_cached_key(|script| {
+            (script.repeatable_sort_key(), *ranks.get(&script.name).unwrap_or(&u64::MAX))
+        });
+        scripts.truncate(self.count_scripts_to_apply(scripts.iter().map(|script| &script.name))?);
+        Ok(scripts)
+    }
+
+    /// Returns those of `scripts` that are pending in a database, after checking that all of them can run there.
+    async fn check_pending_scripts<'s>(
+        &self,
+        target: &mut TargetDatabase,
+        scripts: &[&'s MigrationScript],
+    ) -> Result<Vec<&'s MigrationScript>, CliError> {
+        let placeholders = &self.args.target_args.databases.placeholders;
+        let states = target.read_script_states().await?;
+        let mut pending = scripts.to_vec();
+        pending.retain(|script| match states.get(&script.name) {
+            Some(state) if script.is_repeatable() => !state.is_applied_with(&placeholders.digest(script)),
+            state => state.is_none_or(|state| !state.is_done),
+        });
+
+        if !pending.is_empty() {
+            self.args.preflight.check_foreign_histories(target, &pending).await?;
+        }
+        if states.is_empty() {
+            self.args.preflight.check_empty_or_migrated(target).await?;
+        }
+        for script in &pending {
+            validate_script(script, self.directory, placeholders, target.dialect())?;
+        }
+        Ok(pending)
+    }
+
     async fn dry_run(&self) -> Result<(), CliError> {
         let published = self.migrator.migrations().await?;
-        let mut names: Vec<_> = published.iter().map(|migration| &migration.script.name).collect();
-        if let Some(directory) = self.local_scripts {
+        if let Some(directory) = self.local_scripts() {
             let difference = ScriptDiff::ignoring_down_scripts(&published, directory);
-            if !self.args.ignore_history {
+            difference.check_no_started_script_changed(&self.migrator, &published).await?;
+            if !self.args.preflight.ignore_history {
                 difference.check_no_renamed_scripts(&self.migrator).await?;
             }
-            let gone: BTreeSet<_> = difference.missing_locally.iter().map(|gone| &gone.script.name).collect();
-            names.retain(|name| !gone.contains(name));
-            // New scripts come after the published ones.
-            names.extend(difference.unpublished.iter().map(|script| &script.name));
         }
 
-        names.truncate(self.count_scripts_to_apply(names.iter().copied())?);
+        let scripts = self.planned_scripts(&published)?;
+        let mut report = String::new();
         for address in self.args.target_args.databases.addresses() {
             let mut target = TargetDatabase::connect_read_only(address, &self.args.set.name).await?;
-            let states = target.read_script_states().await?;
-            for name in names.iter().filter(|name| states.get(**name).is_none_or(|state| !state.is_done)) {
-                buffered_stdout::print(&format!("{name}  {}  would be run\n", target.display_name))?;
+            for script in self.check_pending_scripts(&mut target, &scripts).await? {
+                report += &format!("{}  {}  would be run\n", script.name, target.display_name);
             }
         }
-        Ok(())
+
+        if report.is_empty() {
+            return buffered_stdout::print("nothing to do\n");
+        }
+        buffered_stdout::print_best_effort(&report)?;
+        if self.args.check { Err(CliError::Code(CliExitCode::Pending as u8)) } else { Ok(()) }
     }
 
     async fn execute(&mut self, client: &Client) -> Result<(), CliError> {
         let before = self.migrator.migrations().await?;
         let differs =
             |script: &&MigrationScript| script.down.is_some() && has_different_down_script(&before, script);
-        for MigrationScript { name, .. } in self.local_scripts.unwrap_or_default().iter().filter(differs) {
+        for MigrationScript { name, .. } in self.local_scripts().unwrap_or_default().iter().filter(differs) {
             print_progress(&format!(
                 "the down script of {name} in this directory differs from the published one, which is kept. If \
                  the local one is newer, replace it with `sequor migrate publish`"
@@ -235,7 +293,11 @@ impl<'a> UpCommand<'a> {
             };
 
             let ranks = self.migrator.started_script_ranks(Some(&identity)).await?;
-            let db_state = DatabaseState { identity, script_states: target.read_script_states().await? };
+            let db_state = DatabaseState {
+                identity,
+                script_states: target.read_script_states().await?,
+                placeholders: self.args.target_args.databases.placeholders.clone(),
+            };
             let differs = |it: &Migration| {
                 db_state.is_applied_but_unrecorded(it, &ranks)
                     || (is_idle && db_state.is_recorded_but_missing(it, &ranks))
@@ -246,7 +308,7 @@ impl<'a> UpCommand<'a> {
             }
         }
 
-        match self.local_scripts.filter(|_| is_idle) {
+        match self.local_scripts().filter(|_| is_idle) {
             Some(directory) => Ok(ScriptDiff::ignoring_down_scripts(published, directory)
                 .unstarted_missing_ranks(&self.migrator)
                 .await?
@@ -263,23 +325,21 @@ impl<'a> UpCommand<'a> {
         before: &[Migration],
     ) -> Result<AttemptResult, CliError> {
         let mut published = self.migrator.migrations().await?;
-        let scripts: Vec<_> = match self.local_scripts {
-            Some(directory) => directory.iter().collect(),
-            None => {
-                self.check_scripts_still_published(before, &published)?;
-                self.selected_migrations(&published)?.into_iter().map(|migration| &migration.script).collect()
-            }
-        };
-        self.count_scripts_to_apply(scripts.iter().map(|script| &script.name))?;
+        if self.directory.is_none() {
+            self.check_scripts_still_published(before, &published)?;
+        }
 
+        let scripts = self.planned_scripts(&published)?;
         let databases = self.take_over_databases(run, &published, &scripts).await?;
-        if let Some(directory) = self.local_scripts {
+        if let Some(directory) = self.local_scripts() {
             let difference = ScriptDiff::ignoring_down_scripts(&published, directory);
             // Withdraw scripts only if the directory has new scripts, or if no runner is waiting. Otherwise the
             // directory may be outdated, and a waiting runner may need the scripts that it lacks.
             let withdraws =
                 !difference.unpublished.is_empty() || self.migrator.waiting_runner_count().await? == 0;
-            difference.publish(&self.migrator, withdraws.then_some(run), self.args.ignore_history).await?;
+            difference
+                .publish(&self.migrator, withdraws.then_some(run), self.args.preflight.ignore_history)
+                .await?;
             if !difference.is_fully_published() {
                 published = self.migrator.migrations().await?;
                 for (_, db_state) in &databases {
@@ -296,7 +356,7 @@ impl<'a> UpCommand<'a> {
                 // A copied or restored database may have the script under an old name that the cluster does not know.
                 if let Some(old) = db_state
                     .script_name_before_rename(migration, &published)
-                    .filter(|_| !self.args.ignore_history)
+                    .filter(|_| !self.args.preflight.ignore_history)
                 {
                     return Err(PublishError::Renamed {
                         old: old.clone(),
@@ -335,7 +395,7 @@ impl<'a> UpCommand<'a> {
         }
     }
 
-    /// Takes over all databases before any script is applied.
+    /// Takes over and checks all databases before any script is applied.
     async fn take_over_databases(
         &mut self,
         run: &mut MigrationRunner,
@@ -346,23 +406,19 @@ impl<'a> UpCommand<'a> {
         let mut databases = Vec::new();
         for address in args.target_args.databases.addresses() {
             self.connection = None;
+            // A takeover creates the history table, so check a new database first: a rejection then leaves no trace.
+            // In other databases, a previous runner could block the checks until the takeover.
+            let mut reader = TargetDatabase::connect_read_only(address, &args.set.name).await?;
+            let is_new = !reader.has_history_table().await?;
+            if is_new {
+                self.check_pending_scripts(&mut reader, scripts).await?;
+            }
+            drop(reader);
+
             let (mut target, db_state) =
                 args.target_args.take_over_database(address, &self.migrator, run, published).await?;
-            let other = if db_state.script_states.is_empty() && !args.ignore_history {
-                target.find_foreign_history(scripts.iter().copied()).await?
-            } else {
-                None
-            };
-
-            // Ignore the history of another application in this database: its version numbers are different.
-            let is_known =
-                |other: &ForeignMigrationHistory| scripts.iter().any(|script| other.lists_script(script));
-            if let Some(other) = other.filter(is_known) {
-                return Err(CliExitCode::Precondition.with_message(format!(
-                    "{} has a migration history from {}: import it first with `sequor migrate adopt`, or its \
-                     migrations would run again. If it does not belong to these migrations, pass --ignore-history",
-                    target.display_name, other.tool_name
-                )));
+            if !is_new {
+                self.check_pending_scripts(&mut target, scripts).await?;
             }
 
             self.connection = Some((db_state.identity.id, target));
@@ -445,18 +501,22 @@ impl<'a> UpCommand<'a> {
     ) -> Result<(), CliError> {
         let script = &migration.script.name;
         let database = &db_state.identity;
-        let mut context = format!("{script} in {}", database.address);
+        let context = format!("{script} in {}", database.address);
         let connecting = with_wait_notices(&database.address, self.connect(run, address, db_state));
         let mut target = connecting.await.context(|| context.clone())?;
-        if let Some(count) = target.non_atomic_part_count(&migration.script) {
+        // Another tool may have run during the earlier scripts, or during the wait for old instances.
+        self.args.preflight.check_foreign_histories(&mut target, &[&migration.script]).await?;
+        if let Some(count) = target.non_atomic_part_count(&migration.script, &db_state.placeholders) {
             print_progress(&format!(
                 "{script} is applied in {count} parts: MariaDB commits each part, even if a later one fails"
             ));
         }
 
         let started_at = Instant::now();
+        let applying =
+            target.apply(&migration.script, db_state.script_states.get(script), &db_state.placeholders);
         let applied = tokio::select! {
-            applied = with_wait_notices(&context, target.apply(&migration.script, db_state.script_states.get(script))) => applied,
+            applied = with_wait_notices(&context, applying) => applied,
             () = run.lock_lost() => return Err(CliExitCode::Precondition.with_message(
                 "another runner took over, because this runner's lease expired. Everything that this runner \
                  committed stays applied",
@@ -471,13 +531,6 @@ impl<'a> UpCommand<'a> {
             }
             Err(source) => {
                 record_script_failed(run, migration, database, &mut target, &source).await;
-                if db_state.script_states.is_empty()
-                    && self.applied_script_count == 0
-                    && source.is_already_exists()
-                {
-                    context += ", where none of these scripts is recorded as applied. If their changes already exist, \
-                         specify the last applied script: `sequor migrate adopt DIR --up-to SCRIPT`";
-                }
                 Err(source).context(|| context)
             }
         }

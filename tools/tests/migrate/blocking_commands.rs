@@ -147,7 +147,11 @@ fn frozen_runner_is_found_regardless_of_its_user_and_role() {
          CREATE ROLE two LOGIN IN ROLE owner; ALTER ROLE one SET role owner; ALTER ROLE two SET role owner;
          SET ROLE owner; CREATE TABLE pause AS SELECT 600 AS pause;",
     );
-    let up = |user| up_command_as_user(&env, user, &[String::new()]);
+    let up = |user| {
+        let mut command = up_command_as_user(&env, user, &[String::new()]);
+        command.arg("--allow-non-empty");
+        command
+    };
     let mut frozen = start(&mut up("one"));
     let sleeps = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep';";
     let pid =

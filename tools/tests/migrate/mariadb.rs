@@ -189,15 +189,12 @@ fn frozen_runner_executes_no_further_statement_after_waking() {
 
 #[test]
 fn unprivileged_runner_reports_the_connection_that_blocks_it() {
-    let env = mariadb_env(&[(
-        "0001_slow.sql",
-        "INSERT INTO pause VALUES (SLEEP(IF(USER() LIKE 'root%', 600, 0)));",
-    )]);
+    let env = mariadb_env(&[
+        ("0001_pause.sql", "CREATE TABLE pause (seconds int);"),
+        ("0002_slow.sql", "INSERT INTO pause VALUES (SLEEP(IF(USER() LIKE 'root%', 600, 0)));"),
+    ]);
 
-    env.query(
-        DATABASE,
-        "CREATE TABLE pause (seconds int); CREATE USER other@localhost; GRANT ALL ON * TO other@localhost;",
-    );
+    env.query(DATABASE, "CREATE USER other@localhost; GRANT ALL ON * TO other@localhost;");
     let frozen = start(&env);
     wait_for_statement(&env, "SLEEP(IF");
     kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();

@@ -3,7 +3,9 @@
 //! `SEQUOR_TEST_ROUNDS=100` repeats the timing-dependent tests.
 
 mod blocking_commands;
+mod changing_tools;
 mod copied_and_aliased_databases;
+mod formats;
 mod interrupted_runners;
 mod mariadb;
 
@@ -540,16 +542,9 @@ fn a_dump_can_be_the_first_script() {
             up
         };
 
-        let rejected = up().output().unwrap();
-        if database != "mariadb" {
-            assert!(
-                combined_output(&rejected).contains("migrate adopt DIR --up-to"),
-                "{}",
-                combined_output(&rejected)
-            );
-            env.query(&database, "DROP TABLE notes;");
-            run_and_assert_success(&mut up());
-        }
+        expect_rejection(&mut up(), "migrate adopt DIR --up-to");
+        env.query(&database, "DROP TABLE notes;");
+        run_and_assert_success(&mut up());
         assert_eq!(env.query(&database, "SELECT note FROM notes;"), "first");
     }
     env.shutdown();

@@ -10,7 +10,8 @@ use sequor_postgres::url::{self, is_ignorable_option};
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::shared_driver_types::{DatabaseError, QueryResult, RunnerTag};
+use super::shared_driver_types::{DatabaseError, QueryResult, RunnerTag, print_server_warning};
+use crate::sql_splitter::{Dialect, statement_spans};
 
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -150,7 +151,34 @@ impl MariadbConnection {
     }
 
     pub(super) async fn run_outside_transaction(&mut self, sql: &str) -> Result<(), DatabaseError> {
-        self.run(&format!("{STANDALONE_MARKER}{sql}")).await.map(drop)
+        self.run(&format!("{STANDALONE_MARKER}{sql}")).await?;
+        self.print_warnings().await;
+        Ok(())
+    }
+
+    /// Executes a script's statements one by one, because the server keeps only the warnings of the last statement.
+    pub(super) async fn run_script(&mut self, sql: &str) -> Result<(), DatabaseError> {
+        let spans = statement_spans(sql, Dialect::Mariadb);
+        for span in spans.map_err(|error| DatabaseError::Rejected(error.to_string()))? {
+            self.run(&sql[span]).await?;
+            self.print_warnings().await;
+        }
+        Ok(())
+    }
+
+    /// Prints the warnings of the last statement. Ignores an error, which must not count as that statement's.
+    async fn print_warnings(&mut self) {
+        if self.connection.get_warnings() == 0 {
+            return;
+        }
+
+        for row in self.run("SHOW WARNINGS").await.unwrap_or_default().rows {
+            if let [Some(level), Some(code), Some(text)] = &row[..]
+                && level != "Note"
+            {
+                print_server_warning(&self.database_name, &format!("{text} ({code})"));
+            }
+        }
     }
 
     /// Tries to take the advisory lock. If another session holds it, the inner error contains that session, or `None`

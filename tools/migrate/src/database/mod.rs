@@ -116,6 +116,17 @@ impl DatabaseConnection {
         }
     }
 
+    /// Executes statements of a script in the open transaction, and prints the server's warnings.
+    ///
+    /// # Errors
+    /// Fails as [`DatabaseConnection::run`] does.
+    pub(crate) async fn run_script(&mut self, sql: &str) -> Result<(), DatabaseError> {
+        match self {
+            Self::Mariadb(mariadb) => mariadb.run_script(sql).await,
+            Self::Postgres(_) | Self::Sqlite(_) => self.run(sql).await.map(drop),
+        }
+    }
+
     /// Returns the single value of a single-row query, or `None` for NULL or no row.
     pub(crate) async fn query_value(&mut self, sql: &str) -> Result<Option<String>, DatabaseError> {
         Ok(self.run(sql).await?.rows.into_iter().next().and_then(|row| row.into_iter().next().flatten()))

@@ -1,23 +1,24 @@
 //! The PostgreSQL driver. Uses only the simple query protocol, without prepared statements, so that it works behind a
 //! pooler.
 
-use std::{collections::BTreeSet, env, time::Duration};
+use std::{collections::BTreeSet, env, future::poll_fn, time::Duration};
 
 use sequor_cli_common::process_lifecycle::print_progress;
 use sequor_postgres::{libpq_options::PgConnectOptions, quote_literal};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
 use tokio_postgres::{
-    Client, NoTls, SimpleQueryMessage,
+    AsyncMessage, Client, Connection, NoTls, SimpleQueryMessage,
     config::Host,
-    error::{ErrorPosition, Severity, SqlState},
+    error::{DbError, ErrorPosition, Severity, SqlState},
 };
 use tokio_postgres_rustls::MakeRustlsConnect;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::shared_driver_types::{DatabaseError, QueryResult, RunnerTag};
+use super::shared_driver_types::{DatabaseError, QueryResult, RunnerTag, print_server_warning};
 use crate::sql_splitter::HISTORY_TABLE;
 
 /// How long to wait for a terminated backend to exit.
@@ -77,7 +78,7 @@ impl PostgresConnection {
                 .connect(NoTls)
                 .await
                 .map_err(|error| DatabaseError::connect_failed(display_name, error))?;
-            (client, tokio::spawn(driver))
+            (client, tokio::spawn(drive_connection(driver, display_name.to_owned())))
         } else {
             let tls = MakeRustlsConnect::new(
                 tls.build_client_config()
@@ -87,7 +88,7 @@ impl PostgresConnection {
                 .connect(tls)
                 .await
                 .map_err(|error| DatabaseError::connect_failed(display_name, error))?;
-            (client, tokio::spawn(driver))
+            (client, tokio::spawn(drive_connection(driver, display_name.to_owned())))
         };
         let mut postgres = Self {
             client,
@@ -273,6 +274,28 @@ impl PostgresConnection {
     }
 }
 
+/// Performs the I/O of a connection until it closes, and prints the server's warnings.
+async fn drive_connection(
+    mut connection: Connection<impl AsyncRead + AsyncWrite + Unpin, impl AsyncRead + AsyncWrite + Unpin>,
+    display_name: String,
+) -> Result<(), tokio_postgres::Error> {
+    while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
+        // The runner's own precautionary ROLLBACK warns if no transaction is open.
+        if let AsyncMessage::Notice(notice) = message?
+            && notice.parsed_severity() == Some(Severity::Warning)
+            && *notice.code() != SqlState::NO_ACTIVE_SQL_TRANSACTION
+        {
+            print_server_warning(&display_name, &message_with_details(&notice));
+        }
+    }
+    Ok(())
+}
+
+fn message_with_details(error: &DbError) -> String {
+    let parts: Vec<_> = [Some(error.message()), error.detail(), error.hint()].into_iter().flatten().collect();
+    parts.join(". ")
+}
+
 /// A session of a previous runner.
 struct StaleSession {
     pid: String,
@@ -324,8 +347,7 @@ impl RunnerTag {
 
 fn convert_error(error: tokio_postgres::Error, sql: &str) -> DatabaseError {
     let Some(db_error) = error.as_db_error() else { return DatabaseError::ConnectionLost(error.into()) };
-    let detail = [db_error.detail(), db_error.hint()].into_iter().flatten();
-    let text = detail.fold(db_error.message().to_owned(), |text, more| format!("{text}. {more}"));
+    let text = message_with_details(db_error);
     match db_error.code() {
         &SqlState::LOCK_NOT_AVAILABLE => DatabaseError::Locked(text),
         // The server closed the connection, at the next runner's request or because it was idle.

@@ -2,7 +2,11 @@
 
 use std::error::Error;
 
-use sequor_cli_common::exit_codes::{CliExitCode, HasExitCode};
+use sequor_cli_common::{
+    exit_codes::{CliExitCode, HasExitCode},
+    process_lifecycle::print_progress,
+    terminal::sanitize::sanitize,
+};
 use sequor_postgres::url::ESCAPES;
 
 /// Identifies the runner that sent a statement.
@@ -72,4 +76,9 @@ pub(crate) struct QueryResult {
     pub(crate) rows: Vec<Vec<Option<String>>>,
     /// Number of rows that the last statement affected.
     pub(crate) rows_affected: u64,
+}
+
+/// Prints a warning that the server of `database` has sent.
+pub(super) fn print_server_warning(database: &str, text: &str) {
+    print_progress(&format!("warning from {database}: {}", sanitize(text)));
 }

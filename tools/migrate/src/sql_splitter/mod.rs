@@ -1,12 +1,14 @@
 //! Splits a script into statements, and finds those that cannot run in a transaction.
 //!
 //! A database accepts a whole script at once, so the runner does not parse SQL fully. It only detects two kinds of
-//! statement. Transaction control statements cause the script to be rejected, because a script that commits on its own
-//! cannot be rolled back. *Standalone* statements must run outside a transaction, and their outcome is looked up in the
+//! statement. `BEGIN` and `COMMIT` are never sent, because the runner must record its progress before each commit: they
+//! only delimit parts. *Standalone* statements must run outside a transaction, and their outcome is looked up in the
 //! database if the runner did not see them finish.
 
 pub(crate) mod mariadb;
 mod postgres;
+
+use std::ops::Range;
 
 /// The history table, in which the runner records applied scripts. Scripts must not reference it.
 pub(crate) const HISTORY_TABLE: &str = "sequor_migrations";
@@ -50,16 +52,42 @@ pub(crate) enum OutcomeCheck {
 /// The reason why a script cannot be run as written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SqlError {
-    /// The script contains transaction control statements.
+    /// The script controls transactions in another way than with pairs of `BEGIN` and `COMMIT`.
     #[error(
-        "line {line} has {word}, but the migration runner manages transactions. Remove that statement; if the script \
-         needs several transactions, add `-- sequor: no transaction`"
+        "line {line} has {word}, but a script can control transactions only with pairs of plain BEGIN and COMMIT. \
+         Remove that statement, or complete the pair"
     )]
     TransactionControl {
         /// The 1-based line number.
         line: usize,
         /// The keyword, such as `COMMIT`.
         word: String,
+    },
+    /// A standalone statement is between `BEGIN` and `COMMIT`.
+    #[error("line {line} has a statement that cannot run in a transaction: move it after the COMMIT")]
+    StandaloneInTransaction {
+        /// The 1-based line number.
+        line: usize,
+    },
+    /// A comment in an up script looks like the heading of a down section.
+    #[error(
+        "line {line} looks like the start of a down section, but the statements after it would run now. Move them \
+         into a down script or, if they should run, reword the comment"
+    )]
+    UnknownDownMarker {
+        /// The 1-based line number.
+        line: usize,
+    },
+    /// A placeholder has no value.
+    #[error(
+        "line {line} has the placeholder ${{{name}}}: pass `--placeholder {name}=VALUE`. If the text is literal, add \
+         `-- sequor: no placeholders` to the script"
+    )]
+    MissingPlaceholder {
+        /// The 1-based line number.
+        line: usize,
+        /// The name of the placeholder.
+        name: String,
     },
     /// The script uses a feature of the `psql` client.
     #[error("line {line} is a psql command, or reads from psql's input: rewrite it as plain SQL")]
@@ -151,11 +179,14 @@ fn unquoted_word(token: &Token) -> &str {
 /// A statement with its line number and its tokens.
 struct Statement<'a> {
     text: &'a str,
+    /// The byte offset of `text` in the script.
+    offset: usize,
     line_number: usize,
     tokens: Vec<Token>,
 }
 
-/// Splits a script into parts. With `no_transaction`, each statement is a part of its own.
+/// Splits a script into parts. A `COMMIT` ends a part. With `no_transaction`, each statement that is not between
+/// `BEGIN` and `COMMIT` is a part of its own.
 ///
 /// # Errors
 /// Returns [`SqlError`] if the script cannot be run as written.
@@ -167,49 +198,50 @@ pub(crate) fn split_script(
     let mut parts = Vec::new();
     let mut mariadb_session = mariadb::SessionState::default();
     let mut postgres_session = postgres::SessionState::default();
-    for Statement { text, line_number: line, tokens } in split_statements(script, dialect)? {
-        let word = |at: usize| tokens.get(at).map_or("", unquoted_word);
-        // In PostgreSQL, ABORT and END are synonyms of ROLLBACK and COMMIT. ROLLBACK TO a savepoint is allowed.
-        let is_txn_control = matches!(word(0), "BEGIN" | "COMMIT" | "ABORT" | "END")
-            || (word(0), word(1)) == ("START", "TRANSACTION")
-            || (word(0) == "ROLLBACK" && !tokens.contains(&Token::Word("TO".into())));
-        if is_txn_control || (dialect == Dialect::Mariadb && mariadb::controls_transactions(&tokens)) {
-            return Err(SqlError::TransactionControl { line, word: word(0).to_owned() });
+    // The line of a BEGIN whose COMMIT is still to come.
+    let mut begin_line = None;
+    let mut is_part_open = false;
+    for Statement { text, line_number: line, tokens, .. } in split_statements(script, dialect)? {
+        let words: Vec<_> = tokens.iter().take(4).map(unquoted_word).collect();
+        let words = words.strip_suffix(&["TRANSACTION"]).or(words.strip_suffix(&["WORK"])).unwrap_or(&words);
+        match (words, begin_line) {
+            (["BEGIN" | "START"] | ["BEGIN", "DEFERRED" | "IMMEDIATE" | "EXCLUSIVE"], None) => {
+                begin_line = Some(line);
+                continue;
+            }
+            (["COMMIT" | "END"], Some(_)) => {
+                begin_line = None;
+                is_part_open = false;
+                continue;
+            }
+            _ => check_statement(&tokens, line, dialect)?,
         }
 
-        let reads_stdin = word(0) == "COPY" && tokens.contains(&Token::Word("STDIN".into()));
-        if reads_stdin || tokens[0] == Token::Symbol(b'\\') {
-            return Err(SqlError::Psql { line });
-        }
-        if word(0) == "DELIMITER" {
-            return Err(SqlError::Delimiter { line });
-        }
-
-        let is_history_table = |token: &Token| match token {
-            Token::Word(name) | Token::Quoted(name) => name.eq_ignore_ascii_case(HISTORY_TABLE),
-            Token::Value | Token::Symbol(_) => false,
-        };
-        if tokens.iter().any(is_history_table) {
-            return Err(SqlError::HistoryTable { line });
-        }
-
+        let no_transaction = no_transaction && begin_line.is_none();
         let standalone = match dialect {
             Dialect::Postgres => postgres::standalone_outcome_check(&tokens, no_transaction),
             Dialect::Mariadb => mariadb::standalone_outcome_check(&tokens),
-            Dialect::Sqlite => (word(0) == "VACUUM" || (no_transaction && word(0) == "PRAGMA"))
-                .then_some(OutcomeCheck::Idempotent),
+            Dialect::Sqlite => {
+                matches!((words, no_transaction), (["VACUUM", ..], _) | (["PRAGMA", ..], true))
+                    .then_some(OutcomeCheck::Idempotent)
+            }
         };
         let is_standalone = standalone.is_some();
+        // MariaDB allows such a statement, and commits implicitly.
+        if is_standalone && begin_line.is_some() && dialect != Dialect::Mariadb {
+            return Err(SqlError::StandaloneInTransaction { line });
+        }
 
         match (standalone, parts.last_mut()) {
             (Some(check), _) => parts.push(ScriptPart::Standalone(text.to_owned(), check)),
-            (None, Some(ScriptPart::Transactional(last))) if !no_transaction => {
+            (None, Some(ScriptPart::Transactional(last))) if is_part_open => {
                 // Put the semicolon on its own line, because the statement's last line may end with a comment.
                 last.push_str("\n;\n");
                 last.push_str(text);
             }
             (None, _) => parts.push(ScriptPart::Transactional(text.to_owned())),
         }
+        is_part_open = !no_transaction;
 
         match dialect {
             Dialect::Mariadb => mariadb_session.track_statement(&tokens, parts.len(), line)?,
@@ -219,7 +251,54 @@ pub(crate) fn split_script(
             Dialect::Sqlite => {}
         }
     }
-    Ok(parts)
+
+    match begin_line {
+        Some(line) => Err(SqlError::TransactionControl { line, word: "BEGIN".to_owned() }),
+        None => Ok(parts),
+    }
+}
+
+/// Rejects a statement that the runner cannot send.
+fn check_statement(tokens: &[Token], line: usize, dialect: Dialect) -> Result<(), SqlError> {
+    let word = |at: usize| tokens.get(at).map_or("", unquoted_word);
+    // In PostgreSQL, ABORT and END are synonyms of ROLLBACK and COMMIT. ROLLBACK TO a savepoint is allowed.
+    let is_txn_control = matches!(word(0), "BEGIN" | "COMMIT" | "ABORT" | "END")
+        || matches!((word(0), word(1)), ("START" | "PREPARE", "TRANSACTION"))
+        || (word(0) == "ROLLBACK" && !tokens.contains(&Token::Word("TO".into())));
+    if is_txn_control || (dialect == Dialect::Mariadb && mariadb::controls_transactions(tokens)) {
+        return Err(SqlError::TransactionControl { line, word: word(0).to_owned() });
+    }
+
+    let reads_stdin = word(0) == "COPY" && tokens.contains(&Token::Word("STDIN".into()));
+    if reads_stdin || tokens[0] == Token::Symbol(b'\\') {
+        return Err(SqlError::Psql { line });
+    }
+    if word(0) == "DELIMITER" {
+        return Err(SqlError::Delimiter { line });
+    }
+
+    let is_history_table = |token: &Token| match token {
+        Token::Word(name) | Token::Quoted(name) => name.eq_ignore_ascii_case(HISTORY_TABLE),
+        Token::Value | Token::Symbol(_) => false,
+    };
+    if tokens.iter().any(is_history_table) {
+        return Err(SqlError::HistoryTable { line });
+    }
+    Ok(())
+}
+
+/// Returns the byte range of each statement. Only comments, whitespace and semicolons lie between them.
+///
+/// # Errors
+/// Returns [`SqlError::UnterminatedComment`] if a block comment has no end.
+pub(crate) fn statement_spans(script: &str, dialect: Dialect) -> Result<Vec<Range<usize>>, SqlError> {
+    let statements = split_statements(script, dialect)?;
+    Ok(statements.iter().map(|statement| statement.offset..statement.offset + statement.text.len()).collect())
+}
+
+/// Returns whether `text` has more than standard SQL comments and whitespace.
+pub(crate) fn has_statements(text: &str) -> bool {
+    !split_statements(text, Dialect::Sqlite).is_ok_and(|statements| statements.is_empty())
 }
 
 /// Returns the statements in `parts` that change session settings. A runner that resumes after these parts must
@@ -298,7 +377,7 @@ fn split_statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>
             }
 
             if token == Token::Symbol(b';') && open.is_empty() {
-                push_statement(&mut all, &script[begin..at], line, &mut tokens);
+                push_statement(&mut all, &script[begin..at], begin, line, &mut tokens);
             } else {
                 tokens.push(token);
             }
@@ -306,13 +385,14 @@ fn split_statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>
         at = end;
     }
 
-    push_statement(&mut all, &script[begin..], line, &mut tokens);
+    push_statement(&mut all, &script[begin..], begin, line, &mut tokens);
     Ok(all)
 }
 
 fn push_statement<'a>(
     all: &mut Vec<Statement<'a>>,
     text: &'a str,
+    offset: usize,
     line_number: usize,
     tokens: &mut Vec<Token>,
 ) {
@@ -322,12 +402,12 @@ fn push_statement<'a>(
         tokens.remove(0);
     }
     if !tokens.is_empty() && tokens != [Token::Symbol(b';')] {
-        all.push(Statement { text: text.trim_end(), line_number, tokens });
+        all.push(Statement { text: text.trim_end(), offset, line_number, tokens });
     }
 }
 
 /// Returns the 1-based line number of the byte offset `at`.
-fn line_number_at(script: &str, at: usize) -> usize {
+pub(crate) fn line_number_at(script: &str, at: usize) -> usize {
     script[..at].matches('\n').count() + 1
 }
 
@@ -493,7 +573,24 @@ mod tests {
     }
 
     #[test]
-    fn transaction_control_statements_are_rejected() {
+    fn begin_and_commit_delimit_a_part() {
+        let script = "SELECT 1; BEGIN; SELECT 2; SELECT 3; COMMIT WORK; SELECT 4";
+        let parts = ["SELECT 1\n;\nSELECT 2\n;\nSELECT 3", "SELECT 4"];
+        assert_eq!(split_parts(script, false).unwrap(), parts.map(transactional_part));
+        let parts = ["SELECT 1", "SELECT 2\n;\nSELECT 3", "SELECT 4"];
+        assert_eq!(split_parts(script, true).unwrap(), parts.map(transactional_part));
+
+        assert_eq!(
+            split_parts("BEGIN;\nVACUUM; END", false),
+            Err(SqlError::StandaloneInTransaction { line: 2 })
+        );
+        for script in ["BEGIN; BEGIN; COMMIT", "BEGIN READ ONLY; COMMIT", "BEGIN; COMMIT AND CHAIN"] {
+            assert!(split_parts(script, false).is_err(), "{script}");
+        }
+    }
+
+    #[test]
+    fn other_transaction_control_statements_are_rejected() {
         for script in
             ["SELECT 1;\nCOMMIT", "BEGIN; SELECT 1", "START TRANSACTION", "rollback", "SELECT 1; end"]
         {

@@ -5,8 +5,8 @@ use sequor_migrate_state::MigrationScript;
 use super::{ApplyScriptError, REVERT_PREFIX, ScriptState, TargetDatabase};
 use crate::{
     database::DatabaseConnection,
-    migration_files::ScriptDirectives,
-    sql_splitter::{Dialect, ScriptPart, SqlError, session_setting_statements, split_script},
+    placeholders::Placeholders,
+    sql_splitter::{Dialect, ScriptPart, session_setting_statements},
 };
 
 /// The parts of an up script or a down script, ready to execute.
@@ -34,7 +34,7 @@ fn digest_of_parts(parts: &[ScriptPart]) -> String {
 }
 
 impl TargetDatabase {
-    fn dialect(&self) -> Dialect {
+    pub(crate) fn dialect(&self) -> Dialect {
         match self.connection {
             DatabaseConnection::Postgres(_) => Dialect::Postgres,
             DatabaseConnection::Sqlite(_) => Dialect::Sqlite,
@@ -42,28 +42,36 @@ impl TargetDatabase {
         }
     }
 
-    /// Splits a script into parts for this database's dialect.
-    pub(super) fn split_into_parts(&self, script: &str) -> Result<Vec<ScriptPart>, SqlError> {
-        split_script(script, ScriptDirectives::parse(script).no_transaction, self.dialect())
-    }
-
     /// Returns whether the recorded `state` matches this version of the script. If the script is not fully applied,
     /// only its started parts must match.
-    pub(crate) fn script_matches_state(&self, script: &MigrationScript, state: &ScriptState) -> bool {
+    pub(crate) fn script_matches_state(
+        &self,
+        script: &MigrationScript,
+        state: &ScriptState,
+        placeholders: &Placeholders,
+    ) -> bool {
         let started = state.applied_part_count + usize::from(state.is_in_doubt);
-        state.digest == script.digest()
+        state.digest == placeholders.digest(script)
             || (!state.is_done
-                && self.split_into_parts(&script.up).is_ok_and(|parts| {
-                    started == 0
-                        || parts.get(..started).is_some_and(|parts| state.digest == digest_of_parts(parts))
-                }))
+                && placeholders.substitute_and_split(&script.name, &script.up, self.dialect()).is_ok_and(
+                    |parts| {
+                        started == 0
+                            || parts
+                                .get(..started)
+                                .is_some_and(|parts| state.digest == digest_of_parts(parts))
+                    },
+                ))
     }
 
     /// Returns the number of parts of a script, if it has several and the database commits each one implicitly
     /// (MariaDB).
-    pub(crate) fn non_atomic_part_count(&self, script: &MigrationScript) -> Option<usize> {
+    pub(crate) fn non_atomic_part_count(
+        &self,
+        script: &MigrationScript,
+        placeholders: &Placeholders,
+    ) -> Option<usize> {
         let is_mariadb = matches!(self.connection, DatabaseConnection::Mariadb(_));
-        let count = self.split_into_parts(&script.up).ok()?.len();
+        let count = placeholders.substitute_and_split(&script.name, &script.up, self.dialect()).ok()?.len();
         (is_mariadb && count > 1).then_some(count)
     }
 
@@ -77,16 +85,19 @@ impl TargetDatabase {
         &mut self,
         script: &MigrationScript,
         state: Option<&ScriptState>,
+        placeholders: &Placeholders,
     ) -> Result<Option<String>, ApplyScriptError> {
-        let parts = self.split_into_parts(&script.up)?;
+        let parts = placeholders.substitute_and_split(&script.name, &script.up, self.dialect())?;
+        // A repeatable script that was applied with another text starts from its beginning.
+        let state = state.filter(|state| !(state.is_done && script.is_repeatable()));
         if state.is_some_and(|state| state.is_reverting) {
             return Err(ApplyScriptError::PartiallyReverted);
         }
-        if state.is_some_and(|state| !self.script_matches_state(script, state)) {
+        if state.is_some_and(|state| !self.script_matches_state(script, state, placeholders)) {
             return Err(ApplyScriptError::AppliedPartChanged);
         }
 
-        let plan = ScriptPlan { script: &script.name, up_script_digest: script.digest(), parts };
+        let plan = ScriptPlan { script: &script.name, up_script_digest: placeholders.digest(script), parts };
         let first = state.map_or(0, |state| state.applied_part_count);
         self.execute_plan(
             &plan,
@@ -106,9 +117,13 @@ impl TargetDatabase {
         name: &str,
         down: &str,
         state: &ScriptState,
+        placeholders: &Placeholders,
     ) -> Result<(), ApplyScriptError> {
-        let plan =
-            ScriptPlan { script: name, up_script_digest: String::new(), parts: self.split_into_parts(down)? };
+        let plan = ScriptPlan {
+            script: name,
+            up_script_digest: String::new(),
+            parts: placeholders.substitute_and_split(name, down, self.dialect())?,
+        };
         let evidence_before =
             (state.is_reverting && state.is_in_doubt).then_some(&*state.schema_hashes_before_ddl);
         self.execute_plan(&plan, state.reverted_part_count, evidence_before).await.map(drop)
@@ -165,10 +180,15 @@ impl TargetDatabase {
     ///
     /// # Errors
     /// Returns [`ApplyScriptError`] if the write fails, or if this runner was superseded.
-    pub(crate) async fn mark_applied(&mut self, script: &MigrationScript) -> Result<(), ApplyScriptError> {
+    pub(crate) async fn mark_applied(
+        &mut self,
+        script: &MigrationScript,
+        placeholders: &Placeholders,
+    ) -> Result<(), ApplyScriptError> {
         // Another tool may have applied a script that this runner would reject.
-        let parts = self.split_into_parts(&script.up).unwrap_or_default();
-        let plan = ScriptPlan { script: &script.name, up_script_digest: script.digest(), parts };
+        let parts =
+            placeholders.substitute_and_split(&script.name, &script.up, self.dialect()).unwrap_or_default();
+        let plan = ScriptPlan { script: &script.name, up_script_digest: placeholders.digest(script), parts };
         self.run_fenced("", &self.record_progress_sql(&plan, plan.parts.len(), None)).await
     }
 
@@ -181,13 +201,18 @@ impl TargetDatabase {
         script: &MigrationScript,
         state: &ScriptState,
         is_done: bool,
+        placeholders: &Placeholders,
     ) -> Result<(), ApplyScriptError> {
         let (text, up_script_digest, before) = if state.is_reverting {
             (script.down.as_deref().unwrap_or_default(), String::new(), state.reverted_part_count)
         } else {
-            (&*script.up, script.digest(), state.applied_part_count)
+            (&*script.up, placeholders.digest(script), state.applied_part_count)
         };
-        let plan = ScriptPlan { script: &script.name, up_script_digest, parts: self.split_into_parts(text)? };
+        let plan = ScriptPlan {
+            script: &script.name,
+            up_script_digest,
+            parts: placeholders.substitute_and_split(&script.name, text, self.dialect())?,
+        };
         self.run_fenced("", &self.record_progress_sql(&plan, before + usize::from(is_done), None)).await
     }
 

@@ -1,18 +1,29 @@
-//! Reads the migration histories of other tools, and of other migration sets of this tool, for `migrate adopt` to
-//! import.
+//! Reads the migration histories of other tools, and of other migration sets of this tool. `migrate adopt` imports
+//! them, and `migrate up` runs no script that they list.
 
 use std::collections::BTreeMap;
 
 use sequor_migrate_state::MigrationScript;
 
-use super::TargetDatabase;
-use crate::{database::DatabaseError, migration_files};
+use super::{
+    TargetDatabase,
+    foreign_formats::{Column, HistoryFormat},
+};
+use crate::{
+    database::{DatabaseConnection, DatabaseError},
+    migration_files::{normalize_version, parse_version, script_version},
+    sql_splitter::HISTORY_TABLE,
+};
 
 /// The migration history that another tool, or another migration set, has recorded in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ForeignMigrationHistory {
     /// The name of the tool.
     pub(crate) tool_name: String,
+    /// The name of the history table.
+    pub(crate) table: String,
+    /// Whether that name is the tool's default. A renamed table often belongs to another application.
+    pub(crate) has_default_name: bool,
     /// The version numbers or digests of the applied migrations. A number with the prefix `<=` covers all versions up
     /// to it.
     pub(crate) applied_versions: Vec<String>,
@@ -33,125 +44,125 @@ impl ForeignMigrationHistory {
 }
 
 fn versions_contain_script(numbers: &[String], script: &MigrationScript) -> bool {
-    let version = migration_files::script_version(&script.name);
+    // A repeatable script may run again, so no history counts.
+    if script.is_repeatable() {
+        return false;
+    }
+
+    let version = script_version(&script.name).map(normalize_version);
+    let parse = |text: &str| parse_version(text).map(normalize_version);
     let digest = script.digest();
     numbers.iter().any(|done| match done.strip_prefix("<=") {
-        Some(last) => version
-            .as_ref()
-            .zip(migration_files::parse_version(last))
-            .is_some_and(|(version, last)| *version <= last),
+        Some(last) => version.as_ref().zip(parse(last)).is_some_and(|(version, last)| *version <= last),
         None => {
             *done == digest
-                || *done == script.name
-                || (version.is_some() && version == migration_files::parse_version(done))
+                || done.trim_end_matches(".sql") == script.name
+                || (version.is_some() && version == parse(done))
         }
     })
 }
 
-/// How to read the history of each supported tool:
-///
-/// 1. the tool's history table
-/// 2. a column that distinguishes it from another tool's table with the same name
-/// 3. the name of the tool
-/// 4. a query for the applied migrations
-/// 5. a query for the failed migrations, or an empty string if the tool does not record them
-const KNOWN_TOOLS: &[(&str, &str, &str, &str, &str)] = &[
-    (
-        "schema_migrations",
-        "dirty",
-        "golang-migrate",
-        "SELECT CONCAT('<=', version) FROM schema_migrations WHERE NOT dirty",
-        "SELECT CONCAT(version) FROM schema_migrations WHERE dirty",
-    ),
-    ("schema_migrations", "version", "dbmate", "SELECT CONCAT(version) FROM schema_migrations", ""),
-    (
-        "_sqlx_migrations",
-        "success",
-        "sqlx",
-        "SELECT CONCAT(version) FROM _sqlx_migrations WHERE success",
-        "SELECT CONCAT(version) FROM _sqlx_migrations WHERE NOT success",
-    ),
-    (
-        "goose_db_version",
-        "is_applied",
-        "goose",
-        "SELECT CONCAT(version_id) FROM goose_db_version a WHERE version_id > 0 AND is_applied \
-         AND id = (SELECT max(id) FROM goose_db_version b WHERE b.version_id = a.version_id)",
-        "",
-    ),
-    (
-        "flyway_schema_history",
-        "installed_rank",
-        "Flyway",
-        // The newest row of each version counts. A baseline covers all earlier versions.
-        "SELECT CASE WHEN type = 'BASELINE' THEN CONCAT('<=', version) ELSE version END FROM flyway_schema_history a \
-         WHERE success AND version IS NOT NULL AND type <> 'DELETE' AND type NOT LIKE 'UNDO%' AND installed_rank = \
-         (SELECT max(installed_rank) FROM flyway_schema_history b WHERE b.version = a.version)",
-        "SELECT version FROM flyway_schema_history a WHERE NOT success AND version IS NOT NULL AND installed_rank = \
-         (SELECT max(installed_rank) FROM flyway_schema_history b WHERE b.version = a.version)",
-    ),
-    (
-        "refinery_schema_history",
-        "version",
-        "refinery",
-        "SELECT CONCAT(version) FROM refinery_schema_history",
-        "",
-    ),
-    (
-        "__diesel_schema_migrations",
-        "version",
-        "Diesel",
-        // A counter can follow the 14 digits of the date and time.
-        "SELECT CASE WHEN length(version) > 14 THEN CONCAT(substr(version, 1, 14), '.', substr(version, 15)) \
-         ELSE version END FROM __diesel_schema_migrations",
-        "",
-    ),
-    (
-        "_prisma_migrations",
-        "migration_name",
-        "Prisma",
-        "SELECT migration_name FROM _prisma_migrations WHERE finished_at IS NOT NULL AND rolled_back_at IS NULL",
-        "SELECT migration_name FROM _prisma_migrations WHERE finished_at IS NULL AND rolled_back_at IS NULL",
-    ),
-];
+/// The history table of another tool.
+#[derive(Clone, Debug)]
+pub(super) struct ForeignTable {
+    name: String,
+    quoted_name: String,
+    format: &'static HistoryFormat,
+}
 
 impl TargetDatabase {
-    /// Returns the migration history that another tool has recorded in this database. If there are several, prefers the
-    /// first that mentions one of `scripts`.
+    /// Returns the name of an application's table or view, if this tool has started no script in the database.
     ///
     /// # Errors
     /// Returns [`DatabaseError`] if a query fails.
-    pub(crate) async fn find_foreign_history<'a>(
-        &mut self,
-        scripts: impl Iterator<Item = &'a MigrationScript> + Clone,
-    ) -> Result<Option<ForeignMigrationHistory>, DatabaseError> {
-        let mut all = self.read_foreign_histories().await?;
-        let known = all.iter().position(|history| scripts.clone().any(|script| history.lists_script(script)));
-        all.drain(..known.unwrap_or(0));
-        Ok(all.into_iter().next())
-    }
-
-    async fn read_foreign_histories(&mut self) -> Result<Vec<ForeignMigrationHistory>, DatabaseError> {
-        let mut all = Vec::new();
-        let mut last = "";
-        for (table, column, tool, done, failed_versions) in KNOWN_TOOLS {
-            // Two tools have a table of the same name.
-            if last == *table || !self.connection.column_names(table).await?.iter().any(|name| name == column)
-            {
-                continue;
+    pub(crate) async fn find_table_without_history(&mut self) -> Result<Option<String>, DatabaseError> {
+        let query = match self.connection {
+            // A schema other than `public` is a tenant's, so its neighbours do not count. Nor do extensions.
+            DatabaseConnection::Postgres(_) => {
+                "SELECT relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+                 WHERE relkind IN ('r', 'p', 'v', 'm') AND current_schema() IN (nspname, 'public') \
+                 AND nspname !~ '^(pg_|information_schema$)' AND NOT EXISTS (SELECT FROM pg_depend \
+                 WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')"
             }
+            DatabaseConnection::Mariadb(_) => "SHOW TABLES",
+            DatabaseConnection::Sqlite(_) => {
+                "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND name NOT GLOB 'sqlite_*'"
+            }
+        };
+        // Read the tables before the history, because a dry run can overlap with the first script of a runner.
+        let tables = self.query_first_column(query).await?;
 
-            last = table;
-            let done = self.query_migration_versions(done).await?;
-            let failed_versions = self.query_migration_versions(failed_versions).await?;
-            all.push(ForeignMigrationHistory {
-                tool_name: (*tool).to_owned(),
-                applied_versions: done,
-                failed_versions,
-            });
+        let any_script = format!("SELECT 1 FROM {} WHERE script <> '' LIMIT 1", self.quoted_history_table);
+        if self.has_history_table().await? && self.connection.query_value(&any_script).await?.is_some() {
+            return Ok(None);
         }
 
-        if !self.history_table_columns().await?.is_empty() {
+        let foreign = self.find_foreign_tables().await?;
+        let is_history =
+            |name: &String| name == HISTORY_TABLE || foreign.iter().any(|table| table.name == *name);
+        Ok(tables.into_iter().filter(|name| !is_history(name)).min())
+    }
+
+    /// Returns the history tables of other tools. Searches the catalog only once per connection.
+    async fn find_foreign_tables(&mut self) -> Result<Vec<ForeignTable>, DatabaseError> {
+        if let Some(tables) = &self.foreign_tables {
+            return Ok(tables.clone());
+        }
+
+        // Each row has a table's name, its name quoted for SQL, and the name and the type of one column.
+        let query = match self.connection {
+            // A history often has a schema of its own. One beside other tables belongs to that schema's tenant.
+            DatabaseConnection::Postgres(_) => {
+                "SELECT relname, format('%I.%I', nspname, relname), attname, atttypid::regtype FROM pg_class c \
+                 JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_attribute ON attrelid = c.oid \
+                 WHERE relkind = 'r' AND attnum > 0 AND NOT attisdropped AND nspname <> 'pg_catalog' \
+                 AND (pg_table_is_visible(c.oid) OR current_schema() = 'public' AND n.oid IN (SELECT relnamespace \
+                 FROM pg_class WHERE relkind IN ('r', 'p') GROUP BY relnamespace HAVING count(*) = 1))"
+            }
+            DatabaseConnection::Mariadb(_) => {
+                "SELECT table_name, CONCAT('`', REPLACE(table_schema, '`', '``'), '`.`', \
+                 REPLACE(table_name, '`', '``'), '`'), column_name, data_type FROM information_schema.columns \
+                 WHERE table_schema = DATABASE()"
+            }
+            // A virtual table has no root page, and its module may be missing.
+            DatabaseConnection::Sqlite(_) => {
+                "SELECT t.name, format('\"%w\"', t.name), c.name, c.type FROM sqlite_schema t, \
+                 pragma_table_info(t.name) c WHERE t.type = 'table' AND t.rootpage > 0"
+            }
+        };
+
+        let mut columns_by_table: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for row in self.connection.run(query).await?.rows {
+            if let Ok([Some(table), Some(quoted_name), Some(name), kind]) = <[_; 4]>::try_from(row) {
+                let is_integer = kind.is_some_and(|kind| kind.to_ascii_lowercase().contains("int"));
+                columns_by_table.entry((table, quoted_name)).or_default().push(Column { name, is_integer });
+            }
+        }
+
+        let tables = columns_by_table.into_iter().filter_map(|((name, quoted_name), columns)| {
+            let format = HistoryFormat::identify(&name, &columns)?;
+            Some(ForeignTable { name, quoted_name, format })
+        });
+        Ok(self.foreign_tables.insert(tables.collect()).clone())
+    }
+
+    /// Returns the histories that other tools and other migration sets have recorded in this database.
+    ///
+    /// # Errors
+    /// Returns [`DatabaseError`] if a query fails.
+    pub(crate) async fn read_foreign_histories(
+        &mut self,
+    ) -> Result<Vec<ForeignMigrationHistory>, DatabaseError> {
+        let mut all = match self.read_foreign_tables().await {
+            // A script may have dropped a table since the search.
+            Err(DatabaseError::Rejected(_)) => {
+                self.foreign_tables = None;
+                self.read_foreign_tables().await?
+            }
+            result => result?,
+        };
+
+        if self.has_history_table().await? {
             let own = self.connection.quote_literal(&self.tag.migration_set);
             let done = format!(
                 "SELECT name, digest FROM {} WHERE name <> {own} AND script <> '' AND done_at IS NOT NULL",
@@ -167,6 +178,8 @@ impl TargetDatabase {
             let tool = |name: &str| format!("`sequor migrate` under the name {name}");
             let named = |(name, done): (String, _)| ForeignMigrationHistory {
                 tool_name: tool(&name),
+                table: HISTORY_TABLE.to_owned(),
+                has_default_name: true,
                 applied_versions: done,
                 failed_versions: Vec::new(),
             };
@@ -175,8 +188,26 @@ impl TargetDatabase {
         Ok(all)
     }
 
-    async fn query_migration_versions(&mut self, sql: &str) -> Result<Vec<String>, DatabaseError> {
-        let rows = if sql.is_empty() { Vec::new() } else { self.connection.run(sql).await?.rows };
+    async fn read_foreign_tables(&mut self) -> Result<Vec<ForeignMigrationHistory>, DatabaseError> {
+        let mut all = Vec::new();
+        for ForeignTable { name, quoted_name, format } in self.find_foreign_tables().await? {
+            let with_table = |query: &str| query.replace("{table}", &quoted_name);
+            all.push(ForeignMigrationHistory {
+                tool_name: format.tool.to_owned(),
+                has_default_name: name == format.default_table,
+                table: name,
+                applied_versions: self.query_first_column(&with_table(format.applied_query)).await?,
+                failed_versions: match format.failed_query {
+                    Some(query) => self.query_first_column(&with_table(query)).await?,
+                    None => Vec::new(),
+                },
+            });
+        }
+        Ok(all)
+    }
+
+    async fn query_first_column(&mut self, sql: &str) -> Result<Vec<String>, DatabaseError> {
+        let rows = self.connection.run(sql).await?.rows;
         Ok(rows.into_iter().filter_map(|row| row.into_iter().next().flatten()).collect())
     }
 }
@@ -192,6 +223,8 @@ mod tests {
             let done = if done.is_empty() { script.digest() } else { done.to_owned() };
             ForeignMigrationHistory {
                 tool_name: "it".to_owned(),
+                table: "history".to_owned(),
+                has_default_name: true,
                 applied_versions: vec![done],
                 failed_versions: Vec::new(),
             }
@@ -200,6 +233,7 @@ mod tests {
         assert!(is_in("7", "0007_a") && !is_in("7", "0006_a"));
         assert!(is_in("<=7", "0006_a") && !is_in("<=7", "0008_a"));
         assert!(is_in("1.2", "V1_2__a"));
+        assert!(is_in("2", "V2.0__a") && is_in("<=2", "V2.0__a") && is_in("2.0", "V2__a"));
         assert!(is_in("", "0009_a") && !is_in(&"0".repeat(32), "0009_a"));
     }
 }

@@ -48,12 +48,15 @@ pub(super) async fn find_history_table(
 }
 
 impl TargetDatabase {
-    /// Returns the column names of the history table, or an empty list if it does not exist.
-    pub(super) async fn history_table_columns(&mut self) -> Result<Vec<String>, DatabaseError> {
+    /// Returns whether a runner has created the history table.
+    ///
+    /// # Errors
+    /// Returns [`DatabaseError`] if the query fails.
+    pub(crate) async fn has_history_table(&mut self) -> Result<bool, DatabaseError> {
         let table = match self.connection {
             DatabaseConnection::Postgres(_) => &self.quoted_history_table,
             DatabaseConnection::Mariadb(_) | DatabaseConnection::Sqlite(_) => HISTORY_TABLE,
         };
-        self.connection.column_names(table).await
+        Ok(!self.connection.column_names(table).await?.is_empty())
     }
 }

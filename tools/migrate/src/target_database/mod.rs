@@ -23,6 +23,7 @@
 
 mod advisory_lock;
 mod apply_script;
+mod foreign_formats;
 mod history_import;
 mod history_table;
 mod non_transactional_statements;
@@ -91,6 +92,13 @@ pub(crate) struct ScriptState {
     pub(crate) reverted_part_count: usize,
     /// A fingerprint of the objects that the in-doubt statement changes, recorded before the statement ran.
     schema_hashes_before_ddl: String,
+}
+
+impl ScriptState {
+    /// Returns whether the version of the script with this digest is fully applied.
+    pub(crate) fn is_applied_with(&self, digest: &str) -> bool {
+        self.is_done && self.digest == digest
+    }
 }
 
 /// An error from applying or reverting a script.
@@ -169,16 +177,6 @@ Check it, and then run `sequor migrate resolve` with --done or --again"
     NonTransactionalTable(String),
 }
 
-impl ApplyScriptError {
-    /// Returns whether the database rejected a statement because the object already exists.
-    pub(crate) fn is_already_exists(&self) -> bool {
-        // PostgreSQL: duplicate schema, table, object or function. MariaDB: duplicate table. SQLite has no specific
-        // code.
-        const PATTERNS: [&str; 6] = ["(42P06)", "(42P07)", "(42710)", "(42723)", "(1050)", "already exists"];
-        matches!(self, Self::Database(DatabaseError::Rejected(text)) if PATTERNS.iter().any(|pattern| text.contains(pattern)))
-    }
-}
-
 impl HasExitCode for ApplyScriptError {
     fn exit_code(&self) -> CliExitCode {
         match self {
@@ -218,6 +216,8 @@ pub(crate) struct TargetDatabase {
     quoted_history_table: String,
     /// The random seed of the database's identity. Empty until this runner has taken over the database.
     identity_seed: String,
+    /// The history tables of other tools, once this connection has searched for them.
+    foreign_tables: Option<Vec<history_import::ForeignTable>>,
     connection: DatabaseConnection,
 }
 
@@ -244,6 +244,7 @@ impl TargetDatabase {
             may_fence_other_clusters: false,
             quoted_history_table,
             identity_seed: String::new(),
+            foreign_tables: None,
             connection,
         })
     }
@@ -357,7 +358,7 @@ impl TargetDatabase {
 
     /// Reads the fence row, if it exists.
     async fn read_fence_row(&mut self) -> Result<Option<FenceRow>, DatabaseError> {
-        if self.history_table_columns().await?.is_empty() {
+        if !self.has_history_table().await? {
             return Ok(None);
         }
 
@@ -414,13 +415,13 @@ impl TargetDatabase {
 
     /// Creates the history table if necessary, and writes the fencing token and the seed to the fence row.
     async fn raise_fencing_token(&mut self) -> Result<(), ApplyScriptError> {
-        let columns = self.history_table_columns().await?;
+        let exists = self.has_history_table().await?;
         let table = &self.quoted_history_table;
         let token = self.tag.fencing_token;
         let [name, cluster, seed] = [&self.tag.migration_set, &self.tag.cluster_id, &self.identity_seed]
             .map(|text| self.connection.quote_literal(text));
 
-        if columns.is_empty() {
+        if !exists {
             let (text, more) = self.connection.key_type_and_table_options();
             let create = format!(
                 "CREATE TABLE {table} (name {text} NOT NULL, script {text} NOT NULL, digest text NOT NULL, \
@@ -475,7 +476,7 @@ impl TargetDatabase {
     pub(crate) async fn read_script_states(
         &mut self,
     ) -> Result<BTreeMap<String, ScriptState>, DatabaseError> {
-        if self.history_table_columns().await?.is_empty() {
+        if !self.has_history_table().await? {
             return Ok(BTreeMap::new());
         }
 
@@ -566,7 +567,7 @@ impl TargetDatabase {
         };
 
         if !sql.is_empty() {
-            self.connection.run(sql).await?;
+            self.connection.run_script(sql).await?;
             match self.connection {
                 // The script may have changed the search path or the role.
                 DatabaseConnection::Postgres(_) => {

@@ -39,7 +39,7 @@ pub use self::{
     event_log::LoggedEvent,
     keys::{NAMESPACE, STORED_TYPES},
     runner::MigrationRunner,
-    script::{Migration, MigrationEvent, MigrationScript},
+    script::{Migration, MigrationEvent, MigrationScript, REPEATABLE_PREFIX},
 };
 
 /// An error from publishing, starting or recording migrations.
@@ -157,7 +157,8 @@ impl Migrator {
     }
 
     /// Publishes `scripts` in the given order, after the existing ones, and returns the number added. Identical scripts
-    /// keep their position. A modified script replaces its published version if no runner has started it.
+    /// keep their position. A modified script replaces its published version if no runner has started it, or if it is
+    /// repeatable.
     ///
     /// # Errors
     ///
@@ -221,6 +222,7 @@ impl Migrator {
                 let existing = published.iter().find(|existing| existing.script.name == script.name);
                 if let Some(existing) =
                     existing.filter(|existing| existing.script.digest() != script.digest())
+                    && !script.is_repeatable()
                 {
                     let databases = self.databases_where_started(existing).await?;
                     if !databases.is_empty() {
@@ -263,7 +265,7 @@ impl Migrator {
         let mut conditions = Transaction::new().when(same);
 
         // The down script may change at any time. The up script may change only if no runner has started it.
-        if existing.script.digest() != script.digest() {
+        if existing.script.digest() != script.digest() && !script.is_repeatable() {
             conditions = conditions.when(Compare::Version(
                 KeyRange::prefix(self.script_started_prefix(existing.rank)),
                 CompareOp::Equal,
@@ -273,7 +275,7 @@ impl Migrator {
         Some(ScriptPublishPlan { rank: existing.rank, conditions, script_count_increment: None })
     }
 
-    /// Returns the published scripts in order.
+    /// Returns the published scripts in the order in which they run: as published, and then the repeatable ones.
     ///
     /// # Errors
     ///
@@ -289,7 +291,10 @@ impl Migrator {
                 MigrationScript::from_bytes(&value).map_err(|kind| DecodeError { key: item.key, kind })?;
             Ok(Migration { rank, script, revision: item.modified })
         };
-        chunked_value::reassemble(all.page.items)?.into_iter().map(migration).collect()
+        let values = chunked_value::reassemble(all.page.items)?;
+        let mut migrations = values.into_iter().map(migration).collect::<Result<Vec<_>, KvError>>()?;
+        migrations.sort_by_cached_key(|migration| migration.script.repeatable_sort_key());
+        Ok(migrations)
     }
 
     /// Returns all migration events, oldest first.

@@ -4,6 +4,9 @@ use sequor_client::{protocol::Revision, stored::StoredValue};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+/// The prefix of the name of a repeatable script, as in Flyway.
+pub const REPEATABLE_PREFIX: &str = "R__";
+
 /// A migration script: the SQL that changes a database, and optionally the SQL that reverts the change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationScript {
@@ -20,6 +23,20 @@ impl StoredValue for MigrationScript {
 }
 
 impl MigrationScript {
+    /// Returns whether the name starts with [`REPEATABLE_PREFIX`]. A repeatable script may change after it has run, and
+    /// then runs again. It follows all other scripts.
+    #[must_use]
+    pub fn is_repeatable(&self) -> bool {
+        self.name.starts_with(REPEATABLE_PREFIX)
+    }
+
+    /// Returns a key for a stable sort that moves the repeatable scripts to the end, in Flyway's order: by name, with
+    /// an underscore counting as a space.
+    #[must_use]
+    pub fn repeatable_sort_key(&self) -> Option<String> {
+        self.is_repeatable().then(|| self.name.replace('_', " "))
+    }
+
     /// Returns a checksum of the up script that ignores line endings and trailing whitespace.
     #[must_use]
     pub fn digest(&self) -> String {
