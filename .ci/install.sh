@@ -25,6 +25,8 @@ declare -A packages=(
 if [ "${1:-}" = --all ]; then
     # etcd's clients for Rust.
     packages+=([protobuf-compiler]=/usr/bin/protoc [libprotobuf-dev]=/usr/include/google/protobuf/descriptor.proto)
+    # Flyway.
+    command -v mvn > /dev/null || packages+=([maven]=/usr/bin/mvn [default-jdk-headless]=/usr/bin/javac)
 fi
 
 missing=()
