@@ -3,7 +3,7 @@
 #
 #   benches/perf/ids.sh [--processes N] [--count N] [--kills N]
 #
-# Each process allocates its share of the IDs. Finally, `sequor ids --audit` checks the history for duplicates.
+# Each process allocates its share of the IDs. Finally, `sequor ids describe --audit` checks the history for duplicates.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source benches/peers/lib.bash
@@ -52,4 +52,4 @@ for _ in $(seq "$kills"); do
     serve "$leader"
 done
 wait "${allocators[@]}"
-"$programs/sequor" ids many --audit
+"$programs/sequor" ids describe many --audit

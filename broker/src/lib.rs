@@ -56,3 +56,7 @@ pub struct GroupsDoctests;
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/jobs.md")]
 pub struct JobsDoctests;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/ids.md")]
+pub struct IdsDoctests;

@@ -65,7 +65,10 @@ fn permanent_connect_errors_fail_fast_unless_one_broker_accepts_the_client() {
     run_with_timeout(async {
         let clusters = [Cluster::start(1).await.unwrap(), Cluster::start(1).await.unwrap()];
         let [own, other] = clusters.each_ref().map(Cluster::client_config);
-        let tls = |ca: &Config, client: &Config| TlsFiles { ca: ca.tls.ca.clone(), ..client.tls.clone() };
+        let tls = |ca: &Config, client: &Config| TlsFiles {
+            ca: ca.tls.files().unwrap().ca.clone(),
+            ..client.tls.files().unwrap().clone()
+        };
         let error = connect_error(own.clone().with_tls(tls(&other, &own))).await;
         assert!(
             matches!(&error, ConnectError::Rejected(cause) if matches!(**cause, BrokerConnectionError::WrongCluster { .. }))
@@ -77,7 +80,10 @@ fn permanent_connect_errors_fail_fast_unless_one_broker_accepts_the_client() {
         assert!(
             matches!(&error, ConnectError::Rejected(cause) if matches!(**cause, BrokerConnectionError::ClientCertificate { .. }))
         );
-        assert!(error.to_string().contains(&other.tls.cert.display().to_string()), "{error}");
+        assert!(
+            error.to_string().contains(&other.tls.files().unwrap().cert.display().to_string()),
+            "{error}"
+        );
 
         let address = &own.brokers[0].address;
         let error = connect_error(own.clone().with_brokers(vec![member(1, "127.0.0.1")])).await;

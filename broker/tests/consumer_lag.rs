@@ -141,11 +141,10 @@ fn reported_lag_and_missed_records_match_the_model() {
                         cluster.restart(dead).unwrap();
                     }
                     _ => {
-                        let missed = client
-                            .groups()
-                            .count_trimmed_unprocessed(&client.groups().lags_of(group).await.unwrap())
-                            .await
-                            .unwrap();
+                        // A group that was revived also skips what has been trimmed since.
+                        let mut lags = client.groups().lags_of(group).await.unwrap();
+                        lags.retain(|lag| !lag.group.starts_at_first);
+                        let missed = client.groups().count_trimmed_unprocessed(&lags).await.unwrap();
                         let trimmed = run_group(&client, group, &mut log, &mut rng).await;
                         assert_eq!(
                             trimmed.is_some(),

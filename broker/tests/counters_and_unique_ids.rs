@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use sequor_client::{
-    CasResult, IdAllocationError, IdGenerator, IdGeneratorStatus, IdReservation,
+    CasResult, IdReservation, IdSequence, IdSequenceError, IdSequenceStatus,
     protocol::{LeaseId, Rejection, Revision},
 };
 use sequor_sim::{SimulatedCluster, simulate};
@@ -25,7 +25,7 @@ fn add_rejects_non_integers_underflow_and_overflow() {
             assert_eq!(rejected.rejection(), Some(&Rejection::InvalidCounter { key: key.into(), found }));
         }
         assert_eq!(kv.revision().await.unwrap().0, revision, "nothing was written");
-        assert_eq!(kv.add("long", 1).await.unwrap(), u64::MAX, "this value is stored in the log, not inline");
+        assert_eq!(kv.add("long", 1).await.unwrap(), u64::MAX);
     });
 }
 
@@ -50,7 +50,7 @@ fn key_keeps_its_ttl_through_every_write_except_put() {
 }
 
 /// Lets all callers allocate an id concurrently. Returns the log bytes written per caller.
-async fn log_bytes_per_caller<F>(cluster: &SimulatedCluster, allocate: impl Fn(IdGenerator) -> F) -> u64
+async fn log_bytes_per_caller<F>(cluster: &SimulatedCluster, allocate: impl Fn(IdSequence) -> F) -> u64
 where
     F: Future<Output = u64> + Send + 'static,
 {
@@ -67,14 +67,14 @@ where
 #[test]
 fn concurrent_id_allocations_need_one_write_each() {
     let bytes = simulate(1, 1, async |cluster| {
-        log_bytes_per_caller(&cluster, async |ids: IdGenerator| ids.take(1).await.unwrap().start).await
+        log_bytes_per_caller(&cluster, async |ids: IdSequence| ids.take(1).await.unwrap().start).await
     });
     assert!(bytes < 200, "{bytes}");
 }
 
 #[test]
 fn concurrent_id_reservations_back_off_under_contention() {
-    let reserve = async |ids: IdGenerator| ids.reserve(1, MINUTE).await.unwrap().range.start;
+    let reserve = async |ids: IdSequence| ids.reserve(1, MINUTE).await.unwrap().range.start;
     let bytes = simulate(1, 1, async |cluster| log_bytes_per_caller(&cluster, reserve).await);
     assert!(bytes < 3000, "{bytes}");
 }
@@ -83,7 +83,7 @@ fn concurrent_id_reservations_back_off_under_contention() {
 fn concurrent_callers_apply_the_same_start_value_once() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let allocate = async |caller: u64, ids: IdGenerator| match caller % 3 {
+        let allocate = async |caller: u64, ids: IdSequence| match caller % 3 {
             0 => ids.take(1).await.unwrap().start,
             1 => ids.reserve(1, MINUTE).await.unwrap().range.start,
             _ => ids.take(2).await.unwrap().start,
@@ -91,9 +91,13 @@ fn concurrent_callers_apply_the_same_start_value_once() {
         let callers: JoinSet<_> = (0..30).map(|n| allocate(n, client.ids("order").start_at(5000))).collect();
         let firsts: BTreeSet<_> = callers.join_all().await.into_iter().collect();
         assert_eq!((firsts.len(), firsts.first()), (30, Some(&5000)));
-        let status = client.ids("order").stats().await.unwrap();
-        assert_eq!((status.start, status.next), (5000, 5040), "no id above the start value is skipped");
-        assert_eq!((status.verified_allocations, status.first_verified_id, status.free), (30, 5000, vec![]));
+        let status = client.ids("order").describe().await.unwrap();
+        assert_eq!(
+            (status.info.start, status.info.next),
+            (5000, 5040),
+            "no id above the start value is skipped"
+        );
+        assert_eq!((client.ids("order").audit().await.unwrap(), status.free), (30, vec![]));
     });
 }
 
@@ -105,8 +109,8 @@ fn start_value_never_moves_the_next_id_backwards() {
             assert_eq!(client.ids("order").start_at(start).take(10).await.unwrap(), expected);
         }
         assert_eq!(client.ids("order").start_at(1000).allocator(10).next().await.unwrap(), 1000);
-        let status = client.ids("order").stats().await.unwrap();
-        assert_eq!((status.start, status.first_verified_id, status.free), (1000, 0, vec![]));
+        let status = client.ids("order").describe().await.unwrap();
+        assert_eq!((status.info.start, status.free), (1000, vec![]));
     });
 }
 
@@ -123,9 +127,9 @@ fn free_ids_below_the_start_value_are_not_reserved_again() {
         let reserved = ids.clone().start_at(5).reserve(2, MINUTE).await.unwrap();
         assert_eq!(reserved.range, 5..7);
         ids.confirm(&reserved).await.unwrap();
-        assert!(matches!(ids.confirm(&expired).await, Err(IdAllocationError::NotReserved)));
-        let IdGeneratorStatus { free, verified_allocations, .. } = ids.stats().await.unwrap();
-        assert_eq!((free.len(), &free[0], verified_allocations), (1, &(7..10), 2));
+        assert!(matches!(ids.confirm(&expired).await, Err(IdSequenceError::NotReserved)));
+        let IdSequenceStatus { free, .. } = ids.describe().await.unwrap();
+        assert_eq!((free.len(), &free[0], ids.audit().await.unwrap()), (1, &(7..10), 2));
         assert_eq!(
             ids.reserve(9, MINUTE).await.unwrap().range,
             7..10,
@@ -141,27 +145,27 @@ fn each_invalid_id_request_has_its_own_error() {
         let ids = client.ids("order");
         let unnamed = client.ids("");
         let reservation = IdReservation { range: 0..1, claim: LeaseId(1) };
-        assert!(matches!(unnamed.take(1).await, Err(IdAllocationError::InvalidName)));
-        assert!(matches!(unnamed.confirm(&reservation).await, Err(IdAllocationError::InvalidName)));
-        assert!(matches!(unnamed.stats().await, Err(IdAllocationError::InvalidName)));
+        assert!(matches!(unnamed.take(1).await, Err(IdSequenceError::InvalidName)));
+        assert!(matches!(unnamed.confirm(&reservation).await, Err(IdSequenceError::InvalidName)));
+        assert!(matches!(unnamed.describe().await, Err(IdSequenceError::InvalidName)));
         for count in [0, (1 << 40) + 1] {
-            assert!(matches!(ids.take(count).await, Err(IdAllocationError::InvalidCount { .. })));
-            assert!(matches!(ids.reserve(count, MINUTE).await, Err(IdAllocationError::InvalidCount { .. })));
-            assert!(matches!(ids.allocator(count).next().await, Err(IdAllocationError::InvalidCount { .. })));
+            assert!(matches!(ids.take(count).await, Err(IdSequenceError::InvalidCount { .. })));
+            assert!(matches!(ids.reserve(count, MINUTE).await, Err(IdSequenceError::InvalidCount { .. })));
+            assert!(matches!(ids.allocator(count).next().await, Err(IdSequenceError::InvalidCount { .. })));
         }
         for ttl in [Duration::from_millis(499), 61 * MINUTE] {
-            assert!(matches!(ids.reserve(1, ttl).await, Err(IdAllocationError::InvalidTtl { .. })));
+            assert!(matches!(ids.reserve(1, ttl).await, Err(IdSequenceError::InvalidTtl { .. })));
         }
 
-        let last = client.ids("last").start_at(u64::MAX - 1);
-        assert_eq!(last.take(1).await.unwrap(), u64::MAX - 1..u64::MAX);
-        assert!(matches!(last.take(1).await, Err(IdAllocationError::Exhausted { next: u64::MAX, count: 1 })));
-        assert!(matches!(last.reserve(1, MINUTE).await, Err(IdAllocationError::Exhausted { .. })));
+        let last = client.ids("last").start_at((1 << 63) - 1);
+        assert_eq!(last.take(1).await.unwrap().end, 1 << 63);
+        assert!(matches!(last.take(1).await, Err(IdSequenceError::Exhausted { count: 1, .. })));
+        assert!(matches!(last.reserve(1, MINUTE).await, Err(IdSequenceError::Exhausted { .. })));
 
         client.kv().put("\0ids\0next\0order\0", "many").await.unwrap();
-        assert!(matches!(ids.take(1).await, Err(IdAllocationError::CorruptCounter { .. })));
-        assert!(matches!(ids.reserve(1, MINUTE).await, Err(IdAllocationError::CorruptCounter { .. })));
-        assert!(matches!(ids.stats().await, Err(IdAllocationError::CorruptCounter { .. })));
+        assert!(matches!(ids.take(1).await, Err(IdSequenceError::CorruptCounter { .. })));
+        assert!(matches!(ids.reserve(1, MINUTE).await, Err(IdSequenceError::CorruptCounter { .. })));
+        assert!(matches!(ids.describe().await, Err(IdSequenceError::CorruptCounter { .. })));
     });
 }
 
@@ -172,7 +176,7 @@ fn audit_finds_a_counter_that_was_set_back() {
         let ids = client.ids("order").start_at(100);
         ids.take(10).await.unwrap();
         client.kv().put("\0ids\0next\0order\0", "105").await.unwrap();
-        assert!(matches!(ids.stats().await, Err(IdAllocationError::AllocatedTwice { from: 105, .. })));
+        assert!(matches!(ids.audit().await, Err(IdSequenceError::AllocatedTwice { from: 105, .. })));
     });
 }
 
@@ -182,6 +186,6 @@ fn text_form_of_a_reservation_has_its_last_id() {
     assert_eq!(reservation.to_string(), "42-43/4711");
     assert_eq!("42-43/4711".parse::<IdReservation>().unwrap(), reservation);
     for invalid in ["42", "42-43", "43-42/1", "a-b/c", "0-18446744073709551615/1"] {
-        assert!(matches!(invalid.parse::<IdReservation>(), Err(IdAllocationError::InvalidReservation)));
+        assert!(matches!(invalid.parse::<IdReservation>(), Err(IdSequenceError::InvalidReservation)));
     }
 }

@@ -132,11 +132,11 @@ fn retry_of_a_cancelled_append_does_not_duplicate_it() {
             for number in next..3 {
                 let record = || Record::new(format!("record {number}"));
                 if (next, number) == (0, 1) {
-                    cluster.hang_disk(cluster.brokers()[0], 2 * SECOND)?;
+                    cluster.hang_disk(cluster.brokers()[0], 2 * SECOND).unwrap();
                 }
                 while timeout(SECOND, producer.append(record())).await.is_err() {}
             }
-            Ok(())
+            Ok::<_, ElectionError>(())
         });
         done.await.unwrap();
         assert_eq!(read_values(&client).await, numbered_values(3));
@@ -147,14 +147,16 @@ fn retry_of_a_cancelled_append_does_not_duplicate_it() {
 fn failed_task_returns_its_error_and_the_next_candidate_continues_at_once() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let failed = client.elected_producer("p").ttl(600 * SECOND).run::<(), _>(async |producer, _| {
-            drop(producer.send(Record::new("a")).await?);
-            Err("no more input".into())
-        });
-        assert!(
-            matches!(failed.await, Err(ElectionError::Task(error)) if error.to_string() == "no more input")
+        let failed = client.elected_producer("p").ttl(600 * SECOND).run::<(), Box<dyn std::error::Error>, _>(
+            async |producer, _| {
+                drop(producer.send(Record::new("a")).await?);
+                Err("no more input".into())
+            },
         );
-        let next = timeout(SECOND, client.elected_producer("p").run(async |_, next| Ok(next))).await;
+        assert!(matches!(failed.await, Err(error) if error.to_string() == "no more input"));
+        let next =
+            timeout(SECOND, client.elected_producer("p").run(async |_, next| Ok::<_, ElectionError>(next)))
+                .await;
         assert_eq!(next.unwrap().unwrap(), 1);
     });
 }

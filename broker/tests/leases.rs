@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use sequor_client::{
-    AppendError, CallError, Client, IdAllocationError, IdReservation, KvError, LockError, Op, Record,
+    AppendError, CallError, Client, IdReservation, IdSequenceError, KvError, LockError, Op, Record,
     Transaction,
     core::NotAppliedError,
     protocol::{
@@ -415,26 +415,26 @@ fn ids_are_unique_and_reserved_ids_are_gapless() {
         ids.confirm(&two).await.expect("confirming is idempotent, even after the reservation has ended");
         let wrong = IdReservation { range: two.range.start..two.range.end + 1, claim: two.claim };
         assert!(
-            matches!(ids.confirm(&wrong).await, Err(IdAllocationError::NotReserved)),
+            matches!(ids.confirm(&wrong).await, Err(IdSequenceError::NotReserved)),
             "this was never reserved"
         );
         let other = client.ids("other").confirm(&one).await;
-        assert!(matches!(other, Err(IdAllocationError::NotReserved)), "another name has its own ids");
+        assert!(matches!(other, Err(IdSequenceError::NotReserved)), "another name has its own ids");
         ids.release(&one).await.unwrap();
-        assert!(matches!(ids.confirm(&one).await, Err(IdAllocationError::NotReserved)));
+        assert!(matches!(ids.confirm(&one).await, Err(IdSequenceError::NotReserved)));
         let again = ids.reserve(2, minute).await.unwrap();
         assert_eq!(again.range, 0..2, "returned ids are reused first");
         client.leases().revoke(again.claim).await.unwrap();
-        let stats = ids.stats().await.unwrap();
-        assert_eq!((stats.next, stats.reserved.len(), &stats.free[..]), (10, 0, &[0..2, 2..5][..]));
+        let stats = ids.describe().await.unwrap();
+        assert_eq!((stats.info.next, stats.reserved.len(), &stats.free[..]), (10, 0, &[0..2, 2..5][..]));
         for expected in [0..2, 2..5, 10..13] {
             let next = ids.reserve(3, minute).await.unwrap();
             assert_eq!(next.range, expected);
             ids.confirm(&next).await.unwrap();
         }
-        assert!(matches!(ids.confirm(&again).await, Err(IdAllocationError::NotReserved)), "too late");
+        assert!(matches!(ids.confirm(&again).await, Err(IdSequenceError::NotReserved)), "too late");
 
-        let mut allocator = client.ids("many").allocator(1000);
+        let allocator = client.ids("many").allocator(1000);
         for expected in 0..5000 {
             assert_eq!(allocator.next().await.unwrap(), expected);
         }

@@ -184,7 +184,8 @@ fn certificate_errors_are_named_over_tcp_too() {
         let own = config_behind_proxy(&clusters[0], tcp_proxy(vec![address]).await);
         let other = clusters[1].client_config();
         let cause = async |ca: &Config, client: &Config| {
-            let tls = TlsFiles { ca: ca.tls.ca.clone(), ..client.tls.clone() };
+            let tls =
+                TlsFiles { ca: ca.tls.files().unwrap().ca.clone(), ..client.tls.files().unwrap().clone() };
             match Client::connect(&own.clone().with_tls(tls)).await.unwrap_err() {
                 ConnectError::Rejected(cause) => cause,
                 error => panic!("{error:?}"),

@@ -3,6 +3,7 @@
 
     cargo build --workspace --bins --examples
     client/examples/check.py target/debug        the directory with `sequor` and `examples/`
+    client/examples/check.py target/debug --service      two replicas of client/example-service instead
 
 The examples run unmodified, but in steps: a preloaded library stops an example after every few datagrams that it sends.
 The script reads the example's progress before each further step, so the example cannot finish before the kill, however
@@ -10,7 +11,8 @@ the processes are scheduled.
 
 Requires a C compiler.
 """
-import argparse, json, os, re, signal, socket, subprocess, tempfile, time
+import argparse, contextlib, http.client, itertools, json, os, random, re, signal, socket, subprocess, tempfile
+import threading, time
 
 TIMEOUT_S = 120
 # The constants of the examples.
@@ -18,6 +20,8 @@ ORDERS = 1000
 IDS_PER_RANGE = 1000
 # Each example needs at least 100 consecutive requests, which are five steps.
 RANGES_PER_PROCESS = 100
+# Twice the TTL of a consumer group's lock.
+OUTAGE_S = 20
 
 # An LD_PRELOAD library. While the file $STEPPING exists, it stops the process after every 20 datagrams.
 STEP = """
@@ -197,7 +201,7 @@ def key_ranges(cluster):
     ranges = sorted(tuple(map(int, re.findall(r"\d+", line))) for process in processes for line in process.lines())
     end = total * IDS_PER_RANGE
     expect_equal("ranges", ranges, [(first, first + IDS_PER_RANGE - 1) for first in range(0, end, IDS_PER_RANGE)])
-    expect_equal("the next id", cluster.sequor("ids", "users"), [str(end)])
+    expect_equal("the next id", cluster.sequor("ids", "allocate", "users"), [str(end)])
     print(f"{len(processes)} processes took {total} ranges without an overlap or a gap")
 
 
@@ -229,10 +233,90 @@ def copy_into_table(cluster):
     print("copy refuses to continue at an offset of another cluster")
 
 
+class Shop:
+    """Replicas of the example service, and customers that send each order twice and repeat it after any failure."""
+
+    def __init__(self, cluster):
+        self.cluster, self.replicas, self.addresses, self.responses = cluster, {}, {}, {}
+        self.carts, self.is_closing = itertools.count(), threading.Event()
+        self.start_replica("a")
+        self.start_replica("b")
+        self.customers = [threading.Thread(target=self.place_orders, daemon=True) for _ in range(4)]
+        for customer in self.customers:
+            customer.start()
+
+    def start_replica(self, name):
+        replica = self.replicas[name] = self.cluster.start("shop", name, "127.0.0.1:0")
+        self.addresses[name] = wait_for("the replica to listen", replica.lines, [replica])[0].split()[-1]
+
+    def place_orders(self):
+        while not self.is_closing.wait(0.05):
+            cart = next(self.carts)
+            self.responses[cart] = [self.order(cart), self.order(cart)]
+
+    def order(self, cart):
+        body = json.dumps({"item": "tea", "cents": cart})
+        while True:
+            connection = http.client.HTTPConnection(self.addresses[random.choice("ab")], timeout=2)
+            with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):
+                connection.request("PUT", f"/orders/{cart}", body, {"content-type": "application/json"})
+                if (response := connection.getresponse()).status in (200, 201):
+                    return json.load(response)
+
+    def wait_for_invoices(self, count):
+        def has_enough():
+            time.sleep(0.3)
+            return len(self.cluster.values("shop/invoices")) >= count
+
+        wait_for(f"{count} invoices", has_enough, self.replicas.values())
+
+    def active_replica(self):
+        """Waits until new orders are billed, and returns the name of the replica that bills them."""
+        self.wait_for_invoices(len(self.responses) + 20)
+        return json.loads(self.cluster.sequor("lock", "@group/shop-billing", "--show", "-o", "json")[0])["value"]
+
+    def terminate(self, name):
+        self.replicas[name].terminate()
+        expect(self.replicas[name].wait(TIMEOUT_S) == 0, f"replica {name} has failed after SIGTERM")
+
+
+def service(cluster):
+    shop = Shop(cluster)
+    shop.replicas[name := shop.active_replica()].destroy()
+    shop.start_replica(name)
+    cluster.kill_leader()
+    shop.terminate(name := shop.active_replica())
+    shop.start_replica(name)
+
+    shop.active_replica()
+    for broker in cluster.brokers.values():
+        broker.send_signal(signal.SIGSTOP)
+    time.sleep(OUTAGE_S)
+    for broker in cluster.brokers.values():
+        broker.send_signal(signal.SIGCONT)
+
+    active = shop.active_replica()
+    shop.is_closing.set()
+    wait_for("the last responses", lambda: not any(customer.is_alive() for customer in shop.customers))
+    shop.wait_for_invoices(len(shop.responses))
+    for name in sorted("ab", key=active.__eq__):
+        shop.terminate(name)
+
+    orders = [json.loads(value) for value in cluster.values("shop/orders")]
+    by_cart = sorted(orders, key=lambda order: order["purchase"]["cents"])
+    expect_equal("responses", [shop.responses[cart] for cart in sorted(shop.responses)], [[it, it] for it in by_cart])
+    expect(len({order["id"] for order in orders}) == len(orders), "two orders have the same id")
+    invoices = [{"number": n, "order": it["id"], "cents": it["purchase"]["cents"]} for n, it in enumerate(orders, 1)]
+    expect_equal("invoices", [json.loads(value) for value in cluster.values("shop/invoices")], invoices)
+    print(f"{len(orders)} repeated orders were recorded and billed once, under kills, SIGTERM and an outage")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", type=os.path.realpath)
-    programs = parser.parse_args().programs
+    parser.add_argument("--service", action="store_true")
+    arguments = parser.parse_args()
+    programs = arguments.programs
     for program in ("sequor", "examples/orders", "examples/tail", "examples/ranges", "examples/throughput"):
         expect(os.path.exists(f"{programs}/{program}"), f"{programs}/{program} does not exist: see --help")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -240,7 +324,7 @@ def main():
         cluster = Cluster(programs, scratch)
         try:
             cluster.start_brokers()
-            for use in (append_and_tail, key_ranges, throughput, copy_into_table):
+            for use in [service] if arguments.service else [append_and_tail, key_ranges, throughput, copy_into_table]:
                 use(cluster)
         finally:
             for process in cluster.processes:

@@ -1,6 +1,6 @@
 //! An elected producer and an exactly-once consumer.
 
-use sequor_client::{Client, Config, Record};
+use sequor_client::{Client, Config, ConsumerError, ElectionError, Record};
 
 const ORDERS: u64 = 1000;
 
@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 .map(|n| Record::new(format!("order {n}")).with_topic("orders"));
             producer.append_batch(batch).await?;
         }
-        Ok(())
+        Ok::<_, ElectionError>(())
     })
     .await?;
 
@@ -30,7 +30,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 let invoice = format!("invoice for {}", order.text().unwrap_or_default());
                 orders.commit_with(&order, [Record::new(invoice).with_topic("invoices")]).await?;
             }
-            Ok(())
+            Ok::<_, ConsumerError>(())
         })
         .await?;
     Ok(())

@@ -13,7 +13,7 @@ pub use sequor_transport::{
 use sequor_transport::{context_file::ClusterContext, quic::MTU};
 
 use crate::{
-    network::dev_cluster_mismatch,
+    network::{dev_cluster_mismatch, tls::TlsSource},
     protocol::{
         ClusterId, Member,
         limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX, SUBSCRIPTIONS_MAX},
@@ -28,8 +28,8 @@ pub struct Config {
     pub cluster: ClusterId,
     /// The bootstrap brokers, at least one. The client discovers the others from them.
     pub brokers: Vec<Member>,
-    /// The paths of the TLS certificates and the private key.
-    pub tls: TlsFiles,
+    /// The TLS certificates and the private key.
+    pub tls: TlsSource,
     /// The default timeout of a call, including retries and leader changes: 1 ms to 10 min. Default: 30 s.
     pub request_timeout: Duration,
     /// How long [`Client::connect`](crate::Client::connect) retries if nothing listens at any address, to allow for
@@ -85,8 +85,17 @@ impl Config {
         Ok(Self { dev_dir: dev_cluster_mismatch::dev_dir_of_context(path), ..Self::from_context(context) })
     }
 
+    /// Parses the text of a context file, for example from a secret store. Its paths are relative to the working
+    /// directory. With [`TlsPem`](crate::TlsPem) in [`Config::with_tls`], the client reads no file.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Config::load`] if the text is malformed.
+    pub fn from_toml(text: &str) -> Result<Self, ContextFileError> {
+        Self::parse(Path::new("(in memory)"), text)
+    }
+
     /// Parses the text of a context file. `path` is the location of the file.
-    #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, ContextFileError> {
         ClusterContext::parse(path, text).map(Self::from_context)
     }
@@ -98,11 +107,11 @@ impl Config {
 
     /// Creates a configuration with default limits.
     #[must_use]
-    pub fn new(cluster: ClusterId, brokers: Vec<Member>, tls: TlsFiles) -> Self {
+    pub fn new(cluster: ClusterId, brokers: Vec<Member>, tls: impl Into<TlsSource>) -> Self {
         Self {
             cluster,
             brokers,
-            tls,
+            tls: tls.into(),
             request_timeout: Duration::from_secs(30),
             unreachable_timeout: Duration::from_secs(5),
             in_flight_batches: 16,
@@ -128,8 +137,8 @@ impl Config {
 
     /// Sets [`tls`](Self::tls).
     #[must_use]
-    pub fn with_tls(self, tls: TlsFiles) -> Self {
-        Self { tls, ..self }
+    pub fn with_tls(self, tls: impl Into<TlsSource>) -> Self {
+        Self { tls: tls.into(), ..self }
     }
 
     /// Sets [`request_timeout`](Self::request_timeout).
@@ -254,8 +263,8 @@ key = "client.key"
     fn paths_are_relative_to_the_file() {
         let config = parse(VALID).unwrap();
         assert_eq!(config.cluster.0[15], 0xff);
-        assert_eq!(config.tls.ca, Path::new("demo/ca-peers.pem"));
-        assert_eq!(config.tls.cert, Path::new("/elsewhere/client.pem"));
+        assert_eq!(config.tls.files().unwrap().ca, Path::new("demo/ca-peers.pem"));
+        assert_eq!(config.tls.files().unwrap().cert, Path::new("/elsewhere/client.pem"));
     }
 
     #[test]

@@ -92,6 +92,16 @@ pub enum AppendError {
         /// Number of records that fit.
         fitting: usize,
     },
+    /// The records of [`Producer::append_batch`](crate::Producer::append_batch) have different topics. Nothing was
+    /// sent.
+    #[error(
+        "nothing was sent: a batch has one topic, but the record at index {index} has another than the first. Append \
+         one batch for each topic, or use a transaction"
+    )]
+    MixedTopics {
+        /// The index of the first record with another topic.
+        index: usize,
+    },
     /// A newer epoch has fenced the producer, so it can no longer write. Nothing was sent.
     #[error("the producer is fenced by epoch {by}: another client has opened it")]
     Fenced {
@@ -103,7 +113,7 @@ pub enum AppendError {
     #[error("an earlier batch failed or has an unknown outcome; open the producer again")]
     Broken,
     /// The batch is definitely not written, and never will be.
-    #[error("the data was not written")]
+    #[error("the data was not written{}", fencing_suffix(.0))]
     Failed(#[source] NotAppliedError),
     /// The append timed out. The batch is definitely not written, and never will be.
     #[error("the data was not written: the request timed out{}", last_error_suffix(.last.as_ref()))]
@@ -204,6 +214,16 @@ impl CallError {
     #[must_use]
     pub fn is_outage(&self) -> bool {
         matches!(self, Self::TimedOut { last, .. } | Self::Unknown { last, .. } if is_outage(last.as_ref()))
+    }
+}
+
+/// Names fencing as the cause of a failed write, for programs that print an error without its sources.
+fn fencing_suffix(cause: &NotAppliedError) -> &'static str {
+    match cause {
+        NotAppliedError::Rejected(Rejection::Fenced { .. } | Rejection::FencingTokenRequired { .. }) => {
+            ", because the writer is fenced"
+        }
+        _ => "",
     }
 }
 

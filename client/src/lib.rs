@@ -17,7 +17,7 @@
 //! | append a list of records once, however often the program runs | [`Client::append_once`] |
 //! | read a topic or the whole log from an offset | [`Tail`] |
 //! | process each record once, with committed offsets | [`Consumer`] |
-//! | allocate ids or key ranges | [`IdGenerator`] |
+//! | allocate ids or key ranges | [`IdSequence`] |
 //! | read, compare-and-set and watch keys | [`Kv`] |
 //! | hold a lock with a fencing token | [`Lock`] |
 //! | administer the cluster | [`Topics`], [`Groups`], [`Producers`], [`Locks`], [`Acls`], [`ClusterAdmin`] |
@@ -36,7 +36,7 @@
 //! The library logs with `tracing`. If it has had no leader for a second, it logs one warning with the target
 //! `sequor_client::outage`. [`Client::stats`] returns its counters. Without a `tracing` subscriber, these warnings go
 //! to stderr: records are still queued at exit, a write of a dropped producer has failed, a consumer waits for an
-//! unknown producer, or a task is restarted.
+//! unknown producer or skips trimmed records, or a task is restarted.
 //!
 //! # Modules
 //!
@@ -86,9 +86,11 @@ mod error;
 #[cfg(feature = "driver")]
 mod health;
 #[cfg(feature = "driver")]
-mod id_generator;
+mod id_sequence;
 #[cfg(feature = "driver")]
 mod stats;
+#[cfg(feature = "driver")]
+mod terms;
 #[cfg(feature = "driver")]
 mod warning;
 #[cfg(feature = "driver")]
@@ -107,8 +109,8 @@ pub use sequor_transport::address::Address;
 pub use self::protocol::{
     Acks, AclRule, AuditEntry, BatchMetadata, BrokerId, ClusterId, Compare, CompareOp, CompressionCodec,
     ConsumerGroupState, Epoch, FailedCompare, FenceScope, FenceStatus, GroupLag, HashPartition, Instance,
-    InvalidRequestPart, KeyChange, KeyPage, KeyRange, KeyValue, LeaseId, LimitedResourceKind, LogBounds,
-    Member, MembershipError, NamePattern, Offset, OffsetSpan, Op, OpResult, ParseAclRuleError,
+    IntoBytes, InvalidRequestPart, KeyChange, KeyPage, KeyRange, KeyValue, LeaseId, LimitedResourceKind,
+    LogBounds, Member, MembershipError, NamePattern, Offset, OffsetSpan, Op, OpResult, ParseAclRuleError,
     ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage, ProtocolFeature, QuotaKind, RangeQuery,
     RangeResult, ReadConsistency, RecordFilter, Rejection, Revision, SegmentResourceKind, Sequence,
     SequenceOutcome, Timeline, Token, TopicAccess, TopicErasure, TopicError, TopicId, TopicInfo,
@@ -125,6 +127,7 @@ pub use self::{
     groups::{
         consumer::Consumer,
         consumer_builder::ConsumerBuilder,
+        consumer_terms::ConsumerTerms,
         dead_letter::{DeadLetter, DeadLetters},
         error::ConsumerError,
         group::Groups,
@@ -132,8 +135,9 @@ pub use self::{
         trim::{TrimResult, UnprocessedPolicy, UnprocessedRecords},
     },
     health::ConnectionHealth,
-    id_generator::{
-        IdAllocationError, IdGenerator, IdGeneratorStatus, IdReservation, PrefetchingIdGenerator,
+    id_sequence::{
+        IdAllocator, IdReservation, IdSequence, IdSequenceError, IdSequenceInfo, IdSequenceOptions,
+        IdSequenceStatus,
     },
     keys::{
         backoff::CasBackoff,
@@ -152,7 +156,10 @@ pub use self::{
         token_validator::{ExclusiveAccessGuard, TokenValidator, TokenValidatorError},
     },
     network::tunnel::{CarrierKind, RelayRoute},
-    network::{connection_error::BrokerConnectionError, tls::TlsError},
+    network::{
+        connection_error::BrokerConnectionError,
+        tls::{TlsError, TlsPem, TlsSource},
+    },
     records::{
         append_once::{AppendOnceError, AppendOnceResult},
         append_result::{AppendAck, LostRecordRange},
@@ -160,6 +167,7 @@ pub use self::{
         producer::{AckFuture, Producer},
         producer_admin::Producers,
         producer_builder::ProducerBuilder,
+        producer_terms::ProducerTerms,
         resume_verifier::{BatchMismatch, ResumeVerifier},
         tail::Tail,
         tail_batch::TailBatch,
@@ -167,5 +175,6 @@ pub use self::{
         topics::Topics,
     },
     stats::ClientStats,
+    terms::TermOutcome,
     write_outcome::WriteOutcome,
 };

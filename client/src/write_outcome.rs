@@ -3,7 +3,7 @@
 //! No match here has a catch-all arm, so every new error variant must be classified.
 
 use crate::{
-    AclError, AppendError, AppendOnceError, CallError, ConsumerError, IdAllocationError, KvError, LockError,
+    AclError, AppendError, AppendOnceError, CallError, ConsumerError, IdSequenceError, KvError, LockError,
     OpenProducerError,
 };
 
@@ -42,6 +42,7 @@ impl AppendError {
             | Self::Empty
             | Self::AlreadyClosed
             | Self::BatchTooLarge { .. }
+            | Self::MixedTopics { .. }
             | Self::Fenced { .. }
             | Self::Broken
             | Self::Failed(_)
@@ -138,7 +139,9 @@ impl ConsumerError {
             | Self::SplitTransaction(_)
             | Self::TransactionTooLarge { .. }
             | Self::PartialTransactions
-            | Self::Task(_)
+            | Self::ShuttingDown
+            | Self::ForeignRecord(_)
+            | Self::TooManyTopicChanges
             | Self::InvalidName
             | Self::Unprocessed(_)
             | Self::Open(_)
@@ -180,7 +183,7 @@ impl AclError {
     }
 }
 
-impl IdAllocationError {
+impl IdSequenceError {
     /// Returns whether the ids were allocated, confirmed or released.
     #[must_use]
     pub fn outcome(&self) -> WriteOutcome {
@@ -191,6 +194,12 @@ impl IdAllocationError {
             | Self::InvalidCount { .. }
             | Self::InvalidTtl { .. }
             | Self::InvalidReservation
+            | Self::InvalidIdempotencyKey
+            | Self::IdempotencyKeyReused { .. }
+            | Self::InvalidMax { .. }
+            | Self::NotFound { .. }
+            | Self::Exists { .. }
+            | Self::BelowHighWaterMark { .. }
             | Self::Exhausted { .. }
             | Self::CorruptCounter { .. } => WriteOutcome::NotDone,
             Self::Call(error) => error.outcome(),

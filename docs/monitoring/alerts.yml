@@ -193,6 +193,14 @@ groups:
           summary: The database retains more than 4 GiB of WAL for the capture {{ $labels.name }}.
           description: "If the capture is not lagging, check pg_stat_activity for a long-running transaction."
 
+      - alert: SequorSequenceRunningOut
+        expr: predict_linear(min by (job, sequence) (sequor_sequence_remaining_ids)[1d:5m], 30 * 86400) <= 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The id sequence {{ $labels.sequence }} reaches its maximum within 30 days.
+          description: "Widen the columns that store its IDs, and then run `sequor ids alter NAME --max ID`."
+
       - alert: SequorScheduleFailing
         expr: max by (schedule) (sequor_schedule_failures) > 0
         labels: { severity: warning }

@@ -186,3 +186,17 @@ tests:
             exp_annotations:
               summary: The database retains more than 4 GiB of WAL for the capture orders.
               description: "If the capture is not lagging, check pg_stat_activity for a long-running transaction."
+
+  - name: one of two id sequences is running out
+    interval: 5m
+    input_series:
+      - { series: 'sequor_sequence_remaining_ids{job="sequor", sequence="order"}', values: "100000-100x30" }
+      - { series: 'sequor_sequence_remaining_ids{job="sequor", sequence="user"}', values: "100000-1x30" }
+    alert_rule_test:
+      - eval_time: 90m
+        alertname: SequorSequenceRunningOut
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sequor, sequence: order }
+            exp_annotations:
+              summary: The id sequence order reaches its maximum within 30 days.
+              description: "Widen the columns that store its IDs, and then run `sequor ids alter NAME --max ID`."

@@ -7,7 +7,7 @@
 //! | `locks/` | `lock`, `elect`, `lease`, `fence`, `reboot-lock`: mutual exclusion and fencing |
 //! | `consumer/` | `consumer`: consumer groups that process each record once |
 //! | `job/`, `cron/`, `rotate/` | `once` and `run`; scheduled commands; log rotation, once per period |
-//! | `id_allocation.rs`, `register_app_version.rs` | `ids`: unique ids; `instance`: registers running application versions |
+//! | `id_sequences.rs`, `register_app_version.rs` | `ids`: unique ids; `instance`: registers running application versions |
 //! | `admin/` | `certs`, `serve`, `status`, `check`, `member`, `access`, `backup`, `restore`, `wal` |
 //! | `top/` | `top`: a live dashboard |
 //! | `local_cluster/` | `dev`, `quickstart`, `bench`: commands that start their own cluster |
@@ -34,7 +34,7 @@ pub mod broker_errors;
 pub mod command_line;
 mod consumer;
 mod cron;
-mod id_allocation;
+mod id_sequences;
 mod job;
 mod kv;
 pub mod local_cluster;
@@ -106,7 +106,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::Access(args) => block_on(access::run(args, &global, Cli::command())),
         Command::Fence(args) => block_on(fence::run(args, &global)),
         Command::Consumer(args) => block_on(consumer::run(args, &global)),
-        Command::Ids(args) => block_on(id_allocation::run(args, &global)),
+        Command::Ids(args) => block_on(id_sequences::run(args, &global)),
         Command::Once(args) => block_on(job::run_once::run(args, &global)),
         Command::Run(args) => block_on(job::run(args, &global)),
         Command::Cron(args) => block_on(cron::run(args, &global)),

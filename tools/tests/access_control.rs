@@ -40,7 +40,7 @@ const COMMANDS: [(&str, &[&str]); 21] = [
     ("write keys:invoices/", &["kv", "del", "invoices/1"]),
     ("lock deploy", &["lock", "deploy", "--", "true"]),
     ("lock deploy*", &["elect", "deploy-eu", "--", "true"]),
-    ("ids orders", &["ids", "orders"]),
+    ("ids orders", &["ids", "allocate", "orders"]),
     ("group mail", &["consumer", "run", "mail", "--until-end", ACK[0], ACK[1], ACK[2], ACK[3]]),
     (
         "group pay",
@@ -213,6 +213,41 @@ fn client_with_topic_rules_reads_and_consumes_only_its_topic() {
         assert_eq!(exit_code_as(&cluster, "shop", &[&["tail"], source].concat()), code, "{source:?}");
         let consume = [&["consumer", "run", "billing", "--until-end"], source, &ACK].concat();
         assert_eq!(exit_code_as(&cluster, "shop", &consume), code, "{source:?}");
-        cluster.run_ok(&["consumer", "delete", "billing", "--yes"]);
+        assert_eq!(cluster.run(&["consumer", "delete", "billing", "--yes"]).status.success(), code == 0);
     }
+}
+
+/// Starts a cluster with the client `bob`, which has these rules.
+fn cluster_with_bob(rules: &str) -> Cluster {
+    let cluster = Cluster::start();
+    cluster.run_ok(&["certs", "add-client", cluster.path("made").to_str().unwrap(), "bob"]);
+    cluster.run_ok(&["access", "grant", "bob", rules]);
+    cluster
+}
+
+#[test]
+fn denied_consumer_stores_no_group() {
+    let cluster = cluster_with_bob("topic-group h");
+    cluster.run_ok(&["topic", "create", "secret"]);
+    for flags in [&["--topic", "secret"][..], &["--topic", "secret", "--partitions", "2"], &[]] {
+        assert_eq!(exit_code_as(&cluster, "bob", &[&["consumer", "run", "h"], flags, &ACK].concat()), 6);
+    }
+    assert_eq!(cluster.run_ok(&["consumer", "list", "-o", "json"]), b"");
+}
+
+#[test]
+fn only_an_administrator_lowers_an_id_sequence() {
+    let cluster = cluster_with_bob("ids n");
+    for (command, code) in [
+        ("ids create n --start 10", 0),
+        ("ids allocate n --start 20 --idempotency-key k", 0),
+        ("ids allocate n --gapless", 0),
+        ("ids alter n --start 30 --max 99", 0),
+        ("ids alter n --start 0 --allow-reuse", 6),
+        ("ids delete n --yes", 0),
+        ("ids create n --start 0 --allow-reuse", 6),
+    ] {
+        assert_eq!(exit_code_as(&cluster, "bob", &command.split(' ').collect::<Vec<_>>()), code, "{command}");
+    }
+    assert_eq!(cluster.run_ok(&["ids", "allocate", "n"]), b"30\n");
 }

@@ -13,7 +13,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 use sequor_client::{
-    Config,
+    Client, Config, TlsPem,
     protocol::{ALPN_CLIENT, ALPN_PEER},
 };
 use sequor_transport::quic;
@@ -81,7 +81,7 @@ fn raw_quic_rejection(cluster: &Cluster, alpn: &[u8], cert_name: Option<&Path>) 
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     let address = config.brokers.iter().find(|broker| broker.id.0 == 1).unwrap().address.parse().unwrap();
     let mut roots = RootCertStore::empty();
-    for ca_entry in CertificateDer::pem_file_iter(&config.tls.ca).unwrap() {
+    for ca_entry in CertificateDer::pem_file_iter(&config.tls.files().unwrap().ca).unwrap() {
         roots.add(ca_entry.unwrap()).unwrap();
     }
 
@@ -289,4 +289,20 @@ fn mismatched_key_is_not_loaded_and_the_old_pair_stays_in_use() {
         log().contains("the certificate files match the certificates in use").then_some(())
     });
     cluster.wait_until_converged();
+}
+
+#[test]
+async fn client_connects_with_a_context_and_certificates_from_memory() {
+    let cluster = Cluster::start();
+    let context = cluster.path("made/context.toml");
+    let files = Config::load(&context).unwrap().tls.files().unwrap().clone();
+    let [context, ca, cert, key] =
+        [context, files.ca, files.cert, files.key].map(|path| fs::read_to_string(path).unwrap());
+    let pem = TlsPem { ca, cert, key };
+    let config = Config::from_toml(&context).unwrap().with_tls(pem.clone());
+    assert!(!format!("{config:?}").contains("PRIVATE KEY"));
+    Client::connect(&config).await.unwrap().kv().put("a", "b").await.unwrap();
+
+    let error = Client::connect(&config.with_tls(TlsPem { key: String::new(), ..pem })).await.unwrap_err();
+    assert!(format!("{error:?}").contains("TlsPem::key"), "{error:?}");
 }

@@ -574,7 +574,7 @@ fn failing_member_reports_the_cause_and_how_to_continue() {
             &["exited with code 5", "g is at offset 0", "--max-attempts", "seek g 1` skips offset 0"][..],
         ),
         (&[], "os.kill(os.getpid(), 9)", 137, &["signal 9 (SIGKILL)", "g is at offset 0\n"]),
-        (&[], large, 1, &["the results for offset 0", "1200000 bytes", "the limit is 982016", "seek g 1`"]),
+        (&[], large, 1, &["the results for offset 0", "total 1200", "the limit is 982016", "seek g 1`"]),
         (&["--timeout", "300ms"], "time.sleep(600)", 1, &["nothing for 300ms", "seek g 1`"]),
         (&[], "print('{\"ack\":0,\"state\":1}', flush=True)", 1, &["--state INITIAL"]),
         (&[], unordered, 1, &["offset 0 after offset 2", "is at offset 3", "seek g 0 --yes` rewinds it"]),

@@ -162,7 +162,7 @@ fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
     for command in [
         "consumer list",
         "lock newer --show",
-        "ids newer",
+        "ids allocate newer",
         "topic delete t --yes",
         "producer retire p --delete --yes",
     ] {

@@ -129,7 +129,7 @@ fn empty_key_is_rejected_and_a_watch_reports_waiting_for_a_future_revision() {
         let (code, _, stderr) = run_kv(&cluster, wrong);
         assert!(code == 2 && stderr.contains("Is a shell variable unset?"), "{wrong:?}: {code} {stderr}");
     }
-    cluster.run_ok(&["ids", "order"]);
+    cluster.run_ok(&["ids", "allocate", "order"]);
     run_ok(&cluster, &["put", "a", "1"]);
     assert_eq!(
         run_ok(&cluster, &["range", "", "-o", "json"]).lines().count(),

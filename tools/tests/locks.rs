@@ -1,4 +1,4 @@
-//! `sequor lock`, `elect`, `lease`, `fence` and `ids` against a cluster of processes, some of which are killed or
+//! `sequor lock`, `elect`, `lease` and `fence` against a cluster of processes, some of which are killed or
 //! frozen.
 
 use std::{
@@ -429,45 +429,6 @@ fn invalid_lock_options_and_reserved_names_are_usage_errors() {
                 "{word} {own}: {stderr}"
             );
         }
-    }
-}
-
-#[test]
-fn ids_are_allocated_reserved_and_confirmed() {
-    let cluster = Cluster::start();
-    assert_eq!(run_ok(&cluster, &["ids", "n"]), "0");
-    assert_eq!(run_ok(&cluster, &["ids", "n", "--range", "10"]), "1 10");
-    assert_eq!(run_ok(&cluster, &["ids", "n", "--range", "1"]), "11 11", "`seq 11` would print eleven IDs");
-    let from_5000 = ["ids", "n", "--start", "5000", "--range", "1000"];
-    assert_eq!(run_ok(&cluster, &from_5000), "5000 5999");
-    assert_eq!(
-        run_ok(&cluster, &[&from_5000[..], &["-o", "json"]].concat()),
-        r#"{"first":6000,"last":6999,"count":1000,"reservation":null}"#
-    );
-    assert_eq!(
-        run_ok(&cluster, &["ids", "n", "--audit"]),
-        "start     5000\nnext      7000\nverified  5 ranges from ID 0 on: no overlaps"
-    );
-
-    let reserve = || {
-        let printed = run_ok(&cluster, &["ids", "d", "--gapless", "--start", "42"]);
-        printed.strip_prefix("42 ").unwrap_or_else(|| panic!("{printed}")).to_owned()
-    };
-    let returned = reserve();
-    run_ok(&cluster, &["ids", "d", "--return", &returned]);
-    assert_eq!(run(&cluster, &["ids", "d", "--confirm", &returned]).0, 3);
-    assert_eq!(
-        run_ok(&cluster, &["ids", "d", "--audit", "-o", "json"]),
-        concat!(
-            r#"{"start":42,"next":43,"reserved":[],"free":[{"first":42,"last":42,"count":1}],"#,
-            r#""verified":1,"verified_from":42}"#
-        )
-    );
-    run_ok(&cluster, &["ids", "d", "--confirm", &reserve()]);
-    for invalid in
-        [&["--confirm", "42"][..], &["--range", "0"], &["--gapless", "--ttl", "2h"], &["--ttl", "1s"]]
-    {
-        assert_eq!(run(&cluster, &[&["ids", "d"], invalid].concat()).0, 2, "{invalid:?}");
     }
 }
 

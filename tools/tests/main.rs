@@ -28,6 +28,7 @@ mod extension;
 mod full_disk;
 mod gateway;
 mod help;
+mod id_sequences;
 mod job_crashes;
 mod kv;
 mod locks;

@@ -126,6 +126,7 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     let input = cluster.path("lines");
     fs::write(&input, "a\nb\nc\n").unwrap();
     cluster.run_ok(&["consumer", "run", "g", "--producer", "p", "--until-end", "--", "cat"]);
+    cluster.run_ok(&["ids", "allocate", "order"]);
     write_stale_capture(&cluster);
     let reported = output_text(&cluster.run(CHECK));
     assert!(

@@ -9,14 +9,19 @@ fn run(cluster: &Cluster, command: &str, input: &str) -> (i32, String, String) {
     cluster.run_with_input(&command.split(' ').collect::<Vec<_>>(), input.as_bytes())
 }
 
-fn run_ok(cluster: &Cluster, command: &str, input: &str) -> String {
+pub(crate) fn run_ok(cluster: &Cluster, command: &str, input: &str) -> String {
     let (code, stdout, stderr) = run(cluster, command, input);
     assert_eq!(code, 0, "{command}: {stderr}");
     stdout
 }
 
 /// Runs a command that must exit with `code`, and print `expected` on stderr. Returns its stderr.
-fn assert_fails(cluster: &Cluster, (command, input): (&str, &str), code: i32, expected: &str) -> String {
+pub(crate) fn assert_fails(
+    cluster: &Cluster,
+    (command, input): (&str, &str),
+    code: i32,
+    expected: &str,
+) -> String {
     let (found, _, stderr) = run(cluster, command, input);
     assert!(found == code && stderr.contains(expected), "{command}: exit code {found}: {stderr}");
     stderr
@@ -39,7 +44,7 @@ fn commands_write_read_consume_and_manage_a_topic() {
         &cluster,
         ("append --topic other --producer import --missing", "a\nb\nc\n"),
         3,
-        "nothing was written",
+        "has the topic orders",
     );
     assert_fails(
         &cluster,
@@ -168,4 +173,37 @@ fn restore_to_an_earlier_offset_keeps_trimmed_records_removed() {
         "1\n2\n",
         "its records were still in the log"
     );
+}
+
+#[test]
+fn input_is_compared_with_the_topic_after_the_log_is_trimmed() {
+    let cluster = Cluster::start();
+    run_ok(&cluster, "topic create t --retention forever", "");
+    run_ok(&cluster, "append --topic t --producer p", "a\nc\n");
+    run_ok(&cluster, "trim --before 2 --no-wait", "");
+
+    run_ok(&cluster, "append --topic t --producer p --verify", "a\nc\n");
+    assert_fails(&cluster, ("append --topic t --producer p", "a\nb\nc\n"), 3, "--missing");
+    run_ok(&cluster, "append --topic t --producer p --missing", "a\nb\nc\n");
+    assert_eq!(run_ok(&cluster, "tail --topic t", ""), "a\nc\nb\n");
+}
+
+#[test]
+fn consumer_reports_skipped_records_and_stops_at_a_fenced_topic() {
+    let cluster = Cluster::start();
+    let forward = concat!(
+        "consumer run g --topic in --until-end --skip-trimmed -- sed -u ",
+        r#"s/^{"offset":\([0-9]*\),.*/{"ack":\1,"results":[{"topic":"out","value":"\1"}]}/"#
+    );
+    run_ok(&cluster, "topic create in", "");
+    run_ok(&cluster, forward, "");
+    run_ok(&cluster, "append --topic in", "a\nb\nc\n");
+    run_ok(&cluster, "topic trim in --before 2 --yes", "");
+    let (code, _, stderr) = run(&cluster, forward, "");
+    assert!(code == 0 && stderr.contains("2 of the records from offset 0 to 1"), "{stderr}");
+
+    run_ok(&cluster, "lock w --fence topic:out -- true", "");
+    run_ok(&cluster, "append --topic in", "d\n");
+    assert_fails(&cluster, (forward, ""), 3, "a fence protects the topic");
+    assert_eq!(run_ok(&cluster, "tail --topic out", ""), "2\n");
 }

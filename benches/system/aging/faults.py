@@ -180,7 +180,7 @@ def restore_and_compare(ends, last_id):
     require(offsets["audit"].start == 0, "the backup lacks the first records of audit")
     # `keep_bytes` also counts the other topics and the unused ends of the segments.
     require(len(offsets["bulk"]) * RECORD_BYTES["bulk"] >= 0.85 * KEEP_BYTES, f"the backup has only {offsets['bulk']}")
-    require(int(sequor(f"ids serial {flags}")) > last_id, f"the backup lacks id {last_id}")
+    require(int(sequor(f"ids allocate serial {flags}")) > last_id, f"the backup lacks id {last_id}")
     broker.stop()
     shutil.rmtree("restored")
     Path("backup").unlink()

@@ -129,7 +129,7 @@ class Workload:
     def _allocate_ids(self):
         while not self.is_stopping:
             next_at = self.windows + 1 / 4
-            allocated = int(sequor("lock allocator --ttl 1min -- sequor ids serial"))
+            allocated = int(sequor("lock allocator --ttl 1min -- sequor ids allocate serial"))
             require(allocated > self.last_id, f"id {allocated} was allocated after id {self.last_id}")
             self.last_id = allocated
             wait_for("the next appends", lambda: self.is_stopping or self.windows >= next_at)

@@ -153,8 +153,19 @@ fn consumer_builder(client: &Client, group: &str) -> ConsumerBuilder {
 /// Commits a result for each record, until this member is no longer the active one.
 async fn consume(harness: Harness, mut consumer: Consumer) {
     let result: Result<Infallible, ConsumerError> = async {
+        let mut reported = 0;
         loop {
-            let order = consumer.recv().await?;
+            let received = timeout(10 * SECOND, consumer.recv()).await;
+            // The first member of a revived group skips what is trimmed before its first record.
+            let missed =
+                consumer.missed_records() - std::mem::replace(&mut reported, consumer.missed_records());
+            if missed > 0 && harness.state().is_lossy {
+                let skipped = &mut harness.state().skipped;
+                *skipped = (skipped.0 + missed, false);
+            }
+
+            let Ok(order) = received else { continue };
+            let order = order?;
             harness.work(&consumer.group().name, consumer.lock().lease(), 0..300).await;
             consumer.commit_with(&order, [Record::new(order.offset.to_string())]).await?;
         }
@@ -314,7 +325,11 @@ async fn run_operator(harness: Harness, client: Client) {
             (state.read, state.is_lossy)
         };
         let unread = harness.unprocessed().into_iter().min().filter(|_| !is_lossy);
-        client.call(TrimRequest { before: unread.unwrap_or(read), reclaim_now: true }).await.unwrap();
+        // The checker would not learn what a member has skipped if its join then fails.
+        let is_revived = client.groups().list().await.unwrap().iter().any(|group| group.starts_at_first);
+        if !(is_lossy && is_revived) {
+            client.call(TrimRequest { before: unread.unwrap_or(read), reclaim_now: true }).await.unwrap();
+        }
         sleep(harness.random_duration(0..8000)).await;
 
         for group in GROUPS {

@@ -486,6 +486,11 @@ pub enum BatchPushError {
     /// The record is valid, but does not fit in this batch or has another topic. Seal the batch and start a new one.
     #[error("the batch is full; add the record to a new batch")]
     Full,
+    /// The record would start the 1,025th batch of a transaction.
+    #[error(
+        "a transaction has at most 1,024 batches, and each change of the topic starts one. Group the records by topic"
+    )]
+    TooManyBatches,
     /// The record exceeds a limit on its own or has an invalid topic name, so it fits in no batch.
     #[error("the record fits in no batch")]
     Record(#[source] Rejection),

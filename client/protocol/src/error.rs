@@ -469,6 +469,16 @@ impl Rejection {
 }
 
 impl Rejection {
+    /// Returns whether another writer has taken over the request's producer, or its lock has ended. A fence on a topic,
+    /// on keys or on the log does not count, because opening the producer again does not overcome it.
+    #[must_use]
+    pub fn is_producer_fenced(&self) -> bool {
+        matches!(
+            self,
+            Self::Fenced { .. } | Self::FencingTokenRequired { scope: FenceScope::Producer(_), .. }
+        )
+    }
+
     /// Returns how long to wait before a retry, if the broker specified a delay.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {

@@ -128,3 +128,9 @@ id! {
     /// Identifies the client instance that opens a producer. An open request with the same instance is idempotent.
     Instance
 }
+
+impl From<u64> for Offset {
+    fn from(offset: u64) -> Self {
+        Self(offset)
+    }
+}

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    InvalidRequestPart, LeaseId, RangeResult, Rejection, Revision,
+    IntoBytes, InvalidRequestPart, LeaseId, RangeResult, Rejection, Revision,
     limits::{KV_KEY_BYTES_MAX, check_limit},
 };
 
@@ -25,8 +25,8 @@ pub enum KeyRange {
 impl KeyRange {
     /// Selects a single key.
     #[must_use]
-    pub fn one(key: impl Into<Bytes>) -> Self {
-        Self::One(key.into())
+    pub fn one(key: impl IntoBytes) -> Self {
+        Self::One(key.into_bytes())
     }
 
     /// Selects all keys except the reserved keys, which start with a zero byte and hold locks and group offsets.
@@ -37,8 +37,8 @@ impl KeyRange {
 
     /// Selects all keys with this prefix. An empty prefix is the same as [`KeyRange::all`].
     #[must_use]
-    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
-        let from = prefix.into();
+    pub fn prefix(prefix: impl IntoBytes) -> Self {
+        let from = prefix.into_bytes();
         if from.is_empty() {
             return Self::all();
         }
@@ -55,14 +55,14 @@ impl KeyRange {
 
     /// Selects the keys from `from` (inclusive) to `until` (exclusive). An empty `from` starts after the reserved keys.
     #[must_use]
-    pub fn between(from: impl Into<Bytes>, until: impl Into<Bytes>) -> Self {
-        Self::Between { from: start_or_first_user_key(from.into()), until: Some(until.into()) }
+    pub fn between(from: impl IntoBytes, until: impl IntoBytes) -> Self {
+        Self::Between { from: start_or_first_user_key(from.into_bytes()), until: Some(until.into_bytes()) }
     }
 
     /// Selects the keys from `from` (inclusive) on. An empty `from` is the same as [`KeyRange::all`].
     #[must_use]
-    pub fn starting_at(from: impl Into<Bytes>) -> Self {
-        Self::Between { from: start_or_first_user_key(from.into()), until: None }
+    pub fn starting_at(from: impl IntoBytes) -> Self {
+        Self::Between { from: start_or_first_user_key(from.into_bytes()), until: None }
     }
 
     /// Returns whether `key` is selected.

@@ -8,6 +8,7 @@
 //! | `record.rs`, `batch.rs`, `compression.rs`, `stored_batch.rs` | records, batches, compression, stored batches |
 //! | `topic.rs` | topics: their names, retention and errors |
 //! | `kv.rs`, `fence_scope.rs` | keys, values and range queries; the scope of a fence |
+//! | `into_bytes.rs` | the types that are accepted as keys and values |
 //! | `record_filter_index.rs` | matching a batch against many filters |
 //! | `stored/` | the layout of reserved keys, versioned values, and the values that the brokers read |
 //! | `acl/` | ACL rules and quotas |
@@ -30,6 +31,7 @@ pub mod frame;
 mod frame_body;
 mod host_name;
 mod ids;
+mod into_bytes;
 mod kv;
 mod limited_resources;
 pub mod limits;
@@ -51,6 +53,7 @@ pub use error::*;
 pub use fence_scope::FenceScope;
 pub use host_name::parse_host_name_and_port;
 pub use ids::*;
+pub use into_bytes::IntoBytes;
 pub use kv::{KeyPage, KeyRange, KeyValue, RangeQuery};
 pub use limited_resources::{LimitedResourceKind, ResourceUsage};
 pub use message::*;

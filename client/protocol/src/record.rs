@@ -19,7 +19,7 @@ use std::{ops::Range, sync::Arc};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    InvalidRequestPart, ProtocolFeature, Rejection,
+    IntoBytes, InvalidRequestPart, ProtocolFeature, Rejection,
     limits::{BATCH_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, check_limit},
 };
 
@@ -82,23 +82,31 @@ impl Record {
         std::str::from_utf8(self.value.as_ref()?).ok()
     }
 
-    /// Creates a record with only a value: a `String`, a `Vec<u8>`, `Bytes` or a literal. Copy a borrowed value first,
-    /// for example with `to_owned()`.
+    /// Creates a record with only a value.
     #[must_use]
-    pub fn new(value: impl Into<Bytes>) -> Self {
-        Self { value: Some(value.into()), ..Self::default() }
+    pub fn new(value: impl IntoBytes) -> Self {
+        Self { value: Some(value.into_bytes()), ..Self::default() }
+    }
+
+    /// Creates a record whose value is `value` as JSON.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `value` has a map whose keys are not strings or numbers, or if its `Serialize` implementation fails.
+    pub fn json(value: &(impl serde::Serialize + ?Sized)) -> Result<Self, serde_json::Error> {
+        serde_json::to_vec(value).map(Self::new)
     }
 
     /// Creates a tombstone: a record without a value, which marks its key as deleted.
     #[must_use]
-    pub fn tombstone(key: impl Into<Bytes>) -> Self {
-        Self { key: Some(key.into()), ..Self::default() }
+    pub fn tombstone(key: impl IntoBytes) -> Self {
+        Self { key: Some(key.into_bytes()), ..Self::default() }
     }
 
     /// Sets the key.
     #[must_use]
-    pub fn with_key(mut self, key: impl Into<Bytes>) -> Self {
-        self.key = Some(key.into());
+    pub fn with_key(mut self, key: impl IntoBytes) -> Self {
+        self.key = Some(key.into_bytes());
         self
     }
 
@@ -114,8 +122,8 @@ impl Record {
 
     /// Adds a header.
     #[must_use]
-    pub fn with_header(mut self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        self.headers.push(Header { name: name.into(), value: value.into() });
+    pub fn with_header(mut self, name: impl IntoBytes, value: impl IntoBytes) -> Self {
+        self.headers.push(Header { name: name.into_bytes(), value: value.into_bytes() });
         self
     }
 
@@ -124,6 +132,14 @@ impl Record {
     pub fn with_timestamp(mut self, timestamp: i64) -> Self {
         self.timestamp = timestamp;
         self
+    }
+
+    /// Returns the approximate size of the record in a batch, in bytes.
+    #[must_use]
+    pub fn estimated_bytes(&self) -> usize {
+        let headers = self.headers.iter().flat_map(|header| [&header.name, &header.value]);
+        let content = headers.chain(&self.key).chain(&self.value).map(|part| length_prefixed_size(part));
+        1 + usize::from(!self.headers.is_empty()) + content.sum::<usize>()
     }
 
     pub(super) fn parts(&self) -> RecordParts<'_> {

@@ -10,7 +10,9 @@ use std::{
     ops::Bound,
 };
 
-use super::{BatchPosition, GROUP_HEADER, HashPartition, Offset, RecordFilter, batch::Batch};
+use super::{
+    BatchPosition, ConsumerGroupState, GROUP_HEADER, HashPartition, Offset, RecordFilter, batch::Batch,
+};
 
 /// Terminates an exact name, so that it is not a prefix of another name. This byte never occurs in UTF-8.
 const END_OF_NAME: &[u8] = &[0xff];
@@ -95,15 +97,16 @@ fn remove_nested_and_prune<K: Borrow<Q> + Ord, Q: Ord + ?Sized, V>(
 pub struct MatchedRecordOffsets {
     /// The offsets of the matching records, in ascending order. They are topic offsets if the filter names a topic.
     pub offsets: Vec<Offset>,
-    /// For each consumer group, the offsets of the matching records that were derived from that group's own output. The
-    /// group skips them, so that it does not loop.
+    /// For each consumer group, the offsets of the matching records that were derived from that group's own output. A
+    /// group without a topic skips them, so that it does not loop.
     pub own_output_by_group: BTreeMap<Vec<u8>, Vec<Offset>>,
 }
 
 impl MatchedRecordOffsets {
     /// Returns the offsets of the matching records that the given group must process.
-    pub fn offsets_for_group(&self, group_name: &str) -> impl Iterator<Item = Offset> {
-        let skipped = self.own_output_by_group.get(group_name.as_bytes()).map_or(&[][..], Vec::as_slice);
+    pub fn offsets_for_group(&self, group: &ConsumerGroupState) -> impl Iterator<Item = Offset> {
+        let skipped = group.skipped_provenance().and_then(|name| self.own_output_by_group.get(name));
+        let skipped = skipped.map_or(&[][..], Vec::as_slice);
         self.offsets.iter().copied().filter(|offset| skipped.binary_search(offset).is_err())
     }
 }

@@ -1,6 +1,7 @@
 """The logic of `elected_producer`, shared by both clients. It follows `ElectedProducerBuilder::run` in Rust."""
 
 import logging
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -12,6 +13,11 @@ from ._handles import ProducerBase
 from ._steps import Steps, UserFunction
 from .errors import Error, Superseded
 from .values import Duration
+
+_BACKOFF_INITIAL_S = 0.1
+_BACKOFF_MAX_S = 5.0
+_STABLE_TERM_S = 30
+"""A term that lasts this long resets the backoff."""
 
 
 class ElectedProducerBase(ProducerBase):
@@ -59,8 +65,10 @@ class ElectionCall(NamedTuple):
         if not callable(self.task):
             raise TypeError(f"pass `elected_producer` the function, not its result: got {type(self.task).__name__}")
         connection, value = client._connection, process_name() if self.value is None else self.value
+        backoff = 0.0
         while True:
-            term = yield connection.native.campaign(self.name, value, self.ttl)
+            term = yield connection.native.campaign(self.name, value, self.ttl, backoff)
+            started_at = time.monotonic()
             producer, result, error = producer_class(client, self.name, term), None, None
             native = producer._inner
             try:
@@ -93,3 +101,5 @@ class ElectionCall(NamedTuple):
                     raise error
                 return result
             logging.getLogger("pysequor").warning("no longer the leader of %s; campaigning again: %s", self.name, cause)
+            is_stable = time.monotonic() - started_at >= _STABLE_TERM_S
+            backoff = _BACKOFF_INITIAL_S if is_stable or not backoff else min(2 * backoff, _BACKOFF_MAX_S)

@@ -104,6 +104,18 @@ class Client(ClientBase, _Closeable):
         """Atomically adds to a counter, which starts at 0. Returns the new value."""
         return int(_wait(self._connection.native.add(key, by)))
 
+    def allocate_ids(
+        self, name: str, count: int = 1, *, start: int = 0, must_exist: bool = False, idempotency_key: str | None = None
+    ) -> range:
+        """Allocates `count` consecutive ids (1 to 2**40) from a sequence, none below `start`. No other call gets them.
+
+        The first call creates the sequence, unless `must_exist` is set. Calls with the same `idempotency_key` return
+        the same range, for at least 24 hours. Raises `Conflict` if too few ids are left, the sequence must exist and
+        does not, or the key was used with another count. A retry after any exception can only leave a gap.
+        """
+        call = self._connection.native.allocate_ids(name, count, start, must_exist, idempotency_key)
+        return range(*_wait(call))
+
     def follow(self, prefix: str) -> "Settings":
         """Returns the keys under `prefix` as a mapping that a watch keeps up to date. Its keys omit the prefix."""
         settings = Settings(self, prefix)
@@ -213,14 +225,20 @@ class Client(ClientBase, _Closeable):
         keys: Data | None = None,
         follow: bool = True,
         state: Any = None,
+        skip_trimmed: bool = False,
         ttl: Duration = 10,
     ) -> "Group":
         """Joins a consumer group, which processes each record once. Waits until this process is the active member.
 
         The filters and `follow` are as in `tail`. `state` is the initial state, until a `commit` sets one. For
         retries, dead letters and partitions, use `consume`.
+
+        If records are trimmed before the group has processed them, it raises `Error`. With `skip_trimmed`, it logs a
+        warning with their offsets, and continues.
         """
-        joined = _wait(self._connection.native.group(name, (producer, keys, topic), follow, ttl, process_name()))
+        joined = _wait(
+            self._connection.native.group(name, (producer, keys, topic), follow, skip_trimmed, ttl, process_name())
+        )
         return Group(self, name, joined, follow, state)
 
     def consume(
@@ -237,6 +255,7 @@ class Client(ClientBase, _Closeable):
         max_consecutive_dead_letters: int = 10,
         backoff: Duration = 0.5,
         max_backoff: Duration = 60,
+        skip_trimmed: bool = False,
         ttl: Duration = 10,
     ) -> ConsumeResult:
         """Joins a consumer group, and calls `handler(record)` for each of its records, one at a time.
@@ -244,7 +263,7 @@ class Client(ClientBase, _Closeable):
         The handler returns None, a record or a list of records, which are appended atomically with the commit. Its side
         effects happen at least once, so wrap them in `once`. After an outage, this call rejoins the group. It returns
         when the client is closed or, with `follow=False`, at the current end offset. The filters are as in
-        `tail`. If this process dies, another member takes over after `ttl`.
+        `tail`. If this process dies, another member takes over after `ttl`. `skip_trimmed` is as in `group`.
 
         With `partitions` (at most 60), the members divide the records by key hash. Otherwise one member is active.
 
@@ -255,7 +274,9 @@ class Client(ClientBase, _Closeable):
         """
         options = follow, partitions, max_attempts, max_consecutive_dead_letters, backoff, max_backoff, ttl
         check_callable(handler, None, allow_async=False)
-        return drive(ConsumeCall(name, handler, (producer, keys, topic), *options).steps(self._connection))
+        return drive(
+            ConsumeCall(name, handler, (producer, keys, topic), *options, skip_trimmed).steps(self._connection)
+        )
 
     def dead_letters(self, group: str) -> list[DeadLetter]:
         """Returns the dead letters of a group and of all its partitions, sorted by offset."""

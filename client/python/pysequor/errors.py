@@ -23,7 +23,7 @@ class Unknown(Error):
 
 
 class Conflict(NotWritten):
-    """The key, the producer, the topic or the `once` name has a different value, records, work or state."""
+    """The key, producer, topic, id sequence or `once` name has a different value, records, work or state."""
 
     current: Item | None = None
     """For `create` and `update`: the key's current item, or None if the key does not exist."""

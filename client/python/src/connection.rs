@@ -15,7 +15,7 @@ use sequor_client::{
     protocol::{FenceScope, Offset, RecordFilter, Revision},
 };
 use sequor_jobs::{JobsExt, TaskResolution, TaskUpdateError};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     election::Term,
@@ -54,17 +54,19 @@ async fn log_if_slow<T>(what: String, acquire: impl Future<Output = T>) -> T {
     acquire.await
 }
 
-/// The producer name and the key prefix that select a group's records.
+/// The producer name, the key prefix and the topic that select a group's records.
 type ReadFilter = (Option<String>, Option<BytesArg>, Option<String>);
 
 fn group_builder(
     client: &Client,
     name: &str,
     filter: ReadFilter,
+    skip_trimmed: bool,
     ttl: Seconds,
     member: String,
 ) -> ConsumerBuilder {
     let builder = client.consumer(name).ttl(ttl.0).value(member);
+    let builder = if skip_trimmed { builder.skip_trimmed() } else { builder };
     let builder = filter.0.into_iter().fold(builder, |builder, name| builder.producer(name));
     let builder = filter.2.into_iter().fold(builder, |builder, name| builder.topic(name));
     filter.1.into_iter().fold(builder, |builder, keys| builder.keys(keys.0))
@@ -155,6 +157,26 @@ impl Connection {
         self.0.spawn_write(|_, runtime| async move { Ok(runtime.client.kv().await?.add(key.0, by).await?) })
     }
 
+    /// Returns the first id and the exclusive end of the range.
+    fn allocate_ids(
+        &self,
+        name: String,
+        count: u64,
+        start: u64,
+        must_exist: bool,
+        idempotency_key: Option<String>,
+    ) -> PyResult<Call> {
+        self.0.spawn_write(|_, runtime| async move {
+            let sequence = runtime.client.kv().await?.ids(name).start_at(start);
+            let sequence = if must_exist { sequence.must_exist() } else { sequence };
+            let ids = match idempotency_key {
+                Some(key) => sequence.take_once(count, &key).await?,
+                None => sequence.take(count).await?,
+            };
+            Ok((ids.start, ids.end))
+        })
+    }
+
     fn follow(&self, prefix: BytesArg) -> PyResult<Settings> {
         Ok(Settings::start(self.0.get()?.1, WatchQuery::new(KeyRange::prefix(prefix.0)).with_snapshot()))
     }
@@ -186,8 +208,9 @@ impl Connection {
     }
 
     /// Waits until this process is the leader of an elected producer.
-    fn campaign(&self, name: String, value: BytesArg, ttl: Seconds) -> PyResult<Call> {
+    fn campaign(&self, name: String, value: BytesArg, ttl: Seconds, delay: Seconds) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
+            sleep(delay.0).await;
             let candidate = runtime.client.client().await?.elected_producer(name).ttl(ttl.0).value(value.0);
             Ok(Term::new(&runtime, candidate.campaign().await?))
         })
@@ -203,7 +226,10 @@ impl Connection {
         self.0.spawn_cancellable(|_, runtime| async move {
             let client = runtime.client.client().await?;
             let log = client.bounds(filter.topic.as_deref()).await.map_err(BindingError::from_read)?;
-            let tail = client.tail_filtered(start.map_or(log.first, Offset), filter).await?;
+            let tail = match start {
+                Some(start) => client.tail_filtered(Offset(start), filter).await?,
+                None => client.tail_from_earliest(log.first..log.end, filter).await?,
+            };
             Ok(Reader::from_tail(&runtime, tail, (!follow).then_some(log.end)))
         })
     }
@@ -285,12 +311,13 @@ impl Connection {
         name: String,
         filter: ReadFilter,
         follow: bool,
+        skip_trimmed: bool,
         ttl: Seconds,
         member: String,
     ) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
             let client = runtime.client.client().await?;
-            let join = group_builder(client, &name, filter, ttl, member).join();
+            let join = group_builder(client, &name, filter, skip_trimmed, ttl, member).join();
             let consumer = log_if_slow(format!("the active member of the group {name}"), join).await?;
             let end = if follow {
                 None
@@ -313,12 +340,14 @@ impl Connection {
         name: String,
         filter: ReadFilter,
         options: ConsumeOptions,
+        skip_trimmed: bool,
         ttl: Seconds,
         member: String,
     ) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
             let topic = filter.2.clone();
-            let builder = group_builder(runtime.client.client().await?, &name, filter, ttl, member);
+            let builder =
+                group_builder(runtime.client.client().await?, &name, filter, skip_trimmed, ttl, member);
             GroupMember::start(&runtime, name, builder, topic.as_deref(), options).await
         })
     }

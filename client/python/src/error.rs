@@ -4,8 +4,8 @@ use std::{error::Error, iter};
 
 use pyo3::{exceptions::PyValueError, prelude::*};
 use sequor_client::{
-    AppendError, AppendOnceError, CallError, ConsumerError, ElectionError, KvError, LockError, TailError,
-    WriteOutcome, core::NotAppliedError, protocol::Rejection,
+    AppendError, AppendOnceError, CallError, ConsumerError, ElectionError, IdSequenceError, KvError,
+    LockError, TailError, WriteOutcome, protocol::Rejection,
 };
 use sequor_jobs::{TaskError, TaskUpdateError, UnknownOutcome};
 
@@ -142,10 +142,10 @@ impl From<KvError> for BindingError {
 impl From<AppendError> for BindingError {
     fn from(error: AppendError) -> Self {
         match error {
-            AppendError::Fenced { .. }
-            | AppendError::Failed(NotAppliedError::Rejected(
-                Rejection::Fenced { .. } | Rejection::FencingTokenRequired { .. },
-            )) => Self::from_error(ExceptionKind::Superseded, &error),
+            AppendError::Fenced { .. } => Self::from_error(ExceptionKind::Superseded, &error),
+            _ if rejection(&error).is_some_and(Rejection::is_producer_fenced) => {
+                Self::from_error(ExceptionKind::Superseded, &error)
+            }
             _ => Self::from_write(error.outcome(), &error),
         }
     }
@@ -229,6 +229,18 @@ impl From<TaskUpdateError> for BindingError {
     }
 }
 
+impl From<IdSequenceError> for BindingError {
+    fn from(error: IdSequenceError) -> Self {
+        match error {
+            IdSequenceError::InvalidName
+            | IdSequenceError::InvalidCount { .. }
+            | IdSequenceError::InvalidIdempotencyKey => Self::from_error(ExceptionKind::Value, &error),
+            IdSequenceError::Call(_) | IdSequenceError::Kv(_) => Self::from_write(error.outcome(), &error),
+            _ => Self::from_error(ExceptionKind::Conflict, &error),
+        }
+    }
+}
+
 impl From<TailError> for BindingError {
     fn from(error: TailError) -> Self {
         match error {
@@ -249,6 +261,7 @@ impl From<ConsumerError> for BindingError {
             ConsumerError::Lock(error) => Self::from_lock_wait(error),
             ConsumerError::Write(_)
             | ConsumerError::TooLarge { .. }
+            | ConsumerError::TooManyTopicChanges
             | ConsumerError::Record(_)
             | ConsumerError::AlreadyCommitted(_)
             | ConsumerError::NotDelivered(_)

@@ -13,7 +13,9 @@
 use std::{future::pending, num::NonZeroU32, panic::resume_unwind, sync::Arc, time::Duration};
 
 use pyo3::prelude::*;
-use sequor_client::{Client, Consumer, ConsumerBuilder, ConsumerError, Record, TailRecord, protocol::Offset};
+use sequor_client::{
+    Client, Consumer, ConsumerBuilder, ConsumerError, Record, TailRecord, TermOutcome, protocol::Offset,
+};
 use tokio::{
     sync::{Mutex, mpsc, oneshot},
     task::JoinSet,
@@ -72,11 +74,7 @@ struct Processor {
 impl Processor {
     async fn run(self, client: Client, name: String, builder: ConsumerBuilder) -> Result<(), ConsumerError> {
         let Some(count) = self.options.partitions else {
-            let task = |consumer| {
-                let processor = self.clone();
-                async move { Ok(processor.process(consumer).await?) }
-            };
-            return builder.run(task).await;
+            return self.process_terms(builder).await;
         };
         loop {
             match self.process_partitions(builder.clone(), count).await {
@@ -94,6 +92,21 @@ impl Processor {
                     Err(error) if error.is_outage() => {}
                     Err(error) => return Err(error.into()),
                 }
+            }
+        }
+    }
+
+    async fn process_terms(self, builder: ConsumerBuilder) -> Result<(), ConsumerError> {
+        let mut terms = builder.terms();
+        loop {
+            let processor = self.clone();
+            let task = async move |consumer| Ok::<_, ConsumerError>(processor.process(consumer).await);
+            match terms.run_next(task).await? {
+                // `process` gives up a lease that has expired by the local clock, even if it is renewed later.
+                TermOutcome::Finished(Err(ConsumerError::Superseded)) => sleep(REJOIN_DELAY).await,
+                TermOutcome::Interrupted => {}
+                TermOutcome::Finished(ended) => return ended,
+                TermOutcome::ShutDown => return Ok(()),
             }
         }
     }
@@ -180,7 +193,11 @@ impl Processor {
         let report = |what, message| drop(reply.send(Disposition(what, message)));
         let reason = match outcome {
             Ok(results) => match consumer.commit_with(&record, results).await {
-                Err(error @ (ConsumerError::TooLarge { .. } | ConsumerError::Record(_))) => error.to_string(),
+                Err(
+                    error @ (ConsumerError::TooLarge { .. }
+                    | ConsumerError::TooManyTopicChanges
+                    | ConsumerError::Record(_)),
+                ) => error.to_string(),
                 committed => return committed.map(|()| report("committed", String::new())),
             },
             // The loss of the lock may have caused the failure, so it does not count against the record.

@@ -17,7 +17,7 @@ use std::{
 
 use pyo3::prelude::*;
 use sequor_client::{
-    AckFuture, Record,
+    AckFuture, AppendError, Record,
     protocol::batch::{BatchBuilder, BatchPushError},
 };
 use tokio::sync::{mpsc, watch};
@@ -207,7 +207,12 @@ impl Producer {
     fn append_batch(&self, records: Vec<RecordArg>) -> PyResult<Call> {
         let count = records.len();
         let batches = into_batches(records)?;
-        if let [first, _, ..] = &batches[..] {
+        if let [first, second, ..] = &batches[..] {
+            if first.topic() != second.topic() {
+                return Err(
+                    BindingError::from(AppendError::MixedTopics { index: first.record_count() }).into()
+                );
+            }
             let text = format!(
                 "nothing was sent: only the first {} of {count} records fit in one batch, which holds at most 65,536 \
                  records and 1,088 KiB. Split the batch, or use `extend`, which is not atomic",

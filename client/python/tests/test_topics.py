@@ -56,3 +56,17 @@ def test_asyncio_client_manages_topics(cluster, name):
             assert await client.delete_topic(name)
 
     asyncio.run(scenario())
+
+
+def test_group_can_skip_trimmed_records(client, name):
+    client.create_topic(name)
+    client.consume(name, lambda _: None, topic=name, follow=False)
+    for value in "abc":
+        client.append(sequor.Record(value, topic=name))
+    client.trim_topic(name, 2, unprocessed="delete")
+    with pytest.raises(sequor.Error, match="trimmed"):
+        client.consume(name, lambda _: None, topic=name, follow=False)
+
+    offsets = []
+    client.consume(name, lambda record: offsets.append(record.offset), topic=name, follow=False, skip_trimmed=True)
+    assert offsets == [2]

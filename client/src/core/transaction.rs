@@ -32,7 +32,7 @@ impl BranchBuilder {
             return last.push(record);
         }
         if self.batches.len() == TRANSACTION_BATCHES_MAX {
-            return Err(BatchPushError::Full);
+            return Err(BatchPushError::TooManyBatches);
         }
 
         let mut batch = BatchBuilder::new();

@@ -45,7 +45,9 @@ pub const TARGETS: &[ClientFuzzTarget] = &[
 pub fn context(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     match Config::parse(Path::new("folder/context.toml"), &text) {
-        Ok(config) => assert!(!config.brokers.is_empty() && config.tls.ca != Path::new("")),
+        Ok(config) => assert!(
+            !config.brokers.is_empty() && config.tls.files().is_some_and(|tls| tls.ca != Path::new(""))
+        ),
         Err(error) => assert!(error.to_string().contains("context.toml"), "{error}"),
     }
 }

@@ -17,6 +17,7 @@ use std::{
     future::poll_fn,
     ops::RangeInclusive,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -25,16 +26,19 @@ use futures_util::{FutureExt as _, Stream};
 use tokio::task::JoinHandle;
 
 use crate::{
+    IntoBytes,
     client::Client,
     core::{NotAppliedError, Transaction},
     error::{AppendError, CallError, TailError},
     groups::{
+        consumer_builder::ConsumerBuilder,
         dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow_op, first_pending_retry},
         error::ConsumerError,
         group::GroupExt as _,
-        membership::Membership,
+        membership::{MemberTerm, Membership},
         provenance_headers::{self, ProvenanceTracker},
         transaction_buffer::TransactionBuffer,
+        trim_recovery::{ResumedTail, TRIMMED_TARGET, TrimPolicy, resume_after_trim},
     },
     keys::kv::KvError,
     locks::lock::Lock,
@@ -49,6 +53,7 @@ use crate::{
         tail_record::TailRecord,
     },
     stored::{StoredValue as _, groups::ApplicationState},
+    warning::warn_visibly,
 };
 
 /// Maximum size of a commit in bytes. Leaves a margin for what the brokers add to a transaction.
@@ -58,21 +63,24 @@ const FAULT_BYTES_MAX: usize = 256;
 /// Maximum length of a dead letter's reason in bytes.
 const REASON_BYTES_MAX: usize = 4 << 10;
 
-/// Returns a new tail after the log was trimmed past the old tail's offset `read`, or an error if the group missed
-/// records. `seen` counts the group's committed records plus this member's uncommitted ones.
-async fn resume_after_trim(
-    client: Client,
-    group: ConsumerGroupState,
-    read: Offset,
-    seen: u64,
-) -> Result<Tail, ConsumerError> {
-    let mut lag = client.groups().lag(&group).await?;
-    let passed = lag.group.processed.earlier + lag.group.processed.later;
-    lag.records = (lag.records + passed).saturating_sub(seen);
-    lag.first_unprocessed = lag.first_unprocessed.max(read);
-    match client.groups().count_trimmed_unprocessed(std::slice::from_ref(&lag)).await?[0] {
-        0 => Ok(client.tail_filtered(lag.first, group.filter).await?),
-        missed => Err(ConsumerError::from_trimmed_records(&lag, missed)),
+/// Adds the result records to the transaction of a commit, and checks its limits.
+fn append_results(mut commit: Transaction, results: &[Record]) -> Result<Transaction, ConsumerError> {
+    let ops_bytes = commit.estimated_bytes();
+    let too_large = |bytes| ConsumerError::TooLarge { bytes, limit: COMMIT_BYTES_MAX };
+    for result in results {
+        commit = commit.append(result).map_err(|error| match error {
+            BatchPushError::TooManyBatches => ConsumerError::TooManyTopicChanges,
+            BatchPushError::Full
+            | BatchPushError::Record(Rejection::TooLarge { what: InvalidRequestPart::Records, .. }) => {
+                too_large(ops_bytes + results.iter().map(Record::estimated_bytes).sum::<usize>())
+            }
+            BatchPushError::Record(_) => error.into(),
+        })?;
+    }
+
+    match commit.estimated_bytes() {
+        ..=COMMIT_BYTES_MAX => Ok(commit),
+        bytes => Err(too_large(bytes)),
     }
 }
 
@@ -94,7 +102,7 @@ fn truncate_with_ellipsis(mut text: String, bytes_max: usize) -> String {
 /// error.
 ///
 /// ```no_run
-/// use sequor_client::Record;
+/// use sequor_client::{ConsumerError, Record};
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let billing = client.consumer("billing").topic("orders");
@@ -104,7 +112,7 @@ fn truncate_with_ellipsis(mut text: String, bytes_max: usize) -> String {
 ///         let invoice = Record::new(format!("invoice for {:?}", order.value)).with_topic("invoices");
 ///         orders.commit_with(&order, [invoice]).await?;
 ///     }
-///     Ok(())
+///     Ok::<_, ConsumerError>(())
 /// }).await?;
 /// # Ok(())
 /// # }
@@ -142,7 +150,11 @@ pub struct Consumer {
     tail: Tail,
     /// Replaces the tail after the log was trimmed past its position. Runs as a tokio task, so that reads stay cancel
     /// safe.
-    resume_after_trim_task: Option<JoinHandle<Result<Tail, ConsumerError>>>,
+    resume_after_trim_task: Option<JoinHandle<Result<ResumedTail, ConsumerError>>>,
+    trim_policy: TrimPolicy,
+    missed_records: u64,
+    /// The offset at which this member has last continued after a trim.
+    resumed_at: Offset,
     /// The error that has ended the tail. Every read returns it until the next rewind.
     tail_error: Option<ConsumerError>,
     /// Whether the stream has yielded its error.
@@ -167,53 +179,52 @@ pub struct Consumer {
 impl Consumer {
     /// Creates the active member. `tail` starts at the first record of `lag.group`, and `state` is the stored state.
     pub(crate) async fn start(
-        client: Client,
+        builder: ConsumerBuilder,
         membership: Membership,
         producer: Producer,
-        tail: Tail,
+        ResumedTail { tail, missed_records }: ResumedTail,
+        trim_policy: TrimPolicy,
         lag: GroupLag,
         state: Option<Bytes>,
-        takes_whole_transactions: bool,
     ) -> Result<Self, ConsumerError> {
         let mut consumer = Self {
-            client,
+            client: builder.client,
             membership,
             producer,
             tail,
             resume_after_trim_task: None,
+            trim_policy,
+            missed_records,
+            resumed_at: Offset(0),
             tail_error: None,
             is_terminated: false,
             group: lag.group,
             lag_counted_from: lag.since,
             provenance: ProvenanceTracker::default(),
-            transaction_buffer: takes_whole_transactions.then(TransactionBuffer::default),
+            transaction_buffer: builder.takes_whole_transactions.then(TransactionBuffer::default),
             uncommitted_offsets: VecDeque::new(),
             state,
             uncommitted_app_state: None,
             retried_dead_letters: Vec::new(),
         };
 
-        if consumer.group.last_error.is_some() && lag.records == 0 {
-            // Committing a record normally clears the group's `last_error`. No record is left to commit, so clear it
-            // here.
-            consumer
-                .write_group_if_unchanged(
-                    ConsumerGroupState { last_error: None, ..consumer.group.clone() },
-                    Vec::new(),
-                    &[],
-                )
-                .await?;
+        // Committing a record normally clears the group's `last_error`. If no record is left, it is cleared here.
+        let last_error = consumer.group.last_error.clone().filter(|_| lag.records > 0);
+        let started = ConsumerGroupState { last_error, starts_at_first: false, ..consumer.group.clone() };
+        if started != consumer.group {
+            consumer.write_group_if_unchanged(started, Vec::new(), &[]).await?;
         }
         Ok(consumer)
     }
 
-    /// Waits for the next record, without a timeout. Skips the group's own results and records that other groups
-    /// derived from them. Cancel safe.
+    /// Waits for the next record, without a timeout. A group without a topic skips its own results, and records
+    /// that other groups derived from them. Cancel safe.
     ///
     /// # Errors
     ///
     /// - [`ConsumerError::Superseded`] if this member has lost its lock, or if its partition was revoked and nothing is
     ///   left to commit.
+    /// - [`ConsumerError::ShuttingDown`] after the shutdown of [`ConsumerBuilder::run_until`].
     /// - [`ConsumerError::Trimmed`] if records were trimmed before the group processed them.
     /// - [`ConsumerError::TransactionTooLarge`] if this member takes whole transactions, and one exceeds 1 GiB.
     /// - [`ConsumerError::Tail`] if the log cannot be read or the client is closed.
@@ -242,7 +253,8 @@ impl Consumer {
         let mut batch = vec![self.recv().await?];
         // An error ends the batch, and the next call returns it.
         while batch.len() < max
-            && let Some(Ok(next)) = self.recv().now_or_never()
+            && let Some(Ok(Some(next))) =
+                poll_fn(|context| self.poll_deliverable(context, NO_END)).now_or_never()
         {
             batch.push(next);
         }
@@ -271,10 +283,20 @@ impl Consumer {
         context: &mut Context<'_>,
         end: Offset,
     ) -> Poll<Result<Option<TailRecord>, ConsumerError>> {
+        self.poll_deliverable(context, end).map_err(|error| self.membership.term.record_error(error))
+    }
+
+    fn poll_deliverable(
+        &mut self,
+        context: &mut Context<'_>,
+        end: Offset,
+    ) -> Poll<Result<Option<TailRecord>, ConsumerError>> {
         loop {
             let is_idle = self.uncommitted_offsets.is_empty() && self.retried_dead_letters.is_empty();
-            if !ready!(self.membership.poll_holds_lock(context)) || (is_idle && self.is_revoked()) {
-                let error = if self.client.is_closed() {
+            if !ready!(self.membership.poll_is_active(context)) || (is_idle && self.is_revoked()) {
+                let error = if self.membership.term.is_shutting_down() {
+                    ConsumerError::ShuttingDown
+                } else if self.client.is_closed() {
                     TailError::Closed.into()
                 } else {
                     ConsumerError::Superseded
@@ -294,9 +316,12 @@ impl Consumer {
             let Some(record) = next? else { return Poll::Ready(Ok(None)) };
 
             let groups = provenance_headers::provenance_groups(&record.headers);
-            if !groups.contains(self.group.parent_or_own_name().as_bytes())
+            if !provenance_headers::is_skipped_by(&groups, &self.group)
                 && record.offset >= self.group.position
             {
+                if self.trim_policy != TrimPolicy::Skip {
+                    self.trim_policy = TrimPolicy::Fail;
+                }
                 self.provenance.push(record.offset, groups);
                 match &mut self.transaction_buffer {
                     Some(transactions) => self.tail_error = transactions.push(record).err(),
@@ -323,7 +348,7 @@ impl Consumer {
         if self.can_commit_after(offset) { Ok(()) } else { Err(ConsumerError::SplitTransaction(offset)) }
     }
 
-    /// Polls the tail, and continues after a trim that has removed none of the group's records.
+    /// Polls the tail, and continues after a trim if the [`TrimPolicy`] allows it.
     fn poll_tail(
         &mut self,
         context: &mut Context<'_>,
@@ -332,7 +357,11 @@ impl Consumer {
         loop {
             if let Some(resume_task) = &mut self.resume_after_trim_task {
                 match ready!(resume_task.poll_unpin(context)).unwrap_or(Err(TailError::Closed.into())) {
-                    Ok(tail) => self.tail = tail,
+                    Ok(resumed) => {
+                        self.resumed_at = resumed.tail.position();
+                        self.tail = resumed.tail;
+                        self.missed_records += resumed.missed_records;
+                    }
                     Err(error) => self.tail_error = Some(error),
                 }
                 self.resume_after_trim_task = None;
@@ -352,6 +381,7 @@ impl Consumer {
                     let resume = resume_after_trim(
                         self.client.clone(),
                         self.group.clone(),
+                        self.trim_policy,
                         self.tail.position(),
                         seen,
                     );
@@ -377,7 +407,8 @@ impl Consumer {
     /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
     pub async fn next_retry(&mut self) -> Result<Option<TailRecord>, ConsumerError> {
         let from = self.retried_dead_letters.last().map_or(Offset(0), |last| last.offset.plus(1));
-        let next = first_pending_retry(self.membership.lock.kv(), &self.group.name, from).await?;
+        let next = first_pending_retry(self.lock().kv(), &self.group.name, from).await;
+        let next = next.map_err(|error| self.membership.term.record_error(error))?;
         self.retried_dead_letters.extend(next.clone());
         Ok(next)
     }
@@ -388,7 +419,8 @@ impl Consumer {
     ///
     /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
     pub async fn has_retry(&self) -> Result<bool, ConsumerError> {
-        Ok(first_pending_retry(self.membership.lock.kv(), &self.group.name, Offset(0)).await?.is_some())
+        let first = first_pending_retry(self.lock().kv(), &self.group.name, Offset(0)).await;
+        Ok(first.map_err(|error| self.membership.term.record_error(error))?.is_some())
     }
 
     /// Returns the group as this member last read or wrote it: its name, its position and the failure count of its
@@ -401,7 +433,19 @@ impl Consumer {
     /// Returns the lock that makes this member the active member.
     #[must_use]
     pub fn lock(&self) -> &Lock {
-        &self.membership.lock
+        &self.membership.term.lock
+    }
+
+    pub(crate) fn term(&self) -> Arc<MemberTerm> {
+        Arc::clone(&self.membership.term)
+    }
+
+    /// Returns the number of trimmed records that this member has skipped since it joined: see
+    /// [`ConsumerBuilder::skip_trimmed`]. It is an upper bound unless the group
+    /// reads a whole topic.
+    #[must_use]
+    pub fn missed_records(&self) -> u64 {
+        self.missed_records
     }
 
     /// Returns the application state that is stored with the group's position, or the uncommitted state from
@@ -413,8 +457,8 @@ impl Consumer {
 
     /// Sets the application state. The next commit writes it in the same transaction as the results and the position.
     /// If that commit is too large, the state reverts to its previous value.
-    pub fn set_state(&mut self, state: impl Into<Bytes>) {
-        self.uncommitted_app_state = Some(state.into());
+    pub fn set_state(&mut self, state: impl IntoBytes) {
+        self.uncommitted_app_state = Some(state.into_bytes());
     }
 
     /// Commits a record or a batch as processed: `commit(&record)` or `commit(&batch)`. The next member continues after
@@ -437,14 +481,16 @@ impl Consumer {
     ///
     /// - [`ConsumerError::AlreadyCommitted`], [`ConsumerError::NotDelivered`], [`ConsumerError::Skipped`] or
     ///   [`ConsumerError::NoProgress`] if the commit would duplicate results or skip a record.
+    /// - [`ConsumerError::ForeignRecord`] if a record was read from another topic.
     /// - [`ConsumerError::SplitTransaction`] if this member takes whole transactions, and the commit ends inside one.
     /// - [`ConsumerError::TooLarge`] if the results and the state do not fit into one transaction (959 KiB).
+    /// - [`ConsumerError::TooManyTopicChanges`] if the results need more than 1,024 batches.
     /// - [`ConsumerError::Record`] if a result exceeds a record limit.
     /// - [`ConsumerError::Superseded`] if this member is no longer active or the position was moved.
     /// - [`ConsumerError::Write`] if the write failed or its outcome is unknown.
     ///
     /// Except for `Write`, nothing was written. After `Superseded` or `Write`, join the group again, as
-    /// [`ConsumerBuilder::run`](crate::ConsumerBuilder::run) does. A cancelled commit may still be applied. It is safe
+    /// [`ConsumerBuilder::run`] does. A cancelled commit may still be applied. It is safe
     /// to repeat: the second one then returns `Superseded`.
     #[doc(alias = "send_offsets_to_transaction")]
     pub async fn commit_with(
@@ -461,6 +507,9 @@ impl Consumer {
         };
 
         for (index, record) in processed.as_ref().iter().enumerate() {
+            if !record.is_read_from(self.group.filter.topic.as_deref()) {
+                return Err(ConsumerError::ForeignRecord(record.offset));
+            }
             self.check_is_next_to_commit(record.offset, index)?;
         }
         self.check_can_commit_after(last)?;
@@ -581,7 +630,12 @@ impl Consumer {
 
         let written = self.write_group_if_unchanged(group, ops, &all).await;
         // A repeated commit needs the same state, but a smaller commit must not write it.
-        if matches!(written, Err(ConsumerError::TooLarge { .. } | ConsumerError::Record(_))) {
+        if matches!(
+            written,
+            Err(ConsumerError::TooLarge { .. }
+                | ConsumerError::TooManyTopicChanges
+                | ConsumerError::Record(_))
+        ) {
             self.uncommitted_app_state = None;
         }
         written?;
@@ -606,51 +660,27 @@ impl Consumer {
             ..group
         };
         let write = self
-            .membership
-            .lock
+            .lock()
             .transaction()
             .when(self.group.unchanged())
             .then(Op::put(group.storage_key(), group.encode()));
 
-        let base_bytes = write.estimated_bytes();
-        let mut write = ops.into_iter().fold(write, Transaction::then);
-        let ops_bytes = write.estimated_bytes() - base_bytes;
-        let results = records.iter().map(|record| {
-            record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len)
-        });
-        let too_large =
-            ConsumerError::TooLarge { bytes: ops_bytes + results.sum::<usize>(), limit: COMMIT_BYTES_MAX };
+        let write = append_results(ops.into_iter().fold(write, Transaction::then), records);
 
-        for record in records {
-            write = match write.append(record) {
-                Ok(write) => write,
-                Err(BatchPushError::Record(rejection))
-                    if !matches!(
-                        rejection,
-                        Rejection::TooLarge { what: InvalidRequestPart::Records, .. }
-                    ) =>
-                {
-                    return Err(BatchPushError::Record(rejection).into());
-                }
-                Err(_) => return Err(too_large),
-            };
-        }
-
-        if write.estimated_bytes() > COMMIT_BYTES_MAX {
-            return Err(too_large);
-        }
-
+        let term = &self.membership.term;
+        let write = write.map_err(|error| term.record_error(error))?;
         match self.producer.transact(write).await {
-            Ok(done) if done.failed_compare.is_none() => {}
+            Ok(done) if done.failed_compare.is_none() => term.record_write(),
             // Another client moved the position, joined the group, or deleted the group and its producer.
-            Ok(_)
-            | Err(AppendError::Fenced { .. })
-            | Err(AppendError::Failed(NotAppliedError::Rejected(
-                Rejection::SessionExpired | Rejection::Fenced { .. } | Rejection::FencingTokenRequired { .. },
-            ))) => {
-                return Err(ConsumerError::Superseded);
+            Ok(_) | Err(AppendError::Fenced { .. }) => {
+                return Err(term.record_error(ConsumerError::Superseded));
             }
-            Err(error) => return Err(error.into()),
+            Err(AppendError::Failed(NotAppliedError::Rejected(rejection)))
+                if rejection.is_producer_fenced() || rejection == Rejection::SessionExpired =>
+            {
+                return Err(term.record_error(ConsumerError::Superseded));
+            }
+            Err(error) => return Err(term.record_error(error)),
         }
 
         self.provenance.discard_before(group.position);
@@ -677,6 +707,9 @@ impl Consumer {
         // records.
         if done > 0 {
             ConsumerGroupState { failures: 0, consecutive_dead_letters: 0, last_error: None, ..group }
+        } else if self.group.position < self.resumed_at && self.group.position < position {
+            // The record that has failed is trimmed.
+            ConsumerGroupState { failures: 0, ..group }
         } else {
             group
         }
@@ -707,13 +740,9 @@ impl Consumer {
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
     pub async fn record_failure(&mut self) -> Result<u32, ConsumerError> {
-        let failures = self.group.failures.saturating_add(1);
-        self.write_group_if_unchanged(
-            ConsumerGroupState { failures, ..self.group_advanced_to(self.group.position) },
-            Vec::new(),
-            &[],
-        )
-        .await?;
+        let group = self.group_advanced_to(self.group.position);
+        let failures = group.failures.saturating_add(1);
+        self.write_group_if_unchanged(ConsumerGroupState { failures, ..group }, Vec::new(), &[]).await?;
         Ok(failures)
     }
 
@@ -743,7 +772,14 @@ impl Consumer {
                 self.check_can_commit_after(offset)?;
                 let source =
                     RecordFilter { topic: self.group.filter.topic.clone(), ..RecordFilter::default() };
-                let record = self.client.tail_filtered(offset, source).await?.recv().await?;
+                let record = match self.client.tail_filtered(offset, source).await?.recv().await {
+                    Err(error)
+                        if error.trimmed_before().is_some() && self.trim_policy == TrimPolicy::Skip =>
+                    {
+                        return self.skip_trimmed_failure(offset).await;
+                    }
+                    read => read?,
+                };
                 let consecutive_dead_letters = self.group.consecutive_dead_letters.saturating_add(1);
                 (
                     record,
@@ -762,13 +798,36 @@ impl Consumer {
         Ok(())
     }
 
+    /// Commits a failed record that was trimmed before it could be stored as a dead letter.
+    async fn skip_trimmed_failure(&mut self, offset: Offset) -> Result<(), ConsumerError> {
+        self.write_group_if_unchanged(self.group_advanced_to(offset.plus(1)), Vec::new(), &[]).await?;
+        self.missed_records += 1;
+        let group = &self.group.name;
+        warn_visibly!(
+            target: TRIMMED_TARGET,
+            "consumer group {group} has no dead letter for offset {offset}: it is trimmed"
+        );
+        Ok(())
+    }
+
     /// Rewinds to the first uncommitted record, and restores the state of the last commit.
     ///
     /// # Errors
     ///
     /// Returns [`ConsumerError::Tail`] if the client is closed or has reached its limit of open watches and tails.
     pub async fn rewind(&mut self) -> Result<(), ConsumerError> {
-        self.tail = self.client.tail_filtered(self.group.position, self.group.filter.clone()).await?;
+        // The records before `resumed_at` are already reported as missed, unless this member has received them.
+        let held = self.transaction_buffer.as_ref().and_then(TransactionBuffer::first_offset);
+        self.resumed_at = self
+            .uncommitted_offsets
+            .front()
+            .copied()
+            .or(held)
+            .map_or(self.resumed_at, |first| first.min(self.resumed_at));
+        self.tail = self
+            .client
+            .tail_filtered(self.group.position.max(self.resumed_at), self.group.filter.clone())
+            .await?;
         self.provenance = ProvenanceTracker::default();
         self.uncommitted_app_state = None;
         self.retried_dead_letters = Vec::new();
@@ -787,7 +846,7 @@ impl Consumer {
     ///
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
     pub async fn is_stored_group_unchanged(&self) -> Result<bool, KvError> {
-        let stored = self.membership.lock.kv().get(self.group.storage_key()).await?;
+        let stored = self.lock().kv().get(self.group.storage_key()).await?;
         Ok(stored.is_some_and(|stored| stored.value == Some(self.group.encode())))
     }
 
@@ -798,7 +857,7 @@ impl Consumer {
     /// Returns a [`CallError`] if the request to release the lock is rejected or times out, or if the client is closed.
     /// The next member then takes over when the lease expires.
     pub async fn leave(self) -> Result<(), CallError> {
-        self.membership.lock.release().await
+        self.membership.term.leave().await
     }
 }
 

@@ -1,7 +1,6 @@
 //! Configures a member of a consumer group, and makes it the active member.
 
 use std::{
-    error::Error,
     num::NonZeroU32,
     sync::{Arc, Mutex},
     time::Duration,
@@ -11,12 +10,17 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use crate::{
+    IntoBytes,
     client::Client,
     core::Transaction,
     error::CallError,
     groups::{
-        consumer::Consumer, error::ConsumerError, group::GroupExt as _, lag::LagCountMode,
+        consumer::Consumer,
+        error::ConsumerError,
+        group::GroupExt as _,
+        lag::LagCountMode,
         membership::Membership,
+        trim_recovery::{ResumedTail, TrimPolicy},
     },
     locks::lock::{Lock, LockBuilder},
     protocol::{
@@ -40,6 +44,7 @@ impl Client {
             filter: RecordFilter::default(),
             may_change_filter: false,
             from_end: false,
+            skips_trimmed: false,
             takes_whole_transactions: false,
             ttl,
             value: Bytes::new(),
@@ -57,6 +62,7 @@ pub struct ConsumerBuilder {
     pub(crate) filter: RecordFilter,
     pub(crate) may_change_filter: bool,
     pub(crate) from_end: bool,
+    pub(crate) skips_trimmed: bool,
     pub(crate) takes_whole_transactions: bool,
     pub(crate) ttl: Duration,
     pub(crate) value: Bytes,
@@ -72,8 +78,6 @@ type GroupLayout = (RecordFilter, Option<NonZeroU32>);
 pub(crate) enum GroupExistence {
     /// The member does not know whether the group exists, and may have to create it.
     Unknown,
-    /// This member has just created the group at the first record of the log.
-    New,
     /// The group existed. If it is missing now, it was deleted, and recreating it would process every record again.
     Existing,
 }
@@ -94,8 +98,8 @@ impl ConsumerBuilder {
     }
 
     /// Consumes only the records whose key has this prefix.
-    pub fn keys(mut self, prefix: impl Into<Bytes>) -> Self {
-        self.filter.keys = Some(prefix.into());
+    pub fn keys(mut self, prefix: impl IntoBytes) -> Self {
+        self.filter.keys = Some(prefix.into_bytes());
         self
     }
 
@@ -114,6 +118,15 @@ impl ConsumerBuilder {
     /// its position.
     pub fn from_end(mut self) -> Self {
         self.from_end = true;
+        self
+    }
+
+    /// Continues at the first remaining record whenever records are trimmed before the group has processed them,
+    /// instead of failing with [`ConsumerError::Trimmed`]. The member logs a warning with the missed offsets, and
+    /// counts them in [`Consumer::missed_records`]. This corresponds to Kafka's `auto.offset.reset=earliest`.
+    #[doc(alias = "auto_offset_reset")]
+    pub fn skip_trimmed(mut self) -> Self {
+        self.skips_trimmed = true;
         self
     }
 
@@ -140,41 +153,9 @@ impl ConsumerBuilder {
     }
 
     /// Sets a description of this member, which other clients can read from the group's lock.
-    pub fn value(mut self, value: impl Into<Bytes>) -> Self {
-        self.value = value.into();
+    pub fn value(mut self, value: impl IntoBytes) -> Self {
+        self.value = value.into_bytes();
         self
-    }
-
-    /// Joins the group, and runs `task` as its active member. Returns the task's value.
-    ///
-    /// If the task fails because this member was superseded or the cluster was unavailable, joins the group again and
-    /// calls `task` again, at the last commit. The task must therefore keep its state in [`Consumer::set_state`]. It
-    /// can borrow variables, but not move or mutate them.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`ConsumerBuilder::join`], any other [`ConsumerError`] of the task, and
-    /// [`ConsumerError::Task`] for an error of another type. Returns [`ConsumerError::Superseded`] if the group was
-    /// deleted, because a new group would process every record again.
-    pub async fn run<T, F>(self, mut task: impl FnMut(Consumer) -> F) -> Result<T, ConsumerError>
-    where
-        F: Future<Output = Result<T, Box<dyn Error + Send + Sync>>>,
-    {
-        let mut existence = GroupExistence::Unknown;
-        loop {
-            let consumer = Box::pin(self.join_with_existence_hint(existence)).await?;
-            let error = match task(consumer).await {
-                Ok(value) => return Ok(value),
-                Err(error) => {
-                    *error.downcast::<ConsumerError>().map_err(|other| ConsumerError::Task(other.into()))?
-                }
-            };
-            if !error.is_outage() && !matches!(error, ConsumerError::Superseded) {
-                return Err(error);
-            }
-            warn_visibly!("consumer group {} is joined again, and its task restarts: {error}", self.group);
-            existence = GroupExistence::Existing;
-        }
     }
 
     /// Waits until this member is the active member, then continues at the group's position. Creates the group if it
@@ -195,8 +176,12 @@ impl ConsumerBuilder {
         self.join_with_existence_hint(GroupExistence::Unknown).await
     }
 
-    async fn join_with_existence_hint(&self, known: GroupExistence) -> Result<Consumer, ConsumerError> {
-        if self.takes_whole_transactions && (self.filter.keys.is_some() || self.filter.topic.is_some()) {
+    pub(crate) async fn join_with_existence_hint(
+        &self,
+        known: GroupExistence,
+    ) -> Result<Consumer, ConsumerError> {
+        let omits_records = self.filter.keys.is_some() || self.filter.topic.is_some() || self.skips_trimmed;
+        if self.takes_whole_transactions && omits_records {
             return Err(ConsumerError::PartialTransactions);
         }
 
@@ -326,9 +311,7 @@ impl ConsumerBuilder {
         }
 
         let producer = client.producer(new.output_producer_name()).open().await?;
-        let is_new = existing
-            .as_ref()
-            .map_or(!self.from_end, |existing| existence == GroupExistence::New && existing.is_reset);
+        let starts_at_first = existing.as_ref().map_or(!self.from_end, |existing| existing.starts_at_first);
 
         let position = match &existing {
             Some(existing) if existing.filter == new.filter => None,
@@ -344,25 +327,41 @@ impl ConsumerBuilder {
 
         let mut lag = match position {
             Some(position) => {
-                cas_group_position(&client, &lock, existing.as_ref(), (&new, position), is_new).await?
+                cas_group_position(&client, &lock, existing.as_ref(), (&new, position), starts_at_first)
+                    .await?
             }
             None => client.groups().lag(&new).await?,
         };
 
         self.record_joined_layout(None);
-        let missed = client.groups().count_trimmed_unprocessed(std::slice::from_ref(&lag)).await?[0];
-        if missed > 0 && is_new {
-            lag = cas_group_position(&client, &lock, Some(&lag.group), (&new, lag.first), is_new).await?;
-        } else if missed > 0 {
-            return Err(ConsumerError::from_trimmed_records(&lag, missed));
-        }
+        let trim_policy = if self.skips_trimmed {
+            TrimPolicy::Skip
+        } else if starts_at_first {
+            TrimPolicy::FindFirstRecord { end_at_join: client.bounds(new.filter.topic.as_deref()).await?.end }
+        } else {
+            TrimPolicy::Fail
+        };
+        let missed_records = trim_policy.skip_or_fail(&client, &lag).await?;
 
         // Skip ahead to the first offset at which the log can have a record for the group.
-        let from = if is_new && !lag.is_exact { lag.first } else { lag.first_unprocessed.max(lag.first) };
-        let tail = client.tail_filtered(from.max(lag.group.position), new.filter).await?;
+        let from = lag.first_unprocessed.max(lag.first);
+        let tail = client.tail_filtered(from, new.filter.clone()).await?;
+        if missed_records > 0 {
+            lag = cas_group_position(&client, &lock, Some(&lag.group), (&new, from), starts_at_first).await?;
+        }
+
         let state = state.as_ref().map(ApplicationState::decode).transpose()?.map(|state| state.0);
         let membership = Membership::new(lock, revoked);
-        Consumer::start(client, membership, producer, tail, lag, state, self.takes_whole_transactions).await
+        Consumer::start(
+            self,
+            membership,
+            producer,
+            ResumedTail { tail, missed_records },
+            trim_policy,
+            lag,
+            state,
+        )
+        .await
     }
 }
 
@@ -372,7 +371,7 @@ async fn cas_group_position(
     lock: &Lock,
     existing: Option<&ConsumerGroupState>,
     (group, position): (&ConsumerGroupState, Offset),
-    is_new: bool,
+    starts_at_first: bool,
 ) -> Result<GroupLag, ConsumerError> {
     let absent = Compare::Version(KeyRange::One(group.storage_key()), CompareOp::Equal, 0);
     let put = Op::put(group.storage_key(), group.reset_to(position, client.wall_clock_ms()).encode());
@@ -384,7 +383,10 @@ async fn cas_group_position(
     let mut lag = [client.groups().lag(group).await?];
     client
         .groups()
-        .count_lags(&mut lag, if is_new { LagCountMode::NewGroup } else { LagCountMode::TimeLimited })
+        .count_lags(
+            &mut lag,
+            if starts_at_first { LagCountMode::NewGroup } else { LagCountMode::TimeLimited },
+        )
         .await?;
     let [lag] = lag;
     Ok(lag)

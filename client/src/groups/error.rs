@@ -1,6 +1,6 @@
 //! Consumer group errors.
 
-use std::{num::NonZeroU32, ops::Range, sync::Arc};
+use std::{num::NonZeroU32, ops::Range};
 
 use thiserror::Error;
 
@@ -10,7 +10,7 @@ use crate::{
     groups::trim::UnprocessedRecords,
     keys::kv::KvError,
     locks::lock::LockError,
-    protocol::{GroupLag, Offset, RecordFilter, Rejection, batch::BatchPushError, limits::NAME_BYTES_MAX},
+    protocol::{GroupLag, Offset, RecordFilter, batch::BatchPushError, limits::NAME_BYTES_MAX},
     stored::DecodeError,
 };
 
@@ -131,8 +131,11 @@ pub enum ConsumerError {
         limit: usize,
     },
     /// [Whole transactions](crate::ConsumerBuilder::whole_transactions) were requested together with a topic, a key
-    /// filter or partitions, which deliver only some records of a transaction.
-    #[error("a group that takes whole transactions cannot filter by topic or key, or have partitions")]
+    /// filter, partitions or skipping of trimmed records, which deliver only some records of a transaction.
+    #[error(
+        "a group that takes whole transactions cannot filter by topic or key, have partitions, or skip trimmed \
+         records"
+    )]
     PartialTransactions,
     /// The results and the state are too large for one transaction. Nothing was written.
     #[error("the commit is too large: its results and state total {bytes} bytes; the limit is {limit}")]
@@ -142,9 +145,19 @@ pub enum ConsumerError {
         /// The maximum size in bytes.
         limit: usize,
     },
-    /// The task of [`ConsumerBuilder::run`](crate::ConsumerBuilder::run) returned an error of its own.
-    #[error("the task of the consumer failed")]
-    Task(#[source] Arc<dyn std::error::Error + Send + Sync>),
+    /// The results change their topic more than 1,023 times. Nothing was written.
+    #[error("nothing was committed: {}", BatchPushError::TooManyBatches)]
+    TooManyTopicChanges,
+    /// The record at this offset was read from another topic than the group's. Nothing was written.
+    #[error(
+        "nothing was committed: the record at offset {0} is from another topic. Commit it with the consumer that has \
+         returned it"
+    )]
+    ForeignRecord(Offset),
+    /// The shutdown future of [`ConsumerBuilder::run_until`](crate::ConsumerBuilder::run_until) has completed, so the
+    /// member delivers no more records. It can still commit.
+    #[error("the consumer is shutting down")]
+    ShuttingDown,
     /// A result record exceeds one of the limits for records. Nothing was written.
     #[error("a result record of the consumer group exceeds a record limit, so nothing was committed")]
     Record(#[from] BatchPushError),
@@ -185,9 +198,9 @@ impl ConsumerError {
             Self::Call(error) => error.is_outage(),
             Self::Kv(error) => error.is_outage(),
             // The next holder of the lock has fenced or opened the group's producer.
-            Self::Open(OpenProducerError::Failed(OpenProducerFailure::Rejected(
-                Rejection::FencingTokenRequired { .. } | Rejection::Fenced { .. },
-            ))) => true,
+            Self::Open(OpenProducerError::Failed(OpenProducerFailure::Rejected(rejection))) => {
+                rejection.is_producer_fenced()
+            }
             Self::Open(error) => KvError::from(error.clone()).is_outage(),
             Self::Write(error) => KvError::from(error.clone()).is_outage(),
             _ => false,

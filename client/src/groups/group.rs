@@ -49,6 +49,7 @@ impl GroupExt for ConsumerGroupState {
         Self {
             position,
             is_reset: true,
+            starts_at_first: false,
             processed: ProcessedRecordCounts::default(),
             failures: 0,
             consecutive_dead_letters: 0,
@@ -153,9 +154,10 @@ impl Groups<'_> {
 
         let mut tail = self.client.tail_filtered(from, group.filter.clone()).await?;
         while let Some(record) = tail.next_before(log.end).await? {
-            if !provenance_headers::provenance_groups(&record.headers)
-                .contains(group.parent_or_own_name().as_bytes())
-            {
+            if !provenance_headers::is_skipped_by(
+                &provenance_headers::provenance_groups(&record.headers),
+                group,
+            ) {
                 return Ok(Some(record));
             }
         }
@@ -204,6 +206,7 @@ impl Groups<'_> {
 
     /// Moves a group that has [missed](Self::count_trimmed_unprocessed) trimmed records to the first record of the log,
     /// so that it can continue. Partitions that missed nothing keep their position, so no record is processed twice.
+    /// The next member also skips the records that are trimmed until it starts, and logs a warning about them.
     ///
     /// Returns the previous lag of each moved partition, with the number of records that it skips.
     ///
@@ -218,7 +221,10 @@ impl Groups<'_> {
         let moved: Vec<_> = lags.into_iter().zip(missed).filter(|(_, missed)| *missed > 0).collect();
         let mut skip = Transaction::new();
         for (GroupLag { group, first, .. }, _) in &moved {
-            let placed = group.reset_to(*first, self.client.wall_clock_ms());
+            let placed = ConsumerGroupState {
+                starts_at_first: true,
+                ..group.reset_to(*first, self.client.wall_clock_ms())
+            };
             skip = skip.when(group.unchanged()).then(Op::put(group.storage_key(), placed.encode()));
         }
 

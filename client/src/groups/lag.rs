@@ -170,25 +170,17 @@ impl Groups<'_> {
     /// Returns [`ConsumerError::Tail`] if the log cannot be read, and [`ConsumerError::Call`] if the scan makes no
     /// progress within the request timeout.
     pub async fn count_trimmed_unprocessed(self, lags: &[GroupLag]) -> Result<Vec<u64>, ConsumerError> {
+        let needs_scan =
+            |lag: &GroupLag| lag.may_have_missed_records() && lag.is_exact && !lag.group.reads_every_offset();
         let left = |lag: &GroupLag| {
-            if lag.may_have_missed_records() && lag.is_exact {
-                lag.first..lag.until
-            } else {
-                lag.first..lag.first
-            }
+            if needs_scan(lag) { lag.first..lag.until } else { lag.first..lag.first }
         };
         let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, left(lag))).collect();
         let found =
             self.scan_group_records(&ranges, LagCountMode::Full).await?.expect("a full scan never gives up");
 
         let missed = |(lag, left): (&GroupLag, ScanResult)| {
-            if !lag.may_have_missed_records() {
-                0
-            } else if lag.is_exact {
-                lag.records.saturating_sub(left.record_count)
-            } else {
-                lag.records.min(lag.first.0 - lag.first_unprocessed.0)
-            }
+            lag.records.saturating_sub(left.record_count).min(lag.missed_records_max())
         };
         Ok(lags.iter().zip(found).map(missed).collect())
     }
@@ -265,7 +257,7 @@ impl Groups<'_> {
                 let (group, range) = &ranges[index];
                 let found = &mut all[index];
                 let is_wanted = |offset: &Offset| range.contains(offset) && *offset >= batch.first_offset;
-                for offset in matches.offsets_for_group(group.parent_or_own_name()).filter(is_wanted) {
+                for offset in matches.offsets_for_group(group).filter(is_wanted) {
                     found.record_count += 1;
                     found.first_offset.get_or_insert(offset);
                 }

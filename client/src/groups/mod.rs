@@ -2,6 +2,7 @@
 
 pub(crate) mod consumer;
 pub(crate) mod consumer_builder;
+pub(crate) mod consumer_terms;
 pub(crate) mod dead_letter;
 pub(crate) mod error;
 pub(crate) mod group;
@@ -11,3 +12,4 @@ pub(crate) mod partitions;
 pub(crate) mod provenance_headers;
 pub(crate) mod transaction_buffer;
 pub(crate) mod trim;
+mod trim_recovery;

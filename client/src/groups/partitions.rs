@@ -12,10 +12,7 @@
 
 use std::{collections::BTreeMap, future::pending, num::NonZeroU32, sync::Arc, time::Duration};
 
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::{sync::watch, time::sleep};
 
 use crate::{
     core::Transaction,
@@ -41,9 +38,6 @@ use crate::{
 
 /// How often [`PartitionedConsumer::next_before`] checks whether the other partitions have reached the end offset.
 const END_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a group counts as new after its creation. If the log is trimmed during this period, the partitions start at
-/// the first remaining record.
-const NEW_GROUP_PERIOD: Duration = Duration::from_secs(60);
 
 impl ConsumerBuilder {
     /// Joins the group as one of several members that divide its partitions (at most 60) among themselves. Records with
@@ -93,10 +87,10 @@ impl ConsumerBuilder {
         }
 
         let existed = before.is_some();
-        let (member, group_created_at, members, locks) = loop {
+        let (member, members, locks) = loop {
             let member = self.group_lock_builder(&group)?.slots(partitions.get() as usize).acquire().await?;
             match self.partition_group_and_watch(&group, partitions, existed).await {
-                Ok((group_created_at, members, locks)) => break (member, group_created_at, members, locks),
+                Ok((members, locks)) => break (member, members, locks),
                 Err(error) if error.is_outage() => {}
                 Err(error) => return Err(error),
             }
@@ -106,7 +100,6 @@ impl ConsumerBuilder {
             builder: self,
             group,
             partition_count: partitions,
-            group_created_at,
             membership_lock: member,
             member_watcher: members,
             partition_lock_watcher: locks,
@@ -114,14 +107,13 @@ impl ConsumerBuilder {
         })
     }
 
-    /// Partitions the group, and starts watching its members and partition locks. If this member created the group,
-    /// also returns the creation time.
+    /// Partitions the group, and starts watching its members and partition locks.
     async fn partition_group_and_watch(
         &self,
         group: &ConsumerGroupState,
         of: NonZeroU32,
         existed: bool,
-    ) -> Result<(Option<Instant>, Watcher, Watcher), ConsumerError> {
+    ) -> Result<(Watcher, Watcher), ConsumerError> {
         let count_mode = self.ensure_partitions(group, of, existed).await?;
         self.record_joined_layout(Some(of));
         if let Some(count_mode) = count_mode {
@@ -131,12 +123,11 @@ impl ConsumerBuilder {
                 .await?;
         }
 
-        let created_at = (count_mode == Some(LagCountMode::NewGroup)).then(Instant::now);
         let watch = async |keys| self.client.kv().watch(WatchQuery::new(keys).with_snapshot()).await;
         let members = watch(kinds::LOCK_ENTRY.range_for_name(&group.lock_name())).await?;
         let partition_locks =
             watch(kinds::LOCK_ENTRY.range_for_name_prefix(&format!("{}/", group.lock_name()))).await?;
-        Ok((created_at, members, partition_locks))
+        Ok((members, partition_locks))
     }
 
     /// Partitions the group unless it already has the requested layout. Returns how to count the records of the new
@@ -192,17 +183,20 @@ impl ConsumerBuilder {
                 }
             }
 
+            let is_new = existing.is_none() && !self.from_end;
             for new in new {
                 let own = before.iter().find(|before| before.name == new.name).map(|before| before.position);
                 let position = position.or(own).unwrap_or(log.first);
-                let moved_ms = client.wall_clock_ms();
-                txn = txn.then(Op::put(new.storage_key(), new.reset_to(position, moved_ms).encode()));
+                let new = ConsumerGroupState {
+                    starts_at_first: is_new,
+                    ..new.reset_to(position, client.wall_clock_ms())
+                };
+                txn = txn.then(Op::put(new.storage_key(), new.encode()));
             }
 
             let whole = ConsumerGroupState { partitions: Some(of), ..group.clone() };
             txn = txn.then(Op::put(whole.storage_key(), whole.encode()));
             if kv.transact(txn).await?.failed_compare.is_none() {
-                let is_new = existing.is_none() && !self.from_end;
                 return Ok(Some(if is_new { LagCountMode::NewGroup } else { LagCountMode::TimeLimited }));
             }
 
@@ -267,9 +261,16 @@ impl ConsumerBuilder {
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let four = NonZeroU32::new(4).unwrap();
 /// let mut partitions = client.consumer("billing").topic("orders").join_partitioned(four).await?;
+/// let mut tasks = tokio::task::JoinSet::new();
 /// loop {
-///     // One task processes each partition, until a rebalance revokes it.
-///     tokio::spawn(bill(partitions.next().await?));
+///     tokio::select! {
+///         // One task processes each partition, until a rebalance revokes it.
+///         consumer = partitions.next() => drop(tasks.spawn(bill(consumer?))),
+///         Some(ended) = tasks.join_next() => match ended? {
+///             Err(ConsumerError::Superseded) => {}
+///             ended => ended?,
+///         },
+///     }
 /// }
 /// # }
 /// ```
@@ -280,8 +281,6 @@ pub struct PartitionedConsumer {
     builder: ConsumerBuilder,
     group: ConsumerGroupState,
     partition_count: NonZeroU32,
-    /// When this member created the group at the first record of the log, if it did.
-    group_created_at: Option<Instant>,
     /// This client's slot in the group's lock. Holding a slot makes the client a member of the group.
     membership_lock: Lock,
     /// Watches for members that join or leave the group.
@@ -425,13 +424,7 @@ impl PartitionedConsumer {
             lock => lock?,
         };
         let (revoke, revoked) = watch::channel(false);
-        let existence =
-            if self.group_created_at.is_some_and(|created_at| created_at.elapsed() < NEW_GROUP_PERIOD) {
-                GroupExistence::New
-            } else {
-                GroupExistence::Existing
-            };
-        let consumer = builder.become_active_member(lock, Some(revoked), existence).await?;
+        let consumer = builder.become_active_member(lock, Some(revoked), GroupExistence::Existing).await?;
         self.revoke_senders_by_partition
             .extend(partition.filter.partition.map(|partition| (partition.number, revoke)));
         Ok(Some(consumer))

@@ -1,8 +1,8 @@
 //! Provenance: the consumer groups that took part in producing a record.
 //!
 //! Each result record has a header that names the group that wrote it, and inherits the provenance headers of its input
-//! record. A group skips records whose headers name it, so groups that consume each other's results cannot loop
-//! forever, whatever the length of the cycle.
+//! record. A group without a topic skips records whose headers name it, because it would otherwise read its own
+//! results forever. A group with a topic gets every record: in a request/reply pair, the cycle is intended.
 //!
 //! A result derived from several input records inherits only the groups that *all* inputs name, because the result may
 //! contain new information for the other groups.
@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::{
     Header,
-    protocol::{GROUP_HEADER, Offset, batch::Record},
+    protocol::{ConsumerGroupState, GROUP_HEADER, Offset, batch::Record},
 };
 
 /// A set of group names.
@@ -22,6 +22,11 @@ pub(crate) type GroupNames = BTreeSet<Bytes>;
 /// Returns the consumer groups named in a record's provenance headers.
 pub(crate) fn provenance_groups(headers: &[Header]) -> GroupNames {
     headers.iter().filter(|header| header.name == GROUP_HEADER).map(|header| header.value.clone()).collect()
+}
+
+/// Returns whether a group skips a record with this provenance.
+pub(crate) fn is_skipped_by(provenance: &GroupNames, group: &ConsumerGroupState) -> bool {
+    group.skipped_provenance().is_some_and(|name| provenance.contains(name))
 }
 
 /// Replaces the provenance headers of a result with exactly these groups.

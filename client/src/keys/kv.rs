@@ -22,6 +22,7 @@ use tokio::{sync::Mutex, time::Instant};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
+    IntoBytes,
     client::Client,
     core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure, Transaction},
     error::{AppendError, CallError, OpenProducerError, TailError, is_outage},
@@ -223,8 +224,8 @@ impl Kv {
     ///
     /// Returns [`KvError::Read`] if the read is rejected (for example, by an ACL) or times out, or if the client is
     /// closed.
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, KvError> {
-        let mut read = self.range(RangeQuery::new(KeyRange::One(key.into()))).await?;
+    pub async fn get(&self, key: impl IntoBytes) -> Result<Option<KeyValue>, KvError> {
+        let mut read = self.range(RangeQuery::new(KeyRange::One(key.into_bytes()))).await?;
         Ok(read.page.items.pop())
     }
 
@@ -267,7 +268,7 @@ impl Kv {
     /// Returns [`KvError::Read`] if the read is rejected or times out, or if the client is closed.
     pub async fn history(
         &self,
-        key: impl Into<Bytes>,
+        key: impl IntoBytes,
         before: Option<Revision>,
         limit: u32,
     ) -> Result<RangeResult, KvError> {
@@ -282,7 +283,7 @@ impl Kv {
     ///
     /// Returns a [`KvError`] if the write is rejected (for example, because the key exceeds 4 KiB) or times out, or if
     /// the client is closed. The write may still have been applied: see [`Kv::transact`].
-    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Revision, KvError> {
+    pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Revision, KvError> {
         Ok(self.transact(Transaction::new().then(Op::put(key, value))).await?.revision)
     }
 
@@ -295,12 +296,12 @@ impl Kv {
     /// Otherwise fails if the write or the lease renewal is rejected or times out: see [`Kv::transact`].
     pub async fn put_with_ttl(
         &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
         ttl: Duration,
     ) -> Result<Revision, KvError> {
-        let key = key.into();
-        let value = value.into();
+        let key = key.into_bytes();
+        let value = value.into_bytes();
         // Derive the lease's instance id from the key and the TTL, so that repeated puts reuse one lease.
         let instance_hash = xxh3_128(&[&ttl.as_millis().to_le_bytes()[..], &key].concat());
         let mut is_retry = false;
@@ -338,8 +339,8 @@ impl Kv {
     ///
     /// Returns a [`KvError`] if the write is rejected (for example, because the key exceeds 4 KiB) or times out, or if
     /// the client is closed. The write may still have been applied: see [`Kv::transact`].
-    pub async fn create(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<CasResult, KvError> {
-        let key = key.into();
+    pub async fn create(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<CasResult, KvError> {
+        let key = key.into_bytes();
         self.write_if(Compare::absent(key.clone()), Op::put(key, value)).await
     }
 
@@ -351,11 +352,11 @@ impl Kv {
     /// the client is closed. The write may still have been applied: see [`Kv::transact`].
     pub async fn update(
         &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
         modified: Revision,
     ) -> Result<CasResult, KvError> {
-        let key = key.into();
+        let key = key.into_bytes();
         let unchanged = Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, modified);
         self.write_if(unchanged, Op::put(key, value).keeping_lease()).await
     }
@@ -369,11 +370,11 @@ impl Kv {
     /// is rejected or times out, or if the client is closed: see [`Kv::transact`].
     pub async fn cas(
         &self,
-        key: impl Into<Bytes>,
+        key: impl IntoBytes,
         expected: Option<Bytes>,
-        value: impl Into<Bytes>,
+        value: impl IntoBytes,
     ) -> Result<CasResult, KvError> {
-        let key = key.into();
+        let key = key.into_bytes();
         let Some(expected) = expected else { return self.create(key, value).await };
         let same = Compare::Value(KeyRange::One(key.clone()), CompareOp::Equal, expected);
         match self.write_if(same, Op::put(key.clone(), value).keeping_lease()).await? {
@@ -390,8 +391,8 @@ impl Kv {
     /// Returns [`KvError::Write`] with [`Rejection::InvalidCounter`] if the value or the sum is not an integer from 0
     /// to 2^64 - 1. Otherwise fails if the write is rejected or times out, or if the client is closed: see
     /// [`Kv::transact`].
-    pub async fn add(&self, key: impl Into<Bytes>, by: i64) -> Result<u64, KvError> {
-        let key = key.into();
+    pub async fn add(&self, key: impl IntoBytes, by: i64) -> Result<u64, KvError> {
+        let key = key.into_bytes();
         match self.transact(Transaction::new().then(Op::add(key.clone(), by))).await?.results[..] {
             [OpResult::Added { sum }] => Ok(sum),
             _ => Err(DecodeError::malformed(&key).into()),

@@ -25,6 +25,7 @@ use thiserror::Error;
 use tokio::time::timeout;
 
 use crate::{
+    IntoBytes,
     client::{Client, REVOKE_TIMEOUT},
     core::Transaction,
     error::{CallError, TailError},
@@ -220,8 +221,8 @@ impl LockBuilder {
     }
 
     /// Sets a description of the holder, which other clients can read.
-    pub fn value(mut self, value: impl Into<Bytes>) -> Self {
-        self.value = value.into();
+    pub fn value(mut self, value: impl IntoBytes) -> Self {
+        self.value = value.into_bytes();
         self
     }
 

@@ -194,7 +194,8 @@ impl Connector {
         broker: BrokerId,
         address: &str,
     ) -> BrokerConnectionError {
-        error.refine_quic_error(broker, address, self.cluster, &self.credentials.files().cert)
+        let [_ca, certificate, _key] = self.credentials.source().origins();
+        error.refine_quic_error(broker, address, self.cluster, &certificate)
     }
 
     async fn race_direct_and_relayed(

@@ -8,7 +8,6 @@
 //! - A connection to a broker that the new CA has not signed is closed immediately.
 
 use std::{
-    fs,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -21,8 +20,7 @@ use rustls::{
 use tokio::task::spawn_blocking;
 
 use crate::{
-    config::TlsFiles,
-    network::tls::{self, TlsError, server_name},
+    network::tls::{self, TlsError, TlsSource, server_name},
     protocol::{ALPN_CLIENT, BrokerId, relay::ALPN_RELAY},
 };
 
@@ -32,10 +30,10 @@ pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The contents of the CA, certificate and key files. `None` for a file that cannot be read.
 type CredentialFileContents = [Option<Vec<u8>>; 3];
 
-/// The paths of the TLS files, and the last valid credentials that were loaded from them.
+/// The source of the certificates, and the last valid credentials that were loaded from it.
 #[derive(Debug)]
 pub(crate) struct Credentials {
-    files: TlsFiles,
+    source: TlsSource,
     state: Mutex<ReloadState>,
 }
 
@@ -62,17 +60,17 @@ impl Credentials {
     /// # Errors
     ///
     /// Returns a [`TlsError`] if a file cannot be read, or if its content is invalid.
-    pub(crate) fn load(files: &TlsFiles) -> Result<Self, TlsError> {
-        let seen = read_credential_files(files);
+    pub(crate) fn load(source: &TlsSource) -> Result<Self, TlsError> {
+        let seen = read_credential_files(source);
         let state = Mutex::new(ReloadState {
-            current: Arc::new(LoadedCredentials::load(files)?),
+            current: Arc::new(LoadedCredentials::load(source)?),
             last_contents: seen,
         });
-        Ok(Self { files: files.clone(), state })
+        Ok(Self { source: source.clone(), state })
     }
 
-    pub(crate) fn files(&self) -> &TlsFiles {
-        &self.files
+    pub(crate) fn source(&self) -> &TlsSource {
+        &self.source
     }
 
     /// Reloads the files and returns the current credentials, or the previous ones if the files are invalid. Returns
@@ -89,10 +87,10 @@ impl Credentials {
 
     fn reload_blocking(&self) -> Arc<LoadedCredentials> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = read_credential_files(&self.files);
+        let found = read_credential_files(&self.source);
         if state.last_contents != found {
             state.last_contents = found;
-            match LoadedCredentials::load(&self.files) {
+            match LoadedCredentials::load(&self.source) {
                 Ok(set) => state.current = Arc::new(set),
                 Err(error) => tracing::warn!(
                     error = &error as &dyn std::error::Error,
@@ -105,8 +103,8 @@ impl Credentials {
 }
 
 impl LoadedCredentials {
-    fn load(files: &TlsFiles) -> Result<Self, TlsError> {
-        let (base, verifier) = tls::client_config(files)?;
+    fn load(source: &TlsSource) -> Result<Self, TlsError> {
+        let (base, verifier) = tls::client_config(source)?;
         let [client, carrier] = [ALPN_CLIENT, ALPN_RELAY].map(|protocol| {
             let mut broker_quic_config = base.clone();
             broker_quic_config.alpn_protocols = vec![protocol.to_vec()];
@@ -133,6 +131,6 @@ impl LoadedCredentials {
     }
 }
 
-fn read_credential_files(files: &TlsFiles) -> CredentialFileContents {
-    [&files.ca, &files.cert, &files.key].map(|path| fs::read(path).ok())
+fn read_credential_files(source: &TlsSource) -> CredentialFileContents {
+    source.read().map(Result::ok)
 }

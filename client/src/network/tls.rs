@@ -4,15 +4,15 @@
 //! certificate from the cluster's CA, and a client by a certificate from the client CA. Session resumption and early
 //! data are disabled, because early data can be replayed.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fmt, fs, path::PathBuf, sync::Arc};
 
 use rustls::{
     ClientConfig, RootCertStore,
     client::{Resumption, VerifierBuilderError, WebPkiServerVerifier},
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject},
+    },
     version::TLS13,
 };
 use sequor_transport::crypto;
@@ -23,6 +23,73 @@ use crate::{
     protocol::{BrokerId, ClusterId},
 };
 
+/// The certificates and the private key of a client, as PEM text in memory.
+#[derive(Clone)]
+pub struct TlsPem {
+    /// The certificate of the CA that signs the brokers' certificates.
+    pub ca: String,
+    /// The client's certificate.
+    pub cert: String,
+    /// The client's private key. The `Debug` output omits it.
+    pub key: String,
+}
+
+impl fmt::Debug for TlsPem {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("TlsPem").finish_non_exhaustive()
+    }
+}
+
+/// Where a client gets its certificates and its private key.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum TlsSource {
+    /// Files, which the client reloads when they change.
+    Files(TlsFiles),
+    /// Text in memory. A renewed certificate needs a new client.
+    Pem(TlsPem),
+}
+
+impl From<TlsFiles> for TlsSource {
+    fn from(files: TlsFiles) -> Self {
+        Self::Files(files)
+    }
+}
+
+impl From<TlsPem> for TlsSource {
+    fn from(pem: TlsPem) -> Self {
+        Self::Pem(pem)
+    }
+}
+
+impl TlsSource {
+    /// Returns the paths, or `None` if the certificates are in memory.
+    #[must_use]
+    pub fn files(&self) -> Option<&TlsFiles> {
+        if let Self::Files(files) = self { Some(files) } else { None }
+    }
+
+    /// Returns the names of the CA certificate, the certificate and the key in error messages.
+    pub(crate) fn origins(&self) -> [PathBuf; 3] {
+        match self {
+            Self::Files(TlsFiles { ca, cert, key }) => [ca, cert, key].map(PathBuf::from),
+            Self::Pem(_) => ["TlsPem::ca", "TlsPem::cert", "TlsPem::key"].map(PathBuf::from),
+        }
+    }
+
+    /// Returns the PEM text of the CA certificate, the certificate and the key.
+    pub(crate) fn read(&self) -> [PemText; 3] {
+        match self {
+            Self::Files(TlsFiles { ca, cert, key }) => {
+                [ca, cert, key].map(|path| fs::read(path).map_err(pem::Error::Io))
+            }
+            Self::Pem(TlsPem { ca, cert, key }) => [ca, cert, key].map(|text| Ok(text.clone().into_bytes())),
+        }
+    }
+}
+
+type PemText = Result<Vec<u8>, pem::Error>;
+
 /// An error while loading the TLS configuration of a client.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -32,10 +99,10 @@ pub enum TlsError {
     Pem {
         /// What the file should contain.
         what: &'static str,
-        /// The path of the PEM file.
+        /// The path of the PEM file, or the name of the field of [`TlsPem`].
         path: PathBuf,
         /// The error from the PEM parser.
-        source: rustls::pki_types::pem::Error,
+        source: pem::Error,
     },
     /// A certificate file contains no certificate.
     #[error("{} contains no certificate", .path.display())]
@@ -70,23 +137,25 @@ pub(crate) fn cluster_server_name(cluster: ClusterId) -> String {
     format!("{cluster}.cluster.sequor")
 }
 
-/// Builds the client's TLS configuration and its verifier of broker certificates from the CA, certificate and key
-/// files.
+/// Builds the client's TLS configuration and its verifier of broker certificates.
 ///
 /// # Errors
 ///
 /// Returns a [`TlsError`] if a file cannot be read, or if its content is invalid.
-pub(crate) fn client_config(files: &TlsFiles) -> Result<(ClientConfig, Arc<WebPkiServerVerifier>), TlsError> {
+pub(crate) fn client_config(tls: &TlsSource) -> Result<(ClientConfig, Arc<WebPkiServerVerifier>), TlsError> {
+    let [ca, cert, key] = tls.read();
+    let [ca_origin, cert_origin, key_origin] = tls.origins();
+
     let mut roots = RootCertStore::empty();
-    for certificate in load_certificates("the CA certificate of the brokers", &files.ca)? {
+    for certificate in parse_certificates("the CA certificate of the brokers", ca_origin, ca)? {
         let what = "the CA certificate of the brokers (tls.ca)";
         roots.add(certificate).map_err(|source| TlsError::Invalid { what, source })?;
     }
 
-    let chain = load_certificates("the client's certificate", &files.cert)?;
-    let key = PrivateKeyDer::from_pem_file(&files.key).map_err(|source| TlsError::Pem {
+    let chain = parse_certificates("the client's certificate", cert_origin, cert)?;
+    let key = key.and_then(|key| PrivateKeyDer::from_pem_slice(&key)).map_err(|source| TlsError::Pem {
         what: "the client's private key",
-        path: files.key.clone(),
+        path: key_origin,
         source,
     })?;
     let verifier =
@@ -103,12 +172,13 @@ pub(crate) fn client_config(files: &TlsFiles) -> Result<(ClientConfig, Arc<WebPk
     Ok((config, verifier))
 }
 
-fn load_certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let bad = |source| TlsError::Pem { what, path: path.to_path_buf(), source };
-    let found = CertificateDer::pem_file_iter(path).map_err(bad)?;
-    let certificates = found.collect::<Result<Vec<_>, _>>().map_err(bad)?;
-    if certificates.is_empty() {
-        return Err(TlsError::Empty { path: path.to_path_buf() });
+fn parse_certificates(
+    what: &'static str,
+    path: PathBuf,
+    text: PemText,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    match text.and_then(|text| CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>()) {
+        Ok(certificates) if certificates.is_empty() => Err(TlsError::Empty { path }),
+        parsed => parsed.map_err(|source| TlsError::Pem { what, path, source }),
     }
-    Ok(certificates)
 }

@@ -10,26 +10,29 @@
 //! ended, and its epoch is stale as soon as its successor has opened the producer. The producer's next sequence number
 //! is therefore final when the successor reads it. No sequence number is aborted, so it equals the number of records.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{
+    pin::pin,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
-use bytes::Bytes;
 use thiserror::Error;
-use tokio::time::timeout;
+use tokio::{sync::Mutex, task::unconstrained, time::timeout};
 
 use crate::{
+    IntoBytes,
     client::{Client, REVOKE_TIMEOUT},
     core::{NotAppliedError, OpenProducerFailure},
     error::{AppendError, OpenProducerError, is_outage},
     locks::lock::{Lock, LockBuilder, LockError},
-    protocol::{CompressionCodec, FenceScope, ProducerInfo, Rejection, batch::Record},
+    protocol::{CompressionCodec, FenceScope, ProducerInfo, batch::Record},
     records::{
         append_result::AppendAck,
         producer::{AckFuture, Producer},
     },
-    warning::warn_visibly,
 };
 
-/// An error from campaigning for a producer, or from the leader's task.
+/// An error from campaigning for a producer, or from a write of the leader.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ElectionError {
@@ -48,10 +51,7 @@ pub enum ElectionError {
     /// A write failed for a reason that another election cannot resolve, such as a record that is too large. No later
     /// record was written.
     #[error("a write of the elected producer failed")]
-    Append(#[source] AppendError),
-    /// The task returned this error. All records that it had sent are written.
-    #[error("the task of the elected producer failed")]
-    Task(#[source] Box<dyn Error + Send + Sync>),
+    Append(#[from] AppendError),
 }
 
 impl Client {
@@ -59,7 +59,7 @@ impl Client {
     /// have 1 to 255 bytes and no control characters. One of them writes, and another takes over if it dies.
     ///
     /// ```no_run
-    /// use sequor_client::Record;
+    /// use sequor_client::{ElectionError, Record};
     ///
     /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// // However many processes run this, and whichever are killed, the log gets each order once.
@@ -67,7 +67,7 @@ impl Client {
     ///     for number in next..1000 {
     ///         producer.append(Record::new(format!("order {number}")).with_topic("orders")).await?;
     ///     }
-    ///     Ok(())
+    ///     Ok::<_, ElectionError>(())
     /// }).await?;
     /// # Ok(())
     /// # }
@@ -105,7 +105,7 @@ impl ElectedProducerBuilder {
 
     /// Sets a description of this candidate, such as its address. [`Locks::watch_holder`](crate::Locks::watch_holder)
     /// reports that of the leader.
-    pub fn value(self, value: impl Into<Bytes>) -> Self {
+    pub fn value(self, value: impl IntoBytes) -> Self {
         Self { lock: self.lock.value(value), ..self }
     }
 
@@ -114,56 +114,8 @@ impl ElectedProducerBuilder {
         Self { codec, ..self }
     }
 
-    /// Campaigns, and runs `task` while this process is the leader. Returns the task's value once all its records are
-    /// durable, and resigns.
-    ///
-    /// The task's arguments are the producer, and the number of records that all earlier terms have written. If this
-    /// process is deposed or a write times out, the task is cancelled, and the process campaigns again. Each new term
-    /// calls `task` again, so the task must start at that number, and not at a counter of its own.
-    /// It can borrow variables, but not move or mutate them.
-    ///
-    /// That number counts records. It is a position in the task's input only if each item gives exactly one record, so
-    /// filter the input before you skip the written records.
-    ///
-    /// # Errors
-    ///
-    /// - [`ElectionError::Task`] if the task returns an error of its own.
-    /// - [`ElectionError::Append`] if a record is invalid or the brokers reject it permanently, even if the task has
-    ///   ignored that error.
-    /// - The errors of [`ElectedProducerBuilder::campaign`].
-    pub async fn run<T, F>(
-        self,
-        mut task: impl FnMut(Arc<ElectedProducer>, u64) -> F,
-    ) -> Result<T, ElectionError>
-    where
-        F: Future<Output = Result<T, Box<dyn Error + Send + Sync>>>,
-    {
-        loop {
-            let leader = Arc::new(self.campaign().await?);
-            let returned = tokio::select! {
-                biased;
-                () = leader.deposed() => None,
-                returned = task(Arc::clone(&leader), leader.next_sequence()) => Some(returned),
-            };
-
-            match (leader.resign().await, returned) {
-                (Err(error), _) if !error.is_resolved_by_election() => {
-                    return Err(ElectionError::Append(error));
-                }
-                (Ok(()), Some(returned)) => return returned.map_err(ElectionError::Task),
-                (flushed, _) => {
-                    let cause = match flushed {
-                        Ok(()) => "its lease has expired, in an outage or on a blocked runtime".to_owned(),
-                        Err(AppendError::Broken) => "a write was cancelled".to_owned(),
-                        Err(error) => error.to_string(),
-                    };
-                    warn_visibly!(
-                        "elected producer {} campaigns again, and restarts its task: {cause}",
-                        self.name
-                    );
-                }
-            }
-        }
+    pub(crate) fn name(&self) -> &str {
+        &self.name
     }
 
     /// Waits until this process is the leader, and returns its producer for one term. Candidates win in FIFO order, and
@@ -185,11 +137,17 @@ impl ElectedProducerBuilder {
             match self.client.producer(&self.name).keep_sequence().compress(self.codec).open().await {
                 Ok(producer) => {
                     check_no_aborted_sequences(producer.initial_state())?;
-                    return Ok(ElectedProducer { producer, lock });
+                    return Ok(ElectedProducer {
+                        producer,
+                        lock,
+                        call_order_lock: Mutex::default(),
+                        has_cancelled_write: AtomicBool::default(),
+                        has_resigned: AtomicBool::default(),
+                    });
                 }
                 Err(OpenProducerError::TimedOut { last, .. }) if is_outage(last.as_ref()) => {}
                 Err(OpenProducerError::Failed(OpenProducerFailure::Rejected(rejection)))
-                    if is_fencing_rejection(&rejection) => {}
+                    if rejection.is_producer_fenced() => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -198,12 +156,17 @@ impl ElectedProducerBuilder {
 
 /// The producer of the elected leader, for one term. Records appear in the log in the order of the calls.
 ///
-/// The first write that fails or is cancelled ends the term, so the log always has a prefix of the leader's records,
-/// and a retry cannot duplicate one. Dropping the producer resigns without a flush.
+/// The first write that fails ends the term, and so does a write that follows a cancelled one. The log therefore always
+/// has a prefix of the leader's records, and a retry cannot duplicate one. Dropping the producer resigns without a
+/// flush.
 #[derive(Debug)]
 pub struct ElectedProducer {
     producer: Producer,
     lock: Lock,
+    /// A FIFO lock that a write holds until it is queued, so that it sees the cancellation of each earlier write.
+    call_order_lock: Mutex<()>,
+    has_cancelled_write: AtomicBool,
+    has_resigned: AtomicBool,
 }
 
 impl ElectedProducer {
@@ -226,7 +189,7 @@ impl ElectedProducer {
     ///
     /// Fails like [`Producer::append`], which ends the term.
     pub async fn append(&self, record: Record) -> Result<AppendAck, AppendError> {
-        self.end_term_if_cancelled(self.producer.append(record)).await
+        self.queue_and_await_ack(self.producer.send(record)).await
     }
 
     /// Appends records as one atomic batch of at most 65,536 records and 1,088 KiB, and waits until it is durable on a
@@ -239,15 +202,28 @@ impl ElectedProducer {
         &self,
         records: impl IntoIterator<Item = Record>,
     ) -> Result<AppendAck, AppendError> {
-        self.end_term_if_cancelled(self.producer.append_batch(records)).await
+        self.queue_and_await_ack(self.producer.queue_batch(records)).await
     }
 
-    /// The caller of a cancelled write cannot know whether its records are written. Only the next term can tell.
-    async fn end_term_if_cancelled<T>(&self, write: impl Future<Output = T>) -> T {
-        let guard = BreakOnDrop(&self.producer);
+    async fn queue_and_await_ack(
+        &self,
+        queue: impl Future<Output = Result<AckFuture, AppendError>>,
+    ) -> Result<AppendAck, AppendError> {
+        // The guard is declared last, so a cancellation sets the flag before it releases `call_order_lock`.
+        let write = pin!(async { unconstrained(self.queue_in_order(queue)).await?.await });
+        let guard = SetOnDrop(&self.has_cancelled_write);
         let outcome = write.await;
         std::mem::forget(guard);
         outcome
+    }
+
+    async fn queue_in_order<T>(&self, queue: impl Future<Output = T>) -> T {
+        let _turn = unconstrained(self.call_order_lock.lock()).await;
+        // The caller of a cancelled write cannot know whether its records are written. Only the next term can tell.
+        if self.has_cancelled_write.load(Relaxed) {
+            self.producer.reject_further_writes();
+        }
+        queue.await
     }
 
     /// Queues a record and returns a future for its outcome. The client batches queued records. The future may be
@@ -257,7 +233,7 @@ impl ElectedProducer {
     ///
     /// Fails like [`Producer::send`] if the term has ended or the client is closed.
     pub async fn send(&self, record: Record) -> Result<AckFuture, AppendError> {
-        self.producer.send(record).await
+        self.queue_in_order(self.producer.send(record)).await
     }
 
     /// Waits until every earlier write has an outcome.
@@ -265,8 +241,9 @@ impl ElectedProducer {
     /// # Errors
     ///
     /// Returns the error of the first write of this term that failed: see [`Producer::append`]. Returns
-    /// [`AppendError::Broken`] if a write was cancelled.
+    /// [`AppendError::Broken`] if a write followed a cancelled one.
     pub async fn flush(&self) -> Result<(), AppendError> {
+        drop(unconstrained(self.call_order_lock.lock()).await);
         self.producer.flush().await?;
         self.producer.check_writable()
     }
@@ -287,9 +264,14 @@ impl ElectedProducer {
     /// Fails like [`ElectedProducer::flush`]. The leader has resigned in either case.
     pub async fn resign(&self) -> Result<(), AppendError> {
         let flushed = self.flush().await;
+        self.has_resigned.store(true, Relaxed);
         // If the cluster is unreachable, the lease expires by itself.
         let _best_effort = timeout(REVOKE_TIMEOUT, self.lock.release()).await;
         flushed
+    }
+
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.has_resigned.load(Relaxed)
     }
 
     /// Returns the producer and the lock, for a program that needs their other methods. A transaction uses a sequence
@@ -300,12 +282,12 @@ impl ElectedProducer {
     }
 }
 
-/// Makes a producer unusable when it is dropped.
-struct BreakOnDrop<'a>(&'a Producer);
+/// Sets a flag when it is dropped.
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for BreakOnDrop<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.reject_further_writes();
+        self.0.store(true, Relaxed);
     }
 }
 
@@ -315,7 +297,7 @@ impl AppendError {
     #[must_use]
     pub fn is_resolved_by_election(&self) -> bool {
         match self {
-            Self::Failed(NotAppliedError::Rejected(rejection)) => is_fencing_rejection(rejection),
+            Self::Failed(NotAppliedError::Rejected(rejection)) => rejection.is_producer_fenced(),
             Self::Fenced { .. }
             | Self::Broken
             | Self::Failed(_)
@@ -325,6 +307,7 @@ impl AppendError {
             | Self::Empty
             | Self::AlreadyClosed
             | Self::BatchTooLarge { .. }
+            | Self::MixedTopics { .. }
             | Self::AlreadyCommitted { .. }
             | Self::PartlyWritten { .. }
             | Self::Closed => false,
@@ -334,9 +317,4 @@ impl AppendError {
 
 fn check_no_aborted_sequences(producer: &ProducerInfo) -> Result<(), ElectionError> {
     if producer.aborted_count == 0 { Ok(()) } else { Err(ElectionError::Aborted(producer.name.clone())) }
-}
-
-/// Returns whether the brokers rejected a request because its sender is no longer the leader.
-fn is_fencing_rejection(rejection: &Rejection) -> bool {
-    matches!(rejection, Rejection::Fenced { .. } | Rejection::FencingTokenRequired { .. })
 }

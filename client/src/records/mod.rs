@@ -7,6 +7,7 @@ pub(crate) mod elected_producer;
 pub(crate) mod producer;
 pub(crate) mod producer_admin;
 pub(crate) mod producer_builder;
+pub(crate) mod producer_terms;
 pub(crate) mod record_accumulator;
 pub(crate) mod resume_verifier;
 pub(crate) mod tail;

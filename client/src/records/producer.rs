@@ -65,7 +65,7 @@ pub(crate) struct ProducerSettings {
     pub(crate) codec: CompressionCodec,
 }
 
-/// An open, idempotent producer. Share it by reference. Records appear in the log in the order of the calls,
+/// An open, idempotent producer. Its clones are the same producer. Records appear in the log in the order of the calls,
 /// which for concurrent calls is the order in which their futures are first polled.
 ///
 /// Many batches can be in flight. The client retries each batch until its request timeout, and the brokers deduplicate
@@ -103,8 +103,13 @@ pub(crate) struct ProducerSettings {
 ///
 /// Dropping the producer cancels nothing: the client retries the batches that it has accepted until their deadline.
 /// [`Client::close`] waits for them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Producer {
+    inner: Arc<ProducerInner>,
+}
+
+#[derive(Debug)]
+struct ProducerInner {
     local_id: LocalProducerId,
     initial_state: protocol::ProducerInfo,
     shared: Arc<SharedProducerState>,
@@ -128,7 +133,7 @@ impl Producer {
         session: Option<(Duration, Stopwatch)>,
         settings: ProducerSettings,
     ) -> Self {
-        Self {
+        let inner = ProducerInner {
             local_id: opened.local_id,
             initial_state: opened.state,
             shared: opened.shared,
@@ -138,14 +143,15 @@ impl Producer {
             in_flight_batch_permits: Arc::new(Semaphore::new(settings.in_flight_batches_max)),
             in_flight_byte_permits: Arc::new(Semaphore::new(settings.in_flight_bytes_max)),
             call_order_lock: tokio::sync::Mutex::default(),
-        }
+        };
+        Self { inner: Arc::new(inner) }
     }
 
     /// Returns the producer's state on the brokers at the time it was opened, including its next sequence number and
     /// its latest batches.
     #[must_use]
     pub fn initial_state(&self) -> &protocol::ProducerInfo {
-        &self.initial_state
+        &self.inner.initial_state
     }
 
     /// Returns the current size limit in bytes of the batches that [`Producer::send`] builds. Use it for your own
@@ -155,13 +161,13 @@ impl Producer {
     /// 200 ms plus two round trips: at least 128 KiB, and at most the [setting](crate::ProducerBuilder::batch_bytes).
     #[must_use]
     pub fn batch_bytes(&self) -> usize {
-        self.shared.batch_bytes_limit()
+        self.inner.shared.batch_bytes_limit()
     }
 
     /// Returns the producer's epoch.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        self.initial_state.epoch
+        self.inner.initial_state.epoch
     }
 
     /// Returns whether the producer's session is alive. Always `true` for a named producer. Returns immediately if at
@@ -175,16 +181,16 @@ impl Producer {
     /// Returns [`CallError::TimedOut`] if the keep-alive times out, [`CallError::Rejected`] if a broker rejects it, and
     /// [`CallError::Closed`] if the client is closed.
     pub async fn is_alive(&self) -> Result<bool, CallError> {
-        self.is_alive_with_timeout(self.settings.request_timeout).await
+        self.is_alive_with_timeout(self.inner.settings.request_timeout).await
     }
 
     pub(crate) async fn is_alive_with_timeout(&self, timeout: Duration) -> Result<bool, CallError> {
-        let Some((ttl, renewed)) = &self.session_ttl_and_age else { return Ok(true) };
+        let Some((ttl, renewed)) = &self.inner.session_ttl_and_age else { return Ok(true) };
         let renewed = || renewed.lock().unwrap_or_else(PoisonError::into_inner);
         if renewed().elapsed() > *ttl / 3 {
-            let sent_at = Stopwatch::start(self.client.config());
-            let renewal = KeepAliveRequest { sessions: vec![self.initial_state.id] };
-            match self.client.call_with_timeout(renewal, TargetBroker::Leader, timeout).await {
+            let sent_at = Stopwatch::start(self.inner.client.config());
+            let renewal = KeepAliveRequest { sessions: vec![self.inner.initial_state.id] };
+            match self.inner.client.call_with_timeout(renewal, TargetBroker::Leader, timeout).await {
                 Ok(alive) if alive.ttls_ms == [0] => return Ok(false),
                 Ok(_) => *renewed() = sent_at,
                 // `is_alive` is a read from the caller's point of view, so report a timeout rather than an unknown
@@ -200,17 +206,17 @@ impl Producer {
 
     /// Returns the error of all later writes, if the producer cannot write any more.
     pub(crate) fn check_writable(&self) -> Result<(), AppendError> {
-        self.shared.fatal_error.get().cloned().map_or(Ok(()), Err)
+        self.inner.shared.fatal_error.get().cloned().map_or(Ok(()), Err)
     }
 
     /// Rejects all writes that the client has not started yet.
     pub(crate) fn reject_further_writes(&self) {
-        let _set_before = self.shared.fatal_error.set(AppendError::Broken);
+        let _set_before = self.inner.shared.fatal_error.set(AppendError::Broken);
     }
 
     /// Waits until the producer cannot write any more.
     pub(crate) async fn wait_for_fatal_error(&self) {
-        self.shared.fatal_error.wait().await;
+        self.inner.shared.fatal_error.wait().await;
     }
 
     /// Appends a record, and waits until it is durable on a quorum.
@@ -248,20 +254,35 @@ impl Producer {
     ///
     /// # Errors
     ///
-    /// Returns [`AppendError::Empty`] if there are no records, and [`AppendError::BatchTooLarge`] if they do not fit in
-    /// one batch. The other errors are those of [`Producer::append`], and apply to the whole batch.
+    /// Returns [`AppendError::Empty`] if there are no records, [`AppendError::MixedTopics`] if their topics differ, and
+    /// [`AppendError::BatchTooLarge`] if they do not fit in one batch. The other errors are those of
+    /// [`Producer::append`], and apply to the whole batch.
     pub async fn append_batch(
         &self,
         records: impl IntoIterator<Item = Record>,
     ) -> Result<AppendAck, AppendError> {
-        let mut batch = BatchBuilder::new().with_codec(self.settings.codec);
-        let pushed = records.into_iter().try_for_each(|record| batch.push(&record));
-        let error = match pushed {
-            Ok(()) => return self.send_batch(batch).await?.await,
-            Err(BatchPushError::Full) => AppendError::BatchTooLarge { fitting: batch.record_count() },
-            Err(BatchPushError::Record(rejection)) => AppendError::Record(rejection),
-        };
-        self.submit_records(0, WriteSubmission::Invalid(error)).await?.await
+        self.queue_batch(records).await?.await
+    }
+
+    /// Queues records as one batch, and returns a future for its outcome.
+    pub(crate) async fn queue_batch(
+        &self,
+        records: impl IntoIterator<Item = Record>,
+    ) -> Result<AckFuture, AppendError> {
+        let mut batch = BatchBuilder::new().with_codec(self.inner.settings.codec);
+        let pushed = records.into_iter().try_for_each(|record| {
+            batch.push(&record).map_err(|error| match error {
+                BatchPushError::Record(rejection) => AppendError::Record(rejection),
+                _ if batch.topic() != record.topic.as_ref() => {
+                    AppendError::MixedTopics { index: batch.record_count() }
+                }
+                _ => AppendError::BatchTooLarge { fitting: batch.record_count() },
+            })
+        });
+        match pushed {
+            Ok(()) => self.send_batch(batch).await,
+            Err(error) => self.submit_records(0, WriteSubmission::Invalid(error)).await,
+        }
     }
 
     /// Queues a record and returns a future for its outcome. Waits only while `in_flight_bytes` are unacknowledged
@@ -275,10 +296,10 @@ impl Producer {
     /// [`AppendError::AlreadyClosed`] if the client is closed. The returned future reports all other errors: see
     /// [`Producer::append`].
     pub async fn send(&self, record: Record) -> Result<AckFuture, AppendError> {
-        let deadline = Instant::now() + self.settings.request_timeout;
+        let deadline = Instant::now() + self.inner.settings.request_timeout;
         let _turn = self.wait_for_earlier_calls().await;
         let bytes = self.reserve_in_flight_bytes(in_flight_size_bytes(&record)).await?;
-        let slot = self.client.reserve_command_slot().await.ok_or(AppendError::AlreadyClosed)?;
+        let slot = self.inner.client.reserve_command_slot().await.ok_or(AppendError::AlreadyClosed)?;
         self.check_writable()?;
         let (command, acknowledgement) = self.build_send_command(record, deadline, bytes);
         slot.send(command);
@@ -288,7 +309,7 @@ impl Producer {
     /// Waits until all earlier calls have queued their writes. tokio's cooperative scheduling must not interrupt this,
     /// because it resumes concurrent calls in another order.
     async fn wait_for_earlier_calls(&self) -> MutexGuard<'_, ()> {
-        unconstrained(self.call_order_lock.lock()).await
+        unconstrained(self.inner.call_order_lock.lock()).await
     }
 
     /// Like [`Producer::send`], but does not wait for capacity. It is synchronous, so any thread can call it.
@@ -298,17 +319,23 @@ impl Producer {
     /// Returns the record if the producer has no capacity or cannot write any more. Nothing was sent: pass the record
     /// to `send`, which waits or returns the error.
     pub fn try_send(&self, record: Record) -> Result<AckFuture, Record> {
-        let bytes = Arc::clone(&self.in_flight_byte_permits)
+        let bytes = Arc::clone(&self.inner.in_flight_byte_permits)
             .try_acquire_many_owned(self.clamp_to_in_flight_limit(in_flight_size_bytes(&record)))
             .ok();
-        let turn = self.call_order_lock.try_lock().ok().filter(|_| !self.shared.fatal_error.initialized());
-        let (Some(_turn), Some(bytes), Some(permit)) = (turn, bytes, self.client.try_reserve_command_slot())
+        let turn = self
+            .inner
+            .call_order_lock
+            .try_lock()
+            .ok()
+            .filter(|_| !self.inner.shared.fatal_error.initialized());
+        let (Some(_turn), Some(bytes), Some(permit)) =
+            (turn, bytes, self.inner.client.try_reserve_command_slot())
         else {
             return Err(record);
         };
 
         let (command, acknowledgement) =
-            self.build_send_command(record, Instant::now() + self.settings.request_timeout, bytes);
+            self.build_send_command(record, Instant::now() + self.inner.settings.request_timeout, bytes);
         permit.send(command);
         Ok(acknowledgement)
     }
@@ -320,12 +347,15 @@ impl Producer {
         bytes: OwnedSemaphorePermit,
     ) -> (DriverCommand, AckFuture) {
         if record.timestamp == 0 {
-            record.timestamp = self.client.wall_clock_ms();
+            record.timestamp = self.inner.client.wall_clock_ms();
         }
         let (reply, outcome) = oneshot::channel();
         let caller = WriteWaiter::new(ResultSender::Append(reply), InFlightPermits { bytes, batch: None });
         let content = WriteSubmission::Record(record);
-        (DriverCommand::Write { producer: self.local_id, content, deadline, caller }, AckFuture { outcome })
+        (
+            DriverCommand::Write { producer: self.inner.local_id, content, deadline, caller },
+            AckFuture { outcome },
+        )
     }
 
     /// Queues an encoded batch and returns a future for its outcome. Waits only while the limit of bytes or batches in
@@ -341,12 +371,12 @@ impl Producer {
         if batch.is_empty() {
             return Err(AppendError::Empty);
         }
-        batch.set_default_timestamp(self.client.wall_clock_ms());
+        batch.set_default_timestamp(self.inner.client.wall_clock_ms());
         self.submit_records(batch.uncompressed_bytes(), WriteSubmission::Batch(batch)).await
     }
 
     async fn submit_records(&self, bytes: usize, content: WriteSubmission) -> Result<AckFuture, AppendError> {
-        let deadline = Instant::now() + self.settings.request_timeout;
+        let deadline = Instant::now() + self.inner.settings.request_timeout;
         let (reply, outcome) = oneshot::channel();
         self.submit_batch(bytes, content, deadline, ResultSender::Append(reply)).await?;
         Ok(AckFuture { outcome })
@@ -363,7 +393,7 @@ impl Producer {
     /// - [`AppendError::Unknown`] or [`AppendError::Closed`] if the deadline passes or the client is closed before the
     ///   outcome is known. It may have been applied.
     pub async fn transact(&self, transaction: Transaction) -> Result<TransactionResult, AppendError> {
-        self.transact_with_deadline(transaction, Instant::now() + self.settings.request_timeout).await
+        self.transact_with_deadline(transaction, Instant::now() + self.inner.settings.request_timeout).await
     }
 
     pub(crate) async fn transact_with_deadline(
@@ -371,7 +401,7 @@ impl Producer {
         mut transaction: Transaction,
         deadline: Instant,
     ) -> Result<TransactionResult, AppendError> {
-        transaction.set_default_timestamp(self.client.wall_clock_ms());
+        transaction.set_default_timestamp(self.inner.client.wall_clock_ms());
         let (reply, outcome) = oneshot::channel();
         let bytes = transaction.estimated_bytes();
         let content = WriteSubmission::Transaction(transaction);
@@ -389,19 +419,18 @@ impl Producer {
     ) -> Result<(), AppendError> {
         unconstrained(async {
             let _turn = self.wait_for_earlier_calls().await;
-            let batch = Arc::clone(&self.in_flight_batch_permits).acquire_owned().await.ok();
+            let batch = Arc::clone(&self.inner.in_flight_batch_permits).acquire_owned().await.ok();
             let caller = WriteWaiter::new(
                 response,
                 InFlightPermits { bytes: self.reserve_in_flight_bytes(bytes).await?, batch },
             );
 
-            let slot = self
-                .client
-                .reserve_command_slot()
-                .await
-                .filter(|_| !matches!(self.shared.fatal_error.get(), Some(AppendError::AlreadyClosed)));
+            let slot =
+                self.inner.client.reserve_command_slot().await.filter(|_| {
+                    !matches!(self.inner.shared.fatal_error.get(), Some(AppendError::AlreadyClosed))
+                });
             slot.ok_or(AppendError::AlreadyClosed)?.send(DriverCommand::Write {
-                producer: self.local_id,
+                producer: self.inner.local_id,
                 content,
                 deadline,
                 caller,
@@ -412,14 +441,15 @@ impl Producer {
     }
 
     async fn reserve_in_flight_bytes(&self, bytes: usize) -> Result<OwnedSemaphorePermit, AppendError> {
-        Arc::clone(&self.in_flight_byte_permits)
+        Arc::clone(&self.inner.in_flight_byte_permits)
             .acquire_many_owned(self.clamp_to_in_flight_limit(bytes))
             .await
             .map_err(|_| AppendError::AlreadyClosed)
     }
 
     fn clamp_to_in_flight_limit(&self, bytes: usize) -> u32 {
-        u32::try_from(bytes.min(self.settings.in_flight_bytes_max)).expect("in_flight_bytes is at most a GiB")
+        u32::try_from(bytes.min(self.inner.settings.in_flight_bytes_max))
+            .expect("in_flight_bytes is at most a GiB")
     }
 
     /// Returns and clears the records that were lost without their append returning an error: see [`LostRecordRange`].
@@ -429,8 +459,8 @@ impl Producer {
     ///
     /// Returns [`AppendError::Closed`] if the client is closed.
     pub async fn take_lost(&self) -> Result<Vec<LostRecordRange>, AppendError> {
-        let command = |reply| DriverCommand::TakeLost { producer: self.local_id, reply };
-        self.client.send_command(command).await.ok_or(AppendError::Closed)
+        let command = |reply| DriverCommand::TakeLost { producer: self.inner.local_id, reply };
+        self.inner.client.send_command(command).await.ok_or(AppendError::Closed)
     }
 
     /// Sends all queued records, and waits until every earlier write has an outcome.
@@ -443,12 +473,12 @@ impl Producer {
     /// so tasks that share a producer must await their own acknowledgements.
     pub async fn flush(&self) -> Result<(), AppendError> {
         drop(self.wait_for_earlier_calls().await);
-        let command = |reply| DriverCommand::Flush { producer: self.local_id, reply };
-        self.client.send_command(command).await.unwrap_or(Err(AppendError::Closed))
+        let command = |reply| DriverCommand::Flush { producer: self.inner.local_id, reply };
+        self.inner.client.send_command(command).await.unwrap_or(Err(AppendError::Closed))
     }
 }
 
-impl Drop for Producer {
+impl Drop for ProducerInner {
     fn drop(&mut self) {
         self.client.notify_handle_dropped(DroppedHandle::Producer(self.local_id));
     }

@@ -3,6 +3,7 @@
 use std::{
     collections::{HashMap, VecDeque},
     future::poll_fn,
+    ops::Range,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -75,8 +76,8 @@ impl Client {
     /// [`TailError::Closed`] if the client is closed. The tail itself reports rejections, such as an offset that was
     /// trimmed or is beyond the end of the log.
     #[doc(alias = "subscribe", alias = "read")]
-    pub async fn tail(&self, from: Offset) -> Result<Tail, TailError> {
-        self.tail_filtered(from, RecordFilter::default()).await
+    pub async fn tail(&self, from: impl Into<Offset>) -> Result<Tail, TailError> {
+        self.tail_filtered(from.into(), RecordFilter::default()).await
     }
 
     /// Reads a topic from one of its own offsets. At the end of the topic, or if it does not exist yet, the tail waits
@@ -86,8 +87,12 @@ impl Client {
     ///
     /// Fails like [`Client::tail`]. The tail itself fails with [`TopicError::Deleted`](crate::protocol::TopicError) if
     /// the topic is deleted, even if it is created again.
-    pub async fn tail_topic(&self, topic: impl Into<String>, from: Offset) -> Result<Tail, TailError> {
-        self.tail_filtered(from, RecordFilter::topic(topic)).await
+    pub async fn tail_topic(
+        &self,
+        topic: impl Into<String>,
+        from: impl Into<Offset>,
+    ) -> Result<Tail, TailError> {
+        self.tail_filtered(from.into(), RecordFilter::topic(topic)).await
     }
 
     /// Reads the records that match a filter, from an offset. The brokers skip batches without a matching record. For a
@@ -122,6 +127,32 @@ impl Client {
             awaited_offset: from,
             is_terminated: false,
         })
+    }
+
+    /// Like [`Client::tail_filtered`] from `offsets.start`, but starts at the first remaining record if that offset is
+    /// trimmed. Use it with [`Client::bounds`]: the first offset of a topic at its retention limit keeps moving.
+    ///
+    /// The call waits for the first matching record in `offsets`, if there is one. The tail continues past that range.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::tail_filtered`] and [`Tail::recv`].
+    pub async fn tail_from_earliest(
+        &self,
+        offsets: Range<Offset>,
+        filter: RecordFilter,
+    ) -> Result<Tail, TailError> {
+        let mut from = offsets.start;
+        loop {
+            let mut tail = self.tail_filtered(from, filter.clone()).await?;
+            match poll_fn(|context| tail.poll_batch(context, offsets.end)).await {
+                Ok(first) => {
+                    first.into_iter().for_each(|batch| tail.buffered_batches.push_front(batch));
+                    return Ok(tail);
+                }
+                Err(error) => from = error.trimmed_before().ok_or(error)?,
+            }
+        }
     }
 }
 

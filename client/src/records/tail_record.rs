@@ -64,6 +64,21 @@ impl TailRecord {
         std::str::from_utf8(self.value.as_ref()?).ok()
     }
 
+    /// Deserializes the value from JSON, as [`Record::json`] writes it. A tombstone counts as `null`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is not JSON, or does not match `T`.
+    pub fn json<'a, T: serde::Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
+        serde_json::from_slice(self.value.as_deref().unwrap_or(b"null"))
+    }
+
+    /// Returns whether `offset` is the record's offset in this topic, or in the log if `topic` is `None`.
+    pub(crate) fn is_read_from(&self, topic: Option<&str>) -> bool {
+        let Some(name) = topic else { return self.offset == self.log_offset() };
+        self.topic.as_ref().is_some_and(|own| *own.name == *name && own.offset == self.offset)
+    }
+
     /// Returns the value of the first header with this name.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&Bytes> {

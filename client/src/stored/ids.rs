@@ -1,18 +1,29 @@
-//! The keys and values of id generators.
+//! The keys and values of id sequences that only clients read.
 
 use serde::{Deserialize, Serialize};
 
 use super::{KeyKind, Namespace, StoredValue};
 use crate::protocol::LeaseId;
 
-/// A [`Counter`](super::Counter) with the first id that was never allocated or skipped; at least the start value.
-pub(crate) const NEXT: KeyKind = Namespace::IDS.kind("next");
 /// A [`Counter`](super::Counter) with the start value: no lower id is allocated any more.
 pub(crate) const START: KeyKind = Namespace::IDS.kind("start");
 /// A [`StoredReservation`]. The suffix is its first id.
 pub(crate) const RESERVATION: KeyKind = Namespace::IDS.kind("reservation");
 /// An empty key that is attached to the lease of a reservation. The range is free once this key is gone.
 pub(crate) const RESERVATION_LEASE: KeyKind = Namespace::IDS.kind("reservation-lease");
+/// A [`StoredAllocation`]. The suffix is the number of the day since the Unix epoch, and the idempotency key.
+pub(crate) const ALLOCATION: KeyKind = Namespace::IDS.kind("allocation");
+
+/// The range of ids that was allocated with an idempotency key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredAllocation {
+    pub(crate) first: u64,
+    pub(crate) count: u64,
+}
+
+impl StoredValue for StoredAllocation {
+    const FORMAT: u8 = 1;
+}
 
 /// A range of ids that is reserved and not confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,9 @@ use futures_util::future::try_join_all;
 use super::{Counter, DecodeError, StoredType, groups, health, ids, kinds, locks};
 use crate::{
     Kv, KvError, RangeQuery,
-    protocol::stored::{AuditEntry, ConsumerGroupState, Gauge, Heartbeat, InitialBacklogCount},
+    protocol::stored::{
+        AuditEntry, ConsumerGroupState, Gauge, Heartbeat, IdSequenceDefinition, InitialBacklogCount,
+    },
 };
 
 /// The types that the brokers and this library store.
@@ -13,7 +15,9 @@ pub const STORED_TYPES: &[StoredType] = &[
     StoredType::new::<AuditEntry>(kinds::AUDIT_ENTRY),
     StoredType::new::<locks::StoredLockEntry>(kinds::LOCK_ENTRY),
     StoredType::new::<locks::RejectedWriteReport>(locks::REJECTED_WRITE),
-    StoredType::new::<Counter>(ids::NEXT),
+    StoredType::new::<Counter>(kinds::ID_COUNTER),
+    StoredType::new::<IdSequenceDefinition>(kinds::ID_DEFINITION),
+    StoredType::new::<ids::StoredAllocation>(ids::ALLOCATION),
     StoredType::new::<Counter>(ids::START),
     StoredType::new::<ids::StoredReservation>(ids::RESERVATION),
     StoredType::new::<ConsumerGroupState>(kinds::GROUP_OFFSET),
@@ -82,6 +86,7 @@ mod tests {
                 ..RecordFilter::topic("orders")
             },
             is_reset: true,
+            starts_at_first: false,
             processed: ProcessedRecordCounts { earlier: 5, later: 6 },
             partitions: None,
             failures: 2,
@@ -116,6 +121,8 @@ mod tests {
                 at_ms: 1000,
             })
             .with(&Counter(4711))
+            .with(&IdSequenceDefinition { max: 300, is_deleted: true })
+            .with(&ids::StoredAllocation { first: 300, count: 7 })
             .with(&ids::StoredReservation { end: 300, lease: LeaseId(7) })
             .with(&sample_group())
             .with(&InitialBacklogCount {

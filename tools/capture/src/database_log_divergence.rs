@@ -201,7 +201,8 @@ impl ReplayDeduplicator {
         let log = client.end().await?;
         let producer = Some(CdcState::producer_name(&capture.name));
         let filter = RecordFilter { producer, ..RecordFilter::default() };
-        let mut tail = client.tail_filtered(log.first, filter.clone()).await?;
+        let mut tail = client.tail_from_earliest(log.first..log.end, filter.clone()).await?;
+        let log_start = tail.position();
         while let Some(found) = tail.next_before(log.end).await? {
             self.track_logged_record(&found, from);
         }
@@ -210,9 +211,9 @@ impl ReplayDeduplicator {
         let Some(prefix) = &capture.topic_prefix else { return Ok(()) };
         for topic in client.topics().list(&format!("{prefix}.")).await? {
             let filter = RecordFilter { topic: Some(topic.name), ..filter.clone() };
-            let mut tail = client.tail_filtered(topic.first, filter).await?;
+            let mut tail = client.tail_from_earliest(topic.first..topic.end, filter).await?;
             while let Some(found) = tail.next_before(topic.end).await?
-                && found.log_offset() < log.first
+                && found.log_offset() < log_start
             {
                 self.track_logged_record(&found, from);
             }

@@ -1,7 +1,7 @@
-//! Exit codes for the errors of ACLs, locks, consumer groups, id generators, jobs and backups. The exit codes for other
+//! Exit codes for the errors of ACLs, locks, consumer groups, id sequences, jobs and backups. The exit codes for other
 //! request errors are in `connection.rs`.
 
-use sequor_client::{AclError, ConsumerError, IdAllocationError, LockError, backup::BackupError};
+use sequor_client::{AclError, ConsumerError, IdSequenceError, LockError, backup::BackupError};
 use sequor_jobs::{CronExprError, RebootLockError, ScheduleError, TaskError, TaskUpdateError};
 use sequor_migrate_state::MigratorError;
 
@@ -66,13 +66,21 @@ impl HasExitCode for ScheduleError {
     }
 }
 
-impl HasExitCode for IdAllocationError {
+impl HasExitCode for IdSequenceError {
     fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::NotReserved | Self::Exhausted { .. } => CliExitCode::Precondition,
+            Self::NotReserved
+            | Self::Exhausted { .. }
+            | Self::IdempotencyKeyReused { .. }
+            | Self::InvalidMax { .. }
+            | Self::NotFound { .. }
+            | Self::Exists { .. }
+            | Self::BelowHighWaterMark { .. }
+            | Self::CorruptCounter { .. } => CliExitCode::Precondition,
             Self::InvalidName
             | Self::InvalidCount { .. }
             | Self::InvalidTtl { .. }
+            | Self::InvalidIdempotencyKey
             | Self::InvalidReservation => CliExitCode::Usage,
             Self::Call(error) => error.exit_code(),
             Self::Kv(error) => error.exit_code(),

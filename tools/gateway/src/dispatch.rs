@@ -1,4 +1,4 @@
-//! Dispatches each HTTP request to etcd's API, the log or the web UI.
+//! Dispatches each HTTP request to etcd's API, the log, id sequences or the web UI.
 
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 
 use crate::{
     etcd::{EtcdApi, EtcdCall},
+    ids,
     log::{self, LogApi},
     server::{
         Connection, Protocol, auth::ConnectionAuth, error_response::HttpError, http_connection,
@@ -62,6 +63,7 @@ impl Dispatcher {
         let user = self.gateway.resolve_user(caller).await?;
         match request.uri().path() {
             path if log::is_log_path(path) => self.log.handle(user, request).await,
+            path if path.starts_with(ids::PATH) => Box::pin(ids::allocate(&user, request)).await,
             web_ui::LIVE_PATH => self.ui.serve_live_updates(&user, &request),
             web_ui::VALUE_PATH => web_ui::serve_full_value(&user.client, request).await,
             web_ui::CONSOLE_PATH => web_ui::serve_console(&user.client, request).await,

@@ -6,6 +6,7 @@
 //! | `server/` | listeners, authentication, users and limits. It is the only module that a protocol imports |
 //! | `dispatch.rs` | selects the protocol of each HTTP request |
 //! | `log/` | the log and its topics over HTTP |
+//! | `ids.rs` | id sequences over HTTP |
 //! | `etcd/` | etcd's API |
 //! | `kafka/` | Kafka's protocol |
 //! | `web_ui/` | the web UI |
@@ -14,6 +15,7 @@
 
 mod dispatch;
 mod etcd;
+mod ids;
 mod kafka;
 mod log;
 mod server;

@@ -29,7 +29,7 @@ use crate::{
     },
     consumer::ConsumerArgs,
     cron::CronArgs,
-    id_allocation::IdsArgs,
+    id_sequences::IdsArgs,
     job::{JobArgs, run_once::RunOnceArgs},
     kv::KvArgs,
     local_cluster::{bench::BenchArgs, dev::DevArgs, quickstart::QuickstartArgs},
@@ -53,7 +53,7 @@ Examples:
   seq 1000 | sequor append --producer numbers         write to it from the same directory
   sequor tail                                         print the last ten records
   sequor kv put config/mode fast                      write a key; see `sequor kv --help`
-  sequor ids order --range 1000                       allocate a range of unique IDs
+  sequor ids allocate order --range 1000              allocate a range of unique IDs
   sequor lock nightly -- ./nightly.sh                 run a command on one machine at a time
   sequor certs init demo --brokers 3                  create the files of a cluster
   sequor serve --config demo/broker-1.toml            run one of its brokers
@@ -63,9 +63,9 @@ Examples:
 An empty environment variable counts as not set.
 
 Exit codes, except for `check`:
-  0 ok      3 precondition failed         5 cluster unhealthy
-  1 error   4 unreachable or timed out    6 not allowed
-  2 usage                                 7 result not stored";
+  0 ok      3 precondition failed         6 not allowed
+  1 error   4 unreachable or timed out    7 result not stored
+  2 usage   5 cluster unhealthy           8 migrations pending";
 
 /// The command line. Its description is that of the manifest.
 #[derive(Debug, Parser)]
@@ -246,7 +246,7 @@ pub(crate) enum Command {
     Fence(FenceArgs),
     /// Run and manage consumer groups, which pipe each record to a command.
     Consumer(ConsumerArgs),
-    /// Allocate unique IDs, or ranges of them.
+    /// Allocate unique IDs or ranges of them, and manage their sequences.
     Ids(IdsArgs),
     /// Run a command once per name, no matter how often or where it is started.
     Once(RunOnceArgs),

@@ -97,8 +97,14 @@ async fn commit_acks(
             Ok(()) => all = later,
             // The brokers add overhead to each result record, so the transaction can still be too large. Commit one
             // acknowledgement at a time.
-            Err(ConsumerError::TooLarge { .. }) if now.len() > 1 => batch_max = 1,
-            Err(source @ (ConsumerError::TooLarge { .. } | ConsumerError::Record(_))) => {
+            Err(ConsumerError::TooLarge { .. } | ConsumerError::TooManyTopicChanges) if now.len() > 1 => {
+                batch_max = 1;
+            }
+            Err(
+                source @ (ConsumerError::TooLarge { .. }
+                | ConsumerError::TooManyTopicChanges
+                | ConsumerError::Record(_)),
+            ) => {
                 let AckedRange { first, last, .. } = now[0];
                 let fault = CommandError::InvalidResults { offset: last, source };
                 return Ok(Err(AttemptFailure {

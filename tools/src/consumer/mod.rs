@@ -76,7 +76,8 @@ may crash after the side effect and before its acknowledgement. A command that s
 store $SEQUOR_CLUSTER_ID with them, because a cluster that is restored from a backup assigns offsets again.
 
 Without --partitions, one member of the group is active and the others stand by. A restarted group resumes at its \
-committed position. It skips its own results, and records that other groups derived from them.
+committed position. A group with --topic gets every record of that topic. A group without it skips its own results, \
+and records that other groups derived from them.
 
 A group stores its filter (--producer and --key), because its position has moved past all other records. A member \
 with a different filter is rejected, unless you pass --change-filter. A group cannot change its --topic.
@@ -170,8 +171,8 @@ Examples:
         /// leader.
         #[arg(long, value_name = "TIME", value_parser = parse_time_arg, conflicts_with = "offset")]
         since: Option<TimeArg>,
-        /// Skip only the records that were trimmed before the group processed them. Partitions that missed nothing keep
-        /// their position.
+        /// Skip only the records that were trimmed before the group processed them, or are until its next member
+        /// starts. Partitions that missed nothing keep their position.
         #[arg(long, conflicts_with_all = ["offset", "since"])]
         skip_trimmed: bool,
         /// Confirm seeking backward, which reprocesses records.
@@ -226,6 +227,9 @@ struct RunArgs {
     /// Start a new group at the end of the log instead of at the start.
     #[arg(long)]
     from_end: bool,
+    /// Continue with a warning, instead of exiting, whenever records are trimmed before the group has processed them.
+    #[arg(long, conflicts_with = "whole_transactions")]
+    skip_trimmed: bool,
     /// Exit after processing the records that were in the log when this member joined.
     #[arg(long)]
     until_end: bool,
@@ -350,10 +354,7 @@ async fn run_group_member(
         && let Ok(None) = client.producers().get(name).await
     {
         let name = sanitize(name);
-        print_wait_notice(&format!(
-            "producer {name} does not exist yet: see `sequor producer list`. Gateway streams are not in the log: \
-             write to the gateway's `/v1/log` instead"
-        ));
+        print_wait_notice(&format!("producer {name} does not exist yet: see `sequor producer list`"));
     }
 
     let RunArgs {
@@ -364,6 +365,7 @@ async fn run_group_member(
     let builder = args.topic.iter().fold(builder, sequor_client::ConsumerBuilder::topic);
     let builder = args.key.into_iter().fold(builder, sequor_client::ConsumerBuilder::keys);
     let builder = if args.from_end { builder.from_end() } else { builder };
+    let builder = if args.skip_trimmed { builder.skip_trimmed() } else { builder };
     let builder = if args.change_filter { builder.change_filter() } else { builder };
     let builder = if args.whole_transactions { builder.whole_transactions() } else { builder };
     let max_unacked_records =

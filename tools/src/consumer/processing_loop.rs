@@ -238,8 +238,10 @@ impl ActiveMember<'_> {
     ) -> Result<(), CliError> {
         self.log_record_backoff.reset_backoff();
         let record = failure_info.failing_record().expect("only a suspect record becomes a dead letter");
-        // The member has rewound since it delivered the record.
-        self.consumer.next_before(record.plus(1)).await?;
+        // The member has rewound since it delivered the record. With `--skip-trimmed`, the record may be gone by now.
+        if self.consumer.next_before(record.plus(1)).await?.is_none() {
+            return Ok(());
+        }
         self.consumer.dead_letter(record, failure_info.message_with_stderr()).await?;
         self.consumer.rewind().await?;
         let attempts = format_count_with_noun(policy.max_attempts.into(), "attempt");

@@ -1,4 +1,4 @@
-//! Reads the whole history of a producer, from the start of the log.
+//! Reads the whole history of a producer, from the start of a topic or of the log.
 //!
 //! The brokers find the producer's batches in their index. The reader stops at the current end offset, and never waits
 //! for new records.
@@ -15,11 +15,13 @@ use sequor_client::{
 #[derive(Debug)]
 pub(crate) struct ProducerRecordReader<'a> {
     client: &'a Client,
+    /// The topic to read, or `None` for the log.
+    topic: Option<&'a str>,
     request_timeout: Duration,
     tail: Option<Tail>,
-    /// The end offset of the log when it was last requested.
-    log_end_offset: Offset,
-    /// The producer's records before this sequence number are before `log_end_offset`.
+    /// The end offset when it was last requested.
+    end_offset: Offset,
+    /// The producer's records before this sequence number are before `end_offset`.
     end_sequence: Sequence,
     /// The remaining records of the last batch read.
     buffered_records: VecDeque<TailRecord>,
@@ -27,12 +29,13 @@ pub(crate) struct ProducerRecordReader<'a> {
 
 impl<'a> ProducerRecordReader<'a> {
     /// Creates a reader without reading anything yet. `request_timeout` applies to each read.
-    pub(crate) fn new(client: &'a Client, request_timeout: Duration) -> Self {
+    pub(crate) fn new(client: &'a Client, topic: Option<&'a str>, request_timeout: Duration) -> Self {
         Self {
             client,
+            topic,
             request_timeout,
             tail: None,
-            log_end_offset: Offset(0),
+            end_offset: Offset(0),
             end_sequence: Sequence(0),
             buffered_records: VecDeque::new(),
         }
@@ -52,21 +55,26 @@ impl<'a> ProducerRecordReader<'a> {
             let tail = match &mut self.tail {
                 Some(tail) => tail,
                 none => {
-                    let filter =
-                        RecordFilter { producer: Some(producer.name.clone()), ..RecordFilter::default() };
-                    none.insert(self.client.tail_filtered(self.client.end().await?.first, filter).await?)
+                    let filter = RecordFilter {
+                        producer: Some(producer.name.clone()),
+                        topic: self.topic.map(str::to_owned),
+                        ..RecordFilter::default()
+                    };
+                    let bounds = self.client.bounds(self.topic).await?;
+                    let open = self.client.tail_from_earliest(bounds.first..bounds.end, filter);
+                    none.insert(connection::with_timeout(self.request_timeout, open).await??)
                 }
             };
-            if tail.position() >= self.log_end_offset && self.end_sequence < producer.next {
-                self.log_end_offset = self.client.end().await?.end;
+            if tail.position() >= self.end_offset && self.end_sequence < producer.next {
+                self.end_offset = self.client.bounds(self.topic).await?.end;
                 self.end_sequence = producer.next;
             }
-            if tail.position() >= self.log_end_offset {
+            if tail.position() >= self.end_offset {
                 return Ok(None);
             }
 
             let batch =
-                connection::with_timeout(self.request_timeout, tail.next_batch_before(self.log_end_offset))
+                connection::with_timeout(self.request_timeout, tail.next_batch_before(self.end_offset))
                     .await??;
             let Some(batch) = batch else { continue };
 

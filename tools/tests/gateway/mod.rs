@@ -11,6 +11,7 @@ mod etcd_shared_watches;
 mod exactly_once;
 mod gateway_harness;
 mod health;
+mod ids;
 mod kafka;
 mod log_endpoint;
 mod log_reads;

@@ -3,7 +3,13 @@
 //! Metric names are a stable interface: dashboards and alerts use them. `docs/monitoring.md` documents them, and a test
 //! checks that list. Labels contain the names of clients, topics and groups, but no keys or records.
 
-use std::{cmp::Reverse, collections::BTreeSet, fmt, fs, sync::atomic::Ordering::Relaxed, time::UNIX_EPOCH};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fmt, fs,
+    sync::atomic::Ordering::Relaxed,
+    time::UNIX_EPOCH,
+};
 
 use prometheus_client::{
     collector::Collector,
@@ -19,7 +25,7 @@ use rustix::{
 use sequor_protocol::{
     CertificateKind, ConnectionRejectReason, GroupLag, LimitedResourceKind, LogPinHolder, RaftRole,
     ResourceUsage,
-    stored::{Gauge, Heartbeat, Namespace, kinds},
+    stored::{Counter, Gauge, Heartbeat, IdSequenceDefinition, Namespace, kinds},
 };
 use sequor_state::topics::topic::Topic;
 
@@ -70,6 +76,7 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
         families.add_state_metrics(&snapshot);
         families.add_group_metrics(&snapshot);
         families.add_topic_metrics(&snapshot);
+        families.add_id_sequence_metrics(&snapshot);
         families.add_extension_metrics(&snapshot);
         families.add_activity_metrics(&snapshot);
         families.add_network_metrics(&snapshot);
@@ -326,6 +333,41 @@ impl MetricsBuilder {
             "sequor_group_trimmed",
             "Whether the log is trimmed past the group's committed offset.",
             |lag| lag.may_have_missed_records().into(),
+        );
+    }
+
+    /// Adds the metrics of id sequences. Only the leader reports them.
+    fn add_id_sequence_metrics(&mut self, snapshot: &StatusSnapshot) {
+        /// Maximum number of sequences that are exported, in the order of their names.
+        const SEQUENCES_MAX: usize = 10_000;
+
+        if snapshot.status.role != RaftRole::Leader {
+            return;
+        }
+        let state = &snapshot.state_and_log_time.0;
+        let definitions: BTreeMap<_, IdSequenceDefinition> =
+            state.decode_inline_values(kinds::ID_DEFINITION, SEQUENCES_MAX).collect();
+
+        let mut next_ids = Vec::new();
+        let mut remaining_ids = Vec::new();
+        for (key, Counter(next)) in state.decode_inline_values(kinds::ID_COUNTER, SEQUENCES_MAX) {
+            let Some((name, [])) = kinds::ID_COUNTER.parse(&key) else { continue };
+            let definition = definitions.get(&kinds::ID_DEFINITION.key(name)).copied().unwrap_or_default();
+            if !definition.is_deleted {
+                let labels = [("sequence", name.to_owned())];
+                next_ids.push((labels.clone(), next));
+                remaining_ids.push((labels, definition.remaining_ids(next)));
+            }
+        }
+        self.add_gauge(
+            "sequor_sequence_next_id",
+            "The first id that the sequence has not allocated.",
+            next_ids,
+        );
+        self.add_gauge(
+            "sequor_sequence_remaining_ids",
+            "Number of ids up to the sequence's maximum.",
+            remaining_ids,
         );
     }
 

@@ -299,11 +299,9 @@ impl ConsumerGroupTable {
             self.groups_by_key.get(&key).filter(|it| !group.is_reset && it.group.position <= group.position);
         let progress = if let Some(TrackedGroup { group: before, progress, .. }) = before {
             let passed = group.processed.later.saturating_sub(before.processed.later);
-            let done = if group.position >= end {
-                records
-            } else {
-                progress.processed_record_count.saturating_add(passed).min(records)
-            };
+            // The group may also have moved past trimmed records, which it does not count as processed.
+            let done_min = records.saturating_sub(end.0.saturating_sub(group.position.0));
+            let done = progress.processed_record_count.saturating_add(passed).clamp(done_min, records);
             let waits_from_ms =
                 if group.processed == before.processed { progress.lagging_since_ms } else { now_ms };
             GroupProgress {
@@ -319,7 +317,8 @@ impl ConsumerGroupTable {
                 records: end_offset_at_reset.0.saturating_sub(group.position.0),
                 first_unprocessed: group.position,
             };
-            let initial_backlog = (is_new && group.filter.matches_all()).then_some(all);
+            let is_counted = group.reads_every_offset() || (is_new && group.filter.matches_all());
+            let initial_backlog = is_counted.then_some(all);
             GroupProgress {
                 revision_at_reset: reset_revision,
                 end_offset_at_reset,
@@ -366,7 +365,7 @@ impl ConsumerGroupTable {
                 let name = format!("{}{}", String::from_utf8_lossy(family), number.unwrap_or_default());
                 let key = kinds::GROUP_OFFSET.key(&name);
                 let is_target = |it: &&TrackedGroup| {
-                    it.group.filter == *filter && it.group.parent_or_own_name().as_bytes() == family
+                    it.group.filter == *filter && it.group.skipped_provenance() == Some(family)
                 };
                 if let Some(mut tracked) = self.groups_by_key.get(&key).filter(is_target).cloned() {
                     tracked.progress.processed_record_count += skipped.len() as u64;
@@ -376,8 +375,7 @@ impl ConsumerGroupTable {
 
             for key in caught_up.unwrap_or_default() {
                 let mut tracked = self.groups_by_key[&key].clone();
-                tracked.progress.first_unprocessed =
-                    matched.offsets_for_group(tracked.group.parent_or_own_name()).next();
+                tracked.progress.first_unprocessed = matched.offsets_for_group(&tracked.group).next();
                 if tracked.progress.first_unprocessed.is_some() {
                     if tracked.remaining_initial_backlog() == 0 {
                         tracked.progress.lagging_since_ms = now_ms;
@@ -461,7 +459,7 @@ impl ConsumerGroupTable {
             // `end_offset` is a log offset, so it is no bound for a group that reads a topic.
             let offset = open.max(first);
             let until = if group.filter.topic.is_some() { until } else { until.min(end_offset) };
-            // A group skips the output records that it appended itself.
+            // The deletion of a group begins with its own producer.
             if records > 0 && offset < until && group.output_producer_name() != name {
                 return Err(Rejection::ProducerInUse {
                     group: group.parent_or_own_name().to_owned(),

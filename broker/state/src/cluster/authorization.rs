@@ -17,8 +17,10 @@
 //! A session belongs to the certificate that opened it. Its instance id starts with a digest of the certificate's name.
 
 use sequor_protocol::{
-    AclPermission, AclRule, Compare, FenceScope, Instance, KeyRange, Op, OpenSessionRequest, ProducerId,
-    Rejection, Request, SessionPurpose, TopicAccess, batch::Batch, stored::Namespace,
+    AclPermission, AclRule, Compare, ConsumerGroupState, FenceScope, Instance, KeyRange, Op,
+    OpenSessionRequest, ProducerId, Rejection, Request, SessionPurpose, TopicAccess,
+    batch::Batch,
+    stored::{Namespace, StoredValue as _, kinds},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -203,11 +205,20 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
     for (branch, batches) in [true, false].map(|holds| transaction.selected_branch(holds)) {
         needs.extend(batches.iter().flat_map(RequiredPermission::for_append));
         for step in &branch.ops {
+            if may_lower_id_counter(step) {
+                needs.push(RequiredPermission::EVERYTHING);
+            }
             match step {
                 Op::Get(query) => needs.push(RequiredPermission::for_key_read(&query.keys)),
-                Op::Put { key, lease, .. } => {
+                Op::Put { key, value, lease, .. } => {
                     needs.push(RequiredPermission::for_key_write(KeyRange::One(key.clone())));
                     needs.extend(lease.map(|lease| RequiredPermission::Producer(lease.into())));
+                    // A stored group reveals how many records match its filter, and blocks trims and deletions.
+                    if kinds::GROUP_OFFSET.contains(key)
+                        && let Ok(group) = ConsumerGroupState::from_bytes(value)
+                    {
+                        needs.push(RequiredPermission::for_record_read(group.filter.topic.as_deref()));
+                    }
                 }
                 Op::Add { key, .. } => {
                     let key = KeyRange::One(key.clone());
@@ -225,6 +236,17 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
         }
     }
     needs
+}
+
+/// Returns whether an op could make an id sequence repeat its ids.
+fn may_lower_id_counter(op: &Op) -> bool {
+    match op {
+        Op::Put { key, .. } | Op::Add { key, by: ..0, .. } | Op::Delete { keys: KeyRange::One(key), .. } => {
+            kinds::ID_COUNTER.contains(key)
+        }
+        Op::Delete { keys, .. } => keys.intersection(&kinds::ID_COUNTER.all_keys()).is_some(),
+        _ => false,
+    }
 }
 
 impl StateMachine {

@@ -516,10 +516,11 @@ impl<'a> KvReader<'a> {
                 self.buffer_put(key, before.as_ref(), value.clone(), lease.map(Into::into).or(kept));
                 Ok(OpResult::Put { previous })
             }
-            Op::Add { key, by } => {
+            Op::Add { key, by, floor, limit } => {
                 let before = self.find_version(key);
                 let found = before.as_ref().map_or(Ok(Some(0)), |found| self.parse_counter(found))?;
                 let sum = found.and_then(|found| found.checked_add_signed(*by));
+                let sum = sum.map(|sum| sum.max(*floor)).filter(|sum| sum <= limit);
                 let sum = sum.ok_or_else(|| Rejection::InvalidCounter { key: key.clone(), found })?;
                 let lease = before.as_ref().and_then(|found| found.lease);
                 self.buffer_put(key, before.as_ref(), sum.to_string().into(), lease);

@@ -294,7 +294,7 @@ mod tests {
         let mut sessions = SessionTable::default();
         open(&mut sessions, 1, 100, 0);
         open(&mut sessions, 2, 50, 0);
-        assert_eq!(expired(&sessions, 49), []);
+        assert!(expired(&sessions, 49).is_empty());
         assert_eq!(expired(&sessions, 100), [2, 1], "earliest deadline first");
 
         sessions.apply_keep_alive(ProducerId(2), 55);

@@ -68,4 +68,11 @@ impl GroupLag {
     pub fn may_have_missed_records(&self) -> bool {
         self.records > 0 && self.first_unprocessed < self.first
     }
+
+    /// Returns an upper bound for the number of unprocessed records that were trimmed. It is exact if the group
+    /// [reads every offset](ConsumerGroupState::reads_every_offset).
+    #[must_use]
+    pub fn missed_records_max(&self) -> u64 {
+        self.records.min(self.first.0.saturating_sub(self.first_unprocessed.0))
+    }
 }

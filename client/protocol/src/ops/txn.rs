@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{OpenSessionRequest, Rpc};
 use crate::{
-    Epoch, FenceScope, InvalidRequestPart, KeyPage, KeyRange, KeyValue, LeaseId, Offset, ProducerId,
-    RangeQuery, Rejection, Revision, Sequence, StreamKind, Token, check_topic_name,
+    Epoch, FenceScope, IntoBytes, InvalidRequestPart, KeyPage, KeyRange, KeyValue, LeaseId, Offset,
+    ProducerId, RangeQuery, Rejection, Revision, Sequence, StreamKind, Token, check_topic_name,
     kv::check_key,
     limits::{TRANSACTION_BATCHES_MAX, check_limit},
     stored::kinds,
@@ -105,20 +105,30 @@ pub enum Op {
         key: Bytes,
         /// The amount to add. It may be negative.
         by: i64,
+        /// A lower sum is raised to this value.
+        floor: u64,
+        /// The brokers reject the transaction if the result exceeds this value.
+        limit: u64,
     },
 }
 
 impl Op {
     /// Creates an op that sets the value of a key.
     #[must_use]
-    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::Put { key: key.into(), value: value.into(), previous: false, lease: None, keeps_lease: false }
+    pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Self {
+        Self::Put {
+            key: key.into_bytes(),
+            value: value.into_bytes(),
+            previous: false,
+            lease: None,
+            keeps_lease: false,
+        }
     }
 
     /// Creates an op that adds to a counter.
     #[must_use]
-    pub fn add(key: impl Into<Bytes>, by: i64) -> Self {
-        Self::Add { key: key.into(), by }
+    pub fn add(key: impl IntoBytes, by: i64) -> Self {
+        Self::Add { key: key.into_bytes(), by, floor: 0, limit: u64::MAX }
     }
 
     /// Creates an op that deletes keys. With [`KeyRange::all`] or an empty prefix, it deletes every key.
@@ -185,7 +195,7 @@ pub enum Compare {
 impl Compare {
     /// Creates a compare that succeeds if the key does not exist.
     #[must_use]
-    pub fn absent(key: impl Into<Bytes>) -> Self {
+    pub fn absent(key: impl IntoBytes) -> Self {
         Self::Version(KeyRange::one(key), CompareOp::Equal, 0)
     }
 

@@ -24,7 +24,7 @@ use crate::{HashPartition, KeyValue, Offset, RecordFilter, Revision};
 /// The prefix of the producer names under which groups append their output records.
 pub const GROUP_PRODUCER_PREFIX: &str = "consumer/";
 /// Name of the record header that names a consumer group that produced this record, or a record from which it was
-/// derived. Each group that is named skips the record, so it never consumes its own output.
+/// derived. A named group that has no topic skips the record, so it never consumes its own output.
 pub const GROUP_HEADER: &[u8] = b"sequor-group";
 
 /// The state of a consumer group, including its committed offset.
@@ -39,6 +39,8 @@ pub struct ConsumerGroupState {
     pub filter: RecordFilter,
     /// Whether the offset was set explicitly and not reached by consuming. The brokers then restart their lag count.
     pub is_reset: bool,
+    /// Whether the next member starts at the first remaining record, even if the offset is trimmed by then.
+    pub starts_at_first: bool,
     /// Number of records that the group has processed or dead-lettered since its offset was last set.
     pub processed: ProcessedRecordCounts,
     /// Number of partitions, if the group is partitioned. Each partition is then a separate group named `GROUP/0`,
@@ -102,6 +104,19 @@ impl ConsumerGroupState {
         let of_partition =
             |partition: HashPartition| self.name.strip_suffix(&format!("/{}", partition.number));
         self.filter.partition.and_then(of_partition).unwrap_or(&self.name)
+    }
+
+    /// Returns the value of the `sequor-group` header in the records that the group skips. A group that names a topic
+    /// skips none.
+    #[must_use]
+    pub fn skipped_provenance(&self) -> Option<&[u8]> {
+        self.filter.topic.is_none().then(|| self.parent_or_own_name().as_bytes())
+    }
+
+    /// Returns whether the group reads a whole topic, so that a difference of offsets is a number of its records.
+    #[must_use]
+    pub fn reads_every_offset(&self) -> bool {
+        self.filter.topic.is_some() && self.filter.matches_all()
     }
 
     /// Returns the producer name under which the group appends its output records.

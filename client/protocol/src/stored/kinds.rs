@@ -18,6 +18,11 @@ pub const GROUP_MEMBER: KeyKind = Namespace::GROUP.kind("member");
 /// A dead letter of a group. The brokers count them.
 pub const DEAD_LETTER: KeyKind = Namespace::GROUP.kind("dead-letter");
 
+/// The [`Counter`](super::Counter) of an id sequence: its high-water mark. Only an administrator can lower it.
+pub const ID_COUNTER: KeyKind = Namespace::IDS.kind("next");
+/// An [`IdSequenceDefinition`](super::IdSequenceDefinition).
+pub const ID_DEFINITION: KeyKind = Namespace::IDS.kind(DEFINITION);
+
 /// The [`Heartbeat`](super::Heartbeat) of the object `@NAMESPACE/NAME`.
 pub const HEARTBEAT: KeyKind = Namespace::HEALTH.kind("heartbeat");
 /// A [`Gauge`](super::Gauge) of the object `@NAMESPACE/NAME`. The suffix is the gauge's name.

@@ -11,7 +11,7 @@ use kafka_protocol::{
         list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
     },
 };
-use sequor_client::{Client, Offset};
+use sequor_client::{Client, Offset, RecordFilter};
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
@@ -80,7 +80,7 @@ async fn find_offset_and_timestamp(
 /// ahead of the time of its append, and the brokers have an index of those times.
 async fn search_by_timestamp(client: &Client, topic: &str, wanted: i64, end: Offset) -> Result<(i64, i64)> {
     let from = client.offset_at_in(Some(topic), wanted - TIMESTAMP_AHEAD_MS_MAX).await?;
-    let mut tail = client.tail_topic(topic, from).await?;
+    let mut tail = client.tail_from_earliest(from..end, RecordFilter::topic(topic)).await?;
     while let Some(batch) = tail.next_batch_before(end).await? {
         let mut records = (batch.first_offset.0..).zip(batch.borrowed_records());
         if let Some((offset, record)) = records.find(|(_, record)| record.timestamp >= wanted) {

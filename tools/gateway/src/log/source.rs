@@ -82,7 +82,11 @@ impl Source {
         }
 
         let _permit = context.user_state.page_read_permits.acquire().await;
-        let mut tail = self.open_tail(client, first).await?;
+        let mut tail = match position {
+            0 => client.tail_from_earliest(Offset(first)..Offset(bounds.end), self.filter()).await?,
+            _ => self.open_tail(client, first).await?,
+        };
+        let first = tail.position().0;
         let mut messages = Vec::new();
         let mut bytes = 0;
         let mut end = first;
@@ -98,8 +102,11 @@ impl Source {
     }
 
     pub(super) async fn open_tail(&self, client: &Client, position: u64) -> Result<Tail, TailError> {
-        let filter = self.topic.as_deref().map(RecordFilter::topic).unwrap_or_default();
-        client.tail_filtered(Offset(position), filter).await
+        client.tail_filtered(Offset(position), self.filter()).await
+    }
+
+    fn filter(&self) -> RecordFilter {
+        self.topic.as_deref().map(RecordFilter::topic).unwrap_or_default()
     }
 
     /// Converts a batch to JSON messages.

@@ -41,7 +41,7 @@ const TOKEN_CHARACTERS_MIN: usize = 16;
 const HEADER_BYTES_MAX: usize = 32 << 10;
 /// The request headers that a web page may send.
 const CORS_ALLOWED_HEADERS: &str = "authorization, content-type, if-none-match, producer-id, producer-epoch, \
-                     producer-seq, fencing-token, record-key, record-key-field";
+                     producer-seq, fencing-token, record-key, record-key-field, idempotency-key";
 /// The response headers that a web page may read.
 const CORS_EXPOSED_HEADERS: &str = "etag, producer-epoch, producer-seq, producer-expected-seq, \
                      producer-received-seq, stream-next-offset, stream-up-to-date, stream-cursor";

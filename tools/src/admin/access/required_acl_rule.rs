@@ -25,7 +25,7 @@ const RULE_TEMPLATES: &[(&str, &[&str])] = &[
     ("lock", &["lock {name}"]),
     ("elect", &["lock {name}"]),
     ("once", &["once {name}"]),
-    ("ids", &["ids {name}"]),
+    ("ids allocate", &["ids {name}"]),
     ("consumer run", &["group {group}"]),
     ("reboot-lock take", &["reboot-lock {fleet}"]),
     ("cron add", &["cron {name}"]),

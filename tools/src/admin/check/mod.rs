@@ -10,6 +10,7 @@ pub(crate) mod disk_space;
 mod extensions;
 mod finding;
 mod groups;
+mod id_sequences;
 mod jobs;
 mod path_mtu;
 
@@ -125,7 +126,8 @@ pub(crate) async fn run(args: CheckArgs, global: &GlobalArgs) -> Result<(), CliE
 async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport, CliError> {
     let mut config = connection::load_client_config(global)?;
     let timeout = cluster_status::apply_status_timeouts(&mut config);
-    let mut findings = check_own_certificates(&config.tls.cert, &config.tls.ca, args.expiry_days);
+    let tls = config.tls.files().expect("a context file has the paths of its certificates");
+    let mut findings = check_own_certificates(&tls.cert, &tls.ca, args.expiry_days);
     let summary = match Client::connect(&config).await {
         Ok(client) => {
             let members = KnownBrokers::discover(&client, timeout).await?;
@@ -193,11 +195,12 @@ async fn check_stored_state(
         extensions::check_values_decodable(client, args.all_values),
         jobs::check_jobs_and_schedules(client),
         groups::check_groups(client, args.group_wait),
+        id_sequences::check_id_sequences(client),
         extensions::check_extension_health(client),
     );
 
     let mut first_error = Ok(());
-    for result in <[_; 4]>::from(results) {
+    for result in <[_; 5]>::from(results) {
         let found = match result {
             Ok(found) => found,
             // A value beyond the sample cannot be decoded.

@@ -32,10 +32,11 @@ use crate::{
 const MISSING_TAIL_WARNING: &str = "The newest segments of this broker's log are missing, along with their records. \
      If another broker survives, recover from its directory instead.\n";
 
-/// The notice about schedules and jobs: the restored cluster does not know which commands ran after the backup.
+/// The notice about schedules, jobs and ids: the restored cluster does not know which commands ran after the backup.
 const JOBS_NOTICE: &str = "Any schedules are paused. `sequor cron list` shows them, and `sequor cron resume \
      --restored` resumes them.\nThe cluster does not know what `sequor once` and `sequor run` have done since then: \
-     those commands run again if they are called.\n";
+     those commands run again if they are called.\nId sequences would allocate the IDs since then again: skip \
+     them with `sequor ids alter NAME --start ID`.\n";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

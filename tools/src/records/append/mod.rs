@@ -49,6 +49,7 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     AckFuture, AppendError, BatchMismatch, Client, LostRecordRange, ProducerBuilder, ResumeVerifier,
+    TailError,
     protocol::{
         self, BatchMetadata, CompressionCodec, ProducerInfo,
         batch::{BatchBuilder, BatchPushError, Record},
@@ -474,8 +475,8 @@ async fn check_input_and_open_producer<R: AsyncBufRead + Unpin>(
     };
 
     let request_timeout = global.request_timeout.get()?;
-    let written_record_reader =
-        (args.verify || args.missing).then(|| ProducerRecordReader::new(client, request_timeout));
+    let written_record_reader = (args.verify || args.missing)
+        .then(|| ProducerRecordReader::new(client, args.topic.as_deref(), request_timeout));
     let record_noun = input_records.record_noun();
     let skipped_records = input_records.skipped_records();
     let written_records = args.missing.then(WrittenRecords::default);
@@ -505,7 +506,9 @@ async fn check_input_and_open_producer<R: AsyncBufRead + Unpin>(
     }
 
     if let Some(mut written_records) = checker.written_records {
-        match written_records.trimmed_count(producer.initial_state()) {
+        // The producer's first records may also be absent because they are in another topic.
+        let trimmed_max = client.bounds(args.topic.as_deref()).await?.first.0;
+        match written_records.trimmed_count(producer.initial_state()).min(trimmed_max) {
             0 => written_records.verify_input_overlaps_log(input_records, name).await?,
             trimmed => written_records.skip_trimmed_input_records(input_records, trimmed, name).await?,
         }
@@ -644,9 +647,9 @@ impl ResumeCheck<'_> {
                 Some((offset, written)) => return Err(self.mismatch_error(number, offset, &written)),
                 None => {
                     return Err(CliExitCode::Precondition.with_message(format!(
-                        "the log has no record of producer {producer:?} with sequence {number}, which was aborted or \
-                         trimmed: the input cannot be compared with everything that the producer wrote. Nothing was \
-                         written"
+                        "the record of producer {producer:?} with sequence {number} was aborted or trimmed, or is in \
+                         another topic: the input cannot be compared with everything that the producer wrote. Nothing \
+                         was written"
                     )));
                 }
             }
@@ -658,24 +661,33 @@ impl ResumeCheck<'_> {
     async fn first_mismatch_error(&self, mismatch: &BatchMismatch) -> Result<CliError, CliError> {
         let BatchMetadata { first, offset, count, .. } = mismatch.batch;
         let noun = self.record_noun;
-        if offset < self.client.end().await?.first {
-            return Ok(CliExitCode::Precondition.with_message(format!(
-                "the input has changed: between {noun} {} and {noun} {} it differs from what producer {:?} wrote, \
-                 and those records have been trimmed. Nothing was written. {}",
-                self.skipped_records.input_position_of_accepted(first.0 + 1),
-                self.skipped_records.input_position_of_accepted(first.0 + u64::from(count)),
-                self.producer_name,
-                trimmed_input_hint(noun)
-            )));
-        }
-
-        let mut tail = self.client.tail(offset).await?;
-        let mut written = Vec::new();
-        while written.len() < count as usize {
-            written.push(to_original_record(
-                connection::with_timeout(self.request_timeout, tail.recv()).await??,
-            ));
-        }
+        let read_batch = async {
+            let mut tail = self.client.tail(offset).await?;
+            let mut written = Vec::new();
+            while written.len() < count as usize {
+                written.push(to_original_record(tail.recv().await?));
+            }
+            Ok::<_, TailError>(written)
+        };
+        let written = match connection::with_timeout(self.request_timeout, read_batch).await? {
+            Ok(written) => written,
+            // A topic can keep records that the log has trimmed, and an ACL can allow only the topic.
+            Err(error) => {
+                let topic_has_all = self.client.bounds(self.topic).await?.first.0 == 0;
+                let (state, hint) = if error.trimmed_before().is_some() && !topic_has_all {
+                    (", and those records have been trimmed", trimmed_input_hint(noun))
+                } else {
+                    ("", self.changed_input_hint())
+                };
+                return Ok(CliExitCode::Precondition.with_message(format!(
+                    "the input has changed: between {noun} {} and {noun} {} it differs from what producer {:?} \
+                     wrote{state}. Nothing was written. {hint}",
+                    self.skipped_records.input_position_of_accepted(first.0 + 1),
+                    self.skipped_records.input_position_of_accepted(first.0 + u64::from(count)),
+                    self.producer_name,
+                )));
+            }
+        };
 
         // If all keys and values match, the difference must be in a timestamp or a header.
         let at = (first_mismatch_index(&mismatch.records, &written) as u64).min(u64::from(count) - 1);
@@ -804,7 +816,7 @@ async fn fill_batch<R: AsyncBufRead + Unpin>(
 
         match builder.push(&input_record) {
             Ok(()) => {}
-            Err(BatchPushError::Full) => {
+            Err(BatchPushError::Full | BatchPushError::TooManyBatches) => {
                 source.carried_over_record = Some(input_record);
                 return Ok(FillOutcome::Full);
             }

@@ -155,7 +155,7 @@ async fn batches_without_acknowledgement_are_stored_in_order_after_the_client_ha
         kafka.send(3, &produce_request("t", &records(ANONYMOUS, &[&number.to_string()])).with_acks(0)).await;
     }
     drop(kafka);
-    let mut tail = native.tail_topic("t", Default::default()).await.unwrap();
+    let mut tail = native.tail_topic("t", 0).await.unwrap();
     for number in 0..40 {
         assert_eq!(tail.recv().await.unwrap().text(), Some(&*number.to_string()));
     }

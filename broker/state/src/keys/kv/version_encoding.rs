@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state_hash::StateHash;
 
-/// Maximum size of an inline value in bytes.
-const INLINE_BYTES_MAX: usize = 16;
+/// Maximum size of an inline value in bytes. Every counter fits, so the leader never reads the log to add to one.
+const INLINE_BYTES_MAX: usize = 20;
 
 /// Typical size of an encoded version in bytes.
 pub(super) const ENCODED_BYTES: usize = 48;

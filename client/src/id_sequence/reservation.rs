@@ -4,10 +4,7 @@ use std::{fmt, ops::Range, str::FromStr, time::Duration};
 
 use tokio::time::timeout;
 
-use super::{
-    IdAllocationError, IdGenerator,
-    stored_state::{GeneratorState, UnconfirmedRange},
-};
+use super::{IdSequence, IdSequenceError, stored_state::UnconfirmedRange};
 use crate::{
     client::REVOKE_TIMEOUT,
     core::Transaction,
@@ -19,6 +16,7 @@ use crate::{
     stored::{
         StoredValue as _,
         ids::{RESERVATION, RESERVATION_LEASE, StoredReservation},
+        kinds::{ID_COUNTER, ID_DEFINITION},
     },
 };
 
@@ -40,7 +38,7 @@ impl fmt::Display for IdReservation {
 }
 
 impl FromStr for IdReservation {
-    type Err = IdAllocationError;
+    type Err = IdSequenceError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = || {
@@ -49,36 +47,50 @@ impl FromStr for IdReservation {
             let range = first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?;
             Some(Self { range, claim: LeaseId(claim.parse().ok()?) })
         };
-        parse().filter(|parsed| !parsed.range.is_empty()).ok_or(IdAllocationError::InvalidReservation)
+        parse().filter(|parsed| !parsed.range.is_empty()).ok_or(IdSequenceError::InvalidReservation)
     }
 }
 
-impl IdGenerator {
+impl IdSequence {
     /// Reserves up to `count` consecutive ids (1 to 2^40) for `ttl` (500 ms to an hour). Expired and released
     /// reservations are reused first.
     ///
     /// # Errors
     ///
-    /// Returns [`IdAllocationError::InvalidTtl`] if `ttl` is out of range, and [`IdAllocationError::Call`] if the lease
-    /// cannot be granted or contention lasts until the timeout. Otherwise fails like [`IdGenerator::take`].
-    pub async fn reserve(&self, count: u64, ttl: Duration) -> Result<IdReservation, IdAllocationError> {
+    /// Returns [`IdSequenceError::InvalidTtl`] if `ttl` is out of range, and [`IdSequenceError::Call`] if the lease
+    /// cannot be granted or contention lasts until the timeout. Otherwise fails like [`IdSequence::take`].
+    pub async fn reserve(&self, count: u64, ttl: Duration) -> Result<IdReservation, IdSequenceError> {
         if !(SESSION_TTL_MS_MIN.into()..=SESSION_TTL_MS_MAX.into()).contains(&ttl.as_millis()) {
-            return Err(IdAllocationError::InvalidTtl { ttl });
+            return Err(IdSequenceError::InvalidTtl { ttl });
         }
 
         self.validate_and_store_start(count).await?;
-        let mut backoff = CasBackoff::new(&self.client);
-        let mut claim = self.client.leases().grant(ttl).await?;
+        let mut claim = self.client().leases().grant(ttl).await?;
+        let reserved = self.reserve_with_retries(count, ttl, &mut claim).await;
+        if reserved.is_err() {
+            self.revoke_unneeded(claim).await;
+        }
+        Ok(IdReservation { range: reserved?, claim })
+    }
+
+    /// Reserves a range with the lease `claim`, which is replaced if it expires.
+    async fn reserve_with_retries(
+        &self,
+        count: u64,
+        ttl: Duration,
+        claim: &mut LeaseId,
+    ) -> Result<Range<u64>, IdSequenceError> {
+        let mut backoff = CasBackoff::new(self.client());
         loop {
-            match self.try_to_reserve(count, claim).await {
-                Ok(Some(range)) => return Ok(IdReservation { range, claim }),
+            match self.try_to_reserve(count, *claim).await {
+                Ok(Some(range)) => return Ok(range),
                 Ok(None) => backoff.sleep_after_conflict().await?,
                 // The lease expired during contention, or while this process was paused.
-                Err(IdAllocationError::Kv(error))
+                Err(IdSequenceError::Kv(error))
                     if matches!(error.rejection(), Some(Rejection::NoSuchLease { .. })) =>
                 {
                     backoff.sleep_after_conflict().await?;
-                    claim = self.client.leases().grant(ttl).await?;
+                    *claim = self.client().leases().grant(ttl).await?;
                 }
                 Err(error) => return Err(error),
             }
@@ -90,13 +102,18 @@ impl IdGenerator {
         &self,
         count: u64,
         claim: LeaseId,
-    ) -> Result<Option<Range<u64>>, IdAllocationError> {
+    ) -> Result<Option<Range<u64>>, IdSequenceError> {
         let open = |start_value, end, lease| {
             Op::put(self.range_key(RESERVATION, start_value), StoredReservation { end, lease }.encode())
         };
-        let GeneratorState { start_value, next_id, unconfirmed_ranges } = self.read_state().await?;
+        let state = self.read_state().await?;
+        if state.definition.value.is_deleted || (self.must_exist && !state.exists()) {
+            self.prepare().await?;
+            return Ok(None);
+        }
+
         let reusable =
-            unconfirmed_ranges.iter().find_map(|open| Some((open, open.free_ids(start_value.value)?)));
+            state.unconfirmed_ranges.iter().find_map(|open| Some((open, open.free_ids(state.start.value)?)));
         let (range, take) = match reusable {
             Some((UnconfirmedRange { range: whole, modified_revision, .. }, free)) => {
                 let end = free.end.min(free.start.saturating_add(count));
@@ -110,13 +127,21 @@ impl IdGenerator {
                 (free.start..end, rest.fold(unchanged, Transaction::then))
             }
             None => {
-                let exhausted = IdAllocationError::Exhausted { next: next_id.value, count };
-                let end = next_id.value.checked_add(count).ok_or(exhausted)?;
-                (next_id.value..end, next_id.compare_and_set(Transaction::new(), end))
+                let next = state.next.value;
+                if state.definition.value.remaining_ids(next) < count {
+                    return Err(self.exhausted(next, count, state.definition.value));
+                }
+                let add = Op::add(ID_COUNTER.key(&self.name), count.cast_signed());
+                (next..next + count, Transaction::new().when(state.next.unchanged()).then(add))
             }
         };
+
         let marker = Op::put(self.range_key(RESERVATION_LEASE, range.start), "").with_lease(claim);
-        let take = take.then(open(range.start, range.end, claim)).then(marker);
+        let take = take
+            .when(state.definition.unchanged())
+            .when(state.start.unchanged())
+            .then(open(range.start, range.end, claim))
+            .then(marker);
         Ok(self.kv.transact(take).await?.failed_compare.is_none().then_some(range))
     }
 
@@ -125,10 +150,10 @@ impl IdGenerator {
     ///
     /// # Errors
     ///
-    /// Returns [`IdAllocationError::NotReserved`] if the reservation is no longer valid. Another caller may then use
-    /// the ids. Returns [`IdAllocationError::InvalidName`] if the generator's name is invalid, and
-    /// [`IdAllocationError::Kv`] if a read or write fails: confirm again.
-    pub async fn confirm(&self, reserved: &IdReservation) -> Result<(), IdAllocationError> {
+    /// Returns [`IdSequenceError::NotReserved`] if the reservation is no longer valid. Another caller may then use
+    /// the ids. Returns [`IdSequenceError::InvalidName`] if the sequence's name is invalid, and
+    /// [`IdSequenceError::Kv`] if a read or write fails: confirm again.
+    pub async fn confirm(&self, reserved: &IdReservation) -> Result<(), IdSequenceError> {
         match self
             .finish_reservation(
                 reserved,
@@ -136,52 +161,65 @@ impl IdGenerator {
             )
             .await
         {
-            Err(IdAllocationError::NotReserved) if self.was_confirmed(reserved).await? => Ok(()),
-            result => result,
+            Err(IdSequenceError::NotReserved) if self.was_confirmed(reserved).await? => {}
+            result => result?,
         }
+        self.revoke_unneeded(reserved.claim).await;
+        Ok(())
     }
 
-    /// Returns whether this reservation was the most recent one for its range and was confirmed. Only a confirmation
-    /// deletes the range's key.
+    /// Returns whether this reservation was the most recent one for its range and was confirmed.
     async fn was_confirmed(
         &self,
         IdReservation { range, claim }: &IdReservation,
-    ) -> Result<bool, IdAllocationError> {
+    ) -> Result<bool, IdSequenceError> {
         let own = StoredReservation { end: range.end, lease: *claim }.encode();
         let history = self.kv.history(self.range_key(RESERVATION, range.start), None, 2).await?.page.items;
-        Ok(matches!(&history[..], [deleted, last] if deleted.value.is_none() && last.value == Some(own)))
+        let [deleted, last] = &history[..] else { return Ok(false) };
+        if deleted.value.is_some() || last.value != Some(own) {
+            return Ok(false);
+        }
+
+        // Deleting the sequence or setting it back also deletes the range's key, together with a new definition.
+        let definitions =
+            self.kv.history(ID_DEFINITION.key(&self.name), Some(deleted.modified.plus(1)), 1).await?;
+        Ok(definitions.page.items.iter().all(|definition| definition.modified != deleted.modified))
     }
 
     /// Releases reserved ids, so that the next reservation gets them immediately.
     ///
     /// # Errors
     ///
-    /// Returns [`IdAllocationError::NotReserved`] if the reservation is no longer valid,
-    /// [`IdAllocationError::InvalidName`] if the generator's name is invalid, and [`IdAllocationError::Kv`] if the
+    /// Returns [`IdSequenceError::NotReserved`] if the reservation is no longer valid,
+    /// [`IdSequenceError::InvalidName`] if the sequence's name is invalid, and [`IdSequenceError::Kv`] if the
     /// write fails.
-    pub async fn release(&self, reserved: &IdReservation) -> Result<(), IdAllocationError> {
+    pub async fn release(&self, reserved: &IdReservation) -> Result<(), IdSequenceError> {
         let free = StoredReservation { end: reserved.range.end, lease: LeaseId(0) };
         self.finish_reservation(
             reserved,
             Op::put(self.range_key(RESERVATION, reserved.range.start), free.encode()),
         )
         .await?;
-        // The lease is no longer needed. If the revocation fails, the lease expires by itself.
-        let _timed_out = timeout(REVOKE_TIMEOUT, self.client.leases().revoke(reserved.claim)).await;
+        self.revoke_unneeded(reserved.claim).await;
         Ok(())
+    }
+
+    /// Revokes the lease of a finished reservation. If that fails, the lease expires by itself.
+    async fn revoke_unneeded(&self, lease: LeaseId) {
+        let _best_effort = timeout(REVOKE_TIMEOUT, self.client().leases().revoke(lease)).await;
     }
 
     async fn finish_reservation(
         &self,
         IdReservation { range, claim }: &IdReservation,
         op: Op,
-    ) -> Result<(), IdAllocationError> {
+    ) -> Result<(), IdSequenceError> {
         self.check_name()?;
         let own = StoredReservation { end: range.end, lease: *claim }.encode();
         let ours =
             Compare::Value(KeyRange::One(self.range_key(RESERVATION, range.start)), CompareOp::Equal, own);
         let delete_marker = Op::delete(KeyRange::One(self.range_key(RESERVATION_LEASE, range.start)));
         let done = self.kv.transact(Transaction::new().when(ours).then(op).then(delete_marker)).await?;
-        if done.failed_compare.is_none() { Ok(()) } else { Err(IdAllocationError::NotReserved) }
+        if done.failed_compare.is_none() { Ok(()) } else { Err(IdSequenceError::NotReserved) }
     }
 }

@@ -1,0 +1,72 @@
+//! Two replicas of the shop, on a cluster in the test's own process.
+
+use std::{error::Error, net::SocketAddr};
+
+use futures_util::FutureExt as _;
+use sequor_broker::testing::Cluster;
+use sequor_client::Client;
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    sync::oneshot,
+    task::JoinHandle,
+};
+
+type TestResult<T = ()> = Result<T, Box<dyn Error>>;
+
+struct Replica {
+    address: SocketAddr,
+    shutdown: oneshot::Sender<()>,
+    task: JoinHandle<Result<(), shop::ShopError>>,
+}
+
+impl Replica {
+    async fn start(cluster: &Cluster, name: &'static str) -> TestResult<Self> {
+        let client = Client::connect(&cluster.client_config()).await?;
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?;
+        let (shutdown, signal) = oneshot::channel();
+        let task = tokio::spawn(async move { shop::serve(&client, name, listener, signal.map(drop)).await });
+        Ok(Self { address, shutdown, task })
+    }
+
+    /// Returns the HTTP status.
+    async fn order(&self, cart: &str, cents: u64) -> TestResult<u16> {
+        let body = json!({ "item": "tea", "cents": cents }).to_string();
+        let headers = format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
+        let mut stream = TcpStream::connect(self.address).await?;
+        stream.write_all(format!("PUT /orders/{cart} HTTP/1.0\r\n{headers}\r\n{body}").as_bytes()).await?;
+
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok(response.split(' ').nth(1).ok_or("the response has no status")?.parse()?)
+    }
+
+    async fn stop(self) -> TestResult {
+        drop(self.shutdown);
+        Ok(self.task.await??)
+    }
+}
+
+#[tokio::test]
+async fn repeated_order_is_billed_once_across_a_leader_crash_and_a_shutdown() -> TestResult {
+    let cluster = Cluster::start(3).await?;
+    let first = Replica::start(&cluster, "first").await?;
+    assert_eq!(first.order("cart-1", 350).await?, 201);
+
+    let second = Replica::start(&cluster, "second").await?;
+    cluster.kill(cluster.leader().await?).await?;
+    assert_eq!(second.order("cart-1", 350).await?, 200);
+    assert_eq!(second.order("cart-1", 999).await?, 409);
+    first.stop().await?;
+    assert_eq!(second.order("cart-2", 420).await?, 201);
+
+    let client = Client::connect(&cluster.client_config()).await?;
+    let mut invoices = client.tail_topic("shop/invoices", 0).await?;
+    for (number, cents) in [(1, 350), (2, 420)] {
+        let invoice: Value = invoices.recv().await?.json()?;
+        assert_eq!([&invoice["number"], &invoice["cents"]], [number, cents]);
+    }
+    second.stop().await
+}

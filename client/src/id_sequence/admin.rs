@@ -1,0 +1,251 @@
+//! Creates, lists, alters and deletes id sequences.
+
+use std::collections::BTreeMap;
+
+use super::{
+    IdSequence, IdSequenceError,
+    stored_state::{SequenceState, parse_counter, read_at_one_revision},
+};
+use crate::{
+    client::Client,
+    core::Transaction,
+    keys::backoff::CasBackoff,
+    protocol::{KeyValue, Op, Rejection, stored::IdSequenceDefinition},
+    stored::{
+        Counter, ReservedKey, StoredValue as _,
+        ids::{ALLOCATION, RESERVATION, RESERVATION_LEASE, START},
+        kinds::{ID_COUNTER, ID_DEFINITION},
+    },
+};
+
+/// The highest maximum. The counter has to hold the id after it.
+pub(super) const ID_MAX: u64 = u64::MAX - 1;
+
+/// The state of an id sequence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct IdSequenceInfo {
+    /// The name of the sequence.
+    pub name: String,
+    /// The start value: no lower id is allocated any more.
+    pub start: u64,
+    /// The high-water mark: the first id that was never allocated or skipped.
+    pub next: u64,
+    /// The highest id that may be allocated.
+    pub max: u64,
+    /// The number of ids from `next` up to and including `max`.
+    pub remaining: u64,
+    /// Whether the sequence is deleted, and keeps only its high-water mark and its maximum.
+    pub is_deleted: bool,
+}
+
+impl IdSequenceInfo {
+    pub(super) fn new(name: &str, start: u64, next: u64, definition: IdSequenceDefinition) -> Self {
+        let IdSequenceDefinition { max, is_deleted } = definition;
+        Self {
+            name: name.to_owned(),
+            start,
+            next,
+            max,
+            remaining: definition.remaining_ids(next),
+            is_deleted,
+        }
+    }
+}
+
+/// The settings for [`IdSequence::create`] and [`IdSequence::alter`]. A setting that is not given stays as it is.
+#[derive(Clone, Copy, Debug, Default)]
+#[must_use]
+pub struct IdSequenceOptions {
+    start: Option<u64>,
+    max: Option<u64>,
+    allows_reuse: bool,
+}
+
+impl IdSequenceOptions {
+    /// Sets the start value, which becomes the next id.
+    pub fn start(self, start: u64) -> Self {
+        Self { start: Some(start), ..self }
+    }
+
+    /// Sets the highest id, at most 2^64 - 2. Default: 2^63 - 1.
+    pub fn max(self, max: u64) -> Self {
+        Self { max: Some(max), ..self }
+    }
+
+    /// Allows a start value below the high-water mark, so that **ids are allocated a second time**. That needs the ACL
+    /// rule `admin`, and discards the sequence's reservations and idempotency keys.
+    pub fn allow_reuse(self) -> Self {
+        Self { allows_reuse: true, ..self }
+    }
+}
+
+impl Client {
+    /// Returns the id sequences whose names start with `prefix`, sorted by name. The list includes deleted sequences.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IdSequenceError::Kv`] if a read is rejected or times out, or if a definition cannot be decoded, and
+    /// [`IdSequenceError::CorruptCounter`] if a counter is not a number.
+    pub async fn id_sequences(&self, prefix: &str) -> Result<Vec<IdSequenceInfo>, IdSequenceError> {
+        let ranges = [START, ID_COUNTER, ID_DEFINITION].map(|kind| kind.range_for_name_prefix(prefix));
+        let items = read_at_one_revision(&self.kv(), ranges).await?;
+        let [starts, counters, definitions] = items.each_ref().map(|items| index_by_name(items));
+
+        let mut sequences = Vec::new();
+        for (name, counter) in counters {
+            let start = starts.get(name).copied().map_or(Ok(0), parse_counter)?;
+            let definition = definitions.get(name).copied().map(IdSequenceDefinition::decode).transpose()?;
+            sequences.push(IdSequenceInfo::new(
+                name,
+                start,
+                parse_counter(counter)?,
+                definition.unwrap_or_default(),
+            ));
+        }
+        Ok(sequences)
+    }
+}
+
+fn index_by_name(items: &[KeyValue]) -> BTreeMap<&str, &KeyValue> {
+    items.iter().filter_map(|item| Some((ReservedKey::parse(&item.key)?.name, item))).collect()
+}
+
+impl IdSequence {
+    /// Creates the sequence, unless it exists with this maximum and at least this start value. A deleted sequence
+    /// continues at its high-water mark.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IdSequenceError::Exists`] if the sequence exists with other settings. Otherwise fails like
+    /// [`IdSequence::alter`].
+    pub async fn create(&self, options: IdSequenceOptions) -> Result<(), IdSequenceError> {
+        self.update(|state| {
+            if !state.exists() {
+                return self.configure(state, options).map(Some);
+            }
+
+            let start = state.start.value;
+            let max = state.definition.value.max;
+            let has_start = options.start.is_none_or(|wanted| wanted <= start) && !options.allows_reuse;
+            if has_start && options.max.unwrap_or(max) == max {
+                Ok(None)
+            } else {
+                Err(IdSequenceError::Exists { name: self.name.clone(), start, max })
+            }
+        })
+        .await
+    }
+
+    /// Changes the next id or the maximum of an existing sequence.
+    ///
+    /// # Errors
+    ///
+    /// - [`IdSequenceError::NotFound`] if the sequence does not exist.
+    /// - [`IdSequenceError::BelowHighWaterMark`] if the start value is below the next id, and reuse is not allowed.
+    /// - [`IdSequenceError::InvalidMax`] if the maximum is below the start value or an allocated id, or above 2^64 - 2.
+    /// - [`IdSequenceError::Kv`] if a request is rejected or times out.
+    pub async fn alter(&self, options: IdSequenceOptions) -> Result<(), IdSequenceError> {
+        self.update(|state| {
+            if state.exists() { self.configure(state, options).map(Some) } else { Err(self.not_found()) }
+        })
+        .await
+    }
+
+    /// Deletes the sequence with its reservations and idempotency keys. The high-water mark and the maximum remain, so
+    /// a sequence that is created again repeats no id.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IdSequenceError::NotFound`] if the sequence does not exist, and [`IdSequenceError::Kv`] if a request
+    /// is rejected or times out.
+    pub async fn delete(&self) -> Result<(), IdSequenceError> {
+        self.update(|state| {
+            if !state.exists() {
+                return Err(self.not_found());
+            }
+            let deleted = IdSequenceDefinition { is_deleted: true, ..state.definition.value };
+            Ok(Some(self.discard_ranges(Transaction::new().then(state.definition.put(deleted.encode())))))
+        })
+        .await
+    }
+
+    /// Makes the sequence ready for this handle's allocations: revives it if it is deleted, and raises its start value.
+    pub(super) async fn prepare(&self) -> Result<(), IdSequenceError> {
+        self.update(|state| {
+            if self.must_exist && !state.exists() {
+                return Err(self.not_found());
+            }
+
+            let definition = state.definition.value;
+            let revived = IdSequenceDefinition { is_deleted: false, ..definition };
+            let revive = definition
+                .is_deleted
+                .then(|| Transaction::new().then(state.definition.put(revived.encode())));
+            if self.start_value <= state.start.value {
+                return Ok(revive);
+            }
+            if self.start_value > definition.max {
+                return Err(IdSequenceError::InvalidMax { max: definition.max, lowest: self.start_value });
+            }
+            Ok(Some(state.raise_start(revive.unwrap_or_default(), self.start_value, definition.max)))
+        })
+        .await
+    }
+
+    /// Returns the transaction that applies `options`.
+    fn configure(
+        &self,
+        state: &SequenceState,
+        options: IdSequenceOptions,
+    ) -> Result<Transaction, IdSequenceError> {
+        let next = state.next.value;
+        let max = options.max.unwrap_or(state.definition.value.max);
+        let lowest = options.start.unwrap_or(next.saturating_sub(1).max(state.start.value));
+        if !(lowest..=ID_MAX).contains(&max) {
+            return Err(IdSequenceError::InvalidMax { max, lowest });
+        }
+
+        let define = Transaction::new()
+            .then(state.definition.put(IdSequenceDefinition { max, is_deleted: false }.encode()));
+        match options.start {
+            None => Ok(state.raise_start(define, state.start.value, max)),
+            Some(start) if start >= next => Ok(state.raise_start(define, start, max)),
+            Some(start) if options.allows_reuse => {
+                let puts = [&state.start, &state.next].map(|counter| counter.put(Counter(start).encode()));
+                Ok(self.discard_ranges(puts.into_iter().fold(define, Transaction::then)))
+            }
+            Some(start) => Err(IdSequenceError::BelowHighWaterMark { start, next }),
+        }
+    }
+
+    /// Extends a transaction, so that it deletes the reservations and the idempotency keys.
+    fn discard_ranges(&self, transaction: Transaction) -> Transaction {
+        let deletes = [RESERVATION, RESERVATION_LEASE, ALLOCATION]
+            .map(|kind| Op::delete(kind.range_for_name(&self.name)));
+        deletes.into_iter().fold(transaction, Transaction::then)
+    }
+
+    /// Applies the transaction that `plan` derives from the state, unless the definition or the start value has changed
+    /// by then. A concurrent allocation is a conflict only if it passes a new maximum.
+    async fn update(
+        &self,
+        plan: impl Fn(&SequenceState) -> Result<Option<Transaction>, IdSequenceError>,
+    ) -> Result<(), IdSequenceError> {
+        self.check_name()?;
+        let mut backoff = CasBackoff::new(self.client());
+        loop {
+            let state = self.read_state().await?;
+            let Some(transaction) = plan(&state)? else { return Ok(()) };
+            let transaction = transaction.when(state.definition.unchanged()).when(state.start.unchanged());
+            match self.kv.transact(transaction).await {
+                Ok(done) if done.failed_compare.is_none() => return Ok(()),
+                Err(error) if !matches!(error.rejection(), Some(Rejection::InvalidCounter { .. })) => {
+                    return Err(error.into());
+                }
+                _ => {}
+            }
+            backoff.sleep_after_conflict().await?;
+        }
+    }
+}

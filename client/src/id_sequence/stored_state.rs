@@ -1,0 +1,156 @@
+//! Reads the stored state of an id sequence.
+
+use std::{array, collections::BTreeSet, mem, ops::Range};
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+
+use super::{IdSequence, IdSequenceError};
+use crate::{
+    core::Transaction,
+    keys::kv::{Kv, KvError},
+    protocol::{
+        Compare, CompareOp, KeyRange, KeyValue, Op, RangeQuery, Revision, stored::IdSequenceDefinition,
+    },
+    stored::{
+        Counter, DecodeError, KeyKind, ReservedKey, StoredValue as _,
+        ids::{RESERVATION, RESERVATION_LEASE, START, StoredReservation},
+        kinds::{ID_COUNTER, ID_DEFINITION},
+    },
+};
+
+/// A range that was reserved and is not confirmed.
+pub(super) struct UnconfirmedRange {
+    pub(super) range: Range<u64>,
+    /// Whether the reservation is still valid.
+    pub(super) is_reserved: bool,
+    /// The revision that wrote the range's key.
+    pub(super) modified_revision: Revision,
+}
+
+impl UnconfirmedRange {
+    /// Returns the ids that another caller may reserve, given the sequence's start value.
+    pub(super) fn free_ids(&self, start: u64) -> Option<Range<u64>> {
+        Some(self.range.start.max(start)..self.range.end).filter(|ids| !self.is_reserved && !ids.is_empty())
+    }
+}
+
+/// One key of a sequence, as it was read. A missing key has the default value and the revision 0.
+#[derive(Clone, Debug)]
+pub(super) struct Versioned<T> {
+    key: Bytes,
+    pub(super) value: T,
+    modified_revision: Revision,
+}
+
+impl<T: Default> Versioned<T> {
+    pub(super) fn missing(key: Bytes) -> Self {
+        Self { key, value: T::default(), modified_revision: Revision(0) }
+    }
+
+    pub(super) fn parse<E>(
+        key: Bytes,
+        item: Option<&KeyValue>,
+        parse: fn(&KeyValue) -> Result<T, E>,
+    ) -> Result<Self, E> {
+        let Some(item) = item else { return Ok(Self::missing(key)) };
+        Ok(Self { key, value: parse(item)?, modified_revision: item.modified })
+    }
+
+    pub(super) fn unchanged(&self) -> Compare {
+        Compare::Modified(KeyRange::One(self.key.clone()), CompareOp::Equal, self.modified_revision)
+    }
+
+    pub(super) fn put(&self, value: Bytes) -> Op {
+        Op::put(self.key.clone(), value)
+    }
+}
+
+/// The keys of a sequence, at one revision.
+pub(super) struct SequenceState {
+    pub(super) definition: Versioned<IdSequenceDefinition>,
+    pub(super) start: Versioned<u64>,
+    pub(super) next: Versioned<u64>,
+    /// The unconfirmed ranges in ascending order.
+    pub(super) unconfirmed_ranges: Vec<UnconfirmedRange>,
+}
+
+impl SequenceState {
+    pub(super) fn exists(&self) -> bool {
+        self.next.modified_revision > Revision(0) && !self.definition.value.is_deleted
+    }
+
+    /// Extends a transaction, so that it stores a start value, and raises the next id to it if that is lower. The
+    /// brokers reject it if an id above `max` is allocated by then.
+    pub(super) fn raise_start(&self, transaction: Transaction, start: u64, max: u64) -> Transaction {
+        let raise = Op::Add { key: self.next.key.clone(), by: 0, floor: start, limit: max.saturating_add(1) };
+        transaction.then(self.start.put(Counter(start).encode())).then(raise)
+    }
+}
+
+impl IdSequence {
+    pub(super) async fn read_state(&self) -> Result<SequenceState, IdSequenceError> {
+        let ranges = [ID_DEFINITION, START, ID_COUNTER, RESERVATION, RESERVATION_LEASE]
+            .map(|kind| kind.range_for_name(&self.name));
+        let [definition, start, next, reservations, leases] = read_at_one_revision(&self.kv, ranges).await?;
+
+        let leased: BTreeSet<_> = leases.iter().map(parse_range_start_id).collect::<Result<_, _>>()?;
+        let mut unconfirmed_ranges = Vec::new();
+        for item in &reservations {
+            let range = parse_range_start_id(item)?..StoredReservation::decode(item)?.end;
+            let is_reserved = leased.contains(&range.start);
+            unconfirmed_ranges.push(UnconfirmedRange {
+                range,
+                is_reserved,
+                modified_revision: item.modified,
+            });
+        }
+
+        Ok(SequenceState {
+            definition: Versioned::parse(
+                ID_DEFINITION.key(&self.name),
+                definition.first(),
+                IdSequenceDefinition::decode,
+            )?,
+            start: Versioned::parse(START.key(&self.name), start.first(), parse_counter)?,
+            next: Versioned::parse(ID_COUNTER.key(&self.name), next.first(), parse_counter)?,
+            unconfirmed_ranges,
+        })
+    }
+
+    pub(super) fn range_key(&self, kind: KeyKind, first: u64) -> Bytes {
+        kind.key_with_suffix(&self.name, format!("{first:020}"))
+    }
+}
+
+/// Reads the keys of each range. The reads are concurrent, so they usually see the same revision.
+pub(super) async fn read_at_one_revision<const N: usize>(
+    kv: &Kv,
+    ranges: [KeyRange; N],
+) -> Result<[Vec<KeyValue>; N], KvError> {
+    let read =
+        |at| try_join_all(ranges.clone().map(|keys| kv.all(RangeQuery { at, ..RangeQuery::new(keys) })));
+
+    let mut responses = read(None).await?;
+    let newest = responses.iter().map(|response| response.revision).max();
+    if responses.iter().any(|response| Some(response.revision) != newest) {
+        responses = read(newest).await?;
+    }
+    Ok(array::from_fn(|index| mem::take(&mut responses[index].page.items)))
+}
+
+/// Parses the first id of a range from its key.
+fn parse_range_start_id(item: &KeyValue) -> Result<u64, DecodeError> {
+    let digits = ReservedKey::parse(&item.key).and_then(|key| str::from_utf8(key.suffix).ok());
+    digits.and_then(|digits| digits.parse().ok()).ok_or_else(|| DecodeError::malformed(&item.key))
+}
+
+/// Returns the value of one version of a counter. A deletion counts as 0.
+pub(super) fn parse_counter(item: &KeyValue) -> Result<u64, IdSequenceError> {
+    if item.value.is_none() {
+        return Ok(0);
+    }
+    let counter =
+        Counter::decode(item).map_err(|error| IdSequenceError::CorruptCounter { key: error.key })?;
+    Ok(counter.0)
+}
