@@ -94,6 +94,11 @@ examples: build
     tools/scripts/readme.sh {{ programs }}
     client/examples/check.py {{ programs }}
 
+# Run two replicas of the example service under kills and an outage
+[group('system')]
+example-service: build
+    client/examples/check.py {{ programs }} --service
+
 # Build and test the Python package
 [group('system')]
 python: build
@@ -150,6 +155,11 @@ other-builds:
 [group('slow')]
 etcd-programs: build
     benches/system/compat/etcd-programs/run.py --rest 0 {{ programs }} aetcd etcd3gw tooz node-etcd3 prometheus
+
+# Compare `sequor migrate` with eight other tools. Needs Maven
+[group('slow')]
+migration-tools: build
+    benches/system/compat/migration-tools/run.py {{ programs }}
 
 # Kill a capture's processes, and change its tables
 [group('slow')]

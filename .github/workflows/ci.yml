@@ -25,9 +25,9 @@ jobs:
           - name: simulation
             recipes: injected-bug simulate 4
           - name: clients
-            recipes: examples python web-ui http-clients typescript python go java
+            recipes: examples example-service python web-ui http-clients typescript python go java
           - name: compatibility
-            recipes: kafka-clients etcd-differential etcd-programs
+            recipes: kafka-clients etcd-differential etcd-programs migration-tools
           - name: chaos
             recipes: chaos-jobs chaos-capture networks aging
     uses: ./.github/workflows/checks.yml
