@@ -44,6 +44,7 @@ mod monitoring;
 mod offset_for_time;
 mod outages;
 mod panic_isolation;
+mod partition_tasks;
 mod partitioned_groups;
 mod producer_failures;
 mod producers;

@@ -20,7 +20,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// An application's error, from which the original error cannot be recovered.
 #[derive(Debug, PartialEq)]
-struct AppError(String);
+pub(crate) struct AppError(pub(crate) String);
 
 impl<E: std::error::Error> From<E> for AppError {
     fn from(error: E) -> Self {

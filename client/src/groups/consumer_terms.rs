@@ -1,6 +1,6 @@
 //! The loop that runs an application's task whenever its process is the active member of a consumer group.
 
-use std::future::pending;
+use std::{future::pending, time::Duration};
 
 use tokio::time::{Instant, timeout};
 
@@ -130,39 +130,61 @@ impl<'a> ConsumerTerms<'a> {
         };
         let consumer = consumer?;
         self.existence = GroupExistence::Existing;
-        let term = consumer.term();
         let started_at = Instant::now();
 
-        let mut task = Box::pin(task(consumer));
-        let mut result = self.shutdown.run_unless_triggered(&mut task).await;
-        let is_shutting_down = result.is_none();
-        if is_shutting_down {
-            term.stop_deliveries();
-            result = timeout(self.builder.ttl, task).await.ok();
-        }
-
-        let outcome = match (term.interruption(), result) {
-            (_, None) => Err("its task was cancelled after one TTL".to_owned()),
-            (Some(ConsumerError::ShuttingDown), _) => Ok(Ok(TermOutcome::ShutDown)),
-            (Some(error), _) => Err(error.to_string()),
-            (None, Some(result)) if term.has_left() || is_result_valid(&term.lock, &result) => {
-                Ok(result.map(TermOutcome::Finished))
-            }
-            (None, Some(_)) => Err(LEASE_EXPIRED.to_owned()),
-        };
-        term.leave_with_timeout().await;
-
-        outcome.unwrap_or_else(|cause| {
-            let group = &self.builder.group;
-            if is_shutting_down {
-                warn_visibly!(
-                    "consumer group {group} leaves its uncommitted records to the next member: {cause}"
-                );
-                return Ok(TermOutcome::ShutDown);
-            }
-            warn_visibly!("consumer group {group} is joined again, and its task restarts: {cause}");
+        let outcome = run_term(consumer, self.builder.ttl, &mut self.shutdown, task).await?;
+        if matches!(outcome, TermOutcome::Interrupted) {
             self.backoff.record_interruption(started_at);
-            Ok(TermOutcome::Interrupted)
-        })
+        }
+        Ok(outcome)
     }
+}
+
+/// Runs `task` for the term of `consumer`, and leaves its group or partition. After a shutdown, the task has
+/// `grace_period` to return.
+pub(super) async fn run_term<T, E, F: Future<Output = Result<T, E>>>(
+    consumer: Consumer,
+    grace_period: Duration,
+    shutdown: &mut ShutdownSignal<'_>,
+    task: impl FnOnce(Consumer) -> F,
+) -> Result<TermOutcome<T>, E> {
+    let group = consumer.group().name.clone();
+    let term = consumer.term();
+
+    let mut task = Box::pin(task(consumer));
+    let mut result = shutdown.run_unless_triggered(&mut task).await;
+    let is_shutting_down = result.is_none();
+    if is_shutting_down {
+        term.stop_deliveries();
+        result = timeout(grace_period, task).await.ok();
+    } else {
+        // A partition counts as assigned for as long as its consumer exists.
+        drop(task);
+    }
+
+    let outcome = match (term.interruption(), result) {
+        (_, None) => Err("its task was cancelled after one TTL".to_owned()),
+        (Some(ConsumerError::ShuttingDown), _) => Ok(Ok(TermOutcome::ShutDown)),
+        // A rebalance needs no warning.
+        (Some(ConsumerError::Superseded), _) | (None, Some(Ok(_))) if term.was_revoked() => {
+            Ok(Ok(TermOutcome::Interrupted))
+        }
+        (Some(error), _) => Err(error.to_string()),
+        (None, Some(result)) if term.has_left() || is_result_valid(&term.lock, &result) => {
+            Ok(result.map(TermOutcome::Finished))
+        }
+        (None, Some(_)) => Err(LEASE_EXPIRED.to_owned()),
+    };
+    term.leave_with_timeout().await;
+
+    outcome.unwrap_or_else(|cause| {
+        if is_shutting_down {
+            warn_visibly!(
+                "consumer group {group} leaves its uncommitted records to the next member: {cause}"
+            );
+            return Ok(TermOutcome::ShutDown);
+        }
+        warn_visibly!("consumer group {group} is joined again, and its task restarts: {cause}");
+        Ok(TermOutcome::Interrupted)
+    })
 }

@@ -22,6 +22,8 @@ pub(crate) struct MemberTerm {
     pub(crate) lock: Lock,
     is_shutting_down: watch::Sender<bool>,
     has_left: AtomicBool,
+    /// Whether the consumer has seen its partition revoked. A later rebalance can withdraw the revocation.
+    was_revoked: AtomicBool,
     /// The error with which the consumer has told its task that it cannot continue in this term.
     interruption: Mutex<Option<ConsumerError>>,
 }
@@ -38,6 +40,10 @@ impl MemberTerm {
 
     pub(crate) fn has_left(&self) -> bool {
         self.has_left.load(Relaxed)
+    }
+
+    pub(crate) fn was_revoked(&self) -> bool {
+        self.was_revoked.load(Relaxed)
     }
 
     pub(crate) fn interruption(&self) -> Option<ConsumerError> {
@@ -102,6 +108,7 @@ impl Membership {
             lock,
             is_shutting_down,
             has_left: AtomicBool::default(),
+            was_revoked: AtomicBool::default(),
             interruption: Mutex::default(),
         };
         Self { term: Arc::new(term), revoked, changes: Box::pin(changes) }
@@ -109,7 +116,12 @@ impl Membership {
 
     pub(crate) fn is_revoked(&self) -> bool {
         // A dropped `PartitionedConsumer` can no longer signal a revocation, so a closed channel counts as revoked.
-        self.revoked.as_ref().is_some_and(|revoked| *revoked.borrow() || revoked.has_changed().is_err())
+        let is_revoked =
+            self.revoked.as_ref().is_some_and(|revoked| *revoked.borrow() || revoked.has_changed().is_err());
+        if is_revoked {
+            self.term.was_revoked.store(true, Relaxed);
+        }
+        is_revoked
     }
 
     /// Checks that the member holds the lock and is not shutting down. If its lease has expired by the local clock, for

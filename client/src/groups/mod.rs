@@ -8,6 +8,7 @@ pub(crate) mod error;
 pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod membership;
+mod partition_tasks;
 pub(crate) mod partitions;
 pub(crate) mod provenance_headers;
 pub(crate) mod transaction_buffer;

@@ -10,11 +10,21 @@
 //! Rebalancing needs no coordinator: each member counts the members, and acquires or releases partitions until it has
 //! its share. If two members briefly disagree, the partition's lock decides.
 
-use std::{collections::BTreeMap, future::pending, num::NonZeroU32, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    num::NonZeroU32,
+    sync::Arc,
+    time::Duration,
+};
 
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use crate::{
+    client::REVOKE_TIMEOUT,
     core::Transaction,
     error::TailError,
     groups::{
@@ -66,6 +76,14 @@ impl ConsumerBuilder {
         self,
         partitions: NonZeroU32,
     ) -> Result<PartitionedConsumer, ConsumerError> {
+        self.join_partitioned_with_existence_hint(partitions, GroupExistence::Unknown).await
+    }
+
+    pub(super) async fn join_partitioned_with_existence_hint(
+        self,
+        partitions: NonZeroU32,
+        existence: GroupExistence,
+    ) -> Result<PartitionedConsumer, ConsumerError> {
         if partitions.get() > PARTITIONS_MAX {
             return Err(ConsumerError::TooManyPartitions);
         }
@@ -86,7 +104,7 @@ impl ConsumerBuilder {
             self.has_layout_changed(&ConsumerGroupState::decode(stored)?);
         }
 
-        let existed = before.is_some();
+        let existed = before.is_some() || matches!(existence, GroupExistence::Existing);
         let (member, members, locks) = loop {
             let member = self.group_lock_builder(&group)?.slots(partitions.get() as usize).acquire().await?;
             match self.partition_group_and_watch(&group, partitions, existed).await {
@@ -244,36 +262,7 @@ impl ConsumerBuilder {
 /// A member of a partitioned group, created by [`ConsumerBuilder::join_partitioned`]. Yields a [`Consumer`] for each
 /// assigned partition, and revokes partitions when other members join (a rebalance).
 ///
-/// ```no_run
-/// use std::num::NonZeroU32;
-/// use sequor_client::{Consumer, ConsumerError, Record};
-///
-/// async fn bill(mut orders: Consumer) -> Result<(), ConsumerError> {
-///     loop {
-///         let batch = orders.next_batch(500).await?;
-///         let invoices = batch.iter().map(|order| {
-///             Record::new(format!("invoice for {:?}", order.text())).with_topic("invoices")
-///         });
-///         orders.commit_with(&batch, invoices).await?;
-///     }
-/// }
-///
-/// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let four = NonZeroU32::new(4).unwrap();
-/// let mut partitions = client.consumer("billing").topic("orders").join_partitioned(four).await?;
-/// let mut tasks = tokio::task::JoinSet::new();
-/// loop {
-///     tokio::select! {
-///         // One task processes each partition, until a rebalance revokes it.
-///         consumer = partitions.next() => drop(tasks.spawn(bill(consumer?))),
-///         Some(ended) = tasks.join_next() => match ended? {
-///             Err(ConsumerError::Superseded) => {}
-///             ended => ended?,
-///         },
-///     }
-/// }
-/// # }
-/// ```
+/// The caller has to join again after an outage. [`ConsumerBuilder::run_partitioned`] does that for a service.
 ///
 /// Dropping this value revokes all of its partitions, as a rebalance would.
 #[derive(Debug)]
@@ -324,6 +313,15 @@ impl PartitionedConsumer {
     /// Fails under the same conditions as [`PartitionedConsumer::next`]: when the lease has expired, the group was
     /// deleted, unprocessed records were trimmed, or a request fails.
     pub async fn next_before(&mut self, end: Offset) -> Result<Option<Consumer>, ConsumerError> {
+        self.next_unfinished(end, &BTreeSet::new()).await
+    }
+
+    /// Like [`PartitionedConsumer::next_before`], but also skips the partitions whose names are in `finished`.
+    pub(super) async fn next_unfinished(
+        &mut self,
+        end: Offset,
+        finished: &BTreeSet<String>,
+    ) -> Result<Option<Consumer>, ConsumerError> {
         loop {
             let client = &self.builder.client;
             let members = client.locks().holders(&self.group.lock_name()).await?;
@@ -342,7 +340,7 @@ impl PartitionedConsumer {
             }
 
             let mut unfinished = Vec::new();
-            for partition in &all {
+            for partition in all.iter().filter(|partition| !finished.contains(&partition.name)) {
                 if partition.position < end
                     || first_pending_retry(self.membership_lock.kv(), &partition.name, Offset(0))
                         .await?
@@ -385,6 +383,11 @@ impl PartitionedConsumer {
                 () = poll_timer => {}
             }
         }
+    }
+
+    /// Leaves the group, so that the other members rebalance. If the cluster is unreachable, the lease expires.
+    pub(super) async fn leave_with_timeout(self) {
+        let _best_effort = timeout(REVOKE_TIMEOUT, self.membership_lock.release()).await;
     }
 
     /// Waits until a membership or partition lock changes. Returns immediately after the initial snapshot.
