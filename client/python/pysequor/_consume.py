@@ -41,9 +41,7 @@ class ConsumeCall(NamedTuple):
 
     def steps(self, connection: ProcessConnection) -> Steps[ConsumeResult]:
         counts = Counter[str]()
-        member = yield connection.native.consume(
-            self.name, self.filter, self, self.skip_trimmed, self.ttl, process_name()
-        )
+        member = yield connection.native.consume(self.name, self.filter, self, self.ttl, process_name())
         try:
             while (delivery := (yield member.next())) is not None:
                 work = ActiveWork()

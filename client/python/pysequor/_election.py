@@ -86,10 +86,14 @@ class ElectionCall(NamedTuple):
             cause = None
             if connection.is_own:
                 # A task that outlives its term may have stopped early, so its result does not count.
-                has_ended = term.validity.is_lost()
+                if term.validity.is_lost():
+                    cause = "the lock is lost"
+                # The task's own requests to the cluster also fail in an outage that is shorter than the TTL.
+                elif error is not None and not term.is_cluster_available():
+                    cause = "the cluster is unavailable"
                 # The flush reports on all writes, so closing the client must not report them again.
                 try:
-                    cause = (yield term.resign()) or ("the lock is lost" if has_ended else None)
+                    cause = (yield term.resign()) or cause
                 except Error:
                     connection.producers.discard(native)
                     raise

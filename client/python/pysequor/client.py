@@ -145,7 +145,7 @@ class Client(ClientBase, _Closeable):
 
         `next` is the number of records that all earlier terms have written. The task must continue there, and not at
         a counter of its own. Once the task has returned and all its records are durable, this call resigns and returns
-        the task's value. An exception of the task is raised at the same point.
+        the task's value. An exception of the task is raised at the same point, unless the cluster is unavailable.
 
         If the leader is deposed or a write times out, the term ends: all later writes raise an exception, the task's
         outcome is ignored, and this call campaigns again. If a write fails for another reason, such as an invalid

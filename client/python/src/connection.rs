@@ -340,14 +340,19 @@ impl Connection {
         name: String,
         filter: ReadFilter,
         options: ConsumeOptions,
-        skip_trimmed: bool,
         ttl: Seconds,
         member: String,
     ) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
             let topic = filter.2.clone();
-            let builder =
-                group_builder(runtime.client.client().await?, &name, filter, skip_trimmed, ttl, member);
+            let builder = group_builder(
+                runtime.client.client().await?,
+                &name,
+                filter,
+                options.skip_trimmed,
+                ttl,
+                member,
+            );
             GroupMember::start(&runtime, name, builder, topic.as_deref(), options).await
         })
     }

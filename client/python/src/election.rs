@@ -60,6 +60,11 @@ impl Term {
         }
     }
 
+    /// Returns whether the client knows a leader that accepts requests.
+    fn is_cluster_available(&self) -> PyResult<bool> {
+        Ok(self.state.get()?.0.lock.kv().client().health().borrow().is_healthy())
+    }
+
     /// Raises the error of the term's first failed write, even if Python has already retrieved it.
     fn check_errors(&self) -> PyResult<()> {
         Ok(self.state.get()?.0.status.first_failure.get().cloned().map_or(Ok(()), Err)?)

@@ -44,6 +44,7 @@ pub(crate) struct ConsumeOptions {
     max_consecutive_dead_letters: u32,
     backoff: Seconds,
     max_backoff: Seconds,
+    pub(crate) skip_trimmed: bool,
 }
 
 /// The handler's results, or the reason why it failed.
@@ -193,11 +194,7 @@ impl Processor {
         let report = |what, message| drop(reply.send(Disposition(what, message)));
         let reason = match outcome {
             Ok(results) => match consumer.commit_with(&record, results).await {
-                Err(
-                    error @ (ConsumerError::TooLarge { .. }
-                    | ConsumerError::TooManyTopicChanges
-                    | ConsumerError::Record(_)),
-                ) => error.to_string(),
+                Err(error) if error.exceeds_commit_limit() => error.to_string(),
                 committed => return committed.map(|()| report("committed", String::new())),
             },
             // The loss of the lock may have caused the failure, so it does not count against the record.

@@ -141,6 +141,23 @@ def test_leader_campaigns_again_after_an_outage_although_its_task_ignores_the_er
     assert texts(single_broker.client(), "p") == list("0123")
 
 
+def test_task_whose_own_request_fails_in_an_outage_shorter_than_the_ttl_runs_again(single_broker, caplog):
+    client, terms = single_broker.client(request_timeout=5), []
+
+    def task(_producer, first):
+        terms.append(first)
+        if len(terms) == 1:
+            single_broker.freeze(1)
+            client.end()
+        return len(terms)
+
+    with ThreadPoolExecutor(1) as pool:
+        leading = pool.submit(client.elected_producer, "p", task, ttl=20)
+        wait_for(lambda: leading.done() or "the cluster is unavailable" in caplog.text)
+        single_broker.thaw(1)
+        assert leading.result() == 2
+
+
 def test_task_that_returns_because_it_is_deposed_runs_again(client, cluster, name, caplog):
     def task(producer, first):
         if first == 0:
