@@ -9,7 +9,10 @@ use std::{
 
 use sequor_client::{Client, Consumer, ConsumerBuilder, Offset, Record};
 use sequor_sim::simulate;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use crate::{
     outages::for_each_outage,
@@ -81,6 +84,24 @@ fn member_takes_a_revoked_partition_back_when_the_second_member_shuts_down() {
             });
         assert_eq!((second.await, assignments.load(Relaxed)), (Ok(None), 1));
         assert_eq!(timeout(60 * SECOND, first).await.unwrap().unwrap(), Ok(Some(())));
+        assert_eq!(billed_orders(&client).await, Vec::from_iter(0..ORDERS));
+    });
+}
+
+#[test]
+fn five_members_finish_the_maximum_number_of_partitions() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        append_orders(&client).await;
+        let mut members = JoinSet::new();
+        for _ in 0..5 {
+            let group = group(&cluster.client().await.unwrap());
+            members.spawn(group.run_partitioned(NonZeroU32::new(60).unwrap(), pending::<()>(), bill));
+        }
+
+        for ended in timeout(120 * SECOND, members.join_all()).await.unwrap() {
+            assert_eq!(ended, Ok(Some(())));
+        }
         assert_eq!(billed_orders(&client).await, Vec::from_iter(0..ORDERS));
     });
 }

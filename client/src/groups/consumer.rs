@@ -548,8 +548,7 @@ impl Consumer {
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
     pub async fn commit_skipped(&mut self, end: Offset) -> Result<bool, ConsumerError> {
-        let held = self.transaction_buffer.as_ref().and_then(TransactionBuffer::first_offset);
-        let end = end.min(self.uncommitted_offsets.front().copied().or(held).unwrap_or(self.tail.position()));
+        let end = end.min(self.first_uncommitted_offset().unwrap_or(self.tail.position()));
         let has_moved = end > self.group.position;
         if has_moved {
             self.write_group_if_unchanged(self.group_advanced_to(end), Vec::new(), &[]).await?;
@@ -630,12 +629,7 @@ impl Consumer {
 
         let written = self.write_group_if_unchanged(group, ops, &all).await;
         // A repeated commit needs the same state, but a smaller commit must not write it.
-        if matches!(
-            written,
-            Err(ConsumerError::TooLarge { .. }
-                | ConsumerError::TooManyTopicChanges
-                | ConsumerError::Record(_))
-        ) {
+        if written.as_ref().is_err_and(ConsumerError::exceeds_commit_limit) {
             self.uncommitted_app_state = None;
         }
         written?;
@@ -798,6 +792,12 @@ impl Consumer {
         Ok(())
     }
 
+    /// Returns the first offset that this member has delivered or buffered, and not committed.
+    fn first_uncommitted_offset(&self) -> Option<Offset> {
+        let held = self.transaction_buffer.as_ref().and_then(TransactionBuffer::first_offset);
+        self.uncommitted_offsets.front().copied().or(held)
+    }
+
     /// Commits a failed record that was trimmed before it could be stored as a dead letter.
     async fn skip_trimmed_failure(&mut self, offset: Offset) -> Result<(), ConsumerError> {
         self.write_group_if_unchanged(self.group_advanced_to(offset.plus(1)), Vec::new(), &[]).await?;
@@ -817,13 +817,8 @@ impl Consumer {
     /// Returns [`ConsumerError::Tail`] if the client is closed or has reached its limit of open watches and tails.
     pub async fn rewind(&mut self) -> Result<(), ConsumerError> {
         // The records before `resumed_at` are already reported as missed, unless this member has received them.
-        let held = self.transaction_buffer.as_ref().and_then(TransactionBuffer::first_offset);
-        self.resumed_at = self
-            .uncommitted_offsets
-            .front()
-            .copied()
-            .or(held)
-            .map_or(self.resumed_at, |first| first.min(self.resumed_at));
+        self.resumed_at =
+            self.first_uncommitted_offset().map_or(self.resumed_at, |first| first.min(self.resumed_at));
         self.tail = self
             .client
             .tail_filtered(self.group.position.max(self.resumed_at), self.group.filter.clone())

@@ -207,6 +207,13 @@ impl ConsumerError {
         }
     }
 
+    /// Returns whether the results or the state of a commit exceed a limit. Nothing was written, and the member can
+    /// continue with a smaller commit.
+    #[must_use]
+    pub fn exceeds_commit_limit(&self) -> bool {
+        matches!(self, Self::TooLarge { .. } | Self::TooManyTopicChanges | Self::Record(_))
+    }
+
     /// Returns the error for a group that has [missed](crate::Groups::count_trimmed_unprocessed) `records` records.
     pub(crate) fn from_trimmed_records(lag: &GroupLag, records: u64) -> Self {
         let group = lag.group.parent_or_own_name().to_owned();

@@ -29,8 +29,8 @@ impl ConsumerBuilder {
     /// count, and a new one starts at the partition's last commit. The tasks run concurrently within the returned
     /// future, so a task must spawn work that needs a core of its own.
     ///
-    /// Returns `None` once `shutdown` completes; pass `std::future::pending::<()>()` to run without one. Returns `Some` once
-    /// this member's tasks have returned `Ok` for all partitions. The member does not take such a partition again.
+    /// Returns `None` once `shutdown` completes; pass `std::future::pending::<()>()` to run without one. The member
+    /// does not take a partition again whose task has returned `Ok`. It returns `Some` when no partition is left.
     ///
     /// # Errors
     ///

@@ -27,7 +27,7 @@ impl IdSequence {
     /// Like [`IdSequence::take`], but all calls with the same `idempotency_key` return the same range, in any process.
     ///
     /// The key has 1 to 255 bytes and no control characters. The cluster keeps it until the end of the next day in UTC,
-    /// which is at least 24 hours. A first call costs one read and two writes.
+    /// which is at least 24 hours. A first call costs three concurrent reads and two writes.
     ///
     /// # Errors
     ///

@@ -100,11 +100,7 @@ async fn commit_acks(
             Err(ConsumerError::TooLarge { .. } | ConsumerError::TooManyTopicChanges) if now.len() > 1 => {
                 batch_max = 1;
             }
-            Err(
-                source @ (ConsumerError::TooLarge { .. }
-                | ConsumerError::TooManyTopicChanges
-                | ConsumerError::Record(_)),
-            ) => {
+            Err(source) if source.exceeds_commit_limit() => {
                 let AckedRange { first, last, .. } = now[0];
                 let fault = CommandError::InvalidResults { offset: last, source };
                 return Ok(Err(AttemptFailure {
