@@ -7,10 +7,10 @@ use sequor_client::protocol::{
     ChangeMemberRequest, ChangeTopicRequest, Compare, CompareOp, Epoch, FenceScope, GetEndRequest,
     GetStatusRequest, IdempotencyKey, Instance, InvalidRequestPart, KeepAliveRequest, KeyRange, LeaseId,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
-    ListTopicsRequest, MemberChange, OPERATIONS, Offset, Op, OpenSessionRequest, ProducerId, RangeQuery,
-    RangeRequest, Rejection, Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision,
-    RevokeRequest, Sequence, SessionPurpose, SubscribeRequest, TopicChange, TopicRetention, TrimRequest,
-    TxnBranch, TxnRequest, WatchQuery,
+    ListTopicsRequest, MemberChange, OPERATIONS, Offset, Op, OpenSessionRequest, ProducerId,
+    RaiseFeatureLevelRequest, RangeQuery, RangeRequest, Rejection, Request, ResolveRequest, Response,
+    RetainRequest, RetireRequest, Revision, RevokeRequest, Sequence, SessionPurpose, SubscribeRequest,
+    TopicChange, TopicRetention, TrimRequest, TxnBranch, TxnRequest, WatchQuery,
     stored::{StoredValue as _, kinds},
 };
 
@@ -75,8 +75,8 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (GetStatusRequest.into(), "read log"),
         (ListMembersRequest.into(), "read log"),
         (change.into(), "admin"),
-        (BackupChunkRequest::Checkpoint { index: None, at: 0 }.into(), "admin"),
-        (BackupChunkRequest::Hold { backup: 1, from: 0 }.into(), "admin"),
+        (BackupChunkRequest::Checkpoint { id: None, at: 0 }.into(), "backup"),
+        (BackupChunkRequest::Hold { backup: 1, from: 0 }.into(), "backup"),
         (ListGroupsRequest { keys: KeyRange::one("\0group\0offset\0billing\0") }.into(), "group billing"),
         (
             ChangeTopicRequest { name: "orders".into(), change: TopicChange::Create(TopicRetention::Log) }
@@ -84,6 +84,7 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
             "manage topic:orders",
         ),
         (ListTopicsRequest { from: String::new(), limit: 9 }.into(), "read state"),
+        (RaiseFeatureLevelRequest { level: 1 }.into(), "admin"),
     ]
 }
 

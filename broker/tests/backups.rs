@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sequor_broker::core::applied_state::restore::CheckpointSet;
 use sequor_client::{
     Client, Record,
     backup::{BackupError, BackupFilePart, BackupFileReader, BackupStream},
@@ -9,7 +10,7 @@ use sequor_client::{
     protocol::{BackupChunkRequest, BackupChunkResponse, Op, TrimRequest},
 };
 use sequor_sim::{SimulatedCluster, simulate};
-use sequor_wal::{Checkpoint, EntryId, deserialize_entries};
+use sequor_wal::{EntryId, deserialize_entries};
 use tokio::time::sleep;
 
 /// A time after which a hold that is not renewed has expired.
@@ -70,7 +71,7 @@ pub(crate) async fn read_and_verify_backup(backup: &mut BackupStream) -> Result<
         }
     }
 
-    Checkpoint::decode(reader.metadata().state_index, &state.into()).unwrap();
+    CheckpointSet::decode(&state.into()).unwrap();
     assert_eq!(last.index, reader.metadata().last_index);
     Ok(())
 }

@@ -74,5 +74,6 @@ mod topic_groups;
 mod topic_storage;
 mod topics;
 mod trimmed_repair;
+mod upgrade_corpus;
 mod wall_clock;
 mod whole_transactions;

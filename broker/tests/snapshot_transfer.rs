@@ -125,7 +125,9 @@ fn snapshot_may_start_after_the_entry_that_the_leader_last_saw_acknowledged() {
     cluster.partitioned_broker = Some(RECEIVER.0);
     let producer = cluster.open_producer("a");
     write_checkpoint(&mut cluster, 1);
-    let snapshot = Snapshot::load_newest(&cluster.disks[0]).unwrap().unwrap();
+    let mut snapshot = Snapshot::load_newest(&cluster.disks[0]).unwrap().unwrap();
+    // The snapshot of a trimmed log omits the entries that its checkpoint does not need.
+    snapshot.prev_entry = snapshot.decode_state().unwrap().last_entry();
     let (disk, identity) = copy_receiver_disk(&mut cluster);
     let step = snapshot.replace_log(&disk, &identity, settings()).unwrap();
     assert!(matches!(step, SnapshotInstallStep::Done), "the checkpoint needs no entries");

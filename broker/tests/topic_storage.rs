@@ -1,6 +1,6 @@
 //! The records of topics on disk: relocation, reads of cold and corrupt data, restores and limits.
 
-use sequor_broker::core::{HaltReason, Subscription, applied_state::restore::truncate_entry};
+use sequor_broker::core::{HaltReason, Subscription, applied_state::restore::RestorePoint};
 use sequor_client::{
     Record, Transaction,
     protocol::{
@@ -13,7 +13,6 @@ use sequor_state::{
     cluster::initial_state::{ClusterWideSettings, InitialClusterConfig},
     entry_effects::FEATURE_LEVEL,
 };
-
 use sequor_wal::Disk as _;
 
 use crate::{
@@ -147,8 +146,8 @@ fn restore_drops_a_whole_transaction_that_spans_its_end_offset() {
     cluster.call(transaction.into_request(producer, Epoch(1), Sequence(0)).into());
     let log = cluster.cores[0].log();
     let entry = log.entry(log.last_index()).unwrap();
-    assert_eq!(truncate_entry(entry.clone(), Offset(2)), Ok((None, true)));
-    assert_eq!(truncate_entry(entry.clone(), Offset(3)), Ok((Some(entry), false)));
+    assert_eq!(RestorePoint::Offset(Offset(2)).cut_entry(&entry).unwrap().unwrap().kept_entry, None);
+    assert!(RestorePoint::Offset(Offset(3)).cut_entry(&entry).unwrap().is_none());
 }
 
 #[test]

@@ -82,7 +82,10 @@ impl Config {
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ContextFileError> {
         let path = path.as_ref();
         let context = ClusterContext::load(path)?;
-        Ok(Self { dev_dir: dev_cluster_mismatch::dev_dir_of_context(path), ..Self::from_context(context) })
+        Ok(Self {
+            dev_dir: dev_cluster_mismatch::dev_dir_of_context(path),
+            ..Self::from_context(path, context)
+        })
     }
 
     /// Parses the text of a context file, for example from a secret store. Its paths are relative to the working
@@ -97,11 +100,15 @@ impl Config {
 
     /// Parses the text of a context file. `path` is the location of the file.
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, ContextFileError> {
-        ClusterContext::parse(path, text).map(Self::from_context)
+        ClusterContext::parse(path, text).map(|context| Self::from_context(path, context))
     }
 
-    fn from_context(context: ClusterContext) -> Self {
-        let ClusterContext { cluster, congestion_control, tcp_only, brokers, tls } = context;
+    fn from_context(path: &Path, context: ClusterContext) -> Self {
+        let ClusterContext { cluster, congestion_control, tcp_only, brokers, tls, unknown_keys } = context;
+        if !unknown_keys.is_empty() {
+            let keys = unknown_keys.join(", ");
+            tracing::warn!(file = %path.display(), keys, "ignoring unknown keys in the context file; check their spelling");
+        }
         Self { congestion_control, tcp_only, ..Self::new(cluster, brokers, tls) }
     }
 
@@ -268,10 +275,10 @@ key = "client.key"
     }
 
     #[test]
-    fn an_unknown_key_is_an_error_with_file_and_line() {
+    fn a_missing_key_is_an_error_with_file_and_line() {
         let error = parse(&VALID.replace("ca =", "cafe =")).unwrap_err();
         assert!(error.to_string().contains("demo/context.toml"), "{error}");
-        assert!(error.source().unwrap().to_string().contains("line 7"), "{:?}", error.source());
+        assert!(error.source().unwrap().to_string().contains("line 6"), "{:?}", error.source());
     }
 
     #[test]

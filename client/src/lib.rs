@@ -88,6 +88,8 @@ mod health;
 #[cfg(feature = "driver")]
 mod id_sequence;
 #[cfg(feature = "driver")]
+pub mod recovery;
+#[cfg(feature = "driver")]
 mod stats;
 #[cfg(feature = "driver")]
 mod terms;
@@ -108,13 +110,13 @@ pub use sequor_transport::address::Address;
 #[doc(inline)]
 pub use self::protocol::{
     Acks, AclRule, AuditEntry, BatchMetadata, BrokerId, ClusterId, Compare, CompareOp, CompressionCodec,
-    ConsumerGroupState, Epoch, FailedCompare, FenceScope, FenceStatus, GroupLag, HashPartition, Instance,
-    IntoBytes, InvalidRequestPart, KeyChange, KeyPage, KeyRange, KeyValue, LeaseId, LimitedResourceKind,
-    LogBounds, Member, MembershipError, NamePattern, Offset, OffsetSpan, Op, OpResult, ParseAclRuleError,
-    ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage, ProtocolFeature, QuotaKind, RangeQuery,
-    RangeResult, ReadConsistency, RecordFilter, Rejection, Revision, SegmentResourceKind, Sequence,
-    SequenceOutcome, Timeline, Token, TopicAccess, TopicErasure, TopicError, TopicId, TopicInfo,
-    TopicRetention, TransactionResult, WatchQuery,
+    ConsumerGroupState, Epoch, FailedCompare, FeatureLevelError, FenceScope, FenceStatus, GroupLag,
+    HashPartition, Instance, IntoBytes, InvalidRequestPart, KeyChange, KeyPage, KeyRange, KeyValue, LeaseId,
+    LimitedResourceKind, LogBounds, Member, MembershipError, NamePattern, Offset, OffsetSpan, Op, OpResult,
+    ParseAclRuleError, ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage, ProtocolFeature,
+    QuotaKind, RangeQuery, RangeResult, ReadConsistency, RecordFilter, Rejection, Revision,
+    SegmentResourceKind, Sequence, SequenceOutcome, Timeline, Token, TopicAccess, TopicErasure, TopicError,
+    TopicId, TopicInfo, TopicRetention, TransactionResult, WatchQuery,
     batch::{BatchPushError, Header, Record, RecordRef},
 };
 #[cfg(feature = "driver")]

@@ -201,6 +201,8 @@ impl IdSequenceError {
             | Self::Exists { .. }
             | Self::BelowHighWaterMark { .. }
             | Self::Exhausted { .. }
+            | Self::Paused { .. }
+            | Self::SkipExceedsMax { .. }
             | Self::CorruptCounter { .. } => WriteOutcome::NotDone,
             Self::Call(error) => error.outcome(),
             Self::Kv(error) => error.outcome(),

@@ -4,7 +4,9 @@ use std::error::Error;
 
 use sequor_broker::{
     io::ServeError,
-    setup::{AddressError, RestoreError, RestoreSourceError, SetupError, SurvivingDataDirError},
+    setup::{
+        AddressError, RestoreError, RestoreFailure, RestoreSourceError, SetupError, SurvivingDataDirError,
+    },
     testing::ClusterError,
 };
 use sequor_cli_common::exit_codes::{CliError, CliExitCode, cause_messages};
@@ -50,6 +52,7 @@ impl BrokerError for SetupError {
         match self {
             Self::NotEmpty { .. }
             | Self::Unfinished { .. }
+            | Self::RestorePending { .. }
             | Self::Busy { .. }
             | Self::UnrelatedFile { .. }
             | Self::AlreadyUsed { .. }
@@ -68,7 +71,13 @@ impl BrokerError for RestoreError {
         match self {
             Self::Setup(error) => error.exit_code(),
             Self::Source(error) => error.exit_code(),
-            Self::TooEarly { .. } => CliExitCode::Precondition,
+            Self::NoPlan { .. }
+            | Self::PlanMismatch
+            | Self::Restore(
+                RestoreFailure::TooEarly { .. }
+                | RestoreFailure::TooLate { .. }
+                | RestoreFailure::ClockBehind { .. },
+            ) => CliExitCode::Precondition,
             _ => CliExitCode::Error,
         }
     }

@@ -23,7 +23,7 @@ use serde::Serialize;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A sequence is a named counter that allocates each ID to one caller. An ID that is not used leaves a gap. A cluster \
-that is restored from a backup continues at the backup's next ID: see docs/ids.md.
+that is restored from a backup pauses its sequences: see `sequor recovery --help`.
 
 Examples:
   sequor ids allocate order --range 1000

@@ -8,7 +8,7 @@
 //! | `consumer/` | `consumer`: consumer groups that process each record once |
 //! | `job/`, `cron/`, `rotate/` | `once` and `run`; scheduled commands; log rotation, once per period |
 //! | `id_sequences.rs`, `register_app_version.rs` | `ids`: unique ids; `instance`: registers running application versions |
-//! | `admin/` | `certs`, `serve`, `status`, `check`, `member`, `access`, `backup`, `restore`, `wal` |
+//! | `admin/` | `certs`, `serve`, `status`, `check`, `member`, `access`, `backup`, `restore`, `recovery`, `upgrade`, `wal` |
 //! | `top/` | `top`: a live dashboard |
 //! | `local_cluster/` | `dev`, `quickstart`, `bench`: commands that start their own cluster |
 //!
@@ -47,7 +47,7 @@ mod top;
 
 use std::process::ExitCode;
 
-use admin::{access, backup, certs, check, member, restore, serve, status, wal};
+use admin::{access, backup, certs, check, member, recovery, restore, serve, status, upgrade, wal};
 use clap::CommandFactory as _;
 use command_line::{
     cli::{self, Cli, Command},
@@ -123,6 +123,8 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::Member(args) => block_on(member::run(args, &global)),
         Command::Backup(args) => block_on(backup::run(args, &global)),
         Command::Restore(args) => restore::run(&args),
+        Command::Recovery(args) => block_on(recovery::run(args, &global)),
+        Command::Upgrade(args) => block_on(upgrade::run(args, &global)),
         Command::Wal(args) => block_on(wal::run(args)),
         Command::Completions(args) => completions::run(&args, Cli::command()),
         Command::Man(args) => man_pages::run(Cli::command(), &args),

@@ -100,7 +100,8 @@ fn backup_taken_during_writes_restores_a_complete_cluster() {
     assert_eq!(text(&cluster.run_ok(&["kv", "get", "config/mode"])).trim(), "fast");
 
     // It is unknown which scheduled runs happened after the backup, so the restore pauses all schedules.
-    assert!(text(&restored.stdout).contains("sequor cron resume --restored"), "{restored:?}");
+    assert!(text(&restored.stdout).contains("all schedules"), "{restored:?}");
+    assert!(text(&cluster.run_ok(&["recovery", "status"])).contains("sequor cron resume --restored"));
     let list = text(&cluster.run_ok(&["cron", "list"]));
     assert_eq!(list.matches("paused by the restore").count(), 1, "{list}");
     assert_eq!(text(&cluster.run_ok(&["cron", "resume", "--restored"])), "report resumed\n");
@@ -215,7 +216,7 @@ fn restore_until_stops_before_the_given_offset() {
         ("700", "700 records (offsets 0 to 699)", false),
         ("750", "700 records (offsets 0 to 699)", true),
         ("0", "no records", false),
-        ("5000", "1,000 records (offsets 0 to 999)", false),
+        ("1000", "1,000 records (offsets 0 to 999)", false),
     ] {
         let dir = cluster.path(&format!("until-{until}"));
         let restore_output = run(&["restore"], &[&file, &dir], &["--until", until, "--brokers", "1"]);
@@ -312,7 +313,7 @@ fn recover_rebuilds_the_cluster_from_one_of_three_brokers() {
     assert!(text(&again.stdout).contains(" to 2999)"), "{again:?}");
     let early = run(&["restore"], &[&file, &cluster.path("early")], &["--brokers", "1", "--until", "10"]);
     assert_eq!(early.status.code(), Some(3), "{early:?}");
-    assert!(text(&early.stderr).contains("an offset of at least 3000"), "{early:?}");
+    assert!(text(&early.stderr).contains("its earliest point is offset 3000"), "{early:?}");
 }
 
 #[test]

@@ -239,17 +239,7 @@ fn invalid_certificates_and_context_files_are_reported() {
 
     let not_valid = "sequor: FILE is not a valid context file";
     let cases: [(&str, &str, &str, i32, &[&str]); 6] = [
-        (
-            "an unknown key",
-            "\ncluster =",
-            "\nkluster =",
-            2,
-            &[
-                not_valid,
-                "  because: TOML parse error at line 3, column 1",
-                "unknown field `kluster`, expected one of ",
-            ],
-        ),
+        ("a misspelt key", "\ncluster =", "\nkluster =", 2, &[not_valid, "missing field `cluster`"]),
         (
             "a text for a number",
             "id = 1",
@@ -261,13 +251,7 @@ fn invalid_certificates_and_context_files_are_reported() {
                 "invalid type: string \"one\", expected u64",
             ],
         ),
-        (
-            "no brokers",
-            "[[brokers]]",
-            "[[borkers]]",
-            2,
-            &[not_valid, "  because: TOML parse error at line 5, column 3", "unknown field `borkers`"],
-        ),
+        ("no brokers", "[[brokers]]", "[[borkers]]", 2, &[not_valid, "missing field `brokers`"]),
         (
             "an id of no cluster",
             "cluster = \"",

@@ -40,6 +40,7 @@ mod multi_step_jobs;
 mod once_behaviours;
 mod producers;
 mod reboot_lock;
+mod restored_clusters;
 mod rotate;
 mod run_once;
 mod stalled_stdout;

@@ -205,7 +205,10 @@ fn check_names_the_missing_brokers_and_gives_advice() {
         let (status, text) = get(monitoring_address(&cluster, leader), "/readyz");
         let is_healthy = exit_code_of(&healthy) == 0
             && output_text(&healthy)
-                == format!("OK: broker {} is the leader, 3 brokers in total\n", leader + 1)
+                == format!(
+                    "OK: broker {} is the leader, 3 brokers in total; no backup is recorded\n",
+                    leader + 1
+                )
             && (&*status, &*text) == ("200 OK", "leader, accepting writes\n");
         is_healthy.then_some(leader)
     });
@@ -422,4 +425,27 @@ fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_criti
         (exit_code_of(&cluster.run(&["kv", "get", "panic/delete"])) == 3).then_some(())
     });
     assert!(!output_text(&cluster.run(CHECK)).contains("panic"));
+}
+
+#[cfg(sequor_bugs)]
+#[test]
+fn leader_reports_a_follower_that_applies_an_entry_differently() {
+    let mut cluster = launch_monitored(Cluster::create("127.0.0.1"));
+    let follower = (cluster.wait_for_leader() + 1) % 3;
+    cluster.kill(follower);
+    cluster.run_ok(&["topic", "create", "orders"]);
+    cluster.run_ok(&["topic", "alter", "orders", "--retention", "forever"]);
+    cluster.inject_bug("RetentionChangeIgnored");
+    cluster.launch(follower);
+
+    let report = wait_for("`check` to report the difference", || {
+        Some(cluster.run(CHECK)).filter(|output| output_text(output).contains("differ after entry"))
+    });
+    assert_eq!(exit_code_of(&report), 2, "{}", output_text(&report));
+    wait_for("the metric", || {
+        let metrics = |broker| get(monitoring_address(&cluster, broker), "/metrics").1;
+        let mut others = (0..3).filter(|broker| *broker != follower);
+        others.any(|broker| metric_value(&metrics(broker), "sequor_diverged_followers") == 1.0).then_some(())
+    });
+    cluster.run_ok(&["kv", "put", "the cluster", "keeps serving"]);
 }

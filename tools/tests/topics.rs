@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, free_listen_addresses, sequor};
+use crate::cluster::Cluster;
 
 /// Runs a command whose words are separated by spaces. Returns its exit code, stdout and stderr.
 fn run(cluster: &Cluster, command: &str, input: &str) -> (i32, String, String) {
@@ -141,38 +141,6 @@ fn describe_top_and_check_report_a_trimmed_topic() {
     run_ok(&cluster, "topic create audit --retention forever", "");
     run_ok(&cluster, "append --topic audit", &format!("{}\n", "x".repeat(10_000)).repeat(500));
     assert!(run_ok(&cluster, "topic describe orders", "").contains("The topic audit keeps"));
-}
-
-#[test]
-fn restore_to_an_earlier_offset_keeps_trimmed_records_removed() {
-    let mut cluster = Cluster::start();
-    run_ok(&cluster, "topic create audit --retention forever", "");
-    for topic in ["audit", "secrets", "deleted", "secrets"] {
-        run_ok(&cluster, &format!("append --topic {topic}"), "1\n2\n");
-    }
-    run_ok(&cluster, "trim --before 3 --no-wait", "");
-    run_ok(&cluster, "topic delete deleted --yes", "");
-    let backup = cluster.path("backup");
-    cluster.run_ok(&["backup", backup.to_str().unwrap()]);
-    cluster.kill_all();
-    std::fs::rename(cluster.path("made"), cluster.path("old")).unwrap();
-    let mut restore = sequor();
-    restore
-        .args(["restore", "--until", "6", "--listen", &free_listen_addresses(3)])
-        .arg(backup)
-        .arg(cluster.path("made"));
-    assert!(restore.output().unwrap().status.success());
-    (0..3).for_each(|broker| cluster.launch(broker));
-    cluster.wait_for_leader();
-
-    assert_eq!(run_ok(&cluster, "tail --from start", ""), "2\n1\n2\n");
-    assert_eq!(run_ok(&cluster, "tail --from start --topic secrets", ""), "2\n");
-    assert_eq!(run_ok(&cluster, "tail --from start --topic audit", ""), "1\n2\n");
-    assert_eq!(
-        run_ok(&cluster, "tail --from start --topic deleted", ""),
-        "1\n2\n",
-        "its records were still in the log"
-    );
 }
 
 #[test]

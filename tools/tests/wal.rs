@@ -11,8 +11,11 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use sequor_broker::core::CoreStartupState;
-use sequor_client::protocol::{BrokerId, ChangeMemberRequest, Epoch, MemberChange, Offset, batch::Batch};
-use sequor_state::entry_effects::{AppendOp, EntryEffect, LoggedOp};
+use sequor_client::protocol::{BrokerId, Epoch, MemberChange, Offset, batch::Batch};
+use sequor_state::{
+    entry_effects::{AppendOp, EntryEffect, LoggedOp},
+    ops::ChangeMember,
+};
 use sequor_wal::{Checkpoint, EntryKind, IoPriority};
 use serde_json::Value;
 
@@ -413,7 +416,7 @@ fn dump_prints_effects_and_omits_payloads_unless_requested() {
     builder.write_entry(EntryKind::Normal, "");
     builder.open_producer();
     builder.append(&["first value", "second value"]);
-    let op = ChangeMemberRequest { member: BrokerId(1), change: MemberChange::Promote };
+    let op = ChangeMember { member: BrokerId(1), change: MemberChange::Promote };
     let promoted = builder.encode_entry(&[EntryEffect::ChangeMember(LoggedOp { op, leader_assignment: () })]);
     builder.write_entry(EntryKind::ConfChange, promoted);
     builder.save();

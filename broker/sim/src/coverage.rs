@@ -122,6 +122,7 @@ const LOSS: &[&str] = &[
 ];
 
 const SWARM: &[&str] = &[
+    "restored to a point in time",
     "acked",
     "a compare failed",
     "duplicate transaction",

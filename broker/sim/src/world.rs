@@ -46,6 +46,7 @@ use super::{
     },
     random::random_in_range,
 };
+use crate::checks::restore::check_point_in_time_restore;
 
 /// The end of the fault phase. After this time, the cluster must become quiescent.
 const FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(60_000);
@@ -619,8 +620,23 @@ impl SimWorld {
         Ok(())
     }
 
+    /// Restores the files of the first intact member.
+    fn check_restore(&mut self) -> Result<(), InvariantViolation> {
+        let is_intact =
+            |machine: &SimMachine| machine.corrupted_files().is_empty() && !machine.disk().has_fault_fired();
+        let intact = self.checkpointing_members().find(|(machine, _)| is_intact(machine));
+        let archive = self.invariant_checker.entry_payloads();
+        if let Some((machine, core)) = intact.filter(|_| self.file_losses.all_losses_detected())
+            && check_point_in_time_restore(core, machine.disk(), archive, &mut self.random.clone())?
+        {
+            self.coverage.record("restored to a point in time");
+        }
+        Ok(())
+    }
+
     fn run_final_checks(mut self) -> Result<SimulationSummary, InvariantViolation> {
         self.check_disks()?;
+        self.check_restore()?;
         self.check_removed_brokers_stopped()?;
         self.response_checker
             .check_required_responses(|stream| self.connections.broker_of(stream.0).is_some())?;

@@ -15,6 +15,7 @@ use super::{
     applied_state::indexed_state_machine::AppliedView,
     client_principals::{RequestOrigin, StreamId},
     reads::{DiskReadRetries, DiskReadWaiter, ReadRequest, ReadResult},
+    state_comparison::attach_state_hash,
     time::MonotonicTime,
 };
 
@@ -310,6 +311,14 @@ impl BrokerCore {
             return;
         }
 
+        self.state_comparison.compare(from, &message.raft, self.state.applied_index());
+        // A new member starts from a checkpoint, so that it need not apply the entries of all earlier versions.
+        let is_new_member =
+            self.log().last_index() == 0 && self.state().members().get(self.settings.broker).is_none();
+        if is_new_member && message.is_from_leader_with_checkpoint {
+            return self.halt(super::HaltReason::NeedsSnapshot { leader: from });
+        }
+
         // An append response makes the leader read the next entries for that follower.
         let is_append_response = message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgAppendResponse;
         self.report_operation_start(if is_append_response {
@@ -346,7 +355,10 @@ impl BrokerCore {
 
     /// Returns the next message for a peer.
     pub fn poll_peer_message(&mut self) -> Option<(BrokerId, PeerMessage)> {
-        self.replica.next_message()
+        let (peer, mut message) = self.replica.next_message()?;
+        attach_state_hash(&mut message.raft, &self.state);
+        message.is_from_leader_with_checkpoint = self.is_leader() && self.has_checkpoint();
+        Some((peer, message))
     }
 
     /// Transfers leadership to the follower with the longest log, preferring followers with a healthy disk. Does

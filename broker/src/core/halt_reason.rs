@@ -40,8 +40,8 @@ pub enum HaltReason {
         /// Log time of the entry, in milliseconds.
         found: u64,
     },
-    /// Not a fault: this broker's log ends before the leader's log starts, or its full disk cannot store the leader's
-    /// trim. The broker installs a snapshot and restarts its core (`replica/snapshot_catch_up.rs`).
+    /// Not a fault: this broker is new, its log ends before the leader's log starts, or its full disk cannot store the
+    /// leader's trim. The broker installs a snapshot and restarts its core (`replica/snapshot_catch_up.rs`).
     #[error("this broker cannot catch up from the log of its leader, broker {leader}")]
     NeedsSnapshot {
         /// The leader.

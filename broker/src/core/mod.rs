@@ -19,7 +19,7 @@
 //!    it is durable on a quorum.
 //! 5. The leader computed the result when it proposed the entry, so the response is now available from
 //!    [`BrokerCore::poll_response`].
-//! 6. Every broker applies the entry: it re-evaluates the entry, checks that its results match the leader's, and
+//! 6. Every broker applies the entry: it verifies the leader's assignments, such as the offsets, and
 //!    updates its state machine (`applied_state/indexed_state_machine.rs`). Readers can now receive the records.
 //!
 //! # Components
@@ -63,6 +63,7 @@ mod request_handling;
 mod response_queue;
 mod send_responses;
 mod settings;
+mod state_comparison;
 mod stats;
 mod status;
 pub mod time;
@@ -97,6 +98,7 @@ use self::{
     reads::ReadService,
     replica::{RaftOutput, Replica, from_raft_entry},
     response_queue::ResponseQueue,
+    state_comparison::StateComparison,
     stats::RequestCounters,
     time::MonotonicTime,
     work_budget::{WORK_PER_ENTRY, WORK_PER_WRITE, WorkBudget},
@@ -155,6 +157,8 @@ pub struct BrokerCore {
     state: AppliedState,
     /// `None` unless this broker is the leader.
     leader: Option<Leader>,
+    /// Empty unless this broker is the leader.
+    state_comparison: StateComparison,
     read_service: ReadService,
     clients: ClientRegistry,
     rate_limiter: RateLimiter,
@@ -212,6 +216,7 @@ impl BrokerCore {
             replica: Replica::new(&settings, log, state.machine(), (state.applied_index(), commit), now),
             state,
             leader: None,
+            state_comparison: StateComparison::default(),
             read_service: ReadService::new(settings.timeline),
             clients: ClientRegistry::default(),
             rate_limiter: RateLimiter::default(),
@@ -483,6 +488,7 @@ impl BrokerCore {
         inject_bug!(ProducersLostAtRestart if index == self.replica.commit_at_startup(), self.state.clear_producers());
         if let Some(leader) = &mut self.leader {
             leader.reconcile_speculative_state(&self.state);
+            self.state_comparison.record_applied_entry(&self.state);
         }
         let reads = self.pending_responses.take_applied_reads(index);
         self.dispatch_responses(reads);

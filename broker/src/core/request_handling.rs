@@ -10,6 +10,7 @@ use super::{
         request_queue::{DecodedRequest, QueuedRequest},
     },
     reads::DiskReadRetries,
+    state_comparison::StateComparison,
     time::MonotonicTime,
 };
 
@@ -30,6 +31,8 @@ impl BrokerCore {
                 hashes: self.state.recent_state_hashes().to_vec(),
                 health: self.health(),
                 activity: self.activity_stats(now),
+                feature_levels: self.feature_levels(),
+                diverged_followers: self.diverged_followers(),
             };
             return self.responses.push(caller, Response::GetStatus(Box::new(report)));
         }
@@ -109,6 +112,7 @@ impl BrokerCore {
             operation_start_callback: self.operation_start_callback.as_deref(),
             settings: &self.settings,
             state: &self.state,
+            state_comparison: &self.state_comparison,
             clients: &self.clients,
             log_pins: &self.log_pins,
             outgoing_snapshots: &self.outgoing_snapshots,
@@ -138,6 +142,7 @@ impl BrokerCore {
 
         self.replica.clock_mut().set_leader(leader_term.is_some(), now);
         if self.leader.take().is_some() {
+            self.state_comparison = StateComparison::default();
             self.send_committed_responses();
             self.fail_pending_requests();
         }

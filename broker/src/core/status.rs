@@ -3,8 +3,8 @@
 use std::{cmp::Reverse, sync::Arc};
 
 use sequor_protocol::{
-    self as wire, BrokerActivityStats, BrokerCounters, BrokerHealth, BrokerStatus, ClockStatus, Member,
-    Offset, OperationPanicCount, ResourceUsage, ServerHello,
+    self as wire, BrokerActivityStats, BrokerCounters, BrokerHealth, BrokerStatus, ClockStatus,
+    DivergedFollower, FeatureLevels, Member, Offset, OperationPanicCount, ResourceUsage, ServerHello,
     limits::{CLIENT_NAME_BYTES_MAX, STATUS_QUOTAS_MAX},
 };
 use sequor_state::state_machine::StateMachine;
@@ -93,6 +93,18 @@ impl BrokerCore {
             usage.push(of_client);
         }
         usage
+    }
+
+    /// Returns the feature level of the cluster, and the highest one that this broker supports.
+    #[must_use]
+    pub fn feature_levels(&self) -> FeatureLevels {
+        FeatureLevels { active: self.state.machine().feature_level(), supported: self.settings.feature_level }
+    }
+
+    /// Returns the followers whose state differs from this leader's.
+    #[must_use]
+    pub fn diverged_followers(&self) -> Vec<DivergedFollower> {
+        self.state_comparison.diverged_followers(self.state.machine().members())
     }
 
     /// Returns the number of subscriptions and watches that this broker serves.

@@ -161,6 +161,7 @@ impl CoreHarness {
             feature_level: 1,
             scheduling_delay_ms: 0,
             has_subscribers: false,
+            is_from_leader_with_checkpoint: false,
         };
         self.core.handle_peer_message(self.now, BrokerId(from), message);
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use sequor_state::{
     entry_effects::{self, EntryDecodeError, EntryEffect, EntryEffectIter},
-    state_machine::{EvaluationResult, StateMachine},
+    state_machine::StateMachine,
 };
 
 use super::core::initial_config;
@@ -49,9 +49,6 @@ fn apply_entry(
         let Err(mismatch) = machine.apply(effect) else { continue };
         assert_eq!((machine.hash(), machine.end_offset()), (state, end), "a rejected effect changes nothing");
         assert!(!mismatch.to_string().is_empty());
-        if let EvaluationResult::Write(evaluated) = *mismatch.local_evaluation {
-            machine.apply(&evaluated).expect("the state machine applies an effect that it evaluated itself");
-        }
     }
 
     let again = machine.clone();

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sequor_state::cluster::initial_state::{InitialClusterConfig, MEMBERS, SETTINGS};
+use sequor_state::cluster::initial_state::InitialClusterConfig;
 use sequor_wal::{Disk, disk::memory::MemoryDisk, fuzz::seal_sections, sections_file::MultiSectionFile};
 
 use super::core::initial_config;
@@ -18,7 +18,7 @@ pub fn sections(data: &[u8]) {
     check_file(&fixed);
 
     let valid = initial_config().encode();
-    for id in [MEMBERS, SETTINGS] {
+    for &(id, _) in &valid {
         let content =
             |section, valid: &Bytes| if section == id { Bytes::copy_from_slice(data) } else { valid.clone() };
         check_initial_config(valid.iter().map(|(section, valid)| (*section, content(*section, valid))));

@@ -81,6 +81,17 @@ pub enum DataDirError {
     },
 }
 
+impl DataDirError {
+    /// Returns whether a checkpoint is intact, but needs another version of sequor. It must not be skipped or repaired.
+    pub(super) fn needs_other_version(&self) -> bool {
+        match self {
+            Self::State(error) => error.needs_other_version(),
+            Self::Checkpoint(CheckpointError::File(MultiSectionFileError::NewerFormat { .. })) => true,
+            _ => false,
+        }
+    }
+}
+
 /// The reason why a broker did not start, or had to stop.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -134,7 +145,7 @@ pub enum ServeError {
     },
     /// The broker is too far behind to catch up from the leader's log, and needs a snapshot.
     #[error(
-        "this broker needs a snapshot: it cannot catch up from the trimmed log of the leader, broker {leader}"
+        "this broker needs a snapshot: it is new, or behind the trimmed log of the leader, broker {leader}"
     )]
     NeedsSnapshot {
         /// The leader.

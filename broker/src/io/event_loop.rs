@@ -29,10 +29,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use sequor_protocol::{BrokerId, BrokerStatus, ClockStatus, Offset, Response, SegmentResourceKind};
+use sequor_protocol::{
+    BrokerId, BrokerStatus, ClockStatus, DivergedFollower, Offset, Response, SegmentResourceKind,
+};
 use sequor_transport::close_codes::CloseCode;
 use sequor_wal::{PreallocateResult, PreallocateTask, ReadError, WriteCompletion, WriteTask};
-use tokio::{task::yield_now, time::sleep_until};
+use tokio::{
+    task::yield_now,
+    time::{sleep_until, timeout},
+};
 
 use super::{
     ServeError,
@@ -112,6 +117,7 @@ pub(super) struct BrokerEventLoop<'a> {
     has_logged_clock_skew: bool,
     /// The first readable offset, as last logged.
     logged_first_offset: Offset,
+    logged_diverged_followers: Vec<DivergedFollower>,
     logged_exhausted_resource: Option<SegmentResourceKind>,
     phase: ShutdownPhase,
 }
@@ -152,6 +158,7 @@ impl<'a> BrokerEventLoop<'a> {
             has_logged_slow_disk: false,
             has_logged_clock_skew: false,
             logged_first_offset: first,
+            logged_diverged_followers: Vec::new(),
             logged_exhausted_resource: None,
             phase: ShutdownPhase::Serving,
         })
@@ -198,6 +205,12 @@ impl<'a> BrokerEventLoop<'a> {
         }
 
         self.close_connections().await;
+        let is_disk_responsive = self.fsync_started_at.is_none();
+        let checkpoint = self.checkpoints.write_final_checkpoint(&self.broker);
+        if is_disk_responsive && timeout(LAST_SYNC_TIMEOUT, checkpoint).await.is_err() {
+            tracing::warn!("the last checkpoint has timed out; the next start will replay more of the log");
+        }
+        tracing::info!("stopped");
         Ok(())
     }
 
@@ -294,6 +307,7 @@ impl<'a> BrokerEventLoop<'a> {
         self.log_slow_disk(core);
         self.check_clock_skew(core);
         self.log_trims(core);
+        self.log_diverged_followers(core);
         self.host.observe(&status, core.readiness());
         if self.monitor.is_publish_due() {
             self.update_monitor(core, status);
@@ -345,6 +359,8 @@ impl<'a> BrokerEventLoop<'a> {
             readiness: core.readiness(),
             first_offset: core.first_offset(),
             clock: core.clock_status(),
+            feature_levels: core.feature_levels(),
+            diverged_follower_count: core.diverged_followers().len() as u64,
             panic_counts: core.panics(),
             checkpoint_size_usage: self.checkpoints.checkpoint_size_usage(),
             retention: core.retention_status(),
@@ -431,6 +447,20 @@ impl<'a> BrokerEventLoop<'a> {
             Some(leader) => tracing::info!(term = status.term, %leader, "another broker is the leader"),
             None => tracing::info!(term = status.term, "there is no leader"),
         }
+    }
+
+    fn log_diverged_followers(&mut self, core: &BrokerCore) {
+        let diverged = core.diverged_followers();
+        for DivergedFollower { id, index } in
+            diverged.iter().filter(|it| !self.logged_diverged_followers.contains(it))
+        {
+            tracing::error!(
+                follower = id.0,
+                index,
+                "a follower's state differs from the leader's; run `sequor check`"
+            );
+        }
+        self.logged_diverged_followers = diverged;
     }
 
     /// Logs the start and the end of a disk stall. Short stalls are not logged.
@@ -568,7 +598,6 @@ impl<'a> BrokerEventLoop<'a> {
         if !self.broker.network().close(CloseCode::Stopping, b"this broker is shutting down").await {
             tracing::debug!("timed out notifying some connections of the shutdown");
         }
-        tracing::info!("stopped");
     }
 }
 

@@ -66,6 +66,7 @@ pub use sequor_transport::close_codes::CloseCode;
 use sequor_wal::disk::mmap::OpenDirError;
 use tokio::{task::LocalSet, time::sleep};
 
+pub(crate) use self::net::stateless_reset::RESET_SECRET_FILE;
 pub use self::{
     error::{DataDirError, ServeError},
     monitor::{
@@ -83,7 +84,7 @@ use self::{
     peers::PeerConnections,
     process::signals::SignalBridge,
     startup::BoundSocket,
-    storage::repair::{FaultDetection, RepairableFault, repair},
+    storage::repair::{FaultDetection, RepairFailure, RepairableFault, repair},
 };
 use crate::config::Config;
 
@@ -197,6 +198,9 @@ pub(crate) async fn run_on_host(
             Some(Ok(())) => {
                 repaired = Some(fault);
                 retry_deadline = Instant::now() + limits::REOPEN_TIMEOUT;
+            }
+            Some(Err(RepairFailure::Outdated(error))) => {
+                return Err(ServeError::Halted { reason: error.to_string() });
             }
             Some(Err(failure)) => {
                 return Err(ServeError::RepairFailed {

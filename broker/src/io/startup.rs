@@ -88,7 +88,10 @@ pub(super) fn acquire_resources(
         return Err(unusable(DataDirError::MarkedDoNotStart { reason }));
     }
 
-    let start = checkpoints::load_newest(&*disk);
+    let start = match checkpoints::load_newest(&*disk) {
+        Err(error) if error.needs_other_version() => return Err(unusable(error)),
+        start => start,
+    };
     let own = BrokerId(identity.broker_id);
     if start.as_ref().is_ok_and(|newest| newest.startup_state.state().members().has_left(own)) {
         return Err(ServeError::Halted { reason: HaltReason::Removed.to_string() });
@@ -163,6 +166,7 @@ pub(super) fn open_broker(
         checkpoint_bytes_max: config.checkpoint_bytes_max,
         newest_checkpoint_index: startup_state.last_index(),
         newest_checkpoint_bytes: size_bytes,
+        newest_checkpoint_feature_level: startup_state.state().feature_level(),
         has_size_based_retention: config.keep_bytes.is_some(),
         has_corrupt_checkpoint,
     };
@@ -279,7 +283,7 @@ fn core_settings(config: &Config, identity: &BrokerIdentity) -> Result<CoreSetti
             heartbeat_ticks: ticks(config.heartbeat_ms),
             election_ticks: ticks(config.election_ms),
         },
-        feature_level: sequor_state::entry_effects::FEATURE_LEVEL,
+        feature_level: sequor_state::feature_level::supported_feature_level(),
         retention: RetentionPolicy {
             keep_bytes: config.keep_bytes,
             age_ms: config.keep_hours.map(|hours| hours * 3_600_000),

@@ -12,6 +12,7 @@ use std::{
     io,
     os::unix::fs::DirBuilderExt as _,
     path::Path,
+    slice,
 };
 
 use sequor_protocol::ClusterId;
@@ -21,43 +22,95 @@ use sequor_wal::{
     disk::{mmap::MmapDisk, read_only::ReadOnlyDisk},
 };
 
-use super::{SetupError, check_cluster_complete};
+use super::{
+    RestoreError, RestoreInput, SetupError, SurvivingDataDir, check_cluster_complete, restore::new_target,
+    restore_plan::PLAN_FILE,
+};
+use crate::{
+    core::applied_state::restore::{LogWriter, RestoreTarget},
+    io::{PINS_FILE, RESET_SECRET_FILE},
+};
 
 /// The file that marks a directory as a broker's data directory.
 const IDENTITY_FILE: &str = "identity";
+/// The file that marks the other files of a directory as the partial output of a restore.
+const UNFINISHED_FILE: &str = "restore.unfinished";
 
 /// Creates `dir` as the data directory of this broker.
 ///
 /// # Errors
 ///
-/// Fails if `dir` already exists or cannot be written.
+/// Fails if `dir` cannot be written.
 pub(crate) fn create(
     dir: &Path,
     identity: &BrokerIdentity,
     initial_config: &InitialClusterConfig,
 ) -> Result<(), SetupError> {
-    let disk = create_without_identity(dir, ClusterId(identity.cluster_id), initial_config)?;
+    let disk = open_or_create(dir)?;
+    initial_config.to_checkpoint(ClusterId(identity.cluster_id)).save(&disk, &IoPriority::high())?;
     Ok(BrokerIdentity::create(&disk, identity)?)
 }
 
-/// Creates the data directory `dir` with everything except the identity.
+/// Locks the directory `dir`. Creates it durably if it is missing.
+pub(super) fn open_or_create(dir: &Path) -> Result<MmapDisk, SetupError> {
+    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let created = fs::DirBuilder::new().mode(0o700).create(dir).and_then(|()| File::open(parent)?.sync_all());
+    match created {
+        Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
+            Err(SetupError::Write { path: dir.to_path_buf(), source })
+        }
+        _ => Ok(MmapDisk::open(dir)?),
+    }
+}
+
+/// Creates the data directory `dir` with the data that `fill` writes to the one target. Deletes the partial data of an
+/// interrupted or failed attempt.
 ///
 /// # Errors
 ///
-/// Fails if `dir` already exists or cannot be written.
-pub(super) fn create_without_identity(
+/// Returns [`SetupError::NotEmpty`] if the directory has other files, and the error of `fill`.
+pub(super) fn create_restored(
     dir: &Path,
-    cluster: ClusterId,
-    initial_config: &InitialClusterConfig,
-) -> Result<MmapDisk, SetupError> {
+    identity: &BrokerIdentity,
+    log_bytes: u64,
+    fill: impl FnOnce(&[RestoreTarget]) -> Result<(), RestoreError>,
+) -> Result<(), RestoreError> {
     let write_error = |source| SetupError::Write { path: dir.to_path_buf(), source };
-    fs::DirBuilder::new().mode(0o700).create(dir).map_err(write_error)?;
-    let disk = MmapDisk::open(dir)?;
-    initial_config.to_checkpoint(cluster).save(&disk, &IoPriority::high())?;
-    Ok(disk)
+    let target = new_target(open_or_create(dir)?, identity, log_bytes)?;
+    let marker = dir.join(UNFINISHED_FILE);
+    // `list` also fsyncs the directory.
+    let data_files = || -> io::Result<Vec<String>> {
+        Ok(target
+            .disk
+            .list()?
+            .into_iter()
+            .filter(|name| name != PLAN_FILE && name != UNFINISHED_FILE)
+            .collect())
+    };
+    let delete_data = || data_files()?.iter().try_for_each(|name| fs::remove_file(dir.join(name)));
+
+    let existing = data_files().map_err(write_error)?;
+    if dir.join(IDENTITY_FILE).exists() || !existing.is_empty() && !marker.exists() {
+        return Err(SetupError::NotEmpty { dir: dir.to_path_buf() }.into());
+    }
+    File::create(&marker).and_then(|_| delete_data()).map_err(write_error)?;
+    fill(slice::from_ref(&target))
+        .inspect_err(|_| drop(delete_data().and_then(|()| fs::remove_file(&marker))))?;
+
+    BrokerIdentity::create(&*target.disk, &target.identity).map_err(SetupError::from)?;
+    Ok(fs::remove_file(&marker).map_err(write_error)?)
 }
 
-/// Initializes the data directory `data` with a copy of `bootstrap_dir`, the directory that `certs init` created for
+/// Checks that `dir` does not wait for a restore.
+pub(super) fn check_no_restore_pending(dir: &Path) -> Result<(), SetupError> {
+    let has_file = |name| dir.join(name).exists();
+    if !has_file(IDENTITY_FILE) && (has_file(PLAN_FILE) || has_file(UNFINISHED_FILE)) {
+        return Err(SetupError::RestorePending { dir: dir.to_path_buf() });
+    }
+    Ok(())
+}
+
+/// Initializes the data directory `data` with a copy of `bootstrap_dir`, which `certs init` or a restore created for
 /// this broker. Returns whether it made a copy. If the copy is cut short by a crash, the next call starts over.
 ///
 /// Does nothing if `data` has an identity or contains files that are not part of such a copy, or if `bootstrap_dir` has
@@ -68,26 +121,70 @@ pub(super) fn create_without_identity(
 ///
 /// Returns [`SetupError::AlreadyUsed`] if a broker has run on `bootstrap_dir`, because a copy would give two brokers
 /// the same identity. Returns another variant if a directory cannot be read or written.
-pub fn init_from_bootstrap_dir(bootstrap_dir: &Path, data: &Path) -> Result<bool, SetupError> {
-    if data.join(IDENTITY_FILE).exists() || !bootstrap_dir.join(IDENTITY_FILE).exists() {
+pub fn init_from_bootstrap_dir(bootstrap_dir: &Path, data: &Path) -> Result<bool, RestoreError> {
+    if data.join(IDENTITY_FILE).exists() {
         return Ok(false);
     }
-    check_cluster_complete(bootstrap_dir)?;
-    let source = ReadOnlyDisk::open(bootstrap_dir)?;
-    let identity = BrokerIdentity::load(&source)?;
-    if identity.incarnation.is_some() {
-        return Err(SetupError::AlreadyUsed { dir: bootstrap_dir.to_path_buf(), broker: identity.broker_id });
+    check_no_restore_pending(bootstrap_dir)?;
+    if !bootstrap_dir.join(IDENTITY_FILE).exists() {
+        return Ok(false);
     }
+
+    let identity = unused_identity(bootstrap_dir)?;
+    if identity.incarnation.is_none() {
+        return Ok(copy_files(bootstrap_dir, &identity, data)?);
+    }
+    match copy_restored_log(bootstrap_dir, &identity, data) {
+        Err(RestoreError::Setup(SetupError::NotEmpty { .. })) => Ok(false),
+        copied => copied.map(|()| true),
+    }
+}
+
+/// Returns the identity of a directory on which no broker has run. A broker writes its reset secret before all else.
+fn unused_identity(dir: &Path) -> Result<BrokerIdentity, SetupError> {
+    check_cluster_complete(dir)?;
+    let identity = BrokerIdentity::load(&ReadOnlyDisk::open(dir)?)?;
+    if [RESET_SECRET_FILE, PINS_FILE].iter().any(|name| dir.join(name).exists()) {
+        return Err(SetupError::AlreadyUsed { dir: dir.to_path_buf(), broker: identity.broker_id });
+    }
+    Ok(identity)
+}
+
+/// Rewrites a restored log under a new incarnation, so that the peers reject a broker that bootstraps a second time.
+/// Then deletes the identity of `bootstrap_dir` if possible, so that the whole cluster cannot either.
+fn copy_restored_log(
+    bootstrap_dir: &Path,
+    identity: &BrokerIdentity,
+    data: &Path,
+) -> Result<(), RestoreError> {
+    let restored = SurvivingDataDir::open(bootstrap_dir)?;
+    let RestoreInput { source, log_bytes, .. } = restored.restore_input()?;
+    create_restored(data, identity, log_bytes, |target| {
+        let mut writer = LogWriter::new(source.prev_entry, target);
+        for entry in source.entries {
+            writer.append(entry?)?;
+        }
+        Ok(writer.finish(&source.checkpoints[0])?)
+    })?;
+
+    if let Err(error) = fs::remove_file(bootstrap_dir.join(IDENTITY_FILE)) {
+        tracing::warn!(
+            dir = %bootstrap_dir.display(),
+            %error,
+            "delete this bootstrap directory: a second cluster that starts from it would repeat fencing tokens"
+        );
+    }
+    Ok(())
+}
+
+fn copy_files(bootstrap_dir: &Path, identity: &BrokerIdentity, data: &Path) -> Result<bool, SetupError> {
+    let source = ReadOnlyDisk::open(bootstrap_dir)?;
     let mut names =
         source.list().map_err(|source| SetupError::Read { path: bootstrap_dir.to_path_buf(), source })?;
     names.retain(|name| name != IDENTITY_FILE);
 
     let write_error = |source| SetupError::Write { path: data.to_path_buf(), source };
-    match fs::DirBuilder::new().mode(0o700).create(data) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(write_error(error)),
-        _ => {}
-    }
-    let disk = MmapDisk::open(data)?;
+    let disk = open_or_create(data)?;
     if disk.list().map_err(write_error)?.iter().any(|name| !names.contains(name)) {
         return Ok(false);
     }
@@ -100,12 +197,9 @@ pub fn init_from_bootstrap_dir(bootstrap_dir: &Path, data: &Path) -> Result<bool
         };
         copy().map_err(|source| SetupError::Write { path: path.clone(), source })?;
     }
-    // `list` fsyncs the directory, so the copied files are durable before the identity is written. The parent directory
-    // is fsynced last, so that `data` itself is durable before it is used.
+    // `list` fsyncs the directory, so the copied files are durable before the identity is written.
     disk.list().map_err(write_error)?;
-    BrokerIdentity::create(&disk, &identity)?;
-    let parent = data.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(parent).and_then(|parent| parent.sync_all()).map_err(write_error)?;
+    BrokerIdentity::create(&disk, identity)?;
     Ok(true)
 }
 
@@ -178,11 +272,12 @@ mod tests {
     #[test]
     fn a_directory_on_which_a_broker_has_run_is_not_copied() {
         let (_dir, bootstrap_dir, data) = new_cluster();
-        let disk = MmapDisk::open(&bootstrap_dir).unwrap();
-        BrokerIdentity::load(&disk).unwrap().set_incarnation(&disk, [7; 16]).unwrap();
-        drop(disk);
+        fs::write(bootstrap_dir.join(RESET_SECRET_FILE), "").unwrap();
         let rejected = init_from_bootstrap_dir(&bootstrap_dir, &data).unwrap_err();
-        assert!(matches!(rejected, SetupError::AlreadyUsed { broker: 1, .. }), "{rejected}");
+        assert!(
+            matches!(rejected, RestoreError::Setup(SetupError::AlreadyUsed { broker: 1, .. })),
+            "{rejected}"
+        );
         assert!(!data.exists());
     }
 

@@ -38,6 +38,15 @@ pub enum SetupError {
         /// The path of the cluster directory.
         dir: PathBuf,
     },
+    /// The directory has a restore plan, or the partial output of one.
+    #[error(
+        "the broker of {} is not restored yet: run `sequor restore FILE DATA_DIR --plan PLAN_DIR` on this machine",
+        .dir.display()
+    )]
+    RestorePending {
+        /// The path of the directory.
+        dir: PathBuf,
+    },
     /// Another process is creating a cluster in the directory.
     #[error("another command is creating a cluster in {}: wait for it, or choose another directory", .dir.display())]
     Busy {

@@ -25,6 +25,7 @@
 //! | `new_member.rs` | creates the files of a broker that joins a cluster |
 //! | `ca_rotation.rs` | rotates a CA, in three rounds |
 //! | `restore.rs`, `restore_source.rs` | restores a cluster from a backup, or from one broker's data directory |
+//! | `restore_plan.rs` | restores each broker on its own machine |
 //! | `config_templates.rs` | templates for the configuration files of brokers and clients |
 //! | `error.rs` | the errors |
 
@@ -37,6 +38,7 @@ pub(crate) mod data_dir;
 mod error;
 mod new_member;
 mod restore;
+mod restore_plan;
 mod restore_source;
 mod staging_dir;
 
@@ -61,10 +63,9 @@ pub use self::{
     data_dir::init_from_bootstrap_dir as bootstrap_data,
     error::SetupError,
     new_member::NewMemberDir,
-    restore::{RestoreError, RestoreSummary},
-    restore_source::{
-        BackupFile, RestoreSource, RestoreSourceError, SurvivingDataDir, SurvivingDataDirError,
-    },
+    restore::RestoreError,
+    restore_plan::RestorePlan,
+    restore_source::{RestoreInput, RestoreSourceError, SurvivingDataDir, SurvivingDataDirError},
     staging_dir::{check_cluster_complete, has_unfinished_cluster},
 };
 use self::{
@@ -72,6 +73,7 @@ use self::{
     config_templates::{CLIENT, CONTEXT},
     staging_dir::{InitialClusterData, StagingDir},
 };
+pub use crate::core::applied_state::restore::{RestoreFailure, RestoreOptions, RestorePoint, RestoreReport};
 
 /// A directory with the files of a cluster: its two CAs, a configuration, certificate and data directory for each
 /// broker, and a client's certificate and context file.
@@ -118,17 +120,18 @@ impl ClusterDir {
                     .try_for_each(|(dir, identity)| data_dir::create(dir, identity, initial_config))
             },
         )
+        .map(|(cluster, ())| cluster)
     }
 
     /// Creates a cluster that may start with data. `fill` creates the data directories, given their paths and
     /// identities.
-    fn create_with_data<A, E>(
+    fn create_with_data<A, T, E>(
         path: &Path,
         addresses: &[A],
         validity: CertificateValidity,
         origin: InitialClusterData,
-        fill: impl FnOnce(&InitialClusterConfig, &[(PathBuf, BrokerIdentity)]) -> Result<(), E>,
-    ) -> Result<Self, E>
+        fill: impl FnOnce(&InitialClusterConfig, &[(PathBuf, BrokerIdentity)]) -> Result<T, E>,
+    ) -> Result<(Self, T), E>
     where
         A: Clone + Into<Address>,
         E: From<SetupError>,
@@ -141,13 +144,13 @@ impl ClusterDir {
                 (1..).map(BrokerId).zip(addresses.iter().cloned().map(Into::into)).collect();
             let (initial_config, directories) =
                 write_certs_and_configs(path, cluster_id, timeline, &brokers, validity)?;
-            fill(&initial_config, &directories)?;
+            let filled = fill(&initial_config, &directories)?;
             write_new_file(
                 &path.join(CONTEXT),
                 &config_templates::context_toml(cluster_id, &brokers, CLIENT),
                 FileReadAccess::Everybody,
             )?;
-            Ok(Self { path: path.to_path_buf(), cluster_id, brokers })
+            Ok((Self { path: path.to_path_buf(), cluster_id, brokers }, filled))
         };
 
         match build() {

@@ -9,12 +9,13 @@
 
 use std::{
     fs::{self, File},
-    io::{self, BufReader, Seek as _},
+    io::{self, BufReader, Read},
+    iter,
     path::{Path, PathBuf},
 };
 
-use bytes::{Bytes, BytesMut};
-use sequor_protocol::backup::{BackupFileError, BackupFilePart, BackupFileReader, BackupMetadata};
+use bytes::BytesMut;
+use sequor_protocol::backup::{BackupFileError, BackupFilePart, BackupFileReader};
 use sequor_wal::{
     BrokerIdentity, Checkpoint, CheckpointError, CorruptionDetails, Entry, EntryId, IdentityFileError,
     InspectError, InspectionReport, RawLogItem, SerializedEntriesError, SyncError, deserialize_entries,
@@ -23,23 +24,26 @@ use sequor_wal::{
 };
 use thiserror::Error;
 
-use super::{ClusterDir, SetupError, check_cluster_complete, data_dir_path};
-use crate::core::{CoreStartupState, StateDecodeError};
+use super::{ClusterDir, RestoreError, SetupError, check_cluster_complete, data_dir_path};
+use crate::core::{
+    CoreStartupState, StateDecodeError,
+    applied_state::restore::{CheckpointSet, RestoreFailure, RestoreSource},
+};
 
 /// Buffer size for reading a backup, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// The input of a restore: a checkpoint, and an iterator over the log that goes with it.
+type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, RestoreError>> + 'a>;
+
+/// An open backup or data directory, which can be read once.
 #[expect(missing_debug_implementations, reason = "the boxed iterator does not implement Debug")]
-pub struct RestoreSource<'a> {
-    pub(super) checkpoint: CoreStartupState,
-    /// The ID of the entry just before the first entry of `entries`.
-    pub(super) prev_entry: EntryId,
+pub struct RestoreInput<'a> {
+    /// The checkpoints and the log.
+    pub source: RestoreSource<Entries<'a>>,
     /// The index of the last entry in the log.
-    pub(super) last_index: u64,
+    last_index: u64,
     /// The approximate size of the log, in bytes.
     pub(super) log_bytes: u64,
-    pub(super) entries: Box<dyn Iterator<Item = Result<Entry, RestoreSourceError>> + 'a>,
 }
 
 /// An error from reading a backup or a data directory for a restore.
@@ -62,24 +66,9 @@ pub enum RestoreSourceError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// The path is not a regular file, so it cannot be read twice.
-    #[error(
-        "{} is not a regular file, and a backup is read twice: save it to a file first, and restore that",
-        .path.display()
-    )]
-    NotAFile {
-        /// The path that was given for the backup.
-        path: PathBuf,
-    },
     /// The entries in the backup do not form a contiguous, valid log.
     #[error("the log in the backup is incomplete or corrupt")]
     InvalidEntries(#[from] SerializedEntriesError),
-    /// The checkpoint cannot be read.
-    #[error("cannot read the checkpoint")]
-    Checkpoint(#[from] CheckpointError),
-    /// The state machine in the checkpoint cannot be decoded.
-    #[error("cannot decode the state machine in the checkpoint")]
-    State(#[from] StateDecodeError),
     /// The data directory cannot be used for a restore.
     #[error("cannot restore a cluster from {}; nothing was created", .dir.display())]
     DataDir {
@@ -88,9 +77,6 @@ pub enum RestoreSourceError {
         /// The reason why the data directory cannot be used.
         source: Box<SurvivingDataDirError>,
     },
-    /// No checkpoint matches the log.
-    #[error("no checkpoint matches the log to restore")]
-    NoCheckpoint,
 }
 
 /// The reason why a broker's data directory cannot be used for a restore.
@@ -173,95 +159,78 @@ pub enum SurvivingDataDirError {
     NoCheckpoint,
 }
 
-/// An open backup file that has been read and verified completely. The file stays open, so it does not matter if
-/// another file, such as the next backup, replaces it at its path.
-#[derive(Debug)]
-pub struct BackupFile {
-    path: PathBuf,
-    file: File,
-    metadata: BackupMetadata,
-    checkpoint_data: Bytes,
-}
-
-impl BackupFile {
-    /// Opens a backup, and reads it once to verify it.
+impl<'a> RestoreInput<'a> {
+    /// Opens the backup at `path`, which may be a pipe. `-` is the standard input.
     ///
     /// # Errors
-    /// Returns [`RestoreSourceError::Open`] if the file cannot be opened, [`RestoreSourceError::NotAFile`] if it is not
-    /// a regular file, and [`RestoreSourceError::Backup`] if it is corrupt or is not a backup.
-    pub fn open(path: &Path) -> Result<Self, RestoreSourceError> {
-        let open_error = |source| RestoreSourceError::Open { path: path.to_path_buf(), source };
-        // Opening a pipe can block forever.
-        if !fs::metadata(path).map_err(open_error)?.is_file() {
-            return Err(RestoreSourceError::NotAFile { path: path.to_path_buf() });
+    /// Returns [`RestoreSourceError::Open`] if the file cannot be opened. Otherwise fails like
+    /// [`RestoreInput::read_backup`].
+    pub fn open_backup(path: &Path) -> Result<Self, RestoreError> {
+        if path == Path::new("-") {
+            return Self::read_backup(io::stdin(), Path::new("the standard input"));
         }
+        let file = File::open(path)
+            .map_err(|source| RestoreSourceError::Open { path: path.to_path_buf(), source })?;
+        Self::read_backup(file, path)
+    }
 
-        let file = File::open(path).map_err(open_error)?;
-        let corrupt = |source| RestoreSourceError::Backup { path: path.to_path_buf(), source };
-        let mut reader = open_backup_reader(&file).map_err(corrupt)?;
-        let mut state = BytesMut::new();
-        while let Some(part) = reader.next().map_err(corrupt)? {
-            if let BackupFilePart::State(chunk) = part {
-                state.extend_from_slice(&chunk);
-            }
-        }
-
+    /// Reads a backup up to the start of its log. Errors name `path`.
+    ///
+    /// # Errors
+    /// Returns [`RestoreSourceError::Backup`] if the bytes are corrupt or not a backup, and [`RestoreError::Restore`]
+    /// if a checkpoint is invalid or needs another version. Errors in the log are reported later, during the restore.
+    pub fn read_backup(bytes: impl Read + 'a, path: &Path) -> Result<Self, RestoreError> {
+        let path = path.to_path_buf();
+        let invalid = move |source| RestoreSourceError::Backup { path: path.clone(), source };
+        let mut reader =
+            BackupFileReader::open(BufReader::with_capacity(BUFFER_BYTES, bytes)).map_err(&invalid)?;
         let metadata = *reader.metadata();
-        Ok(Self { path: path.to_path_buf(), file, metadata, checkpoint_data: state.freeze() })
-    }
 
-    /// Returns the metadata of the backup.
-    #[must_use]
-    pub fn metadata(&self) -> &BackupMetadata {
-        &self.metadata
-    }
+        let mut checkpoints = BytesMut::new();
+        while (checkpoints.len() as u64) < metadata.state_bytes {
+            let Some(BackupFilePart::State(chunk)) = reader.next().map_err(&invalid)? else {
+                return Err(RestoreFailure::LogMismatch.into());
+            };
+            checkpoints.extend_from_slice(&chunk);
+        }
+        let checkpoints = CheckpointSet::decode(&checkpoints.freeze())?;
 
-    /// Returns the checkpoint and the log of the backup, as the input for a restore.
-    ///
-    /// # Errors
-    /// Returns a [`RestoreSourceError`] if the checkpoint cannot be decoded or the file cannot be read again. Errors in
-    /// the log are reported later, during the restore.
-    pub fn restore_source(&self) -> Result<RestoreSource<'_>, RestoreSourceError> {
-        let (index, term, chained_crc) = self.metadata.prev_entry;
-        let before = EntryId { index, term, chained_crc };
-        let start = CoreStartupState::from_checkpoint(&Checkpoint::decode(
-            self.metadata.state_index,
-            &self.checkpoint_data,
-        )?)?;
-
-        let corrupt = |source| RestoreSourceError::Backup { path: self.path.clone(), source };
-        let mut reader = open_backup_reader(&self.file).map_err(corrupt)?;
-        let mut last = before;
-        let mut next = move || -> Result<Option<Vec<Entry>>, RestoreSourceError> {
-            while let Some(part) = reader.next().map_err(corrupt)? {
-                if let BackupFilePart::Log(serialized) = part {
-                    let entries = deserialize_entries(last, &serialized)?;
-                    last = entries.iter().fold(last, EntryId::successor);
-                    return Ok(Some(entries));
-                }
+        let (index, term, chained_crc) = metadata.prev_entry;
+        let prev_entry = EntryId { index, term, chained_crc };
+        let mut last = prev_entry;
+        let mut unread = Vec::new().into_iter();
+        let mut next_entry = move || -> Result<Option<Entry>, RestoreError> {
+            while unread.len() == 0 {
+                let serialized = match reader.next().map_err(&invalid)? {
+                    Some(BackupFilePart::Log(serialized)) => serialized,
+                    Some(BackupFilePart::State(_)) => return Err(RestoreFailure::LogMismatch.into()),
+                    None => break,
+                };
+                let entries = deserialize_entries(last, &serialized).map_err(RestoreSourceError::from)?;
+                last = entries.iter().fold(last, EntryId::successor);
+                unread = entries.into_iter();
             }
-            Ok(None)
+            Ok(unread.next())
         };
 
-        let chunks = std::iter::from_fn(move || next().transpose());
-        let entries = chunks.flat_map(|chunk| match chunk {
-            Ok(entries) => entries.into_iter().map(Ok).collect(),
-            Err(error) => vec![Err(error)],
-        });
-        Ok(RestoreSource {
-            checkpoint: start,
-            prev_entry: before,
-            last_index: self.metadata.last_index,
-            log_bytes: self.file.metadata().map_or(u64::MAX, |file| file.len()),
-            entries: Box::new(entries),
+        let entries: Entries<'a> = Box::new(iter::from_fn(move || next_entry().transpose()));
+        Ok(Self {
+            source: RestoreSource { checkpoints, prev_entry, backup: Some(metadata), entries },
+            last_index: metadata.last_index,
+            log_bytes: metadata.log_bytes,
         })
     }
-}
 
-/// Opens a reader at the start of the file.
-fn open_backup_reader(mut file: &File) -> Result<BackupFileReader<BufReader<&File>>, BackupFileError> {
-    file.rewind().map_err(|source| BackupFileError::Io { at: 0, source })?;
-    BackupFileReader::open(BufReader::with_capacity(BUFFER_BYTES, file))
+    /// Calls `on_progress` for each entry, with the number of entries read so far and their total.
+    #[must_use]
+    pub fn with_progress(mut self, mut on_progress: impl FnMut(u64, u64) + 'a) -> Self {
+        let total = self.last_index.saturating_sub(self.source.prev_entry.index);
+        self.source.entries = Box::new(self.source.entries.zip(1..).map(move |(entry, count)| {
+            on_progress(count, total);
+            entry
+        }));
+        self
+    }
 }
 
 /// The verified data directory of a broker that has outlived the rest of its cluster. It is locked, so no broker can
@@ -333,7 +302,9 @@ impl SurvivingDataDir {
         for index in checkpoints.into_iter().filter(|index| *index <= last) {
             let Ok(Some(checkpoint)) = Checkpoint::load(&disk, index) else { continue };
             start = CoreStartupState::from_checkpoint(&checkpoint).map_err(SurvivingDataDirError::State);
-            if start.is_ok() {
+            if start.is_ok()
+                || matches!(&start, Err(SurvivingDataDirError::State(error)) if error.needs_other_version())
+            {
                 break;
             }
         }
@@ -358,7 +329,7 @@ impl SurvivingDataDir {
     /// # Errors
     /// Returns [`RestoreSourceError::DataDir`] if the start of the log is corrupt. Later corruption is reported during
     /// the restore.
-    pub fn restore_source(&self) -> Result<RestoreSource<'_>, RestoreSourceError> {
+    pub fn restore_input(&self) -> Result<RestoreInput<'_>, RestoreSourceError> {
         let mut before = self.checkpoint.last_entry();
         for item in self.inspection.iter_blocks_and_entries(0) {
             match item.map_err(|damage| self.corruption_error(damage))? {
@@ -375,16 +346,19 @@ impl SurvivingDataDir {
         let entries = self.inspection.iter_blocks_and_entries(0).filter_map(move |item| match item {
             Ok(RawLogItem::Entry(walked)) => (!walked.is_hidden_by_truncation).then_some(Ok(walked.entry)),
             Ok(RawLogItem::Block(_) | RawLogItem::Fault(_)) => None,
-            Err(damage) => Some(Err(self.corruption_error(damage))),
+            Err(damage) => Some(Err(self.corruption_error(damage).into())),
         });
         let last = self.inspection.last_entry().index;
         let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        Ok(RestoreSource {
-            checkpoint: self.checkpoint.clone(),
-            prev_entry: before,
+        Ok(RestoreInput {
+            source: RestoreSource {
+                checkpoints: vec![self.checkpoint.clone()],
+                prev_entry: before,
+                backup: None,
+                entries: Box::new(entries),
+            },
             last_index: last,
             log_bytes: files.filter_map(|file| Some(file.metadata().ok()?.len())).sum(),
-            entries: Box::new(entries),
         })
     }
 }

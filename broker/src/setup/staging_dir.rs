@@ -22,6 +22,7 @@ use std::{
 use super::{
     SetupError,
     config_templates::{CLIENT, CONTEXT},
+    data_dir::check_no_restore_pending,
 };
 
 /// The marker file that exists while a cluster is being created.
@@ -138,13 +139,14 @@ pub fn has_unfinished_cluster(dir: &Path) -> bool {
 /// Checks that the cluster to which this data directory belongs was created completely.
 ///
 /// # Errors
-/// Returns [`SetupError::Unfinished`] if the cluster is still being created, or its creation was interrupted.
+/// Returns [`SetupError::Unfinished`] if the cluster is still being created, or its creation was interrupted, and
+/// [`SetupError::RestorePending`] if the directory waits for a restore.
 pub fn check_cluster_complete(data: &Path) -> Result<(), SetupError> {
     let data =
         path::absolute(data).map_err(|source| SetupError::Read { path: data.to_path_buf(), source })?;
     match data.parent().filter(|dir| read_staging_marker(dir).is_some()) {
         Some(dir) => Err(SetupError::Unfinished { dir: dir.to_path_buf() }),
-        None => Ok(()),
+        None => check_no_restore_pending(&data),
     }
 }
 

@@ -4,18 +4,18 @@
 //! section          content (postcard)
 //! 1  members       the initial members, as in the initial configuration
 //! 2  settings      as in the initial configuration
-//! 3  counters      Counters: feature level, log time, offsets of the log, newest fencing token, state hash
+//! 3  counters      Counters: log and wall-clock time, offsets of the log, newest fencing token, state hash
 //! 4  producers     each with its window and its aborted ranges; those that are idle as blocks; their index
 //! 5  sessions      each with its deadline, and whether it is tracked
 //! 7  keys          the key-value view, followed by its blocks; values of more than a few bytes stay in the log
 //! 8  fences        scopes, and the fencing token that a client needs to write there
 //! 9  roles         the current members, each with its role
 //! 10 idempotency   idempotency keys of transactions that may still be retried
-//! 12 groups        consumer groups, and the records that were counted for them; only if there is a group
+//! 12 groups        consumer groups, and the records that were counted for them
 //! 13 topics        the newest topic id, followed by each topic with its extents
 //! ```
 //!
-//! The state before the first entry has only sections 1 and 2.
+//! The state before the first entry has only sections 1 and 2, and the feature level (`sections.rs`).
 //!
 //! The state maintains a hash of itself, which every change updates incrementally. Decoding a checkpoint recomputes the
 //! hash from the items and compares the two. This detects both a corrupt section and a change that failed to update the
@@ -31,33 +31,28 @@ use super::{state_hash::StateHash, state_machine::StateMachine};
 use crate::{
     append::{consumer_group_lag::ConsumerGroupTable, producer_table::ProducerTable},
     catch_panic::{self, CaughtPanic},
-    cluster::{
-        initial_state::{
-            InitialClusterConfig, InitialConfigError, MEMBERS, SETTINGS, decode_section,
-            decode_section_prefix, encode_section,
-        },
-        members::ClusterMembership,
-    },
+    cluster::initial_state::InitialClusterConfig,
     keys::{fences::FenceTable, kv::KvView},
     leases::{sessions::SessionTable, txn_deduplication::IdempotencyKeys},
+    sections::{Section, SectionError, SectionReader},
     topics::topic_table::TopicTable,
 };
 
-const COUNTERS: u32 = 3;
-const PRODUCERS: u32 = 4;
-const SESSIONS: u32 = 5;
-/// The id of the key-value section. The broker uses the ids 6, 11 and 14, in `core/applied_state/initial_state.rs`.
-const KEYS: u32 = 7;
-const FENCES: u32 = 8;
-const ROLES: u32 = 9;
-const IDEMPOTENCY_KEYS: u32 = 10;
-const GROUPS: u32 = 12;
-const TOPICS: u32 = 13;
+const COUNTERS: Section = Section::new(3, &[]);
+const PRODUCERS: Section = Section::new(4, &[]);
+const SESSIONS: Section = Section::new(5, &[]);
+// The broker uses the ids 6, 11 and 14, in `core/applied_state/initial_state.rs`.
+const KEYS: Section = Section::new(7, &[]);
+const FENCES: Section = Section::new(8, &[]);
+const ROLES: Section = Section::new(9, &[]);
+const IDEMPOTENCY_KEYS: Section = Section::new(10, &[]);
+const GROUPS: Section = Section::new(12, &[]);
+const TOPICS: Section = Section::new(13, &[]);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct CheckpointCounters {
-    feature_level: u16,
     log_time_ms: u64,
+    entry_wall_ms: u64,
     first_offset: Offset,
     end_offset: Offset,
     trim_target: Offset,
@@ -70,7 +65,7 @@ struct CheckpointCounters {
 pub enum StateDecodeError {
     /// A section is missing, unknown, malformed, or of a newer version.
     #[error(transparent)]
-    Section(#[from] InitialConfigError),
+    Section(#[from] SectionError),
     /// The recomputed hash differs from the stored one.
     #[error(
         "the state machine does not match its stored hash: expected {expected:#018x}, computed {found:#018x}"
@@ -86,53 +81,43 @@ pub enum StateDecodeError {
     Panic(#[from] CaughtPanic),
 }
 
+impl StateDecodeError {
+    /// Returns whether the checkpoint is intact, but needs another version of sequor.
+    #[must_use]
+    pub fn needs_other_version(&self) -> bool {
+        matches!(self, Self::Section(SectionError::UnsupportedLevel(_) | SectionError::Unreleased))
+    }
+}
+
 impl StateMachine {
     /// Encodes the state as checkpoint sections. The blocks of keys and producers, which can total hundreds of
     /// megabytes, are shared and not copied.
     #[must_use]
     pub fn encode(&self) -> Vec<FileSection> {
-        let (producers, producer_blocks) = self.producers.to_checkpoint();
-        let sessions = self.sessions.to_checkpoint();
-        let (keys, blocks) = self.kv.to_checkpoint();
-        let fences = self.fences.to_checkpoint();
-        let idempotency_keys = self.idempotency_keys.to_checkpoint();
+        let level = self.feature_level;
         let (newest_topic, topics) = self.topics.to_checkpoint();
-
-        let Self { feature_level, log_time_ms, first_offset, end_offset, trim_target, id_counter, .. } =
-            *self;
         let counters = CheckpointCounters {
-            feature_level,
-            log_time_ms,
-            first_offset,
-            end_offset,
-            trim_target,
-            id_counter,
+            log_time_ms: self.log_time_ms,
+            entry_wall_ms: self.entry_wall_ms,
+            first_offset: self.first_offset,
+            end_offset: self.end_offset,
+            trim_target: self.trim_target,
+            id_counter: self.id_counter,
             state_hash: self.hash(),
         };
 
-        let sections = [
-            (MEMBERS, encode_section(&self.initial_config.members())),
-            (SETTINGS, encode_section(self.initial_config.settings())),
-            (COUNTERS, encode_section(&counters)),
-            (PRODUCERS, encode_section(&producers)),
-            (SESSIONS, encode_section(&sessions)),
-            (KEYS, encode_section(&keys)),
-            (FENCES, encode_section(&fences)),
-            (ROLES, encode_section(&*self.members)),
-            (IDEMPOTENCY_KEYS, encode_section(&idempotency_keys)),
-            (TOPICS, encode_section(&newest_topic)),
-        ];
-
-        let mut sections = sections.map(|(id, content)| FileSection::new(id, content)).to_vec();
-        for (id, blocks) in [(PRODUCERS, producer_blocks), (KEYS, blocks), (TOPICS, vec![topics])] {
-            let section = sections.iter_mut().find(|section| section.id == id);
-            section.expect("the section was just added").chunks.extend(blocks);
-        }
-
-        sections.extend(
-            (!self.groups.is_empty())
-                .then(|| FileSection::new(GROUPS, encode_section(&self.groups.to_checkpoint()))),
-        );
+        let mut sections = self.initial_config.to_sections(level);
+        sections.extend([
+            COUNTERS.encode(level, &counters),
+            PRODUCERS.encode_with_blocks(level, self.producers.to_checkpoint()),
+            SESSIONS.encode(level, &self.sessions.to_checkpoint()),
+            KEYS.encode_with_blocks(level, self.kv.to_checkpoint()),
+            FENCES.encode(level, &self.fences.to_checkpoint()),
+            ROLES.encode(level, &*self.members),
+            IDEMPOTENCY_KEYS.encode(level, &self.idempotency_keys.to_checkpoint()),
+            GROUPS.encode(level, &self.groups.to_checkpoint()),
+            TOPICS.encode_with_blocks(level, (newest_topic, vec![topics])),
+        ]);
         sections
     }
 
@@ -144,91 +129,49 @@ impl StateMachine {
     /// [`StateDecodeError::HashMismatch`] if the content does not match the stored hash, and
     /// [`StateDecodeError::Panic`] if decoding panics.
     pub fn decode(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateDecodeError> {
-        catch_panic::catch(|| Self::from_sections(sections))?
+        let mut reader = SectionReader::new(sections)?;
+        let state = Self::take_sections(&mut reader)?;
+        reader.finish()?;
+        Ok(state)
     }
 
-    fn from_sections(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateDecodeError> {
-        let mut initial = Vec::new();
-        let mut counters = None;
-        let mut roles = None;
-        let mut idempotency_keys = None;
-        let mut producers = None;
-        let mut sessions = None;
-        let mut keys = None;
-        let mut fences = None;
-        let mut groups = ConsumerGroupTable::default();
-        let mut topics = TopicTable::default();
-        for (id, content) in sections {
-            match id {
-                COUNTERS => counters = Some(decode_section::<CheckpointCounters>(id, &content)?),
-                PRODUCERS => {
-                    let (checkpoint, blocks) = decode_section_prefix(id, &content)?;
-                    let table = ProducerTable::from_checkpoint(checkpoint, content.slice_ref(blocks));
-                    producers = Some(table.ok_or(InitialConfigError::Malformed { id })?);
-                }
-                SESSIONS => sessions = Some(decode_section(id, &content)?),
-                KEYS => {
-                    let (checkpoint, blocks) = decode_section_prefix(id, &content)?;
-                    let kv = KvView::from_checkpoint(checkpoint, content.slice_ref(blocks));
-                    keys = Some(kv.ok_or(InitialConfigError::Malformed { id })?);
-                }
-                FENCES => fences = Some(decode_section(id, &content)?),
-                ROLES => roles = Some(decode_section::<ClusterMembership>(id, &content)?),
-                IDEMPOTENCY_KEYS => idempotency_keys = Some(decode_section(id, &content)?),
-                GROUPS => groups = ConsumerGroupTable::from_checkpoint(decode_section(id, &content)?),
-                TOPICS => {
-                    let (newest_id, rest) = decode_section_prefix(id, &content)?;
-                    topics = TopicTable::from_checkpoint(newest_id, rest)
-                        .ok_or(InitialConfigError::Malformed { id })?;
-                }
-                _ => initial.push((id, content)),
-            }
-        }
+    /// Like [`StateMachine::decode`], but leaves other sections in `reader`.
+    ///
+    /// # Errors
+    /// Fails like [`StateMachine::decode`], except for unknown sections.
+    pub fn take_sections(reader: &mut SectionReader) -> Result<Self, StateDecodeError> {
+        catch_panic::catch(|| Self::from_sections(reader))?
+    }
 
-        let mut initial = Self::new(&InitialClusterConfig::decode(initial)?);
-        let Some(counters) = counters else { return Ok(initial) };
-        let CheckpointCounters {
-            feature_level,
-            log_time_ms,
-            first_offset,
-            end_offset,
-            trim_target,
-            id_counter,
-            state_hash,
-        } = counters;
-        initial.set_members(roles.ok_or(InitialConfigError::Missing { id: ROLES })?);
+    fn from_sections(reader: &mut SectionReader) -> Result<Self, StateDecodeError> {
+        let mut initial = Self::new(&InitialClusterConfig::from_sections(reader)?);
+        let Some(counters) = reader.take_optional::<CheckpointCounters>(COUNTERS)? else {
+            return Ok(initial);
+        };
+        initial.set_members(reader.take(ROLES)?);
 
-        let producers = producers.ok_or(InitialConfigError::Missing { id: PRODUCERS })?;
-        let sessions = sessions.ok_or(InitialConfigError::Missing { id: SESSIONS })?;
-        let kv = keys.ok_or(InitialConfigError::Missing { id: KEYS })?;
-        let fences = FenceTable::from_checkpoint(fences.ok_or(InitialConfigError::Missing { id: FENCES })?);
-        let sessions = SessionTable::from_checkpoint(sessions);
-        let idempotency_keys = IdempotencyKeys::from_checkpoint(
-            idempotency_keys.ok_or(InitialConfigError::Missing { id: IDEMPOTENCY_KEYS })?,
-        );
         let state = Self {
-            feature_level,
-            log_time_ms,
-            first_offset,
-            end_offset,
-            trim_target,
-            id_counter,
-            producers,
-            topics,
-            sessions,
-            kv,
-            fences,
-            groups,
-            idempotency_keys,
+            feature_level: reader.level(),
+            log_time_ms: counters.log_time_ms,
+            entry_wall_ms: counters.entry_wall_ms,
+            first_offset: counters.first_offset,
+            end_offset: counters.end_offset,
+            trim_target: counters.trim_target,
+            id_counter: counters.id_counter,
+            producers: reader.take_with_blocks(PRODUCERS, ProducerTable::from_checkpoint)?,
+            topics: reader
+                .take_with_blocks(TOPICS, |newest, topics| TopicTable::from_checkpoint(newest, &topics))?,
+            sessions: SessionTable::from_checkpoint(reader.take(SESSIONS)?),
+            kv: reader.take_with_blocks(KEYS, KvView::from_checkpoint)?,
+            fences: FenceTable::from_checkpoint(reader.take(FENCES)?),
+            groups: ConsumerGroupTable::from_checkpoint(reader.take(GROUPS)?),
+            idempotency_keys: IdempotencyKeys::from_checkpoint(reader.take(IDEMPOTENCY_KEYS)?),
             ..initial
         };
 
+        let expected = counters.state_hash;
         let found = state.hash();
-        if found == state_hash {
-            Ok(state)
-        } else {
-            Err(StateDecodeError::HashMismatch { expected: state_hash, found })
-        }
+        if found == expected { Ok(state) } else { Err(StateDecodeError::HashMismatch { expected, found }) }
     }
 
     /// Returns the hash of the whole state. Two brokers that have applied the same entries have equal hashes.

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! The integers in this diagram are little-endian. The operation and the assignment (the values that the leader
-//! assigned, such as an offset or an id) are encoded with postcard, as on the wire; `ops/` defines both. Only a batch
+//! assigned, such as an offset or an id) are encoded with postcard; `ops/` defines both. Only a batch
 //! has its own format, described in [`stored_batch`](sequor_protocol::stored_batch): readers receive a batch exactly as
 //! it is stored in the entry.
 //!
@@ -29,9 +29,9 @@ pub use super::ops::{
     FirstAbortedSequence, KeyChanges, LeaveJoint, LoggedOp, RaiseFeatureLevel, RelocateRecords,
     RelocateValues, RelocatedKey, TrimTopic,
 };
+pub use crate::feature_level::FEATURE_LEVEL;
+use crate::feature_level::UnsupportedLevel;
 
-/// The newest feature level that this build supports.
-pub const FEATURE_LEVEL: u16 = 1;
 /// Size in bytes of the header before the first effect of an entry.
 pub const ENTRY_DATA_HEADER_BYTES: usize = 24;
 
@@ -74,7 +74,7 @@ pub(crate) fn validate_batch(batch: Bytes) -> Result<(Batch, usize), Rejection> 
 /// The header of an entry's data, which applies to all of its effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryDataHeader {
-    /// Feature level of the cluster when the leader wrote the entry.
+    /// Feature level of the cluster after the entry.
     pub feature_level: u16,
     /// Log time in milliseconds, the only clock of the state machine.
     pub log_time_ms: u64,
@@ -112,10 +112,8 @@ pub enum EntryDecodeError {
     #[error("entry format {0} is not supported by this build, which supports format {FORMAT}")]
     UnknownFormat(u16),
     /// The entry needs a newer feature level than this build supports.
-    #[error(
-        "the entry needs feature level {0}, but this build supports only {FEATURE_LEVEL}: upgrade this broker"
-    )]
-    NewerLevel(u16),
+    #[error(transparent)]
+    UnsupportedLevel(#[from] UnsupportedLevel),
     /// The entry has an effect type that this build does not support.
     #[error("effect kind {0} is unknown at feature level {FEATURE_LEVEL}: upgrade this broker")]
     UnknownEffect(u32),

@@ -10,7 +10,8 @@
 //! | [`state_machine`] | the state, with evaluation and apply |
 //! | [`ops`] | the list of operations, and one file for each |
 //! | [`entry_effects`] | the encoding of an entry |
-//! | [`checkpoint`] | the encoding of the state, and its hash |
+//! | [`checkpoint`], [`sections`] | the encoding of the state, and its hash |
+//! | [`feature_level`] | the version of all of the above |
 //! | [`append`] | sequence numbers of producers, and the lag of consumer groups |
 //! | [`topics`] | the offsets, index and retention of each topic |
 //! | [`keys`] | versioned keys, transactions, fences |
@@ -27,11 +28,13 @@ pub mod checkpoint;
 pub mod cluster;
 pub mod cpu_cost;
 pub mod entry_effects;
+pub mod feature_level;
 pub mod keys;
 pub mod leases;
 pub mod ops;
 mod packed_map;
 mod pagination;
+pub mod sections;
 mod state_hash;
 pub mod state_machine;
 pub mod topics;

@@ -2,6 +2,7 @@
 
 use std::ops::{AddAssign, SubAssign};
 
+use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// An order-independent hash: the wrapping sum of the hashes of a set of items.
@@ -15,6 +16,11 @@ impl StateHash {
     /// Hashes one item, given as integers that must identify it uniquely.
     pub(crate) fn of_numbers<const N: usize>(numbers: [u64; N]) -> Self {
         Self(xxh3_64(numbers.map(u64::to_le_bytes).as_flattened()))
+    }
+
+    /// Hashes the postcard encoding of a value.
+    pub(crate) fn of_value(value: &impl Serialize) -> Self {
+        Self::of_bytes(&postcard::to_stdvec(value).expect("the value has a known length"))
     }
 
     /// Hashes a byte string.

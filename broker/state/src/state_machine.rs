@@ -1,13 +1,14 @@
 //! The state machine that a broker builds by applying the log. `ops/` defines what each operation does to it.
 //!
-//! [`StateMachine::evaluate`] evaluates every operation twice:
+//! Every operation is checked twice:
 //!
-//! 1. At *admission*, the leader evaluates a client's request against its speculative head state. The resulting effect
-//!    goes into the log with its assignment: the values that the leader assigned, such as an offset or an id.
-//! 2. At *apply*, every broker evaluates the logged operation again, against its applied state, and must get the same
-//!    assignment.
+//! 1. At *admission*, the leader evaluates a client's request against its speculative head state, with all policy:
+//!    limits, permissions, "in use". The resulting effect goes into the log with its assignment: the values that the
+//!    leader assigned, such as an offset or an id.
+//! 2. At *apply*, every broker verifies only the assignment and the structural invariants. The leader may have run
+//!    another version with another policy.
 //!
-//! If a broker gets a different assignment, its state has diverged from the leader's, and it stops before it sends any
+//! If that verification fails, the broker's state has diverged from the leader's, and it stops before it sends any
 //! response.
 
 use std::{borrow::Cow, ops::Range, sync::Arc};
@@ -97,28 +98,27 @@ pub struct StateMachine {
     pub(crate) entry_wall_ms: u64,
 }
 
-/// The state of this broker has diverged from the leader's: evaluating a committed operation gave a different result.
+/// The state of this broker has diverged from the leader's: a committed operation does not fit it.
 #[derive(Debug, Error)]
 #[error(
-    "this broker's state has diverged from the leader's: the entry has {logged_effect:?}, but local evaluation gives \
-     {local_evaluation:?}"
+    "this broker's state has diverged from the leader's: with the end offset {end_offset} and the revision \
+     {revision}, it does not permit the entry's {logged_effect:?}"
 )]
 pub struct DivergenceError {
     /// The effect that the leader wrote to the log.
     pub logged_effect: Box<EntryEffect>,
-    /// The result of evaluating the same operation on this broker.
-    pub local_evaluation: Box<EvaluationResult>,
+    end_offset: Offset,
+    revision: Revision,
 }
 
 impl StateMachine {
     /// Creates the state before the first entry of a cluster.
     #[must_use]
     pub fn new(initial_config: &InitialClusterConfig) -> Self {
-        let first = initial_config.encode().swap_remove(0).1;
         let members = ClusterMembership::initial(initial_config);
         Self {
             initial_config_hash: StateHash::of_numbers([
-                StateHash::of_bytes(&first).0,
+                StateHash::of_value(&initial_config.members()).0,
                 initial_config.settings().producers_max,
                 initial_config.settings().topics_max,
                 initial_config.settings().batch_chain_bytes_max.into(),
@@ -285,7 +285,7 @@ impl StateMachine {
         self.kv = keys;
     }
 
-    /// Sets the revision of the key-value view and drops its history. Used to import keys from another system.
+    /// Sets the revision of the key-value view and drops its history. Only a restore or an import does that.
     pub fn set_initial_revision(&mut self, revision: Revision) {
         self.kv.set_initial_revision(revision);
     }
@@ -422,6 +422,11 @@ impl StateMachine {
         self.producers.apply_delete(id);
     }
 
+    /// Returns the id that the next new producer or session gets.
+    pub(crate) fn next_producer_id(&self) -> ProducerId {
+        ProducerId(self.id_counter.plus(1).0)
+    }
+
     /// Returns whether a producer or session ever had this id. Always true for ids that clients can choose, because
     /// their use is not tracked.
     pub(crate) fn was_id_assigned(&self, id: ProducerId) -> bool {
@@ -473,17 +478,17 @@ impl StateMachine {
         effect.apply(self)
     }
 
-    /// Applies a committed effect, after evaluating its operation again and comparing the result. Returns the response
+    /// Applies a committed effect, after verifying its assignment and the structural invariants. Returns the response
     /// for the client.
     ///
     /// # Errors
-    /// Returns [`DivergenceError`] if the result differs from the leader's. The broker must stop.
+    /// Returns [`DivergenceError`] if the effect does not fit this state. The broker must stop.
     pub fn apply(&mut self, effect: &EntryEffect) -> Result<Response, DivergenceError> {
-        if !effect.matches_evaluation(self) {
-            let evaluated = self.evaluate(&effect.operation());
+        if !effect.is_applicable(self) {
             return Err(DivergenceError {
                 logged_effect: Box::new(effect.clone()),
-                local_evaluation: Box::new(evaluated),
+                end_offset: self.end_offset(),
+                revision: self.kv.revision(),
             });
         }
         Ok(self.apply_unchecked(effect))
@@ -493,7 +498,7 @@ impl StateMachine {
     /// installs them itself.
     ///
     /// # Errors
-    /// Returns [`DivergenceError`] if the result differs from the leader's. The broker must stop.
+    /// Returns [`DivergenceError`] if the effect does not fit this state. The broker must stop.
     pub fn apply_except_keys(&mut self, effect: &EntryEffect) -> Result<(), DivergenceError> {
         match effect {
             EntryEffect::Commit(done) => self.apply_commit_except_keys(&done.op),

@@ -154,6 +154,7 @@ fn heartbeat_response(from: BrokerId, to: BrokerId) -> Vec<u8> {
         feature_level: 1,
         scheduling_delay_ms: 0,
         has_subscribers: false,
+        is_from_leader_with_checkpoint: false,
     };
     message.encode().into_iter().flat_map(Bytes::into_iter).collect()
 }

@@ -5,10 +5,9 @@ use std::{collections::BTreeMap, fs, path::Path};
 use bytes::Bytes;
 use sequor_broker::core::{PeerMessage, PeerStreamKind};
 use sequor_client::protocol::{
-    Epoch, Instance, KeepAliveRequest, OpenSessionRequest, Request, ResolveRequest, RetireRequest, Sequence,
-    SessionPurpose,
+    Epoch, Instance, OpenSessionRequest, Request, ResolveRequest, RetireRequest, Sequence, SessionPurpose,
 };
-use sequor_state::entry_effects;
+use sequor_state::{entry_effects, ops::KeepAlive};
 use sequor_wal::{
     Checkpoint, Disk, FileSection, IoPriority, disk::memory::MemoryDisk, initial_chained_crc,
     sections_file::MultiSectionFile,
@@ -145,8 +144,7 @@ fn peer_seeds() -> Vec<Seed> {
     let entries = log.entries(1, log.last_index() + 1, u64::MAX).unwrap();
     let entries: Vec<u8> = entries.iter().flat_map(|entry| op_body(&entry.data)).collect();
     seeds.push(("broker_effects", "log".into(), entries));
-    let alive =
-        entry_effects::LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, leader_assignment: () };
+    let alive = entry_effects::LoggedOp { op: KeepAlive { sessions: vec![id] }, leader_assignment: () };
     let expire =
         entry_effects::LoggedOp { op: entry_effects::EndSession::for_expiry(id), leader_assignment: () };
     let renew =

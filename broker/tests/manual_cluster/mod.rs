@@ -415,5 +415,6 @@ pub(crate) fn forged_message(kind: MessageType, from: u64, to: u64, term: u64) -
         feature_level: 1,
         scheduling_delay_ms: 0,
         has_subscribers: false,
+        is_from_leader_with_checkpoint: false,
     }
 }

@@ -17,6 +17,7 @@ use sequor_state::{
     entry_effects::{
         self, AppendOp, EndSession, EntryDataHeader, EntryEffect, EntryEffectIter, FEATURE_LEVEL, LoggedOp,
     },
+    ops,
     state_machine::{EvaluationResult, Operation, StateMachine},
 };
 
@@ -523,7 +524,7 @@ fn effect_with_a_wrong_offset_is_a_mismatch() {
     };
     written.leader_assignment.offset = Offset(7);
     let mismatch = machine.apply(&EntryEffect::Append(written)).unwrap_err().to_string();
-    assert!(mismatch.contains("Offset(7)") && mismatch.contains("Offset(0)"), "{mismatch}");
+    assert!(mismatch.contains("Offset(7)") && mismatch.contains("end offset 0"), "{mismatch}");
     assert_eq!(machine.end_offset(), Offset(0), "nothing was applied");
 }
 
@@ -567,8 +568,8 @@ proptest! {
         let epoch = Epoch(3);
         let instance = Instance([9; 16]);
         let batch = batch(7, 3, 2, &values);
-        let open = OpenProducerRequest { name, instance, expected_epoch: Epoch(2) };
-        let abort_request = ResolveRequest { producer: id, epoch, sequence: Sequence(8), abort: true };
+        let open = ops::OpenProducer { name, instance, expected_epoch: Epoch(2) };
+        let abort_request = ops::Resolve { producer: id, epoch, sequence: Sequence(8) };
         let mut effects = [
             EntryEffect::OpenProducer(LoggedOp { op: open, leader_assignment: entry_effects::AssignedProducerEpoch { id, epoch } }),
             EntryEffect::Append(LoggedOp {
@@ -576,12 +577,12 @@ proptest! {
                 leader_assignment: Offset(5).into(),
             }),
             EntryEffect::Resolve(LoggedOp { op: abort_request, leader_assignment: entry_effects::FirstAbortedSequence { first: Sequence(7) } }),
-            EntryEffect::Retire(LoggedOp { op: RetireRequest { producer: id, epoch, delete: false }, leader_assignment: () }),
+            EntryEffect::Retire(LoggedOp { op: ops::Retire { producer: id, epoch, delete: false }, leader_assignment: () }),
             EntryEffect::OpenSession(LoggedOp {
-                op: OpenSessionRequest { instance, ttl_ms: time, purpose: SessionPurpose::Writer, requested_id: None },
+                op: ops::OpenSession { instance, ttl_ms: time, purpose: SessionPurpose::Writer, requested_id: None },
                 leader_assignment: entry_effects::AssignedSessionId { id },
             }),
-            EntryEffect::KeepAlive(LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, leader_assignment: () }),
+            EntryEffect::KeepAlive(LoggedOp { op: ops::KeepAlive { sessions: vec![id] }, leader_assignment: () }),
             EntryEffect::EndSession(LoggedOp { op: EndSession::for_expiry(id), leader_assignment: () }),
         ];
         let mut end = entry_effects::ENTRY_DATA_HEADER_BYTES;

@@ -25,3 +25,11 @@ pub use self::{
     chunked_value::CHUNKED_VALUE_BYTES_MAX, client_ext::JobsExt, job::*, once::*, reboot_lock::*,
     stored_types::STORED_TYPES, task::*,
 };
+
+/// The kinds of the task records in [`TASK_NAMESPACES`].
+pub const TASK_RECORDS: [sequor_client::stored::KeyKind; 2] =
+    [once::keys::TASKS.record_kind, job::keys::TASKS.record_kind];
+
+/// The namespaces that record which tasks have run. A point-in-time restore keeps their later writes.
+pub const TASK_NAMESPACES: [sequor_client::stored::Namespace; 2] =
+    [once::keys::NAMESPACE, job::keys::NAMESPACE];

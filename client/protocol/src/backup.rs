@@ -1,9 +1,9 @@
 //! The backup file format.
 //!
 //! ```text
-//!   0       4        6      8
-//!   | magic | format | zero | part … part |
-//!   | u32   | u16    | u16  |             |
+//!   0       4        6        8
+//!   | magic | format | length | release | part … part |
+//!   | u32   | u16    | u16    | UTF-8   |             |
 //!
 //!   part
 //!   | kind | length | crc | content … |
@@ -11,13 +11,16 @@
 //!
 //!   kind  content
 //!   1     backup metadata, encoded with postcard: the first part
-//!   2     the next chunk of the checkpoint, as stored on the broker's disk
+//!   2     the next chunk of the checkpoints: a postcard list of indexes and files, oldest first
 //!   3     the next log entries, as stored on the broker's disk
 //!   4     empty: the last part. Nothing follows
 //! ```
 //!
+//! Every format has this header. `release` is the first release that reads the format. The checkpoints precede the log,
+//! so a restore needs only one pass.
+//!
 //! All integers are little endian. Checksums are chained: a part's checksum is the CRC32 of the previous checksum and
-//! the part's kind, length and content. The chain starts with the CRC32 of the eight-byte file header. The reader
+//! the part's kind, length and content. The chain starts with the CRC32 of the file header. The reader
 //! therefore detects modified, missing and reordered parts, as well as a truncated file.
 
 use std::io::{self, Read};
@@ -32,7 +35,9 @@ use crate::{
 };
 
 const MAGIC: u32 = u32::from_le_bytes(*b"sqBK");
-const FORMAT: u16 = 1;
+const FORMAT: u16 = 2;
+/// The first release that reads [`FORMAT`].
+const FORMAT_RELEASE: &str = "0.1.0";
 const HEADER_BYTES: usize = 8;
 const PART_HEADER_BYTES: usize = 12;
 /// Maximum size of a part in bytes: the most that one broker response can hold.
@@ -48,13 +53,15 @@ const END: u32 = 4;
 pub struct BackupMetadata {
     /// The cluster that was backed up.
     pub cluster: ClusterId,
-    /// When the backup started, in milliseconds since the Unix epoch, by the client's clock.
+    /// The backup has all writes up to this cluster time, in milliseconds since the Unix epoch.
     pub started_ms: u64,
+    /// The log time at that moment, in milliseconds. TTLs are measured in log time.
+    pub log_time_ms: u64,
     /// The range of offsets and the latest revision in the backup, and their timeline.
     pub extent: LogBounds,
-    /// The index of the last entry that the checkpoint includes.
-    pub state_index: u64,
-    /// Size of the checkpoint in bytes.
+    /// Approximate size of the log in bytes.
+    pub log_bytes: u64,
+    /// Size of the checkpoints in bytes.
     pub state_bytes: u64,
     /// The index, term and chained checksum of the entry that precedes the backed-up log.
     pub prev_entry: (u64, u64, u32),
@@ -81,11 +88,14 @@ pub enum BackupFileError {
     NotABackup,
     /// The file has a format version that this build does not support.
     #[error(
-        "the backup has format {found}, but this version reads format {FORMAT}: use the version that wrote it"
+        "the backup has format {found}, but this version reads format {FORMAT}: use {}",
+        .release.as_ref().map_or("the build that wrote it".into(), |release| format!("sequor {release} or later"))
     )]
-    NewerFormat {
+    UnknownFormat {
         /// The format version of the file.
         found: u16,
+        /// The first release that reads the format, unless it was never released.
+        release: Option<String>,
     },
     /// The file ends before its last part.
     #[error("the backup is truncated: it ends at byte {at}")]
@@ -121,7 +131,8 @@ impl BackupFileWriter {
         let mut file = BytesMut::new();
         file.put_u32_le(MAGIC);
         file.put_u16_le(FORMAT);
-        file.put_u16_le(0);
+        file.put_u16_le(FORMAT_RELEASE.len() as u16);
+        file.put_slice(FORMAT_RELEASE.as_bytes());
         let mut writer = Self { previous_crc: crc32fast::hash(&file) };
         let metadata = postcard::to_stdvec(metadata).expect("integers always serialize with postcard");
         file.extend_from_slice(&writer.encode_raw_part(METADATA, &metadata));
@@ -191,7 +202,7 @@ impl<R: Read> BackupFileReader<R> {
     /// # Errors
     ///
     /// - [`BackupFileError::NotABackup`] if the file does not start with the backup header.
-    /// - [`BackupFileError::NewerFormat`] if this build does not support the file's format version.
+    /// - [`BackupFileError::UnknownFormat`] if this build does not support the file's format version.
     /// - [`BackupFileError::Truncated`] or [`BackupFileError::Corrupt`] if the metadata is truncated or corrupt.
     /// - [`BackupFileError::Io`] if reading from `from` fails.
     pub fn open(mut from: R) -> Result<Self, BackupFileError> {
@@ -201,14 +212,18 @@ impl<R: Read> BackupFileReader<R> {
         if read < HEADER_BYTES || u32_at(&header, 0) != MAGIC {
             return Err(BackupFileError::NotABackup);
         }
+
+        let mut parts = BackupPartReader { reader: from, position: HEADER_BYTES as u64, previous_crc: 0 };
+        let mut release = vec![0; u16::from_le_bytes([header[6], header[7]]).into()];
+        parts.read_exact(&mut release)?;
         let found = u16::from_le_bytes([header[4], header[5]]);
         if found != FORMAT {
-            return Err(BackupFileError::NewerFormat { found });
+            let release = (!release.is_empty()).then(|| release.escape_ascii().to_string());
+            return Err(BackupFileError::UnknownFormat { found, release });
         }
 
-        let at = HEADER_BYTES as u64;
-        let mut parts =
-            BackupPartReader { reader: from, position: at, previous_crc: crc32fast::hash(&header) };
+        parts.previous_crc = crc32fast::hash(&[&header[..], &release].concat());
+        let at = parts.position;
         let (kind, content) = parts.next_part()?;
         match postcard::take_from_bytes(&content) {
             Ok((metadata, [])) if kind == METADATA => Ok(Self { parts, metadata, is_finished: false }),
@@ -317,7 +332,8 @@ mod tests {
             cluster: ClusterId([7; 16]),
             started_ms: 1_800_000_000_000,
             extent: LogBounds { first, end, revision, timeline: Timeline([0x11; 16]), topic_id: None },
-            state_index: 1000,
+            log_time_ms: 60_000,
+            log_bytes: 1000,
             state_bytes: 5,
             prev_entry: (900, 3, 0x1234_5678),
             last_index: 1100,
@@ -355,8 +371,8 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let file = sample_file();
-        assert_eq!(&file[..8], b"sqBK\x01\x00\x00\x00");
-        assert_eq!((file.len(), crc32fast::hash(&file)), (145, 0x362d_b0c3));
+        assert_eq!(&file[..13], b"sqBK\x02\x00\x05\x000.1.0");
+        assert_eq!((file.len(), crc32fast::hash(&file)), (153, 0xbc54_3bd5));
     }
 
     #[test]
@@ -373,6 +389,12 @@ mod tests {
             matches!(read(&file[..file.len() - 1]), Err(BackupFileError::Truncated { at }) if at == file.len() as u64 - 1)
         );
         assert!(matches!(read(&[&file[..], b"x"].concat()), Err(BackupFileError::Corrupt { .. })));
+    }
+
+    #[test]
+    fn unknown_format_names_the_release_that_reads_it() {
+        let error = read(b"sqBK\x09\x00\x05\x002.3.0 and anything").unwrap_err();
+        assert!(error.to_string().ends_with("use sequor 2.3.0 or later"), "{error}");
     }
 
     #[test]

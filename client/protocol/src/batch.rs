@@ -86,6 +86,7 @@ impl Batch {
     /// [`Rejection::BadChecksum`] if the checksum does not match.
     pub fn parse(bytes: Bytes) -> Result<Self, Rejection> {
         let batch = Self::parse_trusted(bytes)?;
+        batch.topic().map_or(Ok(()), check_topic_name)?;
         let expected = u32_at(&batch.bytes, CRC_OFFSET);
         let found = checksum(&batch.bytes);
         if expected != found {
@@ -98,7 +99,8 @@ impl Batch {
     ///
     /// # Errors
     ///
-    /// Fails like [`Batch::parse`], but never returns [`Rejection::BadChecksum`].
+    /// Fails like [`Batch::parse`], but never returns [`Rejection::BadChecksum`]. It accepts any topic name, because
+    /// an older version may have admitted the batch.
     pub fn parse_trusted(bytes: Bytes) -> Result<Self, Rejection> {
         let len = bytes.len();
         if len > BATCH_BYTES_MAX {
@@ -117,7 +119,7 @@ impl Batch {
         batch.check_record_count()?;
         if let Some(name) = batch.topic_bytes() {
             let malformed = |_| Rejection::Malformed { what: InvalidRequestPart::Topic };
-            check_topic_name(str::from_utf8(name).map_err(malformed)?)?;
+            str::from_utf8(name).map_err(malformed)?;
         }
         Ok(batch)
     }

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    BrokerId, Epoch, FenceScope, LeaseId, LimitedResourceKind, Offset, Revision, SegmentResourceKind,
-    Sequence, Timeline, Token, TopicError,
+    BrokerId, Epoch, FeatureLevelError, FenceScope, LeaseId, LimitedResourceKind, Offset, Revision,
+    SegmentResourceKind, Sequence, Timeline, Token, TopicError,
     encoding::{decode_prefix, encode_into},
 };
 
@@ -398,6 +398,14 @@ pub enum Rejection {
         /// The name of the topic.
         topic: String,
     },
+    /// A member prevents a higher feature level.
+    #[error("the feature level was not raised: broker {member} {reason}")]
+    FeatureLevelBlocked {
+        /// The first such member.
+        member: BrokerId,
+        /// The reason for the rejection.
+        reason: FeatureLevelError,
+    },
     /// A rejection that only a newer protocol version knows. This variant must stay last, because the others are
     /// numbered by their position.
     #[error("{text}")]
@@ -452,6 +460,7 @@ impl Rejection {
             | Self::ProducerInUse { .. }
             | Self::Topic { .. }
             | Self::TopicInUse { .. }
+            | Self::FeatureLevelBlocked { .. }
             | Self::LeaseExists { .. }
             | Self::OffsetOutOfRange { .. }
             | Self::TooLarge { .. }
@@ -787,7 +796,7 @@ pub enum ProtocolFeature {
     DigestHash(u8),
     /// A kind of item in a chunk of the log.
     LogItemKind(u32),
-    /// A feature level that not all brokers support yet.
+    /// A feature level above the cluster's.
     Level(u16),
 }
 
@@ -802,7 +811,10 @@ impl std::fmt::Display for ProtocolFeature {
             Self::Codec(c) => write!(f, "compression codec {c}"),
             Self::DigestHash(h) => write!(f, "digest hash {h}"),
             Self::Level(level) => {
-                write!(f, "an operation that needs feature level {level}; upgrade all brokers first")
+                write!(
+                    f,
+                    "an operation that needs feature level {level}. Upgrade all brokers, and run `sequor upgrade finalize`"
+                )
             }
             Self::LogItemKind(kind) => write!(f, "log item kind {kind}"),
         }

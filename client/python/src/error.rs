@@ -192,7 +192,9 @@ impl From<TaskError> for BindingError {
     fn from(error: TaskError) -> Self {
         match error {
             TaskError::InvalidName => Self::from_error(ExceptionKind::Value, &error),
-            TaskError::Conflict { .. } => Self::from_error(ExceptionKind::Conflict, &error),
+            TaskError::Conflict { .. } | TaskError::Paused(_) => {
+                Self::from_error(ExceptionKind::Conflict, &error)
+            }
             TaskError::Busy(_) => Self::from_error(ExceptionKind::LockHeld, &error),
             TaskError::Unknown { outcome, .. } => {
                 let text = outcome.to_string();

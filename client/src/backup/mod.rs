@@ -1,10 +1,10 @@
 //! Online backups of a whole cluster.
 //!
-//! A backup contains a checkpoint and the log entries that follow it (`client/protocol/src/backup.rs`). It includes
+//! A backup contains a broker's checkpoints and the log that they need (`client/protocol/src/backup.rs`). It includes
 //! every write that was acknowledged before the backup started. The client:
 //!
 //! 1. holds the log on all brokers (`log_hold.rs`);
-//! 2. fetches a whole checkpoint from one broker before it returns any bytes, so that it can still choose another;
+//! 2. fetches all checkpoints from one broker before it returns any bytes, so that it can still choose another;
 //! 3. determines the last entry of the backup with a linearizable read;
 //! 4. copies the log, preferably from a follower (`source_brokers.rs`), and advances the hold behind it.
 
@@ -21,9 +21,15 @@ use thiserror::Error;
 
 use self::{log_hold::LogHold, source_brokers::SourceBrokers};
 use crate::{
-    ClusterAdmin,
+    ClusterAdmin, KvError,
     error::CallError,
-    protocol::{BackupChunkRequest, BackupChunkResponse, BrokerId, ListMembersRequest, ReadConsistency},
+    protocol::{
+        BackupChunkRequest, BackupChunkResponse, BrokerId, ListMembersRequest, ReadConsistency,
+        stored::{
+            LastBackup, StoredValue as _,
+            kinds::{CLUSTER, LAST_BACKUP},
+        },
+    },
 };
 
 /// The reason why a backup could not be completed.
@@ -68,6 +74,7 @@ pub enum BackupError {
 ///     file.write_all(&bytes)?;
 /// }
 /// file.sync_all()?;
+/// client.cluster().record_backup(backup.metadata()).await?;
 /// println!("the backup has the records before offset {}", backup.metadata().extent.end);
 /// # Ok(())
 /// # }
@@ -87,14 +94,13 @@ pub struct BackupStream {
 
 impl ClusterAdmin<'_> {
     /// Starts a backup of the whole cluster. It includes every write that was acknowledged before this call. The call
-    /// loads a broker's checkpoint into memory.
+    /// loads a broker's checkpoints into memory. Needs the ACL rule `backup`.
     ///
     /// # Errors
     ///
     /// Fails like [`BackupStream::next`]. It also returns [`BackupError::Call`] if the cluster has no leader for the
     /// request timeout, and [`BackupError::SourceUnavailable`] if no broker has a usable checkpoint.
     pub async fn backup(self) -> Result<BackupStream, BackupError> {
-        let started_ms = self.client.wall_clock_ms().unsigned_abs();
         let cluster = self.client.read(ListMembersRequest, ReadConsistency::Any).await?;
         let brokers: Vec<BrokerId> = cluster.members.iter().map(|member| member.id).collect();
         if brokers.is_empty() {
@@ -115,9 +121,10 @@ impl ClusterAdmin<'_> {
 
         let metadata = BackupMetadata {
             cluster: self.client.config().cluster,
-            started_ms,
+            started_ms: end.wall_ms,
+            log_time_ms: end.log_time_ms,
             extent: end.log_end,
-            state_index: checkpoint.index,
+            log_bytes: end.log_bytes,
             state_bytes: checkpoint.total_bytes,
             prev_entry: (checkpoint.first_needed_index - 1, log.term, log.chain),
             last_index: end.last,
@@ -139,6 +146,26 @@ impl ClusterAdmin<'_> {
             pending_parts,
             next_index: log.next,
         })
+    }
+
+    /// Records that a backup is complete and safely stored, for `sequor check` and the metrics.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`KvError`] if the write is rejected or times out. The backup is valid nevertheless.
+    pub async fn record_backup(self, backup: &BackupMetadata) -> Result<(), KvError> {
+        let last = LastBackup { started_ms: backup.started_ms };
+        self.client.kv().put(LAST_BACKUP.key(CLUSTER), last.encode()).await.map(drop)
+    }
+
+    /// Returns the time of the last [recorded](Self::record_backup) backup, in milliseconds since the Unix epoch.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the read is rejected or times out, and [`KvError::Decode`] for an unknown format.
+    pub async fn last_backup_ms(self) -> Result<Option<u64>, KvError> {
+        let item = self.client.kv().get(LAST_BACKUP.key(CLUSTER)).await?;
+        Ok(item.as_ref().map(LastBackup::decode).transpose()?.map(|last| last.started_ms))
     }
 }
 

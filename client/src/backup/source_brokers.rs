@@ -35,7 +35,7 @@ pub(super) fn liveness_timeout(client: &Client) -> Duration {
 #[derive(Debug)]
 pub(super) struct FetchedCheckpoint {
     broker: BrokerId,
-    pub(super) index: u64,
+    id: u64,
     pub(super) first_needed_index: u64,
     pub(super) total_bytes: u64,
     pub(super) chunks: Vec<Bytes>,
@@ -102,9 +102,9 @@ impl SourceBrokers {
         loop {
             let broker = self.current();
             let resumed = partial.as_ref().filter(|partial| partial.broker == broker);
-            let index = resumed.map(|partial| partial.index);
+            let id = resumed.map(|partial| partial.id);
             let at = resumed.map_or(0, FetchedCheckpoint::fetched_bytes);
-            let request = BackupChunkRequest::Checkpoint { index, at };
+            let request = BackupChunkRequest::Checkpoint { id, at };
             let timeout = self.client.config().request_timeout;
             let response = self.client.call_with_timeout(request, TargetBroker::Broker(broker), timeout);
 
@@ -112,7 +112,7 @@ impl SourceBrokers {
                 Ok(BackupChunkResponse::Checkpoint(chunk)) if !chunk.bytes.is_empty() => {
                     let mut checkpoint = partial.filter(|_| at > 0).unwrap_or(FetchedCheckpoint {
                         broker,
-                        index: chunk.index,
+                        id: chunk.id,
                         first_needed_index: chunk.first_needed_index,
                         total_bytes: chunk.total,
                         chunks: Vec::new(),

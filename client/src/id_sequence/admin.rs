@@ -14,7 +14,7 @@ use crate::{
     stored::{
         Counter, ReservedKey, StoredValue as _,
         ids::{ALLOCATION, RESERVATION, RESERVATION_LEASE, START},
-        kinds::{ID_COUNTER, ID_DEFINITION},
+        kinds::{ID_COUNTER, ID_DEFINITION, ID_RESUMED},
     },
 };
 
@@ -137,11 +137,13 @@ impl IdSequence {
         .await
     }
 
-    /// Changes the next id or the maximum of an existing sequence.
+    /// Changes the next id or the maximum of an existing sequence. During a [recovery](crate::recovery), the sequence
+    /// skips ids after the new start value, unless reuse is allowed.
     ///
     /// # Errors
     ///
     /// - [`IdSequenceError::NotFound`] if the sequence does not exist.
+    /// - [`IdSequenceError::Paused`] if the sequence is paused after a restore.
     /// - [`IdSequenceError::BelowHighWaterMark`] if the start value is below the next id, and reuse is not allowed.
     /// - [`IdSequenceError::InvalidMax`] if the maximum is below the start value or an allocated id, or above 2^64 - 2.
     /// - [`IdSequenceError::Kv`] if a request is rejected or times out.
@@ -170,9 +172,50 @@ impl IdSequence {
         .await
     }
 
+    /// Returns whether the sequence waits for an operator after a restore.
+    pub(crate) async fn is_paused(&self) -> Result<bool, IdSequenceError> {
+        Ok(self.read_state().await?.is_paused)
+    }
+
+    /// Skips ids after a restore, and lets the sequence allocate again. Returns `false` if it is already in use.
+    pub(crate) async fn resume(&self, skip: u64) -> Result<bool, IdSequenceError> {
+        self.check_name()?;
+        let state = self.read_state().await?;
+        if !state.is_paused && !state.must_skip_unknown_ids() {
+            return Ok(false);
+        }
+
+        // The ids that an earlier, unfinished recovery has skipped are still unknown.
+        let unknown_ids = if state.is_paused { state.unknown_ids.saturating_add(skip) } else { skip };
+        let next = if state.has_counter() { state.next.value.saturating_add(skip) } else { unknown_ids };
+        let mut transaction = Transaction::new()
+            .when(state.next.unchanged())
+            .then(state.next.put(Counter(next).encode()))
+            .then(state.start.put(Counter(state.start.value).encode()))
+            .then(Op::put(ID_RESUMED.key(&self.name), Counter(unknown_ids).encode()));
+        if !state.has_counter() {
+            // Like a deleted sequence, this one has only a high-water mark until a client creates it.
+            let deleted = IdSequenceDefinition { is_deleted: true, ..state.definition.value };
+            transaction = transaction.then(state.definition.put(deleted.encode()));
+        }
+        Ok(self.kv.transact(transaction).await?.failed_compare.is_none())
+    }
+
+    fn check_not_paused(&self, state: &SequenceState) -> Result<(), IdSequenceError> {
+        if state.is_paused { Err(IdSequenceError::Paused { name: self.name.clone() }) } else { Ok(()) }
+    }
+
+    fn check_skip(&self, start: u64, skip: u64, max: u64) -> Result<(), IdSequenceError> {
+        if start.saturating_add(skip) > max {
+            return Err(IdSequenceError::SkipExceedsMax { name: self.name.clone(), skip });
+        }
+        Ok(())
+    }
+
     /// Makes the sequence ready for this handle's allocations: revives it if it is deleted, and raises its start value.
     pub(super) async fn prepare(&self) -> Result<(), IdSequenceError> {
         self.update(|state| {
+            self.check_not_paused(state)?;
             if self.must_exist && !state.exists() {
                 return Err(self.not_found());
             }
@@ -182,18 +225,24 @@ impl IdSequence {
             let revive = definition
                 .is_deleted
                 .then(|| Transaction::new().then(state.definition.put(revived.encode())));
-            if self.start_value <= state.start.value {
+            if self.start_value <= state.start.value && !state.must_skip_unknown_ids() {
                 return Ok(revive);
             }
             if self.start_value > definition.max {
                 return Err(IdSequenceError::InvalidMax { max: definition.max, lowest: self.start_value });
             }
-            Ok(Some(state.raise_start(revive.unwrap_or_default(), self.start_value, definition.max)))
+            self.check_skip(self.start_value, state.unknown_ids, definition.max)?;
+            Ok(Some(state.raise_start(
+                revive.unwrap_or_default(),
+                self.start_value,
+                state.unknown_ids,
+                definition.max,
+            )))
         })
         .await
     }
 
-    /// Returns the transaction that applies `options`.
+    /// Returns the transaction that applies `options`. During a recovery, it skips ids after a new start value.
     fn configure(
         &self,
         state: &SequenceState,
@@ -206,11 +255,17 @@ impl IdSequence {
             return Err(IdSequenceError::InvalidMax { max, lowest });
         }
 
+        let has_new_start = options.start.is_some() || !state.has_counter();
+        let skip = if has_new_start && !options.allows_reuse { state.unknown_ids } else { 0 };
+        self.check_skip(lowest, skip, max)?;
+
         let define = Transaction::new()
             .then(state.definition.put(IdSequenceDefinition { max, is_deleted: false }.encode()));
         match options.start {
-            None => Ok(state.raise_start(define, state.start.value, max)),
-            Some(start) if start >= next => Ok(state.raise_start(define, start, max)),
+            None => Ok(state.raise_start(define, state.start.value, skip, max)),
+            Some(start) if start.saturating_add(skip) >= next => {
+                Ok(state.raise_start(define, start, skip, max))
+            }
             Some(start) if options.allows_reuse => {
                 let puts = [&state.start, &state.next].map(|counter| counter.put(Counter(start).encode()));
                 Ok(self.discard_ranges(puts.into_iter().fold(define, Transaction::then)))
@@ -237,6 +292,7 @@ impl IdSequence {
         loop {
             let state = self.read_state().await?;
             let Some(transaction) = plan(&state)? else { return Ok(()) };
+            self.check_not_paused(&state)?;
             let transaction = transaction.when(state.definition.unchanged()).when(state.start.unchanged());
             match self.kv.transact(transaction).await {
                 Ok(done) if done.failed_compare.is_none() => return Ok(()),

@@ -67,6 +67,27 @@ pub enum IdSequenceError {
         /// The number of ids in this request.
         count: u64,
     },
+    /// The cluster was restored, and no operator has [resumed](crate::recovery) the sequence. Nothing was changed.
+    #[error(
+        "the id sequence {name} is paused: the cluster was restored, and does not know the ids that were allocated \
+         after the backup. An operator can skip them with `sequor recovery resume-ids --skip COUNT`"
+    )]
+    Paused {
+        /// The name of the sequence.
+        name: String,
+    },
+    /// The ids that the recovery after a restore would skip include the sequence's last one. Nothing was changed.
+    #[error(
+        "the id sequence {name} would reach its maximum if it skipped {skip} ids after the restore. Give it its own \
+         count first: `sequor recovery resume-ids {name} --skip COUNT`. If it is already resumed, --allow-reuse \
+         sets an exact start value"
+    )]
+    SkipExceedsMax {
+        /// The name of the sequence.
+        name: String,
+        /// The number of ids to skip.
+        skip: u64,
+    },
     /// The sequence was never created, or is deleted.
     #[error("the id sequence {name} does not exist")]
     NotFound {

@@ -43,6 +43,7 @@ use crate::{
     protocol::{
         Compare, CompareOp, KeyRange, Op, OpResult, ReadConsistency, Rejection, stored::IdSequenceDefinition,
     },
+    recovery::Recovery,
     stored::{
         StoredValue as _, is_valid_object_name,
         kinds::{ID_COUNTER, ID_DEFINITION},
@@ -85,6 +86,7 @@ pub struct IdSequence {
 }
 
 /// The definitions that a client has read, by name. Each allocation compares its definition, so none is used stale.
+/// A cached sequence is not paused: only a restore pauses it, and a client never continues on another timeline.
 #[derive(Debug, Default)]
 struct DefinitionCache(Mutex<BTreeMap<String, Versioned<IdSequenceDefinition>>>);
 
@@ -93,8 +95,8 @@ impl DefinitionCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn get(&self, name: &str) -> Versioned<IdSequenceDefinition> {
-        self.lock().get(name).cloned().unwrap_or_else(|| Versioned::missing(ID_DEFINITION.key(name)))
+    fn get(&self, name: &str) -> Option<Versioned<IdSequenceDefinition>> {
+        self.lock().get(name).cloned()
     }
 
     /// Reads a definition from the cluster. A deleted one is not cached, because no allocation may match it.
@@ -162,6 +164,7 @@ impl IdSequence {
     /// # Errors
     ///
     /// - [`IdSequenceError::InvalidName`] or [`IdSequenceError::InvalidCount`] if an argument is out of range.
+    /// - [`IdSequenceError::Paused`] if the cluster was restored, and no operator has resumed the sequence.
     /// - [`IdSequenceError::Exhausted`] if fewer than `count` ids are left.
     /// - [`IdSequenceError::NotFound`] if the sequence [must exist](Self::must_exist), and does not.
     /// - [`IdSequenceError::InvalidMax`] if the handle's start value exceeds the maximum.
@@ -179,11 +182,15 @@ impl IdSequence {
         }
     }
 
-    /// Adds to the counter. Returns `None` if the cached definition is stale, or a required sequence does not exist.
+    /// Adds to the counter. Returns `None` if the sequence has to be prepared, and its definition read again.
     async fn try_take(&self, count: u64) -> Result<Option<Range<u64>>, IdSequenceError> {
-        let definition = self.definitions.get(&self.name);
+        let cached = self.definitions.get(&self.name);
+        let not_recovering = cached.is_none().then(Recovery::is_absent);
+        let definition = cached.unwrap_or_else(|| Versioned::missing(ID_DEFINITION.key(&self.name)));
         let key = ID_COUNTER.key(&self.name);
-        let mut transaction = Transaction::new().when(definition.unchanged());
+        let mut transaction = not_recovering
+            .into_iter()
+            .fold(Transaction::new().when(definition.unchanged()), Transaction::when);
         if self.must_exist {
             transaction =
                 transaction.when(Compare::Version(KeyRange::One(key.clone()), CompareOp::Greater, 0));

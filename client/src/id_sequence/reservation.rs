@@ -107,7 +107,11 @@ impl IdSequence {
             Op::put(self.range_key(RESERVATION, start_value), StoredReservation { end, lease }.encode())
         };
         let state = self.read_state().await?;
-        if state.definition.value.is_deleted || (self.must_exist && !state.exists()) {
+        if state.is_paused
+            || state.must_skip_unknown_ids()
+            || state.definition.value.is_deleted
+            || (self.must_exist && !state.exists())
+        {
             self.prepare().await?;
             return Ok(None);
         }

@@ -10,12 +10,13 @@ use crate::{
     core::Transaction,
     keys::kv::{Kv, KvError},
     protocol::{
-        Compare, CompareOp, KeyRange, KeyValue, Op, RangeQuery, Revision, stored::IdSequenceDefinition,
+        Compare, CompareOp, KeyRange, KeyValue, Op, RangeQuery, Revision,
+        stored::{IdSequenceDefinition, RecoveryState},
     },
     stored::{
         Counter, DecodeError, KeyKind, ReservedKey, StoredValue as _,
         ids::{RESERVATION, RESERVATION_LEASE, START, StoredReservation},
-        kinds::{ID_COUNTER, ID_DEFINITION},
+        kinds::{CLUSTER, ID_COUNTER, ID_DEFINITION, ID_RESUMED, RECOVERY_STATE},
     },
 };
 
@@ -73,26 +74,57 @@ pub(super) struct SequenceState {
     pub(super) next: Versioned<u64>,
     /// The unconfirmed ranges in ascending order.
     pub(super) unconfirmed_ranges: Vec<UnconfirmedRange>,
+    /// Whether the sequence waits for an operator after a restore.
+    pub(super) is_paused: bool,
+    /// During a recovery, the number of ids that the old cluster may have allocated after a start value that this
+    /// cluster does not know. Otherwise 0.
+    pub(super) unknown_ids: u64,
 }
 
 impl SequenceState {
-    pub(super) fn exists(&self) -> bool {
-        self.next.modified_revision > Revision(0) && !self.definition.value.is_deleted
+    pub(super) fn has_counter(&self) -> bool {
+        self.next.modified_revision > Revision(0)
     }
 
-    /// Extends a transaction, so that it stores a start value, and raises the next id to it if that is lower. The
+    /// Returns whether the counter must be created above the ids that the old cluster may have allocated.
+    pub(super) fn must_skip_unknown_ids(&self) -> bool {
+        !self.has_counter() && self.unknown_ids > 0
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.has_counter() && !self.definition.value.is_deleted
+    }
+
+    /// Extends a transaction, so that it stores a start value, and raises the next id to `skip` ids after it. The
     /// brokers reject it if an id above `max` is allocated by then.
-    pub(super) fn raise_start(&self, transaction: Transaction, start: u64, max: u64) -> Transaction {
-        let raise = Op::Add { key: self.next.key.clone(), by: 0, floor: start, limit: max.saturating_add(1) };
+    pub(super) fn raise_start(
+        &self,
+        transaction: Transaction,
+        start: u64,
+        skip: u64,
+        max: u64,
+    ) -> Transaction {
+        let limit = max.saturating_add(1);
+        let raise = Op::Add {
+            key: self.next.key.clone(),
+            by: 0,
+            floor: start.saturating_add(skip).min(limit),
+            limit,
+        };
         transaction.then(self.start.put(Counter(start).encode())).then(raise)
     }
 }
 
 impl IdSequence {
     pub(super) async fn read_state(&self) -> Result<SequenceState, IdSequenceError> {
-        let ranges = [ID_DEFINITION, START, ID_COUNTER, RESERVATION, RESERVATION_LEASE]
-            .map(|kind| kind.range_for_name(&self.name));
-        let [definition, start, next, reservations, leases] = read_at_one_revision(&self.kv, ranges).await?;
+        let kinds =
+            [ID_DEFINITION, START, ID_COUNTER, RESERVATION, RESERVATION_LEASE, ID_RESUMED, RECOVERY_STATE];
+        let ranges =
+            kinds.map(|kind| kind.range_for_name(if kind == RECOVERY_STATE { CLUSTER } else { &self.name }));
+        let [definition, start, next, reservations, leases, resumed, recovery] =
+            read_at_one_revision(&self.kv, ranges).await?;
+        let recovery = recovery.first().map(RecoveryState::decode).transpose()?;
+        let skipped = resumed.first().map(parse_counter).transpose()?;
 
         let leased: BTreeSet<_> = leases.iter().map(parse_range_start_id).collect::<Result<_, _>>()?;
         let mut unconfirmed_ranges = Vec::new();
@@ -115,6 +147,8 @@ impl IdSequence {
             start: Versioned::parse(START.key(&self.name), start.first(), parse_counter)?,
             next: Versioned::parse(ID_COUNTER.key(&self.name), next.first(), parse_counter)?,
             unconfirmed_ranges,
+            is_paused: skipped.is_none() && recovery.is_some_and(|recovery| recovery.are_ids_paused),
+            unknown_ids: recovery.map_or(0, |recovery| skipped.unwrap_or(recovery.skipped_ids)),
         })
     }
 

@@ -2,17 +2,17 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{KeyKind, Namespace, StoredValue};
+use super::{KeyKind, Namespace, StoredValue, kinds};
 use crate::protocol::LeaseId;
 
 /// A [`Counter`](super::Counter) with the start value: no lower id is allocated any more.
 pub(crate) const START: KeyKind = Namespace::IDS.kind("start");
 /// A [`StoredReservation`]. The suffix is its first id.
-pub(crate) const RESERVATION: KeyKind = Namespace::IDS.kind("reservation");
+pub(crate) const RESERVATION: KeyKind = kinds::ID_RESERVATION;
 /// An empty key that is attached to the lease of a reservation. The range is free once this key is gone.
 pub(crate) const RESERVATION_LEASE: KeyKind = Namespace::IDS.kind("reservation-lease");
 /// A [`StoredAllocation`]. The suffix is the number of the day since the Unix epoch, and the idempotency key.
-pub(crate) const ALLOCATION: KeyKind = Namespace::IDS.kind("allocation");
+pub(crate) const ALLOCATION: KeyKind = kinds::ID_ALLOCATION;
 
 /// The range of ids that was allocated with an idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,9 +27,9 @@ impl StoredValue for StoredAllocation {
 
 /// A range of ids that is reserved and not confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoredReservation {
+pub struct StoredReservation {
     /// The first id after the range.
-    pub(crate) end: u64,
+    pub end: u64,
     /// The reservation's lease. The range must be confirmed before the lease expires. 0 if the range was released.
     pub(crate) lease: LeaseId,
 }

@@ -36,6 +36,7 @@ pub(crate) mod locks;
 mod verify;
 
 pub use golden::GoldenSamples;
+pub use ids::StoredReservation;
 pub use verify::{STORED_TYPES, find_undecodable_values};
 
 #[doc(inline)]

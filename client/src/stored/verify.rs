@@ -7,6 +7,7 @@ use crate::{
     Kv, KvError, RangeQuery,
     protocol::stored::{
         AuditEntry, ConsumerGroupState, Gauge, Heartbeat, IdSequenceDefinition, InitialBacklogCount,
+        LastBackup, RecoveryState,
     },
 };
 
@@ -20,6 +21,9 @@ pub const STORED_TYPES: &[StoredType] = &[
     StoredType::new::<ids::StoredAllocation>(ids::ALLOCATION),
     StoredType::new::<Counter>(ids::START),
     StoredType::new::<ids::StoredReservation>(ids::RESERVATION),
+    StoredType::new::<Counter>(kinds::ID_RESUMED),
+    StoredType::new::<RecoveryState>(kinds::RECOVERY_STATE),
+    StoredType::new::<LastBackup>(kinds::LAST_BACKUP),
     StoredType::new::<ConsumerGroupState>(kinds::GROUP_OFFSET),
     StoredType::new::<InitialBacklogCount>(kinds::GROUP_BACKLOG),
     StoredType::new::<groups::ApplicationState>(groups::STATE),
@@ -107,6 +111,13 @@ mod tests {
             }),
         };
         GoldenSamples::default()
+            .with(&RecoveryState {
+                known_until_ms: 1_800_000_000_000,
+                are_ids_paused: false,
+                skipped_ids: 1000,
+                tasks: crate::recovery::TaskRecovery::CheckFirst,
+            })
+            .with(&LastBackup { started_ms: 1_800_000_000_000 })
             .with(&AuditEntry {
                 at_ms: 1000,
                 client: "ops".into(),

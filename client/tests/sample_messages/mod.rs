@@ -11,17 +11,18 @@ use sequor_client::{
         BrokerId, BrokerReadiness, BrokerStatus, CertificateExpiry, CertificateKind, ChangeMemberRequest,
         ChangeTopicRequest, CheckpointChunk, ClientHello, ClockStatus, ClusterId, Compare, CompareOp,
         CompressionCodec, ConnectionRejectReason, ConnectionStats, ConsumerGroupState, DiskSpace,
-        EncodedInitialConfig, Epoch, FailedCompare, FenceScope, FenceStatus, GetEndRequest, GetStatusRequest,
-        GetStatusResponse, GroupLag, HashPartition, IdempotencyKey, Incarnation, Instance,
-        InvalidRequestPart, KeepAliveRequest, KeepAliveResponse, KeyChange, KeyPage, KeyRange, KeyValue,
-        LastSeenLogPosition, LatencySummary, LeaderChanged, LeaseId, LeaseInfo, LimitedResourceKind,
-        ListFencesRequest, ListFencesResponse, ListGroupsRequest, ListGroupsResponse, ListLeasesRequest,
-        ListLeasesResponse, ListMembersRequest, ListMembersResponse, ListProducersRequest, ListTopicsRequest,
-        ListTopicsResponse, LogBounds, LogChunk, LogPin, LogPinHolder, Member, MemberChange, MemberInfo,
-        MemberRole, MembershipError, Offset, OffsetSpan, OffsetSpec, Op, OpResult, OpenProducerRequest,
-        OpenSessionRequest, OperationPanicCount, ProcessedRecordCounts, ProducerId, ProducerInfo,
-        ProducerPage, ProtocolFeature, RaftRole, RangeQuery, RangeRequest, RangeResult, ReadConsistency,
-        RecordFilter, RejectedClientStats, RejectedPeer, Rejection, Request, RequestMetadata, ResolveRequest,
+        DivergedFollower, EncodedInitialConfig, Epoch, FailedCompare, FeatureLevelError, FeatureLevels,
+        FenceScope, FenceStatus, GetEndRequest, GetStatusRequest, GetStatusResponse, GroupLag, HashPartition,
+        IdempotencyKey, Incarnation, Instance, InvalidRequestPart, KeepAliveRequest, KeepAliveResponse,
+        KeyChange, KeyPage, KeyRange, KeyValue, LastSeenLogPosition, LatencySummary, LeaderChanged, LeaseId,
+        LeaseInfo, LimitedResourceKind, ListFencesRequest, ListFencesResponse, ListGroupsRequest,
+        ListGroupsResponse, ListLeasesRequest, ListLeasesResponse, ListMembersRequest, ListMembersResponse,
+        ListProducersRequest, ListTopicsRequest, ListTopicsResponse, LogBounds, LogChunk, LogPin,
+        LogPinHolder, Member, MemberChange, MemberInfo, MemberRole, MembershipError, Offset, OffsetSpan,
+        OffsetSpec, Op, OpResult, OpenProducerRequest, OpenSessionRequest, OperationPanicCount,
+        ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage, ProtocolFeature, RaftRole,
+        RaiseFeatureLevelRequest, RangeQuery, RangeRequest, RangeResult, ReadConsistency, RecordFilter,
+        RejectedClientStats, RejectedPeer, Rejection, Request, RequestMetadata, ResolveRequest,
         ResourceUsage, Response, RetainRequest, RetainResponse, RetentionStatus, RetireRequest,
         RetireResponse, Revision, RevokeRequest, SegmentResourceKind, Sequence, SequenceOutcome, ServerHello,
         SessionPurpose, StateHash, StoredBatch, SubscribeRequest, SubscriptionBatches, Timeline, Token,
@@ -177,12 +178,17 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
             Request::ListTopics(ListTopicsRequest { from: "ord".into(), limit: 20 }),
         ),
         ("revoke", plain.clone(), Request::Revoke(RevokeRequest { session: ProducerId(300) })),
+        (
+            "raise-feature-level",
+            plain.clone(),
+            Request::RaiseFeatureLevel(RaiseFeatureLevelRequest { level: 2 }),
+        ),
         ("list-members", plain.clone(), Request::ListMembers(ListMembersRequest)),
         ("add-member", plain.clone(), Request::ChangeMember(change_member_request())),
         (
             "backup-state",
             plain.clone(),
-            Request::BackupChunk(BackupChunkRequest::Checkpoint { index: Some(1_000), at: 1 << 20 }),
+            Request::BackupChunk(BackupChunkRequest::Checkpoint { id: Some(1_000), at: 1 << 20 }),
         ),
         (
             "backup-log",
@@ -362,6 +368,9 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
     };
 
     let log_piece = LogChunk {
+        wall_ms: 1_800_000_000_000,
+        log_time_ms: 60_000,
+        log_bytes: 1 << 26,
         first: 900,
         last: 1_100,
         log_end: end,
@@ -511,6 +520,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("range", Response::Range(range_response())),
         ("trimmed", Response::Trim(TrimResponse { first: Offset(70_000) })),
         ("retained", Response::Retain(RetainResponse { oldest: Revision(7), history_ms: 86_400_000 })),
+        ("feature-level-raised", Response::RaiseFeatureLevel(2)),
         ("topic-changed", Response::ChangeTopic(Some(topic()))),
         (
             "topics",
@@ -527,7 +537,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         (
             "state-chunk",
             Response::BackupChunk(BackupChunkResponse::Checkpoint(CheckpointChunk {
-                index: 1_000,
+                id: 1_000,
                 first_needed_index: 901,
                 total: 5,
                 bytes: "state".into(),
@@ -556,7 +566,17 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("session-opened", Response::OpenSession(producer())),
         ("end", Response::GetEnd(end)),
         ("subscribed", Response::Subscribe(end)),
-        ("status", Response::GetStatus(Box::new(GetStatusResponse { status, hashes, health, activity }))),
+        (
+            "status",
+            Response::GetStatus(Box::new(GetStatusResponse {
+                feature_levels: FeatureLevels { active: 1, supported: 2 },
+                diverged_followers: vec![DivergedFollower { id: BrokerId(3), index: 1000 }],
+                status,
+                hashes,
+                health,
+                activity,
+            })),
+        ),
         ("delivery", Response::Delivery(delivery)),
         (
             "members-changed",
@@ -679,6 +699,10 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         ("internal", Rejection::Internal { operation: "Transact".into() }),
         ("topic", TopicError::Deleted.into_rejection("orders")),
         ("topic-in-use", Rejection::TopicInUse { group: "billing".into(), topic: "orders".into() }),
+        (
+            "feature-level-blocked",
+            Rejection::FeatureLevelBlocked { member: BrokerId(3), reason: FeatureLevelError::Outdated(1) },
+        ),
     ]
 }
 

@@ -30,7 +30,6 @@ use crate::{address::Address, congestion::CongestionControl};
 
 /// Paths of certificates and key, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct TlsFiles {
     /// The certificate of the CA that signs the brokers' certificates.
     pub ca: PathBuf,
@@ -42,7 +41,6 @@ pub struct TlsFiles {
 
 /// The content of a context file.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct ContextFile {
     /// The cluster's id, as 32 hexadecimal digits.
     pub cluster: String,
@@ -60,7 +58,6 @@ pub struct ContextFile {
 
 /// One broker in a context file.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct ContextFileBroker {
     /// The broker's id. It may be omitted, for example for a load balancer: any broker at the address relays to the
     /// others. The entry then stands for the lowest id that the file does not use.
@@ -153,6 +150,8 @@ pub struct ClusterContext {
     pub brokers: Vec<Member>,
     /// The paths of the certificates and the key, resolved against the directory of the context file.
     pub tls: TlsFiles,
+    /// The keys that were ignored, such as `tls.pin`. They are misspelt, or belong to a newer version.
+    pub unknown_keys: Vec<String>,
 }
 
 impl ClusterContext {
@@ -174,7 +173,9 @@ impl ClusterContext {
     /// ids.
     pub fn parse(path: &Path, text: &str) -> Result<Self, ContextFileError> {
         let owned_path = || path.to_path_buf();
-        let file: ContextFile = toml::from_str(text)
+        let mut unknown_keys = Vec::new();
+        let file: ContextFile = toml::Deserializer::parse(text)
+            .and_then(|toml| serde_ignored::deserialize(toml, |key| unknown_keys.push(key.to_string())))
             .map_err(|source| ContextFileError::Parse { path: owned_path(), source: Box::new(source) })?;
         let cluster = parse_cluster_id(&file.cluster)
             .ok_or_else(|| ContextFileError::Cluster { path: owned_path(), found: file.cluster.clone() })?;
@@ -201,6 +202,7 @@ impl ClusterContext {
             tcp_only: file.tcp_only,
             brokers,
             tls,
+            unknown_keys,
         })
     }
 }

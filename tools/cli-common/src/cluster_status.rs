@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use sequor_client::{
     CallError, Client, Config,
     protocol::{
-        BrokerCounters, BrokerId, BrokerStatus, GetStatusResponse, ListMembersRequest, Member, MemberRole,
-        RaftRole, SegmentResourceKind, SnapshotProgress, StateHash,
+        BrokerCounters, BrokerId, BrokerStatus, DivergedFollower, FeatureLevels, GetStatusResponse,
+        ListMembersRequest, Member, MemberRole, RaftRole, SegmentResourceKind, SnapshotProgress, StateHash,
     },
 };
 use serde::{Serialize, Serializer};
@@ -47,6 +47,8 @@ pub struct BrokerStatusRow {
     pub address: String,
     /// The broker's software version.
     pub version: Option<String>,
+    /// The feature level of the cluster, and the highest one that the broker supports.
+    pub feature_levels: Option<FeatureLevels>,
     /// The broker's Raft role.
     pub role: Option<RaftRole>,
     /// The broker's current Raft term.
@@ -75,6 +77,8 @@ pub struct BrokerStatusRow {
     /// Hashes of the broker's state machine at some recent indexes.
     #[serde(serialize_with = "serialize_hashes")]
     pub hashes: Vec<StateHash>,
+    /// The followers whose state differs from this leader's.
+    pub diverged_followers: Vec<DivergedFollower>,
 }
 
 /// Serializes hashes as hex strings. Many JSON parsers read numbers as floats, which would make distinct hashes equal.
@@ -109,6 +113,8 @@ impl BrokerStatusRow {
             snapshot: None,
             counters: status.map(|status| status.counters),
             hashes: Vec::new(),
+            feature_levels: None,
+            diverged_followers: Vec::new(),
         }
     }
 
@@ -117,6 +123,8 @@ impl BrokerStatusRow {
         Self {
             version: report.map(|report| report.activity.version.clone()),
             hashes: report.map(|report| report.hashes.clone()).unwrap_or_default(),
+            feature_levels: report.map(|report| report.feature_levels),
+            diverged_followers: report.map(|report| report.diverged_followers.clone()).unwrap_or_default(),
             ..Self::new(broker, report.map(|report| &report.status))
         }
     }
@@ -273,24 +281,16 @@ pub fn unreachable_leader(rows: &[BrokerStatusRow]) -> Option<&BrokerStatusRow> 
     rows.iter().find(|row| row.id == leader && !row.reachable)
 }
 
-/// Compares the state hashes of adjacent brokers, at the highest index for which both have a hash.
+/// Checks that the leader has found no follower with another state.
 ///
 /// # Errors
-/// Fails if two hashes differ.
-pub fn compare_state_hashes(rows: &[BrokerStatusRow]) -> Result<(), CliError> {
-    let known: Vec<_> = rows.iter().filter(|row| !row.hashes.is_empty()).collect();
-    for pair in known.windows(2) {
-        let of = |row: &BrokerStatusRow, index| row.hashes.iter().find(|known| known.index == index).copied();
-        let common = pair[0].hashes.iter().rev().find_map(|one| Some((one, of(pair[1], one.index)?)));
-        if let Some((one, _)) = common.filter(|(one, other)| one.hash != other.hash) {
-            return Err(CliExitCode::Unhealthy.with_message(format!(
-                "the states of brokers {} and {} differ after entry {}: stop both, and compare their data \
-                 directories with `sequor wal verify`",
-                pair[0].id, pair[1].id, one.index
-            )));
-        }
-    }
-    Ok(())
+/// Fails with the first such follower.
+pub fn check_no_divergence(rows: &[BrokerStatusRow]) -> Result<(), CliError> {
+    let diverged = rows.iter().find_map(|leader| Some((leader.id, leader.diverged_followers.first()?)));
+    diverged.map_or(Ok(()), |(leader, DivergedFollower { id, index })| {
+        let message = format!("the states of brokers {leader} and {id} differ after entry {index}");
+        Err(CliExitCode::Unhealthy.with_message(message))
+    })
 }
 
 /// Returns "ok", or the resource shortage that prevents the log from growing.

@@ -191,6 +191,7 @@ fn rejection_exit_code(rejection: &Rejection) -> CliExitCode {
         | Rejection::LeaseExists { .. }
         | Rejection::SessionExpired
         | Rejection::MembershipChange { .. }
+        | Rejection::FeatureLevelBlocked { .. }
         | Rejection::TimelineMismatch { .. } => CliExitCode::Precondition,
         Rejection::NotLeader { .. }
         | Rejection::Unavailable

@@ -71,6 +71,8 @@ impl HasExitCode for IdSequenceError {
         match self {
             Self::NotReserved
             | Self::Exhausted { .. }
+            | Self::Paused { .. }
+            | Self::SkipExceedsMax { .. }
             | Self::IdempotencyKeyReused { .. }
             | Self::InvalidMax { .. }
             | Self::NotFound { .. }
@@ -110,9 +112,11 @@ impl HasExitCode for TaskError {
             Self::InvalidName | Self::InvalidJobRun | Self::InvalidStep | Self::Nested(_) => {
                 CliExitCode::Usage
             }
-            Self::Conflict { .. } | Self::Busy(_) | Self::Unknown { .. } | Self::Superseded(_) => {
-                CliExitCode::Precondition
-            }
+            Self::Conflict { .. }
+            | Self::Busy(_)
+            | Self::Paused(_)
+            | Self::Unknown { .. }
+            | Self::Superseded(_) => CliExitCode::Precondition,
             Self::ResultUnavailable(_) => CliExitCode::ResultUnavailable,
             Self::Unrecorded { source, .. } => source.exit_code(),
             Self::Lock(error) => error.exit_code(),

@@ -83,7 +83,7 @@ fn to_http_error(error: &IdSequenceError) -> HttpError {
             }
             None => HttpError::unavailable(text),
         },
-        IdSequenceError::Call(_) => HttpError::unavailable(text),
+        IdSequenceError::Call(_) | IdSequenceError::Paused { .. } => HttpError::unavailable(text),
         _ => HttpError::conflict(text),
     }
 }

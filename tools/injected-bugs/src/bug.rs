@@ -123,6 +123,10 @@ define_bugs! {
     NoRelocation,
     /// A broker does not record that it has deleted its log for a snapshot.
     DiscardedLogForgotten,
+    /// A restore keeps the sessions of writers and locks.
+    RestoreKeepsSessions,
+    /// A point-in-time restore starts from the newest checkpoint, even if that is after the restore point.
+    RestoreFromLaterCheckpoint,
 
     // Used by integration tests.
 
@@ -130,6 +134,12 @@ define_bugs! {
     SnapshotDropsAcknowledged,
     /// A put of the key `panic/put` and a deletion of `panic/delete` panic on the leader.
     OperationPanics,
+    /// The leader admits the deletion of a topic that a group reads. Upgrade tests use this as the old version.
+    TopicInUseAdmitted,
+    /// The build supports one more feature level. Upgrade tests use this as the new version.
+    NextFeatureLevel,
+    /// A broker applies a change of a topic's retention differently from its peers.
+    RetentionChangeIgnored,
 
     // Found by the supervisor's simulator.
 

@@ -26,10 +26,7 @@ use sequor_client::{
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    admin::{certs::NewClusterArgs, restore},
-    broker_errors::to_failure,
-};
+use crate::{admin::restore, broker_errors::to_failure};
 
 /// Interval between checks of a membership change that is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -141,7 +138,7 @@ Examples:
         /// Directory to create. If it exists, it must be empty.
         dir: PathBuf,
         #[command(flatten)]
-        cluster_args: NewClusterArgs,
+        cluster_args: restore::RestoredClusterArgs,
     },
     /// Change the address of a broker.
     #[command(after_help = "\

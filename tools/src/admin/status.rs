@@ -5,7 +5,7 @@
 
 use sequor_cli_common::{
     cluster_status::{
-        BrokerStatusRow, KnownBrokers, apply_status_timeouts, compare_state_hashes,
+        BrokerStatusRow, KnownBrokers, apply_status_timeouts, check_no_divergence,
         describe_resource_shortage, find_quorum_leader, raft_role_name,
     },
     connection,
@@ -22,6 +22,8 @@ use serde::Serialize;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
+The level is the feature level of the cluster, and the highest one that the broker supports.
+
 Exit code 4: no broker responds. 5: no leader with a quorum responds, or the states of two brokers differ.
 
 Examples:
@@ -64,7 +66,7 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
         }
     })?;
 
-    match find_quorum_leader(&rows).and_then(|_| compare_state_hashes(&rows)) {
+    match find_quorum_leader(&rows).and_then(|_| check_no_divergence(&rows)) {
         Ok(()) => Ok(()),
         // If connecting failed, add that error as the cause.
         Err(failure) => Err(connect_error.iter().fold(failure, |failure, cause| failure.caused_by(cause))),
@@ -76,6 +78,7 @@ fn render(rows: &[BrokerStatusRow]) -> String {
         "id",
         "address",
         "version",
+        "level",
         "role",
         "term",
         "leader",
@@ -98,6 +101,7 @@ fn render(rows: &[BrokerStatusRow]) -> String {
             row.id.to_string(),
             sanitize(&row.address),
             sanitize(row.version.as_deref().unwrap_or("-")),
+            row.feature_levels.map_or_else(|| "-".to_owned(), |it| format!("{}/{}", it.active, it.supported)),
             row.role
                 .map_or(row.snapshot.map_or("unreachable", |_| "receiving a snapshot"), raft_role_name)
                 .to_owned(),
@@ -111,7 +115,7 @@ fn render(rows: &[BrokerStatusRow]) -> String {
         ];
         table.add_row(style, cells);
     }
-    table.render_text(4..10)
+    table.render_text(5..11)
 }
 
 #[cfg(test)]
@@ -139,22 +143,6 @@ mod tests {
             counters: BrokerCounters::default(),
         };
         BrokerStatusRow::new(&sample_member(id), Some(&status))
-    }
-
-    #[test]
-    fn state_hashes_are_compared_at_the_highest_common_index() {
-        let with = |id, hashes: &[(u64, u64)]| {
-            let hashes = hashes.iter().map(|&(index, hash)| StateHash { index, hash }).collect();
-            BrokerStatusRow { hashes, ..status_row(id, RaftRole::Follower, 1, Some(1)) }
-        };
-        let one = with(1, &[(1000, 5), (2000, 6), (3000, 7)]);
-        assert!(
-            compare_state_hashes(&[one.clone(), unreachable_row(2), with(3, &[(1000, 9), (2000, 6)])])
-                .is_ok()
-        );
-        assert!(compare_state_hashes(&[one.clone(), with(2, &[(4000, 1)])]).is_ok(), "nothing to compare");
-        let differs = compare_state_hashes(&[one, with(2, &[(2000, 6), (3000, 8)])]).unwrap_err();
-        assert!(differs.to_string().contains("brokers 1 and 2 differ after entry 3000"), "{differs}");
     }
 
     fn unreachable_row(id: u64) -> BrokerStatusRow {
@@ -212,11 +200,11 @@ mod tests {
                   "log_syncs": 0, "vote_syncs": 0, "blocks": 0, "block_bytes": 0, "removed_bytes": 0,
                   "proposals": 0, "batches": 0, "records": 0, "duplicates": 0, "elections_won": 0, "sends": 0, "datagrams_sent": 0, "bytes_sent": 0,
                   "receives": 0, "datagrams_received": 0, "bytes_received": 0,
-              }, "hashes": [] },
+              }, "hashes": [], "feature_levels": null, "diverged_followers": [] },
             { "id": 2, "address": "127.0.0.1:7402", "version": null,
               "role": null, "term": null, "leader": null, "last_index": null,
               "commit": null, "applied": null, "end_offset": null, "exhausted": null, "reachable": false, "voter": true,
-              "counters": null, "hashes": [] },
+              "counters": null, "hashes": [], "feature_levels": null, "diverged_followers": [] },
         ]});
         assert_eq!(json, expected);
     }

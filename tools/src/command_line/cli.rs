@@ -20,7 +20,8 @@ use tracing_subscriber::filter::LevelFilter;
 use crate::{
     admin::{
         access::AccessArgs, backup::BackupArgs, certs::CertsArgs, check::CheckArgs, member::MemberArgs,
-        restore::RestoreArgs, serve::ServeArgs, status::StatusArgs, wal::WalArgs,
+        recovery::RecoveryArgs, restore::RestoreArgs, serve::ServeArgs, status::StatusArgs,
+        upgrade::UpgradeArgs, wal::WalArgs,
     },
     command_line::{
         completions::CompletionsArgs,
@@ -110,7 +111,10 @@ const HELP_SECTIONS: [(&str, &[&str]); 8] = [
     ("Integrations", &["capture", "gateway", "instance"]),
     (
         "Operations",
-        &["certs", "access", "serve", "member", "status", "top", "check", "trim", "backup", "restore", "wal"],
+        &[
+            "certs", "access", "serve", "member", "status", "top", "check", "trim", "backup", "restore",
+            "recovery", "upgrade", "wal",
+        ],
     ),
     ("Other", &[]),
 ];
@@ -275,10 +279,14 @@ pub(crate) enum Command {
     Check(CheckArgs),
     /// List, add, replace and remove brokers, and transfer leadership.
     Member(MemberArgs),
-    /// Back up a running cluster to a single file.
+    /// Back up a running cluster to a single file, or verify such a file.
     Backup(BackupArgs),
     /// Create a new cluster from a backup.
     Restore(RestoreArgs),
+    /// Resume id sequences and tasks after a restore.
+    Recovery(RecoveryArgs),
+    /// Finalize an upgrade of the brokers.
+    Upgrade(UpgradeArgs),
     /// Verify, dump or repair the data directory of a stopped broker.
     Wal(WalArgs),
     /// Measure append throughput by batch size and round-trip time.

@@ -20,7 +20,7 @@ use sequor_cli_common::{
         shell_quoting::{quote_path, quote_word},
     },
 };
-use sequor_client::{LockError, protocol::Revision};
+use sequor_client::{Client, LockError, protocol::Revision};
 use sequor_jobs::{
     CHUNKED_VALUE_BYTES_MAX, JobRunHandle, JobStepRunner, TaskState, TaskSummary, UnknownOutcome, purge_runs,
 };
@@ -117,7 +117,14 @@ pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), Cl
         };
 
         let supervisor = Supervisor::new(run.lock_validity(), STOP_ON_SIGNAL, global);
-        let runner = JobRunner { job: &job, args: &args, global, step_runner: &run, supervisor: &supervisor };
+        let runner = JobRunner {
+            client: &client,
+            job: &job,
+            args: &args,
+            global,
+            step_runner: &run,
+            supervisor: &supervisor,
+        };
         let done =
             supervisor.supervise(&mut interruptions, Box::pin(runner.run_job(resolved_revision))).await;
         supervisor.release_lease(run.release_lock()).await;
@@ -171,6 +178,7 @@ fn is_lock_lost(failure: &CliError, supervisor: &Supervisor) -> bool {
 
 /// Executes the steps while holding the run's lock.
 struct JobRunner<'a> {
+    client: &'a Client,
     job: &'a Job,
     args: &'a RunArgs,
     global: &'a GlobalArgs,
@@ -196,6 +204,7 @@ impl JobRunner<'_> {
         }
         if let Some((step, resolution)) = &args.resolve {
             self.apply_resolution(step, find(step), *resolution).await?;
+            log(&format!("resolved the step {step}"));
             tasks = self.step_runner.handle().started_steps().await?;
         }
 
@@ -259,6 +268,10 @@ impl JobRunner<'_> {
         // execute the step twice.
         let is_needed = self.job.is_result_needed(step);
         let is_unresolved = match self.step_runner.handle().step_result(step).await? {
+            // A restored cluster has no record of the steps that ran after its backup.
+            None if task.is_none() && resolution == ResolutionArg::Done && self.job.has_step(step) => {
+                self.client.recovery().status().await?.is_some()
+            }
             None => task.is_some(),
             Some(result) if is_needed => !result.is_complete,
             Some(_) => resolution == ResolutionArg::Again && !self.job.has_step(step),

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use crate::gateway::{
     access_control::start_with_tokens,
     gateway_harness::{Gateway, Http, create_topic, producer_append, read_until},
+    restore_from_backup::{restore, take_backup},
 };
 
 /// A client of etcd's JSON API.
@@ -287,6 +288,26 @@ async fn watch_from_a_compacted_revision_replays_from_the_log_where_possible() {
             (Some(true), last),
             "{ended}"
         );
+    }
+}
+
+#[test]
+async fn watch_from_a_revision_of_the_old_cluster_is_cancelled_after_a_restore() {
+    let (cluster, _gateway, etcd, _) = start(1).await;
+    let kept = etcd.put("a/1", "kept").await;
+    let backup = take_backup(&cluster).await;
+    let lost = etcd.put("a/1", "lost").await;
+
+    let dir = tempfile::tempdir().unwrap();
+    let restored = restore(&backup, &dir.path().join("made")).await;
+    let gateway = Gateway::start(&restored);
+    let etcd = Etcd::for_gateway(&gateway);
+    etcd.put("a/2", "new").await;
+    for revision in [kept, lost, lost + 1] {
+        let mut watch = etcd.watch(prefix_request("a", json!({ "start_revision": revision }))).await;
+        assert_eq!(watch.next().await["created"], true);
+        let ended = watch.next().await;
+        assert!(ended["canceled"] == true && number(&ended["compact_revision"]) > lost + 1, "{ended}");
     }
 }
 

@@ -1,26 +1,35 @@
 //! Topics after a restore from a backup: which records survive, and which responses readers of the old cluster get.
 
-use std::{fs, net::UdpSocket};
+use std::net::UdpSocket;
 
 use axum::http::Request;
 use sequor_broker::{
-    setup::{BackupFile, CertificateValidity, ClusterDir},
+    setup::{CertificateValidity, ClusterDir, RestoreInput, RestoreOptions},
     testing::Cluster,
 };
 use sequor_client::{Address, Client};
 
 use crate::gateway::gateway_harness::{Gateway, Http, producer_append};
 
+pub(crate) async fn take_backup(cluster: &Cluster) -> Vec<u8> {
+    let client = Client::connect(&cluster.client_config()).await.unwrap();
+    let mut backup = client.cluster().backup().await.unwrap();
+    let mut bytes = Vec::new();
+    while let Some(chunk) = backup.next().await.unwrap() {
+        bytes.extend_from_slice(&chunk);
+    }
+    bytes
+}
+
 /// Restores a backup into a new cluster in the directory `dir`, and starts it.
-async fn restore(backup: &[u8], dir: &std::path::Path) -> Cluster {
-    let file = dir.with_extension("backup");
-    fs::write(&file, backup).unwrap();
+pub(crate) async fn restore(backup: &[u8], dir: &std::path::Path) -> Cluster {
     // Find a free port. The socket is closed immediately, so the cluster can bind the port.
     let free = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let address: Address = free.to_string().parse().unwrap();
-    let backup = BackupFile::open(&file).unwrap();
-    let source = backup.restore_source().unwrap();
-    ClusterDir::restore(dir, &[address], CertificateValidity::default(), source, None, |_, _| {}).unwrap();
+    let input = RestoreInput::read_backup(backup, dir).unwrap();
+    let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let options = RestoreOptions { until: None, kept_namespaces: Vec::new(), now_ms };
+    ClusterDir::restore(dir, &[address], CertificateValidity::default(), input, &options).unwrap();
     Cluster::builder().data_dir(dir).start().await.unwrap()
 }
 
@@ -32,15 +41,7 @@ async fn restore_keeps_topics_and_producers_and_rejects_offsets_of_the_old_clust
     let urls = |gateway: &Gateway| ["log", "log/orders"].map(|path| format!("{}/v1/{path}", gateway.url));
     let [log, topic] = urls(&gateway);
     http.send(producer_append(&topic, "shop", 0, 0), r#""kept""#).await;
-    let backup = {
-        let client = Client::connect(&cluster.client_config()).await.unwrap();
-        let mut backup = client.cluster().backup().await.unwrap();
-        let mut bytes = Vec::new();
-        while let Some(chunk) = backup.next().await.unwrap() {
-            bytes.extend_from_slice(&chunk);
-        }
-        bytes
-    };
+    let backup = take_backup(&cluster).await;
 
     // The old cluster accepts more writes after the backup.
     http.send(producer_append(&topic, "shop", 0, 1), r#""lost""#).await;

@@ -14,12 +14,13 @@ use bytes::Bytes;
 use sequor_client::{
     Record,
     protocol::{
-        BatchLocation, CompressionCodec, Epoch, Instance, Offset, OpenProducerRequest, ProducerId, Sequence,
+        BatchLocation, CompressionCodec, Epoch, Instance, Offset, ProducerId, Sequence,
         batch::{Batch, BatchBuilder},
     },
 };
-use sequor_state::entry_effects::{
-    self, AppendOp, AssignedProducerEpoch, EntryDataHeader, EntryEffect, LoggedOp,
+use sequor_state::{
+    entry_effects::{self, AppendOp, AssignedProducerEpoch, EntryDataHeader, EntryEffect, LoggedOp},
+    ops::OpenProducer,
 };
 use sequor_wal::{
     BrokerIdentity, Disk, Entry, EntryKind, Log, LogSettings, Vote, disk::memory::MemoryDisk, open,
@@ -165,8 +166,7 @@ impl LogBuilder {
 
     /// Opens the producer `p`, whose id is 1.
     pub(crate) fn open_producer(&mut self) {
-        let op =
-            OpenProducerRequest { name: "p".into(), instance: Instance([5; 16]), expected_epoch: Epoch(0) };
+        let op = OpenProducer { name: "p".into(), instance: Instance([5; 16]), expected_epoch: Epoch(0) };
         let stamp = AssignedProducerEpoch { id: ProducerId(1), epoch: Epoch(1) };
         let data = self.encode_entry(&[EntryEffect::OpenProducer(LoggedOp { op, leader_assignment: stamp })]);
         self.write_entry(EntryKind::Normal, data);

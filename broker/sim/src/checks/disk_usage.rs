@@ -4,7 +4,10 @@
 //! The checker reads the broker's files and the entries of the whole run. It does not use the broker's pins.
 
 use bytes::Bytes;
-use sequor_broker::core::{BrokerCore, applied_state::snapshot::Snapshot};
+use sequor_broker::core::{
+    BrokerCore,
+    applied_state::{restore::CheckpointSet, snapshot::Snapshot},
+};
 use sequor_protocol::LogPinHolder;
 use sequor_state::{
     entry_effects::{EntryEffect, EntryEffectIter},
@@ -30,10 +33,11 @@ pub(crate) fn check_snapshot_and_backup_available(
         return Ok(());
     }
 
-    for (purpose, found) in
-        [("snapshot", Snapshot::load_newest(disk)), ("backup", Snapshot::load_oldest(disk, first))]
-    {
-        if !matches!(found, Ok(Some(_))) {
+    for (purpose, found) in [
+        ("snapshot", Snapshot::load_newest(disk).map(|it| it.is_some())),
+        ("backup", CheckpointSet::load(disk, first).map(|it| it.is_some())),
+    ] {
+        if !matches!(found, Ok(true)) {
             return violation_error(format!(
                 "broker {} cannot serve a {purpose}: {found:?}",
                 core.status().id

@@ -296,6 +296,9 @@ impl InvariantChecker {
 
     /// Checks that all brokers have the same state. Call this once the cluster is quiescent.
     pub(crate) fn check_states_equal(&self, cores: &[&BrokerCore]) -> Result<(), InvariantViolation> {
+        if let Some(follower) = cores.iter().flat_map(|core| core.diverged_followers()).next() {
+            return violation_error(format!("the leader reports {follower:?}"));
+        }
         let mut states = cores.iter().map(|core| (core.status().id, core.state().hash()));
         let Some((first, expected)) = states.next() else {
             return violation_error("no broker is left".into());

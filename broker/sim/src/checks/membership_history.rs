@@ -43,7 +43,7 @@ impl MembershipLog {
 
         let after = match &effects[..] {
             [EntryEffect::ChangeMember(done), EntryEffect::Commit(note)] if note.op.is_internal() => {
-                self.current.with_change(&done.op).ok().flatten()
+                self.current.after_change(done.op.member, &done.op.change)
             }
             [EntryEffect::LeaveJoint(_)] if self.current.is_change_in_progress() => {
                 Some(self.current.after_leave_joint())

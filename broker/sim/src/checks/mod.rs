@@ -5,6 +5,7 @@ pub(super) mod flow_control;
 pub(super) mod invariants;
 pub(super) mod membership_history;
 pub(super) mod response_checker;
+pub(super) mod restore;
 pub(super) mod session_expiry;
 pub(super) mod topic_checker;
 mod topic_model;

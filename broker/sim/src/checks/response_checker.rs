@@ -289,8 +289,7 @@ fn apply_entry_and_match_responses(
             open.retain(|completed| !completed.matches_txn_commit(index, &commit.op, view));
         }
         let response = state.apply(&effect).map_err(|error| wrong(&error))?;
-        let operation = effect.operation();
-        open.retain(|completed| !completed.matches_effect(index, &operation, &response));
+        open.retain(|completed| !completed.matches_effect(index, &effect, &response));
     }
 
     if index.is_multiple_of(CHECKPOINT_INTERVAL) {
@@ -375,18 +374,14 @@ impl CompletedRequest {
     }
 
     /// Returns whether this response belongs to an effect of the entry at `index`.
-    fn matches_effect(&self, index: Index, operation: &Operation, response: &Response) -> bool {
+    fn matches_effect(&self, index: Index, effect: &EntryEffect, response: &Response) -> bool {
         (self.indexes_at_arrival.cluster_commit_index + 1..=self.response_commit_index).contains(&index)
             && *response == self.response
-            && match (&self.request, operation) {
-                (DecodedRequest::Write(Operation::Revoke(revoke)), Operation::EndSession(end)) => {
-                    end.is_revoked && end.session == revoke.session
+            && match (&self.request, effect) {
+                (DecodedRequest::Write(Operation::Revoke(revoke)), EntryEffect::EndSession(end)) => {
+                    end.op.is_revoked && end.op.session == revoke.session
                 }
-                // A request does not know its position in the entry.
-                (DecodedRequest::Write(Operation::Append(requested)), Operation::Append(logged)) => {
-                    (&requested.batch, requested.first_unacked) == (&logged.batch, logged.first_unacked)
-                }
-                (DecodedRequest::Write(requested), operation) => requested == operation,
+                (DecodedRequest::Write(requested), effect) => effect.is_effect_of(requested),
                 _ => false,
             }
     }

@@ -270,10 +270,10 @@ impl SessionExpiryChecker {
 
 #[cfg(test)]
 mod tests {
-    use sequor_protocol::{KeepAliveRequest, OpenSessionRequest, SessionPurpose};
+    use sequor_protocol::SessionPurpose;
     use sequor_state::{
         entry_effects::{EntryDataHeader, encode_entry_data},
-        ops::{AssignedSessionId, ExtendSessions, LoggedOp},
+        ops::{AssignedSessionId, ExtendSessions, KeepAlive, LoggedOp, OpenSession},
     };
 
     use super::*;
@@ -313,12 +313,10 @@ mod tests {
         let id = ProducerId(1);
         let instance = Instance([1; 16]);
         let purpose = SessionPurpose::Lock;
-        let op = OpenSessionRequest { instance, ttl_ms: 10_000, purpose, requested_id: None };
+        let op = OpenSession { instance, ttl_ms: 10_000, purpose, requested_id: None };
         let open = EntryEffect::OpenSession(LoggedOp { op, leader_assignment: AssignedSessionId { id } });
-        let renew = EntryEffect::KeepAlive(LoggedOp {
-            op: KeepAliveRequest { sessions: vec![id] },
-            leader_assignment: (),
-        });
+        let renew =
+            EntryEffect::KeepAlive(LoggedOp { op: KeepAlive { sessions: vec![id] }, leader_assignment: () });
         let extend = EntryEffect::ExtendSessions(LoggedOp {
             op: ExtendSessions { sessions: vec![id] },
             leader_assignment: (),

@@ -10,12 +10,12 @@ use std::{
 
 use bytes::Bytes;
 use sequor_protocol::{
-    BatchPosition, ChangeTopicRequest, CompareOp, Offset, ProducerId, Sequence, StoredBatch, TopicChange,
-    TopicId, TopicRetention, batch::Batch,
+    BatchPosition, CompareOp, Offset, ProducerId, Sequence, StoredBatch, TopicChange, TopicId,
+    TopicRetention, batch::Batch,
 };
 use sequor_state::{
     entry_effects::{Commit, EntryEffect, EntryEffectIter},
-    ops::{RelocateRecords, TrimTopic},
+    ops::{ChangeTopic, RelocateRecords, TrimTopic},
 };
 use sequor_wal::Index;
 
@@ -274,10 +274,7 @@ impl TopicModel {
         Ok(())
     }
 
-    fn change_topic(
-        &mut self,
-        ChangeTopicRequest { name, change }: &ChangeTopicRequest,
-    ) -> Result<(), String> {
+    fn change_topic(&mut self, ChangeTopic { name, change }: &ChangeTopic) -> Result<(), String> {
         let index = self.applied_index;
         let current = self.topic_id_by_name.get(name).copied();
         match *change {

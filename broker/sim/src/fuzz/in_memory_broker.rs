@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use sequor_broker::core::{
     BrokerCore, CHECKPOINTS_KEPT, CoreSettings, CoreStartupState, RaftTiming, RequestOrigin, StreamId,
-    applied_state::snapshot::Snapshot, time::MonotonicTime,
+    applied_state::restore::CheckpointSet, time::MonotonicTime,
 };
 use sequor_protocol::{
     BrokerId, ClusterId, Incarnation, Request, RequestId, RequestMetadata, Response, RetryClass, Timeline,
@@ -19,6 +19,8 @@ use sequor_state::{
 use sequor_wal::{
     BrokerIdentity, Checkpoint, IoPriority, RecoveredLog, WriteTask, disk::memory::MemoryDisk, open_trimmed,
 };
+
+use crate::checks::restore::restore_and_reopen;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const TIMELINE: Timeline = Timeline([8; 16]);
@@ -165,18 +167,11 @@ impl SingleNodeBroker {
 
     /// Restores a backup of this broker's state as the initial state of a new cluster.
     pub(super) fn check_backup_restores(&self) {
-        let snapshot =
-            Snapshot::load_oldest(&self.disk, self.core.log().first_index()).expect(DISK_NEVER_FAILS);
-        let Snapshot { last_index, checkpoint_data, .. } = snapshot.expect("a checkpoint matches the log");
-        let checkpoint =
-            Checkpoint::decode(last_index, &checkpoint_data).expect("the checkpoint file is intact");
-        let state = CoreStartupState::from_checkpoint(&checkpoint).expect("the checkpoint is readable");
-        let state = state.replay(self.core.log()).expect("the log follows from the checkpoint");
-        assert_eq!(state.state().hash(), self.core.state().hash(), "a backup holds the broker's state");
-
-        let renewed = state.into_new_cluster(members(), 1 << 31).expect("one member is a cluster");
-        CoreStartupState::from_checkpoint(&renewed.to_checkpoint())
-            .expect("a new cluster starts from the restored state");
+        let set = CheckpointSet::load(&self.disk, self.core.log().first_index()).expect(DISK_NEVER_FAILS);
+        let set = set.expect("a checkpoint matches the log");
+        let report =
+            restore_and_reopen(&self.core, &set, None).expect("a new cluster starts from the backup");
+        assert_eq!(report.point.hash(), self.core.state().hash(), "a backup holds the broker's state");
     }
 
     fn become_leader(&mut self) {

@@ -39,6 +39,11 @@ impl BrokerCore {
         Ok(self.capture_state()?.to_checkpoint())
     }
 
+    /// Returns whether this broker has a checkpoint other than the cluster's initial state.
+    pub(in crate::core) fn has_checkpoint(&self) -> bool {
+        self.log_pins.newest_checkpoint().is_some_and(|pins| pins.applied_index > 0)
+    }
+
     /// Returns the retention policy that this broker applies as the leader.
     #[must_use]
     pub fn retention_policy(&self) -> RetentionPolicy {

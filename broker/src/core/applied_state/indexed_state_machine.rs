@@ -6,11 +6,12 @@
 use bytes::Bytes;
 use sequor_protocol::{Offset, Revision, StateHash};
 use sequor_state::{
-    entry_effects::{EntryDataHeader, EntryDecodeError, EntryEffect, EntryEffectIter},
+    entry_effects::{EntryDataHeader, EntryEffect, EntryEffectIter},
+    feature_level::{RequiredLevel, UnsupportedLevel},
     keys::kv::KvView,
     state_machine::StateMachine,
 };
-use sequor_wal::{Entry, Index, Log, PrefetchTask, ReadBlockingPolicy, ReadError};
+use sequor_wal::{Entry, EntryId, Index, Log, PrefetchTask, ReadBlockingPolicy, ReadError};
 
 use super::{
     change_index::{ChangeIndex, ChangeLocation},
@@ -38,7 +39,7 @@ const LOG_BYTES_PER_INDEX_BYTE: usize = 1024;
 /// The applied state machine, with its applied index and its sparse indexes into the log.
 ///
 /// Invariant: `machine` is the state after all entries up to `applied_index`, and all of them are committed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::core) struct AppliedState {
     machine: StateMachine,
     applied_index: Index,
@@ -121,16 +122,23 @@ impl AppliedState {
         removes_before: Index,
     ) -> Result<CoreStartupState, HaltReason> {
         let last_entry = log.entry_id(self.applied_index)?.expect("applied entries are in the log");
-
-        let state = self.machine().clone();
         let segment_table = Some(log.segment_table(self.applied_index));
         Ok(CoreStartupState {
-            last_entry,
-            state,
-            indexes: self.indexes.clone(),
             segment_table,
             log_start_upper_bound: removes_before,
+            ..self.to_startup_state(last_entry)
         })
+    }
+
+    /// Returns a copy of the state, whose last applied entry has this id, without anything about a broker's segments.
+    pub(super) fn to_startup_state(&self, last_entry: EntryId) -> CoreStartupState {
+        CoreStartupState {
+            last_entry,
+            state: self.machine.clone(),
+            indexes: self.indexes.clone(),
+            segment_table: None,
+            log_start_upper_bound: 0,
+        }
     }
 
     /// Returns the first entries that readers and watchers currently need.
@@ -186,7 +194,15 @@ impl AppliedState {
         let effects = EntryEffectIter::from_entry_data(data.clone()).map_err(undecodable)?;
         let EntryDataHeader { feature_level, log_time_ms, wall_ms } = effects.header;
         if feature_level > self.supported_feature_level {
-            return Err(undecodable(EntryDecodeError::NewerLevel(feature_level)));
+            // The first entry of a level raises it, and names the release.
+            let required = effects.flatten().find_map(|effect| match effect {
+                EntryEffect::RaiseFeatureLevel(raise) => Some(raise.op.required),
+                _ => None,
+            });
+            let required = required.unwrap_or_else(|| RequiredLevel::new(feature_level));
+            return Err(undecodable(
+                UnsupportedLevel { required, supported: self.supported_feature_level }.into(),
+            ));
         }
 
         if log_time_ms / MS_PER_MARK > self.machine.log_time_ms() / MS_PER_MARK {

@@ -8,7 +8,7 @@
 //! section          content (postcard)
 //! 6  indexes       sparse indexes into the log: by offset, by revision, of relocated bytes, and by time
 //! 11 log           Index: this broker's log starts at or before this entry, unless it has lost files
-//! 14 history       optional: the index of relocated key changes, and a lower bound on the entries with records
+//! 14 history       the index of relocated key changes, and a lower bound on the entries with records
 //! ```
 //!
 //! A checkpoint also holds the log's table of old segments, so that startup need not read them. `load_newest` in
@@ -17,19 +17,18 @@
 use sequor_protocol::ClusterId;
 use sequor_state::{
     checkpoint::StateDecodeError,
-    cluster::initial_state::{InitialClusterConfig, InitialConfigError, decode_section, encode_section},
+    cluster::initial_state::InitialClusterConfig,
+    sections::{Section, SectionReader},
     state_machine::StateMachine,
 };
-use sequor_wal::{
-    Checkpoint, CheckpointError, Disk, EntryId, FileSection, Index, IoPriority, Log, SegmentTable,
-};
+use sequor_wal::{Checkpoint, CheckpointError, Disk, EntryId, Index, IoPriority, Log, SegmentTable};
 use thiserror::Error;
 
 use super::{sparse_index::LogIndexes, state_pins::StatePins};
 
-const SPARSE_INDEXES_SECTION: u32 = 6;
-const LOG_START_SECTION: u32 = 11;
-const HISTORY_SECTION: u32 = 14;
+const SPARSE_INDEXES_SECTION: Section = Section::new(6, &[]);
+const LOG_START_SECTION: Section = Section::new(11, &[]);
+const HISTORY_SECTION: Section = Section::new(14, &[]);
 
 /// A state machine with its log position and indexes, from which a core can start.
 #[derive(Clone, Debug)]
@@ -80,31 +79,22 @@ impl CoreStartupState {
     /// Returns a [`StateDecodeError`] if a section is missing, unknown, malformed or from a newer version, or if the
     /// state does not match its hash.
     pub fn from_checkpoint(checkpoint: &Checkpoint) -> Result<Self, StateDecodeError> {
-        let others = [SPARSE_INDEXES_SECTION, LOG_START_SECTION, HISTORY_SECTION, SegmentTable::SECTION];
-        let sections = checkpoint.sections.iter().filter(|section| !others.contains(&section.id));
-        let state = StateMachine::decode(sections.map(|section| (section.id, section.content())))?;
-        let mut indexes = match checkpoint.section(SPARSE_INDEXES_SECTION) {
-            Some(content) => decode_section(SPARSE_INDEXES_SECTION, &content)?,
-            None if checkpoint.index == 0 => LogIndexes::default(),
-            None => return Err(InitialConfigError::Missing { id: SPARSE_INDEXES_SECTION }.into()),
+        let sections = checkpoint.sections.iter().filter(|section| section.id != SegmentTable::SECTION);
+        let mut reader = SectionReader::new(sections.map(|section| (section.id, section.content())))?;
+        let state = StateMachine::take_sections(&mut reader)?;
+        let mut indexes: LogIndexes = match checkpoint.index {
+            0 => reader.take_optional(SPARSE_INDEXES_SECTION)?.unwrap_or_default(),
+            _ => reader.take(SPARSE_INDEXES_SECTION)?,
         };
-        if let Some(content) = checkpoint.section(HISTORY_SECTION) {
-            (indexes.changes, indexes.min_record_index) = decode_section(HISTORY_SECTION, &content)?;
-        }
+        (indexes.changes, indexes.min_record_index) =
+            reader.take_optional(HISTORY_SECTION)?.unwrap_or_default();
+        let log_start_upper_bound = reader.take_optional(LOG_START_SECTION)?.unwrap_or(Index::MAX);
+        reader.finish()?;
 
         let segment_table = SegmentTable::from_checkpoint(checkpoint);
         // The state needs nothing from before the log of the broker that wrote it, even if it has no mark that says so.
         indexes.trim_before(segment_table.as_ref().map_or(0, |table| table.prev_entry().index + 1));
-        let begins_by = checkpoint
-            .section(LOG_START_SECTION)
-            .map_or(Ok(Index::MAX), |content| decode_section(LOG_START_SECTION, &content))?;
-        Ok(Self {
-            last_entry: checkpoint.last_entry(),
-            state,
-            indexes,
-            segment_table,
-            log_start_upper_bound: begins_by,
-        })
+        Ok(Self { last_entry: checkpoint.last_entry(), state, indexes, segment_table, log_start_upper_bound })
     }
 
     /// Returns the earliest log entries that this state depends on. Scans every key and every topic.
@@ -150,16 +140,16 @@ impl CoreStartupState {
     }
 
     fn to_checkpoint_with_pins(&self, requirements: &StatePins) -> Checkpoint {
-        let mut sections = self.state.encode();
-        sections.push(FileSection::new(SPARSE_INDEXES_SECTION, encode_section(&self.indexes)));
-        let history = (&self.indexes.changes, self.indexes.min_record_index);
-        sections.push(FileSection::new(HISTORY_SECTION, encode_section(&history)));
+        let level = self.state.feature_level();
+        let first_index = self.segment_table.as_ref().map_or(0, |table| table.prev_entry().index + 1);
+        let log_start = self.log_start_upper_bound.max(requirements.first_needed_index()).max(first_index);
 
-        let begins = self.segment_table.as_ref().map_or(0, |table| table.prev_entry().index + 1);
-        sections.push(FileSection::new(
-            LOG_START_SECTION,
-            encode_section(&self.log_start_upper_bound.max(requirements.first_needed_index()).max(begins)),
-        ));
+        let mut sections = self.state.encode();
+        sections.extend([
+            SPARSE_INDEXES_SECTION.encode(level, &self.indexes),
+            HISTORY_SECTION.encode(level, &(&self.indexes.changes, self.indexes.min_record_index)),
+            LOG_START_SECTION.encode(level, &log_start),
+        ]);
         sections.extend(self.segment_table.as_ref().map(SegmentTable::to_section));
         let EntryId { index, term, chained_crc } = self.last_entry;
         Checkpoint { index, term, chained_crc, sections }

@@ -7,7 +7,6 @@ mod erasure;
 mod history_relocation;
 pub(super) mod indexed_state_machine;
 pub(super) mod initial_state;
-pub mod kv_import;
 pub(super) mod log_pins;
 pub(super) mod outgoing_snapshots;
 mod record_times;

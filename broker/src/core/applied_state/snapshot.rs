@@ -19,6 +19,11 @@
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
+use sequor_protocol::Offset;
+use sequor_state::{
+    feature_level::UnsupportedLevel,
+    sections::{SectionError, SectionReader},
+};
 use sequor_wal::{
     BrokerIdentity, Checkpoint, Disk, EntryId, EntryLookupResult, Index, LogEnd, LogSettings, RepairPlan,
     SegmentTable, SyncError, find_entry, mark_log_end_lost, raise_term, snapshot_install,
@@ -33,7 +38,7 @@ use crate::core::CoreStartupState;
 pub struct Snapshot {
     /// The index of the last entry that the checkpoint includes.
     pub last_index: Index,
-    /// The position of the entry just before the first log entry that the checkpoint needs.
+    /// The position of the entry just before the snapshot's log, which has all entries that the checkpoint needs.
     pub prev_entry: EntryId,
     /// The content of the checkpoint file.
     pub checkpoint_data: Bytes,
@@ -64,46 +69,26 @@ impl Snapshot {
     ///
     /// Returns an I/O error if the directory or the log cannot be read.
     pub fn load_newest(disk: &dyn Disk) -> io::Result<Option<Self>> {
-        Self::load_first_usable(disk, Checkpoint::list_indexes(disk).map_err(io::Error::other)?, 0)
-    }
-
-    /// Loads the oldest checkpoint that is usable with a log that starts at index `first`, or returns `None`. Backups
-    /// use the oldest one because it allows the widest choice of restore points.
-    ///
-    /// # Errors
-    ///
-    /// Returns an I/O error if the directory or the log cannot be read.
-    pub fn load_oldest(disk: &dyn Disk, first: Index) -> io::Result<Option<Self>> {
         let newest_first = Checkpoint::list_indexes(disk).map_err(io::Error::other)?;
-        Self::load_first_usable(disk, newest_first.into_iter().rev(), first)
+        newest_first.into_iter().find_map(|index| Self::load(disk, index, 0).transpose()).transpose()
     }
 
-    /// Loads the first of these checkpoints that is readable and needs no entry before `first`.
-    fn load_first_usable(
-        disk: &dyn Disk,
-        indexes: impl IntoIterator<Item = Index>,
-        first: Index,
-    ) -> io::Result<Option<Self>> {
-        for index in indexes {
-            if let Some(snapshot) =
-                Self::load(disk, index)?.filter(|snapshot| snapshot.prev_entry.index + 1 >= first)
-            {
-                return Ok(Some(snapshot));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Loads the checkpoint at `last_index`. Returns `None` if it is corrupt, or if the log lacks entries that it
-    /// needs.
-    fn load(disk: &dyn Disk, last_index: Index) -> io::Result<Option<Self>> {
+    /// Loads the checkpoint at `last_index`. Returns `None` if it is corrupt, or if it needs entries that are missing
+    /// or precede `log_start`.
+    pub(super) fn load(disk: &dyn Disk, last_index: Index, log_start: Index) -> io::Result<Option<Self>> {
         let Ok(Some(checkpoint_data)) = Checkpoint::read_raw(disk, last_index) else { return Ok(None) };
         let start = Checkpoint::decode(last_index, &checkpoint_data)
             .ok()
             .and_then(|state| CoreStartupState::from_checkpoint(&state).ok());
         let Some(start) = start else { return Ok(None) };
         let first = start.compute_log_pins().first_needed_index();
-        let before = if first > last_index {
+        // A log that was never trimmed is sent whole, so that the receiver's backups reach back to its start too.
+        let before = if start.state().first_offset() == Offset(0)
+            && log_start <= 1
+            && let EntryLookupResult::Found(before) = find_entry(disk, 0)?
+        {
+            Some(before)
+        } else if first > last_index {
             Some(start.last_entry())
         } else {
             match find_entry(disk, first - 1)? {
@@ -111,7 +96,23 @@ impl Snapshot {
                 _ => None,
             }
         };
+        let before = before.filter(|before| before.index + 1 >= log_start);
         Ok(before.map(|before| Self { last_index, prev_entry: before, checkpoint_data }))
+    }
+
+    /// Checks that this version can read the checkpoint. [`Snapshot::install`] reports all other problems.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`UnsupportedLevel`] if the checkpoint is intact, and has a higher feature level.
+    pub fn check_feature_level(&self) -> Result<(), UnsupportedLevel> {
+        let Ok(checkpoint) = Checkpoint::decode(self.last_index, &self.checkpoint_data) else {
+            return Ok(());
+        };
+        match SectionReader::new(checkpoint.sections.iter().map(|section| (section.id, section.content()))) {
+            Err(SectionError::UnsupportedLevel(error)) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Starts installing this snapshot on a broker that has no running core. Blocks on disk I/O.
@@ -208,7 +209,7 @@ impl Snapshot {
         let checkpoint =
             Checkpoint::decode(self.last_index, &self.checkpoint_data).map_err(|error| error.to_string())?;
         let start = CoreStartupState::from_checkpoint(&checkpoint).map_err(|error| error.to_string())?;
-        if start.compute_log_pins().first_needed_index() == self.prev_entry.index + 1 {
+        if start.compute_log_pins().first_needed_index() > self.prev_entry.index {
             Ok(start)
         } else {
             Err("the snapshot's log does not start where its checkpoint requires".into())

@@ -26,7 +26,7 @@ use super::{
     LeaderContext,
     evaluation::{AdmissionResult, add_to_draft, evaluate},
     leader_initiated_operations::InternalProposer,
-    membership::check_membership_change,
+    membership::{check_feature_level, check_membership_change},
     next_entry_builder::EntryDraft,
     pending_responses::PendingResponse,
     proposer::Proposer,
@@ -235,6 +235,12 @@ impl Leader {
                 || change_request.change == MemberChange::TransferLeadership)
             && !matches!(evaluation, EvaluationResult::Reject(_))
             && let Some(rejection) = check_membership_change(context, &draft.state_machine, change_request)
+        {
+            context.responses.push(caller, Response::Rejected(rejection));
+            return Ok(());
+        }
+        if let (Operation::RaiseFeatureLevel(raise), EvaluationResult::Write(_)) = (operation, &evaluation)
+            && let Some(rejection) = check_feature_level(context, &draft.state_machine, raise.level)
         {
             context.responses.push(caller, Response::Rejected(rejection));
             return Ok(());

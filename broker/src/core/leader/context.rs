@@ -17,6 +17,7 @@ use crate::core::{
     reads::ReadService,
     replica::Replica,
     response_queue::ResponseQueue,
+    state_comparison::StateComparison,
     time::MonotonicTime,
     work_budget::WorkBudget,
 };
@@ -28,6 +29,7 @@ pub(in crate::core) struct LeaderContext<'a> {
     pub operation_start_callback: Option<&'a dyn OperationStartCallback>,
     pub settings: &'a CoreSettings,
     pub state: &'a AppliedState,
+    pub state_comparison: &'a StateComparison,
     pub clients: &'a ClientRegistry,
     pub log_pins: &'a LogPins,
     pub outgoing_snapshots: &'a OutgoingSnapshots,

@@ -1,5 +1,5 @@
 //! The operations that the leader proposes without a client request: session extensions and expiries, trims,
-//! relocations, feature level upgrades, and the final steps of a membership change.
+//! relocations, and the final steps of a membership change.
 //!
 //! If an internal operation panics, the leader retries it with backoff (`retry_after_panic.rs`) and continues with the
 //! others.
@@ -7,7 +7,7 @@
 use sequor_protocol::ProducerId;
 use sequor_state::{
     catch_panic,
-    ops::{ExtendSessions, LeaveJoint, Operation, RaiseFeatureLevel, RelocateValues},
+    ops::{ExtendSessions, LeaveJoint, Operation, RelocateValues},
 };
 
 use super::{
@@ -42,14 +42,6 @@ impl InternalProposer<'_> {
                 context,
                 InternalOperation::SettleMembers,
                 &[Operation::LeaveJoint(LeaveJoint)],
-            );
-        }
-
-        if let Some(level) = self.available_feature_upgrade(context) {
-            self.propose_internal_entry(
-                context,
-                InternalOperation::RaiseLevel,
-                &[Operation::RaiseFeatureLevel(RaiseFeatureLevel { level })],
             );
         }
 
@@ -178,13 +170,6 @@ impl InternalProposer<'_> {
         let due = due
             .filter(|session| self.is_panic_backoff_over(context, InternalOperation::LeaseExpiry(*session)));
         due.take(EXPIRIES_PER_ENTRY_MAX).collect()
-    }
-
-    /// Returns the highest feature level that every member supports, if it is above the cluster's current one.
-    fn available_feature_upgrade(&self, context: &LeaderContext<'_>) -> Option<u16> {
-        let members = context.state.machine().members().iter();
-        let level = members.map(|entry| context.replica.feature_level_of(entry.member.id)).min()?;
-        (level > self.proposer.speculative_machine()?.feature_level()).then_some(level)
     }
 
     /// Proposes the retention operations that are due. After a panic, aborts the relocation so that it skips nothing.

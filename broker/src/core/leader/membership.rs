@@ -1,4 +1,4 @@
-//! The conditions under which the leader proposes a membership change.
+//! The conditions under which the leader proposes a membership change, or a feature level that all members need.
 //!
 //! `sequor_state::cluster::members` defines the membership changes. The leader allows a change only if:
 //!
@@ -12,7 +12,9 @@
 //! Every change of voters goes through a joint configuration (Ongaro and Ousterhout 2014, section 6), which the leader
 //! ends as soon as it is applied.
 
-use sequor_protocol::{BrokerId, ChangeMemberRequest, MemberChange, MembershipError, Rejection};
+use sequor_protocol::{
+    BrokerId, ChangeMemberRequest, FeatureLevelError, MemberChange, MembershipError, Rejection,
+};
 use sequor_state::{cluster::members::ClusterMembership, state_machine::StateMachine};
 
 use super::LeaderContext;
@@ -81,6 +83,27 @@ pub(super) fn check_membership_change(
         return Some(Rejection::Unavailable);
     }
     None
+}
+
+/// Returns the rejection if a member prevents this feature level. A member that is down may have been downgraded.
+pub(super) fn check_feature_level(
+    context: &LeaderContext<'_>,
+    state: &StateMachine,
+    level: u16,
+) -> Option<Rejection> {
+    state.members().iter().map(|entry| entry.member.id).find_map(|member| {
+        let supported = context.replica.feature_level_of(member);
+        let reason = if context.replica.replication_lag(context.now, member).is_none() {
+            FeatureLevelError::Unreachable
+        } else if supported < level {
+            FeatureLevelError::Outdated(supported)
+        } else if context.state_comparison.has_diverged(member) {
+            FeatureLevelError::Diverged
+        } else {
+            return None;
+        };
+        Some(Rejection::FeatureLevelBlocked { member, reason })
+    })
 }
 
 /// Returns whether the leader should propose the next step of a membership change now: leaving the joint

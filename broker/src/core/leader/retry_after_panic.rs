@@ -21,7 +21,6 @@ pub(super) enum InternalOperation {
     /// Trims of the log, relocations, and entries that only advance log time.
     Retention,
     TopicTrim,
-    RaiseLevel,
     SettleMembers,
 }
 
@@ -32,7 +31,6 @@ impl InternalOperation {
             Self::ExtendSessions => "ExtendSessions",
             Self::Retention => "Retention",
             Self::TopicTrim => "TopicTrim",
-            Self::RaiseLevel => "RaiseLevel",
             Self::SettleMembers => "SettleMembers",
         }
     }

@@ -1,12 +1,11 @@
 //! Sends a backup to a client in chunks.
 //!
-//! A backup consists of a checkpoint and the log from the first entry that the checkpoint needs. Replaying that log
-//! yields every later state. If the log still starts at the cluster's first entry, the checkpoint is the cluster's
-//! initial state.
+//! A backup consists of the broker's checkpoints, and the log from the first entry that they need. If the log still
+//! starts at the cluster's first entry, the oldest checkpoint is the cluster's initial state.
 //!
 //! The client requests each chunk, so it controls the rate. It also holds the entries that it still needs
-//! (`transfer_holds.rs`). Concurrent backups share one checkpoint, which stays in memory because newer checkpoints
-//! replace its file.
+//! (`transfer_holds.rs`). Concurrent backups share the checkpoints, which stay in memory because newer ones
+//! replace their files.
 //!
 //! Another thread reads the backup chunks, because most of the data is only on disk. It reads only one chunk at a time
 //! across all clients, so that what queues up in memory is small requests rather than large responses.
@@ -23,7 +22,7 @@ use sequor_wal::{Disk, Index, ReadError, SerializeEntriesTask};
 use super::{DiskReadRetries, ReadRequest, ReadResult, read_queue::ReadQueue};
 use crate::core::{
     BrokerCore, HaltReason,
-    applied_state::{indexed_state_machine::AppliedView, snapshot::Snapshot, transfer_holds::TransferId},
+    applied_state::{indexed_state_machine::AppliedView, restore::CheckpointSet, transfer_holds::TransferId},
     client_principals::RequestOrigin,
     time::MonotonicTime,
 };
@@ -39,7 +38,7 @@ const CHUNK_ENTRIES_MAX: u64 = 4096;
 #[derive(Debug, Default)]
 pub(super) struct BackupSender {
     /// The checkpoint that is being sent, and when it is evicted.
-    cached_checkpoint: Option<(Snapshot, MonotonicTime)>,
+    cached_checkpoint: Option<(CheckpointSet, MonotonicTime)>,
     pending_task: Option<BackupReadTask>,
     /// Whether another thread is reading a chunk.
     is_reading: bool,
@@ -57,7 +56,7 @@ pub struct BackupReadTask {
 
 #[derive(Debug)]
 enum ChunkSource {
-    /// Reads the oldest checkpoint. This broker's log starts at index `first`.
+    /// Reads the checkpoints. This broker's log starts at index `first`.
     Checkpoint { disk: Arc<dyn Disk>, first: Index },
     /// Reads log entries to fill a chunk whose other fields are already set.
     Log(Box<(SerializeEntriesTask, LogChunk)>),
@@ -72,7 +71,7 @@ pub struct BackupReadResult {
 
 #[derive(Debug)]
 enum ChunkData {
-    Checkpoint(Option<Snapshot>),
+    Checkpoint(Option<CheckpointSet>),
     Log(Result<LogChunk, ReadError>),
 }
 
@@ -82,7 +81,7 @@ impl BackupReadTask {
     pub fn run(&self) -> BackupReadResult {
         let data = match &self.source {
             ChunkSource::Checkpoint { disk, first } => {
-                ChunkData::Checkpoint(Snapshot::load_oldest(&**disk, *first).ok().flatten())
+                ChunkData::Checkpoint(CheckpointSet::load(&**disk, *first).ok().flatten())
             }
             ChunkSource::Log(extraction) => {
                 let (extract, chunk) = &**extraction;
@@ -97,12 +96,12 @@ impl BackupReadTask {
     }
 }
 
-fn checkpoint_chunk(image: &Snapshot, at: u64) -> CheckpointChunk {
-    let content = &image.checkpoint_data;
+fn checkpoint_chunk(image: &CheckpointSet, at: u64) -> CheckpointChunk {
+    let content = &image.encoded;
     let needs = image.prev_entry.index + 1;
     let begin = usize::try_from(at).unwrap_or(usize::MAX).min(content.len());
     let bytes = content.slice(begin..content.len().min(begin + CHUNK_BYTES));
-    CheckpointChunk { index: image.last_index, first_needed_index: needs, total: content.len() as u64, bytes }
+    CheckpointChunk { id: image.id, first_needed_index: needs, total: content.len() as u64, bytes }
 }
 
 impl BrokerCore {
@@ -174,14 +173,14 @@ impl BackupSender {
                 return ready(BackupChunkResponse::Held { first });
             }
             BackupChunkRequest::Release { .. } => return ready(BackupChunkResponse::Released),
-            BackupChunkRequest::Checkpoint { index, at } => {
+            BackupChunkRequest::Checkpoint { id, at } => {
                 self.cached_checkpoint.take_if(|(cached, _)| cached.prev_entry.index + 1 < first);
                 match &mut self.cached_checkpoint {
-                    Some((cached, until)) if index.is_none_or(|index| index == cached.last_index) => {
+                    Some((cached, until)) if id.is_none_or(|id| id == cached.id) => {
                         *until = now + CHECKPOINT_CACHE_US;
                         return ready(BackupChunkResponse::Checkpoint(checkpoint_chunk(cached, at)));
                     }
-                    _ if index.is_some() => {
+                    _ if id.is_some() => {
                         return ready(BackupChunkResponse::Checkpoint(CheckpointChunk::default()));
                     }
                     _ => ChunkSource::Checkpoint { disk: log.disk(), first },
@@ -200,6 +199,9 @@ impl BackupSender {
                     first,
                     last,
                     log_end: holds,
+                    wall_ms: applied.replica.agreed_wall_ms().try_into().unwrap_or(0),
+                    log_time_ms: applied.replica.log_time_ms(now),
+                    log_bytes: log.total_segment_bytes(),
                     next: from,
                     term: 0,
                     chain: 0,

@@ -208,6 +208,7 @@ impl Replica {
             feature_level,
             scheduling_delay_ms: held_up_ms,
             has_subscribers: self.has_recent_subscribers(),
+            is_from_leader_with_checkpoint: false,
         };
         self.outbox.push_back((BrokerId(message.raft.to), message));
     }

@@ -14,10 +14,10 @@
 //!  entry:  | data length u32 | kind u8 | 0 u8×3 | index u64 | term u64 | data |
 //! ```
 //!
-//! `lag` is the sender's scheduling delay. Bit 0 of `flags` means "rejected", and bit 1 that the sender serves
-//! subscriptions. `crc` covers everything except the entry data. `chain` protects that data: it is the
-//! running checksum of the sender's whole log before the first entry of the message. The receiver extends it over the
-//! entries.
+//! `lag` is the sender's scheduling delay. Bit 0 of `flags` means "rejected", bit 1 that the sender serves
+//! subscriptions, and bit 2 that it is the leader and has a checkpoint. `crc` covers everything except the entry data.
+//! `chain` protects that data: it is the running checksum of the sender's whole log before the first entry of the
+//! message. The receiver extends it over the entries.
 //!
 //! Some fields depend on the kind of message:
 //!
@@ -29,6 +29,7 @@
 //! | heartbeat | `index` | the leader's own commit index |
 //! | heartbeat | `reject hint` | size of the leader's segments in bytes; 0 if it has deleted none |
 //! | heartbeat response | "rejected" | the sender's disk is stalled |
+//! | heartbeat response | `index`, `log term` | the sender's applied index, and its state hash there |
 //! | heartbeat response, acknowledgement | `reject hint` | 0 if the sender's log can grow; see `peer_disks.rs` |
 //! | ReadIndex response | entry data | all zeros if the follower has not asked: a commit notice |
 //! | "snapshot" | `index` | first index of the leader's log; the receiver needs an earlier entry |
@@ -56,6 +57,7 @@ const HEADER_BYTES: usize = 104;
 const ENTRY_HEADER_BYTES: usize = 24;
 const FLAG_REJECT: u16 = 1;
 const FLAG_HAS_READERS: u16 = 2;
+const FLAG_HAS_CHECKPOINT: u16 = 4;
 const ENTRY_NORMAL: u8 = 1;
 const ENTRY_CONF_CHANGE: u8 = 2;
 
@@ -129,6 +131,8 @@ pub struct PeerMessage {
     pub scheduling_delay_ms: u16,
     /// Whether the sender serves subscriptions or watches, and must therefore learn of each commit promptly.
     pub has_subscribers: bool,
+    /// Whether the sender is the leader, and has a checkpoint from which a new member can start.
+    pub is_from_leader_with_checkpoint: bool,
 }
 
 /// An error from decoding a peer's message.
@@ -175,7 +179,11 @@ impl PeerMessage {
         out.put_u16_le(wire_code_of(raft.get_msg_type()));
 
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        out.put_u16_le(flag(raft.reject, FLAG_REJECT) | flag(self.has_subscribers, FLAG_HAS_READERS));
+        out.put_u16_le(
+            flag(raft.reject, FLAG_REJECT)
+                | flag(self.has_subscribers, FLAG_HAS_READERS)
+                | flag(self.is_from_leader_with_checkpoint, FLAG_HAS_CHECKPOINT),
+        );
         out.put_u16_le(self.feature_level);
         out.put_u16_le(self.scheduling_delay_ms);
         out.put_u32_le(len_u32(raft.entries.len()));
@@ -261,7 +269,7 @@ impl PeerMessage {
         if found != expected {
             return Err(PeerDecodeError::BadChecksum { expected, found });
         }
-        if !bytes.is_empty() || flags & !(FLAG_REJECT | FLAG_HAS_READERS) != 0 {
+        if !bytes.is_empty() || flags & !(FLAG_REJECT | FLAG_HAS_READERS | FLAG_HAS_CHECKPOINT) != 0 {
             return Err(PeerDecodeError::Malformed);
         }
 
@@ -276,6 +284,7 @@ impl PeerMessage {
             feature_level,
             scheduling_delay_ms,
             has_subscribers,
+            is_from_leader_with_checkpoint: flags & FLAG_HAS_CHECKPOINT != 0,
         })
     }
 }

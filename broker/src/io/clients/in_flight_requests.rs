@@ -361,7 +361,7 @@ mod tests {
         let in_flight =
             InFlightRequests::new(InFlightBudget::new(usize::MAX, false), 100, Rc::clone(&driver_wakeup));
         let chunk = CheckpointChunk {
-            index: 0,
+            id: 0,
             first_needed_index: 0,
             total: 0,
             bytes: vec![0; STREAM_RESPONSES_BYTES_MAX / 2].into(),

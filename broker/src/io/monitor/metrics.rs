@@ -25,9 +25,9 @@ use rustix::{
 use sequor_protocol::{
     CertificateKind, ConnectionRejectReason, GroupLag, LimitedResourceKind, LogPinHolder, RaftRole,
     ResourceUsage,
-    stored::{Counter, Gauge, Heartbeat, IdSequenceDefinition, Namespace, kinds},
+    stored::{Counter, Gauge, Heartbeat, IdSequenceDefinition, LastBackup, Namespace, RecoveryState, kinds},
 };
-use sequor_state::topics::topic::Topic;
+use sequor_state::{state_machine::StateMachine, topics::topic::Topic};
 
 use super::published_status::{MonitorState, StatusSnapshot};
 use crate::{
@@ -73,6 +73,8 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
 
     if let Some(snapshot) = monitor_state.snapshot() {
         families.add_raft_metrics(&snapshot);
+        families.add_upgrade_metrics(&snapshot);
+        families.add_backup_metrics(&snapshot.state_and_log_time.0);
         families.add_state_metrics(&snapshot);
         families.add_group_metrics(&snapshot);
         families.add_topic_metrics(&snapshot);
@@ -368,6 +370,40 @@ impl MetricsBuilder {
             "sequor_sequence_remaining_ids",
             "Number of ids up to the sequence's maximum.",
             remaining_ids,
+        );
+    }
+
+    fn add_upgrade_metrics(&mut self, snapshot: &StatusSnapshot) {
+        let levels = snapshot.feature_levels;
+        self.add_unlabeled_gauge(
+            "sequor_feature_level",
+            "The feature level of the cluster.",
+            levels.active.into(),
+        );
+        self.add_unlabeled_gauge(
+            "sequor_supported_feature_level",
+            "The highest feature level that this broker supports.",
+            levels.supported.into(),
+        );
+        self.add_unlabeled_gauge(
+            "sequor_diverged_followers",
+            "Number of followers whose state hash differs from this leader's.",
+            snapshot.diverged_follower_count,
+        );
+    }
+
+    fn add_backup_metrics(&mut self, state: &StateMachine) {
+        let last: Option<LastBackup> = state.inline_value(&kinds::LAST_BACKUP.key(kinds::CLUSTER));
+        self.add_unlabeled_gauge(
+            "sequor_last_backup_timestamp_seconds",
+            "When the last complete backup started, in Unix time. 0 if there is none.",
+            last.map_or(0, |last| last.started_ms / 1000),
+        );
+        let recovery: Option<RecoveryState> = state.inline_value(&kinds::RECOVERY_STATE.key(kinds::CLUSTER));
+        self.add_unlabeled_gauge(
+            "sequor_recovery_paused",
+            "Whether id sequences or tasks are paused after a restore.",
+            recovery.is_some_and(|recovery| recovery.is_paused()).into(),
         );
     }
 

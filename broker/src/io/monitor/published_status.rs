@@ -7,7 +7,7 @@ use std::{
 
 use sequor_protocol::{
     BrokerId, BrokerStatus, CertificateExpiry, ClockStatus, ClusterId, ConnectionRejectReason,
-    ConnectionStats, DiskSpace, Offset, OperationPanicCount, ResourceUsage, RetentionStatus,
+    ConnectionStats, DiskSpace, FeatureLevels, Offset, OperationPanicCount, ResourceUsage, RetentionStatus,
 };
 use sequor_state::state_machine::StateMachine;
 use tokio::sync::watch;
@@ -30,6 +30,8 @@ pub(in crate::io) struct StatusSnapshot {
     pub(in crate::io) first_offset: Offset,
     /// The wall-clock time that the brokers agree on, and the local clock's offset from it.
     pub(in crate::io) clock: ClockStatus,
+    pub(in crate::io) feature_levels: FeatureLevels,
+    pub(in crate::io) diverged_follower_count: u64,
     pub(in crate::io) panic_counts: Vec<OperationPanicCount>,
     pub(in crate::io) is_checkpoint_failing: bool,
     pub(in crate::io) checkpoint_size_usage: ResourceUsage,

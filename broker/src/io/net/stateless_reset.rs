@@ -30,7 +30,7 @@ use sequor_wal::{
 /// so it cannot be used for an amplification attack.
 const RESET_INTERVAL: Duration = Duration::ZERO;
 const SALT: &[u8] = b"sequor stateless reset, version 1";
-const FILE: &str = "resets";
+pub(crate) const RESET_SECRET_FILE: &str = "resets";
 /// Length of the secret in the file, in bytes.
 const SECRET_BYTES: usize = 32;
 /// Length of a connection ID, in bytes.
@@ -63,8 +63,10 @@ pub(in crate::io) fn configure_reset_key(
 /// Loads or creates the stateless reset secret of this data directory. A corrupt secret is replaced; the only cost is
 /// that remote ends take longer to notice this one restart.
 fn load_or_create_secret(disk: &dyn Disk) -> Result<Vec<u8>, MultiSectionFileError> {
-    let stored =
-        MultiSectionFile::load(disk, FILE).ok().flatten().and_then(|file| file.sections.into_iter().next());
+    let stored = MultiSectionFile::load(disk, RESET_SECRET_FILE)
+        .ok()
+        .flatten()
+        .and_then(|file| file.sections.into_iter().next());
     if let Some(stored) = stored.filter(|section| section.len() == SECRET_BYTES) {
         return Ok(stored.content().to_vec());
     }
@@ -75,7 +77,7 @@ fn load_or_create_secret(disk: &dyn Disk) -> Result<Vec<u8>, MultiSectionFileErr
         .expect("the random number generator worked when this process started");
     MultiSectionFile { sections: vec![FileSection::new(1, generated.clone())] }.save(
         disk,
-        FILE,
+        RESET_SECRET_FILE,
         &IoPriority::high(),
     )?;
     Ok(generated)

@@ -34,6 +34,7 @@ use crate::{
         DataDirError,
         error_chain::format_error_chain,
         host_environment::DiskFailurePolicy,
+        shared_broker_state::Broker,
         worker_thread::{BlockingTask, WorkerThread},
     },
 };
@@ -62,6 +63,7 @@ const RESERVE_STEP_BYTES: u64 = 1 << 20;
 #[derive(Debug)]
 pub(in crate::io) struct Checkpointer {
     worker: WorkerThread<CheckpointTask>,
+    on_failure: DiskFailurePolicy,
     disk: Arc<dyn Disk>,
     interval_entries: u64,
     checkpoint_bytes_max: u64,
@@ -90,6 +92,7 @@ struct CheckpointMark {
     index: Index,
     log_bytes: u64,
     state_growth_bytes: u64,
+    feature_level: u16,
 }
 
 impl CheckpointMark {
@@ -98,6 +101,7 @@ impl CheckpointMark {
             index: core.applied_index(),
             log_bytes: core.log().counters().synced_block_bytes,
             state_growth_bytes: core.checkpoint_growth_bytes(),
+            feature_level: core.state().feature_level(),
         }
     }
 }
@@ -112,6 +116,7 @@ pub(in crate::io) struct CheckpointSchedule {
     pub(in crate::io) has_size_based_retention: bool,
     pub(in crate::io) newest_checkpoint_index: Index,
     pub(in crate::io) newest_checkpoint_bytes: u64,
+    pub(in crate::io) newest_checkpoint_feature_level: u16,
     /// Whether a checkpoint on disk cannot be read.
     pub(in crate::io) has_corrupt_checkpoint: bool,
 }
@@ -123,10 +128,15 @@ impl Checkpointer {
     ) -> io::Result<Self> {
         Ok(Self {
             worker: WorkerThread::start_with_priority(on_failure, schedule.has_size_based_retention)?,
+            on_failure,
             disk: schedule.disk,
             interval_entries: schedule.interval_entries,
             checkpoint_bytes_max: schedule.checkpoint_bytes_max,
-            newest: CheckpointMark { index: schedule.newest_checkpoint_index, ..CheckpointMark::default() },
+            newest: CheckpointMark {
+                index: schedule.newest_checkpoint_index,
+                feature_level: schedule.newest_checkpoint_feature_level,
+                ..CheckpointMark::default()
+            },
             in_progress: None,
             checkpoint_sizes_bytes: [schedule.newest_checkpoint_bytes, 0],
             last_finished_at: MonotonicTime(0),
@@ -287,7 +297,9 @@ impl Checkpointer {
             0 => idle_us >= pause_us / 16,
             room => self.estimated_growth_bytes(core) >= (room / 2).max(self.checkpoint_bytes_max / 16),
         };
+        // An older version reads the feature level of the newest checkpoint before it changes anything.
         if is_size_uncertain
+            || current.feature_level > self.newest.feature_level
             || current.index - self.newest.index >= self.interval_entries
             || current.log_bytes - self.newest.log_bytes >= self.interval_log_bytes(core)
         {
@@ -297,8 +309,37 @@ impl Checkpointer {
             && core.is_checkpoint_due(self.newest.index, u64::MAX)
     }
 
+    /// Writes a last checkpoint, so that the next start applies no old entries, whichever version it runs.
+    pub(in crate::io) async fn write_final_checkpoint(&mut self, broker: &Broker) {
+        self.wait_for_worker(broker).await;
+        if !broker.core().is_checkpoint_due(self.newest.index, 1) {
+            return;
+        }
+        let Some(task) = self.start_checkpoint(broker.now(), &mut broker.core()) else { return };
+
+        // The checkpoint thread has the lowest CPU priority, and a busy machine would delay the shutdown.
+        let Ok(worker) = WorkerThread::start_with_priority(self.on_failure, true) else { return };
+        self.worker = worker;
+        self.worker.submit(task);
+        self.is_worker_busy = true;
+        self.wait_for_worker(broker).await;
+    }
+
+    async fn wait_for_worker(&mut self, broker: &Broker) {
+        self.in_progress.iter().for_each(|(_, priority)| priority.set_high(true));
+        if std::mem::take(&mut self.is_worker_busy)
+            && let Ok(outcome) = self.worker.next_result().await
+        {
+            self.handle_outcome(broker.now(), &mut broker.core(), outcome);
+        }
+    }
+
     fn due_checkpoint(&mut self, now: MonotonicTime, core: &mut BrokerCore) -> Option<CheckpointTask> {
-        let state = match self.is_checkpoint_due(now, core).then(|| core.capture_state())? {
+        self.is_checkpoint_due(now, core).then(|| self.start_checkpoint(now, core))?
+    }
+
+    fn start_checkpoint(&mut self, now: MonotonicTime, core: &mut BrokerCore) -> Option<CheckpointTask> {
+        let state = match core.capture_state() {
             Ok(state) => state.into(),
             Err(error) => {
                 self.handle_outcome(now, core, CheckpointOutcome::Failed(format_error_chain(&error)));
@@ -444,7 +485,7 @@ pub(in crate::io) fn load_newest(disk: &dyn Disk) -> Result<LoadedCheckpoint, Da
         };
         match read() {
             Ok(loaded) => return Ok(loaded),
-            Err(error) if index > 0 => {
+            Err(error) if index > 0 && !error.needs_other_version() => {
                 has_newer_corrupt_checkpoint = true;
                 let error = match &error {
                     DataDirError::Checkpoint(error) => describe_error(error),

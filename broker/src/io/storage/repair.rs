@@ -29,6 +29,7 @@ use std::{
 };
 
 use sequor_protocol::BrokerId;
+use sequor_state::feature_level::UnsupportedLevel;
 use sequor_wal::{
     BrokerIdentity, CorruptionDetails, Disk, IoPriority, LogSettings, OpenError, RepairError, SyncError,
     remove_spare_segments,
@@ -105,6 +106,9 @@ pub(in crate::io) enum RepairFailure {
     /// A peer reported that this broker is no longer a member.
     #[error("{}", HaltReason::Removed)]
     Removed,
+    /// The cluster has a higher feature level than this version supports.
+    #[error(transparent)]
+    Outdated(#[from] UnsupportedLevel),
     /// All peers responded, and have lost their checkpoints too.
     #[error(
         "neither this broker nor any other has a readable checkpoint: see docs/operations.md for how to \

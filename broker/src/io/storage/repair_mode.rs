@@ -15,7 +15,7 @@ use std::{
 
 use quinn::Connection;
 use sequor_protocol::{BrokerId, ClusterId, Incarnation, SnapshotProgress, Timeline};
-use sequor_state::{cluster::initial_state::Member, entry_effects::FEATURE_LEVEL};
+use sequor_state::{cluster::initial_state::Member, feature_level::supported_feature_level};
 use sequor_transport::{close_codes::CloseCode, relay::TunnelLayer};
 use sequor_wal::{BrokerIdentity, Disk};
 use tokio::{
@@ -106,7 +106,7 @@ impl RecoveringBroker {
                 identity.incarnation.expect("the incarnation is generated before the log is first opened"),
             ),
             boot_id: u64::from_le_bytes(startup::random_bytes()?),
-            feature_level: FEATURE_LEVEL,
+            feature_level: supported_feature_level(),
             first_index: 0,
             last_entry: (0, 0, 0),
         };

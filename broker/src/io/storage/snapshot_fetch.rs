@@ -198,7 +198,9 @@ impl Repairer {
         });
         let response = self.with_snapshot_reports(Some(peer), request).await.map_err(FetchFailure::Transient);
         let snapshot = response.and_then(|snapshot| snapshot.ok_or(FetchFailure::NoCheckpoint));
-        if let Ok(Snapshot { last_index: index, .. }) = snapshot {
+        if let Ok(fetched) = snapshot.as_ref().cloned() {
+            let index = fetched.last_index;
+            self.run_disk_task(move |_| fetched.check_feature_level()).await?;
             self.has_fetched_checkpoint.set(true);
             tracing::info!(target: LOG_TARGET, index, from = %peer, "fetched a checkpoint from another broker");
         }

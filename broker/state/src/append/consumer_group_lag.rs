@@ -18,9 +18,10 @@ use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     BatchPosition, ConsumerGroupState, FilterSet, GroupLag, InitialBacklogCount, KeyRange, Offset,
-    RecordFilter, Rejection, Revision, Rpc as _, SubscribeRequest,
+    RecordFilter, Rejection, Revision,
     batch::Batch,
     stored::{KeyKind, Namespace, StoredValue as _, kinds},
 };
@@ -35,6 +36,8 @@ use crate::{
 
 /// Maximum size in bytes of an encoded group, so that it fits into one list page together with its filter.
 const GROUP_BYTES_MAX: usize = 72 << 10;
+/// Maximum length in bytes of a name in a tracked filter. The feature level fixes it, unlike the limits of requests.
+const FILTER_NAME_BYTES_MAX: usize = 255;
 
 /// All consumer groups, with the record counters from which their lag is computed. A clone is O(1).
 ///
@@ -96,10 +99,6 @@ pub(crate) struct GroupProgress {
 pub(crate) type GroupsCheckpoint =
     (Vec<(ConsumerGroupState, GroupProgress)>, Vec<(RecordFilter, u64, Offset)>);
 
-fn hash_of(value: &impl Serialize) -> StateHash {
-    StateHash::of_bytes(&postcard::to_extend(value, Vec::new()).expect("the value is serializable"))
-}
-
 impl FilterCounter {
     fn state_hash(&self) -> StateHash {
         StateHash::of_numbers([self.filter_hash.0, self.matching_record_count, self.matched_end_offset.0])
@@ -108,11 +107,11 @@ impl FilterCounter {
 
 impl TrackedGroup {
     fn new(group: ConsumerGroupState, progress: GroupProgress) -> Self {
-        Self { group_hash: hash_of(&group), group: Arc::new(group), progress }
+        Self { group_hash: StateHash::of_value(&group), group: Arc::new(group), progress }
     }
 
     fn state_hash(&self) -> StateHash {
-        StateHash::of_numbers([self.group_hash.0, hash_of(&self.progress).0])
+        StateHash::of_numbers([self.group_hash.0, StateHash::of_value(&self.progress).0])
     }
 
     /// Returns how many records that were already in the log at the last offset reset are still unprocessed, or an
@@ -180,7 +179,8 @@ impl ConsumerGroupTable {
         let group = Arc::clone(&tracked.group);
         let is_caught_up = tracked.progress.first_unprocessed.is_none();
         if !self.counters_by_filter.contains_key(&group.filter) {
-            let counter = FilterCounter { filter_hash: hash_of(&group.filter), ..FilterCounter::default() };
+            let counter =
+                FilterCounter { filter_hash: StateHash::of_value(&group.filter), ..FilterCounter::default() };
             self.state_hash += counter.state_hash();
             self.counters_by_filter.insert(Arc::new(group.filter.clone()), counter);
         }
@@ -430,6 +430,7 @@ impl ConsumerGroupTable {
 
     /// Checks that no group reads this topic.
     pub(crate) fn check_topic_unused(&self, topic: &str) -> Result<(), Rejection> {
+        inject_bug!(TopicInUseAdmitted, return Ok(()));
         cpu_cost::charge_units(self.groups_by_key.len() as u64 / 4);
         match self.groups_by_key.values().find(|it| it.group.filter.topic.as_deref() == Some(topic)) {
             Some(it) => Err(Rejection::TopicInUse {
@@ -475,6 +476,8 @@ impl ConsumerGroupTable {
 /// Decodes the group that is stored in a key. Returns `None` for a partitioned group or an invalid value.
 fn decode_group(key: &Bytes, value: &[u8]) -> Option<ConsumerGroupState> {
     let group = (value.len() <= GROUP_BYTES_MAX).then(|| ConsumerGroupState::from_bytes(value).ok())??;
-    let can_read = SubscribeRequest::filtered(group.position, group.filter.clone()).check().is_ok();
-    (can_read && group.partitions.is_none() && group.storage_key() == key).then_some(group)
+    let names = [&group.filter.topic, &group.filter.producer];
+    let has_short_names =
+        names.into_iter().flatten().all(|name| (1..=FILTER_NAME_BYTES_MAX).contains(&name.len()));
+    (has_short_names && group.partitions.is_none() && group.storage_key() == key).then_some(group)
 }

@@ -81,8 +81,7 @@ impl ProducerTable {
         instance: Instance,
         expected: Epoch,
     ) -> Result<OpenProducerDecision, Rejection> {
-        let Some((id, producer)) = self.store.id_by_name(name).and_then(|id| Some((id, self.store.get(id)?)))
-        else {
+        let Some((id, producer)) = self.get_by_name(name) else {
             return if expected == Epoch(0) {
                 Ok(OpenProducerDecision::Create)
             } else {
@@ -98,6 +97,11 @@ impl ProducerTable {
         producer.check_epoch(expected)?;
         inject_bug!(EpochReused, return Ok(OpenProducerDecision::BumpEpoch(id, producer.epoch)));
         Ok(OpenProducerDecision::BumpEpoch(id, producer.epoch.plus(1)))
+    }
+
+    pub(crate) fn get_by_name(&self, name: &str) -> Option<(ProducerId, Cow<'_, ProducerEntry>)> {
+        let id = self.store.id_by_name(name)?;
+        Some((id, self.store.get(id)?))
     }
 
     /// Classifies a batch as new or as a duplicate.

@@ -129,13 +129,15 @@ impl AclTable {
             }
         }
 
-        let fence_reports = any_kind::range_without_kind(&Namespace::FENCE.all_keys())
-            .expect("the keys are in one namespace");
+        let [fence_reports, recovery] = [Namespace::FENCE, Namespace::RECOVERY].map(|namespace| {
+            any_kind::range_without_kind(&namespace.all_keys()).expect("the keys are in one namespace")
+        });
         for grants in
             access.grants_by_principal.values_mut().filter(|grants| !grants.writable_keys.is_empty())
         {
             cpu_cost::charge_units(8);
             grants.add(AclPermission::Keys { keys: fence_reports.clone(), write: true });
+            grants.add(AclPermission::Keys { keys: recovery.clone(), write: false });
         }
         access
     }

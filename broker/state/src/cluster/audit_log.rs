@@ -11,15 +11,14 @@
 //! Actions that the leader takes by itself, such as a trim by age, are not audited.
 
 use sequor_protocol::{
-    AUDIT_ENTRIES_MAX, AuditEntry, ChangeMemberRequest, ChangeTopicRequest, KeyRange, MemberChange, Op,
-    TopicChange, any_kind,
+    AUDIT_ENTRIES_MAX, AuditEntry, KeyRange, MemberChange, Op, TopicChange, any_kind,
     stored::{ReservedKey, StoredValue as _, kinds},
 };
 
 use super::authorization::{Principal, is_owned_by};
 use crate::{
     keys::kv::KeyWrite,
-    ops::{Commit, EntryEffect, LoggedOp, Operation},
+    ops::{ChangeMember, ChangeTopic, Commit, EntryEffect, LoggedOp, Operation},
     state_machine::StateMachine,
 };
 
@@ -96,9 +95,7 @@ impl StateMachine {
                 EntryEffect::Trim(LoggedOp { op, .. }) if op.before > self.trim_target => {
                     Some(("log trimmed", format!("before offset {}", op.before)))
                 }
-                EntryEffect::ChangeMember(LoggedOp {
-                    op: ChangeMemberRequest { member, change }, ..
-                }) => {
+                EntryEffect::ChangeMember(LoggedOp { op: ChangeMember { member, change }, .. }) => {
                     match change {
                         MemberChange::Add { address, .. } => {
                             Some(("broker added", format!("{member} at {address}")))
@@ -112,15 +109,16 @@ impl StateMachine {
                         MemberChange::TransferLeadership => None,
                     }
                 }
-                EntryEffect::ChangeTopic(LoggedOp { op: ChangeTopicRequest { name, change }, .. }) => {
-                    match change {
-                        TopicChange::Create(_) => None,
-                        TopicChange::SetRetention(..) => Some(("topic altered", name.clone())),
-                        TopicChange::Trim(_, before) => {
-                            Some(("topic trimmed", format!("{name} before offset {before}")))
-                        }
-                        TopicChange::Delete(_) => Some(("topic deleted", name.clone())),
+                EntryEffect::ChangeTopic(LoggedOp { op: ChangeTopic { name, change }, .. }) => match change {
+                    TopicChange::Create(_) => None,
+                    TopicChange::SetRetention(..) => Some(("topic altered", name.clone())),
+                    TopicChange::Trim(_, before) => {
+                        Some(("topic trimmed", format!("{name} before offset {before}")))
                     }
+                    TopicChange::Delete(_) => Some(("topic deleted", name.clone())),
+                },
+                EntryEffect::RaiseFeatureLevel(LoggedOp { op, .. }) => {
+                    Some(("feature level raised", op.required.level.to_string()))
                 }
                 EntryEffect::Retire(LoggedOp { op, .. }) => {
                     let name = self.producers.name(op.producer).map(ToString::to_string);
@@ -231,6 +229,10 @@ fn audited_change(key: &[u8], event: KeyEvent) -> Option<AuditedChange> {
             KeyEvent::Deleted => "rule revoked",
         };
         return Some((action, format!("{name}: {}", String::from_utf8_lossy(suffix))));
+    }
+    if kinds::RECOVERY_STATE.contains(key) {
+        let action = if event == KeyEvent::Deleted { "recovery finished" } else { "resumed after restore" };
+        return Some((action, name.to_owned()));
     }
     if kinds::GROUP_OFFSET.contains(key) {
         return (event == KeyEvent::Deleted).then(|| ("group deleted", name.to_owned()));

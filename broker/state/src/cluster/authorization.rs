@@ -124,11 +124,12 @@ impl Operation {
             Self::Retain(request) if request.history_ms.is_none() => {
                 RequiredPermission::Grant(AclPermission::Compact)
             }
-            Self::Retain(_) | Self::Trim(_) | Self::ChangeMember(_) => RequiredPermission::EVERYTHING,
+            Self::Retain(_) | Self::Trim(_) | Self::ChangeMember(_) | Self::RaiseFeatureLevel(_) => {
+                RequiredPermission::EVERYTHING
+            }
             // Clients cannot send these operations.
             Self::EndSession(_)
             | Self::ExtendSessions(_)
-            | Self::RaiseFeatureLevel(_)
             | Self::Commit(_)
             | Self::RelocateValues(_)
             | Self::RelocateChanges(_)
@@ -170,7 +171,7 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         Request::ListProducers(_) | Request::ListLeases(_) | Request::ListTopics(_) => {
             RequiredPermission::READ_STATE
         }
-        Request::BackupChunk(_) => RequiredPermission::EVERYTHING,
+        Request::BackupChunk(_) => RequiredPermission::Grant(AclPermission::Backup),
         // Write requests are authorized as operations, not here.
         Request::OpenProducer(_)
         | Request::Append(_)
@@ -182,6 +183,7 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         | Request::Txn(_)
         | Request::Trim(_)
         | Request::ChangeTopic(_)
+        | Request::RaiseFeatureLevel(_)
         | Request::ChangeMember(_) => RequiredPermission::EVERYTHING,
     }]
 }
@@ -205,7 +207,7 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
     for (branch, batches) in [true, false].map(|holds| transaction.selected_branch(holds)) {
         needs.extend(batches.iter().flat_map(RequiredPermission::for_append));
         for step in &branch.ops {
-            if may_lower_id_counter(step) {
+            if may_repeat_ids(step) {
                 needs.push(RequiredPermission::EVERYTHING);
             }
             match step {
@@ -239,8 +241,9 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
 }
 
 /// Returns whether an op could make an id sequence repeat its ids.
-fn may_lower_id_counter(op: &Op) -> bool {
+fn may_repeat_ids(op: &Op) -> bool {
     match op {
+        Op::Put { key, .. } | Op::Add { key, .. } if kinds::ID_RESUMED.contains(key) => true,
         Op::Put { key, .. } | Op::Add { key, by: ..0, .. } | Op::Delete { keys: KeyRange::One(key), .. } => {
             kinds::ID_COUNTER.contains(key)
         }

@@ -10,9 +10,7 @@
 //! 2  settings    ClusterWideSettings: feature level and limits
 //! ```
 //!
-//! Later checkpoints have more sections (`checkpoint.rs`). Each section starts with a version byte. A broker rejects a
-//! section that it does not know, because skipping it would ignore part of the state and make the broker diverge from
-//! its peers.
+//! `sections.rs` adds the feature level. Later checkpoints have more sections (`checkpoint.rs`).
 
 use bytes::Bytes;
 use sequor_protocol::{
@@ -23,15 +21,13 @@ use sequor_wal::{Checkpoint, EntryId, FileSection};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::entry_effects::FEATURE_LEVEL;
+use crate::{
+    feature_level::supported_feature_level,
+    sections::{Section, SectionError, SectionReader, encode_level_section},
+};
 
-/// Id of the section that lists the members.
-pub const MEMBERS: u32 = 1;
-/// Id of the section with the settings that all brokers share.
-pub const SETTINGS: u32 = 2;
-
-/// First byte of every section that this version writes. Version 1 had other reserved keys, and was never released.
-const SECTION_VERSION: u8 = 2;
+const MEMBERS: Section = Section::new(1, &[]);
+const SETTINGS: Section = Section::new(2, &[]);
 
 /// The initial state of a cluster: its first members and its settings.
 ///
@@ -83,7 +79,7 @@ pub struct ClusterWideSettings {
 impl Default for ClusterWideSettings {
     fn default() -> Self {
         Self {
-            feature_level: FEATURE_LEVEL,
+            feature_level: supported_feature_level(),
             producers_max: PRODUCERS_MAX,
             topics_max: TOPICS_MAX,
             batch_chain_bytes_max: CHAIN_BYTES_MAX,
@@ -125,35 +121,9 @@ pub enum InitialConfigError {
         /// The second of the two members.
         second: BrokerId,
     },
-    /// A required checkpoint section is missing.
-    #[error("section {id} is missing from the cluster's initial state")]
-    Missing {
-        /// The section's id.
-        id: u32,
-    },
-    /// A checkpoint section is unknown to this version of sequor.
-    #[error("section {id} of the cluster's initial state is not known to this version: run a newer broker")]
-    Unknown {
-        /// The section's id.
-        id: u32,
-    },
-    /// A newer version of sequor wrote the checkpoint section.
-    #[error(
-        "section {id} of the cluster's initial state has version {found}, but this broker reads \
-         {SECTION_VERSION}: run the version that wrote it"
-    )]
-    Version {
-        /// The section's id.
-        id: u32,
-        /// The version in the section, or 0 if the section is empty.
-        found: u8,
-    },
-    /// The bytes of a section cannot be decoded.
-    #[error("section {id} of the cluster's initial state is malformed")]
-    Malformed {
-        /// The section's id.
-        id: u32,
-    },
+    /// A section cannot be read.
+    #[error(transparent)]
+    Section(#[from] SectionError),
 }
 
 impl InitialClusterConfig {
@@ -208,13 +178,23 @@ impl InitialClusterConfig {
     /// Encodes the initial cluster state as the ids and contents of checkpoint sections.
     #[must_use]
     pub fn encode(&self) -> Vec<(u32, Bytes)> {
-        vec![(MEMBERS, encode_section(&self.members)), (SETTINGS, encode_section(&self.settings))]
+        let sections = self.to_sections(self.settings.feature_level);
+        sections.iter().map(|section| (section.id, section.content())).collect()
+    }
+
+    /// Returns the first sections of a checkpoint at this feature level.
+    pub(crate) fn to_sections(&self, level: u16) -> Vec<FileSection> {
+        vec![
+            MEMBERS.encode(level, &self.members),
+            SETTINGS.encode(level, &self.settings),
+            encode_level_section(level),
+        ]
     }
 
     /// Returns the initial cluster state as the checkpoint at index 0.
     #[must_use]
     pub fn to_checkpoint(&self, cluster: ClusterId) -> Checkpoint {
-        let sections = self.encode().into_iter().map(|(id, content)| FileSection::new(id, content)).collect();
+        let sections = self.to_sections(self.settings.feature_level);
         let EntryId { index, term, chained_crc } = EntryId::before_first_entry(&cluster.0);
         Checkpoint { index, term, chained_crc, sections }
     }
@@ -225,20 +205,15 @@ impl InitialClusterConfig {
     /// Returns [`InitialConfigError`] if a section is missing, unknown, malformed or of a newer version, or if
     /// [`InitialClusterConfig::new`] rejects the members.
     pub fn decode(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, InitialConfigError> {
-        let mut members = None;
-        let mut settings = None;
-        for (id, content) in sections {
-            match id {
-                MEMBERS => members = Some(decode_section(id, &content)?),
-                SETTINGS => settings = Some(decode_section(id, &content)?),
-                _ => return Err(InitialConfigError::Unknown { id }),
-            }
-        }
+        let mut reader = SectionReader::new(sections)?;
+        let Self { members, settings } = Self::from_sections(&mut reader)?;
+        reader.finish()?;
+        Self::new(members, settings)
+    }
 
-        Self::new(
-            members.ok_or(InitialConfigError::Missing { id: MEMBERS })?,
-            settings.ok_or(InitialConfigError::Missing { id: SETTINGS })?,
-        )
+    /// Reads the configuration without validating it again, because an older version may have accepted it.
+    pub(crate) fn from_sections(reader: &mut SectionReader) -> Result<Self, SectionError> {
+        Ok(Self { members: reader.take(MEMBERS)?, settings: reader.take(SETTINGS)? })
     }
 }
 
@@ -254,38 +229,6 @@ fn find_member_conflict(a: &Member, b: &Member) -> Option<InitialConfigError> {
         return None;
     };
     Some(InitialConfigError::Duplicate { what, first: a.id, second: b.id })
-}
-
-/// Encodes the content of a section: a version byte, followed by postcard.
-pub fn encode_section(content: &impl Serialize) -> Bytes {
-    let bytes = postcard::to_extend(content, vec![SECTION_VERSION]);
-    Bytes::from(bytes.expect("these types are serializable"))
-}
-
-/// Decodes a section that [`encode_section`] encoded. Fails if the version is unsupported, or if the content is
-/// malformed or has trailing bytes.
-pub fn decode_section<T: for<'de> Deserialize<'de>>(
-    id: u32,
-    content: &[u8],
-) -> Result<T, InitialConfigError> {
-    match decode_section_prefix(id, content)? {
-        (value, []) => Ok(value),
-        _ => Err(InitialConfigError::Malformed { id }),
-    }
-}
-
-/// Like [`decode_section`], but allows trailing bytes and returns them.
-pub(crate) fn decode_section_prefix<T: for<'de> Deserialize<'de>>(
-    id: u32,
-    content: &[u8],
-) -> Result<(T, &[u8]), InitialConfigError> {
-    let Some((&version, body)) = content.split_first() else {
-        return Err(InitialConfigError::Version { id, found: 0 });
-    };
-    if version != SECTION_VERSION {
-        return Err(InitialConfigError::Version { id, found: version });
-    }
-    postcard::take_from_bytes(body).map_err(|_| InitialConfigError::Malformed { id })
 }
 
 #[cfg(test)]
@@ -312,20 +255,6 @@ mod tests {
         assert_eq!(genesis.member(BrokerId(4)), None);
     }
 
-    /// Pins the on-disk encoding of the initial cluster state. Only a new section version may change these bytes.
-    #[test]
-    fn golden_bytes() {
-        let genesis = InitialClusterConfig::new(vec![member(1)], ClusterWideSettings::default()).unwrap();
-        let sections = genesis.encode();
-        let mut members = vec![2, 1, 1, 14];
-        members.extend_from_slice(b"127.0.0.1:7401");
-        members.extend_from_slice(&[1; 32]);
-        assert_eq!(sections[0], (MEMBERS, Bytes::from(members)));
-        let level = FEATURE_LEVEL.to_le_bytes()[0];
-        let settings = [2, level, 0xc0, 0x84, 0x3d, 0x90, 0xa1, 0x0f, 0x80, 0x80, 0x10];
-        assert_eq!(sections[1], (SETTINGS, Bytes::copy_from_slice(&settings)));
-    }
-
     #[test]
     fn new_rejects_invalid_members() {
         let new = |members| InitialClusterConfig::new(members, ClusterWideSettings::default()).unwrap_err();
@@ -342,29 +271,5 @@ mod tests {
         );
         let nowhere = Member { address: String::new(), ..member(2) };
         assert_eq!(new(vec![nowhere]), InitialConfigError::BadAddress { id: second, bytes: 0 });
-    }
-
-    #[test]
-    fn decode_rejects_missing_unknown_newer_and_malformed_sections() {
-        let sections =
-            InitialClusterConfig::new(vec![member(1)], ClusterWideSettings::default()).unwrap().encode();
-        assert_eq!(decode(&sections[..1]), Err(InitialConfigError::Missing { id: SETTINGS }));
-
-        let mut unknown = sections.clone();
-        unknown.push((9, Bytes::new()));
-        assert_eq!(decode(&unknown), Err(InitialConfigError::Unknown { id: 9 }));
-
-        let mut newer = sections.clone();
-        newer[1].1 = Bytes::from_static(&[3, 1, 1]);
-        assert_eq!(decode(&newer), Err(InitialConfigError::Version { id: SETTINGS, found: 3 }));
-
-        for cut in 1..sections[0].1.len() {
-            let mut short = sections.clone();
-            short[0].1.truncate(cut);
-            assert_eq!(decode(&short), Err(InitialConfigError::Malformed { id: MEMBERS }), "cut at {cut}");
-        }
-        let mut long = sections;
-        long[1].1 = [&long[1].1[..], &[0]].concat().into();
-        assert_eq!(decode(&long), Err(InitialConfigError::Malformed { id: SETTINGS }));
     }
 }

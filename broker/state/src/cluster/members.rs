@@ -113,10 +113,10 @@ impl ClusterMembership {
 
     /// Returns the hash of the members.
     pub(crate) fn state_hash(&self) -> StateHash {
-        StateHash::of_bytes(&super::initial_state::encode_section(self))
+        StateHash::of_value(self)
     }
 
-    /// Returns the membership after a change, or `None` if the change is already in effect.
+    /// Admits a change. Returns the membership after it, or `None` if the change is already in effect.
     ///
     /// # Errors
     /// Returns [`Rejection::MembershipChange`] if another change is in progress, if the member is unknown, if its id,
@@ -132,7 +132,6 @@ impl ClusterMembership {
             return reject(MembershipError::ChangeInProgress);
         }
 
-        let mut after = self.clone();
         match (&request.change, self.get(id)) {
             (MemberChange::Add { .. }, Some(_)) => return reject(MembershipError::Conflict { by: id }),
             (MemberChange::Add { address, certificate, replaces }, None) => {
@@ -153,11 +152,33 @@ impl ClusterMembership {
                 if let Some(by) = self.find_conflicting_member(&member, *replaces) {
                     return reject(MembershipError::Conflict { by });
                 }
+            }
+            (_, None) => return reject(MembershipError::UnknownMember),
+            (MemberChange::Promote | MemberChange::Remove, Some(_)) => {}
+            (MemberChange::TransferLeadership, Some(_)) => return reject(MembershipError::NotVoter),
+            (MemberChange::SetAddress { address }, Some(existing)) => {
+                let moved = Member { address: address.clone(), ..existing.member.clone() };
+                if let Some(by) = self.find_conflicting_member(&moved, existing.replaces) {
+                    return reject(MembershipError::Conflict { by });
+                }
+            }
+        }
+
+        self.after_change(id, &request.change)
+            .map_or(reject(MembershipError::LastVoter), |after| Ok(Some(after)))
+    }
+
+    /// Returns the membership after a logged change, or `None` if the change is structurally impossible.
+    #[must_use]
+    pub fn after_change(&self, id: BrokerId, change: &MemberChange) -> Option<Self> {
+        let mut after = self.clone();
+        match (change, self.get(id)) {
+            (MemberChange::Add { address, certificate, replaces }, None) if id > self.highest_id_ever => {
+                let member = Member { id, address: address.clone(), certificate_fingerprint: *certificate };
                 after.entries.push(MemberEntry { member, role: MemberRole::Learner, replaces: *replaces });
                 after.highest_id_ever = id;
             }
-            (_, None) => return reject(MembershipError::UnknownMember),
-            (MemberChange::Promote, Some(learner)) => {
+            (MemberChange::Promote, Some(learner)) if learner.role == MemberRole::Learner => {
                 let replaces = learner.replaces;
                 after.update_member(id, |learner| {
                     learner.role = MemberRole::Joining;
@@ -168,20 +189,13 @@ impl ClusterMembership {
                 }
             }
             (MemberChange::Remove, Some(_)) => after.start_removal(id),
-            (MemberChange::TransferLeadership, Some(_)) => return reject(MembershipError::NotVoter),
-            (MemberChange::SetAddress { address }, Some(existing)) => {
-                let moved = Member { address: address.clone(), ..existing.member.clone() };
-                if let Some(by) = self.find_conflicting_member(&moved, existing.replaces) {
-                    return reject(MembershipError::Conflict { by });
-                }
-                after.update_member(id, |existing| existing.member = moved);
+            (MemberChange::SetAddress { address }, Some(_)) => {
+                after.update_member(id, |existing| existing.member.address.clone_from(address));
             }
+            _ => return None,
         }
-
-        if after.voters().next().is_none() {
-            return reject(MembershipError::LastVoter);
-        }
-        Ok(Some(after))
+        let has_voter = after.voters().next().is_some();
+        (has_voter && !self.is_change_in_progress()).then_some(after)
     }
 
     /// Returns whether the requested change is already in effect.

@@ -6,4 +6,4 @@ pub mod authorization;
 pub mod initial_state;
 pub mod members;
 pub mod quotas;
-mod restore;
+pub mod restore;

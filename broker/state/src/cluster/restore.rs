@@ -1,119 +1,208 @@
 //! Turns the state of a cluster into the initial state of a new cluster, as in a restore from a backup.
 //!
-//! The old cluster may have kept running after the backup. Sessions, fencing tokens and ids that it issued since then
-//! must not be valid in the new cluster:
+//! The old cluster may have kept running after the backup, and what it did is unknown:
 //!
-//! | issued by the old cluster | in the new cluster |
+//! | in the old cluster | in the new cluster |
 //! |---|---|
-//! | sessions and leases | all have ended, and their keys are deleted |
-//! | fencing tokens, which are revisions | revisions continue far higher: see `restore_revision_increment` |
-//! | session and producer ids | ids continue far higher too |
+//! | sessions of writers and locks | have ended, and their keys are deleted |
+//! | other leases, such as those of keys with a TTL | keep their remaining time, and cannot be renewed |
+//! | members of groups, and unconfirmed ranges of ids | are deleted |
+//! | fencing tokens (which are revisions), session and producer ids | continue at [`first_revision_at`] |
+//! | id sequences and tasks | are paused: see [`RecoveryState`] |
 
-use sequor_protocol::TopicRetention;
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use sequor_injected_bugs::inject_bug;
+use sequor_protocol::{
+    KeyRange, ProducerId, Revision, SessionPurpose, Token, any_kind,
+    stored::{Counter, KeyKind, Namespace, RecoveryState, ReservedKey, StoredValue, TaskRecovery, kinds},
+};
 
 use super::initial_state::{ClusterWideSettings, InitialClusterConfig, InitialConfigError, Member};
 use crate::{
-    ops::{EndSession, EntryEffect, LoggedOp},
+    keys::kv::{KeyWrite, version_encoding::StoredValueRef},
+    ops::{Commit, EntryEffect, LoggedOp},
     state_machine::StateMachine,
 };
 
-/// Minimum increase of revisions and ids on a restore. An old cluster that wrote a million transactions per second
-/// would need twelve days to catch up.
-const BUMP_MIN: u64 = 1 << 40;
-/// Additional increase per second of wall-clock time, so that a later restore of the same backup never reissues a
-/// fencing token that an earlier restore has issued.
-const BUMP_PER_SECOND: u64 = 1 << 23;
-/// 2020-01-01, in seconds since the Unix epoch. Counting from then, revisions and ids stay below 2^53, the limit of
-/// exact JSON numbers, for 34 years.
-const BUMP_EPOCH_S: u64 = 1_577_836_800;
+/// No cluster creates this many revisions in a millisecond.
+const REVISIONS_PER_MS: u64 = 1 << 13;
+/// 2020-01-01, in milliseconds since the Unix epoch. Counting from then, revisions and ids stay below 2^53, the limit
+/// of exact JSON numbers, for 34 years.
+const REVISION_EPOCH_MS: u64 = 1_577_836_800_000;
+/// The reserved keys that are only valid in the cluster that wrote them.
+const DELETED_KINDS: [KeyKind; 5] = [
+    kinds::GROUP_MEMBER,
+    kinds::GROUP_COORDINATOR,
+    kinds::ID_RESERVATION,
+    kinds::ID_RESUMED,
+    kinds::LAST_BACKUP,
+];
 
-/// Returns the amount by which a restore at `now_s` increases revisions and ids.
-fn restore_revision_increment(revision: u64, now_s: u64) -> u64 {
-    (now_s.saturating_sub(BUMP_EPOCH_S) * BUMP_PER_SECOND).saturating_sub(revision).max(BUMP_MIN)
+/// Returns the first revision of a cluster that is restored at this time, in milliseconds since the Unix epoch.
+///
+/// It depends on nothing else, and grows faster than any cluster's revision. It is therefore above every fencing token
+/// that was issued until then, whichever backup each cluster came from.
+#[must_use]
+pub fn first_revision_at(now_ms: u64) -> Revision {
+    Revision(now_ms.saturating_sub(REVISION_EPOCH_MS).saturating_mul(REVISIONS_PER_MS))
+}
+
+/// The result of [`StateMachine::end_process_sessions`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EndedSessions {
+    /// Number of sessions that have ended.
+    pub count: usize,
+    /// Number of the users' keys that were attached to them.
+    pub deleted_key_count: usize,
 }
 
 impl StateMachine {
-    /// Returns the initial members and settings of a new cluster that continues from this state.
+    /// Returns the current keys of one kind, in ascending order.
+    pub fn keys_of_kind(&self, kind: KeyKind) -> impl Iterator<Item = Bytes> {
+        self.kv.iter_live_of_kind(kind).map(|(key, _)| key)
+    }
+
+    /// Returns the revision that created a current key.
+    #[must_use]
+    pub fn create_revision(&self, key: &[u8]) -> Option<Revision> {
+        self.kv.get(key, self.kv.revision()).map(|version| version.create_revision)
+    }
+
+    /// Returns the value of a key, if it is in memory and is a `T`.
+    #[must_use]
+    pub fn inline_value<T: StoredValue>(&self, key: &[u8]) -> Option<T> {
+        let StoredValueRef::Inline(value) = self.kv.get(key, self.kv.revision())?.value else { return None };
+        T::from_bytes(value).ok()
+    }
+
+    /// Ends the sessions that stand for a live process. That process may have given up their locks and keys after the
+    /// backup, and must not keep them alive again. A user's lease can stand for a process or for expiring data, so it
+    /// keeps its keys until it expires.
+    pub fn end_process_sessions(&mut self, point_log_time_ms: u64) -> EndedSessions {
+        let fence_holders: BTreeSet<_> = self.fences.holder_leases().collect();
+        let mut ended = EndedSessions::default();
+        for (id, session) in self.sessions.clone().iter_from(ProducerId(0)) {
+            let op = self.build_end_session_op(id, true);
+            let user_key_count = self.kv.lease_keys(id, b"\x01").count();
+            let is_expiring_data = session.purpose == SessionPurpose::Lease
+                && !fence_holders.contains(&id)
+                && user_key_count == op.key_deletions.len();
+            inject_bug!(RestoreKeepsSessions, continue);
+            if is_expiring_data {
+                self.sessions.end_renewals(id, point_log_time_ms);
+            } else {
+                ended.count += 1;
+                ended.deleted_key_count += user_key_count;
+                self.apply_unchecked(&EntryEffect::EndSession(LoggedOp { op, leader_assignment: () }));
+            }
+        }
+        ended
+    }
+
+    /// Returns what a point-in-time restore keeps of a later transaction, because it records effects outside the
+    /// cluster: allocated ids, the sequences that were created after `point`, and the writes in `namespaces`. A
+    /// transaction that only deletes such keys records nothing, and may be the mistake.
+    #[must_use]
+    pub fn irreversible_writes(&self, point: &Self, later: &Commit, namespaces: &[String]) -> Option<Commit> {
+        let mut unread = &later.concatenated_values[..];
+        let mut writes = Vec::new();
+        let mut values = Vec::new();
+        for write in &later.key_writes {
+            let value = unread.split_off(..write.value_bytes())?;
+            if self.is_irreversible(point, write, value, namespaces) {
+                writes.push(write.clone());
+                values.extend_from_slice(value);
+            }
+        }
+
+        let has_put = writes.iter().any(|write| matches!(write, KeyWrite::Put { .. }));
+        has_put.then(|| Commit::new_internal(later.base_revision, writes, values.into()))
+    }
+
+    fn is_irreversible(&self, point: &Self, write: &KeyWrite, value: &[u8], namespaces: &[String]) -> bool {
+        let is_kept = |key: &[u8]| namespaces.iter().any(|namespace| is_in_namespace(key, namespace));
+        match write {
+            KeyWrite::Put { lease: Some(_), .. } => false,
+            KeyWrite::Put { key, .. } if kinds::ID_COUNTER.contains(key) => {
+                let current = self.inline_value(key).map(|Counter(next)| next);
+                Counter::from_bytes(value).is_ok_and(|Counter(next)| Some(next) > current)
+            }
+            KeyWrite::Put { key, .. } if is_in_namespace(key, Namespace::IDS.as_str()) => {
+                let is_new =
+                    |key: ReservedKey<'_>| point.kv.mod_revision(&kinds::ID_COUNTER.key(key.name)).is_none();
+                kinds::ID_ALLOCATION.contains(key) || ReservedKey::parse(key).is_some_and(is_new)
+            }
+            KeyWrite::Put { key, .. } | KeyWrite::Delete { keys: KeyRange::One(key), .. } => is_kept(key),
+            KeyWrite::Delete { keys: keys @ KeyRange::Between { from, .. }, .. } => {
+                is_kept(from) && any_kind::range_without_kind(keys).is_some()
+            }
+        }
+    }
+
+    /// Returns the recovery state of a cluster that is restored from this one, whose log is known up to this time.
+    #[must_use]
+    pub fn next_recovery_state(&self, known_until_ms: u64) -> RecoveryState {
+        let earlier: Option<RecoveryState> = self.inline_value(&kinds::RECOVERY_STATE.key(kinds::CLUSTER));
+        RecoveryState {
+            known_until_ms: earlier
+                .filter(RecoveryState::is_paused)
+                .map_or(known_until_ms, |it| it.known_until_ms),
+            are_ids_paused: true,
+            skipped_ids: earlier.map_or(0, |earlier| earlier.skipped_ids),
+            tasks: TaskRecovery::Paused,
+        }
+    }
+
+    /// Returns the transaction that starts the recovery, and deletes the reserved keys that are no longer valid.
+    #[must_use]
+    pub fn build_recovery_commit(&self, recovery: RecoveryState) -> Commit {
+        let revision = self.kv.revision();
+        let value = recovery.encode();
+        let put = KeyWrite::Put {
+            key: kinds::RECOVERY_STATE.key(kinds::CLUSTER),
+            bytes: value.len() as u32,
+            created: revision.plus(1),
+            version: 1,
+            lease: None,
+        };
+        let deletes = DELETED_KINDS.map(KeyKind::all_keys);
+        let deletes =
+            deletes.map(|keys| KeyWrite::Delete { count: self.kv.count_in_range(&keys) as u64, keys });
+        Commit::new_internal(revision, deletes.into_iter().chain([put]).collect(), value)
+    }
+
+    /// Returns the last time at which [`first_revision_at`] would repeat a revision or a producer id of this cluster.
+    #[must_use]
+    pub fn highest_token_time_ms(&self) -> u64 {
+        REVISION_EPOCH_MS + self.kv.revision().0.max(self.id_counter.0) / REVISIONS_PER_MS
+    }
+
+    /// Gives this state the members of a new cluster, and makes revisions and producer ids continue at `revision`.
     ///
     /// # Errors
     /// Returns [`InitialConfigError`] if [`InitialClusterConfig::new`] rejects the members.
-    pub fn restored_cluster_config(
-        &self,
+    pub fn start_timeline(
+        &mut self,
         members: Vec<Member>,
-    ) -> Result<InitialClusterConfig, InitialConfigError> {
+        revision: Revision,
+    ) -> Result<(), InitialConfigError> {
         let settings =
             ClusterWideSettings { feature_level: self.feature_level, ..*self.initial_config.settings() };
-        InitialClusterConfig::new(members, settings)
-    }
-
-    /// Removes the records that `later`, a later state of the same cluster, has trimmed from its log and keeps in no
-    /// topic. A restore to an earlier point must not bring them back. It does undo a later trim or deletion of a topic
-    /// for the extents that are still in the log.
-    pub fn apply_later_trims(&mut self, later: &Self) {
-        let first = later.first_offset.min(self.end_offset);
-        for (name, topic) in self.topics.clone().iter_from("") {
-            let trimmed =
-                topic.extents_from(topic.first_offset()).take_while(|extent| extent.first_log_offset < first);
-            let Some(last_trimmed) = trimmed.last() else { continue };
-
-            let kept = later.topics.get(name).filter(|kept| kept.id() == topic.id());
-            self.topics.update(name, |topic| {
-                topic.trim(kept.map_or(last_trimmed.end_topic_offset, |kept| {
-                    kept.first_offset().min(last_trimmed.end_topic_offset)
-                }));
-                // The topic may have kept its records only because of a later change of its retention.
-                if let Some(kept) = kept.filter(|_| topic.retention() == TopicRetention::Log) {
-                    topic.set_retention(kept.retention());
-                }
-            });
-        }
-
-        self.first_offset = self.first_offset.max(first);
-        self.trim_target = self.trim_target.max(first);
-    }
-
-    /// Turns this state into the initial state of a new cluster with this configuration: ends all sessions, and
-    /// increases revisions and ids. `now_s` is the current time in seconds since the Unix epoch.
-    pub fn reset_for_new_cluster(&mut self, initial_config: &InitialClusterConfig, now_s: u64) {
-        let sessions: Vec<_> =
-            self.sessions.to_checkpoint().into_iter().map(|(session, _)| session).collect();
-        for session in sessions {
-            let op: EndSession = self.build_end_session_op(session, true);
-            self.apply_unchecked(&EntryEffect::EndSession(LoggedOp { op, leader_assignment: () }));
-        }
-
-        let bump = restore_revision_increment(self.kv.revision().0, now_s);
-        self.id_counter = self.id_counter.plus(bump);
-        self.kv.bump_revision_and_compact(bump);
-        let first = Self::new(initial_config);
+        let first = Self::new(&InitialClusterConfig::new(members, settings)?);
         self.initial_config = first.initial_config;
         self.initial_config_hash = first.initial_config_hash;
         self.members = first.members;
         self.members_hash = first.members_hash;
+
+        self.id_counter = Token(revision.0);
+        self.kv.set_initial_revision(revision);
+        Ok(())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn later_restore_starts_above_the_revisions_of_an_earlier_restore() {
-        let backup = 1_000;
-        let now_s = BUMP_EPOCH_S + 200_000_000;
-        let first = backup + restore_revision_increment(backup, now_s);
-        let second = backup + restore_revision_increment(backup, now_s + 60);
-        assert!(second - first >= 60 * 1_000_000, "more than any cluster can write in a minute");
-        assert_eq!(
-            restore_revision_increment(first, now_s),
-            BUMP_MIN,
-            "the minimum applies if the clock stands still"
-        );
-        assert_eq!(
-            restore_revision_increment(backup, 0),
-            BUMP_MIN,
-            "the minimum applies if the clock is wrong"
-        );
-        assert!(second < 1 << 53);
-    }
+fn is_in_namespace(key: &[u8], namespace: &str) -> bool {
+    let rest = key.strip_prefix(b"\0").and_then(|rest| rest.strip_prefix(namespace.as_bytes()));
+    rest.is_some_and(|rest| rest.starts_with(b"\0"))
 }

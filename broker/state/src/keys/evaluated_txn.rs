@@ -78,9 +78,6 @@ impl TxnOutcome {
 }
 
 impl Commit {
-    /// The id of this effect type in the log.
-    pub(crate) const OPCODE: u16 = 0x4002;
-
     /// Creates a commit that no client requested, such as an audit record or a key imported from another system.
     pub fn new_internal(
         base_revision: Revision,

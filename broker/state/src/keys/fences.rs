@@ -174,6 +174,11 @@ impl FenceTable {
         }
     }
 
+    /// Returns the lease of each fence's holder.
+    pub(crate) fn holder_leases(&self) -> impl Iterator<Item = ProducerId> {
+        self.by_scope.values().map(|holder| holder.lease)
+    }
+
     /// Returns the number of fences.
     pub(crate) fn len(&self) -> usize {
         self.by_scope.len()
@@ -216,8 +221,7 @@ pub(crate) fn next_fencing_token(at: Revision) -> Token {
 }
 
 fn hash_fence(scope: &FenceScope, FenceHolder { token, lease }: FenceHolder) -> StateHash {
-    let scope = postcard::to_stdvec(scope).expect("a decoded scope is serializable");
-    StateHash::of_numbers([StateHash::of_bytes(&scope).0, token.0, lease.0])
+    StateHash::of_numbers([StateHash::of_value(scope).0, token.0, lease.0])
 }
 
 #[cfg(test)]

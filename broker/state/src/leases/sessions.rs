@@ -25,13 +25,12 @@
 
 use imbl::{OrdMap, OrdSet};
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{
-    Instance, OpenSessionRequest, ProducerId, Rejection, SessionPurpose, limits::SESSION_TTL_MS_MAX,
-};
+use sequor_protocol::{Instance, ProducerId, Rejection, SessionPurpose, limits::SESSION_TTL_MS_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     cpu_cost,
+    ops::OpenSession,
     state_hash::{StateHash, split_u128},
 };
 
@@ -50,6 +49,8 @@ pub struct Session {
     pub(crate) purpose: SessionPurpose,
     /// Whether a leader may have confirmed renewals that are not in the log.
     is_tracked: bool,
+    /// False after [`SessionTable::end_renewals`].
+    is_renewable: bool,
 }
 
 impl Session {
@@ -69,6 +70,7 @@ impl Session {
             self.deadline_ms,
             self.purpose as u64,
             self.is_tracked.into(),
+            self.is_renewable.into(),
         ])
     }
 }
@@ -106,6 +108,10 @@ impl SessionTable {
         }
     }
 
+    pub(crate) fn has_instance(&self, instance: Instance) -> bool {
+        self.by_instance.contains_key(&instance)
+    }
+
     /// Returns the live sessions whose instance ids start with `digest`.
     pub fn ids_with_instance_prefix(&self, digest: [u8; 8]) -> impl Iterator<Item = ProducerId> {
         let bound = |rest: u8| {
@@ -121,9 +127,9 @@ impl SessionTable {
         self.count_by_purpose[purpose as usize]
     }
 
-    /// Returns the TTL of a session in milliseconds, or `None` if the session has ended.
-    pub(crate) fn ttl_ms(&self, id: ProducerId) -> Option<u64> {
-        self.by_id.get(&id).map(|session| session.ttl_ms)
+    /// Returns the TTL that a keep-alive restarts, or `None` if the session has ended or cannot be renewed.
+    pub(crate) fn renewable_ttl_ms(&self, id: ProducerId) -> Option<u64> {
+        self.by_id.get(&id).filter(|session| session.is_renewable).map(|session| session.ttl_ms)
     }
 
     /// Returns the instance that opened a session, or `None` if the session has ended.
@@ -181,17 +187,22 @@ impl SessionTable {
         self.by_id.is_empty()
     }
 
-    pub(crate) fn apply_open(&mut self, id: ProducerId, request: &OpenSessionRequest, log_time_ms: u64) {
-        let OpenSessionRequest { instance, ttl_ms, purpose, .. } = *request;
+    pub(crate) fn apply_open(&mut self, id: ProducerId, request: &OpenSession, log_time_ms: u64) {
+        let OpenSession { instance, ttl_ms, purpose, .. } = *request;
         let deadline_ms = log_time_ms.saturating_add(ttl_ms);
-        self.add(id, Session { instance, ttl_ms, deadline_ms, purpose, is_tracked: false });
+        self.add(
+            id,
+            Session { instance, ttl_ms, deadline_ms, purpose, is_tracked: false, is_renewable: true },
+        );
     }
 
     /// Restarts the TTL of a session, and makes it tracked unless its TTL is too long for that.
     pub(crate) fn apply_keep_alive(&mut self, id: ProducerId, log_time_ms: u64) {
         self.update(id, |session| {
-            session.deadline_ms = log_time_ms.saturating_add(session.ttl_ms);
-            session.is_tracked = session.ttl_ms <= TRACKED_TTL_MS_MAX;
+            if session.is_renewable {
+                session.deadline_ms = log_time_ms.saturating_add(session.ttl_ms);
+                session.is_tracked = session.ttl_ms <= TRACKED_TTL_MS_MAX;
+            }
         });
     }
 
@@ -203,6 +214,17 @@ impl SessionTable {
             session.deadline_ms = deadline_ms;
             session.is_tracked = false;
         });
+    }
+
+    /// Lets a session expire after its remaining time. A keep-alive finds it ended, and its instance can open another
+    /// one.
+    pub(crate) fn end_renewals(&mut self, id: ProducerId, log_time_ms: u64) {
+        let Some(mut session) = self.by_id.get(&id).copied() else { return };
+        self.apply_expiry(id);
+        // The first half of the instance identifies the principal.
+        session.instance.0[8..].copy_from_slice(&id.0.to_be_bytes());
+        let deadline_ms = log_time_ms.saturating_add(session.remaining_ms(log_time_ms));
+        self.add(id, Session { deadline_ms, is_tracked: false, is_renewable: false, ..session });
     }
 
     pub(crate) fn apply_expiry(&mut self, id: ProducerId) {
@@ -276,7 +298,7 @@ mod tests {
         let instance = instance(id);
         sessions.apply_open(
             ProducerId(id),
-            &OpenSessionRequest { instance, ttl_ms, purpose: SessionPurpose::Writer, requested_id: None },
+            &OpenSession { instance, ttl_ms, purpose: SessionPurpose::Writer, requested_id: None },
             now,
         );
     }
@@ -320,12 +342,8 @@ mod tests {
             let mut sessions = SessionTable::default();
             let limit = full.sessions_max() as u64;
             for id in 1..=limit {
-                let request = OpenSessionRequest {
-                    instance: instance(id),
-                    ttl_ms: 500,
-                    purpose: full,
-                    requested_id: None,
-                };
+                let request =
+                    OpenSession { instance: instance(id), ttl_ms: 500, purpose: full, requested_id: None };
                 assert_eq!(sessions.find_or_check_capacity(request.instance, full), Ok(None));
                 sessions.apply_open(ProducerId(id), &request, 0);
             }

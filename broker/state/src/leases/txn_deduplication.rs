@@ -101,9 +101,9 @@ impl IdempotencyKeys {
         Ok(TxnDedupResult::Next)
     }
 
-    /// Returns whether a new transaction with this key can be applied at the given log time.
-    pub(crate) fn accepts_new_txn(&self, key: IdempotencyKey, log_time_ms: u64) -> bool {
-        self.check_duplicate(key, [0; 16], log_time_ms) == Ok(TxnDedupResult::Next)
+    /// Returns whether this key is neither stored nor expired at the given log time.
+    pub(crate) fn is_unused(&self, key: IdempotencyKey, log_time_ms: u64) -> bool {
+        key.until_ms > log_time_ms && !self.txns_by_expiry.contains_key(&(key.until_ms, key.id))
     }
 
     /// Records a committed transaction.
@@ -199,7 +199,7 @@ mod tests {
 
         let mut done = IdempotencyKeys::default();
         for number in 0..IDEMPOTENCY_KEYS_MAX {
-            assert!(done.accepts_new_txn(key(number), 0));
+            assert_eq!(done.check_duplicate(key(number), [2; 16], 0), Ok(TxnDedupResult::Next));
             done.insert(
                 key(number),
                 CommittedTxn { request_digest: [2; 16], outcome, end_offset: Offset(3) },

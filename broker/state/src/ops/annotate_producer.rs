@@ -1,12 +1,22 @@
 //! `AnnotateRequest` stores an annotation with a producer name.
 
-use sequor_protocol::{AnnotateRequest, Rejection, Response};
+use sequor_protocol::{AnnotateRequest, ProducerId, Rejection, Response};
+use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::{WriteEvaluation, WriteOp, WriteRequest};
 use crate::state_machine::StateMachine;
 
-impl WriteOp for AnnotateRequest {
-    type Assignment = ();
+/// Replaces the annotation of a producer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Annotate {
+    /// The id of the producer.
+    pub producer: ProducerId,
+    /// The new annotation.
+    pub note: String,
+}
+
+impl WriteRequest for AnnotateRequest {
+    type Op = Annotate;
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let producer = state.producer(self.producer)?;
@@ -15,6 +25,20 @@ impl WriteOp for AnnotateRequest {
         } else {
             WriteEvaluation::Write(())
         })
+    }
+
+    fn to_op(&self) -> Annotate {
+        Annotate { producer: self.producer, note: self.note.clone() }
+    }
+}
+
+impl WriteOp for Annotate {
+    type Assignment = ();
+
+    const OPCODE: u16 = 0x0013;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        state.producer(self.producer).is_ok()
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

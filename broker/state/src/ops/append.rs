@@ -10,7 +10,7 @@ use sequor_protocol::{
 };
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
-use super::{EntryEffect, LoggedOp, WriteEvaluation, WriteOp};
+use super::{EntryEffect, LoggedOp, WriteEvaluation, WriteOp, WriteRequest};
 use crate::{
     append::producer_table::AppendDedupResult,
     entry_effects::{EntryDecodeError, validate_batch},
@@ -97,8 +97,8 @@ impl StateMachine {
     }
 }
 
-impl WriteOp for AppendOp {
-    type Assignment = BatchPosition;
+impl WriteRequest for AppendOp {
+    type Op = Self;
 
     fn epoch(&self) -> Option<Epoch> {
         Some(self.batch.epoch())
@@ -118,6 +118,22 @@ impl WriteOp for AppendOp {
             )),
             AppendDedupResult::Rebatched { .. } => WriteEvaluation::Rebatched(self.batch.clone()),
         })
+    }
+
+    fn to_op(&self) -> Self {
+        self.clone()
+    }
+}
+
+impl WriteOp for AppendOp {
+    type Assignment = BatchPosition;
+
+    const OPCODE: u16 = stored_batch::KIND;
+
+    fn is_applicable(&self, position: BatchPosition, state: &StateMachine) -> bool {
+        let batch = &self.batch;
+        state.producers.is_next_sequence(batch.producer(), batch.epoch(), batch.first_sequence())
+            && position == state.next_batch_position(batch)
     }
 
     fn apply(&self, position: BatchPosition, state: &mut StateMachine) -> Response {

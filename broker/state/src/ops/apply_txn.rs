@@ -1,9 +1,9 @@
 //! Validates and applies a `Commit`, the result of a transaction (`keys/evaluated_txn.rs`), on every broker.
 
 use bytes::Bytes;
-use sequor_protocol::{Epoch, ProducerId, Rejection, Response};
+use sequor_protocol::{ProducerId, Rejection, Response};
 
-use super::{WriteEvaluation, WriteOp};
+use super::WriteOp;
 use crate::{
     keys::{evaluated_txn::Commit, kv::KeyWrite},
     state_machine::StateMachine,
@@ -12,13 +12,11 @@ use crate::{
 impl WriteOp for Commit {
     type Assignment = ();
 
-    fn epoch(&self) -> Option<Epoch> {
-        Some(self.epoch)
-    }
+    const OPCODE: u16 = 0x4002;
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
         let is_in_sequence = match self.idempotency_key {
-            Some(once) => state.idempotency_keys.accepts_new_txn(once, state.log_time_ms),
+            Some(once) => state.idempotency_keys.is_unused(once, state.log_time_ms),
             None if self.is_internal() => true,
             None => state.producers.is_next_sequence(self.producer, self.epoch, self.first_sequence),
         };
@@ -31,14 +29,10 @@ impl WriteOp for Commit {
         };
 
         let holders_live = self.fence_changes.iter().all(|(_, lease)| is_alive(lease));
-        if is_in_sequence
+        is_in_sequence
             && holders_live
             && self.base_revision == state.kv.revision()
             && self.key_writes.iter().all(is_valid)
-        {
-            return Ok(WriteEvaluation::Write(()));
-        }
-        Err(Rejection::OutcomeUnknown)
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

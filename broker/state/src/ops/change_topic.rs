@@ -2,13 +2,24 @@
 //!
 //! None of these changes the log. The records of a trimmed or deleted topic stay there until the log is trimmed.
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{ChangeTopicRequest, Rejection, Response, TopicChange, TopicError};
+use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::{WriteEvaluation, WriteOp, WriteRequest};
 use crate::state_machine::StateMachine;
 
-impl WriteOp for ChangeTopicRequest {
-    type Assignment = ();
+/// Creates, alters, trims or deletes a topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeTopic {
+    /// The name of the topic.
+    pub name: String,
+    /// The change.
+    pub change: TopicChange,
+}
+
+impl WriteRequest for ChangeTopicRequest {
+    type Op = ChangeTopic;
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let name = &self.name;
@@ -43,6 +54,27 @@ impl WriteOp for ChangeTopicRequest {
         })
     }
 
+    fn to_op(&self) -> ChangeTopic {
+        ChangeTopic { name: self.name.clone(), change: self.change }
+    }
+}
+
+impl WriteOp for ChangeTopic {
+    type Assignment = ();
+
+    const OPCODE: u16 = 0x0027;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        match (self.change, state.topics.get(&self.name)) {
+            (TopicChange::Create(_), topic) => topic.is_none(),
+            (_, None) => false,
+            (TopicChange::SetRetention(id, _) | TopicChange::Delete(id), Some(topic)) => topic.id() == id,
+            (TopicChange::Trim(id, before), Some(topic)) => {
+                topic.id() == id && (topic.first_offset()..=topic.end_offset()).contains(&before)
+            }
+        }
+    }
+
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         let oldest = state.topics.get(&self.name).and_then(|topic| topic.oldest_extent());
         if oldest.is_some_and(|oldest| oldest.first_log_offset < state.first_offset) {
@@ -53,6 +85,7 @@ impl WriteOp for ChangeTopicRequest {
         match self.change {
             TopicChange::Create(retention) => state.topics.create(&self.name, retention),
             TopicChange::SetRetention(_, retention) => {
+                inject_bug!(RetentionChangeIgnored, return topic_response(state, &self.name));
                 state.topics.update(&self.name, |topic| topic.set_retention(retention));
             }
             TopicChange::Trim(_, before) => state.topics.update(&self.name, |topic| topic.trim(before)),

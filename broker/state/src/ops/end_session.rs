@@ -7,7 +7,7 @@
 use sequor_protocol::{KeyRange, ProducerId, Rejection, Response, Revision, RevokeRequest};
 use serde::{Deserialize, Serialize};
 
-use super::{EvaluationResult, Operation, WriteEvaluation, WriteOp};
+use super::{EvaluationResult, Operation, WriteOp};
 use crate::{keys::kv::KeyWrite, state_machine::StateMachine};
 
 /// Ends an expired or revoked session, and deletes its keys.
@@ -24,9 +24,6 @@ pub struct EndSession {
 }
 
 impl EndSession {
-    /// The opcode in the log. Opcodes of internal operations start at 0x4000.
-    pub(super) const OPCODE: u16 = 0x4000;
-
     /// Creates the operation that ends an expired session without keys.
     #[must_use]
     pub fn for_expiry(session: ProducerId) -> Self {
@@ -59,17 +56,15 @@ impl StateMachine {
 impl WriteOp for EndSession {
     type Assignment = ();
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+    const OPCODE: u16 = 0x4000;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
         let ends = if self.is_revoked {
             state.sessions.is_alive(self.session)
         } else {
             state.sessions.is_expired(self.session, state.log_time_ms)
         };
-        if ends && (self.key_deletions.is_empty() || self.base_revision == state.kv.revision()) {
-            Ok(WriteEvaluation::Write(()))
-        } else {
-            Err(Rejection::UnknownProducer)
-        }
+        ends && (self.key_deletions.is_empty() || self.base_revision == state.kv.revision())
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

@@ -7,7 +7,7 @@
 use sequor_protocol::{ProducerId, Rejection, Response};
 use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::WriteOp;
 use crate::state_machine::StateMachine;
 
 /// Gives tracked sessions one more TTL, and makes them untracked.
@@ -17,20 +17,13 @@ pub struct ExtendSessions {
     pub sessions: Vec<ProducerId>,
 }
 
-impl ExtendSessions {
-    /// The opcode in the log.
-    pub(super) const OPCODE: u16 = 0x4004;
-}
-
 impl WriteOp for ExtendSessions {
     type Assignment = ();
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        if self.sessions.iter().all(|session| state.sessions.is_alive(*session)) {
-            Ok(WriteEvaluation::Write(()))
-        } else {
-            Err(Rejection::UnknownProducer)
-        }
+    const OPCODE: u16 = 0x4004;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        self.sessions.iter().all(|session| state.sessions.is_alive(*session))
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

@@ -1,12 +1,22 @@
 //! `RetainRequest` sets or reads the retention of old key versions.
 
-use sequor_protocol::{Rejection, Response, RetainRequest, RetainResponse};
+use sequor_protocol::{Rejection, Response, RetainRequest, RetainResponse, Revision};
+use serde::{Deserialize, Serialize};
 
-use super::{ReadContext, ReadOp, WriteEvaluation, WriteOp};
+use super::{ReadContext, ReadOp, WriteEvaluation, WriteOp, WriteRequest};
 use crate::state_machine::StateMachine;
 
-impl WriteOp for RetainRequest {
-    type Assignment = ();
+/// Compacts old key versions, or sets their retention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retain {
+    /// The oldest revision that stays readable.
+    pub oldest: Option<Revision>,
+    /// The retention of old versions, in milliseconds of log time.
+    pub history_ms: Option<u64>,
+}
+
+impl WriteRequest for RetainRequest {
+    type Op = Retain;
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let newest = state.kv.revision();
@@ -16,6 +26,20 @@ impl WriteOp for RetainRequest {
         // Write an entry even if there is nothing to compact. The oldest revision in the response already includes the
         // time-based compaction that this entry triggers, so it is correct only if the entry is logged.
         Ok(WriteEvaluation::Write(()))
+    }
+
+    fn to_op(&self) -> Retain {
+        Retain { oldest: self.oldest, history_ms: self.history_ms }
+    }
+}
+
+impl WriteOp for Retain {
+    type Assignment = ();
+
+    const OPCODE: u16 = 0x001d;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        self.oldest.is_none_or(|oldest| oldest <= state.kv.revision())
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

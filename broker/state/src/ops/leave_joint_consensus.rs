@@ -2,26 +2,23 @@
 //! quorum. If voters were removed, a second entry drops them from the membership (`members.rs` explains why). The
 //! leader proposes both entries. No client can send them.
 
-use sequor_protocol::{Rejection, Response};
+use sequor_protocol::Response;
 use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::WriteOp;
 use crate::state_machine::StateMachine;
 
 /// Leaves a joint configuration, or drops the voters that it removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveJoint;
 
-impl LeaveJoint {
-    /// The opcode in the log.
-    pub(super) const OPCODE: u16 = 0x4010;
-}
-
 impl WriteOp for LeaveJoint {
     type Assignment = ();
 
-    fn evaluate(&self, _: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        Ok(WriteEvaluation::Write(()))
+    const OPCODE: u16 = 0x4010;
+
+    fn is_applicable(&self, (): (), _: &StateMachine) -> bool {
+        true
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

@@ -4,14 +4,16 @@
 //! ```text
 //!   request ──► evaluate(state) ──► rejected | already applied | write(assignment)    the leader, on admission
 //!                                                                  │
-//!   entry   ──► evaluate(state) ──► the same assignment, or the broker stops          every broker, on apply
+//!   entry   ──► is_applicable(assignment, state), or the broker stops                 every broker, on apply
 //!                                                                  │
 //!                                     apply(assignment, state) ──► response
 //! ```
 //!
-//! An *assignment* is what the leader chose for an operation: an id, an epoch or an offset. The log stores the
-//! operation as the client sent it, with its assignment. The leader logs nothing for a rejected or already applied
-//! request.
+//! An *assignment* is what the leader chose for an operation: an id, an epoch or an offset. The leader logs nothing for
+//! a rejected or already applied request.
+//!
+//! A `WriteRequest` belongs to the wire protocol, and any release may change its policy. A [`WriteOp`] belongs to the
+//! log, and its encoding and behaviour are fixed for each feature level.
 
 mod annotate_producer;
 mod append;
@@ -48,27 +50,35 @@ mod watch;
 
 use std::fmt::Debug;
 
+pub use annotate_producer::Annotate;
 pub use append::AppendOp;
 use bytes::{Bytes, BytesMut};
+pub use change_member::ChangeMember;
+pub use change_topic::ChangeTopic;
 pub use end_session::EndSession;
 pub use extend_sessions::ExtendSessions;
+pub use keep_alive::KeepAlive;
+pub use key_version_retention::Retain;
 pub use leave_joint_consensus::LeaveJoint;
-pub use open_session::AssignedSessionId;
-pub use query_or_abort_sequence::FirstAbortedSequence;
+pub use open_producer::OpenProducer;
+pub use open_session::{AssignedSessionId, OpenSession};
+pub use query_or_abort_sequence::{FirstAbortedSequence, Resolve};
 pub use raise_feature_level::RaiseFeatureLevel;
 pub use relocate_changes::RelocateChanges;
 pub use relocate_records::RelocateRecords;
 pub use relocate_values::{RelocateValues, RelocatedKey};
+pub use retire_producer::Retire;
 use sequor_protocol::{
     AnnotateRequest, ChangeMemberRequest, ChangeTopicRequest, Epoch, GetEndRequest, KeepAliveRequest,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
-    ListTopicsRequest, OpenProducerRequest, OpenSessionRequest, ProtocolFeature, RangeRequest, Rejection,
-    Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Rpc,
-    SequenceOutcome, SubscribeRequest, Timeline, TrimRequest, WatchQuery, batch::Batch,
+    ListTopicsRequest, OpenProducerRequest, OpenSessionRequest, ProtocolFeature, RaiseFeatureLevelRequest,
+    RangeRequest, Rejection, Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision,
+    RevokeRequest, Rpc, SequenceOutcome, SubscribeRequest, Timeline, TrimRequest, WatchQuery, batch::Batch,
     encoding::encoded_size, limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor, stored_batch,
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
 pub use split_extent::{ExtentBatch, SplitExtent};
+pub use trim::Trim;
 pub use trim_topic::TrimTopic;
 
 use super::{
@@ -84,25 +94,44 @@ pub use crate::{
     keys::evaluated_txn::{Commit, TxnOutcome},
 };
 
-/// An operation that may change the state machine.
+/// A client's request that may change the state machine.
+trait WriteRequest {
+    /// The operation that the leader logs.
+    type Op: WriteOp;
+
+    /// Returns the producer epoch that the client sent, if the request has one.
+    fn epoch(&self) -> Option<Epoch> {
+        None
+    }
+
+    /// Decides whether the request is admitted, without changing the state. Only the leader calls this.
+    ///
+    /// # Errors
+    /// Returns the reason if the request is rejected.
+    fn evaluate(
+        &self,
+        state: &StateMachine,
+    ) -> Result<WriteEvaluation<<Self::Op as WriteOp>::Assignment>, Rejection>;
+
+    /// Returns the operation to log.
+    fn to_op(&self) -> Self::Op;
+}
+
+/// An operation as the log stores it. Its fields never change: a new version is a new type with a new opcode.
 pub trait WriteOp: Clone + Debug + PartialEq {
     /// The values that the leader assigns to the operation: an id, an epoch, an offset, or nothing.
     type Assignment: Copy + Debug + PartialEq;
+
+    /// The opcode in the log. Those of the operations that no client requests start at 0x4000.
+    const OPCODE: u16;
 
     /// The feature level that introduced this operation. The leader never logs an operation above the cluster's feature
     /// level.
     const FEATURE_LEVEL: u16 = 1;
 
-    /// Returns the producer epoch that the client sent, if the operation has one.
-    fn epoch(&self) -> Option<Epoch> {
-        None
-    }
-
-    /// Evaluates the operation against the state without changing it.
-    ///
-    /// # Errors
-    /// Returns the reason if the operation is rejected.
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<Self::Assignment>, Rejection>;
+    /// Returns whether this state gives the same assignment, and keeps its invariants if the operation is applied. It
+    /// must check no policy, because a leader of an older version may have admitted the operation.
+    fn is_applicable(&self, assignment: Self::Assignment, state: &StateMachine) -> bool;
 
     /// Applies the operation to the state against which it was just evaluated. Returns the response for the client.
     fn apply(&self, assignment: Self::Assignment, state: &mut StateMachine) -> Response;
@@ -121,7 +150,7 @@ pub trait WriteOp: Clone + Debug + PartialEq {
 
 /// The result of evaluating an operation that is not rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WriteEvaluation<S> {
+enum WriteEvaluation<S> {
     /// The operation changes the state, with this assignment.
     Write(S),
     /// The operation is already applied, and gets this response.
@@ -182,7 +211,7 @@ pub fn is_evaluation_final(operation: &Operation, evaluation: &EvaluationResult)
 /// An operation and its assignment, as stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoggedOp<C: WriteOp> {
-    /// The operation, as the client sent it.
+    /// The operation.
     pub op: C,
     /// The values that the leader assigned: an id, an epoch or an offset.
     pub leader_assignment: C::Assignment,
@@ -202,12 +231,6 @@ where
         let mut done = Self { op, leader_assignment };
         let at = end - tail.len();
         if done.op.set_payload(tail, at) { Ok(done) } else { Err(EntryDecodeError::Malformed) }
-    }
-}
-
-impl<C: WriteOp> LoggedOp<C> {
-    fn matches_evaluation(&self, state: &StateMachine) -> bool {
-        matches!(self.op.evaluate(state), Ok(WriteEvaluation::Write(assignment)) if assignment == self.leader_assignment)
     }
 }
 
@@ -287,7 +310,7 @@ macro_rules! operations {
         pub enum EntryEffect {
             /// An appended batch with its assigned offset. See [`AppendOp`].
             Append(LoggedOp<AppendOp>),
-            $(#[doc = concat!("See [`", stringify!($request), "`].")] $op(LoggedOp<$request>),)+
+            $(#[doc = concat!("See [`", stringify!($op), "`].")] $op(LoggedOp<$op>),)+
             $(#[doc = concat!("See [`", stringify!($internal), "`].")] $internal(LoggedOp<$internal>),)+
         }
 
@@ -298,19 +321,19 @@ macro_rules! operations {
                     Self::Append(_) => AppendOp::FEATURE_LEVEL,
                     Self::Txn(_) => Commit::FEATURE_LEVEL,
                     Self::Revoke(_) => EndSession::FEATURE_LEVEL,
-                    $(Self::$op(_) => <$request as WriteOp>::FEATURE_LEVEL,)+
-                    $(Self::$internal(_) => <$internal as WriteOp>::FEATURE_LEVEL,)+
+                    $(Self::$op(_) => $op::FEATURE_LEVEL,)+
+                    $(Self::$internal(_) => $internal::FEATURE_LEVEL,)+
                 }
             }
 
-            /// Returns the producer epoch that the client sent, if any. See [`WriteOp::epoch`].
+            /// Returns the producer epoch that the client sent, if any.
             pub(crate) fn epoch(&self) -> Option<Epoch> {
                 match self {
                     Self::Append(op) => op.epoch(),
                     Self::Txn(transaction) => Some(transaction.request.epoch),
                     Self::Revoke(_) => None,
                     $(Self::$op(op) => op.epoch(),)+
-                    $(Self::$internal(op) => op.epoch(),)+
+                    $(Self::$internal(_) => None,)+
                 }
             }
 
@@ -320,7 +343,7 @@ macro_rules! operations {
                     Self::Append(op) => op.stored_bytes(),
                     Self::Txn(transaction) => transaction.encoded_bytes_max,
                     Self::Revoke(_) => LEASE_KEYS_BYTES_MAX + 2 * ASSIGNMENT_BYTES_MAX,
-                    $(Self::$op(op) => EFFECT_HEADER_BYTES + encoded_size(op) + ASSIGNMENT_BYTES_MAX,)+
+                    $(Self::$op(op) => EFFECT_HEADER_BYTES + encoded_size(&op.to_op()) + ASSIGNMENT_BYTES_MAX,)+
                     $(Self::$internal(op) => {
                         EFFECT_HEADER_BYTES + encoded_size(op) + op.payload().len() + ASSIGNMENT_BYTES_MAX
                     })+
@@ -330,33 +353,38 @@ macro_rules! operations {
             /// Evaluates the operation against the state. Only transactions read `values`.
             pub fn evaluate(&self, state: &StateMachine, values: &dyn ValueReader) -> EvaluationResult {
                 match self {
-                    Self::Append(op) => evaluate_write_op(op, state, EntryEffect::Append),
+                    Self::Append(op) => evaluate_request(op, state, EntryEffect::Append),
                     Self::Txn(transaction) => {
                         state.evaluate_txn(transaction, values).unwrap_or_else(EvaluationResult::Reject)
                     }
                     Self::Revoke(op) => state.evaluate_revoke(*op),
-                    $(Self::$op(op) => evaluate_write_op(op, state, EntryEffect::$op),)+
-                    $(Self::$internal(op) => evaluate_write_op(op, state, EntryEffect::$internal),)+
+                    $(Self::$op(op) => evaluate_request(op, state, EntryEffect::$op),)+
+                    $(Self::$internal(op) => evaluate_internal_op(op, state, EntryEffect::$internal),)+
                 }
             }
         }
 
         impl EntryEffect {
-            /// Returns the operation without its assignment.
-            pub fn operation(&self) -> Operation {
-                match self {
-                    Self::Append(logged) => Operation::Append(logged.op.clone()),
-                    $(Self::$op(logged) => Operation::$op(logged.op.clone()),)+
-                    $(Self::$internal(logged) => Operation::$internal(logged.op.clone()),)+
+            /// The names of all logged operations.
+            pub const NAMES: &[&str] = &["Append", $(stringify!($op),)+ $(stringify!($internal),)+];
+
+            /// Returns whether this is the effect of `request`. Always false for transactions and revocations.
+            pub fn is_effect_of(&self, request: &Operation) -> bool {
+                match (self, request) {
+                    (Self::Append(logged), Operation::Append(op)) => {
+                        (&logged.op.batch, logged.op.first_unacked) == (&op.batch, op.first_unacked)
+                    }
+                    $((Self::$op(logged), Operation::$op(request)) => logged.op == request.to_op(),)+
+                    _ => false,
                 }
             }
 
-            /// Returns whether evaluating the operation against this state yields the same assignment.
-            pub(crate) fn matches_evaluation(&self, state: &StateMachine) -> bool {
+            /// See [`WriteOp::is_applicable`].
+            pub(crate) fn is_applicable(&self, state: &StateMachine) -> bool {
                 match self {
-                    Self::Append(logged) => logged.matches_evaluation(state),
-                    $(Self::$op(logged) => logged.matches_evaluation(state),)+
-                    $(Self::$internal(logged) => logged.matches_evaluation(state),)+
+                    Self::Append(logged) => logged.op.is_applicable(logged.leader_assignment, state),
+                    $(Self::$op(logged) => logged.op.is_applicable(logged.leader_assignment, state),)+
+                    $(Self::$internal(logged) => logged.op.is_applicable((), state),)+
                 }
             }
 
@@ -421,7 +449,7 @@ macro_rules! operations {
                 match self {
                     Self::Append(logged) => logged.encode(out),
                     $(Self::$op(logged) => {
-                        encode_effect($request::OPCODE, &(&logged.op, &logged.leader_assignment), logged.op.payload(), out);
+                        encode_effect($op::OPCODE, &(&logged.op, &logged.leader_assignment), logged.op.payload(), out);
                     })+
                     $(Self::$internal(logged) => {
                         encode_effect($internal::OPCODE, &(&logged.op, &logged.leader_assignment), logged.op.payload(), out);
@@ -433,9 +461,9 @@ macro_rules! operations {
             pub(crate) fn decode(opcode: u32, body: Bytes, end: usize) -> Result<Self, EntryDecodeError> {
                 // No operation has opcode 0.
                 match u16::try_from(opcode).unwrap_or_default() {
-                    stored_batch::KIND => LoggedOp::decode(false, body, end).map(Self::Append),
+                    AppendOp::OPCODE => LoggedOp::decode(false, body, end).map(Self::Append),
                     stored_batch::TOPIC_KIND => LoggedOp::decode(true, body, end).map(Self::Append),
-                    $($request::OPCODE => LoggedOp::decode_body(&body, end).map(Self::$op),)+
+                    $($op::OPCODE => LoggedOp::decode_body(&body, end).map(Self::$op),)+
                     $($internal::OPCODE => LoggedOp::decode_body(&body, end).map(Self::$internal),)+
                     _ => Err(EntryDecodeError::UnknownEffect(opcode)),
                 }
@@ -503,8 +531,9 @@ impl EntryEffect {
 operations! {
     writes: OpenProducer(OpenProducerRequest) Resolve(ResolveRequest) Annotate(AnnotateRequest) Retire(RetireRequest)
         OpenSession(OpenSessionRequest) KeepAlive(KeepAliveRequest) Retain(RetainRequest)
-        Trim(TrimRequest) ChangeMember(ChangeMemberRequest) ChangeTopic(ChangeTopicRequest);
-    internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords
+        Trim(TrimRequest) ChangeMember(ChangeMemberRequest) ChangeTopic(ChangeTopicRequest)
+        RaiseFeatureLevel(RaiseFeatureLevelRequest);
+    internal: EndSession Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords
         SplitExtent RelocateChanges;
     reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
         Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchQuery)
@@ -513,14 +542,26 @@ operations! {
     broker: GetStatus BackupChunk;
 }
 
-fn evaluate_write_op<C: WriteOp>(
+fn evaluate_internal_op<C: WriteOp<Assignment = ()>>(
     op: &C,
     state: &StateMachine,
     effect: impl FnOnce(LoggedOp<C>) -> EntryEffect,
 ) -> EvaluationResult {
-    match op.evaluate(state) {
+    if op.is_applicable((), state) {
+        EvaluationResult::Write(effect(LoggedOp { op: op.clone(), leader_assignment: () }))
+    } else {
+        EvaluationResult::Reject(Rejection::Unavailable)
+    }
+}
+
+fn evaluate_request<R: WriteRequest>(
+    request: &R,
+    state: &StateMachine,
+    effect: impl FnOnce(LoggedOp<R::Op>) -> EntryEffect,
+) -> EvaluationResult {
+    match request.evaluate(state) {
         Ok(WriteEvaluation::Write(leader_assignment)) => {
-            EvaluationResult::Write(effect(LoggedOp { op: op.clone(), leader_assignment }))
+            EvaluationResult::Write(effect(LoggedOp { op: request.to_op(), leader_assignment }))
         }
         Ok(WriteEvaluation::AlreadyApplied(response)) => EvaluationResult::AlreadyApplied(response),
         Ok(WriteEvaluation::Rebatched(batch)) => EvaluationResult::Rebatched(batch),

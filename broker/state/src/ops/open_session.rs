@@ -1,9 +1,9 @@
 //! `OpenSessionRequest` starts a session.
 
-use sequor_protocol::{OpenSessionRequest, ProducerId, Rejection, Response, Token};
+use sequor_protocol::{Instance, OpenSessionRequest, ProducerId, Rejection, Response, SessionPurpose, Token};
 use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::{WriteEvaluation, WriteOp, WriteRequest};
 use crate::state_machine::StateMachine;
 
 /// The id that the leader assigned to a new session.
@@ -13,8 +13,21 @@ pub struct AssignedSessionId {
     pub id: ProducerId,
 }
 
-impl WriteOp for OpenSessionRequest {
-    type Assignment = AssignedSessionId;
+/// Starts a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenSession {
+    /// Identifies the client that opens it.
+    pub instance: Instance,
+    /// The TTL in milliseconds.
+    pub ttl_ms: u64,
+    /// The purpose of the session.
+    pub purpose: SessionPurpose,
+    /// The id that the client has chosen for a lease, if any.
+    pub requested_id: Option<ProducerId>,
+}
+
+impl WriteRequest for OpenSessionRequest {
+    type Op = OpenSession;
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<AssignedSessionId>, Rejection> {
         let Some(id) = state.sessions.find_or_check_capacity(self.instance, self.purpose)? else {
@@ -23,13 +36,34 @@ impl WriteOp for OpenSessionRequest {
                     Err(Rejection::LeaseExists { lease: lease.into() })
                 }
                 chosen => Ok(WriteEvaluation::Write(AssignedSessionId {
-                    id: chosen.unwrap_or(ProducerId(state.id_counter.plus(1).0)),
+                    id: chosen.unwrap_or(state.next_producer_id()),
                 })),
             };
         };
 
         let info = state.producers.describe_by_id(id);
         Ok(WriteEvaluation::AlreadyApplied(Response::OpenSession(info.expect("a session has its producer"))))
+    }
+
+    fn to_op(&self) -> OpenSession {
+        OpenSession {
+            instance: self.instance,
+            ttl_ms: self.ttl_ms,
+            purpose: self.purpose,
+            requested_id: self.requested_id,
+        }
+    }
+}
+
+impl WriteOp for OpenSession {
+    type Assignment = AssignedSessionId;
+
+    const OPCODE: u16 = 0x0016;
+
+    fn is_applicable(&self, AssignedSessionId { id }: AssignedSessionId, state: &StateMachine) -> bool {
+        id == self.requested_id.unwrap_or(state.next_producer_id())
+            && state.producer(id).is_err()
+            && !state.sessions.has_instance(self.instance)
     }
 
     fn apply(&self, AssignedSessionId { id }: AssignedSessionId, state: &mut StateMachine) -> Response {

@@ -1,37 +1,47 @@
-//! `RaiseFeatureLevel` raises the feature level of the cluster once every broker supports a higher one. No client sends
-//! it: the leader proposes it.
+//! `RaiseFeatureLevelRequest` raises the feature level of the cluster. The leader also checks that every broker
+//! supports the level (`broker/src/core/leader/membership.rs`).
 
-use sequor_protocol::{Rejection, Response};
+use sequor_protocol::{RaiseFeatureLevelRequest, Rejection, Response};
 use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
-use crate::state_machine::StateMachine;
+use super::{WriteEvaluation, WriteOp, WriteRequest};
+use crate::{feature_level::RequiredLevel, state_machine::StateMachine};
 
-/// Raises the feature level of the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Raises the feature level of the cluster. The level applies from the next effect on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaiseFeatureLevel {
     /// The new feature level.
-    pub level: u16,
+    pub required: RequiredLevel,
 }
 
-impl RaiseFeatureLevel {
-    /// The opcode in the log.
-    pub(super) const OPCODE: u16 = 0x4001;
+impl WriteRequest for RaiseFeatureLevelRequest {
+    type Op = RaiseFeatureLevel;
+
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        Ok(if self.level > state.feature_level {
+            WriteEvaluation::Write(())
+        } else {
+            WriteEvaluation::AlreadyApplied(Response::RaiseFeatureLevel(state.feature_level))
+        })
+    }
+
+    fn to_op(&self) -> RaiseFeatureLevel {
+        RaiseFeatureLevel { required: RequiredLevel::new(self.level) }
+    }
 }
 
 impl WriteOp for RaiseFeatureLevel {
     type Assignment = ();
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        if self.level > state.feature_level {
-            Ok(WriteEvaluation::Write(()))
-        } else {
-            Err(Rejection::Unavailable)
-        }
+    const OPCODE: u16 = 0x0029;
+    const FEATURE_LEVEL: u16 = 0;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        self.required.level > state.feature_level
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        state.feature_level = self.level;
-        Response::Rejected(Rejection::Unavailable)
+        state.feature_level = self.required.level;
+        Response::RaiseFeatureLevel(state.feature_level)
     }
 }

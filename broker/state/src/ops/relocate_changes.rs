@@ -8,7 +8,7 @@ use sequor_protocol::{Rejection, Response, Revision};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use super::{KeyChanges, WriteEvaluation, WriteOp};
+use super::{KeyChanges, WriteOp};
 use crate::{
     keys::kv::{KeyWrite, version_encoding::StoredValueRef},
     state_machine::StateMachine,
@@ -32,9 +32,6 @@ pub struct RelocateChanges {
 }
 
 impl RelocateChanges {
-    /// The opcode in the log.
-    pub(super) const OPCODE: u16 = 0x4007;
-
     /// Iterates over the copied changes, oldest first.
     pub fn changes(&self) -> impl Iterator<Item = KeyChanges<'_>> {
         let mut rest = self.concatenated_values.clone();
@@ -49,13 +46,11 @@ impl RelocateChanges {
 impl WriteOp for RelocateChanges {
     type Assignment = ();
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+    const OPCODE: u16 = 0x4007;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
         let last = Revision(self.prev_revision.0.saturating_add(self.writes_by_revision.len() as u64));
-        if last <= state.kv.revision() && self.relocated_before_index <= state.entry_index {
-            Ok(WriteEvaluation::Write(()))
-        } else {
-            Err(Rejection::Unavailable)
-        }
+        last <= state.kv.revision() && self.relocated_before_index <= state.entry_index
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

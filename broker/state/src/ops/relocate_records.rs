@@ -8,7 +8,7 @@ use bytes::Bytes;
 use sequor_protocol::{BatchLocation, Offset, Rejection, Response, StoredBatch, batch::Batch};
 use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::WriteOp;
 use crate::{cpu_cost, state_machine::StateMachine, topics::topic::Topic};
 
 /// Rewrites the readable batches of one extent at the end of the log.
@@ -27,9 +27,6 @@ pub struct RelocateRecords {
 }
 
 impl RelocateRecords {
-    /// The opcode in the log.
-    pub(super) const OPCODE: u16 = 0x4006;
-
     /// Returns whether the batches are exactly those of `topic` from `first_offset` to the end of their extent.
     fn covers_whole_extent(&self, topic: &Topic) -> Option<bool> {
         let extent = topic.extents_from(self.first_offset).next()?;
@@ -55,11 +52,10 @@ impl RelocateRecords {
 impl WriteOp for RelocateRecords {
     type Assignment = ();
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        match state.topics.get(&self.topic_name).and_then(|topic| self.covers_whole_extent(topic)) {
-            Some(true) => Ok(WriteEvaluation::Write(())),
-            _ => Err(Rejection::Unavailable),
-        }
+    const OPCODE: u16 = 0x4006;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        state.topics.get(&self.topic_name).and_then(|topic| self.covers_whole_extent(topic)) == Some(true)
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

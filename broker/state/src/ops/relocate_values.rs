@@ -10,7 +10,7 @@ use bytes::Bytes;
 use sequor_protocol::{Rejection, Response, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::WriteOp;
 use crate::{keys::kv::version_encoding::StoredValueRef, state_machine::StateMachine};
 
 /// A key whose value is rewritten at the end of the log.
@@ -50,9 +50,6 @@ impl RelocateValues {
         }
     }
 
-    /// The opcode in the log.
-    pub(super) const OPCODE: u16 = 0x4003;
-
     /// Requests that the trimmed segments be deleted, if `ends_relocation` is set.
     pub(crate) fn request_segment_reclaim(&self, state: &mut StateMachine) {
         if self.ends_relocation {
@@ -74,8 +71,10 @@ impl RelocateValues {
 impl WriteOp for RelocateValues {
     type Assignment = ();
 
-    fn evaluate(&self, _: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        Ok(WriteEvaluation::Write(()))
+    const OPCODE: u16 = 0x4003;
+
+    fn is_applicable(&self, (): (), _: &StateMachine) -> bool {
+        true
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

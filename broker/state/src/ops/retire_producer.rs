@@ -6,13 +6,25 @@
 //! Readers filter records by the current name of their producer, so a name cannot be deleted while a consumer group
 //! needs it.
 
-use sequor_protocol::{Epoch, Rejection, Response, RetireRequest, RetireResponse, Sequence};
+use sequor_protocol::{Epoch, ProducerId, Rejection, Response, RetireRequest, RetireResponse, Sequence};
+use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::{WriteEvaluation, WriteOp, WriteRequest};
 use crate::state_machine::StateMachine;
 
-impl WriteOp for RetireRequest {
-    type Assignment = ();
+/// Closes a producer name permanently, or deletes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retire {
+    /// The id of the producer.
+    pub producer: ProducerId,
+    /// The producer's epoch.
+    pub epoch: Epoch,
+    /// Whether the name is deleted from the producer table.
+    pub delete: bool,
+}
+
+impl WriteRequest for RetireRequest {
+    type Op = Retire;
 
     fn epoch(&self) -> Option<Epoch> {
         Some(self.epoch)
@@ -39,6 +51,21 @@ impl WriteOp for RetireRequest {
             }
             validated => validated.map(|_| WriteEvaluation::Write(())),
         }
+    }
+
+    fn to_op(&self) -> Retire {
+        Retire { producer: self.producer, epoch: self.epoch, delete: self.delete }
+    }
+}
+
+impl WriteOp for Retire {
+    type Assignment = ();
+
+    const OPCODE: u16 = 0x0014;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        !state.sessions.is_alive(self.producer)
+            && state.producer(self.producer).is_ok_and(|it| it.is_retired || it.epoch == self.epoch)
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

@@ -10,7 +10,7 @@
 use sequor_protocol::{BatchLocation, Offset, Rejection, Response};
 use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::WriteOp;
 use crate::{
     append::batch_chain::BatchChain,
     state_machine::StateMachine,
@@ -44,9 +44,6 @@ pub struct ExtentBatch {
 }
 
 impl SplitExtent {
-    /// The opcode in the log.
-    pub(super) const OPCODE: u16 = 0x4008;
-
     /// Splits off the batches that exceed a limit of `topic` at this log time, but at least one. `batches` are those of
     /// its oldest extent that have readable records.
     ///
@@ -120,11 +117,10 @@ impl SplitExtent {
 impl WriteOp for SplitExtent {
     type Assignment = ();
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        match state.topics.get(&self.topic_name).and_then(|topic| self.covers_oldest_extent(topic)) {
-            Some(true) => Ok(WriteEvaluation::Write(())),
-            _ => Err(Rejection::Unavailable),
-        }
+    const OPCODE: u16 = 0x4008;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        state.topics.get(&self.topic_name).and_then(|topic| self.covers_oldest_extent(topic)) == Some(true)
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

@@ -7,13 +7,23 @@
 //! A topic with the log's retention loses its records at the same time. So the request only sets a target, and the
 //! first offset follows it as the leader trims those topics (`trim_topic.rs`).
 
-use sequor_protocol::{Rejection, Response, TrimRequest, TrimResponse};
+use sequor_protocol::{Offset, Rejection, Response, TrimRequest, TrimResponse};
+use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::{WriteEvaluation, WriteOp, WriteRequest};
 use crate::state_machine::StateMachine;
 
-impl WriteOp for TrimRequest {
-    type Assignment = ();
+/// Raises the offset up to which the log is to be trimmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trim {
+    /// The first offset to keep.
+    pub before: Offset,
+    /// Whether the brokers free the disk space immediately.
+    pub reclaim_now: bool,
+}
+
+impl WriteRequest for TrimRequest {
+    type Op = Trim;
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         if self.before > state.end_offset {
@@ -25,6 +35,20 @@ impl WriteOp for TrimRequest {
         } else {
             WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first: state.first_offset }))
         })
+    }
+
+    fn to_op(&self) -> Trim {
+        Trim { before: self.before, reclaim_now: self.reclaim_now }
+    }
+}
+
+impl WriteOp for Trim {
+    type Assignment = ();
+
+    const OPCODE: u16 = 0x0021;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        self.before <= state.end_offset
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

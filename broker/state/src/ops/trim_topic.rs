@@ -8,7 +8,7 @@ use sequor_protocol::{Offset, Rejection, Response};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp};
+use super::WriteOp;
 use crate::state_machine::StateMachine;
 
 /// Removes the oldest records of a topic.
@@ -22,21 +22,15 @@ pub struct TrimTopic {
     pub first_record_location: Option<(Offset, Index)>,
 }
 
-impl TrimTopic {
-    /// The opcode in the log.
-    pub(super) const OPCODE: u16 = 0x4005;
-}
-
 impl WriteOp for TrimTopic {
     type Assignment = ();
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        match state.topics.get(&self.name) {
-            Some(topic) if (topic.first_offset()..=topic.end_offset()).contains(&self.new_first_offset) => {
-                Ok(WriteEvaluation::Write(()))
-            }
-            _ => Err(Rejection::Unavailable),
-        }
+    const OPCODE: u16 = 0x4005;
+
+    fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
+        let topic = state.topics.get(&self.name);
+        topic
+            .is_some_and(|topic| (topic.first_offset()..=topic.end_offset()).contains(&self.new_first_offset))
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {

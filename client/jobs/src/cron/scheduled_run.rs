@@ -307,6 +307,7 @@ impl ScheduleClient {
             worker: run.claimed_by.clone().unwrap_or_default(),
             policy: run.schedule.retry.policy(),
             retries_through_outages: true,
+            is_scheduled: true,
             ..TaskOptions::default()
         };
 

@@ -9,7 +9,7 @@ use sequor_client::{
 use super::{JobRunRecord, JobRunState};
 use crate::task::{StoredState, TaskKinds, TaskRecord, TaskStore};
 
-pub(super) const NAMESPACE: Namespace = Namespace::new("job");
+pub(crate) const NAMESPACE: Namespace = Namespace::new("job");
 pub(crate) const TASKS: TaskKinds = TaskKinds::new(NAMESPACE, index_update_ops);
 /// The summary of a run, so that a listing of runs reads no steps.
 pub(crate) const RUN: KeyKind = NAMESPACE.kind("run");

@@ -38,7 +38,8 @@ impl RunOnceBuilder {
     /// work's result if it has, and `None` if not. An error leaves the outcome unknown.
     ///
     /// The check runs after a failure that was not declared safe, and before every attempt but the first. `None`
-    /// permits another attempt only after the [grace period](RunOnceBuilder::grace).
+    /// permits another attempt only after the [grace period](RunOnceBuilder::grace). During the
+    /// [recovery](sequor_client::recovery) of a restored cluster, the check also runs before the first attempt.
     pub fn check<F, T, E>(mut self, check: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Option<T>, E>> + Send + 'static,
@@ -84,6 +85,7 @@ impl RunOnceBuilder {
     ///
     /// - The errors of [`RunOnceBuilder::claim`]. A nested call from a spawned task is not detected.
     /// - [`TaskError::Unknown`] if the outcome of this call's work or of an earlier attempt is unknown.
+    /// - [`TaskError::Paused`] if the cluster was restored, and no operator has resumed tasks.
     /// - [`TaskError::Failed`] if the work returns an error that was declared safe.
     /// - [`TaskError::Superseded`] or [`TaskError::Unrecorded`] if the work succeeded, and that could not be
     ///   recorded.

@@ -11,7 +11,7 @@ use crate::{
     task::{TaskKinds, TaskRecord, TaskStore},
 };
 
-pub(super) const NAMESPACE: Namespace = Namespace::new("once");
+pub(crate) const NAMESPACE: Namespace = Namespace::new("once");
 pub(crate) const TASKS: TaskKinds = TaskKinds::new(NAMESPACE, index_update_ops);
 /// A copy of a task's record while the task is running or unknown, so that a health check scans no finished tasks.
 pub(crate) const OPEN_TASK: KeyKind = NAMESPACE.kind("open-task");

@@ -65,7 +65,9 @@ impl RunOnceBuilder {
     /// - [`TaskUpdateError::Kv`] if a request fails.
     pub async fn delete(&self) -> Result<(), TaskUpdateError> {
         let task = self.read_idle_task().await?;
-        if let Some(record) = task.record.filter(TaskRecord::is_running_or_unknown) {
+        let record =
+            task.record.ok_or_else(|| TaskUpdateError::NotFound(self.options.display_name.clone()))?;
+        if record.is_running_or_unknown() {
             return Err(TaskUpdateError::Unknown(Box::new(self.options.unknown_outcome(&record))));
         }
 
@@ -73,15 +75,14 @@ impl RunOnceBuilder {
         if is_deleted { Ok(()) } else { Err(TaskUpdateError::Running(self.options.display_name.clone())) }
     }
 
-    /// Reads a task that exists, and whose work is not running.
+    /// Reads a task whose work is not running.
     async fn read_idle_task(&self) -> Result<StoredTask, TaskUpdateError> {
-        let not_found = || TaskUpdateError::NotFound(self.options.display_name.clone());
         if !is_valid_object_name(&self.options.display_name) {
-            return Err(not_found());
+            return Err(TaskUpdateError::NotFound(self.options.display_name.clone()));
         }
 
         let task = self.task_store().read().await?;
-        let record = task.record.as_ref().ok_or_else(not_found)?;
+        let Some(record) = &task.record else { return Ok(task) };
         let holders = self.client.locks().holders(&self.lock_name()).await?;
         let has_worker = holders.iter().any(|holder| holder.token.is_some_and(|it| it.0 == record.token));
         if record.state == StoredState::Running && has_worker {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use sequor_client::{
     KvError, LeaseValidity, LockError, SharedLeaseLock, Transaction,
     protocol::{Rejection, Revision, Token},
+    recovery::{Recovery, TaskRecovery},
 };
 use tokio::time::{Instant, sleep};
 
@@ -60,7 +61,7 @@ impl TaskAttempt {
     ) -> Option<Self> {
         let client = store.kv.client();
         let record = options.new_running_record(None, Token(0), client.wall_clock_ms());
-        let start = Transaction::new().when(store.unchanged_compare(Revision(0)));
+        let start = Transaction::new().when(store.unchanged_compare(Revision(0))).when(Recovery::is_absent());
         let start =
             store.record_update_ops(Revision(0), Some(&record)).into_iter().fold(start, Transaction::then);
         let undo = store.record_update_ops(Revision(0), None);
@@ -106,6 +107,7 @@ impl TaskAttempt {
     /// - [`TaskError::Unknown`] if the outcome of an earlier attempt is unknown, and this call may not run the work.
     /// - [`TaskError::Conflict`] or [`TaskError::ResultUnavailable`] if another caller got the lock first: see
     ///   [`RunOnceBuilder::claim`](crate::RunOnceBuilder::claim).
+    /// - [`TaskError::Paused`] if the cluster was restored, and no operator has resumed tasks.
     /// - [`TaskError::Lock`] if a request fails or the lock is lost. Do not run the work.
     pub async fn next_action(&mut self) -> Result<TaskAction, TaskError> {
         loop {
@@ -148,6 +150,11 @@ impl TaskAttempt {
     pub async fn report_check(&mut self, outcome: CheckOutcome) -> Result<TaskAction, TaskError> {
         let step = self.remaining_retry_steps.as_mut().and_then(VecDeque::pop_front);
         assert_eq!(step, Some(RetryStep::Check), "a check is reported only after `TaskAction::Check`");
+        if self.task.record.is_none() && outcome != CheckOutcome::NotDone {
+            self.task.record =
+                Some(self.options.new_lost_record(self.token(), self.store.kv.client().wall_clock_ms()));
+        }
+
         match outcome {
             CheckOutcome::Done(result) => {
                 let is_unavailable = matches!(result, TaskResult::Discarded | TaskResult::Tail { .. })
@@ -267,9 +274,12 @@ impl TaskAttempt {
             return Ok(Some(done));
         }
 
+        let must_check_first = self.must_check_after_restore().await?;
         let now_ms = async || self.store.kv.client().time_ms().await.map_err(KvError::from);
         self.remaining_retry_steps = match self.task.record.clone() {
-            None | Some(TaskRecord { state: StoredState::Reset(_), .. }) => Some([RetryStep::Run].into()),
+            None | Some(TaskRecord { state: StoredState::Reset(_), .. }) => Some(
+                must_check_first.then_some(RetryStep::Check).into_iter().chain([RetryStep::Run]).collect(),
+            ),
             Some(TaskRecord { state: StoredState::Failed(_), .. }) => {
                 Some(self.options.policy.plan_after_safe_failure())
             }
@@ -286,6 +296,21 @@ impl TaskAttempt {
             }
         };
         Ok(None)
+    }
+
+    /// Returns whether the task is checked before it runs, because it may have run after the backup of this cluster.
+    async fn must_check_after_restore(&self) -> Result<bool, TaskError> {
+        if self.options.is_scheduled {
+            return Ok(false);
+        }
+        let Some(recovery) = self.store.kv.client().recovery().status().await? else { return Ok(false) };
+        match recovery.state.tasks {
+            TaskRecovery::Paused => Err(TaskError::Paused(self.options.display_name.clone())),
+            TaskRecovery::CheckFirst => {
+                Ok(self.options.policy.has_check && self.task.revision < recovery.first_revision)
+            }
+            TaskRecovery::Unchecked => Ok(false),
+        }
     }
 
     /// Records the start of the work. Returns `false` if the task has changed since the plan was made.

@@ -96,6 +96,13 @@ pub enum TaskError {
     /// Another caller held the lock of the task with this name for longer than this call may wait.
     #[error("nothing was run: another caller is running {0}. Repeat the call later")]
     Busy(String),
+    /// The cluster was restored, and no operator has [resumed](sequor_client::recovery) tasks. The task with this name
+    /// is not recorded as done. This call's work was not started.
+    #[error(
+        "nothing was run: the cluster was restored, and does not know whether {0} ran after the backup. An operator \
+         can resume tasks with `sequor recovery resume-tasks`"
+    )]
+    Paused(String),
     /// The work of this call or of an earlier call may or may not have taken effect.
     #[error("{outcome}")]
     Unknown {
@@ -189,7 +196,7 @@ impl TaskError {
             | Self::Conflict { .. }
             | Self::Failed(_) => WriteOutcome::NotDone,
             Self::ResultUnavailable(_) | Self::Superseded(_) | Self::Unrecorded { .. } => WriteOutcome::Done,
-            Self::Busy(_) | Self::Unknown { .. } | Self::Lock(_) => WriteOutcome::Unknown,
+            Self::Busy(_) | Self::Paused(_) | Self::Unknown { .. } | Self::Lock(_) => WriteOutcome::Unknown,
         }
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct TaskOptions {
     pub(crate) returns_stored_result: bool,
     /// Whether the worker tries to record a success for as long as an outage lasts, because no caller waits for it.
     pub(crate) retries_through_outages: bool,
+    /// Whether the recovery after a restore ignores the task, because its schedule is paused instead.
+    pub(crate) is_scheduled: bool,
     pub(crate) work_name: String,
     /// Identifies the work and its arguments. 0 if the task is not bound to them.
     pub(crate) work_fingerprint: u128,
@@ -62,6 +64,18 @@ impl TaskOptions {
         }
     }
 
+    /// Returns a record in place of the one that a restore may have lost.
+    pub(super) fn new_lost_record(&self, token: Token, at_ms: i64) -> TaskRecord {
+        TaskRecord {
+            state: StoredState::Unknown(
+                "it may have run after the backup that the cluster was restored from".into(),
+            ),
+            worker: "an unknown worker".into(),
+            attempts: 0,
+            ..self.new_running_record(None, token, at_ms)
+        }
+    }
+
     /// Returns the output of a task that is done. Rejects a task that belongs to other work.
     pub(crate) async fn read_stored_output(
         &self,
@@ -70,7 +84,9 @@ impl TaskOptions {
     ) -> Result<Option<TaskOutput>, TaskError> {
         let Some(record) = &task.record else { return Ok(None) };
         // An operator has confirmed that a reset task had no effect, so a corrected call may take its name.
-        if record.fingerprint != self.work_fingerprint && !matches!(record.state, StoredState::Reset(_)) {
+        if ![0, self.work_fingerprint].contains(&record.fingerprint)
+            && !matches!(record.state, StoredState::Reset(_))
+        {
             return Err(TaskError::Conflict { name: self.display_name.clone(), work: record.work.clone() });
         }
 

@@ -11,12 +11,13 @@
 use bytes::Bytes;
 use sequor_client::{
     Compare, CompareOp, KeyRange, Kv, KvError, Op, RangeQuery, Transaction,
-    protocol::Revision,
+    protocol::{Revision, Token},
     stored::{KeyKind, Namespace},
 };
 
 use super::{
-    RetainedResult, StoredResult, StoredState, StoredTask, TaskRecord, TaskResolution, TaskUpdateError,
+    RetainedResult, StoredResult, StoredState, StoredTask, TaskOptions, TaskRecord, TaskResolution,
+    TaskUpdateError,
 };
 use crate::{CHUNKED_VALUE_BYTES_MAX, chunked_value, stored_types::put_or_delete_op};
 
@@ -144,7 +145,14 @@ impl TaskStore {
         conditions: Transaction,
         other_ops: Vec<Op>,
     ) -> Result<(), TaskUpdateError> {
-        let record = task.record.clone().ok_or_else(|| TaskUpdateError::NotFound(task_name.to_owned()))?;
+        let record = match task.record.clone() {
+            Some(record) => record,
+            // The task may have run after the backup. The new record is not bound to any work.
+            None if self.kv.client().recovery().status().await?.is_some() => {
+                TaskOptions::default().new_lost_record(Token(0), 0)
+            }
+            None => return Err(TaskUpdateError::NotFound(task_name.to_owned())),
+        };
         let already_done = || Err(TaskUpdateError::AlreadyDone(task_name.to_owned()));
         let (state, result) = match resolution {
             TaskResolution::Again if record.is_done() => return already_done(),

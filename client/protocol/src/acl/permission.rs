@@ -11,6 +11,8 @@ pub enum AclPermission {
     ReadState,
     /// Permission to compact the old versions of all keys.
     Compact,
+    /// Permission to take backups.
+    Backup,
     /// Permission to read all records.
     ReadLog,
     /// Permission to append records as an anonymous producer.

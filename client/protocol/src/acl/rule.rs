@@ -12,11 +12,21 @@ use crate::{
 };
 
 /// The first words of the rules that are not about a namespace.
-const KEYWORDS: [&str; 9] =
-    ["admin", "append", "compact", "impersonate", "limit", "manage", "read", "topic-group", "write"];
+const KEYWORDS: [&str; 10] = [
+    "admin",
+    "append",
+    "backup",
+    "compact",
+    "impersonate",
+    "limit",
+    "manage",
+    "read",
+    "topic-group",
+    "write",
+];
 /// The namespaces that no rule can name.
-const PROTECTED_NAMESPACES: [Namespace; 4] =
-    [Namespace::ACL, Namespace::AUDIT, Namespace::FENCE, Namespace::HEALTH];
+const PROTECTED_NAMESPACES: [Namespace; 5] =
+    [Namespace::ACL, Namespace::AUDIT, Namespace::FENCE, Namespace::HEALTH, Namespace::RECOVERY];
 /// The namespaces in which the objects of other namespaces have keys, under the name `@NAMESPACE/NAME`.
 const SHARED_NAMESPACES: [Namespace; 2] = [Namespace::LOCK, Namespace::HEALTH];
 
@@ -33,6 +43,8 @@ pub enum AclRule {
     ReadState,
     /// Allows compacting the old versions of all keys.
     Compact,
+    /// Allows taking backups, which reveal all records, keys and ACL rules.
+    Backup,
     /// Allows reading all records.
     ReadLog,
     /// Allows appending records as an anonymous producer.
@@ -66,7 +78,7 @@ pub enum AclRule {
 #[error(
     "`{0}` is not a valid ACL rule. Rules are `admin`, `read state`, `read log`, `append log`, `append \
      producer:NAME`, `read topic:NAME`, `append topic:NAME`, `manage topic:NAME`, `read keys:PREFIX`, `write \
-     keys:PREFIX`, `compact`, `topic-group NAME`, `impersonate NAME`, and a namespace with a name, such as \
+     keys:PREFIX`, `compact`, `backup`, `topic-group NAME`, `impersonate NAME`, and a namespace with a name, such as \
      `lock NAME`, `group NAME` or `ids NAME`. Quotas are `limit requests:N/s`, \
      `limit bytes:NMB/s`, `limit connections:N`, `limit leases:N` and `limit keys:NMB`"
 )]
@@ -87,6 +99,11 @@ impl AclRule {
             Self::Admin => vec![AclPermission::Everything],
             Self::ReadState => vec![AclPermission::ReadState, read_permission(KeyRange::prefix("\0"))],
             Self::Compact => vec![AclPermission::Compact],
+            Self::Backup => {
+                let last_backup =
+                    NamePattern::from(kinds::CLUSTER).keys_in_namespace(Namespace::BACKUP.as_str());
+                vec![AclPermission::Backup, write_permission(last_backup)]
+            }
             Self::ReadLog => vec![AclPermission::ReadLog],
             Self::AppendLog => vec![AclPermission::AppendLog],
             Self::Append(names) => vec![AclPermission::Producers(names.clone())],
@@ -129,6 +146,7 @@ impl AclRule {
             AclPermission::Everything => Self::Admin,
             AclPermission::ReadState => Self::ReadState,
             AclPermission::Compact => Self::Compact,
+            AclPermission::Backup => Self::Backup,
             AclPermission::ReadLog => Self::ReadLog,
             AclPermission::AppendLog => Self::AppendLog,
             AclPermission::Producers(names) => match names.0.strip_prefix(GROUP_PRODUCER_PREFIX) {
@@ -241,6 +259,7 @@ impl fmt::Display for AclRule {
             Self::Admin => f.write_str("admin"),
             Self::ReadState => f.write_str("read state"),
             Self::Compact => f.write_str("compact"),
+            Self::Backup => f.write_str("backup"),
             Self::ReadLog => f.write_str("read log"),
             Self::AppendLog => f.write_str("append log"),
             Self::Append(NamePattern(names)) => write!(f, "append producer:{names}"),
@@ -267,6 +286,7 @@ impl FromStr for AclRule {
         let (keyword, on) = text.split_once(' ').unwrap_or((text, ""));
         Ok(match (keyword, on.split_once(':').unwrap_or((on, ""))) {
             ("admin", ("", "")) => Self::Admin,
+            ("backup", ("", "")) => Self::Backup,
             ("compact", ("", "")) => Self::Compact,
             ("read", ("state", "")) => Self::ReadState,
             ("read", ("log", "")) => Self::ReadLog,
@@ -299,7 +319,8 @@ mod tests {
 
     const BILLING: Namespace = Namespace::new("example.billing");
 
-    const RULES: [&str; 18] = [
+    const RULES: [&str; 19] = [
+        "backup",
         "admin",
         "read state",
         "compact",

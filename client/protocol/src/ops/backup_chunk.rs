@@ -9,13 +9,12 @@ use crate::{Rejection, StreamKind};
 /// Requests one chunk of a backup, or changes the backup's hold on the log of the broker that gets the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupChunkRequest {
-    /// A chunk of a checkpoint. The broker uses the oldest checkpoint on its disk for which it still has all later log
-    /// entries, or the one that it has recently sent to another backup.
+    /// A chunk of the checkpoints: all those on the broker's disk for which it still has the log, or those that it has
+    /// recently sent to another backup.
     Checkpoint {
-        /// The last index that the checkpoint includes. `None` requests the first chunk and lets the broker choose the
-        /// checkpoint.
-        index: Option<u64>,
-        /// Byte offset of the chunk in the checkpoint.
+        /// The [id](CheckpointChunk::id) from the first chunk. `None` requests the first chunk.
+        id: Option<u64>,
+        /// Byte offset of the chunk in the checkpoints.
         at: u64,
     },
     /// A chunk of raw log entries.
@@ -68,14 +67,14 @@ pub enum BackupChunkResponse {
     Released,
 }
 
-/// A chunk of a checkpoint. Its content is opaque to clients.
+/// A chunk of a broker's checkpoints. Its content is opaque to clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointChunk {
-    /// Index of the last entry that the checkpoint includes.
-    pub index: u64,
-    /// Index of the first log entry that a backup with this checkpoint must contain.
+    /// Identifies this set of checkpoints on its broker.
+    pub id: u64,
+    /// Index of the first log entry that a backup with these checkpoints must contain.
     pub first_needed_index: u64,
-    /// Size of the whole checkpoint in bytes. 0 if the broker no longer has it.
+    /// Size of all chunks in bytes. 0 if the broker no longer has the checkpoints.
     pub total: u64,
     /// The data of the chunk.
     pub bytes: Bytes,
@@ -90,6 +89,12 @@ pub struct LogChunk {
     pub last: u64,
     /// The offset range and revision of the log at the commit index `last`.
     pub log_end: LogBounds,
+    /// The cluster time of the response, in milliseconds since the Unix epoch.
+    pub wall_ms: u64,
+    /// The log time of the response, in milliseconds.
+    pub log_time_ms: u64,
+    /// The size of the broker's segments in bytes.
+    pub log_bytes: u64,
     /// The index at which the next chunk starts.
     pub next: u64,
     /// Term of the entry before this chunk.

@@ -33,6 +33,28 @@ pub struct GetStatusResponse {
     pub health: BrokerHealth,
     /// The broker's version, uptime and request statistics.
     pub activity: BrokerActivityStats,
+    /// The feature levels of the cluster and of this broker.
+    pub feature_levels: FeatureLevels,
+    /// The followers whose state differs from this broker's. Empty unless it is the leader.
+    pub diverged_followers: Vec<DivergedFollower>,
+}
+
+/// The feature levels that one broker reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeatureLevels {
+    /// The level of the cluster, as far as the broker has applied the log.
+    pub active: u16,
+    /// The highest level that the broker's version supports.
+    pub supported: u16,
+}
+
+/// A follower whose state hash differs from the leader's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DivergedFollower {
+    /// The id of the follower.
+    pub id: BrokerId,
+    /// Raft index of the first entry after which the leader noticed the difference.
+    pub index: u64,
 }
 
 impl GetStatusResponse {

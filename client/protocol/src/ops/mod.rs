@@ -4,7 +4,7 @@
 //! `broker/state/src/ops` implements the operation. If there is no such file, the operation needs more than the state
 //! machine, such as the log: search `broker/src` for `Request::` and its name.
 //!
-//! The table at the end of this module assigns each operation its opcode on the wire and in the log. It generates
+//! The table at the end of this module assigns each operation its opcode on the wire. It generates
 //! [`Request`], [`Response`], their encoding, and the response types of `Client::call`.
 
 mod annotate_producer;
@@ -27,6 +27,7 @@ mod list_topics;
 mod open_producer;
 mod open_session;
 mod query_or_abort_sequence;
+mod raise_feature_level;
 mod range;
 mod retire_producer;
 mod revoke_session;
@@ -46,7 +47,8 @@ pub use change_member::{ChangeMemberRequest, MemberChange};
 pub use change_topic::{ChangeTopicRequest, TopicChange};
 pub use get_end_offset::{GetEndRequest, LogBounds, OffsetSpec};
 pub use get_status::{
-    BrokerCounters, BrokerStatus, GetStatusRequest, GetStatusResponse, RaftRole, StateHash,
+    BrokerCounters, BrokerStatus, DivergedFollower, FeatureLevels, GetStatusRequest, GetStatusResponse,
+    RaftRole, StateHash,
 };
 pub use health::{
     BrokerHealth, BrokerReadiness, CertificateExpiry, CertificateKind, ClockStatus, ConnectionRejectReason,
@@ -66,6 +68,7 @@ pub use list_topics::{ListTopicsRequest, ListTopicsResponse};
 pub use open_producer::{BatchMetadata, OpenProducerRequest, ProducerInfo};
 pub use open_session::{OpenSessionRequest, SessionPurpose};
 pub use query_or_abort_sequence::{ResolveRequest, SequenceOutcome};
+pub use raise_feature_level::{FeatureLevelError, RaiseFeatureLevelRequest};
 pub use range::{RangeRequest, RangeResult};
 pub use retire_producer::{RetireRequest, RetireResponse};
 pub use revoke_session::RevokeRequest;
@@ -290,7 +293,7 @@ macro_rules! ops {
     };
 }
 
-// Opcodes are stored in logs, and must never be reused.
+// Opcodes must never be reused.
 ops! {
     0x0010 OpenProducer(OpenProducerRequest) => ProducerInfo,
     0x0011 Append(AppendRequest) => AppendResponse,
@@ -317,6 +320,7 @@ ops! {
     0x0026 ListGroups(ListGroupsRequest) => ListGroupsResponse,
     0x0027 ChangeTopic(ChangeTopicRequest) => Option<TopicInfo>,
     0x0028 ListTopics(ListTopicsRequest) => ListTopicsResponse,
+    0x0029 RaiseFeatureLevel(RaiseFeatureLevelRequest) => u16,
 }
 
 impl Response {

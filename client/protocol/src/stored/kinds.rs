@@ -15,6 +15,8 @@ pub const GROUP_OFFSET: KeyKind = Namespace::GROUP.kind("offset");
 pub const GROUP_BACKLOG: KeyKind = Namespace::GROUP.kind("backlog");
 /// A member of a group that is coordinated without the group's lock. The value is empty.
 pub const GROUP_MEMBER: KeyKind = Namespace::GROUP.kind("member");
+/// The state of such a group's coordinator, which lists its members. A restore deletes both kinds.
+pub const GROUP_COORDINATOR: KeyKind = Namespace::GROUP.kind("coordinator");
 /// A dead letter of a group. The brokers count them.
 pub const DEAD_LETTER: KeyKind = Namespace::GROUP.kind("dead-letter");
 
@@ -22,6 +24,19 @@ pub const DEAD_LETTER: KeyKind = Namespace::GROUP.kind("dead-letter");
 pub const ID_COUNTER: KeyKind = Namespace::IDS.kind("next");
 /// An [`IdSequenceDefinition`](super::IdSequenceDefinition).
 pub const ID_DEFINITION: KeyKind = Namespace::IDS.kind(DEFINITION);
+/// The ids that were allocated for an idempotency key. A point-in-time restore keeps these keys.
+pub const ID_ALLOCATION: KeyKind = Namespace::IDS.kind("allocation");
+/// A range of ids that is reserved and not confirmed. The suffix is its first id. A restore deletes these keys.
+pub const ID_RESERVATION: KeyKind = Namespace::IDS.kind("reservation");
+/// A [`Counter`](super::Counter) with the ids that a sequence skipped when it was resumed after the last restore.
+pub const ID_RESUMED: KeyKind = Namespace::IDS.kind("resumed");
+
+/// The [`RecoveryState`](super::RecoveryState), under the name [`CLUSTER`].
+pub const RECOVERY_STATE: KeyKind = Namespace::RECOVERY.kind("state");
+/// The [`LastBackup`](super::LastBackup), under the name [`CLUSTER`].
+pub const LAST_BACKUP: KeyKind = Namespace::BACKUP.kind("last");
+/// The name in a key of which a cluster has only one.
+pub const CLUSTER: &str = "cluster";
 
 /// The [`Heartbeat`](super::Heartbeat) of the object `@NAMESPACE/NAME`.
 pub const HEARTBEAT: KeyKind = Namespace::HEALTH.kind("heartbeat");

@@ -6,6 +6,7 @@ mod extension_metrics;
 mod id_sequence;
 pub mod kinds;
 mod namespace;
+mod recovery;
 mod value;
 
 pub use audit_log::{AUDIT_ENTRIES_MAX, AuditEntry};
@@ -16,4 +17,5 @@ pub use extension_metrics::{Gauge, Heartbeat};
 pub use id_sequence::IdSequenceDefinition;
 pub(crate) use namespace::is_valid_namespace_or_kind;
 pub use namespace::{KeyKind, Namespace, ReservedKey, is_valid_object_name};
+pub use recovery::{LastBackup, RecoveryState, TaskRecovery};
 pub use value::{Counter, DecodeError, DecodeErrorKind, StoredType, StoredValue};

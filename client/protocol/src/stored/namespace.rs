@@ -20,6 +20,8 @@ impl Namespace {
     pub const ACL: Self = Self::new("acl");
     /// The audit log. Only the leader can write it.
     pub const AUDIT: Self = Self::new("audit");
+    /// The time of the last backup. The ACL rule `backup` allows writing it.
+    pub const BACKUP: Self = Self::new("backup");
     /// Reports about fences. Every principal that may write a key can write them.
     pub const FENCE: Self = Self::new("fence");
     /// Consumer groups.
@@ -30,6 +32,9 @@ impl Namespace {
     pub const IDS: Self = Self::new("ids");
     /// Locks, semaphores and elections.
     pub const LOCK: Self = Self::new("lock");
+    /// The recovery after a restore. Only an administrator can write it. Every principal that may write a key can read
+    /// it.
+    pub const RECOVERY: Self = Self::new("recovery");
 
     /// Declares a namespace. The namespace of a third-party extension contains a dot, as in `example.billing`.
     ///

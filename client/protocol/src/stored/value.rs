@@ -17,6 +17,9 @@ use crate::KeyValue;
 ///
 /// Fields have no tags, so every change to them needs a new [`FORMAT`](Self::FORMAT). The type then overrides
 /// [`from_bytes`](Self::from_bytes) to read the older formats as well.
+///
+/// Old and new clients share the keys. So a client writes the new format only after the cluster's feature level was
+/// raised: see "Changing a format" in `docs/stored-values.md`.
 pub trait StoredValue: Serialize + DeserializeOwned {
     /// The format version that [`encode`](Self::encode) writes as the first byte. The first version is 1.
     const FORMAT: u8;

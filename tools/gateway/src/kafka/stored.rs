@@ -6,8 +6,9 @@ use sequor_client::{
     Client, KvError, Offset, Transaction,
     protocol::TopicId,
     stored::{
-        KeyKind, Namespace, StoredType, StoredValue, find_undecodable_values,
+        KeyKind, StoredType, StoredValue, find_undecodable_values,
         health::{self, HealthKeys, HealthReport, Problem},
+        kinds,
     },
 };
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,7 @@ use super::{groups::GROUP_TYPE, topics::config::TopicConfig};
 use crate::server::{error_response::format_error_chain, registry::NAMESPACE};
 
 /// The members of a group. The group's ACL rule covers the key, so that a commit can compare it.
-pub(super) const GROUP_MEMBERS: KeyKind = Namespace::GROUP.kind("kafka-members");
+pub(super) const GROUP_MEMBERS: KeyKind = kinds::GROUP_COORDINATOR;
 /// A [`StoredTopicConfig`].
 pub(super) const TOPIC_CONFIG: KeyKind = NAMESPACE.kind("kafka-topic-config");
 /// The last [`ProducerSweep`].

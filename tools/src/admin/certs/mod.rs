@@ -184,13 +184,7 @@ pub(crate) fn warn_about_leftover_files(dir: &Path) {
 
 /// Describes a newly created cluster and the next steps.
 pub(crate) fn describe_new_cluster(created: &ClusterDir) -> String {
-    let mut text = format!("cluster {} in {}\n\n", created.cluster_id(), sanitize_path(created.path()));
-    for (id, address) in created.brokers() {
-        text += &format!("  broker {id}  {address}  {}\n", sanitize_path(&created.config_path(*id)));
-    }
-    text += "\nThe private keys of the two CAs, ca-peers.key and ca-clients.key, are needed only to add a client or to \
-         renew certificates: store them somewhere safe.\n\n";
-
+    let mut text = describe_brokers(created);
     let is_loopback =
         |address: &Address| address.as_socket_addr().is_some_and(|address| address.ip().is_loopback());
     text += if created.brokers().iter().all(|(_, address)| is_loopback(address)) {
@@ -210,4 +204,14 @@ pub(crate) fn describe_new_cluster(created: &ClusterDir) -> String {
         text += &format!("  sequor --context {context} {command}\n");
     }
     text
+}
+
+/// Lists the brokers of a new cluster, and says what to do with the keys of its CAs.
+pub(crate) fn describe_brokers(created: &ClusterDir) -> String {
+    let mut text = format!("cluster {} in {}\n\n", created.cluster_id(), sanitize_path(created.path()));
+    for (id, address) in created.brokers() {
+        text += &format!("  broker {id}  {address}  {}\n", sanitize_path(&created.config_path(*id)));
+    }
+    text + "\nThe private keys of the two CAs, ca-peers.key and ca-clients.key, are needed only to add a client or to \
+         renew certificates: store them somewhere safe.\n\n"
 }

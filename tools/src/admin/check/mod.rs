@@ -5,6 +5,7 @@
 //!
 //! Every finding includes advice. A transient finding, such as an election, disappears by the next check.
 
+mod backups;
 mod connections;
 pub(crate) mod disk_space;
 mod extensions;
@@ -77,6 +78,10 @@ pub(crate) struct CheckArgs {
     /// threshold is at least 5min.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     group_wait: Duration,
+
+    /// Warn if the last backup is older than this, or if there is none. Without it, the summary only shows the age.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    backup_age: Option<Duration>,
 
     /// Decode all values in reserved keys, instead of the first 1,000 of each type. The time grows with their number.
     #[arg(long)]
@@ -152,14 +157,17 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
             }
 
             // Stored state can only be read from a leader.
+            let mut backup = String::new();
             if has_leader {
                 let result = check_stored_state(&client, args, &mut findings).await;
+                let age = backups::check_backup_age(&client, args.backup_age, &mut findings).await;
                 // Any finding may explain the error, and is more useful.
                 if findings.iter().all(|finding| finding.level == Severity::Ok) {
                     result?;
+                    backup = age?;
                 }
             }
-            healthy_summary(&rows) + &describe_relays(&client.health().borrow().relays)
+            healthy_summary(&rows) + &describe_relays(&client.health().borrow().relays) + &backup
         }
         // Without valid credentials or a broker address, the cluster's status is unknown.
         Err(error @ (ConnectError::Tls(_) | ConnectError::NoBroker | ConnectError::Socket(_))) => {
@@ -197,10 +205,11 @@ async fn check_stored_state(
         groups::check_groups(client, args.group_wait),
         id_sequences::check_id_sequences(client),
         extensions::check_extension_health(client),
+        backups::check_recovery(client),
     );
 
     let mut first_error = Ok(());
-    for result in <[_; 5]>::from(results) {
+    for result in <[_; 6]>::from(results) {
         let found = match result {
             Ok(found) => found,
             // A value beyond the sample cannot be decoded.
@@ -328,8 +337,12 @@ fn check_brokers(rows: &[BrokerStatusRow]) -> Vec<Finding> {
         findings.push(Finding::new(Severity::Warning, message, ADVICE_UNREACHABLE));
     }
 
-    if let Err(error) = cluster_status::compare_state_hashes(rows) {
-        findings.push(Finding::new(Severity::Critical, error.to_string(), "see docs/operations.md"));
+    if let Err(error) = cluster_status::check_no_divergence(rows) {
+        findings.push(Finding::new(
+            Severity::Critical,
+            error.to_string(),
+            "see docs/operations.md#diverged-states",
+        ));
     }
     findings
 }
@@ -567,6 +580,7 @@ mod tests {
     const ARGS: CheckArgs = CheckArgs {
         all_values: false,
         expiry_days: 30,
+        backup_age: None,
         disk_free: 10,
         group_wait: Duration::ZERO,
         output: OutputFormat::Table,
@@ -593,6 +607,8 @@ mod tests {
                 voter: true,
                 counters: None,
                 hashes: Vec::new(),
+                feature_levels: None,
+                diverged_followers: Vec::new(),
             }
         };
         (1..=3).map(row).collect()

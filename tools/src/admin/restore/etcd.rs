@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
-use sequor_broker::core::applied_state::kv_import::ImportedKvData;
+use sequor_broker::core::applied_state::restore::ImportedKvData;
 use sequor_client::protocol::{KeyValue, OpenSessionRequest, ProducerId, Revision};
 
 const MAGIC: u64 = 0xED0C_DAED;

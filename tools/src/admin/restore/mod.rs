@@ -1,23 +1,27 @@
 //! `sequor restore` and `sequor member recover`: create a new cluster from a backup or from a surviving broker.
 
 mod etcd;
+mod summary;
 
 use std::{
     fs,
+    io::{self, IsTerminal as _, Read as _},
     path::{Path, PathBuf},
 };
 
-use sequor_broker::setup::{BackupFile, ClusterDir, RestoreSource, RestoreSummary, SurvivingDataDir};
+use jiff::Timestamp;
+use sequor_broker::setup::{
+    ClusterDir, RestoreInput, RestoreOptions, RestorePlan, RestorePoint, SurvivingDataDir,
+};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
     global_flags::parse_number,
-    terminal::{
-        buffered_stdout,
-        humanize::{describe_record_range, format_count_with_noun, format_timestamp},
-    },
+    terminal::{buffered_stdout, humanize::format_count_with_noun, sanitize::sanitize_path},
 };
-use sequor_client::protocol::Offset;
+use sequor_client::{Offset, Revision};
+use sequor_jobs::TASK_NAMESPACES;
 
+use self::summary::{describe_next_steps, describe_restore};
 use crate::{
     admin::{
         backup::new_progress_bar,
@@ -26,111 +30,187 @@ use crate::{
         },
     },
     broker_errors::to_failure,
+    command_line::time_arg::{TimeArg, parse_time_arg},
 };
 
 /// The warning for a data directory whose newest segments are missing.
 const MISSING_TAIL_WARNING: &str = "The newest segments of this broker's log are missing, along with their records. \
      If another broker survives, recover from its directory instead.\n";
 
-/// The notice about schedules, jobs and ids: the restored cluster does not know which commands ran after the backup.
-const JOBS_NOTICE: &str = "Any schedules are paused. `sequor cron list` shows them, and `sequor cron resume \
-     --restored` resumes them.\nThe cluster does not know what `sequor once` and `sequor run` have done since then: \
-     those commands run again if they are called.\nId sequences would allocate the IDs since then again: skip \
-     them with `sequor ids alter NAME --start ID`.\n";
-
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Creates what `sequor certs init` creates, plus the data of the backup for each broker. Records, offsets, producers \
-and their sequence numbers, keys and consumer group positions are preserved. Sessions, leases and locks have \
-expired, and their fencing tokens are no longer valid. Schedules are paused until you resume them with `sequor cron \
-resume`.
+Creates what `sequor certs init` creates, plus the data of the backup for each broker. Records, offsets, producers, \
+keys with their remaining TTL, and consumer group positions are preserved. Locks have ended, and new fencing tokens \
+are higher than all earlier ones. The new cluster has a new id and new certificates.
 
-The new cluster has a new id and new certificates. Clients need the new context file.
+What happened after the backup is unknown, so id sequences, tasks and schedules are paused: see `sequor recovery`.
 
---until restores the state from before a mistake (point-in-time recovery). It keeps only the records before that \
-offset. Find the offset with `sequor tail`. Records that were trimmed from the log before the backup stay \
-removed, unless a topic still kept them at that time. To undo `topic delete` or `topic trim` for such records, restore \
-a backup from before that command.
+The --until options restore the state just before a mistake, including records and ACL rules that were removed later. \
+Only what the rest of the backup knows about ids and tasks is kept. `sequor backup verify` shows the possible points.
 
 With --etcd, FILE comes from `etcdctl snapshot save`. Keys keep their revisions, versions and leases, and leases \
 keep their ids. Old revisions and users are not imported.
 
-Exit code 3: DIR is not empty, or the backup does not reach back to OFFSET.
+Exit code 3: DIR is not empty, the backup does not reach the point, or the clock is behind the backup.
 
 Examples:
   sequor restore monday.sequor restored
-  sequor restore monday.sequor restored --listen 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
-  sequor restore monday.sequor before --until 4711 --brokers 1
+  gunzip < monday.sequor.gz | sequor restore - before --until-time 2026-12-21T09:30:00Z --brokers 1
+  sequor restore monday.sequor restored --per-machine --listen db1:7400,db2:7400,db3:7400
+  sequor restore monday.sequor /var/lib/sequor/broker-1 --plan /etc/sequor/broker-1
   sequor restore --etcd snapshot.db new")]
 pub(crate) struct RestoreArgs {
-    /// Backup to read.
+    /// Backup to read. `-` reads the standard input.
     file: PathBuf,
 
     /// Directory to create. If it exists, it must be empty.
     dir: PathBuf,
 
-    /// Restore only the records before this offset.
-    #[arg(long, value_name = "OFFSET", value_parser = parse_number)]
+    /// Stop before the record with this offset in the log. `sequor tail` shows it.
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, group = "point")]
     until: Option<u64>,
 
+    /// Stop before the change of keys that created this revision. `sequor kv history` shows it.
+    #[arg(long, value_name = "REVISION", value_parser = parse_number, group = "point")]
+    until_revision: Option<u64>,
+
+    /// Stop before the first write at or after this time, such as 2026-12-21T09:30:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "TIME", value_parser = parse_time_arg, group = "point")]
+    until_time: Option<TimeArg>,
+
+    /// Write a small plan for each broker instead of its data. Each machine then restores its own data with --plan.
+    #[arg(long)]
+    per_machine: bool,
+
+    /// Restore one broker into its data directory DIR, by the plan in this directory from --per-machine.
+    #[arg(
+        long,
+        value_name = "PLAN_DIR",
+        conflicts_with_all = ["point", "per_machine", "restore_time", "brokers", "listen", "days"]
+    )]
+    plan: Option<PathBuf>,
+
     /// Import an etcd snapshot instead of a sequor backup.
-    #[arg(long, conflicts_with = "until")]
+    #[arg(long, conflicts_with_all = ["point", "per_machine", "plan"])]
     etcd: bool,
 
     #[command(flatten)]
-    cluster_args: NewClusterArgs,
+    cluster_args: RestoredClusterArgs,
+}
+
+// The options of a cluster that starts with data. A doc comment would replace the summary of the command.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RestoredClusterArgs {
+    #[command(flatten)]
+    cluster: NewClusterArgs,
+
+    /// Derive the new fencing tokens from this future time. Use it only if the old cluster's clock was ahead. Every
+    /// later restore then needs a later time.
+    #[arg(long, value_name = "TIME")]
+    restore_time: Option<Timestamp>,
+}
+
+impl RestoredClusterArgs {
+    fn now_ms(&self) -> u64 {
+        let time = Timestamp::now().max(self.restore_time.unwrap_or_default());
+        time.as_millisecond().unsigned_abs()
+    }
+
+    fn options(&self, until: Option<RestorePoint>) -> RestoreOptions {
+        let kept_namespaces = TASK_NAMESPACES.map(|namespace| namespace.as_str().to_owned()).into();
+        RestoreOptions { until, kept_namespaces, now_ms: self.now_ms() }
+    }
+}
+
+fn parse_offset(text: &str) -> Result<u64, String> {
+    parse_number(text).map_err(|error| format!("{error}. For a time, use --until-time"))
+}
+
+impl RestoreArgs {
+    fn point(&self) -> Option<RestorePoint> {
+        let time_ms = self.until_time.map(|time| time.to_unix_ms(Timestamp::now().as_millisecond()));
+        let time = time_ms.map(|ms| RestorePoint::Time(ms.try_into().unwrap_or(0)));
+        let revision = self.until_revision.map(Revision).map(RestorePoint::Revision);
+        self.until.map(Offset).map(RestorePoint::Offset).or(revision).or(time)
+    }
 }
 
 pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
     if args.etcd {
         return restore_from_etcd(args);
     }
+    if let Some(plan_dir) = &args.plan {
+        return execute_plan(plan_dir, args);
+    }
 
-    let backup = BackupFile::open(&args.file).map_err(to_failure)?;
-    let (cluster, restored) = restore_cluster(
-        &args.dir,
-        &args.cluster_args,
-        backup.restore_source().map_err(to_failure)?,
-        args.until,
-    )?;
+    let cluster_args = &args.cluster_args.cluster;
+    let addresses = cluster_args.broker_addresses().map_err(to_failure)?;
+    let point = args.point();
+    let input = open_backup(&args.file, "restored")?;
+    // The clock is read after the metadata, because the backup in a pipe may start after this command.
+    let options = args.cluster_args.options(point);
+    warn_about_leftover_files(&args.dir);
 
-    let cut = match args.until {
-        Some(until) if restored.ends_before_requested => format!(
-            "The records from offset {} to {} are also omitted: they were written in the same request as the record \
-             at {until}.\n",
-            restored.end_offset,
-            until - 1
-        ),
-        Some(until) if until > restored.end_offset.0 => {
-            format!("Nothing was omitted: the backup has no record at or after offset {until}.\n")
+    let restore = if args.per_machine { ClusterDir::plan_restore } else { ClusterDir::restore };
+    let (cluster, report) =
+        restore(&args.dir, &addresses, validity_from_days(cluster_args.days), input, &options)
+            .map_err(to_failure)?;
+    let next_steps = describe_next_steps(&cluster, args.per_machine.then_some(&args.file));
+    buffered_stdout::print(&format!("{}\n{next_steps}", describe_restore(&report, point)))
+}
+
+/// Opens a backup, with a progress bar that starts with `verb`.
+pub(super) fn open_backup(file: &Path, verb: &str) -> Result<RestoreInput<'static>, CliError> {
+    if file == Path::new("-") && io::stdin().is_terminal() {
+        return Err(
+            CliExitCode::Usage.with_message("the standard input is a terminal: pipe a backup into it")
+        );
+    }
+    Ok(with_progress_bar(RestoreInput::open_backup(file).map_err(to_failure)?, verb))
+}
+
+fn with_progress_bar<'a>(input: RestoreInput<'a>, verb: &str) -> RestoreInput<'a> {
+    let progress = new_progress_bar(verb);
+    input.with_progress(move |done, all| {
+        if done == 1 {
+            progress.set_length(all);
         }
-        _ => String::new(),
-    };
+        progress.set_position(done);
+    })
+}
 
+fn execute_plan(plan_dir: &Path, args: &RestoreArgs) -> Result<(), CliError> {
+    let plan = RestorePlan::load(plan_dir).map_err(to_failure)?;
+    plan.execute(open_backup(&args.file, "restored")?, &args.dir).map_err(to_failure)?;
+    let reminder = match RestorePlan::delete(plan_dir) {
+        Ok(()) => String::new(),
+        Err(error) => format!(
+            "Delete the plan in {}, which this command cannot do ({error}). A second restore by the same plan would \
+             repeat fencing tokens.\n",
+            sanitize_path(plan_dir)
+        ),
+    };
     buffered_stdout::print(&format!(
-        "{}{cut}\n{}",
-        describe_restored_data(&restored),
-        describe_new_cluster(&cluster)
+        "restored broker {} into {}\n{reminder}Start the broker. When a quorum is running, continue with \
+         `sequor recovery status`.\n",
+        plan.broker_id,
+        sanitize_path(&args.dir)
     ))
 }
 
 fn restore_from_etcd(RestoreArgs { file, dir, cluster_args, .. }: &RestoreArgs) -> Result<(), CliError> {
-    let addresses = cluster_args.broker_addresses().map_err(to_failure)?;
+    let addresses = cluster_args.cluster.broker_addresses().map_err(to_failure)?;
     let error_context = || format!("cannot import {}", file.display());
-    let read = etcd::parse_snapshot(&fs::read(file).context(error_context)?.into());
+    let read = etcd::parse_snapshot(&read_file_or_stdin(file).context(error_context)?.into());
     let etcd::EtcdSnapshot { kv_data, user_count } =
         read.map_err(|reason| CliExitCode::Error.with_message(reason)).context(error_context)?;
     warn_about_leftover_files(dir);
 
-    let cluster = ClusterDir::create_from_import(
-        dir,
-        &addresses,
-        validity_from_days(cluster_args.days),
-        &kv_data,
-        progress_callback(),
-    )
-    .map_err(to_failure)
-    .context(error_context)?;
+    let validity = validity_from_days(cluster_args.cluster.days);
+    let (cluster, revision) =
+        ClusterDir::create_from_import(dir, &addresses, validity, &kv_data, cluster_args.now_ms())
+            .map_err(to_failure)
+            .context(error_context)?;
     let keys = format_count_with_noun(kv_data.keys.len() as u64, "key");
     let leases = format_count_with_noun(kv_data.lease_ttls_ms.len() as u64, "lease");
     let user_count = match user_count {
@@ -142,65 +222,45 @@ fn restore_from_etcd(RestoreArgs { file, dir, cluster_args, .. }: &RestoreArgs) 
     };
 
     buffered_stdout::print(&format!(
-        "{keys} and {leases}, at revision {}\n{user_count}\n{}",
+        "{keys} and {leases}, at revision {}\nRevisions continue at {revision}, and earlier ones are \
+         compacted.\n{user_count}\n{}",
         kv_data.revision,
         describe_new_cluster(&cluster)
     ))
 }
 
-/// Returns a callback that shows how many entries have been written, out of the total.
-fn progress_callback() -> impl FnMut(u64, u64) {
-    let progress = new_progress_bar("restored");
-    move |done, all| {
-        progress.set_length(all);
-        progress.set_position(done);
+fn read_file_or_stdin(file: &Path) -> io::Result<Vec<u8>> {
+    if file != Path::new("-") {
+        return fs::read(file);
     }
+    let mut bytes = Vec::new();
+    io::stdin().read_to_end(&mut bytes).map(|_| bytes)
 }
 
 /// Creates a new cluster from the data directory of one broker.
 pub(crate) fn recover_from_data_dir(
     data: &Path,
     dir: &Path,
-    cluster_args: &NewClusterArgs,
+    args: &RestoredClusterArgs,
 ) -> Result<(), CliError> {
     let survivor = SurvivingDataDir::open(data).map_err(to_failure)?;
-    let (cluster, restored) =
-        restore_cluster(dir, cluster_args, survivor.restore_source().map_err(to_failure)?, None)?;
-    let lost = if survivor.has_lost_tail() { MISSING_TAIL_WARNING } else { "" };
-    buffered_stdout::print(&format!(
-        "{}{lost}Data that only the lost brokers had is missing: the newest records, if this broker was down or \
-         lagging when they were written. Verify the result against your applications.\n\n{}",
-        describe_restored_data(&restored),
-        describe_new_cluster(&cluster)
-    ))
-}
-
-fn restore_cluster(
-    dir: &Path,
-    cluster_args: &NewClusterArgs,
-    source: RestoreSource<'_>,
-    until: Option<u64>,
-) -> Result<(ClusterDir, RestoreSummary), CliError> {
-    let addresses = cluster_args.broker_addresses().map_err(to_failure)?;
+    let addresses = args.cluster.broker_addresses().map_err(to_failure)?;
+    let input = with_progress_bar(survivor.restore_input().map_err(to_failure)?, "restored");
     warn_about_leftover_files(dir);
-    ClusterDir::restore(
+    let (cluster, report) = ClusterDir::restore(
         dir,
         &addresses,
-        validity_from_days(cluster_args.days),
-        source,
-        until.map(Offset),
-        progress_callback(),
+        validity_from_days(args.cluster.days),
+        input,
+        &args.options(None),
     )
-    .map_err(to_failure)
-}
+    .map_err(to_failure)?;
 
-fn describe_restored_data(restored: &RestoreSummary) -> String {
-    let RestoreSummary { first_offset, end_offset, last_entry_time_ms: newest_ms, .. } = restored;
-    let newest = newest_ms.map_or_else(String::new, |at| {
-        format!(
-            "; the newest entry was written at {}",
-            format_timestamp(i64::try_from(at).unwrap_or(i64::MAX))
-        )
-    });
-    format!("{}{newest}\n{JOBS_NOTICE}", describe_record_range(*first_offset, *end_offset))
+    let lost = if survivor.has_lost_tail() { MISSING_TAIL_WARNING } else { "" };
+    buffered_stdout::print(&format!(
+        "{}\n{lost}Data that only the lost brokers had is missing: the newest records, if this broker was down or \
+         lagging when they were written. Verify the result against your applications.\n\n{}",
+        describe_restore(&report, None),
+        describe_next_steps(&cluster, None)
+    ))
 }

@@ -19,7 +19,10 @@ use sequor_cli_common::free_ports::reserve_free_addresses;
 use sequor_client::TopicRetention;
 
 use super::test_client::*;
-use crate::gateway::gateway_harness::Gateway;
+use crate::gateway::{
+    gateway_harness::Gateway,
+    restore_from_backup::{restore, take_backup},
+};
 
 /// A classic member that is alone in its group, and owns the topic `orders`.
 pub(super) struct Member {
@@ -95,6 +98,23 @@ async fn a_member_is_replaced_when_its_connection_ends_and_can_then_no_longer_co
     assert_eq!(second.commit("billing", ("", -1), 9).await, Err(UnknownMemberId));
     assert_eq!(second.committed_offset("billing").await, Ok((5, "5".into())));
     assert_eq!(second.commit("billing", new.unwrap().id_and_generation(), 6).await, Ok(()));
+}
+
+#[test]
+async fn a_member_of_the_old_cluster_is_unknown_after_a_restore() {
+    let (cluster, gateway, native) = start().await;
+    native.topics().create("orders", TopicRetention::Log).await.unwrap();
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let member = Member::join(&mut kafka, "billing").await.unwrap();
+    kafka.commit("billing", member.id_and_generation(), 5).await.unwrap();
+
+    let dir = tempfile::tempdir().unwrap();
+    let restored = restore(&take_backup(&cluster).await, &dir.path().join("made")).await;
+    let gateway = Gateway::start_with_args(&restored, &KAFKA_LISTEN);
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    assert_eq!(kafka.commit("billing", member.id_and_generation(), 15).await, Err(UnknownMemberId));
+    assert_eq!(member.heartbeat(&mut kafka, "billing").await, Err(UnknownMemberId));
+    assert_eq!(kafka.committed_offset("billing").await, Ok((5, "5".into())));
 }
 
 #[test]

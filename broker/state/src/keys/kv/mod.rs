@@ -666,22 +666,15 @@ impl KvView {
         self.oldest_revision = self.oldest_revision.max(oldest);
     }
 
-    /// Increases the revision by `by`, and drops all old versions.
-    pub(crate) fn bump_revision_and_compact(&mut self, by: u64) {
+    /// Sets the revision, and drops all old versions.
+    pub(crate) fn set_initial_revision(&mut self, revision: Revision) {
         while !self.bulk_deletions.is_empty() {
             self.advance_bulk_deletion();
         }
         self.history.clear();
         self.revisions_by_log_time = OrdMap::default();
-        self.revision = self.revision.plus(by);
-        self.oldest_revision = self.revision;
-    }
-
-    /// Sets the revision of a key-value view in which each key was written only once. Older revisions become
-    /// unreadable.
-    pub(crate) fn set_initial_revision(&mut self, revision: Revision) {
         self.revision = revision;
-        self.bump_revision_and_compact(0);
+        self.oldest_revision = self.revision;
     }
 
     /// Returns the retention of old versions, in milliseconds of log time.

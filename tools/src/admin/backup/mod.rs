@@ -3,6 +3,8 @@
 //! The backup is written to a temporary file, fsynced and then renamed, so an interrupted backup never replaces a good
 //! one.
 
+mod verify;
+
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
     io,
@@ -11,6 +13,7 @@ use std::{
         unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     },
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
@@ -35,35 +38,54 @@ use sequor_client::{
     backup::{BackupError, BackupMetadata},
 };
 use serde::Serialize;
-use tokio::io::AsyncWriteExt as _;
+use tokio::{io::AsyncWriteExt as _, time::timeout};
 
 use crate::local_cluster::bench::progress_bar;
 
 /// Suffix of the temporary file.
 const PARTIAL_SUFFIX: &str = ".partial";
+/// How long the command tries to record a complete backup in the cluster, whose disks may be full.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    disable_help_subcommand = true
+)]
 #[command(after_help = "\
 The backup contains the records, producers, keys and consumer group positions: everything that was acknowledged \
 before it started. A follower sends it, and the cluster stays available. If that broker fails, the backup \
 continues from another one. The brokers keep the log that the backup still needs, up to a size limit.
 
 An existing FILE is replaced only once the new backup is complete. `sequor restore` creates a new cluster from it. \
-The file is not encrypted: it exposes all data, but contains no private keys.
+The file is not encrypted. It reveals whatever is on the brokers' disks, including removed records that are not erased \
+yet, but no private keys. The client needs the ACL rule `backup`.
 
 Exit code 4: the cluster is unreachable.
 
 Examples:
   sequor backup /backups/monday.sequor
   set -o pipefail; sequor backup - | gzip > monday.sequor.gz
-  sequor backup monday.sequor -o json | jq .end_offset")]
+  sequor backup monday.sequor -o json | jq .end_offset
+  sequor backup verify monday.sequor")]
 pub(crate) struct BackupArgs {
+    #[command(subcommand)]
+    command: Option<BackupCommand>,
+
     /// File to write. `-` writes to standard output.
-    file: PathBuf,
+    #[arg(required = true)]
+    file: Option<PathBuf>,
 
     /// Output format of the summary.
     #[arg(short, long, default_value = "table")]
     output: OutputFormat,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum BackupCommand {
+    /// Check that a backup can be restored, and describe it. Needs no cluster.
+    Verify(verify::VerifyArgs),
 }
 
 /// The JSON output that summarizes a backup.
@@ -80,13 +102,25 @@ struct BackupJson {
 }
 
 pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    if let Some(BackupCommand::Verify(args)) = &args.command {
+        return verify::run(args);
+    }
+    let file = args.file.as_deref().expect("clap requires a file without a subcommand");
+    if file.to_string_lossy().contains("://") {
+        return Err(CliExitCode::Usage.with_message(
+            "a backup cannot be written to a URL: pipe `sequor backup -` into the upload command of your storage",
+        ));
+    }
+
     let client = connection::connect(global).await?;
     let work = async {
-        if args.file == Path::new("-") {
-            return back_up_to_stdout(&client).await;
+        if file == Path::new("-") {
+            record_backup(&client, &back_up_to_stdout(&client).await?).await;
+            return Ok(());
         }
-        let (metadata, bytes) = back_up_to_file(&client, &args.file).await?;
-        buffered_stdout::print(&describe_backup(&args, &metadata, bytes))
+        let (metadata, bytes) = back_up_to_file(&client, file).await?;
+        record_backup(&client, &metadata).await;
+        buffered_stdout::print(&describe_backup(file, args.output, &metadata, bytes))
     };
     let outcome = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await;
 
@@ -95,7 +129,16 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
     outcome
 }
 
-async fn back_up_to_stdout(client: &Client) -> Result<(), CliError> {
+async fn record_backup(client: &Client, metadata: &BackupMetadata) {
+    let error = match timeout(RECORD_TIMEOUT, client.cluster().record_backup(metadata)).await {
+        Ok(Ok(())) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(elapsed) => elapsed.to_string(),
+    };
+    tracing::warn!(error, "the backup is complete, but the cluster may not have recorded its time");
+}
+
+async fn back_up_to_stdout(client: &Client) -> Result<BackupMetadata, CliError> {
     if was_closed_at_startup(io::stdout())? {
         return Err(CliExitCode::Usage.with_message("no backup was written: standard output is closed"));
     }
@@ -107,7 +150,7 @@ async fn back_up_to_stdout(client: &Client) -> Result<(), CliError> {
     });
 
     // A truncated backup is useless, so a closed pipe is an error here.
-    copied.await.map(drop).map_err(|failure| match failure {
+    copied.await.map(|(metadata, _)| metadata).map_err(|failure| match failure {
         CliError::BrokenPipe => {
             CliExitCode::Error.with_message("the backup is incomplete: the reader closed the pipe")
         }
@@ -277,11 +320,11 @@ async fn stream_backup<E: From<BackupError>>(
     Ok((*backup.metadata(), bytes))
 }
 
-fn describe_backup(args: &BackupArgs, metadata: &BackupMetadata, bytes: u64) -> String {
+fn describe_backup(file: &Path, output: OutputFormat, metadata: &BackupMetadata, bytes: u64) -> String {
     let contents = &metadata.extent;
-    if args.output == OutputFormat::Json {
+    if output == OutputFormat::Json {
         let summary = BackupJson {
-            file: args.file.clone(),
+            file: file.to_path_buf(),
             bytes,
             cluster: metadata.cluster.to_string(),
             timeline: contents.timeline.to_string(),
@@ -300,8 +343,8 @@ fn describe_backup(args: &BackupArgs, metadata: &BackupMetadata, bytes: u64) -> 
         contents.revision,
         format_timestamp(i64::try_from(metadata.started_ms).unwrap_or(i64::MAX)),
         format_thousands(bytes),
-        sanitize_path(&args.file),
-        shell_quoting::quote_path(&args.file),
+        sanitize_path(file),
+        shell_quoting::quote_path(file),
     )
 }
 

@@ -1,0 +1,43 @@
+//! The checks of `sequor check` for the age of the last backup, and for an unfinished recovery.
+
+use std::time::Duration;
+
+use sequor_cli_common::{exit_codes::CliError, terminal::humanize::format_coarse_ms};
+use sequor_client::Client;
+
+use super::finding::{Finding, Severity};
+
+/// Returns an addition to the summary with the age of the last backup. Adds a warning if that exceeds `age_max`.
+pub(super) async fn check_backup_age(
+    client: &Client,
+    age_max: Option<Duration>,
+    findings: &mut Vec<Finding>,
+) -> Result<String, CliError> {
+    let now_ms = client.estimated_cluster_time_ms().await?.unsigned_abs();
+    let age_ms = client.cluster().last_backup_ms().await?.map(|last_ms| now_ms.saturating_sub(last_ms));
+    let message = age_ms.map_or("no backup is recorded".into(), |age_ms| {
+        format!("the last backup is {} old", format_coarse_ms(age_ms))
+    });
+
+    if age_max.is_some_and(|max| age_ms.is_none_or(|age_ms| Duration::from_millis(age_ms) > max)) {
+        findings.push(Finding::new(
+            Severity::Warning,
+            &message,
+            "run `sequor backup FILE`, and check its schedule",
+        ));
+    }
+    Ok(format!("; {message}"))
+}
+
+/// Reports what is paused after a restore.
+pub(super) async fn check_recovery(client: &Client) -> Result<Vec<Finding>, CliError> {
+    let finding = client.recovery().status().await?.map(|status| {
+        let (level, message) = if status.state.is_paused() {
+            (Severity::Warning, "id sequences or tasks are paused after a restore")
+        } else {
+            (Severity::Ok, "the recovery after a restore is not finished")
+        };
+        Finding::new(level, message, "`sequor recovery status` shows the next command")
+    });
+    Ok(finding.into_iter().collect())
+}
