@@ -193,6 +193,29 @@ groups:
           summary: The database retains more than 4 GiB of WAL for the capture {{ $labels.name }}.
           description: "If the capture is not lagging, check pg_stat_activity for a long-running transaction."
 
+      - alert: SequorStatesDiverged
+        expr: max by (job) (sequor_diverged_followers) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: Brokers have computed different states from the same log.
+          description: "`sequor check` names them. See 'Diverged states' in docs/operations.md."
+
+      - alert: SequorBackupOld
+        expr: time() - max by (job) (sequor_last_backup_timestamp_seconds) > 26 * 3600
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster has had no complete backup for more than 26 hours.
+          description: "Check the schedule that runs `sequor backup`."
+
+      - alert: SequorRecoveryPaused
+        expr: max by (job) (sequor_recovery_paused) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Id sequences or tasks are still paused after a restore.
+          description: "`sequor recovery status` shows the next commands."
+
       - alert: SequorSequenceRunningOut
         expr: predict_linear(min by (job, sequence) (sequor_sequence_remaining_ids)[1d:5m], 30 * 86400) <= 0
         for: 1h
