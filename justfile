@@ -35,7 +35,7 @@ dependencies:
 manifests:
     target/tools/bin/python -c 'import sys, yaml; [list(yaml.safe_load_all(open(file))) for file in sys.argv[1:]]' \
         docs/monitoring/alerts.yml tools/package/compose.yaml
-    target/tools/bin/kubernetes-validate --strict --kubernetes-version 1.33 tools/package/kubernetes.yaml
+    target/tools/bin/kubernetes-validate --strict --kubernetes-version 1.33 tools/package/kubernetes*.yaml
     GOBIN=$PWD/target/tools/bin go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
     target/tools/bin/actionlint .github/workflows/*.yml
 
@@ -136,6 +136,16 @@ chaos-jobs: build
 [group('system')]
 aging windows='10': build
     benches/system/aging/run.py --windows {{ windows }} {{ programs }}
+
+# Upgrade, roll back and finalize under load. Injected bugs turn this build into an old and a new version
+[group('system')]
+upgrade: build
+    benches/system/operations/upgrade.py {{ programs }}/sequor
+
+# Run the commands of docs/operations.md on machines in namespaces
+[group('system')]
+runbooks: build
+    benches/system/operations/runbooks.py {{ programs }}
 
 # Run a cluster on slow and restricted networks. Needs network namespaces
 [group('system')]

@@ -1,11 +1,12 @@
 """The processes of the aging test. All paths are relative to the scratch directory, which is the current one."""
-import json, os, queue, shutil, subprocess, threading, time
+import json, os, queue, shutil, subprocess, threading
 from pathlib import Path
+
+from harness import TIMEOUT_S, require, wait_for
 
 MIB = 1 << 20
 DISK_BYTES = 1024 * MIB
 KEEP_BYTES = 256 * MIB
-TIMEOUT_S = 120
 LOGS = Path("logs")
 # The test has its own network namespace, so all ports are free.
 BROKER_PORTS = range(7400, 7403)
@@ -13,24 +14,6 @@ KAFKA_ADDRESS = "127.0.0.1:9092"
 
 # The first item ends the test: an exception from any thread, or None after the last check.
 outcomes = queue.Queue()
-
-
-class Failure(Exception):
-    """sequor has violated a requirement of the test."""
-
-
-def require(condition, violation):
-    if not condition:
-        raise Failure(violation)
-
-
-def wait_for(what, condition, interval_s=0.05):
-    """Returns the first true result of `condition`."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (result := condition()):
-        require(time.monotonic() < deadline, f"timed out after {TIMEOUT_S} s while waiting for {what}")
-        time.sleep(interval_s)
-    return result
 
 
 def in_background(function, *arguments):

@@ -7,7 +7,8 @@ import contextlib, math, mmap, random, re, shutil, signal
 from pathlib import Path
 from subprocess import PIPE
 
-from cluster import BROKER_PORTS, KEEP_BYTES, MIB, Process, in_background, require, sequor, wait_for
+from cluster import BROKER_PORTS, KEEP_BYTES, MIB, Process, in_background, sequor
+from harness import require, wait_for
 from workload import RECORD_BYTES, describe_topic, value, verify_topic
 
 CYCLE_WINDOWS = 10
@@ -180,6 +181,7 @@ def restore_and_compare(ends, last_id):
     require(offsets["audit"].start == 0, "the backup lacks the first records of audit")
     # `keep_bytes` also counts the other topics and the unused ends of the segments.
     require(len(offsets["bulk"]) * RECORD_BYTES["bulk"] >= 0.85 * KEEP_BYTES, f"the backup has only {offsets['bulk']}")
+    sequor(f"recovery resume-ids --skip 0 {flags}")
     require(int(sequor(f"ids allocate serial {flags}")) > last_id, f"the backup lacks id {last_id}")
     broker.stop()
     shutil.rmtree("restored")

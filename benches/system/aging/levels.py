@@ -2,7 +2,8 @@
 import collections, contextlib, json, os, re, subprocess, time
 from pathlib import Path
 
-from cluster import KEEP_BYTES, MIB, in_background, require, sequor
+from cluster import KEEP_BYTES, MIB, in_background, sequor
+from harness import require
 from workload import RECORD_BYTES
 
 DISK = "used space (MiB)"

@@ -12,17 +12,15 @@ Exit code: 0 if the test passed, 1 if it failed, and 77 if it was skipped becaus
 import argparse, os, re, shutil, signal, subprocess, sys, tempfile, time, traceback
 from pathlib import Path
 
-from cluster import LOGS, MIB, TIMEOUT_S, Cluster, Failure, in_background, outcomes, require
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from cluster import LOGS, MIB, Cluster, in_background, outcomes
+from harness import TIMEOUT_S, Failure, require, rerun_in_namespaces
 from faults import CYCLE_WINDOWS, Faults
 from levels import COMPARISON_WINDOWS_MIN, Levels
 from workload import Workload
 
-SKIPPED = 77
 # Each broker logs at startup that "the log can grow until its disk is full".
 FULL_DISK = re.compile("(?<!until )its disk is full|the log cannot grow|No space left")
-# The process that `unshare` starts is process 1 of its namespace. When it exits, the kernel kills all the others, and
-# removes the mounts.
-UNSHARE = ["unshare", *(["--map-root-user"] if os.geteuid() else []), "--net", "--mount-proc", "--pid", "--kill-child"]
 
 
 def parse_arguments():
@@ -57,8 +55,6 @@ def age(windows, workload, faults, levels):
 
 
 def run_in_namespaces(arguments):
-    for name in [name for name in os.environ if name.startswith("SEQUOR_")]:
-        del os.environ[name]
     os.environ["PATH"] = f"{arguments.programs}:{os.environ['PATH']}"
     os.environ["SEQUOR_LOG_FORMAT"] = "text"
     os.environ["SEQUOR_REQUEST_TIMEOUT"] = str(TIMEOUT_S)
@@ -94,11 +90,7 @@ def main():
         return run_in_namespaces(arguments)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="aging-") as scratch:
-        probe = subprocess.run([*UNSHARE, "mount", "-t", "tmpfs", "probe", scratch], capture_output=True, text=True)
-        if probe.returncode:
-            print(f"SKIPPED, because this user may not mount file systems: {probe.stderr.strip()}")
-            return SKIPPED
-        return subprocess.run([*UNSHARE, sys.executable, *sys.argv, "--scratch", scratch]).returncode
+        return rerun_in_namespaces("--scratch", scratch)
 
 
 if __name__ == "__main__":

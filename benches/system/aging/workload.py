@@ -10,7 +10,8 @@ lost, doubled, reordered or changed.
 import json, random, sys, time
 from subprocess import PIPE
 
-from cluster import KAFKA_ADDRESS, KEEP_BYTES, MIB, Process, in_background, require, sequor, wait_for
+from cluster import KAFKA_ADDRESS, KEEP_BYTES, MIB, Process, in_background, sequor
+from harness import require, wait_for
 
 # In each step, the producers append 4 MiB to `bulk`, and one record each to `audit` and `events`.
 STEP_BYTES = 4 * MIB

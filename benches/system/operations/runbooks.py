@@ -1,0 +1,173 @@
+#!/usr/bin/env python3
+"""Runs every `sh` block of docs/operations.md as it is written, and checks the result as a client.
+
+    benches/system/operations/runbooks.py [--only SCENARIO] PROGRAMS
+
+PROGRAMS is the directory with `sequor`. Requires iproute2, 2 GiB of memory, and root or user namespaces.
+Exit code: 0 if the test passed, 1 if it failed, and 77 if it was skipped because it may not mount.
+"""
+import argparse, os, re, subprocess, sys, textwrap
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from harness import require, wait_for
+from machines import (BROKERS, REPOSITORY, add_build, brokers, journal, require_error, require_output, run_scenarios,
+                      shell, wait_until_healthy)
+
+FENCING_TOKEN = "sequor lock database -- printenv SEQUOR_FENCING_TOKEN"
+PAYOUT = "sequor once payout/2026-12 -- sh -c 'echo paid >> payouts'"
+
+
+def read_runbooks():
+    """Returns the commands under each heading that has any."""
+    parts = re.split(r"^##+ (.*)\n", (REPOSITORY / "docs/operations.md").read_text(), flags=re.MULTILINE)
+    blocks = (re.findall(r"```sh\n(.*?) *```", text, re.DOTALL) for text in parts[2::2])
+    return {heading: "".join(map(textwrap.dedent, found)) for heading, found in zip(parts[1::2], blocks) if found}
+
+
+RUNBOOKS = read_runbooks()
+scenarios = {}
+covered_headings = set()
+
+
+def scenario(*headings):
+    """Registers a function, which gets the commands of these runbooks as its arguments."""
+    def register(function):
+        covered_headings.update(headings)
+        scenarios[function.__name__] = lambda: function(*(RUNBOOKS[heading] for heading in headings))
+    return register
+
+
+def append_up_to(count):
+    shell(f"seq {count} | sequor append --producer import --batch 5000")
+
+
+def require_records(count):
+    require_output("sequor tail --from start | cksum", shell(f"seq {count} | cksum"))
+
+
+def lose_machine(n):
+    shell(f"ssh root@db{n} 'systemctl kill sequor@{n} && rm -r /etc/sequor/* /var/lib/sequor'")
+
+
+def require_broker_4_replaces_broker_2():
+    wait_until_healthy()
+    require(sorted(brokers()) == [1, 3, 4], f"the members are {sorted(brokers())}")
+    shell("sequor member transfer 4")
+    lose_machine(1)
+    append_up_to(200)
+    require_records(200)
+
+
+@scenario("Membership changes", "Change a broker's address", "Add a broker", "Remove a broker")
+def change_members(transfer, move, add, remove):
+    append_up_to(100)
+    shell(transfer)
+    require(brokers()[3]["role"] == "leader", "broker 3 is not the leader")
+    shell(move)
+    require("db2.example.org" in shell("sequor member list"), "broker 2 has its old address")
+    shell(add)
+    shell(remove)
+    require_broker_4_replaces_broker_2()
+
+
+@scenario("Replace a machine or a disk")
+def replace_machine(replace):
+    append_up_to(100)
+    lose_machine(2)
+    shell(replace)
+    require_broker_4_replaces_broker_2()
+
+
+def require_recovery(resume, old_token):
+    """The old cluster has allocated 18 invoice numbers and 1,000 user ids, and has made the payout."""
+    os.environ["SEQUOR_CONTEXT"] = "restored/context.toml"
+    require(int(shell(FENCING_TOKEN)) > old_token, "a fencing token was issued again")
+    require_error("sequor ids allocate users", "paused")
+    os.environ["SEQUOR_CONTEXT"] = "prod/context.toml"
+    shell(resume)
+    os.environ["SEQUOR_CONTEXT"] = "restored/context.toml"
+    require_output("sequor ids allocate invoice", 18)
+    require_output("sequor ids allocate users", 1_000_001)
+    require_output(f"{PAYOUT}; cat payouts", "paid")
+    wait_until_healthy()
+
+
+def do_known_work():
+    shell("sequor ids allocate invoice; sequor ids allocate users")
+
+
+def do_lost_work():
+    shell(f"sequor ids allocate invoice --range 17; sequor ids allocate users --range 999; {PAYOUT}")
+    return int(shell(FENCING_TOKEN))
+
+
+@scenario("Disk space and retention", "Backups", "Restore", "Resume after a restore")
+def restore_trimmed_log(trim, backup, restore, resume):
+    do_known_work()
+    append_up_to(1_000_002)
+    shell(trim)
+    shell(backup)
+    old_token = do_lost_work()
+    shell(restore)
+    require_recovery(resume, old_token)
+    require_output("sequor tail --from start", "1000001\n1000002")
+
+
+@scenario("Point-in-time restore")
+def restore_to_a_point(restore):
+    append_up_to(4711)
+    append_up_to(5000)
+    shell(restore)
+    subprocess.Popen(["sequor", "serve", "--config", "before/broker-1.toml"], stderr=subprocess.DEVNULL)
+    require_records(5000)
+    os.environ["SEQUOR_CONTEXT"] = "before/context.toml"
+    require_records(4711)
+
+
+@scenario("Recover from quorum loss", "Resume after a restore")
+def recover_from_quorum_loss(recover, resume):
+    shell("sequor member transfer 1")
+    do_known_work()
+    append_up_to(100)
+    shell("ssh root@db1 systemctl stop sequor@1")
+    append_up_to(150)
+    old_token = do_lost_work()
+    lose_machine(2)
+    lose_machine(3)
+    shell(recover)
+    require_recovery(resume, old_token)
+    append_up_to(200)
+    require_records(200)
+
+
+@scenario("No broker has an intact copy")
+def repair_from_an_old_disk(repair):
+    shell("echo irreplaceable | sequor append")
+    append_up_to(100)
+    wait_for("all brokers to have the records", lambda: all(row["end_offset"] == 101 for row in brokers().values()))
+    shell("""for n in 1 2 3; do ssh root@db$n systemctl stop sequor@$n; done
+        ssh root@db1 cp -r /var/lib/sequor/broker-1 /var/backups/old-disk
+        for n in 1 2 3; do
+            ssh root@db$n sed -i s/irreplaceable/irreplaceablE/ /var/lib/sequor/broker-$n/segment-*1
+            ssh root@db$n systemctl start --no-block sequor@$n
+        done""")
+    wait_for("a broker to report the loss", lambda: any("no broker has an intact copy" in journal(n) for n in BROKERS))
+    shell(repair)
+    wait_until_healthy()
+    require_output("sequor tail --from 0 -n 2", "irreplaceable\n1")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, usage=argparse.SUPPRESS,
+                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("programs", metavar="PROGRAMS", type=lambda path: Path(path).resolve())
+    parser.add_argument("--only", choices=scenarios, metavar="SCENARIO", help="one of %(choices)s")
+    arguments = parser.parse_args()
+    if unmatched := covered_headings ^ RUNBOOKS.keys():
+        return f"these headings lack either a scenario or commands: {sorted(unmatched)}"
+    return run_scenarios(scenarios, arguments.only, lambda: add_build("sequor", arguments.programs / "sequor"))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
