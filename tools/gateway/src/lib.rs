@@ -30,7 +30,7 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _, wrap_action_error},
     flag_or_env::env_unless_empty,
     global_flags::{GlobalArgs, parse_duration},
-    signals::ShutdownSignalListener,
+    signals::{ShutdownSignal, ShutdownSignalListener},
     terminal::buffered_stdout,
 };
 use sequor_client::{
@@ -40,6 +40,7 @@ use sequor_client::{
 use server::{
     Protocol,
     auth::Authenticator,
+    bearer_tokens::BearerTokens,
     state::GatewayState,
     tls::{ReloadingAcceptor, TlsPaths},
     watch_limit::WATCHES_MAX,
@@ -181,9 +182,11 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
     };
     let auth = match &args.bearer_tokens {
         Some(path) => {
-            Authenticator::from_token_file(path).context(|| "cannot load the bearer tokens".to_owned())?
+            let tokens = BearerTokens::load(path).context(|| "cannot load the bearer tokens".to_owned())?;
+            tokio::spawn(tokens.clone().reload_on_change(path.clone()));
+            Authenticator::new(tokens)
         }
-        None if args.tls_client_ca.is_some() => Authenticator::certificates_only(),
+        None if args.tls_client_ca.is_some() => Authenticator::new(BearerTokens::default()),
         None => Authenticator::default(),
     };
     let mut stop = ShutdownSignalListener::listen()?;
@@ -214,7 +217,7 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let last = addresses[addresses.len() - 1];
     let (client, timeline) = tokio::select! {
         biased;
-        _ = stop.next() => return Ok(()),
+        () = wait_for_shutdown(&mut stop) => return Ok(()),
         connected = connect_and_hash_timeline(&config) => connected?,
     };
 
@@ -247,12 +250,21 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
         "sequor gateway",
         &format!("the web UI is at {scheme}://{}/", advertised_host(first)),
     );
-    server::serve(listeners, tls, stop.next()).await;
+    server::serve(listeners, tls, wait_for_shutdown(&mut stop)).await;
     if let Some(kafka) = kafka {
         kafka.unregister_gateway().await;
     }
     client.close_without_flush().await;
     Ok(())
+}
+
+/// Waits for SIGINT or SIGTERM. Operators send SIGHUP to reload files, which the gateway does by itself.
+async fn wait_for_shutdown(signals: &mut ShutdownSignalListener) {
+    while matches!(signals.next().await, ShutdownSignal::HungUp) {
+        tracing::info!(
+            "ignoring SIGHUP: certificates and bearer tokens are reloaded when their files change"
+        );
+    }
 }
 
 /// Connects to the cluster, and returns the client and a hash of the cluster's timeline.

@@ -41,7 +41,7 @@ pub(crate) async fn start_with_tokens(
     tokens: &str,
     args: &[&str],
 ) -> (Gateway, Http, Client) {
-    // The gateway reads the file only at startup.
+    // The gateway keeps its tokens when the file is deleted.
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, tokens).unwrap();
     let args = [args, &["--bearer-tokens", file.path().to_str().unwrap()]].concat();

@@ -214,7 +214,7 @@ async fn authenticate_caller(
     let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
     let caller = match token.and_then(|token| token.to_str().ok()) {
         Some(token) => auth
-            .find_principal(token.strip_prefix("Bearer ").unwrap_or(token))
+            .find_principal(peer, token.strip_prefix("Bearer ").unwrap_or(token))
             .ok_or_else(|| etcd_status(Code::Unauthenticated, "invalid auth token"))?,
         None => peer
             .certificate_user_for_request(headers)
@@ -240,7 +240,7 @@ async fn authenticate(
     if !auth.is_required() {
         return Err(etcd_status(Code::FailedPrecondition, "authentication is not enabled"));
     }
-    if auth.find_principal(&message.password).is_none_or(|owner| *owner.0 != message.name) {
+    if auth.find_principal(&peer, &message.password).is_none_or(|owner| *owner.0 != message.name) {
         return Err(invalid_argument("authentication failed, invalid user ID or password"));
     }
     peer.mark_authenticated();

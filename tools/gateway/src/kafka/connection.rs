@@ -1,4 +1,4 @@
-//! One client's connection: framing, authentication with SASL PLAIN (RFC 4616), and pipelining.
+//! One client's connection: framing and pipelining.
 //!
 //! ```text
 //!   socket ──► reader: decodes, submits idempotent batches ──► queue ──► writer: completes each request ──► socket
@@ -7,14 +7,14 @@
 //! Kafka handles the requests of a connection one after another, and so does the writer. Only the batches of idempotent
 //! producers are submitted ahead, because the brokers enforce their order.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::{BufMut as _, Bytes};
 use futures_util::future::BoxFuture;
-use kafka_protocol::{
-    ResponseError,
-    messages::{SaslAuthenticateResponse, SaslHandshakeResponse},
-};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
     sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, watch},
@@ -23,20 +23,19 @@ use tokio::{
 
 use super::{
     KafkaServer, dispatch,
-    error::{ErrorFields as _, KafkaError},
+    error::KafkaError,
     fetch::OpenTails,
     produce::{self, failed_batches::FailedBatches, idempotent::ProducerCache},
+    sasl,
     user::{Permissions, User},
-    wire::request::{self, ProtocolError, Request, api_versions},
+    wire::request::{self, ProtocolError, Request},
 };
-use crate::server::per_principal_clients::AuthenticatedUser;
+use crate::server::{auth::ConnectionAuth, per_principal_clients::AuthenticatedUser};
 
 /// Maximum size of a request in bytes.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// A larger request is read only with a permit. No client's default settings exceed this many bytes for one topic.
 const SMALL_REQUEST_BYTES_MAX: usize = 2 << 20;
-/// Maximum size in bytes of a request before the client has authenticated.
-const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of requests of one connection that have no response yet.
 const IN_FLIGHT_MAX: u32 = 16;
 /// Time that a client has to authenticate.
@@ -49,19 +48,32 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A response that is being computed. It is empty if the request has none.
 pub(super) type PendingResponse<'a> = BoxFuture<'a, Result<Bytes, ProtocolError>>;
 
-/// Tells whether a client's connection has ended.
+/// Tells whether and when a client's connection has ended.
 #[derive(Clone, Debug)]
-pub(super) struct Liveness(watch::Receiver<()>);
+pub(super) struct Liveness(watch::Receiver<Option<Instant>>);
+
+/// Ends a [`Liveness`] when it is dropped.
+#[derive(Debug)]
+pub(super) struct LivenessGuard(watch::Sender<Option<Instant>>);
+
+impl Drop for LivenessGuard {
+    fn drop(&mut self) {
+        self.0.send_replace(Some(Instant::now()));
+    }
+}
 
 impl Liveness {
-    /// Returns the liveness of a connection that ends when the sender is dropped.
-    pub(super) fn channel() -> (watch::Sender<()>, Self) {
-        let (sender, receiver) = watch::channel(());
-        (sender, Self(receiver))
+    pub(super) fn channel() -> (LivenessGuard, Self) {
+        let (sender, receiver) = watch::channel(None);
+        (LivenessGuard(sender), Self(receiver))
+    }
+
+    pub(super) fn closed_at(&self) -> Option<Instant> {
+        *self.0.borrow()
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.0.has_changed().is_err()
+        self.closed_at().is_some()
     }
 
     pub(super) async fn closed(&self) {
@@ -94,13 +106,16 @@ pub(super) async fn serve_connection(
     certified: Option<AuthenticatedUser>,
 ) {
     let mut socket = BufReader::new(socket);
+    let peer = ConnectionAuth::default();
     let serve = async {
         let user = match certified {
             Some(AuthenticatedUser(name)) => {
                 Some(server.users.get(name).await.map_err(|it| ProtocolError::Failed(it.message))?)
             }
             None if server.auth.is_required() => {
-                timeout(AUTH_TIMEOUT, authenticate(&server, &mut socket)).await.unwrap_or(Ok(None))?
+                timeout(AUTH_TIMEOUT, sasl::authenticate(&server, &peer, &mut socket))
+                    .await
+                    .unwrap_or(Ok(None))?
             }
             None => Some(Arc::clone(&server.users.gateway_user)),
         };
@@ -109,7 +124,7 @@ pub(super) async fn serve_connection(
         let (open, liveness) = Liveness::channel();
         let request_permits = Semaphore::new(IN_FLIGHT_MAX as usize);
         let connection = Connection {
-            server,
+            server: Arc::clone(&server),
             user,
             client_ip,
             liveness,
@@ -129,7 +144,11 @@ pub(super) async fn serve_connection(
         };
         tokio::try_join!(read, connection.write_responses(writer, queued))?.0
     };
-    if let Err(error) = serve.await {
+    let served = tokio::select! {
+        served = serve => served,
+        () = server.auth.wait_for_revocation(&peer) => Err(ProtocolError::TokenRevoked),
+    };
+    if let Err(error) = served {
         tracing::warn!("closed the connection of a Kafka client at {client_ip}: {error}");
     }
 }
@@ -207,7 +226,7 @@ impl Connection {
 }
 
 /// Reads the length prefix of a request. Returns `None` if the connection has ended.
-async fn read_frame_length(
+pub(super) async fn read_frame_length(
     socket: &mut (impl AsyncRead + Unpin),
     limit: usize,
 ) -> Result<Option<usize>, ProtocolError> {
@@ -218,7 +237,7 @@ async fn read_frame_length(
 }
 
 /// Returns `None` if the connection ends or stalls before the frame is complete.
-async fn read_frame(socket: &mut (impl AsyncRead + Unpin), length: usize) -> Option<Bytes> {
+pub(super) async fn read_frame(socket: &mut (impl AsyncRead + Unpin), length: usize) -> Option<Bytes> {
     let mut frame = Vec::with_capacity(length).limit(length);
     let fill = async {
         while frame.has_remaining_mut() {
@@ -231,63 +250,6 @@ async fn read_frame(socket: &mut (impl AsyncRead + Unpin), length: usize) -> Opt
 }
 
 /// Returns whether the response was sent.
-async fn try_send_response(socket: &mut (impl AsyncWrite + Unpin), response: &[u8]) -> bool {
+pub(super) async fn try_send_response(socket: &mut (impl AsyncWrite + Unpin), response: &[u8]) -> bool {
     socket.write_all(response).await.is_ok() && socket.flush().await.is_ok()
-}
-
-/// Serves the requests up to the client's authentication. Returns `None` if that fails, or if the connection ends.
-async fn authenticate(
-    server: &KafkaServer,
-    socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
-) -> Result<Option<Arc<User>>, ProtocolError> {
-    while let Some(length) = read_frame_length(socket, UNAUTHENTICATED_BYTES_MAX).await?
-        && let Some(frame) = read_frame(socket, length).await
-    {
-        let (header, request) = request::decode(frame)?;
-        let response = match request {
-            None => header.encode_response(&api_versions(Some(ResponseError::UnsupportedVersion))),
-            Some(Request::ApiVersions(_)) => header.encode_response(&api_versions(None)),
-            Some(Request::SaslHandshake(handshake)) => {
-                let error_code = match (header.version, handshake.mechanism.as_str()) {
-                    (1, "PLAIN") => 0,
-                    (1, _) => ResponseError::UnsupportedSaslMechanism.code(),
-                    _ => ResponseError::UnsupportedVersion.code(),
-                };
-                let response = SaslHandshakeResponse::default().with_mechanisms(vec!["PLAIN".into()]);
-                header.encode_response(&response.with_error_code(error_code))
-            }
-            Some(Request::SaslAuthenticate(credentials)) => {
-                let name = verify_sasl_plain(server, &credentials.auth_bytes);
-                let response = SaslAuthenticateResponse::default()
-                    .with_error_code(name.error_code())
-                    .with_error_message(name.error_message());
-
-                // Clients do not retry a failed authentication, so an unreachable cluster only closes the connection.
-                let user = match name {
-                    Ok(name) => {
-                        Some(server.users.get(name).await.map_err(|it| ProtocolError::Failed(it.message))?)
-                    }
-                    Err(_) => None,
-                };
-                try_send_response(socket, &header.encode_response(&response)?).await;
-                return Ok(user);
-            }
-            Some(_) => Err(ProtocolError::Unauthenticated),
-        };
-        try_send_response(socket, &response?).await;
-    }
-    Ok(None)
-}
-
-/// Returns the principal of a SASL PLAIN message, whose password must be one of that principal's bearer tokens.
-fn verify_sasl_plain(server: &KafkaServer, message: &[u8]) -> Result<Arc<str>, KafkaError> {
-    if let [acts_as, name, token] = String::from_utf8_lossy(message).split('\0').collect::<Vec<_>>()[..]
-        && let Some(AuthenticatedUser(principal)) = server.auth.find_principal(token)
-        && *principal == *name
-        && (acts_as.is_empty() || acts_as == name)
-    {
-        return Ok(principal);
-    }
-    let text = "wrong user name or password: use a name and its token from the gateway's --bearer-tokens";
-    Err(KafkaError::new_logged(ResponseError::SaslAuthenticationFailed, text))
 }

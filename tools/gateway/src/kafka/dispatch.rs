@@ -7,6 +7,7 @@ use kafka_protocol::{
 };
 
 use super::{
+    cluster,
     connection::Connection,
     fetch,
     groups::{self, membership, offsets},
@@ -45,7 +46,7 @@ pub(super) async fn handle_request(
             header.encode_response(&produce::init_producer_id(&it, connection.user.client.wall_clock_ms()))
         }
         Request::Produce(it) => produce::submit_produce_request(connection, header, it).await.await,
-        Request::Fetch(it) => header.encode_response(&fetch::fetch(connection, it).await),
+        Request::Fetch(it) => header.encode_response(&fetch::fetch(connection, it, version).await),
         Request::ListOffsets(it) => header.encode_response(&list_offsets::list_offsets(connection, it).await),
         Request::Metadata(it) => {
             header.encode_response(&topics::metadata::metadata(connection, it, version).await?)
@@ -63,13 +64,22 @@ pub(super) async fn handle_request(
             header.encode_response(&topics::admin::delete_records(connection, it).await)
         }
         Request::DescribeConfigs(it) => {
-            header.encode_response(&topics::admin::describe_configs(connection, it).await)
+            header.encode_response(&topics::config_requests::describe_configs(connection, it).await)
         }
         Request::IncrementalAlterConfigs(it) => {
-            header.encode_response(&topics::admin::alter_configs(connection, it).await)
+            header.encode_response(&topics::config_requests::alter_configs(connection, it).await)
+        }
+        Request::AlterConfigs(it) => {
+            header.encode_response(&topics::config_requests::replace_configs(connection, it).await)
+        }
+        Request::DescribeCluster(it) => {
+            header.encode_response(&cluster::describe_cluster(&connection.server, &it))
+        }
+        Request::DescribeLogDirs(it) => {
+            header.encode_response(&cluster::describe_log_dirs(connection, it).await)
         }
         Request::FindCoordinator(it) => {
-            header.encode_response(&membership::find_coordinator(connection, &it))
+            header.encode_response(&membership::find_coordinator(connection, it, version))
         }
         Request::JoinGroup(it) => header.encode_response(&membership::join(connection, it, client_id).await),
         Request::SyncGroup(it) => header.encode_response(&membership::sync(connection, it).await),
@@ -79,7 +89,8 @@ pub(super) async fn handle_request(
             header.encode_response(&groups::consumer_heartbeat::heartbeat(connection, it, client_id).await)
         }
         Request::OffsetCommit(it) => header.encode_response(&offsets::commit(connection, it).await),
-        Request::OffsetFetch(it) => header.encode_response(&offsets::fetch(connection, it).await),
+        Request::OffsetFetch(it) => header.encode_response(&offsets::fetch(connection, it, version).await),
+        Request::OffsetDelete(it) => header.encode_response(&offsets::delete(connection, it).await),
         Request::ListGroups(it) => header.encode_response(&groups::admin::list(connection, it).await),
         Request::DescribeGroups(it) => header.encode_response(&groups::admin::describe(connection, it).await),
         Request::DeleteGroups(it) => header.encode_response(&groups::admin::delete(connection, it).await),

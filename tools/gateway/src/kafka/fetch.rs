@@ -21,16 +21,17 @@ use kafka_protocol::{
     },
 };
 use rand::seq::SliceRandom as _;
-use sequor_client::{Client, Offset, Tail, TailBatch, TailError};
+use sequor_client::{Offset, Tail, TailBatch, TailError};
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{Instant, sleep, sleep_until},
 };
+use uuid::Uuid;
 
 use super::{
     connection::Connection,
     error::{ErrorFields as _, Result, check_partition_exists},
-    topics::fetch_topic_bounds,
+    topics::topic_uuid,
     user::User,
     wire::record_encoder::RecordEncoder,
 };
@@ -53,6 +54,7 @@ const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
 /// A position in a topic.
 #[derive(Debug)]
 struct Cursor {
+    topic_id: Uuid,
     /// `None` until the first read, while other backlogs have their turn, and while the topic is polled.
     tail: Option<Tail>,
     /// Counts the tail as one of the user's watches. Only a tail with a backlog can do without.
@@ -68,12 +70,23 @@ struct Cursor {
 }
 
 impl Cursor {
-    async fn open_at(client: &Client, topic: &str, offset: i64) -> Result<Self> {
-        let bounds = fetch_topic_bounds(client, topic).await?;
+    async fn open_at(
+        connection: &Connection,
+        topic: &str,
+        wanted_id: Option<Uuid>,
+        offset: i64,
+    ) -> Result<Self> {
+        let bounds = connection.user.client.bounds(Some(topic)).await?;
+        let topic_id = bounds.topic_id.map(|id| topic_uuid(connection.server.timeline_hash, id));
+        if wanted_id.is_some() && wanted_id != topic_id {
+            return Err(ResponseError::UnknownTopicId.into());
+        }
+        let topic_id = topic_id.ok_or(ResponseError::UnknownTopicOrPartition)?;
         let next_offset =
             u64::try_from(offset).map(Offset).ok().filter(|it| (bounds.first..=bounds.end).contains(it));
         let next_offset = next_offset.ok_or(ResponseError::OffsetOutOfRange)?;
         Ok(Self {
+            topic_id,
             tail: None,
             watch_permit: None,
             unsent_batch: None,
@@ -133,6 +146,7 @@ impl OpenTails {
 /// The read of one partition in a request.
 struct PartitionRead<'a> {
     topic: &'a TopicName,
+    topic_id: Uuid,
     request: &'a FetchPartition,
     cursor: Result<Cursor>,
     records: RecordEncoder,
@@ -185,21 +199,39 @@ impl PartitionRead<'_> {
     }
 }
 
-pub(super) async fn fetch(connection: &Connection, request: FetchRequest) -> FetchResponse {
-    let client = &connection.user.client;
+pub(super) async fn fetch(connection: &Connection, request: FetchRequest, version: i16) -> FetchResponse {
+    let server = &connection.server;
     let started = Instant::now();
+    // From version 13 on, a request has the ids of its topics instead of their names.
+    let has_ids = version >= 13;
+    let ids: Vec<_> = request.topics.iter().filter(|_| has_ids).map(|topic| topic.topic_id).collect();
+    let names = &server.topic_names.resolve(server, &ids).await;
     let partitions =
-        request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (&topic.topic, it)));
-    let reads = partitions.map(async |(topic, request)| {
+        request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+    let reads = partitions.map(async |(wanted, request)| {
+        let wanted_id = has_ids.then_some(wanted.topic_id);
+        let found = names.as_ref().map(|names| names.get(&wanted.topic_id));
+        let topic = found.ok().flatten().unwrap_or(&wanted.topic);
         let cursor = async {
+            if found.map_err(Clone::clone)?.is_none() && has_ids {
+                return Err(ResponseError::UnknownTopicId.into());
+            }
             check_partition_exists(request.partition)?;
             let open = connection.tails.lock().remove(topic.as_str());
             match open.filter(|cursor| cursor.next_offset.0 as i64 == request.fetch_offset) {
-                Some(cursor) => Ok(cursor),
-                None => Cursor::open_at(client, topic, request.fetch_offset).await,
+                Some(cursor) if wanted_id.is_none_or(|id| id == cursor.topic_id) => Ok(cursor),
+                // Clients keep their offset when the id of a topic changes, and would skip the start of the new topic.
+                Some(_) if request.fetch_offset > 0 => Err(ResponseError::OffsetOutOfRange.into()),
+                _ => Cursor::open_at(connection, topic, wanted_id, request.fetch_offset).await,
             }
         };
-        PartitionRead { topic, request, cursor: cursor.await, records: RecordEncoder::default() }
+        PartitionRead {
+            topic,
+            topic_id: wanted.topic_id,
+            request,
+            cursor: cursor.await,
+            records: RecordEncoder::default(),
+        }
     });
     let mut reads = join_all(reads.collect::<Vec<_>>()).await;
     open_tails(&connection.user, &mut reads).await;
@@ -290,5 +322,8 @@ fn finish_partition_read(connection: &Connection, read: PartitionRead<'_>) -> Fe
             .lock()
             .insert(read.topic.to_string(), Cursor { last_used_at: Instant::now(), ..cursor });
     }
-    FetchableTopicResponse::default().with_topic(read.topic.clone()).with_partitions(vec![partition])
+    FetchableTopicResponse::default()
+        .with_topic(read.topic.clone())
+        .with_topic_id(read.topic_id)
+        .with_partitions(vec![partition])
 }

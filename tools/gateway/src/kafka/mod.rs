@@ -2,11 +2,11 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `connection.rs` | framing, pipelining and authentication |
+//! | `connection.rs`, `sasl.rs` | framing, pipelining and authentication |
 //! | `dispatch.rs` | routes a request to its handler |
 //! | `wire/` | the supported APIs, and record batches |
 //! | `produce/`, `fetch.rs`, `list_offsets.rs` | appending and reading |
-//! | `topics/` | metadata and administration |
+//! | `topics/`, `cluster.rs` | metadata and administration |
 //! | `groups/` | consumer groups and committed offsets |
 //! | `gateways.rs` | the gateways as Kafka's brokers |
 //! | `stored.rs` | the kinds of keys and their values |
@@ -14,6 +14,7 @@
 //!
 //! A Kafka topic is a sequor topic with one partition. All state is in the cluster, so any gateway can crash.
 
+mod cluster;
 mod connection;
 mod dispatch;
 mod error;
@@ -24,6 +25,7 @@ mod gateways;
 mod groups;
 mod list_offsets;
 mod produce;
+mod sasl;
 mod stored;
 mod topics;
 mod user;
@@ -36,6 +38,7 @@ pub(crate) use gateways::AdvertisedAddress;
 use gateways::Gateways;
 use groups::coordinator::Coordinator;
 use sequor_client::{Client, Config, ConnectError};
+use topics::names::TopicNames;
 use user::Users;
 
 use crate::server::{Connection, Protocol, auth::Authenticator};
@@ -50,6 +53,7 @@ pub(crate) struct KafkaServer {
     users: Users,
     gateways: Arc<Gateways>,
     coordinator: Coordinator,
+    topic_names: TopicNames,
     /// Identifies the cluster's timeline. It is part of the cluster id and of each topic id.
     timeline_hash: u64,
 }
@@ -68,7 +72,14 @@ impl KafkaServer {
         let gateways = Arc::new(Gateways::register(&client, address).await);
         let coordinator = Coordinator::new(client.kv(), Arc::clone(&gateways));
         let users = Users::new(client.clone(), watches_max);
-        let server = Arc::new(Self { auth, users, gateways, coordinator, timeline_hash });
+        let server = Arc::new(Self {
+            auth,
+            users,
+            gateways,
+            coordinator,
+            topic_names: TopicNames::default(),
+            timeline_hash,
+        });
         let shared = Arc::clone(&server);
         tokio::spawn(async move {
             tokio::join!(
@@ -79,6 +90,10 @@ impl KafkaServer {
             )
         });
         Ok(server)
+    }
+
+    fn cluster_id(&self) -> String {
+        format!("sequor-{:x}", self.timeline_hash)
     }
 
     /// Ends this gateway's registration, so that the others take over at once.

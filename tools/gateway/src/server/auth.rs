@@ -12,11 +12,11 @@
 //! which the page reached this machine.
 
 use std::{
-    fs, io,
+    collections::HashSet,
+    future::pending,
     net::IpAddr,
-    path::Path,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -26,17 +26,14 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
-use ring::digest::{SHA256, digest};
 use sequor_client::protocol::{ADMINISTRATOR, limits::CLIENT_NAME_BYTES_MAX};
-use subtle::ConstantTimeEq as _;
 
 use super::{
+    bearer_tokens::{BearerToken, BearerTokens},
     error_response::{HttpError, MissingPermission},
     per_principal_clients::AuthenticatedUser,
 };
 
-/// Minimum length of a bearer token, in characters.
-const TOKEN_CHARACTERS_MIN: usize = 16;
 /// Maximum total size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: usize = 32 << 10;
 /// The request headers that a web page may send.
@@ -54,14 +51,7 @@ const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Authenticator {
     /// `None` if the gateway has neither bearer tokens nor a client CA, and serves only this machine.
-    tokens: Option<Arc<Vec<BearerToken>>>,
-}
-
-/// A bearer token and its principal. Only the token's digest is kept.
-#[derive(Debug)]
-struct BearerToken {
-    principal: Arc<str>,
-    digest: [u8; 32],
+    tokens: Option<BearerTokens>,
 }
 
 /// Records whether a connection has authenticated. Shared by all requests of the connection.
@@ -70,6 +60,7 @@ pub(crate) struct ConnectionAuth {
     is_authenticated: Arc<AtomicBool>,
     /// The principal of the client's certificate.
     certificate_user: Option<AuthenticatedUser>,
+    used_tokens: Arc<Mutex<HashSet<BearerToken>>>,
 }
 
 /// Checks that a gateway can act on behalf of a principal with this name.
@@ -87,7 +78,15 @@ pub(super) fn validate_principal_name(name: &str) -> Result<(), String> {
 
 impl ConnectionAuth {
     pub(crate) fn new(certificate_user: Option<AuthenticatedUser>) -> Self {
-        Self { is_authenticated: Arc::new(certificate_user.is_some().into()), certificate_user }
+        Self {
+            is_authenticated: Arc::new(certificate_user.is_some().into()),
+            certificate_user,
+            used_tokens: Arc::default(),
+        }
+    }
+
+    fn used_tokens(&self) -> MutexGuard<'_, HashSet<BearerToken>> {
+        self.used_tokens.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the principal of the client's certificate, unless a foreign web page has sent the request: a browser
@@ -110,50 +109,9 @@ impl ConnectionAuth {
 }
 
 impl Authenticator {
-    /// Returns an authenticator that accepts only client certificates.
-    pub(crate) fn certificates_only() -> Self {
-        Self { tokens: Some(Arc::default()) }
-    }
-    /// Loads a file with a name and a token on each line. Empty lines and lines that start with `#` are ignored.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read, if a line is invalid, or if the file has no tokens.
-    pub(crate) fn from_token_file(path: &Path) -> io::Result<Self> {
-        let mut tokens: Vec<BearerToken> = Vec::new();
-        let with_path =
-            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        for (number, line) in fs::read_to_string(path).map_err(with_path)?.lines().enumerate() {
-            let invalid = |what: &str| {
-                let text = format!("{}, line {}: {what}", path.display(), number + 1);
-                io::Error::new(io::ErrorKind::InvalidData, text)
-            };
-            match line.split_whitespace().collect::<Vec<_>>()[..] {
-                [] => {}
-                [first, ..] if first.starts_with('#') => {}
-                [_, token] if token.len() < TOKEN_CHARACTERS_MIN => {
-                    return Err(invalid(&format!(
-                        "a token must have at least {TOKEN_CHARACTERS_MIN} characters"
-                    )));
-                }
-                [name, token] => {
-                    validate_principal_name(name).map_err(|reason| invalid(&reason))?;
-                    let digest = token_digest(token);
-                    if tokens.iter().any(|known| known.digest == digest && *known.principal != *name) {
-                        return Err(invalid("another name has this token"));
-                    }
-                    tokens.push(BearerToken { principal: name.into(), digest });
-                }
-                _ => return Err(invalid("expected a name and a token")),
-            }
-        }
-
-        if tokens.is_empty() {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("{} has no token", path.display()),
-            ));
-        }
-        Ok(Self { tokens: Some(Arc::new(tokens)) })
+    /// Returns an authenticator that requires one of these tokens, or a client certificate.
+    pub(crate) fn new(tokens: BearerTokens) -> Self {
+        Self { tokens: Some(tokens) }
     }
 
     /// Authenticates a request by its headers. Returns `None` for a local request to a gateway without tokens.
@@ -185,7 +143,7 @@ impl Authenticator {
             return rejected("this gateway requires a bearer token: `Authorization: Bearer TOKEN`");
         };
 
-        match self.find_principal(token) {
+        match self.find_principal(connection, token) {
             Some(caller) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(caller)),
             _ => rejected("unknown bearer token"),
         }
@@ -196,17 +154,28 @@ impl Authenticator {
         self.tokens.is_some()
     }
 
-    /// Returns the principal that `token` belongs to, if any.
-    pub(crate) fn find_principal(&self, token: &str) -> Option<AuthenticatedUser> {
-        let digest = token_digest(token.trim());
-        // Compare all tokens in constant time, so that the timing reveals nothing.
-        let mut caller = None;
-        for known in self.tokens.iter().flat_map(|tokens| tokens.iter()) {
-            if bool::from(known.digest.ct_eq(&digest)) {
-                caller = Some(AuthenticatedUser(Arc::clone(&known.principal)));
-            }
+    /// Returns the principal that `token` belongs to, if any, and records that the connection has used the token.
+    pub(crate) fn find_principal(
+        &self,
+        connection: &ConnectionAuth,
+        token: &str,
+    ) -> Option<AuthenticatedUser> {
+        // The lock comes first, so that a concurrent removal of the token finds it recorded.
+        let mut used_tokens = connection.used_tokens();
+        let token = self.tokens.as_ref()?.find(token)?;
+        used_tokens.insert(token.clone());
+        Some(AuthenticatedUser(token.principal))
+    }
+
+    /// Completes when a token that the connection has used is no longer valid. The caller then closes the connection,
+    /// which ends its tails and watches.
+    pub(crate) async fn wait_for_revocation(&self, connection: &ConnectionAuth) {
+        let Some(mut tokens) = self.tokens.as_ref().map(BearerTokens::subscribe) else {
+            return pending().await;
+        };
+        while connection.used_tokens().iter().all(|used| tokens.borrow().contains(used)) {
+            tokens.changed().await.expect("this authenticator holds the sender");
         }
-        caller
     }
 
     /// Rejects requests from foreign web pages if the gateway has no bearer tokens.
@@ -324,10 +293,6 @@ fn ensure_host_header(request: &mut Request) {
     }
 }
 
-fn token_digest(token: &str) -> [u8; 32] {
-    digest(&SHA256, token.as_bytes()).as_ref().try_into().expect("SHA-256 has 32 bytes")
-}
-
 fn is_local_origin(origin: &str) -> bool {
     origin.split_once("://").is_some_and(|(_, host)| is_loopback(host))
 }
@@ -345,6 +310,8 @@ fn is_loopback(host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -372,7 +339,7 @@ mod tests {
     fn bearer_token_authenticates_its_principal() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "# who\nshop 0123456789abcdef\n\nweb fedcba9876543210\n").unwrap();
-        let auth = Authenticator::from_token_file(file.path()).unwrap();
+        let auth = Authenticator::new(BearerTokens::load(file.path()).unwrap());
         let authenticate = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::AUTHORIZATION, value.parse().unwrap());
@@ -391,7 +358,7 @@ mod tests {
             ("shop 0123456789abcdef\nweb 0123456789abcdef", "line 2: another name has this token"),
         ] {
             fs::write(&file, bad).unwrap();
-            assert!(Authenticator::from_token_file(file.path()).unwrap_err().to_string().contains(message));
+            assert!(BearerTokens::load(file.path()).unwrap_err().to_string().contains(message));
         }
     }
 }

@@ -52,16 +52,19 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
     });
     let server = http_server_builder();
     let mut connection = pin!(server.serve_connection(TokioIo::new(socket), service));
+    let mut revocation = pin!(auth.wait_for_revocation(&peer));
     // The errors of a connection are not logged: its client sees them.
     tokio::select! {
         biased;
         _ = &mut connection => return,
+        () = &mut revocation => return,
         _ = stopping.changed() => {}
         () = wait_for_auth_timeout(&peer, AUTH_TIMEOUT) => {}
     }
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         _ = connection => {}
+        () = revocation => {}
         () = wait_for_auth_timeout(&peer, DRAIN_TIMEOUT) => {}
     }
 }

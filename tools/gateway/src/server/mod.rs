@@ -2,6 +2,7 @@
 
 pub(crate) mod anonymous_sessions;
 pub(crate) mod auth;
+pub(crate) mod bearer_tokens;
 pub(crate) mod error_response;
 pub(crate) mod http_connection;
 pub(crate) mod per_principal_clients;

@@ -1,11 +1,17 @@
 //! SASL PLAIN with the gateway's bearer tokens, and the ACL rules of Kafka clients.
 
+use std::fs;
+
+use axum::http::Request;
+use http_body_util::BodyExt as _;
 use kafka_protocol::{
     ResponseError::*,
     messages::{MetadataRequest, SaslAuthenticateRequest, SaslHandshakeRequest},
 };
+use rustix::process::Signal;
 use sequor_broker::{setup::CertificateValidity, testing::Cluster};
-use sequor_client::TopicRetention;
+use sequor_client::{Client, TopicRetention};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
     groups::Member,
@@ -14,7 +20,7 @@ use super::{
 };
 use crate::gateway::{
     access_control::{rules, start_with_tokens},
-    gateway_harness::Gateway,
+    gateway_harness::{Gateway, Http},
 };
 
 const TOKENS: &str = "shop 0123456789abcdef0123\nops fedcba9876543210fedc\n";
@@ -44,6 +50,45 @@ async fn a_client_needs_its_own_token() {
     assert_eq!(log_in(&gateway, "shop", "not the token at all").await.err(), Some(SaslAuthenticationFailed));
     assert_eq!(log_in(&gateway, "ops", "0123456789abcdef0123").await.err(), Some(SaslAuthenticationFailed));
     assert!(log_in(&gateway, "shop", "0123456789abcdef0123").await.is_ok());
+}
+
+#[test]
+async fn credentials_follow_a_handshake_of_version_0_without_a_header() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let (gateway, ..) = start_with_tokens(&cluster, TOKENS, &KAFKA_LISTEN).await;
+    for (user, response_length) in [("shop", Some(0)), ("ops", None)] {
+        let mut kafka = KafkaClient::connect(&gateway).await;
+        kafka.call(0, &SaslHandshakeRequest::default().with_mechanism(to_str_bytes("PLAIN"))).await;
+        let credentials = ["", user, "0123456789abcdef0123"].join("\0");
+        kafka.0.write_u32(credentials.len() as u32).await.unwrap();
+        kafka.0.write_all(credentials.as_bytes()).await.unwrap();
+        assert_eq!(kafka.0.read_u32().await.ok(), response_length, "{user}");
+    }
+}
+
+#[test]
+async fn removing_a_token_closes_only_its_connections_and_sighup_none() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let admin = Client::connect(&cluster.client_config()).await.unwrap();
+    admin.acls().grant("shop", &rules("read log")).await.unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, TOKENS).unwrap();
+    let args = [&KAFKA_LISTEN[..], &["--bearer-tokens", file.path().to_str().unwrap()]].concat();
+    let gateway = Gateway::start_with_args(&cluster, &args);
+    let mut removed = log_in(&gateway, "shop", "0123456789abcdef0123").await.unwrap();
+    let mut kept = log_in(&gateway, "ops", "fedcba9876543210fedc").await.unwrap();
+    let tail = Request::get(format!("{}/v1/log?offset=-1&live=sse", gateway.url))
+        .header("authorization", "Bearer 0123456789abcdef0123");
+    let http = Http::new();
+    let tail = http.send_streaming(tail, "").await.unwrap();
+
+    gateway.signal(Signal::HUP);
+    fs::write(&file, TOKENS.replace("0123456789abcdef0123", "the-rotated-token")).unwrap();
+    assert!(removed.receive::<MetadataRequest>(4).await.is_none());
+    assert!(tail.into_body().collect().await.is_err(), "the tail ends with its connection");
+    assert_eq!(log_in(&gateway, "shop", "0123456789abcdef0123").await.err(), Some(SaslAuthenticationFailed));
+    assert!(log_in(&gateway, "shop", "the-rotated-token").await.is_ok());
+    assert_eq!(kept.call(4, &MetadataRequest::default()).await.brokers.len(), 1);
 }
 
 #[test]

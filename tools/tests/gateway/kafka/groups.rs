@@ -9,8 +9,11 @@ use kafka_protocol::{
     messages::{
         ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, DeleteGroupsRequest,
         DescribeGroupsRequest, FindCoordinatorRequest, GroupId, HeartbeatRequest, JoinGroupRequest,
-        LeaveGroupRequest, ListGroupsRequest, SyncGroupRequest, consumer_protocol_assignment::TopicPartition,
-        join_group_request::JoinGroupRequestProtocol, sync_group_request::SyncGroupRequestAssignment,
+        LeaveGroupRequest, ListGroupsRequest, OffsetDeleteRequest, SyncGroupRequest,
+        consumer_protocol_assignment::TopicPartition,
+        join_group_request::JoinGroupRequestProtocol,
+        offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
+        sync_group_request::SyncGroupRequestAssignment,
     },
     protocol::Encodable as _,
 };
@@ -98,6 +101,31 @@ async fn a_member_is_replaced_when_its_connection_ends_and_can_then_no_longer_co
     assert_eq!(second.commit("billing", ("", -1), 9).await, Err(UnknownMemberId));
     assert_eq!(second.committed_offset("billing").await, Ok((5, "5".into())));
     assert_eq!(second.commit("billing", new.unwrap().id_and_generation(), 6).await, Ok(()));
+}
+
+#[test]
+async fn offset_delete_removes_only_the_offsets_of_an_unused_topic() {
+    let (_cluster, gateway, native) = start().await;
+    native.topics().create("orders", TopicRetention::Log).await.unwrap();
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let member = Member::join(&mut kafka, "active").await.unwrap();
+    kafka.commit("active", member.id_and_generation(), 5).await.unwrap();
+    kafka.commit("empty", ("", -1), 5).await.unwrap();
+
+    let topic = OffsetDeleteRequestTopic::default()
+        .with_name(to_topic_name("orders"))
+        .with_partitions(vec![OffsetDeleteRequestPartition::default()]);
+    for (group, offset) in [("active", 5), ("empty", -1)] {
+        kafka
+            .call(
+                0,
+                &OffsetDeleteRequest::default()
+                    .with_group_id(group_id(group))
+                    .with_topics(vec![topic.clone()]),
+            )
+            .await;
+        assert_eq!(kafka.committed_offset(group).await.unwrap().0, offset, "{group}");
+    }
 }
 
 #[test]

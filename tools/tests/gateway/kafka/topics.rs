@@ -3,10 +3,12 @@
 use kafka_protocol::{
     ResponseError::*,
     messages::{
-        CreateTopicsRequest, DeleteRecordsRequest, DeleteTopicsRequest, DescribeConfigsRequest,
-        IncrementalAlterConfigsRequest, MetadataRequest,
+        AlterConfigsRequest, CreateTopicsRequest, DeleteRecordsRequest, DeleteTopicsRequest,
+        DescribeConfigsRequest, DescribeLogDirsRequest, IncrementalAlterConfigsRequest, MetadataRequest,
+        alter_configs_request,
         create_topics_request::{CreatableTopic, CreatableTopicConfig},
         delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
+        delete_topics_request::DeleteTopicState,
         describe_configs_request::DescribeConfigsResource,
         incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
         metadata_request::MetadataRequestTopic,
@@ -103,13 +105,86 @@ async fn the_configuration_of_a_topic_is_its_retention() {
     assert_eq!(create(kafka, "state", &[("retention.ms", "-1")]).await, Ok(()));
     assert_eq!(read_topic_setting(kafka, "state", "cleanup.policy").await, "delete");
     assert_eq!(alter_topic_setting(kafka, "state", "retention.ms", "60000").await, Ok(()));
-    assert_eq!(alter_topic_setting(kafka, "state", "flush.ms", "1").await, Err(InvalidConfig));
+    assert_eq!(alter_topic_setting(kafka, "state", "flush.ms", "1").await, Ok(()));
     assert_eq!(retention("state").await, TopicRetention::Own { age_ms: Some(60_000), bytes: None });
     assert_eq!(read_topic_setting(kafka, "state", "retention.ms").await, "60000");
 
     assert_eq!(create(kafka, "back", &[("cleanup.policy", "compact")]).await, Ok(()));
     assert_eq!(alter_topic_setting(kafka, "back", "cleanup.policy", "delete").await, Ok(()));
     assert_eq!(retention("back").await, TopicRetention::Log);
+}
+
+#[test]
+async fn creating_and_altering_refuse_the_same_settings() {
+    let (_cluster, gateway, _) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    create(kafka, "old", &[("segment.ms", "5"), ("message.timestamp.type", "CreateTime")]).await.unwrap();
+    for (name, value) in [
+        ("message.timestamp.type", "LogAppendTime"),
+        ("max.message.bytes", "5000000"),
+        ("retention.msec", "1"),
+        ("segment.ms", "soon"),
+    ] {
+        assert_eq!(create(kafka, "new", &[(name, value)]).await, Err(InvalidConfig), "{name}");
+        assert_eq!(alter_topic_setting(kafka, "old", name, value).await, Err(InvalidConfig), "{name}");
+    }
+    assert_eq!(read_topic_setting(kafka, "old", "segment.ms").await, "5");
+}
+
+#[test]
+async fn alter_configs_resets_the_settings_that_it_omits() {
+    let (_cluster, gateway, native) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    create(kafka, "t", &[("retention.bytes", "5000")]).await.unwrap();
+    let setting = alter_configs_request::AlterableConfig::default()
+        .with_name("retention.ms".into())
+        .with_value(Some("-1".into()));
+    let resource = alter_configs_request::AlterConfigsResource::default()
+        .with_resource_type(2)
+        .with_resource_name("t".into())
+        .with_configs(vec![setting]);
+    kafka.call(2, &AlterConfigsRequest::default().with_resources(vec![resource])).await;
+    assert_eq!(native.topics().get("t").await.unwrap().unwrap().retention, TopicRetention::FOREVER);
+}
+
+#[test]
+async fn the_id_of_a_deleted_topic_does_not_match_a_later_topic_with_the_same_name() {
+    let (_cluster, gateway, _) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    let topic = CreatableTopic::default()
+        .with_name(to_topic_name("t"))
+        .with_num_partitions(1)
+        .with_replication_factor(1);
+    let id = kafka.call(7, &CreateTopicsRequest::default().with_topics(vec![topic])).await.topics[0].topic_id;
+    let delete =
+        DeleteTopicsRequest::default().with_topics(vec![DeleteTopicState::default().with_topic_id(id)]);
+    let mut fetch = fetch_request(&[("", 0)], 1 << 20).with_max_wait_ms(0);
+    fetch.topics[0].topic_id = id;
+    let fetch_error = async || {
+        KafkaClient::connect(&gateway).await.call(16, &fetch).await.responses[0].partitions[0].error_code
+    };
+    assert_eq!(fetch_error().await, 0);
+    assert_eq!(kafka.call(6, &delete).await.responses[0].error_code, 0);
+
+    kafka.produce("t", ANONYMOUS, &[&"x".repeat(1000)]).await.unwrap();
+    assert_eq!(kafka.call(6, &delete).await.responses[0].error_code, UnknownTopicId.code());
+    assert_eq!(fetch_error().await, UnknownTopicId.code());
+    let dirs = kafka.call(4, &DescribeLogDirsRequest::default().with_topics(None)).await;
+    assert!((1000..1200).contains(&dirs.results[0].topics[0].partitions[0].partition_size), "{dirs:?}");
+}
+
+#[test]
+async fn the_offset_in_a_deleted_topic_is_out_of_range_for_the_id_of_its_successor() {
+    let (_cluster, gateway, _) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    for (offset, values, expected) in [(0, &["old"][..], 0), (1, &["a", "b"], OffsetOutOfRange.code())] {
+        kafka.produce("t", ANONYMOUS, values).await.unwrap();
+        let mut fetch = fetch_request(&[("", offset)], 1 << 20);
+        fetch.topics[0].topic_id =
+            kafka.call(12, &MetadataRequest::default().with_topics(None)).await.topics[0].topic_id;
+        assert_eq!(kafka.call(16, &fetch).await.responses[0].partitions[0].error_code, expected);
+        delete(kafka, "t").await.unwrap();
+    }
 }
 
 #[test]

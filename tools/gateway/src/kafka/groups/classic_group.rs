@@ -177,8 +177,9 @@ impl ClassicGroup {
     }
 
     pub(super) fn heartbeat(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
-        self.member_in_generation(caller)?.session.last_contact = contact;
-        if self.phase == Phase::Joining { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
+        let must_rejoin = self.phase == Phase::Joining;
+        self.member_in_generation(caller)?.session.last_contact = Contact { must_rejoin, ..contact };
+        if must_rejoin { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
     }
 
     /// Removes a member. An administrator names a static member by its instance id alone.
@@ -308,7 +309,9 @@ mod tests {
 
     use super::*;
     use crate::kafka::{
-        connection::Liveness, groups::member::test_members::*, wire::consumer_protocol::encode_assignment,
+        connection::Liveness,
+        groups::member::{RECONNECT_TIMEOUT, test_members::*},
+        wire::consumer_protocol::encode_assignment,
     };
 
     const MOMENT: Duration = Duration::from_secs(1);
@@ -355,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dynamic_member_is_gone_with_the_connection_of_its_latest_heartbeat() {
+    fn a_dynamic_member_is_gone_soon_after_the_connection_of_its_latest_heartbeat() {
         let (of_join, first) = Liveness::channel();
         let (of_heartbeat, second) = Liveness::channel();
         let mut group = single_member_group(&session(None, Some(first)));
@@ -363,12 +366,31 @@ mod tests {
             .heartbeat(caller("a", 1), Contact { connection_liveness: Some(second), ..Contact::default() })
             .unwrap();
         drop(of_join);
-        group.expire_members(Instant::now());
+        group.expire_members(Instant::now() + RECONNECT_TIMEOUT);
         assert_eq!(group.state_name(), "Stable");
 
+        let before = Instant::now();
         drop(of_heartbeat);
-        group.expire_members(Instant::now());
+        group.expire_members(before + RECONNECT_TIMEOUT / 2);
+        assert_eq!(group.state_name(), "Stable");
+        group.expire_members(Instant::now() + RECONNECT_TIMEOUT);
         assert_eq!(group.state_name(), "Empty");
+    }
+
+    #[test]
+    fn a_member_may_join_again_on_a_new_connection() {
+        let (open, connection) = Liveness::channel();
+        let first = session(None, Some(connection));
+        let mut group = single_member_group(&first);
+        assert!(group.join(&join_request("b", session(None, None))).is_pending());
+        assert_eq!(
+            group.heartbeat(caller("a", 1), first.last_contact),
+            Err(ResponseError::RebalanceInProgress)
+        );
+        drop(open);
+        group.expire_members(Instant::now() + 3 * RECONNECT_TIMEOUT);
+        let rejoin = Join { is_new_member: false, ..join_request("a", session(None, None)) };
+        assert_eq!(joined_generation(group.join(&rejoin)), Poll::Ready(2));
     }
 
     #[test]

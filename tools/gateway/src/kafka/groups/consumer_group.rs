@@ -255,6 +255,8 @@ impl ConsumerGroup {
         {
             Ok(())
         } else {
+            let member = self.members.get_mut(caller.member_id).expect("the caller is a member");
+            member.session.last_contact.must_rejoin = true;
             Err(ResponseError::RebalanceInProgress)
         }
     }

@@ -17,6 +17,11 @@ pub(super) const MEMBERS_MAX: usize = 1000;
 /// would wait for the old one's session timeout.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Time that a dynamic member has to reconnect. It delays the takeover from a killed consumer.
+pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for a member that was told to join again. `kafka-go` opens new connections for that.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A member's identity, and what tells whether it is alive.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct MemberSession {
@@ -36,11 +41,13 @@ pub(super) struct Contact {
     pub(super) at: Instant,
     /// `None` if the member has not contacted this coordinator yet.
     pub(super) connection_liveness: Option<Liveness>,
+    /// Whether the response has told the member to join again.
+    pub(super) must_rejoin: bool,
 }
 
 impl Default for Contact {
     fn default() -> Self {
-        Self { at: Instant::now(), connection_liveness: None }
+        Self { at: Instant::now(), connection_liveness: None, must_rejoin: false }
     }
 }
 
@@ -50,7 +57,7 @@ impl MemberSession {
         self.last_contact.connection_liveness.as_ref().is_some_and(Liveness::is_closed)
     }
 
-    /// Returns whether the member is gone. A dynamic member is gone as soon as it is disconnected. A member that waits
+    /// Returns whether the member is gone. A dynamic member is gone soon after it is disconnected. A member that waits
     /// for a response sends no heartbeats, so it does not time out.
     pub(super) fn has_expired(&self, now: Instant, is_waiting: bool) -> bool {
         let timeout = match (&self.last_contact.connection_liveness, &self.instance_id) {
@@ -58,8 +65,10 @@ impl MemberSession {
             _ => self.session_timeout,
         };
         let has_timed_out = now.saturating_duration_since(self.last_contact.at) > timeout;
-        if self.is_disconnected() {
-            self.instance_id.is_none() || has_timed_out
+        if let Some(closed_at) = self.last_contact.connection_liveness.as_ref().and_then(Liveness::closed_at)
+        {
+            let grace = if self.last_contact.must_rejoin { REJOIN_TIMEOUT } else { RECONNECT_TIMEOUT };
+            self.instance_id.is_none() && now >= closed_at + grace || has_timed_out
         } else {
             has_timed_out && !is_waiting
         }
@@ -112,16 +121,17 @@ pub(super) struct Joined {
 pub(super) mod test_members {
     use std::sync::LazyLock;
 
-    use tokio::sync::watch;
-
     use super::*;
-    use crate::kafka::wire::consumer_protocol::{PROTOCOL_TYPE, encode_subscription};
+    use crate::kafka::{
+        connection::LivenessGuard,
+        wire::consumer_protocol::{PROTOCOL_TYPE, encode_subscription},
+    };
 
     pub(in crate::kafka::groups) const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
     pub(in crate::kafka::groups) const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
 
     /// A connection that never ends.
-    static OPEN: LazyLock<(watch::Sender<()>, Liveness)> = LazyLock::new(Liveness::channel);
+    static OPEN: LazyLock<(LivenessGuard, Liveness)> = LazyLock::new(Liveness::channel);
 
     pub(in crate::kafka::groups) fn session(
         instance_id: Option<&str>,
@@ -136,6 +146,7 @@ pub(super) mod test_members {
             last_contact: Contact {
                 at: Instant::now(),
                 connection_liveness: connection.or_else(|| Some(OPEN.1.clone())),
+                must_rejoin: false,
             },
         }
     }

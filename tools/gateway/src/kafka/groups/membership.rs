@@ -10,8 +10,8 @@ use kafka_protocol::{
     messages::{
         BrokerId, FindCoordinatorRequest, FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse,
         JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest,
-        SyncGroupResponse, join_group_response::JoinGroupResponseMember,
-        leave_group_response::MemberResponse,
+        SyncGroupResponse, find_coordinator_response::Coordinator,
+        join_group_response::JoinGroupResponseMember, leave_group_response::MemberResponse,
     },
     protocol::StrBytes,
 };
@@ -34,7 +34,7 @@ const TRANSACTION_KEY: i8 = 1;
 const SESSION_TIMEOUTS_MS: RangeInclusive<i32> = 1000..=1_800_000;
 
 pub(super) fn contact_now(connection: &Connection) -> Contact {
-    Contact { at: Instant::now(), connection_liveness: Some(connection.liveness.clone()) }
+    Contact { connection_liveness: Some(connection.liveness.clone()), ..Contact::default() }
 }
 
 pub(super) fn new_member_session(
@@ -60,21 +60,39 @@ pub(super) fn new_member_id(client_id: &str) -> String {
     format!("{}-{:032x}", &client_id[..client_id.floor_char_boundary(200)], rand::random::<u128>())
 }
 
+/// From version 4 on, a request has several keys (KIP-699).
 pub(in crate::kafka) fn find_coordinator(
     connection: &Connection,
-    request: &FindCoordinatorRequest,
+    request: FindCoordinatorRequest,
+    version: i16,
 ) -> FindCoordinatorResponse {
-    let found = match request.key_type {
-        GROUP_KEY => GroupId::new(&request.key),
+    let find = |key| coordinator_of(connection, request.key_type, key);
+    let response = FindCoordinatorResponse::default();
+    if version >= 4 {
+        return response.with_coordinators(request.coordinator_keys.into_iter().map(find).collect());
+    }
+    let found = find(request.key);
+    response
+        .with_error_code(found.error_code)
+        .with_error_message(found.error_message)
+        .with_node_id(found.node_id)
+        .with_host(found.host)
+        .with_port(found.port)
+}
+
+fn coordinator_of(connection: &Connection, key_type: i8, key: StrBytes) -> Coordinator {
+    let found = match key_type {
+        GROUP_KEY => GroupId::new(&key),
         TRANSACTION_KEY => Err(KafkaError::transactions_unsupported()),
         _ => Err(ResponseError::InvalidRequest.into()),
     };
-    let response = FindCoordinatorResponse::default()
+    let result = Coordinator::default()
+        .with_key(key)
         .with_error_code(found.error_code())
         .with_error_message(found.error_message());
-    let Ok(id) = found else { return response.with_node_id(BrokerId(-1)).with_port(-1) };
+    let Ok(id) = found else { return result.with_node_id(BrokerId(-1)).with_port(-1) };
     let address = responsible_gateway(id.as_str(), &connection.server.gateways.subscribe().borrow()).clone();
-    response.with_node_id(address.broker_id()).with_port(address.port.into()).with_host(address.host.into())
+    result.with_node_id(address.broker_id()).with_port(address.port.into()).with_host(address.host.into())
 }
 
 pub(in crate::kafka) async fn join(
@@ -119,6 +137,7 @@ pub(in crate::kafka) async fn join(
     response
         .with_member_id(join.member_id.into())
         .with_generation_id(generation)
+        .with_protocol_type(Some(request.protocol_type))
         .with_protocol_name(Some(protocol.into()))
         .with_leader(leader_member_id.into())
         .with_members(member_metadata.into_iter().map(describe).collect())
@@ -142,6 +161,8 @@ pub(in crate::kafka) async fn sync(connection: &Connection, request: SyncGroupRe
     let assignment = assignment.await;
     SyncGroupResponse::default()
         .with_error_code(assignment.error_code())
+        .with_protocol_type(request.protocol_type)
+        .with_protocol_name(request.protocol_name)
         .with_assignment(assignment.unwrap_or_default())
 }
 

@@ -103,7 +103,7 @@ pub(super) fn commit_ops(
     ops
 }
 
-fn delete_ops(id: &GroupId, topic: &str) -> [Op; 2] {
+pub(super) fn delete_ops(id: &GroupId, topic: &str) -> [Op; 2] {
     [id.committed_offset_key(topic), id.offset_metadata_key(topic)].map(|key| Op::delete(KeyRange::One(key)))
 }
 

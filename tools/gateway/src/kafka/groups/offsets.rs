@@ -1,14 +1,22 @@
-//! `OffsetCommit` and `OffsetFetch`.
+//! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
 
 use kafka_protocol::{
     ResponseError,
     messages::{
-        OffsetCommitRequest, OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse, TopicName,
+        OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
+        OffsetFetchRequest, OffsetFetchResponse, TopicName,
         offset_commit_request::OffsetCommitRequestPartition,
         offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic},
-        offset_fetch_response::{OffsetFetchResponsePartition, OffsetFetchResponseTopic},
+        offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
+        offset_fetch_response::{
+            OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
+            OffsetFetchResponseTopic, OffsetFetchResponseTopics,
+        },
     },
 };
 use sequor_client::{
@@ -23,6 +31,7 @@ use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result, check_partition_exists},
     topics::fetch_topic_bounds,
+    wire::consumer_protocol::decode_subscription,
 };
 
 /// Maximum length in bytes of the text that is committed with an offset. Kafka's default is the same.
@@ -120,9 +129,50 @@ async fn commit_allowed_offsets(
 pub(in crate::kafka) async fn fetch(
     connection: &Connection,
     request: OffsetFetchRequest,
+    version: i16,
+) -> OffsetFetchResponse {
+    if version < 8 {
+        let topics = request
+            .topics
+            .map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)).collect());
+        return fetch_group(connection, &request.group_id, topics).await;
+    }
+
+    let mut groups = Vec::new();
+    for group in request.groups {
+        let topics =
+            group.topics.map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)).collect());
+        groups.push(
+            to_batched_response(fetch_group(connection, &group.group_id, topics).await)
+                .with_group_id(group.group_id),
+        );
+    }
+    OffsetFetchResponse::default().with_groups(groups)
+}
+
+/// Converts a response to the form of version 8, which has several groups (KIP-709).
+fn to_batched_response(response: OffsetFetchResponse) -> OffsetFetchResponseGroup {
+    let topics = response.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().map(|partition| {
+            OffsetFetchResponsePartitions::default()
+                .with_partition_index(partition.partition_index)
+                .with_committed_offset(partition.committed_offset)
+                .with_metadata(partition.metadata)
+                .with_error_code(partition.error_code)
+        });
+        OffsetFetchResponseTopics::default().with_name(topic.name).with_partitions(partitions.collect())
+    });
+    OffsetFetchResponseGroup::default().with_error_code(response.error_code).with_topics(topics.collect())
+}
+
+/// Returns the offsets of the `wanted` partitions, or all offsets of the group.
+async fn fetch_group(
+    connection: &Connection,
+    group: &str,
+    wanted: Option<Vec<(TopicName, Vec<i32>)>>,
 ) -> OffsetFetchResponse {
     let committed = async {
-        let id = GroupId::new(&request.group_id)?;
+        let id = GroupId::new(group)?;
         let permissions = connection.fetch_permissions().await?;
         let kv = &connection.user.kv;
         if permissions.allows(&AclRule::ReadState) && !permissions.allows(&id.required_acl_rule()) {
@@ -135,10 +185,9 @@ pub(in crate::kafka) async fn fetch(
     let committed = committed.await.map_err(KafkaError::into_coordinator_error);
     let error_code = committed.error_code();
     let committed = committed.unwrap_or_default();
-    let wanted: Vec<_> = match request.topics {
-        Some(topics) => topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)).collect(),
-        None => committed.keys().map(|topic| (TopicName(topic.clone().into()), vec![0])).collect(),
-    };
+    let wanted = wanted.unwrap_or_else(|| {
+        committed.keys().map(|topic| (TopicName(topic.clone().into()), vec![0])).collect()
+    });
     let topics = wanted.into_iter().map(|(name, indexes)| {
         let partitions = indexes.into_iter().map(|index| {
             let found = committed.get(name.as_str()).filter(|_| index == 0);
@@ -151,4 +200,71 @@ pub(in crate::kafka) async fn fetch(
         OffsetFetchResponseTopic::default().with_partitions(partitions.collect()).with_name(name)
     });
     OffsetFetchResponse::default().with_error_code(error_code).with_topics(topics.collect())
+}
+
+/// Deletes the offsets of topics to which no member of the group subscribes (KIP-496).
+pub(in crate::kafka) async fn delete(
+    connection: &Connection,
+    request: OffsetDeleteRequest,
+) -> OffsetDeleteResponse {
+    let topics = delete_unused_offsets(connection, request).await.map_err(KafkaError::into_coordinator_error);
+    OffsetDeleteResponse::default()
+        .with_error_code(topics.error_code())
+        .with_topics(topics.unwrap_or_default())
+}
+
+async fn delete_unused_offsets(
+    connection: &Connection,
+    request: OffsetDeleteRequest,
+) -> Result<Vec<OffsetDeleteResponseTopic>> {
+    let user = &connection.user;
+    let coordinator = &connection.server.coordinator;
+    let (id, permissions) = authorize_group(connection, &request.group_id).await?;
+    let (members, revision) = coordinator.update_group(&id, |group| group.summary().members).await?;
+    let mut committed = offset_store::read_offsets(&user.kv, &id).await?;
+    if members.is_empty() && committed.is_empty() {
+        return Err(ResponseError::GroupIdNotFound.into());
+    }
+    let mut subscribed = BTreeSet::new();
+    for member in members {
+        subscribed.extend(decode_subscription(&member.metadata).ok_or(ResponseError::NonEmptyGroup)?.topics);
+        subscribed.extend(member.owned_topics);
+    }
+
+    let mut ops = Vec::new();
+    let mut results = Vec::new();
+    for topic in request.topics {
+        let name = topic.name.as_str();
+        let exists = match permissions.require(&AclRule::Topic(TopicAccess::Read, name.into())) {
+            Ok(()) => fetch_topic_bounds(&user.client, name).await.map(drop),
+            denied => denied,
+        };
+        let mut delete = |index| -> Result<()> {
+            exists.clone().and(check_partition_exists(index))?;
+            if subscribed.contains(name) {
+                return Err(ResponseError::GroupSubscribedToTopic.into());
+            }
+            if committed.remove(name).is_some() {
+                ops.extend(offset_store::delete_ops(&id, name));
+            }
+            Ok(())
+        };
+        let partitions = topic.partitions.iter().map(|it| it.partition_index).map(|index| {
+            OffsetDeleteResponsePartition::default()
+                .with_partition_index(index)
+                .with_error_code(delete(index).error_code())
+        });
+        results.push(
+            OffsetDeleteResponseTopic::default().with_partitions(partitions.collect()).with_name(topic.name),
+        );
+    }
+
+    let fenced = Transaction::new().when(group_unchanged_compare(&id, revision));
+    if !ops.is_empty()
+        && user.kv.transact(ops.into_iter().fold(fenced, Transaction::then)).await?.failed_compare.is_some()
+    {
+        coordinator.invalidate_cached_group(&id, revision).await;
+        return Err(ResponseError::CoordinatorLoadInProgress.into());
+    }
+    Ok(results)
 }

@@ -1,51 +1,36 @@
-//! The requests that create, describe, alter, trim and delete topics.
+//! The requests that create, trim and delete topics.
 
 use futures_util::future::join_all;
 use kafka_protocol::{
     ResponseError,
     messages::{
         CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
-        DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
-        DescribeConfigsRequest, DescribeConfigsResponse, IncrementalAlterConfigsRequest,
-        IncrementalAlterConfigsResponse,
+        DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicsRequest, DeleteTopicsResponse, TopicName,
         create_partitions_response::CreatePartitionsTopicResult,
         create_topics_request::CreatableTopic,
-        create_topics_response::CreatableTopicResult,
+        create_topics_response::{CreatableTopicConfigs, CreatableTopicResult},
         delete_records_request::DeleteRecordsPartition,
         delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult},
         delete_topics_response::DeletableTopicResult,
-        describe_configs_request::DescribeConfigsResource,
-        describe_configs_response::{DescribeConfigsResourceResult, DescribeConfigsResult},
-        incremental_alter_configs_request::AlterConfigsResource,
-        incremental_alter_configs_response::AlterConfigsResourceResponse,
     },
 };
 use sequor_client::{
     CallError, Offset,
-    protocol::{AclRule, ChangeTopicRequest, Rejection, TopicAccess, TopicChange},
+    protocol::{ChangeTopicRequest, Rejection, TopicChange, TopicId},
 };
+use uuid::Uuid;
 
-use super::{config::TopicConfig, fetch_topic_info};
+use super::{
+    config::TopicConfig, fetch_topic_info, fetch_visible_topics, require_manage_permission, topic_uuid,
+};
 use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result, check_partition_exists},
     groups::offset_store,
 };
 
-/// The resource type of a topic's configuration.
-const TOPIC_RESOURCE: i8 = 2;
-/// The source of a setting that was set for the topic, and that of a default.
-const TOPIC_SOURCE: i8 = 1;
-const DEFAULT_SOURCE: i8 = 5;
-/// The operations that set a value and that reset it.
-const SET: i8 = 0;
-const RESET: i8 = 1;
 /// Maximum number of attempts to delete a topic while consumers keep committing offsets for it.
 const DELETE_ATTEMPTS_MAX: usize = 4;
-
-async fn require_manage_permission(connection: &Connection, topic: &str) -> Result<()> {
-    connection.fetch_permissions().await?.require(&AclRule::Topic(TopicAccess::Manage, topic.into()))
-}
 
 pub(in crate::kafka) async fn create_topics(
     connection: &Connection,
@@ -54,12 +39,28 @@ pub(in crate::kafka) async fn create_topics(
     let results = request.topics.into_iter().map(|topic| async move {
         let created = create_topic(connection, &topic, request.validate_only).await;
         let result = CreatableTopicResult::default().with_name(topic.name);
-        result.with_error_code(created.error_code()).with_error_message(created.error_message())
+        let result = result.with_error_code(created.error_code()).with_error_message(created.error_message());
+        let Ok((id, config)) = created else { return result };
+        let settings = config.describe_settings().into_iter().map(|(name, (value, source))| {
+            CreatableTopicConfigs::default()
+                .with_name(name.into())
+                .with_value(Some(value.into()))
+                .with_config_source(source)
+        });
+        result
+            .with_topic_id(id)
+            .with_num_partitions(1)
+            .with_replication_factor(1)
+            .with_configs(Some(settings.collect()))
     });
     CreateTopicsResponse::default().with_topics(join_all(results).await)
 }
 
-async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_only: bool) -> Result<()> {
+async fn create_topic(
+    connection: &Connection,
+    topic: &CreatableTopic,
+    validate_only: bool,
+) -> Result<(Uuid, TopicConfig)> {
     let client = &connection.user.client;
     let name = topic.name.as_str();
     require_manage_permission(connection, name).await?;
@@ -79,13 +80,11 @@ async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_
 
     let mut config = TopicConfig::default();
     for setting in &topic.configs {
-        if !config.set(&setting.name, setting.value.as_deref())? {
-            tracing::info!("topic {name} ignores the setting {}", setting.name.escape_debug());
-        }
+        config.set(&setting.name, setting.value.as_deref())?;
     }
 
     if validate_only {
-        return Ok(());
+        return Ok((Uuid::nil(), config));
     }
 
     let created = client.topics().create(name, config.retention()).await?;
@@ -95,7 +94,8 @@ async fn create_topic(connection: &Connection, topic: &CreatableTopic, validate_
             "created topic {name} with one partition, although a Kafka client asked for {partitions}"
         );
     }
-    config.store(&connection.server.users.gateway_user.kv, &created).await
+    config.store(&connection.server.users.gateway_user.kv, &created).await?;
+    Ok((topic_uuid(connection.server.timeline_hash, created.id), config))
 }
 
 /// Succeeds without adding partitions, as `CreateTopics` does. Spring sends this request at each start.
@@ -131,21 +131,44 @@ pub(in crate::kafka) async fn delete_topics(
     connection: &Connection,
     request: DeleteTopicsRequest,
 ) -> DeleteTopicsResponse {
-    let results = request.topic_names.into_iter().map(|name| async move {
-        let deleted = delete_topic(connection, &name).await;
-        DeletableTopicResult::default().with_name(Some(name)).with_error_code(deleted.error_code())
+    let has_ids = request.topics.iter().any(|topic| topic.name.is_none());
+    let all = &if has_ids { fetch_visible_topics(connection).await } else { Ok(Vec::new()) };
+    let by_name = request.topic_names.into_iter().map(|name| (Some(name), Uuid::nil()));
+    let wanted = by_name.chain(request.topics.into_iter().map(|topic| (topic.name, topic.topic_id)));
+    let results = wanted.map(|(name, id)| async move {
+        let found = all.iter().flatten().find(|it| topic_uuid(connection.server.timeline_hash, it.id) == id);
+        let deleted = match (&name, found, all) {
+            (Some(_), ..) if !id.is_nil() => Err(ResponseError::InvalidRequest.into()),
+            (Some(name), ..) => delete_topic(connection, name, None).await,
+            (None, Some(topic), _) => delete_topic(connection, &topic.name, Some(topic.id)).await,
+            (None, None, Ok(_)) => Err(ResponseError::UnknownTopicId.into()),
+            (None, None, Err(error)) => Err(error.clone()),
+        };
+        DeletableTopicResult::default()
+            .with_name(name.or_else(|| Some(TopicName(found?.name.clone().into()))))
+            .with_topic_id(id)
+            .with_error_code(deleted.error_code())
+            .with_error_message(deleted.error_message())
     });
     DeleteTopicsResponse::default().with_responses(join_all(results).await)
 }
 
 /// Deletes a topic and, as Kafka does, the offsets that Kafka's groups have committed for it.
-async fn delete_topic(connection: &Connection, name: &str) -> Result<()> {
+async fn delete_topic(connection: &Connection, name: &str, id: Option<TopicId>) -> Result<()> {
     let gateway = &connection.server.users.gateway_user;
     require_manage_permission(connection, name).await?;
+    let id = match id {
+        Some(id) => id,
+        None => fetch_topic_info(&connection.user.client, name).await?.id,
+    };
     for _ in 0..DELETE_ATTEMPTS_MAX {
-        match connection.user.client.topics().delete(name).await {
-            Ok(true) => return TopicConfig::delete(&gateway.kv, name).await,
-            Ok(false) => return Err(ResponseError::UnknownTopicOrPartition.into()),
+        match connection
+            .user
+            .client
+            .call(ChangeTopicRequest { name: name.into(), change: TopicChange::Delete(id) })
+            .await
+        {
+            Ok(_) => return TopicConfig::delete(&gateway.kv, name).await,
             Err(CallError::Rejected(Rejection::TopicInUse { .. })) => {
                 offset_store::delete_topic_offsets(&gateway.kv, name).await?;
             }
@@ -191,100 +214,4 @@ async fn trim_topic(
     };
     let request = ChangeTopicRequest { name: topic.name, change: TopicChange::Trim(topic.id, before) };
     Ok(connection.user.client.call(request).await?.ok_or(ResponseError::UnknownTopicOrPartition)?.first)
-}
-
-pub(in crate::kafka) async fn describe_configs(
-    connection: &Connection,
-    request: DescribeConfigsRequest,
-) -> DescribeConfigsResponse {
-    let mut results = Vec::new();
-    for resource in request.resources {
-        let settings = describe_config(connection, &resource).await;
-        results.push(
-            DescribeConfigsResult::default()
-                .with_resource_type(resource.resource_type)
-                .with_resource_name(resource.resource_name)
-                .with_error_code(settings.error_code())
-                .with_error_message(settings.error_message())
-                .with_configs(settings.unwrap_or_default()),
-        );
-    }
-    DescribeConfigsResponse::default().with_results(results)
-}
-
-/// Returns the settings of a topic. Other resources, such as brokers, have none.
-async fn describe_config(
-    connection: &Connection,
-    resource: &DescribeConfigsResource,
-) -> Result<Vec<DescribeConfigsResourceResult>> {
-    if resource.resource_type != TOPIC_RESOURCE {
-        return Ok(Vec::new());
-    }
-
-    connection.fetch_permissions().await?.require_describe(&resource.resource_name)?;
-    let topic = fetch_topic_info(&connection.user.client, &resource.resource_name).await?;
-    let config = TopicConfig::load(&connection.server.users.gateway_user.kv, &topic).await?;
-    let wanted = resource.configuration_keys.as_deref().unwrap_or_default();
-    let entries = config
-        .describe_settings()
-        .into_iter()
-        .filter(|(name, ..)| wanted.is_empty() || wanted.contains(&(*name).into()));
-
-    let describe = |(name, value, is_set): (&'static str, String, bool)| {
-        DescribeConfigsResourceResult::default()
-            .with_name(name.into())
-            .with_value(Some(value.into()))
-            .with_config_source(if is_set { TOPIC_SOURCE } else { DEFAULT_SOURCE })
-    };
-    Ok(entries.map(describe).collect())
-}
-
-pub(in crate::kafka) async fn alter_configs(
-    connection: &Connection,
-    request: IncrementalAlterConfigsRequest,
-) -> IncrementalAlterConfigsResponse {
-    let mut results = Vec::new();
-    for resource in request.resources {
-        let altered = alter_config(connection, &resource, request.validate_only).await;
-        results.push(
-            AlterConfigsResourceResponse::default()
-                .with_resource_type(resource.resource_type)
-                .with_resource_name(resource.resource_name)
-                .with_error_code(altered.error_code())
-                .with_error_message(altered.error_message()),
-        );
-    }
-    IncrementalAlterConfigsResponse::default().with_responses(results)
-}
-
-async fn alter_config(
-    connection: &Connection,
-    resource: &AlterConfigsResource,
-    validate_only: bool,
-) -> Result<()> {
-    let client = &connection.user.client;
-    let kv = &connection.server.users.gateway_user.kv;
-    let name = &resource.resource_name;
-    let unsupported = || {
-        let text =
-            "sequor can only set or delete `retention.ms`, `retention.bytes` and `cleanup.policy` of a topic";
-        KafkaError::new(ResponseError::InvalidConfig, text)
-    };
-    if resource.resource_type != TOPIC_RESOURCE {
-        return Err(unsupported());
-    }
-
-    require_manage_permission(connection, name).await?;
-    let mut config = TopicConfig::load(kv, &fetch_topic_info(client, name).await?).await?;
-    for change in &resource.configs {
-        let value = change.value.as_deref().filter(|_| change.config_operation == SET);
-        if ![SET, RESET].contains(&change.config_operation) || !config.set(&change.name, value)? {
-            return Err(unsupported());
-        }
-    }
-
-    if validate_only {
-        return Ok(());
-    }
-    config.store(kv, &client.topics().set_retention(name, config.retention()).await?).await
 }

@@ -3,16 +3,23 @@
 //! A retention does not tell which settings have selected it. So a key holds them as they were given, together with the
 //! topic's id. They apply as long as they match the topic, which other clients may alter, or delete and create again.
 
+use std::collections::BTreeMap;
+
 use kafka_protocol::ResponseError;
 use sequor_client::{
     KeyRange, Kv, TopicInfo, TopicRetention, protocol::limits::BATCH_BYTES_MAX, stored::StoredValue as _,
 };
 use serde::{Deserialize, Serialize};
 
+use super::settings::check_setting;
 use crate::kafka::{
     error::{KafkaError, Result},
     stored::{StoredTopicConfig, TOPIC_CONFIG},
 };
+
+/// The source of a setting that was set for the topic, and that of a default.
+const TOPIC_SOURCE: i8 = 1;
+const DEFAULT_SOURCE: i8 = 5;
 
 /// The values of `cleanup.policy`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +30,7 @@ enum CleanupPolicy {
     CompactAndDelete,
 }
 
-/// The settings of a topic that sequor implements.
+/// The settings of a topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::kafka) struct TopicConfig {
     policy: CleanupPolicy,
@@ -31,15 +38,21 @@ pub(in crate::kafka) struct TopicConfig {
     retention_ms: Option<i64>,
     /// `retention.bytes` if it is set, where -1 means no limit.
     retention_bytes: Option<i64>,
+    /// The settings without an effect, which programs expect to read back.
+    ignored: BTreeMap<String, String>,
 }
 
 impl TopicConfig {
     pub(super) async fn load(kv: &Kv, topic: &TopicInfo) -> Result<Self> {
         let item = kv.get(TOPIC_CONFIG.key(&topic.name)).await?;
         let stored = item.as_ref().map(StoredTopicConfig::decode).transpose()?;
-        let current =
-            stored.filter(|stored| stored.topic == topic.id && stored.config.retention() == topic.retention);
-        Ok(current.map_or_else(|| Self::from_retention(topic.retention), |stored| stored.config))
+        let config =
+            stored.filter(|stored| stored.topic == topic.id).map(|stored| stored.config).unwrap_or_default();
+        Ok(if config.retention() == topic.retention {
+            config
+        } else {
+            Self { ignored: config.ignored, ..Self::from_retention(topic.retention) }
+        })
     }
 
     /// Stores the settings, unless they follow from the topic's retention.
@@ -65,13 +78,13 @@ impl TopicConfig {
         Self { retention_ms, retention_bytes: retention.size_limit_bytes().map(clamp), ..Self::default() }
     }
 
-    /// Sets a value, or resets it if it is `None`. Returns `false` for a setting that has no effect in sequor.
+    /// Sets a value, or resets it if it is `None`. Any name can be reset, as a mirror of a newer Kafka does.
     ///
     /// # Errors
-    /// Returns `InvalidConfig` for an invalid value.
-    pub(super) fn set(&mut self, name: &str, value: Option<&str>) -> Result<bool> {
+    /// Returns `InvalidConfig` for an unknown name, and for a value that is invalid or that sequor does not support.
+    pub(super) fn set(&mut self, name: &str, value: Option<&str>) -> Result<()> {
         let invalid = |expected: &str| {
-            let text = format!("{name} is `{}`: expected {expected}", value.unwrap_or_default());
+            let text = format!("{name} is `{:.100}`: expected {expected}", value.unwrap_or_default());
             KafkaError::new(ResponseError::InvalidConfig, text)
         };
         let limit = || {
@@ -90,9 +103,15 @@ impl TopicConfig {
                     _ => return Err(invalid("`delete`, `compact` or both")),
                 };
             }
-            _ => return Ok(false),
+            _ => match value.map(str::trim) {
+                Some(value) => {
+                    check_setting(name, value)?;
+                    self.ignored.insert(name.to_owned(), value.to_owned());
+                }
+                None => drop(self.ignored.remove(name)),
+            },
         }
-        Ok(true)
+        Ok(())
     }
 
     pub(super) fn retention(&self) -> TopicRetention {
@@ -104,21 +123,27 @@ impl TopicConfig {
         }
     }
 
-    /// Returns the name and value of each setting, and whether it was set for this topic.
-    pub(super) fn describe_settings(&self) -> [(&'static str, String, bool); 5] {
+    /// Returns the value and the source of each setting, by name.
+    pub(super) fn describe_settings(&self) -> BTreeMap<String, (String, i8)> {
         let limit = |name, setting: Option<i64>| (name, setting.unwrap_or(-1).to_string(), setting.is_some());
         let policy = match self.policy {
             CleanupPolicy::Delete => "delete",
             CleanupPolicy::Compact => "compact",
             CleanupPolicy::CompactAndDelete => "compact,delete",
         };
-        [
+        let own = [
             ("cleanup.policy", policy.to_owned(), self.policy != CleanupPolicy::Delete),
             limit("retention.ms", self.retention_ms),
             limit("retention.bytes", self.retention_bytes),
             ("max.message.bytes", BATCH_BYTES_MAX.to_string(), false),
             ("message.timestamp.type", "CreateTime".to_owned(), false),
-        ]
+        ];
+        let ignored = self.ignored.iter().map(|(name, value)| (name.as_str(), value.clone(), true));
+        let all = own.into_iter().chain(ignored);
+        all.map(|(name, value, is_set)| {
+            (name.to_owned(), (value, if is_set { TOPIC_SOURCE } else { DEFAULT_SOURCE }))
+        })
+        .collect()
     }
 }
 
@@ -128,7 +153,7 @@ mod tests {
 
     fn retention(settings: &[(&str, &str)]) -> TopicRetention {
         let mut config = TopicConfig::default();
-        settings.iter().for_each(|(name, value)| assert!(config.set(name, Some(value)).unwrap()));
+        settings.iter().for_each(|(name, value)| config.set(name, Some(value)).unwrap());
         config.retention()
     }
 

@@ -12,7 +12,7 @@ use kafka_protocol::{
 use sequor_client::{TopicRetention, protocol::TopicAccess};
 use uuid::Uuid;
 
-use super::topic_uuid;
+use super::{fetch_visible_topics, topic_uuid};
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
@@ -61,18 +61,15 @@ pub(in crate::kafka) async fn metadata(
         broker.with_host(address.host.clone().into()).with_port(address.port.into())
     };
     Ok(MetadataResponse::default()
-        .with_cluster_id(Some(format!("sequor-{:x}", server.timeline_hash).into()))
+        .with_cluster_id(Some(server.cluster_id().into()))
         .with_controller_id(server.gateways.own_address.broker_id())
         .with_brokers(live.iter().map(describe_broker).collect())
         .with_topics(topics.into_iter().map(describe_topic).collect()))
 }
 
-/// Returns the topics that the user may describe.
 async fn list_visible_topics(connection: &Connection) -> Result<Vec<TopicLookup>> {
     let server = &connection.server;
-    let permissions = connection.fetch_permissions().await?;
-    let topics = server.users.gateway_user.client.topics().list("").await?.into_iter();
-    let visible = topics.filter(|topic| permissions.can_describe(&topic.name));
+    let visible = fetch_visible_topics(connection).await?.into_iter();
     Ok(visible
         .map(|it| (Some(TopicName(it.name.into())), topic_uuid(server.timeline_hash, it.id), None))
         .collect())

@@ -2,15 +2,18 @@
 
 pub(super) mod admin;
 pub(super) mod config;
+pub(super) mod config_requests;
 pub(super) mod metadata;
+pub(super) mod names;
+mod settings;
 
 use sequor_client::{
     Client, TopicInfo,
-    protocol::{LogBounds, TopicError, TopicId},
+    protocol::{AclRule, LogBounds, TopicAccess, TopicError, TopicId},
 };
 use uuid::Uuid;
 
-use super::error::Result;
+use super::{connection::Connection, error::Result};
 
 /// Returns Kafka's id of a topic (KIP-516). It changes if the topic is created again, or if the cluster is restored.
 pub(super) fn topic_uuid(timeline: u64, id: TopicId) -> Uuid {
@@ -28,4 +31,16 @@ pub(super) async fn fetch_topic_bounds(client: &Client, topic: &str) -> Result<L
 /// Returns the state of a topic, or `UnknownTopicOrPartition`.
 pub(super) async fn fetch_topic_info(client: &Client, topic: &str) -> Result<TopicInfo> {
     Ok(client.topics().get(topic).await?.ok_or_else(|| TopicError::NotFound.into_rejection(topic))?)
+}
+
+/// Returns the topics that the user may describe.
+pub(super) async fn fetch_visible_topics(connection: &Connection) -> Result<Vec<TopicInfo>> {
+    let permissions = connection.fetch_permissions().await?;
+    let mut topics = connection.server.users.gateway_user.client.topics().list("").await?;
+    topics.retain(|topic| permissions.can_describe(&topic.name));
+    Ok(topics)
+}
+
+async fn require_manage_permission(connection: &Connection, topic: &str) -> Result<()> {
+    connection.fetch_permissions().await?.require(&AclRule::Topic(TopicAccess::Manage, topic.into()))
 }

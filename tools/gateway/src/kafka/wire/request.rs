@@ -14,6 +14,8 @@ use super::layout::{
 };
 
 const INTEGERS: Field = List(&Fixed(4));
+/// Topics, each with its name and the indexes of partitions.
+const PARTITIONS: Field = List(&Struct(&[Text, INTEGERS]));
 
 /// Defines [`Request`] and its decoder from a table of the APIs, their versions and the layouts of their requests.
 macro_rules! apis {
@@ -45,41 +47,55 @@ macro_rules! apis {
 apis! {
     ApiVersions(ApiVersionsRequest) 0..=4 [Since(3, &Text), Since(3, &Text)];
     SaslHandshake(SaslHandshakeRequest) 0..=1 [Text];
-    SaslAuthenticate(SaslAuthenticateRequest) 0..=1 [Blob];
-    Metadata(MetadataRequest) 0..=12 [
+    SaslAuthenticate(SaslAuthenticateRequest) 0..=2 [Blob];
+    Metadata(MetadataRequest) 0..=13 [
         List(&Struct(&[Since(10, &Fixed(16)), Text])),
         Since(4, &Fixed(1)), Since(8, &Until(10, &Fixed(1))), Since(8, &Fixed(1)),
     ];
-    InitProducerId(InitProducerIdRequest) 0..=4 [Text, Fixed(4), Since(3, &Fixed(10))];
-    Produce(ProduceRequest) 3..=8 [Text, Fixed(6), List(&Struct(&[Text, List(&Struct(&[Fixed(4), Blob]))]))];
-    Fetch(FetchRequest) 4..=11 [
-        Fixed(17), Since(7, &Fixed(8)),
-        List(&Struct(&[Text, List(&Struct(&[Fixed(16), Since(5, &Fixed(8)), Since(9, &Fixed(4))]))])),
-        Since(7, &List(&Struct(&[Text, INTEGERS]))), Since(11, &Text),
+    InitProducerId(InitProducerIdRequest) 0..=5 [Text, Fixed(4), Since(3, &Fixed(10))];
+    Produce(ProduceRequest) 3..=11 [Text, Fixed(6), List(&Struct(&[Text, List(&Struct(&[Fixed(4), Blob]))]))];
+    // @platformatic/kafka 1.35 needs at least version 13: in version 12, it sends the id of a topic as its name.
+    Fetch(FetchRequest) 4..=16 [
+        Until(14, &Fixed(4)), Fixed(13), Since(7, &Fixed(8)),
+        List(&Struct(&[Until(12, &Text), Since(13, &Fixed(16)), List(&Struct(&[
+            Fixed(16), Since(5, &Fixed(8)), Since(9, &Fixed(4)), Since(12, &Fixed(4)),
+        ]))])),
+        Since(7, &List(&Struct(&[Until(12, &Text), Since(13, &Fixed(16)), INTEGERS]))), Since(11, &Text),
     ];
-    ListOffsets(ListOffsetsRequest) 1..=5 [
+    ListOffsets(ListOffsetsRequest) 1..=6 [
         Fixed(4), Since(2, &Fixed(1)), List(&Struct(&[Text, List(&Struct(&[Fixed(12), Since(4, &Fixed(4))]))])),
     ];
-    CreateTopics(CreateTopicsRequest) 2..=4 [
+    CreateTopics(CreateTopicsRequest) 2..=7 [
         List(&Struct(&[Text, Fixed(6), List(&Struct(&[Fixed(4), INTEGERS])), List(&Struct(&[Text, Text]))])),
         Fixed(5),
     ];
     CreatePartitions(CreatePartitionsRequest) 0..=3 [
         List(&Struct(&[Text, Fixed(4), List(&Struct(&[INTEGERS]))])), Fixed(5),
     ];
-    DeleteTopics(DeleteTopicsRequest) 1..=3 [List(&Text), Fixed(4)];
-    DeleteRecords(DeleteRecordsRequest) 0..=1 [List(&Struct(&[Text, List(&Struct(&[Fixed(12)]))])), Fixed(4)];
-    DescribeConfigs(DescribeConfigsRequest) 1..=2 [List(&Struct(&[Fixed(1), Text, List(&Text)])), Fixed(1)];
+    DeleteTopics(DeleteTopicsRequest) 1..=6 [
+        Since(6, &List(&Struct(&[Text, Fixed(16)]))), Until(5, &List(&Text)), Fixed(4),
+    ];
+    DeleteRecords(DeleteRecordsRequest) 0..=2 [List(&Struct(&[Text, List(&Struct(&[Fixed(12)]))])), Fixed(4)];
+    DescribeConfigs(DescribeConfigsRequest) 1..=4 [
+        List(&Struct(&[Fixed(1), Text, List(&Text)])), Fixed(1), Since(3, &Fixed(1)),
+    ];
+    AlterConfigs(AlterConfigsRequest) 0..=2 [List(&Struct(&[Fixed(1), Text, List(&Struct(&[Text, Text]))])), Fixed(1)];
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest) 0..=1 [
         List(&Struct(&[Fixed(1), Text, List(&Struct(&[Text, Fixed(1), Text]))])), Fixed(1),
     ];
-    FindCoordinator(FindCoordinatorRequest) 0..=3 [Text, Since(1, &Fixed(1))];
-    JoinGroup(JoinGroupRequest) 0..=5 [
-        Text, Fixed(4), Since(1, &Fixed(4)), Text, Since(5, &Text), Text, List(&Struct(&[Text, Blob])),
+    DescribeCluster(DescribeClusterRequest) 0..=2 [Fixed(1), Since(1, &Fixed(1)), Since(2, &Fixed(1))];
+    DescribeLogDirs(DescribeLogDirsRequest) 1..=4 [PARTITIONS];
+    FindCoordinator(FindCoordinatorRequest) 0..=6 [Until(3, &Text), Since(1, &Fixed(1)), Since(4, &List(&Text))];
+    JoinGroup(JoinGroupRequest) 0..=8 [
+        Text, Fixed(4), Since(1, &Fixed(4)), Text, Since(5, &Text), Text, List(&Struct(&[Text, Blob])), Since(8, &Text),
     ];
-    SyncGroup(SyncGroupRequest) 0..=3 [Text, Fixed(4), Text, Since(3, &Text), List(&Struct(&[Text, Blob]))];
-    Heartbeat(HeartbeatRequest) 0..=3 [Text, Fixed(4), Text, Since(3, &Text)];
-    LeaveGroup(LeaveGroupRequest) 0..=3 [Text, Until(2, &Text), Since(3, &List(&Struct(&[Text, Text])))];
+    SyncGroup(SyncGroupRequest) 0..=5 [
+        Text, Fixed(4), Text, Since(3, &Text), Since(5, &Text), Since(5, &Text), List(&Struct(&[Text, Blob])),
+    ];
+    Heartbeat(HeartbeatRequest) 0..=4 [Text, Fixed(4), Text, Since(3, &Text)];
+    LeaveGroup(LeaveGroupRequest) 0..=5 [
+        Text, Until(2, &Text), Since(3, &List(&Struct(&[Text, Text, Since(5, &Text)]))),
+    ];
     ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest) 0..=1 [
         Text, Text, Fixed(4), Text, Text, Fixed(4), List(&Text), Since(1, &Text), Text,
         List(&Struct(&[Fixed(16), INTEGERS])),
@@ -88,10 +104,14 @@ apis! {
         Text, Fixed(4), Text, Since(7, &Text), Until(4, &Fixed(8)),
         List(&Struct(&[Text, List(&Struct(&[Fixed(12), Since(6, &Fixed(4)), Text]))])),
     ];
-    OffsetFetch(OffsetFetchRequest) 1..=7 [Text, List(&Struct(&[Text, INTEGERS])), Since(7, &Fixed(1))];
+    OffsetFetch(OffsetFetchRequest) 1..=9 [
+        Until(7, &Text), Until(7, &PARTITIONS),
+        Since(8, &List(&Struct(&[Text, Since(9, &Text), Since(9, &Fixed(4)), PARTITIONS]))), Since(7, &Fixed(1)),
+    ];
+    OffsetDelete(OffsetDeleteRequest) 0..=0 [Text, PARTITIONS];
     ListGroups(ListGroupsRequest) 0..=4 [Since(4, &List(&Text))];
-    DescribeGroups(DescribeGroupsRequest) 0..=4 [List(&Text), Since(3, &Fixed(1))];
-    DeleteGroups(DeleteGroupsRequest) 0..=1 [List(&Text)];
+    DescribeGroups(DescribeGroupsRequest) 0..=5 [List(&Text), Since(3, &Fixed(1))];
+    DeleteGroups(DeleteGroupsRequest) 0..=2 [List(&Text)];
 }
 
 /// Why a request has no response. Like Kafka, the gateway then closes the connection.
@@ -107,6 +127,10 @@ pub(in crate::kafka) enum ProtocolError {
     TooLarge { found: usize, limit: usize },
     #[error("it has not authenticated: set `sasl.mechanism=PLAIN`, with its bearer token as the password")]
     Unauthenticated,
+    #[error("wrong user name or password: use a name and its token from the gateway's --bearer-tokens")]
+    WrongCredentials,
+    #[error("its bearer token was removed")]
+    TokenRevoked,
     #[error("the request has no error code for this failure: {0}")]
     Failed(String),
 }
@@ -165,6 +189,10 @@ pub(in crate::kafka) fn decode(mut frame: Bytes) -> Result<(RequestHeader, Optio
     checker.skip_field(layout).ok_or(ProtocolError::Malformed)?;
 
     let request = decode_body(api, version, &mut body).ok_or(ProtocolError::Malformed)?;
+    // `Fetch` ends with the only tagged fields that are decoded. Their content must have the announced size.
+    if api == ApiKey::Fetch && version >= 12 && body.len() != checker.remaining_bytes() {
+        return Err(ProtocolError::Malformed);
+    }
     debug_assert_eq!(
         body.len(),
         checker.remaining_bytes(),
@@ -210,6 +238,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn the_guide_lists_exactly_the_supported_versions() {
+        let rows: Vec<_> =
+            VERSIONS.iter().map(|(api, min, max)| format!("| `{api:?}` | {min} | {max} |\n")).collect();
+        let table = format!("|---|---:|---:|\n{}\n", rows.concat());
+        assert!(include_str!("../../../../../docs/kafka.md").contains(&table), "{table}");
     }
 
     #[test]
