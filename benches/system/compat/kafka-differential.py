@@ -10,7 +10,7 @@ in different states. Fails on a difference that is not in KNOWN, or whose row is
 Needs Java 17, Maven and pip.
 """
 import argparse, collections, contextlib, functools, glob, itertools, os, random, re, select, socket, subprocess, sys
-import tempfile, time, zipfile
+import tempfile, time, uuid, zipfile
 
 CACHE = os.path.join(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "sequor-peers")
 HOME = os.environ.get("SEQUOR_PEERS", CACHE) + "/kafka-differential-4.4.0"
@@ -30,7 +30,8 @@ IGNORED = {"throttle_time_ms", "error_message", "record_errors", "cluster_id", "
 ERROR, ANY = "error_code", "(?s).*"
 # By row of docs/kafka.md: the APIs, a fact about the request, and patterns for the field, Kafka's value and sequor's.
 KNOWN = {
-    "partitions": [("Metadata", "3 partitions", r"partitions\.\[[12]\].*", ANY, "None")],
+    "partitions": [("Metadata", "3 partitions", r"partitions\.\[[12]\].*", ANY, "None"),
+                   ("CreateTopics", "", "num_partitions", "3", "1")],
     "a first batch whose sequence number is not 0": [("Produce", "first batch", ERROR, "0", "59")],
     "a used sequence number with other records": [("Produce", "other records", ERROR, "0", "45")],
     "a retry of a batch older than the last five": [("Produce", "old retry", ERROR, "45", "0|46")],
@@ -41,22 +42,25 @@ KNOWN = {
     "a `Produce` response": [("Produce", "", "log_start_offset|log_append_time_ms", r"\d+", "-1")],
     "`DeleteRecords` under a running consumer": [
         ("Fetch", "continues", ERROR, "1", "0"), ("Fetch", "continues", "log_start_offset", ANY, r"\d+")],
-    "topic names": [("CreateTopics DeleteTopics Metadata DescribeConfigs IncrementalAlterConfigs", "odd name",
-                     ERROR, "3|17|42", "0|3|17")],
+    "topic names": [("CreateTopics DeleteTopics Metadata DescribeConfigs IncrementalAlterConfigs AlterConfigs",
+                     "odd name", ERROR, "3|17|42", "0|3|17")],
     "`Metadata` that creates a topic": [("Metadata", "creates", ERROR, "3", "0")],
-    "default retention": [("DescribeConfigs", "", r"\['retention.ms'\].value", "604800000", "-1")],
-    "the source of a setting": [("DescribeConfigs", "", "config_source", "1|5", "1|5")],
-    "other settings of a topic": [("IncrementalAlterConfigs", "segment.ms", ERROR, "0", "40")],
+    "default retention": [("DescribeConfigs CreateTopics", "", r"\['retention.ms'\].value", "604800000", "-1")],
+    "the source of a setting": [("DescribeConfigs CreateTopics", "", "config_source", "1|5", "1|5")],
+    "other settings of a topic": [
+        ("DescribeConfigs", "", "config_type", ANY, "0"), ("CreateTopics", "", r"configs\..*", ANY, "None"),
+        ("CreateTopics", "", r"\['max.message.bytes'\].value", "1048588", "1114112")],
+    "a `DeleteTopics` response": [("DeleteTopics", "", "topic_id", ANY, "None")],
     "a request with several errors": [
         ("Produce", "", ERROR, "3", "10|21|32|87"), ("OffsetCommit", "", ERROR, "[1-9].*", "12"),
-        ("CreateTopics IncrementalAlterConfigs", "wrong value", ERROR, "40", "3|17|37|38"),
-        ("CreateTopics IncrementalAlterConfigs", "odd name", ERROR, "17", "37|38|40")],
+        ("CreateTopics IncrementalAlterConfigs AlterConfigs", "wrong value", ERROR, "40", "3|17|37|38"),
+        ("CreateTopics IncrementalAlterConfigs AlterConfigs", "odd name", ERROR, "17", "37|38|40")],
     "a first `JoinGroup`": [("JoinGroup", "first join", ERROR, "79", "0")],
     "a commit for a topic that another member owns": [("OffsetCommit", "other owner", ERROR, "0", "22|113")],
     "a commit of a negative offset": [("OffsetFetch", "negative", "name|partitions.*", ANY, "None|-1|")],
     "a group without members and offsets": [
         ("OffsetCommit ConsumerGroupHeartbeat", "Dead", ERROR, "22|69", "25"),
-        ("DeleteGroups", "Dead", ERROR, "0", "69"),
+        ("DeleteGroups OffsetDelete", "Dead", ERROR, "0", "69"), ("OffsetDelete", "Dead", ERROR, "3", "None"),
         ("ConsumerGroupHeartbeat", "Empty", ERROR, "69", "25"), ("ListGroups", "Dead", ".*", ANY, "None"),
         ("DescribeGroups", "Dead", "group_state|protocol_type", "Empty|consumer", "Dead|")],
     "a group that is not stable, or has only offsets": [
@@ -121,7 +125,7 @@ def start_servers(stack, programs):
     run([sequor, "certs", "init", f"{work}/cluster", "--brokers", "1", "--listen", broker], check=True)
     start(sequor, "serve", "--config", f"{work}/cluster/broker-1.toml")
     wait_for("sequor", lambda: run([sequor, *context, "topic", "list"]).returncode == 0)
-    start(f"{sequor}-gateway", *context, "--listen", http, "--kafka-listen", gateway)
+    start(sequor, "gateway", *context, "--listen", http, "--kafka-listen", gateway)
     return ports[:2]
 
 
@@ -146,6 +150,10 @@ def flatten(value, names={}, path=""):
         return {} if value in ([], None) else {path: str(names.get(str(value), value))}
     parts = (flatten(it, names, f"{path}.{name}") for name, it in value.items() if name not in IGNORED)
     return {path: leaf for part in parts for path, leaf in part.items()}
+
+
+def without_topic_ids(_server, response):
+    return dict(topics=[it | dict(topic_id=None) for it in response["topics"]])
 
 
 def one(topic, partition_index=0, **fields):
@@ -203,7 +211,7 @@ class Episode:
         self.group = f"g{number}-" + self.pick("a", "a/b *,%\né", "x" * 2000)
         self.members, self.names = {}, (f"member-{index}" for index in range(1000))
         topics = [dict(name=name, num_partitions=1, replication_factor=1) for name in self.topics[:2]]
-        self.both("CreateTopics", dict(topics=topics))
+        self.both("CreateTopics", dict(topics=topics), view=without_topic_ids)
 
     def pick(self, *choices):
         return self.random.choice(choices)
@@ -220,14 +228,14 @@ class Episode:
         version = self.version(api) if version is None else version
         requests = [fields(server) if callable(fields) else fields for server in self.servers]
         responses = [view(server, server.call(api, version, via, **it)) for server, it in zip(self.servers, requests)]
-        if api in ("CreateTopics", "DeleteTopics", "IncrementalAlterConfigs"):
+        if api in ("CreateTopics", "DeleteTopics", "IncrementalAlterConfigs", "AlterConfigs"):
             self.kafka.barrier()
         return self.compare(api, version, requests[0], responses, facts)
 
     def compare(self, api, version, request, responses, facts=[]):
         """Counts the known differences, and prints the others. Returns whether Kafka has reported no error."""
         facts = {*self.facts, *filter(None, facts)}
-        if "Group" in api or api == "OffsetCommit":
+        if "Group" in api or api in ("OffsetCommit", "OffsetDelete"):
             facts.add(re.sub("Preparing|Completing", "", self.sequor.state(self.group)))
         self.history.append(re.sub(r"(.)\1{20,}", r"\1…", f"{api} v{version} {sorted(facts)[1:]} {request}")[:600])
         left, right = (flatten(it, {id: name for name, id in server.ids.items()})
@@ -265,16 +273,19 @@ class Episode:
     def fetch_offsets(self):
         version, topics = self.version("OffsetFetch"), [dict(name=it, partition_indexes=[0, 1]) for it in self.topics]
         topics = self.pick(topics, None) if version > 1 else topics
-        self.both("OffsetFetch", dict(group_id=self.group, topics=topics), version=version)
+        group = dict(group_id=self.group, topics=topics)
+        self.both("OffsetFetch", group | dict(groups=[group]), version=version)
 
     def inspect_group(self):
         own = lambda _, body: body | dict(groups=[it for it in body["groups"] if it["group_id"] == self.group])
         self.both("ListGroups", dict(states_filter=self.pick([], [], ["Stable"], ["empty"])), view=own)
         if all(name in self.sequor.ids for name in self.members):  # A new member learns its id when the join ends.
             self.both("DescribeGroups", dict(groups=[self.group]))
-        self.both("FindCoordinator", dict(key=self.group))
+        self.both("FindCoordinator", dict(key=self.group, coordinator_keys=[self.group, "other"]))
 
     def delete_group(self):
+        self.both("OffsetDelete", dict(group_id=self.group, topics=one(self.pick(*self.topics), self.rarely(0, 1))))
+        self.fetch_offsets()
         self.both("DeleteGroups", dict(groups_names=[self.group]))
 
 
@@ -336,9 +347,11 @@ class Records(Episode):
         """Reads to the end of a topic, because the servers may divide the records into responses differently."""
         def read(server):
             records, offset = [], start
+            lookup = dict(topics=[dict(name=self.topics[topic])], allow_auto_topic_creation=False)
+            topic_id = server.call("Metadata", 12, **lookup)["topics"][0]["topic_id"] or uuid.uuid4()
             while True:
                 partitions = [dict(partition=index, fetch_offset=offset, partition_max_bytes=limit)]
-                topics = [dict(topic=self.topics[topic], partitions=partitions)]
+                topics = [dict(topic=self.topics[topic], topic_id=topic_id, partitions=partitions)]
                 response = server.call("Fetch", version, topics=topics, **fields)
                 [partition] = response["responses"][0]["partitions"]
                 for batch in kafka.record.MemoryRecords(bytes(partition["records"] or b"")):
@@ -383,19 +396,22 @@ class Topics(Episode):
 
     def setting(self):
         name = self.pick(*self.VALUES)
-        name, value = self.rarely((name, self.pick(*self.VALUES[name])), (name, "wrong"), ("segment.ms", "86400000"))
+        name, value = self.rarely((name, self.pick(*self.VALUES[name])), (name, "wrong"), ("segment.ms", "86400000"),
+                                  ("segment.ms", "wrong"), ("retention.msec", "wrong"))
         return dict(name=name, value=value), [name, f"{value} value"]
 
     def create(self):
         (setting, facts), name, count = self.setting(), self.name(), self.rarely(self.pick(1, -1), 0, 3)
         topic = dict(name=name, num_partitions=count, configs=self.pick([], [setting]),
                      replication_factor=self.rarely(self.pick(1, -1), 0) if count else 1)
-        if self.both("CreateTopics", dict(topics=[topic], validate_only=self.rarely(False, True)), facts) and count > 1:
+        fields = dict(topics=[topic], validate_only=self.rarely(False, True))
+        if self.both("CreateTopics", fields, facts, view=without_topic_ids) and count > 1:
             self.both("Metadata", dict(topics=[dict(name=name)], allow_auto_topic_creation=False), ["3 partitions"], 4)
             raise EndOfEpisode
 
     def delete(self):
-        self.both("DeleteTopics", dict(topic_names=[self.name()], timeout_ms=30_000))
+        name = self.name()
+        self.both("DeleteTopics", dict(topic_names=[name], topics=[dict(name=name)], timeout_ms=30_000))
 
     def metadata(self):
         own = lambda _, body: body | dict(topics=[it | dict(topic_id=bool(it.get("topic_id"))) for it in body["topics"]
@@ -412,9 +428,10 @@ class Topics(Episode):
 
     def alter(self):
         setting, facts = self.setting()
-        configs = [setting | dict(config_operation=self.pick(0, 0, 1))]
+        api = self.pick("AlterConfigs", "IncrementalAlterConfigs")
+        configs = [setting if api == "AlterConfigs" else setting | dict(config_operation=self.pick(0, 0, 1))]
         resources = [dict(resource_type=2, resource_name=self.name(), configs=configs)]
-        self.both("IncrementalAlterConfigs", dict(resources=resources, validate_only=self.rarely(False, True)), facts)
+        self.both(api, dict(resources=resources, validate_only=self.rarely(False, True)), facts)
 
     def describe(self):
         resource = dict(resource_type=2, resource_name=self.name(), configuration_keys=list(self.VALUES))
@@ -503,7 +520,8 @@ class ClassicGroup(Episode):
         for member in self.members if is_syncing else []:
             owned = [(topic, [0]) for topic, owner in self.owners.items() if owner == member]
             assignments[member] = kafka.protocol.consumer.ConsumerProtocolAssignment(0, owned, None).encode()
-        self.both("SyncGroup", lambda server: identity(server) | dict(assignments=[
+        protocol = dict(protocol_type="consumer", protocol_name="range")
+        self.both("SyncGroup", lambda server: identity(server) | protocol | dict(assignments=[
             dict(member_id=server.ids[member], assignment=it) for member, it in assignments.items()]), via=name)
 
     def heartbeat(self):

@@ -22,7 +22,7 @@ gateways through relays, which lose two Produce responses of each client in each
 | `expired` | the producers are deleted, and both gateways restart three days later, by `faketime` |
 
 Fails if a record is lost or reordered in the topic or at the consumer, if an idempotent producer duplicates one, if a
-fault misses a client, or if a consumer has to join its group again while nothing fails.
+fault misses a client, or if a group of three consumers does not settle, or rebalances while nothing fails.
 """
 import argparse, collections, concurrent.futures, contextlib, json, os, pathlib, random, shutil, socket, struct
 import subprocess, sys, tempfile, threading, time
@@ -35,6 +35,7 @@ ROUNDS = ["refused", "leader", *GATEWAYS]
 VARIANTS = ["java-kip848", "librdkafka-kip848"]
 NOT_IDEMPOTENT, WITHOUT_GROUPS = {"kafka-go", "rskafka"}, {"rskafka"}
 LINES_PER_ROUND = 50
+MEMBERS_AT_REST = 3
 TIMEOUT_S = 120
 # A killed server restarts when all producers have failed over, or after this time: a client may know no other gateway.
 DOWNTIME_MAX_S = 10
@@ -123,29 +124,33 @@ class Relay:
         if not (client := self.clients.get(frame[10:body].decode())):
             return
         if api == PRODUCE:
-            assert version <= 8, "the relay cannot parse flexible versions of Produce"
-            assert frame[body:body + 4] == b"\xff" * 4, "expected no transactional id, and acks=all"
+            # From version 9 on, the header has tagged fields, and lengths are compact.
+            expected = b"\0\0\xff\xff" if version >= 9 else b"\xff" * 4
+            assert frame[body:body + 4] == expected, "expected no transactional id, and acks=all"
             if refuse := client.leader is None:
                 # The gateway rejects this value of `acks`, and `on_response` replaces the error code.
                 struct.pack_into(">h", frame, body + 2, 2)
-            client.leader, produces[correlation_id] = self.gateway, (client, refuse)
+            client.leader, produces[correlation_id] = self.gateway, (client, refuse, version)
             client.pause_at("request")
         elif api in (FIND_COORDINATOR, JOIN_GROUP):
-            client.heartbeats = 0
+            client.heartbeats.clear()
             client.joins += api == JOIN_GROUP
         elif api == (CONSUMER_GROUP_HEARTBEAT if client.name in VARIANTS else HEARTBEAT):
-            client.heartbeats, client.coordinator = client.heartbeats + 1, self.gateway
+            client.heartbeats[threading.current_thread()] += 1
+            client.coordinator = self.gateway
             if api == CONSUMER_GROUP_HEARTBEAT:
                 # The member epoch follows the header's tagged fields, the group id and the member id.
                 member_id = body + 1 + frame[body + 1]
                 epoch, = struct.unpack_from(">i", frame, member_id + frame[member_id])
-                client.joins, client.epoch = client.joins + (epoch != client.epoch), epoch
+                member = bytes(frame[member_id:member_id + frame[member_id]])
+                client.joins += epoch != client.epochs.get(member)
+                client.epochs[member] = epoch
 
     def on_response(self, frame, produces):
-        client, refuse = produces.pop(struct.unpack_from(">i", frame)[0], (None, False))
+        client, refuse, version = produces.pop(struct.unpack_from(">i", frame)[0], (None, False, 0))
         if not client:
             return
-        error_at = 18 + len(client.name)
+        error_at = (12 if version >= 9 else 18) + len(client.name)
         error, = struct.unpack_from(">h", frame, error_at)
         if refuse and error == INVALID_REQUIRED_ACKS:
             struct.pack_into(">h", frame, error_at, NOT_ENOUGH_REPLICAS)
@@ -231,8 +236,11 @@ class Client:
         self.name, self.library, self.processes, self.failure = name, name.removesuffix("-kip848"), [], None
         self.acknowledged, self.retries, self.consumed, self.produce_waits, self.consume_waits = 0, 0, [], [], []
         # The relays use the rest. `leader` and `coordinator` are the gateways that this client used last.
-        self.leader = self.coordinator = self.killed = self.epoch = self.breakpoint = None
-        self.joins, self.heartbeats, self.lose_response, self.paused = 0, 0, False, False
+        self.leader = self.coordinator = self.killed = self.breakpoint = None
+        self.epochs = {}
+        self.joins, self.lose_response, self.paused = 0, False, False
+        # The heartbeats since the last join, by the thread that relays their connection.
+        self.heartbeats = collections.Counter()
         self.faults, self.errors, self.resumed = collections.Counter(), collections.Counter(), threading.Event()
         installing = self.script(["install.sh"])
         printed = installing.communicate()[0].splitlines()
@@ -247,14 +255,14 @@ class Client:
         return subprocess.Popen([path, *command[1:]], cwd=directory, text=True,
                                 env=os.environ | environment | {"SOURCE": source}, stdout=subprocess.PIPE, **kwargs)
 
-    def start(self, cluster):
+    def start(self, cluster, role):
         brokers = ",".join(relay.address for relay in cluster.relays)
         protocol = "consumer" if self.name in VARIANTS else "classic"
         environment = {"NAME": self.name, "KAFKA_BROKERS": brokers, "GROUP_PROTOCOL": protocol}
-        for role in "produce", "consume":
-            with open(f"{cluster.directory}/{self.name}-{role}.log", "w") as log:
-                self.processes.append(self.script(["start.*", role], environment, stdin=subprocess.PIPE, stderr=log))
-        spawn(self.consumed.extend, map(int, self.processes[1].stdout))
+        with open(f"{cluster.directory}/{self.name}-{role}.log", "a") as log:
+            self.processes.append(self.script(["start.*", role], environment, stdin=subprocess.PIPE, stderr=log))
+        if role == "consume":
+            spawn(self.consumed.extend, map(int, self.processes[-1].stdout))
 
     def stop(self):
         for process in self.processes:
@@ -303,17 +311,21 @@ class Client:
             self.produce(first + (end - first) * line // LINES_PER_ROUND)
         self.catch_up()
 
-    def wait_for_heartbeats(self, count):
-        self.heartbeats = 0
-        if self.name not in WITHOUT_GROUPS:
-            self.wait_until(lambda: self.heartbeats >= count, "the consumer sends no heartbeats")
+    def wait_until_group_is_stable(self):
+        self.heartbeats.clear()
+        # Further heartbeats of a member show that its first was accepted, and that it has its assignment.
+        is_stable = lambda: sum(count >= 4 for count in list(self.heartbeats.values())) >= MEMBERS_AT_REST
+        self.wait_until(is_stable, "the group does not settle")
 
-    def rest(self, seconds):
-        # A second heartbeat in a row shows that the first was accepted.
-        self.wait_for_heartbeats(2)
+    def rest(self, cluster, seconds):
+        if self.name in WITHOUT_GROUPS or self.failure:
+            return
+        for _ in range(1, MEMBERS_AT_REST):
+            self.start(cluster, "consume")
+        self.wait_until_group_is_stable()
         joins = self.joins
         poll(lambda: self.failure, seconds)
-        self.wait_for_heartbeats(2)
+        self.wait_until_group_is_stable()
         self.produce(self.acknowledged + 1)
         self.catch_up()
         if self.joins != joins:
@@ -394,7 +406,7 @@ def run_rounds(cluster, clients, pool, records, rest_s):
             each.result()
     if rest_s:
         print(f"{time.strftime('%X')} rest", file=sys.stderr)
-        list(pool.map(lambda client: client.rest(rest_s), clients))
+        list(pool.map(lambda client: client.rest(cluster, rest_s), clients))
     print(f"{time.strftime('%X')} expired", file=sys.stderr)
     cluster.expire_producers()
     list(pool.map(lambda client: (client.produce(client.acknowledged + 500), client.catch_up()), clients))
@@ -440,7 +452,8 @@ def main():
                 cluster.command("topic", "create", client.name)
             wait_for("the gateways", cluster.is_ready)
             for client in clients:
-                client.start(cluster)
+                client.start(cluster, "produce")
+                client.start(cluster, "consume")
             run_rounds(cluster, clients, pool, options.records, options.rest)
             passed = report(cluster, clients)
         finally:

@@ -122,6 +122,6 @@ def start_sequor(processes, programs):
         processes.start(f"broker-{number}", [sequor, "serve", "--config", f"cluster/broker-{number}.toml"])
     processes.run([sequor, "--context", context, "topic", "list"])
     http, kafka = free_addresses(2)
-    processes.start("gateway", [f"{sequor}-gateway", "--context", context, "--listen", http, "--kafka-listen", kafka])
+    processes.start("gateway", [sequor, "gateway", "--context", context, "--listen", http, "--kafka-listen", kafka])
     wait_for_listener(kafka)
     return kafka, context

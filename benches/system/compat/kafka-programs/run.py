@@ -169,6 +169,7 @@ def groups(cluster):
     expect("live groups that --delete rejects", tool(f"{both} --delete", check=False).count("GroupNotEmpty"), 2)
     cluster.kill(*names)
     cluster.produce("t", numbered(100, 130))
+    wait_for("the members to expire", lambda: tool(f"{both} --describe --state").count("Empty") == 2)
     expect_rows("--describe", "t 0 100 130 30 - - -")
     expect_rows("--reset-offsets --topic t --shift-by -3 --execute", "t 0 97")
     resumed = "--topic t --group consumer --command-property group.protocol=consumer --max-messages 33"
