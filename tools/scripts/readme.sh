@@ -26,10 +26,11 @@ run_page() (
     for block in "$scratch/blocks"/*; do
         if grep -q '^cargo ' "$block"; then continue; fi
         sed -E '/ # .*until Ctrl-C/ s/^(.*[^ ]) +# .*$/timeout -s INT 5 \1 || [ $? = 124 ]/' "$block" > "$scratch/block"
-        # Each block runs in its own session, so that its background processes can be killed with it.
+        # Each block runs in its own session, so that its background processes can be killed with it. They hold the
+        # pipe open until they have exited, so none of them still writes to the directory when it is removed.
         code=0
         setsid --wait bash -c 'bash -euo pipefail "$1"; code=$?; trap "" TERM; kill 0; exit $code' - "$scratch/block" \
-            > "$scratch/printed" 2>&1 < /dev/null || code=$?
+            2>&1 < /dev/null | cat > "$scratch/printed" || code=$?
         missing=$(sed -En 's/^(.* )?# //p' "$block" | { grep -o '"[^"]*"' || true; } | tr -d '"' |
             while read -r expected; do grep -qF -- "$expected" "$scratch/printed" || echo "$expected"; done)
         if [ "$code" != 0 ] || [ -n "$missing" ]; then
