@@ -2,7 +2,7 @@
 
 use sequor_broker::core::{OutgoingResponse, RequestOrigin, StreamId};
 use sequor_client::protocol::{
-    Acks, AppendRequest, Epoch, GetEndRequest, KeyRange, Offset, OffsetSpec, Op, RecordFilter, Request,
+    AppendRequest, Epoch, GetEndRequest, KeyRange, Offset, OffsetSpec, Op, RecordFilter, Request,
     RequestMetadata, Response, RetainRequest, Revision, Sequence, SubscribeRequest, WatchQuery,
     batch::BatchBuilder,
 };
@@ -137,7 +137,7 @@ fn rebatched_retry_causes_no_page_fault() {
     }
 
     let batch = batch.seal(producer, Epoch(1), Sequence(0));
-    let retry = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch };
+    let retry = AppendRequest::new(batch, Sequence(0));
     serve_cold(&mut cluster, retry.into(), |response| offset_of(&response) == (Offset(0), true));
 }
 

@@ -4,7 +4,7 @@ use sequor_broker::core::{CoreStartupState, RetentionPolicy, Subscription};
 use sequor_client::{
     Record,
     protocol::{
-        Acks, AppendRequest, ChangeTopicRequest, Epoch, ListTopicsRequest, Offset, ProducerId, RecordFilter,
+        AppendRequest, ChangeTopicRequest, Epoch, ListTopicsRequest, Offset, ProducerId, RecordFilter,
         Response, Sequence, TopicChange, TopicErasure, TopicRetention,
         batch::{Batch, BatchBuilder},
     },
@@ -57,7 +57,7 @@ impl QuietCluster {
         let first = Sequence(self.next_sequence);
         values.iter().for_each(|value| batch.push(&Record::new(*value).with_topic(topic)).unwrap());
         let batch = batch.seal(self.producer, Epoch(1), first);
-        self.cluster.call(AppendRequest { acks: Acks::Quorum, first_unacked: first, batch }.into());
+        self.cluster.call(AppendRequest::new(batch, first).into());
         self.next_sequence += values.len() as u64;
     }
 

@@ -71,6 +71,7 @@ mod state_machine;
 mod state_machine_limits;
 mod subscriptions;
 mod topic_groups;
+mod topic_prefixes;
 mod topic_storage;
 mod topics;
 mod trimmed_repair;

@@ -1,7 +1,7 @@
 //! Looks up the first record that was written at or after a timestamp, even if the brokers' clocks jumped.
 
 use sequor_client::protocol::{
-    Acks, AppendRequest, Epoch, GetEndRequest, LogBounds, Offset, OffsetSpec, Request, Response, Sequence,
+    AppendRequest, Epoch, GetEndRequest, LogBounds, Offset, OffsetSpec, Request, Response, Sequence,
     TrimResponse, batch::BatchBuilder,
 };
 
@@ -25,7 +25,7 @@ fn cluster_with_writes_at(wall_times_ms: impl IntoIterator<Item = u64>) -> (Manu
         let mut builder = BatchBuilder::new();
         (0..records).for_each(|_| builder.push_value(None, &vec![b'x'; bytes], 0).unwrap());
         let batch = builder.seal(producer, Epoch(1), Sequence(times_ms.len() as u64));
-        let append = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch };
+        let append = AppendRequest::new(batch, Sequence(0));
         assert_eq!(offset_of(&cluster.call(Request::Append(append))), (Offset(times_ms.len() as u64), false));
 
         times_ms.extend((0..records).map(|_| wall_ms));

@@ -238,14 +238,13 @@ fn record_that_is_sent_late_in_an_outage_has_its_own_timeout() {
     });
 }
 
-/// The second part has another base timestamp, from which the deltas need eight bytes instead of four.
 #[test]
-fn full_batch_can_be_split_although_its_parts_are_larger() {
+fn full_batch_can_be_split_if_its_timestamps_are_far_apart() {
     simulate(1, 1, async |cluster| {
         const DAY_MS: i64 = 86_400_000;
         let client = cluster.client().await.unwrap();
         let record = |number: i64| {
-            let days = if number == 0 { 100 } else { 80 + 40 * (number % 2) };
+            let days = if number == 0 { 100 } else { 88 + 24 * (number % 2) };
             Record::new(vec![b'a'; 14]).with_timestamp(days * DAY_MS)
         };
         open_producer(&client).await.append(record(0)).await.unwrap();

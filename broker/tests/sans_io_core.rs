@@ -249,7 +249,7 @@ fn corrupt_batch_is_rejected_and_the_broker_keeps_running() {
     let producer = cluster.open_producer("a");
     let mut bad = batch(producer, 0, "x").to_vec();
     *bad.last_mut().unwrap() ^= 1;
-    let append_bad = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: bad.into() };
+    let append_bad = AppendRequest::new(bad.into(), Sequence(0));
     let response = cluster.call(Request::Append(append_bad));
     assert!(matches!(response, Response::Rejected(Rejection::BadChecksum { .. })), "{response:?}");
     assert_eq!(offset_of(&cluster.call(append_request(producer, 0, "x"))), (Offset(0), false));
@@ -356,7 +356,7 @@ fn leader_confirms_leadership_before_rejecting_a_newer_epoch() {
     let mut builder = BatchBuilder::new();
     builder.push_value(None, b"x", 0).unwrap();
     let batch = builder.seal(producer, Epoch(2), Sequence(0));
-    cluster.send(Request::Append(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch }));
+    cluster.send(Request::Append(AppendRequest::new(batch, Sequence(0))));
     cluster.run_iteration(1);
     assert_eq!(cluster.poll_response(), None, "another leader may have granted epoch 2");
 }
@@ -392,7 +392,7 @@ fn malformed_batch_is_rejected_despite_a_valid_checksum() {
         let mut bytes = batch(producer, 0, "x").to_vec();
         bytes[at] ^= 0xff;
         let batch = Batch::parse_trusted(bytes.into()).unwrap().with_epoch(Epoch(1)).into_bytes();
-        let append = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch };
+        let append = AppendRequest::new(batch, Sequence(0));
         let response = cluster.call(Request::Append(append));
         let rejected = matches!(
             response,

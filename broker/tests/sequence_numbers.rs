@@ -1,8 +1,8 @@
 //! Sequence numbers: duplicates with different batch boundaries, aborted sequence numbers, and retired producers.
 
 use sequor_client::protocol::{
-    Acks, AppendRequest, AppendResponse, Epoch, Offset, OffsetSpan, ProducerId, Rejection, Request,
-    ResolveRequest, Response, RetireRequest, Sequence, SequenceOutcome, batch::BatchBuilder,
+    AppendRequest, AppendResponse, Epoch, Offset, OffsetSpan, ProducerId, Rejection, Request, ResolveRequest,
+    Response, RetireRequest, Sequence, SequenceOutcome, batch::BatchBuilder,
 };
 
 use crate::manual_cluster::*;
@@ -15,7 +15,7 @@ fn append_values_request(producer: ProducerId, first: u64, values: &[&str]) -> R
         builder.push_value(None, value.as_bytes(), i64::from(values.len() as u32) * 100 + at).unwrap();
     }
     let batch = builder.seal(producer, Epoch(1), Sequence(first));
-    Request::Append(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch })
+    Request::Append(AppendRequest::new(batch, Sequence(0)))
 }
 
 fn expect_append_response(response: Response) -> AppendResponse {

@@ -4,8 +4,8 @@ use sequor_broker::core::{HaltReason, Subscription, applied_state::restore::Rest
 use sequor_client::{
     Record, Transaction,
     protocol::{
-        Acks, AppendRequest, ChangeTopicRequest, Epoch, LimitedResourceKind, LogPin, LogPinHolder, Offset,
-        Op, ProducerId, RecordFilter, Rejection, Request, Response, Sequence, TopicChange, TopicRetention,
+        AppendRequest, ChangeTopicRequest, Epoch, LimitedResourceKind, LogPin, LogPinHolder, Offset, Op,
+        ProducerId, RecordFilter, Rejection, Request, Response, Sequence, TopicChange, TopicRetention,
         batch::BatchBuilder,
     },
 };
@@ -24,7 +24,7 @@ pub(crate) fn append_to(topic: &str, producer: ProducerId, sequence: u64, bytes:
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(vec![b'r'; bytes]).with_topic(topic)).unwrap();
     let batch = batch.seal(producer, Epoch(1), Sequence(sequence));
-    AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(sequence), batch }.into()
+    AppendRequest::new(batch, Sequence(sequence)).into()
 }
 
 pub(crate) fn create_topic_request(name: &str, retention: TopicRetention) -> Request {

@@ -186,6 +186,18 @@ impl Client {
         self.call_with_timeout(request, TargetBroker::Leader, self.shared.config.request_timeout).await
     }
 
+    /// Like [`Client::call`], but returns once the request is queued. The request proceeds whether or not the returned
+    /// future is polled, so a caller can pipeline requests in order.
+    #[doc(hidden)]
+    pub async fn start_call<O: Rpc>(
+        &self,
+        request: O,
+    ) -> impl Future<Output = Result<O::Response, CallError>> {
+        let timeout = self.shared.config.request_timeout;
+        let response = self.queue_request(request.into(), TargetBroker::Leader, Vec::new(), timeout).await;
+        async { Ok(typed_response::<O>(response.await?)) }
+    }
+
     /// Like [`Client::call`], but also sends these fencing tokens. The client adds the tokens of its own locks that the
     /// request needs.
     ///
@@ -241,11 +253,23 @@ impl Client {
         tokens: Vec<Token>,
         timeout: Duration,
     ) -> Pin<Box<dyn Future<Output = Result<Response, CallError>> + Send + '_>> {
-        Box::pin(async move {
-            let deadline = Instant::now() + timeout.min(*Config::REQUEST_TIMEOUT_RANGE.end());
-            let command = |reply| DriverCommand::Call { request, target, tokens, deadline, reply };
-            self.send_command(command).await.unwrap_or(Err(CallError::Closed))
-        })
+        Box::pin(async move { self.queue_request(request, target, tokens, timeout).await.await })
+    }
+
+    /// Passes a request to the driver, and returns a future for its response.
+    async fn queue_request(
+        &self,
+        request: Request,
+        target: TargetBroker,
+        tokens: Vec<Token>,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Response, CallError>> {
+        let deadline = Instant::now() + timeout.min(*Config::REQUEST_TIMEOUT_RANGE.end());
+        let (reply, response) = oneshot::channel();
+        if let Some(slot) = self.reserve_command_slot().await {
+            slot.send(DriverCommand::Call { request, target, tokens, deadline, reply });
+        }
+        async { response.await.unwrap_or(Err(CallError::Closed)) }
     }
 
     /// Returns the offset range and revision of the log. Every record that was acknowledged before this call is below

@@ -13,7 +13,8 @@ fn arbitrary_bytes() -> impl Strategy<Value = Bytes> {
 }
 
 fn arbitrary_record() -> impl Strategy<Value = Record> {
-    let header = (arbitrary_bytes(), arbitrary_bytes()).prop_map(|(name, value)| Header { name, value });
+    let header = (arbitrary_bytes(), proptest::option::of(arbitrary_bytes()))
+        .prop_map(|(name, value)| Header { name, value });
     (
         -1_000_000i64..1_000_000,
         option::of(arbitrary_bytes()),
@@ -45,7 +46,7 @@ fn read_records(batch: &Batch) -> Vec<Record> {
 }
 
 fn to_owned_record(record: RecordRef<'_>) -> Record {
-    let header = |(name, value)| Header { name: copy(name), value: copy(value) };
+    let header = |(name, value): (_, Option<_>)| Header { name: copy(name), value: value.map(copy) };
     Record {
         timestamp: record.timestamp,
         key: record.key.map(copy),
@@ -218,7 +219,7 @@ fn unknown_format_features_are_rejected_as_unsupported() {
     for (at, value, what) in [
         (0, 2, ProtocolFeature::BatchFormat(2)),
         (1, 8, ProtocolFeature::Flags(8)),
-        (2, 2, ProtocolFeature::Codec(2)),
+        (2, 3, ProtocolFeature::Codec(3)),
         (3, 2, ProtocolFeature::DigestHash(2)),
     ] {
         let mut bytes = valid.to_vec();
@@ -242,9 +243,10 @@ proptest! {
     fn compression_preserves_records_and_digest(
         values in vec("[a-c]{0,60}", 1..40),
         timestamps: bool,
+        codec in prop_oneof![Just(CompressionCodec::Lz4), Just(CompressionCodec::Zstd)],
     ) {
         let plain = Batch::parse(seal_values(&values, timestamps, CompressionCodec::None)).unwrap();
-        let compressed = Batch::parse(seal_values(&values, timestamps, CompressionCodec::Lz4)).unwrap();
+        let compressed = Batch::parse(seal_values(&values, timestamps, codec)).unwrap();
         prop_assert!(compressed.bytes().len() <= plain.bytes().len());
         prop_assert_eq!(compressed.digest(), plain.digest());
         prop_assert_eq!(compressed.record_count(), plain.record_count());
@@ -264,8 +266,8 @@ proptest! {
         let mut bytes = compressed.bytes().to_vec();
         bytes[at] ^= 1 << bit;
         // Even if the checksum is skipped, the digest covers the producer's original records.
-        let changed = Batch::parse_trusted(bytes.into()).unwrap();
-        let found = changed.decompressed().and_then(|batch| batch.check_records().and_then(|()| batch.verify_digest()));
+        let changed = Batch::parse_trusted(bytes.into()).and_then(|batch| batch.decompressed());
+        let found = changed.and_then(|batch| batch.check_records().and_then(|()| batch.verify_digest()));
         prop_assert!(found.is_err());
     }
 }
@@ -296,7 +298,7 @@ fn oversized_decompressed_length_is_rejected_before_allocating() {
     let values: Vec<_> = (0..200).map(|at| format!("value {at}")).collect();
     let mut bytes = seal_values(&values, false, CompressionCodec::Lz4).to_vec();
     bytes[64..68].copy_from_slice(&u32::MAX.to_le_bytes());
-    let rejection = Batch::parse_trusted(bytes.into()).unwrap().decompressed().unwrap_err();
+    let rejection = Batch::parse_trusted(bytes.into()).unwrap_err();
     assert!(
         matches!(rejection, Rejection::TooLarge { what: InvalidRequestPart::Records, .. }),
         "{rejection:?}"
@@ -305,11 +307,11 @@ fn oversized_decompressed_length_is_rejected_before_allocating() {
 
 #[test]
 fn first_record_can_be_removed_from_a_full_batch_whose_other_timestamps_are_far_apart() {
-    const TWENTY_DAYS_MS: i64 = 20 * 86_400_000;
-    for codec in [CompressionCodec::None, CompressionCodec::Lz4] {
+    const TWELVE_DAYS_MS: i64 = 12 * 86_400_000;
+    for codec in [CompressionCodec::None, CompressionCodec::Lz4, CompressionCodec::Zstd] {
         let mut builder = BatchBuilder::new().with_codec(codec).with_topic(Some("audit".into()));
         builder.push_value(None, b"a secret", 0).unwrap();
-        for timestamp in [TWENTY_DAYS_MS, -TWENTY_DAYS_MS].into_iter().cycle().take(BATCH_RECORDS_MAX - 1) {
+        for timestamp in [TWELVE_DAYS_MS, -TWELVE_DAYS_MS].into_iter().cycle().take(BATCH_RECORDS_MAX - 1) {
             builder.push_value(None, b"8 bytes.", timestamp).unwrap();
         }
 

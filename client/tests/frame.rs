@@ -152,7 +152,7 @@ fn encoder_enforces_request_limits() {
     assert!(matches!(rejection, Rejection::TooLarge { what: InvalidRequestPart::Tokens, .. }));
 
     let batch = Bytes::from(vec![0; BATCH_BYTES_MAX + 1]);
-    let append = AppendRequest { acks: Default::default(), first_unacked: Default::default(), batch };
+    let append = AppendRequest::new(batch, Default::default());
     let rejection =
         encode_request(RequestId(1), &RequestMetadata::default(), &Request::Append(append)).unwrap_err();
     assert!(matches!(rejection, Rejection::TooLarge { what: InvalidRequestPart::Batch, .. }));

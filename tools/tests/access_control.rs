@@ -32,7 +32,7 @@ const COMMANDS: [(&str, &[&str]); 21] = [
     ("append log", &["append", "line"]),
     ("append producer:billing/*", &["append", "--producer", "billing/1", "line"]),
     ("read log", &["tail", "--from", "start", "-n", "1"]),
-    ("manage topic:orders", &["topic", "create", "orders"]),
+    ("manage topic:orders", &["topic", "create", "orders", "--retention", "forever"]),
     ("append topic:orders", &["append", "--topic", "orders", "line"]),
     ("read state", &["topic", "list"]),
     ("write keys:invoices/", &["kv", "put", "invoices/1", "open"]),

@@ -67,7 +67,7 @@ fn commands_write_read_consume_and_manage_a_topic() {
     );
     assert_fails(&cluster, ("tail --topic missing", ""), 3, "does not exist");
     assert_fails(&cluster, ("consumer run typo --topic missing --until-end -- cat", ""), 3, "does not exist");
-    assert_fails(&cluster, ("tail --topic a*", ""), 2, "invalid name");
+    assert_fails(&cluster, ("tail --topic a*b", ""), 2, "invalid name");
 
     let bill =
         r#"sed -u 's/^{"offset":\([0-9]*\).*/{"ack":\1,"results":[{"topic":"invoices","value":"\1"}]}/'"#;
@@ -174,4 +174,43 @@ fn consumer_reports_skipped_records_and_stops_at_a_fenced_topic() {
     run_ok(&cluster, "append --topic in", "d\n");
     assert_fails(&cluster, (forward, ""), 3, "a fence protects the topic");
     assert_eq!(run_ok(&cluster, "tail --topic out", ""), "2\n");
+}
+
+#[test]
+fn commands_never_show_one_partition_as_the_whole_topic() {
+    let cluster = Cluster::start();
+    run_ok(&cluster, "topic create t --partitions 2 --retention forever", "");
+    run_ok(&cluster, "topic alter t --partitions 3", "");
+    for (topic, line) in [("t#2", "a\n"), ("other", "-\n"), ("t#0", "b\n"), ("t#1", "c\n")] {
+        run_ok(&cluster, &format!("append --compress zstd --topic {topic}"), line);
+    }
+    run_ok(&cluster, "trim --before 3", "");
+
+    for (flags, expected) in [
+        ("t", "a\nb\nc\n"),
+        ("t -2", "b\nc\n"),
+        ("t --since 1h -n 1", "a\n"),
+        ("t#0", "b\n"),
+        ("t#* --from 1", "b\nc\n"),
+    ] {
+        assert_eq!(run_ok(&cluster, &format!("tail --topic {flags}"), ""), expected, "{flags}");
+    }
+    for command in ["topic list t -o json", "topic describe t -o json"] {
+        let topic: Value = serde_json::from_str(&run_ok(&cluster, command, "")).unwrap();
+        assert_eq!(json!([topic["partitions"], topic["records"], topic["end_offset"]]), json!([3, 3, null]));
+    }
+    assert!(run_ok(&cluster, "topic describe t", "").contains("cleanup.policy=compact"));
+    for command in ["tail --topic t --from 1", "topic trim t --before 1", "consumer run g --topic t -- cat"] {
+        assert_fails(&cluster, (command, ""), 3, "has several partitions");
+    }
+    assert_fails(
+        &cluster,
+        ("consumer run g --topic t --partitions 2 -- cat", ""),
+        3,
+        "has several partitions",
+    );
+    assert_eq!(run_ok(&cluster, "consumer list -o json", ""), "");
+    assert_eq!(run_ok(&cluster, "topic trim t#0 --before 1", ""), "1\n");
+    assert_fails(&cluster, ("topic alter t --partitions 2", ""), 3, "has 3 partitions");
+    assert_fails(&cluster, ("topic delete t", ""), 2, "its 2 records");
 }

@@ -477,7 +477,7 @@ fn compressed_batches_are_decompressed_and_verified() {
     // A batch whose compressed bytes are garbage, but whose checksum is valid.
     let mut bytes = valid.op.batch.bytes().to_vec();
     let end = bytes.len();
-    bytes[64..end].fill(0xff);
+    bytes[68..end].fill(0xff);
     let garbage = Batch::parse_trusted(bytes.into()).unwrap().with_epoch(Epoch(1));
     builder.write_sync_marker();
     builder.save();

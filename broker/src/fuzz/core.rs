@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use sequor_protocol::{
-    Acks, AppendRequest, BrokerId, ClusterId, Epoch, GetEndRequest, GetStatusRequest, Incarnation, Instance,
+    AppendRequest, BrokerId, ClusterId, Epoch, GetEndRequest, GetStatusRequest, Incarnation, Instance,
     ListProducersRequest, OpenProducerRequest, ProducerId, Request, RequestId, RequestMetadata, Sequence,
     Timeline, batch::BatchBuilder,
 };
@@ -231,7 +231,7 @@ fn append_request(first: u64) -> Request {
         builder.push_value(None, &[at; 20], 0).expect("two small records fit");
     }
     let batch = builder.seal(ProducerId(1), Epoch(1), Sequence(first));
-    Request::Append(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch })
+    Request::Append(AppendRequest::new(batch, Sequence(0)))
 }
 
 fn read_request(argument: u64) -> Request {

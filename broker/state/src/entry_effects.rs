@@ -67,6 +67,7 @@ pub(crate) fn validate_batch(batch: Bytes) -> Result<(Batch, usize), Rejection> 
     let decompressed = batch.decompressed()?;
     crate::cpu_cost::charge_bytes(decompressed.bytes().len());
     decompressed.check_records()?;
+    decompressed.check_timestamps()?;
     decompressed.verify_digest()?;
     Ok((batch, decompressed.bytes().len()))
 }

@@ -6,7 +6,8 @@
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::limits::{
-    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BULK_DELETION_KEYS, IN_FLIGHT_BATCHES_MAX, SESSION_TTL_MS_MAX,
+    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BULK_DELETION_KEYS, DECOMPRESSED_BYTES_MAX, IN_FLIGHT_BATCHES_MAX,
+    SESSION_TTL_MS_MAX,
 };
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -20,6 +21,7 @@ pub const FEATURE_LEVEL: u16 = RELEASES[RELEASES.len() - 1].0;
 const _: () = assert!(
     BATCH_BYTES_MAX == 1088 << 10
         && BATCH_RECORDS_MAX == 65_536
+        && DECOMPRESSED_BYTES_MAX == 8 << 20
         && BULK_DELETION_KEYS == 1024
         && IN_FLIGHT_BATCHES_MAX == 4096
         && SESSION_TTL_MS_MAX == 3_600_000,

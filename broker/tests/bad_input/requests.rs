@@ -3,7 +3,7 @@
 use sequor_client::{
     AppendError, CallError, Record,
     protocol::{
-        Acks, AppendRequest, Epoch, GetEndRequest, Instance, InvalidRequestPart, Offset, OpenProducerRequest,
+        AppendRequest, Epoch, GetEndRequest, Instance, InvalidRequestPart, Offset, OpenProducerRequest,
         ProducerId, ProtocolFeature, Rejection, Request, Response, Sequence, StreamKind, SubscribeRequest,
         batch::BatchBuilder,
         limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX},
@@ -34,7 +34,7 @@ fn with_changed_batch(mut batch: Vec<u8>, change: impl FnOnce(&mut Vec<u8>)) -> 
 }
 
 fn append_request(batch: Vec<u8>) -> AppendRequest {
-    AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: batch.into() }
+    AppendRequest::new(batch.into(), Sequence(0))
 }
 
 pub(crate) fn encoded_append(batch: Vec<u8>) -> Vec<u8> {

@@ -6,7 +6,7 @@ use allocation_counter::measure as count_allocations;
 use bytes::Bytes;
 use sequor_broker::core::{BrokerCore, PeerMessage, RequestOrigin, StreamId, time::MonotonicTime};
 use sequor_client::protocol::{
-    Acks, AppendRequest, BrokerCounters, BrokerId, Epoch, IdempotencyKey, Op, ProducerId, Request, RequestId,
+    AppendRequest, BrokerCounters, BrokerId, Epoch, IdempotencyKey, Op, ProducerId, Request, RequestId,
     RequestMetadata, Response, Sequence, TxnBranch, TxnRequest, batch::BatchBuilder, frame,
 };
 use sequor_wal::WriteTask;
@@ -228,7 +228,7 @@ impl ClosedLoop {
         (0..batch).for_each(|_| builder.push_value(None, value, 1).unwrap());
         let batch_bytes: Bytes = builder.seal(self.producer, Epoch(1), Sequence(self.next_sequence));
         self.next_sequence += batch as u64;
-        AppendRequest { acks: Acks::Quorum, first_unacked: settled, batch: batch_bytes }.into()
+        AppendRequest::new(batch_bytes, settled).into()
     }
 
     /// Calls the closure `work` on a broker's core, and counts its allocations.

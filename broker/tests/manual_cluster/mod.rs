@@ -14,9 +14,9 @@ use sequor_broker::core::{
 use sequor_client::{
     core::Transaction,
     protocol::{
-        Acks, AppendRequest, AppendResponse, BrokerId, ClusterId, Epoch, IdempotencyKey, Incarnation,
-        Instance, Offset, Op, OpenProducerRequest, OpenSessionRequest, ProducerId, Request, RequestId,
-        RequestMetadata, Response, Sequence, SessionPurpose, Timeline, Token, batch::BatchBuilder,
+        AppendRequest, AppendResponse, BrokerId, ClusterId, Epoch, IdempotencyKey, Incarnation, Instance,
+        Offset, Op, OpenProducerRequest, OpenSessionRequest, ProducerId, Request, RequestId, RequestMetadata,
+        Response, Sequence, SessionPurpose, Timeline, Token, batch::BatchBuilder,
     },
 };
 use sequor_state::{
@@ -393,7 +393,7 @@ pub(crate) fn batch(producer: ProducerId, first: u64, value: &str) -> Bytes {
 
 pub(crate) fn append_request(producer: ProducerId, first: u64, value: &str) -> Request {
     let batch = batch(producer, first, value);
-    Request::Append(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch })
+    Request::Append(AppendRequest::new(batch, Sequence(0)))
 }
 
 pub(crate) fn offset_of(response: &Response) -> (Offset, bool) {

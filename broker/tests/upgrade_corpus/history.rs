@@ -221,14 +221,18 @@ impl History {
     fn add_topics(&mut self) {
         let name = || "orders".to_owned();
         self.change_topic("orders", TopicChange::Create(TopicRetention::FOREVER));
-        self.change_topic("deleted", TopicChange::Create(TopicRetention::Log));
+        self.change_topic(
+            "deleted",
+            TopicChange::CreateWithSubtopics(TopicRetention::Log, ["1".into()].into()),
+        );
+        self.change_topic("orders", TopicChange::AddSubtopics(TopicId(1), ["1".into()].into()));
         self.change_topic("deleted", TopicChange::Delete(TopicId(2)));
         let filter =
             RecordFilter { topic: Some(name()), keys: Some("eu/".into()), ..RecordFilter::default() };
         let group = ConsumerGroupState { name: "billing".into(), filter, ..ConsumerGroupState::default() };
         self.transact([Op::put(group.storage_key(), group.encode())]);
 
-        let batches = [(5, CompressionCodec::None), (6, CompressionCodec::None), (7, CompressionCodec::Lz4)]
+        let batches = [(5, CompressionCodec::None), (6, CompressionCodec::Zstd), (7, CompressionCodec::Lz4)]
             .map(|(sequence, codec)| self.append_to_orders(sequence, codec));
         let last_batch = self.entries.last().unwrap().data.slice(ENTRY_DATA_HEADER_BYTES..);
         let retention = TopicRetention::Own { age_ms: Some(1 << 40), bytes: Some(1 << 30) };

@@ -709,6 +709,8 @@ pub enum InvalidRequestPart {
     Topic,
     /// The batches of one branch of a transaction.
     Batches,
+    /// The number of subtopics of a topic.
+    Subtopics,
 }
 
 impl InvalidRequestPart {
@@ -757,6 +759,7 @@ impl std::fmt::Display for InvalidRequestPart {
             Self::Note => "producer note",
             Self::Topic => "topic name",
             Self::Batches => "the number of batches in the transaction",
+            Self::Subtopics => "the number of partitions after the first",
             Self::Tokens => "the number of fencing tokens in the request",
             Self::UnscopedTokens => "the number of fencing tokens passed to this client",
             Self::Deadline => "deadline",

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    InvalidRequestPart, Rejection, check_topic_name,
+    InvalidRequestPart, Rejection, check_parent_topic_name,
     limits::{KV_KEY_BYTES_MAX, check_limit, check_producer_name},
 };
 
@@ -22,7 +22,7 @@ pub enum FenceScope {
     Producer(String),
     /// All keys and all records.
     Log,
-    /// The topic with this name. The fence restricts appending to it, and creating, altering, trimming and deleting it.
+    /// The topic with this name, and its subtopics. The fence restricts appending to them, and all changes of them.
     Topic(String),
 }
 
@@ -55,7 +55,7 @@ impl FenceScope {
             }
             Self::Prefix(prefix) => check_limit(InvalidRequestPart::Key, prefix.len(), KV_KEY_BYTES_MAX),
             Self::Producer(name) => check_producer_name(name),
-            Self::Topic(name) => check_topic_name(name),
+            Self::Topic(name) => check_parent_topic_name(name),
             Self::Log => Ok(()),
         }
     }

@@ -37,6 +37,7 @@ mod limited_resources;
 pub mod limits;
 mod message;
 pub mod ops;
+pub mod partition;
 mod record;
 mod record_filter_index;
 pub mod relay;
@@ -64,4 +65,7 @@ pub use stored::{
     ProcessedRecordCounts,
 };
 pub use stored_batch::{BatchLocation, BatchPosition, StoredBatch, TopicPosition};
-pub use topic::{TopicErasure, TopicError, TopicInfo, TopicRetention, check_topic_name};
+pub use topic::{
+    SUBTOPIC_SEPARATOR, TopicErasure, TopicError, TopicInfo, TopicPrefix, TopicRetention,
+    check_parent_topic_name, check_topic_name, parent_or_own_name,
+};

@@ -10,6 +10,8 @@ pub const ENTRY_BYTES_MAX: usize = 1152 << 10;
 /// Maximum size of a batch in bytes: the entry limit minus space for the headers. It exceeds the 1 MiB up to which
 /// Kafka's clients fill a batch by default.
 pub const BATCH_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
+/// Maximum size of a compressed batch in bytes after decompression, which takes a broker a few milliseconds.
+pub const DECOMPRESSED_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of a transaction, and of the response to a key read, in bytes.
 pub const KV_BYTES_MAX: usize = 960 << 10;
 /// Maximum size in bytes of a frame's body, unless the frame kind has a higher limit. A batch does not count towards
@@ -41,6 +43,8 @@ pub const HEADER_NAME_BYTES_MAX: usize = 255;
 pub const NAME_BYTES_MAX: usize = 255;
 /// Maximum length of a topic name in bytes of UTF-8.
 pub const TOPIC_NAME_BYTES_MAX: usize = 255;
+/// Maximum number of subtopics of one topic. One entry creates, alters or deletes all of them.
+pub const SUBTOPICS_MAX: usize = 1023;
 /// Maximum number of batches in one branch of a transaction. Each change of the topic starts a new batch.
 pub const TRANSACTION_BATCHES_MAX: usize = 1024;
 /// Maximum length of a client name in bytes of UTF-8.

@@ -3,7 +3,7 @@
 //! ```text
 //!   flags u8 | key length, key                                    if KEY
 //!            | number of headers, then for each:                  if HEADERS
-//!            |     name length, name, value length, value
+//!            |     name length, name, value length + 1, value         or 0 for a null value
 //!            | value length, value                                unless TOMBSTONE
 //! ```
 //!
@@ -59,10 +59,10 @@ pub struct RecordRef<'a> {
 
 impl<'a> RecordRef<'a> {
     /// Returns the names and values of the headers, in the producer's order.
-    pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
+    pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + use<'a> {
         let bytes = self.headers;
         let count = self.header_count;
-        header_ranges(bytes, 0, count).map(|(name, value)| (&bytes[name], &bytes[value]))
+        header_ranges(bytes, 0, count).map(|(name, value)| (&bytes[name], value.map(|value| &bytes[value])))
     }
 }
 
@@ -71,8 +71,25 @@ impl<'a> RecordRef<'a> {
 pub struct Header {
     /// The name, by convention UTF-8. At most [`HEADER_NAME_BYTES_MAX`].
     pub name: Bytes,
-    /// The value.
-    pub value: Bytes,
+    /// The value. As in Kafka, `None` differs from an empty value.
+    pub value: Option<Bytes>,
+}
+
+impl Header {
+    /// Returns the total length of the name and the value in bytes.
+    #[must_use]
+    pub fn content_bytes(&self) -> usize {
+        self.name.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// Returns the integer that precedes the value in a batch.
+    fn value_prefix(&self) -> usize {
+        self.value.as_ref().map_or(0, |value| value.len() + 1)
+    }
+
+    fn encoded_len(&self) -> usize {
+        varint_len(self.name.len()) + varint_len(self.value_prefix()) + self.content_bytes()
+    }
 }
 
 impl Record {
@@ -123,7 +140,7 @@ impl Record {
     /// Adds a header.
     #[must_use]
     pub fn with_header(mut self, name: impl IntoBytes, value: impl IntoBytes) -> Self {
-        self.headers.push(Header { name: name.into_bytes(), value: value.into_bytes() });
+        self.headers.push(Header { name: name.into_bytes(), value: Some(value.into_bytes()) });
         self
     }
 
@@ -137,8 +154,8 @@ impl Record {
     /// Returns the approximate size of the record in a batch, in bytes.
     #[must_use]
     pub fn estimated_bytes(&self) -> usize {
-        let headers = self.headers.iter().flat_map(|header| [&header.name, &header.value]);
-        let content = headers.chain(&self.key).chain(&self.value).map(|part| length_prefixed_size(part));
+        let parts = self.key.iter().chain(&self.value).map(|part| length_prefixed_size(part));
+        let content = parts.chain(self.headers.iter().map(Header::encoded_len));
         1 + usize::from(!self.headers.is_empty()) + content.sum::<usize>()
     }
 
@@ -170,8 +187,8 @@ impl RecordParts<'_> {
 
         for header in self.headers {
             check_limit(InvalidRequestPart::Headers, header.name.len(), HEADER_NAME_BYTES_MAX)?;
-            check_limit(InvalidRequestPart::Headers, header.value.len(), BATCH_BYTES_MAX)?;
-            len += length_prefixed_size(&header.name) + length_prefixed_size(&header.value);
+            check_limit(InvalidRequestPart::Headers, header.content_bytes(), BATCH_BYTES_MAX)?;
+            len += header.encoded_len();
         }
 
         if let Some(value) = self.value {
@@ -196,7 +213,8 @@ impl RecordParts<'_> {
 
         for header in self.headers {
             put_length_prefixed(out, &header.name);
-            put_length_prefixed(out, &header.value);
+            put_varint(out, header.value_prefix());
+            out.put_slice(header.value.as_deref().unwrap_or_default());
         }
 
         if let Some(value) = self.value {
@@ -240,8 +258,7 @@ impl RecordLayout {
 
         let headers_at = cursor.position;
         for _ in 0..header_count {
-            cursor.read_length_prefixed(InvalidRequestPart::Headers, HEADER_NAME_BYTES_MAX)?;
-            cursor.read_length_prefixed(InvalidRequestPart::Headers, BATCH_BYTES_MAX)?;
+            cursor.read_header()?;
         }
 
         let value = if flags & TOMBSTONE == 0 {
@@ -284,24 +301,21 @@ impl RecordLayout {
             return Vec::new();
         }
         header_ranges(bytes, self.headers_start, self.header_count)
-            .map(|(name, value)| Header { name: bytes.slice(name), value: bytes.slice(value) })
+            .map(|(name, value)| Header {
+                name: bytes.slice(name),
+                value: value.map(|value| bytes.slice(value)),
+            })
             .collect()
     }
 }
 
+/// The byte ranges of a header's name and value.
+type HeaderRanges = (Range<usize>, Option<Range<usize>>);
+
 /// Returns the byte ranges of the header names and values of a record that has already been validated.
-fn header_ranges(
-    bytes: &[u8],
-    at: usize,
-    count: usize,
-) -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
+fn header_ranges(bytes: &[u8], at: usize, count: usize) -> impl Iterator<Item = HeaderRanges> {
     let mut cursor = RecordCursor { bytes, position: at };
-    let mut next_range = move || {
-        cursor
-            .read_length_prefixed(InvalidRequestPart::Headers, BATCH_BYTES_MAX)
-            .expect("the headers were validated with the record layout")
-    };
-    (0..count).map(move |_| (next_range(), next_range()))
+    (0..count).map(move |_| cursor.read_header().expect("the headers were validated with the record layout"))
 }
 
 struct RecordCursor<'a> {
@@ -344,6 +358,18 @@ impl RecordCursor<'_> {
     ) -> Result<Range<usize>, Rejection> {
         let len = self.read_varint(what)?;
         check_limit(what, len, limit)?;
+        self.read_range(what, len)
+    }
+
+    fn read_header(&mut self) -> Result<HeaderRanges, Rejection> {
+        let what = InvalidRequestPart::Headers;
+        let name = self.read_length_prefixed(what, HEADER_NAME_BYTES_MAX)?;
+        let value = self.read_varint(what)?.checked_sub(1).map(|len| self.read_range(what, len));
+        Ok((name, value.transpose()?))
+    }
+
+    #[inline(always)]
+    fn read_range(&mut self, what: InvalidRequestPart, len: usize) -> Result<Range<usize>, Rejection> {
         let start = self.position;
         if len > self.bytes.len() - start {
             return Err(Rejection::Malformed { what });

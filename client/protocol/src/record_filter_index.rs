@@ -22,15 +22,21 @@ const END_OF_NAME: &[u8] = &[0xff];
 /// Invariant: no map or set within the index has an empty value.
 #[derive(Debug)]
 pub struct FilterSet<Id = usize> {
-    /// The filters without a topic are under the empty name, which no topic has.
-    by_topic: BTreeMap<String, FiltersByProducer<Id>>,
+    /// The keys are those of [`topic_name_prefix`].
+    by_topic: BTreeMap<Vec<u8>, FiltersByProducer<Id>>,
 }
 
 /// The filters with the same topic, indexed by producer pattern.
 type FiltersByProducer<Id> = BTreeMap<Vec<u8>, FiltersByKeyPrefix<Id>>;
 
-/// The filters that match the producer and topic of a batch, with the batch's first offset as they count it.
-type Candidates<'a, Id> = Vec<(&'a FiltersByKeyPrefix<Id>, Offset)>;
+/// Filters that match the producer and the topic of a batch.
+struct Candidate<'a, Id> {
+    filters: &'a FiltersByKeyPrefix<Id>,
+    /// Whether the filters name exactly one topic.
+    has_topic: bool,
+    /// The batch's first offset, as the filters count it.
+    first: Offset,
+}
 
 /// The filters with the same producer pattern, indexed by key prefix.
 #[derive(Debug)]
@@ -73,6 +79,21 @@ fn producer_name_prefix(filter: &RecordFilter) -> Vec<u8> {
     match producer.strip_suffix('*') {
         Some(prefix) => prefix.into(),
         None => [producer.as_bytes(), END_OF_NAME].concat(),
+    }
+}
+
+/// Returns a topic's name with delimiters. The first one tells a prefix of all topics from a filter without a topic,
+/// and the separator lets the prefix `NAME#` match `NAME`.
+fn terminated_topic_name(name: &str) -> Vec<u8> {
+    [b"#", name.as_bytes(), b"#", END_OF_NAME].concat()
+}
+
+/// Returns the prefix that all terminated names of a filter's topics have. It is empty for the whole log.
+fn topic_name_prefix(filter: &RecordFilter) -> Vec<u8> {
+    match (&filter.topic, &filter.topic_prefix) {
+        (Some(name), _) => terminated_topic_name(name),
+        (None, Some(topics)) => [b"#", topics.prefix.as_bytes()].concat(),
+        (None, None) => Vec::new(),
     }
 }
 
@@ -135,7 +156,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
 
     /// Adds a filter.
     pub fn insert(&mut self, id: Id, filter: &RecordFilter) {
-        let by_producer = self.by_topic.entry(filter.topic.clone().unwrap_or_default()).or_default();
+        let by_producer = self.by_topic.entry(topic_name_prefix(filter)).or_default();
         let by_key = by_producer.entry(producer_name_prefix(filter)).or_insert_with(|| FiltersByKeyPrefix {
             without_key_prefix: BTreeMap::new(),
             by_key_prefix: BTreeMap::new(),
@@ -164,11 +185,9 @@ impl<Id: Copy + Ord> FilterSet<Id> {
             by_key.by_key_prefix.is_empty() && by_key.without_key_prefix.is_empty()
         };
 
-        remove_nested_and_prune(
-            &mut self.by_topic,
-            filter.topic.as_deref().unwrap_or_default(),
-            |by_producer| remove_nested_and_prune(by_producer, &producer_name_prefix(filter), from_keys),
-        );
+        remove_nested_and_prune(&mut self.by_topic, &topic_name_prefix(filter), |by_producer| {
+            remove_nested_and_prune(by_producer, &producer_name_prefix(filter), from_keys)
+        });
     }
 
     /// Returns the matches of each filter in a batch at this position. The batch must have been validated.
@@ -180,14 +199,31 @@ impl<Id: Copy + Ord> FilterSet<Id> {
         position: &BatchPosition,
     ) -> BTreeMap<Id, MatchedRecordOffsets> {
         let mut all = BTreeMap::<_, MatchedRecordOffsets>::new();
-        let Some((batch, candidates)) = self.candidate_filters(producer, batch, position) else { return all };
+        let mut candidates = self.candidate_filters(producer, batch, position);
+        // A reader of a whole topic skips no record, so the batch need not be decompressed for it.
+        for Candidate { filters, first, .. } in
+            candidates.extract_if(.., |it| it.has_topic && !it.filters.needs_keys())
+        {
+            for id in filters.matching_filters(None, first).flatten() {
+                all.entry(*id)
+                    .or_default()
+                    .offsets
+                    .extend((0..batch.record_count()).map(|index| first.plus(index.into())));
+            }
+        }
+
+        let Some(Ok(batch)) = (!candidates.is_empty()).then(|| batch.decompressed()) else { return all };
         for (index, record) in (0..).zip(batch.records().into_borrowed().flatten()) {
-            for (by_key, first) in &candidates {
+            for Candidate { filters, first, .. } in &candidates {
                 let offset = first.plus(index);
-                for id in by_key.matching_filters(record.key, offset).flatten() {
+                for id in filters.matching_filters(record.key, offset).flatten() {
                     let matches = all.entry(*id).or_default();
                     matches.offsets.push(offset);
-                    for (_, group) in record.headers().filter(|(name, _)| *name == GROUP_HEADER) {
+                    for group in record
+                        .headers()
+                        .filter(|(name, _)| *name == GROUP_HEADER)
+                        .flat_map(|(_, group)| group)
+                    {
                         let skipped = matches.own_output_by_group.entry(group.to_vec()).or_default();
                         if skipped.last() != Some(&offset) {
                             skipped.push(offset);
@@ -204,10 +240,15 @@ impl<Id: Copy + Ord> FilterSet<Id> {
     #[must_use]
     pub fn matching_filters(&self, producer: &str, batch: &Batch, position: &BatchPosition) -> BTreeSet<Id> {
         let mut all = BTreeSet::new();
-        let Some((batch, candidates)) = self.candidate_filters(producer, batch, position) else { return all };
+        let mut candidates = self.candidate_filters(producer, batch, position);
+        for Candidate { filters, first, .. } in candidates.extract_if(.., |it| !it.filters.needs_keys()) {
+            all.extend(filters.matching_filters(None, first).flatten());
+        }
+
+        let Some(Ok(batch)) = (!candidates.is_empty()).then(|| batch.decompressed()) else { return all };
         let _validated = batch.any_key_matches(|index, key| {
-            for (by_key, first) in &candidates {
-                by_key.matching_filters(key, first.plus(index.into())).for_each(|ids| {
+            for Candidate { filters, first, .. } in &candidates {
+                filters.matching_filters(key, first.plus(index.into())).for_each(|ids| {
                     if ids.first().is_some_and(|id| !all.contains(id)) {
                         all.extend(ids);
                     }
@@ -218,32 +259,32 @@ impl<Id: Copy + Ord> FilterSet<Id> {
         all
     }
 
-    /// Returns the decompressed batch and the filters that match its producer and topic, or `None` if there are none.
+    /// Returns the filters that match the producer and the topic of a batch.
     fn candidate_filters(
         &self,
         producer: &str,
         batch: &Batch,
         position: &BatchPosition,
-    ) -> Option<(Batch, Candidates<'_, Id>)> {
+    ) -> Vec<Candidate<'_, Id>> {
         let name = [producer.as_bytes(), END_OF_NAME].concat();
         let mut candidates = Vec::new();
-        for (topic, first) in
-            [("", position.offset)].into_iter().chain(batch.topic().zip(position.topic_offset()))
-        {
-            let by_keys = self
-                .by_topic
-                .get(topic)
-                .into_iter()
-                .flat_map(|by_producer| entries_prefixing(by_producer, &name));
-            candidates.extend(by_keys.map(|(_, by_key)| (by_key, first)));
+        let topic = batch.topic().map(terminated_topic_name).unwrap_or_default();
+        for (prefix, by_producer) in entries_prefixing(&self.by_topic, &topic) {
+            let has_topic = prefix.ends_with(END_OF_NAME);
+            let first = position.topic_offset().filter(|_| has_topic).unwrap_or(position.offset);
+            let matching = entries_prefixing(by_producer, &name);
+            candidates.extend(matching.map(|(_, filters)| Candidate { filters, has_topic, first }));
         }
-
-        let batch = (!candidates.is_empty()).then(|| batch.decompressed())?.ok()?;
-        Some((batch, candidates))
+        candidates
     }
 }
 
 impl<Id> FiltersByKeyPrefix<Id> {
+    /// Returns whether any of the filters tells the records of a batch apart.
+    fn needs_keys(&self) -> bool {
+        !self.by_key_prefix.is_empty() || self.without_key_prefix.keys().any(|of| *of != NonZeroU32::MIN)
+    }
+
     /// Returns the sets of equal filters that match a record with this key and offset.
     fn matching_filters(&self, key: Option<&[u8]>, offset: Offset) -> impl Iterator<Item = &BTreeSet<Id>> {
         let with_prefix = key.into_iter().flat_map(|key| entries_prefixing(&self.by_key_prefix, key));
@@ -282,7 +323,7 @@ mod tests {
                         producer: producer.map(Into::into),
                         keys: keys.map(Into::into),
                         partition,
-                        topic: None,
+                        ..RecordFilter::default()
                     });
                 }
             }

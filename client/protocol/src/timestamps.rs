@@ -1,6 +1,7 @@
-//! The timestamps of a batch's records, encoded as deltas from the first one in the smallest width that fits them all.
+//! The timestamps of a batch's records, encoded as deltas from the highest one in the smallest width that fits them
+//! all.
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
 /// The width of the deltas. Its value is the `flags` byte of the batch header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -8,7 +9,7 @@ pub(super) enum TimestampEncoding {
     /// No deltas: all records have the base timestamp.
     #[default]
     Equal = 0,
-    /// An `i32` per record, which spans 24 days in each direction.
+    /// An `i32` per record, which spans 24 days.
     Narrow = 1,
     /// An `i64` per record.
     Wide = 2,
@@ -19,8 +20,8 @@ impl TimestampEncoding {
         [Self::Equal, Self::Narrow, Self::Wide].get(usize::from(flags)).copied()
     }
 
-    fn for_delta(delta: i64) -> Self {
-        match i32::try_from(delta) {
+    fn for_span(span_ms: u64) -> Self {
+        match i32::try_from(span_ms) {
             Ok(0) => Self::Equal,
             Ok(_) => Self::Narrow,
             Err(_) => Self::Wide,
@@ -43,11 +44,12 @@ impl TimestampEncoding {
 
 /// The timestamps of a batch that is being built.
 ///
-/// Invariant: `values_ms` has one entry per record, except that it is empty while all timestamps equal `base_ms`.
+/// Invariant: `values_ms` has one entry per record, except that it is empty while all timestamps are equal.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Timestamps {
     count: usize,
-    base_ms: i64,
+    min_ms: i64,
+    max_ms: i64,
     values_ms: Vec<i64>,
     encoding: TimestampEncoding,
 }
@@ -68,17 +70,22 @@ impl Timestamps {
     }
 
     fn encoding_after_push(&self, timestamp: i64) -> TimestampEncoding {
-        let delta = if self.count == 0 { 0 } else { timestamp.wrapping_sub(self.base_ms) };
-        self.encoding.max(TimestampEncoding::for_delta(delta))
+        if self.count == 0 {
+            return TimestampEncoding::Equal;
+        }
+        TimestampEncoding::for_span(self.max_ms.max(timestamp).abs_diff(self.min_ms.min(timestamp)))
     }
 
     pub(super) fn push(&mut self, timestamp: i64) {
         self.encoding = self.encoding_after_push(timestamp);
         if self.encoding == TimestampEncoding::Equal {
-            self.base_ms = timestamp;
+            self.min_ms = timestamp;
+            self.max_ms = timestamp;
         } else {
-            self.values_ms.resize(self.count, self.base_ms);
+            self.values_ms.resize(self.count, self.max_ms);
             self.values_ms.push(timestamp);
+            self.min_ms = self.min_ms.min(timestamp);
+            self.max_ms = self.max_ms.max(timestamp);
         }
         self.count += 1;
     }
@@ -86,8 +93,9 @@ impl Timestamps {
     /// Replaces each timestamp of 0, unless the encoding would then exceed `bytes_max`. That needs a full batch whose
     /// other timestamps are all in January 1970.
     pub(super) fn replace_unset(&mut self, timestamp: i64, bytes_max: usize) {
-        if self.values_ms.is_empty() && self.base_ms == 0 {
-            self.base_ms = timestamp;
+        if self.values_ms.is_empty() && self.max_ms == 0 {
+            self.min_ms = timestamp;
+            self.max_ms = timestamp;
         } else if self.values_ms.contains(&0) {
             let mut replaced = Self::default();
             self.values_ms.iter().for_each(|&old| replaced.push(if old == 0 { timestamp } else { old }));
@@ -97,11 +105,15 @@ impl Timestamps {
         }
     }
 
-    /// Appends the deltas to `out`. Returns the flags and the base timestamp for the batch header.
+    /// Appends the deltas to `out`. Returns the flags and the highest timestamp for the batch header.
     pub(super) fn encode(&self, out: &mut BytesMut) -> (u8, i64) {
         for timestamp in &self.values_ms {
-            out.put_int_le(timestamp.wrapping_sub(self.base_ms), self.encoding.bytes_per_record());
+            let delta = timestamp.wrapping_sub(self.max_ms);
+            match self.encoding {
+                TimestampEncoding::Wide => out.extend_from_slice(&delta.to_le_bytes()),
+                _ => out.extend_from_slice(&(delta as i32).to_le_bytes()),
+            }
         }
-        (self.encoding as u8, self.base_ms)
+        (self.encoding as u8, self.max_ms)
     }
 }

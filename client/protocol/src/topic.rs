@@ -7,12 +7,19 @@
 //! ```
 //!
 //! A topic is a label on a batch. There is still one log, one order and one leader.
+//!
+//! A name `PARENT#SUFFIX` denotes a *subtopic*. It has its own offsets, and shares the retention, the ACL rules, the
+//! fence and the lifetime of its parent. Only a change of the parent creates it. Clients store Kafka's partitions in
+//! subtopics (`partition.rs`).
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Offset, Rejection, TopicId, limits::TOPIC_NAME_BYTES_MAX};
+
+/// Separates the name of a subtopic's parent from its suffix.
+pub const SUBTOPIC_SEPARATOR: char = '#';
 
 /// How long a topic keeps its records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,9 +70,17 @@ pub struct TopicInfo {
     pub bytes: u64,
     /// When the newest record was written, in milliseconds since the Unix epoch. `None` if the topic is empty.
     pub last_write_ms: Option<u64>,
+    /// Number of subtopics. The offsets, the size and the time above do not include them.
+    pub subtopic_count: u32,
 }
 
 impl TopicInfo {
+    /// Returns the name for users. It is `NAME#0` if this is only the first of several partitions.
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        if self.subtopic_count == 0 { self.name.clone() } else { format!("{}#0", self.name) }
+    }
+
     /// Returns the number of readable records.
     #[must_use]
     pub fn record_count(&self) -> u64 {
@@ -74,8 +89,8 @@ impl TopicInfo {
 }
 
 /// When the bytes of a topic's removed records leave a broker's disk, and therefore its new backups. That happens when
-/// the broker deletes the last segment with a copy of them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// the broker deletes the last segment with a copy of them. A later erasure compares as greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TopicErasure {
     /// No removed record is on disk.
     Done,
@@ -98,10 +113,16 @@ pub enum TopicError {
     InvalidName,
     /// No topic has this name.
     NotFound,
-    /// The topic exists already, with another retention.
+    /// The topic exists already, with another retention or other subtopics.
     Exists,
     /// The topic that the request refers to was deleted. A topic that has its name now is a different one.
     Deleted,
+    /// The topic is a subtopic, which is created, altered, fenced and deleted only with its parent.
+    IsSubtopic,
+    /// The topic has subtopics, and the reader has not said whether it wants their records.
+    HasSubtopics,
+    /// A reader of a [`TopicPrefix`] may have missed records that this topic has removed.
+    Trimmed,
 }
 
 impl fmt::Display for TopicError {
@@ -109,13 +130,24 @@ impl fmt::Display for TopicError {
         match self {
             Self::InvalidName => write!(
                 f,
-                "has an invalid name: use 1 to {TOPIC_NAME_BYTES_MAX} bytes without spaces, control characters or `*`"
+                "has an invalid name: use 1 to {TOPIC_NAME_BYTES_MAX} bytes without spaces, control characters, `*` \
+                 or a leading `#`"
             ),
             Self::NotFound => f.write_str("does not exist: `sequor topic list` shows all topics"),
             Self::Exists => {
-                f.write_str("already exists with another retention: change it with `sequor topic alter`")
+                f.write_str("already exists with another retention or number of partitions: use `sequor topic alter`")
             }
             Self::Deleted => f.write_str("was deleted. A new topic with this name starts again at offset 0"),
+            Self::IsSubtopic => f.write_str(
+                "has a `#`, which is reserved for partitions. To change a partition, name its whole topic",
+            ),
+            Self::HasSubtopics => f.write_str(
+                "has several partitions: add `#0`, `#1` and so on to its name to select one. Each needs a consumer \
+                 group of its own. Only a tail can read all, with `#*`",
+            ),
+            Self::Trimmed => f.write_str(
+                "has removed records that this reader may not have read. Read from the start to get those that remain",
+            ),
         }
     }
 }
@@ -129,15 +161,68 @@ impl TopicError {
     }
 }
 
-/// Validates a topic name: 1 to 255 bytes of UTF-8 without white space, control characters or `*`.
+/// Validates a topic name: 1 to 255 bytes of UTF-8 without white space, control characters, `*` or a leading `#`.
 ///
 /// # Errors
 ///
 /// Returns [`Rejection::Topic`] with [`TopicError::InvalidName`] for any other name.
 pub fn check_topic_name(name: &str) -> Result<(), Rejection> {
     let is_forbidden = |c: char| c == '*' || c.is_control() || c.is_whitespace();
-    if name.is_empty() || name.len() > TOPIC_NAME_BYTES_MAX || name.contains(is_forbidden) {
+    if name.is_empty()
+        || name.starts_with(SUBTOPIC_SEPARATOR)
+        || name.len() > TOPIC_NAME_BYTES_MAX
+        || name.contains(is_forbidden)
+    {
         return Err(TopicError::InvalidName.into_rejection(name));
     }
     Ok(())
+}
+
+/// Returns the name of a subtopic's parent. Returns any other name unchanged.
+#[must_use]
+pub fn parent_or_own_name(name: &str) -> &str {
+    name.split_once(SUBTOPIC_SEPARATOR).map_or(name, |(parent, _)| parent)
+}
+
+/// Validates the name of a topic that must not be a subtopic.
+///
+/// # Errors
+///
+/// Fails like [`check_topic_name`], and with [`TopicError::IsSubtopic`] if the name has a `#`.
+pub fn check_parent_topic_name(name: &str) -> Result<(), Rejection> {
+    check_topic_name(name)?;
+    if name.contains(SUBTOPIC_SEPARATOR) {
+        return Err(TopicError::IsSubtopic.into_rejection(name));
+    }
+    Ok(())
+}
+
+/// Selects the records that the topics with a name prefix keep, in the order of the log and with its offsets. They
+/// include records that the log itself has trimmed, and none of deleted topics.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TopicPrefix {
+    /// The prefix of the names. `NAME#` also selects the topic `NAME` itself.
+    pub prefix: String,
+    /// The reader skips removed records before this log offset. A later one fails it with [`TopicError::Trimmed`].
+    pub skips_removed_before: Offset,
+}
+
+impl TopicPrefix {
+    /// Returns whether the topic with this name is selected.
+    #[must_use]
+    pub fn matches(&self, topic: &str) -> bool {
+        topic.starts_with(&self.prefix) || self.parent_topic() == Some(topic)
+    }
+
+    /// Returns the topic that is selected with all its subtopics, if the prefix is `NAME#`.
+    #[must_use]
+    pub fn parent_topic(&self) -> Option<&str> {
+        self.prefix.strip_suffix(SUBTOPIC_SEPARATOR).filter(|name| !name.contains(SUBTOPIC_SEPARATOR))
+    }
+
+    /// Returns the name or the pattern that an ACL rule must cover.
+    #[must_use]
+    pub fn acl_pattern(&self) -> String {
+        self.parent_topic().map_or_else(|| format!("{}*", self.prefix), str::to_owned)
+    }
 }

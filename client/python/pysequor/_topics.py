@@ -33,6 +33,7 @@ class Topic:
     """The state of a topic. Its readable records have the offsets from `first` up to, but not including, `end`."""
 
     name: str
+    """For a topic with several partitions, this is one of them: `NAME#0`, `NAME#1` and so on."""
     first: int
     end: int
     retention: TopicRetention

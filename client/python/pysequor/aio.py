@@ -168,10 +168,14 @@ class Client(ClientBase, _Closeable):
         """
         return _wait(self._connection.native.append_once(name, _handles.to_list(records)), AppendOnceResult._make)
 
-    def producer(self, name: str) -> AwaitableContext["Producer"]:
+    def producer(
+        self, name: str, *, compression: Literal["none", "lz4", "zstd"] = "none"
+    ) -> AwaitableContext["Producer"]:
         """Opens a named producer. This fences its previous writer, which gets `Superseded`."""
         return AwaitableContext(
-            lambda: _wait(self._connection.native.producer(name), lambda native: Producer(self, name, native))
+            lambda: _wait(
+                self._connection.native.producer(name, compression), lambda native: Producer(self, name, native)
+            )
         )
 
     async def elected_producer(

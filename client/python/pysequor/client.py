@@ -134,9 +134,9 @@ class Client(ClientBase, _Closeable):
         """
         return AppendOnceResult(*_wait(self._connection.native.append_once(name, _handles.to_list(records))))
 
-    def producer(self, name: str) -> "Producer":
+    def producer(self, name: str, *, compression: Literal["none", "lz4", "zstd"] = "none") -> "Producer":
         """Opens a named producer. This fences its previous writer, which gets `Superseded`."""
-        return Producer(self, name, _wait(self._connection.native.producer(name)))
+        return Producer(self, name, _wait(self._connection.native.producer(name, compression)))
 
     def elected_producer(
         self, name: str, task: Callable[["ElectedProducer", int], T], *, ttl: Duration = 10, value: str | None = None

@@ -12,7 +12,7 @@ Data = str | bytes
 Duration = float | timedelta
 """A number is in seconds."""
 
-Row = tuple[bytes | None, bytes | None, list[tuple[bytes, bytes]], int, str, int, str | None, int]
+Row = tuple[bytes | None, bytes | None, list[tuple[bytes, bytes | None]], int, str, int, str | None, int]
 """The fields of a `TailRecord`."""
 
 
@@ -40,7 +40,7 @@ class Record:
     value: Data | None
     """None is a tombstone."""
     key: Data | None = None
-    headers: Sequence[tuple[Data, Data]] = ()
+    headers: Sequence[tuple[Data, Data | None]] = ()
     topic: str | None = None
     """The first record creates the topic. An append then returns the record's offset in the topic."""
 
@@ -52,7 +52,7 @@ class TailRecord:
     value: bytes | None
     """None is a tombstone."""
     key: bytes | None
-    headers: list[tuple[bytes, bytes]]
+    headers: list[tuple[bytes, bytes | None]]
     offset: int
     """The offset in what was read: in the topic for a reader of a topic, and otherwise in the log."""
     producer: str

@@ -10,8 +10,8 @@ use std::{
 
 use pyo3::{exceptions::PyValueError, prelude::*};
 use sequor_client::{
-    CasBackoff, CasResult, Client, Config, ConsumerBuilder, KeyRange, RangeQuery, UnprocessedPolicy,
-    WatchQuery,
+    CasBackoff, CasResult, Client, CompressionCodec, Config, ConsumerBuilder, KeyRange, RangeQuery,
+    UnprocessedPolicy, WatchQuery,
     protocol::{FenceScope, Offset, RecordFilter, Revision},
 };
 use sequor_jobs::{JobsExt, TaskResolution, TaskUpdateError};
@@ -199,9 +199,19 @@ impl Connection {
         })
     }
 
-    fn producer(&self, name: String) -> PyResult<Call> {
+    fn producer(&self, name: String, compression: &str) -> PyResult<Call> {
+        let codec = match compression {
+            "none" => CompressionCodec::None,
+            "lz4" => CompressionCodec::Lz4,
+            "zstd" => CompressionCodec::Zstd,
+            other => {
+                return Err(PyValueError::new_err(format!(
+                    "compression must be 'none', 'lz4' or 'zstd', not {other:?}"
+                )));
+            }
+        };
         self.0.spawn_cancellable(|_, runtime| async move {
-            let opened = runtime.client.client().await?.producer(name).open().await;
+            let opened = runtime.client.client().await?.producer(name).compress(codec).open().await;
             let opened = opened.map_err(|error| BindingError::from_write(error.outcome(), &error))?;
             Ok(Producer::start(&runtime, Some(Arc::new(opened)), None))
         })
@@ -222,10 +232,14 @@ impl Connection {
 
     fn tail(&self, start: Option<u64>, filter: ReadFilter, follow: bool) -> PyResult<Call> {
         let (producer, keys, topic) = filter;
-        let filter = RecordFilter { producer, keys: keys.map(|keys| keys.0), topic, partition: None };
+        let filter = RecordFilter {
+            producer,
+            keys: keys.map(|keys| keys.0),
+            ..topic.as_deref().map(RecordFilter::topic).unwrap_or_default()
+        };
         self.0.spawn_cancellable(|_, runtime| async move {
             let client = runtime.client.client().await?;
-            let log = client.bounds(filter.topic.as_deref()).await.map_err(BindingError::from_read)?;
+            let log = client.bounds(topic.as_deref()).await.map_err(BindingError::from_read)?;
             let tail = match start {
                 Some(start) => client.tail_filtered(Offset(start), filter).await?,
                 None => client.tail_from_earliest(log.first..log.end, filter).await?,

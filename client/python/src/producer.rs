@@ -193,7 +193,7 @@ impl Producer {
 
     fn send(&self, record: RecordArg) -> PyResult<Call> {
         let RecordArg(record) = record;
-        let headers = record.headers.iter().flat_map(|header| [&header.name, &header.value]);
+        let headers = record.headers.iter().flat_map(|header| header.value.iter().chain([&header.name]));
         let bytes: usize = record.key.iter().chain(&record.value).chain(headers).map(|part| part.len()).sum();
         self.queue(WriteCommand::One(record), bytes + RECORD_OVERHEAD_BYTES)
     }

@@ -48,9 +48,11 @@ impl FromPyObject<'_, '_> for RecordArg {
 
         let data =
             |name| Ok::<_, PyErr>(object.getattr(name)?.extract::<Option<BytesArg>>()?.map(|data| data.0));
-        let headers: Vec<(BytesArg, BytesArg)> = object.getattr(intern!(py, "headers"))?.extract()?;
-        let headers =
-            headers.into_iter().map(|(name, value)| Header { name: name.0, value: value.0 }).collect();
+        let headers: Vec<(BytesArg, Option<BytesArg>)> = object.getattr(intern!(py, "headers"))?.extract()?;
+        let headers = headers
+            .into_iter()
+            .map(|(name, value)| Header { name: name.0, value: value.map(|value| value.0) })
+            .collect();
 
         // A record that was read loses its topic, so that a consumer does not append to its own input by mistake.
         let topic: Option<String> = match object.getattr_opt(intern!(py, "topic"))? {
@@ -105,7 +107,7 @@ pub(crate) fn to_item_tuple(found: KeyValue) -> KvItemTuple {
 
 /// The fields of a `pysequor.TailRecord`: value, key, headers, offset, producer, timestamp, topic, log offset.
 pub(crate) type TailRecordTuple =
-    (Option<Bytes>, Option<Bytes>, Vec<(Bytes, Bytes)>, u64, String, i64, Option<String>, u64);
+    (Option<Bytes>, Option<Bytes>, Vec<(Bytes, Option<Bytes>)>, u64, String, i64, Option<String>, u64);
 
 pub(crate) fn to_record_tuple(record: TailRecord) -> TailRecordTuple {
     let log_offset = record.log_offset().0;

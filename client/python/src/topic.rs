@@ -23,7 +23,7 @@ pub(crate) fn to_topic_tuple(topic: TopicInfo) -> TopicTuple {
     let retention = topic.retention;
     let limits =
         (retention != TopicRetention::Log).then(|| (retention.age_limit_ms(), retention.size_limit_bytes()));
-    (topic.name, topic.first.0, topic.end.0, limits, topic.bytes, topic.last_write_ms)
+    (topic.display_name(), topic.first.0, topic.end.0, limits, topic.bytes, topic.last_write_ms)
 }
 
 /// Converts an error that the topic's name or state has caused.

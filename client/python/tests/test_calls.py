@@ -64,6 +64,13 @@ def test_settings_follow_their_keys(client, name):
     assert settings.changed(0), "reading the settings does not consume the change"
 
 
+def test_compressed_records_with_null_headers_are_read_by_prefix(client, name):
+    records = [sequor.Record("x" * 1000, headers=[("h", None)], topic=f"{name}/1")] * 100
+    client.producer(name, compression="zstd").extend(records)
+    assert client.topic(f"{name}/1").bytes < 10_000
+    assert [record.headers for record in client.tail(topic=f"{name}/*", follow=False)] == [[(b"h", None)]] * 100
+
+
 def test_append_once_deduplicates_and_rejects_different_records(client, name):
     assert client.append_once(name, ["tea", "coffee"]) == (0, 2)
     assert client.append_once(name, iter(["tea", "coffee", sequor.Record(None, "k", [("h", "1")])])) == (2, 1)

@@ -20,6 +20,7 @@ use crate::protocol::{
     FenceScope, InvalidRequestPart, KeyRange, Op, Rejection, Request, Token,
     batch::Batch,
     limits::{TOKENS_MAX, UNSCOPED_TOKENS_MAX, check_limit},
+    parent_or_own_name,
 };
 
 /// The fencing tokens that a client holds, indexed by scope.
@@ -134,7 +135,9 @@ impl FencingTokens {
             Request::Append(append) => {
                 return self.batch_topic_scope(&append.batch).iter().try_for_each(visit);
             }
-            Request::ChangeTopic(change) => return visit(&FenceScope::Topic(change.name.clone())),
+            Request::ChangeTopic(change) => {
+                return visit(&FenceScope::Topic(parent_or_own_name(&change.name).to_owned()));
+            }
             _ => return Some(()),
         };
         let batches = transaction.then.batches.iter().chain(&transaction.otherwise.batches);
@@ -163,7 +166,9 @@ impl FencingTokens {
     /// Returns the scope of a batch's topic, if the client holds a token for any topic.
     fn batch_topic_scope(&self, batch: &Bytes) -> Option<FenceScope> {
         self.by_scope.range(FenceScope::Topic(String::new())..).next()?;
-        Some(FenceScope::Topic(Batch::parse_trusted(batch.clone()).ok()?.topic()?.to_owned()))
+        Some(FenceScope::Topic(
+            parent_or_own_name(Batch::parse_trusted(batch.clone()).ok()?.topic()?).to_owned(),
+        ))
     }
 
     /// The scopes that are prefixes of a key, the longest first.

@@ -112,15 +112,11 @@ impl InFlightWrite {
         let mut parts = vec![(self.first_sequence, BatchBuilder::new())];
         for (sequence, record) in (self.first_sequence.0..).zip(batch.records()) {
             let record = record.expect("this producer built the batch");
-            let (_, part) = parts.last_mut().expect("`parts` is never empty");
-            // A part can be full before its end, if its timestamps need wider deltas than those of the whole batch.
-            if sequence > self.first_sequence.0 && bounds.contains(&Sequence(sequence))
-                || part.push(&record).is_err()
-            {
-                let mut part = BatchBuilder::new();
-                part.push(&record).expect("the record has fit into a batch before");
-                parts.push((Sequence(sequence), part));
+            if sequence > self.first_sequence.0 && bounds.contains(&Sequence(sequence)) {
+                parts.push((Sequence(sequence), BatchBuilder::new()));
             }
+            let (_, part) = parts.last_mut().expect("`parts` is never empty");
+            part.push(&record).expect("a part is no larger than the whole batch");
         }
 
         let deadline = self.attempts.deadline();

@@ -277,7 +277,7 @@ impl Producer {
         let first_unacked = self.first_unacked();
         match &batch.payload {
             WritePayload::Batch(batch) => {
-                AppendRequest { acks: self.acks, first_unacked, batch: batch.clone() }.into()
+                AppendRequest { acks: self.acks, ..AppendRequest::new(batch.clone(), first_unacked) }.into()
             }
             WritePayload::Transaction(transaction) => {
                 TxnRequest { first_unacked, ..*transaction.clone() }.into()

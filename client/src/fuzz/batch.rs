@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::protocol::{
     CompressionCodec, Epoch,
     batch::{Batch, BatchBuilder, HEADER_BYTES, Record},
-    limits::BATCH_BYTES_MAX,
+    limits::{BATCH_BYTES_MAX, DECOMPRESSED_BYTES_MAX},
 };
 
 const CRC_OFFSET: usize = 4;
@@ -68,7 +68,15 @@ fn check_batch(bytes: &[u8]) {
 
 /// Checks that the three ways to read records agree, and that the records have a canonical encoding.
 fn check_record_encoding(batch: &Batch) {
-    assert!(!batch.is_compressed() && batch.bytes().len() <= BATCH_BYTES_MAX, "decompression is bounded");
+    assert!(
+        !batch.is_compressed() && batch.bytes().len() <= DECOMPRESSED_BYTES_MAX,
+        "decompression is bounded"
+    );
+    let _either = batch.check_timestamps();
+    if batch.bytes().len() > BATCH_BYTES_MAX {
+        return drop(batch.check_records());
+    }
+
     Batch::parse(batch.bytes().clone()).expect("a decompressed batch is valid");
     let checked = batch.check_records();
     let records: Result<Vec<Record>, _> = batch.records().collect();
@@ -96,7 +104,8 @@ fn check_record_encoding(batch: &Batch) {
             .expect("the digest is valid");
         sealed.decompressed().expect("a freshly compressed batch decompresses")
     };
-    for again in [seal(builder.clone()), seal(builder.with_codec(CompressionCodec::Lz4))] {
+    for codec in [CompressionCodec::None, CompressionCodec::Lz4, CompressionCodec::Zstd] {
+        let again = seal(builder.clone().with_codec(codec));
         assert_eq!(again.records_bytes(), batch.records_bytes(), "equal records have equal bytes");
         assert_eq!(again.verify_digest(), Ok(()));
         assert_eq!(again.end_sequence(), batch.end_sequence());

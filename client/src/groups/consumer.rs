@@ -43,7 +43,7 @@ use crate::{
     keys::kv::KvError,
     locks::lock::Lock,
     protocol::{
-        ConsumerGroupState, GroupLag, InvalidRequestPart, Offset, Op, RecordFilter, Rejection,
+        ConsumerGroupState, GroupLag, InvalidRequestPart, Offset, Op, Rejection,
         batch::{BatchPushError, Record},
         limits::KV_BYTES_MAX,
     },
@@ -764,8 +764,7 @@ impl Consumer {
             None => {
                 self.check_is_next_to_commit(offset, 0)?;
                 self.check_can_commit_after(offset)?;
-                let source =
-                    RecordFilter { topic: self.group.filter.topic.clone(), ..RecordFilter::default() };
+                let source = self.group.filter.without_record_conditions();
                 let record = match self.client.tail_filtered(offset, source).await?.recv().await {
                     Err(error)
                         if error.trimmed_before().is_some() && self.trim_policy == TrimPolicy::Skip =>

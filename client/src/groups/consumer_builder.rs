@@ -25,7 +25,7 @@ use crate::{
     locks::lock::{Lock, LockBuilder},
     protocol::{
         Compare, CompareOp, ConsumerGroupState, FenceScope, GroupLag, KeyRange, Offset, Op, RecordFilter,
-        check_topic_name,
+        TopicError, TopicInfo, check_topic_name, partition,
     },
     stored::{StoredValue as _, groups::ApplicationState, is_valid_object_name},
     warning::warn_visibly,
@@ -85,9 +85,14 @@ pub(crate) enum GroupExistence {
 impl ConsumerBuilder {
     /// Consumes this topic instead of the whole log. The group's offsets are then the topic's. A group cannot change
     /// its topic, and a topic cannot be deleted while a group reads it.
+    ///
+    /// A topic with several partitions needs a group for each: name them `NAME#0`, `NAME#1` and so on.
     #[doc(alias = "subscribe")]
     pub fn topic(mut self, name: impl Into<String>) -> Self {
-        self.filter.topic = Some(name.into());
+        let name = name.into();
+        let stored = partition::stored_name(&name);
+        self.filter.omits_subtopics = stored != name;
+        self.filter.topic = Some(stored.to_owned());
         self
     }
 
@@ -194,6 +199,8 @@ impl ConsumerBuilder {
             self.check_group_compatible(&ConsumerGroupState::decode(stored)?, None)?;
         }
 
+        self.check_topic_is_whole().await?;
+
         let existence = if before.is_some() { GroupExistence::Existing } else { known };
         if existence == GroupExistence::Unknown {
             self.warn_if_source_is_unknown().await;
@@ -216,6 +223,17 @@ impl ConsumerBuilder {
                 joined => return joined,
             }
         }
+    }
+
+    /// Fails before a group is stored that would read only the first partition of its topic. The brokers check that
+    /// too.
+    pub(crate) async fn check_topic_is_whole(&self) -> Result<(), CallError> {
+        if let Some(name) = self.filter.topic.as_deref().filter(|_| !self.filter.omits_subtopics)
+            && let Ok(Some(TopicInfo { subtopic_count: 1.., .. })) = self.client.topics().get(name).await
+        {
+            return Err(CallError::Rejected(TopicError::HasSubtopics.into_rejection(name)));
+        }
+        Ok(())
     }
 
     /// A new group may start before its topic or producer, but a misspelled name would make it wait forever.
@@ -259,7 +277,7 @@ impl ConsumerBuilder {
         // The position of a group has no meaning in another topic.
         let may_change = self.may_change_filter && existing.filter.topic == self.filter.topic;
         if !may_change && existing.filter != self.filter {
-            return Err(ConsumerError::FilterMismatch(existing.filter.clone()));
+            return Err(ConsumerError::FilterMismatch(existing.filter.clone().into()));
         }
         let is_changed = self.has_layout_changed(existing);
         if is_changed && (&existing.filter, existing.partitions) != (&self.filter, partitions) {

@@ -37,7 +37,7 @@ pub enum ConsumerError {
     /// The group has a different filter than requested, and has skipped the records that do not match it. Holds the
     /// group's filter. [`ConsumerBuilder::change_filter`](crate::ConsumerBuilder::change_filter) replaces it.
     #[error("the consumer group already exists with a different filter than requested")]
-    FilterMismatch(RecordFilter),
+    FilterMismatch(Box<RecordFilter>),
     /// Another client changed the group's filter or number of partitions after this member first saw the group. The
     /// member does not revert the change, because it may be an old version of the application.
     #[error("another client has changed the group's filter or number of partitions")]

@@ -272,6 +272,7 @@ fn covering_filter(one: RecordFilter, other: &RecordFilter) -> RecordFilter {
         producer: one.producer.filter(|it| Some(it) == other.producer.as_ref()),
         keys: one.keys.filter(|it| Some(it) == other.keys.as_ref()),
         partition: one.partition.filter(|it| Some(*it) == other.partition),
-        topic: one.topic,
+        omits_subtopics: true,
+        ..one
     }
 }

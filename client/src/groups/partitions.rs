@@ -90,6 +90,7 @@ impl ConsumerBuilder {
         if self.takes_whole_transactions {
             return Err(ConsumerError::PartialTransactions);
         }
+        self.check_topic_is_whole().await?;
 
         let group = ConsumerGroupState {
             name: self.group.clone(),

@@ -21,7 +21,11 @@ pub(crate) type GroupNames = BTreeSet<Bytes>;
 
 /// Returns the consumer groups named in a record's provenance headers.
 pub(crate) fn provenance_groups(headers: &[Header]) -> GroupNames {
-    headers.iter().filter(|header| header.name == GROUP_HEADER).map(|header| header.value.clone()).collect()
+    headers
+        .iter()
+        .filter(|header| header.name == GROUP_HEADER)
+        .filter_map(|header| header.value.clone())
+        .collect()
 }
 
 /// Returns whether a group skips a record with this provenance.
@@ -32,7 +36,8 @@ pub(crate) fn is_skipped_by(provenance: &GroupNames, group: &ConsumerGroupState)
 /// Replaces the provenance headers of a result with exactly these groups.
 pub(crate) fn with_provenance(mut result: Record, groups: &GroupNames) -> Record {
     result.headers.retain(|header| header.name != GROUP_HEADER);
-    let header = |group: &Bytes| Header { name: Bytes::from_static(GROUP_HEADER), value: group.clone() };
+    let header =
+        |group: &Bytes| Header { name: Bytes::from_static(GROUP_HEADER), value: Some(group.clone()) };
     result.headers.extend(groups.iter().map(header));
     result
 }

@@ -31,7 +31,7 @@ pub(crate) struct TransactionBuffer {
 impl TransactionBuffer {
     /// Adds the next record of the log. Fails if the open transactions exceed the size limit.
     pub(crate) fn push(&mut self, record: TailRecord) -> Result<(), ConsumerError> {
-        let headers = record.headers.iter().flat_map(|header| [&header.name, &header.value]);
+        let headers = record.headers.iter().flat_map(|header| header.value.iter().chain([&header.name]));
         let parts = headers.chain(&record.key).chain(&record.value);
         self.bytes_after_last_boundary +=
             size_of::<TailRecord>() + parts.map(|part| size_of::<Bytes>() + part.len()).sum::<usize>();

@@ -9,8 +9,8 @@ use crate::{
     error::CallError,
     groups::error::ConsumerError,
     protocol::{
-        ConsumerGroupState, GetEndRequest, GroupLag, LogBounds, Offset, OffsetSpec, Rejection, TopicChange,
-        TopicRetention, TrimRequest,
+        ConsumerGroupState, GetEndRequest, GroupLag, LogBounds, Offset, OffsetSpec, RecordFilter, Rejection,
+        TopicChange, TopicError, TopicRetention, TrimRequest, partition,
     },
 };
 
@@ -171,7 +171,13 @@ impl ClusterAdmin<'_> {
         for unprocessed in all {
             offsets.push(match &unprocessed.group.filter.topic {
                 Some(topic) => {
-                    self.client.tail_topic(topic, unprocessed.first_offset).await?.recv().await?.log_offset()
+                    let filter = RecordFilter::stored_topic(topic);
+                    self.client
+                        .tail_filtered(unprocessed.first_offset, filter)
+                        .await?
+                        .recv()
+                        .await?
+                        .log_offset()
                 }
                 None => unprocessed.first_offset,
             });
@@ -195,6 +201,10 @@ impl Topics<'_> {
         policy: UnprocessedPolicy,
     ) -> Result<TrimResult, ConsumerError> {
         let topic = self.get_existing(name).await?;
+        if topic.subtopic_count > 0 && topic.name == name {
+            return Err(CallError::Rejected(TopicError::HasSubtopics.into_rejection(name)).into());
+        }
+        let name = partition::stored_name(name);
         if before > topic.end {
             let first = topic.first;
             let end = topic.end;

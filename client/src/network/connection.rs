@@ -31,12 +31,16 @@ use crate::{
         connection_error::BrokerConnectionError,
         connector::{Connector, Destination, Path},
         credentials::{LoadedCredentials, RELOAD_INTERVAL},
-        dev_cluster_mismatch, silent_path,
+        dev_cluster_mismatch,
+        driver_commands::DELIVERIES_MAX,
+        silent_path,
         tunnel::RelayRoute,
     },
     protocol::{
         BrokerId, ClientHello, Member, RequestId, Response, ServerHello, StreamKind,
+        batch::Batch,
         frame::{self, Frame, FrameDecoder, RawFrame, encode_client_hello},
+        limits::DELIVERY_BYTES_MAX,
     },
 };
 
@@ -509,9 +513,15 @@ impl SubscriptionTask {
         let (mut send, recv) = connection.open_bi().await?;
         start_stream(&mut send, StreamKind::Subscription, self.subscribe_frame).await?;
         let mut frames = FrameReader::new(recv);
-        let mut permit = None;
+        let mut permit: Option<OwnedSemaphorePermit> = None;
         loop {
             let (id, response) = frames.next().await?.into_response()?;
+            if let (Some(permit), extra @ 1..) = (&mut permit, decompression_permits(&response)) {
+                let Ok(more) = Arc::clone(&self.delivery_permits).acquire_many_owned(extra).await else {
+                    return Ok(());
+                };
+                permit.merge(more);
+            }
             let broker = self.broker;
             let connection_id = self.connection_id;
             let response = ConnectionEvent::Response { broker, connection_id, id, response, permit };
@@ -547,4 +557,13 @@ impl SubscriptionTask {
             permit = Some(next);
         }
     }
+}
+
+/// Returns how many further deliveries a response counts as, because the client buffers its batches decompressed.
+fn decompression_permits(response: &Response) -> u32 {
+    let Response::Delivery(delivery) = response else { return 0 };
+    // A broker delivers a very large batch alone.
+    let first =
+        delivery.batches().flatten().next().and_then(|stored| Batch::parse_trusted(stored.batch).ok());
+    first.map_or(0, |batch| batch.decompressed_bytes() / DELIVERY_BYTES_MAX).min(DELIVERIES_MAX - 1) as u32
 }

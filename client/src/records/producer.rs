@@ -35,7 +35,7 @@ const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// Returns the number of bytes that a record counts towards `in_flight_bytes_max`.
 fn in_flight_size_bytes(record: &Record) -> usize {
-    let headers: usize = record.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
+    let headers: usize = record.headers.iter().map(crate::Header::content_bytes).sum();
     let content = [&record.key, &record.value].into_iter().flatten().map(bytes::Bytes::len);
     content.sum::<usize>() + headers + RECORD_OVERHEAD_BYTES
 }
@@ -370,6 +370,9 @@ impl Producer {
     pub async fn send_batch(&self, mut batch: BatchBuilder) -> Result<AckFuture, AppendError> {
         if batch.is_empty() {
             return Err(AppendError::Empty);
+        }
+        if self.inner.settings.codec != CompressionCodec::None {
+            batch = batch.with_codec(self.inner.settings.codec);
         }
         batch.set_default_timestamp(self.inner.client.wall_clock_ms());
         self.submit_records(batch.uncompressed_bytes(), WriteSubmission::Batch(batch)).await

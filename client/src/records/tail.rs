@@ -14,12 +14,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::{
     client::Client,
-    core::LocalSubscriptionId,
+    core::{LocalSubscriptionId, SubscriptionFailure},
     error::TailError,
     network::driver_commands::{
         DELIVERIES_MAX, DriverCommand, DroppedHandle, SubscriptionSink, TailDelivery,
     },
-    protocol::{Offset, ProducerId, RecordFilter},
+    protocol::{Offset, ProducerId, RecordFilter, TopicError, TopicId},
     records::{tail_batch::TailBatch, tail_record::TailRecord},
 };
 
@@ -63,6 +63,8 @@ pub struct Tail {
     end: Offset,
     /// The last offset for which the tail has requested a progress notification.
     awaited_offset: Offset,
+    /// The next offset of each topic that has had a batch, if the tail reads all records of a topic prefix.
+    next_topic_offsets: Option<HashMap<TopicId, Offset>>,
     /// Whether the stream has yielded its error.
     is_terminated: bool,
 }
@@ -83,9 +85,11 @@ impl Client {
     /// Reads a topic from one of its own offsets. At the end of the topic, or if it does not exist yet, the tail waits
     /// for new records. All offsets of the tail are the topic's.
     ///
+    /// The name can also select a partition, or all topics with a prefix: see [`RecordFilter::topic`].
+    ///
     /// # Errors
     ///
-    /// Fails like [`Client::tail`]. The tail itself fails with [`TopicError::Deleted`](crate::protocol::TopicError) if
+    /// Fails like [`Client::tail`]. The tail itself fails with [`TopicError::Deleted`] if
     /// the topic is deleted, even if it is created again.
     pub async fn tail_topic(
         &self,
@@ -110,6 +114,8 @@ impl Client {
         let sent = filter.clone();
         let command = |reply| DriverCommand::Tail { from, filter: sent, permits, sink: follower, reply };
         let subscription = self.send_command(command).await.ok_or(TailError::Closed)?;
+        let reads_whole_prefix =
+            filter.topic_prefix.is_some() && filter == filter.without_record_conditions();
         Ok(Tail {
             subscription,
             client: self.clone(),
@@ -120,6 +126,7 @@ impl Client {
             current_batch: None,
             buffered_records: VecDeque::new(),
             producer_names: HashMap::new(),
+            next_topic_offsets: reads_whole_prefix.then(HashMap::new),
             filter: Arc::new(filter),
             position: from,
             buffered_end_offset: from,
@@ -134,6 +141,9 @@ impl Client {
     ///
     /// The call waits for the first matching record in `offsets`, if there is one. The tail continues past that range.
     ///
+    /// With a topic prefix, each topic starts at its first remaining record. The tail fails with
+    /// [`TopicError::Trimmed`] if a topic removes unread records after the tail has returned one of its records.
+    ///
     /// # Errors
     ///
     /// Fails like [`Client::tail_filtered`] and [`Tail::recv`].
@@ -142,6 +152,7 @@ impl Client {
         offsets: Range<Offset>,
         filter: RecordFilter,
     ) -> Result<Tail, TailError> {
+        let filter = filter.skipping_removed_before(offsets.end);
         let mut from = offsets.start;
         loop {
             let mut tail = self.tail_filtered(from, filter.clone()).await?;
@@ -258,6 +269,7 @@ impl Tail {
     ) -> Poll<Result<Option<TailBatch>, TailError>> {
         loop {
             if let Some(mut batch) = self.buffered_batches.pop_front_if(|batch| batch.first_offset < end) {
+                self.check_topic_has_no_gap(&batch)?;
                 if batch.end_offset() > end {
                     self.buffered_batches.push_front(batch.split_off(end));
                 }
@@ -280,6 +292,24 @@ impl Tail {
             };
             self.buffer_delivery(delivery.unwrap_or(Err(TailError::Closed))?);
         }
+    }
+
+    /// Checks that a batch continues its topic. A broker skips removed records, and does not know what another broker
+    /// has delivered before.
+    fn check_topic_has_no_gap(&mut self, part: &TailBatch) -> Result<(), TailError> {
+        let Some((offsets, start)) = self.next_topic_offsets.as_mut().zip(part.position.topic) else {
+            return Ok(());
+        };
+        let expected = offsets.insert(start.id, start.offset.plus(part.batch.record_count().into()));
+        if expected.is_some_and(|next| next < start.offset.plus(part.records_to_skip.into())) {
+            // Later calls fail too, instead of continuing after the gap.
+            self.buffered_batches.clear();
+            self.buffered_end_offset = self.position;
+            self.deliveries = mpsc::unbounded_channel().1;
+            let rejection = TopicError::Trimmed.into_rejection(part.batch.topic().unwrap_or_default());
+            return Err(TailError::Failed(SubscriptionFailure::Rejected(rejection)));
+        }
+        Ok(())
     }
 
     /// Asks the broker to report at once when the log has reached `end`, even if the filter skips the last records. If

@@ -79,10 +79,10 @@ impl TailRecord {
         self.topic.as_ref().is_some_and(|own| *own.name == *name && own.offset == self.offset)
     }
 
-    /// Returns the value of the first header with this name.
+    /// Returns the value of the first header with this name, or `None` if there is none or its value is null.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&Bytes> {
-        self.headers.iter().find(|header| header.name == name).map(|header| &header.value)
+        self.headers.iter().find(|header| header.name == name)?.value.as_ref()
     }
 
     /// Returns whether this is the last record of a source transaction, such as a database transaction that

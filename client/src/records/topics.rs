@@ -1,11 +1,18 @@
 //! Creating, listing, altering and deleting topics. `groups/trim.rs` trims them.
 
+use std::{collections::BTreeSet, num::NonZeroU32};
+
+use futures_util::future::try_join_all;
+
 use crate::{
     client::Client,
     error::CallError,
     protocol::{
-        ChangeTopicRequest, GetEndRequest, ListTopicsRequest, LogBounds, Offset, OffsetSpec, TopicChange,
-        TopicErasure, TopicError, TopicInfo, TopicRetention, check_topic_name,
+        ChangeTopicRequest, GetEndRequest, InvalidRequestPart, ListTopicsRequest, LogBounds, Offset,
+        OffsetSpec, RecordFilter, TopicChange, TopicErasure, TopicError, TopicInfo, TopicRetention,
+        check_topic_name,
+        limits::{SUBTOPICS_MAX, check_limit},
+        partition,
     },
 };
 
@@ -48,6 +55,46 @@ impl Topics<'_> {
         self.apply_change(name, TopicChange::Create(retention)).await
     }
 
+    /// Atomically creates a topic with 1 to 1,024 [partitions](partition), unless it exists with this retention and
+    /// this number of them. The retention applies to each partition. Returns partition 0.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Topics::create`], and with [`TooLarge`](crate::protocol::Rejection::TooLarge) for more partitions.
+    pub async fn create_partitioned(
+        self,
+        name: &str,
+        retention: TopicRetention,
+        partitions: NonZeroU32,
+    ) -> Result<TopicInfo, CallError> {
+        self.apply_change(name, TopicChange::CreateWithSubtopics(retention, subtopic_suffixes(partitions)?))
+            .await
+    }
+
+    /// Atomically adds partitions until the topic has at least this many. Returns partition 0. Tails and groups that
+    /// read the topic by its plain name then fail with [`TopicError::HasSubtopics`].
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Topics::create_partitioned`], and with [`TopicError::NotFound`] if the topic does not exist.
+    pub async fn grow(self, name: &str, partitions: NonZeroU32) -> Result<TopicInfo, CallError> {
+        let id = self.get_existing(name).await?.id;
+        self.apply_change(name, TopicChange::AddSubtopics(id, subtopic_suffixes(partitions)?)).await
+    }
+
+    /// Returns the partitions of a topic in order, or none if the topic does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Topics::get`], and with [`TopicError::NotFound`] if the topic is deleted during the call.
+    pub async fn partitions(self, name: &str) -> Result<Vec<TopicInfo>, CallError> {
+        let Some(first) = self.get(name).await? else { return Ok(Vec::new()) };
+        let names: Vec<_> =
+            (1..=first.subtopic_count).map(|number| partition::topic_name(&first.name, number)).collect();
+        let others = try_join_all(names.iter().map(|name| self.get_existing(name))).await?;
+        Ok([first].into_iter().chain(others).collect())
+    }
+
     /// Replaces a topic's retention. Records that the new retention does not keep are removed, even if a consumer group
     /// has not processed them.
     ///
@@ -60,8 +107,8 @@ impl Topics<'_> {
         self.apply_change(name, TopicChange::SetRetention(id, retention)).await
     }
 
-    /// Deletes a topic. Returns `false` if it does not exist. Readers of the whole log still get its records until the
-    /// log is trimmed.
+    /// Deletes a topic with all its partitions. Returns `false` if it does not exist. Readers of the whole log still
+    /// get its records until the log is trimmed.
     ///
     /// # Errors
     ///
@@ -70,7 +117,7 @@ impl Topics<'_> {
     pub async fn delete(self, name: &str) -> Result<bool, CallError> {
         let Some(topic) = self.get(name).await? else { return Ok(false) };
         self.client
-            .call(ChangeTopicRequest { name: topic.name, change: TopicChange::Delete(topic.id) })
+            .call(ChangeTopicRequest { name: name.to_owned(), change: TopicChange::Delete(topic.id) })
             .await?;
         Ok(true)
     }
@@ -80,14 +127,20 @@ impl Topics<'_> {
         changed.ok_or_else(|| CallError::Rejected(TopicError::Deleted.into_rejection(name)))
     }
 
-    /// Returns the state of a topic, or `None` if it does not exist.
+    /// Returns the state of a topic, or `None` if it does not exist. For a topic with several partitions, this is the
+    /// state of partition 0: see [`Topics::partitions`].
     ///
     /// # Errors
     ///
     /// Returns [`CallError::Rejected`] if the name is invalid. See [`CallError`] for the other errors.
     pub async fn get(self, name: &str) -> Result<Option<TopicInfo>, CallError> {
         check_topic_name(name).map_err(CallError::Rejected)?;
-        Ok(self.client.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?.topics.pop())
+        Ok(self
+            .client
+            .call(ListTopicsRequest { from: partition::stored_name(name).to_owned(), limit: 1 })
+            .await?
+            .topics
+            .pop())
     }
 
     /// Returns when the bytes of the topic's removed records leave the leader's disk and new backups.
@@ -97,7 +150,10 @@ impl Topics<'_> {
     /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`CallError`]
     /// for the other errors.
     pub async fn erasure(self, name: &str) -> Result<TopicErasure, CallError> {
-        let found = self.client.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?;
+        let found = self
+            .client
+            .call(ListTopicsRequest { from: partition::stored_name(name).to_owned(), limit: 1 })
+            .await?;
         found.erasure.ok_or_else(|| CallError::Rejected(TopicError::NotFound.into_rejection(name)))
     }
 
@@ -124,15 +180,23 @@ impl Topics<'_> {
     }
 }
 
+fn subtopic_suffixes(partitions: NonZeroU32) -> Result<BTreeSet<String>, CallError> {
+    check_limit(InvalidRequestPart::Subtopics, partitions.get() as usize - 1, SUBTOPICS_MAX)
+        .map_err(CallError::Rejected)?;
+    Ok((1..partitions.get()).map(|number| number.to_string()).collect())
+}
+
 impl Client {
     /// Returns the offset range of a topic, or of the log if `topic` is `None`. A topic that does not exist counts as
-    /// empty.
+    /// empty. The name is as for [`RecordFilter::topic`]. With a `*`, the range is from 0 to the end of the log.
     ///
     /// # Errors
     ///
     /// Returns [`CallError::Rejected`] if the name is invalid. See [`CallError`] for the other errors.
     pub async fn bounds(&self, topic: Option<&str>) -> Result<LogBounds, CallError> {
-        self.call(GetEndRequest { at: OffsetSpec::Now, topic: topic.map(str::to_owned) }).await
+        let filter = topic.map(RecordFilter::topic).unwrap_or_default();
+        let bounds = self.call(GetEndRequest { at: OffsetSpec::Now, topic: filter.topic }).await?;
+        Ok(if filter.topic_prefix.is_some() { LogBounds { first: Offset(0), ..bounds } } else { bounds })
     }
 
     /// Like [`Client::offset_at`], but returns an offset of this topic, or of the log if `topic` is `None`.
@@ -143,6 +207,9 @@ impl Client {
     /// [`CallError`] for the other errors.
     pub async fn offset_at_in(&self, topic: Option<&str>, time_ms: i64) -> Result<Offset, CallError> {
         let at = OffsetSpec::Time(u64::try_from(time_ms).unwrap_or_default());
-        Ok(self.call(GetEndRequest { at, topic: topic.map(str::to_owned) }).await?.end)
+        Ok(self
+            .call(GetEndRequest { at, topic: topic.map(|name| partition::stored_name(name).to_owned()) })
+            .await?
+            .end)
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use sequor_client::{
     core::Transaction,
     protocol::{
-        Acks, AnnotateRequest, AppendRequest, AppendResponse, BackupChunkRequest, BackupChunkResponse,
+        AnnotateRequest, AppendRequest, AppendResponse, BackupChunkRequest, BackupChunkResponse,
         BatchLocation, BatchMetadata, BatchPosition, BrokerActivityStats, BrokerCounters, BrokerHealth,
         BrokerId, BrokerReadiness, BrokerStatus, CertificateExpiry, CertificateKind, ChangeMemberRequest,
         ChangeTopicRequest, CheckpointChunk, ClientHello, ClockStatus, ClusterId, Compare, CompareOp,
@@ -110,7 +110,7 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         instance: Instance([0x15; 16]),
         expected_epoch: Epoch(2),
     };
-    let append = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(512), batch: batch() };
+    let append = AppendRequest::new(batch(), Sequence(512));
     let resolve = ResolveRequest {
         producer: ProducerId(0x0102),
         epoch: Epoch(3),
@@ -129,7 +129,8 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
     let annotate = AnnotateRequest { producer: ProducerId(0x0102), note: "ask somebody".into() };
     let producer = Some("migrations/db7".into());
     let partition = Some(HashPartition { number: 3, of: NonZeroU32::new(8).unwrap() });
-    let filter = RecordFilter { producer, keys: Some("orders/".into()), partition, topic: None };
+    let filter =
+        RecordFilter { producer, keys: Some("orders/".into()), partition, ..RecordFilter::default() };
     let subscribe =
         SubscribeRequest { from: Offset(70_000), filter, progress_at: Some(Offset(80_000)), topic_id: None };
     let list_producers = ListProducersRequest { from: "migrations/db6".into(), limit: 100 };
@@ -734,6 +735,7 @@ fn lag() -> GroupLag {
 
 fn topic() -> TopicInfo {
     TopicInfo {
+        subtopic_count: 2,
         name: "orders".into(),
         id: TopicId(4),
         first: Offset(17),

@@ -210,7 +210,7 @@ impl ReplayDeduplicator {
         // A topic can keep records that were trimmed from the log, and its readers must not get them again.
         let Some(prefix) = &capture.topic_prefix else { return Ok(()) };
         for topic in client.topics().list(&format!("{prefix}.")).await? {
-            let filter = RecordFilter { topic: Some(topic.name), ..filter.clone() };
+            let filter = RecordFilter { topic: Some(topic.name), omits_subtopics: true, ..filter.clone() };
             let mut tail = client.tail_from_earliest(topic.first..topic.end, filter).await?;
             while let Some(found) = tail.next_before(topic.end).await?
                 && found.log_offset() < log_start

@@ -66,7 +66,7 @@ pub(super) struct CaptureWriter<'a> {
 
 /// Returns an upper bound for the encoded size of a record, in bytes. A record with a topic may start a batch.
 fn max_encoded_bytes(record: &Record) -> usize {
-    let parts = record.headers.iter().flat_map(|header| [&header.name, &header.value]);
+    let parts = record.headers.iter().flat_map(|header| header.value.iter().chain([&header.name]));
     let batch = record.topic.as_ref().map_or(0, |topic| TOPIC_PREFIX_BYTES + HEADER_BYTES + topic.len() + 1);
     32 + batch + parts.chain(&record.key).chain(&record.value).map(|part| 4 + part.len()).sum::<usize>()
 }

@@ -10,7 +10,7 @@ use sequor_capture_state::{CdcSchema, CdcStatus};
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
 use sequor_client::{
     Client, Record,
-    protocol::{check_topic_name, limits::TOPIC_NAME_BYTES_MAX},
+    protocol::{check_parent_topic_name, limits::TOPIC_NAME_BYTES_MAX},
 };
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_128;
@@ -21,10 +21,10 @@ use super::{catalog::Catalog, log_writer::CaptureWriter, table_schema::table_eve
 const PREFIX_BYTES_MAX: usize = 127;
 
 pub(super) fn parse_topic_prefix(text: &str) -> Result<String, String> {
-    match check_topic_name(text) {
+    match check_parent_topic_name(text) {
         Ok(()) if text.len() <= PREFIX_BYTES_MAX => Ok(text.to_owned()),
         _ => Err(format!(
-            "a prefix must have 1 to {PREFIX_BYTES_MAX} bytes, without spaces, control characters or `*`"
+            "a prefix must have 1 to {PREFIX_BYTES_MAX} bytes, without spaces, control characters, `*` or `#`"
         )),
     }
 }
@@ -32,7 +32,7 @@ pub(super) fn parse_topic_prefix(text: &str) -> Result<String, String> {
 /// Percent-encodes the characters that a topic name cannot have, the separator, and the escape character.
 fn escape_for_topic(identifier: &str) -> String {
     let escape_char = |text: String| {
-        if check_topic_name(&text).is_ok() && text != "." && text != "%" {
+        if check_parent_topic_name(&text).is_ok() && text != "." && text != "%" {
             text
         } else {
             text.bytes().map(|byte| format!("%{byte:02X}")).collect()
@@ -124,6 +124,6 @@ mod tests {
         let topics: BTreeSet<_> =
             names.iter().flat_map(|namespace| names.iter().map(|it| topic("shop", namespace, it))).collect();
         assert_eq!(topics.len(), names.len() * names.len());
-        assert!(topics.iter().all(|topic| check_topic_name(topic).is_ok()));
+        assert!(topics.iter().all(|topic| check_parent_topic_name(topic).is_ok()));
     }
 }

@@ -15,6 +15,7 @@ pub mod global_flags;
 mod open_file_limit;
 pub mod process_lifecycle;
 pub mod record_json;
+pub mod record_search;
 pub mod schedules;
 pub mod signals;
 pub mod slow_operation_notice;

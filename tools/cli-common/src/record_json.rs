@@ -41,14 +41,14 @@ pub struct RecordJsonFields<'a> {
 
 /// The values of all headers with the same name.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(untagged, expecting = "a header must be a string or a list of strings")]
+#[serde(untagged, expecting = "a header must be a string, null, or a list of those")]
 enum HeaderValues {
-    One(String),
-    Several(Vec<String>),
+    One(Option<String>),
+    Several(Vec<Option<String>>),
 }
 
 impl HeaderValues {
-    fn into_vec(self) -> Vec<String> {
+    fn into_vec(self) -> Vec<Option<String>> {
         match self {
             Self::One(one) => vec![one],
             Self::Several(several) => several,
@@ -82,14 +82,17 @@ impl<'a> RecordJsonFields<'a> {
 
     fn with_headers(self, headers: &[Header]) -> Self {
         let user_headers = || headers.iter().filter(|header| header.name != GROUP_HEADER);
-        let is_text =
-            user_headers().all(|it| str::from_utf8(&it.name).and(str::from_utf8(&it.value)).is_ok());
+        let is_text = user_headers().all(|it| {
+            str::from_utf8(&it.name).and(str::from_utf8(it.value.as_deref().unwrap_or_default())).is_ok()
+        });
         let text = |bytes: &Bytes| {
             if is_text { String::from_utf8_lossy(bytes).into_owned() } else { STANDARD.encode(bytes) }
         };
 
         let mut headers = BTreeMap::<_, HeaderValues>::new();
-        for (name, value) in user_headers().map(|header| (text(&header.name), text(&header.value))) {
+        for (name, value) in
+            user_headers().map(|header| (text(&header.name), header.value.as_ref().map(text)))
+        {
             let values = match headers.remove(&name) {
                 None => HeaderValues::One(value),
                 Some(before) => HeaderValues::Several([before.into_vec(), vec![value]].concat()),
@@ -207,7 +210,8 @@ impl<'de> Deserialize<'de> for JsonInputRecord {
                 return Err(D::Error::custom("the header `sequor-group` is reserved for sequor"));
             }
             for value in values.into_vec() {
-                record = record.with_header(name.clone(), bytes(value, fields.headers_encoding)?);
+                let value = value.map(|value| bytes(value, fields.headers_encoding)).transpose()?;
+                record.headers.push(Header { name: name.clone(), value });
             }
         }
         Ok(Self { record })

@@ -101,6 +101,21 @@ test("lists topics and groups, goes to an offset or a time, and opens a record",
   assert.equal(await page.locator("main img, #value img").count(), 0);
 });
 
+test("lists each partition, and shows the records of all under the topic's name", async () => {
+  sequor(["topic", "create", "shop/us", "--partitions", "2"]);
+  sequor(["append", "--topic", "shop/us#1"], "oldest\n");
+  sequor(["append", "--topic", "shop/us#0"], "newer\n".repeat(25));
+  await press("Topics");
+  await press("shop/us#0");
+  await expectText("#console-records", "the end offset is 25");
+  await page.locator("#console-go [name=topic]").fill("shop/us");
+  await press("Go");
+  await expectText("#console-records", "in the order of the log");
+  await press("Older");
+  await expectText("#console-records tr", /shop\/us#1.*oldest/);
+  await screenshot("partitions");
+});
+
 test("one of two workers acquires a lock, and the other is fenced", async () => {
   await press("Race for a lock");
   await expectText("#locks", /worker [AB] holds it\s*fencing token \d+/);

@@ -95,6 +95,8 @@ define_bugs! {
     TopicEndNotCompared,
     /// A subscription continues in a new topic with the same name.
     TopicIdIgnored,
+    /// A reader of a topic prefix is not told that it has missed removed records.
+    PrefixSkipsRemoved,
     /// A broker deletes segments whose records a topic keeps.
     TopicsNotRetained,
     /// The log's first offset moves before the topics are trimmed.

@@ -18,7 +18,10 @@ use sequor_cli_common::{
         shell_quoting,
     },
 };
-use sequor_client::{Client, ConsumerBuilder, ConsumerError, LockError, protocol::RecordFilter};
+use sequor_client::{
+    Client, ConsumerBuilder, ConsumerError, LockError,
+    protocol::{RecordFilter, partition},
+};
 use tokio::time::sleep;
 
 use super::{
@@ -143,7 +146,7 @@ impl GroupMember<'_> {
 fn describe_filter(filter: &RecordFilter) -> String {
     let producer = filter.producer.as_ref().map(|name| format!("--producer {}", sanitize(name)));
     let keys = filter.keys.as_ref().map(|keys| format!("--key {}", sanitize(&String::from_utf8_lossy(keys))));
-    let topic = filter.topic.as_ref().map(|name| format!("--topic {}", sanitize(name)));
+    let topic = filter.topic_selector().map(|name| format!("--topic {}", sanitize(&name)));
     let flags: Vec<_> = topic.into_iter().chain(producer).chain(keys).collect();
     if flags.is_empty() {
         "without --producer and --key".to_owned()
@@ -156,10 +159,14 @@ fn describe_filter(filter: &RecordFilter) -> String {
 fn join_error_to_cli_error(group: &str, topic: Option<&str>, error: ConsumerError) -> CliError {
     let display_name = sanitize(group);
     let reason = match error {
-        ConsumerError::FilterMismatch(filter) if filter.topic.as_deref() != topic => format!(
-            "group {display_name} reads {}, and cannot change that. Use a different name for a new group",
-            filter.topic.map_or("the whole log".to_owned(), |name| format!("the topic {name}"))
-        ),
+        ConsumerError::FilterMismatch(filter)
+            if filter.topic.as_deref() != topic.map(partition::stored_name) =>
+        {
+            format!(
+                "group {display_name} reads {}, and cannot change that. Use a different name for a new group",
+                filter.topic.map_or("the whole log".to_owned(), |name| format!("the topic {name}"))
+            )
+        }
         ConsumerError::FilterMismatch(filter) => format!(
             "group {display_name} was created {}, and has moved past all other records. Use a different name for a new \
              group. Or pass --change-filter to keep this group's position; `sequor consumer seek` can then rewind it",

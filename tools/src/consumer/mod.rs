@@ -31,7 +31,7 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     CallError, Client, ConsumerError, ConsumerGroupState, GroupLag, LockError, UnprocessedRecords,
-    protocol::{Offset, RecordFilter, Rejection},
+    protocol::{Offset, RecordFilter, Rejection, partition},
 };
 use serde::de::IgnoredAny;
 
@@ -209,7 +209,8 @@ struct RunArgs {
     /// Process only records whose key has this prefix.
     #[arg(long, value_name = "PREFIX")]
     key: Option<String>,
-    /// Allow a different --producer or --key than the group had before. The group keeps its position.
+    /// Allow a different --producer or --key than the group had before, or `TOPIC#0` in place of `TOPIC`. The group
+    /// keeps its position.
     #[arg(long)]
     change_filter: bool,
     /// Split the records by key into N partitions, and distribute them among the members.
@@ -424,11 +425,9 @@ async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Resu
 
 /// Returns whether Kafka clients use this group, through a gateway.
 pub(crate) fn is_kafka_group(group: &ConsumerGroupState) -> bool {
-    group
-        .filter
-        .topic
-        .as_ref()
-        .is_some_and(|topic| group.name.starts_with("kafka/") && group.name.ends_with(topic))
+    group.filter.topic.as_ref().is_some_and(|topic| {
+        group.name.starts_with("kafka/") && partition::stored_name(&group.name).ends_with(topic)
+    })
 }
 
 /// Fails if a Kafka consumer owns the group's topic. It would not notice a change, and its next commit would undo it.

@@ -10,7 +10,7 @@ use sequor_client::{
 };
 use serde::Deserialize;
 
-use crate::records::topic::parse_topic_name;
+use crate::records::topic::parse_stored_topic_name;
 
 pub(super) const HELP: &str = "\
 If all conditions below `when` hold, the brokers run the operations below `then`. Otherwise they run those below \
@@ -189,7 +189,7 @@ fn add_to_section(
     let malformed = || format!("expected: {syntax}");
     let (words, topic) = match words {
         [rest @ .., flag, topic] if flag == "--topic" && ["end", "append"].contains(&name) => {
-            (rest, Some(parse_topic_name(topic)?))
+            (rest, Some(parse_stored_topic_name(topic)?))
         }
         _ => (words, None),
     };

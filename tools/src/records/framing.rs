@@ -28,7 +28,9 @@ const LINE_END_NONE: &[u8] = b"none";
 
 /// Returns whether a record is marked as a last line without a newline.
 pub(crate) fn is_partial_line(record: &Record) -> bool {
-    record.headers.iter().any(|header| header.name == LINE_END_HEADER && header.value == LINE_END_NONE)
+    record.headers.iter().any(|header| {
+        header.name == LINE_END_HEADER && header.value.as_ref().is_some_and(|value| value == LINE_END_NONE)
+    })
 }
 
 /// Marks a record as a last line without a newline.

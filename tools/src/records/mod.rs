@@ -18,6 +18,7 @@ pub(crate) mod producer_history;
 pub(crate) mod record_table;
 pub mod tail;
 pub(crate) mod topic;
+mod topic_report;
 pub(crate) mod trim;
 
 use sequor_client::{Client, KvError};

@@ -57,8 +57,7 @@ impl<'a> ProducerRecordReader<'a> {
                 none => {
                     let filter = RecordFilter {
                         producer: Some(producer.name.clone()),
-                        topic: self.topic.map(str::to_owned),
-                        ..RecordFilter::default()
+                        ..self.topic.map(RecordFilter::stored_topic).unwrap_or_default()
                     };
                     let bounds = self.client.bounds(self.topic).await?;
                     let open = self.client.tail_from_earliest(bounds.first..bounds.end, filter);

@@ -33,7 +33,6 @@
 //! `topic_offset` and `log_offset`.
 
 use std::{
-    collections::VecDeque,
     io::{self, IsTerminal as _},
     pin::pin,
     time::Duration,
@@ -45,14 +44,15 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, parse_number},
     record_json::RecordJson,
+    record_search::{offset_at_time, select_whole_topic, start_of_last_n_matches},
     terminal::{
         buffered_stdout::{BufferedStdout, StdoutCloseWatcher},
         cluster_wait_notice::{self, WaitNoticeDelay, print_wait_notice},
     },
 };
 use sequor_client::{
-    Client, TailRecord,
-    protocol::{LogBounds, Offset, ProducerId, RecordFilter, Sequence},
+    CallError, Client, TailRecord,
+    protocol::{LogBounds, Offset, ProducerId, RecordFilter, Sequence, TopicError},
 };
 use tokio::time::timeout;
 
@@ -68,8 +68,6 @@ use crate::{
 
 /// Default number of records to print.
 const DEFAULT_COUNT: u64 = 10;
-/// Number of records in the first window of the backward search for matching records.
-const INITIAL_SEARCH_WINDOW: u64 = 1000;
 /// How long buffered output waits for more records before it is flushed.
 const FLUSH_DELAY: Duration = Duration::from_millis(100);
 /// Number of rows after which a table is printed, although more records are available.
@@ -93,6 +91,7 @@ Examples:
   sequor tail --since 2026-12-20T12:00:00Z -n 1       the first record from then on
   sequor tail --from end -f -o json | jq .value       only new records
   sequor tail --topic orders --from 1000              a topic, from its own offset 1000
+  sequor tail --topic 'account/*' --from start        all topics with a prefix, in the log's order
   sequor tail --producer import -n 1                  the newest record of this producer
   sequor tail --producer import --from start          all that it has written
   sequor tail --from end -f --key orders/             new records whose key starts with orders/
@@ -118,8 +117,10 @@ pub(crate) struct TailArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_time_arg, group = "begin")]
     since: Option<TimeArg>,
 
-    /// Read this topic instead of the whole log. All offsets are then the topic's own.
-    #[arg(long, value_name = "NAME", value_parser = parse_topic_name)]
+    /// Read this topic instead of the whole log. All offsets are then the topic's own. `account/*` reads all topics
+    /// with that prefix, in the log's order and with its offsets. The partitions of a topic are read in that way too,
+    /// and `orders#0` reads one of them.
+    #[arg(long, value_name = "NAME", value_parser = parse_topic_selector)]
     topic: Option<String>,
 
     /// Only records of this producer. `import/*` matches all producers with that prefix. For an anonymous producer,
@@ -175,6 +176,13 @@ fn parse_start_position(text: &str) -> Result<StartPosition, String> {
             None => text.parse().map(StartPosition::Offset).map_err(invalid),
         },
     }
+}
+
+fn parse_topic_selector(text: &str) -> Result<String, String> {
+    if text != "*" {
+        parse_topic_name(text.strip_suffix('*').unwrap_or(text))?;
+    }
+    Ok(text.to_owned())
 }
 
 fn parse_count(text: &str) -> Result<u64, String> {
@@ -245,7 +253,11 @@ impl TailArgs {
     fn filter(&self) -> RecordFilter {
         let producer = self.producer.clone();
         let keys = self.key.clone().map(Into::into);
-        RecordFilter { producer, keys, partition: None, topic: self.topic.clone() }
+        RecordFilter { producer, keys, ..self.topic.as_deref().map(RecordFilter::topic).unwrap_or_default() }
+    }
+
+    fn has_start_offset(&self) -> bool {
+        matches!(self.from, Some(StartPosition::Offset(_)))
     }
 }
 
@@ -287,7 +299,7 @@ impl<'a> TailOutput<'a> {
     }
 }
 
-pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliError> {
+pub(crate) async fn run(mut args: TailArgs, global: &GlobalArgs) -> Result<(), CliError> {
     args.form.validate()?;
     if matches!(args.output, Some(TailFormat::Json | TailFormat::Table)) && !args.form.is_default() {
         return Err(CliExitCode::Usage.with_message(
@@ -297,9 +309,20 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
 
     let request_timeout = global.request_timeout.get()?;
     let client = connection::connect(global).await?;
+    let notice_delay = if args.follow { WaitNoticeDelay::Always } else { WaitNoticeDelay::Interactive };
     let work = async {
+        // An offset may be from the time when the topic had one partition, so it must not become a log offset.
+        if let Some(name) = &args.topic {
+            let whole = select_whole_topic(&client, name).await?;
+            if whole != *name && args.has_start_offset() {
+                return Err(CallError::Rejected(TopicError::HasSubtopics.into_rejection(name)).into());
+            }
+            args.topic = Some(whole);
+        }
         let since = match args.since {
-            Some(since) => Some(since.resolve_offset(&client, args.topic.as_deref()).await?),
+            Some(since) => Some(
+                offset_at_time(&client, &args.filter(), since.to_unix_ms(client.time_ms().await?)).await?,
+            ),
             None => None,
         };
 
@@ -311,7 +334,7 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
         };
 
         let log = client.bounds(args.topic.as_deref()).await?;
-        if let Some(name) = args.topic.as_deref().filter(|_| log.topic_id.is_none()) {
+        if let Some(name) = args.filter().topic.as_deref().filter(|_| log.topic_id.is_none()) {
             if args.follow {
                 print_wait_notice(&format!("waiting for the topic {name}, which does not exist yet"));
             } else {
@@ -319,11 +342,18 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
             }
         }
 
+        if let Some(name) =
+            args.topic.as_deref().and_then(|it| it.strip_suffix("#*")).filter(|_| !args.follow)
+        {
+            find_topic(&client, name).await?;
+        }
+
         let mut range = args.range_to_print(&log, since)?;
         if let (StartPosition::Newest(count), false) =
             (args.start_position(&log, since), args.filter().matches_all())
         {
-            range.first = start_of_last_n_matches(&args, count, request_timeout, &client, &log).await?;
+            range.first =
+                start_of_last_n_matches(&args.filter(), count, request_timeout, &client, &log).await?;
         }
 
         let mut output = TailOutput::new(&args);
@@ -341,58 +371,9 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
         Ok(())
     };
 
-    cluster_wait_notice::with_outage_notices(
-        &client,
-        if args.follow { WaitNoticeDelay::Always } else { WaitNoticeDelay::Interactive },
-        work,
-    )
-    .await?;
+    cluster_wait_notice::with_outage_notices(&client, notice_delay, work).await?;
     client.close_without_flush().await;
     Ok(())
-}
-
-/// Returns the offset of the first of the newest `count` records that match the filter. Searches backward from the end
-/// in growing windows; the brokers apply the filter.
-async fn start_of_last_n_matches(
-    args: &TailArgs,
-    count: u64,
-    request_timeout: Duration,
-    client: &Client,
-    &LogBounds { mut first, end, .. }: &LogBounds,
-) -> Result<Offset, CliError> {
-    let count = usize::try_from(count).unwrap_or(usize::MAX);
-    let mut begin = end;
-    let mut window = INITIAL_SEARCH_WINDOW;
-    let mut found = VecDeque::new();
-    while begin > first && found.len() < count {
-        let window_end = begin;
-        begin = Offset(begin.0.saturating_sub(window)).max(first);
-        let mut tail = client.tail_filtered(begin, args.filter()).await?;
-        let mut earlier = VecDeque::new();
-        loop {
-            let record = match connection::with_timeout(request_timeout, tail.next_before(window_end)).await?
-            {
-                Ok(Some(record)) => record,
-                Ok(None) => break,
-                Err(error) => {
-                    // The log was trimmed in the meantime.
-                    first = error.trimmed_before().ok_or(error)?;
-                    tail = client.tail_filtered(first, args.filter()).await?;
-                    earlier = VecDeque::new();
-                    continue;
-                }
-            };
-            earlier.push_back(record.offset);
-            if earlier.len() + found.len() > count {
-                earlier.pop_front();
-            }
-        }
-
-        earlier.append(&mut found);
-        found = earlier;
-        window = window.saturating_mul(8);
-    }
-    Ok(found.front().copied().unwrap_or(end))
 }
 
 /// Prints the records in a range, and returns how many it printed. Each read times out after `request_timeout`, except
@@ -417,7 +398,8 @@ async fn print(
     }
 
     let reader = StdoutCloseWatcher::start();
-    let filter = args.filter();
+    let filter =
+        args.filter().skipping_removed_before(if args.has_start_offset() { first } else { initial_end });
     let mut tail = client.tail_filtered(first, filter.clone()).await?;
     let mut last_sequence = None;
     while count < max_records {
@@ -440,8 +422,7 @@ async fn print(
             Ok(None) => break,
             Err(error) => {
                 let Some(left) = error.trimmed_before() else { return Err(error.into()) };
-                let may_restart =
-                    count == 0 && left <= initial_end && !matches!(args.from, Some(StartPosition::Offset(_)));
+                let may_restart = count == 0 && left <= initial_end && !args.has_start_offset();
                 let next =
                     last_sequence.max(initial_producer_state.filter(|_| tail.position() >= initial_end));
                 if !may_restart && !has_no_gap_after_trim(client, &filter, next, left).await? {

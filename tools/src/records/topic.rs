@@ -1,6 +1,6 @@
 //! `sequor topic`: creates, lists, describes, alters, trims and deletes topics.
 
-use std::time::Duration;
+use std::{num::NonZeroU32, time::Duration};
 
 use bytesize::ByteSize;
 use sequor_cli_common::{
@@ -8,20 +8,21 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_number},
     terminal::{
-        buffered_stdout::{self, BufferedStdout},
+        buffered_stdout::{self},
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{self, format_timestamp, format_ungrouped_count},
+        humanize::{self, format_ungrouped_count},
         sanitize::sanitize,
-        table::{RowStyle, Table},
     },
 };
 use sequor_client::{
-    CallError, Client, Offset, TopicErasure, TopicInfo, TopicRetention,
-    protocol::{TopicError, check_topic_name},
+    CallError, Client, Offset, TopicInfo, TopicRetention,
+    protocol::{TopicError, check_topic_name, partition},
 };
-use serde::Serialize;
 
-use super::trim::UnprocessedArgs;
+use super::{
+    topic_report::{TopicSummary, describe_topic, list_topics},
+    trim::UnprocessedArgs,
+};
 
 const RETENTION_HELP: &str = "How long the topic keeps its records: `log` (as long as the log does), `forever`, an age \
 such as 7d, a size such as 10GB, or both, as in 7d,10GB";
@@ -50,11 +51,14 @@ Examples:
   sequor topic create audit --retention forever
   sequor topic create clicks --retention 7d,10GB")]
     Create {
-        /// Name of the topic: 1 to 255 bytes without spaces, control characters or `*`.
+        /// Name of the topic: 1 to 255 bytes without spaces, control characters, `*` or `#`.
         #[arg(value_parser = parse_topic_name)]
         name: String,
         #[arg(long, help = RETENTION_HELP, default_value = "log", value_parser = parse_retention)]
         retention: TopicRetention,
+        /// Number of partitions for Kafka clients, up to 1024. Default: 1.
+        #[arg(long, value_name = "N")]
+        partitions: Option<NonZeroU32>,
     },
     /// List the topics, sorted by name.
     #[command(after_help = "\
@@ -62,7 +66,7 @@ Examples:
   sequor topic list
   sequor topic list account/ -o json | jq .records")]
     List {
-        /// List only the topics whose names start with this prefix.
+        /// List only the topics whose names start with this prefix. `NAME#` lists the partitions of one topic.
         prefix: Option<String>,
         /// Output format: a table, or one JSON object per line.
         #[arg(short, long, default_value = "table")]
@@ -82,7 +86,7 @@ Examples:
         #[arg(short, long, default_value = "table")]
         output: OutputFormat,
     },
-    /// Change the retention of a topic.
+    /// Change the retention of a topic, or add partitions.
     #[command(after_help = "\
 Records that the new retention does not keep are removed, even if a consumer group has not processed them. So every \
 retention except `forever` requires --yes.
@@ -96,8 +100,11 @@ Examples:
         /// Name of the topic.
         #[arg(value_parser = parse_topic_name)]
         name: String,
-        #[arg(long, help = RETENTION_HELP, value_parser = parse_retention)]
-        retention: TopicRetention,
+        #[arg(long, help = RETENTION_HELP, value_parser = parse_retention, required_unless_present = "partitions")]
+        retention: Option<TopicRetention>,
+        /// The new number of partitions. It cannot be lowered.
+        #[arg(long, value_name = "N", conflicts_with = "retention")]
+        partitions: Option<NonZeroU32>,
         /// Confirm a retention that may remove records.
         #[arg(long)]
         yes: bool,
@@ -141,6 +148,11 @@ Examples:
 /// Validates a topic name on the command line.
 pub(crate) fn parse_topic_name(text: &str) -> Result<String, String> {
     check_topic_name(text).map(|()| text.to_owned()).map_err(|rejection| rejection.to_string())
+}
+
+/// Validates the name of a topic or partition to which a command appends.
+pub(crate) fn parse_stored_topic_name(text: &str) -> Result<String, String> {
+    parse_topic_name(partition::stored_name(text))
 }
 
 fn parse_retention(text: &str) -> Result<TopicRetention, String> {
@@ -194,81 +206,33 @@ pub(crate) fn format_retention(retention: TopicRetention) -> String {
     }
 }
 
-/// The JSON output for a topic.
-#[derive(Debug, Serialize)]
-struct TopicJson<'a> {
-    name: &'a str,
-    id: u64,
-    first_offset: u64,
-    end_offset: u64,
-    records: u64,
-    bytes: u64,
-    retention: String,
-    retention_ms: Option<u64>,
-    retention_bytes: Option<u64>,
-    last_write_ms: Option<u64>,
-}
-
-impl<'a> TopicJson<'a> {
-    fn new(topic: &'a TopicInfo) -> Self {
-        Self {
-            name: &topic.name,
-            id: topic.id.0,
-            first_offset: topic.first.0,
-            end_offset: topic.end.0,
-            records: topic.record_count(),
-            bytes: topic.bytes,
-            retention: format_retention(topic.retention),
-            retention_ms: topic.retention.age_limit_ms(),
-            retention_bytes: topic.retention.size_limit_bytes(),
-            last_write_ms: topic.last_write_ms,
-        }
-    }
-}
-
-const COLUMNS: [&str; 7] =
-    ["name", "first offset", "end offset", "records", "size", "retention", "last write"];
-
-fn topic_row(topic: &TopicInfo) -> [String; 7] {
-    [
-        sanitize(&topic.name),
-        topic.first.to_string(),
-        topic.end.to_string(),
-        topic.record_count().to_string(),
-        humanize::format_bytes(topic.bytes),
-        format_retention(topic.retention),
-        topic.last_write_ms.map_or_else(|| "-".to_owned(), |ms| format_timestamp(ms.cast_signed())),
-    ]
-}
-
-fn move_name_column_last<T>(mut columns: [T; 7]) -> [T; 7] {
-    columns.rotate_left(1);
-    columns
-}
-
 pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let work = async {
         match args.command {
-            TopicCommand::Create { name, retention } => {
+            TopicCommand::Create { name, retention, partitions: Some(partitions) } => {
+                Ok(client.topics().create_partitioned(&name, retention, partitions).await.map(drop)?)
+            }
+            TopicCommand::Create { name, retention, partitions: None } => {
                 Ok(client.topics().create(&name, retention).await.map(drop)?)
             }
             TopicCommand::List { prefix, output } => {
                 list_topics(&client, &prefix.unwrap_or_default(), output).await
             }
-            TopicCommand::Describe { name, output } => {
-                let topic = find_topic(&client, &name).await?;
-                let erasure = client.topics().erasure(&name).await?;
-                print_topic_details(
-                    &topic,
-                    erasure,
-                    find_topic_delaying_erasure(&client, erasure).await.as_ref(),
-                    output,
-                )
+            TopicCommand::Describe { name, output } => describe_topic(&client, &name, output).await,
+            TopicCommand::Alter { name, retention: None, partitions, .. } => {
+                let wanted = partitions.expect("clap requires one of the two flags");
+                let actual = client.topics().grow(&name, wanted).await?.subtopic_count + 1;
+                if actual > wanted.get() {
+                    return Err(CliExitCode::Precondition.with_message(format!(
+                        "the topic {name} has {actual} partitions, and cannot lose any"
+                    )));
+                }
+                Ok(())
             }
-            TopicCommand::Alter { name, retention, yes } => {
-                let topic = find_topic(&client, &name).await?;
-                if !yes && ![TopicRetention::FOREVER, topic.retention].contains(&retention) {
+            TopicCommand::Alter { name, retention: Some(retention), yes, .. } => {
+                let topic = TopicSummary::fetch(&client, &name).await?;
+                if !yes && ![TopicRetention::FOREVER, topic.retention()].contains(&retention) {
                     return Err(confirmation_required_error(
                         "altered: the new retention may remove some of",
                         &topic,
@@ -281,7 +245,7 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
                 buffered_stdout::print(&format!("{}\n", unprocessed.report_trim_result(trimmed)?))
             }
             TopicCommand::Delete { name, yes } => {
-                let topic = find_topic(&client, &name).await?;
+                let topic = TopicSummary::fetch(&client, &name).await?;
                 if !yes {
                     return Err(confirmation_required_error("deleted: that would remove", &topic));
                 }
@@ -296,7 +260,7 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
     Ok(())
 }
 
-fn confirmation_required_error(what: &str, topic: &TopicInfo) -> CliError {
+fn confirmation_required_error(what: &str, topic: &TopicSummary) -> CliError {
     let name = sanitize(&topic.name);
     let records = format_ungrouped_count(topic.record_count(), "record");
     CliExitCode::Usage
@@ -313,114 +277,6 @@ pub(crate) async fn find_topic(client: &Client, name: &str) -> Result<TopicInfo,
         .get(name)
         .await?
         .ok_or_else(|| CallError::Rejected(TopicError::NotFound.into_rejection(name)).into())
-}
-
-async fn list_topics(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
-    let topics = client.topics().list(prefix).await?;
-    let mut output = BufferedStdout::new();
-    match format {
-        OutputFormat::Json => topics.iter().for_each(|topic| output.push_json(&TopicJson::new(topic))),
-        OutputFormat::Table => {
-            // The name is the last column, so that a long one does not widen every row.
-            let mut table = Table::new(move_name_column_last(COLUMNS));
-            topics
-                .iter()
-                .for_each(|topic| table.add_row(RowStyle::Plain, move_name_column_last(topic_row(topic))));
-            output.buffer().extend_from_slice(table.render_text(0..4).as_bytes());
-        }
-    }
-    output.flush().await
-}
-
-/// The JSON output of `describe`.
-#[derive(Debug, Serialize)]
-struct DescriptionJson<'a> {
-    #[serde(flatten)]
-    topic: TopicJson<'a>,
-    erasure: &'static str,
-    erasure_within_ms: Option<u64>,
-    erasure_delayed_by: Option<&'a str>,
-}
-
-/// Topics with their own retention can delay an erasure once they hold this many bytes: half of the smallest segment.
-const DELAYING_BYTES_MIN: u64 = 4 << 20;
-
-/// Returns the largest topic with its own retention, if such topics may keep old segments on disk. Returns `None` if
-/// the client may not list the topics.
-async fn find_topic_delaying_erasure(client: &Client, erasure: TopicErasure) -> Option<TopicInfo> {
-    if erasure == TopicErasure::Done {
-        return None;
-    }
-    let mut topics = client.topics().list("").await.ok()?;
-    topics.retain(|topic| topic.retention != TopicRetention::Log);
-    let kept_bytes: u64 = topics.iter().map(|topic| topic.bytes).sum();
-    topics.into_iter().max_by_key(|topic| topic.bytes).filter(|_| kept_bytes >= DELAYING_BYTES_MIN)
-}
-
-/// Returns a word for machines and a sentence that say when removed records leave the disks.
-fn erasure_status_and_message(topic: &TopicInfo, erasure: TopicErasure) -> (&'static str, String) {
-    let stays = "removed records stay on disk and in new backups";
-    match erasure {
-        TopicErasure::Done if topic.first == Offset(0) => ("done", "no record was removed".to_owned()),
-        TopicErasure::Done => ("done", "done: removed records are no longer on disk".to_owned()),
-        TopicErasure::Within(ms) => {
-            let time = match ms.div_ceil(3_600_000) {
-                hours @ ..=48 => format_ungrouped_count(hours, "hour"),
-                hours => format_ungrouped_count(hours.div_ceil(24), "day"),
-            };
-            ("scheduled", format!("{stays} for up to about {time}"))
-        }
-        TopicErasure::AfterAppends => {
-            ("after-appends", format!("{stays} until new records push them out of `keep_bytes`"))
-        }
-        TopicErasure::AfterTrim(offset) => (
-            "never",
-            format!(
-                "never: {stays}, unless you set `keep_hours` or run `sequor trim --before {offset}`. Both also remove \
-                 the records without a topic, and those of all topics with the log's retention"
-            ),
-        ),
-        TopicErasure::Blocked => (
-            "never",
-            format!("never: {stays}, because their segments hold data that is kept. See `sequor check`"),
-        ),
-    }
-}
-
-fn print_topic_details(
-    topic: &TopicInfo,
-    erasure: TopicErasure,
-    delaying: Option<&TopicInfo>,
-    format: OutputFormat,
-) -> Result<(), CliError> {
-    let (word, sentence) = erasure_status_and_message(topic, erasure);
-    let delay = delaying.map(|kept| {
-        let name = sanitize(&kept.name);
-        let size = humanize::format_bytes(kept.bytes);
-        let text = format!(
-            "a segment with kept records stays until more has been trimmed than topics keep. The topic {name} keeps \
-             {size}: trim it, or wait for more records to pass through the log"
-        );
-        ("delay", text)
-    });
-
-    buffered_stdout::print(&match format {
-        OutputFormat::Json => {
-            let erasure_within_ms = if let TopicErasure::Within(ms) = erasure { Some(ms) } else { None };
-            let erasure_delayed_by = delaying.map(|kept| kept.name.as_str());
-            let json = DescriptionJson {
-                topic: TopicJson::new(topic),
-                erasure: word,
-                erasure_within_ms,
-                erasure_delayed_by,
-            };
-            serde_json::to_string(&json).expect("a description has only string keys") + "\n"
-        }
-        OutputFormat::Table => {
-            let lines = COLUMNS.into_iter().zip(topic_row(topic)).chain([("erasure", sentence)]).chain(delay);
-            lines.map(|(label, value)| format!("{label:<14}{value}\n")).collect()
-        }
-    })
 }
 
 #[cfg(test)]

@@ -334,7 +334,7 @@ fn group_row(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
 }
 
 fn topic_row(topic: &TopicInfo, now_ms: i64) -> (TopRow, [String; 6]) {
-    let name = sanitize(&topic.name);
+    let name = sanitize(&topic.display_name());
     let records = format_thousands(topic.record_count());
     let end = format_thousands(topic.end.0);
     let size = humanize::format_bytes(topic.bytes);

@@ -264,7 +264,9 @@ impl Drop for CaptureProcess {
 
 fn header(record: &Record, name: &str) -> String {
     let found = record.headers.iter().find(|header| header.name == name);
-    found.map(|header| String::from_utf8_lossy(&header.value).into_owned()).unwrap_or_default()
+    found
+        .map(|header| String::from_utf8_lossy(header.value.as_ref().unwrap()).into_owned())
+        .unwrap_or_default()
 }
 
 fn value(record: &Record) -> serde_json::Value {

@@ -77,3 +77,19 @@ async fn reader_gets_topic_offsets_and_an_error_once_the_topic_is_deleted() {
     assert!(!read_to_end(&mut live).await.contains("new"));
     cluster.stop().await.unwrap();
 }
+
+#[test]
+async fn a_topic_with_several_partitions_is_read_only_by_partition() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start(&cluster);
+    let client = Client::connect(&cluster.client_config()).await.unwrap();
+    client.topics().create_partitioned("t", Default::default(), 2.try_into().unwrap()).await.unwrap();
+    let http = Http::new();
+    for (name, read, append) in
+        [("t", 400, 204), ("t%230", 200, 204), ("t%231", 200, 204), ("t%232", 404, 404)]
+    {
+        let url = format!("{}/v1/log/{name}", gateway.url);
+        assert_eq!(http.send(Request::get(&url), "").await.status, read, "{name}");
+        assert_eq!(http.send(post(&url), "1").await.status, append, "{name}");
+    }
+}

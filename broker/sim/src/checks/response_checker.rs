@@ -432,7 +432,7 @@ impl CompletedRequest {
 #[cfg(test)]
 mod tests {
     use sequor_protocol::{
-        Acks, AppendRequest, Epoch, Instance, LogBounds, Offset, OpenProducerRequest, ProducerId, Revision,
+        AppendRequest, Epoch, Instance, LogBounds, Offset, OpenProducerRequest, ProducerId, Revision,
         Sequence,
         batch::{Batch, BatchBuilder},
     };
@@ -506,8 +506,7 @@ mod tests {
     fn pending_batch_must_not_be_resent_and_must_get_a_response() {
         let mut checker = ResponseChecker::default();
         let caller = RequestOrigin::default();
-        let append =
-            AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: "batch".into() }.into();
+        let append = AppendRequest::new("batch".into(), Sequence(0)).into();
         checker.record_request(
             caller,
             &RequestMetadata::default(),

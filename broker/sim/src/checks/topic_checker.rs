@@ -9,6 +9,7 @@
 //! | a broker deletes segments | Its log still has a copy of each record that a topic keeps |
 //! | a broker delivers a topic | The records are not trimmed |
 //! | a reader gets records | They are the next ones of its topic or producer, with the right offsets |
+//! | | A reader of a prefix misses only records of deleted topics, and removed ones that it agreed to skip |
 //! | a client searches a topic | The result is the first record at the requested log offset or time |
 //! | the run ends | Each acknowledged topic offset is the record's own. Retention has removed what was due |
 
@@ -19,7 +20,7 @@ use sequor_broker::core::BrokerCore;
 use sequor_client::core::DeliveredBatch;
 use sequor_protocol::{
     LogBounds, Offset, OffsetSpec, ProducerId, RecordFilter, Sequence, SubscriptionBatches, TopicId,
-    TopicInfo, TopicRetention,
+    TopicInfo, TopicPrefix, TopicRetention,
 };
 use sequor_state::state_machine::StateMachine;
 use sequor_wal::Index;
@@ -38,6 +39,8 @@ const RETENTION_TOLERANCE_DIVISOR: u64 = 8;
 pub(crate) enum IndexedSource {
     /// A topic, with its id once the reader has got a record.
     Topic(&'static str, Option<TopicId>),
+    /// All topics with a prefix.
+    Prefix(TopicPrefix),
     /// The records of the producer with this name.
     Producer(String),
 }
@@ -46,7 +49,10 @@ impl IndexedSource {
     /// Returns the filter of a subscription to this source.
     pub(crate) fn filter(&self) -> RecordFilter {
         match self {
-            Self::Topic(name, _) => RecordFilter::topic(*name),
+            Self::Topic(name, _) => RecordFilter::stored_topic(name),
+            Self::Prefix(topics) => {
+                RecordFilter { topic_prefix: Some(topics.clone()), ..RecordFilter::default() }
+            }
             Self::Producer(name) => RecordFilter { producer: Some(name.clone()), ..RecordFilter::default() },
         }
     }
@@ -135,6 +141,11 @@ impl TopicChecker {
         Ok(())
     }
 
+    /// Returns the end offset of the committed log.
+    pub(crate) fn end_offset(&self) -> Offset {
+        self.model.batches_from(Offset(0)).last().map(|last| last.log_offsets().end).unwrap_or_default()
+    }
+
     fn topics(&self) -> impl Iterator<Item = (&String, &ModelTopic)> {
         self.model.topic_id_by_name.keys().filter_map(|name| Some((name, self.model.topic(name)?)))
     }
@@ -154,6 +165,9 @@ impl TopicChecker {
         }
 
         for (name, actual) in state.topics().iter_from("") {
+            if actual.subtopic_count() as usize + 1 != self.model.names_with_subtopics(name).len() {
+                return Err(format!("topic {name} counts {} subtopics", actual.subtopic_count()));
+            }
             let topic = self.model.topic_mut(name).ok_or_else(|| format!("topic {name} must not exist"))?;
             let first = actual.first_offset();
             let found = (actual.id(), actual.retention(), actual.end_offset());
@@ -242,9 +256,14 @@ impl TopicChecker {
         }
 
         let from = reader.next_offset;
-        let expected: Vec<_> = self.unread_batches(reader).take_while(|(offset, _)| *offset < next).collect();
+        let is_delivered =
+            |it: &ModelBatch| batches.iter().any(|found| it.log_offsets().contains(&found.position.offset));
+        let unread = self.unread_batches(reader).take_while(|(offset, _)| *offset < next);
+        let expected: Vec<_> =
+            unread.filter(|(_, it)| is_delivered(it) || !self.may_skip(reader, it, next)).collect();
         let is_equal = |(found, (offset, it)): (&DeliveredBatch, &(Offset, &ModelBatch))| {
-            found.first_offset.plus(found.records_to_skip.into()) == from.max(*offset)
+            let start = found.first_offset.plus(found.records_to_skip.into());
+            (start == from.max(*offset) || start > from && self.may_skip(reader, it, start))
                 && it.original_and_trimmed_copies().any(|(position, batch)| {
                     (position, batch.digest()) == (found.position, found.batch.digest())
                 })
@@ -260,6 +279,17 @@ impl TopicChecker {
         Ok(())
     }
 
+    /// Returns whether a reader may miss the records of a batch before the log offset `end`.
+    fn may_skip(&self, reader: &IndexedReader, batch: &ModelBatch, end: Offset) -> bool {
+        let IndexedSource::Prefix(topics) = &reader.source else { return false };
+        let current = batch.batch.topic().and_then(|name| self.model.topic(name)).zip(batch.position.topic);
+        let Some((topic, start)) = current.filter(|(topic, start)| topic.id == start.id) else { return true };
+        let end = end.min(batch.log_offsets().end);
+        let is_removed =
+            start.offset.plus(end.0 - batch.position.offset.0) <= *topic.allowed_first_offsets.end();
+        end <= reader.next_offset || is_removed && end <= topics.skips_removed_before
+    }
+
     /// Iterates over the batches that a reader has yet to get, each with the offset at which the reader sees it.
     fn unread_batches<'a>(
         &'a self,
@@ -271,6 +301,16 @@ impl TopicChecker {
                 let batches = topic.into_iter().flat_map(|topic| topic.batches_from(reader.next_offset));
                 let batches = batches.filter(|it| it.batch.topic() == Some(*name));
                 Box::new(batches.map(|it| (it.topic_offsets().start, it)))
+            }
+            IndexedSource::Prefix(topics) => {
+                let batches = self.model.batches_from(reader.next_offset).iter();
+                let selected = batches.filter(|it| it.batch.topic().is_some_and(|name| topics.matches(name)));
+                // Only a topic's own list has the relocated copies.
+                let in_topic = selected.filter_map(|it| {
+                    let start = it.position.topic?;
+                    self.model.topic_with_id(start.id)?.batches_from(start.offset).first()
+                });
+                Box::new(in_topic.map(|it| (it.position.offset, it)))
             }
             IndexedSource::Producer(name) => {
                 let batches = self.model.batches_from(reader.next_offset).iter();
@@ -294,7 +334,7 @@ impl TopicChecker {
         let Some(topic) = topic else { return Ok(()) };
         let is_reached = |offset| {
             topic.locate_record(offset).map(|(batch, log_offset)| match at {
-                OffsetSpec::Now => false,
+                OffsetSpec::Now | OffsetSpec::RecordTimestamp { .. } => false,
                 OffsetSpec::Offset(wanted) => log_offset >= wanted,
                 OffsetSpec::Time(wanted) => batch.position.topic.is_some_and(|it| it.written_ms >= wanted),
             })
@@ -321,7 +361,8 @@ impl TopicChecker {
 
     /// Returns whether a reader waits neither for a record nor for the error that its topic was deleted.
     pub(crate) fn is_caught_up(&self, reader: &IndexedReader) -> bool {
-        self.unread_batches(reader).next().is_none() && self.is_topic_deleted(reader) != Some(true)
+        self.unread_batches(reader).all(|(_, it)| self.may_skip(reader, it, it.log_offsets().end))
+            && self.is_topic_deleted(reader) != Some(true)
     }
 
     /// Requires the trims that are due now to be done by the end of the run: see

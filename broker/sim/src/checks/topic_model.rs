@@ -163,6 +163,13 @@ impl TopicModel {
         self.topics.get_mut(self.topic_id_by_name.get(name)?)
     }
 
+    pub(super) fn names_with_subtopics(&self, name: &str) -> Vec<String> {
+        let is_included = |other: &&String| {
+            other.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('#'))
+        };
+        self.topic_id_by_name.keys().filter(is_included).cloned().collect()
+    }
+
     /// Returns the topic with this id, even if it was deleted.
     pub(super) fn topic_with_id(&self, id: TopicId) -> Option<&ModelTopic> {
         self.topics.get(&id)
@@ -278,18 +285,35 @@ impl TopicModel {
         let index = self.applied_index;
         let current = self.topic_id_by_name.get(name).copied();
         match *change {
-            TopicChange::Create(retention) if current.is_none() => self.create_topic(name, retention),
+            TopicChange::Create(retention) | TopicChange::CreateWithSubtopics(retention, _)
+                if current.is_none() =>
+            {
+                self.create_topic(name, retention);
+            }
+            TopicChange::AddSubtopics(id, _) if current == Some(id) => {}
             TopicChange::SetRetention(id, retention) if current == Some(id) => {
-                let topic = self.existing_topic_mut(name)?;
-                topic.retention = retention;
-                topic.retention_change_index = index;
-                topic.allow_trim_to_size_limit();
+                for name in &self.names_with_subtopics(name) {
+                    let topic = self.existing_topic_mut(name)?;
+                    topic.retention = retention;
+                    topic.retention_change_index = index;
+                    topic.allow_trim_to_size_limit();
+                }
             }
             TopicChange::Trim(id, before) if current == Some(id) => {
                 self.existing_topic_mut(name)?.trim(before);
             }
-            TopicChange::Delete(id) if current == Some(id) => _ = self.topic_id_by_name.remove(name),
+            TopicChange::Delete(id) if current == Some(id) => {
+                self.names_with_subtopics(name)
+                    .iter()
+                    .for_each(|name| _ = self.topic_id_by_name.remove(name));
+            }
             _ => return Err(format!("{change:?} is applied to topic {name}, whose id is {current:?}")),
+        }
+        for subtopic in change.subtopic_names(name) {
+            if self.topic(&subtopic).is_none() {
+                let retention = self.existing_topic_mut(name)?.retention;
+                self.create_topic(&subtopic, retention);
+            }
         }
         Ok(())
     }

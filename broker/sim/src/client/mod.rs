@@ -449,7 +449,7 @@ impl SimClient {
         }
 
         let codec = if !is_import && chance_per_mille(&mut self.random, 250) {
-            CompressionCodec::Lz4
+            [CompressionCodec::Lz4, CompressionCodec::Zstd][next.0 as usize % 2]
         } else {
             CompressionCodec::None
         };

@@ -79,7 +79,7 @@ fn has_header(sequence: Sequence) -> bool {
 }
 
 fn header() -> Header {
-    Header { name: Bytes::from_static(b"about"), value: Bytes::from_static(b"nothing") }
+    Header { name: Bytes::from_static(b"about"), value: Some(Bytes::from_static(b"nothing")) }
 }
 
 /// Returns the length of the padding. It varies, so that the sizes of batches and blocks vary too.

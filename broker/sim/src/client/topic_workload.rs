@@ -14,7 +14,7 @@ use sequor_client::core::{
 };
 use sequor_protocol::{
     ChangeTopicRequest, Compare, CompareOp, GetEndRequest, ListTopicsRequest, Offset, OffsetSpec, Rejection,
-    Response, Sequence, TopicChange, TopicError, TopicInfo, TopicRetention,
+    Response, Sequence, TopicChange, TopicError, TopicInfo, TopicPrefix, TopicRetention,
 };
 
 use super::{NEVER, SimClient, TIMEOUT_US, history_recorder::HistoryRecorder, record_content};
@@ -30,9 +30,9 @@ use crate::{
 /// The topics, each with the retention that it has most of the time.
 pub(super) const TOPICS: [(&str, TopicRetention); 5] = [
     ("log", TopicRetention::Log),
-    ("forever", TopicRetention::FOREVER),
+    ("kept/forever", TopicRetention::FOREVER),
     ("sized", TopicRetention::Own { age_ms: None, bytes: Some(12 << 10) }),
-    ("aged", TopicRetention::Own { age_ms: Some(15_000), bytes: None }),
+    ("kept/aged", TopicRetention::Own { age_ms: Some(15_000), bytes: None }),
     (OFTEN_DELETED_TOPIC, TopicRetention::Own { age_ms: Some(4_000), bytes: Some(4 << 10) }),
 ];
 const OFTEN_DELETED_TOPIC: &str = "temporary";
@@ -45,6 +45,9 @@ const NEW_READERS_PER_MILLE: u64 = 300;
 const TRANSACTIONS_PER_MILLE: u64 = 300;
 /// Share of the readers, per mille, that read a producer instead of a topic.
 const PRODUCER_READERS_PER_MILLE: u64 = 200;
+/// Share of the other readers, per mille, that read a prefix.
+const PREFIX_READERS_PER_MILLE: u64 = 300;
+const PREFIXES: [&str; 4] = ["", "kept/", "kept/forever#", "temporary#"];
 /// Maximum time that a search goes back from the last write of its topic, in milliseconds.
 const SEARCH_BACK_MS_MAX: u64 = 30_000;
 const TRANSACTION_RECORDS: (u64, u64) = (1, 4);
@@ -96,7 +99,7 @@ impl SimClient {
                 self.transact_on_topics(now, recorder)?;
             } else {
                 let deadline = self.random_deadline(now, TIMEOUT_US);
-                let list = ListTopicsRequest { from: String::new(), limit: TOPICS.len() as u32 };
+                let list = ListTopicsRequest { from: String::new(), limit: u32::MAX };
                 self.core.call(self.local_time(now), list, deadline);
             }
         }
@@ -109,6 +112,12 @@ impl SimClient {
             && chance_per_mille(&mut self.random, PRODUCER_READERS_PER_MILLE)
         {
             (IndexedSource::Producer(self.name.clone()), self.core.subscription_position(self.subscription))
+        } else if chance_per_mille(&mut self.random, PREFIX_READERS_PER_MILLE) {
+            let end = self.core.subscription_position(self.subscription);
+            let skips_removed_before =
+                end.filter(|_| chance_per_mille(&mut self.random, 500)).unwrap_or_default();
+            let prefix = (*pick(&mut self.random, &PREFIXES)).to_owned();
+            (IndexedSource::Prefix(TopicPrefix { prefix, skips_removed_before }), end)
         } else {
             let (name, _) = *pick(&mut self.random, &TOPICS);
             (IndexedSource::Topic(name, None), self.topic_workload.topic_info(name).map(|info| info.end))
@@ -178,6 +187,9 @@ impl SimClient {
         let chosen = pick(&mut self.random, &TOPICS).0;
         for (name, usual) in TOPICS {
             let change = match self.topic_workload.topic_info(name) {
+                None if name == OFTEN_DELETED_TOPIC => {
+                    Some(TopicChange::CreateWithSubtopics(usual, ["1".into()].into()))
+                }
                 None => chance_per_mille(&mut self.random, 500).then_some(TopicChange::Create(usual)),
                 Some(info) if info.retention != usual => Some(TopicChange::SetRetention(info.id, usual)),
                 Some(info) if name == chosen => random_topic_change(&mut self.random, info),
@@ -275,6 +287,7 @@ fn random_topic_change(random: &mut ChaCha8Rng, info: &TopicInfo) -> Option<Topi
     let deletions = if info.name == OFTEN_DELETED_TOPIC { 70 } else { 3 };
     match random_in_range(random, (0, 99)) {
         draw if draw < deletions => Some(TopicChange::Delete(info.id)),
+        65..70 => Some(TopicChange::AddSubtopics(info.id, ["1".into(), "2".into()].into())),
         70..80 => {
             Some(TopicChange::Trim(info.id, Offset(random_in_range(random, (info.first.0, info.end.0)))))
         }
@@ -290,6 +303,15 @@ fn reader_after_failure(
     reason: &SubscriptionFailure,
     checker: &TopicChecker,
 ) -> Result<IndexedReader, InvariantViolation> {
+    if let (
+        IndexedSource::Prefix(topics),
+        SubscriptionFailure::Rejected(Rejection::Topic { reason: TopicError::Trimmed, .. }),
+    ) = (&ended.source, reason)
+    {
+        let topics = TopicPrefix { skips_removed_before: checker.end_offset(), ..topics.clone() };
+        return Ok(IndexedReader { source: IndexedSource::Prefix(topics), ..ended });
+    }
+
     let next_offset = match reason {
         SubscriptionFailure::Rejected(Rejection::OffsetOutOfRange { first, end, .. })
             if !(first..=end).contains(&&ended.next_offset) =>
@@ -305,7 +327,7 @@ fn reader_after_failure(
 
     let source = match ended.source {
         IndexedSource::Topic(name, _) => IndexedSource::Topic(name, None),
-        producer @ IndexedSource::Producer(_) => producer,
+        other => other,
     };
     Ok(IndexedReader { source, next_offset })
 }

@@ -16,7 +16,7 @@ mod kv_model;
 
 use bytes::Bytes;
 use sequor_protocol::{
-    Acks, AppendRequest, IdempotencyKey, KeyRange, OpResult, ProducerInfo, RangeQuery, RangeRequest, Request,
+    AppendRequest, IdempotencyKey, KeyRange, OpResult, ProducerInfo, RangeQuery, RangeRequest, Request,
     Response, RetainRequest, Sequence, SubscribeRequest, TrimRequest, WatchQuery,
     batch::{BatchBuilder, Record},
     limits::{
@@ -146,7 +146,7 @@ impl LimitsHarness {
         let append = |producer: &mut ProducerInfo| {
             let sealed = batch.clone().seal(producer.id, producer.epoch, producer.next);
             producer.next = producer.next.plus(batch.record_count() as u64);
-            Request::from(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: sealed })
+            Request::from(AppendRequest::new(sealed, Sequence(0)))
         };
         let requests: Vec<_> = self.producers.iter_mut().take(producers).map(append).collect();
         for response in self.broker.call_concurrently(&requests) {

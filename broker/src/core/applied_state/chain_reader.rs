@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use sequor_protocol::{
     BatchLocation, BatchPosition, Offset, Rejection, StoredBatch, TopicPosition, batch::Batch,
+    limits::BATCH_BYTES_MAX,
 };
 use sequor_state::{
     ops::ExtentBatch,
@@ -48,6 +49,12 @@ pub(in crate::core) struct ChainedBatch {
 }
 
 impl ChainedBatch {
+    /// Returns the location of this batch alone. Relocated batches otherwise share a location.
+    pub(in crate::core) fn own_location(&self) -> BatchLocation {
+        let bytes = self.encoded.len() as u32;
+        BatchLocation { at: self.location.at + self.location.bytes - bytes, bytes, ..self.location }
+    }
+
     /// Describes a batch of a topic for the split of its extent.
     pub(super) fn to_extent_batch(&self) -> ExtentBatch {
         ExtentBatch {
@@ -68,6 +75,10 @@ impl ChainedBatch {
         }
         let batch = self.batch.without_first_records(count as u32);
         let batch = batch.expect("the leader has validated the records, and the last one is not trimmed");
+        if batch.len() > self.batch.bytes().len().max(BATCH_BYTES_MAX / 2) {
+            // The producer has compressed much better, and the extent might no longer fit into an entry.
+            return self.encoded.clone();
+        }
         let topic = self.position.topic.map(|topic| TopicPosition { offset: first, ..topic });
         let position = BatchPosition { offset: self.position.offset.plus(count), topic, ..self.position };
         StoredBatch { position, first_unacked: self.batch.first_sequence(), batch }.to_bytes()

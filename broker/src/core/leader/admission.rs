@@ -14,7 +14,9 @@
 //! evaluates nothing until it has applied an entry of its own term, and thus all earlier entries
 //! (`Replica::can_evaluate_requests`).
 
-use sequor_protocol::{LimitedResourceKind, MemberChange, ProducerId, Rejection, Response};
+use sequor_protocol::{
+    LimitedResourceKind, MemberChange, ProducerId, Rejection, Response, limits::DECOMPRESSED_BYTES_MAX,
+};
 use sequor_state::{
     catch_panic::CaughtPanic,
     keys::kv::KvView,
@@ -125,7 +127,9 @@ impl Leader {
             context.request_queue.next_request_bytes_max().filter(|_| !context.work_budget.is_exhausted())
         {
             let is_membership_change = context.request_queue.next_is_membership_change();
-            let is_full = is_membership_change || draft.bytes + bytes > bytes_max;
+            let is_full = is_membership_change
+                || draft.bytes + bytes > bytes_max
+                || draft.decompressed_bytes >= DECOMPRESSED_BYTES_MAX / 2;
             if is_full && !draft.effects.is_empty() {
                 break;
             }

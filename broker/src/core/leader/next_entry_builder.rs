@@ -21,6 +21,8 @@ pub(super) struct EntryDraft {
     pub(super) state_machine: StateMachine,
     pub(super) effects: Vec<EntryEffect>,
     pub(super) bytes: usize,
+    /// The size of the batches after decompression, which bounds the work of applying the entry.
+    pub(super) decompressed_bytes: usize,
     /// The values that the entry writes to keys, each with its byte position in the entry, in ascending order.
     pub(super) values_by_byte_offset: Vec<(usize, Bytes)>,
     pub(super) responses: Vec<(RequestOrigin, PendingResponse)>,
@@ -41,6 +43,7 @@ impl EntryDraft {
             state_machine,
             effects: Vec::new(),
             bytes: ENTRY_DATA_HEADER_BYTES,
+            decompressed_bytes: 0,
             values_by_byte_offset: Vec::new(),
             responses: Vec::new(),
             leader_only_acks: Vec::new(),
@@ -51,6 +54,9 @@ impl EntryDraft {
     /// Adds an effect to the entry and applies it to the draft's state. Returns the response for the client.
     pub(super) fn add_effect(&mut self, mut effect: EntryEffect) -> Response {
         self.bytes += effect.encoded_bytes();
+        if let EntryEffect::Append(append) = &effect {
+            self.decompressed_bytes += append.op.batch.decompressed_bytes();
+        }
         assert!(self.bytes <= ENTRY_BYTES_MAX, "no follower accepts an entry of {} bytes", self.bytes);
         effect.set_end_byte_offset(self.bytes);
         if let EntryEffect::Commit(done) = &effect

@@ -77,7 +77,7 @@ impl StreamingReader {
     /// Returns the permission that the reader requires.
     pub(super) fn required_permission(&self) -> RequiredPermission {
         match &self.source {
-            ReaderSource::Log(subscription) => RequiredPermission::for_record_read(subscription.topic()),
+            ReaderSource::Log(subscription) => RequiredPermission::for_subscription(subscription.filter()),
             ReaderSource::Keys(watcher) => RequiredPermission::for_key_read(watcher.keys()),
         }
     }

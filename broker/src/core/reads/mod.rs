@@ -23,6 +23,7 @@ mod read_result;
 mod retry_deduplication;
 mod subscription;
 mod subscription_index;
+mod topic_merge;
 mod topic_offset_search;
 mod watch_index;
 mod watcher;
@@ -37,7 +38,9 @@ pub use disk_reads::{DiskReadCompletion, DiskReadTask};
 use read_queue::ReadQueue;
 pub(in crate::core) use read_request::ReadRequest;
 pub(super) use read_result::{DiskReadRetries, ReadResult};
-use sequor_protocol::{GetEndRequest, OffsetSpec, Request, RequestId, Response, SubscribeRequest, Timeline};
+use sequor_protocol::{
+    GetEndRequest, OffsetSpec, Request, RequestId, Response, SubscribeRequest, Timeline, TopicChange,
+};
 use sequor_state::{
     catch_panic::catch,
     entry_effects::EntryEffect,
@@ -199,6 +202,11 @@ impl ReadService {
     ) {
         if let EntryEffect::Append(written) = effect {
             self.readers.notify_subscriptions(written, state, index);
+        } else if let EntryEffect::ChangeTopic(done) = effect
+            && let TopicChange::AddSubtopics(..) = done.op.change
+        {
+            // The next round ends the subscriptions that would miss the new subtopics.
+            self.readers.progress_notify_round += 1;
         } else if let Some(change) = effect.key_changes() {
             self.readers.notify_watchers(&change, index);
         }

@@ -5,15 +5,16 @@
 //! requested offset.
 //!
 //! A subscription to a topic or to one producer does not scan the log. Each of its deliveries reads one chain of that
-//! topic's or producer's batches (`chain_reader.rs`).
+//! topic's or producer's batches (`chain_reader.rs`). A subscription to a topic prefix merges the chains of its topics
+//! for older records (`topic_merge.rs`), and then scans the log.
 
 use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    Offset, ProducerId, RecordFilter, Response, SubscribeRequest, SubscriptionBatches, TopicError, TopicId,
-    batch::Batch,
+    BatchPosition, Offset, ProducerId, RecordFilter, Rejection, Response, SubscribeRequest,
+    SubscriptionBatches, TopicError, TopicId, batch::Batch,
 };
 use sequor_state::{
     entry_effects::{EntryEffect, EntryEffectIter},
@@ -22,7 +23,10 @@ use sequor_state::{
 };
 use sequor_wal::{Index, ReadBlockingPolicy};
 
-use super::ReadResult;
+use super::{
+    ReadResult,
+    topic_merge::{MergeStep, TopicMerge},
+};
 use crate::core::{
     HaltReason,
     applied_state::{
@@ -42,6 +46,8 @@ const NAMES_BYTES_MAX: usize = 32 << 10;
 const SKIPPED_BYTES_MAX: usize = 256 << 10;
 /// The cost of checking one record's key, expressed as bytes of the log skipped without inspection.
 const KEY_CHECK_COST_BYTES: usize = 64;
+/// A reader decompresses a whole delivery. Its batches may exceed the size limit by this factor after that.
+const DELIVERY_EXPANSION_MAX: usize = 4;
 /// Bytes that each name takes in a delivery in addition to its text.
 const NAME_OVERHEAD_BYTES: usize = 16;
 
@@ -58,6 +64,7 @@ pub struct Subscription {
     /// The id of the topic, once it exists.
     topic_id: Option<TopicId>,
     chain_reader: ChainReader,
+    merge: Option<Box<TopicMerge>>,
 }
 
 impl From<SubscribeRequest> for Subscription {
@@ -71,6 +78,7 @@ impl From<SubscribeRequest> for Subscription {
             progress_notify_offset: progress_at,
             topic_id,
             chain_reader: ChainReader::default(),
+            merge: None,
         }
     }
 }
@@ -107,10 +115,12 @@ impl Subscription {
         self.next_offset >= state.readable_offsets(self.topic()).end
     }
 
-    /// Returns whether the reader has not been told of the current end offset, or of the deletion of its topic.
+    /// Returns whether the reader has not been told of the current end offset, or of a change of its topic that ends
+    /// the subscription.
     pub(super) fn has_unsent_progress(&self, state: &StateMachine) -> bool {
         self.needs_progress_notification(state.readable_offsets(self.topic()).end)
             || self.is_topic_deleted(state)
+            || state.check_no_subtopic_is_missed(&self.filter).is_err()
     }
 
     fn is_topic_deleted(&self, state: &StateMachine) -> bool {
@@ -121,7 +131,7 @@ impl Subscription {
 
     /// Returns whether the subscription follows chains of batches instead of scanning the log.
     fn uses_batch_index(&self) -> bool {
-        self.topic().or(self.filter.single_producer_name()).is_some()
+        self.topic().or(self.filter.single_producer_name()).is_some() && self.filter.topic_prefix.is_none()
     }
 
     /// Returns the offset that the reader waits for, unless a delivery has reported it.
@@ -140,6 +150,7 @@ impl Subscription {
         if offset >= self.next_offset {
             self.next_offset = offset;
             self.next_scan_index = Some(at);
+            self.merge = None;
         }
     }
 
@@ -180,7 +191,13 @@ impl Subscription {
             self.topic_id = state.topics().get(name).map(Topic::id);
         }
 
-        if next < first {
+        if let Err(rejection) = state.check_no_subtopic_is_missed(&self.filter) {
+            return Ok(ReadResult::Ready(Response::Rejected(rejection)));
+        }
+        if let Some(topics) = &self.filter.topic_prefix {
+            self.merge =
+                self.merge.take().or_else(|| TopicMerge::start_if_needed(topics, state, next).map(Box::new));
+        } else if next < first {
             return Ok(ReadResult::Ready(Response::Rejected(
                 state.out_of_range_rejection(self.topic(), next),
             )));
@@ -198,9 +215,18 @@ impl Subscription {
             producer_names_bytes: 0,
             has_batch: false,
             is_full: false,
+            failure: None,
         };
 
-        if !uses_index {
+        let is_merging = self.merge.is_some();
+        if is_merging {
+            self.next_scan_index = None;
+            if let Err(fetch) = builder.add_merged_batches(&mut self.merge)?
+                && builder.delivery.next == next
+            {
+                return Ok(ReadResult::NeedsDiskRead(vec![fetch]));
+            }
+        } else if !uses_index {
             let index = self.next_scan_index.insert(index.unwrap_or(applied.state.applied_index() + 1));
             if !builder.scan_entries(index, wait)? && builder.delivery.next == next {
                 return Ok(ReadResult::NeedsDiskRead(vec![prefetch_for_scan(applied.log(), *index)]));
@@ -211,8 +237,12 @@ impl Subscription {
             return Ok(ReadResult::NeedsDiskRead(vec![fetch]));
         }
 
-        let DeliveryBuilder { delivery, .. } = builder;
-        let has_moved = self.needs_progress_notification(delivery.next);
+        let DeliveryBuilder { delivery, failure, .. } = builder;
+        if let Some(rejection) = failure {
+            return Ok(ReadResult::Ready(Response::Rejected(rejection)));
+        }
+        // An empty delivery keeps an unfinished merge scheduled.
+        let has_moved = is_merging || self.needs_progress_notification(delivery.next);
         self.next_offset = delivery.next;
         self.last_sent_next_offset = delivery.next;
         Ok(if has_moved { ReadResult::Ready(Response::Delivery(delivery)) } else { ReadResult::Pending })
@@ -231,6 +261,8 @@ struct DeliveryBuilder<'a> {
     /// Whether the delivery has a batch.
     has_batch: bool,
     is_full: bool,
+    /// Why the subscription must end.
+    failure: Option<Rejection>,
 }
 
 impl DeliveryBuilder<'_> {
@@ -288,6 +320,65 @@ impl DeliveryBuilder<'_> {
         }))
     }
 
+    /// Adds the next batches of a merge, and removes the merge when it is finished.
+    fn add_merged_batches(&mut self, merge: &mut Option<Box<TopicMerge>>) -> ChainRead<()> {
+        while !self.is_full
+            && let Some(running) = merge
+        {
+            match running.step(self.applied, self.delivery.next)? {
+                Err(fetch) => return Ok(Err(fetch)),
+                // The batch starts with removed records. The reader skips them if a delivery has ended after them.
+                Ok(MergeStep::Batch(start, chained))
+                    if start > chained.position.offset.max(self.delivery.next) =>
+                {
+                    self.delivery.next = start;
+                    self.is_full = true;
+                }
+                Ok(MergeStep::Batch(_, chained)) => {
+                    if self.try_add_batch(&chained.batch, chained.position.offset, chained.encoded.len()) {
+                        self.push_chunk(chained.encoded);
+                    }
+                }
+                Ok(MergeStep::Continue(cost_bytes)) => self.count_skipped_bytes(cost_bytes),
+                Ok(MergeStep::Finished(end)) => {
+                    self.delivery.next = self.delivery.next.max(end);
+                    *merge = None;
+                }
+                Ok(MergeStep::Failed(rejection)) => self.fail(rejection),
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    fn count_skipped_bytes(&mut self, bytes: usize) {
+        self.skipped_bytes += bytes;
+        self.is_full = self.skipped_bytes >= SKIPPED_BYTES_MAX;
+    }
+
+    fn fail(&mut self, rejection: Rejection) {
+        self.failure = Some(rejection);
+        self.is_full = true;
+    }
+
+    /// Like [`Self::try_add_batch`], but also applies the filter's topic prefix to a batch that a scan has found.
+    fn try_add_scanned_batch(&mut self, batch: &Batch, position: &BatchPosition, bytes: usize) -> bool {
+        let after = position.offset.plus(batch.record_count().into());
+        if let Some(topics) = self.filter.topic_prefix.as_ref().filter(|_| after > self.delivery.next) {
+            let name = batch.topic().filter(|name| topics.matches(name)).unwrap_or_default();
+            let topic = self.applied.machine().topics().get(name).zip(position.topic);
+            let Some((topic, start)) = topic.filter(|(topic, start)| topic.id() == start.id) else {
+                self.count_skipped_bytes(bytes);
+                self.delivery.next = after;
+                return false;
+            };
+            if start.offset.plus(self.delivery.next.0 - position.offset.0) < topic.first_offset() {
+                self.fail(TopicError::Trimmed.into_rejection(name));
+                return false;
+            }
+        }
+        self.try_add_batch(batch, position.offset, bytes)
+    }
+
     /// Adds a batch that starts at the offset `first` and takes `bytes` bytes in the log. Returns `false` if the batch
     /// was already delivered or is filtered out, or if the delivery is full. The first batch always fits.
     fn try_add_batch(&mut self, batch: &Batch, first: Offset, bytes: usize) -> bool {
@@ -296,6 +387,7 @@ impl DeliveryBuilder<'_> {
             return false;
         }
 
+        let bytes = bytes.max(batch.decompressed_bytes() / DELIVERY_EXPANSION_MAX);
         let is_wanted = self.filter.matches_all()
             || match self.applied.machine().producers().name(batch.producer()) {
                 Some(name) => self.filter.may_match_batch(name, batch, first),
@@ -303,9 +395,9 @@ impl DeliveryBuilder<'_> {
             };
         if !is_wanted {
             let has_checked_keys = self.filter.keys.is_some() || self.filter.partition.is_some();
-            self.skipped_bytes +=
-                bytes + usize::from(has_checked_keys) * batch.record_count() as usize * KEY_CHECK_COST_BYTES;
-            self.is_full = self.skipped_bytes >= SKIPPED_BYTES_MAX;
+            self.count_skipped_bytes(
+                bytes + usize::from(has_checked_keys) * batch.record_count() as usize * KEY_CHECK_COST_BYTES,
+            );
             self.delivery.next = after;
             return false;
         }
@@ -341,7 +433,7 @@ impl DeliveryBuilder<'_> {
             }
 
             let end = data.len() - effects.remaining_bytes();
-            if self.try_add_batch(&written.op.batch, written.leader_assignment.offset, end - begin) {
+            if self.try_add_scanned_batch(&written.op.batch, &written.leader_assignment, end - begin) {
                 if run.end != begin {
                     self.push_chunk(data.slice(run));
                     run = begin..begin;

@@ -23,6 +23,7 @@ use sequor_protocol::{
     BatchPosition, ConsumerGroupState, FilterSet, GroupLag, InitialBacklogCount, KeyRange, Offset,
     RecordFilter, Rejection, Revision,
     batch::Batch,
+    parent_or_own_name,
     stored::{KeyKind, Namespace, StoredValue as _, kinds},
 };
 use serde::{Deserialize, Serialize};
@@ -428,11 +429,15 @@ impl ConsumerGroupTable {
         }
     }
 
-    /// Checks that no group reads this topic.
+    /// Checks that no group reads this topic or one of its subtopics.
     pub(crate) fn check_topic_unused(&self, topic: &str) -> Result<(), Rejection> {
         inject_bug!(TopicInUseAdmitted, return Ok(()));
         cpu_cost::charge_units(self.groups_by_key.len() as u64 / 4);
-        match self.groups_by_key.values().find(|it| it.group.filter.topic.as_deref() == Some(topic)) {
+        match self
+            .groups_by_key
+            .values()
+            .find(|it| it.group.filter.topic.as_deref().map(parent_or_own_name) == Some(topic))
+        {
             Some(it) => Err(Rejection::TopicInUse {
                 group: it.group.parent_or_own_name().to_owned(),
                 topic: topic.to_owned(),
@@ -479,5 +484,9 @@ fn decode_group(key: &Bytes, value: &[u8]) -> Option<ConsumerGroupState> {
     let names = [&group.filter.topic, &group.filter.producer];
     let has_short_names =
         names.into_iter().flatten().all(|name| (1..=FILTER_NAME_BYTES_MAX).contains(&name.len()));
-    (has_short_names && group.partitions.is_none() && group.storage_key() == key).then_some(group)
+    (has_short_names
+        && group.filter.topic_prefix.is_none()
+        && group.partitions.is_none()
+        && group.storage_key() == key)
+        .then_some(group)
 }

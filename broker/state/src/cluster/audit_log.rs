@@ -110,8 +110,10 @@ impl StateMachine {
                     }
                 }
                 EntryEffect::ChangeTopic(LoggedOp { op: ChangeTopic { name, change }, .. }) => match change {
-                    TopicChange::Create(_) => None,
-                    TopicChange::SetRetention(..) => Some(("topic altered", name.clone())),
+                    TopicChange::Create(_) | TopicChange::CreateWithSubtopics(..) => None,
+                    TopicChange::SetRetention(..) | TopicChange::AddSubtopics(..) => {
+                        Some(("topic altered", name.clone()))
+                    }
                     TopicChange::Trim(_, before) => {
                         Some(("topic trimmed", format!("{name} before offset {before}")))
                     }

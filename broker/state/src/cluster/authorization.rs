@@ -18,7 +18,8 @@
 
 use sequor_protocol::{
     AclPermission, AclRule, Compare, ConsumerGroupState, FenceScope, Instance, KeyRange, Op,
-    OpenSessionRequest, ProducerId, Rejection, Request, SessionPurpose, TopicAccess,
+    OpenSessionRequest, ProducerId, RecordFilter, Rejection, Request, SessionPurpose, TopicAccess,
+    TopicChange, TopicPrefix, TopicRetention,
     batch::Batch,
     stored::{Namespace, StoredValue as _, kinds},
 };
@@ -38,6 +39,8 @@ pub enum RequiredPermission {
     },
     /// The principal must hold this grant.
     Grant(AclPermission),
+    /// Permission to create this topic with the log's retention: that to manage it, or to append to it.
+    CreateTopic(String),
     /// Permission to append records without a topic as this producer or session.
     Append(ProducerId),
     /// Permission to use the sequence numbers of this producer, or to use this session.
@@ -62,6 +65,13 @@ impl RequiredPermission {
     #[must_use]
     pub fn for_record_read(topic: Option<&str>) -> Self {
         topic.map_or(Self::READ_LOG, |name| Self::for_topic(TopicAccess::Read, name))
+    }
+
+    /// Returns the requirement to read the records that a filter selects. One rule must cover a whole topic prefix.
+    #[must_use]
+    pub fn for_subscription(filter: &RecordFilter) -> Self {
+        let pattern = filter.topic_prefix.as_ref().map(TopicPrefix::acl_pattern);
+        Self::for_record_read(filter.topic.as_deref().or(pattern.as_deref()))
     }
 
     /// Returns the requirements to append this batch.
@@ -106,6 +116,9 @@ impl Operation {
     fn resource_permissions(&self) -> Vec<RequiredPermission> {
         vec![match self {
             Self::Append(write) => return RequiredPermission::for_append(&write.batch),
+            Self::ChangeTopic(request) if request.change == TopicChange::Create(TopicRetention::Log) => {
+                RequiredPermission::CreateTopic(request.name.clone())
+            }
             Self::ChangeTopic(request) => RequiredPermission::for_topic(TopicAccess::Manage, &request.name),
             Self::Txn(transaction) => return transaction_permissions(transaction),
             Self::OpenProducer(open) => RequiredPermission::for_producer_name(&open.name),
@@ -154,9 +167,9 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         Request::ListProducers(request) if request.limit == 1 => {
             RequiredPermission::for_producer_name(&request.from)
         }
-        Request::Subscribe(request) => RequiredPermission::for_record_read(request.filter.topic.as_deref()),
+        Request::Subscribe(request) => RequiredPermission::for_subscription(&request.filter),
         // Like the end offset of the log, the offsets of a topic are no secret from a client that knows its name.
-        Request::ListTopics(request) if request.limit == 1 => {
+        Request::ListTopics(request) if request.limit == 1 && request.wanted_id().is_none() => {
             RequiredPermission::any_rule(AclRule::Topic(TopicAccess::Read, (&*request.from).into()))
         }
         Request::Range(request) => RequiredPermission::for_key_read(&request.query.keys),
@@ -298,6 +311,11 @@ impl StateMachine {
         match need {
             RequiredPermission::AnyRule { suggested } => grants.is_empty().then(|| suggested.clone()),
             RequiredPermission::Grant(wanted) => missing_grant(wanted),
+            RequiredPermission::CreateTopic(name) => {
+                let missing_access =
+                    |access| missing_grant(&AclPermission::Topics(access, name.as_str().into()));
+                missing_access(TopicAccess::Append).and(missing_access(TopicAccess::Manage))
+            }
             RequiredPermission::EndSession(session) => {
                 self.missing_rule(principal, grants, &RequiredPermission::Producer(*session)).or_else(|| {
                     // Sessions opened through a proxy, and leases with client-chosen ids, have no single owner.

@@ -16,7 +16,7 @@ use imbl::OrdMap;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     self as wire, FenceScope, FenceStatus, KeyRange, LimitedResourceKind, ProducerId, Rejection, Revision,
-    Token, limits::FENCES_MAX,
+    Token, limits::FENCES_MAX, parent_or_own_name,
 };
 use serde::{Deserialize, Serialize};
 
@@ -116,6 +116,7 @@ impl FenceTable {
     }
 
     pub(super) fn scope_for_topic(&self, name: &str) -> Option<&FenceScope> {
+        let name = parent_or_own_name(name);
         self.by_scope.get_key_value(&FenceScope::Topic(name.to_owned())).map(|(scope, _)| scope)
     }
 

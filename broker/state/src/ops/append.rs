@@ -5,8 +5,8 @@ use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
 use sequor_protocol::{
-    AppendRequest, BatchLocation, BatchPosition, Epoch, OffsetSpan, Rejection, Response, Sequence,
-    StoredBatch, TopicPosition, TopicRetention, batch::Batch, stored_batch,
+    AppendRequest, BatchLocation, BatchPosition, Epoch, OffsetSpan, Rejection, Response, SUBTOPIC_SEPARATOR,
+    Sequence, StoredBatch, TopicError, TopicPosition, TopicRetention, batch::Batch, stored_batch,
 };
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
@@ -27,6 +27,8 @@ pub struct AppendOp {
     pub first_unacked: Sequence,
     /// Byte offset of the stored batch in the entry's data.
     pub batch_byte_offset: usize,
+    /// See [`AppendRequest::requires_topic`]. The log does not store it.
+    pub requires_topic: bool,
 }
 
 /// A human-readable summary of the batch, without its records.
@@ -53,12 +55,15 @@ impl AppendOp {
     /// Creates the append of a validated batch that is not in an entry yet.
     #[must_use]
     pub fn new(batch: Batch, first_unacked: Sequence) -> Self {
-        Self { batch, first_unacked, batch_byte_offset: 0 }
+        Self { batch, first_unacked, batch_byte_offset: 0, requires_topic: false }
     }
 
     /// Validates the batch of a request.
     pub(crate) fn from_request(append: AppendRequest) -> Result<Self, Rejection> {
-        Ok(Self::new(validate_batch(append.batch)?.0, append.first_unacked))
+        Ok(Self {
+            requires_topic: append.requires_topic,
+            ..Self::new(validate_batch(append.batch)?.0, append.first_unacked)
+        })
     }
 
     /// Returns the size of the batch in the log, in bytes.
@@ -70,6 +75,14 @@ impl AppendOp {
 }
 
 impl StateMachine {
+    /// Checks that an append may create the topics with these names.
+    pub(super) fn check_append_may_create(&self, names: &[&str]) -> Result<(), Rejection> {
+        match names.iter().find(|name| name.contains(SUBTOPIC_SEPARATOR)) {
+            Some(subtopic) => Err(TopicError::NotFound.into_rejection(subtopic)),
+            None => self.check_room_for_topics(names.len()),
+        }
+    }
+
     /// Returns the position that this batch gets if it is appended next.
     pub(super) fn next_batch_position(&self, batch: &Batch) -> BatchPosition {
         let topic = batch.topic().map(|name| {
@@ -108,8 +121,13 @@ impl WriteRequest for AppendOp {
         Ok(match state.evaluate_append(&self.batch)? {
             AppendDedupResult::Next => {
                 let position = state.next_batch_position(&self.batch);
-                if position.topic.is_some_and(|topic| topic.id == state.topics.next_id()) {
-                    state.check_room_for_topics(1)?;
+                if let Some((name, topic)) = self.batch.topic().zip(position.topic)
+                    && topic.id == state.topics.next_id()
+                {
+                    if self.requires_topic {
+                        return Err(TopicError::NotFound.into_rejection(name));
+                    }
+                    state.check_append_may_create(&[name])?;
                 }
                 WriteEvaluation::Write(position)
             }
@@ -121,7 +139,7 @@ impl WriteRequest for AppendOp {
     }
 
     fn to_op(&self) -> Self {
-        self.clone()
+        Self { requires_topic: false, ..self.clone() }
     }
 }
 
@@ -163,6 +181,7 @@ impl WriteOp for AppendOp {
                 location,
                 log_time_ms: state.log_time_ms,
                 written_at_ms: written_ms,
+                max_timestamp: self.batch.max_timestamp(),
             };
             state.topics.update(name, |topic| topic.append(batch, chain_bytes_max));
         }
@@ -193,6 +212,9 @@ impl LoggedOp<AppendOp> {
         if batch.topic().is_some() != has_topic {
             return Err(EntryDecodeError::Malformed);
         }
-        Ok(Self { op: AppendOp { batch, first_unacked, batch_byte_offset }, leader_assignment: position })
+        Ok(Self {
+            op: AppendOp { batch_byte_offset, ..AppendOp::new(batch, first_unacked) },
+            leader_assignment: position,
+        })
     }
 }

@@ -3,7 +3,10 @@
 //! None of these changes the log. The records of a trimmed or deleted topic stay there until the log is trimmed.
 
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{ChangeTopicRequest, Rejection, Response, TopicChange, TopicError};
+use sequor_protocol::{
+    ChangeTopicRequest, InvalidRequestPart, Rejection, Response, TopicChange, TopicError,
+    limits::{SUBTOPICS_MAX, check_limit},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{WriteEvaluation, WriteOp, WriteRequest};
@@ -27,7 +30,29 @@ impl WriteRequest for ChangeTopicRequest {
         let with_id = |id| {
             topic.filter(|topic| topic.id() == id).ok_or_else(|| TopicError::Deleted.into_rejection(name))
         };
+        let missing =
+            self.change.subtopic_names(name).filter(|name| state.topics.get(name).is_none()).count();
         let is_needed = match self.change {
+            TopicChange::CreateWithSubtopics(retention, ref suffixes) => match topic {
+                None => state.check_room_for_topics(1 + missing).map(|()| true)?,
+                Some(topic)
+                    if topic.retention() == retention
+                        && missing == 0
+                        && topic.subtopic_count() as usize == suffixes.len() =>
+                {
+                    false
+                }
+                Some(_) => return Err(TopicError::Exists.into_rejection(name)),
+            },
+            TopicChange::AddSubtopics(id, _) => {
+                check_limit(
+                    InvalidRequestPart::Subtopics,
+                    with_id(id)?.subtopic_count() as usize + missing,
+                    SUBTOPICS_MAX,
+                )?;
+                state.check_room_for_topics(missing)?;
+                missing > 0
+            }
             TopicChange::Create(retention) => match topic {
                 None => state.check_room_for_topics(1).map(|()| true)?,
                 Some(topic) if topic.retention() == retention => false,
@@ -55,7 +80,7 @@ impl WriteRequest for ChangeTopicRequest {
     }
 
     fn to_op(&self) -> ChangeTopic {
-        ChangeTopic { name: self.name.clone(), change: self.change }
+        ChangeTopic { name: self.name.clone(), change: self.change.clone() }
     }
 }
 
@@ -65,31 +90,45 @@ impl WriteOp for ChangeTopic {
     const OPCODE: u16 = 0x0027;
 
     fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
-        match (self.change, state.topics.get(&self.name)) {
-            (TopicChange::Create(_), topic) => topic.is_none(),
+        match (&self.change, state.topics.get(&self.name)) {
+            (TopicChange::Create(_) | TopicChange::CreateWithSubtopics(..), topic) => topic.is_none(),
             (_, None) => false,
-            (TopicChange::SetRetention(id, _) | TopicChange::Delete(id), Some(topic)) => topic.id() == id,
-            (TopicChange::Trim(id, before), Some(topic)) => {
+            (
+                TopicChange::SetRetention(id, _) | TopicChange::AddSubtopics(id, _) | TopicChange::Delete(id),
+                Some(topic),
+            ) => topic.id() == *id,
+            (&TopicChange::Trim(id, before), Some(topic)) => {
                 topic.id() == id && (topic.first_offset()..=topic.end_offset()).contains(&before)
             }
         }
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        let oldest = state.topics.get(&self.name).and_then(|topic| topic.oldest_extent());
-        if oldest.is_some_and(|oldest| oldest.first_log_offset < state.first_offset) {
+        let names = state.topics.names_with_subtopics(&self.name);
+        let mut oldest_extents = names.iter().filter_map(|name| state.topics.get(name)?.oldest_extent());
+        if oldest_extents.any(|oldest| oldest.first_log_offset < state.first_offset) {
             // Only this topic may have kept the oldest segments.
             state.request_urgent_reclaim();
         }
 
         match self.change {
-            TopicChange::Create(retention) => state.topics.create(&self.name, retention),
+            TopicChange::Create(retention) | TopicChange::CreateWithSubtopics(retention, _) => {
+                state.topics.create(&self.name, retention);
+            }
+            TopicChange::AddSubtopics(..) => {}
             TopicChange::SetRetention(_, retention) => {
                 inject_bug!(RetentionChangeIgnored, return topic_response(state, &self.name));
-                state.topics.update(&self.name, |topic| topic.set_retention(retention));
+                names
+                    .iter()
+                    .for_each(|name| state.topics.update(name, |topic| topic.set_retention(retention)));
             }
             TopicChange::Trim(_, before) => state.topics.update(&self.name, |topic| topic.trim(before)),
-            TopicChange::Delete(_) => state.topics.remove(&self.name),
+            TopicChange::Delete(_) => names.iter().for_each(|name| state.topics.remove(name)),
+        }
+        for name in self.change.subtopic_names(&self.name) {
+            if let (Some(parent), None) = (state.topics.get(&self.name), state.topics.get(&name)) {
+                state.topics.create(&name, parent.retention());
+            }
         }
 
         state.advance_first_offset();

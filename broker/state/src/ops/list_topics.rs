@@ -8,11 +8,9 @@ use crate::pagination::take_page;
 impl ReadOp for ListTopicsRequest {
     fn execute(&self, view: ReadContext<'_>) -> Result<ListTopicsResponse, Rejection> {
         // A lookup needs fewer permissions than a list, so it must not reveal other names.
-        let all = view
-            .state
-            .topics
-            .iter_from(&self.from)
-            .take_while(|(name, _)| self.limit != 1 || ***name == self.from);
+        let table = &view.state.topics;
+        let from = self.wanted_id().and_then(|id| table.name_of(id)).unwrap_or(&self.from);
+        let all = table.iter_from(from).take_while(|(name, _)| self.limit != 1 || ***name == *from);
         let (topics, next) =
             take_page(all.map(|(name, topic)| topic.describe(name)), self.limit, encoded_size);
         // The broker adds the erasure, which depends on its segments.

@@ -18,7 +18,8 @@ pub struct RelocateRecords {
     pub topic_name: String,
     /// The topic offset of the extent's first readable record.
     pub first_offset: Offset,
-    /// The stored batches, concatenated. They are unchanged, except that the first one has lost its trimmed records.
+    /// The stored batches, concatenated. They are unchanged, except that the first one has lost its trimmed records,
+    /// unless the rest could not be compressed well enough.
     #[serde(skip)]
     pub batches: Bytes,
     /// Byte offset of the batches in the entry's data.
@@ -62,7 +63,15 @@ impl WriteOp for RelocateRecords {
         let at = self.batches_byte_offset as u32;
         let bytes = self.batches.len() as u32;
         let location = BatchLocation { index: state.entry_index, at, bytes };
-        state.topics.update(&self.topic_name, |topic| topic.relocate_extent(self.first_offset, location));
+        let first = StoredBatch::take_unverified(&mut self.batches.clone())
+            .ok()
+            .and_then(|it| it.position.topic_offset());
+        state.topics.update(&self.topic_name, |topic| {
+            topic.relocate_extent(self.first_offset, location);
+            if first < Some(self.first_offset) {
+                topic.record_copy_of_removed_records(location.index);
+            }
+        });
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }

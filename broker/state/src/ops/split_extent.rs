@@ -87,6 +87,7 @@ impl SplitExtent {
                 first_log_time_ms: time_ms(first),
                 last_log_time_ms: batches.iter().map(time_ms).max()?,
                 last_written_at_ms: last.written_at_ms,
+                max_timestamp: extent.max_timestamp,
                 chain: BatchChain::from_batches(last.chain_end_location, size(batches), batches.len()),
             })
         };

@@ -1,8 +1,9 @@
 //! `SubscribeRequest` checks that the start offset of a subscription is in the log, or in its topic.
 
-use sequor_protocol::{LogBounds, Rejection, SubscribeRequest, TopicError};
+use sequor_protocol::{LogBounds, Offset, RecordFilter, Rejection, SubscribeRequest, TopicError};
 
 use super::{ReadContext, ReadOp};
+use crate::state_machine::StateMachine;
 
 impl ReadOp for SubscribeRequest {
     fn execute(&self, view: ReadContext<'_>) -> Result<LogBounds, Rejection> {
@@ -13,9 +14,28 @@ impl ReadOp for SubscribeRequest {
         {
             return Err(TopicError::Deleted.into_rejection(name));
         }
-        if !(bounds.first..=bounds.end).contains(&self.from) {
+        view.state.check_no_subtopic_is_missed(&self.filter)?;
+
+        // Topics can keep records that the log has trimmed.
+        let first = if self.filter.topic_prefix.is_some() { Offset(0) } else { bounds.first };
+        if !(first..=bounds.end).contains(&self.from) {
             return Err(view.state.out_of_range_rejection(topic, self.from));
         }
         Ok(bounds)
+    }
+}
+
+impl StateMachine {
+    /// Checks that a reader does not take a topic with subtopics for the whole.
+    ///
+    /// # Errors
+    /// Fails with [`TopicError::HasSubtopics`] unless the filter omits them explicitly.
+    pub fn check_no_subtopic_is_missed(&self, filter: &RecordFilter) -> Result<(), Rejection> {
+        match filter.topic.as_deref().filter(|_| !filter.omits_subtopics) {
+            Some(name) if self.topics.get(name).is_some_and(|topic| topic.subtopic_count() > 0) => {
+                Err(TopicError::HasSubtopics.into_rejection(name))
+            }
+            _ => Ok(()),
+        }
     }
 }

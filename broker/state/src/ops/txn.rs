@@ -124,7 +124,9 @@ impl StateMachine {
             let end = ends.entry(name).or_insert_with(|| self.topics.readable_offsets(name).end);
             offsets.push(std::mem::replace(end, end.plus(count.into())));
         }
-        self.check_room_for_topics(ends.keys().filter(|name| self.topics.get(name).is_none()).count())?;
+        self.check_append_may_create(&Vec::from_iter(
+            ends.into_keys().filter(|name| self.topics.get(name).is_none()),
+        ))?;
         Ok(offsets)
     }
 

@@ -26,6 +26,8 @@ pub struct Extent {
     pub last_log_time_ms: u64,
     /// When the last batch was written, in milliseconds since the Unix epoch.
     pub last_written_at_ms: u64,
+    /// An upper bound for the timestamps that the producers have given the records.
+    pub max_timestamp: i64,
     pub(crate) chain: BatchChain,
 }
 
@@ -57,6 +59,7 @@ impl Extent {
             first_log_time_ms,
             last_log_time_ms,
             last_written_at_ms,
+            self.max_timestamp.cast_unsigned(),
             index,
             part,
             size,

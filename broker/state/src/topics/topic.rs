@@ -30,9 +30,13 @@ pub struct Topic {
     end_offset: Offset,
     stored_bytes: u64,
     last_removed_record_index: Index,
+    /// The log offset after the last extent that was removed.
+    removed_extents_end: Offset,
     older_extents: OrdMap<Offset, Arc<Extent>>,
     newest_extent: Option<Extent>,
     older_extents_hash: StateHash,
+    /// The table derives this from the names of its topics.
+    subtopic_count: u32,
 }
 
 /// The point from which the leader must trim or split a topic's oldest extent.
@@ -52,6 +56,7 @@ pub(crate) struct AppendedBatch {
     pub(crate) location: BatchLocation,
     pub(crate) log_time_ms: u64,
     pub(crate) written_at_ms: u64,
+    pub(crate) max_timestamp: i64,
 }
 
 /// A topic as it is stored in a checkpoint.
@@ -62,6 +67,7 @@ pub(super) struct EncodedTopic {
     first_offset: Offset,
     end_offset: Offset,
     last_removed_record_index: Index,
+    removed_extents_end: Offset,
     extents: Vec<Extent>,
 }
 
@@ -74,9 +80,11 @@ impl Topic {
             end_offset: Offset::default(),
             stored_bytes: 0,
             last_removed_record_index: 0,
+            removed_extents_end: Offset::default(),
             older_extents: OrdMap::default(),
             newest_extent: None,
             older_extents_hash: StateHash::default(),
+            subtopic_count: 0,
         }
     }
 
@@ -116,6 +124,27 @@ impl Topic {
         self.last_removed_record_index
     }
 
+    /// Returns an upper bound for the log offset after the last removed record, or 0 if none was removed.
+    #[must_use]
+    pub fn removed_end_log_offset(&self) -> Offset {
+        match self.oldest_extent() {
+            Some(oldest) if oldest.first_topic_offset < self.first_offset => Offset(
+                oldest.end_log_offset.0.saturating_sub(oldest.end_topic_offset.0 - self.first_offset.0),
+            ),
+            _ => self.removed_extents_end,
+        }
+    }
+
+    /// Returns the number of subtopics.
+    #[must_use]
+    pub fn subtopic_count(&self) -> u32 {
+        self.subtopic_count
+    }
+
+    pub(super) fn count_new_subtopic(&mut self) {
+        self.subtopic_count += 1;
+    }
+
     /// Returns the location of the newest batch, unless the topic is empty.
     pub(crate) fn last_batch_location(&self) -> Option<BatchLocation> {
         self.newest_extent.as_ref().map(Extent::last_batch_location)
@@ -152,7 +181,16 @@ impl Topic {
     pub(crate) fn describe(&self, name: &str) -> TopicInfo {
         let Self { id, retention, first_offset: first, end_offset: end, stored_bytes: bytes, .. } = *self;
         let last_write_ms = self.newest_extent.map(|newest| newest.last_written_at_ms);
-        TopicInfo { name: name.to_owned(), id, first, end, retention, bytes, last_write_ms }
+        TopicInfo {
+            name: name.to_owned(),
+            id,
+            first,
+            end,
+            retention,
+            bytes,
+            last_write_ms,
+            subtopic_count: self.subtopic_count,
+        }
     }
 
     pub(super) fn trim_deadline(&self) -> Option<TrimDeadline> {
@@ -179,6 +217,8 @@ impl Topic {
     /// Replaces the oldest extent by contiguous extents with the same readable records.
     pub(crate) fn replace_oldest_extent(&mut self, parts: &[Extent]) {
         let Some((last, earlier)) = parts.split_last() else { return };
+        // The parts omit the batches that are already trimmed.
+        self.removed_extents_end = self.removed_end_log_offset().min(parts[0].first_log_offset);
         self.update_extent(self.first_offset, |oldest| *oldest = *last);
         for part in earlier {
             self.stored_bytes += part.stored_bytes();
@@ -200,6 +240,7 @@ impl Topic {
             first_log_time_ms: batch.log_time_ms,
             last_log_time_ms: batch.log_time_ms,
             last_written_at_ms: batch.written_at_ms,
+            max_timestamp: batch.max_timestamp,
             chain: BatchChain::new(batch.location),
         };
 
@@ -219,6 +260,7 @@ impl Topic {
                 first_entry_index,
                 first_log_time_ms,
                 chain,
+                max_timestamp: newest.max_timestamp.max(batch.max_timestamp),
                 ..alone
             })
         });
@@ -273,6 +315,7 @@ impl Topic {
         while let Some(&oldest) = self.oldest_extent().filter(|oldest| oldest.end_topic_offset <= before) {
             cpu_cost::charge_units(2);
             self.stored_bytes -= oldest.stored_bytes();
+            self.removed_extents_end = oldest.end_log_offset;
             match self.older_extents.remove(&oldest.end_topic_offset) {
                 Some(_) => self.older_extents_hash -= oldest.state_hash(),
                 None => {
@@ -297,6 +340,11 @@ impl Topic {
             extent.chain = BatchChain::new(location);
             extent.first_entry_index = location.index;
         });
+    }
+
+    /// Records that the entry `index` has a copy of removed records, which delays their erasure.
+    pub(crate) fn record_copy_of_removed_records(&mut self, index: Index) {
+        self.last_removed_record_index = index;
     }
 
     /// Applies `change` to the extent that contains `offset`, if there is one. `change` must keep the end offset.
@@ -334,6 +382,7 @@ impl Topic {
             end_offset.0,
             stored_bytes,
             last_removed_record_index,
+            self.removed_extents_end.0,
             extents.0,
         ])
     }
@@ -348,21 +397,24 @@ impl From<&Topic> for EncodedTopic {
             first_offset,
             end_offset,
             last_removed_record_index,
+            removed_extents_end: topic.removed_extents_end,
             extents: topic.extents_from(first_offset).copied().collect(),
         }
     }
 }
 
 impl From<EncodedTopic> for Topic {
-    fn from(
-        EncodedTopic { id, retention, first_offset, end_offset, last_removed_record_index, extents }: EncodedTopic,
-    ) -> Self {
+    fn from(encoded: EncodedTopic) -> Self {
+        let EncodedTopic {
+            id, retention, first_offset, end_offset, last_removed_record_index, extents, ..
+        } = encoded;
         let stored_bytes = extents.iter().map(Extent::stored_bytes).sum();
         let mut topic = Self {
             first_offset,
             end_offset,
             stored_bytes,
             last_removed_record_index,
+            removed_extents_end: encoded.removed_extents_end,
             ..Self::new(id, retention)
         };
         extents.into_iter().for_each(|extent| topic.push_extent(extent));

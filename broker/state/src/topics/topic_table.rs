@@ -7,7 +7,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use imbl::{OrdMap, OrdSet};
-use sequor_protocol::{Offset, TopicId, TopicRetention, encoding::encode_into};
+use sequor_protocol::{Offset, SUBTOPIC_SEPARATOR, TopicId, TopicRetention, encoding::encode_into};
 
 use super::topic::{EncodedTopic, Topic, TrimDeadline};
 use crate::{cpu_cost, state_hash::StateHash};
@@ -18,9 +18,11 @@ use crate::{cpu_cost, state_hash::StateHash};
 /// 1. No id is above `newest_id`, which never decreases.
 /// 2. `by_trim_deadline` has exactly the topics that have a trim deadline.
 /// 3. `topics_hash` is the sum of the hashes of all topics.
+/// 4. The parent of each subtopic exists, counts it, and has the same retention.
 #[derive(Clone, Debug, Default)]
 pub struct TopicTable {
     by_name: OrdMap<Arc<str>, Arc<Topic>>,
+    names_by_id: OrdMap<TopicId, Arc<str>>,
     by_trim_deadline: OrdSet<(TrimDeadline, Arc<str>)>,
     newest_id: TopicId,
     topics_hash: StateHash,
@@ -35,6 +37,19 @@ impl TopicTable {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Topic> {
         self.by_name.get(name).map(|topic| &**topic)
+    }
+
+    /// Returns the name of the topic with this id, if it exists.
+    pub(crate) fn name_of(&self, id: TopicId) -> Option<&str> {
+        self.names_by_id.get(&id).map(|name| &**name)
+    }
+
+    /// Returns the name of a topic and those of its subtopics.
+    pub(crate) fn names_with_subtopics(&self, name: &str) -> Vec<Arc<str>> {
+        let prefix = format!("{name}{SUBTOPIC_SEPARATOR}");
+        let subtopics =
+            self.iter_from(&prefix).map(|(name, _)| name).take_while(|name| name.starts_with(&prefix));
+        subtopics.cloned().chain([name.into()]).collect()
     }
 
     /// Returns the readable offsets of a topic. A topic that does not exist counts as empty.
@@ -107,11 +122,17 @@ impl TopicTable {
         cpu_cost::charge_units(8);
         self.topics_hash += hash_topic(StateHash::of_bytes(name.as_bytes()), &topic);
         self.by_trim_deadline.extend(topic.trim_deadline().map(|deadline| (deadline, Arc::clone(&name))));
+        self.names_by_id.insert(topic.id(), Arc::clone(&name));
+        if let Some((parent, _)) = name.split_once(SUBTOPIC_SEPARATOR) {
+            self.update(parent, Topic::count_new_subtopic);
+        }
         self.by_name.insert(name, Arc::new(topic));
     }
 
     pub(crate) fn remove(&mut self, name: &str) {
         let Some((name, topic)) = self.by_name.remove_with_key(name) else { return };
+        cpu_cost::charge_units(8);
+        self.names_by_id.remove(&topic.id());
         self.topics_hash -= hash_topic(StateHash::of_bytes(name.as_bytes()), &topic);
         if let Some(deadline) = topic.trim_deadline() {
             self.by_trim_deadline.remove(&(deadline, name));

@@ -1,6 +1,6 @@
 //! The permissions that ACL rules grant, and that requests require.
 
-use crate::KeyRange;
+use crate::{KeyRange, parent_or_own_name};
 
 /// A single permission that an ACL rule grants.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,10 @@ impl AclPermission {
         match (self, other) {
             (Self::Everything, _) | (Self::ReadLog, Self::Topics(TopicAccess::Read, _)) => true,
             (Self::Topics(access, names), Self::Topics(wanted, others)) => {
-                access == wanted && names.contains_all(others)
+                // A rule for a topic covers its subtopics. Readers write that as `NAME#*`.
+                let whole_topic = names.0.strip_suffix("#*").unwrap_or(&names.0);
+                access == wanted
+                    && (names.contains_all(others) || whole_topic == parent_or_own_name(&others.0))
             }
             (Self::Producers(names), Self::Producers(others))
             | (Self::Impersonate(names), Self::Impersonate(others)) => names.contains_all(others),

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use super::{AclPermission, NamePattern, QuotaKind, TopicAccess};
 use crate::{
-    KeyRange,
+    KeyRange, parent_or_own_name,
     stored::{GROUP_PRODUCER_PREFIX, Namespace, is_valid_namespace_or_kind, kinds},
 };
 
@@ -153,7 +153,7 @@ impl AclRule {
                 Some(group) => Self::for_objects(Namespace::GROUP, group),
                 None => Self::Append(names.clone()),
             },
-            AclPermission::Topics(access, names) => Self::Topic(*access, names.clone()),
+            AclPermission::Topics(access, names) => Self::Topic(*access, parent_or_own_name(&names.0).into()),
             AclPermission::Impersonate(names) => Self::Impersonate(names.clone()),
             AclPermission::Keys { keys, write } => Self::for_keys(keys, *write),
         }
@@ -431,6 +431,16 @@ mod tests {
         };
         assert!(covers("a", "a") && covers("a/*", "a/b") && covers("*", "a") && covers("a/*", "a/b*"));
         assert!(!covers("a", "ab") && !covers("a/*", "a") && !covers("a/b*", "a/*") && !covers("a", "a*"));
+    }
+
+    #[test]
+    fn topic_rule_covers_exactly_its_partitions_and_only_whole_prefixes() {
+        let covers = |rule: &str, wanted: &str| {
+            let read = |names: &str| AclPermission::Topics(TopicAccess::Read, names.into());
+            read(rule).implies(&read(wanted))
+        };
+        assert!(covers("a", "a#1") && covers("a#*", "a") && covers("a/*", "a/b#1") && covers("a/*", "a/b*"));
+        assert!(!covers("a", "ab#1") && !covers("a", "a*") && !covers("a#1", "a") && !covers("a/b*", "a/*"));
     }
 
     #[test]

@@ -17,9 +17,19 @@ pub struct AppendRequest {
     /// The lowest sequence number that this client may still retry. The broker can drop the deduplication state of
     /// older batches.
     pub first_unacked: Sequence,
-    /// The encoded batch (see `record_batch.rs`). It is sent as the payload of the frame.
+    /// Whether the batch is rejected if its topic does not exist. Otherwise it creates the topic.
+    pub requires_topic: bool,
+    /// The encoded batch (see `batch/`). It is sent as the payload of the frame.
     #[serde(skip)]
     pub batch: Bytes,
+}
+
+impl AppendRequest {
+    /// Creates a request that waits for a quorum, and that creates the batch's topic if necessary.
+    #[must_use]
+    pub fn new(batch: Bytes, first_unacked: Sequence) -> Self {
+        Self { acks: Acks::Quorum, first_unacked, requires_topic: false, batch }
+    }
 }
 
 impl Rpc for AppendRequest {

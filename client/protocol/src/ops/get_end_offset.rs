@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::Rpc;
-use crate::{Offset, Rejection, Revision, StreamKind, Timeline, TopicId, check_topic_name};
+use crate::{
+    InvalidRequestPart, Offset, Rejection, Revision, StreamKind, Timeline, TopicId, check_topic_name,
+};
 
 /// Requests the end offset of the log, or of a topic, at a given point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +32,15 @@ pub enum OffsetSpec {
     /// The point at which the record at this log offset was written, including the key writes of its own transaction.
     /// The end offset stands for the present.
     Offset(Offset),
+    /// A step in the search for the first record whose producer has given it at least this timestamp. The result is
+    /// `from` or a later offset, and no record between the two qualifies. It is usually the start of the batch with
+    /// that record, or the end offset. The request must name a topic.
+    RecordTimestamp {
+        /// The timestamp, in milliseconds since the Unix epoch.
+        timestamp: i64,
+        /// The topic offset at which the search starts.
+        from: Offset,
+    },
 }
 
 impl GetEndRequest {
@@ -48,6 +59,9 @@ impl Rpc for GetEndRequest {
     }
 
     fn check(&self) -> Result<(), Rejection> {
+        if self.topic.is_none() && matches!(self.at, OffsetSpec::RecordTimestamp { .. }) {
+            return Err(Rejection::Malformed { what: InvalidRequestPart::Topic });
+        }
         self.topic.as_deref().map_or(Ok(()), check_topic_name)
     }
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Rpc;
 use crate::{
-    InvalidRequestPart, Rejection, StreamKind, TopicErasure, TopicInfo,
+    InvalidRequestPart, Rejection, StreamKind, TopicErasure, TopicId, TopicInfo,
     limits::{TOPIC_NAME_BYTES_MAX, check_limit},
 };
 
@@ -15,6 +15,20 @@ pub struct ListTopicsRequest {
     pub from: String,
     /// Maximum number of topics. With a limit of 1, the response has only the topic named `from`, if it exists.
     pub limit: u32,
+}
+
+impl ListTopicsRequest {
+    /// Requests the topic with this id. It is written as `#ID`, which is no valid name.
+    #[must_use]
+    pub fn for_id(id: TopicId) -> Self {
+        Self { from: format!("#{}", id.0), limit: 1 }
+    }
+
+    /// Returns the id of the requested topic, if this is a lookup by id.
+    #[must_use]
+    pub fn wanted_id(&self) -> Option<TopicId> {
+        self.from.strip_prefix('#').filter(|_| self.limit == 1)?.parse().ok().map(TopicId)
+    }
 }
 
 impl Rpc for ListTopicsRequest {

@@ -7,10 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::Rpc;
 use crate::{
-    InvalidRequestPart, Offset, ProducerId, Rejection, StoredBatch, StreamKind, TopicId,
+    InvalidRequestPart, Offset, ProducerId, Rejection, SUBTOPIC_SEPARATOR, StoredBatch, StreamKind, TopicId,
+    TopicPrefix,
     batch::Batch,
     check_topic_name,
     limits::{KEY_BYTES_MAX, check_limit, check_producer_name},
+    partition,
 };
 
 /// Subscribes to the log from an offset. It must be the first frame of its own stream.
@@ -86,20 +88,75 @@ pub struct RecordFilter {
     pub partition: Option<HashPartition>,
     /// Reads this topic instead of the whole log. The reader's offsets are then the topic's own.
     pub topic: Option<String>,
+    /// Whether the reader wants `topic` alone although it has subtopics. The subscription fails otherwise.
+    pub omits_subtopics: bool,
+    /// Reads the topics with this prefix instead of the whole log. It excludes `topic`, and groups cannot use it.
+    pub topic_prefix: Option<TopicPrefix>,
 }
 
 impl RecordFilter {
-    /// Returns the filter for all records of a topic.
+    /// Returns the filter for all records of one or several topics.
+    ///
+    /// | name | selects | offsets |
+    /// |---|---|---|
+    /// | `orders` | this topic. The read fails if it has several partitions | the topic's |
+    /// | `orders#0`, `orders#1` | one partition | the partition's |
+    /// | `orders#*` | all partitions | the log's |
+    /// | `account/*` | all topics with this [prefix](TopicPrefix) | the log's |
     #[must_use]
     pub fn topic(name: impl Into<String>) -> Self {
-        Self { topic: Some(name.into()), ..Self::default() }
+        let name = name.into();
+        if let Some(prefix) = name.strip_suffix('*') {
+            let prefix = TopicPrefix { prefix: prefix.to_owned(), skips_removed_before: Offset(0) };
+            return Self { topic_prefix: Some(prefix), ..Self::default() };
+        }
+        let stored = partition::stored_name(&name);
+        Self { topic: Some(stored.to_owned()), omits_subtopics: stored != name, ..Self::default() }
+    }
+
+    /// Returns the filter for the one topic that the brokers list under this name, which may be a partition.
+    #[must_use]
+    pub fn stored_topic(name: &str) -> Self {
+        Self {
+            topic: Some(name.to_owned()),
+            omits_subtopics: !name.contains(SUBTOPIC_SEPARATOR),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the name that [`RecordFilter::topic`] takes for the same topics, or `None` for the whole log.
+    #[must_use]
+    pub fn topic_selector(&self) -> Option<String> {
+        match (&self.topic, &self.topic_prefix) {
+            (Some(name), _) if self.omits_subtopics => Some(format!("{name}#0")),
+            (None, Some(TopicPrefix { prefix, .. })) => Some(format!("{prefix}*")),
+            (name, _) => name.clone(),
+        }
+    }
+
+    /// Returns the filter for all records of the same topics.
+    #[must_use]
+    pub fn without_record_conditions(&self) -> Self {
+        Self { producer: None, keys: None, partition: None, ..self.clone() }
+    }
+
+    /// Sets [`TopicPrefix::skips_removed_before`], if the filter has a topic prefix.
+    #[must_use]
+    pub fn skipping_removed_before(mut self, offset: Offset) -> Self {
+        if let Some(prefix) = &mut self.topic_prefix {
+            prefix.skips_removed_before = offset;
+        }
+        self
     }
 
     /// Returns whether the filter matches every record of its topic, or of the log if it names no topic. The offsets of
     /// the matching records then have no gaps.
     #[must_use]
     pub fn matches_all(&self) -> bool {
-        self.producer.is_none() && self.keys.is_none() && self.partition.is_none()
+        self.producer.is_none()
+            && self.keys.is_none()
+            && self.partition.is_none()
+            && self.topic_prefix.is_none()
     }
 
     /// Returns whether the filter matches a record of its topic, or of the log, with this producer, key and offset.
@@ -152,7 +209,14 @@ impl Rpc for SubscribeRequest {
     }
 
     fn check(&self) -> Result<(), Rejection> {
-        let RecordFilter { producer, keys, partition: _, topic } = &self.filter;
+        let RecordFilter { producer, keys, topic, topic_prefix, .. } = &self.filter;
+        match topic_prefix {
+            Some(_) if topic.is_some() => {
+                return Err(Rejection::Malformed { what: InvalidRequestPart::Topic });
+            }
+            Some(TopicPrefix { prefix, .. }) if !prefix.is_empty() => check_topic_name(prefix)?,
+            _ => {}
+        }
         topic.as_deref().map_or(Ok(()), check_topic_name)?;
         producer.as_deref().map_or(Ok(()), check_producer_name)?;
         check_limit(InvalidRequestPart::Key, keys.as_ref().map_or(0, Bytes::len), KEY_BYTES_MAX)
@@ -218,8 +282,7 @@ mod tests {
         let filter = |producer: Option<&str>, keys: Option<&'static str>| RecordFilter {
             producer: producer.map(str::to_owned),
             keys: keys.map(Bytes::from),
-            partition: None,
-            topic: None,
+            ..RecordFilter::default()
         };
 
         for codec in [CompressionCodec::None, CompressionCodec::Lz4] {

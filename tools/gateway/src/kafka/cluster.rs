@@ -1,6 +1,6 @@
 //! `DescribeCluster` (KIP-700) and `DescribeLogDirs` (KIP-113).
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use kafka_protocol::{
     ResponseError,
@@ -11,13 +11,14 @@ use kafka_protocol::{
         describe_log_dirs_response::{DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic},
     },
 };
+use sequor_client::protocol::partition;
 
 use super::{
     KafkaServer,
     connection::Connection,
     error::ErrorFields as _,
     gateways::{AdvertisedAddress, responsible_gateway},
-    topics::fetch_visible_topics,
+    topics::{fetch_visible_partitions, partition_name},
 };
 
 /// The endpoint type of brokers, as opposed to controllers (KIP-919).
@@ -42,7 +43,7 @@ pub(super) fn describe_cluster(
         .with_brokers(server.gateways.subscribe().borrow().iter().map(describe).collect())
 }
 
-/// Reports the sizes of the topics that this gateway leads, so that a sum over all gateways counts each once.
+/// Reports the sizes of the partitions that this gateway leads, so that a sum over all gateways counts each once.
 pub(super) async fn describe_log_dirs(
     connection: &Connection,
     request: DescribeLogDirsRequest,
@@ -50,19 +51,31 @@ pub(super) async fn describe_log_dirs(
     let gateways = &connection.server.gateways;
     let live = gateways.subscribe().borrow().clone();
     let wanted: Option<HashSet<_>> = request.topics.as_ref().map(|topics| {
-        topics.iter().filter(|it| it.partitions.contains(&0)).map(|it| it.topic.as_str()).collect()
+        topics
+            .iter()
+            .flat_map(|it| it.partitions.iter().flat_map(|index| partition_name(&it.topic, *index)))
+            .collect()
     });
 
-    let topics = fetch_visible_topics(connection).await;
+    let topics = fetch_visible_partitions(connection).await;
     let mut dir =
         DescribeLogDirsResult::default().with_log_dir("/sequor".into()).with_error_code(topics.error_code());
+    let mut by_topic = BTreeMap::<_, Vec<_>>::new();
     for topic in topics.into_iter().flatten() {
+        let (name, number) = partition::split_name(&topic.name);
         let is_wanted = wanted.as_ref().is_none_or(|wanted| wanted.contains(&*topic.name));
-        if is_wanted && *responsible_gateway(&topic.name, &live) == gateways.own_address {
-            let partition = DescribeLogDirsPartition::default().with_partition_size(topic.bytes as i64);
-            let described = DescribeLogDirsTopic::default().with_name(TopicName(topic.name.into()));
-            dir.topics.push(described.with_partitions(vec![partition]));
+        if is_wanted && *responsible_gateway(name, &live) == gateways.own_address {
+            let described = DescribeLogDirsPartition::default().with_partition_index(number as i32);
+            by_topic
+                .entry(name.to_owned())
+                .or_default()
+                .push(described.with_partition_size(topic.bytes as i64));
         }
+    }
+    for (name, partitions) in by_topic {
+        dir.topics.push(
+            DescribeLogDirsTopic::default().with_name(TopicName(name.into())).with_partitions(partitions),
+        );
     }
     DescribeLogDirsResponse::default().with_results(vec![dir])
 }

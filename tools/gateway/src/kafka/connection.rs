@@ -1,11 +1,11 @@
 //! One client's connection: framing and pipelining.
 //!
 //! ```text
-//!   socket ──► reader: decodes, submits idempotent batches ──► queue ──► writer: completes each request ──► socket
+//!   socket ──► reader: decodes, submits batches ──► queue ──► writer: completes each request ──► socket
 //! ```
 //!
-//! Kafka handles the requests of a connection one after another, and so does the writer. Only the batches of idempotent
-//! producers are submitted ahead, because the brokers enforce their order.
+//! Kafka handles the requests of a connection one after another, and so does the writer. Only batches are submitted
+//! ahead, because the brokers enforce their order.
 
 use std::{
     net::IpAddr,
@@ -17,15 +17,15 @@ use bytes::{BufMut as _, Bytes};
 use futures_util::future::BoxFuture;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
-    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, watch},
+    sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, watch},
     time::timeout,
 };
 
 use super::{
     KafkaServer, dispatch,
     error::KafkaError,
-    fetch::OpenTails,
-    produce::{self, failed_batches::FailedBatches, idempotent::ProducerCache},
+    fetch::session::FetchSession,
+    produce::{self, anonymous::AnonymousPipeline, failed_batches::FailedBatches, idempotent::ProducerCache},
     sasl,
     user::{Permissions, User},
     wire::request::{self, ProtocolError, Request},
@@ -37,7 +37,7 @@ const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// A larger request is read only with a permit. No client's default settings exceed this many bytes for one topic.
 const SMALL_REQUEST_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of requests of one connection that have no response yet.
-const IN_FLIGHT_MAX: u32 = 16;
+const IN_FLIGHT_MAX: u32 = 128;
 /// Time that a client has to authenticate.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a client has to send the rest of a request, or to receive a response.
@@ -90,7 +90,8 @@ pub(super) struct Connection {
     pub(super) liveness: Liveness,
     pub(super) producers: ProducerCache,
     pub(super) failed_batches: FailedBatches,
-    pub(super) tails: OpenTails,
+    pub(super) fetch_session: Mutex<FetchSession>,
+    pub(super) anonymous_pipeline: AnonymousPipeline,
     /// One permit for each request that may be in flight.
     request_permits: Semaphore,
 }
@@ -130,7 +131,8 @@ pub(super) async fn serve_connection(
             liveness,
             producers: ProducerCache::default(),
             failed_batches: FailedBatches::default(),
-            tails: OpenTails::default(),
+            fetch_session: Mutex::default(),
+            anonymous_pipeline: AnonymousPipeline::default(),
             request_permits,
         };
 
@@ -211,7 +213,7 @@ impl Connection {
             let next = tokio::select! {
                 biased;
                 next = queue.recv() => next,
-                never = self.tails.run_idle_close_loop() => match never {},
+                never = FetchSession::close_cursors_when_idle(&self.fetch_session) => match never {},
             };
             let Some((response, _slot, memory)) = next else { return Ok(()) };
             let response = response.await?;

@@ -47,10 +47,14 @@ pub(super) async fn handle_request(
         }
         Request::Produce(it) => produce::submit_produce_request(connection, header, it).await.await,
         Request::Fetch(it) => header.encode_response(&fetch::fetch(connection, it, version).await),
-        Request::ListOffsets(it) => header.encode_response(&list_offsets::list_offsets(connection, it).await),
+        Request::ListOffsets(it) => {
+            header.encode_response(&list_offsets::list_offsets(connection, it, version).await)
+        }
         Request::Metadata(it) => {
             header.encode_response(&topics::metadata::metadata(connection, it, version).await?)
         }
+        Request::DescribeTopicPartitions(it) => header
+            .encode_response(&topics::describe_partitions::describe_topic_partitions(connection, it).await?),
         Request::CreateTopics(it) => {
             header.encode_response(&topics::admin::create_topics(connection, it).await)
         }
@@ -93,6 +97,9 @@ pub(super) async fn handle_request(
         Request::OffsetDelete(it) => header.encode_response(&offsets::delete(connection, it).await),
         Request::ListGroups(it) => header.encode_response(&groups::admin::list(connection, it).await),
         Request::DescribeGroups(it) => header.encode_response(&groups::admin::describe(connection, it).await),
+        Request::ConsumerGroupDescribe(it) => {
+            header.encode_response(&groups::admin::describe_consumer_groups(connection, it).await)
+        }
         Request::DeleteGroups(it) => header.encode_response(&groups::admin::delete(connection, it).await),
     }
 }

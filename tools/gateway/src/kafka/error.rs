@@ -11,14 +11,6 @@ use sequor_client::{
 pub(super) use super::wire::error::{ErrorFields, KafkaError, Result};
 use crate::server::error_response::format_error_chain;
 
-/// Checks that a partition exists.
-pub(super) fn check_partition_exists(index: i32) -> Result<()> {
-    match index {
-        0 => Ok(()),
-        _ => Err(KafkaError::new(ResponseError::UnknownTopicOrPartition, "a topic has only partition 0")),
-    }
-}
-
 /// Returns the rule of `docs/kafka.md` that covers a missing one. The brokers would name one producer id, which is new
 /// in each run of a client, or a rule for groups that also allows reading the log.
 fn covering_acl_rule(missing: String) -> String {
@@ -34,7 +26,7 @@ impl From<Rejection> for KafkaError {
     fn from(rejection: Rejection) -> Self {
         let text = rejection.to_string();
         match rejection {
-            Rejection::Topic { reason: TopicError::InvalidName, .. } => {
+            Rejection::Topic { reason: TopicError::InvalidName | TopicError::IsSubtopic, .. } => {
                 Self::new(ResponseError::InvalidTopicException, text)
             }
             Rejection::Topic { reason: TopicError::Exists, .. } => {

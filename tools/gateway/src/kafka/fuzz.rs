@@ -5,7 +5,7 @@ use std::iter::from_fn;
 use bytes::{Buf as _, Bytes};
 use sequor_client::{
     Offset,
-    protocol::{Epoch, ProducerId, Sequence, batch::Batch},
+    protocol::{batch::Batch, limits::BATCH_BYTES_MAX},
 };
 
 use super::wire::{consumer_protocol, record_batch, record_encoder::RecordEncoder, request};
@@ -17,9 +17,11 @@ pub(crate) fn check(data: &[u8]) {
     let _embedded =
         (consumer_protocol::decode_subscription(&input), consumer_protocol::decode_assignment(&input));
 
-    if let Some(stored) = fix_batch_header(data).and_then(to_native_batch) {
+    // A larger batch could not be produced again without compression.
+    let stored = fix_batch_header(data).and_then(to_native_batch);
+    if let Some(stored) = stored.filter(|stored| stored.bytes().len() <= BATCH_BYTES_MAX) {
         let mut encoder = RecordEncoder::default();
-        encoder.try_extend(Offset(0), stored.records().into_borrowed().map_while(Result::ok), usize::MAX);
+        encoder.extend(Offset(0), stored.records().into_borrowed().map_while(Result::ok), usize::MAX);
         let fetched =
             split_batches(encoder.finish()).map(|batch| to_native_batch(batch).expect("the batch is valid"));
         let fetched = fetched.flat_map(|batch| Vec::from_iter(batch.records()));
@@ -45,11 +47,8 @@ fn split_batches(mut batches: Bytes) -> impl Iterator<Item = Bytes> {
 }
 
 fn to_native_batch(batch: Bytes) -> Option<Batch> {
-    let builder = record_batch::decode(batch, "t".into(), 0).ok()?;
-    Some(
-        Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0)))
-            .expect("the brokers accept the batch"),
-    )
+    let sealed = record_batch::decode(batch, "t".into(), 0).ok()?.into_bytes();
+    Some(Batch::parse(sealed).and_then(|batch| batch.decompressed()).expect("the brokers accept the batch"))
 }
 
 #[cfg(test)]

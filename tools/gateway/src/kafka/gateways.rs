@@ -1,7 +1,7 @@
 //! The gateways as Kafka clients see them: each is a broker.
 //!
 //! Rendezvous hashing over the registered gateways picks the leader of each topic and the coordinator of each group.
-//! Neither choice matters for safety: any gateway serves any topic, and a group's state changes only by
+//! Neither choice matters for safety: any gateway serves any partition, and a group's state changes only by
 //! compare-and-set.
 
 use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
@@ -102,7 +102,7 @@ impl Gateways {
     }
 }
 
-/// Returns the gateway that leads the topic, or coordinates the group, with this name.
+/// Returns the gateway that leads all partitions of the topic, or coordinates the group, with this name.
 pub(super) fn responsible_gateway<'a>(
     name: &str,
     live: &'a BTreeSet<AdvertisedAddress>,

@@ -5,14 +5,15 @@
 //! | `connection.rs`, `sasl.rs` | framing, pipelining and authentication |
 //! | `dispatch.rs` | routes a request to its handler |
 //! | `wire/` | the supported APIs, and record batches |
-//! | `produce/`, `fetch.rs`, `list_offsets.rs` | appending and reading |
+//! | `produce/`, `fetch/`, `list_offsets.rs` | appending and reading |
 //! | `topics/`, `cluster.rs` | metadata and administration |
 //! | `groups/` | consumer groups and committed offsets |
 //! | `gateways.rs` | the gateways as Kafka's brokers |
 //! | `stored.rs` | the kinds of keys and their values |
 //! | `user.rs` | principals and their permissions |
 //!
-//! A Kafka topic is a sequor topic with one partition. All state is in the cluster, so any gateway can crash.
+//! Each partition is a sequor topic, whose name identifies it throughout this module (`topics::partition_name`). All
+//! state is in the cluster, so any gateway can crash.
 
 mod cluster;
 mod connection;
@@ -38,7 +39,6 @@ pub(crate) use gateways::AdvertisedAddress;
 use gateways::Gateways;
 use groups::coordinator::Coordinator;
 use sequor_client::{Client, Config, ConnectError};
-use topics::names::TopicNames;
 use user::Users;
 
 use crate::server::{Connection, Protocol, auth::Authenticator};
@@ -53,7 +53,6 @@ pub(crate) struct KafkaServer {
     users: Users,
     gateways: Arc<Gateways>,
     coordinator: Coordinator,
-    topic_names: TopicNames,
     /// Identifies the cluster's timeline. It is part of the cluster id and of each topic id.
     timeline_hash: u64,
 }
@@ -72,14 +71,7 @@ impl KafkaServer {
         let gateways = Arc::new(Gateways::register(&client, address).await);
         let coordinator = Coordinator::new(client.kv(), Arc::clone(&gateways));
         let users = Users::new(client.clone(), watches_max);
-        let server = Arc::new(Self {
-            auth,
-            users,
-            gateways,
-            coordinator,
-            topic_names: TopicNames::default(),
-            timeline_hash,
-        });
+        let server = Arc::new(Self { auth, users, gateways, coordinator, timeline_hash });
         let shared = Arc::clone(&server);
         tokio::spawn(async move {
             tokio::join!(

@@ -22,7 +22,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{extract::Request, http::Method, response::Response};
 use percent_encoding::percent_decode_str;
-use sequor_client::protocol::check_topic_name;
+use sequor_client::protocol::{check_topic_name, partition};
 use tokio::sync::Semaphore;
 
 use self::{feed::Feeds, producer::RequestOrder, request_headers::RequestHeaders};
@@ -63,6 +63,10 @@ impl LogApi {
         let (parts, body) = request.into_parts();
         RequestHeaders(&parts.headers).reject_unsupported(&parts.method)?;
         let topic = parts.uri.path().strip_prefix(TOPICS_PATH).map(parse_topic).transpose()?;
+        let topic =
+            topic.map(
+                |name| if parts.method == Method::POST { partition::stored_name(&name).into() } else { name },
+            );
         let context = RequestContext {
             user_state: self.users.get(&user),
             user,

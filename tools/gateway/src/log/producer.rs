@@ -171,6 +171,7 @@ pub(super) async fn append_idempotent(
         };
 
         let append = AppendRequest {
+            requires_topic: false,
             acks: Acks::Quorum,
             first_unacked: producer.batches.first().map_or(first, |oldest| oldest.first),
             batch: batch.clone().seal(producer.id, producer.epoch, first),

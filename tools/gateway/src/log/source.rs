@@ -35,12 +35,19 @@ impl Source {
         format: MessageFormat,
     ) -> Result<Option<(Self, Range<u64>)>, HttpError> {
         let topic = context.topic.clone();
-        let bounds =
-            context.user.client.bounds(topic.as_deref()).await.map_err(HttpError::from_read_error)?;
-        let topic_id = bounds.topic_id;
-        if topic.is_some() && topic_id.is_none() {
-            return Ok(None);
-        }
+        let client = &context.user.client;
+        let (topic_id, offsets) = if let Some(name) = topic.as_deref() {
+            let Some(found) = client.topics().get(name).await.map_err(HttpError::from_read_error)? else {
+                return Ok(None);
+            };
+            if found.subtopic_count > 0 && found.name == name {
+                return Err(several_partitions_error(name));
+            }
+            (Some(found.id), found.first.0..found.end.0)
+        } else {
+            let log = client.bounds(None).await.map_err(HttpError::from_read_error)?;
+            (None, log.first.0..log.end.0)
+        };
 
         let source = Self {
             topic,
@@ -48,7 +55,7 @@ impl Source {
             offset_generation: offset_generation(context.timeline_hash, topic_id),
             format,
         };
-        Ok(Some((source, bounds.first.0..bounds.end.0)))
+        Ok(Some((source, offsets)))
     }
 
     pub(super) fn http_offset(&self, position: u64) -> HttpOffset {
@@ -125,6 +132,12 @@ pub(super) fn topic_not_found(topic: Option<&str>) -> HttpError {
     HttpError::new(404, TopicError::NotFound.into_rejection(topic.unwrap_or_default()).to_string())
 }
 
+fn several_partitions_error(topic: &str) -> HttpError {
+    HttpError::malformed(format!(
+        "topic {topic} has several partitions: read {topic}%230, {topic}%231 and so on"
+    ))
+}
+
 pub(super) fn topic_deleted(topic: Option<&str>) -> HttpError {
     HttpError::new(410, TopicError::Deleted.into_rejection(topic.unwrap_or_default()).to_string())
 }
@@ -136,6 +149,10 @@ pub(super) fn offset_trimmed_error(first: u64) -> HttpError {
 impl From<TailError> for HttpError {
     fn from(error: TailError) -> Self {
         let rejected = match &error {
+            TailError::Failed(SubscriptionFailure::Rejected(Rejection::Topic {
+                topic,
+                reason: TopicError::HasSubtopics,
+            })) => Some(several_partitions_error(topic)),
             TailError::Failed(SubscriptionFailure::Rejected(
                 gone @ (Rejection::OffsetOutOfRange { .. } | Rejection::Topic { .. }),
             )) => Some(Self::new(410, gone.to_string())),

@@ -1,5 +1,5 @@
-//! The sessions that append for HTTP and Kafka clients that are not idempotent. A session has one request in flight, so
-//! a rejected request leaves no gap in the sequence numbers of the others.
+//! The sessions that append for HTTP and Kafka clients that are not idempotent. A session serves one client at a time,
+//! so a rejected request leaves no gap in the sequence numbers of the others.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -9,7 +9,7 @@ use std::{
 use sequor_client::{
     CallError, Client,
     protocol::{
-        Acks, AppendRequest, AppendResponse, Instance, OpenSessionRequest, ProducerInfo, Rejection,
+        AppendRequest, AppendResponse, Epoch, Instance, OpenSessionRequest, ProducerId, Rejection, Sequence,
         SessionPurpose, Token, batch::BatchBuilder,
     },
 };
@@ -22,12 +22,27 @@ const SESSION_TTL_MS: u64 = 60_000;
 /// How long a session accepts requests. The rest of its TTL is for the retries of the last one.
 const SESSION_USE: Duration = Duration::from_millis(SESSION_TTL_MS / 2);
 
+/// A session that was taken from the pool.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AnonymousSession {
+    pub(crate) id: ProducerId,
+    pub(crate) epoch: Epoch,
+    pub(crate) next_sequence: Sequence,
+    opened_at: Instant,
+}
+
+impl AnonymousSession {
+    /// Returns whether the session lives long enough for another request.
+    pub(crate) fn is_usable(&self) -> bool {
+        self.opened_at.elapsed() < SESSION_USE
+    }
+}
+
 /// The sessions of one user.
 #[derive(Debug)]
 pub(crate) struct SessionPool {
     permits: Semaphore,
-    /// The idle sessions, with the times at which they were opened.
-    idle_sessions: Mutex<Vec<(ProducerInfo, Instant)>>,
+    idle_sessions: Mutex<Vec<AnonymousSession>>,
 }
 
 impl Default for SessionPool {
@@ -37,6 +52,23 @@ impl Default for SessionPool {
 }
 
 impl SessionPool {
+    /// Takes an idle session, or opens one.
+    ///
+    /// # Errors
+    /// Fails if the brokers reject a new session, or do not respond.
+    pub(crate) async fn take(&self, client: &Client) -> Result<AnonymousSession, CallError> {
+        let idle = self.idle_sessions.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        match idle.filter(AnonymousSession::is_usable) {
+            Some(session) => Ok(session),
+            None => open_session(client).await,
+        }
+    }
+
+    /// Returns a session whose next sequence number is certain.
+    pub(crate) fn put_back(&self, session: AnonymousSession) {
+        self.idle_sessions.lock().unwrap_or_else(PoisonError::into_inner).push(session);
+    }
+
     /// Appends a batch.
     ///
     /// # Errors
@@ -47,43 +79,57 @@ impl SessionPool {
         batch: BatchBuilder,
         tokens: &[Token],
     ) -> Result<AppendResponse, CallError> {
-        let _permit = self.permits.acquire().await;
-        let idle = || self.idle_sessions.lock().unwrap_or_else(PoisonError::into_inner);
-        let reused = idle().pop().filter(|(_, opened)| opened.elapsed() < SESSION_USE);
-        let (mut session, opened) = match reused {
-            Some(reused) => reused,
-            None => open_session(client).await?,
+        let build_request = |session: &AnonymousSession| {
+            AppendRequest::new(
+                batch.seal(session.id, session.epoch, session.next_sequence),
+                session.next_sequence,
+            )
         };
-        let batch = batch.seal(session.id, session.epoch, session.next);
-        let request = AppendRequest { acks: Acks::Quorum, first_unacked: session.next, batch };
-        let result = client.call_with_tokens(request, tokens.to_vec()).await;
-        session.next = session.next.plus(result.as_ref().map_or(0, |written| written.count.into()));
+        self.append_with(client, build_request, tokens).await
+    }
 
-        // After any other error, the next sequence number is unknown, or the session has ended.
-        if matches!(
-            result,
-            Ok(_)
-                | Err(CallError::Rejected(
-                    Rejection::PermissionDenied { .. }
-                        | Rejection::FencingTokenRequired { .. }
-                        | Rejection::TooMany { .. }
-                        | Rejection::TooLarge { .. }
-                ))
-        ) {
-            idle().push((session, opened));
+    /// Like [`SessionPool::append`], but the caller builds the request for the session's next sequence number.
+    pub(crate) async fn append_with(
+        &self,
+        client: &Client,
+        build_request: impl FnOnce(&AnonymousSession) -> AppendRequest,
+        tokens: &[Token],
+    ) -> Result<AppendResponse, CallError> {
+        let _permit = self.permits.acquire().await;
+        let mut session = self.take(client).await?;
+        let result = client.call_with_tokens(build_request(&session), tokens.to_vec()).await;
+        session.next_sequence =
+            session.next_sequence.plus(result.as_ref().map_or(0, |written| written.count.into()));
+
+        if result.is_ok() || matches!(&result, Err(CallError::Rejected(it)) if is_refusal_of_batch(it)) {
+            self.put_back(session);
         }
         result
     }
 }
 
-async fn open_session(client: &Client) -> Result<(ProducerInfo, Instant), CallError> {
+/// Returns whether a rejection leaves the session at the batch's first sequence number. After any other error, the next
+/// sequence number is unknown, or the session has ended.
+pub(crate) fn is_refusal_of_batch(rejection: &Rejection) -> bool {
+    matches!(
+        rejection,
+        Rejection::PermissionDenied { .. }
+            | Rejection::FencingTokenRequired { .. }
+            | Rejection::TooMany { .. }
+            | Rejection::TooLarge { .. }
+            | Rejection::Topic { .. }
+    )
+}
+
+async fn open_session(client: &Client) -> Result<AnonymousSession, CallError> {
     let instance = Instance(rand::random());
-    let opened = Instant::now();
+    let opened_at = Instant::now();
     let request = OpenSessionRequest {
         instance,
         ttl_ms: SESSION_TTL_MS,
         purpose: SessionPurpose::Writer,
         requested_id: None,
     };
-    Ok((client.call(request).await?, opened))
+    let opened = client.call(request).await?;
+    Ok(AnonymousSession { id: opened.id, epoch: opened.epoch, next_sequence: opened.next, opened_at })
 }

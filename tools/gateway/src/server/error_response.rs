@@ -94,6 +94,9 @@ impl HttpError {
             Some(rejected @ BrokerRejection::TooMany { of: LimitedResourceKind::Topics, .. }) => {
                 Self::conflict(format!("nothing was stored: {rejected}"))
             }
+            Some(rejected @ BrokerRejection::Topic { .. }) => {
+                Self::new(404, format!("nothing was stored: {rejected}"))
+            }
             Some(BrokerRejection::TooLarge { .. }) => {
                 Self::new(413, format!("the request is too large: {}", format_error_chain(error)))
             }

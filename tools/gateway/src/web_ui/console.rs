@@ -10,6 +10,7 @@ use sequor_cli_common::{
     cluster_monitor::printable_excerpt,
     exit_codes::{CliError, CliExitCode},
     record_json::RecordJson,
+    record_search::{offset_at_time, select_whole_topic, start_of_last_n_matches},
 };
 use sequor_client::{
     Client, TailRecord,
@@ -51,12 +52,13 @@ pub(crate) async fn serve_console(client: &Client, request: Request) -> Result<R
     let topic = text("topic")?;
     let offset: Option<u64> = number("offset")?;
     let time_ms = number("time")?;
+    let before = number("before")?;
     let topic = Some(&*topic).filter(|topic| !topic.is_empty());
     let read = async {
         match &*view {
             "topics" => Some(list_topics(client, &prefix, from).await),
             "groups" => Some(list_groups(client, &prefix, &from).await),
-            "records" => Some(read_record_page(client, topic, offset, time_ms).await),
+            "records" => Some(read_record_page(client, topic, offset, time_ms, before).await),
             "record" => Some(read_full_record(client, topic, offset?).await),
             _ => None,
         }
@@ -79,7 +81,7 @@ pub(crate) async fn serve_console(client: &Client, request: Request) -> Result<R
 async fn list_topics(client: &Client, prefix: &str, from: String) -> Result<Value, CliError> {
     let page = client.call(ListTopicsRequest { from: from.max(prefix.to_owned()), limit: ROWS_MAX }).await?;
     let rows = page.topics.iter().filter(|topic| topic.name.starts_with(prefix)).map(|topic| {
-        json!({ "name": topic.name, "records": topic.record_count(), "end": topic.end.0,
+        json!({ "name": topic.display_name(), "records": topic.record_count(), "end": topic.end.0,
             "written_ms": topic.last_write_ms })
     });
     Ok(json!({ "rows": rows.collect::<Vec<_>>(), "next": page.next.filter(|next| next.starts_with(prefix)) }))
@@ -94,7 +96,7 @@ async fn list_groups(client: &Client, prefix: &str, from: &str) -> Result<Value,
         let group = &lag.group;
         json!({
             "name": group.name,
-            "topic": group.filter.topic,
+            "topic": group.filter.topic_selector(),
             "position": group.position.0,
             "lag": lag.records,
             "is_exact": lag.is_exact,
@@ -104,18 +106,36 @@ async fn list_groups(client: &Client, prefix: &str, from: &str) -> Result<Value,
     Ok(json!({ "rows": rows.collect::<Vec<_>>(), "next": next }))
 }
 
-/// Returns the page that starts at an offset or a time. By default, it is the last page.
+/// Returns the page that starts at an offset or a time, or that ends `before` an offset. By default, it is the last
+/// page.
 async fn read_record_page(
     client: &Client,
     topic: Option<&str>,
     offset: Option<u64>,
     time_ms: Option<u64>,
+    before: Option<u64>,
 ) -> Result<Value, CliError> {
-    // This also checks the read permission if there is nothing to read.
-    let at_time =
-        client.offset_at_in(topic, time_ms.and_then(|ms| ms.try_into().ok()).unwrap_or(i64::MAX)).await?;
-    let LogBounds { first, end, topic_id, .. } = client.bounds(topic).await?;
-    let wanted = offset.or(time_ms.map(|_| at_time.0)).unwrap_or(end.0.saturating_sub(ROWS_MAX.into()));
+    let selector = match topic {
+        Some(name) => Some(select_whole_topic(client, name).await?),
+        None => None,
+    };
+    let topic = selector.as_deref();
+    let filter = topic.map(RecordFilter::topic).unwrap_or_default();
+    let bounds @ LogBounds { first, end, topic_id, .. } = client.bounds(topic).await?;
+    let page_end = before.map_or(end, Offset).min(end);
+    let wanted = match (offset, time_ms) {
+        (Some(offset), _) => offset,
+        (None, Some(ms)) => offset_at_time(client, &filter, ms.try_into().unwrap_or(i64::MAX)).await?.0,
+        (None, None) if filter.matches_all() => page_end.0.saturating_sub(ROWS_MAX.into()),
+        (None, None) => {
+            let earlier = LogBounds { end: page_end, ..bounds };
+            start_of_last_n_matches(&filter, ROWS_MAX.into(), READ_TIMEOUT, client, &earlier).await?.0
+        }
+    };
+    if filter.matches_all() {
+        // This checks the read permission even if there is nothing to read.
+        client.offset_at_in(topic, i64::MAX).await?;
+    }
     let from = Offset(wanted).clamp(first, end);
 
     let row = |record: TailRecord| {
@@ -127,10 +147,11 @@ async fn read_record_page(
             "value": record.value.as_deref().map(format_value),
         })
     };
-    let rows = read_record_range(client, topic, from, end.min(from.plus(ROWS_MAX.into())), row).await?;
-    let exists = topic.is_none() || topic_id.is_some();
+    let rows = read_record_range(client, topic, from, end, row).await?;
+    let exists = filter.topic.is_none() || topic_id.is_some();
     Ok(
-        json!({ "rows": rows, "first": first.0, "end": end.0, "from": from.0, "size": ROWS_MAX, "exists": exists }),
+        json!({ "rows": rows, "topic": topic.unwrap_or_default(), "first": first.0, "end": end.0, "from": from.0,
+        "size": ROWS_MAX, "exists": exists }),
     )
 }
 
@@ -152,9 +173,13 @@ async fn read_record_range(
     end: Offset,
     convert: impl Fn(TailRecord) -> Value,
 ) -> Result<Vec<Value>, CliError> {
-    let mut tail = client.tail_filtered(from, topic.map(RecordFilter::topic).unwrap_or_default()).await?;
+    let mut tail = client
+        .tail_filtered(from, topic.map(RecordFilter::topic).unwrap_or_default().skipping_removed_before(end))
+        .await?;
     let mut rows = Vec::new();
-    while let Some(record) = tail.next_before(end).await? {
+    while rows.len() < ROWS_MAX as usize
+        && let Some(record) = tail.next_before(end).await?
+    {
         rows.push(convert(record));
     }
     Ok(rows)

@@ -52,7 +52,9 @@ pub(super) fn required_rule(program: clap::Command, command: &[OsString]) -> Res
     let name = name.trim_start();
     // A command with `--fence` needs a second ACL rule, and so does a named producer that appends to a topic.
     let has = |argument| arg_value(arguments, argument).is_some();
-    let is_simple = !(has("fence") || name == "append" && has("topic") && has("producer"));
+    let searches_prefix =
+        has("since") && arg_value(arguments, "topic").is_some_and(|topic| topic.ends_with('*'));
+    let is_simple = !(has("fence") || searches_prefix || name == "append" && has("topic") && has("producer"));
     let known = RULE_TEMPLATES.iter().find(|(command, _)| *command == name && is_simple);
     let rule = known.and_then(|(_, rules)| rules.iter().find_map(|rule| fill_rule_template(rule, arguments)));
     rule.and_then(|rule| rule.parse().ok()).ok_or_else(|| {

@@ -337,8 +337,9 @@ fn describe_backup(file: &Path, output: OutputFormat, metadata: &BackupMetadata,
     }
 
     let records = describe_record_range(contents.first, contents.end);
+    let kept = if contents.first.0 > 0 { ", any older records that topics keep" } else { "" };
     format!(
-        "{records}, and the keys at revision {}, as of {}\n{} bytes in {}\n\nTo create a new cluster \
+        "{records}{kept}, and the keys at revision {}, as of {}\n{} bytes in {}\n\nTo create a new cluster \
          from it:\n\n  sequor restore {} DIR\n",
         contents.revision,
         format_timestamp(i64::try_from(metadata.started_ms).unwrap_or(i64::MAX)),

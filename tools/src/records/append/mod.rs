@@ -70,7 +70,7 @@ use crate::records::{
     framing::{RecordFraming, is_partial_line},
     input_reader::{InputReader, MalformedInputPolicy, PartialLinePolicy, SkippedRecords, is_pipe},
     producer_history::{ProducerRecordReader, to_original_record},
-    topic::parse_topic_name,
+    topic::parse_stored_topic_name,
 };
 
 /// TTL of the session of a run without `--producer`. Longer than an election.
@@ -138,7 +138,7 @@ pub(crate) struct AppendArgs {
     producer: Option<FlagOrEnvValue<String>>,
 
     /// Append to this topic, and create it if it does not exist. Printed offsets are then the topic's own.
-    #[arg(long, value_name = "NAME", value_parser = parse_topic_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_stored_topic_name)]
     topic: Option<String>,
 
     /// Maximum number of records per batch. A batch is smaller if no more input is available yet, or on a slow link.
@@ -228,6 +228,8 @@ enum PartialLineArg {
 enum Compression {
     /// LZ4, one block for each batch.
     Lz4,
+    /// Zstandard, which is smaller and costs more CPU time.
+    Zstd,
 }
 
 fn bounded_count_parser(max: usize) -> clap::builder::RangedU64ValueParser {
@@ -265,7 +267,11 @@ impl AppendArgs {
     }
 
     fn codec(&self) -> CompressionCodec {
-        self.compress.map_or(CompressionCodec::None, |Compression::Lz4| CompressionCodec::Lz4)
+        match self.compress {
+            None => CompressionCodec::None,
+            Some(Compression::Lz4) => CompressionCodec::Lz4,
+            Some(Compression::Zstd) => CompressionCodec::Zstd,
+        }
     }
 }
 

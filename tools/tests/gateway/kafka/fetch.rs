@@ -1,7 +1,11 @@
 //! Fetching records, and looking up offsets.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher as _, RandomState},
+};
 
+use bytes::Bytes;
 use kafka_protocol::{
     ResponseError::*,
     messages::{
@@ -24,6 +28,8 @@ async fn kafka_clients_and_native_clients_read_each_others_records() {
     sent[1].value = None;
     sent[1].timestamp = 7;
     sent[0].headers.insert(to_str_bytes("trace"), Some("17".into()));
+    sent[1].headers.insert(to_str_bytes("null"), None);
+    kafka.auto_create("t").await;
     kafka.send(8, &produce_request("t", &sent)).await;
     assert_eq!(kafka.receive_offset().await, Ok(0));
     assert_eq!(kafka.fetch("t", 0).await.unwrap(), sent);
@@ -124,16 +130,28 @@ async fn a_timestamp_finds_the_first_record_in_log_order_that_is_not_older() {
     let mut kafka = KafkaClient::connect(&gateway).await;
     let mut batch = records(ANONYMOUS, &["a", "b", "c", "d"]);
     batch.iter_mut().zip([10, 40, 20, 50]).for_each(|(record, timestamp)| record.timestamp = timestamp);
-    kafka.send(8, &produce_request("t", &batch)).await;
-    kafka.receive_offset().await.unwrap();
+    kafka.auto_create("t").await;
+    // Each of these batches is an extent of its own in the brokers' index.
+    let noise: Bytes = (0..40_000).flat_map(|it| RandomState::new().hash_one(it).to_le_bytes()).collect();
+    batch.iter_mut().for_each(|record| record.value = Some(noise.clone()));
+    for part in [&batch[..2], &batch[2..3], &batch[3..]] {
+        kafka.send(8, &produce_request("t", part)).await;
+        kafka.receive_offset().await.unwrap();
+    }
 
-    for (timestamp, expected) in
-        [(-2, (0, -1)), (-1, (4, -1)), (0, (0, 10)), (20, (1, 40)), (50, (3, 50)), (51, (-1, -1))]
-    {
+    for (timestamp, expected) in [
+        (-3, (3, 50)),
+        (-2, (0, -1)),
+        (-1, (4, -1)),
+        (0, (0, 10)),
+        (20, (1, 40)),
+        (50, (3, 50)),
+        (51, (-1, -1)),
+    ] {
         let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
         let topic =
             ListOffsetsTopic::default().with_name(to_topic_name("t")).with_partitions(vec![partition]);
-        let found = &kafka.call(5, &ListOffsetsRequest::default().with_topics(vec![topic])).await.topics[0]
+        let found = &kafka.call(10, &ListOffsetsRequest::default().with_topics(vec![topic])).await.topics[0]
             .partitions[0];
         assert_eq!(
             error_code_to_result(found.error_code, (found.offset, found.timestamp)),
@@ -141,4 +159,44 @@ async fn a_timestamp_finds_the_first_record_in_log_order_that_is_not_older() {
             "{timestamp}"
         );
     }
+}
+
+#[test]
+async fn a_fetch_session_reports_only_the_partitions_that_have_changed() {
+    let (_cluster, gateway, _) = start().await;
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    kafka.auto_create("quiet").await;
+    kafka.auto_create("busy").await;
+    let first = fetch_request(&[("quiet", 0), ("busy", 0)], 1000).with_max_wait_ms(0).with_session_epoch(0);
+    let session_id = kafka.call(11, &first).await.session_id;
+    let next =
+        |epoch, changed| fetch_request(changed, 1000).with_session_id(session_id).with_session_epoch(epoch);
+
+    kafka.produce("busy", ANONYMOUS, &["a"]).await.unwrap();
+    // A client that does not advance its offset gets the same records again.
+    for epoch in [1, 2] {
+        let [topic] = &kafka.call(11, &next(epoch, &[])).await.responses[..] else {
+            panic!("expected one topic")
+        };
+        assert_eq!(decode_records(topic.partitions[0].records.clone().unwrap()).len(), 1);
+    }
+    let caught_up = next(3, &[("busy", 1)]).with_max_wait_ms(0);
+    assert_eq!(kafka.call(11, &caught_up).await.responses, []);
+    assert_eq!(kafka.call(11, &caught_up).await.error_code, InvalidFetchSessionEpoch.code());
+    let mut reconnected = KafkaClient::connect(&gateway).await;
+    assert_eq!(reconnected.call(11, &next(4, &[])).await.error_code, FetchSessionIdNotFound.code());
+}
+
+#[test]
+async fn a_reader_without_a_tail_is_told_to_reset_if_its_topic_is_created_again() {
+    let (_cluster, gateway, native) = start().await;
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    kafka.produce("t", ANONYMOUS, &["old"]).await.unwrap();
+    kafka.fetch("t", 0).await.unwrap();
+    assert_eq!(kafka.fetch("t", 9).await, Err(OffsetOutOfRange), "this closes the tail");
+
+    native.topics().delete("t").await.unwrap();
+    kafka.produce("t", ANONYMOUS, &["new", "topic"]).await.unwrap();
+    assert_eq!(kafka.fetch("t", 1).await, Err(OffsetOutOfRange));
+    assert_eq!(kafka.fetch("t", 0).await.unwrap().len(), 2);
 }

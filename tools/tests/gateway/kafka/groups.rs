@@ -199,7 +199,7 @@ async fn the_brokers_compute_the_lag_of_a_kafka_group() {
     let group = "billing/eu *";
     let lag = async || {
         let lag = native.groups().lags().await.unwrap().remove(0);
-        assert_eq!(lag.group.name, "kafka/billing%2Feu%20%2A/orders");
+        assert_eq!(lag.group.name, "kafka/billing%2Feu%20%2A/orders#0");
         (lag.records, lag.members)
     };
     kafka.produce("orders", ANONYMOUS, &["a"; 10]).await.unwrap();
@@ -231,8 +231,8 @@ async fn the_command_line_changes_a_kafka_group_only_after_its_members_have_left
     let member = Member::join(&mut kafka, "g").await.unwrap();
     kafka.commit("g", member.id_and_generation(), 2).await.unwrap();
     assert!(sequor("consumer list").1.contains("a Kafka consumer"));
-    let seek = "consumer seek kafka/g/orders 1 --yes";
-    let delete = "consumer delete kafka/g/orders --yes";
+    let seek = "consumer seek kafka/g/orders#0 1 --yes";
+    let delete = "consumer delete kafka/g/orders#0 --yes";
     assert_eq!((sequor(seek).0, sequor(delete).0), (3, 3));
 
     let leave =

@@ -1,14 +1,16 @@
 //! Producing, with and without idempotence.
 
+use bytes::BytesMut;
 use futures_util::future::join_all;
 use kafka_protocol::{
     ResponseError::*,
     messages::{
         ApiVersionsRequest, FindCoordinatorRequest, InitProducerIdRequest, ProduceRequest, TransactionalId,
     },
+    records::{Compression, RecordBatchEncoder, RecordEncodeOptions},
 };
 use sequor_broker::testing::Cluster;
-use sequor_client::Client;
+use sequor_client::{Client, TopicRetention};
 use tokio::io::AsyncWriteExt as _;
 
 use super::test_client::*;
@@ -116,6 +118,7 @@ async fn pipelined_batches_of_many_producers_are_stored_once_and_in_order_across
     let produce = async |id: i64| {
         let mut kafka = KafkaClient::connect(gateway).await;
         let topic = format!("t{id}");
+        kafka.auto_create(&topic).await;
         let mut next = 0;
         // Like a real client: five requests in flight, and after an error all are sent again from the failed one.
         while next < values.len() {
@@ -151,6 +154,7 @@ async fn pipelined_batches_of_many_producers_are_stored_once_and_in_order_across
 async fn batches_without_acknowledgement_are_stored_in_order_after_the_client_has_left() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
+    kafka.auto_create("t").await;
     for number in 0..40 {
         kafka.send(3, &produce_request("t", &records(ANONYMOUS, &[&number.to_string()])).with_acks(0)).await;
     }
@@ -210,4 +214,102 @@ async fn a_bad_request_ends_only_its_own_connection() {
 
     assert_eq!(healthy.produce("no spaces", ANONYMOUS, &["a"]).await, Err(InvalidTopicException));
     assert_eq!(healthy.call(0, &ApiVersionsRequest::default()).await.error_code, 0);
+}
+
+#[test]
+async fn a_running_producer_does_not_bring_a_deleted_topic_back() {
+    let (_cluster, gateway, native) = start().await;
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    kafka.produce("t", (9, 0, 0), &["a"]).await.unwrap();
+    native.topics().delete("t").await.unwrap();
+    for producer in [(9, 0, 1), ANONYMOUS] {
+        kafka.send(8, &produce_request("t", &records(producer, &["b"]))).await;
+        assert_eq!(kafka.receive_offset().await, Err(UnknownTopicOrPartition));
+    }
+    assert_eq!(native.topics().get("t").await.unwrap(), None);
+}
+
+#[test]
+async fn pipelined_batches_without_idempotence_keep_their_order_around_rejections_and_an_election() {
+    let cluster = Cluster::start(3).await.unwrap();
+    let gateway = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    kafka.auto_create("t").await;
+    let topic_of = |number| if number % 70 == 69 { "missing" } else { "t" };
+    let leader = cluster.leader().await.unwrap();
+    for number in 0..200 {
+        kafka.send(8, &produce_request(topic_of(number), &records(ANONYMOUS, &[&number.to_string()]))).await;
+        if number == 30 {
+            cluster.kill(leader).await.unwrap();
+        }
+    }
+
+    let mut acknowledged = Vec::new();
+    let mut unknown = Vec::new();
+    for number in 0..200 {
+        match kafka.receive_offset().await {
+            Ok(_) => acknowledged.push(number.to_string()),
+            Err(UnknownTopicOrPartition) => assert_eq!(topic_of(number), "missing"),
+            Err(RequestTimedOut | NotLeaderOrFollower) => unknown.push(number.to_string()),
+            Err(other) => panic!("{other}"),
+        }
+    }
+    let mut stored = stored_values(&Client::connect(&cluster.client_config()).await.unwrap(), "t").await;
+    stored.retain(|value| !unknown.contains(value));
+    assert_eq!(stored, acknowledged);
+    assert!(acknowledged.ends_with(&["199".into()]), "{unknown:?}");
+}
+
+#[test]
+async fn a_compressed_batch_of_several_megabytes_is_stored_compressed_and_fetched_in_parts() {
+    let (_cluster, gateway, native) = start().await;
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    kafka.auto_create("t").await;
+    let value = "an order ".repeat(1000);
+    for (count, expected) in [(1000, Err(MessageTooLarge)), (500, Ok(0)), (500, Ok(0))] {
+        let compress = |plain: &mut BytesMut, out: &mut BytesMut, _| {
+            out.extend_from_slice(&zstd::bulk::compress(plain, 1).unwrap());
+            Ok(())
+        };
+        let options = RecordEncodeOptions { version: 2, compression: Compression::Zstd };
+        let mut batch = BytesMut::new();
+        let sent = records((9, 0, 0), &vec![&*value; count]);
+        RecordBatchEncoder::encode_with_custom_compression(&mut batch, &sent, &options, Some(compress))
+            .unwrap();
+        let mut request = produce_request("t", &[]);
+        request.topic_data[0].partition_data[0].records = Some(batch.freeze());
+        kafka.send(8, &request).await;
+        assert_eq!(kafka.receive_offset().await, expected);
+    }
+    assert!(native.topics().get("t").await.unwrap().unwrap().bytes < 50_000);
+
+    let mut next = 0;
+    while next < 500 {
+        let part = kafka.fetch("t", next).await.unwrap();
+        assert!(part.len() < 200);
+        for record in part {
+            assert_eq!((record.offset, record.value.as_deref()), (next, Some(value.as_bytes())));
+            next += 1;
+        }
+    }
+}
+
+#[test]
+async fn more_pipelined_batches_than_the_client_library_queues_are_all_stored() {
+    let (_cluster, gateway, native) = start().await;
+    native.topics().create_partitioned("t", TopicRetention::Log, 64.try_into().unwrap()).await.unwrap();
+    let mut request = produce_request("t", &records(ANONYMOUS, &["x"]));
+    let partitions = &mut request.topic_data[0].partition_data;
+    *partitions = (0..64).map(|index| partitions[0].clone().with_index(index)).collect();
+    let produce = async |_| {
+        let mut kafka = KafkaClient::connect(&gateway).await;
+        for _ in 0..20 {
+            kafka.send(8, &request).await;
+        }
+        for _ in 0..20 {
+            kafka.receive_offset().await.unwrap();
+        }
+    };
+    join_all((0..3).map(produce)).await;
+    assert_eq!(native.end().await.unwrap().end.0, 3 * 20 * 64);
 }

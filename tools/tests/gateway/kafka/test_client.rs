@@ -6,9 +6,10 @@ use bytes::{Bytes, BytesMut};
 use kafka_protocol::{
     ResponseError,
     messages::{
-        FetchRequest, GroupId, OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, RequestHeader,
-        ResponseHeader, TopicName,
+        FetchRequest, GroupId, MetadataRequest, OffsetCommitRequest, OffsetFetchRequest, ProduceRequest,
+        RequestHeader, ResponseHeader, TopicName,
         fetch_request::{FetchPartition, FetchTopic},
+        metadata_request::MetadataRequestTopic,
         offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
         offset_fetch_request::OffsetFetchRequestTopic,
         produce_request::{PartitionProduceData, TopicProduceData},
@@ -19,7 +20,7 @@ use kafka_protocol::{
     },
 };
 use sequor_broker::testing::Cluster;
-use sequor_client::Client;
+use sequor_client::{Client, protocol::partition::split_name};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
@@ -75,11 +76,14 @@ pub(crate) fn records((producer_id, producer_epoch, first): (i64, i16, i32), val
     (0..).zip(values).map(record).collect()
 }
 
+/// Here and in `fetch_request`, `TOPIC#N` stands for partition N.
 pub(crate) fn produce_request(topic: &str, records: &[Record]) -> ProduceRequest {
+    let (topic, index) = split_name(topic);
     let mut batch = BytesMut::new();
     let options = RecordEncodeOptions { version: 2, compression: Compression::None };
     RecordBatchEncoder::encode(&mut batch, records, &options).unwrap();
-    let partition = PartitionProduceData::default().with_records(Some(batch.freeze()));
+    let partition =
+        PartitionProduceData::default().with_index(index as i32).with_records(Some(batch.freeze()));
     let topic =
         TopicProduceData::default().with_name(to_topic_name(topic)).with_partition_data(vec![partition]);
     ProduceRequest::default().with_acks(-1).with_topic_data(vec![topic])
@@ -87,8 +91,11 @@ pub(crate) fn produce_request(topic: &str, records: &[Record]) -> ProduceRequest
 
 pub(crate) fn fetch_request(topics: &[(&str, i64)], partition_max_bytes: i32) -> FetchRequest {
     let topic = |&(topic, offset): &(&str, i64)| {
-        let partition =
-            FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(partition_max_bytes);
+        let (topic, index) = split_name(topic);
+        let partition = FetchPartition::default()
+            .with_partition(index as i32)
+            .with_fetch_offset(offset)
+            .with_partition_max_bytes(partition_max_bytes);
         FetchTopic::default().with_topic(to_topic_name(topic)).with_partitions(vec![partition])
     };
     FetchRequest::default()
@@ -146,12 +153,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KafkaClient<S> {
         error_code_to_result(partition.error_code, partition.base_offset)
     }
 
+    /// Asks for the automatic creation of a topic, as a producer does before its first batch.
+    pub(crate) async fn auto_create(&mut self, topic: &str) {
+        let topics =
+            vec![MetadataRequestTopic::default().with_name(Some(to_topic_name(split_name(topic).0)))];
+        self.call(12, &MetadataRequest::default().with_topics(Some(topics))).await;
+    }
+
     pub(crate) async fn produce(
         &mut self,
         topic: &str,
         producer: (i64, i16, i32),
         values: &[&str],
     ) -> Result<i64> {
+        self.auto_create(topic).await;
         self.send(8, &produce_request(topic, &records(producer, values))).await;
         self.receive_offset().await
     }

@@ -3,9 +3,10 @@
 use kafka_protocol::{
     ResponseError::*,
     messages::{
-        AlterConfigsRequest, CreateTopicsRequest, DeleteRecordsRequest, DeleteTopicsRequest,
-        DescribeConfigsRequest, DescribeLogDirsRequest, IncrementalAlterConfigsRequest, MetadataRequest,
-        alter_configs_request,
+        AlterConfigsRequest, CreatePartitionsRequest, CreateTopicsRequest, DeleteRecordsRequest,
+        DeleteTopicsRequest, DescribeConfigsRequest, DescribeLogDirsRequest, IncrementalAlterConfigsRequest,
+        MetadataRequest, alter_configs_request,
+        create_partitions_request::CreatePartitionsTopic,
         create_topics_request::{CreatableTopic, CreatableTopicConfig},
         delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
         delete_topics_request::DeleteTopicState,
@@ -97,7 +98,7 @@ async fn the_configuration_of_a_topic_is_its_retention() {
     assert_eq!(alter_topic_setting(kafka, "state", "retention.ms", "1").await, Ok(()));
     assert_eq!(
         (retention("state").await, partition_count(kafka, "state", false).await),
-        (TopicRetention::FOREVER, Ok(1))
+        (TopicRetention::FOREVER, Ok(25))
     );
     assert_eq!(read_topic_setting(kafka, "state", "cleanup.policy").await, "compact");
 
@@ -219,4 +220,31 @@ async fn deleting_a_topic_deletes_the_offsets_of_kafka_groups_unless_a_native_gr
     assert_eq!(delete(&mut kafka, "orders").await, Ok(()));
     assert_eq!(kafka.committed_offset("billing").await, Ok((-1, String::new())));
     assert_eq!(kafka.commit("billing", ("", -1), 1).await, Err(UnknownTopicOrPartition));
+}
+
+#[test]
+async fn a_topic_has_the_requested_partitions_each_with_its_own_offsets_and_sequence_numbers() {
+    let (_cluster, gateway, native) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    create(kafka, "t", &[]).await.unwrap();
+    assert_eq!(kafka.produce("t#25", ANONYMOUS, &["lost"]).await, Err(UnknownTopicOrPartition));
+    for (count, expected) in [(25, Err(InvalidPartitions)), (1025, Err(InvalidPartitions)), (26, Ok(()))] {
+        let topic = CreatePartitionsTopic::default().with_name(to_topic_name("t")).with_count(count);
+        let response = kafka.call(3, &CreatePartitionsRequest::default().with_topics(vec![topic])).await;
+        assert_eq!(error_code_to_result(response.results[0].error_code, ()), expected, "{count}");
+    }
+
+    let partitions = ["t#25", "t#0", "t#3"];
+    for partition in partitions {
+        assert_eq!(kafka.produce(partition, (9, 0, 0), &[partition]).await, Ok(0));
+        assert_eq!(kafka.fetch(partition, 0).await.unwrap()[0].value, Some(partition.into()));
+    }
+    assert_eq!(stored_values(&native, "t#*").await, partitions);
+    let all = kafka.call(12, &MetadataRequest::default().with_topics(None)).await.topics;
+    assert!(all.iter().map(|topic| topic.partitions.len()).eq([26]));
+    assert_eq!(create(kafka, "t#30", &[]).await, Err(InvalidTopicException));
+    assert_eq!(partition_count(kafka, "t#3", true).await, Err(InvalidTopicException));
+
+    delete(kafka, "t").await.unwrap();
+    assert_eq!(native.topics().list("").await.unwrap(), []);
 }

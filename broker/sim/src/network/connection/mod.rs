@@ -14,8 +14,7 @@ use bytes::Bytes;
 use rand_chacha::{ChaCha8Rng, rand_core::Rng};
 use sequor_broker::core::{BrokerCore, OutgoingResponse, RequestOrigin, StreamId, time::MonotonicTime};
 use sequor_protocol::{
-    Acks, AppendRequest, Epoch, ProducerId, Request, RequestId, RequestMetadata, Response, Sequence,
-    ServerHello,
+    AppendRequest, Epoch, ProducerId, Request, RequestId, RequestMetadata, Response, Sequence, ServerHello,
     batch::BatchBuilder,
     frame::{self, Frame, FrameDecoder, RawFrame},
     limits::DELIVERY_BYTES_MAX,
@@ -589,7 +588,7 @@ fn random_garbage(random: &mut ChaCha8Rng) -> Bytes {
     let mut batch = sealed.to_vec();
     let at = usize::try_from(random.next_u64() % batch.len() as u64).expect("an index fits a usize");
     batch[at] ^= 1 << (random.next_u64() % 8);
-    let append = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: batch.into() };
+    let append = AppendRequest::new(batch.into(), Sequence(0));
     let context = RequestMetadata { timeout_ms: 1000, ..RequestMetadata::default() };
     encode(RequestId(u64::MAX), &context, &Request::Append(append))
 }

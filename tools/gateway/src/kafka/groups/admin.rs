@@ -1,12 +1,13 @@
-//! `ListGroups`, `DescribeGroups` and `DeleteGroups`.
+//! `ListGroups`, `DescribeGroups`, `ConsumerGroupDescribe` and `DeleteGroups`.
 
 use std::collections::BTreeSet;
 
 use kafka_protocol::{
     ResponseError,
     messages::{
-        self, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
-        ListGroupsRequest, ListGroupsResponse,
+        self, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DeleteGroupsRequest,
+        DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, ListGroupsRequest,
+        ListGroupsResponse,
         delete_groups_response::DeletableGroupResult,
         describe_groups_response::{DescribedGroup, DescribedGroupMember},
         list_groups_response::ListedGroup,
@@ -37,9 +38,12 @@ pub(in crate::kafka) async fn list(
     connection: &Connection,
     request: ListGroupsRequest,
 ) -> ListGroupsResponse {
+    let matches = |filter: &[StrBytes], value: &str| {
+        filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
+    };
     let is_wanted = |group: &ListedGroup| {
-        let states = &request.states_filter;
-        states.is_empty() || states.iter().any(|state| state.eq_ignore_ascii_case(&group.group_state))
+        matches(&request.states_filter, &group.group_state)
+            && matches(&request.types_filter, &group.group_type)
     };
     let groups = list_coordinated_groups(connection).await.map_err(KafkaError::into_coordinator_error);
     let response = ListGroupsResponse::default().with_error_code(groups.error_code());
@@ -56,21 +60,27 @@ async fn list_coordinated_groups(connection: &Connection) -> Result<Vec<ListedGr
     let lags =
         kv.client().groups().lags_in_key_range(GroupId::keys_of_all_groups(kinds::GROUP_OFFSET)).await?;
     let with_offsets =
-        lags.iter().filter_map(|lag| Some(GroupId::split_group_and_topic(&lag.group.name)?.0)).collect();
+        lags.iter().filter_map(|lag| Some(GroupId::split_group_and_partition(&lag.group.name)?.0)).collect();
 
     let mut listed = Vec::new();
     for id in with_members.union(&with_offsets) {
         let is_visible =
             permissions.allows(&AclRule::ReadState) || permissions.allows(&id.required_acl_rule());
         if is_visible && *responsible_gateway(id.as_str(), &live) == server.gateways.own_address {
-            let group = if with_members.contains(id) {
+            let mut group = if with_members.contains(id) {
                 StoredGroup::load(kv, id).await?.group
             } else {
                 Group::default()
             };
             let GroupSummary { state, protocol_type, .. } = group.summary();
             let entry = ListedGroup::default().with_group_id(messages::GroupId(id.kafka_name().into()));
-            listed.push(entry.with_group_state(state.into()).with_protocol_type(protocol_type.into()));
+            let kind = if group.as_consumer_group().is_some() { "consumer" } else { "classic" };
+            listed.push(
+                entry
+                    .with_group_type(kind.into())
+                    .with_group_state(state.into())
+                    .with_protocol_type(protocol_type.into()),
+            );
         }
     }
     Ok(listed)
@@ -107,13 +117,41 @@ pub(in crate::kafka) async fn describe(
     DescribeGroupsResponse::default().with_groups(groups)
 }
 
-/// Returns `None` if the group has neither members nor offsets.
-async fn summarize_group(connection: &Connection, name: &str) -> Result<Option<GroupSummary>> {
+/// For any other group, the error makes the client send `DescribeGroups`.
+pub(in crate::kafka) async fn describe_consumer_groups(
+    connection: &Connection,
+    request: ConsumerGroupDescribeRequest,
+) -> ConsumerGroupDescribeResponse {
+    let mut groups = Vec::new();
+    for name in request.group_ids {
+        let described = async {
+            let id = authorize_describe(connection, &name).await?;
+            let (described, _) = connection
+                .server
+                .coordinator
+                .update_group(&id, |group| Some(group.as_consumer_group()?.describe()))
+                .await?;
+            Ok(described.ok_or(ResponseError::GroupIdNotFound)?)
+        };
+        let described = described.await.map_err(KafkaError::into_coordinator_error);
+        let error_code = described.error_code();
+        groups.push(described.unwrap_or_default().with_group_id(name).with_error_code(error_code));
+    }
+    ConsumerGroupDescribeResponse::default().with_groups(groups)
+}
+
+async fn authorize_describe(connection: &Connection, name: &str) -> Result<GroupId> {
     let id = GroupId::new(name)?;
     let permissions = connection.fetch_permissions().await?;
     if !permissions.allows(&AclRule::ReadState) {
         permissions.require(&id.required_acl_rule())?;
     }
+    Ok(id)
+}
+
+/// Returns `None` if the group has neither members nor offsets.
+async fn summarize_group(connection: &Connection, name: &str) -> Result<Option<GroupSummary>> {
+    let id = authorize_describe(connection, name).await?;
     let (summary, _) = connection.server.coordinator.update_group(&id, |group| group.summary()).await?;
     let exists = !summary.members.is_empty()
         || !offset_store::read_offsets(&connection.user.kv, &id).await?.is_empty();
@@ -145,7 +183,7 @@ async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
         return Err(ResponseError::GroupIdNotFound.into());
     }
 
-    let deletions = OWNED_KINDS.map(|kind| Op::delete(id.keys_of_all_topics(kind)));
+    let deletions = OWNED_KINDS.map(|kind| Op::delete(id.keys_of_all_partitions(kind)));
     let transaction = deletions
         .into_iter()
         .fold(Transaction::new().when(group_unchanged_compare(&id, revision)), Transaction::then);

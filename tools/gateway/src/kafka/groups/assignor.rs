@@ -1,35 +1,63 @@
-//! Distributes topics among the members of a group, evenly and with few moves.
+//! The server-side assignors of KIP-848, which distribute partitions among the members of a group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns the topics of each member, given the topics that each subscribes to and those that it has now.
+use sequor_client::protocol::partition;
+
+/// The `range` assignor: gives the subscribers of each topic consecutive ranges of its partitions, in the members'
+/// order. Topics with the same subscribers and the same number of partitions are therefore assigned alike, as a join
+/// needs.
+pub(super) fn assign_ranges(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) -> Vec<BTreeSet<String>> {
+    let mut topics = BTreeMap::<_, (u32, BTreeSet<_>)>::new();
+    for (member, (subscribed, _)) in members.iter().enumerate() {
+        for (topic, number) in subscribed.iter().map(|name| partition::split_name(name)) {
+            let (count, subscribers) = topics.entry(topic).or_default();
+            *count = (number + 1).max(*count);
+            subscribers.insert(member);
+        }
+    }
+
+    let mut assigned = vec![BTreeSet::new(); members.len()];
+    for (topic, (count, subscribers)) in topics {
+        let subscribers = Vec::from_iter(subscribers);
+        for number in 0..count {
+            let owner = subscribers[number as usize * subscribers.len() / count as usize];
+            assigned[owner].insert(partition::topic_name(topic, number));
+        }
+    }
+    assigned
+}
+
+/// The `uniform` assignor, which makes few moves.
 ///
-/// Each topic goes to one of its subscribers, and none of those has two topics fewer than the owner.
-pub(super) fn assign_topics(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) -> Vec<BTreeSet<String>> {
+/// Returns the partitions of each member, given the partitions that each subscribes to and those that it has now.
+///
+/// Each partition goes to one of its subscribers, and none of those has two partitions fewer than the owner.
+pub(super) fn assign_uniformly(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) -> Vec<BTreeSet<String>> {
     let mut subscribers: BTreeMap<&String, Vec<usize>> = BTreeMap::new();
     let mut owners = BTreeMap::new();
     let mut loads = vec![0_usize; members.len()];
     for (member, (subscribed, current)) in members.iter().enumerate() {
-        for &topic in subscribed {
-            subscribers.entry(topic).or_default().push(member);
-            if current.contains(topic) && !owners.contains_key(topic) {
-                owners.insert(topic, member);
+        for &partition in subscribed {
+            subscribers.entry(partition).or_default().push(member);
+            if current.contains(partition) && !owners.contains_key(partition) {
+                owners.insert(partition, member);
                 loads[member] += 1;
             }
         }
     }
 
-    // Unowned topics come first, so that fewer others move. Each move lowers the sum of the squared loads.
-    let mut topics: Vec<_> = subscribers.into_iter().collect();
-    topics.sort_by_key(|(topic, _)| owners.contains_key(topic));
+    // Unowned partitions come first, so that fewer others move. Each move lowers the sum of the squared loads.
+    let mut partitions: Vec<_> = subscribers.into_iter().collect();
+    partitions.sort_by_key(|(partition, _)| owners.contains_key(partition));
 
     let mut has_moved = true;
     while std::mem::take(&mut has_moved) {
-        for (topic, subscribers) in &topics {
+        for (partition, subscribers) in &partitions {
             let least =
                 *subscribers.iter().min_by_key(|member| loads[**member]).expect("a member subscribes");
-            if owners.get(topic).is_none_or(|owner| loads[*owner] > loads[least] + 1) {
-                owners.insert(topic, least).inspect(|owner| loads[*owner] -= 1);
+            if owners.get(partition).is_none_or(|owner| loads[*owner] > loads[least] + 1) {
+                owners.insert(partition, least).inspect(|owner| loads[*owner] -= 1);
                 loads[least] += 1;
                 has_moved = true;
             }
@@ -37,7 +65,7 @@ pub(super) fn assign_topics(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) 
     }
 
     let mut assigned = vec![BTreeSet::new(); members.len()];
-    owners.into_iter().for_each(|(topic, owner)| _ = assigned[owner].insert(topic.clone()));
+    owners.into_iter().for_each(|(partition, owner)| _ = assigned[owner].insert(partition.clone()));
     assigned
 }
 
@@ -45,20 +73,29 @@ pub(super) fn assign_topics(members: &[(BTreeSet<&String>, &BTreeSet<String>)]) 
 mod tests {
     use super::*;
 
-    /// Each topic is one letter.
-    fn assign_letter_topics<const N: usize>(members: [(&str, &str); N]) -> Vec<String> {
-        let topics = |letters: &str| letters.chars().map(String::from).collect::<BTreeSet<_>>();
-        let members = members.map(|(subscribed, current)| (topics(subscribed), topics(current)));
+    /// Each partition is one letter.
+    fn assign_letter_partitions<const N: usize>(members: [(&str, &str); N]) -> Vec<String> {
+        let partitions = |letters: &str| letters.chars().map(String::from).collect::<BTreeSet<_>>();
+        let members = members.map(|(subscribed, current)| (partitions(subscribed), partitions(current)));
         let members: Vec<_> =
             members.iter().map(|(subscribed, current)| (subscribed.iter().collect(), current)).collect();
-        assign_topics(&members).into_iter().map(String::from_iter).collect()
+        assign_uniformly(&members).into_iter().map(String::from_iter).collect()
     }
 
     #[test]
-    fn topics_move_only_to_even_out_the_members() {
-        assert_eq!(assign_letter_topics([("a", ""), ("a", "a")]), ["", "a"]);
-        assert_eq!(assign_letter_topics([("abcd", "abcd"), ("abcd", "")]), ["cd", "ab"]);
-        assert_eq!(assign_letter_topics([("abcd", "ab"), ("abcd", "")]), ["ab", "cd"]);
-        assert_eq!(assign_letter_topics([("abc", "abc"), ("c", ""), ("", "x")]), ["ab", "c", ""]);
+    fn ranges_of_topics_with_equally_many_partitions_go_to_the_same_members() {
+        let all = ["a", "a#1", "a#2", "b", "b#1", "b#2"].map(String::from);
+        let member = (BTreeSet::from_iter(&all), &BTreeSet::new());
+        let assigned =
+            Vec::from_iter(assign_ranges(&[member.clone(), member]).into_iter().map(Vec::from_iter));
+        assert_eq!(assigned, [vec!["a", "a#1", "b", "b#1"], vec!["a#2", "b#2"]]);
+    }
+
+    #[test]
+    fn partitions_move_only_to_even_out_the_members() {
+        assert_eq!(assign_letter_partitions([("a", ""), ("a", "a")]), ["", "a"]);
+        assert_eq!(assign_letter_partitions([("abcd", "abcd"), ("abcd", "")]), ["cd", "ab"]);
+        assert_eq!(assign_letter_partitions([("abcd", "ab"), ("abcd", "")]), ["ab", "cd"]);
+        assert_eq!(assign_letter_partitions([("abc", "abc"), ("c", ""), ("", "x")]), ["ab", "c", ""]);
     }
 }

@@ -34,7 +34,7 @@ struct Member {
     session: MemberSession,
     protocols: Vec<(String, Bytes)>,
     assignment: Bytes,
-    /// The topics in `assignment`, if the member is a consumer.
+    /// The partitions in `assignment`, if the member is a consumer.
     owned: BTreeSet<String>,
     /// Whether the member waits for the end of the current phase.
     #[serde(skip)]
@@ -89,7 +89,7 @@ impl ClassicGroup {
             session: member.session.clone(),
             metadata: member.protocol_metadata(&self.protocol).cloned().unwrap_or_default(),
             assignment: member.assignment.clone(),
-            owned_topics: member.owned.clone(),
+            owned_partitions: member.owned.clone(),
         };
         self.members.iter().map(summarize).collect()
     }
@@ -191,20 +191,20 @@ impl ClassicGroup {
         Ok(())
     }
 
-    /// Checks that the caller may commit an offset of a topic. A member may still commit a topic that it has just given
+    /// Checks that the caller may commit an offset of a partition. A member may still commit one that it has just given
     /// up, until another member owns it.
     pub(super) fn validate_offset_commit(
         &mut self,
         caller: Caller<'_>,
-        topic: &str,
+        partition: &str,
         now: Instant,
     ) -> Result<()> {
         let member = self.member_in_generation(caller)?;
         member.session.last_contact.at = now;
-        let is_owner = member.owned.contains(topic);
+        let is_owner = member.owned.contains(partition);
         match self.phase {
             Phase::Syncing => Err(ResponseError::RebalanceInProgress),
-            _ if !is_owner && self.members.values().any(|other| other.owned.contains(topic)) => {
+            _ if !is_owner && self.members.values().any(|other| other.owned.contains(partition)) => {
                 Err(ResponseError::IllegalGeneration)
             }
             _ => Ok(()),
@@ -401,7 +401,7 @@ mod tests {
             joined_generation(group.join(&join_request("b", session(Some("pod"), None)))),
             Poll::Ready(1)
         );
-        assert!(group.members()[0].owned_topics.contains("orders"));
+        assert!(group.members()[0].owned_partitions.contains("orders"));
         let old = Caller { instance_id: Some("pod"), ..caller("a", 1) };
         assert_eq!(group.heartbeat(old, Contact::default()), Err(ResponseError::FencedInstanceId));
         group.expire_members(Instant::now() + SESSION_TIMEOUT + MOMENT);

@@ -5,7 +5,7 @@
 //!   subscribed ── assignor ──► target ── no other member owns it ──► assigned ⊆ owned, until the member gives it up
 //! ```
 //!
-//! Invariant: a topic is in the `owned` of at most one member.
+//! Invariant: a partition is in the `owned` of at most one member.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,16 +13,27 @@ use std::{
 };
 
 use bytes::Bytes;
-use kafka_protocol::ResponseError;
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        TopicName,
+        consumer_group_describe_response::{self as described, DescribedGroup},
+    },
+};
+use sequor_client::protocol::partition::{split_name, topic_name};
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::{
     assignor,
     classic_group::ClassicGroup,
     member::{Caller, Contact, Join, Joined, MEMBERS_MAX, MemberSession, MemberSummary},
 };
-use crate::kafka::wire::consumer_protocol::{
-    PROTOCOL_TYPE, decode_subscription, encode_assignment, encode_subscription,
+use crate::kafka::{
+    topics::is_kafka_topic,
+    wire::consumer_protocol::{
+        PROTOCOL_TYPE, decode_subscription, encode_assignment, encode_subscription, group_by_topic,
+    },
 };
 
 type Result<T> = std::result::Result<T, ResponseError>;
@@ -36,8 +47,17 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
 /// In a group with more members than this, the interval grows, so that an idle group causes a constant load.
 const RESOLVES_PER_INTERVAL_MAX: usize = 4;
 
-/// Topics by name, with Kafka's ids. Classic members need no ids, and have 0.
-pub(super) type TopicIds = BTreeMap<String, u128>;
+/// Partitions by name, with Kafka's ids of their topics. The members of a converted classic group start with 0.
+pub(super) type Partitions = BTreeMap<String, u128>;
+
+/// Returns the id, the name and the partition indexes of each topic.
+pub(super) fn group_by_topic_id(
+    partitions: &Partitions,
+) -> impl Iterator<Item = (Uuid, TopicName, Vec<i32>)> {
+    group_by_topic(partitions.keys()).into_iter().map(|(topic, indexes)| {
+        (Uuid::from_u128(partitions[&topic_name(&topic, indexes[0].cast_unsigned())]), topic, indexes)
+    })
+}
 
 /// The topics that a member wants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +65,14 @@ pub(super) struct Subscription {
     pub(super) names: Vec<String>,
     /// A regular expression for whole names, or empty.
     pub(super) pattern: String,
+    /// Whether the member asks for the `range` assignor.
+    pub(super) wants_ranges: bool,
+}
+
+impl Subscription {
+    pub(super) fn for_topics(names: BTreeSet<String>) -> Self {
+        Self { names: Vec::from_iter(names), ..Self::default() }
+    }
 }
 
 /// A `ConsumerGroupHeartbeat` request.
@@ -54,10 +82,10 @@ pub(super) struct Heartbeat {
     pub(super) member_epoch: i32,
     /// Only `last_contact` counts, unless the member joins.
     pub(super) session: MemberSession,
-    /// The subscription with the topics that it selects, if it was resolved for this request.
-    pub(super) subscription: Option<(Subscription, TopicIds)>,
-    /// The ids of the topics that the member owns, if they have changed.
-    pub(super) owned_topic_ids: Option<BTreeSet<u128>>,
+    /// The subscription with the partitions that it selects, if it was resolved for this request.
+    pub(super) subscription: Option<(Subscription, Partitions)>,
+    /// The topic ids and numbers of the partitions that the member owns, if they have changed.
+    pub(super) owned_partitions: Option<BTreeSet<(u128, u32)>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -68,13 +96,13 @@ struct Member {
     /// The member still uses this epoch if it has missed a response.
     previous_epoch: i32,
     subscription: Subscription,
-    subscribed: TopicIds,
+    subscribed: Partitions,
     target: BTreeSet<String>,
-    assigned: TopicIds,
-    owned: TopicIds,
+    assigned: Partitions,
+    owned: Partitions,
     #[serde(skip)]
     resolved_at: Option<Instant>,
-    /// Since when the member owns a topic that is not in its target.
+    /// Since when the member owns a partition that is not in its target.
     #[serde(skip)]
     revoking_since: Option<Instant>,
 }
@@ -87,13 +115,39 @@ impl Member {
             epoch: JOIN_EPOCH,
             previous_epoch: JOIN_EPOCH,
             subscription: Subscription::default(),
-            subscribed: TopicIds::default(),
+            subscribed: Partitions::default(),
             target: BTreeSet::new(),
-            assigned: TopicIds::default(),
-            owned: TopicIds::default(),
+            assigned: Partitions::default(),
+            owned: Partitions::default(),
             resolved_at: None,
             revoking_since: None,
         }
+    }
+
+    fn describe(&self, id: &str) -> described::Member {
+        let assignment = |partitions: &Partitions| {
+            let topics = group_by_topic_id(partitions).map(|(id, name, indexes)| {
+                described::TopicPartitions::default()
+                    .with_topic_id(id)
+                    .with_topic_name(name)
+                    .with_partitions(indexes)
+            });
+            described::Assignment::default().with_topic_partitions(topics.collect())
+        };
+        let mut target = self.subscribed.clone();
+        target.retain(|partition, _| self.target.contains(partition));
+        let Subscription { names, pattern, .. } = self.subscription.clone();
+        described::Member::default()
+            .with_member_id(id.to_owned().into())
+            .with_member_epoch(self.epoch)
+            .with_member_type((!self.is_classic).into())
+            .with_instance_id(self.session.instance_id.clone().map(Into::into))
+            .with_client_id(self.session.client_id.clone().into())
+            .with_client_host(self.session.host.clone().into())
+            .with_subscribed_topic_names(names.into_iter().map(|name| TopicName(name.into())).collect())
+            .with_subscribed_topic_regex((!pattern.is_empty()).then(|| pattern.into()))
+            .with_assignment(assignment(&self.assigned))
+            .with_target_assignment(assignment(&target))
     }
 
     /// Returns the error for a request of this member that is from an earlier epoch.
@@ -112,26 +166,28 @@ pub(super) struct ConsumerGroup {
     pub(super) has_changed: bool,
 }
 
-fn topics_without_ids(topics: BTreeSet<String>) -> TopicIds {
-    topics.into_iter().map(|topic| (topic, 0)).collect()
+fn partitions_without_ids(partitions: BTreeSet<String>) -> Partitions {
+    partitions.into_iter().map(|partition| (partition, 0)).collect()
 }
 
 impl ConsumerGroup {
-    /// Converts a classic group, whose members keep their topics. Returns `None` unless they are plain consumers.
+    /// Converts a classic group, whose members keep their partitions. Returns `None` unless they are plain consumers.
     pub(super) fn from_classic(classic: &ClassicGroup) -> Option<Self> {
         let convert = |it: MemberSummary| {
             let subscription =
                 decode_subscription(&it.metadata).filter(|_| classic.protocol_type == PROTOCOL_TYPE)?;
             let epoch = classic.generation;
-            let owned = topics_without_ids(it.owned_topics.clone());
-            let subscribed = topics_without_ids(subscription.topics);
+            let owned = partitions_without_ids(it.owned_partitions.clone());
+            // The member's next request resolves its subscription.
+            let subscribed = owned.clone();
             let assigned = owned.clone();
             Some((
                 it.id,
                 Member {
                     epoch,
                     subscribed,
-                    target: it.owned_topics,
+                    subscription: Subscription::for_topics(subscription.topics),
+                    target: it.owned_partitions,
                     assigned,
                     owned,
                     ..Member::new(it.session, true)
@@ -146,19 +202,34 @@ impl ConsumerGroup {
         self.members.is_empty()
     }
 
-    /// Returns the closest of Kafka's names for the state of a classic group.
+    /// Returns Kafka's name for the state of the group.
     pub(super) fn state_name(&self) -> &'static str {
         let has_converged = |member: &Member| member.owned.keys().eq(&member.target);
-        if self.members.values().all(has_converged) { "Stable" } else { "CompletingRebalance" }
+        if self.members.values().all(has_converged) { "Stable" } else { "Reconciling" }
+    }
+
+    /// A member that asks for `range` may rely on it, and one that asks for `uniform` cannot.
+    pub(super) fn assignor_name(&self) -> &'static str {
+        if self.members.values().any(|member| member.subscription.wants_ranges) { "range" } else { "uniform" }
+    }
+
+    /// Returns the response to `ConsumerGroupDescribe`, without the group's id.
+    pub(super) fn describe(&self) -> DescribedGroup {
+        DescribedGroup::default()
+            .with_group_state(self.state_name().into())
+            .with_group_epoch(self.epoch)
+            .with_assignment_epoch(self.epoch)
+            .with_assignor_name(self.assignor_name().into())
+            .with_members(self.members.iter().map(|(id, member)| member.describe(id)).collect())
     }
 
     pub(super) fn members(&self) -> Vec<MemberSummary> {
         let summarize = |(id, member): (&String, &Member)| MemberSummary {
             id: id.clone(),
             session: member.session.clone(),
-            metadata: encode_subscription(member.subscribed.keys()),
+            metadata: encode_subscription(member.subscribed.keys().filter(|name| is_kafka_topic(name))),
             assignment: encode_assignment(member.assigned.keys()),
-            owned_topics: member.owned.keys().cloned().collect(),
+            owned_partitions: member.owned.keys().cloned().collect(),
         };
         self.members.iter().map(summarize).collect()
     }
@@ -175,8 +246,8 @@ impl ConsumerGroup {
     }
 
     /// Returns the member's epoch and its assignment.
-    pub(super) fn heartbeat(&mut self, request: Heartbeat) -> Result<(i32, TopicIds)> {
-        let Heartbeat { member_id: id, member_epoch, session, subscription, owned_topic_ids } = request;
+    pub(super) fn heartbeat(&mut self, request: Heartbeat) -> Result<(i32, Partitions)> {
+        let Heartbeat { member_id: id, member_epoch, session, subscription, owned_partitions } = request;
         let contact = session.last_contact.clone();
         if member_epoch == JOIN_EPOCH {
             self.add_member(&id, &session, false)?;
@@ -186,12 +257,12 @@ impl ConsumerGroup {
         if member_epoch == STATIC_LEAVE_EPOCH && member.session.instance_id.is_some() {
             member.epoch = member_epoch;
             self.has_changed = true;
-            return Ok((member_epoch, TopicIds::new()));
+            return Ok((member_epoch, Partitions::new()));
         }
 
         if [LEAVE_EPOCH, STATIC_LEAVE_EPOCH].contains(&member_epoch) {
             self.remove_members(|other, _| other == id);
-            return Ok((member_epoch, TopicIds::new()));
+            return Ok((member_epoch, Partitions::new()));
         }
         if member.epoch == STATIC_LEAVE_EPOCH
             || ![member.epoch, member.previous_epoch].contains(&member_epoch)
@@ -199,19 +270,18 @@ impl ConsumerGroup {
             return Err(ResponseError::FencedMemberEpoch);
         }
 
-        if let Some(reported) = owned_topic_ids {
+        if let Some(reported) = owned_partitions {
             let before = member.owned.len();
-            member.owned.retain(|topic, id| reported.contains(id) || member.assigned.contains_key(topic));
+            member.owned.retain(|partition, id| {
+                reported.contains(&(*id, split_name(partition).1)) || member.assigned.contains_key(partition)
+            });
             self.has_changed |= member.owned.len() < before;
         }
 
         let now = contact.at;
         member.session.last_contact = contact;
-        if let Some((subscription, topics)) = subscription {
-            self.has_changed |= member.subscription != subscription;
-            member.subscription = subscription;
-            member.resolved_at = Some(now);
-            self.set_member_subscription(&id, topics);
+        if let Some((subscription, partitions)) = subscription {
+            self.set_subscription(&id, subscription, partitions, now);
         }
 
         let member = self.reconcile_assignment(&id);
@@ -224,16 +294,23 @@ impl ConsumerGroup {
         let (protocol, subscription) = preferred
             .and_then(|(name, metadata)| Some((name.clone(), decode_subscription(metadata)?)))
             .ok_or(ResponseError::InconsistentGroupProtocol)?;
+        // The group was converted while the member waited.
+        let partitions = join.subscribed_partitions.clone().ok_or(ResponseError::RebalanceInProgress)?;
         if join.is_new_member {
             self.add_member(&join.member_id, &join.session, true)?;
         }
 
         let member = self.members.get_mut(&join.member_id).ok_or(ResponseError::UnknownMemberId)?;
         member.session = join.session.clone();
-        member.owned.retain(|topic, _| subscription.owned_topics.contains(topic));
-        member.assigned.retain(|topic, _| subscription.owned_topics.contains(topic));
+        member.owned.retain(|partition, _| subscription.owned_partitions.contains(partition));
+        member.assigned.retain(|partition, _| subscription.owned_partitions.contains(partition));
         self.has_changed = true;
-        self.set_member_subscription(&join.member_id, topics_without_ids(subscription.topics));
+        self.set_subscription(
+            &join.member_id,
+            Subscription::for_topics(subscription.topics),
+            partitions,
+            join.session.last_contact.at,
+        );
         Ok(Joined {
             generation: self.reconcile_assignment(&join.member_id).epoch,
             protocol,
@@ -249,7 +326,7 @@ impl ConsumerGroup {
     pub(super) fn heartbeat_classic(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
         self.touch_classic_member(caller, contact)?;
         if self
-            .available_target_topics(caller.member_id)
+            .available_target_partitions(caller.member_id)
             .keys()
             .eq(self.members[caller.member_id].owned.keys())
         {
@@ -270,22 +347,36 @@ impl ConsumerGroup {
         has_left.then_some(()).ok_or(ResponseError::UnknownMemberId)
     }
 
-    /// Checks that the caller may commit an offset of a topic: one that it owns, or in its current epoch one that no
-    /// member owns.
-    pub(super) fn validate_offset_commit(&self, caller: Caller<'_>, topic: &str) -> Result<()> {
+    /// Checks that the caller may commit an offset of a partition: one that it owns, or in its current epoch one that
+    /// no member owns.
+    pub(super) fn validate_offset_commit(&self, caller: Caller<'_>, partition: &str) -> Result<()> {
         let member = self.members.get(caller.member_id).ok_or(ResponseError::UnknownMemberId)?;
-        let is_allowed = if member.owned.contains_key(topic) {
+        let is_allowed = if member.owned.contains_key(partition) {
             caller.generation <= member.epoch
         } else {
-            caller.generation == member.epoch && !self.members.values().any(|it| it.owned.contains_key(topic))
+            caller.generation == member.epoch
+                && !self.members.values().any(|it| it.owned.contains_key(partition))
         };
         is_allowed.then_some(()).ok_or(member.stale_epoch_error())
     }
 
-    /// Removes the members that are gone, and those that keep a revoked topic for longer than their rebalance timeout.
+    /// Returns whether a member still owns this partition of an earlier topic with the same name. It has to give that
+    /// up first, and the offset that it commits then would skip the start of the new topic.
+    pub(super) fn owns_deleted_partition(
+        &self,
+        member_id: &str,
+        partition: &str,
+        current_topic_id: u128,
+    ) -> bool {
+        let owned = self.members.get(member_id).and_then(|member| member.owned.get(partition));
+        owned.is_some_and(|id| ![0, current_topic_id].contains(id))
+    }
+
+    /// Removes the members that are gone, and those that keep a revoked partition for longer than their rebalance
+    /// timeout.
     pub(super) fn expire_members(&mut self, now: Instant) {
         for member in self.members.values_mut() {
-            let is_revoking = member.owned.keys().any(|topic| !member.target.contains(topic));
+            let is_revoking = member.owned.keys().any(|partition| !member.target.contains(partition));
             member.revoking_since = is_revoking.then(|| member.revoking_since.unwrap_or(now));
         }
         self.remove_members(|_, it| {
@@ -328,9 +419,29 @@ impl ConsumerGroup {
         if caller.generation == member.epoch { Ok(member) } else { Err(ResponseError::IllegalGeneration) }
     }
 
-    fn set_member_subscription(&mut self, id: &str, topics: TopicIds) {
-        if let Some(member) = self.members.get_mut(id).filter(|member| member.subscribed != topics) {
-            member.subscribed = topics;
+    /// Records a member's subscription, and the partitions that it selects at this time.
+    pub(super) fn set_subscription(
+        &mut self,
+        id: &str,
+        subscription: Subscription,
+        partitions: Partitions,
+        now: Instant,
+    ) {
+        let Some(member) = self.members.get_mut(id) else { return };
+        member.resolved_at = Some(now);
+        if (&member.subscription, &member.subscribed) != (&subscription, &partitions) {
+            member.subscription = subscription;
+            member.subscribed.clone_from(&partitions);
+            // The other members learn of added partitions at once. This member would otherwise get all of them.
+            for other in self.members.values_mut() {
+                for (name, id) in &partitions {
+                    if other.subscribed.get(split_name(name).0) == Some(id)
+                        && !other.subscribed.contains_key(name)
+                    {
+                        other.subscribed.insert(name.clone(), *id);
+                    }
+                }
+            }
             self.update_target_assignments();
         }
     }
@@ -349,27 +460,37 @@ impl ConsumerGroup {
     fn update_target_assignments(&mut self) {
         let current: Vec<_> =
             self.members.values().map(|it| (it.subscribed.keys().collect(), &it.target)).collect();
-        for (target, member) in assignor::assign_topics(&current).into_iter().zip(self.members.values_mut()) {
+        let assign = if self.assignor_name() == "range" {
+            assignor::assign_ranges
+        } else {
+            assignor::assign_uniformly
+        };
+        for (target, member) in assign(&current).into_iter().zip(self.members.values_mut()) {
             member.target = target;
         }
         self.has_changed = true;
     }
 
     /// Returns the part of a member's target that no other member owns.
-    fn available_target_topics(&self, id: &str) -> TopicIds {
+    fn available_target_partitions(&self, id: &str) -> Partitions {
         let member = &self.members[id];
-        let is_free = |topic: &String| {
-            member.owned.contains_key(topic)
-                || !self.members.values().any(|other| other.owned.contains_key(topic))
+        let is_free = |partition: &String, topic_id: u128| {
+            if member.owned.contains_key(partition) {
+                !self.owns_deleted_partition(id, partition, topic_id)
+            } else {
+                !self.members.values().any(|other| other.owned.contains_key(partition))
+            }
         };
-        let available =
-            member.subscribed.iter().filter(|(topic, _)| member.target.contains(*topic) && is_free(topic));
-        available.map(|(topic, id)| (topic.clone(), *id)).collect()
+        let available = member
+            .subscribed
+            .iter()
+            .filter(|(partition, id)| member.target.contains(*partition) && is_free(partition, **id));
+        available.map(|(partition, id)| (partition.clone(), *id)).collect()
     }
 
     /// Moves a member's assignment towards its target, in a new epoch.
     fn reconcile_assignment(&mut self, id: &str) -> &Member {
-        let available = self.available_target_topics(id);
+        let available = self.available_target_partitions(id);
         let member = self.members.get_mut(id).expect("the caller is a member");
         if member.assigned != available || member.epoch == JOIN_EPOCH {
             self.epoch += 1;
@@ -401,7 +522,7 @@ mod tests {
                 member_epoch: JOIN_EPOCH,
                 session,
                 subscription,
-                owned_topic_ids: None,
+                owned_partitions: None,
             })
         }
 
@@ -409,7 +530,7 @@ mod tests {
         fn heartbeat(&mut self, group: &mut ConsumerGroup) -> Result<Vec<u128>> {
             let (epoch, assigned) = group.heartbeat(self.0.clone())?;
             self.0.member_epoch = epoch;
-            self.0.owned_topic_ids = Some(assigned.values().copied().collect());
+            self.0.owned_partitions = Some(assigned.values().map(|id| (*id, 0)).collect());
             Ok(assigned.into_values().collect())
         }
     }
@@ -444,6 +565,18 @@ mod tests {
         group.expire_members(Instant::now() + REBALANCE_TIMEOUT + Duration::from_secs(1));
         assert_eq!(new.heartbeat(&mut group), Ok(vec![1, 2]));
         assert_eq!(old.heartbeat(&mut group), Err(ResponseError::UnknownMemberId));
+    }
+
+    #[test]
+    fn a_recreated_topic_is_assigned_only_after_the_old_one_was_given_up() {
+        let mut group = ConsumerGroup::default();
+        let mut member = Consumer::new("x", None);
+        assert_eq!(member.heartbeat(&mut group), Ok(vec![1, 2]));
+        member.0.subscription.as_mut().unwrap().1.insert("a".into(), 3);
+        assert_eq!(member.heartbeat(&mut group), Ok(vec![2]));
+        assert!(group.owns_deleted_partition("x", "a", 3));
+        assert_eq!(member.heartbeat(&mut group), Ok(vec![3, 2]));
+        assert!(!group.owns_deleted_partition("x", "a", 3));
     }
 
     #[test]

@@ -9,27 +9,26 @@ use kafka_protocol::{
     },
 };
 use regex::RegexBuilder;
-use sequor_client::protocol::{TopicAccess, check_topic_name};
-use uuid::Uuid;
+use sequor_client::protocol::TopicAccess;
 
 use super::{
     authorize_group,
-    consumer_group::{Heartbeat, JOIN_EPOCH, Subscription, TopicIds},
+    consumer_group::{Heartbeat, JOIN_EPOCH, Partitions, Subscription, group_by_topic_id},
     membership::{new_member_id, new_member_session},
 };
 use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
-    topics::topic_uuid,
+    topics::{is_kafka_topic, partition_names, topic_uuid},
     user::Permissions,
 };
 
-/// The interval between a member's heartbeats. A member learns of a topic at its next heartbeat. librdkafka
+/// The interval between a member's heartbeats. A member learns of a partition at its next heartbeat. librdkafka
 /// also uses it as the timeout of a heartbeat, so a shorter one would disconnect members on a busy machine.
 const HEARTBEAT_INTERVAL_MS: i32 = 3000;
 /// How long a member may stay connected without a heartbeat. Kafka's default is the same.
 const SESSION_TIMEOUT_MS: i32 = 45_000;
-/// The names of Kafka's assignors. With one partition for each topic, sequor uses the same one for both.
+/// The names of Kafka's assignors.
 const ASSIGNORS: [&str; 2] = ["uniform", "range"];
 /// Maximum size of a compiled pattern in bytes.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
@@ -47,10 +46,9 @@ pub(in crate::kafka) async fn heartbeat(
         .with_error_message(handled.error_message());
     let Ok((epoch, assigned)) = handled else { return response };
 
-    let partition =
-        |id| TopicPartitions::default().with_topic_id(Uuid::from_u128(id)).with_partitions(vec![0]);
-    let assignment =
-        Assignment::default().with_topic_partitions(assigned.into_values().map(partition).collect());
+    let topics = group_by_topic_id(&assigned)
+        .map(|(id, _, indexes)| TopicPartitions::default().with_topic_id(id).with_partitions(indexes));
+    let assignment = Assignment::default().with_topic_partitions(topics.collect());
 
     // Each change of the assignment starts a new epoch. After an error, a client repeats all fields.
     let needs_assignment = epoch != request.member_epoch || request.rebalance_timeout_ms >= 0;
@@ -66,7 +64,7 @@ async fn apply_heartbeat(
     request: &ConsumerGroupHeartbeatRequest,
     member_id: &str,
     client_id: &str,
-) -> Result<(i32, TopicIds)> {
+) -> Result<(i32, Partitions)> {
     let (id, permissions) = authorize_group(connection, &request.group_id).await?;
     let coordinator = &connection.server.coordinator;
     if request.server_assignor.as_deref().is_some_and(|name| !ASSIGNORS.contains(&name)) {
@@ -88,6 +86,7 @@ async fn apply_heartbeat(
     let wanted = Subscription {
         names: names.unwrap_or_else(|| known.names.clone()),
         pattern: request.subscribed_topic_regex.as_deref().unwrap_or(&known.pattern).to_owned(),
+        wants_ranges: request.server_assignor.as_deref().map_or(known.wants_ranges, |name| name == "range"),
     };
     let subscription = if request.member_epoch >= JOIN_EPOCH && (is_due || wanted != known) {
         Some((wanted.clone(), resolve_subscription(connection, &permissions, &wanted).await?))
@@ -95,11 +94,12 @@ async fn apply_heartbeat(
         None
     };
 
-    let owned_topic_ids = request.topic_partitions.as_ref().map(|owned_topic_ids| {
-        owned_topic_ids
+    let owned_partitions = request.topic_partitions.as_ref().map(|owned_partitions| {
+        owned_partitions
             .iter()
-            .filter(|topic| !topic.partitions.is_empty())
-            .map(|topic| topic.topic_id.as_u128())
+            .flat_map(|topic| {
+                topic.partitions.iter().map(|index| (topic.topic_id.as_u128(), index.cast_unsigned()))
+            })
             .collect()
     });
 
@@ -108,22 +108,22 @@ async fn apply_heartbeat(
         member_epoch: request.member_epoch,
         session,
         subscription,
-        owned_topic_ids,
+        owned_partitions,
     };
     Ok(coordinator.update_group(&id, |group| group.consumer_heartbeat(heartbeat)).await?.0?)
 }
 
-/// Returns the existing topics that a subscription selects. A pattern selects only topics that the user may read.
-async fn resolve_subscription(
+/// Returns the partitions that a subscription selects. A pattern selects only topics that the user may read.
+pub(super) async fn resolve_subscription(
     connection: &Connection,
     permissions: &Permissions,
     subscription: &Subscription,
-) -> Result<TopicIds> {
+) -> Result<Partitions> {
     let server = &connection.server;
     let unavailable = |error| KafkaError::from(error).into_coordinator_error();
     subscription.names.iter().try_for_each(|name| permissions.require_describe(name))?;
 
-    let names = subscription.names.iter().filter(|name| check_topic_name(name).is_ok());
+    let names = subscription.names.iter().filter(|name| is_kafka_topic(name));
     let lookups: Vec<_> = names.map(|name| connection.user.client.topics().get(name)).collect();
     let mut topics: Vec<_> =
         try_join_all(lookups).await.map_err(unavailable)?.into_iter().flatten().collect();
@@ -135,12 +135,14 @@ async fn resolve_subscription(
             .map_err(|error| KafkaError::new(ResponseError::InvalidRegularExpression, error.to_string()))?;
         let all = server.users.gateway_user.client.topics().list("").await.map_err(unavailable)?.into_iter();
         topics.extend(all.filter(|it| {
-            pattern.is_match(&it.name) && permissions.allows_topic(TopicAccess::Read, &it.name)
+            is_kafka_topic(&it.name)
+                && pattern.is_match(&it.name)
+                && permissions.allows_topic(TopicAccess::Read, &it.name)
         }));
     }
 
-    Ok(topics
-        .into_iter()
-        .map(|topic| (topic.name, topic_uuid(server.timeline_hash, topic.id).as_u128()))
-        .collect())
+    let partitions = topics.iter().flat_map(|topic| {
+        partition_names(topic).zip(std::iter::repeat(topic_uuid(server.timeline_hash, topic.id).as_u128()))
+    });
+    Ok(partitions.collect())
 }

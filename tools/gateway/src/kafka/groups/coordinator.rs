@@ -12,7 +12,6 @@ use std::{
 
 use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
-
 use sequor_client::{
     Compare, CompareOp, KeyRange, Kv, Op, RangeQuery, Transaction, protocol::Revision,
     stored::StoredValue as _,
@@ -40,29 +39,31 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct StoredGroup {
     pub(super) group: Group,
     pub(super) revision: Revision,
-    /// The topics that have an owner key.
-    owned_topics: BTreeSet<String>,
+    /// The partitions that have an owner key.
+    owned_partitions: BTreeSet<String>,
 }
 
 impl StoredGroup {
     pub(super) async fn load(kv: &Kv, id: &GroupId) -> Result<Self> {
         let Some(item) = kv.get(id.members_key()).await? else { return Ok(Self::default()) };
         let group = Group::decode(&item)?;
-        Ok(Self { owned_topics: owned_topics(&group), group, revision: item.modified })
+        Ok(Self { owned_partitions: owned_partitions(&group), group, revision: item.modified })
     }
 
     async fn store(&mut self, kv: &Kv, id: &GroupId) -> Result<()> {
-        let owned = owned_topics(&self.group);
+        let owned = owned_partitions(&self.group);
         let members = if self.group.is_empty() {
             Op::delete(KeyRange::One(id.members_key()))
         } else {
             Op::put(id.members_key(), self.group.encode())
         };
-        let gained = owned.difference(&self.owned_topics).map(|topic| Op::put(id.topic_owner_key(topic), ""));
+        let gained = owned
+            .difference(&self.owned_partitions)
+            .map(|partition| Op::put(id.partition_owner_key(partition), ""));
         let lost = self
-            .owned_topics
+            .owned_partitions
             .difference(&owned)
-            .map(|topic| Op::delete(KeyRange::One(id.topic_owner_key(topic))));
+            .map(|partition| Op::delete(KeyRange::One(id.partition_owner_key(partition))));
         let transaction = Transaction::new().when(group_unchanged_compare(id, self.revision)).then(members);
         let done = kv.transact(gained.chain(lost).fold(transaction, Transaction::then)).await?;
         if done.failed_compare.is_some() {
@@ -70,13 +71,13 @@ impl StoredGroup {
         }
 
         self.revision = if self.group.is_empty() { Revision(0) } else { done.revision };
-        self.owned_topics = owned;
+        self.owned_partitions = owned;
         Ok(())
     }
 }
 
-fn owned_topics(group: &Group) -> BTreeSet<String> {
-    group.summary().members.into_iter().flat_map(|member| member.owned_topics).collect()
+fn owned_partitions(group: &Group) -> BTreeSet<String> {
+    group.summary().members.into_iter().flat_map(|member| member.owned_partitions).collect()
 }
 
 /// Returns the condition that a group's key still has this revision.

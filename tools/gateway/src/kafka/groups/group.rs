@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     classic_group::ClassicGroup,
-    consumer_group::{ConsumerGroup, Heartbeat, JOIN_EPOCH, Subscription, TopicIds},
+    consumer_group::{ConsumerGroup, Heartbeat, JOIN_EPOCH, Partitions, Subscription},
     member::{Caller, Contact, Join, Joined, MemberSummary},
 };
 use crate::kafka::{stored::GROUP_MEMBERS, wire::consumer_protocol::PROTOCOL_TYPE};
@@ -37,7 +37,7 @@ pub(super) struct GroupSummary {
 
 pub(in crate::kafka) const GROUP_TYPE: StoredType = StoredType::new::<Group>(GROUP_MEMBERS);
 
-/// Members repeat the same long lists of topics, so a group is compressed to fit into one value.
+/// Members repeat the same long lists of partitions, so a group is compressed to fit into one value.
 impl StoredValue for Group {
     const FORMAT: u8 = 1;
 
@@ -73,6 +73,14 @@ impl Group {
         }
     }
 
+    /// Returns the group if it has members and uses the protocol of KIP-848.
+    pub(super) fn as_consumer_group(&mut self) -> Option<&mut ConsumerGroup> {
+        match self {
+            Self::Consumer(group) if !group.is_empty() => Some(group),
+            _ => None,
+        }
+    }
+
     /// Returns whether the state has changed since the last call, and has to be stored.
     pub(super) fn take_dirty_flag(&mut self) -> bool {
         let has_changed = match self {
@@ -91,7 +99,9 @@ impl Group {
             Self::Classic(group) => {
                 (group.state_name(), &*group.protocol_type, &*group.protocol, group.members())
             }
-            Self::Consumer(group) => (group.state_name(), PROTOCOL_TYPE, "uniform", group.members()),
+            Self::Consumer(group) => {
+                (group.state_name(), PROTOCOL_TYPE, group.assignor_name(), group.members())
+            }
         };
         GroupSummary { state, protocol_type: protocol_type.into(), protocol: protocol.into(), members }
     }
@@ -154,7 +164,7 @@ impl Group {
     }
 
     /// See [`ConsumerGroup::heartbeat`].
-    pub(super) fn consumer_heartbeat(&mut self, request: Heartbeat) -> Result<(i32, TopicIds)> {
+    pub(super) fn consumer_heartbeat(&mut self, request: Heartbeat) -> Result<(i32, Partitions)> {
         match self {
             Self::Classic(group) if request.member_epoch == JOIN_EPOCH => {
                 *self =
@@ -166,17 +176,17 @@ impl Group {
         }
     }
 
-    /// Checks that the caller may commit an offset of a topic. A client that is no member may if the group is empty.
+    /// Checks that the caller may commit an offset of a partition. Any client may if the group is empty.
     pub(super) fn validate_offset_commit(
         &mut self,
         caller: Caller<'_>,
-        topic: &str,
+        partition: &str,
         now: Instant,
     ) -> Result<()> {
         match self {
             _ if self.is_empty() && caller.generation < 0 => Ok(()),
-            Self::Classic(group) => group.validate_offset_commit(caller, topic, now),
-            Self::Consumer(group) => group.validate_offset_commit(caller, topic),
+            Self::Classic(group) => group.validate_offset_commit(caller, partition, now),
+            Self::Consumer(group) => group.validate_offset_commit(caller, partition),
         }
     }
 }
@@ -200,7 +210,7 @@ pub(in crate::kafka) fn add_golden_samples(
             member_epoch: JOIN_EPOCH,
             session,
             subscription,
-            owned_topic_ids: None,
+            owned_partitions: None,
         })
         .unwrap();
 

@@ -1,14 +1,17 @@
 //! The id of a Kafka group, and the keys that belong to it.
 //!
-//! For each topic, a Kafka group is one of sequor's consumer groups, named `kafka/GROUP/TOPIC`. So the brokers compute
-//! its lag, and `consumer list`, `top` and the metrics show it.
+//! For each partition, a Kafka group is one of sequor's consumer groups, named `kafka/GROUP/TOPIC#N`.
+//! So the brokers compute its lag, and `consumer list`, `top` and the metrics show it.
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use sequor_client::{
     KeyRange,
-    protocol::AclRule,
+    protocol::{
+        AclRule,
+        partition::{split_name, stored_name},
+    },
     stored::{KeyKind, groups::STATE, kinds},
 };
 
@@ -20,7 +23,7 @@ use crate::kafka::{
 const PREFIX: &str = "kafka/";
 /// The characters that are percent-encoded in a group's name, apart from those that are not ASCII.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'*').add(b',').add(b' ');
-/// Maximum length of an encoded name in bytes, so that it fits into a key together with a topic.
+/// Maximum length of an encoded name in bytes, so that it fits into a key together with a partition.
 const NAME_BYTES_MAX: usize = 3500;
 
 /// A Kafka group. It holds `kafka/` and the encoded name.
@@ -39,10 +42,10 @@ impl GroupId {
         Ok(Self(format!("{PREFIX}{encoded}")))
     }
 
-    /// Splits the name of one of sequor's consumer groups into the Kafka group and the topic.
-    pub(super) fn split_group_and_topic(name: &str) -> Option<(Self, &str)> {
-        let (encoded, topic) = name.strip_prefix(PREFIX)?.split_once('/')?;
-        Some((Self(format!("{PREFIX}{encoded}")), topic))
+    /// Splits the name of one of sequor's consumer groups into the Kafka group and the partition.
+    pub(super) fn split_group_and_partition(name: &str) -> Option<(Self, &str)> {
+        let (encoded, partition) = name.strip_prefix(PREFIX)?.split_once('/')?;
+        Some((Self(format!("{PREFIX}{encoded}")), stored_name(partition)))
     }
 
     /// Returns the group whose members this key holds.
@@ -70,30 +73,31 @@ impl GroupId {
         AclRule::TopicGroup(self.as_str().into())
     }
 
-    /// Returns the name of sequor's consumer group for a topic.
-    pub(super) fn native_group_name(&self, topic: &str) -> String {
-        format!("{}/{topic}", self.0)
+    /// Returns the name of sequor's consumer group for a partition.
+    pub(super) fn native_group_name(&self, partition: &str) -> String {
+        let (topic, number) = split_name(partition);
+        format!("{}/{topic}#{number}", self.0)
     }
 
-    /// Returns the group's keys of this kind for all topics.
-    pub(super) fn keys_of_all_topics(&self, kind: KeyKind) -> KeyRange {
-        kind.range_for_name_prefix(&self.native_group_name(""))
+    /// Returns the group's keys of this kind for all partitions.
+    pub(super) fn keys_of_all_partitions(&self, kind: KeyKind) -> KeyRange {
+        kind.range_for_name_prefix(&format!("{}/", self.0))
     }
 
     pub(super) fn members_key(&self) -> Bytes {
         GROUP_MEMBERS.key(&self.0)
     }
 
-    pub(super) fn committed_offset_key(&self, topic: &str) -> Bytes {
-        kinds::GROUP_OFFSET.key(&self.native_group_name(topic))
+    pub(super) fn committed_offset_key(&self, partition: &str) -> Bytes {
+        kinds::GROUP_OFFSET.key(&self.native_group_name(partition))
     }
 
-    pub(super) fn offset_metadata_key(&self, topic: &str) -> Bytes {
-        STATE.key_with_suffix(&self.native_group_name(topic), "metadata")
+    pub(super) fn offset_metadata_key(&self, partition: &str) -> Bytes {
+        STATE.key_with_suffix(&self.native_group_name(partition), "metadata")
     }
 
-    pub(super) fn topic_owner_key(&self, topic: &str) -> Bytes {
-        kinds::GROUP_MEMBER.key(&self.native_group_name(topic))
+    pub(super) fn partition_owner_key(&self, partition: &str) -> Bytes {
+        kinds::GROUP_MEMBER.key(&self.native_group_name(partition))
     }
 }
 
@@ -102,12 +106,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_text_is_a_group_that_stays_apart_from_its_topics() {
+    fn any_text_is_a_group_that_stays_apart_from_its_partitions() {
         for name in ["billing", "a/b", "*", "line\nend", "\0members", "50%", "größe"] {
             let id = GroupId::new(name).unwrap();
             assert_eq!(id.kafka_name(), name);
             assert_eq!(
-                GroupId::split_group_and_topic(&id.native_group_name("account/42")),
+                GroupId::split_group_and_partition(&id.native_group_name("account/42")),
                 Some((id.clone(), "account/42"))
             );
             assert_eq!(GroupId::from_members_key(&id.members_key()), Some(id.clone()));

@@ -8,6 +8,7 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::consumer_group::Partitions;
 use crate::kafka::connection::Liveness;
 
 /// Maximum number of members of a group.
@@ -91,13 +92,14 @@ pub(super) struct MemberSummary {
     pub(super) session: MemberSession,
     pub(super) metadata: Bytes,
     pub(super) assignment: Bytes,
-    /// The topics whose partition it owns.
-    pub(super) owned_topics: BTreeSet<String>,
+    pub(super) owned_partitions: BTreeSet<String>,
 }
 
 /// A `JoinGroup` request.
 #[derive(Clone, Debug)]
 pub(super) struct Join {
+    /// The partitions of the member's topics, if the coordinator computes the assignments.
+    pub(super) subscribed_partitions: Option<Partitions>,
     pub(super) member_id: String,
     /// Whether the gateway has chosen `member_id`, and the group has not seen it yet.
     pub(super) is_new_member: bool,
@@ -157,6 +159,7 @@ pub(super) mod test_members {
         Join {
             member_id: member_id.into(),
             is_new_member: true,
+            subscribed_partitions: None,
             session,
             protocol_type: PROTOCOL_TYPE.into(),
             protocols,

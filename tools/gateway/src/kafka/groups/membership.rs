@@ -18,6 +18,9 @@ use kafka_protocol::{
 
 use super::{
     authorize_group,
+    consumer_group::Subscription,
+    consumer_heartbeat::resolve_subscription,
+    group::Group,
     group_id::GroupId,
     member::{Caller, Contact, Join, Joined, MemberSession},
 };
@@ -25,6 +28,7 @@ use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
     gateways::responsible_gateway,
+    wire::consumer_protocol::decode_subscription,
 };
 
 /// The key types of `FindCoordinator`.
@@ -105,23 +109,34 @@ pub(in crate::kafka) async fn join(
     let mut join = Join {
         member_id: if is_new_member { new_member_id(client_id) } else { request.member_id.to_string() },
         is_new_member,
+        subscribed_partitions: None,
         session: new_member_session(connection, client_id, request.group_instance_id.as_deref(), timeouts),
         protocol_type: request.protocol_type.to_string(),
         protocols: request.protocols.into_iter().map(|it| (it.name.to_string(), it.metadata)).collect(),
     };
 
     let joined = async {
-        let (id, _) = authorize_group(connection, &request.group_id).await?;
+        let (id, permissions) = authorize_group(connection, &request.group_id).await?;
         if !SESSION_TIMEOUTS_MS.contains(&request.session_timeout_ms) {
             return Err(ResponseError::InvalidSessionTimeout.into());
         }
-        let attempt = |group: &mut super::group::Group| {
+        let coordinator = &connection.server.coordinator;
+        if coordinator.update_group(&id, |group| group.as_consumer_group().is_some()).await?.0
+            && let Some(wanted) =
+                join.protocols.first().and_then(|(_, metadata)| decode_subscription(metadata))
+        {
+            let subscription = Subscription::for_topics(wanted.topics);
+            join.subscribed_partitions =
+                Some(resolve_subscription(connection, &permissions, &subscription).await?);
+        }
+
+        let attempt = |group: &mut Group| {
             join.session.last_contact.at = Instant::now();
             let joined = group.join(&join);
             join.is_new_member = false;
             joined
         };
-        connection.server.coordinator.poll_group_until_ready(&id, &connection.liveness, attempt).await
+        coordinator.poll_group_until_ready(&id, &connection.liveness, attempt).await
     };
 
     let joined: Result<Joined> = joined.await;
@@ -174,8 +189,21 @@ pub(in crate::kafka) async fn heartbeat(
     let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id };
     let handled = async {
-        let (id, _) = authorize_group(connection, &request.group_id).await?;
+        let (id, permissions) = authorize_group(connection, &request.group_id).await?;
         let coordinator = &connection.server.coordinator;
+        // If the coordinator computes the assignments, it also has to notice new partitions.
+        let now = Instant::now();
+        if let (Some((subscription, true)), _) =
+            coordinator.update_group(&id, |group| group.subscription_and_staleness(member_id, now)).await?
+        {
+            let partitions = resolve_subscription(connection, &permissions, &subscription).await?;
+            let refresh = |group: &mut Group| {
+                group
+                    .as_consumer_group()
+                    .map(|group| group.set_subscription(member_id, subscription, partitions, now))
+            };
+            coordinator.update_group(&id, refresh).await?;
+        }
         Ok(coordinator.update_group(&id, |group| group.heartbeat(caller, contact_now(connection))).await?.0?)
     };
     HeartbeatResponse::default().with_error_code(handled.await.error_code())

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use kafka_protocol::ResponseError;
 use sequor_client::{
     ConsumerGroupState, GroupLag, KeyRange, Kv, Offset, Op, RangeQuery, RecordFilter, Transaction,
-    protocol::ProcessedRecordCounts,
+    protocol::{ProcessedRecordCounts, parent_or_own_name},
     stored::{
         StoredValue as _,
         groups::{ApplicationState, STATE},
@@ -16,7 +16,7 @@ use sequor_client::{
 use super::group_id::GroupId;
 use crate::kafka::error::{KafkaError, Result};
 
-/// The offset that a group has committed for a topic.
+/// The offset that a group has committed for a partition.
 #[derive(Debug)]
 pub(super) struct CommittedOffset {
     lag: GroupLag,
@@ -29,26 +29,30 @@ impl CommittedOffset {
     }
 }
 
-/// Returns a group's offsets by topic, without their metadata. The rule `read state` allows this.
+/// Returns a group's offsets by partition, without their metadata. The rule `read state` allows this.
 pub(super) async fn read_offsets(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
-    let lags =
-        kv.client().groups().lags_in_key_range(id.keys_of_all_topics(kinds::GROUP_OFFSET)).await?.into_iter();
+    let lags = kv
+        .client()
+        .groups()
+        .lags_in_key_range(id.keys_of_all_partitions(kinds::GROUP_OFFSET))
+        .await?
+        .into_iter();
     let committed = |lag: GroupLag| {
         Some((lag.group.filter.topic.clone()?, CommittedOffset { lag, metadata: String::new() }))
     };
     Ok(lags.filter_map(committed).collect())
 }
 
-/// Returns a group's offsets by topic, with their metadata.
+/// Returns a group's offsets by partition, with their metadata.
 pub(super) async fn read_offsets_with_metadata(
     kv: &Kv,
     id: &GroupId,
 ) -> Result<BTreeMap<String, CommittedOffset>> {
-    let texts = async { Ok(kv.all(RangeQuery::new(id.keys_of_all_topics(STATE))).await?.page.items) };
+    let texts = async { Ok(kv.all(RangeQuery::new(id.keys_of_all_partitions(STATE))).await?.page.items) };
     let (mut offsets, texts) = tokio::try_join!(read_offsets(kv, id), texts)?;
     let texts: HashMap<_, _> = texts.into_iter().map(|item| (item.key.clone(), item)).collect();
-    for (topic, committed) in &mut offsets {
-        if let Some(item) = texts.get(&id.offset_metadata_key(topic)) {
+    for (partition, committed) in &mut offsets {
+        if let Some(item) = texts.get(&id.offset_metadata_key(partition)) {
             committed.metadata = String::from_utf8_lossy(&ApplicationState::decode(item)?.0).into_owned();
         }
     }
@@ -58,13 +62,13 @@ pub(super) async fn read_offsets_with_metadata(
 /// Returns the writes that replace the commit `before`: none if nothing changes. A negative offset removes the commit.
 pub(super) fn commit_ops(
     id: &GroupId,
-    topic: &str,
+    partition: &str,
     (offset, metadata): (i64, &str),
     before: Option<&CommittedOffset>,
     now_ms: i64,
 ) -> Vec<Op> {
     let Ok(position) = u64::try_from(offset).map(Offset) else {
-        return before.map(|_| delete_ops(id, topic).to_vec()).unwrap_or_default();
+        return before.map(|_| delete_ops(id, partition).to_vec()).unwrap_or_default();
     };
 
     let mut ops = Vec::new();
@@ -81,9 +85,9 @@ pub(super) fn commit_ops(
         });
 
         let state = ConsumerGroupState {
-            name: id.native_group_name(topic),
+            name: id.native_group_name(partition),
             position,
-            filter: RecordFilter::topic(topic),
+            filter: RecordFilter::stored_topic(partition),
             is_reset: processed.is_none(),
             processed: processed.unwrap_or_default(),
             updated_ms: now_ms,
@@ -94,17 +98,18 @@ pub(super) fn commit_ops(
 
     match metadata {
         _ if metadata == before.map_or("", |before| &before.metadata) => {}
-        "" => ops.push(Op::delete(KeyRange::One(id.offset_metadata_key(topic)))),
+        "" => ops.push(Op::delete(KeyRange::One(id.offset_metadata_key(partition)))),
         _ => ops.push(Op::put(
-            id.offset_metadata_key(topic),
+            id.offset_metadata_key(partition),
             ApplicationState(metadata.to_owned().into()).encode(),
         )),
     }
     ops
 }
 
-pub(super) fn delete_ops(id: &GroupId, topic: &str) -> [Op; 2] {
-    [id.committed_offset_key(topic), id.offset_metadata_key(topic)].map(|key| Op::delete(KeyRange::One(key)))
+pub(super) fn delete_ops(id: &GroupId, partition: &str) -> [Op; 2] {
+    [id.committed_offset_key(partition), id.offset_metadata_key(partition)]
+        .map(|key| Op::delete(KeyRange::One(key)))
 }
 
 /// Deletes the offsets that Kafka's groups have committed for a topic.
@@ -119,14 +124,14 @@ pub(in crate::kafka) async fn delete_topic_offsets(kv: &Kv, topic: &str) -> Resu
         .lags()
         .await?
         .iter()
-        .filter(|lag| lag.group.filter.topic.as_deref() == Some(topic))
+        .filter(|lag| lag.group.filter.topic.as_deref().map(parent_or_own_name) == Some(topic))
     {
-        let Some((id, _)) = GroupId::split_group_and_topic(&lag.group.name) else {
+        let Some((id, partition)) = GroupId::split_group_and_partition(&lag.group.name) else {
             let group = lag.group.parent_or_own_name();
             let text = format!("topic {topic} was not deleted: run `sequor consumer delete {group}` first");
             return Err(KafkaError::new_logged(ResponseError::PolicyViolation, text));
         };
-        ops.extend(delete_ops(&id, topic));
+        ops.extend(delete_ops(&id, partition));
     }
 
     for part in ops.chunks(128) {

@@ -25,13 +25,14 @@ use sequor_client::{
 };
 
 use super::{
-    authorize_group, coordinator::group_unchanged_compare, group_id::GroupId, member::Caller, offset_store,
+    authorize_group, coordinator::group_unchanged_compare, group::Group, group_id::GroupId, member::Caller,
+    offset_store,
 };
 use crate::kafka::{
     connection::Connection,
-    error::{ErrorFields as _, KafkaError, Result, check_partition_exists},
-    topics::fetch_topic_bounds,
-    wire::consumer_protocol::decode_subscription,
+    error::{ErrorFields as _, KafkaError, Result},
+    topics::{fetch_topic_info, partition_name, topic_uuid},
+    wire::consumer_protocol::{decode_subscription, group_by_topic},
 };
 
 /// Maximum length in bytes of the text that is committed with an offset. Kafka's default is the same.
@@ -83,40 +84,57 @@ async fn commit_allowed_offsets(
         let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
         let validate = async {
             permissions.require(&AclRule::Topic(TopicAccess::Read, topic.into()))?;
-            check_partition_exists(partition.partition_index)?;
+            let name = partition_name(topic, partition.partition_index)?;
             if metadata.len() > METADATA_BYTES_MAX {
                 return Err(ResponseError::OffsetMetadataTooLarge.into());
             }
             // A topic cannot be deleted while it has a committed offset.
-            if !before.contains_key(topic) {
-                fetch_topic_bounds(&user.client, topic).await.map_err(KafkaError::into_coordinator_error)?;
+            if !before.contains_key(&name) {
+                let info = fetch_topic_info(&user.client, topic)
+                    .await
+                    .map_err(KafkaError::into_coordinator_error)?;
+                let topic_id = topic_uuid(connection.server.timeline_hash, info.id).as_u128();
+                let is_outdated = |group: &mut Group| {
+                    group
+                        .as_consumer_group()
+                        .is_some_and(|it| it.owns_deleted_partition(member_id, &name, topic_id))
+                };
+                if partition.partition_index > info.subtopic_count as i32
+                    || coordinator.update_group(&id, is_outdated).await?.0
+                {
+                    return Err(ResponseError::UnknownTopicOrPartition.into());
+                }
             }
             let commit = (partition.committed_offset, metadata);
-            Ok(offset_store::commit_ops(&id, topic, commit, before.get(topic), user.client.wall_clock_ms()))
+            let ops =
+                offset_store::commit_ops(&id, &name, commit, before.get(&name), user.client.wall_clock_ms());
+            Ok((name, ops))
         };
-        validated.push((topic, validate.await));
+        validated.push(validate.await);
     }
 
     for _ in 0..ATTEMPTS_MAX {
-        let mut ops_by_topic = BTreeMap::new();
+        let mut ops_by_partition = BTreeMap::new();
         let (results, revision) = coordinator
             .update_group(&id, |group| {
-                let check = |(topic, ops): &(&str, Result<Vec<_>>)| {
-                    let ops = ops.clone()?;
-                    group.validate_offset_commit(caller, topic, Instant::now())?;
-                    ops_by_topic.insert(topic.to_string(), ops);
+                let check = |commit: &Result<(String, Vec<_>)>| {
+                    let (name, ops) = commit.clone()?;
+                    group.validate_offset_commit(caller, &name, Instant::now())?;
+                    ops_by_partition.insert(name, ops);
                     Ok(())
                 };
                 validated.iter().map(check).collect()
             })
             .await?;
-        if ops_by_topic.values().all(Vec::is_empty) {
+        if ops_by_partition.values().all(Vec::is_empty) {
             return Ok(results);
         }
 
         let fenced = Transaction::new().when(group_unchanged_compare(&id, revision));
-        let done =
-            user.kv.transact(ops_by_topic.into_values().flatten().fold(fenced, Transaction::then)).await?;
+        let done = user
+            .kv
+            .transact(ops_by_partition.into_values().flatten().fold(fenced, Transaction::then))
+            .await?;
         if done.failed_compare.is_none() {
             return Ok(results);
         }
@@ -185,12 +203,10 @@ async fn fetch_group(
     let committed = committed.await.map_err(KafkaError::into_coordinator_error);
     let error_code = committed.error_code();
     let committed = committed.unwrap_or_default();
-    let wanted = wanted.unwrap_or_else(|| {
-        committed.keys().map(|topic| (TopicName(topic.clone().into()), vec![0])).collect()
-    });
+    let wanted = wanted.unwrap_or_else(|| Vec::from_iter(group_by_topic(committed.keys())));
     let topics = wanted.into_iter().map(|(name, indexes)| {
         let partitions = indexes.into_iter().map(|index| {
-            let found = committed.get(name.as_str()).filter(|_| index == 0);
+            let found = partition_name(&name, index).ok().and_then(|name| committed.get(&name));
             OffsetFetchResponsePartition::default()
                 .with_partition_index(index)
                 .with_committed_offset(found.map_or(-1, offset_store::CommittedOffset::offset))
@@ -228,24 +244,27 @@ async fn delete_unused_offsets(
     let mut subscribed = BTreeSet::new();
     for member in members {
         subscribed.extend(decode_subscription(&member.metadata).ok_or(ResponseError::NonEmptyGroup)?.topics);
-        subscribed.extend(member.owned_topics);
+        subscribed.extend(member.owned_partitions);
     }
 
     let mut ops = Vec::new();
     let mut results = Vec::new();
     for topic in request.topics {
         let name = topic.name.as_str();
-        let exists = match permissions.require(&AclRule::Topic(TopicAccess::Read, name.into())) {
-            Ok(()) => fetch_topic_bounds(&user.client, name).await.map(drop),
-            denied => denied,
+        let existing = match permissions.require(&AclRule::Topic(TopicAccess::Read, name.into())) {
+            Ok(()) => fetch_topic_info(&user.client, name).await.map(|it| 0..=it.subtopic_count as i32),
+            Err(denied) => Err(denied),
         };
         let mut delete = |index| -> Result<()> {
-            exists.clone().and(check_partition_exists(index))?;
-            if subscribed.contains(name) {
+            if !existing.clone()?.contains(&index) {
+                return Err(ResponseError::UnknownTopicOrPartition.into());
+            }
+            let partition = partition_name(name, index)?;
+            if subscribed.contains(name) || subscribed.contains(&partition) {
                 return Err(ResponseError::GroupSubscribedToTopic.into());
             }
-            if committed.remove(name).is_some() {
-                ops.extend(offset_store::delete_ops(&id, name));
+            if committed.remove(&partition).is_some() {
+                ops.extend(offset_store::delete_ops(&id, &partition));
             }
             Ok(())
         };

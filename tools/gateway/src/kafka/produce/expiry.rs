@@ -106,7 +106,13 @@ async fn delete_idle_producers(client: &Client, idle_before: Offset) -> Result<(
 #[cfg(test)]
 mod tests {
     use sequor_broker::testing::Cluster;
-    use sequor_client::{Record, protocol::batch::BatchBuilder};
+    use sequor_client::{
+        Record,
+        protocol::{
+            Epoch, ProducerId, Sequence,
+            batch::{Batch, BatchBuilder},
+        },
+    };
 
     use super::*;
     use crate::kafka::{
@@ -130,6 +136,7 @@ mod tests {
             let mut batch = BatchBuilder::new();
             let sequence = ProducerSequence { producer_id: 1, epoch: 0, sequence };
             batch.push(&Record::new("x")).unwrap();
+            let batch = Batch::parse(batch.seal(ProducerId(0), Epoch(0), Sequence(0))).unwrap();
             reload_producer_and_append(client, name, sequence, batch, Ok(())).await.unwrap();
         };
 

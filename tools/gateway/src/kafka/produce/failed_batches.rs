@@ -29,18 +29,18 @@ use crate::kafka::{
 
 /// How long a failure is remembered. A client may have sent the retry to another gateway.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
-/// Maximum number of producers and topics whose failures a connection remembers.
+/// Maximum number of producers and partitions whose failures a connection remembers.
 const ENTRIES_MAX: usize = 10_000;
 
-/// The hash of the topic, whose name may be invalid and long, the producer id and the epoch.
+/// The hash of the partition, whose name may be invalid and long, the producer id and the epoch.
 type Key = (u64, i64, i16);
 
-/// For each producer and topic, the sequence number and the time of the earliest batch that has failed.
+/// For each producer and partition, the sequence number and the time of the earliest batch that has failed.
 #[derive(Debug, Default)]
 pub(in crate::kafka) struct FailedBatches(Mutex<HashMap<Key, (i32, Instant)>>);
 
-fn producer_topic_key(topic: &str, batch: ProducerSequence) -> Key {
-    (xxh3_64(topic.as_bytes()), batch.producer_id, batch.epoch)
+fn producer_partition_key(partition: &str, batch: ProducerSequence) -> Key {
+    (xxh3_64(partition.as_bytes()), batch.producer_id, batch.epoch)
 }
 
 impl FailedBatches {
@@ -49,22 +49,22 @@ impl FailedBatches {
     }
 
     /// Returns by how many records a failed batch precedes this one, or 0 if this one has failed before.
-    fn records_since_failure(&self, topic: &str, batch: ProducerSequence) -> Option<i32> {
-        let (failed, at) = *self.lock().get(&producer_topic_key(topic, batch))?;
+    fn records_since_failure(&self, partition: &str, batch: ProducerSequence) -> Option<i32> {
+        let (failed, at) = *self.lock().get(&producer_partition_key(partition, batch))?;
         // Sequence numbers wrap at 2^31.
         let distance = batch.sequence.wrapping_sub(failed) & i32::MAX;
         (distance <= i32::MAX / 2 && at.elapsed() < FAILURE_TTL).then_some(distance)
     }
 
     /// Returns whether this batch has failed before, and no earlier one has.
-    pub(super) fn is_retry_of_first_failure(&self, topic: &str, batch: ProducerSequence) -> bool {
-        self.records_since_failure(topic, batch) == Some(0)
+    pub(super) fn is_retry_of_first_failure(&self, partition: &str, batch: ProducerSequence) -> bool {
+        self.records_since_failure(partition, batch) == Some(0)
     }
 
     /// Checks that an unknown producer may start with this batch.
     pub(super) fn check_producer_may_start(
         &self,
-        topic: &str,
+        partition: &str,
         batch: ProducerSequence,
         now_ms: i64,
     ) -> Result<()> {
@@ -72,7 +72,7 @@ impl FailedBatches {
             Ok(())
         } else if !may_have_expired(batch.producer_id, now_ms) {
             Err(ResponseError::UnknownProducerId.into())
-        } else if self.is_retry_of_first_failure(topic, batch) {
+        } else if self.is_retry_of_first_failure(partition, batch) {
             Ok(())
         } else {
             Err(KafkaError::new(
@@ -83,15 +83,15 @@ impl FailedBatches {
     }
 
     /// Records whether a batch was stored.
-    pub(super) fn record_outcome(&self, topic: &str, batch: ProducerSequence, is_stored: bool) {
+    pub(super) fn record_outcome(&self, partition: &str, batch: ProducerSequence, is_stored: bool) {
         if is_stored {
-            self.lock().remove(&producer_topic_key(topic, batch));
-        } else if self.records_since_failure(topic, batch).is_none_or(|distance| distance == 0) {
+            self.lock().remove(&producer_partition_key(partition, batch));
+        } else if self.records_since_failure(partition, batch).is_none_or(|distance| distance == 0) {
             let mut entries = self.lock();
             if entries.len() == ENTRIES_MAX {
                 entries.clear();
             }
-            entries.insert(producer_topic_key(topic, batch), (batch.sequence, Instant::now()));
+            entries.insert(producer_partition_key(partition, batch), (batch.sequence, Instant::now()));
         }
     }
 }

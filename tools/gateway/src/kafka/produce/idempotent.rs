@@ -1,6 +1,6 @@
 //! Appends the batches of idempotent producers (KIP-98). The brokers deduplicate them, so a retry may use any gateway.
 //!
-//! Each Kafka producer id has one sequor producer per topic. Kafka's sequence numbers start again in each epoch and
+//! Each Kafka producer id has one sequor producer per partition. Kafka's sequence numbers start again in each epoch and
 //! wrap at 2^31, but sequor's continue across epochs. So the instance id of sequor's epoch holds an [`EpochStart`]. All
 //! gateways derive the same mapping from it, and therefore share that epoch. Only a newer Kafka epoch opens the
 //! producer again, which fences the older ones.
@@ -9,23 +9,20 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    pin::Pin,
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use futures_util::{FutureExt as _, future::maybe_done};
 use kafka_protocol::ResponseError;
 use sequor_client::{
     CallError, Client,
     protocol::{
-        Acks, AppendRequest, AppendResponse, Epoch, Instance, OpenProducerRequest, ProducerId, ProducerInfo,
-        Rejection, Sequence, batch::BatchBuilder, limits::NAME_BYTES_MAX,
+        AppendRequest, AppendResponse, Epoch, Instance, OpenProducerRequest, ProducerId, ProducerInfo,
+        Rejection, Sequence, batch::Batch, limits::NAME_BYTES_MAX,
     },
 };
-use tokio::task::coop::unconstrained;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::PendingAppend;
+use super::{PendingAppend, append_request};
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
@@ -89,7 +86,7 @@ impl EpochStart {
 
 /// What a gateway needs to know to append for a producer. It may be outdated: the brokers then reject the batch.
 #[derive(Clone, Debug)]
-struct ProducerState {
+pub(super) struct ProducerState {
     id: ProducerId,
     epoch: Epoch,
     epoch_start: EpochStart,
@@ -109,14 +106,17 @@ impl ProducerState {
         lowest.plus(wraps * SEQUENCE_PERIOD)
     }
 
-    fn append_request(&self, first: Sequence, batch: BatchBuilder) -> AppendRequest {
+    /// Gives a batch its producer and its sequence numbers.
+    fn number_batch(&self, batch: Batch, kafka_sequence: i32) -> (Batch, AppendRequest) {
         let first_unacked = *self
             .recent_batch_sequences
             .iter()
             .rev()
             .nth(RETRIED_BATCHES_MAX - 1)
             .unwrap_or(&self.epoch_start.first_native_sequence);
-        AppendRequest { acks: Acks::Quorum, first_unacked, batch: batch.seal(self.id, self.epoch, first) }
+        let batch = batch.with_producer(self.id, self.epoch, self.to_native_sequence(kafka_sequence));
+        let request = append_request(&batch, first_unacked);
+        (batch, request)
     }
 
     fn record_write(&mut self, first: Sequence) {
@@ -150,20 +150,33 @@ impl ProducerCache {
 /// The returned future must be awaited after those of the earlier batches.
 pub(super) async fn submit_idempotent_batch<'a>(
     connection: &'a Connection,
-    topic: &str,
     sequence: ProducerSequence,
-    batch: BatchBuilder,
+    batch: Batch,
 ) -> Result<PendingAppend<'a>> {
     let client = &connection.user.client;
     let cache = &connection.producers;
-    let name = producer_name(connection.user.name.as_deref(), sequence.producer_id, topic);
+    let partition = batch.topic().unwrap_or_default().to_owned();
+    let name = producer_name(connection.user.name.as_deref(), sequence.producer_id, &partition);
     let cached =
         cache.lock().get(&name).filter(|state| state.epoch_start.kafka_epoch == sequence.epoch).cloned();
-    let topic = topic.to_owned();
-    let check_start =
-        move || connection.failed_batches.check_producer_may_start(&topic, sequence, client.wall_clock_ms());
+    let check_start = move || {
+        connection.failed_batches.check_producer_may_start(&partition, sequence, client.wall_clock_ms())
+    };
     let state = match cached {
         Some(state) => state,
+        // No batch precedes the first one, so the producers of many partitions can be opened at the same time.
+        None if (sequence.epoch, sequence.sequence) == (0, 0) => {
+            let client = client.clone();
+            let task = tokio::spawn(async move {
+                (reload_producer_and_append(&client, &name, sequence, batch, Ok(())).await, name)
+            });
+            return Ok(Box::pin(async move {
+                let (result, name) = task.await.map_err(|_| ResponseError::RequestTimedOut)?;
+                let (written, state) = result?;
+                cache.insert(name, state);
+                Ok(written)
+            }));
+        }
         None => {
             connection.wait_for_earlier_requests().await;
             let state = load_or_open_producer(client, &name, sequence, check_start()).await?;
@@ -171,26 +184,23 @@ pub(super) async fn submit_idempotent_batch<'a>(
             state
         }
     };
-    let first = state.to_native_sequence(sequence.sequence);
-    let mut attempt = Box::pin(maybe_done(client.call(state.append_request(first, batch.clone()))));
-    // The first poll queues the request in the client, so batches reach the leader in the order of their arrival.
-    unconstrained(&mut attempt).now_or_never();
+    let (batch, request) = state.number_batch(batch, sequence.sequence);
+    let attempt = client.start_call(request).await;
 
     Ok(Box::pin(async move {
-        attempt.as_mut().await;
-        let result = Pin::as_mut(&mut attempt).take_output().expect("the attempt has completed");
+        let result = attempt.await;
         if result.is_err() {
             // New batches now wait until the pipeline is empty. Otherwise they would keep overtaking the retries.
             cache.lock().remove(&name);
         } else if let Some(state) = cache.lock().get_mut(&name).filter(|it| it.id == state.id) {
-            state.record_write(first);
+            state.record_write(batch.first_sequence());
         }
 
         match result {
             Err(CallError::Rejected(rejection))
                 if is_stale_producer_state(&rejection) || is_out_of_order(&rejection) =>
             {
-                reload_producer_and_append(client, &name, sequence, batch, check_start()).await
+                Ok(reload_producer_and_append(client, &name, sequence, batch, check_start()).await?.0)
             }
             result => Ok(result?),
         }
@@ -215,17 +225,18 @@ pub(super) async fn reload_producer_and_append(
     client: &Client,
     name: &str,
     sequence: ProducerSequence,
-    batch: BatchBuilder,
+    batch: Batch,
     may_start: Result<()>,
-) -> Result<AppendResponse> {
+) -> Result<(AppendResponse, ProducerState)> {
     for _ in 0..ATTEMPTS_MAX {
-        let state = load_or_open_producer(client, name, sequence, may_start.clone()).await?;
-        let rejection = match client
-            .call(state.append_request(state.to_native_sequence(sequence.sequence), batch.clone()))
-            .await
-        {
+        let mut state = load_or_open_producer(client, name, sequence, may_start.clone()).await?;
+        let (numbered, request) = state.number_batch(batch.clone(), sequence.sequence);
+        let rejection = match client.call(request).await {
             Err(CallError::Rejected(rejection)) => rejection,
-            result => return Ok(result?),
+            result => {
+                state.record_write(numbered.first_sequence());
+                return Ok((result?, state));
+            }
         };
 
         let code = match rejection {

@@ -1,9 +1,12 @@
 //! `Produce` and `InitProducerId`. A Kafka batch becomes one of sequor's batches, so it is atomic and its offsets are
 //! contiguous. Every acknowledgement means that a quorum has synced the batch, also with `acks=1`.
 
+pub(super) mod anonymous;
 pub(super) mod expiry;
 pub(super) mod failed_batches;
 pub(super) mod idempotent;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all, ready};
@@ -11,23 +14,36 @@ use kafka_protocol::{
     ResponseError,
     messages::{
         InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, ProducerId,
-        produce_request::{PartitionProduceData, TopicProduceData},
+        TopicName,
+        produce_request::PartitionProduceData,
         produce_response::{PartitionProduceResponse, TopicProduceResponse},
     },
 };
-use sequor_client::protocol::{AppendResponse, check_topic_name};
+use sequor_client::protocol::{AppendRequest, AppendResponse, Sequence, batch::Batch};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
+use self::anonymous::SessionHandle;
 use super::{
     connection::{Connection, PendingResponse},
-    error::{ErrorFields as _, KafkaError, Result, check_partition_exists},
+    error::{ErrorFields as _, KafkaError, Result},
+    topics::partition_name,
+    user::User,
     wire::{
         record_batch::{self, ProducerSequence},
         request::RequestHeader,
     },
 };
 
-/// An append that may have been submitted, and that completes when it is awaited.
+/// Number of decompressed bytes after which the conversion of a request yields. That takes about a millisecond.
+const BYTES_BETWEEN_YIELDS: usize = 256 << 10;
+
+/// An append that has been submitted, and that completes when it is awaited.
 type PendingAppend<'a> = BoxFuture<'a, Result<AppendResponse>>;
+
+/// Only `Metadata` creates a topic, because only that request says whether the client allows it.
+fn append_request(batch: &Batch, first_unacked: Sequence) -> AppendRequest {
+    AppendRequest { requires_topic: true, ..AppendRequest::new(batch.bytes().clone(), first_unacked) }
+}
 
 /// Assigns a producer id. Nothing is stored until the producer's first batch.
 pub(super) fn init_producer_id(request: &InitProducerIdRequest, now_ms: i64) -> InitProducerIdResponse {
@@ -38,29 +54,22 @@ pub(super) fn init_producer_id(request: &InitProducerIdRequest, now_ms: i64) -> 
     }
 }
 
-/// Submits the batches of idempotent producers. The returned future appends the others, and computes the response.
+/// Submits the batches. The returned future waits for their results, and computes the response.
 pub(super) async fn submit_produce_request(
     connection: &Connection,
     header: RequestHeader,
     request: ProduceRequest,
 ) -> PendingResponse<'_> {
     let acks = request.acks;
+    let session = &OnceCell::new();
     let topics =
-        request.topic_data.into_iter().map(|TopicProduceData { name, partition_data, .. }| async move {
-            let mut partitions = Vec::new();
-            for partition in partition_data {
-                // Decompression takes CPU time, and a request can have thousands of batches.
-                tokio::task::consume_budget().await;
-                let index = partition.index;
-                let producer = partition.records.as_deref().and_then(record_batch::peek_producer_sequence);
-                let append = submit_batch(connection, &name, partition, acks).await;
-                partitions.push((
-                    index,
-                    producer,
-                    append.unwrap_or_else(|error| Box::pin(ready(Err(error)))),
-                ));
-            }
-            (name, partitions)
+        convert_batches(&connection.user, request).await.into_iter().map(|(name, batches)| async move {
+            let partitions =
+                batches.into_iter().map(|ConvertedBatch { index, producer, batch }| async move {
+                    let append = async { submit_batch(connection, batch?, producer, session).await }.await;
+                    (index, producer, append.unwrap_or_else(|error| Box::pin(ready(Err(error)))))
+                });
+            (name, join_all(partitions).await)
         });
 
     let topics = join_all(topics).await;
@@ -72,7 +81,13 @@ pub(super) async fn submit_produce_request(
                 if let (0, Err(error)) = (acks, &result) {
                     tracing::warn!("lost a batch that a Kafka client sent with acks=0: {}", error.message);
                 }
-                finish_partition_write(connection, topic, producer, &result).with_index(index)
+                finish_partition_write(
+                    connection,
+                    &partition_name(topic, index).unwrap_or_default(),
+                    producer,
+                    &result,
+                )
+                .with_index(index)
             });
             let partitions = join_all(partitions).await;
             TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
@@ -104,32 +119,70 @@ fn finish_partition_write(
         .with_error_message(result.error_message())
 }
 
-async fn submit_batch<'a>(
-    connection: &'a Connection,
+/// A batch in sequor's format, with the permit for the memory by which the conversion has enlarged it.
+type BudgetedBatch = (Batch, OwnedSemaphorePermit);
+
+struct ConvertedBatch {
+    index: i32,
+    producer: Option<ProducerSequence>,
+    batch: Result<BudgetedBatch>,
+}
+
+/// Converts the batches of a request one after another, and lets other connections run in between.
+async fn convert_batches(user: &User, request: ProduceRequest) -> Vec<(TopicName, Vec<ConvertedBatch>)> {
+    let mut topics = Vec::new();
+    let mut converted_bytes = 0;
+    for topic in request.topic_data {
+        let mut batches = Vec::new();
+        for partition in topic.partition_data {
+            if converted_bytes >= BYTES_BETWEEN_YIELDS {
+                converted_bytes = 0;
+                tokio::task::yield_now().await;
+            }
+            let index = partition.index;
+            let producer = partition.records.as_deref().and_then(record_batch::peek_producer_sequence);
+            let batch = convert_batch(user, &topic.name, partition, request.acks);
+            converted_bytes += batch.as_ref().map_or(BYTES_BETWEEN_YIELDS, |(it, _)| it.decompressed_bytes());
+            batches.push(ConvertedBatch { index, producer, batch });
+        }
+        topics.push((topic.name, batches));
+    }
+    topics
+}
+
+fn convert_batch(
+    user: &User,
     topic: &str,
     partition: PartitionProduceData,
     acks: i16,
-) -> Result<PendingAppend<'a>> {
+) -> Result<BudgetedBatch> {
     if !(-1..=1).contains(&acks) {
         return Err(ResponseError::InvalidRequiredAcks.into());
     }
 
-    check_topic_name(topic)?;
-    check_partition_exists(partition.index)?;
-    let user = &connection.user;
+    let name = partition_name(topic, partition.index)?;
     let records = partition.records.unwrap_or_default();
     let received_bytes = records.len();
-    let producer = record_batch::peek_producer_sequence(&records);
-    let batch = record_batch::decode(records, topic.into(), user.client.wall_clock_ms())?;
+    let batch = record_batch::decode(records, name.into(), user.client.wall_clock_ms())?;
 
     // The request holds permits for its own size. Waiting for more could deadlock with other requests.
-    let decompressed_kib = batch.uncompressed_bytes().saturating_sub(received_bytes) >> 10;
-    let memory = user.request_memory_budget.try_acquire_many(decompressed_kib as u32);
-    let memory =
-        memory.map_err(|_| KafkaError::unavailable("too many batches of this user are in flight"))?;
-    let append: PendingAppend<'a> = match producer {
-        Some(sequence) => idempotent::submit_idempotent_batch(connection, topic, sequence, batch).await?,
-        None => Box::pin(async move { Ok(user.anonymous_sessions.append(&user.client, batch, &[]).await?) }),
+    let extra_kib = batch.bytes().len().saturating_sub(received_bytes) >> 10;
+    let memory = Arc::clone(&user.request_memory_budget).try_acquire_many_owned(extra_kib as u32);
+    Ok((batch, memory.map_err(|_| KafkaError::unavailable("too many batches of this user are in flight"))?))
+}
+
+async fn submit_batch<'a>(
+    connection: &'a Connection,
+    (batch, memory): BudgetedBatch,
+    producer: Option<ProducerSequence>,
+    session: &OnceCell<Result<SessionHandle>>,
+) -> Result<PendingAppend<'a>> {
+    let append = match producer {
+        Some(sequence) => idempotent::submit_idempotent_batch(connection, sequence, batch).await?,
+        None => {
+            let session = session.get_or_init(|| anonymous::borrow_session(connection)).await.clone()?;
+            session.submit_batch(connection, batch).await
+        }
     };
     Ok(Box::pin(async move {
         let _memory = memory;

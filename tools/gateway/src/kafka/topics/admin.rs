@@ -1,4 +1,6 @@
-//! The requests that create, trim and delete topics.
+//! The requests that create, grow, trim and delete topics.
+
+use std::{collections::HashMap, num::NonZeroU32};
 
 use futures_util::future::join_all;
 use kafka_protocol::{
@@ -6,6 +8,7 @@ use kafka_protocol::{
     messages::{
         CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
         DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicsRequest, DeleteTopicsResponse, TopicName,
+        create_partitions_request::CreatePartitionsTopic,
         create_partitions_response::CreatePartitionsTopicResult,
         create_topics_request::CreatableTopic,
         create_topics_response::{CreatableTopicConfigs, CreatableTopicResult},
@@ -16,16 +19,20 @@ use kafka_protocol::{
 };
 use sequor_client::{
     CallError, Offset,
-    protocol::{ChangeTopicRequest, Rejection, TopicChange, TopicId},
+    protocol::{
+        ChangeTopicRequest, Rejection, TopicChange, TopicId, check_parent_topic_name,
+        partition::PARTITIONS_MAX,
+    },
 };
 use uuid::Uuid;
 
 use super::{
-    config::TopicConfig, fetch_topic_info, fetch_visible_topics, require_manage_permission, topic_uuid,
+    config::TopicConfig, fetch_topic_bounds, fetch_topic_by_id, fetch_topic_info, partition_name,
+    require_manage_permission, topic_uuid,
 };
 use crate::kafka::{
     connection::Connection,
-    error::{ErrorFields as _, KafkaError, Result, check_partition_exists},
+    error::{ErrorFields as _, KafkaError, Result},
     groups::offset_store,
 };
 
@@ -36,11 +43,17 @@ pub(in crate::kafka) async fn create_topics(
     connection: &Connection,
     request: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
-    let results = request.topics.into_iter().map(|topic| async move {
-        let created = create_topic(connection, &topic, request.validate_only).await;
+    let mut counts = HashMap::<_, usize>::new();
+    request.topics.iter().for_each(|topic| *counts.entry(topic.name.clone()).or_default() += 1);
+    let distinct = request.topics.into_iter().filter_map(|topic| Some((counts.remove(&topic.name)?, topic)));
+    let results = distinct.map(|(count, topic)| async move {
+        let created = match count {
+            1 => create_topic(connection, &topic, request.validate_only).await,
+            _ => Err(KafkaError::new(ResponseError::InvalidRequest, "the request names this topic twice")),
+        };
         let result = CreatableTopicResult::default().with_name(topic.name);
         let result = result.with_error_code(created.error_code()).with_error_message(created.error_message());
-        let Ok((id, config)) = created else { return result };
+        let Ok((id, partitions, config)) = created else { return result };
         let settings = config.describe_settings().into_iter().map(|(name, (value, source))| {
             CreatableTopicConfigs::default()
                 .with_name(name.into())
@@ -49,7 +62,7 @@ pub(in crate::kafka) async fn create_topics(
         });
         result
             .with_topic_id(id)
-            .with_num_partitions(1)
+            .with_num_partitions(partitions.get() as i32)
             .with_replication_factor(1)
             .with_configs(Some(settings.collect()))
     });
@@ -60,10 +73,11 @@ async fn create_topic(
     connection: &Connection,
     topic: &CreatableTopic,
     validate_only: bool,
-) -> Result<(Uuid, TopicConfig)> {
+) -> Result<(Uuid, NonZeroU32, TopicConfig)> {
     let client = &connection.user.client;
     let name = topic.name.as_str();
     require_manage_permission(connection, name).await?;
+    check_parent_topic_name(name)?;
     if client.topics().get(name).await?.is_some() {
         return Err(KafkaError::new(
             ResponseError::TopicAlreadyExists,
@@ -71,9 +85,16 @@ async fn create_topic(
         ));
     }
 
-    if topic.num_partitions == 0 || topic.num_partitions < -1 {
-        return Err(ResponseError::InvalidPartitions.into());
-    }
+    let partitions = match (topic.num_partitions, topic.assignments.len()) {
+        (-1, assigned) => parse_partition_count(assigned.max(1) as i32)?,
+        (count, 0) => parse_partition_count(count)?,
+        _ => {
+            return Err(KafkaError::new(
+                ResponseError::InvalidRequest,
+                "give a number of partitions or assignments, not both",
+            ));
+        }
+    };
     if topic.replication_factor == 0 || topic.replication_factor < -1 {
         return Err(ResponseError::InvalidReplicationFactor.into());
     }
@@ -84,42 +105,51 @@ async fn create_topic(
     }
 
     if validate_only {
-        return Ok((Uuid::nil(), config));
+        return Ok((Uuid::nil(), partitions, config));
     }
 
-    let created = client.topics().create(name, config.retention()).await?;
-    let partitions = topic.num_partitions.max(topic.assignments.len() as i32);
-    if partitions > 1 {
-        tracing::warn!(
-            "created topic {name} with one partition, although a Kafka client asked for {partitions}"
-        );
-    }
+    let created = client.topics().create_partitioned(name, config.retention(), partitions).await?;
     config.store(&connection.server.users.gateway_user.kv, &created).await?;
-    Ok((topic_uuid(connection.server.timeline_hash, created.id), config))
+    Ok((topic_uuid(connection.server.timeline_hash, created.id), partitions, config))
 }
 
-/// Succeeds without adding partitions, as `CreateTopics` does. Spring sends this request at each start.
+fn parse_partition_count(count: i32) -> Result<NonZeroU32> {
+    u32::try_from(count).ok().filter(|count| *count <= PARTITIONS_MAX).and_then(NonZeroU32::new).ok_or_else(
+        || {
+            KafkaError::new(
+                ResponseError::InvalidPartitions,
+                format!("a topic has 1 to {PARTITIONS_MAX} partitions"),
+            )
+        },
+    )
+}
+
+async fn grow_topic(
+    connection: &Connection,
+    topic: &CreatePartitionsTopic,
+    validate_only: bool,
+) -> Result<()> {
+    let client = &connection.user.client;
+    require_manage_permission(connection, &topic.name).await?;
+    let existing = fetch_topic_info(client, &topic.name).await?.subtopic_count + 1;
+    let wanted = parse_partition_count(topic.count)?;
+    if wanted.get() <= existing {
+        let text = format!("the topic already has {existing} partitions, and can only get more");
+        return Err(KafkaError::new(ResponseError::InvalidPartitions, text));
+    }
+    if !validate_only {
+        client.topics().grow(&topic.name, wanted).await?;
+    }
+    Ok(())
+}
+
 pub(in crate::kafka) async fn create_partitions(
     connection: &Connection,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
     let mut results = Vec::new();
     for topic in request.topics {
-        let name = topic.name.as_str();
-        let count = topic.count;
-        let checked = async {
-            require_manage_permission(connection, name).await?;
-            fetch_topic_info(&connection.user.client, name).await?;
-            if count <= 1 {
-                return Err(KafkaError::new(
-                    ResponseError::InvalidPartitions,
-                    "the topic already has one partition",
-                ));
-            }
-            tracing::warn!("topic {name} keeps its one partition, although a Kafka client asked for {count}");
-            Ok(())
-        };
-        let checked = checked.await;
+        let checked = grow_topic(connection, &topic, request.validate_only).await;
         let result = CreatePartitionsTopicResult::default().with_name(topic.name);
         results
             .push(result.with_error_code(checked.error_code()).with_error_message(checked.error_message()));
@@ -131,21 +161,25 @@ pub(in crate::kafka) async fn delete_topics(
     connection: &Connection,
     request: DeleteTopicsRequest,
 ) -> DeleteTopicsResponse {
-    let has_ids = request.topics.iter().any(|topic| topic.name.is_none());
-    let all = &if has_ids { fetch_visible_topics(connection).await } else { Ok(Vec::new()) };
     let by_name = request.topic_names.into_iter().map(|name| (Some(name), Uuid::nil()));
     let wanted = by_name.chain(request.topics.into_iter().map(|topic| (topic.name, topic.topic_id)));
-    let results = wanted.map(|(name, id)| async move {
-        let found = all.iter().flatten().find(|it| topic_uuid(connection.server.timeline_hash, it.id) == id);
-        let deleted = match (&name, found, all) {
-            (Some(_), ..) if !id.is_nil() => Err(ResponseError::InvalidRequest.into()),
-            (Some(name), ..) => delete_topic(connection, name, None).await,
-            (None, Some(topic), _) => delete_topic(connection, &topic.name, Some(topic.id)).await,
-            (None, None, Ok(_)) => Err(ResponseError::UnknownTopicId.into()),
-            (None, None, Err(error)) => Err(error.clone()),
+    let results = wanted.map(|(mut name, id)| async move {
+        let deleted = async {
+            match &name {
+                Some(_) if !id.is_nil() => Err(ResponseError::InvalidRequest.into()),
+                Some(name) => delete_topic(connection, name, None).await,
+                None => {
+                    let topic = fetch_topic_by_id(&connection.server, id).await?;
+                    if !connection.fetch_permissions().await?.can_describe(&topic.name) {
+                        return Err(ResponseError::UnknownTopicId.into());
+                    }
+                    delete_topic(connection, name.insert(TopicName(topic.name.into())), Some(topic.id)).await
+                }
+            }
         };
+        let deleted = deleted.await;
         DeletableTopicResult::default()
-            .with_name(name.or_else(|| Some(TopicName(found?.name.clone().into()))))
+            .with_name(name)
             .with_topic_id(id)
             .with_error_code(deleted.error_code())
             .with_error_message(deleted.error_message())
@@ -186,7 +220,7 @@ pub(in crate::kafka) async fn delete_records(
     for topic in request.topics {
         let mut partitions = Vec::new();
         for partition in &topic.partitions {
-            let first = trim_topic(connection, &topic.name, partition).await;
+            let first = trim_partition(connection, &topic.name, partition).await;
             partitions.push(
                 DeleteRecordsPartitionResult::default()
                     .with_partition_index(partition.partition_index)
@@ -199,19 +233,20 @@ pub(in crate::kafka) async fn delete_records(
     DeleteRecordsResponse::default().with_topics(results)
 }
 
-/// Trims a topic without regard to its consumer groups, as Kafka does. Returns the topic's first offset.
-async fn trim_topic(
+/// Trims a partition without regard to its consumer groups, as Kafka does. Returns its first offset.
+async fn trim_partition(
     connection: &Connection,
     name: &str,
     partition: &DeleteRecordsPartition,
 ) -> Result<Offset> {
-    check_partition_exists(partition.partition_index)?;
-    let topic = fetch_topic_info(&connection.user.client, name).await?;
+    let name = partition_name(name, partition.partition_index)?;
+    let topic = fetch_topic_bounds(&connection.user.client, &name).await?;
     let before = match partition.offset {
         -1 => topic.end,
         offset if (0..=topic.end.0 as i64).contains(&offset) => Offset(offset as u64),
         _ => return Err(ResponseError::OffsetOutOfRange.into()),
     };
-    let request = ChangeTopicRequest { name: topic.name, change: TopicChange::Trim(topic.id, before) };
+    let request =
+        ChangeTopicRequest { name, change: TopicChange::Trim(topic.topic_id.unwrap_or_default(), before) };
     Ok(connection.user.client.call(request).await?.ok_or(ResponseError::UnknownTopicOrPartition)?.first)
 }

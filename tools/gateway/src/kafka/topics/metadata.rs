@@ -1,5 +1,7 @@
 //! `Metadata`: the gateways and the topics.
 
+use std::{collections::HashSet, convert::identity};
+
 use futures_util::future::join_all;
 use kafka_protocol::{
     ResponseError,
@@ -9,20 +11,22 @@ use kafka_protocol::{
         metadata_response::{MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
     },
 };
-use sequor_client::{TopicRetention, protocol::TopicAccess};
-use uuid::Uuid;
+use sequor_client::{
+    TopicInfo, TopicRetention,
+    protocol::{TopicAccess, check_parent_topic_name},
+};
 
-use super::{fetch_visible_topics, topic_uuid};
+use super::{fetch_topic_by_id, fetch_visible_partitions, is_kafka_topic, topic_uuid};
 use crate::kafka::{
     connection::Connection,
-    error::{KafkaError, Result},
+    error::Result,
     gateways::{AdvertisedAddress, responsible_gateway},
     user::Permissions,
     wire::request::ProtocolError,
 };
 
-/// A topic's name and id, with the error of its lookup.
-type TopicLookup = (Option<TopicName>, Uuid, Option<ResponseError>);
+/// A topic, or the response that says why it was not found.
+type TopicLookup = Result<TopicInfo, MetadataResponseTopic>;
 
 /// # Errors
 /// Fails if the brokers cannot list all topics, because an empty list would tell the client that they were deleted.
@@ -35,25 +39,26 @@ pub(in crate::kafka) async fn metadata(
     let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
         Some(topics) => look_up_requested_topics(connection, topics, request.allow_auto_topic_creation).await,
         None => {
-            list_visible_topics(connection).await.map_err(|error| ProtocolError::Failed(error.message))?
+            let all = fetch_visible_partitions(connection)
+                .await
+                .map_err(|error| ProtocolError::Failed(error.message))?;
+            all.into_iter().filter(|it| is_kafka_topic(&it.name)).map(Ok).collect()
         }
     };
 
     let live = server.gateways.subscribe().borrow().clone();
-    let describe_topic = |(name, id, error): TopicLookup| {
-        let leader = name
-            .as_ref()
-            .filter(|_| error.is_none())
-            .map(|name| responsible_gateway(name, &live).broker_id());
-        let partition = leader.map(|leader| {
-            let partition = MetadataResponsePartition::default().with_leader_id(leader);
+    let describe_topic = |topic: TopicInfo| {
+        // With one leader for all partitions, one connection carries a producer's batches in order.
+        let leader = responsible_gateway(&topic.name, &live).broker_id();
+        let partitions = (0..=topic.subtopic_count as i32).map(|index| {
+            let partition =
+                MetadataResponsePartition::default().with_partition_index(index).with_leader_id(leader);
             partition.with_replica_nodes(vec![leader]).with_isr_nodes(vec![leader])
         });
         MetadataResponseTopic::default()
-            .with_name(name)
-            .with_topic_id(id)
-            .with_error_code(error.map_or(0, |error| error.code()))
-            .with_partitions(partition.into_iter().collect())
+            .with_partitions(partitions.collect())
+            .with_topic_id(topic_uuid(server.timeline_hash, topic.id))
+            .with_name(Some(TopicName(topic.name.into())))
     };
 
     let describe_broker = |address: &AdvertisedAddress| {
@@ -64,48 +69,46 @@ pub(in crate::kafka) async fn metadata(
         .with_cluster_id(Some(server.cluster_id().into()))
         .with_controller_id(server.gateways.own_address.broker_id())
         .with_brokers(live.iter().map(describe_broker).collect())
-        .with_topics(topics.into_iter().map(describe_topic).collect()))
-}
-
-async fn list_visible_topics(connection: &Connection) -> Result<Vec<TopicLookup>> {
-    let server = &connection.server;
-    let visible = fetch_visible_topics(connection).await?.into_iter();
-    Ok(visible
-        .map(|it| (Some(TopicName(it.name.into())), topic_uuid(server.timeline_hash, it.id), None))
-        .collect())
+        .with_topics(topics.into_iter().map(|found| found.map_or_else(identity, describe_topic)).collect()))
 }
 
 async fn look_up_requested_topics(
     connection: &Connection,
-    topics: Vec<MetadataRequestTopic>,
+    mut topics: Vec<MetadataRequestTopic>,
     may_create: bool,
 ) -> Vec<TopicLookup> {
     let permissions = &connection.fetch_permissions().await;
-    // The brokers have no lookup by id. Only a consumer that was just assigned a topic needs one.
-    let has_ids = topics.iter().any(|topic| !topic.topic_id.is_nil());
-    let all = &if has_ids { list_visible_topics(connection).await } else { Ok(Vec::new()) };
+    // A repeated topic would repeat all its partitions in the response.
+    let mut seen = HashSet::new();
+    topics.retain(|topic| {
+        seen.insert((topic.name.clone().filter(|_| topic.topic_id.is_nil()), topic.topic_id))
+    });
     let lookups = topics.into_iter().map(|MetadataRequestTopic { name, topic_id, .. }| async move {
         let found = async {
+            let permissions = permissions.as_ref().map_err(Clone::clone)?;
             if let Some(name) = name.as_ref().filter(|_| topic_id.is_nil()) {
-                let permissions = permissions.as_ref().map_err(Clone::clone)?;
-                return Ok((
-                    Some(name.clone()),
-                    find_or_create_topic(connection, permissions, name, may_create).await?,
-                    None,
-                ));
+                return find_or_create_topic(connection, permissions, name, may_create).await;
             }
-            let found = all.as_ref().map_err(Clone::clone)?.iter().find(|(_, id, _)| *id == topic_id);
-            found.cloned().ok_or(KafkaError::from(ResponseError::UnknownTopicId))
+            let topic = fetch_topic_by_id(&connection.server, topic_id).await?;
+            if permissions.can_describe(&topic.name) {
+                Ok(topic)
+            } else {
+                Err(ResponseError::UnknownTopicId.into())
+            }
         };
 
         let error = match found.await {
-            Ok(found) => return found,
+            Ok(found) => return Ok(found),
             Err(error) if error.code.is_retriable() && !is_unknown_topic(error.code) => {
                 ResponseError::LeaderNotAvailable
             }
             Err(error) => error.code,
         };
-        (name.or_else(|| topic_id.is_nil().then(TopicName::default)), topic_id, Some(error))
+        let name = name.or_else(|| topic_id.is_nil().then(TopicName::default));
+        Err(MetadataResponseTopic::default()
+            .with_name(name)
+            .with_topic_id(topic_id)
+            .with_error_code(error.code()))
     });
     join_all(lookups).await
 }
@@ -114,27 +117,27 @@ fn is_unknown_topic(code: ResponseError) -> bool {
     matches!(code, ResponseError::UnknownTopicOrPartition | ResponseError::UnknownTopicId)
 }
 
-/// Returns the id of a topic, after creating the topic if the client asks for that and may do so.
+/// Returns a topic, after creating the topic if the client asks for that and may do so.
 async fn find_or_create_topic(
     connection: &Connection,
     permissions: &Permissions,
     name: &str,
     may_create: bool,
-) -> Result<Uuid> {
+) -> Result<TopicInfo> {
     let client = &connection.user.client;
     permissions.require_describe(name)?;
-    let topic = match client.topics().get(name).await? {
+    check_parent_topic_name(name)?;
+    let is_allowed =
+        [TopicAccess::Manage, TopicAccess::Append].into_iter().any(|it| permissions.allows_topic(it, name));
+    Ok(match client.topics().get(name).await? {
         Some(topic) => topic,
-        None if may_create && permissions.allows_topic(TopicAccess::Manage, name) => {
+        None if may_create && is_allowed => {
             match client.topics().create(name, TopicRetention::Log).await {
                 Ok(created) => created,
                 // Another client may have just created it with another retention.
                 Err(error) => client.topics().get(name).await?.ok_or(error)?,
             }
         }
-        // The user's first append will create the topic.
-        None if may_create && permissions.allows_topic(TopicAccess::Append, name) => return Ok(Uuid::nil()),
         None => return Err(ResponseError::UnknownTopicOrPartition.into()),
-    };
-    Ok(topic_uuid(connection.server.timeline_hash, topic.id))
+    })
 }

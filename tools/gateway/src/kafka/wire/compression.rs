@@ -1,16 +1,19 @@
 //! Decompresses the records of a batch, up to a size limit.
 
-use std::io::Read;
+use std::{cell::RefCell, io::Read};
 
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::ResponseError;
+use zstd::zstd_safe::{DCtx, zstd_sys::ZSTD_ErrorCode};
 
 use super::error::{KafkaError, Result};
 
 /// The start of a snappy stream in the framing of the Java library. Two version numbers of four bytes follow.
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
-/// Maximum window of a zstd frame in bytes. It covers the compression levels up to 19.
-const ZSTD_WINDOW_BYTES_MAX: u64 = 32 << 20;
+
+thread_local! {
+    static ZSTD_CONTEXT: RefCell<DCtx<'static>> = RefCell::default();
+}
 
 /// Decompresses `data` with the codec from the attributes of a batch.
 ///
@@ -59,14 +62,22 @@ fn decompress_snappy(data: &[u8], limit: usize) -> Option<Vec<u8>> {
 }
 
 /// Decompresses all frames. Returns more than `limit` bytes if the result is too large.
-fn decompress_zstd(mut rest: &[u8], limit: usize) -> Option<Vec<u8>> {
-    let mut records = Vec::new();
-    while !rest.is_empty() && records.len() <= limit {
-        let frame =
-            ruzstd::decoding::StreamingDecoder::new_with_max_window_size(&mut rest, ZSTD_WINDOW_BYTES_MAX);
-        frame.ok()?.take((limit + 1 - records.len()) as u64).read_to_end(&mut records).ok()?;
+///
+/// The output is the decoder's window, so the memory does not depend on the window that a frame declares. Most clients
+/// do not declare the size of a frame, so the buffer grows until it suffices.
+fn decompress_zstd(data: &[u8], limit: usize) -> Option<Vec<u8>> {
+    let mut capacity = (16 * data.len()).max(1 << 16).min(limit);
+    loop {
+        let mut records = Vec::with_capacity(capacity);
+        match ZSTD_CONTEXT.with_borrow_mut(|zstd| zstd.decompress(&mut records, data)) {
+            Ok(_) => return Some(records),
+            Err(code) if code.wrapping_neg() != ZSTD_ErrorCode::ZSTD_error_dstSize_tooSmall as usize => {
+                return None;
+            }
+            Err(_) if capacity == limit => return Some(vec![0; limit + 1]),
+            Err(_) => capacity = (8 * capacity).min(limit),
+        }
     }
-    Some(records)
 }
 
 #[cfg(test)]
@@ -87,8 +98,7 @@ mod tests {
 
         let mut lz4 = lz4_flex::frame::FrameEncoder::new(Vec::new());
         lz4.write_all(data).unwrap();
-        let frame =
-            |data| ruzstd::encoding::compress_to_vec(data, ruzstd::encoding::CompressionLevel::Fastest);
+        let frame = |data| zstd::bulk::compress(data, 1).unwrap();
         let zstd = data.chunks(300).flat_map(frame).collect();
         [(1, gzip.finish().unwrap()), (2, block(data)), (2, xerial), (3, lz4.finish().unwrap()), (4, zstd)]
     }

@@ -19,6 +19,8 @@ pub(super) enum Field {
     List(&'static Field),
     /// A structure. In a flexible version, it ends with tagged fields (KIP-482).
     Struct(&'static [Field]),
+    /// A structure after a byte that is 1 if it is present.
+    Nullable(&'static Field),
     /// A field that exists from this version on.
     Since(i16, &'static Field),
     /// A field that exists up to and including this version.
@@ -60,6 +62,11 @@ impl<'a> LayoutChecker<'a> {
                 fields.iter().try_for_each(|field| self.skip_field(field))?;
                 self.skip_tagged_fields()
             }
+            Field::Nullable(field) => match self.unread_bytes.try_get_i8().ok()? {
+                1 => self.skip_field(field),
+                -1 => Some(()),
+                _ => None,
+            },
             Field::Since(first, field) if self.version >= *first => self.skip_field(field),
             Field::Until(last, field) if self.version <= *last => self.skip_field(field),
             Field::Since(..) | Field::Until(..) => Some(()),

@@ -17,11 +17,11 @@ use bytes::{Buf as _, Bytes};
 use kafka_protocol::ResponseError;
 use prost::encoding::decode_varint;
 use sequor_client::{
-    Header, Record,
+    CompressionCodec, Header, Record,
     protocol::{
-        InvalidRequestPart, Rejection,
-        batch::{BatchBuilder, BatchPushError},
-        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADERS_MAX},
+        Epoch, InvalidRequestPart, ProducerId, Rejection, Sequence,
+        batch::{Batch, BatchBuilder, BatchPushError},
+        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, DECOMPRESSED_BYTES_MAX, HEADERS_MAX},
     },
 };
 
@@ -43,8 +43,10 @@ pub(super) const MAGIC: u8 = 2;
 const CODEC_MASK: i16 = 0x07;
 /// The attributes of a transactional batch and of a control batch.
 const TRANSACTION_MASK: i16 = 0x30;
+/// An uncompressed batch of this many bytes is compressed too. That costs less than replicating and syncing it whole.
+const COMPRESSION_BYTES_MIN: usize = 64 << 10;
 /// Maximum size of the decompressed records in bytes. Kafka's encoding of a record can be larger than sequor's.
-const RECORDS_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+const RECORDS_BYTES_MAX: usize = DECOMPRESSED_BYTES_MAX + BATCH_BYTES_MAX;
 
 /// The producer of a batch and the batch's first sequence number, if the producer is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +58,8 @@ pub(in crate::kafka) struct ProducerSequence {
 
 pub(super) fn too_large_error() -> KafkaError {
     let text = format!(
-        "a batch is limited to {BATCH_RECORDS_MAX} records and {BATCH_BYTES_MAX} bytes after decompression: send \
-         smaller batches"
+        "a batch is limited to {BATCH_RECORDS_MAX} records, {BATCH_BYTES_MAX} bytes as stored, and \
+         {DECOMPRESSED_BYTES_MAX} bytes after decompression: send smaller batches"
     );
     KafkaError::new(ResponseError::MessageTooLarge, text)
 }
@@ -75,12 +77,13 @@ pub(in crate::kafka) fn peek_producer_sequence(batch: &[u8]) -> Option<ProducerS
     (producer_id >= 0).then_some(ProducerSequence { producer_id, epoch, sequence })
 }
 
-/// Converts the batch that a client has sent to a topic. `now_ms` is the wall-clock time.
+/// Converts the batch that a client has sent to a topic. `now_ms` is the wall-clock time. The result has no producer
+/// yet. If the client has used any codec, or if the batch is large, the result is compressed with Zstandard.
 ///
 /// # Errors
 /// Returns `CorruptMessage` for a wrong checksum, `MessageTooLarge` if the records do not fit into one of sequor's
 /// batches, `InvalidTimestamp` for a record from the future, and `InvalidRecord` for any other invalid batch.
-pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -> Result<BatchBuilder> {
+pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -> Result<Batch> {
     let total_bytes = batch.len();
     if total_bytes < HEADER_BYTES || batch[16] != MAGIC {
         return Err(invalid_batch_error("expected a record batch in message format 2"));
@@ -120,8 +123,16 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
         ));
     }
 
-    let records = decompress(attributes & CODEC_MASK, batch, RECORDS_BYTES_MAX)?;
-    let mut builder = BatchBuilder::new().with_topic(Some(topic));
+    let codec = attributes & CODEC_MASK;
+    let records = decompress(codec, batch, RECORDS_BYTES_MAX)?;
+    let builder = match (codec, records.len()) {
+        (0, ..COMPRESSION_BYTES_MIN) => BatchBuilder::new(),
+        (0, _) => BatchBuilder::new().with_codec(CompressionCodec::Zstd),
+        _ => BatchBuilder::for_large_compressed_batch(),
+    };
+    let expected_bytes = records.len().min(DECOMPRESSED_BYTES_MAX) + topic.len();
+    let mut builder = builder.with_topic(Some(topic));
+    builder.reserve(expected_bytes);
     let mut rest = &records[..];
     for index in 0..count {
         let record = take_record(&mut rest).ok_or_else(|| {
@@ -150,7 +161,7 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
     if !rest.is_empty() {
         return Err(invalid_batch_error("the batch has more records than its header says"));
     }
-    Ok(builder)
+    Batch::parse_trusted(builder.seal(ProducerId(0), Epoch(0), Sequence(0))).map_err(|_| too_large_error())
 }
 
 /// A record in a client's batch.
@@ -158,8 +169,8 @@ struct KafkaRecord<'a> {
     timestamp_delta: i64,
     key: Option<&'a [u8]>,
     value: Option<&'a [u8]>,
-    /// The names and values. A null value is empty.
-    headers: Vec<(&'a [u8], &'a [u8])>,
+    /// The names and values.
+    headers: Vec<(&'a [u8], Option<&'a [u8]>)>,
 }
 
 impl KafkaRecord<'_> {
@@ -181,7 +192,7 @@ impl KafkaRecord<'_> {
             headers: self
                 .headers
                 .iter()
-                .map(|&(name, value)| Header { name: share(name), value: share(value) })
+                .map(|&(name, value)| Header { name: share(name), value: value.map(share) })
                 .collect(),
             value: self.value.map(share),
             topic: batch.topic().cloned(),
@@ -197,17 +208,20 @@ fn take_record<'a>(rest: &mut &'a [u8]) -> Option<KafkaRecord<'a>> {
     let key = take_nullable_bytes(body)?;
     let value = take_nullable_bytes(body)?;
     let count = usize::try_from(take_varint(body)?).ok().filter(|count| *count <= HEADERS_MAX)?;
-    let headers = (0..count)
-        .map(|_| Some((take_nullable_bytes(body)??, take_nullable_bytes(body)?.unwrap_or_default())));
-    let headers = headers.collect::<Option<_>>()?;
+    let mut headers = Vec::new();
+    for _ in 0..count {
+        headers.push((take_nullable_bytes(body)??, take_nullable_bytes(body)?));
+    }
     body.is_empty().then_some(KafkaRecord { timestamp_delta, key, value, headers })
 }
 
+#[inline(always)]
 fn take_varint(rest: &mut &[u8]) -> Option<i64> {
     decode_varint(rest).ok().map(|zigzag| (zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
 }
 
 /// Returns `None` if the array is malformed, and `Some(None)` if it is null.
+#[inline(always)]
 fn take_nullable_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     match take_varint(rest)? {
         -1 => Some(None),
@@ -217,10 +231,7 @@ fn take_nullable_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::{
-        Offset,
-        protocol::{Epoch, ProducerId, Sequence, batch::Batch},
-    };
+    use sequor_client::Offset;
 
     use super::{super::record_encoder::RecordEncoder, *};
 
@@ -232,24 +243,23 @@ mod tests {
         let mut builder = BatchBuilder::new();
         let mut encoder = RecordEncoder::default();
         records.iter().for_each(|record| builder.push(record).unwrap());
-        encoder.try_extend(
-            Offset(7),
-            seal(builder).records().into_borrowed().map(Result::unwrap),
-            usize::MAX,
-        );
+        encoder.extend(Offset(7), seal(builder).records().into_borrowed().map(Result::unwrap), usize::MAX);
         encoder.finish().into()
     }
 
     fn from_kafka(batch: Vec<u8>) -> Result<Vec<Record>, ResponseError> {
-        let builder = decode(batch.into(), "t".into(), 0).map_err(|error| error.code)?;
-        Ok(seal(builder).records().map(|record| Record { topic: None, ..record.unwrap() }).collect())
+        let stored = decode(batch.into(), "t".into(), 0).map_err(|error| error.code)?;
+        Ok(stored.records().map(|record| Record { topic: None, ..record.unwrap() }).collect())
     }
 
     fn sample_records() -> [Record; 4] {
         [
             Record::new("plain").with_timestamp(1000),
             Record::new("").with_key("").with_timestamp(5),
-            Record::tombstone("gone"),
+            Record {
+                headers: vec![Header { name: "null".into(), value: None }],
+                ..Record::tombstone("gone")
+            },
             Record::new("x".repeat(200)).with_header("hop", "a").with_header("hop", "b").with_header("", ""),
         ]
     }

@@ -32,8 +32,8 @@ impl OpenBatch {
         offset == self.first_offset.plus(self.record_count.into())
             && (self.record_count as usize) < BATCH_RECORDS_MAX
             && timestamp.abs_diff(self.base_timestamp) <= i32::MAX as u64
-// Sarama adds the deltas to the year 1 if the base is negative.
-&& (timestamp < 0) == (self.base_timestamp < 0)
+            // Sarama adds the deltas to the year 1 if the base is negative.
+            && (timestamp < 0) == (self.base_timestamp < 0)
     }
 }
 
@@ -47,24 +47,26 @@ impl RecordEncoder {
         self.bytes.reserve(bytes);
     }
 
-    /// Adds records with consecutive offsets. Adds none, and returns false, if the size would exceed `limit` bytes.
-    pub(in crate::kafka) fn try_extend<'a>(
+    /// Adds records with consecutive offsets while the size stays within `limit` bytes. Returns the next offset.
+    pub(in crate::kafka) fn extend<'a>(
         &mut self,
         first: Offset,
         records: impl Iterator<Item = RecordRef<'a>>,
         limit: usize,
-    ) -> bool {
-        let len = self.bytes.len();
-        let open = self.open_batch;
-        for (offset, record) in (first.0..).zip(records) {
-            self.push(Offset(offset), &record);
+    ) -> Offset {
+        let mut next = first;
+        for record in records {
+            let len = self.bytes.len();
+            let open = self.open_batch;
+            self.push(next, &record);
             if self.bytes.len() > limit {
                 self.bytes.truncate(len);
                 self.open_batch = open;
-                return false;
+                break;
             }
+            next = next.plus(1);
         }
-        true
+        next
     }
 
     pub(in crate::kafka) fn finish(mut self) -> Bytes {
@@ -124,7 +126,7 @@ impl RecordEncoder {
 
 fn put_record(out: &mut Vec<u8>, record: &RecordRef<'_>, timestamp_delta: i64, offset_delta: i64) {
     let (header_count, header_bytes) = record.headers().fold((0, 0), |(count, bytes), (name, value)| {
-        (count + 1, bytes + encoded_bytes_len(Some(name)) + encoded_bytes_len(Some(value)))
+        (count + 1, bytes + encoded_bytes_len(Some(name)) + encoded_bytes_len(value))
     });
     let integer_bytes = varint_len(timestamp_delta) + varint_len(offset_delta) + varint_len(header_count);
     put_varint(
@@ -141,7 +143,7 @@ fn put_record(out: &mut Vec<u8>, record: &RecordRef<'_>, timestamp_delta: i64, o
 
     for (name, value) in record.headers() {
         put_bytes(out, Some(name));
-        put_bytes(out, Some(value));
+        put_bytes(out, value);
     }
 }
 
@@ -182,7 +184,7 @@ mod tests {
 
     use super::*;
 
-    fn try_extend_with_timestamps(
+    fn extend_with_timestamps(
         encoder: &mut RecordEncoder,
         first: u64,
         timestamps: &[i64],
@@ -191,7 +193,8 @@ mod tests {
         let mut builder = BatchBuilder::new();
         timestamps.iter().for_each(|timestamp| builder.push_value(None, b"value", *timestamp).unwrap());
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap();
-        encoder.try_extend(Offset(first), batch.records().into_borrowed().map(Result::unwrap), limit)
+        encoder.extend(Offset(first), batch.records().into_borrowed().map(Result::unwrap), limit)
+            == Offset(first + timestamps.len() as u64)
     }
 
     /// Returns the offsets and timestamps of each batch.
@@ -207,9 +210,9 @@ mod tests {
     fn records_share_a_batch_until_a_timestamp_is_distant_or_changes_its_sign() {
         let mut encoder = RecordEncoder::default();
         let distant = 1 << 40;
-        assert!(try_extend_with_timestamps(&mut encoder, 7, &[10, 5], usize::MAX));
-        assert!(try_extend_with_timestamps(&mut encoder, 9, &[20, distant], usize::MAX));
-        assert!(try_extend_with_timestamps(&mut encoder, 11, &[-1, 5], usize::MAX));
+        assert!(extend_with_timestamps(&mut encoder, 7, &[10, 5], usize::MAX));
+        assert!(extend_with_timestamps(&mut encoder, 9, &[20, distant], usize::MAX));
+        assert!(extend_with_timestamps(&mut encoder, 11, &[-1, 5], usize::MAX));
         let offsets =
             decode_batches(encoder).into_iter().map(|batch| Vec::from_iter(batch.into_iter().map(|it| it.0)));
         assert_eq!(Vec::from_iter(offsets), [vec![7, 8, 9], vec![10], vec![11], vec![12]]);
@@ -218,10 +221,10 @@ mod tests {
     #[test]
     fn records_that_exceed_the_limit_leave_no_trace() {
         let mut encoder = RecordEncoder::default();
-        assert!(try_extend_with_timestamps(&mut encoder, 0, &[1], usize::MAX));
+        assert!(extend_with_timestamps(&mut encoder, 0, &[1], usize::MAX));
         let limit = encoder.len_bytes() + HEADER_BYTES;
-        assert!(!try_extend_with_timestamps(&mut encoder, 1, &[2, 1 << 40], limit));
-        assert!(try_extend_with_timestamps(&mut encoder, 1, &[3], limit));
-        assert_eq!(decode_batches(encoder), [[(0, 1), (1, 3)]]);
+        assert!(!extend_with_timestamps(&mut encoder, 1, &[2, 1 << 40], limit));
+        assert!(extend_with_timestamps(&mut encoder, 2, &[3], limit));
+        assert_eq!(decode_batches(encoder), [[(0, 1), (1, 2), (2, 3)]]);
     }
 }

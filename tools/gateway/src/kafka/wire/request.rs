@@ -9,7 +9,7 @@ use kafka_protocol::{
 use thiserror::Error;
 
 use super::layout::{
-    Field::{self, Blob, Fixed, List, Since, Struct, Text, Until},
+    Field::{self, Blob, Fixed, List, Nullable, Since, Struct, Text, Until},
     LayoutChecker,
 };
 
@@ -52,6 +52,9 @@ apis! {
         List(&Struct(&[Since(10, &Fixed(16)), Text])),
         Since(4, &Fixed(1)), Since(8, &Until(10, &Fixed(1))), Since(8, &Fixed(1)),
     ];
+    DescribeTopicPartitions(DescribeTopicPartitionsRequest) 0..=0 [
+        List(&Struct(&[Text])), Fixed(4), Nullable(&Struct(&[Text, Fixed(4)])),
+    ];
     InitProducerId(InitProducerIdRequest) 0..=5 [Text, Fixed(4), Since(3, &Fixed(10))];
     Produce(ProduceRequest) 3..=11 [Text, Fixed(6), List(&Struct(&[Text, List(&Struct(&[Fixed(4), Blob]))]))];
     // @platformatic/kafka 1.35 needs at least version 13: in version 12, it sends the id of a topic as its name.
@@ -62,8 +65,9 @@ apis! {
         ]))])),
         Since(7, &List(&Struct(&[Until(12, &Text), Since(13, &Fixed(16)), INTEGERS]))), Since(11, &Text),
     ];
-    ListOffsets(ListOffsetsRequest) 1..=6 [
+    ListOffsets(ListOffsetsRequest) 1..=10 [
         Fixed(4), Since(2, &Fixed(1)), List(&Struct(&[Text, List(&Struct(&[Fixed(12), Since(4, &Fixed(4))]))])),
+        Since(10, &Fixed(4)),
     ];
     CreateTopics(CreateTopicsRequest) 2..=7 [
         List(&Struct(&[Text, Fixed(6), List(&Struct(&[Fixed(4), INTEGERS])), List(&Struct(&[Text, Text]))])),
@@ -86,7 +90,7 @@ apis! {
     DescribeCluster(DescribeClusterRequest) 0..=2 [Fixed(1), Since(1, &Fixed(1)), Since(2, &Fixed(1))];
     DescribeLogDirs(DescribeLogDirsRequest) 1..=4 [PARTITIONS];
     FindCoordinator(FindCoordinatorRequest) 0..=6 [Until(3, &Text), Since(1, &Fixed(1)), Since(4, &List(&Text))];
-    JoinGroup(JoinGroupRequest) 0..=8 [
+    JoinGroup(JoinGroupRequest) 0..=9 [
         Text, Fixed(4), Since(1, &Fixed(4)), Text, Since(5, &Text), Text, List(&Struct(&[Text, Blob])), Since(8, &Text),
     ];
     SyncGroup(SyncGroupRequest) 0..=5 [
@@ -109,8 +113,9 @@ apis! {
         Since(8, &List(&Struct(&[Text, Since(9, &Text), Since(9, &Fixed(4)), PARTITIONS]))), Since(7, &Fixed(1)),
     ];
     OffsetDelete(OffsetDeleteRequest) 0..=0 [Text, PARTITIONS];
-    ListGroups(ListGroupsRequest) 0..=4 [Since(4, &List(&Text))];
+    ListGroups(ListGroupsRequest) 0..=5 [Since(4, &List(&Text)), Since(5, &List(&Text))];
     DescribeGroups(DescribeGroupsRequest) 0..=5 [List(&Text), Since(3, &Fixed(1))];
+    ConsumerGroupDescribe(ConsumerGroupDescribeRequest) 0..=1 [List(&Text), Fixed(1)];
     DeleteGroups(DeleteGroupsRequest) 0..=2 [List(&Text)];
 }
 

@@ -66,27 +66,35 @@ function reveal(topic, start) {
 /** Shows records of a topic, or of the log if `topic` is empty. `start` has an `offset` or a `time`. */
 function browse(topic, start = {}) {
   set(byId("console-go").elements.topic, { value: topic });
-  const ofLog = (cell) => (topic === "" ? [cell] : []);
+  load("console-records", { view: "records", topic, ...start }, recordPage);
+}
+
+/** Renders a page of records. Its `topic` ends with `*` if it has several topics or partitions, and log offsets. */
+function recordPage({ topic, rows, first, end, from, size, exists }) {
+  if (!exists) return note("There is no such topic.");
+  const isMerged = topic.endsWith("*");
+  const ofLog = (cell) => (topic === "" || isMerged ? [cell] : []);
   const row = ({ offset, timestamp, topic: name, key, value }) => {
     const link = action(formatNumber(offset), () => open(topic, offset));
     return ["", link, formatTimestamp(timestamp), ...ofLog(name ?? "–"), key ?? "–", value ?? "(tombstone)"];
   };
   const columns = [numeric("Offset"), numeric("Time"), ...ofLog(["Topic", "data"]), ["Key", "data"], ["Value", "data"]];
-  load("console-records", { view: "records", topic, ...start }, ({ rows, first, end, from, size, exists }) => {
-    if (!exists) return note("There is no such topic.");
-    const go = (text, offset) => action(text, () => browse(topic, { offset }), "");
-    return [
-      element("p", "hint", `The first offset is ${formatNumber(first)}, and the end offset is ${formatNumber(end)}.`),
-      rows.length > 0 ? table(columns, rows.map(row)) : note("There are no records from here on."),
-      element(
-        "div",
-        "field pager",
-        from > first && [go("Oldest", first), go("Older", Math.max(first, from - size))],
-        from + size < end && go("Newer", from + size),
-        action("Newest", () => browse(topic), ""),
-      ),
-    ];
-  });
+  const go = (text, start) => action(text, () => browse(topic, start), "");
+  const next = rows.length === size ? rows.at(-1).offset + 1 : end;
+  const hint = isMerged
+    ? `These are the records of ${topic}, in the order of the log and with its offsets.`
+    : `The first offset is ${formatNumber(first)}, and the end offset is ${formatNumber(end)}.`;
+  return [
+    element("p", "hint", hint),
+    rows.length > 0 ? table(columns, rows.map(row)) : note("There are no records from here on."),
+    element(
+      "div",
+      "field pager",
+      from > first && [go("Oldest", { offset: first }), go("Older", { before: from })],
+      next < end && go("Newer", { offset: next }),
+      go("Newest", {}),
+    ),
+  ];
 }
 
 function open(topic, offset) {

@@ -11,10 +11,10 @@
 //!   16  producer u64
 //!   24  epoch u64
 //!   32  first sequence u64 of the first record; the others follow without gaps
-//!   40  base timestamp i64 milliseconds since the Unix epoch
+//!   40  max timestamp i64  milliseconds since the Unix epoch; no record has a higher one
 //!   48  digest [16]        of the uncompressed records and the topic
-//!   64  records            see `record.rs`; compressed as described in `compression.rs`
-//!       timestamps         count x i32: milliseconds to add to the base; only with flag TIMESTAMPS.
+//!   64  records            see `record.rs`; compressed with the timestamps, as described in `compression.rs`
+//!       timestamps         count x i32: milliseconds to add to the maximum; only with flag TIMESTAMPS.
 //!                          With flag WIDE_TIMESTAMPS instead: count x i64, for a span of more than 24 days
 //!       topic              the name, then its length as a u8; only with flag TOPIC
 //! ```
@@ -26,19 +26,21 @@
 //! The header has fields for future codecs, digests and formats. A reader rejects unknown values and names them in the
 //! error.
 
+mod builder;
+
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use thiserror::Error;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
+pub use self::builder::{BatchBuilder, BatchPushError};
 pub use super::record::{Header, Record, RecordRef};
 use super::{
     CompressionCodec, Epoch, InvalidRequestPart, ProducerId, ProtocolFeature, Rejection, Sequence,
     check_topic_name, compression,
-    limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX},
-    record::{RecordLayout, RecordParts},
-    timestamps::{TimestampEncoding, Timestamps},
+    limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, DECOMPRESSED_BYTES_MAX, check_limit},
+    record::RecordLayout,
+    timestamps::TimestampEncoding,
 };
 
 /// Length of the batch header in bytes.
@@ -64,7 +66,8 @@ const DIGEST_OFFSET: usize = 48;
 /// A batch with a valid header and checksum.
 ///
 /// Invariants, established by [`Batch::parse`]:
-/// - `bytes.len()` equals the length in the header, and is at most [`BATCH_BYTES_MAX`];
+/// - `bytes.len()` equals the length in the header, and is at most [`BATCH_BYTES_MAX`]. The result of
+///   [`Batch::decompressed`] can have up to [`DECOMPRESSED_BYTES_MAX`];
 /// - there are 1 to [`BATCH_RECORDS_MAX`] records, and their sequence numbers do not overflow;
 /// - the timestamps and the topic, if any, fit after the records, and the topic has a valid name;
 /// - the checksum matches.
@@ -130,13 +133,20 @@ impl Batch {
             return Err(too_large_rejection(InvalidRequestPart::Records, count, BATCH_RECORDS_MAX));
         }
 
-        // The smallest record takes one byte. Compressed records take at least their length prefix.
-        let min_bytes =
-            self.trailer_bytes() + if self.is_compressed() { compression::LENGTH_BYTES } else { count };
-        let available = self.bytes.len() - HEADER_BYTES;
-        if count == 0 || min_bytes > available || self.first_sequence().0.checked_add(count as u64).is_none()
+        let malformed = Err(Rejection::Malformed { what: InvalidRequestPart::Records });
+        let prefix_bytes = if self.is_compressed() { compression::LENGTH_BYTES } else { 0 };
+        if self.bytes.len() < HEADER_BYTES + prefix_bytes + self.encoded_topic_len() {
+            return malformed;
+        }
+        check_limit(InvalidRequestPart::Records, self.decompressed_bytes(), DECOMPRESSED_BYTES_MAX)?;
+
+        // The smallest record takes one byte.
+        let min_bytes = HEADER_BYTES + count + self.trailer_bytes();
+        if count == 0
+            || min_bytes > self.decompressed_bytes()
+            || self.first_sequence().0.checked_add(count as u64).is_none()
         {
-            return Err(Rejection::Malformed { what: InvalidRequestPart::Records });
+            return malformed;
         }
         Ok(())
     }
@@ -153,33 +163,44 @@ impl Batch {
         self.bytes[CODEC_OFFSET] != CompressionCodec::None as u8
     }
 
+    /// Returns the size in bytes of the result of [`Batch::decompressed`], without decompressing anything.
+    #[must_use]
+    pub fn decompressed_bytes(&self) -> usize {
+        if self.is_compressed() {
+            (u32_at(&self.bytes, HEADER_BYTES) as usize)
+                .saturating_add(HEADER_BYTES + self.encoded_topic_len())
+        } else {
+            self.bytes.len()
+        }
+    }
+
     /// Returns the batch with its records decompressed. An uncompressed batch is returned as is.
     ///
     /// # Errors
     ///
-    /// Returns [`Rejection::Malformed`] if the compressed data is corrupt, and [`Rejection::TooLarge`] if the
-    /// decompressed batch exceeds [`BATCH_BYTES_MAX`].
+    /// Returns [`Rejection::Malformed`] if the compressed data is corrupt.
     pub fn decompressed(&self) -> Result<Self, Rejection> {
         if !self.is_compressed() {
             return Ok(self.clone());
         }
 
-        let records = compression::decompress(&self.bytes[HEADER_BYTES..self.records_end_position()])?;
-        let trailer = &self.bytes[self.records_end_position()..];
-        let length = HEADER_BYTES + records.len() + trailer.len();
-        let mut bytes = BytesMut::with_capacity(length);
-        bytes.put_slice(&self.bytes[..HEADER_BYTES]);
-        bytes.put_slice(&records);
-        bytes.put_slice(trailer);
+        let (compressed, topic) = self.payload_and_topic();
+        let length = self.decompressed_bytes();
+        let payload_end = length - topic.len();
+        let mut bytes = vec![0; length];
+        self.codec()
+            .decompress(&compressed[compression::LENGTH_BYTES..], &mut bytes[HEADER_BYTES..payload_end])?;
+        bytes[..HEADER_BYTES].copy_from_slice(&self.bytes[..HEADER_BYTES]);
+        bytes[payload_end..].copy_from_slice(topic);
         bytes[CODEC_OFFSET] = CompressionCodec::None as u8;
         bytes[LENGTH_OFFSET..COUNT_OFFSET].copy_from_slice(&(length as u32).to_le_bytes());
         write_checksum(&mut bytes);
-        Self::parse_trusted(bytes.freeze())
+        Ok(Self { bytes: bytes.into() })
     }
 
     /// Returns a batch with the same records except the first `count`, or `None` if none remains or one is malformed.
-    /// The records keep their sequence numbers. The base timestamp stays too, because another one could widen the
-    /// timestamps beyond the size limit of a batch.
+    /// The records keep their sequence numbers, and the header keeps its maximum timestamp. The result can be larger
+    /// than this batch, and even exceed the size limit, if the producer has compressed better than this library does.
     #[must_use]
     pub fn without_first_records(&self, count: u32) -> Option<Bytes> {
         let remaining = self.record_count().checked_sub(count).filter(|remaining| *remaining > 0)?;
@@ -187,17 +208,13 @@ impl Batch {
         let removed = plain.encoded_records().take(count as usize);
         let removed_bytes = removed.map(|content| content.ok().map(<[u8]>::len)).sum::<Option<usize>>()?;
         let records = &plain.bytes[HEADER_BYTES + removed_bytes..plain.records_end_position()];
-        let compressed = self.is_compressed().then(|| compression::compress(records)).flatten();
-        let trailer_start =
-            plain.records_end_position() + count as usize * plain.timestamp_encoding().bytes_per_record();
+        let (payload, topic) = plain.payload_and_topic();
+        let timestamp_bytes = remaining as usize * plain.timestamp_encoding().bytes_per_record();
+        let payload = [records, &payload[payload.len() - timestamp_bytes..]].concat();
+        let compressed = self.codec().compress(&payload, compression::BROKER_LEVELS);
 
         let header = if compressed.is_some() { &self.bytes } else { &plain.bytes };
-        let mut bytes = [
-            &header[..HEADER_BYTES],
-            compressed.as_deref().unwrap_or(records),
-            &plain.bytes[trailer_start..],
-        ]
-        .concat();
+        let mut bytes = [&header[..HEADER_BYTES], &compressed.unwrap_or(payload), topic].concat();
         let length = bytes.len() as u32;
         let first = self.first_sequence().plus(count.into());
         bytes[LENGTH_OFFSET..COUNT_OFFSET].copy_from_slice(&length.to_le_bytes());
@@ -269,9 +286,9 @@ impl Batch {
         self.first_sequence().plus(self.record_count().into())
     }
 
-    /// Returns the timestamp to which the record timestamps are relative, in milliseconds since the Unix epoch.
+    /// Returns an upper bound for the timestamps of the records, in milliseconds since the Unix epoch.
     #[must_use]
-    pub fn base_timestamp(&self) -> i64 {
+    pub fn max_timestamp(&self) -> i64 {
         i64::from_le_bytes(array_at(&self.bytes, TIMESTAMP_OFFSET))
     }
 
@@ -295,6 +312,8 @@ impl Batch {
         BatchRecordIter {
             batch: self,
             position: HEADER_BYTES,
+            records_end: self.records_end_position(),
+            timestamp_encoding: self.timestamp_encoding(),
             records_read: 0,
             has_failed: false,
             error,
@@ -330,9 +349,31 @@ impl Batch {
         let end = self.records_end_position();
         let mut at = HEADER_BYTES;
         for _ in 0..self.record_count() {
-            at = RecordLayout::parse(&self.bytes[..end], at)?.end_position;
+            let next = RecordLayout::parse(&self.bytes[..end], at)?.end_position;
+            // A consumer must be able to append any record again, also without compression.
+            check_limit(InvalidRequestPart::Records, HEADER_BYTES + next - at, BATCH_BYTES_MAX)?;
+            at = next;
         }
         if at == end { Ok(()) } else { Err(Rejection::Malformed { what: InvalidRequestPart::Records }) }
+    }
+
+    /// Checks that no record has a higher timestamp than the header, on which a search by timestamp relies.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Rejection::Malformed`] if one has, and [`Rejection::Unsupported`] if the batch is compressed.
+    pub fn check_timestamps(&self) -> Result<(), Rejection> {
+        self.check_codec()?;
+        let encoding = self.timestamp_encoding();
+        let max = self.max_timestamp();
+        let deltas = &self.bytes[self.records_end_position()..];
+        let mut indexes = 0..self.record_count() as usize;
+        if encoding == TimestampEncoding::Equal
+            || indexes.all(|index| encoding.decode(max, deltas, index) <= max)
+        {
+            return Ok(());
+        }
+        Err(Rejection::Malformed { what: InvalidRequestPart::Records })
     }
 
     /// Recomputes the digest of the records and compares it with the header.
@@ -353,10 +394,35 @@ impl Batch {
     /// id, sequence numbers and digest are unchanged.
     #[must_use]
     pub fn with_epoch(self, epoch: Epoch) -> Self {
+        let producer = self.producer();
+        let first_sequence = self.first_sequence();
+        self.with_producer(producer, epoch, first_sequence)
+    }
+
+    /// Returns the batch with another producer, epoch and first sequence number. It copies a batch that has clones.
+    #[must_use]
+    pub fn with_producer(self, producer: ProducerId, epoch: Epoch, first_sequence: Sequence) -> Self {
         let mut bytes = self.bytes.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-        bytes[EPOCH_OFFSET..][..8].copy_from_slice(&epoch.0.to_le_bytes());
+        let mut fields = &mut bytes[PRODUCER_OFFSET..TIMESTAMP_OFFSET];
+        fields.put_u64_le(producer.0);
+        fields.put_u64_le(epoch.0);
+        fields.put_u64_le(first_sequence.0);
         write_checksum(&mut bytes);
         Self { bytes: bytes.freeze() }
+    }
+
+    fn codec(&self) -> CompressionCodec {
+        self.bytes[CODEC_OFFSET].try_into().expect("the codec was checked when the batch was parsed")
+    }
+
+    /// Returns the records with their timestamps, which may be compressed, and the encoded topic.
+    fn payload_and_topic(&self) -> (&[u8], &[u8]) {
+        let body = &self.bytes[HEADER_BYTES..];
+        body.split_at(body.len() - self.encoded_topic_len())
+    }
+
+    fn encoded_topic_len(&self) -> usize {
+        self.topic_len().map_or(0, |len| len + 1)
     }
 
     fn check_codec(&self) -> Result<(), Rejection> {
@@ -364,14 +430,6 @@ impl Batch {
             return Err(Rejection::Unsupported { what: ProtocolFeature::Codec(self.bytes[CODEC_OFFSET]) });
         }
         Ok(())
-    }
-
-    fn timestamp(&self, index: u32) -> i64 {
-        self.timestamp_encoding().decode(
-            self.base_timestamp(),
-            &self.bytes[self.records_end_position()..],
-            index as usize,
-        )
     }
 
     fn timestamp_encoding(&self) -> TimestampEncoding {
@@ -389,14 +447,14 @@ impl Batch {
         self.topic_len().map(|len| &self.bytes[end - len..end])
     }
 
-    /// Returns the size of everything after the records: the timestamps and the topic.
+    /// Returns the uncompressed size of everything after the records: the timestamps and the topic.
     fn trailer_bytes(&self) -> usize {
         let timestamps = self.record_count() as usize * self.timestamp_encoding().bytes_per_record();
-        timestamps + self.topic_len().map_or(0, |len| len + 1)
+        timestamps + self.encoded_topic_len()
     }
 
     fn records_end_position(&self) -> usize {
-        self.bytes.len() - self.trailer_bytes()
+        self.bytes.len() - if self.is_compressed() { self.encoded_topic_len() } else { self.trailer_bytes() }
     }
 }
 
@@ -419,6 +477,8 @@ fn check_format_supported(bytes: &[u8]) -> Result<(), Rejection> {
 pub struct BatchRecordIter<'a> {
     batch: &'a Batch,
     position: usize,
+    records_end: usize,
+    timestamp_encoding: TimestampEncoding,
     records_read: u32,
     has_failed: bool,
     /// The error to yield if the records cannot be read at all.
@@ -439,7 +499,7 @@ impl<'a> BatchRecordIter<'a> {
 
     /// Returns the layout and the timestamp of the next record.
     fn next_layout(&mut self) -> Option<Result<(RecordLayout, i64), Rejection>> {
-        let end = self.batch.records_end_position();
+        let end = self.records_end;
         if self.has_failed {
             return None;
         }
@@ -458,7 +518,11 @@ impl<'a> BatchRecordIter<'a> {
         let layout = RecordLayout::parse(&self.batch.bytes[..end], self.position);
         self.has_failed = layout.is_err();
         Some(layout.map(|layout| {
-            let timestamp = self.batch.timestamp(self.records_read);
+            let timestamp = self.timestamp_encoding.decode(
+                self.batch.max_timestamp(),
+                &self.batch.bytes[end..],
+                self.records_read as usize,
+            );
             self.position = layout.end_position;
             self.records_read += 1;
             (layout, timestamp)
@@ -479,216 +543,6 @@ impl Iterator for BatchRecordIter<'_> {
                 layout.to_record(&self.batch.bytes, timestamp, self.topic.clone())
             }),
         )
-    }
-}
-
-/// The reason why a batch did not accept a record.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum BatchPushError {
-    /// The record is valid, but does not fit in this batch or has another topic. Seal the batch and start a new one.
-    #[error("the batch is full; add the record to a new batch")]
-    Full,
-    /// The record would start the 1,025th batch of a transaction.
-    #[error(
-        "a transaction has at most 1,024 batches, and each change of the topic starts one. Group the records by topic"
-    )]
-    TooManyBatches,
-    /// The record exceeds a limit on its own or has an invalid topic name, so it fits in no batch.
-    #[error("the record fits in no batch")]
-    Record(#[source] Rejection),
-}
-
-/// Encodes records into a batch.
-///
-/// Invariants: `buffer` starts with space for the header. The sealed batch never exceeds `bytes_max`.
-#[derive(Clone, Debug)]
-pub struct BatchBuilder {
-    buffer: BytesMut,
-    timestamps: Timestamps,
-    records_max: usize,
-    bytes_max: usize,
-    codec: CompressionCodec,
-    topic: Option<Arc<str>>,
-}
-
-impl Default for BatchBuilder {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl BatchBuilder {
-    /// Creates an empty batch with the limits of the protocol.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::with_limits(BATCH_RECORDS_MAX, BATCH_BYTES_MAX)
-    }
-
-    /// Creates an empty batch that holds at most `records_max` records and `bytes_max` bytes. Larger values are lowered
-    /// to the limits of the protocol. The first record is exempt from `bytes_max`.
-    #[must_use]
-    pub fn with_limits(records_max: usize, bytes_max: usize) -> Self {
-        Self {
-            buffer: BytesMut::zeroed(HEADER_BYTES),
-            timestamps: Timestamps::default(),
-            records_max: records_max.clamp(1, BATCH_RECORDS_MAX),
-            bytes_max: bytes_max.min(BATCH_BYTES_MAX),
-            codec: CompressionCodec::None,
-            topic: None,
-        }
-    }
-
-    /// Compresses the records when the batch is sealed, if that makes it smaller. The limits apply to the uncompressed
-    /// size.
-    #[must_use]
-    pub fn with_codec(mut self, codec: CompressionCodec) -> Self {
-        self.codec = codec;
-        self
-    }
-
-    /// Sets the topic of the records that [`BatchBuilder::push_value`] adds.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the batch already has records.
-    #[must_use]
-    pub fn with_topic(mut self, topic: Option<Arc<str>>) -> Self {
-        assert!(self.is_empty(), "the topic is set before the first record");
-        self.topic = topic;
-        self
-    }
-
-    /// Returns the topic of the batch.
-    #[must_use]
-    pub fn topic(&self) -> Option<&Arc<str>> {
-        self.topic.as_ref()
-    }
-
-    /// Adds a record. The first record determines the topic of the batch.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`BatchPushError::Full`] if the record needs a new batch, and [`BatchPushError::Record`] if it fits in
-    /// no batch. The builder is then unchanged.
-    pub fn push(&mut self, record: &Record) -> Result<(), BatchPushError> {
-        if record.topic == self.topic {
-            return self.push_parts(record.parts(), record.timestamp);
-        }
-        if !self.is_empty() {
-            return Err(BatchPushError::Full);
-        }
-        let before = std::mem::replace(&mut self.topic, record.topic.clone());
-        self.push_parts(record.parts(), record.timestamp).inspect_err(|_| self.topic = before)
-    }
-
-    /// Adds a record with a value and an optional key, from borrowed bytes.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`BatchPushError::Full`] if the record needs a new batch, and [`BatchPushError::Record`] if it fits in
-    /// no batch. The builder is then unchanged.
-    pub fn push_value(
-        &mut self,
-        key: Option<&[u8]>,
-        value: &[u8],
-        timestamp: i64,
-    ) -> Result<(), BatchPushError> {
-        self.push_parts(RecordParts { key, headers: &[], value: Some(value) }, timestamp)
-    }
-
-    fn push_parts(&mut self, parts: RecordParts<'_>, timestamp: i64) -> Result<(), BatchPushError> {
-        if self.is_empty() {
-            self.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(BatchPushError::Record)?;
-        }
-
-        let len = parts.encoded_len().map_err(BatchPushError::Record)? + self.encoded_topic_len();
-        if HEADER_BYTES + len > BATCH_BYTES_MAX {
-            let rejection =
-                too_large_rejection(InvalidRequestPart::Batch, HEADER_BYTES + len, BATCH_BYTES_MAX);
-            return Err(BatchPushError::Record(rejection));
-        }
-        let bytes = self.buffer.len() + len + self.timestamps.encoded_bytes_after_push(timestamp);
-        if self.record_count() == self.records_max || (!self.is_empty() && bytes > self.bytes_max) {
-            return Err(BatchPushError::Full);
-        }
-
-        parts.encode(&mut self.buffer);
-        self.timestamps.push(timestamp);
-        Ok(())
-    }
-
-    /// Sets the timestamp of the records that have none, in milliseconds since the Unix epoch.
-    pub fn set_default_timestamp(&mut self, timestamp: i64) {
-        let room = self.bytes_max.saturating_sub(self.buffer.len() + self.encoded_topic_len());
-        self.timestamps.replace_unset(timestamp, room);
-    }
-
-    /// Returns the encoded size of the topic in bytes.
-    fn encoded_topic_len(&self) -> usize {
-        self.topic.as_ref().map_or(0, |topic| topic.len() + 1)
-    }
-
-    /// Number of records so far.
-    #[must_use]
-    pub fn record_count(&self) -> usize {
-        self.timestamps.count()
-    }
-
-    /// Returns whether the batch has no records.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.record_count() == 0
-    }
-
-    /// Returns the uncompressed size in bytes that the batch would have if it were sealed now.
-    #[must_use]
-    pub fn uncompressed_bytes(&self) -> usize {
-        self.buffer.len() + self.timestamps.encoded_bytes() + self.encoded_topic_len()
-    }
-
-    /// Compresses the records in place, if a codec is set and the result is smaller. Returns the codec that was used.
-    fn compress(&mut self) -> CompressionCodec {
-        let compressed = match self.codec {
-            CompressionCodec::None => None,
-            CompressionCodec::Lz4 => compression::compress(&self.buffer[HEADER_BYTES..]),
-        };
-        let Some(packed) = compressed else { return CompressionCodec::None };
-        self.buffer.truncate(HEADER_BYTES);
-        self.buffer.extend_from_slice(&packed);
-        self.codec
-    }
-
-    /// Finishes the batch, and returns the bytes that [`Batch::parse`] accepts. The records are not copied unless they
-    /// are compressed.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the batch has no records.
-    #[must_use]
-    pub fn seal(mut self, producer: ProducerId, epoch: Epoch, first_sequence: Sequence) -> Bytes {
-        assert!(!self.is_empty(), "a batch holds at least one record");
-        let content = digest(&self.buffer[HEADER_BYTES..], self.topic.as_deref());
-        let codec = self.compress();
-        let (mut flags, base_timestamp) = self.timestamps.encode(&mut self.buffer);
-        if let Some(topic) = &self.topic {
-            flags |= TOPIC_FLAG;
-            self.buffer.put_slice(topic.as_bytes());
-            self.buffer.put_u8(topic.len() as u8);
-        }
-
-        let length = self.buffer.len() as u32;
-        let mut header = &mut self.buffer[..HEADER_BYTES];
-        header.put_slice(&[FORMAT, flags, codec as u8, DIGEST_XXH3_128]);
-        header.put_u32_le(0);
-        header.put_u32_le(length);
-        header.put_u32_le(self.timestamps.count() as u32);
-        header.put_u64_le(producer.0);
-        header.put_u64_le(epoch.0);
-        header.put_u64_le(first_sequence.0);
-        header.put_i64_le(base_timestamp);
-        header.put_slice(&content);
-        write_checksum(&mut self.buffer);
-        self.buffer.freeze()
     }
 }
 

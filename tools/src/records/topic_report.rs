@@ -1,0 +1,246 @@
+//! The output of `sequor topic list` and `sequor topic describe`.
+
+use std::collections::BTreeMap;
+
+use sequor_cli_common::{
+    exit_codes::CliError,
+    global_flags::OutputFormat,
+    terminal::{
+        buffered_stdout::{self, BufferedStdout},
+        humanize::{self, format_timestamp, format_ungrouped_count},
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{
+    Client, Offset, TopicErasure, TopicInfo, TopicRetention,
+    protocol::{SUBTOPIC_SEPARATOR, parent_or_own_name},
+};
+use serde::Serialize;
+
+use super::topic::{find_topic, format_retention};
+
+const COLUMNS: [&str; 8] =
+    ["name", "partitions", "first offset", "end offset", "records", "size", "retention", "last write"];
+
+/// A whole topic, or one partition.
+#[derive(Debug)]
+pub(super) struct TopicSummary {
+    pub(super) name: String,
+    /// Never empty.
+    partitions: Vec<TopicInfo>,
+}
+
+/// The JSON output for a topic. The offsets are null if it has several partitions.
+#[derive(Debug, Serialize)]
+struct TopicJson<'a> {
+    name: &'a str,
+    id: u64,
+    partitions: usize,
+    first_offset: Option<u64>,
+    end_offset: Option<u64>,
+    records: u64,
+    bytes: u64,
+    retention: String,
+    retention_ms: Option<u64>,
+    retention_bytes: Option<u64>,
+    last_write_ms: Option<u64>,
+}
+
+impl From<TopicInfo> for TopicSummary {
+    fn from(partition: TopicInfo) -> Self {
+        Self { name: partition.display_name(), partitions: vec![partition] }
+    }
+}
+
+impl TopicSummary {
+    pub(super) async fn fetch(client: &Client, name: &str) -> Result<Self, CliError> {
+        let partitions = client.topics().partitions(name).await?;
+        if partitions.is_empty() || name.contains(SUBTOPIC_SEPARATOR) {
+            return Ok(find_topic(client, name).await?.into());
+        }
+        Ok(Self { name: name.to_owned(), partitions })
+    }
+
+    pub(super) fn retention(&self) -> TopicRetention {
+        self.partitions[0].retention
+    }
+
+    pub(super) fn record_count(&self) -> u64 {
+        self.partitions.iter().map(TopicInfo::record_count).sum()
+    }
+
+    fn to_json(&self) -> TopicJson<'_> {
+        let only = self.partitions.first().filter(|_| self.partitions.len() == 1);
+        TopicJson {
+            name: &self.name,
+            id: self.partitions[0].id.0,
+            partitions: self.partitions.len(),
+            first_offset: only.map(|it| it.first.0),
+            end_offset: only.map(|it| it.end.0),
+            records: self.record_count(),
+            bytes: self.partitions.iter().map(|it| it.bytes).sum(),
+            retention: format_retention(self.retention()),
+            retention_ms: self.retention().age_limit_ms(),
+            retention_bytes: self.retention().size_limit_bytes(),
+            last_write_ms: self.partitions.iter().filter_map(|it| it.last_write_ms).max(),
+        }
+    }
+
+    fn to_row(&self) -> [String; 8] {
+        let topic = self.to_json();
+        let offset = |offset: Option<u64>| offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
+        [
+            sanitize(topic.name),
+            topic.partitions.to_string(),
+            offset(topic.first_offset),
+            offset(topic.end_offset),
+            topic.records.to_string(),
+            humanize::format_bytes(topic.bytes),
+            topic.retention,
+            topic.last_write_ms.map_or_else(|| "-".to_owned(), |ms| format_timestamp(ms.cast_signed())),
+        ]
+    }
+}
+
+/// The name is the last column, so that a long one does not widen every row.
+fn move_name_column_last<T>(mut columns: [T; 8]) -> [T; 8] {
+    columns.rotate_left(1);
+    columns
+}
+
+fn render_table(topics: &[TopicSummary]) -> String {
+    let mut table = Table::new(move_name_column_last(COLUMNS));
+    topics.iter().for_each(|topic| table.add_row(RowStyle::Plain, move_name_column_last(topic.to_row())));
+    table.render_text(0..5)
+}
+
+/// Lists whole topics, or partitions if the prefix has a `#`.
+pub(super) async fn list_topics(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
+    let topics: Vec<_> = if let Some((name, _)) = prefix.split_once(SUBTOPIC_SEPARATOR) {
+        let partitions = client.topics().partitions(name).await?.into_iter().map(TopicSummary::from);
+        partitions.filter(|it| it.name == name || it.name.starts_with(prefix)).collect()
+    } else {
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for partition in client.topics().list(prefix).await? {
+            by_name.entry(parent_or_own_name(&partition.name).to_owned()).or_default().push(partition);
+        }
+        by_name.into_iter().map(|(name, partitions)| TopicSummary { name, partitions }).collect()
+    };
+
+    let mut output = BufferedStdout::new();
+    match format {
+        OutputFormat::Json => topics.iter().for_each(|topic| output.push_json(&topic.to_json())),
+        OutputFormat::Table => output.buffer().extend_from_slice(render_table(&topics).as_bytes()),
+    }
+    output.flush().await
+}
+
+/// The JSON output of `describe`.
+#[derive(Debug, Serialize)]
+struct DescriptionJson<'a> {
+    #[serde(flatten)]
+    topic: TopicJson<'a>,
+    erasure: &'static str,
+    erasure_within_ms: Option<u64>,
+    erasure_delayed_by: Option<&'a str>,
+}
+
+/// Topics with their own retention can delay an erasure once they hold this many bytes: half of the smallest segment.
+const DELAYING_BYTES_MIN: u64 = 4 << 20;
+
+/// Returns the largest topic with its own retention, if such topics may keep old segments on disk. Returns `None` if
+/// the client may not list the topics.
+async fn find_topic_delaying_erasure(client: &Client, erasure: TopicErasure) -> Option<TopicInfo> {
+    if erasure == TopicErasure::Done {
+        return None;
+    }
+    let mut topics = client.topics().list("").await.ok()?;
+    topics.retain(|topic| topic.retention != TopicRetention::Log);
+    let kept_bytes: u64 = topics.iter().map(|topic| topic.bytes).sum();
+    topics.into_iter().max_by_key(|topic| topic.bytes).filter(|_| kept_bytes >= DELAYING_BYTES_MIN)
+}
+
+/// Returns a word for machines and a sentence that say when removed records leave the disks.
+fn erasure_status_and_message(topic: &TopicSummary, erasure: TopicErasure) -> (&'static str, String) {
+    let stays = "removed records stay on disk and in new backups";
+    match erasure {
+        TopicErasure::Done if topic.partitions.iter().all(|it| it.first == Offset(0)) => {
+            ("done", "no record was removed".to_owned())
+        }
+        TopicErasure::Done => ("done", "done: removed records are no longer on disk".to_owned()),
+        TopicErasure::Within(ms) => {
+            let time = match ms.div_ceil(3_600_000) {
+                hours @ ..=48 => format_ungrouped_count(hours, "hour"),
+                hours => format_ungrouped_count(hours.div_ceil(24), "day"),
+            };
+            ("scheduled", format!("{stays} for up to about {time}"))
+        }
+        TopicErasure::AfterAppends => {
+            ("after-appends", format!("{stays} until new records push them out of `keep_bytes`"))
+        }
+        TopicErasure::AfterTrim(offset) => (
+            "never",
+            format!(
+                "never: {stays}, unless you set `keep_hours` or run `sequor trim --before {offset}`. Both also remove \
+                 the records without a topic, and those of all topics with the log's retention"
+            ),
+        ),
+        TopicErasure::Blocked => (
+            "never",
+            format!("never: {stays}, because their segments hold data that is kept. See `sequor check`"),
+        ),
+    }
+}
+
+pub(super) async fn describe_topic(
+    client: &Client,
+    name: &str,
+    format: OutputFormat,
+) -> Result<(), CliError> {
+    let topic = TopicSummary::fetch(client, name).await?;
+    let mut erasure = TopicErasure::Done;
+    for partition in &topic.partitions {
+        erasure = erasure.max(client.topics().erasure(&partition.name).await?);
+    }
+    let (word, sentence) = erasure_status_and_message(&topic, erasure);
+    let delaying = find_topic_delaying_erasure(client, erasure).await;
+    let delay = delaying.as_ref().map(|kept| {
+        let name = sanitize(&kept.display_name());
+        let size = humanize::format_bytes(kept.bytes);
+        let text = format!(
+            "a segment with kept records stays until more has been trimmed than topics keep. The topic {name} keeps \
+             {size}: trim it, or wait for more records to pass through the log"
+        );
+        ("delay", text)
+    });
+
+    buffered_stdout::print(&match format {
+        OutputFormat::Json => {
+            let json = DescriptionJson {
+                topic: topic.to_json(),
+                erasure: word,
+                erasure_within_ms: if let TopicErasure::Within(ms) = erasure { Some(ms) } else { None },
+                erasure_delayed_by: delaying.as_ref().map(|kept| kept.name.as_str()),
+            };
+            serde_json::to_string(&json).expect("a description has only string keys") + "\n"
+        }
+        OutputFormat::Table => {
+            let compaction = (topic.retention() == TopicRetention::FOREVER).then(|| {
+                (
+                    "compaction",
+                    "none: every record is kept, also with Kafka's cleanup.policy=compact".to_owned(),
+                )
+            });
+            let lines = COLUMNS
+                .into_iter()
+                .zip(topic.to_row())
+                .chain(compaction)
+                .chain([("erasure", sentence)])
+                .chain(delay);
+            let details: String = lines.map(|(label, value)| format!("{label:<14}{value}\n")).collect();
+            let partitions: Vec<_> = topic.partitions.into_iter().map(TopicSummary::from).collect();
+            if partitions.len() == 1 { details } else { format!("{details}\n{}", render_table(&partitions)) }
+        }
+    })
+}
