@@ -3,7 +3,7 @@
 
     benches/perf/kafka-gateway.py [--rounds 5] PROGRAMS    PROGRAMS has a release build of `sequor` (feature `gateway`)
 
-Requires Linux, Java 17 and Maven. sequor has three brokers and one gateway. Kafka has three combined nodes with the
+Requires Linux, kcat, Java 17 and Maven. sequor has three brokers and a gateway. Kafka has three combined nodes with the
 JVM options of kafka-server-start.sh, three replicas and flush.messages=1. Each round uses new topics with one
 partition, records of 128 bytes, and idempotent producers with acks=all. Other client settings are the defaults.
 
@@ -14,10 +14,14 @@ partition, records of 128 bytes, and idempotent producers with acks=all. Other c
 | consuming a backlog | kafka-consumer-perf-test on that topic, without the time to join the group |
 | anonymous memory | the sum of RssAnon of all server processes after each round |
 | takeover | two kafka-console-consumer in one group: the one that receives records is killed |
+| kcat | 500,000 JSON orders (91 MB), or as many random bytes. CPU time and written bytes are those of all servers |
+| written to the disks | kcat with zstd, repeated until each broker has filled about ten segments of 64 MiB |
 
-Each rate includes the warm-up of the tool's JVM. The first round warms up the servers, and is discarded.
+Each rate includes the warm-up of the tool's JVM. The first rounds warm up the servers, and are discarded. While one
+system is measured, the other ones are idle.
 """
-import argparse, collections, concurrent.futures, os, re, statistics, sys, tempfile, time
+import argparse, collections, concurrent.futures, filecmp, json, os, pathlib, random, re, statistics, subprocess, sys
+import tempfile, time
 
 sys.dont_write_bytecode = True
 sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../system/compat/kafka-programs"))
@@ -29,6 +33,13 @@ SERVER_JVM, TOOL_JVM = f"-Xmx1G -Xms1G {JVM}".split(), f"-Xmx512M {JVM}".split()
 GROUP_TOOL = "consumer.group.ConsumerGroupCommand"
 PROTOCOLS = ["classic", "consumer"]
 UNBATCHED = "batch.size=0 linger.ms=0 max.in.flight.requests.per.connection=1"
+KCAT_UNBATCHED = "-X batch.num.messages=1 -X linger.ms=0"
+IDEMPOTENT = "-X enable.idempotence=true"
+# By default, librdkafka pauses for up to a second whenever a server has filled its queue.
+FULL_QUEUE = "-X queued.min.messages=1000000 -X queued.max.messages.kbytes=1000000"
+ORDERS = 500_000
+TEN_SEGMENTS_MB = 10 * (64 << 20) / 1e6
+IDLE_S = 5
 
 
 def start_kafka(processes):
@@ -48,6 +59,19 @@ def start_kafka(processes):
     for _, broker, _ in nodes:
         wait_for_listener(broker)
     return ",".join(addresses[:3])
+
+
+def write_orders(path, count):
+    draw = random.Random(1)
+    with open(path, "w") as file:
+        for number in range(count):
+            item = {"sku": f"SKU-{draw.randrange(5000):05}", "quantity": draw.randint(1, 9)}
+            print(json.dumps({
+                "order": number, "customer": f"customer-{draw.randrange(100_000):06}", "items": [item],
+                "total": draw.randrange(100_000) / 100, "currency": draw.choice(["EUR", "USD", "GBP"]),
+                "status": draw.choice(["created", "paid", "shipped"]), "created_ms": 1_800_000_000_000 + 37 * number,
+                "channel": draw.choice(["web", "app", "store"]),
+            }, separators=(",", ":")), file=file)
 
 
 class System:
@@ -84,6 +108,59 @@ class System:
             with open(f"/proc/{server.pid}/status") as status:
                 total_kib += int(re.search(r"RssAnon:\s+(\d+)", status.read())[1])
         return total_kib / 1024
+
+    def cpu_ms(self):
+        # The CPU clock of a process is exact, and includes the threads that have ended (clock_getcpuclockid(3)).
+        return sum(1000 * time.clock_gettime(~server.pid << 3 | 2) for server in self.servers)
+
+    def written_mb(self):
+        counters = [pathlib.Path(f"/proc/{server.pid}/io").read_text() for server in self.servers]
+        return sum(int(re.search(r"\nwrite_bytes: (\d+)", text)[1]) for text in counters) / 1e6
+
+    def log_mb(self, topic):
+        """Returns the size of one replica of a topic, as `DescribeLogDirs` reports it."""
+        return int(re.search(r'"size":(\d+)', self.tool("LogDirsCommand", f"--describe --topic-list {topic}"))[1]) / 1e6
+
+    def kcat(self, row, topic, arguments, output=None):
+        """Returns the rows for the duration of a command, and for the servers' CPU time."""
+        cpu_ms = self.cpu_ms()
+        started = time.monotonic()
+        subprocess.run(["kcat", "-b", self.address, "-t", topic, *arguments.split()], check=True, stdout=output)
+        took_ms = 1000 * (time.monotonic() - started)
+        return {f"{row}, ms": took_ms, f"{row}, ms of CPU": self.cpu_ms() - cpu_ms}
+
+    def kcat_round_trip(self, name, topic, orders, count, arguments):
+        self.create(topic)
+        rows = self.kcat(f"kcat produces {name}", topic, f"-P -l {arguments} {orders}")
+        with tempfile.NamedTemporaryFile() as output:
+            rows |= self.kcat(f"kcat consumes {name}", topic, f"-C -q -o beginning -c {count} {FULL_QUEUE}", output)
+            expect("the consumed records equal the input", filecmp.cmp(orders, output.name, shallow=False), True)
+        return rows
+
+    def kcat_rows(self, number, directory):
+        orders = f"{directory}/orders"
+        rows = self.kcat_round_trip("uncompressed", f"plain-{number}", orders, ORDERS, IDEMPOTENT)
+        rows |= self.kcat_round_trip("zstd", f"zstd-{number}", orders, ORDERS, f"{IDEMPOTENT} -z zstd")
+        rows |= self.kcat_round_trip("random bytes", f"noise-{number}", f"{directory}/noise", ORDERS, IDEMPOTENT)
+        rows |= self.kcat_round_trip("2,000 unbatched", f"few-{number}", f"{directory}/few", 2000, KCAT_UNBATCHED)
+        return rows
+
+    def disk_rows(self, directory):
+        self.create("disk")
+        produce = lambda: self.kcat("", "disk", f"-P -l {IDEMPOTENT} -z zstd {directory}/orders")
+        produce()
+        log_mb = self.log_mb("disk")
+        repeats = round(TEN_SEGMENTS_MB / log_mb)
+        before_mb = self.written_mb()
+        for _ in range(repeats):
+            produce()
+        return {"zstd: size of the log, kB": 1000 * log_mb,
+                "zstd: written to the disks, MB": (self.written_mb() - before_mb) / repeats}
+
+    def idle_cpu(self, _number):
+        cpu_ms = self.cpu_ms()
+        time.sleep(IDLE_S)
+        return {"idle, ms of CPU per s": (self.cpu_ms() - cpu_ms) / IDLE_S}
 
     def takeover(self, topic, protocol):
         """Returns the seconds from the kill of the active consumer to the first record of the standby."""
@@ -142,24 +219,36 @@ def main():
     options.add_argument("--takeovers", type=int, default=3, help="rounds of takeovers, each over a minute long")
     options.add_argument("--single", type=int, default=3000, help="records that are produced one at a time")
     options.add_argument("--batched", type=int, default=1_000_000, help="records that are produced in batches")
+    options.add_argument("--baseline", metavar="PROGRAMS", help="another build of sequor, for a third column")
     options.add_argument("programs")
     options = options.parse_args()
     install()
     load_average, rates = os.getloadavg()[0], lambda system, number: system.rates(number, options)
     with (tempfile.TemporaryDirectory() as directory, Processes(f"{directory}/sequor") as ours,
-          Processes(f"{directory}/kafka") as theirs):
+          Processes(f"{directory}/kafka") as theirs, Processes(f"{directory}/baseline") as baseline):
         systems = {"sequor": System(ours, start_sequor(ours, os.path.realpath(options.programs))[0]),
                    "Kafka": System(theirs, start_kafka(theirs))}
+        if options.baseline:
+            systems["baseline"] = System(baseline, start_sequor(baseline, os.path.realpath(options.baseline))[0])
+        write_orders(f"{directory}/orders", ORDERS)
+        write_orders(f"{directory}/few", 2000)
+        with open(f"{directory}/noise", "wb") as noise:
+            noise.writelines(random.randbytes(181).replace(b"\n", b" ") + b"\n" for _ in range(ORDERS))
+        kcat = lambda system, number: system.kcat_rows(number, directory)
+        alternate(systems, [-1, 0], kcat)
+        results = alternate(systems, range(1, 1 + options.rounds), kcat)
+        results |= alternate(systems, [0], lambda system, _: system.disk_rows(directory))
+        results |= alternate(systems, range(options.rounds), System.idle_cpu)
         alternate(systems, [0], rates)
-        results = alternate(systems, range(1, 1 + options.rounds), rates)
+        results |= alternate(systems, range(1, 1 + options.rounds), rates)
         results |= alternate(systems, range(options.takeovers), System.takeovers)
     print(f"{os.cpu_count()} cores, load average {load_average:.1f} at the start; median (min to max)\n")
-    print(f"| | sequor | Kafka {version('kafka_2.13')} | times Kafka |\n|---|--:|--:|--:|")
+    print(f"| | {' | '.join(systems)} | times Kafka {version('kafka_2.13')} |\n|---|{'--:|' * len(systems)}--:|")
     for row, by_system in results.items():
         values = by_system.values()
         medians = [statistics.median(each) for each in values]
         cells = [f"{median:,.0f} ({min(each):,.0f} to {max(each):,.0f})" for median, each in zip(medians, values)]
-        print(f"| {row} | {cells[0]} | {cells[1]} | {medians[0] / medians[1]:.2f} |")
+        print(f"| {row} | {' | '.join(cells)} | {medians[0] / medians[1]:.2f} |")
 
 
 if __name__ == "__main__":

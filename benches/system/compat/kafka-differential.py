@@ -24,24 +24,30 @@ listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT offsets.
 offsets.topic.num.partitions=1 group.initial.rebalance.delay.ms=0 group.consumer.assignment.interval.ms=0
 group.consumer.assignor.offload.enable=false log.initial.task.delay.ms=86400000 log.index.size.max.bytes=65536"""
 TIMEOUT_S, NOW_MS, HOUR_MS = 120, int(time.time() * 1000), 3_600_000
+# The partition counts of an episode's topics at its start, when the third one does not exist.
+PARTITIONS = [3, 1]
+LATEST = -1
+EARLIEST = -2
+MAX_TIMESTAMP = -3
+EARLIEST_LOCAL = -4
+LATEST_TIERED = -5
+# The special timestamps of ListOffsets, each with the version that introduced it.
+SPECIAL_TIMESTAMPS = {LATEST: 1, EARLIEST: 1, MAX_TIMESTAMP: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9}
 # Texts, addresses and random ids, and the leader epochs that sequor does not offer.
 IGNORED = {"throttle_time_ms", "error_message", "record_errors", "cluster_id", "controller_id", "node_id", "port",
            "leader_id", "replica_nodes", "isr_nodes", "producer_id", "leader_epoch", "committed_leader_epoch"}
 ERROR, ANY = "error_code", "(?s).*"
 # By row of docs/kafka.md: the APIs, a fact about the request, and patterns for the field, Kafka's value and sequor's.
 KNOWN = {
-    "partitions": [("Metadata", "3 partitions", r"partitions\.\[[12]\].*", ANY, "None"),
-                   ("CreateTopics", "", "num_partitions", "3", "1")],
-    "a first batch whose sequence number is not 0": [("Produce", "first batch", ERROR, "0", "59")],
+    "a first batch whose sequence number is not 0": [("Produce", "late start", ERROR, "0", "59")],
     "a used sequence number with other records": [("Produce", "other records", ERROR, "0", "45")],
     "a retry of a batch older than the last five": [("Produce", "old retry", ERROR, "45", "0|46")],
-    "size of a batch": [("Produce", "large batch", ERROR, "0", "10")],
+    "size of a batch": [("Produce", "large batch", ERROR, "0", "10"), ("Produce", "large record", ERROR, "0", "10")],
     "keys and headers": [("Produce", "large key or headers", ERROR, "0", "87")],
-    "a header whose value is null": [("Fetch", "", "header", "None", "b''")],
-    "`Produce` to a topic that does not exist": [("Produce", "no topic", ERROR, "3", "0|59")],
     "a `Produce` response": [("Produce", "", "log_start_offset|log_append_time_ms", r"\d+", "-1")],
     "`DeleteRecords` under a running consumer": [
         ("Fetch", "continues", ERROR, "1", "0"), ("Fetch", "continues", "log_start_offset", ANY, r"\d+")],
+    "the offset of the largest timestamp": [("ListOffsets", "deleted maximum", "offset|timestamp", ANY, ANY)],
     "topic names": [("CreateTopics DeleteTopics Metadata DescribeConfigs IncrementalAlterConfigs AlterConfigs",
                      "odd name", ERROR, "3|17|42", "0|3|17")],
     "`Metadata` that creates a topic": [("Metadata", "creates", ERROR, "3", "0")],
@@ -53,10 +59,11 @@ KNOWN = {
     "a `DeleteTopics` response": [("DeleteTopics", "", "topic_id", ANY, "None")],
     "a request with several errors": [
         ("Produce", "", ERROR, "3", "10|21|32|87"), ("OffsetCommit", "", ERROR, "[1-9].*", "12"),
+        ("Produce", "late start", ERROR, "3", "59"),
         ("CreateTopics IncrementalAlterConfigs AlterConfigs", "wrong value", ERROR, "40", "3|17|37|38"),
         ("CreateTopics IncrementalAlterConfigs AlterConfigs", "odd name", ERROR, "17", "37|38|40")],
     "a first `JoinGroup`": [("JoinGroup", "first join", ERROR, "79", "0")],
-    "a commit for a topic that another member owns": [("OffsetCommit", "other owner", ERROR, "0", "22|113")],
+    "a commit for a partition that another member owns": [("OffsetCommit", "other owner", ERROR, "0", "22|113")],
     "a commit of a negative offset": [("OffsetFetch", "negative", "name|partitions.*", ANY, "None|-1|")],
     "a group without members and offsets": [
         ("OffsetCommit ConsumerGroupHeartbeat", "Dead", ERROR, "22|69", "25"),
@@ -69,6 +76,7 @@ KNOWN = {
     "a static classic member restarts with other topics": [
         ("DescribeGroups JoinGroup", "other topics", "is_joining|leader|members.*", "False|member-.*|None", ANY)],
     "heartbeat interval of KIP-848": [("ConsumerGroupHeartbeat", "", "heartbeat_interval_ms", "0|5000", "3000")],
+    "new partitions in a KIP-848 group": [("ConsumerGroupHeartbeat", "just grown", r"owners\..*", ANY, ANY)],
     "a KIP-848 group": [
         ("DescribeGroups", "KIP-848", ".*", "Dead|None|", ANY), ("OffsetCommit", "KIP-848", ERROR, "35", "0|113")],
 }
@@ -144,7 +152,8 @@ def build(kind, fields):
 def flatten(value, names={}, path=""):
     """Returns the leaves of a response by path. `names` replaces the ids that a server has chosen."""
     if isinstance(value, list) and value and isinstance(value[0], dict):
-        key = next((key for key in ["name", "group_id", "member_id", "offset"] if key in value[0]), None)
+        keys = ["name", "group_id", "member_id", "partition_index", "index", "offset"]
+        key = next((key for key in keys if key in value[0]), None)
         value = {f"[{names.get(it[key], it[key]) if key else index!r:.40}]": it for index, it in enumerate(value)}
     if not isinstance(value, dict):
         return {} if value in ([], None) else {path: str(names.get(str(value), value))}
@@ -156,8 +165,16 @@ def without_topic_ids(_server, response):
     return dict(topics=[it | dict(topic_id=None) for it in response["topics"]])
 
 
-def one(topic, partition_index=0, **fields):
-    return [dict(name=topic, partitions=[dict(partition_index=partition_index, **fields)])]
+def partitions_of(topic, indexes, **fields):
+    return [dict(name=topic, partitions=[dict(partition_index=index, **fields) for index in indexes])]
+
+
+def decode_records(data, start):
+    for batch in kafka.record.MemoryRecords(bytes(data or b"")):
+        assert batch.validate_crc()
+        yield from (dict(offset=it.offset, timestamp=it.timestamp, key=it.key, value=it.value,
+                         headers=[dict(key=key, header=value) for key, value in it.headers])
+                    for it in batch if it.offset >= start)
 
 
 class Server:
@@ -192,9 +209,15 @@ class Server:
             resources = [topic | dict(configuration_keys=["retention.bytes"])]
             wait_for("Kafka's metadata", lambda: value in str(self.call("DescribeConfigs", 1, resources=resources)))
 
-    def end(self, topic):
-        """Returns the end offset of a topic, or -1 if it does not exist."""
-        response = self.call("ListOffsets", 1, replica_id=-1, topics=one(topic, timestamp=-1))
+    def topic(self, name):
+        return self.call("Metadata", 12, topics=[dict(name=name)], allow_auto_topic_creation=False)["topics"][0]
+
+    def end(self, topic, index=0):
+        """Returns the end offset of a partition, or -1 if it does not exist."""
+        return self.offset(topic, index, LATEST)
+
+    def offset(self, topic, index, timestamp):
+        response = self.call("ListOffsets", 7, replica_id=-1, topics=partitions_of(topic, [index], timestamp=timestamp))
         return response["topics"][0]["partitions"][0]["offset"]
 
     def state(self, group):
@@ -210,7 +233,9 @@ class Episode:
         self.topics = [f"t{number}-{index}-{self.pick('a', 'A.b', 'x' * 230)}" for index in range(3)]
         self.group = f"g{number}-" + self.pick("a", "a/b *,%\né", "x" * 2000)
         self.members, self.names = {}, (f"member-{index}" for index in range(1000))
-        topics = [dict(name=name, num_partitions=1, replication_factor=1) for name in self.topics[:2]]
+        counts = dict(zip(self.topics, PARTITIONS))
+        self.partitions = [(name, index) for name in counts for index in range(counts[name])]
+        topics = [dict(name=name, num_partitions=counts[name], replication_factor=1) for name in counts]
         self.both("CreateTopics", dict(topics=topics), view=without_topic_ids)
 
     def pick(self, *choices):
@@ -218,6 +243,10 @@ class Episode:
 
     def rarely(self, usual, *unusual, chance=0.08):
         return self.pick(*unusual) if self.random.random() < chance else usual
+
+    def indexes(self):
+        """Returns some partition numbers, which a topic need not have."""
+        return self.random.sample(range(4), self.pick(1, 2, 4))
 
     def version(self, api, lowest=0):
         schema = message(f"{api}Request")
@@ -228,7 +257,7 @@ class Episode:
         version = self.version(api) if version is None else version
         requests = [fields(server) if callable(fields) else fields for server in self.servers]
         responses = [view(server, server.call(api, version, via, **it)) for server, it in zip(self.servers, requests)]
-        if api in ("CreateTopics", "DeleteTopics", "IncrementalAlterConfigs", "AlterConfigs"):
+        if api in ("CreateTopics", "CreatePartitions", "DeleteTopics", "IncrementalAlterConfigs", "AlterConfigs"):
             self.kafka.barrier()
         return self.compare(api, version, requests[0], responses, facts)
 
@@ -262,16 +291,24 @@ class Episode:
             raise EndOfEpisode
         return all(pair[0] == "0" for pair in errors.values())
 
-    def commit(self, topic=None, identity=lambda server: {}, facts=[], route=()):
+    def grow(self):
+        topics = [dict(name=self.pick(*self.topics), count=self.random.randrange(7), assignments=None)]
+        fields = dict(topics=topics, timeout_ms=30_000, validate_only=self.rarely(False, True))
+        return self.both("CreatePartitions", fields)
+
+    def commit(self, topic=None, indexes=None, identity=lambda server: {}, facts=[], route=()):
         """`route` is the version and the connection."""
-        topic, offset = topic or self.pick(*self.topics), self.rarely(self.random.randrange(20), -1, 1 << 62)
-        text = self.rarely(self.pick("", "é", None), "x" * 4096, "x" * 4097)
-        topics = one(topic, self.rarely(0, 1), committed_offset=offset, committed_metadata=text)
+        offset = self.rarely(self.random.randrange(20), -1, 1 << 62)
+        partitions = [dict(partition_index=index, committed_offset=offset + position,
+                           committed_metadata=self.rarely(self.pick("", "é", None), "x" * 4096, "x" * 4097))
+                      for position, index in enumerate(indexes or self.indexes())]
+        topics = [dict(name=topic or self.pick(*self.topics), partitions=partitions)]
         self.facts.add("negative" if offset < 0 else "")
         self.both("OffsetCommit", lambda it: identity(it) | dict(group_id=self.group, topics=topics), facts, *route)
 
     def fetch_offsets(self):
-        version, topics = self.version("OffsetFetch"), [dict(name=it, partition_indexes=[0, 1]) for it in self.topics]
+        version = self.version("OffsetFetch")
+        topics = [dict(name=it, partition_indexes=self.indexes()) for it in self.topics]
         topics = self.pick(topics, None) if version > 1 else topics
         group = dict(group_id=self.group, topics=topics)
         self.both("OffsetFetch", group | dict(groups=[group]), version=version)
@@ -284,21 +321,30 @@ class Episode:
         self.both("FindCoordinator", dict(key=self.group, coordinator_keys=[self.group, "other"]))
 
     def delete_group(self):
-        self.both("OffsetDelete", dict(group_id=self.group, topics=one(self.pick(*self.topics), self.rarely(0, 1))))
+        topics = partitions_of(self.pick(*self.topics), self.indexes())
+        self.both("OffsetDelete", dict(group_id=self.group, topics=topics))
         self.fetch_offsets()
         self.both("DeleteGroups", dict(groups_names=[self.group]))
 
 
 class Records(Episode):
-    WEIGHTS = dict(produce=6, produce_idempotent=14, fetch=8, list_offsets=5, delete_records=1, init_producer=1)
+    WEIGHTS = dict(produce=6, produce_idempotent=14, fetch=8, list_offsets=5, delete_records=1, init_producer=1,
+                   grow=1)
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
         self.stored = collections.defaultdict(list)  # The batches of each producer and partition.
-        self.read_to = {}  # Where the last fetch of each topic has ended.
+        self.busiest = self.pick(*self.partitions)
+        self.read_to = {}  # Where the last fetch of each partition has ended.
 
     def target(self):
-        return self.rarely((self.pick(0, 0, 0, 1), 0), (2, 0), (0, 1), chance=0.04)
+        """Returns a topic and a partition. One is preferred, so that its producers get a long history."""
+        missing = [(self.topics[0], 3), (self.topics[1], 1), (self.topics[2], 0)]
+        return self.rarely(self.pick(self.busiest, self.pick(*self.partitions)), *missing, chance=0.1)
+
+    def targets(self):
+        topic, index = self.target()
+        return topic, self.pick([index], self.indexes())
 
     def timestamp(self):
         return self.rarely(NOW_MS + self.random.randrange(-50, 50), 0, NOW_MS - 900 * HOUR_MS, NOW_MS + HOUR_MS // 2)
@@ -308,26 +354,35 @@ class Records(Episode):
         headers = lambda: [(self.pick("a", "b", "", "é"), data()) for _ in range(self.pick(0, 0, 1, 3))]
         return [(self.timestamp(), data(), data(), headers()) for _ in range(count)]
 
-    def append(self, topic, index, records, producer, facts):
+    def append(self, topic, batches, producer, facts):
+        """`batches` has the records of each partition."""
+        def encode(records):
+            builder = kafka.record.default_records.DefaultRecordBatchBuilder(2, codec, False, *producer, 1 << 30)
+            for offset, record in enumerate(records):
+                builder.append(offset, *record)
+            return bytes(builder.build())
+
         version = self.version("Produce")
         codec = self.random.randrange(5 if version >= 7 else 4)
-        builder = kafka.record.default_records.DefaultRecordBatchBuilder(2, codec, False, *producer, 1 << 30)
-        for offset, record in enumerate(records):
-            builder.append(offset, *record)
-        data = [dict(name=self.topics[topic], partition_data=[dict(index=index, records=bytes(builder.build()))])]
+        data = [dict(name=topic, partition_data=[dict(index=it, records=encode(batches[it])) for it in batches])]
         fields = dict(transactional_id=None, acks=self.rarely(self.pick(-1, 1), 2), timeout_ms=30_000, topic_data=data)
-        self.both("Produce", fields, [*facts, topic == 2 and "no topic", f"{codec=} {producer=}"], version)
+        self.both("Produce", fields, [*facts, f"{codec=} {producer=}"], version)
 
     def produce(self):
         fact, *record = self.rarely(
             ("", -1, None, None, []), ("future", NOW_MS + 48 * HOUR_MS, None, b"", []),
-            ("large batch", 0, None, bytes(1_200_000), []), ("large key or headers", 0, bytes(70_000), b"", []),
+            ("large record", 0, None, bytes(1_200_000), []), ("large key or headers", 0, bytes(70_000), b"", []),
             ("large key or headers", 0, None, b"", [("a", b"")] * 65), chance=0.05)
-        self.append(*self.target(), self.records(self.pick(0, 1, 20)) + [record], (-1, -1, -1), [fact])
+        topic, indexes = self.targets()
+        batches = {index: self.records(self.pick(1, 20)) for index in indexes}
+        megabytes = self.rarely(0, 2, 2, 9, chance=0.04)
+        filler = [(0, None, bytes(1_000_000), [])] * megabytes
+        batches[self.pick(*indexes)] = self.records(self.pick(0, 1, 20)) + filler + [record]
+        self.append(topic, batches, (-1, -1, -1), [fact, megabytes > 8 and "large batch"])
 
     def produce_idempotent(self):
         (topic, index), producer, records = self.target(), self.pick(1, 1, 1, 2), self.records(self.pick(1, 2, 3))
-        stored, end = self.stored[producer, topic, index], self.kafka.end(self.topics[topic])
+        stored, end = self.stored[producer, topic, index], self.kafka.end(topic, index)
         kinds = ["next"] * 16 + ["retry"] * 5 + ["other records", "gap", "overlap", "new epoch", "old epoch"]
         kind, (epoch, first, last) = (self.pick(*kinds), stored[-1]) if stored else ("first batch", (0, 0, []))
         following, age = first + len(last), self.random.randrange(len(stored) or 1)
@@ -336,56 +391,69 @@ class Records(Episode):
                  "gap": (epoch, following + self.pick(1, 1000), records),
                  "overlap": (epoch, following - 1, self.records(2)), "old epoch": (epoch - 1, following, records),
                  "new epoch": (epoch + 1, self.pick(0, 0, following), records)}[kind]
-        facts = [kind, kind == "retry" and age >= 5 and "old retry"]
-        self.append(topic, index, batch[2], (producer, max(batch[0], 0), batch[1]), facts)
-        stored += [(max(batch[0], 0), *batch[1:])] if self.kafka.end(self.topics[topic]) > end else []
+        facts = [kind, kind == "retry" and age >= 5 and "old retry", not stored and batch[1] > 0 and "late start"]
+        self.append(topic, {index: batch[2]}, (producer, max(batch[0], 0), batch[1]), facts)
+        stored += [(max(batch[0], 0), *batch[1:])] if self.kafka.end(topic, index) > end else []
 
     def init_producer(self):
         self.both("InitProducerId", dict(transactional_id=None, transaction_timeout_ms=60_000))
 
     def fetch(self):
-        """Reads to the end of a topic, because the servers may divide the records into responses differently."""
+        """Reads to the end of some partitions, because the servers may divide the records differently."""
         def read(server):
-            records, offset = [], start
-            lookup = dict(topics=[dict(name=self.topics[topic])], allow_auto_topic_creation=False)
-            topic_id = server.call("Metadata", 12, **lookup)["topics"][0]["topic_id"] or uuid.uuid4()
-            while True:
-                partitions = [dict(partition=index, fetch_offset=offset, partition_max_bytes=limit)]
-                topics = [dict(topic=self.topics[topic], topic_id=topic_id, partitions=partitions)]
-                response = server.call("Fetch", version, topics=topics, **fields)
-                [partition] = response["responses"][0]["partitions"]
-                for batch in kafka.record.MemoryRecords(bytes(partition["records"] or b"")):
-                    assert batch.validate_crc()
-                    records += [dict(offset=it.offset, timestamp=it.timestamp, key=it.key, value=it.value,
-                                     headers=[dict(key=key, header=value) for key, value in it.headers])
-                                for it in batch if it.offset >= offset]
-                previous, offset = offset, start + len(records)
-                if partition[ERROR] or offset in (previous, end):
-                    self.read_to[topic, index] = offset
-                    return response | dict(responses=partition | dict(records=records))
+            topic_id = server.topic(topic)["topic_id"] or uuid.uuid4()
+            records = {index: [] for index in indexes}
+            results = {}
+            offsets = dict(starts)
+            while offsets:
+                partitions = [dict(partition=it, fetch_offset=offsets[it], partition_max_bytes=limit) for it in offsets]
+                topics = [dict(topic=topic, topic_id=topic_id, partitions=partitions)]
+                # A gateway that has read to the end learns of new records a moment after their acknowledgement.
+                wait_ms = 5000 * any(offsets[it] < ends[it] for it in offsets)
+                response = server.call("Fetch", version, topics=topics, max_wait_ms=wait_ms, **fields)
+                previous = dict(offsets)
+                for partition in (it for each in response["responses"] for it in each["partitions"]):
+                    index = partition["partition_index"]
+                    records[index] += decode_records(partition["records"], offsets[index])
+                    results[index] = partition | dict(records=records[index])
+                    offsets[index] = self.read_to[topic, index, by_id] = starts[index] + len(records[index])
+                    if partition[ERROR] or offsets[index] == ends[index]:
+                        del offsets[index]
+                if offsets == previous:
+                    break
+            return response | dict(responses=list(results.values()))
 
-        (topic, index), version, limit = self.target(), self.version("Fetch"), self.pick(1, 5000, 1 << 20)
-        end, position = self.kafka.end(self.topics[topic]), self.read_to.get((topic, index), 0)
-        start = self.rarely(self.pick(position, self.random.randint(0, max(end, 0))), end + 1, -1)
-        # A gateway that has read to the end learns of new records a moment after their acknowledgement.
-        fields = dict(max_wait_ms=5000 * (start < end), min_bytes=1, max_bytes=limit, isolation_level=self.pick(0, 1))
-        responses, facts = list(map(read, self.servers)), [start == position and "continues"]
-        self.compare("Fetch", version, (self.topics[topic], index, start, fields), responses, facts)
+        topic, indexes = self.targets()
+        version = self.version("Fetch")
+        by_id = version >= 13  # The gateway keeps separate positions for fetches by id and by name.
+        limit = self.pick(1, 5000, 1 << 20)
+        ends = {index: self.kafka.end(topic, index) for index in indexes}
+        positions = {index: self.read_to.get((topic, index, by_id), 0) for index in indexes}
+        starts = {index: self.rarely(self.pick(positions[index], self.random.randint(0, max(end, 0))), end + 1, -1)
+                  for index, end in ends.items()}
+        fields = dict(min_bytes=1, max_bytes=limit, isolation_level=self.pick(0, 1))
+        facts = [starts.items() & positions.items() and "continues"]
+        self.compare("Fetch", version, (topic, starts, fields), list(map(read, self.servers)), facts)
 
     def list_offsets(self):
-        (topic, index), timestamp = self.target(), self.pick(-1, -2, self.timestamp(), self.timestamp())
-        topics = one(self.topics[topic], index, timestamp=timestamp)
-        self.both("ListOffsets", dict(replica_id=-1, isolation_level=self.pick(0, 1), topics=topics))
+        timestamp = self.pick(*SPECIAL_TIMESTAMPS, *(self.timestamp() for _ in range(3)))
+        version = self.version("ListOffsets", SPECIAL_TIMESTAMPS.get(timestamp, 1))
+        topic, indexes = self.targets()
+        topics = partitions_of(topic, indexes, timestamp=timestamp)
+        is_deleted = timestamp == MAX_TIMESTAMP and any(
+            0 <= self.kafka.offset(topic, it, timestamp) < self.kafka.offset(topic, it, EARLIEST) for it in indexes)
+        fields = dict(replica_id=-1, isolation_level=self.pick(0, 1), topics=topics, timeout_ms=30_000)
+        self.both("ListOffsets", fields, [is_deleted and "deleted maximum"], version)
 
     def delete_records(self):
-        topic, index = self.target()
-        offset = self.rarely(self.random.randint(0, self.kafka.end(self.topics[topic]) + 1), -1, -2)
-        self.both("DeleteRecords", dict(topics=one(self.topics[topic], index, offset=offset), timeout_ms=30_000))
+        topic, indexes = self.targets()
+        offset = self.rarely(self.random.randint(0, self.kafka.end(topic, indexes[0]) + 1), -1, -2)
+        self.both("DeleteRecords", dict(topics=partitions_of(topic, indexes, offset=offset), timeout_ms=30_000))
 
 
 class Topics(Episode):
     WEIGHTS = dict(create=4, delete=2, metadata=4, alter=4, describe=5, commit=3, fetch_offsets=3, inspect_group=1,
-                   delete_group=1)
+                   delete_group=1, grow=3)
     VALUES = {"retention.ms": ["-1", "86400000"], "retention.bytes": ["-1", "1000000000"],
               "cleanup.policy": ["delete", "compact", "compact,delete"]}
 
@@ -401,13 +469,11 @@ class Topics(Episode):
         return dict(name=name, value=value), [name, f"{value} value"]
 
     def create(self):
-        (setting, facts), name, count = self.setting(), self.name(), self.rarely(self.pick(1, -1), 0, 3)
+        (setting, facts), name, count = self.setting(), self.name(), self.rarely(self.pick(1, -1, 2, 5), 0)
         topic = dict(name=name, num_partitions=count, configs=self.pick([], [setting]),
                      replication_factor=self.rarely(self.pick(1, -1), 0) if count else 1)
-        fields = dict(topics=[topic], validate_only=self.rarely(False, True))
-        if self.both("CreateTopics", fields, facts, view=without_topic_ids) and count > 1:
-            self.both("Metadata", dict(topics=[dict(name=name)], allow_auto_topic_creation=False), ["3 partitions"], 4)
-            raise EndOfEpisode
+        fields = dict(topics=[topic] * self.rarely(1, 2), validate_only=self.rarely(False, True))
+        self.both("CreateTopics", fields, facts, view=without_topic_ids)
 
     def delete(self):
         name = self.name()
@@ -513,12 +579,15 @@ class ClassicGroup(Episode):
         if "other topics" in self.facts:
             raise EndOfEpisode
 
+    def owned(self, member, topic):
+        return [index for (name, index), owner in self.owners.items() if (name, owner) == (topic, member)]
+
     def sync(self):
         assignments, is_syncing = {}, self.kafka.state(self.group) == "CompletingRebalance"
         name, identity = self.caller(leader=is_syncing and self.leader)
-        self.owners = {topic: self.pick(*self.members) for topic in self.topics[:2]} if is_syncing else self.owners
+        self.owners = {it: self.pick(*self.members) for it in self.partitions} if is_syncing else self.owners
         for member in self.members if is_syncing else []:
-            owned = [(topic, [0]) for topic, owner in self.owners.items() if owner == member]
+            owned = [(topic, self.owned(member, topic)) for topic in self.topics[:2]]
             assignments[member] = kafka.protocol.consumer.ConsumerProtocolAssignment(0, owned, None).encode()
         protocol = dict(protocol_type="consumer", protocol_name="range")
         self.both("SyncGroup", lambda server: identity(server) | protocol | dict(assignments=[
@@ -538,15 +607,17 @@ class ClassicGroup(Episode):
 
     def member_commit(self):
         name, identity = self.caller("generation_id_or_member_epoch")
-        owned = [topic for topic, owner in self.owners.items() if owner == name]
-        topic = self.rarely(self.pick(*owned or self.topics[2:]), *self.topics)
-        self.commit(topic, identity, [self.owners.get(topic, name) != name and "other owner"], (None, name))
+        topic = self.pick(*[it for it in self.topics if self.owned(name, it)] or self.topics[2:])
+        own = topic, self.owned(name, topic) or [0]
+        topic, indexes = self.rarely(own, (self.pick(*self.topics), self.indexes()), chance=0.2)
+        facts = [self.owners.get((topic, index), name) != name and "other owner" for index in indexes]
+        self.commit(topic, indexes, identity, facts, (None, name))
 
 
 class ConsumerGroup(Episode):
     """KIP-848. The assignors differ, so the members converge after each change, and only the result is compared."""
     WEIGHTS = dict(join=4, subscribe=2, leave=2, wrong_heartbeat=3, member_commit=6, commit=1, fetch_offsets=2,
-                   inspect_group=1, delete_group=1)
+                   inspect_group=1, delete_group=1, grow=1)
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
@@ -565,19 +636,22 @@ class ConsumerGroup(Episode):
         return self.both("ConsumerGroupHeartbeat", request, via=name, view=self.apply)
 
     def owners(self, server, topic):
-        [found] = server.call("Metadata", 12, topics=[dict(name=topic)], allow_auto_topic_creation=False)["topics"]
-        return [name for name in self.members if any(it["topic_id"] == found["topic_id"] for it in server.owned[name])]
+        """Returns a sorted pair of a partition number and a member for each assignment."""
+        topic_id = server.topic(topic)["topic_id"]
+        return sorted((index, name) for name in self.members for it in server.owned[name]
+                      if it["topic_id"] == topic_id for index in it["partitions"])
 
-    def converge(self):
+    def converge(self, facts=[]):
         def result(server):
-            # A member learns of a revocation and confirms it. Then another one gets the topic, and confirms that.
+            # A member learns of a revocation and confirms it. Then another one gets the partition, and confirms that.
             codes = {self.apply(server, server.call(
                 "ConsumerGroupHeartbeat", 1, it, group_id=self.group, member_id=it, member_epoch=server.epochs[it],
                 topic_partitions=server.owned[it]))[ERROR] for it in [*self.members] * 4}
-            owners = {topic: [topic in self.members[it] for it in self.owners(server, topic)] for topic in self.topics}
-            return owners | dict(codes=sorted(codes))
+            owners = {topic: [(index, topic in self.members[it]) for index, it in self.owners(server, topic)]
+                      for topic in self.topics}
+            return dict(owners=owners, codes=sorted(codes))
 
-        self.compare("ConsumerGroupHeartbeat", 1, dict(converge=self.members), list(map(result, self.servers)))
+        self.compare("ConsumerGroupHeartbeat", 1, dict(converge=self.members), list(map(result, self.servers)), facts)
 
     def join(self, instance=None):
         name, topics = next(self.names), self.random.sample(self.topics, self.pick(1, 2, 3))
@@ -600,15 +674,23 @@ class ConsumerGroup(Episode):
         self.members.pop(name, None)
         self.join(self.instances[name]) if restarts else self.converge()
 
+    def grow(self):
+        if super().grow() and self.members:
+            self.converge(["just grown"])
+            time.sleep(3)
+            self.converge()
+
     def wrong_heartbeat(self):
         self.heartbeat(self.pick("stranger", *self.members), shift=1000)
 
     def member_commit(self):
         topic, shift = self.pick(*self.topics), self.rarely(0, 1000)
-        owners = self.owners(self.sequor, topic)
-        name = self.rarely(self.pick(*owners or self.members or ["stranger"]), "stranger", *self.members)
+        owners = dict(self.owners(self.sequor, topic))
+        name = self.rarely(self.pick(*owners.values() or self.members or ["stranger"]), "stranger", *self.members)
         identity = lambda server: dict(member_id=name, generation_id_or_member_epoch=server.epochs[name] + shift)
-        self.commit(topic, identity, [owners not in ([], [name]) and "other owner"], (self.rarely(9, 8), name))
+        indexes = self.rarely([index for index in owners if owners[index] == name], []) or self.indexes()
+        facts = [owners.get(index, name) != name and "other owner" for index in indexes]
+        self.commit(topic, indexes, identity, facts, (self.rarely(9, 8), name))
 
 
 def main():

@@ -7,13 +7,17 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"strconv"
 	"strings"
 )
 
 var (
-	name    = os.Getenv("NAME")
-	brokers = strings.Split(os.Getenv("KAFKA_BROKERS"), ",")
-	ctx     = context.Background()
+	name        = os.Getenv("NAME")
+	brokers     = strings.Split(os.Getenv("KAFKA_BROKERS"), ",")
+	password    = os.Getenv("PASSWORD")
+	partitions  = must(strconv.Atoi(os.Getenv("PARTITIONS")))
+	compression = os.Getenv("COMPRESSION")
+	ctx         = context.Background()
 )
 
 func main() {
@@ -21,13 +25,17 @@ func main() {
 		consume()
 		return
 	}
-	// `send` returns the index of the first value that was not acknowledged, and the reason.
+	// `send` returns the values that were not acknowledged, and the reason.
 	send := producer()
 	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
-		acknowledged, err := send(strings.Fields(input.Text()))
+		failed, err := send(strings.Fields(input.Text()))
 		report(err)
-		fmt.Println(acknowledged)
+		fmt.Println(strings.Join(failed, " "))
 	}
+}
+
+func partitionOf(value string) int {
+	return must(strconv.Atoi(value)) % partitions
 }
 
 func report(err error) {

@@ -4,43 +4,62 @@
     benches/system/compat/kafka-clients/run.py PROGRAMS [NAME...]        PROGRAMS has `sequor` (feature `gateway`)
 
 Each subdirectory is one client, with two scripts. Both run in a persistent per-client directory, and find their sources
-in $SOURCE. `start.*` connects to $KAFKA_BROKERS, and uses $NAME as its client id, its topic and its group.
+in $SOURCE. `start.*` connects to $KAFKA_BROKERS, and uses $NAME as its client id, its topic, its group and its user.
+It logs in with SASL PLAIN and $PASSWORD. The user has only the ACL rules that docs/kafka.md lists.
 
-- `install.sh` installs the client there, and prints its name and version.
-- `start.* produce` sends each word of an input line as a record with acks=all, and prints how many of them were
-  acknowledged before the first failure. It is given the others again.
+- `install.sh` installs the client there, and prints its name and version. `java-old`, `librdkafka-old` and
+  `kafka-python-old` differ in $OLD_RELEASE. The last two need `python3.11`.
+- `start.* produce` sends each number N of an input line as a record to the partition N modulo $PARTITIONS, with
+  acks=all and $COMPRESSION. It prints a line of those that were not acknowledged, and is given them again.
 - `start.* consume` prints the value of each record. `java-kip848` and `librdkafka-kip848` differ in $GROUP_PROTOCOL.
 
+Each topic has six partitions, and each group has three members. rskafka has no groups, so one consumer reads all.
 All clients run concurrently, and write a quarter of their records in each of the first four rounds. They reach the
 gateways through relays, which lose two Produce responses of each client in each of these rounds.
 
 | round | fault |
 |---|---|
-| `refused` | the first batch of each producer gets a retriable error, and the response to its retry is lost |
+| `refused` | the first request of each producer gets a retriable error, and the response to its retry is lost |
 | `leader` | the leader of the brokers is killed just after each producer has sent a batch |
 | `gateway-1`, `gateway-2` | this gateway is killed after it has stored batches, whose responses are lost |
 | `expired` | the producers are deleted, and both gateways restart three days later, by `faketime` |
 
-Fails if a record is lost or reordered in the topic or at the consumer, if an idempotent producer duplicates one, if a
-fault misses a client, or if a group of three consumers does not settle, or rebalances while nothing fails.
+Fails if a record is lost or reordered within a partition, as stored or as consumed, if an idempotent producer
+duplicates one, if a fault misses a client, or if a producer does not use its codec. Also fails if the members of a
+group do not share the partitions evenly, or if it rebalances while nothing fails.
 """
-import argparse, collections, concurrent.futures, contextlib, json, os, pathlib, random, shutil, socket, struct
-import subprocess, sys, tempfile, threading, time
+import argparse, collections, concurrent.futures, contextlib, io, json, os, pathlib, random, secrets, shutil, socket
+import struct, subprocess, sys, tempfile, threading, time
 
 HERE = os.path.dirname(os.path.realpath(__file__))
 CACHE = os.path.join(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "sequor-peers")
 HOME = os.environ.get("SEQUOR_PEERS", CACHE)
 GATEWAYS = ["gateway-1", "gateway-2"]
 ROUNDS = ["refused", "leader", *GATEWAYS]
-VARIANTS = ["java-kip848", "librdkafka-kip848"]
-NOT_IDEMPOTENT, WITHOUT_GROUPS = {"kafka-go", "rskafka"}, {"rskafka"}
-LINES_PER_ROUND = 50
-MEMBERS_AT_REST = 3
+KIP_848 = ["java-kip848", "librdkafka-kip848"]
+# The newest releases at the end of January 2023.
+OLD_RELEASES = {"java-old": "3.3.2", "librdkafka-old": "2.0.2", "kafka-python-old": "2.0.2"}
+NOT_IDEMPOTENT = {"kafka-go", "kafka-python-old", "rskafka"}
+WITHOUT_GROUPS = {"rskafka"}
+COMPRESSION = {
+    "franz-go": "snappy", "java": "zstd", "java-old": "snappy", "kafka-go": "lz4", "kafka-python-old": "gzip",
+    "kafkajs": "gzip", "librdkafka": "zstd", "librdkafka-old": "lz4", "sarama": "zstd",
+}
+PARTITIONS = 6
+MEMBERS = 3
+# Few enough that a line fills several batches for each partition, which are then in flight together.
+LINES_PER_ROUND = 10
+# The user that creates the topics.
+OPERATOR = "operator"
 TIMEOUT_S = 120
 # A killed server restarts when all producers have failed over, or after this time: a client may know no other gateway.
 DOWNTIME_MAX_S = 10
 
 PRODUCE, METADATA, FIND_COORDINATOR, JOIN_GROUP, HEARTBEAT, CONSUMER_GROUP_HEARTBEAT = 0, 3, 10, 11, 12, 68
+SASL_HANDSHAKE = 17
+CREATE_TOPICS = 19
+SASL_AUTHENTICATE = 36
+CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 NOT_ENOUGH_REPLICAS, INVALID_REQUIRED_ACKS, UNKNOWN_PRODUCER_ID = 19, 21, 59
 
 
@@ -88,6 +107,55 @@ def send(connection, frame):
     connection.sendall(struct.pack(">i", len(frame)) + frame)
 
 
+def string(text, length_format=">h"):
+    return struct.pack(length_format, len(text)) + text.encode()
+
+
+class ProduceReader(io.BytesIO):
+    """Reads a Produce request or response for one topic. Version 9 brought compact lengths and tagged fields."""
+
+    def __init__(self, frame, start, version):
+        super().__init__(frame)
+        self.seek(start)
+        self.version = version
+
+    def varint(self):
+        byte = self.read(1)[0]
+        return byte if byte < 128 else byte - 128 + 128 * self.varint()
+
+    def length(self, size):
+        return max(0, self.varint() - 1 if self.version >= 9 else int.from_bytes(self.read(size), "big", signed=True))
+
+    def skip_tagged_fields(self):
+        for _ in range(self.varint() if self.version >= 9 else 0):
+            self.varint()
+            self.read(self.varint())
+
+    def partitions(self):
+        """Yields after the index of each partition."""
+        assert self.length(4) == 1, "expected one topic"
+        # From version 13 on, the topic's id replaces its name.
+        self.read(16 if self.version >= 13 else self.length(2))
+        for _ in range(self.length(4)):
+            yield self.read(4)
+            self.skip_tagged_fields()
+
+    def codecs(self):
+        """Returns the codecs in the attributes of a request's batches. Starts after the timeout."""
+        return {CODECS[self.read(self.length(4))[22] & 7] for _ in self.partitions()}
+
+    def error_codes(self):
+        """Yields the position and the value of each error code of a response. Starts after the correlation id."""
+        self.skip_tagged_fields()
+        for _ in self.partitions():
+            yield self.tell(), int.from_bytes(self.read(2), "big", signed=True)
+            # The offsets and the timestamp follow, and from version 8 on the errors of records and a message.
+            self.read(24 if self.version >= 5 else 16)
+            if self.version >= 8:
+                assert self.length(4) == 0, "expected no invalid records"
+                self.read(self.length(2))
+
+
 class Relay:
     """Listens at a gateway's advertised address. Observes the requests of each client, and injects faults."""
 
@@ -127,6 +195,7 @@ class Relay:
             # From version 9 on, the header has tagged fields, and lengths are compact.
             expected = b"\0\0\xff\xff" if version >= 9 else b"\xff" * 4
             assert frame[body:body + 4] == expected, "expected no transactional id, and acks=all"
+            client.codecs |= ProduceReader(frame, body + 8, version).codecs()
             if refuse := client.leader is None:
                 # The gateway rejects this value of `acks`, and `on_response` replaces the error code.
                 struct.pack_into(">h", frame, body + 2, 2)
@@ -135,7 +204,7 @@ class Relay:
         elif api in (FIND_COORDINATOR, JOIN_GROUP):
             client.heartbeats.clear()
             client.joins += api == JOIN_GROUP
-        elif api == (CONSUMER_GROUP_HEARTBEAT if client.name in VARIANTS else HEARTBEAT):
+        elif api == (CONSUMER_GROUP_HEARTBEAT if client.name in KIP_848 else HEARTBEAT):
             client.heartbeats[threading.current_thread()] += 1
             client.coordinator = self.gateway
             if api == CONSUMER_GROUP_HEARTBEAT:
@@ -147,21 +216,22 @@ class Relay:
                 client.epochs[member] = epoch
 
     def on_response(self, frame, produces):
-        client, refuse, version = produces.pop(struct.unpack_from(">i", frame)[0], (None, False, 0))
-        if not client:
+        # The response to a login after SaslHandshake 0 is empty.
+        if not frame or not (request := produces.pop(struct.unpack_from(">i", frame)[0], None)):
             return
-        error_at = (12 if version >= 9 else 18) + len(client.name)
-        error, = struct.unpack_from(">h", frame, error_at)
-        if refuse and error == INVALID_REQUIRED_ACKS:
-            struct.pack_into(">h", frame, error_at, NOT_ENOUGH_REPLICAS)
+        client, refuse, version = request
+        errors = {position: code for position, code in ProduceReader(frame, 4, version).error_codes() if code}
+        if refuse and INVALID_REQUIRED_ACKS in errors.values():
+            for position in errors:
+                struct.pack_into(">h", frame, position, NOT_ENOUGH_REPLICAS)
             client.faults["refused batch"] += 1
             client.lose_response = True
-        elif error:
-            client.errors[error] += 1
-            if error == UNKNOWN_PRODUCER_ID:
+        elif errors:
+            client.errors.update(errors.values())
+            if UNKNOWN_PRODUCER_ID in errors.values():
                 # A slow response: the retry of the refused batch is then in flight when the client reacts to this.
                 time.sleep(0.3)
-        elif client.pause_at("response") and client.killed == self.gateway:
+        elif client.killed == self.gateway and client.pause_at("response"):
             client.faults["killed gateway"] += 1
             raise ConnectionAbortedError
         elif client.lose_response:
@@ -177,6 +247,11 @@ class Cluster:
         listen = ",".join(free_addresses(3, socket.SOCK_DGRAM))
         init = [self.sequor[0], "certs", "init", f"{directory}/cluster", "--listen", listen]
         subprocess.run(init, check=True, capture_output=True)
+        add_client = [self.sequor[0], "certs", "add-client", f"{directory}/cluster", "gateway"]
+        subprocess.run(add_client, check=True, capture_output=True)
+        self.passwords = {user: secrets.token_hex() for user in [OPERATOR, *(client.name for client in clients)]}
+        with open(f"{directory}/tokens.txt", "w") as tokens:
+            tokens.writelines(f"{user} {password}\n" for user, password in self.passwords.items())
         for number in 1, 2, 3:
             config = f"{directory}/cluster/broker-{number}.toml"
             self.commands[f"broker-{number}"] = [self.sequor[0], "serve", "--config", config]
@@ -184,9 +259,50 @@ class Cluster:
         for name, http, kafka in zip(GATEWAYS, addresses[:2], addresses[2:]):
             self.relays.append(relay := Relay(name, kafka, clients))
             self.commands[name] = [
-                *self.sequor, "gateway", "--listen", http, "--kafka-listen", kafka,
-                "--kafka-advertise", relay.address,
+                self.sequor[0], "--context", f"{directory}/cluster/gateway.toml", "gateway", "--listen", http,
+                "--kafka-listen", kafka, "--kafka-advertise", relay.address, "--bearer-tokens", tokens.name,
             ]
+
+    def set_up(self, names):
+        """Starts the servers, and gives each client its ACL rules and its topic."""
+        self.start(*(server for server in self.commands if server not in GATEWAYS))
+        self.grant("gateway", "gateway *", "read state", "topic-group kafka/*", "append producer:kafka/*",
+                   *(f"impersonate {user}" for user in self.passwords))
+        self.start(*GATEWAYS)
+        self.grant(OPERATOR, *(f"manage topic:{name}" for name in names))
+        for name in names:
+            rules = [f"append topic:{name}", f"read topic:{name}"]
+            rules += [] if name in NOT_IDEMPOTENT else [f"append producer:kafka/{name}/*"]
+            rules += [] if name in WITHOUT_GROUPS else [f"topic-group kafka/{name}"]
+            self.grant(name, *rules)
+        wait_for("the gateways", self.is_ready)
+        for name in names:
+            self.create_topic(name)
+
+    def grant(self, user, *rules):
+        self.command("access", "grant", user, ", ".join(rules))
+
+    def request(self, relay, *request):
+        """Sends an API key, a version and a body to the gateway behind a relay. Returns the body of the response."""
+        token = string(f"\0{OPERATOR}\0{self.passwords[OPERATOR]}", ">i")
+        with connect(relay.upstream) as connection:
+            connection.settimeout(TIMEOUT_S)
+            for api, version, body in (SASL_HANDSHAKE, 1, string("PLAIN")), (SASL_AUTHENTICATE, 0, token), request:
+                send(connection, struct.pack(">hhih", api, version, 0, 0) + body)
+                response = next(frames(connection), b"")
+        return response[4:]
+
+    def create_topic(self, name):
+        topic = string(name) + struct.pack(">ihii", PARTITIONS, -1, 0, 0)
+        body = struct.pack(">i", 1) + topic + struct.pack(">i?", TIMEOUT_S * 1000, False)
+        response = self.request(self.relays[0], CREATE_TOPICS, 4, body)
+        if not response[8:].startswith(string(name) + b"\0\0"):
+            sys.exit(f"the topic {name} was not created: {response}")
+
+    def stored(self, topic):
+        """Returns the values in each partition."""
+        tail = lambda index: self.command("tail", "--topic", f"{topic}#{index}", "--from", "start")
+        return [list(map(int, tail(index).split())) for index in range(PARTITIONS)]
 
     def command(self, *arguments, check=True):
         return subprocess.run([*self.sequor, *arguments], stdout=subprocess.PIPE, text=True, check=check).stdout
@@ -220,49 +336,60 @@ class Cluster:
 
     def is_ready(self):
         """Returns whether each gateway lists both as Kafka brokers."""
-        for relay in self.relays:
-            with connect(relay.upstream) as connection:
-                connection.settimeout(10)
-                send(connection, struct.pack(">hhihi", METADATA, 1, 0, 0, 0))
-                if next(frames(connection), b"")[4:8] != struct.pack(">i", len(GATEWAYS)):
-                    return False
-        return True
+        count = struct.pack(">i", len(GATEWAYS))
+        return all(self.request(relay, METADATA, 1, struct.pack(">i", 0)).startswith(count) for relay in self.relays)
 
 
 class Client:
-    """The producer and the consumer of one library, and what happened to them."""
+    """The producer and the consumers of one library, and what happened to them."""
 
     def __init__(self, name):
-        self.name, self.library, self.processes, self.failure = name, name.removesuffix("-kip848"), [], None
-        self.acknowledged, self.retries, self.consumed, self.produce_waits, self.consume_waits = 0, 0, [], [], []
+        self.name = name
+        self.installation = name.removesuffix("-kip848")
+        self.compression = COMPRESSION.get(name, "none")
+        self.processes = []
+        self.failure = None
+        self.acknowledged = 0
+        self.retries = 0
+        # For each consumer, the values that it has printed.
+        self.consumed = []
+        self.produce_waits = []
+        self.consume_waits = []
         # The relays use the rest. `leader` and `coordinator` are the gateways that this client used last.
         self.leader = self.coordinator = self.killed = self.breakpoint = None
         self.epochs = {}
+        self.codecs = set()
         self.joins, self.lose_response, self.paused = 0, False, False
         # The heartbeats since the last join, by the thread that relays their connection.
         self.heartbeats = collections.Counter()
         self.faults, self.errors, self.resumed = collections.Counter(), collections.Counter(), threading.Event()
-        installing = self.script(["install.sh"])
+        installing = self.script(["install.sh"], {"OLD_RELEASE": OLD_RELEASES.get(name, "")})
         printed = installing.communicate()[0].splitlines()
         if installing.returncode != 0:
             sys.exit(f"{name} could not be installed")
-        self.version = printed[-1] + (", KIP-848" if name in VARIANTS else "")
+        self.version = printed[-1] + (", KIP-848" if name in KIP_848 else "")
 
-    def script(self, command, environment={}, **kwargs):
-        os.makedirs(directory := f"{HOME}/kafka-clients/{self.library}", exist_ok=True)
-        source = f"{HERE}/{self.library}"
+    def script(self, command, environment, **kwargs):
+        os.makedirs(directory := f"{HOME}/kafka-clients/{self.installation}", exist_ok=True)
+        source = f"{HERE}/{self.installation.removesuffix('-old')}"
         path = min(pathlib.Path(source).glob(command[0]), default=None) or sys.exit(f"{self.name} has no {command[0]}")
         return subprocess.Popen([path, *command[1:]], cwd=directory, text=True,
                                 env=os.environ | environment | {"SOURCE": source}, stdout=subprocess.PIPE, **kwargs)
 
     def start(self, cluster, role):
-        brokers = ",".join(relay.address for relay in cluster.relays)
-        protocol = "consumer" if self.name in VARIANTS else "classic"
-        environment = {"NAME": self.name, "KAFKA_BROKERS": brokers, "GROUP_PROTOCOL": protocol}
-        with open(f"{cluster.directory}/{self.name}-{role}.log", "a") as log:
+        environment = {
+            "NAME": self.name,
+            "PASSWORD": cluster.passwords[self.name],
+            "KAFKA_BROKERS": ",".join(relay.address for relay in cluster.relays),
+            "PARTITIONS": str(PARTITIONS),
+            "COMPRESSION": self.compression,
+            "GROUP_PROTOCOL": "consumer" if self.name in KIP_848 else "classic",
+        }
+        with open(f"{cluster.directory}/{self.name}-{role}-{len(self.processes)}.log", "a") as log:
             self.processes.append(self.script(["start.*", role], environment, stdin=subprocess.PIPE, stderr=log))
         if role == "consume":
-            spawn(self.consumed.extend, map(int, self.processes[-1].stdout))
+            self.consumed.append([])
+            spawn(self.consumed[-1].extend, map(int, self.processes[-1].stdout))
 
     def stop(self):
         for process in self.processes:
@@ -276,10 +403,10 @@ class Client:
     def wait_until(self, condition, otherwise):
         exited = lambda: any(process.poll() is not None for process in self.processes)
         if not poll(lambda: condition() or exited()) or exited():
-            self.fail("the producer or the consumer exited" if exited() else otherwise)
+            self.fail("the producer or a consumer exited" if exited() else otherwise)
 
     def pause_at(self, place):
-        """Holds a Produce request or response back if the breakpoint is there, and returns whether it did."""
+        """Holds the caller back if the breakpoint is at this place, and returns whether it did."""
         if hit := self.breakpoint == place:
             self.paused = True
             self.resumed.wait()
@@ -289,46 +416,62 @@ class Client:
         producer, start = self.processes[0], time.monotonic()
         watchdog = threading.Timer(TIMEOUT_S, self.fail, [f"record {self.acknowledged} was not acknowledged"])
         watchdog.start()
+        # Some clients compress only if that makes a batch smaller, which the leading zeros ensure.
+        values = [f"{value:08}" for value in range(self.acknowledged, end)]
         try:
-            while self.acknowledged < end and not self.failure:
-                print(" ".join(map(str, range(self.acknowledged, end))), file=producer.stdin, flush=True)
-                self.acknowledged += int(producer.stdout.readline())
-                self.retries += self.acknowledged < end
-        except (BrokenPipeError, ValueError):
+            while values:
+                print(" ".join(values), file=producer.stdin, flush=True)
+                values = sorted(next(producer.stdout).split())
+                self.retries += bool(values)
+            self.acknowledged = max(self.acknowledged, end)
+        except (BrokenPipeError, StopIteration):
             self.fail("the producer exited")
         watchdog.cancel()
         self.produce_waits.append(time.monotonic() - start)
 
+    def shares(self):
+        """Returns, for each consumer, which of the last records of the partitions it has received."""
+        last = set(range(self.acknowledged - PARTITIONS, self.acknowledged))
+        return [last.intersection(values) for values in self.consumed]
+
     def catch_up(self):
-        last, start = self.acknowledged - 1, time.monotonic()
-        self.wait_until(lambda: last in self.consumed, f"record {last} was not consumed")
+        start = time.monotonic()
+        self.wait_until(lambda: len(set().union(*self.shares())) == PARTITIONS, "a partition is not consumed")
         self.consume_waits.append(time.monotonic() - start)
 
-    def one_round(self, end):
-        first, lossy = self.acknowledged, random.sample(range(2, LINES_PER_ROUND + 1), 2)
-        for line in range(1, LINES_PER_ROUND + 1):
+    def is_balanced(self):
+        """Writes a record to each partition, and returns whether each consumer gets an equal share of them."""
+        self.produce(self.acknowledged + PARTITIONS)
+        self.catch_up()
+        return all(len(share) == PARTITIONS // len(self.consumed) for share in self.shares())
+
+    def wait_until_balanced(self):
+        self.wait_until(lambda: self.is_balanced() or time.sleep(0.3), "the members do not share the partitions")
+
+    def one_round(self, records):
+        lossy = random.sample(range(1, LINES_PER_ROUND), 2)
+        for line in range(LINES_PER_ROUND):
             self.lose_response |= line in lossy
-            self.produce(first + (end - first) * line // LINES_PER_ROUND)
+            self.produce(self.acknowledged + records // LINES_PER_ROUND)
+            # A producer that does not use the gateway that is to be killed waits here.
+            self.pause_at("response")
         self.catch_up()
 
     def wait_until_group_is_stable(self):
         self.heartbeats.clear()
         # Further heartbeats of a member show that its first was accepted, and that it has its assignment.
-        is_stable = lambda: sum(count >= 4 for count in list(self.heartbeats.values())) >= MEMBERS_AT_REST
+        is_stable = lambda: sum(count >= 4 for count in list(self.heartbeats.values())) >= MEMBERS
         self.wait_until(is_stable, "the group does not settle")
 
-    def rest(self, cluster, seconds):
+    def rest(self, seconds):
         if self.name in WITHOUT_GROUPS or self.failure:
             return
-        for _ in range(1, MEMBERS_AT_REST):
-            self.start(cluster, "consume")
+        self.wait_until_balanced()
         self.wait_until_group_is_stable()
         joins = self.joins
         poll(lambda: self.failure, seconds)
         self.wait_until_group_is_stable()
-        self.produce(self.acknowledged + 1)
-        self.catch_up()
-        if self.joins != joins:
+        if not self.is_balanced() or self.joins != joins:
             self.fail("the group rebalanced while nothing failed")
 
     def missed_faults(self):
@@ -339,16 +482,33 @@ class Client:
     def check(self, stored):
         """Returns what went wrong."""
         problems = [self.failure]
-        for place, values in ("topic", stored), ("consumer", self.consumed):
-            firsts = list(dict.fromkeys(values))
-            if lost := set(range(self.acknowledged)) - set(firsts):
-                problems.append(f"the {place} lacks {len(lost)} records from {min(lost)} on")
-            if firsts != sorted(firsts):
-                problems.append(f"the {place} has records out of order")
-        if self.name not in NOT_IDEMPOTENT and duplicates(stored):
-            problems.append("the topic has duplicates")
+        for index, values in enumerate(stored):
+            if any(value % PARTITIONS != index for value in values):
+                problems.append(f"partition {index} has records of another one")
+            if self.name not in NOT_IDEMPOTENT and duplicates(values):
+                problems.append(f"partition {index} has duplicates")
+            consumed = [[value for value in each if value % PARTITIONS == index] for each in self.consumed]
+            for verb, readers in ("stored", [values]), ("consumed", consumed):
+                if (gap := first_gap(index, readers)) < self.acknowledged:
+                    is_late = any(gap in each for each in readers)
+                    problems.append(f"record {gap} was " + (f"{verb} out of order" if is_late else f"not {verb}"))
+        if self.compression not in self.codecs:
+            problems.append(f"no batch has the codec {self.compression}")
         problems += [f"no {fault}" for fault in self.missed_faults()]
         return list(filter(None, problems))
+
+
+def first_gap(partition, readers):
+    """Returns the first value of a partition that is missing, or that a later one has overtaken.
+
+    A reader may repeat values, and skip those that another one has read. The order between readers is not known.
+    """
+    expected = partition
+    queues = [collections.deque(values) for values in readers]
+    while queue := next((each for each in queues if each and each[0] <= expected), None):
+        if queue.popleft() == expected:
+            expected += PARTITIONS
+    return expected
 
 
 def duplicates(values):
@@ -391,22 +551,27 @@ def run_rounds(cluster, clients, pool, records, rest_s):
         if number > len(ROUNDS) and not any(client.missed_faults() for client in clients):
             break
         print(f"{time.strftime('%X')} {name}", file=sys.stderr)
-        end, rounds = records * number // len(ROUNDS), []
-        start_round = lambda: rounds.extend(pool.submit(client.one_round, end) for client in clients)
+        count = records // len(ROUNDS)
+        ends = {client: client.acknowledged + count for client in clients}
+        rounds = []
+        start_round = lambda: rounds.extend(pool.submit(client.one_round, count) for client in clients)
         if name == "refused":
             start_round()
             # The first heartbeat shows which gateway is the coordinator.
             for client in clients:
                 if client.name not in WITHOUT_GROUPS:
-                    client.wait_until(lambda: client.coordinator, "the consumer sends no heartbeats")
+                    client.wait_until(lambda: client.coordinator, "the consumers send no heartbeats")
         else:
             for client, written in kill_during_round(cluster, clients, name, start_round).items():
-                client.faults["killed leader"] += name == "leader" and written < end
+                client.faults["killed leader"] += name == "leader" and written < ends[client]
         for each in rounds:
             each.result()
+        if name == "refused":
+            # Each member then owns partitions when the first server is killed.
+            list(pool.map(Client.wait_until_balanced, clients))
     if rest_s:
         print(f"{time.strftime('%X')} rest", file=sys.stderr)
-        list(pool.map(lambda client: client.rest(cluster, rest_s), clients))
+        list(pool.map(lambda client: client.rest(rest_s), clients))
     print(f"{time.strftime('%X')} expired", file=sys.stderr)
     cluster.expire_producers()
     list(pool.map(lambda client: (client.produce(client.acknowledged + 500), client.catch_up()), clients))
@@ -414,18 +579,19 @@ def run_rounds(cluster, clients, pool, records, rest_s):
 
 def report(cluster, clients):
     """Prints the table of results, and returns whether all clients passed."""
-    columns = ["client", "result", "records", "lost responses", "duplicates stored", "consumed again",
+    columns = ["client", "codec", "result", "records", "lost responses", "duplicates stored", "consumed again",
                "library gave up", "longest wait: producer, consumer", "Produce errors"]
     print("| " + " | ".join(columns) + " |\n" + "|---" * len(columns) + "|")
     passed = True
     for client in clients:
-        stored = list(map(int, cluster.command("tail", "--topic", client.name, "--from", "start").split()))
+        stored = cluster.stored(client.name)
         problems = client.check(stored)
         # The first waits include the start of the programs.
         waits = (f"{max(each[1:], default=0):.1f} s" for each in (client.produce_waits, client.consume_waits))
         cells = [
-            client.version, "; ".join(problems) or "ok", client.acknowledged, client.faults["lost response"],
-            duplicates(stored), duplicates(client.consumed), client.retries, ", ".join(waits),
+            client.version, client.compression, "; ".join(problems) or "ok", client.acknowledged,
+            client.faults["lost response"], sum(map(duplicates, stored)), duplicates(sum(client.consumed, [])),
+            client.retries, ", ".join(waits),
             ", ".join(f"{count} × code {code}" for code, count in sorted(client.errors.items())),
         ]
         print("| " + " | ".join(map(str, cells)) + " |")
@@ -441,19 +607,17 @@ def main():
     options.add_argument("names", nargs="*")
     options = options.parse_args()
     libraries = [name for name in os.listdir(HERE) if os.path.exists(f"{HERE}/{name}/install.sh")]
-    clients = [Client(name) for name in options.names or sorted(libraries + VARIANTS)]
+    clients = [Client(name) for name in options.names or sorted([*libraries, *KIP_848, *OLD_RELEASES])]
     directory = tempfile.mkdtemp(prefix="kafka-clients-")
     print(f"the logs are in {directory}, which is deleted if all clients pass", file=sys.stderr)
     cluster = Cluster(directory, os.path.realpath(options.programs), clients)
     with concurrent.futures.ThreadPoolExecutor(len(clients)) as pool:
         try:
-            cluster.start(*cluster.commands)
-            for client in clients:
-                cluster.command("topic", "create", client.name)
-            wait_for("the gateways", cluster.is_ready)
+            cluster.set_up([client.name for client in clients])
             for client in clients:
                 client.start(cluster, "produce")
-                client.start(cluster, "consume")
+                for _ in range(1 if client.name in WITHOUT_GROUPS else MEMBERS):
+                    client.start(cluster, "consume")
             run_rounds(cluster, clients, pool, options.records, options.rest)
             passed = report(cluster, clients)
         finally:

@@ -1,12 +1,15 @@
 import java.util.Map;
 import org.apache.kafka.common.serialization.Serdes;
 import org.apache.kafka.streams.*;
+import org.apache.kafka.streams.kstream.*;
 
-/** Counts the values of the topic `words` in RocksDB, and writes each new count to `counts`. */
+/** Counts the values of the topic `words` in four partitions with RocksDB, and writes each new count to `counts`. */
 public class WordCount {
     public static void main(String[] arguments) {
         var builder = new StreamsBuilder();
-        builder.<String, String>stream("words").groupBy((key, word) -> word).count()
+        builder.<String, String>stream("words").selectKey((key, word) -> word)
+            .repartition(Repartitioned.<String, String>numberOfPartitions(4).withName("by-word"))
+            .groupByKey().count(Materialized.as("totals"))
             .toStream().mapValues(count -> count.toString()).to("counts");
         new KafkaStreams(builder.build(), new StreamsConfig(Map.of(
             "bootstrap.servers", arguments[0], "state.dir", arguments[1], "application.id", "word-count",

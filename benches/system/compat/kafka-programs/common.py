@@ -1,4 +1,4 @@
-"""Installs Kafka's jars and manages processes, for `run.py` and `benches/perf/kafka-gateway.py`.
+"""Installs Kafka's jars and manages processes, for the scripts here and `benches/perf/kafka-gateway.py`.
 
 Requires Java 17 and Maven.
 """
@@ -15,9 +15,9 @@ class Failed(Exception):
     pass
 
 
-def maven(goal, directory, *arguments):
+def maven(goal, directory, *arguments, pom="pom.xml"):
     goal = f"org.apache.maven.plugins:maven-dependency-plugin:2.8:{goal}"
-    subprocess.run(["mvn", "-q", "-B", "-f", f"{HERE}/pom.xml", goal, f"-DoutputDirectory={directory}", *arguments],
+    subprocess.run(["mvn", "-q", "-B", "-f", f"{HERE}/{pom}", goal, f"-DoutputDirectory={directory}", *arguments],
                    check=True, stdout=2)
 
 
@@ -38,6 +38,10 @@ def version(artifact):
 def java(*arguments):
     logging = ["defaultLogLevel=warn", "showDateTime=true", "dateTimeFormat=HH:mm:ss.SSS"]
     return ["java", "-cp", f"{JARS}/*", *(f"-Dorg.slf4j.simpleLogger.{each}" for each in logging), *arguments]
+
+
+def small_java(*arguments):
+    return java("-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", *arguments)
 
 
 def free_addresses(count, kind=socket.SOCK_STREAM):

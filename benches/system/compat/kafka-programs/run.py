@@ -9,7 +9,7 @@ after another, each on a new cluster. A scenario also fails if the gateway logs 
 import argparse, collections, json, os, re, shutil, subprocess, sys, tempfile, time, urllib.request
 
 sys.dont_write_bytecode = True
-from common import HERE, JARS, TOOLS, Failed, Processes, expect, free_addresses, install, java, start_sequor
+from common import HERE, JARS, TOOLS, Failed, Processes, expect, free_addresses, install, small_java, start_sequor
 from common import version, wait_for
 
 SCENARIOS = {}
@@ -18,10 +18,6 @@ SCENARIOS = {}
 def scenario(function):
     SCENARIOS[function.__name__] = function
     return function
-
-
-def small_java(*arguments):
-    return java("-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", *arguments)
 
 
 def numbered(start, stop, prefix=""):
@@ -53,11 +49,17 @@ class Cluster(Processes):
     def consume(self, topic, arguments=""):
         return self.kcat(f"-C -t {topic} -e -q {arguments}")
 
-    def offset(self, topic, timestamp):
-        return int(self.kcat(f"-Q -t {topic}:0:{timestamp}")[0].split()[-1])
+    def create(self, topic, partitions):
+        self.tool("TopicCommand", f"--create --topic {topic} --partitions {partitions}")
+
+    def partition_counts(self):
+        return {each["topic"]: len(each["partitions"]) for each in json.loads(self.kcat("-L -J")[0])["topics"]}
+
+    def offset(self, topic, timestamp, partition=0):
+        return int(self.kcat(f"-Q -t {topic}:{partition}:{timestamp}")[0].split()[-1])
 
     def lags(self, group):
-        """Returns the lag of a group in each topic for which it has committed an offset."""
+        """Returns the lag of a group in each partition for which it has committed an offset."""
         listed = map(json.loads, self.run(["sequor", "consumer", "list", "-o", "json"]).splitlines())
         return [each["lag"] for each in listed if each["group"].startswith(f"kafka/{group}/")]
 
@@ -98,8 +100,7 @@ def kcat(cluster):
     expect("the offset by time", cluster.offset("t", now_ms), len(values))
     resumed = cluster.kcat(r"-G g -X auto.offset.reset=earliest -e -Z -f %o,%k,%s,%h\n t")
     expect("the resumed group", resumed, ["10000,a,1,h=x", "10001,b,NULL,h=x"])
-    topics = json.loads(cluster.kcat("-L -J")[0])["topics"]
-    expect("metadata", [(each["topic"], len(each["partitions"])) for each in topics], [("t", 1)])
+    expect("metadata", cluster.partition_counts(), {"t": 1})
 
 
 @scenario
@@ -119,13 +120,19 @@ def console(cluster):
 
 @scenario
 def topics(cluster):
-    """kafka-topics, kafka-configs, kafka-get-offsets and kafka-delete-records"""
+    """kafka-topics, kafka-configs, kafka-get-offsets and kafka-delete-records, on a topic that grows"""
     cluster.tool("TopicCommand", "--create --topic t --partitions 3 --config retention.ms=900000")
     expect_match("already exists", cluster.tool("TopicCommand", "--create --topic t", check=False))
     cluster.produce("u", numbered(0, 10))
     expect("--list", cluster.tool("TopicCommand", "--list").split(), ["t", "u"])
     described = cluster.tool("TopicCommand", "--describe --topic t")
-    expect_match(r"PartitionCount: 1\s.*retention.ms=900000.*\n.*Partition: 0\s+Leader: \d", described)
+    expect_match(r"PartitionCount: 3\s.*retention.ms=900000", described)
+    expect("partitions with a leader", re.findall(r"Partition: (\d+)\s+Leader: \d", described), numbered(0, 3))
+    cluster.tool("TopicCommand", "--alter --topic t --partitions 4")
+    expect_match("Error while", cluster.tool("TopicCommand", "--alter --topic t --partitions 2", check=False))
+    expect("partitions", cluster.partition_counts(), {"t": 4, "u": 1})
+    for partition in 0, 1, 3:
+        cluster.produce("t", numbered(0, 5 + partition), f"-p {partition}")
     for change, expected in [
         ("--add-config retention.bytes=50000000", ["retention.bytes=50000000", "retention.ms=900000"]),
         ("--delete-config retention.bytes,retention.ms", []),
@@ -133,49 +140,55 @@ def topics(cluster):
         cluster.tool("ConfigCommand", f"--topic t --alter {change}")
         described = cluster.tool("ConfigCommand", "--topic t --describe")
         expect(f"settings after {change}", sorted(re.findall(r"(?m)^ +(retention\S+)", described)), expected)
-    trim = {"version": 1, "partitions": [{"topic": "u", "partition": 0, "offset": 4}]}
+    trim = {"version": 1, "partitions": [{"topic": "t", "partition": 3, "offset": 4}]}
     cluster.tool("DeleteRecordsCommand", f"--offset-json-file {cluster.append('trim.json', [json.dumps(trim)])}")
-    expect("latest offsets", cluster.tool("GetOffsetShell", "").split(), ["t:0:0", "u:0:10"])
-    expect("earliest offsets", cluster.tool("GetOffsetShell", "--time earliest").split(), ["t:0:0", "u:0:4"])
-    cluster.tool("TopicCommand", "--delete --topic u")
-    expect("--list after --delete", cluster.tool("TopicCommand", "--list").split(), ["t"])
+    for end, expected in ("latest", "t:0:5 t:1:6 t:2:0 t:3:8 u:0:10"), ("earliest", "t:0:0 t:1:0 t:2:0 t:3:4 u:0:0"):
+        expect(f"{end} offsets", cluster.tool("GetOffsetShell", f"--time {end}").split(), expected.split())
+    cluster.tool("TopicCommand", "--delete --topic t")
+    expect("--list after --delete", cluster.tool("TopicCommand", "--list").split(), ["u"])
+    cluster.create("t", 2)
+    expect("offsets of a new topic", cluster.tool("GetOffsetShell", "--topic t").split(), ["t:0:0", "t:1:0"])
 
 
 @scenario
 def groups(cluster):
-    """kafka-consumer-groups with both protocols: list, describe, reset offsets, delete"""
+    """kafka-consumer-groups with both protocols and two partitions: list, describe, reset offsets, delete"""
     names = ["classic", "consumer"]
     both = "--group classic --group consumer"
 
     def tool(arguments, **kwargs):
         return cluster.tool("consumer.group.ConsumerGroupCommand", arguments, **kwargs)
 
-    def expect_rows(arguments, *columns):
+    def expect_rows(arguments, *patterns):
+        """Expects one row for each group and pattern."""
         rows = [line.split() for line in tool(f"{both} {arguments}").splitlines()]
         rows = sorted(row for row in rows if row and row[0] in names)
-        expect(f"groups of {arguments}", [row[0] for row in rows], names)
-        for row in rows:
-            expect_match(f"^{' '.join(columns)}$", " ".join(row[1:]))
+        expect(f"groups of {arguments}", [row[0] for row in rows], sorted(names * len(patterns)))
+        for row, pattern in zip(rows, patterns * len(names)):
+            expect_match(f"^{pattern}$", " ".join(row[1:]))
 
-    cluster.produce("t", numbered(0, 100))
+    cluster.create("t", 2)
+    cluster.produce("t", numbered(0, 40, "a"), "-p 0")
+    cluster.produce("t", numbered(0, 100), "-p 1")
     for name in names:
         arguments = f"--topic t --from-beginning --group {name} --command-property group.protocol={name}"
         cluster.start(name, cluster.tool_command("consumer.ConsoleConsumer", arguments))
-        wait_for(f"the commit of {name}", lambda: cluster.lags(name) == [0])
+        wait_for(f"the commit of {name}", lambda: cluster.lags(name) == [0, 0])
     expect("--list", sorted(tool("--list").split()), names)
-    expect_rows("--describe", "t 0 100 100 0", r"\S{2,}", r"/?127\.0\.0\.1", "console-consumer")
-    expect_rows("--describe --state", ".*", "Stable 1")
-    expect_rows("--describe --members --verbose", ".*", "console-consumer 1 .*t:0.*")
+    owner = r"\S{2,} /?127\.0\.0\.1 console-consumer"
+    expect_rows("--describe", f"t 0 40 40 0 {owner}", f"t 1 100 100 0 {owner}")
+    expect_rows("--describe --state", ".* Stable 1")
+    expect_rows("--describe --members --verbose", ".* console-consumer 2 .*t:0,1.*")
     expect("live groups that --delete rejects", tool(f"{both} --delete", check=False).count("GroupNotEmpty"), 2)
     cluster.kill(*names)
-    cluster.produce("t", numbered(100, 130))
+    cluster.produce("t", numbered(100, 130), "-p 1")
     wait_for("the members to expire", lambda: tool(f"{both} --describe --state").count("Empty") == 2)
-    expect_rows("--describe", "t 0 100 130 30 - - -")
-    expect_rows("--reset-offsets --topic t --shift-by -3 --execute", "t 0 97")
+    expect_rows("--describe", "t 0 40 40 0 - - -", "t 1 100 130 30 - - -")
+    expect_rows("--reset-offsets --topic t:1 --shift-by -3 --execute", "t 1 97")
     resumed = "--topic t --group consumer --command-property group.protocol=consumer --max-messages 33"
     expect("records after the reset", cluster.tool("consumer.ConsoleConsumer", resumed).split(), numbered(97, 130))
-    expect_rows("--reset-offsets --all-topics --by-duration PT1H --execute", "t 0 0")
-    expect("sequor's lags", [cluster.lags(name) for name in names], [[130], [130]])
+    expect_rows("--reset-offsets --all-topics --by-duration PT1H --execute", "t 0 0", "t 1 0")
+    expect("sequor's lags", [sorted(cluster.lags(name)) for name in names], [[40, 130]] * 2)
     tool(f"{both} --delete")
     expect("--list after --delete", tool("--list").split(), [])
 
@@ -183,9 +196,10 @@ def groups(cluster):
 @scenario
 def perf(cluster):
     """kafka-producer-perf-test, kafka-consumer-perf-test and kafka-e2e-latency"""
+    cluster.create("t", 6)
     produced = cluster.tool("ProducerPerformance", "--topic t --num-records 50000 --record-size 128 --throughput -1")
     expect_match(r"(?m)^50000 records sent.*99.9th", produced)
-    expect("the end offset", cluster.offset("t", -1), 50000)
+    expect("the end offsets", sum(cluster.offset("t", -1, partition) for partition in range(6)), 50000)
     consumed = cluster.tool("ConsumerPerformance", "--topic t --num-records 50000 --timeout 60000")
     expect("consumed records", consumed.splitlines()[-1].split(", ")[4], "50000")
     latencies = cluster.tool("EndToEndLatency", "--topic e --num-records 100 --producer-acks all --record-size 128")
@@ -232,6 +246,8 @@ def connect(cluster):
         start(worker)
     for worker in workers:
         wait_for("a healthy worker", lambda: rest(worker, "health"))
+    internal = {name: count for name, count in cluster.partition_counts().items() if name.startswith("connect-")}
+    expect("partitions", internal, {"connect-config": 1, "connect-offset": 25, "connect-status": 5})
     cluster.append("Source.txt", [])
     for worker, name, topic in zip(workers, ["Source", "Sink"], ["topic", "topics"]):
         config = {"connector.class": f"FileStream{name}", "file": f"{name}.txt", topic: "lines"}
@@ -248,8 +264,8 @@ def connect(cluster):
 
 @scenario
 def streams(cluster):
-    """counts words in RocksDB, is killed while it works, and restores its state into an empty directory"""
-    words, committed, in_flight = numbered(0, 10, "word-"), 300, 50
+    """counts words in four partitions, is killed while it works, and restores its state into an empty directory"""
+    words, committed, in_flight = numbered(0, 20, "word-"), 300, 50
 
     def counts():
         found = collections.defaultdict(list)
@@ -257,20 +273,24 @@ def streams(cluster):
             found[word].append(int(count))
         return found
 
-    cluster.run(["sequor", "topic", "create", "counts"])
+    cluster.create("counts", 1)
     cluster.produce("words", words * committed)
     cluster.start("first", small_java(f"{HERE}/WordCount.java", cluster.address, "first-state"))
     wait_for("all counts", lambda: cluster.offset("counts", -1) >= len(words) * committed)
     expect("counts", dict(counts()), {word: list(range(1, committed + 1)) for word in words})
-    wait_for("the commits", lambda: cluster.lags("word-count") == [0, 0])
-    repartition = re.search(r"word-count-\S+-repartition", cluster.run(["sequor", "topic", "list"]))[0]
-    wait_for("the purge of the repartition topic", lambda: cluster.offset(repartition, -2) > 0)
+    wait_for("the commits", lambda: cluster.lags("word-count") == [0] * 5)
+    repartition = "word-count-by-word-repartition"
+    for topic in repartition, "word-count-totals-changelog":
+        expect(f"partitions of {topic}", cluster.partition_counts().get(topic), 4)
+    for partition in range(4):
+        wait_for(f"the purge of partition {partition}", lambda: cluster.offset(repartition, -2, partition) > 0)
     cluster.produce("words", words * in_flight)
     wait_for("a new count", lambda: cluster.offset("counts", -1) > len(words) * committed, 0)
     cluster.kill("first")
-    cluster.produce("words", [*words, "end"])
+    last_words = numbered(0, 20, "last-")
+    cluster.produce("words", words + last_words)
     cluster.start("second", small_java(f"{HERE}/WordCount.java", cluster.address, "second-state"))
-    final = wait_for("the last word", lambda: "end" in (found := counts()) and found)
+    final = wait_for("the last words of all partitions", lambda: set(last_words) <= set(found := counts()) and found)
     for word in words:
         # Each of the two subtopologies can repeat the records that were in flight.
         repeated = final[word][-1] - (committed + in_flight + 1)
@@ -280,32 +300,39 @@ def streams(cluster):
 
 @scenario
 def spring(cluster):
-    """two listeners in one group share two topics, and one is killed"""
+    """two listeners in one group share the four partitions of two topics, and one is killed"""
     names = ["first", "second"]
+    partitions = [("left", 0), ("left", 1), ("left", 2), ("right", 0)]
 
     def assigned(name):
         return [line.split()[1] for line in cluster.lines(f"{name}.out") if line.startswith("assigned")][-1:]
 
     def received(name):
-        return [line for line in cluster.lines(f"{name}.out") if re.fullmatch(r"(left|right)\d+", line)]
+        return [line for line in cluster.lines(f"{name}.out") if re.fullmatch(r"(left|right)-\d:\d+", line)]
+
+    def by_partition(values):
+        return sorted(values, key=lambda value: value.split(":")[0])
 
     def produce(start, stop):
-        for topic in "left", "right":
-            cluster.produce(topic, numbered(start, stop, topic), "-k key")
-        wait_for("the commits", lambda: cluster.lags("spring") == [0, 0])
-        return [numbered(start, stop, topic) for topic in ("left", "right")]
+        sent = []
+        for topic, partition in partitions:
+            values = numbered(start, stop, f"{topic}-{partition}:")
+            cluster.produce(topic, values, f"-k key -p {partition}")
+            sent += values
+        wait_for("the commits", lambda: cluster.lags("spring") == [0] * len(partitions))
+        return sent
 
     cluster.run(["javac", "-proc:none", "-cp", f"{JARS}/*", "-d", ".", f"{HERE}/Listener.java"])
     for name in names:
         cluster.start(name, small_java("-cp", f".:{JARS}/*", "Listener", cluster.address))
         wait_for(f"an assignment of {name}", lambda: assigned(name) or cluster.running[name].poll() is not None)
         expect(f"exit status of {name}", cluster.running[name].poll(), None)
-    wait_for("a topic for each listener", lambda: [assigned(name) for name in names] == [["1"], ["1"]])
+    wait_for("two partitions for each listener", lambda: [assigned(name) for name in names] == [["2"], ["2"]])
     sent = produce(0, 500)
-    expect("records of the listeners", sorted(map(received, names)), sent)
+    expect("records of the listeners", by_partition(received("first") + received("second")), sent)
     cluster.kill("first")
-    left, right = produce(500, 1000)
-    expect("records after the kill", sorted(received("second")[500:]), sorted(left + right))
+    sent = produce(500, 1000)
+    expect("records after the kill", by_partition(received("second")[1000:]), sent)
     expect("Spring's errors", [line for name in names for line in cluster.lines(f"{name}.out") if "ERROR" in line], [])
 
 

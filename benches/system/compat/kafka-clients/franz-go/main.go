@@ -1,32 +1,35 @@
-// franz-go, whose producer is idempotent by default.
+// franz-go, whose producer is idempotent and compresses with snappy by default.
 package main
 
 import (
 	"fmt"
 	"os"
-	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sasl/plain"
 )
 
 func connect(options ...kgo.Opt) *kgo.Client {
 	logger := kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelInfo, nil))
-	return must(kgo.NewClient(append(options, kgo.SeedBrokers(brokers...), kgo.ClientID(name), logger)...))
+	login := kgo.SASL(plain.Auth{User: name, Pass: password}.AsMechanism())
+	return must(kgo.NewClient(append(options, kgo.SeedBrokers(brokers...), kgo.ClientID(name), login, logger)...))
 }
 
-func producer() func([]string) (int, error) {
-	client := connect(kgo.DefaultProduceTopic(name), kgo.RequiredAcks(kgo.AllISRAcks()), kgo.ProducerBatchMaxBytes(512))
-	return func(values []string) (int, error) {
+func producer() func([]string) ([]string, error) {
+	client := connect(kgo.DefaultProduceTopic(name), kgo.RequiredAcks(kgo.AllISRAcks()), kgo.ProducerBatchMaxBytes(512),
+		kgo.RecordPartitioner(kgo.ManualPartitioner()))
+	return func(values []string) (failed []string, err error) {
 		var records []*kgo.Record
 		for _, value := range values {
-			records = append(records, kgo.StringRecord(value))
+			records = append(records, &kgo.Record{Value: []byte(value), Partition: int32(partitionOf(value))})
 		}
-		for _, result := range client.ProduceSync(ctx, records...) {
+		results := client.ProduceSync(ctx, records...)
+		for _, result := range results {
 			if result.Err != nil {
-				return slices.Index(records, result.Record), result.Err
+				failed = append(failed, string(result.Record.Value))
 			}
 		}
-		return len(values), nil
+		return failed, results.FirstErr()
 	}
 }
 

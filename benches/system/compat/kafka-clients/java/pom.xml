@@ -1,4 +1,4 @@
-<!-- Lists the jars that `install.sh` downloads. -->
+<!-- Lists the jars that `install.sh` downloads. It sets `kafka.version`. -->
 <project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>sequor</groupId>
@@ -8,7 +8,7 @@
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-clients</artifactId>
-      <version>4.4.0</version>
+      <version>${kafka.version}</version>
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>

@@ -5,23 +5,38 @@ import os, sys
 from confluent_kafka import Consumer, Producer
 
 NAME = os.environ["NAME"]
-COMMON = {"bootstrap.servers": os.environ["KAFKA_BROKERS"], "client.id": NAME}
+PARTITIONS = int(os.environ["PARTITIONS"])
+COMMON = {
+    "bootstrap.servers": os.environ["KAFKA_BROKERS"],
+    "client.id": NAME,
+    "security.protocol": "SASL_PLAINTEXT",
+    "sasl.mechanism": "PLAIN",
+    "sasl.username": NAME,
+    "sasl.password": os.environ["PASSWORD"],
+}
+
+
+def on_delivery(error, message):
+    if error:
+        print(error, file=sys.stderr)
+        print(message.value().decode(), end=" ")
 
 
 def produce():
-    producer = Producer(COMMON | {"enable.idempotence": True, "acks": "all", "batch.num.messages": 25})
+    batches = {"batch.num.messages": 25, "compression.type": os.environ["COMPRESSION"]}
+    producer = Producer(COMMON | batches | {"enable.idempotence": True, "acks": "all"})
     for line in sys.stdin:
-        values, errors = line.split(), {}
-        for index, value in enumerate(values):
-            producer.produce(NAME, value, on_delivery=lambda error, _, at=index: error and errors.update({at: error}))
+        for value in line.split():
+            producer.produce(NAME, value, partition=int(value) % PARTITIONS, on_delivery=on_delivery)
         producer.flush()
-        if errors:
-            print(errors[min(errors)], file=sys.stderr)
-        print(min(errors, default=len(values)))
+        print()
 
 
 def consume():
-    group = {"group.id": NAME, "group.protocol": os.environ["GROUP_PROTOCOL"], "auto.offset.reset": "earliest"}
+    group = {"group.id": NAME, "auto.offset.reset": "earliest"}
+    # The old release rejects this setting.
+    if (protocol := os.environ["GROUP_PROTOCOL"]) != "classic":
+        group["group.protocol"] = protocol
     consumer = Consumer(COMMON | group)
     consumer.subscribe([NAME])
     while True:

@@ -14,27 +14,36 @@ func newConfig() *sarama.Config {
 	sarama.Logger = log.Default()
 	config := sarama.NewConfig()
 	config.ClientID = name
+	config.Net.SASL.Enable = true
+	config.Net.SASL.User = name
+	config.Net.SASL.Password = password
 	return config
 }
 
-func producer() func([]string) (int, error) {
+func producer() func([]string) ([]string, error) {
 	config := newConfig()
 	config.Producer.Idempotent, config.Producer.RequiredAcks, config.Net.MaxOpenRequests = true, sarama.WaitForAll, 1
 	// By default it gives up after 0.3 s, which is shorter than a failover.
 	config.Producer.Retry.Max = 1000
 	config.Producer.Return.Successes, config.Producer.Flush.MaxMessages = true, 25
+	config.Producer.Partitioner = sarama.NewManualPartitioner
+	report(config.Producer.Compression.UnmarshalText([]byte(compression)))
 	producer := must(sarama.NewSyncProducer(brokers, config))
-	return func(values []string) (int, error) {
+	return func(values []string) (failed []string, err error) {
 		var messages []*sarama.ProducerMessage
-		for index, value := range values {
-			message := sarama.ProducerMessage{Topic: name, Value: sarama.StringEncoder(value), Metadata: index}
-			messages = append(messages, &message)
+		for _, value := range values {
+			messages = append(messages, &sarama.ProducerMessage{
+				Topic: name, Partition: int32(partitionOf(value)), Value: sarama.StringEncoder(value), Metadata: value,
+			})
 		}
 		var failures sarama.ProducerErrors
 		if !errors.As(producer.SendMessages(messages), &failures) {
-			return len(values), nil
+			return nil, nil
 		}
-		return failures[0].Msg.Metadata.(int), failures[0]
+		for _, failure := range failures {
+			failed = append(failed, failure.Msg.Metadata.(string))
+		}
+		return failed, failures[0]
 	}
 }
 

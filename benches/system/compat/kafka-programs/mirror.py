@@ -1,0 +1,277 @@
+#!/usr/bin/env python3
+"""Follows docs/kafka-migration.md: MirrorMaker 2 moves a Kafka cluster to sequor, and from there to an empty Kafka.
+
+    benches/system/compat/kafka-programs/mirror.py PROGRAMS        PROGRAMS has `sequor` (feature `gateway`)
+
+Requires Java 17, Maven and python3-venv. Compares each partition with the records that were produced, and checks the
+settings of the topics and where groups resume. Also fails if MirrorMaker or the gateway logs an error.
+"""
+import collections, contextlib, os, pathlib, re, shutil, struct, subprocess, sys, tempfile, time
+
+sys.dont_write_bytecode = True
+from common import HERE, JARS, TIMEOUT_S, Failed, Processes, expect, free_addresses, install, maven, small_java
+from common import start_sequor, wait_for, wait_for_listener
+
+PACKAGES = pathlib.Path(JARS).with_name("kafka-mirror")
+CLIENT = "confluent-kafka==2.16.2"
+CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
+INTERNAL_TOPIC = re.compile(r"__.*|heartbeats|mm2-.*\.source\.internal|source\.checkpoints\.internal")
+DAY_MS = 86_400_000
+LAG = 30
+
+
+def install_mirror():
+    wanted = pathlib.Path(HERE, "mirror-pom.xml").read_text() + CLIENT + sys.version
+    stamp = PACKAGES / "installed"
+    if not (stamp.exists() and stamp.read_text() == wanted):
+        shutil.rmtree(PACKAGES, ignore_errors=True)
+        maven("copy-dependencies", PACKAGES, pom="mirror-pom.xml")
+        subprocess.run([sys.executable, "-m", "venv", PACKAGES / "venv"], check=True)
+        subprocess.run([PACKAGES / "venv/bin/pip", "-q", "install", "-t", PACKAGES / "python", CLIENT], check=True)
+        stamp.write_text(wanted)
+    sys.path.insert(0, f"{PACKAGES}/python")
+
+
+if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
+    sys.exit(__doc__)
+install()
+install_mirror()
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition, admin
+
+# What each cluster must hold: the records by topic and partition, and the settings by topic.
+records = collections.defaultdict(list)
+settings = {}
+
+
+def results(futures):
+    return [future.result(TIMEOUT_S) for future in futures.values()]
+
+
+def eventually(what, actual, expected):
+    with contextlib.suppress(Failed):
+        wait_for(what, lambda: actual() == expected, 1)
+    expect(what, actual(), expected)
+
+
+def partition_counts():
+    return dict(collections.Counter(topic for topic, _ in records))
+
+
+def new_record(topic, partition, number):
+    """Returns a key, a value, headers and a timestamp. The timestamps lie in the past, and are not in order."""
+    name = f"{topic}/{partition}/{number}".encode()
+    is_compacted = settings[topic].get("cleanup.policy") == "compact"
+    key = name if is_compacted else [name, None, b""][number % 3]
+    value = [name, name * 200, bytes(range(256)), b"", None][number % 5]
+    headers = [("id", name), ("null", None), ("empty", b""), ("id", b"again")] if number % 4 else []
+    return key, value, headers, time.time_ns() // 10**6 - DAY_MS - number % 7 * 60_000
+
+
+class Cluster:
+    """A Kafka cluster or a gateway. The methods that change it also update `records` and `settings`."""
+
+    def __init__(self, name, address):
+        self.name = name
+        self.address = address
+        self.config = {"bootstrap.servers": address, "log_level": 0}
+        self.admin = admin.AdminClient(self.config)
+
+    def partition_counts(self):
+        topics = self.admin.list_topics(timeout=TIMEOUT_S).topics
+        return {name: len(each.partitions) for name, each in topics.items() if not INTERNAL_TOPIC.fullmatch(name)}
+
+    def settings(self, topic):
+        [entries] = results(self.admin.describe_configs([admin.ConfigResource("topic", topic)]))
+        source = admin.ConfigSource.DYNAMIC_TOPIC_CONFIG.value
+        return {name: entry.value for name, entry in entries.items() if entry.source == source}
+
+    def create(self, topic, count, config):
+        results(self.admin.create_topics([admin.NewTopic(topic, count, config=config)]))
+        settings[topic] = config
+        self.expect_partitions(topic, count)
+
+    def grow(self, topic, count):
+        results(self.admin.create_partitions([admin.NewPartitions(topic, count)]))
+        self.expect_partitions(topic, count)
+
+    def expect_partitions(self, topic, count):
+        for partition in range(count):
+            records.setdefault((topic, partition), [])
+        eventually(f"partitions in {self.name}", self.partition_counts, partition_counts())
+
+    def alter(self, topic, changes):
+        """Sets each setting, or deletes it if its value is None."""
+        resource = admin.ConfigResource("topic", topic)
+        for name, value in changes.items():
+            operation = admin.AlterConfigOpType["SET" if value else "DELETE"]
+            resource.add_incremental_config(admin.ConfigEntry(name, value, incremental_operation=operation))
+        results(self.admin.incremental_alter_configs([resource]))
+        settings[topic] = {name: value for name, value in (settings[topic] | changes).items() if value}
+
+    def trim(self, topic, partition, offset):
+        results(self.admin.delete_records([TopicPartition(topic, partition, offset)]))
+        del records[topic, partition][:offset]
+
+    def produce(self):
+        """Appends to each partition with each codec."""
+        errors = set()
+        for codec in CODECS:
+            producer = Producer(self.config | {"enable.idempotence": True, "compression.type": codec})
+            for topic in settings:
+                producer.list_topics(topic, TIMEOUT_S)
+            for (topic, partition), sent in records.items():
+                for _ in range(100 + partition):
+                    sent.append(new_record(topic, partition, len(sent)))
+                    fields = dict(zip(["key", "value", "headers", "timestamp"], sent[-1]))
+                    producer.produce(topic, partition=partition, callback=lambda error, _: errors.add(error), **fields)
+            expect("unsent records", producer.flush(TIMEOUT_S), 0)
+        expect("delivery errors", errors, {None})
+
+    def abort_a_transaction(self, topic, partition):
+        producer = Producer(self.config | {"transactional.id": "aborted"})
+        producer.init_transactions(TIMEOUT_S)
+        producer.begin_transaction()
+        producer.produce(topic, "aborted", partition=partition)
+        expect("unsent records", producer.flush(TIMEOUT_S), 0)
+        producer.abort_transaction(TIMEOUT_S)
+
+    def consumer(self, group):
+        config = {"group.id": group, "enable.auto.commit": False, "auto.offset.reset": "error"}
+        return contextlib.closing(Consumer(self.config | config | {"enable.partition.eof": True, "check.crcs": True}))
+
+    def ends(self):
+        latest = {TopicPartition(*key): admin.OffsetSpec.latest() for key in records}
+        found = self.admin.list_offsets(latest, request_timeout=TIMEOUT_S)
+        return {(each.topic, each.partition): future.result().offset for each, future in found.items()}
+
+    def commit(self, group, lag):
+        with self.consumer(group) as consumer:
+            consumer.commit(offsets=[TopicPartition(*key, end - lag) for key, end in self.ends().items()],
+                            asynchronous=False)
+
+    def committed(self, group):
+        with self.consumer(group) as consumer:
+            found = consumer.committed([TopicPartition(*key) for key in records], TIMEOUT_S)
+        return {(each.topic, each.partition): each.offset for each in found if each.offset >= 0}
+
+    def expect_records(self, starts, group=None):
+        """Reads as a member of `group`, or else from the beginning. Expects the records from `starts` to the end."""
+        found = collections.defaultdict(list)
+        unfinished = set(records)
+        with self.consumer(group or "unused") as consumer:
+            if group:
+                consumer.subscribe(list(settings))
+            else:
+                consumer.assign([TopicPartition(*key, OFFSET_BEGINNING) for key in records])
+            while unfinished:
+                if (each := consumer.poll(TIMEOUT_S)) is None:
+                    raise Failed(f"timed out reading {unfinished} in {self.name}")
+                key = each.topic(), each.partition()
+                if each.error():
+                    expect(f"the code of {each.error()}", each.error().code(), KafkaError._PARTITION_EOF)
+                    unfinished.discard(key)
+                else:
+                    found[key].append((each.key(), each.value(), each.headers() or [], each.timestamp()[1]))
+        for key, sent in records.items():
+            for offset, pair in enumerate(zip(found[key], sent[starts[key]:]), starts[key]):
+                expect(f"record {offset} of {key} in {self.name}", *pair)
+            expect(f"records of {key} in {self.name}", len(found[key]), len(sent) - starts[key])
+
+    def expect_copy(self):
+        eventually(f"partitions in {self.name}", self.partition_counts, partition_counts())
+        for topic, expected in settings.items():
+            eventually(f"settings of {topic} in {self.name}", lambda: self.settings(topic), expected)
+        wait_for("the copy", lambda: all(end >= len(records[key]) for key, end in self.ends().items()), 1)
+        self.expect_records(dict.fromkeys(records, 0))
+
+
+def start_kafka(processes, name):
+    broker, controller = free_addresses(2)
+    file = processes.append(f"{name}.properties", [
+        "node.id=1", "process.roles=broker,controller", f"log.dirs={name}", f"controller.quorum.voters=1@{controller}",
+        f"listeners=PLAINTEXT://{broker},CONTROLLER://{controller}", "controller.listener.names=CONTROLLER",
+        "group.initial.rebalance.delay.ms=0", "log.cleaner.dedupe.buffer.size=2000000", "log.retention.hours=1000",
+        "offsets.topic.replication.factor=1", "offsets.topic.num.partitions=1",
+        *(f"transaction.state.log.{each}=1" for each in ["replication.factor", "min.isr", "num.partitions"]),
+    ])
+    processes.run(small_java("kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file))
+    processes.start(name, small_java("kafka.Kafka", file))
+    wait_for_listener(broker)
+    return Cluster(name, broker)
+
+
+def start_mirror(processes, source, target):
+    page = pathlib.Path(HERE, "../../../../docs/kafka-migration.md").read_text()
+    config = re.search(r"```properties\n(.*?)```", page, re.DOTALL)[1]
+    config = config.replace("kafka.example:9092", source.address).replace("gw1.example:9092", target.address)
+    name = f"mirror-to-{target.name}"
+    file = processes.append(f"{name}.properties", [config])
+    processes.start(name, small_java("-cp", f"{PACKAGES}/*", "org.apache.kafka.connect.mirror.MirrorMaker", file))
+    return name
+
+
+def migrate(processes, source, target, changes):
+    started = time.monotonic()
+    # The offsets of this partition differ between the clusters, so they must be translated.
+    source.trim("orders", 1, 123)
+    source.commit("current", 0)
+    mirror = start_mirror(processes, source, target)
+    target.expect_copy()
+
+    source.alter("orders", changes)
+    source.grow("orders", partition_counts()["orders"] + 2)
+    source.create(f"from-{source.name}", 2, {})
+    source.produce()
+    source.commit("current", 0)
+    source.commit("lagging", LAG)
+    target.expect_copy()
+    ends = target.ends()
+    eventually("offsets of the group without lag", lambda: target.committed("current"), ends)
+    eventually("partitions of the group with lag", lambda: set(target.committed("lagging")), set(records))
+    expect("MirrorMaker's errors", [line for line in processes.lines(f"{mirror}.log") if " ERROR " in line], [])
+    processes.running[mirror].terminate()
+    processes.running[mirror].wait(TIMEOUT_S)
+
+    lagging = target.committed("lagging")
+    repeats = {key: ends[key] - LAG - lagging[key] for key in records}
+    expect("partitions in which the group with lag skips records", [key for key in records if repeats[key] < 0], [])
+    target.produce()
+    target.expect_records(ends, "current")
+    target.expect_records(lagging, "lagging")
+    print(f"{source.name} to {target.name}: ok in {time.monotonic() - started:.0f} s. {sum(ends.values())} records in",
+          f"{len(ends)} partitions. The group with lag repeats up to {max(repeats.values())} in each.", flush=True)
+
+
+def there_and_back(processes, programs):
+    kafka = start_kafka(processes, "kafka")
+    kafka.create("orders", 6, {"retention.ms": str(30 * DAY_MS), "segment.ms": str(DAY_MS)})
+    kafka.create("profiles", 3, {"cleanup.policy": "compact"})
+    kafka.create("app.audit", 1, {"retention.ms": "-1", "retention.bytes": "1000000000", "compression.type": "lz4"})
+    kafka.produce()
+    kafka.abort_a_transaction("orders", 2)
+    sequor = Cluster("sequor", start_sequor(processes, programs)[0])
+    migrate(processes, kafka, sequor, {"retention.ms": "-1", "segment.ms": None})
+    processes.kill("kafka")
+    migrate(processes, sequor, start_kafka(processes, "new-kafka"), {"retention.ms": str(90 * DAY_MS)})
+    expect("the gateway's errors", [line for line in processes.lines("gateway.log") if '"ERROR"' in line], [])
+
+    # MirrorMaker ignores a misspelt setting, so check the header of a batch that it has written.
+    segment = pathlib.Path(processes.directory, f"new-kafka/orders-0/{0:020}.log").read_bytes()
+    attributes, producer_id = struct.unpack_from(">21xh20xq", segment)
+    expect("MirrorMaker's codec", CODECS[attributes & 7], "zstd")
+    expect("MirrorMaker is idempotent", producer_id >= 0, True)
+
+
+def main():
+    directory = tempfile.mkdtemp(prefix="kafka-mirror-")
+    try:
+        with Processes(f"{directory}/run") as processes:
+            there_and_back(processes, os.path.realpath(sys.argv[1]))
+    except Exception:
+        print(f"FAILED: the logs are in {directory}", file=sys.stderr)
+        raise
+    shutil.rmtree(directory)
+
+
+if __name__ == "__main__":
+    main()
