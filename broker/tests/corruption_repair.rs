@@ -55,7 +55,11 @@ pub(crate) async fn append_records(cluster: &Cluster, from: u64, to: u64) {
 /// Starts a cluster and writes more than one segment, and checkpoints.
 async fn start_with_data() -> Cluster {
     let cluster = start().await;
+    cluster.ready().await.unwrap();
     append_records(&cluster, 0, RECORDS).await;
+    // The tests change the files, so each broker must have written the records.
+    let is_written = |status: &BrokerStatus| status.counters.block_bytes >= RECORDS * RECORD_BYTES as u64;
+    cluster.wait_until("all to write the log", |statuses| statuses.values().all(is_written)).await.unwrap();
     cluster
 }
 
