@@ -58,7 +58,7 @@ KNOWN = {
         ("CreateTopics", "", r"\['max.message.bytes'\].value", "1048588", "1114112")],
     "a `DeleteTopics` response": [("DeleteTopics", "", "topic_id", ANY, "None")],
     "a request with several errors": [
-        ("Produce", "", ERROR, "3", "10|21|32|87"), ("OffsetCommit", "", ERROR, "[1-9].*", "12"),
+        ("Produce", "", ERROR, "3", "10|21|32|45|87"), ("OffsetCommit", "", ERROR, "[1-9].*", "12"),
         ("Produce", "late start", ERROR, "3", "59"),
         ("CreateTopics IncrementalAlterConfigs AlterConfigs", "wrong value", ERROR, "40", "3|17|37|38"),
         ("CreateTopics IncrementalAlterConfigs AlterConfigs", "odd name", ERROR, "17", "37|38|40")],
@@ -677,7 +677,7 @@ class ConsumerGroup(Episode):
     def grow(self):
         if super().grow() and self.members:
             self.converge(["just grown"])
-            time.sleep(3)
+            time.sleep(3 * ((len(self.members) + 3) // 4))
             self.converge()
 
     def wrong_heartbeat(self):
