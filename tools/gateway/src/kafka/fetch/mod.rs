@@ -141,7 +141,7 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest, versio
     for (read, cursor) in unopened.into_iter().zip(cursors) {
         match cursor {
             Ok(cursor) if session.last_positions.continues_deleted_topic(&cursor) => {
-                read.fail(ResponseError::OffsetOutOfRange)
+                read.fail(ResponseError::OffsetOutOfRange);
             }
             Ok(cursor) => read.state.cursor = Some(cursor.into()),
             Err(error) => read.fail(error.code),

@@ -431,7 +431,7 @@ impl ConsumerGroup {
         member.resolved_at = Some(now);
         if (&member.subscription, &member.subscribed) != (&subscription, &partitions) {
             member.subscription = subscription;
-            member.subscribed.clone_from(&partitions);
+            member.subscribed.clear();
             // The other members learn of added partitions at once. This member would otherwise get all of them.
             for other in self.members.values_mut() {
                 for (name, id) in &partitions {
@@ -442,6 +442,7 @@ impl ConsumerGroup {
                     }
                 }
             }
+            self.members.entry(id.to_owned()).and_modify(|member| member.subscribed = partitions);
             self.update_target_assignments();
         }
     }
