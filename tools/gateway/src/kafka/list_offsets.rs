@@ -120,9 +120,10 @@ async fn find_max_timestamp(
     mut offsets: Range<Offset>,
 ) -> Result<Option<(Offset, i64)>> {
     let mut highest = None;
-    let mut untested = 0..i64::MAX;
+    // A record without a timestamp has -1. Kafka returns it if no record has a higher one.
+    let mut untested = NONE..i64::MAX;
     while !untested.is_empty() {
-        let middle = untested.start.midpoint(untested.end);
+        let middle = untested.start.midpoint(untested.end - 1);
         match find_timestamp(client, name, middle, offsets.clone()).await? {
             Some((offset, timestamp)) => {
                 highest = Some((offset, timestamp));

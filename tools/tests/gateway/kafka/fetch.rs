@@ -200,3 +200,20 @@ async fn a_reader_without_a_tail_is_told_to_reset_if_its_topic_is_created_again(
     assert_eq!(kafka.fetch("t", 1).await, Err(OffsetOutOfRange));
     assert_eq!(kafka.fetch("t", 0).await.unwrap().len(), 2);
 }
+
+#[test]
+async fn the_first_record_has_the_largest_timestamp_if_no_record_has_one() {
+    let (_cluster, gateway, _) = start().await;
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    kafka.auto_create("t").await;
+    let mut batch = records(ANONYMOUS, &["a", "b"]);
+    batch.iter_mut().for_each(|record| record.timestamp = -1);
+    kafka.send(8, &produce_request("t", &batch)).await;
+    kafka.receive_offset().await.unwrap();
+
+    let largest = ListOffsetsPartition::default().with_timestamp(-3);
+    let topic = ListOffsetsTopic::default().with_name(to_topic_name("t")).with_partitions(vec![largest]);
+    let response = kafka.call(10, &ListOffsetsRequest::default().with_topics(vec![topic])).await;
+    let found = &response.topics[0].partitions[0];
+    assert_eq!((found.offset, found.timestamp), (0, -1));
+}
