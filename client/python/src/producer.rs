@@ -193,8 +193,8 @@ impl Producer {
 
     fn send(&self, record: RecordArg) -> PyResult<Call> {
         let RecordArg(record) = record;
-        let headers = record.headers.iter().flat_map(|header| header.value.iter().chain([&header.name]));
-        let bytes: usize = record.key.iter().chain(&record.value).chain(headers).map(|part| part.len()).sum();
+        let headers = record.headers.iter().map(sequor_client::Header::content_bytes);
+        let bytes: usize = record.key.iter().chain(&record.value).map(|part| part.len()).chain(headers).sum();
         self.queue(WriteCommand::One(record), bytes + RECORD_OVERHEAD_BYTES)
     }
 

@@ -8,7 +8,7 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_number},
     terminal::{
-        buffered_stdout::{self},
+        buffered_stdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
         humanize::{self, format_ungrouped_count},
         sanitize::sanitize,

@@ -18,8 +18,8 @@ use std::{
 use sequor_client::{
     CallError, Client,
     protocol::{
-        Acks, AppendRequest, AppendResponse, Epoch, Instance, OpenProducerRequest, ProducerInfo, Rejection,
-        Token, batch::BatchBuilder, limits::REPORTED_BATCHES_MAX,
+        AppendRequest, AppendResponse, Epoch, Instance, OpenProducerRequest, ProducerInfo, Rejection, Token,
+        batch::BatchBuilder, limits::REPORTED_BATCHES_MAX,
     },
 };
 use tokio::{sync::watch, time::timeout};
@@ -170,12 +170,9 @@ pub(super) async fn append_idempotent(
             }
         };
 
-        let append = AppendRequest {
-            requires_topic: false,
-            acks: Acks::Quorum,
-            first_unacked: producer.batches.first().map_or(first, |oldest| oldest.first),
-            batch: batch.clone().seal(producer.id, producer.epoch, first),
-        };
+        let first_unacked = producer.batches.first().map_or(first, |oldest| oldest.first);
+        let append =
+            AppendRequest::new(batch.clone().seal(producer.id, producer.epoch, first), first_unacked);
 
         match client.call_with_tokens(append, tokens.to_vec()).await {
             Ok(written) => return Ok((written, sequence.max(next.saturating_sub(1)))),

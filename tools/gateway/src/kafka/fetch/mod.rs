@@ -6,6 +6,7 @@ mod last_positions;
 pub(super) mod session;
 
 use std::{
+    collections::HashMap,
     future::poll_fn,
     pin::pin,
     task::{Context, Poll},
@@ -21,7 +22,10 @@ use kafka_protocol::{
     },
 };
 use rand::seq::SliceRandom as _;
-use tokio::time::{Instant, sleep_until};
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, sleep_until},
+};
 
 use self::{
     cursor::Cursor,
@@ -72,12 +76,17 @@ impl PartitionRead<'_> {
             .is_some_and(|it| it.position() == self.state.offset && (it.has_tail() || it.has_backlog()))
     }
 
-    async fn open_cursor(&self, connection: &Connection, has_ids: bool) -> Result<Cursor> {
+    /// `resolved_name` is present if the request has topic ids. The partitions of a topic share it.
+    async fn open_cursor(
+        &self,
+        connection: &Connection,
+        resolved_name: Option<&OnceCell<Result<String>>>,
+    ) -> Result<Cursor> {
         let PartitionKey { topic, topic_id, index } = self.key;
-        let topic = if has_ids {
-            &fetch_topic_by_id(&connection.server, *topic_id).await?.name
-        } else {
-            topic.as_str()
+        let resolve = || async { Ok(fetch_topic_by_id(&connection.server, *topic_id).await?.name) };
+        let topic = match resolved_name {
+            Some(name) => name.get_or_init(resolve).await.as_deref().map_err(Clone::clone)?,
+            None => topic.as_str(),
         };
         Cursor::open_at(&connection.user, partition_name(topic, *index)?, self.state.offset).await
     }
@@ -136,7 +145,12 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest, versio
     reads.sort_by_cached_key(|read| read.state.rank);
 
     let unopened: Vec<_> = reads.iter_mut().filter(|read| read.needs_new_cursor()).collect();
-    let opens: Vec<_> = unopened.iter().map(|read| read.open_cursor(connection, version >= 13)).collect();
+    let names_by_id: HashMap<_, _> =
+        unopened.iter().filter(|_| version >= 13).map(|read| (read.key.topic_id, OnceCell::new())).collect();
+    let opens: Vec<_> = unopened
+        .iter()
+        .map(|read| read.open_cursor(connection, names_by_id.get(&read.key.topic_id)))
+        .collect();
     let cursors = join_all(opens).await;
     for (read, cursor) in unopened.into_iter().zip(cursors) {
         match cursor {

@@ -209,8 +209,12 @@ impl ConsumerGroup {
     }
 
     /// A member that asks for `range` may rely on it, and one that asks for `uniform` cannot.
+    fn uses_range_assignor(&self) -> bool {
+        self.members.values().any(|member| member.subscription.wants_ranges)
+    }
+
     pub(super) fn assignor_name(&self) -> &'static str {
-        if self.members.values().any(|member| member.subscription.wants_ranges) { "range" } else { "uniform" }
+        if self.uses_range_assignor() { "range" } else { "uniform" }
     }
 
     /// Returns the response to `ConsumerGroupDescribe`, without the group's id.
@@ -431,18 +435,17 @@ impl ConsumerGroup {
         member.resolved_at = Some(now);
         if (&member.subscription, &member.subscribed) != (&subscription, &partitions) {
             member.subscription = subscription;
-            member.subscribed.clear();
+            member.subscribed.clone_from(&partitions);
             // The other members learn of added partitions at once. This member would otherwise get all of them.
-            for other in self.members.values_mut() {
-                for (name, id) in &partitions {
-                    if other.subscribed.get(split_name(name).0) == Some(id)
-                        && !other.subscribed.contains_key(name)
+            for (name, id) in partitions {
+                for other in self.members.values_mut() {
+                    if other.subscribed.get(split_name(&name).0) == Some(&id)
+                        && !other.subscribed.contains_key(&name)
                     {
-                        other.subscribed.insert(name.clone(), *id);
+                        other.subscribed.insert(name.clone(), id);
                     }
                 }
             }
-            self.members.entry(id.to_owned()).and_modify(|member| member.subscribed = partitions);
             self.update_target_assignments();
         }
     }
@@ -461,11 +464,8 @@ impl ConsumerGroup {
     fn update_target_assignments(&mut self) {
         let current: Vec<_> =
             self.members.values().map(|it| (it.subscribed.keys().collect(), &it.target)).collect();
-        let assign = if self.assignor_name() == "range" {
-            assignor::assign_ranges
-        } else {
-            assignor::assign_uniformly
-        };
+        let assign =
+            if self.uses_range_assignor() { assignor::assign_ranges } else { assignor::assign_uniformly };
         for (target, member) in assign(&current).into_iter().zip(self.members.values_mut()) {
             member.target = target;
         }

@@ -1,7 +1,7 @@
 //! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     time::Instant,
 };
 
@@ -79,6 +79,7 @@ async fn commit_allowed_offsets(
     let caller = Caller { member_id, instance_id, generation: request.generation_id_or_member_epoch };
 
     let before = offset_store::read_offsets_with_metadata(&user.kv, &id).await?;
+    let mut topics = BTreeMap::new();
     let mut validated = Vec::new();
     for &(topic, partition) in partitions {
         let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
@@ -90,9 +91,13 @@ async fn commit_allowed_offsets(
             }
             // A topic cannot be deleted while it has a committed offset.
             if !before.contains_key(&name) {
-                let info = fetch_topic_info(&user.client, topic)
-                    .await
-                    .map_err(KafkaError::into_coordinator_error)?;
+                let info = match topics.entry(topic) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => {
+                        let found = fetch_topic_info(&user.client, topic).await;
+                        new.insert(found.map_err(KafkaError::into_coordinator_error)?)
+                    }
+                };
                 let topic_id = topic_uuid(connection.server.timeline_hash, info.id).as_u128();
                 let is_outdated = |group: &mut Group| {
                     group

@@ -45,7 +45,7 @@ struct Progress {
 
 /// A session with batches in flight, each of which holds a reference to it.
 #[derive(Debug)]
-struct BorrowedSession {
+pub(super) struct BorrowedSession {
     user: Arc<User>,
     progress: watch::Sender<Progress>,
 }
@@ -69,6 +69,17 @@ impl BorrowedSession {
     fn accepts_batches(&self) -> bool {
         let progress = self.progress.borrow();
         progress.health == Health::Intact && progress.session.is_usable()
+    }
+
+    /// Sends a batch to the brokers. The returned future completes after those of the earlier batches.
+    pub(super) async fn submit_batch(
+        self: Arc<Self>,
+        connection: &Connection,
+        batch: Batch,
+    ) -> PendingAppend<'_> {
+        let (batch, request) = self.number_batch(batch);
+        let attempt = connection.user.client.start_call(request).await;
+        Box::pin(async move { self.finish_batch(batch, attempt.await).await })
     }
 
     /// Gives a batch the next sequence numbers.
@@ -145,29 +156,16 @@ async fn append_alone(user: &User, batch: Batch) -> Result<AppendResponse> {
 pub(in crate::kafka) struct AnonymousPipeline(Mutex<Weak<BorrowedSession>>);
 
 /// Returns the session for the batches of a request. A session that cannot continue is drained first.
-pub(super) async fn borrow_session(connection: &Connection) -> Result<SessionHandle> {
+pub(super) async fn borrow_session(connection: &Connection) -> Result<Arc<BorrowedSession>> {
     let mut current = connection.anonymous_pipeline.0.lock().await;
     if let Some(session) = current.upgrade() {
         if session.accepts_batches() {
-            return Ok(SessionHandle(session));
+            return Ok(session);
         }
         drop(session);
         connection.wait_for_earlier_requests().await;
     }
     let session = Arc::new(BorrowedSession::take(&connection.user).await?);
     *current = Arc::downgrade(&session);
-    Ok(SessionHandle(session))
-}
-
-/// Submits batches in a connection's session.
-#[derive(Clone, Debug)]
-pub(super) struct SessionHandle(Arc<BorrowedSession>);
-
-impl SessionHandle {
-    /// Sends a batch to the brokers. The returned future completes after those of the earlier batches.
-    pub(super) async fn submit_batch(self, connection: &Connection, batch: Batch) -> PendingAppend<'_> {
-        let (batch, request) = self.0.number_batch(batch);
-        let attempt = connection.user.client.start_call(request).await;
-        Box::pin(async move { self.0.finish_batch(batch, attempt.await).await })
-    }
+    Ok(session)
 }

@@ -22,7 +22,7 @@ use kafka_protocol::{
 use sequor_client::protocol::{AppendRequest, AppendResponse, Sequence, batch::Batch};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
-use self::anonymous::SessionHandle;
+use self::anonymous::BorrowedSession;
 use super::{
     connection::{Connection, PendingResponse},
     error::{ErrorFields as _, KafkaError, Result},
@@ -175,7 +175,7 @@ async fn submit_batch<'a>(
     connection: &'a Connection,
     (batch, memory): BudgetedBatch,
     producer: Option<ProducerSequence>,
-    session: &OnceCell<Result<SessionHandle>>,
+    session: &OnceCell<Result<Arc<BorrowedSession>>>,
 ) -> Result<PendingAppend<'a>> {
     let append = match producer {
         Some(sequence) => idempotent::submit_idempotent_batch(connection, sequence, batch).await?,
