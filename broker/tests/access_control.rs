@@ -7,16 +7,20 @@ use sequor_client::protocol::{
     ChangeMemberRequest, ChangeTopicRequest, Compare, CompareOp, Epoch, FenceScope, GetEndRequest,
     GetStatusRequest, IdempotencyKey, Instance, InvalidRequestPart, KeepAliveRequest, KeyRange, LeaseId,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
-    ListTopicsRequest, MemberChange, OPERATIONS, Offset, Op, OpenSessionRequest, ProducerId,
-    RaiseFeatureLevelRequest, RangeQuery, RangeRequest, Rejection, Request, ResolveRequest, Response,
-    RetainRequest, RetireRequest, Revision, RevokeRequest, Sequence, SessionPurpose, SubscribeRequest,
-    TopicChange, TopicRetention, TrimRequest, TxnBranch, TxnRequest, WatchQuery,
+    ListTopicsRequest, ListTransactionsRequest, MemberChange, OPERATIONS, Offset, Op, OpenSessionRequest,
+    ProducerId, RaiseFeatureLevelRequest, RangeQuery, RangeRequest, Rejection, Request, ResolveRequest,
+    Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Sequence, SessionPurpose, StageTarget,
+    StagedAction, SubscribeRequest, TopicChange, TopicRetention, TransactionOwner, TrimRequest, TxnBranch,
+    TxnRequest, WatchQuery,
+    batch::Record,
     stored::{StoredValue as _, kinds},
 };
 
 use crate::manual_cluster::*;
 
 /// The principal whose ACL rules change.
+use crate::staged_storage::stage_request;
+
 const CLIENT: &str = "billing";
 
 /// Returns a transaction with an idempotency key. Each transaction needs a different `number`.
@@ -85,6 +89,8 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
         ),
         (ListTopicsRequest { from: String::new(), limit: 9 }.into(), "read state"),
         (RaiseFeatureLevelRequest { level: 1 }.into(), "admin"),
+        (stage_request(StageTarget::Continue, producer, 1, &[Record::new("x")]), "append producer:billing/*"),
+        (ListTransactionsRequest::first_page().into(), "read state"),
     ]
 }
 
@@ -234,6 +240,8 @@ fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
         Op::put(rule, ""),
         Op::delete(KeyRange::between(&b"\0"[..], &b"\x01"[..])),
         Op::Unfence(FenceScope::Prefix("secret".into())),
+        Op::Staged(TransactionOwner::Key("secret".into()), StagedAction::Abort),
+        Op::Staged(TransactionOwner::Producer(foreign.id), StagedAction::Commit),
         Op::Fence { scope: FenceScope::Prefix("own/".into()), lease: foreign.id.into() },
     ];
 
@@ -491,4 +499,21 @@ fn audit_log_is_bounded_and_read_only() {
         let rejected = cluster.call_immediate(txn_request(1, vec![op]));
         assert_eq!(rejected, Response::Rejected(Rejection::Malformed { what: InvalidRequestPart::Audit }));
     }
+}
+
+#[test]
+fn commit_needs_the_rule_for_each_staged_topic_again() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open_producer("billing/eu");
+    let begin = StageTarget::Begin { timeout_ms: 60_000 };
+    cluster.call(stage_request(begin, producer, 0, &[Record::new("x").with_topic("orders")]));
+    grant_rule(&mut cluster, 1, "append producer:billing/*");
+
+    let client = cluster.core(1).register_client(CLIENT, None).unwrap();
+    let commit =
+        || txn_request(2, vec![Op::Staged(TransactionOwner::Producer(producer), StagedAction::Commit)]);
+    assert!(is_rejected(&response_to(&mut cluster, client, commit())));
+    grant_rule(&mut cluster, 3, "append topic:orders");
+    assert!(!is_rejected(&response_to(&mut cluster, client, commit())));
+    assert_eq!(cluster.core(1).end_offset(), Offset(1));
 }

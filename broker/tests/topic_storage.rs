@@ -43,7 +43,7 @@ fn read_topic(cluster: &mut ManualCluster, topic: &str) -> Vec<(u64, u64)> {
 }
 
 /// Lets the leader write checkpoints and run the disk reads and slices of relocations, until it has freed all it can.
-fn reclaim_space(cluster: &mut ManualCluster) {
+pub(crate) fn reclaim_space(cluster: &mut ManualCluster) {
     for _ in 0..1000 {
         if cluster.core(1).is_checkpoint_due(0, u64::MAX) {
             write_checkpoint(cluster, 1);

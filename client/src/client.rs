@@ -50,12 +50,14 @@ const COMMANDS_MAX: usize = 1024;
 /// |---|---|
 /// | append records | [`producer`](Self::producer), [`elected_producer`](Self::elected_producer) |
 /// | append a list of records only once | [`append_once`](Self::append_once) |
+/// | append up to 256 MiB atomically | [`Producer::begin`](crate::Producer::begin) |
 /// | read records | [`tail_topic`](Self::tail_topic), or [`consumer`](Self::consumer) for committed offsets |
 /// | use keys and compare-and-set | [`kv`](Self::kv) |
 /// | allocate ids or key ranges | [`ids`](Self::ids) |
 /// | coordinate processes | [`lock`](Self::lock), [`lease`](Self::lease) |
 /// | manage records | [`topics`](Self::topics), [`producers`](Self::producers), [`groups`](Self::groups) |
 /// | manage coordination | [`locks`](Self::locks), [`leases`](Self::leases), [`fences`](Self::fences) |
+/// | list and abort open transactions | [`transactions`](Self::transactions) |
 /// | manage the cluster | [`acls`](Self::acls), [`cluster`](Self::cluster) |
 /// | exit | [`close`](Self::close) |
 ///

@@ -102,6 +102,13 @@ pub enum AppendError {
         /// The index of the first record with another topic.
         index: usize,
     },
+    /// The producer's previous [`OpenTransaction`](crate::OpenTransaction) has not ended within the request timeout.
+    #[error("the producer already has an open transaction: commit or abort it, or use another producer")]
+    TransactionInProgress,
+    /// A call of [`OpenTransaction::append`](crate::OpenTransaction::append) was cancelled, so the transaction may lack
+    /// records. It cannot be committed.
+    #[error("nothing was written: an append to the transaction was cancelled. Begin a new transaction")]
+    TransactionInterrupted,
     /// A newer epoch has fenced the producer, so it can no longer write. Nothing was sent.
     #[error("the producer is fenced by epoch {by}: another client has opened it")]
     Fenced {

@@ -43,6 +43,8 @@ impl AppendError {
             | Self::AlreadyClosed
             | Self::BatchTooLarge { .. }
             | Self::MixedTopics { .. }
+            | Self::TransactionInProgress
+            | Self::TransactionInterrupted
             | Self::Fenced { .. }
             | Self::Broken
             | Self::Failed(_)

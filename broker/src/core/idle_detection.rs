@@ -29,7 +29,8 @@ impl BrokerCore {
     }
 
     /// Returns the microseconds from `now` until the leader proposes an entry without a client request, to expire a
-    /// session (unless a keep-alive arrives) or records, or to record the log time. Returns `None` if nothing expires.
+    /// session (unless a keep-alive arrives), a transaction or records, or to record the log time. Returns `None` if
+    /// nothing expires.
     #[must_use]
     pub fn time_to_internal_entry_us(&self, now: MonotonicTime) -> Option<u64> {
         let state = self.state.machine();
@@ -38,7 +39,8 @@ impl BrokerCore {
         let deadlines_ms = tracked_ms
             .into_iter()
             .chain(state.sessions().earliest_deadline_ms())
-            .chain(state.topics().next_retention_expiry_ms());
+            .chain(state.topics().next_retention_expiry_ms())
+            .chain(state.staging().next_deadline_ms());
         let until_ms = deadlines_ms.map(|deadline_ms| deadline_ms.saturating_sub(log_time_ms));
         Some(until_ms.fold(self.retention.time_to_no_op_entry_ms(state, log_time_ms)?, u64::min) * 1000)
     }

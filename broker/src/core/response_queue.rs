@@ -26,7 +26,8 @@ pub(super) struct ResponseQueue {
 impl ResponseQueue {
     pub(super) fn push(&mut self, caller: RequestOrigin, response: Response) {
         match response {
-            Response::Append(AppendResponse { duplicate: true, .. }) => self.duplicate_append_count += 1,
+            Response::Append(AppendResponse { duplicate: true, .. })
+            | Response::Stage(AppendResponse { duplicate: true, .. }) => self.duplicate_append_count += 1,
             Response::Rejected(Rejection::FencingTokenRequired { .. } | Rejection::Fenced { .. }) => {
                 self.fenced_request_count += 1;
             }

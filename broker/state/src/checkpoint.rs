@@ -13,6 +13,7 @@
 //! 10 idempotency   idempotency keys of transactions that may still be retried
 //! 12 groups        consumer groups, and the records that were counted for them
 //! 13 topics        the newest topic id, followed by each topic with its extents
+//! 16 staging       from feature level 2: the staged transactions, with their runs
 //! ```
 //!
 //! The state before the first entry has only sections 1 and 2, and the feature level (`sections.rs`).
@@ -32,22 +33,25 @@ use crate::{
     append::{consumer_group_lag::ConsumerGroupTable, producer_table::ProducerTable},
     catch_panic::{self, CaughtPanic},
     cluster::initial_state::InitialClusterConfig,
+    feature_level::STAGING_LEVEL,
     keys::{fences::FenceTable, kv::KvView},
     leases::{sessions::SessionTable, txn_deduplication::IdempotencyKeys},
     sections::{Section, SectionError, SectionReader},
+    staging::table::StagingTable,
     topics::topic_table::TopicTable,
 };
 
 const COUNTERS: Section = Section::new(3, &[]);
-const PRODUCERS: Section = Section::new(4, &[]);
+const PRODUCERS: Section = Section::new(4, &[STAGING_LEVEL]);
 const SESSIONS: Section = Section::new(5, &[]);
-// The broker uses the ids 6, 11 and 14, in `core/applied_state/initial_state.rs`.
+// The broker uses the ids 6, 11, 14 and 17, in `core/applied_state/initial_state.rs`.
 const KEYS: Section = Section::new(7, &[]);
 const FENCES: Section = Section::new(8, &[]);
 const ROLES: Section = Section::new(9, &[]);
 const IDEMPOTENCY_KEYS: Section = Section::new(10, &[]);
 const GROUPS: Section = Section::new(12, &[]);
 const TOPICS: Section = Section::new(13, &[]);
+const STAGING: Section = Section::new(16, &[]);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct CheckpointCounters {
@@ -119,6 +123,8 @@ impl StateMachine {
             TOPICS.encode_with_blocks(level, (newest_topic, vec![topics])),
         ]);
         sections
+            .extend((level >= STAGING_LEVEL).then(|| STAGING.encode(level, &self.staging.to_checkpoint())));
+        sections
     }
 
     /// Decodes a state from checkpoint sections. The sections of an initial configuration decode to the state before
@@ -166,6 +172,7 @@ impl StateMachine {
             fences: FenceTable::from_checkpoint(reader.take(FENCES)?),
             groups: ConsumerGroupTable::from_checkpoint(reader.take(GROUPS)?),
             idempotency_keys: IdempotencyKeys::from_checkpoint(reader.take(IDEMPOTENCY_KEYS)?),
+            staging: StagingTable::from_checkpoint(reader.take_optional(STAGING)?.unwrap_or_default()),
             ..initial
         };
 
@@ -208,5 +215,6 @@ impl StateMachine {
         ])
         .0
         .wrapping_add(self.groups.state_hash().0)
+        .wrapping_add(self.staging.state_hash().0)
     }
 }

@@ -25,9 +25,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
 pub use super::ops::{
-    AppendOp, AssignedProducerEpoch, AssignedSessionId, Commit, EndSession, EntryEffect,
-    FirstAbortedSequence, KeyChanges, LeaveJoint, LoggedOp, RaiseFeatureLevel, RelocateRecords,
-    RelocateValues, RelocatedKey, TrimTopic,
+    AppendOp, AssignedProducerEpoch, AssignedSessionId, ChangeStaged, Commit, EndSession, EntryEffect,
+    FirstAbortedSequence, KeyChanges, LeaveJoint, LoggedOp, Placement, RaiseFeatureLevel, RelocateRecords,
+    RelocateStaged, RelocateValues, RelocatedKey, StageBatch, TrimTopic,
 };
 pub use crate::feature_level::FEATURE_LEVEL;
 use crate::feature_level::UnsupportedLevel;

@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Each feature level, with the first release that supports it.
-const RELEASES: &[(u16, &str)] = &[(1, "0.1.0")];
+const RELEASES: &[(u16, &str)] = &[(1, "0.1.0"), (STAGING_LEVEL, "0.1.0")];
+
+/// The feature level that introduced staged transactions.
+pub const STAGING_LEVEL: u16 = 2;
 
 /// The newest feature level.
 pub const FEATURE_LEVEL: u16 = RELEASES[RELEASES.len() - 1].0;

@@ -14,6 +14,7 @@
 //! | [`feature_level`] | the version of all of the above |
 //! | [`append`] | sequence numbers of producers, and the lag of consumer groups |
 //! | [`topics`] | the offsets, index and retention of each topic |
+//! | [`staging`] | transactions whose batches are logged before their commit |
 //! | [`keys`] | versioned keys, transactions, fences |
 //! | [`leases`] | state that expires: sessions and idempotency keys |
 //! | [`cluster`] | members, settings, ACLs and quotas |
@@ -35,6 +36,7 @@ pub mod ops;
 mod packed_map;
 mod pagination;
 pub mod sections;
+pub mod staging;
 mod state_hash;
 pub mod state_machine;
 pub mod topics;

@@ -43,6 +43,7 @@ use crate::{
         sessions::SessionTable,
         txn_deduplication::{CommittedTxn, IDEMPOTENCY_KEYS_MAX, IdempotencyKeys},
     },
+    staging::table::StagingTable,
     topics::topic_table::TopicTable,
 };
 
@@ -80,6 +81,7 @@ pub struct StateMachine {
     pub(crate) id_counter: Token,
     pub(crate) producers: ProducerTable,
     pub(crate) topics: TopicTable,
+    pub(crate) staging: StagingTable,
     pub(crate) sessions: SessionTable,
     pub(crate) kv: KvView,
     pub(crate) fences: FenceTable,
@@ -88,8 +90,9 @@ pub struct StateMachine {
     /// Raft index of the last trim or value rewrite, which made old segments deletable. 0 if that entry is in the
     /// checkpoint that this broker started from.
     pub(crate) last_reclaim_index: Index,
-    /// Raft index of the last entry in which retention removed records of a topic. It is not in a checkpoint either.
-    pub(crate) last_topic_expiry_index: Index,
+    /// Raft index of the last entry in which retention removed records of a topic, or an abort removed staged ones. It
+    /// is not in a checkpoint either.
+    pub(crate) last_record_expiry_index: Index,
     /// Until this log time, a client may be waiting for the disk space of a trim.
     pub(crate) urgent_reclaim_deadline_ms: u64,
     /// Raft index of the entry that is being applied, or was applied last.
@@ -132,6 +135,7 @@ impl StateMachine {
             end_offset: Offset(0),
             trim_target: Offset(0),
             topics: TopicTable::default(),
+            staging: StagingTable::default(),
             entry_wall_ms: 0,
             id_counter: Token(0),
             producers: ProducerTable::default(),
@@ -141,7 +145,7 @@ impl StateMachine {
             groups: ConsumerGroupTable::default(),
             idempotency_keys: IdempotencyKeys::default(),
             last_reclaim_index: 0,
-            last_topic_expiry_index: 0,
+            last_record_expiry_index: 0,
             urgent_reclaim_deadline_ms: 0,
             entry_index: 0,
         }
@@ -247,6 +251,12 @@ impl StateMachine {
         &self.topics
     }
 
+    /// Returns the staged transactions.
+    #[must_use]
+    pub fn staging(&self) -> &StagingTable {
+        &self.staging
+    }
+
     /// Checks that there is room for this many new topics.
     pub(crate) fn check_room_for_topics(&self, new: usize) -> Result<(), Rejection> {
         let limit = self.initial_config.settings().topics_max;
@@ -302,10 +312,10 @@ impl StateMachine {
         self.last_reclaim_index
     }
 
-    /// Returns the Raft index of the last entry in which retention removed records of a topic.
+    /// Returns the Raft index of the last entry that expired records of a topic, or aborted staged ones.
     #[must_use]
-    pub fn last_topic_expiry_index(&self) -> Index {
-        self.last_topic_expiry_index
+    pub fn last_record_expiry_index(&self) -> Index {
+        self.last_record_expiry_index
     }
 
     /// Returns whether a recent trim asked for its disk space to be reclaimed immediately.
@@ -420,6 +430,7 @@ impl StateMachine {
     pub(crate) fn end_session(&mut self, id: ProducerId) {
         self.sessions.apply_expiry(id);
         self.producers.apply_delete(id);
+        self.abort_transaction_of(id);
     }
 
     /// Returns the id that the next new producer or session gets.

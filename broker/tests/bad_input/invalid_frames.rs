@@ -112,11 +112,11 @@ fn rejected_hellos(cluster: &Cluster) -> Vec<(&'static str, Vec<u8>, Option<Reje
     vec![
         (
             "a newer protocol",
-            encoded(ClientHello { version_min: 3, version_max: 4, ..valid.clone() }),
-            Some(Rejection::Unsupported { what: ProtocolFeature::Version(4) }),
+            encoded(ClientHello { version_min: 4, version_max: 5, ..valid.clone() }),
+            Some(Rejection::Unsupported { what: ProtocolFeature::Version(5) }),
             closed(
                 HELLO,
-                "the client supports protocol versions 3 to 4, but this broker supports 2: upgrade the older side"
+                "the client supports protocol versions 4 to 5, but this broker supports 2 to 3: upgrade the older side"
                     .into(),
             ),
         ),

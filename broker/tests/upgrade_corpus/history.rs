@@ -12,15 +12,20 @@ use sequor_state::{
     },
     entry_effects::{ENTRY_DATA_HEADER_BYTES, EntryDataHeader, FEATURE_LEVEL, encode_entry_data},
     ops::{
-        EntryEffect, EvaluationResult, ExtendSessions, ExtentBatch, LeaveJoint, Operation, RelocateChanges,
-        RelocateRecords, RelocateValues, RelocatedKey, SplitExtent, TrimTopic,
+        ChangeStaged, EntryEffect, EvaluationResult, ExtendSessions, ExtentBatch, LeaveJoint, Operation,
+        RelocateChanges, RelocateRecords, RelocateStaged, RelocateValues, RelocatedKey, SplitExtent,
+        TrimTopic, WriteOp as _,
     },
+    staging::table::RunId,
     state_machine::StateMachine,
 };
 use sequor_wal::{Entry, EntryKind};
 
 use super::{SAMPLE, golden_samples};
-use crate::manual_cluster::{append_request, batch, genesis, open_request};
+use crate::{
+    manual_cluster::{append_request, batch, genesis, open_request},
+    staged_storage::stage_request,
+};
 
 /// 2026-12-01, in milliseconds since the Unix epoch.
 const START_MS: u64 = 1_796_083_200_000;
@@ -48,6 +53,7 @@ impl History {
         history.add_producers();
         history.add_sessions();
         history.add_topics();
+        history.add_staged_transactions();
         history.add_members();
         history.add_keys();
         history
@@ -215,6 +221,7 @@ impl History {
                 at: ENTRY_DATA_HEADER_BYTES as u32,
                 bytes,
             },
+            first_entry_index: self.state.entry_index(),
         }
     }
 
@@ -258,6 +265,33 @@ impl History {
             RelocateRecords { topic_name: name(), first_offset, batches: last_batch, batches_byte_offset: 0 };
         self.admit(&Operation::RelocateRecords(copy));
         self.append_to_orders(8, CompressionCodec::None);
+    }
+
+    /// Leaves one open and one failed transaction in the state.
+    fn add_staged_transactions(&mut self) {
+        let timeout_ms = 3_600_000;
+        let order = [Record::new(LONG_VALUE).with_key("eu/8").with_topic("orders")];
+        let writer = || TransactionOwner::Producer(WRITER);
+        let staged = self.request(stage_request(StageTarget::Begin { timeout_ms }, WRITER, 9, &order));
+        let EntryEffect::StageBatch(staged) = staged else { unreachable!() };
+        let (run_id, _) = self.state.staging().runs_from(RunId::default()).next().unwrap();
+        let batches = Bytes::copy_from_slice(staged.op.payload());
+        self.admit(&Operation::RelocateStaged(RelocateStaged { run_id, batches, batches_byte_offset: 0 }));
+        self.request(stage_request(StageTarget::Continue, WRITER, 10, &order));
+        self.request(stage_request(StageTarget::Continue, WRITER, 11, &[Record::new("without a topic")]));
+        self.transact([Op::Staged(writer(), StagedAction::Commit), Op::put("owner", "")]);
+
+        for action in [StagedAction::Open { timeout_ms }, StagedAction::Fail, StagedAction::Abort] {
+            self.transact([Op::Staged(writer(), action)]);
+        }
+        self.transact([Op::Staged(writer(), StagedAction::Open { timeout_ms: 1 })]);
+        let expired = self.state.staging().get_by_owner(&writer()).unwrap().id;
+        let reason = TransactionError::Expired { timeout_ms: 1 };
+        self.admit(&Operation::ChangeStaged(ChangeStaged::Fail(expired, reason)));
+
+        let modified = self.state.kv().mod_revision(b"owner").unwrap();
+        let target = StageTarget::Key { key: "owner".into(), modified, timeout_ms };
+        self.request(stage_request(target, WRITER, 12, &order));
     }
 
     fn add_members(&mut self) {

@@ -13,7 +13,7 @@ use thiserror::Error;
 
 use super::{
     BrokerId, Epoch, FeatureLevelError, FenceScope, LeaseId, LimitedResourceKind, Offset, Revision,
-    SegmentResourceKind, Sequence, Timeline, Token, TopicError,
+    SegmentResourceKind, Sequence, Timeline, Token, TopicError, TransactionError,
     encoding::{decode_prefix, encode_into},
 };
 
@@ -406,6 +406,20 @@ pub enum Rejection {
         /// The reason for the rejection.
         reason: FeatureLevelError,
     },
+    /// A staged transaction cannot take the batch, or cannot be committed.
+    #[error("the transaction {reason}")]
+    Transaction {
+        /// The reason for the rejection.
+        reason: TransactionError,
+    },
+    /// The timeout of a staged transaction is out of range.
+    #[error("the timeout of a transaction must be between 1 and {max} ms, but is {found} ms")]
+    TransactionTimeoutOutOfRange {
+        /// The requested timeout in milliseconds.
+        found: u64,
+        /// The maximum timeout in milliseconds.
+        max: u64,
+    },
     /// A rejection that only a newer protocol version knows. This variant must stay last, because the others are
     /// numbered by their position.
     #[error("{text}")]
@@ -461,6 +475,8 @@ impl Rejection {
             | Self::Topic { .. }
             | Self::TopicInUse { .. }
             | Self::FeatureLevelBlocked { .. }
+            | Self::Transaction { .. }
+            | Self::TransactionTimeoutOutOfRange { .. }
             | Self::LeaseExists { .. }
             | Self::OffsetOutOfRange { .. }
             | Self::TooLarge { .. }
@@ -711,6 +727,8 @@ pub enum InvalidRequestPart {
     Batches,
     /// The number of subtopics of a topic.
     Subtopics,
+    /// The ops on staged transactions in one branch of a transaction.
+    StagedOps,
 }
 
 impl InvalidRequestPart {
@@ -760,6 +778,7 @@ impl std::fmt::Display for InvalidRequestPart {
             Self::Topic => "topic name",
             Self::Batches => "the number of batches in the transaction",
             Self::Subtopics => "the number of partitions after the first",
+            Self::StagedOps => "the number of ops on staged transactions",
             Self::Tokens => "the number of fencing tokens in the request",
             Self::UnscopedTokens => "the number of fencing tokens passed to this client",
             Self::Deadline => "deadline",
@@ -807,7 +826,9 @@ impl std::fmt::Display for ProtocolFeature {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Version(v) => write!(f, "protocol version {v}"),
-            Self::Kind(k) => write!(f, "frame kind {k}"),
+            Self::Kind(k) => {
+                write!(f, "frame kind {k}. Upgrade all brokers, and run `sequor upgrade finalize`")
+            }
             Self::Stream(k) => write!(f, "stream kind {k}"),
             Self::BatchFormat(v) => write!(f, "batch format {v}"),
             Self::Flags(bits) => write!(f, "flags {bits:#06x}"),

@@ -34,7 +34,7 @@ use super::{
     },
     ops::{
         AppendRequest, BackupChunkRequest, CHANGES, DELIVERY, RESPONSE_BIT, RangeRequest, RpcDescriptor as _,
-        TxnRequest,
+        StageRequest, TxnRequest,
     },
 };
 
@@ -224,7 +224,7 @@ fn body_bytes_max(kind: u16) -> usize {
 
 pub(super) fn payload_bytes_max(kind: u16) -> usize {
     match kind {
-        AppendRequest::OPCODE => BATCH_BYTES_MAX,
+        AppendRequest::OPCODE | StageRequest::OPCODE => BATCH_BYTES_MAX,
         DELIVERY => DELIVERY_BYTES_MAX,
         _ => 0,
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   hello     ClientHello or ServerHello
-//!   request   context length varint | Context | message            payload: the batch of an Append
+//!   request   context length varint | Context | message            payload: the batch of an Append or a Stage
 //!   response  message                                              payload: the batches of a Delivery
 //! ```
 //!
@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use super::{
     ClientHello, InvalidRequestPart, ProtocolFeature, Rejection, Request, RequestId, RequestMetadata,
-    Response, ServerHello,
+    Response, ServerHello, StageRequest,
     encoding::{ALWAYS_SERIALIZES, decode_exact, decode_prefix, encode_into, encoded_size},
     frame::{
         CLIENT_HELLO, COALESCE_BYTES_MAX, Frame, FrameError, RawFrame, SERVER_HELLO, WriteBuffer,
@@ -62,7 +62,7 @@ pub fn encode_request(
     context.check()?;
     request.check()?;
     let payload = match request {
-        Request::Append(append) => vec![append.batch.clone()],
+        Request::Append(append) | Request::Stage(StageRequest { append, .. }) => vec![append.batch.clone()],
         _ => Vec::new(),
     };
     Frame::build(request.opcode(), id, payload, |body| {
@@ -143,6 +143,7 @@ fn encode_with_large_values(response: &Response) -> Option<Vec<Bytes>> {
                     OpResult::Fenced { .. }
                     | OpResult::Unfenced
                     | OpResult::Added { .. }
+                    | OpResult::Staged
                     | OpResult::Unavailable => Box::new(std::iter::empty()),
                 }
             });
@@ -244,7 +245,7 @@ impl RawFrame {
             if context.is_empty() { Err(malformed) } else { decode_exact(context) }?;
         context.check()?;
         let mut request = request?;
-        if let Request::Append(append) = &mut request {
+        if let Request::Append(append) | Request::Stage(StageRequest { append, .. }) = &mut request {
             append.batch = std::mem::take(&mut self.payload);
         }
         request.check()?;

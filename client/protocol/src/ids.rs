@@ -60,6 +60,10 @@ number! {
     TopicId
 }
 number! {
+    /// The id of a staged transaction. Ids start at 1, and are never reused.
+    TransactionId
+}
+number! {
     /// The position of a record among the records of its producer. Sequence numbers start at 0, are contiguous, and
     /// continue across epochs.
     Sequence

@@ -7,6 +7,7 @@
 //! | `frame.rs`, `frame_body.rs`, `encoding.rs`, `byte_array_serde.rs` | framing; message and value encoding |
 //! | `record.rs`, `batch.rs`, `compression.rs`, `stored_batch.rs` | records, batches, compression, stored batches |
 //! | `topic.rs` | topics: their names, retention and errors |
+//! | `staging.rs` | staged transactions: their owners, actions and errors |
 //! | `kv.rs`, `fence_scope.rs` | keys, values and range queries; the scope of a fence |
 //! | `into_bytes.rs` | the types that are accepted as keys and values |
 //! | `record_filter_index.rs` | matching a batch against many filters |
@@ -41,6 +42,7 @@ pub mod partition;
 mod record;
 mod record_filter_index;
 pub mod relay;
+mod staging;
 pub mod stored;
 pub mod stored_batch;
 mod timestamps;
@@ -60,6 +62,7 @@ pub use limited_resources::{LimitedResourceKind, ResourceUsage};
 pub use message::*;
 pub use ops::*;
 pub use record_filter_index::{FilterSet, MatchedRecordOffsets, entries_prefixing};
+pub use staging::{StagedAction, TransactionError, TransactionOwner, check_transaction_timeout};
 pub use stored::{
     AUDIT_ENTRIES_MAX, AuditEntry, ConsumerGroupState, GROUP_HEADER, InitialBacklogCount,
     ProcessedRecordCounts,

@@ -31,6 +31,8 @@ pub enum LimitedResourceKind {
     Topics,
     /// The size of a broker's newest checkpoint.
     CheckpointBytes,
+    /// Staged transactions that are open, or have failed and are not aborted yet.
+    Transactions,
 }
 
 impl LimitedResourceKind {
@@ -60,6 +62,9 @@ impl LimitedResourceKind {
                 "writes stop at the limit. `sequor trim` shortens the index of the log. `sequor kv del` and then \
                  `sequor kv compact` remove keys"
             }
+            Self::Transactions => {
+                "`sequor transaction list` shows them. Each one ends when its owner commits or aborts it"
+            }
             Self::IdempotencyKeys => "they expire shortly after their deadlines",
             Self::KeyBytes => {
                 "delete keys, or raise the client's `limit keys` quota with `sequor access grant`"
@@ -80,6 +85,7 @@ impl fmt::Display for LimitedResourceKind {
             Self::Names => "producer names",
             Self::Fences => "fenced scopes",
             Self::Topics => "topics",
+            Self::Transactions => "staged transactions",
             Self::CheckpointBytes => "bytes in its checkpoint",
             Self::IdempotencyKeys => "idempotency keys",
             Self::KeyBytes => "bytes of keys and values",

@@ -47,6 +47,19 @@ pub const TOPIC_NAME_BYTES_MAX: usize = 255;
 pub const SUBTOPICS_MAX: usize = 1023;
 /// Maximum number of batches in one branch of a transaction. Each change of the topic starts a new batch.
 pub const TRANSACTION_BATCHES_MAX: usize = 1024;
+/// Maximum number of runs in a staged transaction. A *run* is up to 256 batches or 256 KiB of one producer and topic.
+/// The entry that commits the transaction has one placement for each run.
+pub const STAGED_RUNS_MAX: usize = 4096;
+/// Maximum size in bytes of a transaction that commits staged records. The rest of its entry holds their placements.
+pub const STAGED_COMMIT_BYTES_MAX: usize = 512 << 10;
+/// Maximum number of staged transactions in the cluster, including those that have failed and are not aborted yet.
+pub const STAGED_TRANSACTIONS_MAX: usize = 100_000;
+/// Maximum number of ops on staged transactions in one branch of a transaction.
+pub const STAGED_OPS_MAX: usize = 256;
+/// Maximum timeout of a staged transaction in milliseconds: two hours.
+pub const TRANSACTION_TIMEOUT_MS_MAX: u64 = 7_200_000;
+/// Maximum number of topics that are reported for a staged transaction.
+pub const REPORTED_TOPICS_MAX: usize = 128;
 /// Maximum length of a client name in bytes of UTF-8.
 pub const CLIENT_NAME_BYTES_MAX: usize = 255;
 /// Maximum length of the software name in a client hello, in bytes of UTF-8.

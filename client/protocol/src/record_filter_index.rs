@@ -199,7 +199,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
         position: &BatchPosition,
     ) -> BTreeMap<Id, MatchedRecordOffsets> {
         let mut all = BTreeMap::<_, MatchedRecordOffsets>::new();
-        let mut candidates = self.candidate_filters(producer, batch, position);
+        let mut candidates = self.candidate_filters(producer, batch.topic(), position);
         // A reader of a whole topic skips no record, so the batch need not be decompressed for it.
         for Candidate { filters, first, .. } in
             candidates.extract_if(.., |it| it.has_topic && !it.filters.needs_keys())
@@ -240,7 +240,7 @@ impl<Id: Copy + Ord> FilterSet<Id> {
     #[must_use]
     pub fn matching_filters(&self, producer: &str, batch: &Batch, position: &BatchPosition) -> BTreeSet<Id> {
         let mut all = BTreeSet::new();
-        let mut candidates = self.candidate_filters(producer, batch, position);
+        let mut candidates = self.candidate_filters(producer, batch.topic(), position);
         for Candidate { filters, first, .. } in candidates.extract_if(.., |it| !it.filters.needs_keys()) {
             all.extend(filters.matching_filters(None, first).flatten());
         }
@@ -259,16 +259,26 @@ impl<Id: Copy + Ord> FilterSet<Id> {
         all
     }
 
+    /// Returns the filters that match this producer and topic, whatever their conditions on single records are.
+    #[must_use]
+    pub fn filters_for_source(&self, producer: &str, topic: Option<&str>) -> Vec<Id> {
+        let candidates = self.candidate_filters(producer, topic, &BatchPosition::default());
+        let by_partition = candidates.iter().flat_map(|Candidate { filters, .. }| {
+            filters.by_key_prefix.values().chain([&filters.without_key_prefix])
+        });
+        by_partition.flat_map(BTreeMap::values).flat_map(BTreeMap::values).flatten().copied().collect()
+    }
+
     /// Returns the filters that match the producer and the topic of a batch.
     fn candidate_filters(
         &self,
         producer: &str,
-        batch: &Batch,
+        topic: Option<&str>,
         position: &BatchPosition,
     ) -> Vec<Candidate<'_, Id>> {
         let name = [producer.as_bytes(), END_OF_NAME].concat();
         let mut candidates = Vec::new();
-        let topic = batch.topic().map(terminated_topic_name).unwrap_or_default();
+        let topic = topic.map(terminated_topic_name).unwrap_or_default();
         for (prefix, by_producer) in entries_prefixing(&self.by_topic, &topic) {
             let has_topic = prefix.ends_with(END_OF_NAME);
             let first = position.topic_offset().filter(|_| has_topic).unwrap_or(position.offset);

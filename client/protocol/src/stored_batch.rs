@@ -46,6 +46,12 @@ const ITEM_HEADER_BYTES: usize = 8;
 /// Byte offset of the fields that the checksum covers.
 const CHECKED_OFFSET: usize = 12;
 
+/// Returns the size in bytes of a batch with its prefix.
+#[must_use]
+pub fn stored_bytes(batch: &batch::Batch) -> usize {
+    batch.bytes().len() + if batch.topic().is_some() { TOPIC_PREFIX_BYTES } else { PREFIX_BYTES }
+}
+
 /// The bytes of a log entry that hold a stored batch, or several adjacent ones. All brokers have the same entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchLocation {

@@ -31,7 +31,8 @@ use super::{
 use crate::protocol::{
     BrokerId, ClusterId, FenceScope, IdempotencyKey, Instance, InvalidRequestPart, LastSeenLogPosition,
     Member, Offset, ProtocolFeature, RecordFilter, Rejection, Request, RequestId, Response, Sequence,
-    ServerHello, Timeline, Token, VERSION, WatchQuery, batch::BatchBuilder, limits::DEADLINE_MS_MAX,
+    ServerHello, StageTarget, Timeline, Token, VERSION, VERSION_MIN, WatchQuery, batch::BatchBuilder,
+    limits::DEADLINE_MS_MAX,
 };
 
 /// How much longer the brokers keep an idempotency key than the client retries its transaction.
@@ -244,11 +245,38 @@ impl ClientCore {
         batch: BatchBuilder,
         deadline: MonotonicInstant,
     ) -> Result<Sequence, EnqueueError> {
+        self.enqueue_batch(now, producer, batch, None, deadline)
+    }
+
+    /// Like [`ClientCore::append`], but stages the batch in a transaction. The offsets in its outcome are lower bounds.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`ClientCore::append`].
+    pub fn stage(
+        &mut self,
+        now: MonotonicInstant,
+        producer: LocalProducerId,
+        batch: BatchBuilder,
+        target: StageTarget,
+        deadline: MonotonicInstant,
+    ) -> Result<Sequence, EnqueueError> {
+        self.enqueue_batch(now, producer, batch, Some(target), deadline)
+    }
+
+    fn enqueue_batch(
+        &mut self,
+        now: MonotonicInstant,
+        producer: LocalProducerId,
+        batch: BatchBuilder,
+        target: Option<StageTarget>,
+        deadline: MonotonicInstant,
+    ) -> Result<Sequence, EnqueueError> {
         if batch.is_empty() {
             return Err(EnqueueError::Empty);
         }
         let open = self.producers.get_mut(&producer).ok_or(EnqueueError::NotOpen)?;
-        let first = open.append(now, self.last_allocated_handle, batch, deadline)?;
+        let first = open.append(now, self.last_allocated_handle, batch, target, deadline)?;
         self.reschedule_handle(now, producer.0);
         self.schedule_flush(now);
         Ok(first)
@@ -455,7 +483,7 @@ impl ClientCore {
     }
 
     fn check_hello(&self, broker: BrokerId, hello: &ServerHello) -> Result<(), Rejection> {
-        if hello.version != VERSION {
+        if !(VERSION_MIN..=VERSION).contains(&hello.version) {
             return Err(Rejection::Unsupported { what: ProtocolFeature::Version(hello.version) });
         }
         if hello.cluster != self.config.cluster || hello.broker != broker {

@@ -17,7 +17,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::protocol::{
-    FenceScope, InvalidRequestPart, KeyRange, Op, Rejection, Request, Token,
+    FenceScope, InvalidRequestPart, KeyRange, Op, Rejection, Request, StageRequest, StagedAction, Token,
     batch::Batch,
     limits::{TOKENS_MAX, UNSCOPED_TOKENS_MAX, check_limit},
     parent_or_own_name,
@@ -132,7 +132,7 @@ impl FencingTokens {
         let transaction = match request {
             Request::Txn(transaction) => transaction,
             Request::OpenProducer(open) => return visit(&FenceScope::Producer(open.name.clone())),
-            Request::Append(append) => {
+            Request::Append(append) | Request::Stage(StageRequest { append, .. }) => {
                 return self.batch_topic_scope(&append.batch).iter().try_for_each(visit);
             }
             Request::ChangeTopic(change) => {
@@ -157,7 +157,14 @@ impl FencingTokens {
                 }
                 // Taking over a fence whose lease is alive requires its token.
                 Op::Fence { scope, .. } => visit(scope)?,
-                Op::Get(_) | Op::Unfence(_) => {}
+                // Only the brokers know the topics of the staged records.
+                Op::Staged(_, StagedAction::Commit) => {
+                    self.by_scope
+                        .keys()
+                        .filter(|it| matches!(it, FenceScope::Topic(_)))
+                        .try_for_each(&mut *visit)?;
+                }
+                Op::Get(_) | Op::Unfence(_) | Op::Staged(..) => {}
             }
         }
         Some(())
@@ -196,6 +203,7 @@ impl FencingTokens {
 fn can_be_fenced(request: &Request) -> bool {
     match request {
         Request::Append(_)
+        | Request::Stage(_)
         | Request::Txn(_)
         | Request::OpenProducer(_)
         | Request::Retire(_)

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{MonotonicInstant, NotAppliedError, request_attempts::RequestAttempts};
 use crate::protocol::{
-    Epoch, Op, ProducerId, Sequence, TxnBranch, TxnRequest,
+    Epoch, Op, ProducerId, Sequence, StageTarget, TxnBranch, TxnRequest,
     batch::{Batch, BatchBuilder},
 };
 
@@ -34,6 +34,7 @@ pub(super) struct InFlightWrite {
 #[derive(Clone, Debug)]
 pub(super) enum WritePayload {
     Batch(Bytes),
+    Staged(Bytes, Box<StageTarget>),
     Transaction(Box<TxnRequest>),
 }
 
@@ -41,7 +42,7 @@ impl WritePayload {
     /// Returns how many entries the write can take in a broker's deduplication window.
     pub(super) fn dedup_entry_count(&self) -> u64 {
         match self {
-            Self::Batch(_) => 1,
+            Self::Batch(_) | Self::Staged(..) => 1,
             Self::Transaction(txn) => 1 + txn.then.batches.len().max(txn.otherwise.batches.len()) as u64,
         }
     }
@@ -53,7 +54,7 @@ impl WritePayload {
             values.sum::<usize>() + branch.batches.iter().map(Bytes::len).sum::<usize>()
         };
         match self {
-            Self::Batch(batch) => batch.len(),
+            Self::Batch(batch) | Self::Staged(batch, _) => batch.len(),
             Self::Transaction(transaction) => {
                 of_branch(&transaction.then) + of_branch(&transaction.otherwise)
             }
@@ -91,7 +92,8 @@ impl InFlightWrite {
     /// Returns the deadline, which for a batch is at least `earliest`. A transaction keeps its deadline, because its
     /// caller may have derived it from the deadline of a larger operation.
     pub(super) fn extended_deadline(&self, earliest: MonotonicInstant) -> MonotonicInstant {
-        let is_movable = matches!(self.payload, WritePayload::Batch(_)) && self.pending_failure.is_none();
+        let is_movable =
+            !matches!(self.payload, WritePayload::Transaction(_)) && self.pending_failure.is_none();
         if is_movable { self.attempts.deadline().max(earliest) } else { self.attempts.deadline() }
     }
 
@@ -103,7 +105,7 @@ impl InFlightWrite {
     }
 
     /// Splits a batch at the `bounds` that are inside it. The parts keep its deadline. Returns `None` if no bound is
-    /// inside it, or if this is a transaction.
+    /// inside it, or if this is no append.
     pub(super) fn split(&self, bounds: &[Sequence], id: ProducerId, epoch: Epoch) -> Option<Vec<Self>> {
         bounds.iter().find(|bound| self.first_sequence < **bound && **bound < self.end_sequence())?;
         let WritePayload::Batch(bytes) = &self.payload else { return None };

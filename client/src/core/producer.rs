@@ -51,8 +51,8 @@ use super::{
 };
 use crate::protocol::{
     Acks, AppendRequest, AppendResponse, BrokerId, Epoch, FenceScope, ProducerId, ProducerInfo, Rejection,
-    Request, RequestId, Response, RetryClass, Sequence, TxnRequest, batch::BatchBuilder,
-    limits::IN_FLIGHT_BATCHES_MAX,
+    Request, RequestId, Response, RetryClass, Sequence, StageRequest, StageTarget, TxnRequest,
+    batch::BatchBuilder, limits::IN_FLIGHT_BATCHES_MAX,
 };
 
 /// The fraction of a batch's timeout that is reserved for aborting it is one over this, up to `ABORT_TIME_MAX`.
@@ -160,19 +160,24 @@ impl Producer {
         }
     }
 
-    /// Assigns sequence numbers to a batch, and adds it to the window.
+    /// Assigns sequence numbers to a batch, and adds it to the window. With a `target`, the batch is staged.
     pub(super) fn append(
         &mut self,
         now: MonotonicInstant,
         key: u64,
         builder: BatchBuilder,
+        target: Option<StageTarget>,
         deadline: MonotonicInstant,
     ) -> Result<Sequence, EnqueueError> {
         self.check_writable()?;
         let count = builder.record_count() as u32;
         let batch = builder.seal(self.id, self.epoch, self.next_sequence);
         self.longest_batch_timeout = self.longest_batch_timeout.max(now.until(deadline));
-        Ok(self.enqueue(now, key, count, WritePayload::Batch(batch), deadline.max(self.batch_deadline_floor)))
+        let payload = match target {
+            Some(target) => WritePayload::Staged(batch, target.into()),
+            None => WritePayload::Batch(batch),
+        };
+        Ok(self.enqueue(now, key, count, payload, deadline.max(self.batch_deadline_floor)))
     }
 
     /// Assigns sequence numbers to a transaction, and adds it to the window.
@@ -279,6 +284,10 @@ impl Producer {
             WritePayload::Batch(batch) => {
                 AppendRequest { acks: self.acks, ..AppendRequest::new(batch.clone(), first_unacked) }.into()
             }
+            WritePayload::Staged(batch, target) => {
+                let append = AppendRequest::new(batch.clone(), first_unacked);
+                StageRequest { target: (**target).clone(), append }.into()
+            }
             WritePayload::Transaction(transaction) => {
                 TxnRequest { first_unacked, ..*transaction.clone() }.into()
             }
@@ -311,7 +320,9 @@ impl Producer {
     ) {
         let Some(at) = self.find_window_index(first) else { return };
         match response {
-            Response::Append(appended) if self.batch_matches_response(at, &appended) => {
+            Response::Append(appended) | Response::Stage(appended)
+                if self.batch_matches_response(at, &appended) =>
+            {
                 self.batch_deadline_floor = now.after(self.longest_batch_timeout);
                 self.batch_sizer.on_ack(now, self.in_flight_window[at].payload.data_bytes());
                 self.finish_batch(at, BatchOutcome::Written(appended), output);
@@ -343,7 +354,7 @@ impl Producer {
         inject_bug!(OtherWritersAppendAcknowledged, let is_plausible = true);
         appended.count == batch.sequence_count
             && is_plausible
-            && matches!(batch.payload, WritePayload::Batch(_))
+            && !matches!(batch.payload, WritePayload::Transaction(_))
     }
 
     fn find_window_index(&self, first: Sequence) -> Option<usize> {

@@ -80,7 +80,9 @@ impl ClientCore {
                 RetryClass::Backoff => {}
                 RetryClass::Permanent => self.router.confirm_presumed_leader(attempt.routing_generation),
             },
-            Response::Append(appended) => self.advance_last_seen_position(attempt, appended.end, Revision(0)),
+            Response::Append(appended) | Response::Stage(appended) => {
+                self.advance_last_seen_position(attempt, appended.end, Revision(0))
+            }
             Response::Txn(done) => self.advance_last_seen_position(attempt, done.end, done.revision),
             Response::Range(read) => self.advance_last_seen_position(attempt, read.end, read.revision),
             Response::GetEnd(end) | Response::Subscribe(end) => {

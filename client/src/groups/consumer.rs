@@ -15,7 +15,7 @@
 use std::{
     collections::VecDeque,
     future::poll_fn,
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -28,15 +28,16 @@ use tokio::task::JoinHandle;
 use crate::{
     IntoBytes,
     client::Client,
-    core::{NotAppliedError, Transaction},
-    error::{AppendError, CallError, TailError},
+    core::Transaction,
+    error::{CallError, TailError},
     groups::{
         consumer_builder::ConsumerBuilder,
+        consumer_transaction::ConsumerTransaction,
         dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow_op, first_pending_retry},
         error::ConsumerError,
         group::GroupExt as _,
         membership::{MemberTerm, Membership},
-        provenance_headers::{self, ProvenanceTracker},
+        provenance_headers::{self, GroupNames, ProvenanceTracker},
         transaction_buffer::TransactionBuffer,
         trim_recovery::{ResumedTail, TRIMMED_TARGET, TrimPolicy, resume_after_trim},
     },
@@ -48,6 +49,7 @@ use crate::{
         limits::KV_BYTES_MAX,
     },
     records::{
+        open_transaction::OpenTransaction,
         producer::Producer,
         tail::{NO_END, Tail},
         tail_record::TailRecord,
@@ -212,7 +214,7 @@ impl Consumer {
         let last_error = consumer.group.last_error.clone().filter(|_| lag.records > 0);
         let started = ConsumerGroupState { last_error, starts_at_first: false, ..consumer.group.clone() };
         if started != consumer.group {
-            consumer.write_group_if_unchanged(started, Vec::new(), &[]).await?;
+            consumer.write_group_if_unchanged(started, Vec::new()).await?;
         }
         Ok(consumer)
     }
@@ -483,7 +485,8 @@ impl Consumer {
     ///   [`ConsumerError::NoProgress`] if the commit would duplicate results or skip a record.
     /// - [`ConsumerError::ForeignRecord`] if a record was read from another topic.
     /// - [`ConsumerError::SplitTransaction`] if this member takes whole transactions, and the commit ends inside one.
-    /// - [`ConsumerError::TooLarge`] if the results and the state do not fit into one transaction (959 KiB).
+    /// - [`ConsumerError::TooLarge`] if the results and the state do not fit into one request (959 KiB). Use
+    ///   [`Consumer::begin`] for more results.
     /// - [`ConsumerError::TooManyTopicChanges`] if the results need more than 1,024 batches.
     /// - [`ConsumerError::Record`] if a result exceeds a record limit.
     /// - [`ConsumerError::Superseded`] if this member is no longer active or the position was moved.
@@ -498,22 +501,87 @@ impl Consumer {
         processed: impl AsRef<[TailRecord]>,
         results: impl IntoIterator<Item = Record>,
     ) -> Result<(), ConsumerError> {
-        let Some(last) = processed.as_ref().last().map(|last| last.offset) else {
-            let results: Vec<_> = results.into_iter().collect();
-            if !results.is_empty() && self.state() == self.state.as_ref() {
+        let results: Vec<_> = results.into_iter().collect();
+        let processed = self.offsets_of(processed.as_ref())?;
+        let end = self.check_commit(&processed, !results.is_empty())?;
+        let is_retry = !processed.is_empty() && !self.retried_dead_letters.is_empty();
+        self.write_commit([(end, results)], is_retry, None).await
+    }
+
+    /// Begins a transaction for up to 256 MiB of results of a record or a batch. It needs feature level 2, and expires
+    /// after one hour. [`Consumer::commit_transaction`] commits both.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Consumer::commit_with`] that concern the order of the records. Returns
+    /// [`ConsumerError::Write`] if the consumer's previous transaction is still open after the request timeout.
+    pub async fn begin(
+        &self,
+        processed: impl AsRef<[TailRecord]>,
+    ) -> Result<ConsumerTransaction, ConsumerError> {
+        let processed = self.offsets_of(processed.as_ref())?;
+        let end = self.check_commit(&processed, false)?;
+        let retried = self.retried_dead_letters.get(..processed.len()).unwrap_or_default();
+        let provenance = self.provenance_of(self.group.position..end, retried);
+        let term = self.term();
+        match self.producer.begin().await {
+            Ok(results) => Ok(ConsumerTransaction { results, processed, provenance, term }),
+            Err(error) => Err(term.record_error(ConsumerError::from_write(error))),
+        }
+    }
+
+    /// Commits the input records of a transaction as processed, and appends its results, atomically. The state from
+    /// [`Consumer::set_state`] may have 511 KiB.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Consumer::commit_with`], and aborts the transaction. The error is [`ConsumerError::Superseded`] if
+    /// another consumer has begun it.
+    pub async fn commit_transaction(
+        &mut self,
+        transaction: ConsumerTransaction,
+    ) -> Result<(), ConsumerError> {
+        let ConsumerTransaction { results, processed, .. } = transaction;
+        if !results.producer().is_same(&self.producer) {
+            return Err(ConsumerError::Superseded);
+        }
+        let end = self.check_commit(&processed, true)?;
+        let is_retry = !processed.is_empty() && !self.retried_dead_letters.is_empty();
+        self.write_commit([(end, [])], is_retry, Some(results)).await
+    }
+
+    /// Returns the offsets of records, unless one of them was read from another topic.
+    fn offsets_of(&self, records: &[TailRecord]) -> Result<Vec<Offset>, ConsumerError> {
+        match records.iter().find(|record| !record.is_read_from(self.group.filter.topic.as_deref())) {
+            Some(foreign) => Err(ConsumerError::ForeignRecord(foreign.offset)),
+            None => Ok(records.iter().map(|record| record.offset).collect()),
+        }
+    }
+
+    /// Checks that a commit of these records neither skips a record nor repeats results. Returns the offset after them.
+    fn check_commit(&self, processed: &[Offset], has_results: bool) -> Result<Offset, ConsumerError> {
+        let Some(&last) = processed.last() else {
+            if has_results && self.state() == self.state.as_ref() {
                 return Err(ConsumerError::NoProgress);
             }
-            return self.write_commit([(self.group.position, results)], false).await;
+            return Ok(self.group.position);
         };
-
-        for (index, record) in processed.as_ref().iter().enumerate() {
-            if !record.is_read_from(self.group.filter.topic.as_deref()) {
-                return Err(ConsumerError::ForeignRecord(record.offset));
-            }
-            self.check_is_next_to_commit(record.offset, index)?;
+        for (index, offset) in processed.iter().enumerate() {
+            self.check_is_next_to_commit(*offset, index)?;
         }
         self.check_can_commit_after(last)?;
-        self.write_commit([(last.plus(1), results)], !self.retried_dead_letters.is_empty()).await
+        Ok(last.plus(1))
+    }
+
+    /// Returns the groups that a result is derived from. Its inputs are `retried` or, if that is empty, the uncommitted
+    /// records at these offsets.
+    fn provenance_of(&self, offsets: Range<Offset>, retried: &[TailRecord]) -> GroupNames {
+        let each = retried.iter().map(|record| provenance_headers::provenance_groups(&record.headers));
+        let mut groups = each
+            .reduce(|common, groups| &common & &groups)
+            .unwrap_or_else(|| self.provenance.groups_common_to_range(offsets.start, offsets.end));
+        groups.insert(self.group.parent_or_own_name().to_owned().into());
+        groups
     }
 
     /// Applies several commits in one transaction, for a program that has only the offsets of its records. Each pair
@@ -537,7 +605,7 @@ impl Consumer {
         }
 
         last.map_or(Ok(()), |last| self.check_can_commit_after(last))?;
-        self.write_commit(ranges, !self.retried_dead_letters.is_empty()).await
+        self.write_commit(ranges, !self.retried_dead_letters.is_empty(), None).await
     }
 
     /// Moves the group's position past the records before `end` that this member has read and skipped, so that the next
@@ -551,7 +619,7 @@ impl Consumer {
         let end = end.min(self.first_uncommitted_offset().unwrap_or(self.tail.position()));
         let has_moved = end > self.group.position;
         if has_moved {
-            self.write_group_if_unchanged(self.group_advanced_to(end), Vec::new(), &[]).await?;
+            self.write_group_if_unchanged(self.group_advanced_to(end), Vec::new()).await?;
         }
         Ok(has_moved)
     }
@@ -588,22 +656,19 @@ impl Consumer {
         &mut self,
         ranges: impl IntoIterator<Item = (Offset, R)>,
         is_retry: bool,
+        staged: Option<OpenTransaction>,
     ) -> Result<(), ConsumerError> {
         let mut position = self.group.position;
         let mut all = Vec::new();
         let mut retried = 0;
         for (end, results) in ranges {
-            let mut groups = if is_retry {
-                let these =
-                    self.retried_dead_letters[retried..].iter().take_while(|record| record.offset < end);
-                let each: Vec<_> =
-                    these.map(|record| provenance_headers::provenance_groups(&record.headers)).collect();
-                retried += each.len();
-                each.into_iter().reduce(|common, groups| &common & &groups).unwrap_or_default()
+            let groups = if is_retry {
+                let first = retried;
+                retried += self.retried_dead_letters[first..].partition_point(|record| record.offset < end);
+                self.provenance_of(position..position, &self.retried_dead_letters[first..retried])
             } else {
-                self.provenance.groups_common_to_range(std::mem::replace(&mut position, end), end)
+                self.provenance_of(std::mem::replace(&mut position, end)..end, &[])
             };
-            groups.insert(self.group.parent_or_own_name().to_owned().into());
             all.extend(
                 results.into_iter().map(|result| provenance_headers::with_provenance(result, &groups)),
             );
@@ -627,7 +692,7 @@ impl Consumer {
             ops.push(delete_orphaned_overflow_op(&group.name, self.group.position));
         }
 
-        let written = self.write_group_if_unchanged(group, ops, &all).await;
+        let written = self.write_group_with_results(group, ops, &all, staged).await;
         // A repeated commit needs the same state, but a smaller commit must not write it.
         if written.as_ref().is_err_and(ConsumerError::exceeds_commit_limit) {
             self.uncommitted_app_state = None;
@@ -644,7 +709,17 @@ impl Consumer {
         &mut self,
         group: ConsumerGroupState,
         ops: Vec<Op>,
+    ) -> Result<(), ConsumerError> {
+        self.write_group_with_results(group, ops, &[], None).await
+    }
+
+    /// Like [`Consumer::write_group_if_unchanged`], but also appends `records` and commits `staged`.
+    async fn write_group_with_results(
+        &mut self,
+        group: ConsumerGroupState,
+        ops: Vec<Op>,
         records: &[Record],
+        staged: Option<OpenTransaction>,
     ) -> Result<(), ConsumerError> {
         // Every write changes the stored group, so that a repetition of a cancelled write fails its compare.
         let now = self.client.wall_clock_ms();
@@ -663,18 +738,15 @@ impl Consumer {
 
         let term = &self.membership.term;
         let write = write.map_err(|error| term.record_error(error))?;
-        match self.producer.transact(write).await {
+        let written = match staged {
+            Some(staged) => staged.commit_with(write).await,
+            None => self.producer.transact(write).await,
+        };
+        match written {
             Ok(done) if done.failed_compare.is_none() => term.record_write(),
-            // Another client moved the position, joined the group, or deleted the group and its producer.
-            Ok(_) | Err(AppendError::Fenced { .. }) => {
-                return Err(term.record_error(ConsumerError::Superseded));
-            }
-            Err(AppendError::Failed(NotAppliedError::Rejected(rejection)))
-                if rejection.is_producer_fenced() || rejection == Rejection::SessionExpired =>
-            {
-                return Err(term.record_error(ConsumerError::Superseded));
-            }
-            Err(error) => return Err(term.record_error(error)),
+            // Another client has moved the position.
+            Ok(_) => return Err(term.record_error(ConsumerError::Superseded)),
+            Err(error) => return Err(term.record_error(ConsumerError::from_write(error))),
         }
 
         self.provenance.discard_before(group.position);
@@ -721,7 +793,6 @@ impl Consumer {
         self.write_group_if_unchanged(
             ConsumerGroupState { last_error: fault, ..self.group_advanced_to(self.group.position) },
             Vec::new(),
-            &[],
         )
         .await
     }
@@ -736,7 +807,7 @@ impl Consumer {
     pub async fn record_failure(&mut self) -> Result<u32, ConsumerError> {
         let group = self.group_advanced_to(self.group.position);
         let failures = group.failures.saturating_add(1);
-        self.write_group_if_unchanged(ConsumerGroupState { failures, ..group }, Vec::new(), &[]).await?;
+        self.write_group_if_unchanged(ConsumerGroupState { failures, ..group }, Vec::new()).await?;
         Ok(failures)
     }
 
@@ -784,9 +855,9 @@ impl Consumer {
         let (overflow, ops) =
             DeadLetter { record, reason, at_ms, is_retry_pending: false }.into_write_ops(&self.group.name)?;
         if let Some(rest) = overflow {
-            self.write_group_if_unchanged(self.group.clone(), vec![rest], &[]).await?;
+            self.write_group_if_unchanged(self.group.clone(), vec![rest]).await?;
         }
-        self.write_group_if_unchanged(group, ops.into(), &[]).await?;
+        self.write_group_if_unchanged(group, ops.into()).await?;
         self.retried_dead_letters.retain(|retried| retried.offset != offset);
         Ok(())
     }
@@ -799,7 +870,7 @@ impl Consumer {
 
     /// Commits a failed record that was trimmed before it could be stored as a dead letter.
     async fn skip_trimmed_failure(&mut self, offset: Offset) -> Result<(), ConsumerError> {
-        self.write_group_if_unchanged(self.group_advanced_to(offset.plus(1)), Vec::new(), &[]).await?;
+        self.write_group_if_unchanged(self.group_advanced_to(offset.plus(1)), Vec::new()).await?;
         self.missed_records += 1;
         let group = &self.group.name;
         warn_visibly!(

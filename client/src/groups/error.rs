@@ -5,12 +5,12 @@ use std::{num::NonZeroU32, ops::Range};
 use thiserror::Error;
 
 use crate::{
-    core::OpenProducerFailure,
+    core::{NotAppliedError, OpenProducerFailure},
     error::{AppendError, CallError, OpenProducerError, TailError},
     groups::trim::UnprocessedRecords,
     keys::kv::KvError,
     locks::lock::LockError,
-    protocol::{GroupLag, Offset, RecordFilter, batch::BatchPushError, limits::NAME_BYTES_MAX},
+    protocol::{GroupLag, Offset, RecordFilter, Rejection, batch::BatchPushError, limits::NAME_BYTES_MAX},
     stored::DecodeError,
 };
 
@@ -212,6 +212,20 @@ impl ConsumerError {
     #[must_use]
     pub fn exceeds_commit_limit(&self) -> bool {
         matches!(self, Self::TooLarge { .. } | Self::TooManyTopicChanges | Self::Record(_))
+    }
+
+    /// Converts the error of a write by the group's producer.
+    pub(super) fn from_write(error: AppendError) -> Self {
+        match error {
+            // Another client has joined the group, or has deleted the group and its producer.
+            AppendError::Fenced { .. } => Self::Superseded,
+            AppendError::Failed(NotAppliedError::Rejected(rejection))
+                if rejection.is_producer_fenced() || rejection == Rejection::SessionExpired =>
+            {
+                Self::Superseded
+            }
+            other => other.into(),
+        }
     }
 
     /// Returns the error for a group that has [missed](crate::Groups::count_trimmed_unprocessed) `records` records.

@@ -3,6 +3,7 @@
 pub(crate) mod consumer;
 pub(crate) mod consumer_builder;
 pub(crate) mod consumer_terms;
+pub(crate) mod consumer_transaction;
 pub(crate) mod dead_letter;
 pub(crate) mod error;
 pub(crate) mod group;

@@ -48,7 +48,7 @@ use crate::{
     },
     protocol::{
         self, BrokerId, ClientHello, Request, RequestId, RequestMetadata, Response, StreamKind, VERSION,
-        frame::encode_request,
+        VERSION_MIN, frame::encode_request,
     },
     records::{append_result::AppendAck, record_accumulator::RecordAccumulator},
     stats::ClientStats,
@@ -121,7 +121,7 @@ pub(crate) fn spawn_driver(
         suspend_stopwatch: Stopwatch::start(config),
         transport: Arc::new(network),
         hello: ClientHello {
-            version_min: VERSION,
+            version_min: VERSION_MIN,
             version_max: VERSION,
             cluster: config.cluster,
             timeline: None,

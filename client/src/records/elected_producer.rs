@@ -308,6 +308,8 @@ impl AppendError {
             | Self::AlreadyClosed
             | Self::BatchTooLarge { .. }
             | Self::MixedTopics { .. }
+            | Self::TransactionInProgress
+            | Self::TransactionInterrupted
             | Self::AlreadyCommitted { .. }
             | Self::PartlyWritten { .. }
             | Self::Closed => false,

@@ -8,9 +8,9 @@ use std::{
 };
 
 use tokio::{
-    sync::{MutexGuard, OwnedSemaphorePermit, Semaphore, oneshot},
+    sync::{MutexGuard, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, oneshot},
     task::unconstrained,
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     locks::suspend_aware_clock::Stopwatch,
     network::driver_commands::{DriverCommand, DroppedHandle, OpenedProducer},
     protocol::{
-        self, CompressionCodec, Epoch, KeepAliveRequest, TransactionResult,
+        self, CompressionCodec, Epoch, KeepAliveRequest, StageTarget, TransactionResult,
         batch::{BatchBuilder, BatchPushError, Record},
     },
     records::{
@@ -122,6 +122,8 @@ struct ProducerInner {
     in_flight_byte_permits: Arc<Semaphore>,
     /// A FIFO lock that a call holds while it waits for capacity, so that no later call overtakes it.
     call_order_lock: tokio::sync::Mutex<()>,
+    /// Held by the producer's staged transaction until its commit or abort is queued.
+    transaction_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Producer {
@@ -143,6 +145,7 @@ impl Producer {
             in_flight_batch_permits: Arc::new(Semaphore::new(settings.in_flight_batches_max)),
             in_flight_byte_permits: Arc::new(Semaphore::new(settings.in_flight_bytes_max)),
             call_order_lock: tokio::sync::Mutex::default(),
+            transaction_lock: Arc::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -367,15 +370,65 @@ impl Producer {
     /// closed. The returned future reports all other errors: those of [`Producer::append`], and
     /// [`AppendError::PartlyWritten`] if only a part of a resent batch is known to be written.
     #[doc(hidden)]
-    pub async fn send_batch(&self, mut batch: BatchBuilder) -> Result<AckFuture, AppendError> {
+    pub async fn send_batch(&self, batch: BatchBuilder) -> Result<AckFuture, AppendError> {
         if batch.is_empty() {
             return Err(AppendError::Empty);
         }
+        self.submit_records(batch.uncompressed_bytes(), WriteSubmission::Batch(self.with_defaults(batch)))
+            .await
+    }
+
+    /// Like [`Producer::send_batch`], but stages the batch.
+    pub(super) async fn stage_batch(
+        &self,
+        batch: BatchBuilder,
+        target: StageTarget,
+    ) -> Result<AckFuture, AppendError> {
+        let bytes = batch.uncompressed_bytes();
+        self.submit_records(bytes, WriteSubmission::Staged(self.with_defaults(batch), target.into())).await
+    }
+
+    /// Gives a batch the producer's codec, and the current time for its records without a timestamp.
+    fn with_defaults(&self, mut batch: BatchBuilder) -> BatchBuilder {
         if self.inner.settings.codec != CompressionCodec::None {
             batch = batch.with_codec(self.inner.settings.codec);
         }
         batch.set_default_timestamp(self.inner.client.wall_clock_ms());
-        self.submit_records(batch.uncompressed_bytes(), WriteSubmission::Batch(batch)).await
+        batch
+    }
+
+    /// Waits until the producer has no staged transaction, for at most its request timeout.
+    pub(super) async fn lock_transaction(&self) -> Result<OwnedMutexGuard<()>, AppendError> {
+        let locked = Arc::clone(&self.inner.transaction_lock).lock_owned();
+        timeout(self.inner.settings.request_timeout, locked)
+            .await
+            .map_err(|_| AppendError::TransactionInProgress)
+    }
+
+    /// Queues a small transaction without waiting, and ignores its outcome. Does nothing if the client's queue is full.
+    pub(super) fn try_transact_detached(&self, transaction: Transaction) {
+        let bytes = Arc::clone(&self.inner.in_flight_byte_permits).try_acquire_many_owned(0);
+        if let (Ok(bytes), Some(slot)) = (bytes, self.inner.client.try_reserve_command_slot()) {
+            let (reply, _ignored) = oneshot::channel();
+            slot.send(DriverCommand::Write {
+                producer: self.inner.local_id,
+                content: WriteSubmission::Transaction(transaction),
+                deadline: Instant::now() + self.inner.settings.request_timeout,
+                caller: WriteWaiter::new(
+                    ResultSender::Transaction(reply),
+                    InFlightPermits { bytes, batch: None },
+                ),
+            });
+        }
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.inner.client
+    }
+
+    /// Returns whether both handles are the same producer.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.inner, &other.inner)
     }
 
     async fn submit_records(&self, bytes: usize, content: WriteSubmission) -> Result<AckFuture, AppendError> {
@@ -386,7 +439,8 @@ impl Producer {
     }
 
     /// Runs a transaction after all records that were sent earlier. Its compares, reads, writes and appends are atomic.
-    /// A failed compare is not an error: the response reports it.
+    /// A failed compare is not an error: the response reports it. A transaction has at most 960 KiB:
+    /// [`Producer::begin`] starts a larger one.
     ///
     /// # Errors
     ///

@@ -22,7 +22,7 @@ use crate::{
     core::{ClientCore, INITIAL_BATCH_BYTES, LocalProducerId, MonotonicInstant, SequenceMode, Transaction},
     error::AppendError,
     protocol::{
-        CompressionCodec,
+        CompressionCodec, StageTarget,
         batch::{BatchBuilder, BatchPushError, Record},
     },
     records::ack_waiters::{WriteWaiter, WriteWaiters},
@@ -63,6 +63,7 @@ impl SharedProducerState {
 pub(crate) enum WriteSubmission {
     Record(Record),
     Batch(BatchBuilder),
+    Staged(BatchBuilder, Box<StageTarget>),
     Transaction(Transaction),
     /// Records that cannot be sent. They take the same path as valid ones, so that the failure keeps its place in the
     /// order of writes.
@@ -130,6 +131,10 @@ impl RecordAccumulator {
             WriteSubmission::Batch(batch) => {
                 self.send_open_batch(core, now);
                 (batch.record_count() as u32, core.append(now, self.local_id, batch, deadline))
+            }
+            WriteSubmission::Staged(batch, target) => {
+                self.send_open_batch(core, now);
+                (batch.record_count() as u32, core.stage(now, self.local_id, batch, *target, deadline))
             }
             WriteSubmission::Transaction(transaction) => {
                 self.send_open_batch(core, now);

@@ -101,6 +101,16 @@ define_bugs! {
     TopicsNotRetained,
     /// The log's first offset moves before the topics are trimmed.
     TrimIgnoresTopics,
+    /// A broker deletes segments with the batches of an open transaction.
+    StagedBatchesNotRetained,
+    /// A broker deletes segments with the staged batches of a commit that is not trimmed.
+    CommittedBatchesNotRetained,
+    /// The lag of consumer groups omits the records of staged transactions.
+    StagedRecordsNotCounted,
+    /// The commit of a failed transaction succeeds, without its records.
+    FailedTransactionCommitted,
+    /// A failed transaction is removed, so the next batch of its key begins a new one.
+    FailedTransactionForgotten,
     /// A learner counts as a voter.
     MemberLearnerCounted,
     /// A removed broker still counts as a voter.
@@ -127,6 +137,8 @@ define_bugs! {
     DiscardedLogForgotten,
     /// A restore keeps the sessions of writers and locks.
     RestoreKeepsSessions,
+    /// A restore keeps the staged transactions open.
+    RestoreKeepsTransactions,
     /// A point-in-time restore starts from the newest checkpoint, even if that is after the restore point.
     RestoreFromLaterCheckpoint,
 

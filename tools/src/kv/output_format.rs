@@ -175,6 +175,7 @@ impl<'a> TxnResultJson<'a> {
             OpResult::Unavailable => OpResultJson::Evicted { evicted: true },
             OpResult::Fenced { token } => OpResultJson::Fenced { fencing_token: token.0 },
             OpResult::Unfenced => OpResultJson::Unfenced { unfenced: true },
+            OpResult::Staged => unreachable!("a script has no op on a staged transaction"),
             OpResult::Get(selection) => OpResultJson::Got {
                 got: selection.items.iter().map(KeyValueJson::new).collect(),
                 more: selection.rest.is_some(),

@@ -77,7 +77,7 @@ fn replay_until(core: &BrokerCore, archive: &[Bytes], point: RestorePoint) -> Ch
             if position > 0 && batches_left == 0 && commit.is_none_or(|commit| !commit.is_internal()) {
                 before_request = state.clone();
             }
-            batches_left = commit.map_or(u16::saturating_sub(batches_left, 1), |commit| commit.batch_count);
+            batches_left = commit.map_or(u16::saturating_sub(batches_left, 1), |commit| commit.effect_count);
 
             state.apply(&effect)?;
             if point.earliest_after(&state) > point {

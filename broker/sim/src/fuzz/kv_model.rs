@@ -29,7 +29,7 @@ impl KeyLeaseModel {
                     let deleted: Vec<_> = deleted.take_while(|key| keys.contains(key)).collect();
                     deleted.iter().for_each(|key| _ = self.0.remove(key));
                 }
-                Op::Get(_) | Op::Fence { .. } | Op::Unfence(_) => {}
+                Op::Get(_) | Op::Fence { .. } | Op::Unfence(_) | Op::Staged(..) => {}
             }
         }
     }

@@ -3,6 +3,9 @@
 //!
 //! The reader touches only those batches, and not the rest of their entries. It verifies their own checksums instead of
 //! the entry's. It loads the adjacent parts of a cold log only while the chain fills most of them.
+//!
+//! A link of a chain can be a placement (`sequor_state::staging`). The reader then follows the chain of its run, and
+//! gives the staged batches the prefixes that they would have had if the commit had appended them.
 
 use bytes::Bytes;
 use sequor_protocol::{
@@ -10,7 +13,8 @@ use sequor_protocol::{
     limits::BATCH_BYTES_MAX,
 };
 use sequor_state::{
-    ops::ExtentBatch,
+    ops::{ExtentBatch, Placement},
+    staging::table::Run,
     topics::{extent::Extent, topic::Topic},
 };
 use sequor_wal::{Index, Log, PrefetchTask, ReadError};
@@ -32,6 +36,24 @@ pub(in crate::core) enum ChainKind {
     Producer,
     /// The batches of a topic, with their topic offsets.
     Topic,
+    /// The staged batches of a run, with their positions in it.
+    Run,
+}
+
+impl ChainKind {
+    /// Returns the offset of a position as this chain counts it, and the chain's previous link.
+    fn link(self, position: &BatchPosition) -> Option<(Offset, Option<BatchLocation>)> {
+        match self {
+            Self::Producer | Self::Run => Some((position.offset, position.previous)),
+            Self::Topic => position.topic.map(|topic| (topic.offset, topic.previous)),
+        }
+    }
+}
+
+/// What a location of a chain holds.
+enum ChainItem {
+    Batches(Vec<ChainedBatch>),
+    Placement(Placement),
 }
 
 /// A verified batch of a chain.
@@ -41,29 +63,59 @@ pub(in crate::core) struct ChainedBatch {
     pub(in crate::core) first_offset: Offset,
     pub(in crate::core) position: BatchPosition,
     pub(in crate::core) batch: Batch,
-    /// The location that holds this copy of the batch, without the batches after it.
+    /// The location that holds this copy of the batch, without the batches after it, or else its placement.
     location: BatchLocation,
+    /// Whether the batch was staged, and `location` is that of its placement.
+    is_placed: bool,
+    /// The entry that holds the records.
+    pub(in crate::core) entry_index: Index,
     /// The prefix and the batch, as stored.
     pub(in crate::core) encoded: Bytes,
     previous_location: Option<BatchLocation>,
 }
 
 impl ChainedBatch {
-    /// Returns the location of this batch alone. Relocated batches otherwise share a location.
+    /// Returns the location of this batch alone, or that of its placement. Relocated batches otherwise share one.
     pub(in crate::core) fn own_location(&self) -> BatchLocation {
+        if self.is_placed {
+            return self.location;
+        }
         let bytes = self.encoded.len() as u32;
         BatchLocation { at: self.location.at + self.location.bytes - bytes, bytes, ..self.location }
     }
 
-    /// Describes a batch of a topic for the split of its extent.
-    pub(super) fn to_extent_batch(&self) -> ExtentBatch {
-        ExtentBatch {
-            topic_offset: self.first_offset,
-            log_offset: self.position.offset,
-            record_count: self.batch.record_count(),
-            stored_bytes: self.encoded.len() as u32,
-            written_at_ms: self.position.topic.expect("the chain is that of a topic").written_ms,
-            chain_end_location: self.location,
+    /// Describes the batches of a topic for the split of their extent. Those of one placement become one.
+    pub(super) fn to_extent_batches(batches: &[Self]) -> Vec<ExtentBatch> {
+        let describe = |run: &[Self]| ExtentBatch {
+            topic_offset: run[0].first_offset,
+            log_offset: run[0].position.offset,
+            record_count: run.iter().map(|it| it.batch.record_count()).sum(),
+            stored_bytes: run.iter().map(|it| it.encoded.len() as u32).sum(),
+            written_at_ms: run[0].position.topic.expect("the chain is that of a topic").written_ms,
+            chain_end_location: run[0].location,
+            first_entry_index: run[0].entry_index,
+        };
+        batches.chunk_by(|one, next| one.location == next.location).map(describe).collect()
+    }
+
+    /// Gives a batch of a run the position that its placement assigns. `location` is that of the placement.
+    fn placed(self, kind: ChainKind, placement: &Placement, location: BatchLocation) -> Self {
+        let position = placement.position_after(self.first_offset.0);
+        let first_unacked = self.batch.first_sequence();
+        let encoded = StoredBatch { position, first_unacked, batch: self.batch.into_bytes() }.to_bytes();
+        // The batch refers to the copy, so that it does not keep the segment with the original.
+        let batch = Batch::parse_trusted(encoded.slice(position.encoded_prefix_len()..));
+        let (first_offset, previous_location) =
+            kind.link(&position).expect("a topic's placement has a topic");
+        Self {
+            first_offset,
+            position,
+            batch: batch.expect("the batch was verified"),
+            location,
+            entry_index: self.entry_index,
+            is_placed: true,
+            encoded,
+            previous_location,
         }
     }
 
@@ -133,6 +185,8 @@ pub(in crate::core) struct ChainReader {
     batches: Vec<ChainedBatch>,
     retries: DiskReadRetries,
     density: ChainDensity,
+    /// Reads the runs of the placements in the chain.
+    run_reader: Option<Box<ChainReader>>,
 }
 
 impl ChainReader {
@@ -176,11 +230,21 @@ impl ChainReader {
             self.retries = DiskReadRetries::default();
             self.density.record_batch(location);
             applied.budget.charge(WORK_PER_LOCATION + part.len() / 1024);
-            let batches = match decode_batches(kind, location, data) {
-                Ok(batches) => batches,
+            let item = match decode_item(kind, location, data) {
+                Ok(item) => item,
                 // Reading the whole entry verifies its checksum, and so reports the corruption.
-                Err(_) => decode_batches(kind, location, applied.log().entry(index)?.data.slice(part))
+                Err(_) => decode_item(kind, location, applied.log().entry(index)?.data.slice(part))
                     .expect("the index points at stored batches"),
+            };
+            let batches = match item {
+                ChainItem::Batches(batches) => batches,
+                ChainItem::Placement(placement) => {
+                    match self.read_placement(applied, kind, (&placement, location), from)? {
+                        Ok(batches) if batches.is_empty() => break,
+                        Ok(batches) => batches,
+                        Err(fetch) => return Ok(Err(fetch)),
+                    }
+                }
             };
             self.batches.extend(batches.into_iter().rev());
         }
@@ -190,6 +254,29 @@ impl ChainReader {
             .rev()
             .filter(|it| it.first_offset.plus(it.batch.record_count().into()) > from)
             .collect()))
+    }
+
+    /// Returns the batches of a placement at this location that have a record at or after `from`. It reads no earlier
+    /// ones, which may be deleted.
+    pub(in crate::core) fn read_placement(
+        &mut self,
+        applied: AppliedView<'_>,
+        kind: ChainKind,
+        (placement, location): (&Placement, BatchLocation),
+        from: Offset,
+    ) -> ChainRead {
+        let (first, _) = kind.link(&placement.position_after(0)).expect("a topic's placement has a topic");
+        let skipped = from.0.saturating_sub(first.0);
+        if skipped >= placement.run().record_count.into() {
+            return Ok(Ok(Vec::new()));
+        }
+        let staged = self.run_reader.get_or_insert_default().read_run(applied, placement.run(), skipped)?;
+        Ok(staged.map(|all| all.into_iter().map(|batch| batch.placed(kind, placement, location)).collect()))
+    }
+
+    /// Returns the batches of a run as they were staged, without those among its first `skipped` records.
+    pub(super) fn read_run(&mut self, applied: AppliedView<'_>, run: &Run, skipped: u64) -> ChainRead {
+        self.read_batches(applied, ChainKind::Run, run.last_batch_location(), Offset(skipped))
     }
 
     /// Ends the read in progress, and returns its batches, newest first.
@@ -217,7 +304,8 @@ impl ChainReader {
     }
 
     /// Finds the first readable record of an extent whose log offset is at least `log_offset`. The extent must end
-    /// after that offset. Returns the record's topic offset, its log offset, and the entry that holds it.
+    /// after that offset. Returns the record's topic offset, its log offset, and the first entry that the extent
+    /// needs from there on.
     pub(in crate::core) fn find_record_from_log_offset(
         &mut self,
         applied: AppliedView<'_>,
@@ -225,29 +313,29 @@ impl ChainReader {
         log_offset: Offset,
     ) -> ChainRead<(Offset, Offset, Index)> {
         Ok(self.read_extent(applied, topic, extent)?.map(|batches| {
-            let found = batches
-                .iter()
-                .find(|it| it.position.offset.plus(it.batch.record_count().into()) > log_offset);
-            let ChainedBatch { first_offset, position, location, .. } =
-                found.expect("the extent ends after the offset");
+            let ends_later =
+                |it: &ChainedBatch| it.position.offset.plus(it.batch.record_count().into()) > log_offset;
+            let rest =
+                &batches[batches.iter().position(ends_later).expect("the extent ends after the offset")..];
+            let ChainedBatch { first_offset, position, entry_index, .. } = &rest[0];
+            let first_index = rest.iter().map(|it| it.entry_index).fold(*entry_index, Index::min);
             let skipped = log_offset
                 .0
                 .saturating_sub(position.offset.0)
                 .max(topic.first_offset().0.saturating_sub(first_offset.0));
-            (first_offset.plus(skipped), position.offset.plus(skipped), location.index)
+            (first_offset.plus(skipped), position.offset.plus(skipped), first_index)
         }))
     }
 }
 
-/// Decodes and verifies the batches at a location.
-fn decode_batches(
-    kind: ChainKind,
-    location: BatchLocation,
-    mut data: Bytes,
-) -> Result<Vec<ChainedBatch>, Rejection> {
+/// Decodes and verifies the batches or the placement at a location.
+fn decode_item(kind: ChainKind, location: BatchLocation, mut data: Bytes) -> Result<ChainItem, Rejection> {
     let malformed = Rejection::Malformed { what: sequor_protocol::InvalidRequestPart::Batch };
     if data.len() != location.bytes as usize {
         return Err(malformed);
+    }
+    if let Some(placement) = Placement::from_chain_item(&data) {
+        return Ok(ChainItem::Placement(placement));
     }
 
     let mut batches = Vec::with_capacity(1);
@@ -255,19 +343,17 @@ fn decode_batches(
         let mut encoded = data.clone();
         let StoredBatch { position, batch, .. } = StoredBatch::take_verified(&mut data)?;
         encoded.truncate(encoded.len() - data.len());
-        let (first_offset, previous_location) = match (kind, position.topic) {
-            (ChainKind::Producer, _) => (position.offset, position.previous),
-            (ChainKind::Topic, Some(topic)) => (topic.offset, topic.previous),
-            (ChainKind::Topic, None) => return Err(malformed),
-        };
+        let (first_offset, previous_location) = kind.link(&position).ok_or(malformed.clone())?;
         batches.push(ChainedBatch {
             first_offset,
             position,
             batch: Batch::parse(batch)?,
             location: BatchLocation { bytes: location.bytes - data.len() as u32, ..location },
+            is_placed: false,
+            entry_index: location.index,
             encoded,
             previous_location,
         });
     }
-    Ok(batches)
+    Ok(ChainItem::Batches(batches))
 }

@@ -208,6 +208,7 @@ impl AppliedState {
         if log_time_ms / MS_PER_MARK > self.machine.log_time_ms() / MS_PER_MARK {
             self.indexes.offset_index.force_next_mark();
             self.indexes.revision_index.force_next_mark();
+            self.indexes.placements.force_next_mark();
         }
 
         self.indexes.advance_min_indexes(&self.machine, index);
@@ -223,7 +224,7 @@ impl AppliedState {
         let mut relocated_bytes = 0;
         let mut change_bytes = 0;
         let mut growth_bytes = bytes / LOG_BYTES_PER_INDEX_BYTE;
-        let mut may_remove_records = false;
+        let mut changes_records = false;
         for effect in effects {
             let effect = effect.map_err(undecodable)?;
             let applied = match &keys {
@@ -234,9 +235,17 @@ impl AppliedState {
             on_effect(&effect, &self.machine);
 
             match &effect {
-                EntryEffect::ChangeTopic(_) | EntryEffect::TrimTopic(_) | EntryEffect::SplitExtent(_) => {
-                    may_remove_records = true;
+                EntryEffect::ChangeTopic(_)
+                | EntryEffect::TrimTopic(_)
+                | EntryEffect::SplitExtent(_)
+                | EntryEffect::StageBatch(_) => {
+                    changes_records = true;
                 }
+                EntryEffect::Placement(placed) => self.indexes.placements.record_placement(
+                    self.machine.end_offset(),
+                    placed.op.run().first_entry_index,
+                    self.machine.first_offset(),
+                ),
                 EntryEffect::RelocateValues(_) | EntryEffect::RelocateRecords(_) => {
                     relocated_bytes += effect.encoded_bytes();
                 }
@@ -262,10 +271,11 @@ impl AppliedState {
         self.checkpoint_growth_bytes += growth_bytes as u64;
         self.indexes.changes.record_new_change_bytes(index, change_bytes);
         self.indexes.relocated_bytes.record(index, relocated_bytes);
+        self.indexes.placements.count_entry(bytes);
         if let Some(keys) = keys {
             self.machine.set_kv_view(keys);
         }
-        if may_remove_records || self.machine.end_offset() > end {
+        if changes_records || self.machine.end_offset() > end {
             self.indexes.record_times.record_entry(log_time_ms, index, end);
         }
         if self.machine.end_offset() > end {

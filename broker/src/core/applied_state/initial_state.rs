@@ -2,13 +2,14 @@
 //!
 //! Before a cluster's first entry, a core starts from the cluster's initial state. Later it starts from a checkpoint
 //! that `BrokerCore::checkpoint` created. A checkpoint has the sections of the state machine
-//! (`sequor_state::checkpoint`) and three more:
+//! (`sequor_state::checkpoint`) and four more:
 //!
 //! ```text
 //! section          content (postcard)
 //! 6  indexes       sparse indexes into the log: by offset, by revision, of relocated bytes, and by time
 //! 11 log           Index: this broker's log starts at or before this entry, unless it has lost files
 //! 14 history       the index of relocated key changes, and a lower bound on the entries with records
+//! 17 placements    from feature level 2: the sparse index of the staged batches that commits refer to
 //! ```
 //!
 //! A checkpoint also holds the log's table of old segments, so that startup need not read them. `load_newest` in
@@ -18,6 +19,7 @@ use sequor_protocol::ClusterId;
 use sequor_state::{
     checkpoint::StateDecodeError,
     cluster::initial_state::InitialClusterConfig,
+    feature_level::STAGING_LEVEL,
     sections::{Section, SectionReader},
     state_machine::StateMachine,
 };
@@ -29,6 +31,7 @@ use super::{sparse_index::LogIndexes, state_pins::StatePins};
 const SPARSE_INDEXES_SECTION: Section = Section::new(6, &[]);
 const LOG_START_SECTION: Section = Section::new(11, &[]);
 const HISTORY_SECTION: Section = Section::new(14, &[]);
+const PLACEMENTS_SECTION: Section = Section::new(17, &[]);
 
 /// A state machine with its log position and indexes, from which a core can start.
 #[derive(Clone, Debug)]
@@ -88,6 +91,7 @@ impl CoreStartupState {
         };
         (indexes.changes, indexes.min_record_index) =
             reader.take_optional(HISTORY_SECTION)?.unwrap_or_default();
+        indexes.placements = reader.take_optional(PLACEMENTS_SECTION)?.unwrap_or_default();
         let log_start_upper_bound = reader.take_optional(LOG_START_SECTION)?.unwrap_or(Index::MAX);
         reader.finish()?;
 
@@ -150,6 +154,9 @@ impl CoreStartupState {
             HISTORY_SECTION.encode(level, &(&self.indexes.changes, self.indexes.min_record_index)),
             LOG_START_SECTION.encode(level, &log_start),
         ]);
+        if level >= STAGING_LEVEL {
+            sections.push(PLACEMENTS_SECTION.encode(level, &self.indexes.placements));
+        }
         sections.extend(self.segment_table.as_ref().map(SegmentTable::to_section));
         let EntryId { index, term, chained_crc } = self.last_entry;
         Checkpoint { index, term, chained_crc, sections }

@@ -3,14 +3,15 @@
 //!
 //! | holder | pin | released by |
 //! |---|---|---|
-//! | records | the first readable record | a trim |
+//! | records | the first readable record, or an older batch that a later commit has placed | a trim |
 //! | key history | the oldest change or old value that clients can read | a compaction or a relocation |
 //! | values | the oldest current value of a key | a write to the key, or a relocation |
 //! | topics | the oldest record that a topic keeps | a trim of the topic, or a relocation |
+//! | transactions | the oldest staged batch of an open transaction | its commit or abort, or a relocation |
 //! | checkpoints | the lowest of these pins in the *older* of two checkpoints | newer checkpoints |
 //! | a snapshot or backup | the next entry that it copies | its progress, lease or size limit (`transfer_holds.rs`) |
 //!
-//! The first four are pins of the state (`state_pins.rs`). A later state never needs an earlier entry, so the pin of
+//! The first five are pins of the state (`state_pins.rs`). A later state never needs an earlier entry, so the pin of
 //! the checkpoints covers them.
 //!
 //! ```text
@@ -23,6 +24,7 @@
 use std::collections::VecDeque;
 
 use sequor_protocol::{LogPin, LogPinHolder, Offset};
+use sequor_state::staging::table::RunId;
 use sequor_wal::{Index, Log};
 
 use super::{
@@ -38,6 +40,8 @@ use crate::core::RetentionPolicy;
 pub const CHECKPOINTS_KEPT: usize = 2;
 /// While the disk has space, expired records of topics cause at most one checkpoint in this many milliseconds.
 const EXPIRY_DELAY_MS: u64 = 60_000;
+/// Staged batches are relocated when the log after them exceeds one segment plus this many times their size.
+const STAGED_SPAN_FACTOR: u64 = 3;
 
 /// The pins on one broker's log.
 #[derive(Debug)]
@@ -161,7 +165,7 @@ impl LogPins {
         let age_ms = state.log_time_ms().saturating_sub(self.last_checkpoint_time_ms);
         let is_full = applied.replica.local_or_quorum_shortage().is_some();
         newest.applied_index < state.last_reclaim_index()
-            || newest.applied_index < state.last_topic_expiry_index()
+            || newest.applied_index < state.last_record_expiry_index()
                 && (is_full || age_ms >= EXPIRY_DELAY_MS)
             || newest.oldest_revision < state.kv().oldest_revision() && is_full
             || age_ms >= HOUR_MS
@@ -237,6 +241,21 @@ impl LogPins {
             readers.first_record_index
         }
     }
+}
+
+/// Returns the index before which the leader should relocate the batches of open transactions, if they are too old.
+///
+/// After its commit, a transaction keeps the log from its first batch for a whole retention window. So this does not
+/// wait for a trim. It bounds that excess, and rewrites at most a third of the log's bytes.
+pub(super) fn staged_relocation_end_index(applied: AppliedView<'_>) -> Option<Index> {
+    let log = applied.log();
+    let runs = || applied.machine().staging().runs_from(RunId::default()).map(|(_, run)| run);
+    let oldest = runs().map(|run| run.first_entry_index).min()?;
+    let staged_bytes: u64 = runs().map(|run| run.stored_bytes()).sum();
+    let span_bytes = log.estimate_bytes_between(oldest, log.durable_index())?;
+    let is_due = span_bytes > log.settings().segment_bytes + STAGED_SPAN_FACTOR * staged_bytes
+        && applied.replica.local_or_quorum_shortage().is_none();
+    log.segment_first_indexes().next_back().filter(|active| is_due && oldest < *active)
 }
 
 /// Returns the size of the segments that could be deleted if no entry before `index` were needed.

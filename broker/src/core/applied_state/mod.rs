@@ -9,6 +9,7 @@ pub(super) mod indexed_state_machine;
 pub(super) mod initial_state;
 pub(super) mod log_pins;
 pub(super) mod outgoing_snapshots;
+mod placement_index;
 mod record_times;
 mod relocation;
 pub mod repair_fallback;

@@ -1,9 +1,10 @@
 //! A relocation: the leader copies what the state still needs from the oldest segments to the end of the log, in
-//! slices. `log_pins.rs` decides when. It has three phases:
+//! slices. `log_pins.rs` decides when. It has four phases:
 //!
 //! 1. the changes after the oldest readable revision, with their values (`history_relocation.rs`);
 //! 2. the values that the keys had at that revision;
-//! 3. the records that topics keep.
+//! 3. the records that topics keep;
+//! 4. the batches of open transactions.
 //!
 //! A last entry then tells all brokers that new checkpoints will free the segments.
 
@@ -13,7 +14,8 @@ use bytes::{Bytes, BytesMut};
 use sequor_protocol::Offset;
 use sequor_state::{
     keys::kv::version_encoding::ValueReader as _,
-    ops::{Operation, RelocateRecords, RelocateValues, RelocatedKey},
+    ops::{Operation, RelocateRecords, RelocateStaged, RelocateValues, RelocatedKey},
+    staging::table::RunId,
     state_machine::StateMachine,
 };
 use sequor_wal::{Index, PrefetchTask, ReadError};
@@ -42,6 +44,7 @@ enum Cursor {
     Change(HistoryScan),
     Key(Bytes, DiskReadRetries),
     Extent(Arc<str>, Offset, ChainReader),
+    Run(RunId, ChainReader),
     LastEntry,
     Done,
 }
@@ -52,6 +55,11 @@ pub(super) type Slice = (Vec<Operation>, Vec<PrefetchTask>);
 impl Relocation {
     pub(super) fn new(end_index: Index) -> Self {
         Self { end_index, cursor: Cursor::Change(HistoryScan::default()) }
+    }
+
+    /// Creates a relocation that has only the last phase.
+    pub(super) fn of_staged_batches(end_index: Index) -> Self {
+        Self { end_index, cursor: Cursor::Run(RunId::default(), ChainReader::default()) }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -72,6 +80,7 @@ impl Relocation {
             Cursor::Extent(name, from, reader) => {
                 self.next_records_slice(applied, head, (&name, from), reader, bytes_max)?
             }
+            Cursor::Run(from, reader) => self.next_staged_slice(applied, head, from, reader, bytes_max)?,
             Cursor::LastEntry | Cursor::Done => {
                 self.cursor = Cursor::Done;
                 (vec![Operation::RelocateValues(RelocateValues::empty(true))], Vec::new())
@@ -147,7 +156,7 @@ impl Relocation {
 
         self.cursor = match next {
             Some(next) => Cursor::Key(next, DiskReadRetries::default()),
-            None if head.topics().is_empty() => Cursor::LastEntry,
+            None if head.topics().is_empty() => first_run_cursor(head),
             None => Cursor::Extent(Arc::default(), Offset(0), ChainReader::default()),
         };
 
@@ -218,6 +227,46 @@ impl Relocation {
                 operations.push(operation);
             }
         }
+        self.cursor = first_run_cursor(head);
         Ok((operations, Vec::new()))
     }
+
+    fn next_staged_slice(
+        &mut self,
+        applied: AppliedView<'_>,
+        head: &StateMachine,
+        from: RunId,
+        mut reader: ChainReader,
+        bytes_max: usize,
+    ) -> Result<Slice, ReadError> {
+        let mut operations = Vec::new();
+        let mut bytes = 0;
+        for (scanned, (run_id, run)) in head.staging().runs_from(from).enumerate() {
+            let is_old = run.first_entry_index < self.end_index;
+            let is_full = is_old && bytes > 0 && bytes + run.stored_bytes() as usize > bytes_max;
+            let read = match (is_full || scanned == ITEMS_PER_SLICE, is_old) {
+                (true, _) => Err(None),
+                (false, true) => reader.read_run(applied, run, 0)?.map_err(Some),
+                (false, false) => continue,
+            };
+
+            let batches = match read {
+                Ok(batches) => batches.into_iter().map(|it| it.encoded).collect::<Vec<_>>().concat().into(),
+                Err(fetch) => {
+                    self.cursor = Cursor::Run(run_id, reader);
+                    return Ok((operations, Vec::from_iter(fetch)));
+                }
+            };
+            let operation =
+                Operation::RelocateStaged(RelocateStaged { run_id, batches, batches_byte_offset: 0 });
+            bytes += operation.encoded_bytes_max();
+            operations.push(operation);
+        }
+        Ok((operations, Vec::new()))
+    }
+}
+
+fn first_run_cursor(head: &StateMachine) -> Cursor {
+    let first = head.staging().runs_from(RunId::default()).next();
+    first.map_or(Cursor::LastEntry, |(id, _)| Cursor::Run(id, ChainReader::default()))
 }

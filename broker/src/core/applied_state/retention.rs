@@ -20,7 +20,7 @@ use sequor_wal::Index;
 use super::{
     erasure::segment_roll_deadline_ms,
     indexed_state_machine::AppliedView,
-    log_pins::LogPins,
+    log_pins::{LogPins, staged_relocation_end_index},
     relocation::Relocation,
     sparse_index::{BYTES_PER_MARK, MS_PER_MARK},
 };
@@ -44,7 +44,7 @@ const NO_OP_BACKOFF_MS_MIN: u64 = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PlanInputs {
     last_reclaim_index: Index,
-    urgent_topic_expiry_index: Option<Index>,
+    urgent_record_expiry_index: Option<Index>,
     active_segment_first_index: Option<Index>,
     oldest_revision: Revision,
     log_time_s: u64,
@@ -105,10 +105,10 @@ impl RetentionScheduler {
         let state = applied.machine();
         let inputs = PlanInputs {
             last_reclaim_index: state.last_reclaim_index(),
-            urgent_topic_expiry_index: applied
+            urgent_record_expiry_index: applied
                 .replica
                 .local_or_quorum_shortage()
-                .map(|_| state.last_topic_expiry_index()),
+                .map(|_| state.last_record_expiry_index()),
             active_segment_first_index: applied.log().segment_first_indexes().next_back(),
             oldest_revision: state.kv().oldest_revision(),
             log_time_s: state.log_time_ms() / 1000,
@@ -137,7 +137,12 @@ impl RetentionScheduler {
         }
 
         if inputs.leader_term.is_some() && self.relocation.is_none() {
-            self.relocation = self.next_relocation_end(pins, applied).map(Relocation::new);
+            let of_staged_batches = || {
+                let is_applied = applied.state.applied_index() >= self.last_relocation_entry_index;
+                is_applied.then(|| staged_relocation_end_index(applied))?.map(Relocation::of_staged_batches)
+            };
+            self.relocation =
+                self.next_relocation_end(pins, applied).map(Relocation::new).or_else(of_staged_batches);
             inject_bug!(NoRelocation, self.relocation = None);
             self.throttled_until_log_bytes =
                 applied.log().counters().synced_block_bytes + applied.log().settings().segment_bytes;
@@ -216,6 +221,7 @@ impl RetentionScheduler {
     ) -> Option<u64> {
         let needs_log_time = !state.sessions().is_empty()
             || state.topics().next_retention_expiry_ms().is_some()
+            || state.staging().next_deadline_ms().is_some()
             || state.first_offset() > Offset(0)
             || self.policy.age_ms.is_some() && state.end_offset() > Offset(0);
         let elapsed_ms =

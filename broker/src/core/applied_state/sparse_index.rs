@@ -13,11 +13,12 @@
 //!
 //! A broker builds the marks as it applies the log. Checkpoints store them, and a replay rebuilds the rest.
 
+use sequor_injected_bugs::inject_bug;
 use sequor_state::state_machine::StateMachine;
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use super::{change_index::ChangeIndex, record_times::RecordTimes};
+use super::{change_index::ChangeIndex, placement_index::PlacementIndex, record_times::RecordTimes};
 
 /// Bytes of log between two marks of the sparse index.
 pub(in crate::core) const BYTES_PER_MARK: usize = 64 << 10;
@@ -35,9 +36,12 @@ pub(in crate::core) struct LogIndexes {
     /// A checkpoint stores this in a section of its own, with `min_record_index`.
     #[serde(skip)]
     pub(super) changes: ChangeIndex,
-    /// No readable record is in an entry before this index, even if its mark is. Never decreases.
+    /// No readable record got its offset in an entry before this index, even if its mark is. Never decreases.
     #[serde(skip)]
     pub(super) min_record_index: Index,
+    /// A checkpoint stores this in a section of its own.
+    #[serde(skip)]
+    pub(super) placements: PlacementIndex,
 }
 
 impl LogIndexes {
@@ -48,6 +52,7 @@ impl LogIndexes {
         self.relocated_bytes.trim_before(index);
         self.record_times.trim_before(index);
         self.changes.trim_before(index);
+        self.placements.trim_before(index);
         self.min_record_index = self.min_record_index.max(index);
     }
 
@@ -60,10 +65,12 @@ impl LogIndexes {
         self.changes.advance_min_unrelocated_index(state.kv(), index);
     }
 
-    /// Returns a lower bound on the index of the entry with the first readable record, if there is such a record.
+    /// Returns a lower bound on the indexes of the entries with readable records, if there is such a record.
     pub(super) fn first_record_index(&self, state: &StateMachine) -> Option<Index> {
-        (state.first_offset() < state.end_offset())
-            .then(|| self.offset_index.index_lower_bound(state.first_offset().0).max(self.min_record_index))
+        let first = Some(state.first_offset()).filter(|first| *first < state.end_offset())?;
+        let appended = self.offset_index.index_lower_bound(first.0).max(self.min_record_index);
+        inject_bug!(CommittedBatchesNotRetained, return Some(appended));
+        Some(self.placements.first_staged_index(first).map_or(appended, |staged| staged.min(appended)))
     }
 }
 

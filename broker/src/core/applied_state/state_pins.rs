@@ -1,4 +1,5 @@
-//! The pins of one state: the first log entries that its records, key history, values and topics need.
+//! The pins of one state: the first log entries that its records, key history, values, topics and open transactions
+//! need.
 //!
 //! Finding the oldest value takes a scan of all keys, so the thread that writes a checkpoint computes these pins.
 
@@ -6,7 +7,7 @@ use std::collections::BTreeMap;
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{LogPinHolder, Revision};
-use sequor_state::state_machine::StateMachine;
+use sequor_state::{staging::table::RunId, state_machine::StateMachine};
 use sequor_wal::Index;
 
 use super::sparse_index::LogIndexes;
@@ -73,7 +74,7 @@ pub struct StatePins {
     /// Watchers can read the changes after this revision from the log.
     pub(super) oldest_revision: Revision,
     pub(super) reader_pins: ReaderPins,
-    holder_pins: [HolderPin; 3],
+    holder_pins: [HolderPin; 4],
     /// A histogram of the *live bytes* before the first readable record: what a relocation would have to copy. A key is
     /// the first entry of a bucket. The first buckets are single entries, and later ones get wider.
     pub(super) live_bytes_by_index: BTreeMap<Index, u64>,
@@ -101,6 +102,11 @@ impl StatePins {
                     live_extent_sizes(state),
                     reader_pins.first_record_index,
                 ),
+                HolderPin::from_items(
+                    LogPinHolder::Transactions,
+                    staged_run_sizes(state),
+                    reader_pins.first_record_index,
+                ),
             ],
             live_bytes_by_index: BTreeMap::new(),
         };
@@ -108,7 +114,10 @@ impl StatePins {
 
         if !trimmed.is_empty() {
             let changes = indexes.changes.live_change_bytes_by_entry(state.kv(), &indexes.revision_index);
-            let sizes = changes.chain(live_value_sizes(state)).chain(live_extent_sizes(state));
+            let sizes = changes
+                .chain(live_value_sizes(state))
+                .chain(live_extent_sizes(state))
+                .chain(staged_run_sizes(state));
             for (index, bytes) in sizes.filter(|(index, _)| trimmed.contains(index)) {
                 let distance = index - trimmed.start;
                 let ignored_bits = (Index::BITS - distance.leading_zeros()).saturating_sub(DISTANCE_BITS);
@@ -161,4 +170,12 @@ fn live_extent_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)>
             .extents_from(first)
             .map(move |extent| (extent.first_entry_index, extent.stored_bytes() + overhead))
     })
+}
+
+/// Iterates over the first entry and the relocated size of each run of an open transaction.
+fn staged_run_sizes(state: &StateMachine) -> impl Iterator<Item = (Index, u64)> {
+    let count = usize::MAX;
+    inject_bug!(StagedBatchesNotRetained, let count = 0);
+    let runs = state.staging().runs_from(RunId::default()).take(count);
+    runs.map(|(_, run)| (run.first_entry_index, run.stored_bytes() + RELOCATION_OVERHEAD_BYTES))
 }

@@ -90,7 +90,7 @@ impl TopicTrimmer {
         let oldest = topic.oldest_extent().expect("a topic that is due has records");
         if topic.retention() != TopicRetention::Log {
             return Ok(self.reader.read_extent(applied, topic, oldest)?.map(|batches| {
-                let batches: Vec<_> = batches.iter().map(ChainedBatch::to_extent_batch).collect();
+                let batches = ChainedBatch::to_extent_batches(&batches);
                 Operation::SplitExtent(SplitExtent::new(name, topic, &batches, log_time_ms))
             }));
         }

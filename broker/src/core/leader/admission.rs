@@ -93,7 +93,7 @@ impl Leader {
 
         context.request_queue.resume_unblocked_producers(has_capacity);
         context.request_queue.release_throttled(self.proposer.free_commit_window_bytes());
-        while context.request_queue.next_request_bytes_max().is_some()
+        while context.request_queue.has_ready_request()
             && context.replica.has_proposal_capacity()
             && !context.work_budget.is_exhausted()
         {
@@ -108,8 +108,7 @@ impl Leader {
             panic_backoffs: &mut self.panic_backoffs,
             must_finish_bulk_deletions: &mut self.must_finish_bulk_deletions,
         };
-        if context.request_queue.next_request_bytes_max().is_none() && context.replica.has_proposal_capacity()
-        {
+        if !context.request_queue.has_ready_request() && context.replica.has_proposal_capacity() {
             internal.propose_due_operations(context);
         }
         internal.propose_trims_and_relocations(context);
@@ -123,8 +122,10 @@ impl Leader {
         has_capacity: &dyn Fn(StreamId) -> bool,
     ) {
         let bytes_max = context.entry_bytes_max();
-        while let Some(bytes) =
-            context.request_queue.next_request_bytes_max().filter(|_| !context.work_budget.is_exhausted())
+        while let Some(bytes) = context
+            .request_queue
+            .next_request_bytes_max(&draft.state_machine)
+            .filter(|_| !context.work_budget.is_exhausted())
         {
             let is_membership_change = context.request_queue.next_is_membership_change();
             let is_full = is_membership_change

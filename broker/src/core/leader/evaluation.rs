@@ -34,7 +34,7 @@ pub(super) fn evaluate(
     operation: &Operation,
 ) -> AdmissionResult {
     if let Some(principal) = context.clients.non_admin_principal(queued_request.caller.client)
-        && let Err(rejection) = draft.state_machine.check_access(principal, &operation.required_permissions())
+        && let Err(rejection) = draft.state_machine.check_operation_access(principal, operation)
     {
         return AdmissionResult::Evaluated(EvaluationResult::Reject(rejection));
     }

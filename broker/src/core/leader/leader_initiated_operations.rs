@@ -1,13 +1,13 @@
-//! The operations that the leader proposes without a client request: session extensions and expiries, trims,
-//! relocations, and the final steps of a membership change.
+//! The operations that the leader proposes without a client request: session extensions and expiries, expiries of
+//! transactions, trims, relocations, and the final steps of a membership change.
 //!
 //! If an internal operation panics, the leader retries it with backoff (`retry_after_panic.rs`) and continues with the
 //! others.
 
-use sequor_protocol::ProducerId;
+use sequor_protocol::{ProducerId, TransactionError};
 use sequor_state::{
     catch_panic,
-    ops::{ExtendSessions, LeaveJoint, Operation, RelocateValues},
+    ops::{ChangeStaged, ExtendSessions, LeaveJoint, Operation, RelocateValues},
 };
 
 use super::{
@@ -23,6 +23,8 @@ use crate::core::{
 
 /// Maximum number of sessions that one entry expires. The next iteration expires the rest.
 const EXPIRIES_PER_ENTRY_MAX: usize = 1024;
+/// An entry expires no further transaction once it has removed this many runs.
+const EXPIRED_RUNS_PER_ENTRY: u32 = 256;
 
 /// The parts of the leader that its internal operations borrow.
 pub(super) struct InternalProposer<'a> {
@@ -49,7 +51,8 @@ impl InternalProposer<'_> {
         self.propose_session_expiries(context);
     }
 
-    /// Proposes the trims and relocations that are due. Requests cannot postpone them, or a busy log would grow.
+    /// Proposes the trims, relocations and expiries of transactions that are due. Requests cannot postpone them, or a
+    /// busy log would grow.
     pub(super) fn propose_trims_and_relocations(&mut self, context: &mut LeaderContext<'_>) {
         // A relocation must not continue in another term.
         let applied =
@@ -60,6 +63,25 @@ impl InternalProposer<'_> {
 
         self.propose_retention(context);
         self.propose_topic_trims(context);
+        self.propose_transaction_expiries(context);
+    }
+
+    /// Fails the staged transactions whose timeout has elapsed.
+    fn propose_transaction_expiries(&mut self, context: &mut LeaderContext<'_>) {
+        let Some(machine) = self.proposer.speculative_machine() else { return };
+        let mut expiries = Vec::new();
+        let mut run_count = 0;
+        for transaction in machine.staging().overdue(context.log_time_ms()) {
+            let reason = TransactionError::Expired { timeout_ms: transaction.timeout_ms };
+            expiries.push(Operation::ChangeStaged(ChangeStaged::Fail(transaction.id, reason)));
+            run_count += transaction.run_count.max(1);
+            if run_count >= EXPIRED_RUNS_PER_ENTRY {
+                break;
+            }
+        }
+        if !expiries.is_empty() && context.replica.can_write_reclaim_entries() {
+            self.propose_internal_entry(context, InternalOperation::TransactionExpiry, &expiries);
+        }
     }
 
     fn is_panic_backoff_over(&self, context: &LeaderContext<'_>, what: InternalOperation) -> bool {

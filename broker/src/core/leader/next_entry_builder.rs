@@ -54,9 +54,11 @@ impl EntryDraft {
     /// Adds an effect to the entry and applies it to the draft's state. Returns the response for the client.
     pub(super) fn add_effect(&mut self, mut effect: EntryEffect) -> Response {
         self.bytes += effect.encoded_bytes();
-        if let EntryEffect::Append(append) = &effect {
-            self.decompressed_bytes += append.op.batch.decompressed_bytes();
-        }
+        self.decompressed_bytes += match &effect {
+            EntryEffect::Append(append) => append.op.batch.decompressed_bytes(),
+            EntryEffect::StageBatch(staged) => staged.op.batch().decompressed_bytes(),
+            _ => 0,
+        };
         assert!(self.bytes <= ENTRY_BYTES_MAX, "no follower accepts an entry of {} bytes", self.bytes);
         effect.set_end_byte_offset(self.bytes);
         if let EntryEffect::Commit(done) = &effect

@@ -252,9 +252,7 @@ impl Proposer {
 fn update_proposal_counters(counters: &mut BrokerCounters, effects: &[EntryEffect]) {
     counters.proposals += 1;
     for effect in effects {
-        if let EntryEffect::Append(written) = effect {
-            counters.batches += 1;
-            counters.records += u64::from(written.op.batch.record_count());
-        }
+        counters.batches += u64::from(matches!(effect, EntryEffect::Append(_) | EntryEffect::StageBatch(_)));
+        counters.records += effect.appended_offsets().map_or(0, |offsets| offsets.end.0 - offsets.start.0);
     }
 }

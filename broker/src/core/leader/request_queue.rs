@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use sequor_protocol::{ProducerId, ReadConsistency, Rejection, Request, Token};
-use sequor_state::ops::Operation;
+use sequor_state::{ops::Operation, state_machine::StateMachine};
 
 use super::fair_queue::FairQueue;
 use crate::core::{
@@ -74,6 +74,7 @@ impl DecodedRequest {
         match self {
             Self::Write(Operation::Txn(transaction)) => Some(transaction.ordering_id()),
             Self::Write(Operation::Append(write)) => Some(write.batch.producer()),
+            Self::Write(Operation::Stage(stage)) => Some(stage.append.batch.producer()),
             _ => None,
         }
     }
@@ -128,7 +129,7 @@ impl RequestQueue {
         } else {
             // A producer restarts the timeout of a batch whenever an earlier one is acknowledged. If the batch expired
             // here, the producer would send its whole window again.
-            if matches!(request.request, DecodedRequest::Write(Operation::Append(_))) {
+            if matches!(request.request, DecodedRequest::Write(Operation::Append(_) | Operation::Stage(_))) {
                 request.deadline = MonotonicTime(u64::MAX);
             }
             self.throttled.push(stream, data_bytes, request);
@@ -223,9 +224,18 @@ impl RequestQueue {
         )
     }
 
-    pub(in crate::core) fn next_request_bytes_max(&self) -> Option<usize> {
+    pub(in crate::core) fn has_ready_request(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Returns how many bytes the next request can add to an entry that follows `state`.
+    pub(in crate::core) fn next_request_bytes_max(&self, state: &StateMachine) -> Option<usize> {
         self.ready.front().map(|request| match &request.request {
-            DecodedRequest::Write(operation) => operation.encoded_bytes_max() + operation.audit_bytes_max(),
+            DecodedRequest::Write(operation) => {
+                operation.encoded_bytes_max()
+                    + operation.audit_bytes_max()
+                    + state.placement_bytes_max(operation)
+            }
             DecodedRequest::Read(_) => 0,
         })
     }

@@ -21,6 +21,7 @@ pub(super) enum InternalOperation {
     /// Trims of the log, relocations, and entries that only advance log time.
     Retention,
     TopicTrim,
+    TransactionExpiry,
     SettleMembers,
 }
 
@@ -31,6 +32,7 @@ impl InternalOperation {
             Self::ExtendSessions => "ExtendSessions",
             Self::Retention => "Retention",
             Self::TopicTrim => "TopicTrim",
+            Self::TransactionExpiry => "TransactionExpiry",
             Self::SettleMembers => "SettleMembers",
         }
     }

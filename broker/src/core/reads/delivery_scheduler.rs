@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use sequor_protocol::{KeyRange, Offset, RequestId};
+use sequor_protocol::{BatchPosition, KeyRange, Offset, RequestId};
 use sequor_state::{
     cluster::authorization::RequiredPermission,
-    entry_effects::{AppendOp, LoggedOp},
+    entry_effects::{AppendOp, LoggedOp, Placement},
     keys::{key_ranges::KeyRanges, kv::KeyWrite},
     ops::KeyChanges,
     state_machine::StateMachine,
@@ -242,8 +242,18 @@ impl ReaderRegistry {
         state: &StateMachine,
         index: Index,
     ) {
-        for key in self.idle_subscription_index.affected_readers(written, state) {
-            let position = written.leader_assignment;
+        let affected = self.idle_subscription_index.affected_readers(written, state);
+        self.wake_subscriptions_at(affected, &written.leader_assignment, index);
+    }
+
+    /// Wakes the idle subscriptions for which a placement in the entry at `index` may have a record.
+    pub(super) fn notify_of_placement(&mut self, placement: &Placement, state: &StateMachine, index: Index) {
+        let affected = self.idle_subscription_index.readers_of_placement(placement, state);
+        self.wake_subscriptions_at(affected, &placement.position_after(0), index);
+    }
+
+    fn wake_subscriptions_at(&mut self, keys: Vec<ReaderId>, position: &BatchPosition, index: Index) {
+        for key in keys {
             self.wake_subscription(key, index, |topic| {
                 topic.and(position.topic_offset()).unwrap_or(position.offset)
             });

@@ -202,6 +202,8 @@ impl ReadService {
     ) {
         if let EntryEffect::Append(written) = effect {
             self.readers.notify_subscriptions(written, state, index);
+        } else if let EntryEffect::Placement(placed) = effect {
+            self.readers.notify_of_placement(&placed.op, state, index);
         } else if let EntryEffect::ChangeTopic(done) = effect
             && let TopicChange::AddSubtopics(..) = done.op.change
         {

@@ -18,7 +18,7 @@
 use std::ops::Range;
 
 use sequor_protocol::{LogBounds, Offset, Response, Revision, Timeline};
-use sequor_state::entry_effects::{EntryEffect, EntryEffectIter, WALL_TIME_OFFSET, u64_at};
+use sequor_state::entry_effects::{EntryEffectIter, WALL_TIME_OFFSET, u64_at};
 use sequor_wal::{Index, ReadBlockingPolicy, ReadError};
 
 use super::ReadResult;
@@ -102,11 +102,9 @@ impl TimestampSearch {
                 let effects = EntryEffectIter::from_entry_data(data).map_err(undecodable)?;
                 if effects.header.wall_ms >= self.target_time_ms {
                     for effect in effects {
-                        if let EntryEffect::Append(written) = effect.map_err(undecodable)?
-                            && written.leader_assignment.offset.plus(written.op.batch.record_count().into())
-                                > first
-                        {
-                            return respond_at(written.leader_assignment.offset.max(first));
+                        let appended = effect.map_err(undecodable)?.appended_offsets();
+                        if let Some(appended) = appended.filter(|appended| appended.end > first) {
+                            return respond_at(appended.start.max(first));
                         }
                     }
                 }
@@ -181,9 +179,7 @@ impl AppliedView<'_> {
                     revision = Some(change.prev_revision.plus(1));
                 }
 
-                if let EntryEffect::Append(done) = &effect
-                    && done.leader_assignment.offset.plus(done.op.batch.record_count().into()) > offset
-                {
+                if effect.appended_offsets().is_some_and(|appended| appended.end > offset) {
                     match revision {
                         Some(revision) => return respond(revision),
                         None => is_past_record = true,

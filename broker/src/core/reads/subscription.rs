@@ -7,6 +7,8 @@
 //! A subscription to a topic or to one producer does not scan the log. Each of its deliveries reads one chain of that
 //! topic's or producer's batches (`chain_reader.rs`). A subscription to a topic prefix merges the chains of its topics
 //! for older records (`topic_merge.rs`), and then scans the log.
+//!
+//! A scan that meets the placement of staged batches reads them from their earlier entries.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -14,14 +16,14 @@ use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     BatchPosition, Offset, ProducerId, RecordFilter, Rejection, Response, SubscribeRequest,
-    SubscriptionBatches, TopicError, TopicId, batch::Batch,
+    SubscriptionBatches, TopicError, TopicId, TopicPrefix, batch::Batch,
 };
 use sequor_state::{
-    entry_effects::{EntryEffect, EntryEffectIter},
+    entry_effects::{EntryEffect, EntryEffectIter, Placement},
     state_machine::StateMachine,
     topics::topic::Topic,
 };
-use sequor_wal::{Index, ReadBlockingPolicy};
+use sequor_wal::{Index, PrefetchTask, ReadBlockingPolicy};
 
 use super::{
     ReadResult,
@@ -228,8 +230,10 @@ impl Subscription {
             }
         } else if !uses_index {
             let index = self.next_scan_index.insert(index.unwrap_or(applied.state.applied_index() + 1));
-            if !builder.scan_entries(index, wait)? && builder.delivery.next == next {
-                return Ok(ReadResult::NeedsDiskRead(vec![prefetch_for_scan(applied.log(), *index)]));
+            if let Some(fetch) = builder.scan_entries(index, &mut self.chain_reader, wait)?
+                && builder.delivery.next == next
+            {
+                return Ok(ReadResult::NeedsDiskRead(vec![fetch]));
             }
         } else if next < end
             && let Err(fetch) = builder.add_chained_batches(&mut self.chain_reader)?
@@ -267,8 +271,13 @@ struct DeliveryBuilder<'a> {
 
 impl DeliveryBuilder<'_> {
     /// Adds the batches of the entries from `index` on, and advances `index` to where the next delivery continues.
-    /// Returns `false` if the scan has stopped because that entry is not in memory.
-    fn scan_entries(&mut self, index: &mut Index, wait: ReadBlockingPolicy) -> Result<bool, HaltReason> {
+    /// Returns a disk read if the scan has stopped because its next batch is not in memory.
+    fn scan_entries(
+        &mut self,
+        index: &mut Index,
+        reader: &mut ChainReader,
+        wait: ReadBlockingPolicy,
+    ) -> Result<Option<PrefetchTask>, HaltReason> {
         let last = self.applied.state.applied_index();
         inject_bug!(FollowerServesUncommitted if !self.applied.replica.is_leader(), let last = {
             self.delivery.end = Offset(u64::MAX);
@@ -276,14 +285,16 @@ impl DeliveryBuilder<'_> {
         });
 
         while self.delivery.next < self.delivery.end && *index <= last && self.remaining_bytes > 0 {
-            let Some(data) = self.applied.entry_data_at(*index, wait)? else { return Ok(false) };
-            self.add_entry(*index, &data)?;
-            if self.is_full {
-                break;
+            let Some(data) = self.applied.entry_data_at(*index, wait)? else {
+                return Ok(Some(prefetch_for_scan(self.applied.log(), *index)));
+            };
+            let fetch = self.add_entry(*index, &data, reader)?;
+            if self.is_full || fetch.is_some() {
+                return Ok(fetch);
             }
             *index += 1;
         }
-        Ok(true)
+        Ok(None)
     }
 
     /// Adds the batches of the next chain of the filter's topic or producer.
@@ -388,11 +399,8 @@ impl DeliveryBuilder<'_> {
         }
 
         let bytes = bytes.max(batch.decompressed_bytes() / DELIVERY_EXPANSION_MAX);
-        let is_wanted = self.filter.matches_all()
-            || match self.applied.machine().producers().name(batch.producer()) {
-                Some(name) => self.filter.may_match_batch(name, batch, first),
-                None => self.filter.may_match_batch(&format!("#{}", batch.producer()), batch, first),
-            };
+        let producer = || self.applied.machine().producers().filter_name(batch.producer());
+        let is_wanted = self.filter.matches_all() || self.filter.may_match_batch(&producer(), batch, first);
         if !is_wanted {
             let has_checked_keys = self.filter.keys.is_some() || self.filter.partition.is_some();
             self.count_skipped_bytes(
@@ -415,35 +423,92 @@ impl DeliveryBuilder<'_> {
         true
     }
 
-    /// Adds the batches of one entry. Adjacent batches become one chunk.
-    fn add_entry(&mut self, index: Index, data: &Bytes) -> Result<(), HaltReason> {
+    /// Adds the batches of one entry. Adjacent batches become one chunk. Returns a disk read if staged batches are not
+    /// in memory.
+    fn add_entry(
+        &mut self,
+        index: Index,
+        data: &Bytes,
+        reader: &mut ChainReader,
+    ) -> Result<Option<PrefetchTask>, HaltReason> {
         let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
         if data.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
 
         let mut effects = EntryEffectIter::from_entry_data(data.clone()).map_err(undecodable)?;
-        let mut run = 0..0;
+        let mut adjacent = 0..0;
         while !self.is_full {
             let begin = data.len() - effects.remaining_bytes();
-            let Some(effect) = effects.next() else { break };
-            let EntryEffect::Append(written) = effect.map_err(undecodable)? else { continue };
-            if written.leader_assignment.offset > self.delivery.next {
+            let Some(effect) = effects.next().transpose().map_err(undecodable)? else { break };
+            if effect.appended_offsets().is_some_and(|offsets| offsets.start > self.delivery.next) {
                 return Err(missing_segment_error(self.applied, self.delivery.next));
             }
 
             let end = data.len() - effects.remaining_bytes();
-            if self.try_add_scanned_batch(&written.op.batch, &written.leader_assignment, end - begin) {
-                if run.end != begin {
-                    self.push_chunk(data.slice(run));
-                    run = begin..begin;
+            match effect {
+                EntryEffect::Append(written)
+                    if self.try_add_scanned_batch(
+                        &written.op.batch,
+                        &written.leader_assignment,
+                        end - begin,
+                    ) =>
+                {
+                    if adjacent.end != begin {
+                        self.push_chunk(data.slice(adjacent));
+                        adjacent = begin..begin;
+                    }
+                    adjacent.end = end;
                 }
-                run.end = end;
+                EntryEffect::Placement(placed) => {
+                    self.push_chunk(data.slice(std::mem::take(&mut adjacent)));
+                    if let Err(fetch) = self.add_placement(index, &placed.op, reader)? {
+                        return Ok(Some(fetch));
+                    }
+                }
+                _ => {}
             }
         }
 
-        self.push_chunk(data.slice(run));
-        Ok(())
+        self.push_chunk(data.slice(adjacent));
+        Ok(None)
+    }
+
+    /// Adds the staged batches of a placement in the entry `index`. It does not read them if the filter rejects their
+    /// producer or their topic.
+    fn add_placement(
+        &mut self,
+        index: Index,
+        placement: &Placement,
+        reader: &mut ChainReader,
+    ) -> ChainRead<()> {
+        let state = self.applied.machine();
+        let from = self.delivery.next;
+        let is_selected =
+            |topics: &TopicPrefix| placement.topic_name(state).is_some_and(|it| topics.matches(it));
+        // A prefix reader has to learn of removed records, whoever wrote them.
+        let is_wanted = match &self.filter.topic_prefix {
+            Some(topics) => is_selected(topics),
+            None => self.filter.matches_producer(&state.producers().filter_name(placement.producer())),
+        };
+        let end = placement.position_after(placement.run().record_count.into()).offset;
+        if !is_wanted && end > from {
+            self.delivery.next = end;
+            self.count_skipped_bytes(placement.location(index).bytes as usize);
+            return Ok(Ok(()));
+        }
+
+        let placed = (placement, placement.location(index));
+        Ok(reader.read_placement(self.applied, ChainKind::Producer, placed, from)?.map(|batches| {
+            for chained in batches {
+                if self.try_add_scanned_batch(&chained.batch, &chained.position, chained.encoded.len()) {
+                    self.push_chunk(chained.encoded);
+                }
+                if self.is_full {
+                    return;
+                }
+            }
+        }))
     }
 
     fn push_chunk(&mut self, run: Bytes) {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sequor_protocol::{FilterSet, Offset};
 use sequor_state::{
     cpu_cost,
-    entry_effects::{AppendOp, LoggedOp},
+    entry_effects::{AppendOp, LoggedOp, Placement},
     state_machine::StateMachine,
 };
 
@@ -59,19 +59,30 @@ impl SubscriptionIndex {
         written: &LoggedOp<AppendOp>,
         state: &StateMachine,
     ) -> Vec<ReaderId> {
-        let mut affected: Vec<_> = self.unfiltered.iter().copied().collect();
         let batch = &written.op.batch;
-        let position = &written.leader_assignment;
-        affected.extend(batch.topic().and_then(|topic| self.by_topic.get(topic)).into_iter().flatten());
-
+        let mut affected = self.readers_of_all_records(batch.topic());
         if !self.filtered.is_empty() {
             cpu_cost::charge_units(batch.record_count().into());
-            affected.extend(match state.producers().name(batch.producer()) {
-                Some(name) => self.filtered.matching_filters(name, batch, position),
-                None => self.filtered.matching_filters(&format!("#{}", batch.producer()), batch, position),
-            });
+            let producer = state.producers().filter_name(batch.producer());
+            affected.extend(self.filtered.matching_filters(&producer, batch, &written.leader_assignment));
         }
         affected
+    }
+
+    /// Returns the subscriptions that a placement may have a record for. Only its batches would tell their keys.
+    pub(super) fn readers_of_placement(&self, placement: &Placement, state: &StateMachine) -> Vec<ReaderId> {
+        let topic = placement.topic_name(state);
+        let mut affected = self.readers_of_all_records(topic);
+        if !self.filtered.is_empty() {
+            let producer = state.producers().filter_name(placement.producer());
+            affected.extend(self.filtered.filters_for_source(&producer, topic));
+        }
+        affected
+    }
+
+    fn readers_of_all_records(&self, topic: Option<&str>) -> Vec<ReaderId> {
+        let of_topic = topic.and_then(|topic| self.by_topic.get(topic)).into_iter().flatten();
+        self.unfiltered.iter().chain(of_topic).copied().collect()
     }
 
     /// Returns the subscriptions that wait for an offset up to `end`.

@@ -4,11 +4,15 @@
 //! proceeds in steps of bounded cost: it first visits each topic, and then always advances the cursor with the lowest
 //! log offset. A chain can only be read backwards, so a cursor remembers the locations of its next batches.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BatchLocation, Offset, Rejection, TopicError, TopicId, TopicPrefix};
 use sequor_state::{state_machine::StateMachine, topics::topic::Topic};
+use sequor_wal::Index;
 
 use crate::core::applied_state::{
     chain_reader::{ChainKind, ChainRead, ChainReader, ChainedBatch},
@@ -41,6 +45,8 @@ struct BatchStart {
     log_offset: Offset,
     topic_offset: Offset,
     location: BatchLocation,
+    /// The entry that holds the records.
+    entry_index: Index,
     end_topic_offset: Offset,
 }
 
@@ -65,6 +71,8 @@ pub(super) struct TopicMerge {
     unvisited_from: Option<Arc<str>>,
     cursors: BTreeMap<(Offset, TopicId), Cursor>,
     reader: ChainReader,
+    /// The rest of the placement that was read last. Its batches are adjacent in the log's order.
+    placed_batches: VecDeque<ChainedBatch>,
 }
 
 impl TopicMerge {
@@ -78,6 +86,7 @@ impl TopicMerge {
             unvisited_from: Some(topics.parent_topic().unwrap_or(&topics.prefix).into()),
             cursors: BTreeMap::new(),
             reader: ChainReader::default(),
+            placed_batches: VecDeque::new(),
         })
     }
 
@@ -104,12 +113,18 @@ impl TopicMerge {
         }
 
         let is_current = |next: &&BatchStart| {
-            next.topic_offset >= topic.first_offset() && next.location.index >= applied.log().first_index()
+            next.topic_offset >= topic.first_offset() && next.entry_index >= applied.log().first_index()
         };
         if let Some(next) = cursor.next_batches.last().filter(is_current) {
+            if let Some(placed) = self.placed_batches.pop_front_if(|it| it.position.offset == bound) {
+                return Ok(Ok(MergeStep::Batch(bound, placed)));
+            }
             let read =
                 self.reader.read_batches(applied, ChainKind::Topic, next.location, next.topic_offset)?;
-            return Ok(read.map(|mut batches| MergeStep::Batch(bound, batches.remove(0))));
+            return Ok(read.map(|batches| {
+                self.placed_batches = batches.into();
+                MergeStep::Batch(bound, self.placed_batches.pop_front().expect("the location has the record"))
+            }));
         }
         if self.may_miss_records(topic, bound)
             || cursor.passed_end.is_some_and(|end| end < topic.first_offset())
@@ -163,6 +178,7 @@ impl TopicMerge {
                 log_offset: chained.position.offset.plus(skipped),
                 topic_offset: chained.first_offset.plus(skipped),
                 location: chained.own_location(),
+                entry_index: chained.entry_index,
                 end_topic_offset: chained.first_offset.plus(chained.batch.record_count().into()),
             })
         };

@@ -45,9 +45,8 @@ impl DataLossEstimate {
             let Ok(effects) = EntryEffectIter::from_entry_data(entry.data.clone()) else { continue };
             for effect in effects.flatten() {
                 let (lost, numbers) = match &effect {
-                    EntryEffect::Append(done) => {
-                        let offset = done.leader_assignment.offset.0;
-                        (&mut loss.lost_offsets, offset..offset + u64::from(done.op.batch.record_count()))
+                    _ if let Some(offsets) = effect.appended_offsets() => {
+                        (&mut loss.lost_offsets, offsets.start.0..offsets.end.0)
                     }
                     // The transaction was evaluated at `base_revision`, and created the next revision if it changed
                     // anything.

@@ -30,6 +30,7 @@ use sequor_protocol::{BrokerId, ChangeTopicRequest, Rejection, SegmentResourceKi
 use sequor_state::{
     cluster::members::ClusterMembership,
     keys::kv::KeyWrite,
+    ops::ChangeStaged,
     state_machine::{EntryEffect, EvaluationResult, Operation},
 };
 use sequor_wal::{PreallocateResult, PreallocateTask};
@@ -262,9 +263,16 @@ fn carries_log_shortage(message: &Message) -> bool {
         || message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject
 }
 
-/// Returns whether a transaction only deletes keys, or removes a fence. The latter has to write one key.
+/// Returns whether a transaction only deletes keys or staged records, or removes a fence. The latter has to write one
+/// key.
 fn is_delete_only(effect: &EntryEffect) -> bool {
-    let EntryEffect::Commit(commit) = effect else { return false };
+    let commit = match effect {
+        EntryEffect::Commit(commit) => commit,
+        EntryEffect::ChangeStaged(change) => {
+            return matches!(change.op, ChangeStaged::Abort(_) | ChangeStaged::Fail(..));
+        }
+        _ => return false,
+    };
     let puts = commit.op.key_writes.iter().filter(|write| matches!(write, KeyWrite::Put { .. })).count();
     match commit.op.fence_changes[..] {
         [] => puts == 0,

@@ -12,8 +12,8 @@ use std::rc::Rc;
 
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use sequor_protocol::{
-    ClientHello, ClusterId, ProtocolFeature, Rejection, RequestId, StreamKind, VERSION,
-    frame::encode_server_hello,
+    ClientHello, ClusterId, ProtocolFeature, Rejection, RequestId, ServerHello, StreamKind, VERSION,
+    VERSION_MIN, frame::encode_server_hello,
 };
 use sequor_transport::{close_codes::CloseCode, quic::CLIENT_STREAMS};
 use thiserror::Error;
@@ -21,16 +21,14 @@ use tokio::time::timeout;
 
 use super::{
     frame_reader::{FrameReader, StreamError, send_rejection},
-    request_stream, subscription,
+    request_stream::{self, StreamClient},
+    subscription,
 };
-use crate::{
-    core::ClientId,
-    io::{
-        error_chain::format_error_chain,
-        limits::{CLIENT_STREAMS_MAX, HANDSHAKE_TIMEOUT},
-        shared_broker_state::{Broker, ConnectedClient},
-        tls::certificate_chain_of,
-    },
+use crate::io::{
+    error_chain::format_error_chain,
+    limits::{CLIENT_STREAMS_MAX, HANDSHAKE_TIMEOUT},
+    shared_broker_state::{Broker, ConnectedClient},
+    tls::certificate_chain_of,
 };
 
 /// An error in the handshake with a client.
@@ -58,8 +56,8 @@ enum HandshakeError {
     },
     /// The client and this broker have no protocol version in common. The client was notified.
     #[error(
-        "the client supports protocol versions {min} to {max}, but this broker supports {VERSION}: upgrade the \
-         older side"
+        "the client supports protocol versions {min} to {max}, but this broker supports {VERSION_MIN} to {VERSION}: \
+         upgrade the older side"
     )]
     Version {
         /// The oldest version that the client supports.
@@ -81,11 +79,11 @@ enum HandshakeError {
 /// Serves a client until it disconnects.
 pub(in crate::io) async fn serve(broker: &Rc<Broker>, connection: Connection) {
     let handshake_result = timeout(HANDSHAKE_TIMEOUT, handshake(broker, &connection)).await;
-    let (connected, frames, send) = match handshake_result.unwrap_or(Err(HandshakeError::Timeout)) {
+    let (connected, version, frames, send) = match handshake_result.unwrap_or(Err(HandshakeError::Timeout)) {
         Ok(control) => control,
         Err(error) => return close_with_error(&connection, &error),
     };
-    let client = connected.id;
+    let client = StreamClient { id: connected.id, version };
     let control = Rc::clone(broker);
     broker.spawn(async move {
         let _ended = request_stream::serve(&control, client, StreamKind::Control, frames, send).await;
@@ -119,7 +117,7 @@ pub(in crate::io) async fn serve(broker: &Rc<Broker>, connection: Connection) {
 async fn handshake(
     broker: &Rc<Broker>,
     connection: &Connection,
-) -> Result<(ConnectedClient, FrameReader, SendStream), HandshakeError> {
+) -> Result<(ConnectedClient, u16, FrameReader, SendStream), HandshakeError> {
     let (mut send, recv) = connection.accept_bi().await?;
     set_priority(&send, StreamKind::Control);
     let mut frames = FrameReader::new(recv);
@@ -135,7 +133,7 @@ async fn handshake(
         Ok(hello) if hello.cluster != ours.cluster => {
             return Err(HandshakeError::OtherCluster { expected: hello.cluster, own: ours.cluster });
         }
-        Ok(hello) if !supports_version(&hello, VERSION) => {
+        Ok(hello) if hello.version_min.max(VERSION_MIN) > hello.version_max.min(VERSION) => {
             let rejection = Rejection::Unsupported { what: ProtocolFeature::Version(hello.version_max) };
             send_rejection(&mut send, RequestId::NONE, rejection).await;
             return Err(HandshakeError::Version { min: hello.version_min, max: hello.version_max });
@@ -151,21 +149,19 @@ async fn handshake(
 
     let rejected = match hello {
         Ok((hello, connected)) => {
-            let frame = encode_server_hello(&ours).map_err(HandshakeError::Rejected)?;
+            let version = hello.version_max.min(VERSION);
+            let frame =
+                encode_server_hello(&ServerHello { version, ..ours }).map_err(HandshakeError::Rejected)?;
             let mut chunks: Vec<_> = frame.into_chunks().collect();
             send.write_all_chunks(&mut chunks).await?;
             let software: String = hello.software.escape_debug().collect();
             tracing::debug!(client = %connection.remote_address(), software, "client connected");
-            return Ok((connected, frames, send));
+            return Ok((connected, version, frames, send));
         }
         Err(rejected) => rejected,
     };
     send_rejection(&mut send, RequestId::NONE, rejected.clone()).await;
     Err(HandshakeError::Rejected(rejected))
-}
-
-fn supports_version(hello: &ClientHello, version: u16) -> bool {
-    (hello.version_min..=hello.version_max).contains(&version)
 }
 
 fn check_timeline(hello: &ClientHello, broker: &Broker) -> Result<(), Rejection> {
@@ -197,7 +193,7 @@ fn close_with_error(connection: &Connection, error: &HandshakeError) {
 async fn serve_stream(
     broker: &Rc<Broker>,
     connection: &Connection,
-    client: ClientId,
+    client: StreamClient,
     recv: RecvStream,
     mut send: SendStream,
 ) -> Result<(), StreamError> {
@@ -210,7 +206,7 @@ async fn serve_stream(
         }
         kind if kind == StreamKind::Subscription as u8 => {
             set_priority(&send, StreamKind::Subscription);
-            subscription::serve(broker, connection, client, frames, send).await
+            subscription::serve(broker, connection, client.id, frames, send).await
         }
         kind => {
             let rejection = Rejection::Unsupported { what: ProtocolFeature::Stream(kind) };

@@ -29,12 +29,17 @@ impl BatchChain {
         self.location_count > 1
     }
 
-    /// Returns the chain with one more batch, or `None` if that would be too many or exceed `bytes_max`.
-    pub(crate) fn with_batch_appended(self, next: BatchLocation, bytes_max: u32) -> Option<Self> {
+    /// Returns a chain with the same batches, which are read from another location: a copy or a placement.
+    pub(crate) fn ending_at(self, last_location: BatchLocation) -> Self {
+        Self { last_location, ..self }
+    }
+
+    /// Returns the chain with the batches of `next`, or `None` if they would be too many or exceed `bytes_max`.
+    pub(crate) fn with_chain_appended(self, next: Self, bytes_max: u32) -> Option<Self> {
         let longer = Self {
-            last_location: next,
-            total_bytes: self.total_bytes + next.bytes,
-            location_count: self.location_count + 1,
+            last_location: next.last_location,
+            total_bytes: self.total_bytes + next.total_bytes,
+            location_count: self.location_count + next.location_count,
         };
         (longer.location_count <= BATCHES_MAX && longer.total_bytes <= bytes_max).then_some(longer)
     }

@@ -13,15 +13,17 @@
 //!
 //! An append costs nothing for filters that match none of its records. Groups with the same filter share one counter.
 //! An append updates a group only if it adds the group's first unprocessed record, or a record that the group skips.
+//!
+//! Staged records are counted when they are staged, and added at their commit (`staging/filter_counts.rs`).
 
-use std::{ops::Bound, sync::Arc};
+use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     BatchPosition, ConsumerGroupState, FilterSet, GroupLag, InitialBacklogCount, KeyRange, Offset,
-    RecordFilter, Rejection, Revision,
+    RecordFilter, Rejection, Revision, TopicPosition,
     batch::Batch,
     parent_or_own_name,
     stored::{KeyKind, Namespace, StoredValue as _, kinds},
@@ -31,6 +33,10 @@ use serde::{Deserialize, Serialize};
 use crate::{
     cpu_cost,
     keys::{evaluated_txn::Commit, kv::KeyWrite},
+    staging::{
+        filter_counts::{FilterCounts, depends_on_records},
+        table::Part,
+    },
     state_hash::StateHash,
     state_machine::StateMachine,
 };
@@ -39,6 +45,8 @@ use crate::{
 const GROUP_BYTES_MAX: usize = 72 << 10;
 /// Maximum length in bytes of a name in a tracked filter. The feature level fixes it, unlike the limits of requests.
 const FILTER_NAME_BYTES_MAX: usize = 255;
+/// Marks a `revision_at_reset` that is no revision, but stands for a commit whose records could not be counted.
+const RECOUNT_FLAG: u64 = 1 << 63;
 
 /// All consumer groups, with the record counters from which their lag is computed. A clone is O(1).
 ///
@@ -122,6 +130,23 @@ impl TrackedGroup {
         let left =
             |counted: InitialBacklogCount| counted.records.saturating_sub(self.group.processed.earlier);
         self.progress.initial_backlog.map_or(upper_bound, left).min(upper_bound)
+    }
+
+    /// Returns how many records of the filter's counter the group has processed up to its state `next`, and its initial
+    /// backlog after that.
+    fn split_progress(&self, next: &ConsumerGroupState) -> (u64, Option<InitialBacklogCount>) {
+        let later = next.processed.later.saturating_sub(self.group.processed.later);
+        let backlog = self.progress.initial_backlog;
+        if self.progress.revision_at_reset.0 & RECOUNT_FLAG == 0 {
+            return (later, backlog);
+        }
+
+        // A running member does not know that its backlog has grown, and reports those records as later ones.
+        let earlier = next.processed.earlier.saturating_sub(self.group.processed.earlier);
+        let passed = later.saturating_add(earlier).saturating_sub(self.remaining_initial_backlog());
+        let backlog =
+            backlog.map(|it| InitialBacklogCount { records: it.records.saturating_sub(later), ..it });
+        (passed, backlog)
     }
 }
 
@@ -298,8 +323,8 @@ impl ConsumerGroupTable {
 
         let before =
             self.groups_by_key.get(&key).filter(|it| !group.is_reset && it.group.position <= group.position);
-        let progress = if let Some(TrackedGroup { group: before, progress, .. }) = before {
-            let passed = group.processed.later.saturating_sub(before.processed.later);
+        let progress = if let Some(tracked @ TrackedGroup { group: before, progress, .. }) = before {
+            let (passed, initial_backlog) = tracked.split_progress(&group);
             // The group may also have moved past trimmed records, which it does not count as processed.
             let done_min = records.saturating_sub(end.0.saturating_sub(group.position.0));
             let done = progress.processed_record_count.saturating_add(passed).clamp(done_min, records);
@@ -309,6 +334,7 @@ impl ConsumerGroupTable {
                 processed_record_count: done,
                 first_unprocessed: progress.first_unprocessed.filter(|_| done < records),
                 lagging_since_ms: waits_from_ms,
+                initial_backlog,
                 ..*progress
             }
         } else {
@@ -354,35 +380,142 @@ impl ConsumerGroupTable {
         for (filter_index, matched) in filter_set.0.match_batch(producer, batch, position) {
             let filter = &*filter_set.1[filter_index];
             cpu_cost::charge_units(matched.offsets.len() as u64 / 4);
-            let caught_up = self.update_counter(filter, |counter| {
-                counter.matching_record_count += matched.offsets.len() as u64;
-                counter.matched_end_offset =
-                    matched.offsets.last().map_or(counter.matched_end_offset, |last| last.plus(1));
-                counter.caught_up_groups.clone()
-            });
+            let end = matched.offsets.last().map_or(Offset(0), |last| last.plus(1));
+            let own_output =
+                matched.own_output_by_group.iter().map(|(group, all)| (&group[..], all.len() as u64));
+            let first_for = |group: &ConsumerGroupState| matched.offsets_for_group(group).next();
+            self.add_matches(filter, (matched.offsets.len() as u64, end), own_output, first_for, now_ms);
+        }
+    }
 
-            for (family, skipped) in &matched.own_output_by_group {
-                let number = filter.partition.map(|partition| format!("/{}", partition.number));
-                let name = format!("{}{}", String::from_utf8_lossy(family), number.unwrap_or_default());
-                let key = kinds::GROUP_OFFSET.key(&name);
-                let is_target = |it: &&TrackedGroup| {
-                    it.group.filter == *filter && it.group.skipped_provenance() == Some(family)
-                };
-                if let Some(mut tracked) = self.groups_by_key.get(&key).filter(is_target).cloned() {
-                    tracked.progress.processed_record_count += skipped.len() as u64;
-                    self.put(key, tracked);
+    /// Returns the counts of a part of a staged transaction after one more batch. `earlier` records precede the batch
+    /// in the part, and `counted` has their counts, if there are any.
+    pub(crate) fn count_staged_batch(
+        &self,
+        producer: &str,
+        batch: &Batch,
+        earlier: u64,
+        counted: Option<&FilterCounts>,
+    ) -> FilterCounts {
+        let (filter_set, filters) = &*self.filter_set;
+        let mut indexes = filter_set.filters_for_source(producer, batch.topic());
+        cpu_cost::charge_units(indexes.len() as u64);
+        indexes.retain(|index| depends_on_records(&filters[*index]));
+        let Some(Ok(batch)) = (!indexes.is_empty()).then(|| batch.decompressed()) else {
+            return FilterCounts::uninspected();
+        };
+
+        let offset = Offset(earlier);
+        let topic = batch.topic().map(|_| TopicPosition { offset, ..TopicPosition::default() });
+        let matches =
+            filter_set.match_batch(producer, &batch, &BatchPosition { offset, previous: None, topic });
+        matches.values().for_each(|matched| cpu_cost::charge_units(matched.offsets.len() as u64 / 4));
+        let hash = |index: &usize| self.counters_by_filter[&filters[*index]].filter_hash;
+        let matches = indexes.iter().map(|index| (hash(index), matches.get(index)));
+        match counted {
+            Some(counted) => counted.with_batch(&batch, matches),
+            None => FilterCounts::new(indexes.iter().map(hash)).with_batch(&batch, matches),
+        }
+    }
+
+    /// Counts a part of a staged transaction that is committed at this position.
+    pub(crate) fn apply_staged_part(
+        &mut self,
+        producer: &str,
+        topic: Option<&str>,
+        part: &Part,
+        position: &BatchPosition,
+        now_ms: u64,
+    ) {
+        let filter_set = Arc::clone(&self.filter_set);
+        let first_offset = |filter: &RecordFilter| {
+            filter.topic.as_ref().and(position.topic_offset()).unwrap_or(position.offset)
+        };
+        let mut uncounted = BTreeSet::new();
+        for index in filter_set.0.filters_for_source(producer, topic) {
+            cpu_cost::charge_units(2);
+            let filter = &*filter_set.1[index];
+            let first = first_offset(filter);
+            let hash = self.counters_by_filter[filter].filter_hash;
+            match part.filter_counts.count_at_commit(filter, hash, first, part.record_count) {
+                None => _ = uncounted.insert(filter),
+                Some(count) if count.record_count == 0 => {}
+                Some(count) => {
+                    let own_output = count.own_output_by_group.iter().map(|(group, all)| (&group[..], *all));
+                    let first_for = |group: &ConsumerGroupState| {
+                        let skipped = group.skipped_provenance().map_or(0, |name| count.own_output_of(name));
+                        (skipped < count.record_count).then(|| first.plus(count.first_position))
+                    };
+                    let matched = (count.record_count, first.plus(count.end_position));
+                    self.add_matches(filter, matched, own_output, first_for, now_ms);
                 }
             }
+        }
 
-            for key in caught_up.unwrap_or_default() {
-                let mut tracked = self.groups_by_key[&key].clone();
-                tracked.progress.first_unprocessed = matched.offsets_for_group(&tracked.group).next();
-                if tracked.progress.first_unprocessed.is_some() {
-                    if tracked.remaining_initial_backlog() == 0 {
-                        tracked.progress.lagging_since_ms = now_ms;
-                    }
-                    self.put(key, tracked);
+        if !uncounted.is_empty() {
+            cpu_cost::charge_units(self.groups_by_key.len() as u64);
+            for (key, tracked) in self.groups_by_key.clone() {
+                if uncounted.contains(&tracked.group.filter) {
+                    let end = first_offset(&tracked.group.filter).plus(part.record_count);
+                    self.extend_initial_backlog(key, tracked, end, now_ms);
                 }
+            }
+        }
+    }
+
+    /// Makes all records before `end` a part of the group's initial backlog. Its lag is an upper bound until a client
+    /// has counted them.
+    fn extend_initial_backlog(&mut self, key: Bytes, mut tracked: TrackedGroup, end: Offset, now_ms: u64) {
+        let is_lagging =
+            tracked.progress.first_unprocessed.is_some() || tracked.remaining_initial_backlog() > 0;
+        tracked.progress = GroupProgress {
+            revision_at_reset: Revision(RECOUNT_FLAG | end.0),
+            end_offset_at_reset: end,
+            initial_backlog: None,
+            processed_record_count: self.counters_by_filter[&tracked.group.filter].matching_record_count,
+            first_unprocessed: None,
+            lagging_since_ms: if is_lagging { tracked.progress.lagging_since_ms } else { now_ms },
+        };
+        self.put(key, tracked);
+    }
+
+    /// Adds `count` records that match a filter and end at the offset `end`. `own_output` has the number that each
+    /// group skips. `first_for` returns a lower bound for those that a group has to process, if there are any.
+    fn add_matches<'a>(
+        &mut self,
+        filter: &RecordFilter,
+        (count, end): (u64, Offset),
+        own_output: impl Iterator<Item = (&'a [u8], u64)>,
+        first_for: impl Fn(&ConsumerGroupState) -> Option<Offset>,
+        now_ms: u64,
+    ) {
+        let caught_up = self.update_counter(filter, |counter| {
+            counter.matching_record_count += count;
+            counter.matched_end_offset = end;
+            counter.caught_up_groups.clone()
+        });
+
+        for (family, skipped) in own_output {
+            let number = filter.partition.map(|partition| format!("/{}", partition.number));
+            let name = format!("{}{}", String::from_utf8_lossy(family), number.unwrap_or_default());
+            let key = kinds::GROUP_OFFSET.key(&name);
+            let is_target = |it: &&TrackedGroup| {
+                it.group.filter == *filter && it.group.skipped_provenance() == Some(family)
+            };
+            if let Some(mut tracked) = self.groups_by_key.get(&key).filter(is_target).cloned() {
+                tracked.progress.processed_record_count += skipped;
+                self.put(key, tracked);
+            }
+        }
+
+        for key in caught_up.unwrap_or_default() {
+            let mut tracked = self.groups_by_key[&key].clone();
+            tracked.progress.first_unprocessed = first_for(&tracked.group);
+            if tracked.progress.first_unprocessed.is_some() {
+                if tracked.remaining_initial_backlog() == 0 {
+                    tracked.progress.lagging_since_ms = now_ms;
+                }
+                self.put(key, tracked);
             }
         }
     }

@@ -9,7 +9,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use sequor_protocol::{Epoch, Offset, OffsetSpan, Sequence};
+use sequor_protocol::{Epoch, Offset, OffsetSpan, Sequence, TransactionId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -20,6 +20,17 @@ use crate::{
 /// Number of extra slots that each copy reserves for new batches.
 const SPARE_CAPACITY: usize = 16;
 
+/// What has used a range of sequence numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum WriteKind {
+    /// A batch that was appended.
+    Append,
+    /// A transaction with this outcome. Its batches are the next entries in the window.
+    Txn(TxnOutcome),
+    /// A batch that was staged in this transaction, from feature level 2 on. Its offsets are lower bounds.
+    Staged(TransactionId),
+}
+
 /// The metadata of one batch or transaction in the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DedupWindowEntry {
@@ -29,8 +40,7 @@ pub(crate) struct DedupWindowEntry {
     pub(crate) topic_offset: Option<Offset>,
     /// The epoch that wrote the batch.
     pub(crate) epoch: Epoch,
-    /// The outcome, if this is a transaction. A transaction's batches are the next entries in the window.
-    pub(crate) outcome: Option<TxnOutcome>,
+    pub(crate) kind: WriteKind,
     pub(crate) digest: [u8; 16],
 }
 
@@ -48,7 +58,11 @@ impl DedupWindowEntry {
 
     fn state_hash(&self) -> StateHash {
         let [low, high] = split_u128(self.digest);
-        let outcome = self.outcome.map_or(0, |outcome| outcome.state_hash().0);
+        let kind = match self.kind {
+            WriteKind::Append => 0,
+            WriteKind::Txn(outcome) => outcome.state_hash().0,
+            WriteKind::Staged(transaction) => transaction.0,
+        };
         let topic_offset = self.topic_offset.map_or(u64::MAX, |offset| offset.0);
         StateHash::of_numbers([
             self.first_sequence.0,
@@ -56,7 +70,7 @@ impl DedupWindowEntry {
             self.offset.0,
             topic_offset,
             self.epoch.0,
-            outcome,
+            kind,
             low,
             high,
         ])
@@ -145,7 +159,7 @@ mod tests {
             sequence_count,
             offset,
             epoch: Epoch(1),
-            outcome: None,
+            kind: WriteKind::Append,
             digest: [0; 16],
             topic_offset: None,
         }

@@ -4,7 +4,7 @@
 
 pub(crate) mod batch_chain;
 pub(crate) mod consumer_group_lag;
-mod dedup_window;
+pub(crate) mod dedup_window;
 pub(crate) mod producer_index;
 pub(crate) mod producer_state;
 mod producer_store;

@@ -29,8 +29,8 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    self as wire, BatchMetadata, BatchPosition, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection,
-    Sequence, SequenceOutcome,
+    self as wire, BatchLocation, BatchMetadata, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection,
+    Sequence, SequenceOutcome, TransactionId,
     batch::Batch,
     limits::{
         ABORT_SEQUENCES_MAX, ABORTED_RANGES_MAX, IN_FLIGHT_BATCHES_MAX, REPORTED_ABORTS_MAX,
@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     batch_chain::BatchChain,
-    dedup_window::{DedupWindow, DedupWindowEntry},
+    dedup_window::{DedupWindow, DedupWindowEntry, WriteKind},
 };
 use crate::{
     keys::evaluated_txn::{Commit, TxnOutcome},
@@ -156,6 +156,36 @@ impl ProducerEntry {
         }
     }
 
+    /// Classifies a batch that is to be staged. For a duplicate, returns the original offsets and transaction.
+    pub(crate) fn evaluate_stage(
+        &self,
+        batch: &Batch,
+    ) -> Result<Option<(OffsetSpan, TransactionId)>, Rejection> {
+        let first = batch.first_sequence();
+        let range = SequenceRange { epoch: batch.epoch(), first, end: batch.end_sequence() };
+        if self.is_next_in_sequence(range)? {
+            return Ok(None);
+        }
+        let slot = self.original_write(range)?;
+        match slot.kind {
+            WriteKind::Staged(transaction)
+                if (slot.first_sequence, slot.digest) == (first, batch.digest()) =>
+            {
+                Ok(Some((slot.offset_span(), transaction)))
+            }
+            _ => Err(Rejection::SequenceReused { first, offset: slot.offset }),
+        }
+    }
+
+    /// Returns the write that used the first of these sequence numbers, which are all written.
+    fn original_write(&self, range: SequenceRange) -> Result<&DedupWindowEntry, Rejection> {
+        if self.is_written_by_later_epoch(range) {
+            return Err(self.fenced_rejection());
+        }
+        let slot = self.dedup_window.batch_at_or_before(range.first);
+        slot.ok_or(Rejection::AlreadyCommitted { next: self.next_sequence })
+    }
+
     /// Classifies a transaction with the sequence numbers `first..end` as new or as a duplicate, or rejects it.
     pub(crate) fn evaluate_commit(
         &self,
@@ -167,20 +197,12 @@ impl ProducerEntry {
         if self.is_next_in_sequence(range)? {
             return Ok(TxnDedupResult::Next);
         }
-        if self.is_written_by_later_epoch(range) {
-            return Err(self.fenced_rejection());
-        }
-
-        match self.dedup_window.batch_at_or_before(first) {
-            None => Err(Rejection::AlreadyCommitted { next: self.next_sequence }),
-            Some(&DedupWindowEntry {
-                first_sequence: begin,
-                digest: known,
-                outcome: Some(outcome),
-                offset,
-                ..
-            }) if begin == first && known == digest => Ok(TxnDedupResult::Duplicate { outcome, end: offset }),
-            Some(slot) => Err(Rejection::SequenceReused { first, offset: slot.offset }),
+        let slot = self.original_write(range)?;
+        match slot.kind {
+            WriteKind::Txn(outcome) if (slot.first_sequence, slot.digest) == (first, digest) => {
+                Ok(TxnDedupResult::Duplicate { outcome, end: slot.offset })
+            }
+            _ => Err(Rejection::SequenceReused { first, offset: slot.offset }),
         }
     }
 
@@ -217,12 +239,18 @@ impl ProducerEntry {
         Ok(true)
     }
 
-    /// Returns an offset above all of the producer's records, or `None` if it is retired and no longer tracks them.
+    /// Returns an offset above all of the producer's records, or `None` if the producer does not track one: it is
+    /// retired, or its last batch was staged.
     pub(crate) fn end_offset(&self) -> Option<Offset> {
-        let end = |slot: &DedupWindowEntry| {
-            slot.offset.plus(if slot.outcome.is_none() { slot.sequence_count.into() } else { 0 })
+        let Some(last) = self.dedup_window.iter().last() else {
+            return (!self.is_retired).then_some(Offset(0));
         };
-        (!self.is_retired).then(|| self.dedup_window.iter().last().map(end).unwrap_or_default())
+        match last.kind {
+            WriteKind::Append => Some(last.offset.plus(last.sequence_count.into())),
+            // If the transaction has committed staged records, this is their number.
+            WriteKind::Txn(outcome) => Some(last.offset.plus(outcome.delete_count_or_sum)),
+            WriteKind::Staged(_) => None,
+        }
     }
 
     pub(crate) fn check_not_retired(&self) -> Result<(), Rejection> {
@@ -255,15 +283,10 @@ impl ProducerEntry {
         batch: &Batch,
     ) -> Result<AppendDedupResult, Rejection> {
         let SequenceRange { first, end, .. } = range;
-        if self.is_written_by_later_epoch(range) {
-            return Err(self.fenced_rejection());
-        }
-        let Some(slot) = self.dedup_window.batch_at_or_before(first) else {
-            return Err(Rejection::AlreadyCommitted { next: self.next_sequence });
-        };
+        let slot = self.original_write(range)?;
 
         let mut written = self.dedup_window.iter_from(first).take_while(|slot| slot.first_sequence < end);
-        if let Some(commit) = written.find(|slot| slot.outcome.is_some()) {
+        if let Some(commit) = written.find(|slot| slot.kind != WriteKind::Append) {
             return Err(Rejection::SequenceReused {
                 first: commit.first_sequence.max(first),
                 offset: commit.offset,
@@ -354,7 +377,7 @@ impl ProducerEntry {
         let slot = self.dedup_window.batch_at_or_before(sequence);
         Ok(SequenceOutcome::Committed {
             offset: slot
-                .filter(|slot| slot.outcome.is_none())
+                .filter(|slot| slot.kind == WriteKind::Append)
                 .map(|slot| slot.offset.plus(sequence.0 - slot.first_sequence.0)),
             epoch: slot
                 .map(|slot| slot.epoch)
@@ -370,36 +393,48 @@ impl ProducerEntry {
         self.epoch_start_sequence = self.next_sequence;
     }
 
-    pub(crate) fn apply_append(&mut self, batch: &Batch, settled: Sequence, position: &BatchPosition) {
+    /// Records a batch that was appended or staged.
+    pub(crate) fn apply_batch(
+        &mut self,
+        batch: &Batch,
+        kind: WriteKind,
+        span: OffsetSpan,
+        first_unacked: Sequence,
+    ) {
         let first_sequence = batch.first_sequence();
-        let sequence_count = batch.record_count();
         debug_assert_eq!(
             first_sequence, self.next_sequence,
             "an applied batch starts at the next sequence number"
         );
 
-        let epoch = batch.epoch();
+        let OffsetSpan { offset, topic_offset, count: sequence_count, epoch } = span;
         let digest = batch.digest();
-        let offset = position.offset;
-        let topic_offset = position.topic_offset();
+        // A sequence number that is not written yet cannot have been acknowledged.
         self.push_dedup_entry(
-            DedupWindowEntry {
-                first_sequence,
-                sequence_count,
-                offset,
-                topic_offset,
-                epoch,
-                outcome: None,
-                digest,
-            },
-            settled,
+            DedupWindowEntry { first_sequence, sequence_count, offset, topic_offset, epoch, kind, digest },
+            first_unacked.min(first_sequence),
         );
+    }
+
+    /// Adds batches to the index of a named producer. If they start a new chain, returns the end of the full one.
+    pub(super) fn extend_batch_chain(
+        &mut self,
+        batches: BatchChain,
+        bytes_max: u32,
+    ) -> Option<BatchLocation> {
+        if self.name.is_empty() {
+            return None;
+        }
+        let extended =
+            self.newest_batch_chain.and_then(|chain| chain.with_chain_appended(batches, bytes_max));
+        let previous = self.newest_batch_chain.replace(extended.unwrap_or(batches));
+        previous.filter(|_| extended.is_none()).map(|full| full.last_location)
     }
 
     pub(crate) fn apply_commit(&mut self, commit: &Commit, offset: Offset) {
         let Commit { first_sequence, sequence_count, epoch, request_digest: digest, first_unacked, .. } =
             *commit;
-        let outcome = Some(commit.outcome());
+        let kind = WriteKind::Txn(commit.outcome());
         self.push_dedup_entry(
             DedupWindowEntry {
                 first_sequence,
@@ -407,7 +442,7 @@ impl ProducerEntry {
                 offset,
                 topic_offset: None,
                 epoch,
-                outcome,
+                kind,
                 digest,
             },
             first_unacked.min(first_sequence),
@@ -443,7 +478,7 @@ impl ProducerEntry {
     }
 
     pub(crate) fn describe(&self, id: ProducerId) -> wire::ProducerInfo {
-        let batches = || self.dedup_window.iter().filter(|slot| slot.outcome.is_none());
+        let batches = || self.dedup_window.iter().filter(|slot| !matches!(slot.kind, WriteKind::Txn(_)));
         let omitted = batches().count().saturating_sub(REPORTED_BATCHES_MAX);
         let batches = batches().skip(omitted).map(|slot| BatchMetadata {
             first: slot.first_sequence,

@@ -20,14 +20,15 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    self as wire, BatchLocation, BatchPosition, Epoch, Instance, Offset, ProducerId, Rejection,
-    RetireResponse, Sequence, batch::Batch, encoding::encoded_size,
+    self as wire, BatchLocation, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection, RetireResponse,
+    Sequence, batch::Batch, encoding::encoded_size,
 };
 use serde::{Deserialize, Serialize};
 
 pub use super::producer_state::{AppendDedupResult, TxnDedupResult};
 use super::{
     batch_chain::BatchChain,
+    dedup_window::WriteKind,
     producer_index::{FullChain, ProducerIndex},
     producer_state::ProducerEntry,
     producer_store::{ProducerStore, ProducerStoreCheckpoint},
@@ -155,6 +156,12 @@ impl ProducerTable {
         self.store.name(id).filter(|name| !name.is_empty())
     }
 
+    /// Returns the name by which filters select a producer. That of a session is `#` and its id.
+    #[must_use]
+    pub fn filter_name(&self, id: ProducerId) -> Cow<'_, str> {
+        self.name(id).map_or_else(|| format!("#{id}").into(), Cow::Borrowed)
+    }
+
     /// Returns the number of names in the table, including retired ones.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -242,26 +249,32 @@ impl ProducerTable {
     pub(crate) fn apply_append(
         &mut self,
         batch: &Batch,
-        settled: Sequence,
-        position: &BatchPosition,
-        location: BatchLocation,
+        span: OffsetSpan,
+        first_unacked: Sequence,
+        chain: BatchChain,
         chain_bytes_max: u32,
     ) {
         let full = self.update_producer(batch.producer(), |producer| {
-            producer.apply_append(batch, settled, position);
-            if producer.name.is_empty() {
-                return None;
-            }
-            let extended = producer
-                .newest_batch_chain
-                .and_then(|chain| chain.with_batch_appended(location, chain_bytes_max));
-            producer
-                .newest_batch_chain
-                .replace(extended.unwrap_or(BatchChain::new(location)))
-                .filter(|_| extended.is_none())
+            producer.apply_batch(batch, WriteKind::Append, span, first_unacked);
+            producer.extend_batch_chain(chain, chain_bytes_max)
         });
         if let Some(full) = full {
-            self.batch_index.insert((batch.producer(), position.offset, full.last_location));
+            self.batch_index.insert((batch.producer(), span.offset, full));
+        }
+    }
+
+    /// Adds committed staged batches, which start at `offset`, to the index of their producer.
+    pub(crate) fn apply_placement(
+        &mut self,
+        id: ProducerId,
+        offset: Offset,
+        chain: BatchChain,
+        chain_bytes_max: u32,
+    ) {
+        if let Some(full) =
+            self.update_producer(id, |producer| producer.extend_batch_chain(chain, chain_bytes_max))
+        {
+            self.batch_index.insert((id, offset, full));
         }
     }
 

@@ -11,14 +11,15 @@
 //! Actions that the leader takes by itself, such as a trim by age, are not audited.
 
 use sequor_protocol::{
-    AUDIT_ENTRIES_MAX, AuditEntry, KeyRange, MemberChange, Op, TopicChange, any_kind,
+    AUDIT_ENTRIES_MAX, AuditEntry, KeyRange, MemberChange, Op, StagedAction, TopicChange, TransactionError,
+    any_kind,
     stored::{ReservedKey, StoredValue as _, kinds},
 };
 
 use super::authorization::{Principal, is_owned_by};
 use crate::{
     keys::kv::KeyWrite,
-    ops::{ChangeMember, ChangeTopic, Commit, EntryEffect, LoggedOp, Operation},
+    ops::{ChangeMember, ChangeStaged, ChangeTopic, Commit, EntryEffect, LoggedOp, Operation},
     state_machine::StateMachine,
 };
 
@@ -66,11 +67,11 @@ impl Operation {
                     Op::Delete { keys: KeyRange::One(key) | KeyRange::Between { from: key, .. }, .. } => {
                         key.first().is_none_or(|first| *first == 0)
                     }
-                    Op::Unfence(_) => true,
-                    Op::Get(_) | Op::Fence { .. } => false,
+                    Op::Unfence(_) | Op::Staged(_, StagedAction::Fail) => true,
+                    Op::Get(_) | Op::Fence { .. } | Op::Staged(..) => false,
                 })
             }
-            Self::Append(_) | Self::KeepAlive(_) => false,
+            Self::Append(_) | Self::Stage(_) | Self::KeepAlive(_) => false,
             _ => true,
         };
         if may_be_audited { AUDIT_BYTES_MAX } else { 0 }
@@ -119,6 +120,10 @@ impl StateMachine {
                     }
                     TopicChange::Delete(_) => Some(("topic deleted", name.clone())),
                 },
+                EntryEffect::ChangeStaged(LoggedOp {
+                    op: ChangeStaged::Fail(id, TransactionError::AbortedByOperator),
+                    ..
+                }) => Some(("transaction aborted", id.to_string())),
                 EntryEffect::RaiseFeatureLevel(LoggedOp { op, .. }) => {
                     Some(("feature level raised", op.required.level.to_string()))
                 }

@@ -19,7 +19,7 @@
 use sequor_protocol::{
     AclPermission, AclRule, Compare, ConsumerGroupState, FenceScope, Instance, KeyRange, Op,
     OpenSessionRequest, ProducerId, RecordFilter, Rejection, Request, SessionPurpose, TopicAccess,
-    TopicChange, TopicPrefix, TopicRetention,
+    TopicChange, TopicPrefix, TopicRetention, TransactionOwner,
     batch::Batch,
     stored::{Namespace, StoredValue as _, kinds},
 };
@@ -83,12 +83,20 @@ impl RequiredPermission {
         }
     }
 
-    fn for_topic(access: TopicAccess, name: &str) -> Self {
+    pub(crate) fn for_topic(access: TopicAccess, name: &str) -> Self {
         Self::Grant(AclPermission::Topics(access, name.into()))
     }
 
     fn for_key_write(keys: KeyRange) -> Self {
         Self::Grant(AclPermission::Keys { keys, write: true })
+    }
+
+    /// Returns the requirement to use the staged transaction of this owner.
+    fn for_transaction(owner: &TransactionOwner) -> Self {
+        match owner {
+            TransactionOwner::Producer(id) => Self::Producer(*id),
+            TransactionOwner::Key(key) => Self::for_key_write(KeyRange::One(key.clone())),
+        }
     }
 
     fn for_producer_name(name: &str) -> Self {
@@ -116,6 +124,11 @@ impl Operation {
     fn resource_permissions(&self) -> Vec<RequiredPermission> {
         vec![match self {
             Self::Append(write) => return RequiredPermission::for_append(&write.batch),
+            Self::Stage(stage) => {
+                let mut needs = RequiredPermission::for_append(&stage.append.batch);
+                needs.push(RequiredPermission::for_transaction(&stage.owner()));
+                return needs;
+            }
             Self::ChangeTopic(request) if request.change == TopicChange::Create(TopicRetention::Log) => {
                 RequiredPermission::CreateTopic(request.name.clone())
             }
@@ -149,6 +162,10 @@ impl Operation {
             | Self::RelocateRecords(_)
             | Self::SplitExtent(_)
             | Self::TrimTopic(_)
+            | Self::StageBatch(_)
+            | Self::Placement(_)
+            | Self::ChangeStaged(_)
+            | Self::RelocateStaged(_)
             | Self::LeaveJoint(_) => RequiredPermission::EVERYTHING,
         }]
     }
@@ -181,13 +198,18 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         Request::ListLeases(request) if (request.limit, request.keys) == (1, 0) => {
             RequiredPermission::any_rule(AclRule::ReadState)
         }
-        Request::ListProducers(_) | Request::ListLeases(_) | Request::ListTopics(_) => {
-            RequiredPermission::READ_STATE
+        Request::ListTransactions(request) if request.limit == 1 => {
+            RequiredPermission::for_transaction(&request.from)
         }
+        Request::ListProducers(_)
+        | Request::ListLeases(_)
+        | Request::ListTopics(_)
+        | Request::ListTransactions(_) => RequiredPermission::READ_STATE,
         Request::BackupChunk(_) => RequiredPermission::Grant(AclPermission::Backup),
         // Write requests are authorized as operations, not here.
         Request::OpenProducer(_)
         | Request::Append(_)
+        | Request::Stage(_)
         | Request::Annotate(_)
         | Request::Retire(_)
         | Request::OpenSession(_)
@@ -216,6 +238,10 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
         needs.push(RequiredPermission::Producer(request.producer));
     }
     needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::for_key_read));
+    needs.extend(request.when.iter().filter_map(|compare| match compare {
+        Compare::Staged(owner, ..) => Some(RequiredPermission::for_transaction(owner)),
+        _ => None,
+    }));
 
     for (branch, batches) in [true, false].map(|holds| transaction.selected_branch(holds)) {
         needs.extend(batches.iter().flat_map(RequiredPermission::for_append));
@@ -247,6 +273,7 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
                     needs.extend([of_scope(scope), RequiredPermission::Producer((*lease).into())]);
                 }
                 Op::Unfence(scope) => needs.push(of_scope(scope)),
+                Op::Staged(owner, _) => needs.push(RequiredPermission::for_transaction(owner)),
             }
         }
     }
@@ -266,6 +293,20 @@ fn may_repeat_ids(op: &Op) -> bool {
 }
 
 impl StateMachine {
+    /// Checks that the principal may run an operation, and may still append the staged records that it commits.
+    ///
+    /// # Errors
+    /// Fails like [`StateMachine::check_access`].
+    pub fn check_operation_access(
+        &self,
+        principal: &Principal,
+        operation: &Operation,
+    ) -> Result<(), Rejection> {
+        let mut needs = operation.required_permissions();
+        needs.extend(self.commit_permissions(operation));
+        self.check_access(principal, &needs)
+    }
+
     /// Checks that the principal has all the required permissions.
     ///
     /// # Errors

@@ -7,6 +7,7 @@
 //! | sessions of writers and locks | have ended, and their keys are deleted |
 //! | other leases, such as those of keys with a TTL | keep their remaining time, and cannot be renewed |
 //! | members of groups, and unconfirmed ranges of ids | are deleted |
+//! | open staged transactions | have failed |
 //! | fencing tokens (which are revisions), session and producer ids | continue at [`first_revision_at`] |
 //! | id sequences and tasks | are paused: see [`RecoveryState`] |
 
@@ -179,7 +180,8 @@ impl StateMachine {
         REVISION_EPOCH_MS + self.kv.revision().0.max(self.id_counter.0) / REVISIONS_PER_MS
     }
 
-    /// Gives this state the members of a new cluster, and makes revisions and producer ids continue at `revision`.
+    /// Gives this state the members of a new cluster, fails its open transactions, and makes revisions and producer
+    /// ids continue at `revision`.
     ///
     /// # Errors
     /// Returns [`InitialConfigError`] if [`InitialClusterConfig::new`] rejects the members.
@@ -196,6 +198,7 @@ impl StateMachine {
         self.members = first.members;
         self.members_hash = first.members_hash;
 
+        self.fail_open_transactions();
         self.id_counter = Token(revision.0);
         self.kv.set_initial_revision(revision);
         Ok(())

@@ -25,8 +25,9 @@ pub struct Commit {
     pub first_sequence: Sequence,
     /// Number of sequence numbers that the transaction uses, excluding those of its records.
     pub sequence_count: u32,
-    /// Number of batches that the transaction appends. They directly follow this effect.
-    pub batch_count: u16,
+    /// Number of further effects of the transaction, which directly follow this one: its placements, its changes of
+    /// staged transactions, and its batches.
+    pub effect_count: u16,
     /// The lowest sequence number that the producer may still retry.
     pub first_unacked: Sequence,
     /// The idempotency key of a transaction without a producer. The fields above are then 0.
@@ -37,7 +38,8 @@ pub struct Commit {
     pub base_revision: Revision,
     /// Zero-based index of the compare that failed, if any.
     pub failed_compare_index: Option<u32>,
-    /// The result of the first delete or add op: the number of deleted keys, or the new sum.
+    /// The number of staged records, if the transaction commits a staged one. Otherwise the result of the first delete
+    /// or add op: the number of deleted keys, or the new sum.
     pub delete_count_or_sum: u64,
     /// The writes to keys, in the order of the ops.
     pub key_writes: Vec<KeyWrite>,
@@ -89,7 +91,7 @@ impl Commit {
             epoch: Epoch(0),
             first_sequence: Sequence(0),
             sequence_count: 0,
-            batch_count: 0,
+            effect_count: 0,
             first_unacked: Sequence(0),
             idempotency_key: None,
             request_digest: [0; 16],

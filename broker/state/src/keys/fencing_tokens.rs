@@ -97,13 +97,19 @@ impl StateMachine {
             self.fences.scope_for_producer(name).into_iter().chain(self.fences.whole_log_scope()).collect()
         };
         let named = |id| self.producers.name(id).map(producer);
+        let records = |id, topic: Option<&str>| {
+            let mut scopes: Vec<_> =
+                named(id).unwrap_or_else(|| self.fences.whole_log_scope().into_iter().collect());
+            scopes.extend(topic.and_then(|name| self.fences.scope_for_topic(name)));
+            scopes
+        };
         match effect {
-            EntryEffect::Append(done) => {
-                let mut scopes: Vec<_> = named(done.op.batch.producer())
-                    .unwrap_or_else(|| self.fences.whole_log_scope().into_iter().collect());
-                scopes.extend(done.op.batch.topic().and_then(|name| self.fences.scope_for_topic(name)));
-                scopes
+            EntryEffect::Append(done) => records(done.op.batch.producer(), done.op.batch.topic()),
+            EntryEffect::StageBatch(done) => {
+                let batch = done.op.batch();
+                records(batch.producer(), batch.topic())
             }
+            EntryEffect::Placement(done) => records(done.op.producer(), done.op.topic_name(self)),
             EntryEffect::ChangeTopic(done) => self
                 .fences
                 .scope_for_topic(&done.op.name)

@@ -377,7 +377,9 @@ impl<'a> KvReader<'a> {
                 Compare::Created(_, is, revision) => is.evaluate(&found.create_revision, revision),
                 Compare::Modified(_, is, revision) => is.evaluate(&found.mod_revision, revision),
                 Compare::Lease(_, is, lease) => is.evaluate(&found.lease.unwrap_or_default().0, &lease.0),
-                Compare::End(..) | Compare::TopicEnd(..) => unreachable!("an end offset compare has no keys"),
+                Compare::End(..) | Compare::TopicEnd(..) | Compare::Staged(..) => {
+                    unreachable!("the compare has no keys")
+                }
             };
             if !holds {
                 failing = Some((key, found));
@@ -397,7 +399,7 @@ impl<'a> KvReader<'a> {
 
         let holds = !is_empty
             || match compare {
-                Compare::Value(..) | Compare::End(..) | Compare::TopicEnd(..) => false,
+                Compare::Value(..) | Compare::End(..) | Compare::TopicEnd(..) | Compare::Staged(..) => false,
                 Compare::Version(_, is, version) => is.evaluate(&0, version),
                 Compare::Created(_, is, revision) | Compare::Modified(_, is, revision) => {
                     is.evaluate(&Revision(0), revision)
@@ -555,6 +557,8 @@ impl<'a> KvReader<'a> {
                 self.fence_changes.push((scope.clone(), None));
                 Ok(OpResult::Unfenced)
             }
+            // `staging/actions.rs` evaluates this op, which touches no key.
+            Op::Staged(..) => Ok(OpResult::Staged),
         }
     }
 

@@ -2,10 +2,10 @@
 //! its fencing tokens.
 
 use sequor_protocol::{
-    Epoch, FailedCompare, IdempotencyKey, InvalidRequestPart, Offset, Op, OpResult, ProducerId, Rejection,
-    Sequence, TransactionResult, TxnBranch, TxnRequest,
+    Compare, Epoch, FailedCompare, IdempotencyKey, InvalidRequestPart, Offset, Op, OpResult, ProducerId,
+    Rejection, Sequence, TransactionResult, TxnBranch, TxnRequest,
     batch::Batch,
-    limits::{KV_BYTES_MAX, check_limit},
+    limits::{KV_BYTES_MAX, STAGED_COMMIT_BYTES_MAX, check_limit},
     stored_batch::TOPIC_PREFIX_BYTES,
 };
 use xxhash_rust::xxh3::xxh3_128;
@@ -15,7 +15,7 @@ use super::{
     fences::next_fencing_token,
     mvcc_reader::{COUNTER_BYTES_MAX, KvReader},
 };
-use crate::entry_effects::{u64_at, validate_batch};
+use crate::entry_effects::{EFFECT_HEADER_BYTES, u64_at, validate_batch};
 
 /// Maximum overhead in bytes of one key write in the log, beyond what the client sent.
 const WRITE_OVERHEAD_BYTES: usize = 24;
@@ -64,6 +64,7 @@ impl Transaction {
         let implicit_bytes = request.then.ops.iter().chain(&request.otherwise.ops).map(|op| match op {
             Op::Add { .. } => COUNTER_BYTES_MAX + LEASE_BYTES_MAX,
             Op::Put { keeps_lease: true, .. } => LEASE_BYTES_MAX,
+            Op::Staged(..) => EFFECT_HEADER_BYTES,
             _ => 0,
         });
 
@@ -71,11 +72,9 @@ impl Transaction {
         let prefixes = TOPIC_PREFIX_BYTES * then_batches.len().max(otherwise_batches.len()).saturating_sub(1);
         let encoded_bytes_max =
             bytes + implicit_bytes.sum::<usize>() + WRITE_OVERHEAD_BYTES * (ops + 4) + prefixes + 80;
-        if encoded_bytes_max > KV_BYTES_MAX {
-            let found = encoded_bytes_max as u64;
-            let limit = KV_BYTES_MAX as u64;
-            return Err(Rejection::TooLarge { what: InvalidRequestPart::Transaction, found, limit });
-        }
+        let commits_staged = request.then.committed_owner().or(request.otherwise.committed_owner()).is_some();
+        let limit = if commits_staged { STAGED_COMMIT_BYTES_MAX } else { KV_BYTES_MAX };
+        check_limit(InvalidRequestPart::Transaction, encoded_bytes_max, limit)?;
 
         let content = postcard::to_extend(&content, Vec::with_capacity(bytes))
             .expect("a decoded request is serializable");
@@ -97,6 +96,13 @@ impl Transaction {
         }
     }
 
+    /// Returns whether a compare or an op concerns a staged transaction.
+    pub(crate) fn uses_staging(&self) -> bool {
+        let TxnRequest { when, then, otherwise, .. } = &self.request;
+        when.iter().any(|compare| matches!(compare, Compare::Staged(..)))
+            || then.staged_ops().chain(otherwise.staged_ops()).next().is_some()
+    }
+
     pub(crate) fn end_sequence(&self) -> Sequence {
         self.request.first.plus(self.request.count.into())
     }
@@ -111,7 +117,14 @@ impl Transaction {
     }
 
     /// Builds the commit to log, after `reader` has executed the transaction with the response `response`.
-    pub(crate) fn build_commit(&self, reader: KvReader<'_>, response: &TransactionResult) -> Commit {
+    /// `staged_records` is the size of the staged transaction that it commits, if any.
+    pub(crate) fn build_commit(
+        &self,
+        reader: KvReader<'_>,
+        response: &TransactionResult,
+        staged_records: Option<u64>,
+        effect_count: usize,
+    ) -> Commit {
         let request = &self.request;
         let (_, batches) = self.selected_branch(response.failed_compare.is_none());
         let numeric_result = response.results.iter().find_map(|result| match result {
@@ -126,7 +139,7 @@ impl Transaction {
             epoch: request.epoch,
             first_sequence: request.first,
             sequence_count: request.count - record_count(batches),
-            batch_count: batches.len() as u16,
+            effect_count: effect_count as u16,
             first_unacked: request.first_unacked,
             idempotency_key: request.idempotency_key,
             request_digest: self.digest,
@@ -134,7 +147,7 @@ impl Transaction {
                 .failed_compare
                 .as_ref()
                 .map(|failed_compare| failed_compare.compare),
-            delete_count_or_sum: numeric_result.unwrap_or_default(),
+            delete_count_or_sum: staged_records.or(numeric_result).unwrap_or_default(),
             ..reader.into_commit()
         }
     }
@@ -148,6 +161,8 @@ impl Transaction {
     ) -> TransactionResult {
         let (branch, batches) = self.selected_branch(failed_compare_index.is_none());
         let mut delete_count_or_sum = Some(delete_count_or_sum);
+        let staged_records = branch.committed_owner().and_then(|_| delete_count_or_sum.take()).unwrap_or(0);
+        let record_count = staged_records + u64::from(record_count(batches));
         let mut result = |op: &Op| match op {
             Op::Put { previous: false, .. } => Some(OpResult::Put { previous: None }),
             Op::Delete { previous, .. } => {
@@ -157,6 +172,7 @@ impl Transaction {
             Op::Add { .. } => Some(OpResult::Added { sum: delete_count_or_sum.take()? }),
             Op::Fence { .. } => Some(OpResult::Fenced { token: next_fencing_token(base_revision) }),
             Op::Unfence(_) => Some(OpResult::Unfenced),
+            Op::Staged(..) => Some(OpResult::Staged),
             Op::Put { .. } | Op::Get(_) => None,
         };
 
@@ -164,9 +180,9 @@ impl Transaction {
             failed_compare: failed_compare_index.map(|compare| FailedCompare { compare, found: None }),
             results: branch.ops.iter().map(|op| result(op).unwrap_or(OpResult::Unavailable)).collect(),
             revision: base_revision.plus(has_writes.into()),
-            offset: batches.first().map(|_| end),
+            offset: (record_count > 0).then_some(end),
             topic_offsets: Vec::new(),
-            end: end.plus(record_count(batches).into()),
+            end: end.plus(record_count),
             duplicate: true,
         }
     }

@@ -1,12 +1,11 @@
 //! `AppendRequest` writes a batch. The log stores the batch in the format in which readers receive it
 //! ([`stored_batch`](sequor_protocol::stored_batch)).
 
-use std::borrow::Cow;
-
 use bytes::{Bytes, BytesMut};
 use sequor_protocol::{
-    AppendRequest, BatchLocation, BatchPosition, Epoch, OffsetSpan, Rejection, Response, SUBTOPIC_SEPARATOR,
-    Sequence, StoredBatch, TopicError, TopicPosition, TopicRetention, batch::Batch, stored_batch,
+    AppendRequest, BatchLocation, BatchPosition, Epoch, OffsetSpan, ProducerId, Rejection, Response,
+    SUBTOPIC_SEPARATOR, Sequence, StoredBatch, TopicError, TopicPosition, TopicRetention, batch::Batch,
+    stored_batch,
 };
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
@@ -14,8 +13,9 @@ use super::{EntryEffect, LoggedOp, WriteEvaluation, WriteOp, WriteRequest};
 use crate::{
     append::producer_table::AppendDedupResult,
     entry_effects::{EntryDecodeError, validate_batch},
+    staging::table::Run,
     state_machine::StateMachine,
-    topics::topic::{AppendedBatch, Topic},
+    topics::topic::{AppendedRun, Topic},
 };
 
 /// An append whose batch has been validated.
@@ -68,9 +68,16 @@ impl AppendOp {
 
     /// Returns the size of the batch in the log, in bytes.
     pub(super) fn stored_bytes(&self) -> usize {
-        let has_topic = self.batch.topic().is_some();
-        self.batch.bytes().len()
-            + if has_topic { stored_batch::TOPIC_PREFIX_BYTES } else { stored_batch::PREFIX_BYTES }
+        stored_batch::stored_bytes(&self.batch)
+    }
+
+    /// Checks that the batch's topic exists, or that the batch may create it.
+    pub(super) fn check_topic_may_be_used(&self, state: &StateMachine) -> Result<(), Rejection> {
+        match self.batch.topic().filter(|name| state.topics.get(name).is_none()) {
+            Some(name) if self.requires_topic => Err(TopicError::NotFound.into_rejection(name)),
+            Some(name) => state.check_append_may_create(&[name]),
+            None => Ok(()),
+        }
     }
 }
 
@@ -83,9 +90,9 @@ impl StateMachine {
         }
     }
 
-    /// Returns the position that this batch gets if it is appended next.
-    pub(super) fn next_batch_position(&self, batch: &Batch) -> BatchPosition {
-        let topic = batch.topic().map(|name| {
+    /// Returns the position that the next batch of this producer and topic gets.
+    pub(crate) fn next_batch_position(&self, producer: ProducerId, topic: Option<&str>) -> BatchPosition {
+        let topic = topic.map(|name| {
             let topic = self.topics.get(name);
             TopicPosition {
                 id: topic.map_or(self.topics.next_id(), Topic::id),
@@ -96,7 +103,7 @@ impl StateMachine {
         });
         BatchPosition {
             offset: self.end_offset,
-            previous: self.producers.last_batch_location(batch.producer()),
+            previous: self.producers.last_batch_location(producer),
             topic,
         }
     }
@@ -104,9 +111,31 @@ impl StateMachine {
     /// Completes an effect of a transaction, after its earlier effects were applied. The position of a batch depends on
     /// where the batches before it are in the entry, which the evaluation does not know.
     pub fn assign_batch_position(&self, effect: &mut EntryEffect) {
-        if let EntryEffect::Append(logged) = effect {
-            logged.leader_assignment = self.next_batch_position(&logged.op.batch);
+        match effect {
+            EntryEffect::Append(LoggedOp { op: AppendOp { batch, .. }, leader_assignment }) => {
+                *leader_assignment = self.next_batch_position(batch.producer(), batch.topic());
+            }
+            EntryEffect::Placement(LoggedOp { op, .. }) => {
+                *op = self.placement_of(op.run_id()).expect("the evaluation has found the run");
+            }
+            _ => {}
         }
+    }
+
+    /// Adds batches at the end of the log and of their topic, which must exist.
+    pub(crate) fn append_run(&mut self, topic: Option<&str>, position: &BatchPosition, run: Run) {
+        debug_assert_eq!(position.offset, self.end_offset, "offsets have no gaps");
+        if let Some((name, TopicPosition { written_ms, .. })) = topic.zip(position.topic) {
+            let appended = AppendedRun {
+                run,
+                log_offset: position.offset,
+                log_time_ms: self.log_time_ms,
+                written_at_ms: written_ms,
+            };
+            let chain_bytes_max = self.initial_config.settings().batch_chain_bytes_max;
+            self.topics.update(name, |topic| topic.append(appended, chain_bytes_max));
+        }
+        self.end_offset = self.end_offset.plus(run.record_count.into());
     }
 }
 
@@ -120,14 +149,9 @@ impl WriteRequest for AppendOp {
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<BatchPosition>, Rejection> {
         Ok(match state.evaluate_append(&self.batch)? {
             AppendDedupResult::Next => {
-                let position = state.next_batch_position(&self.batch);
-                if let Some((name, topic)) = self.batch.topic().zip(position.topic)
-                    && topic.id == state.topics.next_id()
-                {
-                    if self.requires_topic {
-                        return Err(TopicError::NotFound.into_rejection(name));
-                    }
-                    state.check_append_may_create(&[name])?;
+                let position = state.next_batch_position(self.batch.producer(), self.batch.topic());
+                if position.topic.is_some_and(|topic| topic.id == state.topics.next_id()) {
+                    self.check_topic_may_be_used(state)?;
                 }
                 WriteEvaluation::Write(position)
             }
@@ -151,49 +175,36 @@ impl WriteOp for AppendOp {
     fn is_applicable(&self, position: BatchPosition, state: &StateMachine) -> bool {
         let batch = &self.batch;
         state.producers.is_next_sequence(batch.producer(), batch.epoch(), batch.first_sequence())
-            && position == state.next_batch_position(batch)
+            && position == state.next_batch_position(batch.producer(), batch.topic())
     }
 
     fn apply(&self, position: BatchPosition, state: &mut StateMachine) -> Response {
-        debug_assert_eq!(position.offset, state.end_offset, "offsets have no gaps");
-        let offset = position.offset;
-        let count = self.batch.record_count();
-        let epoch = self.batch.epoch();
-        let bytes = position.encoded_prefix_len() + self.batch.bytes().len();
-        let location = BatchLocation {
-            index: state.entry_index,
-            at: self.batch_byte_offset as u32,
-            bytes: bytes as u32,
+        let batch = &self.batch;
+        let at = self.batch_byte_offset as u32;
+        let run = Run::of_batch(
+            batch,
+            BatchLocation { index: state.entry_index, at, bytes: self.stored_bytes() as u32 },
+        );
+        let span = OffsetSpan {
+            offset: position.offset,
+            topic_offset: position.topic_offset(),
+            count: batch.record_count(),
+            epoch: batch.epoch(),
         };
-
-        // A sequence number that is not written yet cannot have been acknowledged.
-        let first_unacked = self.first_unacked.min(self.batch.first_sequence());
         let chain_bytes_max = state.initial_config.settings().batch_chain_bytes_max;
-        state.producers.apply_append(&self.batch, first_unacked, &position, location, chain_bytes_max);
+        state.producers.apply_append(batch, span, self.first_unacked, run.chain, chain_bytes_max);
 
-        if let Some((name, TopicPosition { id, written_ms, .. })) = self.batch.topic().zip(position.topic) {
-            if id == state.topics.next_id() {
-                state.topics.create(name, TopicRetention::Log);
-            }
-            let batch = AppendedBatch {
-                log_offset: offset,
-                record_count: count,
-                location,
-                log_time_ms: state.log_time_ms,
-                written_at_ms: written_ms,
-                max_timestamp: self.batch.max_timestamp(),
-            };
-            state.topics.update(name, |topic| topic.append(batch, chain_bytes_max));
+        let topic = batch.topic();
+        if let Some((name, TopicPosition { id, .. })) = topic.zip(position.topic)
+            && id == state.topics.next_id()
+        {
+            state.topics.create(name, TopicRetention::Log);
         }
-
         if !state.groups.is_empty() {
-            let id = self.batch.producer();
-            let name = state.producers.name(id).map_or_else(|| format!("#{id}").into(), Cow::Borrowed);
-            state.groups.apply_append(&name, &self.batch, &position, state.log_time_ms);
+            let name = state.producers.filter_name(batch.producer());
+            state.groups.apply_append(&name, batch, &position, state.log_time_ms);
         }
-
-        state.end_offset = state.end_offset.plus(count.into());
-        let span = OffsetSpan { offset, topic_offset: position.topic_offset(), count, epoch };
+        state.append_run(topic, &position, run);
         Response::Append(state.build_append_response(span, false, Vec::new()))
     }
 }

@@ -19,6 +19,7 @@ mod annotate_producer;
 mod append;
 mod apply_txn;
 mod change_member;
+mod change_staged;
 mod change_topic;
 mod end_session;
 mod extend_sessions;
@@ -32,28 +33,33 @@ mod list_leases;
 mod list_members;
 mod list_producers;
 mod list_topics;
+mod list_transactions;
 mod open_producer;
 mod open_session;
+mod placement;
 mod query_or_abort_sequence;
 mod raise_feature_level;
 mod range;
 mod relocate_changes;
 mod relocate_records;
+mod relocate_staged;
 mod relocate_values;
 mod retire_producer;
 mod split_extent;
+mod stage;
 mod subscribe;
 mod trim;
 mod trim_topic;
 mod txn;
 mod watch;
 
-use std::fmt::Debug;
+use std::{fmt::Debug, ops::Range};
 
 pub use annotate_producer::Annotate;
 pub use append::AppendOp;
 use bytes::{Bytes, BytesMut};
 pub use change_member::ChangeMember;
+pub use change_staged::ChangeStaged;
 pub use change_topic::ChangeTopic;
 pub use end_session::EndSession;
 pub use extend_sessions::ExtendSessions;
@@ -62,27 +68,33 @@ pub use key_version_retention::Retain;
 pub use leave_joint_consensus::LeaveJoint;
 pub use open_producer::OpenProducer;
 pub use open_session::{AssignedSessionId, OpenSession};
+pub(crate) use placement::PLACEMENT_BYTES_MAX;
+pub use placement::Placement;
 pub use query_or_abort_sequence::{FirstAbortedSequence, Resolve};
 pub use raise_feature_level::RaiseFeatureLevel;
 pub use relocate_changes::RelocateChanges;
 pub use relocate_records::RelocateRecords;
+pub use relocate_staged::RelocateStaged;
 pub use relocate_values::{RelocateValues, RelocatedKey};
 pub use retire_producer::Retire;
 use sequor_protocol::{
     AnnotateRequest, ChangeMemberRequest, ChangeTopicRequest, Epoch, GetEndRequest, KeepAliveRequest,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
-    ListTopicsRequest, OpenProducerRequest, OpenSessionRequest, ProtocolFeature, RaiseFeatureLevelRequest,
-    RangeRequest, Rejection, Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision,
-    RevokeRequest, Rpc, SequenceOutcome, SubscribeRequest, Timeline, TrimRequest, WatchQuery, batch::Batch,
-    encoding::encoded_size, limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor, stored_batch,
+    ListTopicsRequest, ListTransactionsRequest, Offset, OpenProducerRequest, OpenSessionRequest,
+    ProtocolFeature, RaiseFeatureLevelRequest, RangeRequest, Rejection, Request, ResolveRequest, Response,
+    RetainRequest, RetireRequest, Revision, RevokeRequest, Rpc, SequenceOutcome, SubscribeRequest, Timeline,
+    TrimRequest, WatchQuery, batch::Batch, encoding::encoded_size, limits::LEASE_KEYS_BYTES_MAX,
+    ops::RpcDescriptor, stored_batch,
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
 pub use split_extent::{ExtentBatch, SplitExtent};
+pub use stage::{StageBatch, StageOp};
 pub use trim::Trim;
 pub use trim_topic::TrimTopic;
 
 use super::{
     entry_effects::{EFFECT_HEADER_BYTES, EntryDecodeError, decode_effect, encode_effect},
+    feature_level::STAGING_LEVEL,
     state_machine::StateMachine,
 };
 use crate::keys::{
@@ -217,6 +229,13 @@ pub struct LoggedOp<C: WriteOp> {
     pub leader_assignment: C::Assignment,
 }
 
+impl<C: WriteOp<Assignment = ()>> LoggedOp<C> {
+    /// Wraps an operation to which the leader assigns nothing.
+    pub fn new(op: C) -> Self {
+        Self { op, leader_assignment: () }
+    }
+}
+
 impl<C: WriteOp + Serialize + DeserializeOwned> LoggedOp<C>
 where
     C::Assignment: Serialize + DeserializeOwned,
@@ -239,7 +258,8 @@ where
 pub enum EvaluationResult {
     /// The operation has this effect. Applying the effect produces the response.
     Write(EntryEffect),
-    /// The operation is a transaction with these effects and this response.
+    /// The operation has these effects, and this response. It is a transaction, or a staged batch that is rejected and
+    /// makes its transaction fail.
     Commit(Vec<EntryEffect>, Response),
     /// The operation is already applied. It changes nothing, and gets this response.
     AlreadyApplied(Response),
@@ -270,6 +290,7 @@ macro_rules! operations {
             pub fn from_request(request: Request) -> Result<Result<Self, Request>, Rejection> {
                 Ok(Ok(match request {
                     Request::Append(append) => Operation::Append(AppendOp::from_request(append)?),
+                    Request::Stage(stage) => Operation::Stage(StageOp::from_request(stage)?.into()),
                     Request::Txn(request) => Operation::Txn(Transaction::from_request(request)?.into()),
                     Request::Revoke(request) => Operation::Revoke(request),
                     $(Request::$op(op) if op.is_write() => Operation::$op(op),)+
@@ -285,7 +306,7 @@ macro_rules! operations {
         pub fn execute_read(request: &Request, view: ReadContext<'_>) -> Result<Response, Rejection> {
             match request {
                 $(Request::$read(op) => op.execute(view).map($read_request::into_response),)+
-                Request::Append(_) | Request::Txn(_) | Request::Revoke(_) | $(Request::$op(_))|+
+                Request::Append(_) | Request::Stage(_) | Request::Txn(_) | Request::Revoke(_) | $(Request::$op(_))|+
                     | $(Request::$broker(_))|+ => {
                     Err(Rejection::Unsupported { what: ProtocolFeature::Kind(request.opcode()) })
                 }
@@ -297,6 +318,8 @@ macro_rules! operations {
         pub enum Operation {
             /// Appends a batch of records. See [`AppendOp`].
             Append(AppendOp),
+            /// Stages a batch. The log stores a [`StageBatch`].
+            Stage(Box<StageOp>),
             /// A transaction. The log stores its result as a [`Commit`].
             Txn(Box<Transaction>),
             /// Revokes a session. The log stores an [`EndSession`], which lists the session's keys.
@@ -319,6 +342,8 @@ macro_rules! operations {
             pub fn feature_level(&self) -> u16 {
                 match self {
                     Self::Append(_) => AppendOp::FEATURE_LEVEL,
+                    Self::Stage(_) => StageBatch::FEATURE_LEVEL,
+                    Self::Txn(transaction) if transaction.uses_staging() => STAGING_LEVEL,
                     Self::Txn(_) => Commit::FEATURE_LEVEL,
                     Self::Revoke(_) => EndSession::FEATURE_LEVEL,
                     $(Self::$op(_) => $op::FEATURE_LEVEL,)+
@@ -330,6 +355,7 @@ macro_rules! operations {
             pub(crate) fn epoch(&self) -> Option<Epoch> {
                 match self {
                     Self::Append(op) => op.epoch(),
+                    Self::Stage(op) => op.append.epoch(),
                     Self::Txn(transaction) => Some(transaction.request.epoch),
                     Self::Revoke(_) => None,
                     $(Self::$op(op) => op.epoch(),)+
@@ -341,6 +367,7 @@ macro_rules! operations {
             pub fn encoded_bytes_max(&self) -> usize {
                 match self {
                     Self::Append(op) => op.stored_bytes(),
+                    Self::Stage(op) => op.encoded_bytes_max(),
                     Self::Txn(transaction) => transaction.encoded_bytes_max,
                     Self::Revoke(_) => LEASE_KEYS_BYTES_MAX + 2 * ASSIGNMENT_BYTES_MAX,
                     $(Self::$op(op) => EFFECT_HEADER_BYTES + encoded_size(&op.to_op()) + ASSIGNMENT_BYTES_MAX,)+
@@ -354,6 +381,7 @@ macro_rules! operations {
             pub fn evaluate(&self, state: &StateMachine, values: &dyn ValueReader) -> EvaluationResult {
                 match self {
                     Self::Append(op) => evaluate_request(op, state, EntryEffect::Append),
+                    Self::Stage(op) => state.evaluate_stage(op).unwrap_or_else(EvaluationResult::Reject),
                     Self::Txn(transaction) => {
                         state.evaluate_txn(transaction, values).unwrap_or_else(EvaluationResult::Reject)
                     }
@@ -440,6 +468,9 @@ macro_rules! operations {
                         logged.op.values_byte_offset = end - logged.op.concatenated_values.len()
                     }
                     Self::RelocateRecords(logged) => logged.op.batches_byte_offset = end - logged.op.batches.len(),
+                    Self::RelocateStaged(logged) => logged.op.batches_byte_offset = end - logged.op.batches.len(),
+                    Self::StageBatch(logged) => logged.op.stored_byte_offset = end - logged.op.payload().len(),
+                    Self::Placement(logged) => logged.op.end_byte_offset = end,
                     Self::Append(logged) => logged.op.batch_byte_offset = end - logged.op.stored_bytes(),
                     _ => {}
                 }
@@ -503,6 +534,17 @@ impl KeyChanges<'_> {
 }
 
 impl EntryEffect {
+    /// Returns the log offsets of the records that this effect appends, as a batch or by reference.
+    #[must_use]
+    pub fn appended_offsets(&self) -> Option<Range<Offset>> {
+        let (first, count) = match self {
+            Self::Append(done) => (done.leader_assignment.offset, done.op.batch.record_count()),
+            Self::Placement(done) => (done.op.position_after(0).offset, done.op.run().record_count),
+            _ => return None,
+        };
+        Some(first..first.plus(count.into()))
+    }
+
     /// Returns the number of key writes in this effect. See `KeyWrite::changed_key_count`.
     pub fn key_write_count(&self) -> usize {
         self.key_changes().map_or(0, |change| change.key_writes.iter().map(KeyWrite::changed_key_count).sum())
@@ -534,11 +576,12 @@ operations! {
         Trim(TrimRequest) ChangeMember(ChangeMemberRequest) ChangeTopic(ChangeTopicRequest)
         RaiseFeatureLevel(RaiseFeatureLevelRequest);
     internal: EndSession Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords
-        SplitExtent RelocateChanges;
+        SplitExtent RelocateChanges StageBatch Placement ChangeStaged RelocateStaged;
     reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
         Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchQuery)
         Retain(RetainRequest) ListLeases(ListLeasesRequest) ListFences(ListFencesRequest)
-        ListMembers(ListMembersRequest) ListGroups(ListGroupsRequest) ListTopics(ListTopicsRequest);
+        ListMembers(ListMembersRequest) ListGroups(ListGroupsRequest) ListTopics(ListTopicsRequest)
+        ListTransactions(ListTransactionsRequest);
     broker: GetStatus BackupChunk;
 }
 
@@ -548,7 +591,7 @@ fn evaluate_internal_op<C: WriteOp<Assignment = ()>>(
     effect: impl FnOnce(LoggedOp<C>) -> EntryEffect,
 ) -> EvaluationResult {
     if op.is_applicable((), state) {
-        EvaluationResult::Write(effect(LoggedOp { op: op.clone(), leader_assignment: () }))
+        EvaluationResult::Write(effect(LoggedOp::new(op.clone())))
     } else {
         EvaluationResult::Reject(Rejection::Unavailable)
     }

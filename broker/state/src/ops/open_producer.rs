@@ -69,6 +69,7 @@ impl WriteOp for OpenProducer {
     fn apply(&self, granted: AssignedProducerEpoch, state: &mut StateMachine) -> Response {
         state.id_counter = state.id_counter.max(Token(granted.id.0));
         state.producers.apply_open(&self.name, self.instance, granted, state.end_offset);
+        state.abort_transaction_of(granted.id);
         let info = state.producers.describe(&self.name);
         Response::OpenProducer(info.expect("the producer was just inserted"))
     }

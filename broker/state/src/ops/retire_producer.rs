@@ -70,6 +70,7 @@ impl WriteOp for Retire {
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         let retired = state.producers.apply_retire(self.producer);
+        state.abort_transaction_of(self.producer);
         if self.delete {
             state.producers.apply_delete(self.producer);
         }

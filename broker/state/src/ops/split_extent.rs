@@ -8,6 +8,7 @@
 //! ends of the extent, and takes the later result, so that a step of the wall clock does not shorten the retention.
 
 use sequor_protocol::{BatchLocation, Offset, Rejection, Response};
+use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::WriteOp;
@@ -26,7 +27,7 @@ pub struct SplitExtent {
     new_extents: Vec<Extent>,
 }
 
-/// A batch of the extent that is split.
+/// A batch of the extent that is split, or a run of staged batches, which a split cannot divide.
 #[derive(Clone, Copy, Debug)]
 pub struct ExtentBatch {
     /// The topic offset of the first record.
@@ -41,6 +42,8 @@ pub struct ExtentBatch {
     pub written_at_ms: u64,
     /// The location from which a chain that ends with this batch is read.
     pub chain_end_location: BatchLocation,
+    /// The first entry that holds a part of the records.
+    pub first_entry_index: Index,
 }
 
 impl SplitExtent {
@@ -83,7 +86,7 @@ impl SplitExtent {
                 end_topic_offset: last.topic_offset.plus(last.record_count.into()),
                 first_log_offset: first.log_offset.max(extent.first_log_offset),
                 end_log_offset: last.log_offset.plus(last.record_count.into()),
-                first_entry_index: first.chain_end_location.index,
+                first_entry_index: batches.iter().map(|batch| batch.first_entry_index).min()?,
                 first_log_time_ms: time_ms(first),
                 last_log_time_ms: batches.iter().map(time_ms).max()?,
                 last_written_at_ms: last.written_at_ms,

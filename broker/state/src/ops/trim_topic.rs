@@ -18,7 +18,7 @@ pub struct TrimTopic {
     pub name: String,
     /// The topic offset of the first record to keep.
     pub new_first_offset: Offset,
-    /// The log offset of that record and the entry that holds it, if the leader has read it.
+    /// The log offset of that record and the first entry that the rest of its extent needs, if the leader has read it.
     pub first_record_location: Option<(Offset, Index)>,
 }
 
@@ -41,7 +41,7 @@ impl WriteOp for TrimTopic {
             }
         });
         state.advance_first_offset();
-        state.last_topic_expiry_index = state.entry_index;
+        state.last_record_expiry_index = state.entry_index;
 
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)

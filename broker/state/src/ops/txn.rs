@@ -21,7 +21,8 @@ use std::collections::BTreeMap;
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    BatchPosition, Compare, FenceScope, Offset, Op, Rejection, Response, TransactionResult, batch::Batch,
+    BatchPosition, Compare, FenceScope, Offset, Op, Rejection, Response, TransactionId, TransactionResult,
+    TxnBranch, batch::Batch,
 };
 
 use super::{AppendOp, EntryEffect, EvaluationResult, LoggedOp};
@@ -61,9 +62,17 @@ impl StateMachine {
         // Reading at an old revision costs more than the first attempt did, so a retry may exceed the CPU budget. The
         // transaction is committed and must not be rejected, so fall back to the stored outcome.
         let replayed = self.kv.resolve_read_revision(Some(at)).and_then(|at| {
-            // End offsets have no history, but the outcome says which compare failed.
+            // End offsets and staged transactions have no history, but the outcome says which compare failed.
             let offset_holds = |index, _: &Compare| outcome.failed_compare_index != Some(index);
-            execute_txn(transaction, &mut KvReader::new(&self.kv, at, values), end, offset_holds, |_| Ok(()))
+            let staged_records =
+                |branch: &TxnBranch| Ok(branch.committed_owner().map_or(0, |_| outcome.delete_count_or_sum));
+            execute_txn(
+                transaction,
+                &mut KvReader::new(&self.kv, at, values),
+                end,
+                offset_holds,
+                staged_records,
+            )
         });
         let response = replayed.unwrap_or_else(|_| transaction.duplicate_response(outcome, end));
         let topic_offsets = match response.offset {
@@ -93,19 +102,26 @@ impl StateMachine {
                 inject_bug!(TopicEndNotCompared, return true);
                 is.evaluate(&self.topics.readable_offsets(name).end, expected)
             }
+            Compare::Staged(owner, is, expected) => {
+                is.evaluate(&self.staging.get_by_owner(owner).map_or(TransactionId(0), |it| it.id), expected)
+            }
             _ => unreachable!("all other compares have keys"),
         };
-        let response = execute_txn(transaction, &mut reader, self.end_offset, offset_holds, |ops| {
-            self.check_leases_and_fences(ops)
+        let response = execute_txn(transaction, &mut reader, self.end_offset, offset_holds, |branch| {
+            self.check_leases_and_fences(&branch.ops)?;
+            Ok(self.committed_by(branch).map_or(0, |staged| staged.record_count))
         })?;
         reader.check_write_limits()?;
 
-        let mut effects = vec![EntryEffect::Commit(LoggedOp {
-            op: transaction.build_commit(reader, &response),
-            leader_assignment: (),
-        })];
-        let (_, batches) = transaction.selected_branch(response.failed_compare.is_none());
-        let topic_offsets = self.next_topic_offsets(batches)?;
+        let (branch, batches) = transaction.selected_branch(response.failed_compare.is_none());
+        let staged = self.committed_by(branch);
+        let staged_effects = self.evaluate_staged_ops(branch)?;
+        let topic_offsets = self.next_topic_offsets(staged.map(|staged| staged.id), batches)?;
+        let staged_records = staged.map(|staged| staged.record_count);
+        let commit =
+            transaction.build_commit(reader, &response, staged_records, staged_effects.len() + batches.len());
+        let mut effects = vec![EntryEffect::Commit(LoggedOp::new(commit))];
+        effects.extend(staged_effects);
 
         // `StateMachine::assign_batch_position` completes these effects.
         effects.extend(batches.iter().map(|batch| {
@@ -115,13 +131,22 @@ impl StateMachine {
         Ok(EvaluationResult::Commit(effects, Response::Txn(TransactionResult { topic_offsets, ..response })))
     }
 
-    /// Returns the topic offsets that these batches get if they are appended next, and checks that there is room for
-    /// the topics that they create.
-    fn next_topic_offsets(&self, batches: &[Batch]) -> Result<Vec<Offset>, Rejection> {
+    /// Returns the topic offsets that these batches get if they follow the records of `staged`, and checks that there is
+    /// room for the topics that they create.
+    fn next_topic_offsets(
+        &self,
+        staged: Option<TransactionId>,
+        batches: &[Batch],
+    ) -> Result<Vec<Offset>, Rejection> {
         let mut ends = BTreeMap::new();
         let mut offsets = Vec::new();
         for (name, count) in batches.iter().filter_map(|batch| Some((batch.topic()?, batch.record_count()))) {
-            let end = ends.entry(name).or_insert_with(|| self.topics.readable_offsets(name).end);
+            let end = ends.entry(name).or_insert_with(|| {
+                self.topics
+                    .readable_offsets(name)
+                    .end
+                    .plus(staged.map_or(0, |id| self.staged_record_count(id, name)))
+            });
             offsets.push(std::mem::replace(end, end.plus(count.into())));
         }
         self.check_append_may_create(&Vec::from_iter(
@@ -150,28 +175,28 @@ impl StateMachine {
     }
 }
 
-/// Evaluates the compares, and executes the selected branch if `check` accepts its ops. `log_end` is the end offset
-/// before the transaction.
+/// Evaluates the compares, and executes the selected branch if `check` accepts it. `check` returns the number of
+/// staged records that the branch commits. `log_end` is the end offset before the transaction.
 fn execute_txn(
     transaction: &Transaction,
     reader: &mut KvReader<'_>,
     log_end: Offset,
     offset_holds: impl Fn(u32, &Compare) -> bool,
-    check: impl FnOnce(&[Op]) -> Result<(), Rejection>,
+    check: impl FnOnce(&TxnBranch) -> Result<u64, Rejection>,
 ) -> Result<TransactionResult, Rejection> {
     let request = &transaction.request;
     let failed_compare = reader.first_failed_compare(&request.when, offset_holds)?;
     inject_bug!(CommitNotCompared if !request.then.batches.is_empty(), let failed_compare = None);
     let (branch, batches) = transaction.selected_branch(failed_compare.is_none());
-    check(&branch.ops)?;
+    let record_count = check(branch)? + u64::from(record_count(batches));
 
     Ok(TransactionResult {
         results: reader.execute_all(&branch.ops, failed_compare.as_ref())?,
         failed_compare,
         revision: reader.revision_after_ops(),
-        offset: batches.first().map(|_| log_end),
+        offset: (record_count > 0).then_some(log_end),
         topic_offsets: Vec::new(),
-        end: log_end.plus(record_count(batches).into()),
+        end: log_end.plus(record_count),
         duplicate: false,
     })
 }

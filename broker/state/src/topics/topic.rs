@@ -9,7 +9,7 @@ use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::extent::Extent;
-use crate::{append::batch_chain::BatchChain, cpu_cost, state_hash::StateHash};
+use crate::{append::batch_chain::BatchChain, cpu_cost, staging::table::Run, state_hash::StateHash};
 
 /// Retention removes whole extents. An extent therefore covers at most the topic's age or size limit divided by this.
 /// The leader splits an extent that was written under a higher limit ([`SplitExtent`](crate::ops::SplitExtent)).
@@ -48,15 +48,13 @@ pub(super) enum TrimDeadline {
     LogTime(u64),
 }
 
-/// A batch that is appended to a topic.
+/// A batch, or a run of staged batches, that is appended to a topic.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct AppendedBatch {
+pub(crate) struct AppendedRun {
+    pub(crate) run: Run,
     pub(crate) log_offset: Offset,
-    pub(crate) record_count: u32,
-    pub(crate) location: BatchLocation,
     pub(crate) log_time_ms: u64,
     pub(crate) written_at_ms: u64,
-    pub(crate) max_timestamp: i64,
 }
 
 /// A topic as it is stored in a checkpoint.
@@ -228,39 +226,31 @@ impl Topic {
         self.enforce_size_limit();
     }
 
-    pub(crate) fn append(&mut self, batch: AppendedBatch, chain_bytes_max: u32) {
-        let first_topic_offset = self.end_offset;
-        let end_topic_offset = self.end_offset.plus(batch.record_count.into());
+    pub(crate) fn append(&mut self, appended: AppendedRun, chain_bytes_max: u32) {
+        let AppendedRun { run, log_offset, log_time_ms, written_at_ms } = appended;
+        let end_topic_offset = self.end_offset.plus(run.record_count.into());
         let alone = Extent {
-            first_topic_offset,
+            first_topic_offset: self.end_offset,
             end_topic_offset,
-            first_log_offset: batch.log_offset,
-            end_log_offset: batch.log_offset.plus(batch.record_count.into()),
-            first_entry_index: batch.location.index,
-            first_log_time_ms: batch.log_time_ms,
-            last_log_time_ms: batch.log_time_ms,
-            last_written_at_ms: batch.written_at_ms,
-            max_timestamp: batch.max_timestamp,
-            chain: BatchChain::new(batch.location),
+            first_log_offset: log_offset,
+            end_log_offset: log_offset.plus(run.record_count.into()),
+            first_entry_index: run.first_entry_index,
+            first_log_time_ms: log_time_ms,
+            last_log_time_ms: log_time_ms,
+            last_written_at_ms: written_at_ms,
+            max_timestamp: run.max_timestamp,
+            chain: run.chain,
         };
 
         let merged = self.newest_extent.and_then(|newest| {
-            let Extent {
-                first_topic_offset,
-                first_log_offset,
-                first_entry_index,
-                first_log_time_ms,
-                chain,
-                ..
-            } = newest;
-            let chain = chain.with_batch_appended(batch.location, chain_bytes_max)?;
             Some(Extent {
-                first_topic_offset,
-                first_log_offset,
-                first_entry_index,
-                first_log_time_ms,
-                chain,
-                max_timestamp: newest.max_timestamp.max(batch.max_timestamp),
+                first_topic_offset: newest.first_topic_offset,
+                first_log_offset: newest.first_log_offset,
+                // Staged batches can be older than those that were appended before their commit.
+                first_entry_index: newest.first_entry_index.min(run.first_entry_index),
+                first_log_time_ms: newest.first_log_time_ms,
+                chain: newest.chain.with_chain_appended(run.chain, chain_bytes_max)?,
+                max_timestamp: newest.max_timestamp.max(run.max_timestamp),
                 ..alone
             })
         });
@@ -269,7 +259,7 @@ impl Topic {
             None => self.push_extent(alone),
         }
         self.end_offset = end_topic_offset;
-        self.stored_bytes += u64::from(batch.location.bytes);
+        self.stored_bytes += run.stored_bytes();
         self.enforce_size_limit();
     }
 
@@ -326,7 +316,7 @@ impl Topic {
         }
     }
 
-    /// Records the log offset of the first readable record and the entry that holds it.
+    /// Records the log offset of the first readable record, and the first entry that the rest of its extent needs.
     pub(crate) fn set_first_record_location(&mut self, log_offset: Offset, index: Index) {
         self.update_extent(self.first_offset, |oldest| {
             oldest.first_log_offset = log_offset;

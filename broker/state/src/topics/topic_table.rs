@@ -40,7 +40,8 @@ impl TopicTable {
     }
 
     /// Returns the name of the topic with this id, if it exists.
-    pub(crate) fn name_of(&self, id: TopicId) -> Option<&str> {
+    #[must_use]
+    pub fn name_of(&self, id: TopicId) -> Option<&str> {
         self.names_by_id.get(&id).map(|name| &**name)
     }
 

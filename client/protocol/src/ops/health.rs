@@ -155,12 +155,14 @@ pub enum LogPinHolder {
     Snapshot(BrokerId),
     /// A backup in progress.
     Backup,
+    /// The staged batches of open transactions. Protocol version 2 does not have this holder.
+    Transactions,
 }
 
 impl LogPinHolder {
     /// The results of [`LogPinHolder::metric_label`].
-    pub const LABELS: [&str; 7] =
-        ["records", "key_history", "values", "topics", "checkpoints", "snapshot", "backup"];
+    pub const LABELS: [&str; 8] =
+        ["records", "key_history", "values", "topics", "checkpoints", "snapshot", "backup", "transactions"];
 
     /// Returns the name of this kind of holder in metrics.
     #[must_use]
@@ -173,6 +175,7 @@ impl LogPinHolder {
             Self::Checkpoints => "checkpoints",
             Self::Snapshot(_) => "snapshot",
             Self::Backup => "backup",
+            Self::Transactions => "transactions",
         }
     }
 }

@@ -24,6 +24,7 @@ mod list_leases;
 mod list_members;
 mod list_producers;
 mod list_topics;
+mod list_transactions;
 mod open_producer;
 mod open_session;
 mod query_or_abort_sequence;
@@ -31,12 +32,13 @@ mod raise_feature_level;
 mod range;
 mod retire_producer;
 mod revoke_session;
+mod stage;
 mod subscribe;
 mod trim;
 mod txn;
 mod watch;
 
-use std::fmt::Debug;
+use std::{borrow::Cow, fmt::Debug};
 
 pub use annotate_producer::{AnnotateRequest, NOTE_BYTES_MAX};
 pub use append::{Acks, AppendRequest, AppendResponse, OffsetSpan};
@@ -65,6 +67,7 @@ pub use list_members::{
 };
 pub use list_producers::{ListProducersRequest, ProducerPage};
 pub use list_topics::{ListTopicsRequest, ListTopicsResponse};
+pub use list_transactions::{ListTransactionsRequest, ListTransactionsResponse, TransactionInfo};
 pub use open_producer::{BatchMetadata, OpenProducerRequest, ProducerInfo};
 pub use open_session::{OpenSessionRequest, SessionPurpose};
 pub use query_or_abort_sequence::{ResolveRequest, SequenceOutcome};
@@ -73,6 +76,7 @@ pub use range::{RangeRequest, RangeResult};
 pub use retire_producer::{RetireRequest, RetireResponse};
 pub use revoke_session::RevokeRequest;
 use serde::{Serialize, de::DeserializeOwned};
+pub use stage::{StageRequest, StageTarget};
 pub use subscribe::{HashPartition, RecordFilter, SubscribeRequest, SubscriptionBatches};
 pub use trim::{TrimRequest, TrimResponse};
 pub use txn::{
@@ -321,6 +325,8 @@ ops! {
     0x0027 ChangeTopic(ChangeTopicRequest) => Option<TopicInfo>,
     0x0028 ListTopics(ListTopicsRequest) => ListTopicsResponse,
     0x0029 RaiseFeatureLevel(RaiseFeatureLevelRequest) => u16,
+    0x002a Stage(StageRequest) => AppendResponse,
+    0x002b ListTransactions(ListTransactionsRequest) => ListTransactionsResponse,
 }
 
 impl Response {
@@ -328,6 +334,19 @@ impl Response {
     #[must_use]
     pub fn is_response_to(&self, request: &Request) -> bool {
         self.frame_kind() == RESPONSE_BIT | request.opcode()
+    }
+
+    /// Returns the response without the parts that a client with this protocol version cannot decode.
+    #[must_use]
+    pub fn for_version(&self, version: u16) -> Cow<'_, Self> {
+        match self {
+            Self::GetStatus(status) if version < 3 => {
+                let mut status = status.clone();
+                status.health.retention.pins.retain(|pin| pin.holder != LogPinHolder::Transactions);
+                Cow::Owned(Self::GetStatus(status))
+            }
+            _ => Cow::Borrowed(self),
+        }
     }
 
     /// Returns whether this is the last response to its request.

@@ -63,7 +63,7 @@ pub struct BatchMetadata {
     pub first: Sequence,
     /// Number of records.
     pub count: u32,
-    /// The offset of the first record.
+    /// The offset of the first record. For a staged batch, it is a lower bound, and the batch may have been aborted.
     pub offset: Offset,
     /// The epoch that wrote the batch.
     pub epoch: Epoch,

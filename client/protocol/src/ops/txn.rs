@@ -8,9 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::{OpenSessionRequest, Rpc};
 use crate::{
     Epoch, FenceScope, IntoBytes, InvalidRequestPart, KeyPage, KeyRange, KeyValue, LeaseId, Offset,
-    ProducerId, RangeQuery, Rejection, Revision, Sequence, StreamKind, Token, check_topic_name,
+    ProducerId, RangeQuery, Rejection, Revision, Sequence, StagedAction, StreamKind, Token, TransactionId,
+    TransactionOwner, check_topic_name,
     kv::check_key,
-    limits::{TRANSACTION_BATCHES_MAX, check_limit},
+    limits::{STAGED_OPS_MAX, TRANSACTION_BATCHES_MAX, check_limit},
+    staging::check_transaction_timeout,
     stored::kinds,
 };
 
@@ -110,6 +112,9 @@ pub enum Op {
         /// The brokers reject the transaction if the result exceeds this value.
         limit: u64,
     },
+    /// Opens, commits or aborts the staged transaction of an owner. A branch may name each owner once, and may commit
+    /// one transaction, whose records precede those of the branch. It needs feature level 2.
+    Staged(TransactionOwner, StagedAction),
 }
 
 impl Op {
@@ -148,7 +153,7 @@ impl Op {
     pub fn with_previous(mut self) -> Self {
         match &mut self {
             Self::Put { previous, .. } | Self::Delete { previous, .. } => *previous = true,
-            Self::Get(_) | Self::Fence { .. } | Self::Unfence(_) | Self::Add { .. } => {}
+            Self::Get(_) | Self::Fence { .. } | Self::Unfence(_) | Self::Add { .. } | Self::Staged(..) => {}
         }
         self
     }
@@ -190,6 +195,8 @@ pub enum Compare {
     End(CompareOp, Offset),
     /// Compares the end offset of a topic. It is 0 for a topic that does not exist.
     TopicEnd(String, CompareOp, Offset),
+    /// Compares the id of an owner's staged transaction, open or failed. It is 0 if the owner has none.
+    Staged(TransactionOwner, CompareOp, TransactionId),
 }
 
 impl Compare {
@@ -208,7 +215,7 @@ impl Compare {
             | Self::Created(keys, ..)
             | Self::Modified(keys, ..)
             | Self::Lease(keys, ..) => Some(keys),
-            Self::End(..) | Self::TopicEnd(..) => None,
+            Self::End(..) | Self::TopicEnd(..) | Self::Staged(..) => None,
         }
     }
 }
@@ -247,9 +254,9 @@ pub struct TransactionResult {
     pub results: Vec<OpResult>,
     /// The revision after the transaction.
     pub revision: Revision,
-    /// The offset of the first appended record, if any.
+    /// The offset of the first appended record, if any. Committed staged records come first.
     pub offset: Option<Offset>,
-    /// For each appended batch that has a topic, in order, the topic offset of its first record.
+    /// For each batch of the branch that has a topic, in order, the topic offset of its first record.
     pub topic_offsets: Vec<Offset>,
     /// The end offset of the log after the transaction.
     pub end: Offset,
@@ -300,8 +307,10 @@ pub enum OpResult {
     /// is compacted or too expensive to read.
     ///
     /// This never happens for a put without `previous`, for a fence op, or for the first op that returns a number (a
-    /// delete without `previous`, or an add).
+    /// delete without `previous`, or an add) in a branch that commits no staged transaction.
     Unavailable,
+    /// The action on a staged transaction is done.
+    Staged,
 }
 
 impl Rpc for TxnRequest {
@@ -315,6 +324,7 @@ impl Rpc for TxnRequest {
         for compare in &self.when {
             match compare {
                 Compare::TopicEnd(topic, ..) => check_topic_name(topic)?,
+                Compare::Staged(owner, ..) => owner.check()?,
                 other => other.keys().map_or(Ok(()), KeyRange::check)?,
             }
         }
@@ -324,9 +334,40 @@ impl Rpc for TxnRequest {
 }
 
 impl TxnBranch {
+    /// Iterates over the ops on staged transactions.
+    pub fn staged_ops(&self) -> impl Iterator<Item = (&TransactionOwner, StagedAction)> {
+        self.ops.iter().filter_map(|op| match op {
+            Op::Staged(owner, action) => Some((owner, *action)),
+            _ => None,
+        })
+    }
+
+    /// Returns the owner of the staged transaction that this branch commits, if any.
+    #[must_use]
+    pub fn committed_owner(&self) -> Option<&TransactionOwner> {
+        self.staged_ops().find(|(_, action)| *action == StagedAction::Commit).map(|(owner, _)| owner)
+    }
+
+    fn check_staged_ops(&self) -> Result<(), Rejection> {
+        let mut owners = BTreeSet::new();
+        let mut commit_count = 0;
+        for (owner, action) in self.staged_ops() {
+            owner.check()?;
+            if let StagedAction::Open { timeout_ms } = action {
+                check_transaction_timeout(timeout_ms)?;
+            }
+            commit_count += usize::from(action == StagedAction::Commit);
+            if !owners.insert(owner) || commit_count > 1 {
+                return Err(Rejection::Malformed { what: InvalidRequestPart::Transaction });
+            }
+        }
+        check_limit(InvalidRequestPart::StagedOps, owners.len(), STAGED_OPS_MAX)
+    }
+
     /// Validates the ops. A branch may write each key only once, and may not both write and delete it.
     fn check(&self) -> Result<(), Rejection> {
         check_limit(InvalidRequestPart::Batches, self.batches.len(), TRANSACTION_BATCHES_MAX)?;
+        self.check_staged_ops()?;
         let mut written = BTreeSet::new();
         for op in &self.ops {
             match op {
@@ -355,6 +396,7 @@ impl TxnBranch {
                     return Err(Rejection::Malformed { what: InvalidRequestPart::Sessions });
                 }
                 Op::Fence { scope, .. } | Op::Unfence(scope) => scope.check()?,
+                Op::Staged(..) => {}
             }
         }
 

@@ -22,6 +22,10 @@ pub(crate) fn pin_holder_name_and_advice(holder: LogPinHolder) -> (String, &'sta
             "topics with their own retention".into(),
             "`sequor topic list` shows their sizes, and `sequor topic trim` removes records",
         ),
+        LogPinHolder::Transactions => (
+            "open transactions".into(),
+            "`sequor transaction list` shows them, and `sequor transaction abort` aborts one",
+        ),
         LogPinHolder::Checkpoints => {
             ("its checkpoints".into(), "`sequor trim --before 0` makes it write new ones immediately")
         }
@@ -78,9 +82,10 @@ pub(super) fn check_log_pins(
     let is_reported = move |pin: &&LogPin| match pin.holder {
         LogPinHolder::Records | LogPinHolder::Checkpoints => lacks_space,
         LogPinHolder::Snapshot(_) | LogPinHolder::Backup => true,
-        LogPinHolder::KeyHistory | LogPinHolder::Values | LogPinHolder::Topics => {
-            lacks_space || !health.retention.is_reclaiming
-        }
+        LogPinHolder::KeyHistory
+        | LogPinHolder::Values
+        | LogPinHolder::Topics
+        | LogPinHolder::Transactions => lacks_space || !health.retention.is_reclaiming,
     };
     health.retention.pins.iter().filter(is_reported).map(move |pin| {
         let (holder, advice) = pin_holder_name_and_advice(pin.holder);

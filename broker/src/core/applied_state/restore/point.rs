@@ -101,10 +101,9 @@ impl RestorePoint {
 
     fn is_reached_by(self, effect: &EntryEffect, wall_ms: u64) -> bool {
         match (self, effect) {
-            (Self::Offset(offset), EntryEffect::Append(append)) => {
-                append.leader_assignment.offset.plus(append.op.batch.record_count().into()) > offset
+            (Self::Offset(offset), _) => {
+                effect.appended_offsets().is_some_and(|appended| appended.end > offset)
             }
-            (Self::Offset(_), _) => false,
             (Self::Revision(revision), _) => {
                 effect.key_changes().is_some_and(|it| it.prev_revision.plus(1) >= revision)
             }
@@ -113,7 +112,7 @@ impl RestorePoint {
     }
 }
 
-/// Returns the position of the first effect of the last request. The batches of a transaction follow its commit, and an
+/// Returns the position of the first effect of the last request. The effects of a transaction follow its commit, and an
 /// audit record follows its change.
 fn request_start(effects: &[EntryEffect]) -> usize {
     let mut start = 0;
@@ -121,7 +120,7 @@ fn request_start(effects: &[EntryEffect]) -> usize {
     for (position, effect) in effects.iter().enumerate() {
         (start, end) = match effect {
             EntryEffect::Commit(audit) if audit.op.is_internal() => (start, position + 1),
-            EntryEffect::Commit(commit) => (position, position + 1 + usize::from(commit.op.batch_count)),
+            EntryEffect::Commit(commit) => (position, position + 1 + usize::from(commit.op.effect_count)),
             _ if position < end => (start, end),
             _ => (position, position + 1),
         };

@@ -1,0 +1,147 @@
+//! Evaluates the ops of a transaction that open, commit or abort staged transactions.
+
+use sequor_injected_bugs::inject_bug;
+use sequor_protocol::{
+    LimitedResourceKind, ProducerId, Rejection, StagedAction, TopicAccess, TransactionError, TransactionId,
+    TransactionOwner, TxnBranch, limits::STAGED_TRANSACTIONS_MAX,
+};
+
+use super::table::StagedTransaction;
+use crate::{
+    cluster::authorization::RequiredPermission,
+    ops::{ChangeStaged, EntryEffect, LoggedOp, Operation, PLACEMENT_BYTES_MAX},
+    state_machine::StateMachine,
+};
+
+impl StateMachine {
+    /// Returns the effects of a branch's ops on staged transactions. [`StateMachine::assign_batch_position`] completes
+    /// the placements among them.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::Transaction`] if a transaction cannot be opened or committed, and [`Rejection::TooMany`] if
+    /// there is no room for a new one.
+    pub(crate) fn evaluate_staged_ops(&self, branch: &TxnBranch) -> Result<Vec<EntryEffect>, Rejection> {
+        let mut effects = Vec::new();
+        let mut new_count = 0;
+        for (owner, action) in branch.staged_ops() {
+            let change = match (action, self.staging.get_by_owner(owner)) {
+                (StagedAction::Open { timeout_ms }, None) => {
+                    if let TransactionOwner::Producer(id) = owner {
+                        self.producer(*id).map_err(|_| TransactionError::ProducerFenced)?;
+                    }
+                    new_count += 1;
+                    self.check_room_for_transactions(new_count)?;
+                    ChangeStaged::Begin { owner: owner.clone(), timeout_ms }
+                }
+                (StagedAction::Open { .. }, Some(transaction)) => {
+                    check_not_failed(transaction)?;
+                    continue;
+                }
+                (StagedAction::Commit, None) => return Err(TransactionError::NotOpen.into()),
+                (StagedAction::Commit, Some(transaction)) => {
+                    self.check_committable(transaction)?;
+                    let placements =
+                        self.staging.runs_of(transaction.id).map(|(id, _)| self.placement_of(id));
+                    effects.extend(placements.flatten().map(|op| EntryEffect::Placement(LoggedOp::new(op))));
+                    ChangeStaged::Commit(transaction.id)
+                }
+                (StagedAction::Abort, Some(transaction)) => ChangeStaged::Abort(transaction.id),
+                (StagedAction::Fail, Some(transaction)) if transaction.failure.is_none() => {
+                    ChangeStaged::Fail(transaction.id, TransactionError::AbortedByOperator)
+                }
+                (StagedAction::Abort | StagedAction::Fail, _) => continue,
+            };
+            effects.push(EntryEffect::ChangeStaged(LoggedOp::new(change)));
+        }
+        Ok(effects)
+    }
+
+    /// Checks that a transaction is open, and that the producers and topics of its batches are unchanged.
+    ///
+    /// A deadline that has passed does not count until the leader has logged the expiry. Otherwise a later leader,
+    /// whose log time may be earlier, could commit a transaction that was reported as expired.
+    fn check_committable(&self, transaction: &StagedTransaction) -> Result<(), TransactionError> {
+        check_not_failed(transaction)?;
+        for part in self.staging.parts_of(transaction.id) {
+            let source = part.source;
+            let producer = self.producer(source.producer);
+            if !producer.is_ok_and(|producer| !producer.is_retired && producer.epoch == source.epoch) {
+                return Err(TransactionError::ProducerFenced);
+            }
+            if source.topic.is_some_and(|id| self.topics.name_of(id).is_none()) {
+                return Err(TransactionError::TopicDeleted);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that there is room for this many new staged transactions.
+    pub(crate) fn check_room_for_transactions(&self, new: usize) -> Result<(), Rejection> {
+        if self.staging.len() + new > STAGED_TRANSACTIONS_MAX {
+            let limit = STAGED_TRANSACTIONS_MAX as u64;
+            return Err(Rejection::TooMany { of: LimitedResourceKind::Transactions, limit });
+        }
+        Ok(())
+    }
+
+    /// Returns the staged transaction that a branch commits, if it names one that exists.
+    pub(crate) fn committed_by(&self, branch: &TxnBranch) -> Option<&StagedTransaction> {
+        self.staging.get_by_owner(branch.committed_owner()?)
+    }
+
+    /// Returns the number of records that a transaction has staged for a topic.
+    pub(crate) fn staged_record_count(&self, id: TransactionId, topic: &str) -> u64 {
+        let parts = self.staging.parts_of(id);
+        let of_topic =
+            parts.filter(|part| part.source.topic.and_then(|id| self.topics.name_of(id)) == Some(topic));
+        of_topic.map(|part| part.record_count).sum()
+    }
+
+    /// Iterates over the staged transactions that either branch of an operation would commit.
+    fn commit_candidates<'a>(
+        &'a self,
+        operation: &'a Operation,
+    ) -> impl Iterator<Item = &'a StagedTransaction> {
+        let request =
+            if let Operation::Txn(transaction) = operation { Some(&transaction.request) } else { None };
+        let branches = request.into_iter().flat_map(|request| [&request.then, &request.otherwise]);
+        branches.filter_map(|branch| self.committed_by(branch))
+    }
+
+    /// Returns how many bytes of placements an operation can add to an entry, beyond [`Operation::encoded_bytes_max`].
+    #[must_use]
+    pub fn placement_bytes_max(&self, operation: &Operation) -> usize {
+        let run_counts = self.commit_candidates(operation).map(|transaction| transaction.run_count as usize);
+        run_counts.max().unwrap_or(0) * PLACEMENT_BYTES_MAX
+    }
+
+    /// Returns the permissions to append the staged records that an operation commits. An ACL rule may have been
+    /// revoked since they were staged.
+    pub(crate) fn commit_permissions(&self, operation: &Operation) -> Vec<RequiredPermission> {
+        let parts = self.commit_candidates(operation).flat_map(|it| self.staging.parts_of(it.id));
+        let permissions = parts.filter_map(|part| match part.source.topic {
+            Some(id) => Some(RequiredPermission::for_topic(TopicAccess::Append, self.topics.name_of(id)?)),
+            None => Some(RequiredPermission::Append(part.source.producer)),
+        });
+        permissions.collect()
+    }
+
+    /// Aborts the transaction of a producer that was opened again or has ended.
+    pub(crate) fn abort_transaction_of(&mut self, producer: ProducerId) {
+        if self.staging.remove_by_owner(&TransactionOwner::Producer(producer)) {
+            self.last_record_expiry_index = self.entry_index;
+        }
+    }
+
+    /// Fails all open transactions, as a restore does. Their later batches and their outcomes are unknown.
+    pub(crate) fn fail_open_transactions(&mut self) {
+        inject_bug!(RestoreKeepsTransactions, return);
+        let open: Vec<_> = self.staging.open_transactions().map(|transaction| transaction.id).collect();
+        open.into_iter().for_each(|id| self.staging.fail(id, TransactionError::Restored));
+    }
+}
+
+fn check_not_failed(transaction: &StagedTransaction) -> Result<(), TransactionError> {
+    inject_bug!(FailedTransactionCommitted, return Ok(()));
+    transaction.failure.map_or(Ok(()), Err)
+}
