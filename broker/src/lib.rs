@@ -38,6 +38,10 @@ pub mod testing;
 pub struct ReadmeDoctests;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/transactions.md")]
+pub struct TransactionsDoctests;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/library.md")]
 pub struct LibraryDoctests;
 

@@ -16,11 +16,9 @@ use sequor_client::protocol::{
     stored::{StoredValue as _, kinds},
 };
 
-use crate::manual_cluster::*;
+use crate::{manual_cluster::*, staged_storage::stage_request};
 
 /// The principal whose ACL rules change.
-use crate::staged_storage::stage_request;
-
 const CLIENT: &str = "billing";
 
 /// Returns a transaction with an idempotency key. Each transaction needs a different `number`.

@@ -3,18 +3,15 @@
 use std::error::Error as _;
 
 use sequor_client::protocol::{
-    BrokerId, FeatureLevelError, Op, ProtocolFeature,
-    RaiseFeatureLevelRequest, Rejection, Request, Response, StageTarget, StagedAction, TransactionOwner,
-    batch::Record,
+    BrokerId, FeatureLevelError, Op, ProtocolFeature, RaiseFeatureLevelRequest, Rejection, Request, Response,
+    StageTarget, StagedAction, TransactionOwner, batch::Record,
 };
 use sequor_state::{
     cluster::initial_state::{ClusterWideSettings, InitialClusterConfig},
     entry_effects::FEATURE_LEVEL,
 };
 
-use crate::manual_cluster::*;
-
-use crate::{access_control::txn_request, staged_storage::stage_request};
+use crate::{access_control::txn_request, manual_cluster::*, staged_storage::stage_request};
 
 /// Advances time, so that heartbeats exchange the supported feature levels.
 fn exchange_heartbeats(cluster: &mut ManualCluster) {

@@ -17,18 +17,19 @@ use sequor_client::{
         KeyChange, KeyPage, KeyRange, KeyValue, LastSeenLogPosition, LatencySummary, LeaderChanged, LeaseId,
         LeaseInfo, LimitedResourceKind, ListFencesRequest, ListFencesResponse, ListGroupsRequest,
         ListGroupsResponse, ListLeasesRequest, ListLeasesResponse, ListMembersRequest, ListMembersResponse,
-        ListProducersRequest, ListTopicsRequest, ListTopicsResponse, LogBounds, LogChunk, LogPin,
-        LogPinHolder, Member, MemberChange, MemberInfo, MemberRole, MembershipError, Offset, OffsetSpan,
-        OffsetSpec, Op, OpResult, OpenProducerRequest, OpenSessionRequest, OperationPanicCount,
-        ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage, ProtocolFeature, RaftRole,
-        RaiseFeatureLevelRequest, RangeQuery, RangeRequest, RangeResult, ReadConsistency, RecordFilter,
-        RejectedClientStats, RejectedPeer, Rejection, Request, RequestMetadata, ResolveRequest,
-        ResourceUsage, Response, RetainRequest, RetainResponse, RetentionStatus, RetireRequest,
-        RetireResponse, Revision, RevokeRequest, SegmentResourceKind, Sequence, SequenceOutcome, ServerHello,
-        SessionPurpose, StateHash, StoredBatch, SubscribeRequest, SubscriptionBatches, Timeline, Token,
-        TopicChange, TopicErasure, TopicError, TopicId, TopicInfo, TopicPosition, TopicRetention,
-        TransactionResult, TrimRequest, TrimResponse, TxnBranch, TxnRequest, WatchBatch, WatchQuery,
-        WatchResponse,
+        ListProducersRequest, ListTopicsRequest, ListTopicsResponse, ListTransactionsRequest,
+        ListTransactionsResponse, LogBounds, LogChunk, LogPin, LogPinHolder, Member, MemberChange,
+        MemberInfo, MemberRole, MembershipError, Offset, OffsetSpan, OffsetSpec, Op, OpResult,
+        OpenProducerRequest, OpenSessionRequest, OperationPanicCount, ProcessedRecordCounts, ProducerId,
+        ProducerInfo, ProducerPage, ProtocolFeature, RaftRole, RaiseFeatureLevelRequest, RangeQuery,
+        RangeRequest, RangeResult, ReadConsistency, RecordFilter, RejectedClientStats, RejectedPeer,
+        Rejection, Request, RequestMetadata, ResolveRequest, ResourceUsage, Response, RetainRequest,
+        RetainResponse, RetentionStatus, RetireRequest, RetireResponse, Revision, RevokeRequest,
+        SegmentResourceKind, Sequence, SequenceOutcome, ServerHello, SessionPurpose, StageRequest,
+        StageTarget, StagedAction, StateHash, StoredBatch, SubscribeRequest, SubscriptionBatches, Timeline,
+        Token, TopicChange, TopicErasure, TopicError, TopicId, TopicInfo, TopicPosition, TopicRetention,
+        TransactionError, TransactionId, TransactionInfo, TransactionOwner, TransactionResult, TrimRequest,
+        TrimResponse, TxnBranch, TxnRequest, WatchBatch, WatchQuery, WatchResponse,
         batch::{BatchBuilder, Record},
     },
 };
@@ -225,6 +226,16 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         ("end-at-offset", plain.clone(), end_at(OffsetSpec::Offset(Offset(1_000)))),
         ("end-at-time", plain.clone(), end_at(OffsetSpec::Time(1_700_000_000_000))),
         ("watch", plain.clone(), Request::Watch(watch)),
+        ("stage", plain.clone(), Request::Stage(stage_request())),
+        ("txn-staged", plain.clone(), Request::Txn(staged_commit_request())),
+        (
+            "list-transactions",
+            plain.clone(),
+            Request::ListTransactions(ListTransactionsRequest {
+                from: TransactionOwner::Key("import".into()),
+                limit: 20,
+            }),
+        ),
         (
             "keep-alive",
             plain,
@@ -303,6 +314,38 @@ fn txn_request() -> TxnRequest {
 fn idempotent_txn_request() -> TxnRequest {
     let once = IdempotencyKey { id: [0x0c; 16], until_ms: 61_000 };
     Transaction::new().then(Op::put("config/mode", "safe")).into_idempotent_request(once)
+}
+
+fn stage_request() -> StageRequest {
+    let target = StageTarget::Key { key: "import".into(), modified: Revision(7), timeout_ms: 60_000 };
+    StageRequest { target, append: AppendRequest::new(small_batch(), Sequence(0)) }
+}
+
+fn staged_commit_request() -> TxnRequest {
+    let owner = || TransactionOwner::Producer(ProducerId(0x0102));
+    Transaction::new()
+        .when(Compare::Staged(owner(), CompareOp::Equal, TransactionId(5)))
+        .then(Op::Staged(owner(), StagedAction::Commit))
+        .otherwise(Op::Staged(owner(), StagedAction::Open { timeout_ms: 60_000 }))
+        .into_request(ProducerId(0x0102), Epoch(3), Sequence(0x0404))
+}
+
+fn transactions() -> ListTransactionsResponse {
+    let transaction = TransactionInfo {
+        id: TransactionId(5),
+        owner: TransactionOwner::Producer(ProducerId(0x0102)),
+        producer_name: Some("migrations/db7".into()),
+        failure: Some(TransactionError::AbortedByOperator),
+        age_ms: 1500,
+        timeout_ms: 60_000,
+        records: 8,
+        bytes: 5000,
+        topics: vec!["orders".into()],
+    };
+    ListTransactionsResponse {
+        transactions: vec![transaction],
+        next: Some(TransactionOwner::Key("import".into())),
+    }
 }
 
 fn key_value() -> KeyValue {
@@ -496,6 +539,8 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
 
     vec![
         ("opened", Response::OpenProducer(producer())),
+        ("staged", Response::Stage(appended.clone())),
+        ("transactions", Response::ListTransactions(transactions())),
         ("accepted", Response::Accepted(appended.clone())),
         ("appended", Response::Append(appended)),
         (
@@ -704,6 +749,8 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
             "feature-level-blocked",
             Rejection::FeatureLevelBlocked { member: BrokerId(3), reason: FeatureLevelError::Outdated(1) },
         ),
+        ("transaction", TransactionError::Expired { timeout_ms: 60_000 }.into()),
+        ("transaction-timeout", Rejection::TransactionTimeoutOutOfRange { found: 0, max: 7_200_000 }),
     ]
 }
 

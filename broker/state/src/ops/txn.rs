@@ -75,11 +75,11 @@ impl StateMachine {
             )
         });
         let response = replayed.unwrap_or_else(|_| transaction.duplicate_response(outcome, end));
-        let topic_offsets = match response.offset {
-            Some(_) => {
-                self.producer(request.producer)?.topic_offsets(request.first, transaction.end_sequence())
-            }
-            None => Vec::new(),
+        let (_, batches) = transaction.selected_branch(response.failed_compare.is_none());
+        let topic_offsets = if batches.is_empty() {
+            Vec::new()
+        } else {
+            self.producer(request.producer)?.topic_offsets(request.first, transaction.end_sequence())
         };
 
         Ok(EvaluationResult::AlreadyApplied(Response::Txn(TransactionResult {
