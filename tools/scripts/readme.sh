@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the shell blocks of README.md, docs/tour.md and docs/topics.md verbatim and in order, each page in an empty
+# Runs the shell blocks of README.md and of the pages at the end of this script verbatim and in order, each in an empty
 # directory. Skips blocks that run `cargo`.
 #
 #     tools/scripts/readme.sh target/debug        # the directory with `sequor`
@@ -45,3 +45,4 @@ run_page() (
 run_page README.md
 run_page docs/tour.md
 run_page docs/topics.md
+run_page docs/transactions.md
