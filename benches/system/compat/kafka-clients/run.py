@@ -28,13 +28,14 @@ Fails if a record is lost or reordered within a partition, as stored or as consu
 duplicates one, if a fault misses a client, or if a producer does not use its codec. Also fails if the members of a
 group do not share the partitions evenly, or if it rebalances while nothing fails.
 """
-import argparse, collections, concurrent.futures, contextlib, io, json, os, pathlib, random, secrets, shutil, socket
-import struct, subprocess, sys, tempfile, threading, time
+import argparse, collections, concurrent.futures, contextlib, json, random, shutil, struct, subprocess, sys
+import tempfile, threading, time
 
-HERE = os.path.dirname(os.path.realpath(__file__))
-CACHE = os.path.join(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "sequor-peers")
-HOME = os.environ.get("SEQUOR_PEERS", CACHE)
-GATEWAYS = ["gateway-1", "gateway-2"]
+sys.dont_write_bytecode = True
+import drivers
+from cluster import GATEWAYS, TIMEOUT_S, Sequor, poll, wait_for
+from wire import Reader, frames, send, shut_down, spawn, start_relay
+
 ROUNDS = ["refused", "leader", *GATEWAYS]
 KIP_848 = ["java-kip848", "librdkafka-kip848"]
 # The newest releases at the end of January 2023.
@@ -49,87 +50,20 @@ PARTITIONS = 6
 MEMBERS = 3
 # Few enough that a line fills several batches for each partition, which are then in flight together.
 LINES_PER_ROUND = 10
-# The user that creates the topics.
-OPERATOR = "operator"
-TIMEOUT_S = 120
 # A killed server restarts when all producers have failed over, or after this time: a client may know no other gateway.
 DOWNTIME_MAX_S = 10
 
-PRODUCE, METADATA, FIND_COORDINATOR, JOIN_GROUP, HEARTBEAT, CONSUMER_GROUP_HEARTBEAT = 0, 3, 10, 11, 12, 68
-SASL_HANDSHAKE = 17
-CREATE_TOPICS = 19
-SASL_AUTHENTICATE = 36
+PRODUCE, FIND_COORDINATOR, JOIN_GROUP, HEARTBEAT, CONSUMER_GROUP_HEARTBEAT = 0, 10, 11, 12, 68
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 NOT_ENOUGH_REPLICAS, INVALID_REQUIRED_ACKS, UNKNOWN_PRODUCER_ID = 19, 21, 59
 
 
-def free_addresses(count, kind=socket.SOCK_STREAM):
-    sockets = [socket.socket(type=kind) for _ in range(count)]
-    for each in sockets:
-        each.bind(("127.0.0.1", 0))
-    addresses = [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
-    for each in sockets:
-        each.close()
-    return addresses
-
-
-def poll(condition, timeout_s=TIMEOUT_S):
-    """Returns the first true value of `condition`, or None after the timeout."""
-    deadline = time.monotonic() + timeout_s
-    while time.monotonic() < deadline:
-        with contextlib.suppress(OSError):
-            if found := condition():
-                return found
-        time.sleep(0.05)
-
-
-def wait_for(what, condition):
-    return poll(condition) or sys.exit(f"timed out waiting for {what}")
-
-
-def spawn(function, *arguments):
-    threading.Thread(target=function, args=arguments, daemon=True).start()
-
-
-def connect(address):
-    return socket.create_connection(address.split(":"))
-
-
-def frames(connection):
-    """Yields each request or response that arrives, without its length prefix."""
-    with connection.makefile("rb") as stream:
-        while len(prefix := stream.read(4)) == 4:
-            if len(frame := stream.read(size := int.from_bytes(prefix, "big"))) == size:
-                yield bytearray(frame)
-
-
-def send(connection, frame):
-    connection.sendall(struct.pack(">i", len(frame)) + frame)
-
-
-def string(text, length_format=">h"):
-    return struct.pack(length_format, len(text)) + text.encode()
-
-
-class ProduceReader(io.BytesIO):
+class ProduceReader(Reader):
     """Reads a Produce request or response for one topic. Version 9 brought compact lengths and tagged fields."""
 
     def __init__(self, frame, start, version):
-        super().__init__(frame)
-        self.seek(start)
+        super().__init__(frame, start, flexible=version >= 9)
         self.version = version
-
-    def varint(self):
-        byte = self.read(1)[0]
-        return byte if byte < 128 else byte - 128 + 128 * self.varint()
-
-    def length(self, size):
-        return max(0, self.varint() - 1 if self.version >= 9 else int.from_bytes(self.read(size), "big", signed=True))
-
-    def skip_tagged_fields(self):
-        for _ in range(self.varint() if self.version >= 9 else 0):
-            self.varint()
-            self.read(self.varint())
 
     def partitions(self):
         """Yields after the index of each partition."""
@@ -159,32 +93,21 @@ class ProduceReader(io.BytesIO):
 class Relay:
     """Listens at a gateway's advertised address. Observes the requests of each client, and injects faults."""
 
-    def __init__(self, gateway, upstream, clients):
-        self.gateway, self.upstream, self.clients = gateway, upstream, {it.name: it for it in clients}
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
-        spawn(self.accept)
+    def __init__(self, gateway, clients):
+        self.gateway = gateway
+        self.clients = {it.name: it for it in clients}
 
-    def accept(self):
-        while True:
-            client = self.listener.accept()[0]
-            try:
-                gateway, produces = connect(self.upstream), {}
-            except OSError:
-                client.close()
-                continue
-            spawn(self.forward, client, gateway, self.on_request, produces)
-            spawn(self.forward, gateway, client, self.on_response, produces)
+    def on_connection(self, client, gateway):
+        produces = {}
+        spawn(self.forward, client, gateway, self.on_request, produces)
+        spawn(self.forward, gateway, client, self.on_response, produces)
 
     def forward(self, source, target, inspect, produces):
         with contextlib.suppress(OSError):
-            target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             for frame in frames(source):
                 inspect(frame, produces)
                 send(target, frame)
-        for each in source, target:
-            with contextlib.suppress(OSError):
-                each.shutdown(socket.SHUT_RDWR)
+        shut_down(source, target)
 
     def on_request(self, frame, produces):
         api, version, correlation_id, length = struct.unpack_from(">hhih", frame)
@@ -240,87 +163,19 @@ class Relay:
             raise ConnectionAbortedError
 
 
-class Cluster:
-    def __init__(self, directory, programs, clients):
-        self.directory, self.commands, self.running, self.relays = directory, {}, {}, []
-        self.sequor = [f"{programs}/sequor", "--context", f"{directory}/cluster/context.toml"]
-        listen = ",".join(free_addresses(3, socket.SOCK_DGRAM))
-        init = [self.sequor[0], "certs", "init", f"{directory}/cluster", "--listen", listen]
-        subprocess.run(init, check=True, capture_output=True)
-        add_client = [self.sequor[0], "certs", "add-client", f"{directory}/cluster", "gateway"]
-        subprocess.run(add_client, check=True, capture_output=True)
-        self.passwords = {user: secrets.token_hex() for user in [OPERATOR, *(client.name for client in clients)]}
-        with open(f"{directory}/tokens.txt", "w") as tokens:
-            tokens.writelines(f"{user} {password}\n" for user, password in self.passwords.items())
-        for number in 1, 2, 3:
-            config = f"{directory}/cluster/broker-{number}.toml"
-            self.commands[f"broker-{number}"] = [self.sequor[0], "serve", "--config", config]
-        addresses = free_addresses(4)
-        for name, http, kafka in zip(GATEWAYS, addresses[:2], addresses[2:]):
-            self.relays.append(relay := Relay(name, kafka, clients))
-            self.commands[name] = [
-                self.sequor[0], "--context", f"{directory}/cluster/gateway.toml", "gateway", "--listen", http,
-                "--kafka-listen", kafka, "--kafka-advertise", relay.address, "--bearer-tokens", tokens.name,
-            ]
-
-    def set_up(self, names):
-        """Starts the servers, and gives each client its ACL rules and its topic."""
-        self.start(*(server for server in self.commands if server not in GATEWAYS))
-        self.grant("gateway", "gateway *", "read state", "topic-group kafka/*", "append producer:kafka/*",
-                   *(f"impersonate {user}" for user in self.passwords))
-        self.start(*GATEWAYS)
-        self.grant(OPERATOR, *(f"manage topic:{name}" for name in names))
-        for name in names:
-            rules = [f"append topic:{name}", f"read topic:{name}"]
-            rules += [] if name in NOT_IDEMPOTENT else [f"append producer:kafka/{name}/*"]
-            rules += [] if name in WITHOUT_GROUPS else [f"topic-group kafka/{name}"]
-            self.grant(name, *rules)
-        wait_for("the gateways", self.is_ready)
-        for name in names:
-            self.create_topic(name)
-
-    def grant(self, user, *rules):
-        self.command("access", "grant", user, ", ".join(rules))
-
-    def request(self, relay, *request):
-        """Sends an API key, a version and a body to the gateway behind a relay. Returns the body of the response."""
-        token = string(f"\0{OPERATOR}\0{self.passwords[OPERATOR]}", ">i")
-        with connect(relay.upstream) as connection:
-            connection.settimeout(TIMEOUT_S)
-            for api, version, body in (SASL_HANDSHAKE, 1, string("PLAIN")), (SASL_AUTHENTICATE, 0, token), request:
-                send(connection, struct.pack(">hhih", api, version, 0, 0) + body)
-                response = next(frames(connection), b"")
-        return response[4:]
-
-    def create_topic(self, name):
-        topic = string(name) + struct.pack(">ihii", PARTITIONS, -1, 0, 0)
-        body = struct.pack(">i", 1) + topic + struct.pack(">i?", TIMEOUT_S * 1000, False)
-        response = self.request(self.relays[0], CREATE_TOPICS, 4, body)
-        if not response[8:].startswith(string(name) + b"\0\0"):
-            sys.exit(f"the topic {name} was not created: {response}")
+class Cluster(Sequor):
+    def add_client(self, name):
+        """Gives a client its ACL rules and its topic."""
+        rules = [f"append topic:{name}", f"read topic:{name}"]
+        rules += [] if name in NOT_IDEMPOTENT else [f"append producer:kafka/{name}/*"]
+        rules += [] if name in WITHOUT_GROUPS else [f"topic-group kafka/{name}"]
+        self.grant(name, *rules)
+        self.create_topic(name, PARTITIONS)
 
     def stored(self, topic):
         """Returns the values in each partition."""
         tail = lambda index: self.command("tail", "--topic", f"{topic}#{index}", "--from", "start")
         return [list(map(int, tail(index).split())) for index in range(PARTITIONS)]
-
-    def command(self, *arguments, check=True):
-        return subprocess.run([*self.sequor, *arguments], stdout=subprocess.PIPE, text=True, check=check).stdout
-
-    def start(self, *names):
-        for name in names:
-            with open(f"{self.directory}/{name}.log", "ab") as log:
-                self.running[name] = subprocess.Popen(self.commands[name], stdout=log, stderr=log)
-
-    def kill(self, *names):
-        for process in [self.running.pop(name) for name in names]:
-            process.kill()
-            process.wait()
-
-    def leader(self):
-        status = json.loads(self.command("status", "-o", "json", check=False) or "{}")
-        leaders = (f"broker-{each['id']}" for each in status.get("brokers", []) if each.get("role") == "leader")
-        return next(leaders, None)
 
     def expire_producers(self):
         for producer in map(json.loads, self.command("producer", "list", "-o", "json").splitlines()):
@@ -333,11 +188,6 @@ class Cluster:
             self.commands[name][:0] = ["env", f"LD_PRELOAD={library}", "FAKETIME=+3d", "DONT_FAKE_MONOTONIC=1"]
         self.start(*GATEWAYS)
         wait_for("the gateways", self.is_ready)
-
-    def is_ready(self):
-        """Returns whether each gateway lists both as Kafka brokers."""
-        count = struct.pack(">i", len(GATEWAYS))
-        return all(self.request(relay, METADATA, 1, struct.pack(">i", 0)).startswith(count) for relay in self.relays)
 
 
 class Client:
@@ -363,30 +213,20 @@ class Client:
         # The heartbeats since the last join, by the thread that relays their connection.
         self.heartbeats = collections.Counter()
         self.faults, self.errors, self.resumed = collections.Counter(), collections.Counter(), threading.Event()
-        installing = self.script(["install.sh"], {"OLD_RELEASE": OLD_RELEASES.get(name, "")})
-        printed = installing.communicate()[0].splitlines()
-        if installing.returncode != 0:
-            sys.exit(f"{name} could not be installed")
-        self.version = printed[-1] + (", KIP-848" if name in KIP_848 else "")
-
-    def script(self, command, environment, **kwargs):
-        os.makedirs(directory := f"{HOME}/kafka-clients/{self.installation}", exist_ok=True)
-        source = f"{HERE}/{self.installation.removesuffix('-old')}"
-        path = min(pathlib.Path(source).glob(command[0]), default=None) or sys.exit(f"{self.name} has no {command[0]}")
-        return subprocess.Popen([path, *command[1:]], cwd=directory, text=True,
-                                env=os.environ | environment | {"SOURCE": source}, stdout=subprocess.PIPE, **kwargs)
+        self.version = drivers.install(self.installation, OLD_RELEASES.get(name, ""))
+        self.version += ", KIP-848" if name in KIP_848 else ""
 
     def start(self, cluster, role):
         environment = {
             "NAME": self.name,
             "PASSWORD": cluster.passwords[self.name],
-            "KAFKA_BROKERS": ",".join(relay.address for relay in cluster.relays),
+            "KAFKA_BROKERS": cluster.bootstrap,
             "PARTITIONS": str(PARTITIONS),
             "COMPRESSION": self.compression,
             "GROUP_PROTOCOL": "consumer" if self.name in KIP_848 else "classic",
         }
         with open(f"{cluster.directory}/{self.name}-{role}-{len(self.processes)}.log", "a") as log:
-            self.processes.append(self.script(["start.*", role], environment, stdin=subprocess.PIPE, stderr=log))
+            self.processes.append(drivers.start(self.installation, role, environment, log))
         if role == "consume":
             self.consumed.append([])
             spawn(self.consumed[-1].extend, map(int, self.processes[-1].stdout))
@@ -606,14 +446,16 @@ def main():
     options.add_argument("programs")
     options.add_argument("names", nargs="*")
     options = options.parse_args()
-    libraries = [name for name in os.listdir(HERE) if os.path.exists(f"{HERE}/{name}/install.sh")]
-    clients = [Client(name) for name in options.names or sorted([*libraries, *KIP_848, *OLD_RELEASES])]
+    clients = [Client(name) for name in options.names or sorted([*drivers.LIBRARIES, *KIP_848, *OLD_RELEASES])]
     directory = tempfile.mkdtemp(prefix="kafka-clients-")
     print(f"the logs are in {directory}, which is deleted if all clients pass", file=sys.stderr)
-    cluster = Cluster(directory, os.path.realpath(options.programs), clients)
+    relay = lambda gateway, upstream: start_relay(upstream, Relay(gateway, clients).on_connection)
+    cluster = Cluster(directory, options.programs, relay, [client.name for client in clients])
     with concurrent.futures.ThreadPoolExecutor(len(clients)) as pool:
         try:
-            cluster.set_up([client.name for client in clients])
+            cluster.set_up()
+            for client in clients:
+                cluster.add_client(client.name)
             for client in clients:
                 client.start(cluster, "produce")
                 for _ in range(1 if client.name in WITHOUT_GROUPS else MEMBERS):
