@@ -70,15 +70,22 @@ class Faults:
         return lambda: self.relay.responses["commit", 0] > before
 
     def delay_request(self, kind):
-        """Disconnects a client, and delivers its last request during a later transaction of the same producer."""
-        with self.relay.request(kind) as old:
-            old.connection.abandon()
-            with self.relay.expect(f"a transaction after {old}", is_vulnerable_to(old)):
-                if old.connection.closed:
-                    raise Failed(f"the server closed the connection before it got {old}")
-                old.release()
-                old.wait_for_response()
-        self.delayed[kind, old.error] += 1
+        with self.relay.request(kind) as request:
+            self.deliver_late(request)
+
+    def deliver_late(self, old):
+        """Disconnects the client of a held request, and delivers that during a later transaction of its producer."""
+        old.connection.abandon()
+        with self.relay.expect(f"a transaction after {old}", is_vulnerable_to(old)) as later:
+            if old.connection.closed:
+                raise Failed(f"the server closed the connection before it got {old}")
+            old.release()
+            old.wait_for_response()
+            self.on_late_delivery(old, later)
+
+    def on_late_delivery(self, old, later):
+        log.info("%s got code %s before %s", old, old.error, later)
+        self.delayed[old.kind, old.error] += 1
 
     def lose_response(self, kind):
         with self.relay.response(kind) as request:

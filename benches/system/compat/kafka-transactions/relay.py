@@ -39,7 +39,9 @@ class Request:
         self.kind = self.api.name
         self.producer = self.transaction = self.error = None
         self.released = threading.Event()
-        body = self.reader(frame, 10 + max(0, client_id_length))
+        header_end = 10 + max(0, client_id_length)
+        self.client_id = frame[10:header_end].decode()
+        body = self.reader(frame, header_end)
         self.transactional_id = body.read(body.length(2)).decode()
         if self.api == Api.EndTxn:
             body.read(10)  # The producer id and the epoch.

@@ -2,8 +2,9 @@
 import java.time.Duration;
 import java.util.*;
 import java.util.concurrent.ExecutionException;
-import org.apache.kafka.clients.consumer.KafkaConsumer;
+import org.apache.kafka.clients.consumer.*;
 import org.apache.kafka.clients.producer.*;
+import org.apache.kafka.common.*;
 import org.apache.kafka.common.serialization.*;
 
 public class Driver {
@@ -17,6 +18,7 @@ public class Driver {
         config.putAll(Map.of("security.protocol", "SASL_PLAINTEXT", "sasl.mechanism", "PLAIN"));
         config.put("sasl.jaas.config", login.formatted(NAME, System.getenv("PASSWORD")));
         if (arguments[0].equals("produce")) produce(config);
+        else if (arguments[0].equals("transform")) transform(config);
         else consume(config);
     }
 
@@ -49,5 +51,54 @@ public class Driver {
         var consumer = new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer());
         consumer.subscribe(List.of(NAME));
         while (true) consumer.poll(Duration.ofSeconds(1)).forEach(record -> System.out.println(record.value()));
+    }
+
+    static void transform(Map<String, Object> config) throws InterruptedException {
+        config.putAll(Map.of("client.id", System.getenv("WORKER"), "transactional.id", System.getenv("WORKER")));
+        var producer = new KafkaProducer<>(config, new StringSerializer(), new StringSerializer());
+        producer.initTransactions();
+        config.putAll(Map.of("group.id", NAME, "auto.offset.reset", "earliest", "enable.auto.commit", false,
+            "isolation.level", "read_committed", "session.timeout.ms", 6000, "heartbeat.interval.ms", 1000));
+        var consumer = new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer());
+        consumer.subscribe(List.of(NAME));
+        for (var plans = new Scanner(System.in); ; ) {
+            var records = consumer.poll(Duration.ofSeconds(1));
+            if (records.isEmpty()) continue;
+            var committed = transact(producer, consumer.groupMetadata(), records, plans);
+            System.out.println(committed ? "committed" : "aborted");
+            if (!committed) records.partitions().forEach(it -> consumer.seek(it, records.records(it).get(0).offset()));
+        }
+    }
+
+    // Returns whether the transaction has committed.
+    static boolean transact(Producer<String, String> producer, ConsumerGroupMetadata group,
+            ConsumerRecords<String, String> records, Scanner plans) throws InterruptedException {
+        var values = new ArrayList<String>();
+        var offsets = new HashMap<TopicPartition, OffsetAndMetadata>();
+        for (var record : records) {
+            values.add(record.value());
+            offsets.put(new TopicPartition(NAME, record.partition()), new OffsetAndMetadata(record.offset() + 1));
+        }
+        System.out.println("begin " + String.join(" ", values));
+        var attempt = plans.next();
+        var plan = plans.next();
+        producer.beginTransaction();
+        try {
+            for (var value : values) {
+                var partition = Integer.parseInt(value) % PARTITIONS;
+                producer.send(new ProducerRecord<>(NAME + "-results", partition, null, value + " " + attempt));
+            }
+            if (plan.equals("abort-early")) Thread.sleep(50);
+            else producer.sendOffsetsToTransaction(offsets, group);
+            if (plan.equals("commit")) {
+                producer.commitTransaction();
+                return true;
+            }
+        } catch (KafkaException error) {
+            // After a fatal error or an unknown outcome, the abort fails too.
+            System.err.println(error);
+        }
+        producer.abortTransaction();
+        return false;
     }
 }

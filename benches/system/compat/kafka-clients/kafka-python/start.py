@@ -1,9 +1,10 @@
 #!venv/bin/python -u
 """kafka-python, whose producer is idempotent by default from version 3 on."""
-import logging, os, sys
+import logging, os, sys, time
 
 from kafka import KafkaConsumer, KafkaProducer
 from kafka.errors import KafkaConnectionError, KafkaError
+from kafka.structs import OffsetAndMetadata
 
 NAME = os.environ["NAME"]
 PARTITIONS = int(os.environ["PARTITIONS"])
@@ -47,5 +48,47 @@ def consume():
             logging.exception("polling again")
 
 
+def transact(producer, group, batches):
+    """Returns whether the transaction has committed."""
+    values = [int(it.value) for batch in batches.values() for it in batch]
+    print("begin", *values)
+    attempt, plan = input().split()
+    producer.begin_transaction()
+    try:
+        sent = [producer.send(f"{NAME}-results", f"{it} {attempt}".encode(), partition=it % PARTITIONS)
+                for it in values]
+        if plan == "abort-early":
+            time.sleep(0.05)
+        else:
+            for result in sent:
+                result.get()
+            offsets = {key: OffsetAndMetadata(batch[-1].offset + 1, "", -1) for key, batch in batches.items()}
+            producer.send_offsets_to_transaction(offsets, group)
+        if plan == "commit":
+            producer.commit_transaction()
+            return True
+    except KafkaError:
+        logging.exception("aborting, which fails after a fatal error")
+    producer.abort_transaction()
+    return False
+
+
+def transform():
+    worker = os.environ["WORKER"]
+    producer = KafkaProducer(**COMMON | {"client_id": worker}, transactional_id=worker)
+    producer.init_transactions()
+    consumer = KafkaConsumer(NAME, **COMMON, group_id=NAME, auto_offset_reset="earliest", enable_auto_commit=False,
+                             isolation_level="read_committed", session_timeout_ms=6000, heartbeat_interval_ms=1000)
+    while True:
+        if not (batches := consumer.poll(1000)):
+            continue
+        if transact(producer, consumer.group_metadata(), batches):
+            print("committed")
+        else:
+            print("aborted")
+            for partition, batch in batches.items():
+                consumer.seek(partition, batch[0].offset)
+
+
 logging.basicConfig(format="%(asctime)s %(message)s")
-{"produce": produce, "consume": consume}[sys.argv[1]]()
+{"produce": produce, "consume": consume, "transform": transform}[sys.argv[1]]()

@@ -2,10 +2,12 @@
 """librdkafka, through confluent-kafka."""
 import os, sys
 
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
 NAME = os.environ["NAME"]
 PARTITIONS = int(os.environ["PARTITIONS"])
+# Without a timeout, a transactional call may never return.
+TIMEOUT_S = 30
 COMMON = {
     "bootstrap.servers": os.environ["KAFKA_BROKERS"],
     "client.id": NAME,
@@ -47,4 +49,53 @@ def consume():
             print(message.value().decode())
 
 
-{"produce": produce, "consume": consume}[sys.argv[1]]()
+def transact(producer, consumer, messages):
+    """Returns whether the transaction has committed."""
+    print("begin", *(int(it.value()) for it in messages))
+    attempt, plan = input().split()
+    producer.begin_transaction()
+    for value in (int(it.value()) for it in messages):
+        producer.produce(f"{NAME}-results", f"{value} {attempt}", partition=value % PARTITIONS)
+    try:
+        producer.flush(0.05 if plan == "abort-early" else TIMEOUT_S)
+        if plan != "abort-early":
+            offsets = {it.partition(): TopicPartition(NAME, it.partition(), it.offset() + 1) for it in messages}
+            producer.send_offsets_to_transaction([*offsets.values()], consumer.consumer_group_metadata(), TIMEOUT_S)
+        if plan == "commit":
+            producer.commit_transaction(TIMEOUT_S)
+            return True
+    except KafkaException as error:
+        if not error.args[0].txn_requires_abort():
+            raise
+        print(error, file=sys.stderr)
+    producer.abort_transaction(TIMEOUT_S)
+    return False
+
+
+def transform():
+    worker = os.environ["WORKER"]
+    producer = Producer(COMMON | {"client.id": worker, "transactional.id": worker})
+    producer.init_transactions(TIMEOUT_S)
+    consumer = Consumer(COMMON | {"group.id": NAME, "auto.offset.reset": "earliest", "enable.auto.commit": False,
+                                  "session.timeout.ms": 6000, "heartbeat.interval.ms": 1000})
+    messages = []
+    # A poll can revoke the partitions of the messages that earlier ones have returned.
+    consumer.subscribe([NAME], on_revoke=lambda *_: messages.clear())
+    while True:
+        while (message := consumer.poll(0 if messages else 1)) is not None:
+            if message.error():
+                print(message.error(), file=sys.stderr)
+            else:
+                messages.append(message)
+        if not messages:
+            continue
+        if transact(producer, consumer, messages):
+            print("committed")
+        else:
+            print("aborted")
+            for partition, offset in {it.partition(): it.offset() for it in reversed(messages)}.items():
+                consumer.seek(TopicPartition(NAME, partition, offset))
+        messages.clear()
+
+
+{"produce": produce, "consume": consume, "transform": transform}[sys.argv[1]]()

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"sync"
 	"time"
 
 	"github.com/IBM/sarama"
@@ -20,13 +21,18 @@ func newConfig() *sarama.Config {
 	return config
 }
 
-func producer() func([]string) ([]string, error) {
+func producerConfig() *sarama.Config {
 	config := newConfig()
 	config.Producer.Idempotent, config.Producer.RequiredAcks, config.Net.MaxOpenRequests = true, sarama.WaitForAll, 1
 	// By default it gives up after 0.3 s, which is shorter than a failover.
 	config.Producer.Retry.Max = 1000
 	config.Producer.Return.Successes, config.Producer.Flush.MaxMessages = true, 25
 	config.Producer.Partitioner = sarama.NewManualPartitioner
+	return config
+}
+
+func producer() func([]string) ([]string, error) {
+	config := producerConfig()
 	report(config.Producer.Compression.UnmarshalText([]byte(compression)))
 	producer := must(sarama.NewSyncProducer(brokers, config))
 	return func(values []string) (failed []string, err error) {
@@ -65,5 +71,80 @@ func consume() {
 	config.Consumer.Offsets.Initial = sarama.OffsetOldest
 	for group := must(sarama.NewConsumerGroup(brokers, name, config)); ; time.Sleep(100 * time.Millisecond) {
 		report(group.Consume(ctx, []string{name}, printer{}))
+	}
+}
+
+// The handler of one session of a group. `inputs` has the uncommitted messages of all its partitions.
+type transformer struct {
+	printer
+	sync.Mutex
+	producer sarama.SyncProducer
+	inputs   []*sarama.ConsumerMessage
+}
+
+func (it *transformer) ConsumeClaim(session sarama.ConsumerGroupSession, claim sarama.ConsumerGroupClaim) error {
+	for message := range claim.Messages() {
+		it.Lock()
+		it.inputs = append(it.inputs, message)
+		for len(claim.Messages()) > 0 {
+			it.inputs = append(it.inputs, <-claim.Messages())
+		}
+		// The other partitions can add their messages in between.
+		it.Unlock()
+		time.Sleep(10 * time.Millisecond)
+		it.Lock()
+		for len(it.inputs) > 0 && session.Context().Err() == nil {
+			printOutcome(it.transact(sarama.NewConsumerGroupMetadataFromSession(session, name, nil)))
+		}
+		it.Unlock()
+	}
+	return nil
+}
+
+// Returns whether the transaction has committed.
+func (it *transformer) transact(group *sarama.ConsumerGroupMetadata) bool {
+	var values []string
+	for _, input := range it.inputs {
+		values = append(values, string(input.Value))
+	}
+	attempt, plan := announce(values)
+	check(it.producer.BeginTxn())
+	var results []*sarama.ProducerMessage
+	for index, value := range values {
+		result := sarama.StringEncoder(value + " " + attempt)
+		results = append(results, &sarama.ProducerMessage{
+			Topic: name + "-results", Partition: int32(partitionOf(value)), Value: result,
+		})
+		check(it.producer.AddMessageToTxnWithGroupMetadata(it.inputs[index], group, nil))
+	}
+	err := it.producer.SendMessages(results)
+	if err == nil && plan == "commit" {
+		if err = it.producer.CommitTxn(); err == nil {
+			it.inputs = nil
+			return true
+		}
+		if it.producer.TxnStatus()&sarama.ProducerTxnFlagAbortableError == 0 {
+			log.Fatal(err)
+		}
+	}
+	report(err)
+	check(it.producer.AbortTxn())
+	return false
+}
+
+func init() { roles["transform"] = transform }
+
+func transform() {
+	config := producerConfig()
+	config.ClientID = worker
+	config.Producer.Transaction.ID = worker
+	config.Consumer.IsolationLevel = sarama.ReadCommitted
+	config.Consumer.Offsets.Initial = sarama.OffsetOldest
+	config.Consumer.Offsets.AutoCommit.Enable = false
+	config.Consumer.Group.Session.Timeout = 6 * time.Second
+	config.Consumer.Group.Heartbeat.Interval = time.Second
+	producer := must(sarama.NewSyncProducer(brokers, config))
+	for group := must(sarama.NewConsumerGroup(brokers, name, config)); ; time.Sleep(100 * time.Millisecond) {
+		report(group.Consume(ctx, []string{name}, &transformer{producer: producer}))
 	}
 }
