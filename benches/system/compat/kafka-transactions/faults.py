@@ -34,6 +34,11 @@ def is_vulnerable_to(old):
     """Returns a condition for the request of a later transaction before which `old` would do the most harm."""
     # An EndTxn would separate the records from their offsets. Records and offsets would be committed.
     kinds = ["AddOffsetsToTxn", "TxnOffsetCommit", "commit", "abort"] if old.api == Api.EndTxn else ["commit"]
+    return is_later(old, kinds)
+
+
+def is_later(old, kinds=("Produce",)):
+    """Returns a condition for a request of a later transaction of the same producer."""
     return lambda it: (it.producer == old.producer and it.transaction > old.transaction and it.kind in kinds
                        and it.error is None)
 
@@ -73,10 +78,14 @@ class Faults:
         with self.relay.request(kind) as request:
             self.deliver_late(request)
 
-    def deliver_late(self, old):
+    def delay_request_briefly(self, kind):
+        with self.relay.request(kind) as request:
+            self.deliver_late(request, is_later)
+
+    def deliver_late(self, old, before=is_vulnerable_to):
         """Disconnects the client of a held request, and delivers that during a later transaction of its producer."""
         old.connection.abandon()
-        with self.relay.expect(f"a transaction after {old}", is_vulnerable_to(old)) as later:
+        with self.relay.expect(f"a transaction after {old}", before(old)) as later:
             if old.connection.closed:
                 raise Failed(f"the server closed the connection before it got {old}")
             old.release()

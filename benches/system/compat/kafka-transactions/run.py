@@ -10,6 +10,7 @@ through a relay, and have only the ACL rules that docs/kafka.md lists. Each roun
 |---|---|
 | `delay_request` | a Produce, a TxnOffsetCommit, a commit and an abort each arrive during a later transaction |
 | `delay_aborted_batch` | so does a Produce whose transaction is aborted without waiting for it |
+| `delay_request_briefly` | the first three arrive just before the first batch of the next transaction |
 | `lose_response` | each of those four requests succeeds, but its response is lost |
 | `kill_leader`, `pause_leader` | with a request in flight, until another broker leads |
 | `kill_gateway`, `pause_gateway` | with a request in flight, until the producer uses the other one, or for 20 s |
@@ -109,6 +110,7 @@ class WorkerFaults(Faults):
     def one_round(self, options):
         faults = self.of_network([*KINDS, "abort"]) + [(self.kill_worker, random.choice(KINDS))]
         if not options.quick:
+            faults += [(self.delay_request_briefly, kind) for kind in KINDS]
             faults += [(self.delay_aborted_batch, "Produce")]
             faults += [(self.pause_worker, kind) for kind in ("TxnOffsetCommit", "commit")]
         if not options.kafka:
@@ -176,7 +178,7 @@ def run_client(cluster, relay, name, options):
         cluster.grant(OPERATOR, "append topic:*", "read topic:*", f"append producer:kafka/{OPERATOR}/*",
                       "topic-group kafka/*")
         cluster.grant(name, f"read topic:{name}", f"append topic:{name}-results", f"topic-group kafka/{name}",
-                      f"transaction kafka/{name}-*")
+                      f"transaction kafka/{name}-*", f"append producer:kafka/{name}/*")
     topics = Topics(cluster, name)
     environment = {"NAME": name, "PASSWORD": cluster.passwords[name], "KAFKA_BROKERS": cluster.bootstrap,
                    "PARTITIONS": str(RESULT_PARTITIONS)}

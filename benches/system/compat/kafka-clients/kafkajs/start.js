@@ -39,12 +39,18 @@ async function transact(producer, { partition, messages: inputs }, plans) {
   const messages = values.map((value) => ({ value: `${value} ${attempt}`, partition: value % Number(partitions) }));
   const offset = `${Number(inputs.at(-1).offset) + 1}`;
   const transaction = await producer.transaction();
-  await transaction.send({ topic: `${name}-results`, messages });
-  if (plan !== "abort-early") {
-    const topics = [{ topic: name, partitions: [{ partition, offset }] }];
-    await transaction.sendOffsets({ consumerGroupId: name, topics });
+  let commit = plan === "commit";
+  try {
+    await transaction.send({ topic: `${name}-results`, messages });
+    if (plan !== "abort-early") {
+      const topics = [{ topic: name, partitions: [{ partition, offset }] }];
+      await transaction.sendOffsets({ consumerGroupId: name, topics });
+    }
+  } catch (error) {
+    console.error(`aborting: ${error}`);
+    commit = false;
   }
-  if (plan === "commit") {
+  if (commit) {
     await transaction.commit();
     console.log("committed");
     return offset;

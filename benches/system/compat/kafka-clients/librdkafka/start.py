@@ -6,7 +6,6 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
 NAME = os.environ["NAME"]
 PARTITIONS = int(os.environ["PARTITIONS"])
-# Without a timeout, a transactional call may never return.
 TIMEOUT_S = 30
 COMMON = {
     "bootstrap.servers": os.environ["KAFKA_BROKERS"],
@@ -74,7 +73,9 @@ def transact(producer, consumer, messages):
 
 def transform():
     worker = os.environ["WORKER"]
-    producer = Producer(COMMON | {"client.id": worker, "transactional.id": worker})
+    # With the default strategy, `send_offsets_to_transaction` can block beyond its timeout, also on Kafka.
+    producer = Producer(COMMON | {"client.id": worker, "transactional.id": worker,
+                                  "metadata.recovery.strategy": "none"})
     producer.init_transactions(TIMEOUT_S)
     consumer = Consumer(COMMON | {"group.id": NAME, "auto.offset.reset": "earliest", "enable.auto.commit": False,
                                   "session.timeout.ms": 6000, "heartbeat.interval.ms": 1000})
