@@ -27,6 +27,7 @@ use super::{
     fetch::session::FetchSession,
     produce::{self, anonymous::AnonymousPipeline, failed_batches::FailedBatches, idempotent::ProducerCache},
     sasl,
+    transactions::connection_fencing::ConnectionFence,
     user::{Permissions, User},
     wire::request::{self, ProtocolError, Request},
 };
@@ -90,6 +91,7 @@ pub(super) struct Connection {
     pub(super) liveness: Liveness,
     pub(super) producers: ProducerCache,
     pub(super) failed_batches: FailedBatches,
+    pub(super) fence: ConnectionFence,
     pub(super) fetch_session: Mutex<FetchSession>,
     pub(super) anonymous_pipeline: AnonymousPipeline,
     /// One permit for each request that may be in flight.
@@ -131,6 +133,7 @@ pub(super) async fn serve_connection(
             liveness,
             producers: ProducerCache::default(),
             failed_batches: FailedBatches::default(),
+            fence: ConnectionFence::new(),
             fetch_session: Mutex::default(),
             anonymous_pipeline: AnonymousPipeline::default(),
             request_permits,

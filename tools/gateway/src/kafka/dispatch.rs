@@ -11,7 +11,7 @@ use super::{
     connection::Connection,
     fetch,
     groups::{self, membership, offsets},
-    list_offsets, produce, topics,
+    list_offsets, produce, topics, transactions,
     wire::request::{ProtocolError, Request, RequestHeader, api_versions},
 };
 
@@ -43,8 +43,30 @@ pub(super) async fn handle_request(
             &SaslAuthenticateResponse::default().with_error_code(ResponseError::IllegalSaslState.code()),
         ),
         Request::InitProducerId(it) => {
-            header.encode_response(&produce::init_producer_id(&it, connection.user.client.wall_clock_ms()))
+            header.encode_response(&transactions::init::init_producer_id(connection, it, version).await)
         }
+        Request::AddPartitionsToTxn(it) => {
+            header.encode_response(&transactions::begin::add_partitions(connection, it, version).await)
+        }
+        Request::AddOffsetsToTxn(it) => {
+            header.encode_response(&transactions::begin::add_offsets(connection, it, version).await)
+        }
+        Request::TxnOffsetCommit(it) => {
+            header.encode_response(&groups::txn_offset_commit::commit(connection, it, &header).await)
+        }
+        Request::EndTxn(it) => {
+            header.encode_response(&transactions::end::end_txn(connection, it, &header).await)
+        }
+        Request::ListTransactions(it) => {
+            header.encode_response(&transactions::admin::list(connection, it).await)
+        }
+        Request::DescribeTransactions(it) => {
+            header.encode_response(&transactions::admin::describe(connection, it).await)
+        }
+        Request::DescribeProducers(it) => {
+            header.encode_response(&transactions::admin::describe_producers(connection, it).await)
+        }
+
         Request::Produce(it) => produce::submit_produce_request(connection, header, it).await.await,
         Request::Fetch(it) => header.encode_response(&fetch::fetch(connection, it, version).await),
         Request::ListOffsets(it) => {

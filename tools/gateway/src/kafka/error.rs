@@ -4,7 +4,7 @@ use kafka_protocol::ResponseError;
 use sequor_client::{
     CallError, KvError, TailError,
     core::SubscriptionFailure,
-    protocol::{InvalidRequestPart, Rejection, TopicError},
+    protocol::{InvalidRequestPart, Rejection, TopicError, TransactionError},
     stored::DecodeError,
 };
 
@@ -53,6 +53,17 @@ impl From<Rejection> for KafkaError {
             | Rejection::StorageQuotaExceeded { .. } => {
                 Self::new_logged(ResponseError::PolicyViolation, text)
             }
+            Rejection::Transaction { reason } => {
+                let code = match reason {
+                    TransactionError::TooLarge { .. } | TransactionError::TooManyRuns => {
+                        ResponseError::InvalidRecord
+                    }
+                    TransactionError::TopicDeleted => ResponseError::TransactionAbortable,
+                    _ => ResponseError::InvalidProducerEpoch,
+                };
+                Self::new_logged(code, text)
+            }
+            Rejection::Unsupported { .. } => Self::new_logged(ResponseError::UnsupportedVersion, text),
             Rejection::SessionExpired | Rejection::DeadlinePassed { .. } => Self::unavailable(text),
             _ => Self::new_logged(ResponseError::UnknownServerError, text),
         }

@@ -8,8 +8,9 @@
 //! | `produce/`, `fetch/`, `list_offsets.rs` | appending and reading |
 //! | `topics/`, `cluster.rs` | metadata and administration |
 //! | `groups/` | consumer groups and committed offsets |
+//! | `transactions/` | transactional ids, and the end of a transaction |
 //! | `gateways.rs` | the gateways as Kafka's brokers |
-//! | `stored.rs` | the kinds of keys and their values |
+//! | `stored.rs`, `object_name.rs` | the kinds of keys, their names and their values |
 //! | `user.rs` | principals and their permissions |
 //!
 //! Each partition is a sequor topic, whose name identifies it throughout this module (`topics::partition_name`). All
@@ -25,10 +26,12 @@ mod fuzz;
 mod gateways;
 mod groups;
 mod list_offsets;
+mod object_name;
 mod produce;
 mod sasl;
 mod stored;
 mod topics;
+mod transactions;
 mod user;
 mod wire;
 

@@ -6,7 +6,7 @@ use sequor_client::{
     Client, KvError, Offset, Transaction,
     protocol::TopicId,
     stored::{
-        KeyKind, StoredType, StoredValue, find_undecodable_values,
+        KeyKind, Namespace, StoredType, StoredValue, find_undecodable_values,
         health::{self, HealthKeys, HealthReport, Problem},
         kinds,
     },
@@ -14,7 +14,11 @@ use sequor_client::{
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{groups::GROUP_TYPE, topics::config::TopicConfig};
+use super::{
+    groups::{GROUP_TYPE, pending_offsets::PendingOffsets},
+    topics::config::TopicConfig,
+    transactions::state::TransactionState,
+};
 use crate::server::{error_response::format_error_chain, registry::NAMESPACE};
 
 /// The members of a group. The group's ACL rule covers the key, so that a commit can compare it.
@@ -23,11 +27,17 @@ pub(super) const GROUP_MEMBERS: KeyKind = kinds::GROUP_COORDINATOR;
 pub(super) const TOPIC_CONFIG: KeyKind = NAMESPACE.kind("kafka-topic-config");
 /// The last [`ProducerSweep`].
 pub(super) const PRODUCER_SWEEP: KeyKind = NAMESPACE.kind("kafka-producer-sweep");
+/// The [`TransactionState`] of a transactional id. The key also owns its staged transaction.
+pub(super) const TRANSACTION_STATE: KeyKind = Namespace::new("transaction").kind("state");
+/// [`PendingOffsets`] of a group. The suffix is the transactional id.
+pub(super) const PENDING_OFFSETS: KeyKind = Namespace::GROUP.kind("pending-offsets");
 
 const STORED_TYPES: &[StoredType] = &[
     GROUP_TYPE,
     StoredType::new::<StoredTopicConfig>(TOPIC_CONFIG),
     StoredType::new::<ProducerSweep>(PRODUCER_SWEEP),
+    StoredType::new::<TransactionState>(TRANSACTION_STATE),
+    StoredType::new::<PendingOffsets>(PENDING_OFFSETS),
 ];
 
 /// Interval at which a gateway checks that it can decode the stored values.
@@ -97,6 +107,8 @@ mod tests {
     fn stored_values_match_their_golden_bytes() {
         add_golden_samples(GoldenSamples::default())
             .with(&SWEEP)
+            .with(&TransactionState::sample())
+            .with(&PendingOffsets::sample())
             .with(&StoredTopicConfig { topic: TopicId(7), config: TopicConfig::default() })
             .assert_matches_file(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
     }

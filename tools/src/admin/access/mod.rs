@@ -163,8 +163,19 @@ struct AclRuleJson<'a> {
 }
 
 /// The namespaces of sequor's own features.
-const NAMESPACES: [&str; 10] =
-    ["lock", "group", "ids", "once", "job", "cron", "reboot-lock", "migrate", "capture", "gateway"];
+const NAMESPACES: [&str; 11] = [
+    "lock",
+    "group",
+    "ids",
+    "once",
+    "job",
+    "cron",
+    "reboot-lock",
+    "migrate",
+    "capture",
+    "gateway",
+    "transaction",
+];
 
 fn parse_rule(text: &str) -> Result<AclRule, String> {
     text.trim().parse::<AclRule>().map_err(|error| error.to_string())

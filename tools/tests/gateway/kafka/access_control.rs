@@ -17,6 +17,7 @@ use super::{
     groups::Member,
     test_client::*,
     topics::{create, delete, partition_count},
+    transactional_producer::{COMMIT, HOUR_MS, NO_MEMBER, Producer},
 };
 use crate::gateway::{
     access_control::{rules, start_with_tokens},
@@ -141,4 +142,33 @@ async fn each_request_needs_the_documented_rules() {
     assert_eq!(create(kafka, "new", &[]).await, Err(TopicAuthorizationFailed));
     grant("manage topic:orders").await;
     assert_eq!(delete(kafka, "orders").await, Ok(()));
+}
+
+#[test]
+async fn transactions_need_the_documented_rules() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();
+    let args = [&KAFKA_LISTEN[..], &["--context", context.to_str().unwrap()]].concat();
+    let (gateway, _, admin) = start_with_tokens(&cluster, TOKENS, &args).await;
+    let grant = async |user, text| admin.acls().grant(user, &rules(text)).await.unwrap();
+    grant("gateway", "impersonate shop, gateway *").await;
+    grant("gateway", "read state, topic-group kafka/*, transaction kafka/*, append producer:kafka/*").await;
+    grant("shop", "append topic:orders, read topic:orders, append producer:kafka/shop/*").await;
+    let mut producer =
+        Producer::new(log_in(&gateway, "shop", "0123456789abcdef0123").await.unwrap(), "shop-1");
+
+    assert_eq!(producer.init(HOUR_MS).await, Err(TransactionalIdAuthorizationFailed));
+    grant("shop", "transaction kafka/shop-*").await;
+    assert_eq!(producer.init(HOUR_MS).await, Ok(0));
+    assert_eq!(producer.send("secret", "x").await, Err(TopicAuthorizationFailed));
+    assert_eq!(producer.send("orders", "x").await, Ok(0));
+    assert_eq!(producer.send_offset(NO_MEMBER, 1).await, Err(GroupAuthorizationFailed));
+    grant("shop", "topic-group kafka/billing").await;
+    assert_eq!(producer.send_offset(NO_MEMBER, 1).await, Ok(()));
+    assert_eq!(producer.kafka.committed_offset("billing").await, Err(UnstableOffsetCommit));
+    assert_eq!(producer.end(COMMIT).await, Ok(()));
+
+    admin.acls().revoke("shop", &rules("transaction kafka/shop-*")).await.unwrap();
+    assert_eq!(producer.produce("orders", "y").await, Err(TransactionalIdAuthorizationFailed));
+    assert_eq!(producer.end(COMMIT).await, Err(TransactionalIdAuthorizationFailed));
 }

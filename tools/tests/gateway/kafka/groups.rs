@@ -67,7 +67,7 @@ impl Member {
         Ok(Self { id: joined.member_id.to_string(), generation: joined.generation_id })
     }
 
-    fn id_and_generation(&self) -> (&str, i32) {
+    pub(super) fn id_and_generation(&self) -> (&str, i32) {
         (&self.id, self.generation)
     }
 

@@ -6,3 +6,6 @@ mod groups;
 mod produce;
 pub(crate) mod test_client;
 mod topics;
+mod transactional_offsets;
+mod transactional_producer;
+mod transactions;

@@ -4,9 +4,7 @@ use bytes::BytesMut;
 use futures_util::future::join_all;
 use kafka_protocol::{
     ResponseError::*,
-    messages::{
-        ApiVersionsRequest, FindCoordinatorRequest, InitProducerIdRequest, ProduceRequest, TransactionalId,
-    },
+    messages::{ApiVersionsRequest, InitProducerIdRequest, ProduceRequest},
     records::{Compression, RecordBatchEncoder, RecordEncodeOptions},
 };
 use sequor_broker::testing::Cluster;
@@ -180,23 +178,13 @@ async fn a_batch_of_kafkas_default_maximum_is_stored_and_a_larger_one_is_rejecte
 }
 
 #[test]
-async fn transactions_are_refused_at_once() {
+async fn transactional_batch_needs_a_transactional_id() {
     let (_cluster, gateway, native) = start().await;
     let mut kafka = KafkaClient::connect(&gateway).await;
-    let found =
-        kafka.call(2, &FindCoordinatorRequest::default().with_key(to_str_bytes("tx")).with_key_type(1)).await;
-    assert!(found.error_message.unwrap().contains("does not support Kafka transactions"));
-
-    let request =
-        InitProducerIdRequest::default().with_transactional_id(Some(TransactionalId(to_str_bytes("tx"))));
     let mut batch = records((9, 0, 0), &["a"]);
     batch[0].transactional = true;
     kafka.send(8, &produce_request("t", &batch)).await;
     assert_eq!(kafka.receive_offset().await, Err(TransactionalIdAuthorizationFailed));
-    assert_eq!(
-        error_code_to_result(kafka.call(4, &request).await.error_code, ()),
-        Err(TransactionalIdAuthorizationFailed)
-    );
     assert_eq!(native.topics().get("t").await.unwrap(), None);
 }
 

@@ -204,13 +204,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> KafkaClient<S> {
         error_code_to_result(self.call(9, &request).await.topics[0].partitions[0].error_code, ())
     }
 
-    /// Returns the committed offset of the topic `orders`, and its metadata.
+    /// Returns the committed offset of the topic `orders`, and its metadata. It requires a stable offset.
     pub(crate) async fn committed_offset(&mut self, group: &str) -> Result<(i64, String)> {
         let topic = OffsetFetchRequestTopic::default()
             .with_name(to_topic_name("orders"))
             .with_partition_indexes(vec![0]);
         let request = OffsetFetchRequest::default()
             .with_group_id(GroupId(to_str_bytes(group)))
+            .with_require_stable(true)
             .with_topics(Some(vec![topic]));
         let partition = self.call(7, &request).await.topics.remove(0).partitions.remove(0);
         error_code_to_result(

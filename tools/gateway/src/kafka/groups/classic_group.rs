@@ -191,24 +191,30 @@ impl ClassicGroup {
         Ok(())
     }
 
-    /// Checks that the caller may commit an offset of a partition. A member may still commit one that it has just given
-    /// up, until another member owns it.
+    /// Checks that the caller may commit an offset of a partition outside a transaction.
     pub(super) fn validate_offset_commit(
         &mut self,
         caller: Caller<'_>,
         partition: &str,
         now: Instant,
     ) -> Result<()> {
+        if self.phase == Phase::Syncing {
+            self.member_in_generation(caller)?.session.last_contact.at = now;
+            return Err(ResponseError::RebalanceInProgress);
+        }
+        self.validate_owner(caller, partition, now)
+    }
+
+    /// Checks that the caller is a member, and that no other member has taken the partition from it.
+    pub(super) fn validate_owner(&mut self, caller: Caller<'_>, partition: &str, now: Instant) -> Result<()> {
         let member = self.member_in_generation(caller)?;
         member.session.last_contact.at = now;
-        let is_owner = member.owned.contains(partition);
-        match self.phase {
-            Phase::Syncing => Err(ResponseError::RebalanceInProgress),
-            _ if !is_owner && self.members.values().any(|other| other.owned.contains(partition)) => {
-                Err(ResponseError::IllegalGeneration)
-            }
-            _ => Ok(()),
+        if !member.owned.contains(partition)
+            && self.members.values().any(|other| other.owned.contains(partition))
+        {
+            return Err(ResponseError::IllegalGeneration);
         }
+        Ok(())
     }
 
     /// Removes the members that are gone, and those that hold up a rebalance for longer than its timeout.

@@ -8,7 +8,6 @@ use kafka_protocol::{
         consumer_group_heartbeat_response::{Assignment, TopicPartitions},
     },
 };
-use regex::RegexBuilder;
 use sequor_client::protocol::TopicAccess;
 
 use super::{
@@ -19,6 +18,7 @@ use super::{
 use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
+    object_name::compile_pattern,
     topics::{is_kafka_topic, partition_names, topic_uuid},
     user::Permissions,
 };
@@ -30,8 +30,6 @@ const HEARTBEAT_INTERVAL_MS: i32 = 3000;
 const SESSION_TIMEOUT_MS: i32 = 45_000;
 /// The names of Kafka's assignors.
 const ASSIGNORS: [&str; 2] = ["uniform", "range"];
-/// Maximum size of a compiled pattern in bytes.
-const PATTERN_BYTES_MAX: usize = 1 << 20;
 
 pub(in crate::kafka) async fn heartbeat(
     connection: &Connection,
@@ -128,11 +126,7 @@ pub(super) async fn resolve_subscription(
     let mut topics: Vec<_> =
         try_join_all(lookups).await.map_err(unavailable)?.into_iter().flatten().collect();
     if !subscription.pattern.is_empty() {
-        let pattern = RegexBuilder::new(&format!("^(?:{})$", subscription.pattern))
-            .size_limit(PATTERN_BYTES_MAX)
-            .build();
-        let pattern = pattern
-            .map_err(|error| KafkaError::new(ResponseError::InvalidRegularExpression, error.to_string()))?;
+        let pattern = compile_pattern(&subscription.pattern)?;
         let all = server.users.gateway_user.client.topics().list("").await.map_err(unavailable)?.into_iter();
         topics.extend(all.filter(|it| {
             is_kafka_topic(&it.name)

@@ -4,7 +4,7 @@
 //! store a change or commit an offset. The other one drops its copy, and sends its clients to the other.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::Poll,
     time::{Duration, Instant},
@@ -21,12 +21,13 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{group::Group, group_id::GroupId};
+use super::{group::Group, group_id::GroupId, handover::end_pending_transactions};
 use crate::kafka::{
     connection::Liveness,
     error::{KafkaError, Result},
     gateways::{Gateways, responsible_gateway},
     stored::GROUP_MEMBERS,
+    transactions::{ATTEMPTS_MAX, contention_error},
 };
 
 /// Interval at which members are expired in a group without requests.
@@ -39,45 +40,57 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct StoredGroup {
     pub(super) group: Group,
     pub(super) revision: Revision,
-    /// The partitions that have an owner key.
-    owned_partitions: BTreeSet<String>,
+    /// The partitions that have an owner key, with the ids of the members that own them.
+    owners: BTreeMap<String, String>,
 }
 
 impl StoredGroup {
     pub(super) async fn load(kv: &Kv, id: &GroupId) -> Result<Self> {
         let Some(item) = kv.get(id.members_key()).await? else { return Ok(Self::default()) };
         let group = Group::decode(&item)?;
-        Ok(Self { owned_partitions: owned_partitions(&group), group, revision: item.modified })
+        Ok(Self { owners: partition_owners(&group), group, revision: item.modified })
     }
 
     async fn store(&mut self, kv: &Kv, id: &GroupId) -> Result<()> {
-        let owned = owned_partitions(&self.group);
+        let owners = partition_owners(&self.group);
         let members = if self.group.is_empty() {
             Op::delete(KeyRange::One(id.members_key()))
         } else {
             Op::put(id.members_key(), self.group.encode())
         };
-        let gained = owned
-            .difference(&self.owned_partitions)
-            .map(|partition| Op::put(id.partition_owner_key(partition), ""));
-        let lost = self
-            .owned_partitions
-            .difference(&owned)
-            .map(|partition| Op::delete(KeyRange::One(id.partition_owner_key(partition))));
-        let transaction = Transaction::new().when(group_unchanged_compare(id, self.revision)).then(members);
-        let done = kv.transact(gained.chain(lost).fold(transaction, Transaction::then)).await?;
-        if done.failed_compare.is_some() {
-            return Err(ResponseError::NotCoordinator.into());
-        }
+        let gained = owners.keys().filter(|partition| !self.owners.contains_key(*partition));
+        let gained = gained.map(|partition| Op::put(id.partition_owner_key(partition), ""));
+        let lost = self.owners.keys().filter(|partition| !owners.contains_key(*partition));
+        let lost = lost.map(|partition| Op::delete(KeyRange::One(id.partition_owner_key(partition))));
+        let writes = Transaction::new().when(group_unchanged_compare(id, self.revision)).then(members);
+        let writes = gained.chain(lost).fold(writes, Transaction::then);
 
-        self.revision = if self.group.is_empty() { Revision(0) } else { done.revision };
-        self.owned_partitions = owned;
-        Ok(())
+        let mut new_owners = owners.clone();
+        new_owners.retain(|partition, member| self.owners.get(partition) != Some(member));
+        let started_at = Instant::now();
+        for _ in 0..ATTEMPTS_MAX {
+            let mut writes = writes.clone();
+            if !new_owners.is_empty() {
+                writes = writes.when(end_pending_transactions(kv, id, &new_owners, started_at).await?);
+            }
+            let done = kv.transact(writes).await?;
+            match done.failed_compare.map(|failed| failed.compare) {
+                None => {
+                    self.revision = if self.group.is_empty() { Revision(0) } else { done.revision };
+                    self.owners = owners;
+                    return Ok(());
+                }
+                Some(0) => return Err(ResponseError::NotCoordinator.into()),
+                Some(_) => {}
+            }
+        }
+        Err(contention_error())
     }
 }
 
-fn owned_partitions(group: &Group) -> BTreeSet<String> {
-    group.summary().members.into_iter().flat_map(|member| member.owned_partitions).collect()
+fn partition_owners(group: &Group) -> BTreeMap<String, String> {
+    let members = group.summary().members.into_iter();
+    members.flat_map(|member| member.owned_partitions.into_iter().zip(std::iter::repeat(member.id))).collect()
 }
 
 /// Returns the condition that a group's key still has this revision.

@@ -189,6 +189,24 @@ impl Group {
             Self::Consumer(group) => group.validate_offset_commit(caller, partition),
         }
     }
+
+    /// Checks that a transaction may commit an offset of a partition. As in Kafka, it need not name a member, and it may
+    /// commit during a rebalance. `handover.rs` ends it before another member gets the partition.
+    pub(super) fn validate_transactional_commit(
+        &mut self,
+        caller: Caller<'_>,
+        partition: &str,
+        now: Instant,
+    ) -> Result<()> {
+        let validated = match self {
+            _ if caller.member_id.is_empty() && caller.generation < 0 => Ok(()),
+            Self::Classic(group) => group.validate_owner(caller, partition, now),
+            Self::Consumer(group) => group.validate_offset_commit(caller, partition),
+        };
+        validated.map_err(|code| {
+            if code == ResponseError::StaleMemberEpoch { ResponseError::IllegalGeneration } else { code }
+        })
+    }
 }
 
 /// Adds a group of each protocol to the golden samples.

@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use sequor_client::{
     KeyRange,
     protocol::{
@@ -14,32 +13,30 @@ use sequor_client::{
     },
     stored::{KeyKind, groups::STATE, kinds},
 };
+use serde::{Deserialize, Serialize};
 
 use crate::kafka::{
     error::{KafkaError, Result},
-    stored::GROUP_MEMBERS,
+    object_name::{self, PREFIX},
+    stored::{GROUP_MEMBERS, PENDING_OFFSETS},
+    transactions::transactional_id::TransactionalId,
 };
 
-const PREFIX: &str = "kafka/";
-/// The characters that are percent-encoded in a group's name, apart from those that are not ASCII.
-const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'*').add(b',').add(b' ');
 /// Maximum length of an encoded name in bytes, so that it fits into a key together with a partition.
 const NAME_BYTES_MAX: usize = 3500;
 
 /// A Kafka group. It holds `kafka/` and the encoded name.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct GroupId(String);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(in crate::kafka) struct GroupId(String);
 
 impl GroupId {
     /// # Errors
     /// Returns `InvalidGroupId` if the name is empty or too long.
-    pub(super) fn new(name: &str) -> Result<Self> {
-        let encoded = utf8_percent_encode(name, ESCAPED).to_string();
-        if !(1..=NAME_BYTES_MAX).contains(&encoded.len()) {
+    pub(in crate::kafka) fn new(name: &str) -> Result<Self> {
+        object_name::encode(name, NAME_BYTES_MAX).map(Self).ok_or_else(|| {
             let text = format!("a group id must have 1 to {NAME_BYTES_MAX} bytes after percent-encoding");
-            return Err(KafkaError::new(ResponseError::InvalidGroupId, text));
-        }
-        Ok(Self(format!("{PREFIX}{encoded}")))
+            KafkaError::new(ResponseError::InvalidGroupId, text)
+        })
     }
 
     /// Splits the name of one of sequor's consumer groups into the Kafka group and the partition.
@@ -61,7 +58,7 @@ impl GroupId {
 
     /// Returns the name as Kafka clients know it.
     pub(super) fn kafka_name(&self) -> String {
-        percent_decode_str(&self.0[PREFIX.len()..]).decode_utf8_lossy().into_owned()
+        object_name::decode(&self.0)
     }
 
     pub(super) fn as_str(&self) -> &str {
@@ -69,7 +66,7 @@ impl GroupId {
     }
 
     /// Returns the rule that allows using the group.
-    pub(super) fn required_acl_rule(&self) -> AclRule {
+    pub(in crate::kafka) fn required_acl_rule(&self) -> AclRule {
         AclRule::TopicGroup(self.as_str().into())
     }
 
@@ -86,6 +83,10 @@ impl GroupId {
 
     pub(super) fn members_key(&self) -> Bytes {
         GROUP_MEMBERS.key(&self.0)
+    }
+
+    pub(in crate::kafka) fn pending_offsets_key(&self, transaction: &TransactionalId) -> Bytes {
+        PENDING_OFFSETS.key_with_suffix(&self.0, transaction.as_str())
     }
 
     pub(super) fn committed_offset_key(&self, partition: &str) -> Bytes {

@@ -28,6 +28,7 @@ use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
     gateways::responsible_gateway,
+    transactions::transactional_id::TransactionalId,
     wire::consumer_protocol::decode_subscription,
 };
 
@@ -86,8 +87,8 @@ pub(in crate::kafka) fn find_coordinator(
 
 fn coordinator_of(connection: &Connection, key_type: i8, key: StrBytes) -> Coordinator {
     let found = match key_type {
-        GROUP_KEY => GroupId::new(&key),
-        TRANSACTION_KEY => Err(KafkaError::transactions_unsupported()),
+        GROUP_KEY => GroupId::new(&key).map(|id| id.as_str().to_owned()),
+        TRANSACTION_KEY => TransactionalId::new(&key).map(|id| id.as_str().to_owned()),
         _ => Err(ResponseError::InvalidRequest.into()),
     };
     let result = Coordinator::default()

@@ -3,12 +3,14 @@
 //! ```text
 //!   membership.rs, consumer_heartbeat.rs ──► coordinator.rs ──► group.rs ──► classic_group.rs, consumer_group.rs
 //!   offsets.rs, admin.rs ──► offset_store.rs
+//!   txn_offset_commit.rs, handover.rs ──► pending_offsets.rs
 //! ```
 //!
 //! The groups are state machines without I/O. Their coordinator stores a group's state before any member sees it, so
 //! another gateway can take over without a rebalance.
 //!
-//! Invariant: an offset is committed only if the stored state allows it at the revision of the commit.
+//! Invariant: an offset is committed only if the stored state allows it at the revision of the commit. For a
+//! transaction, that is the revision of its `TxnOffsetCommit`, and the partition gets no new owner until it has ended.
 
 pub(super) mod admin;
 mod assignor;
@@ -17,11 +19,14 @@ mod consumer_group;
 pub(super) mod consumer_heartbeat;
 pub(super) mod coordinator;
 mod group;
-mod group_id;
+pub(super) mod group_id;
+mod handover;
 mod member;
 pub(super) mod membership;
 pub(super) mod offset_store;
 pub(super) mod offsets;
+pub(super) mod pending_offsets;
+pub(super) mod txn_offset_commit;
 
 pub(super) use group::GROUP_TYPE;
 #[cfg(test)]

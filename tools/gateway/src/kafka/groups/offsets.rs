@@ -10,7 +10,6 @@ use kafka_protocol::{
     messages::{
         OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
         OffsetFetchRequest, OffsetFetchResponse, TopicName,
-        offset_commit_request::OffsetCommitRequestPartition,
         offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic},
         offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
         offset_fetch_response::{
@@ -21,17 +20,18 @@ use kafka_protocol::{
 };
 use sequor_client::{
     Transaction,
-    protocol::{AclRule, TopicAccess},
+    protocol::{AclRule, TopicAccess, TopicId},
 };
 
 use super::{
     authorize_group, coordinator::group_unchanged_compare, group::Group, group_id::GroupId, member::Caller,
-    offset_store,
+    offset_store, pending_offsets::fetch_pending_transactions,
 };
 use crate::kafka::{
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
     topics::{fetch_topic_info, partition_name, topic_uuid},
+    user::Permissions,
     wire::consumer_protocol::{decode_subscription, group_by_topic},
 };
 
@@ -40,18 +40,35 @@ const METADATA_BYTES_MAX: usize = 4096;
 /// Maximum number of attempts to commit while the group keeps changing.
 const ATTEMPTS_MAX: usize = 4;
 
+/// One offset of an `OffsetCommit` or a `TxnOffsetCommit` request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RequestedOffset<'a> {
+    pub(super) topic: &'a str,
+    pub(super) index: i32,
+    pub(super) offset: i64,
+    pub(super) metadata: &'a str,
+}
+
+/// Returns the error code of each partition of a commit, in order.
+pub(super) fn partition_error_codes(results: Result<Vec<Result<()>>>) -> impl Iterator<Item = i16> {
+    let results = results.map_err(KafkaError::into_coordinator_error);
+    (0..).map(move |index| results.as_ref().map_or(results.error_code(), |each| each[index].error_code()))
+}
+
 pub(in crate::kafka) async fn commit(
     connection: &Connection,
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
-    let partitions =
-        request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (topic.name.as_str(), it)));
-    let partitions: Vec<_> = partitions.collect();
-    let results = commit_allowed_offsets(connection, &request, &partitions)
-        .await
-        .map_err(KafkaError::into_coordinator_error);
-    let mut codes =
-        (0..).map(|index| results.as_ref().map_or(results.error_code(), |each| each[index].error_code()));
+    let requested = request.topics.iter().flat_map(|topic| {
+        topic.partitions.iter().map(|it| RequestedOffset {
+            topic: &topic.name,
+            index: it.partition_index,
+            offset: it.committed_offset,
+            metadata: it.committed_metadata.as_deref().unwrap_or_default(),
+        })
+    });
+    let requested: Vec<_> = requested.collect();
+    let mut codes = partition_error_codes(commit_allowed_offsets(connection, &request, &requested).await);
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut codes).map(|(partition, code)| {
             OffsetCommitResponsePartition::default()
@@ -69,7 +86,7 @@ pub(in crate::kafka) async fn commit(
 async fn commit_allowed_offsets(
     connection: &Connection,
     request: &OffsetCommitRequest,
-    partitions: &[(&str, &OffsetCommitRequestPartition)],
+    requested: &[RequestedOffset<'_>],
 ) -> Result<Vec<Result<()>>> {
     let user = &connection.user;
     let coordinator = &connection.server.coordinator;
@@ -79,56 +96,29 @@ async fn commit_allowed_offsets(
     let caller = Caller { member_id, instance_id, generation: request.generation_id_or_member_epoch };
 
     let before = offset_store::read_offsets_with_metadata(&user.kv, &id).await?;
-    let mut topics = BTreeMap::new();
-    let mut validated = Vec::new();
-    for &(topic, partition) in partitions {
-        let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
-        let validate = async {
-            permissions.require(&AclRule::Topic(TopicAccess::Read, topic.into()))?;
-            let name = partition_name(topic, partition.partition_index)?;
-            if metadata.len() > METADATA_BYTES_MAX {
-                return Err(ResponseError::OffsetMetadataTooLarge.into());
-            }
-            // A topic cannot be deleted while it has a committed offset.
-            if !before.contains_key(&name) {
-                let info = match topics.entry(topic) {
-                    Entry::Occupied(known) => known.into_mut(),
-                    Entry::Vacant(new) => {
-                        let found = fetch_topic_info(&user.client, topic).await;
-                        new.insert(found.map_err(KafkaError::into_coordinator_error)?)
-                    }
-                };
-                let topic_id = topic_uuid(connection.server.timeline_hash, info.id).as_u128();
-                let is_outdated = |group: &mut Group| {
-                    group
-                        .as_consumer_group()
-                        .is_some_and(|it| it.owns_deleted_partition(member_id, &name, topic_id))
-                };
-                if partition.partition_index > info.subtopic_count as i32
-                    || coordinator.update_group(&id, is_outdated).await?.0
-                {
-                    return Err(ResponseError::UnknownTopicOrPartition.into());
-                }
-            }
-            let commit = (partition.committed_offset, metadata);
-            let ops =
-                offset_store::commit_ops(&id, &name, commit, before.get(&name), user.client.wall_clock_ms());
-            Ok((name, ops))
-        };
-        validated.push(validate.await);
-    }
+    let has_offset = |partition: &str| before.contains_key(partition);
+    let validated =
+        validate_partitions(connection, &id, &permissions, member_id, requested, has_offset).await;
+    let now_ms = user.client.wall_clock_ms();
 
     for _ in 0..ATTEMPTS_MAX {
         let mut ops_by_partition = BTreeMap::new();
         let (results, revision) = coordinator
             .update_group(&id, |group| {
-                let check = |commit: &Result<(String, Vec<_>)>| {
-                    let (name, ops) = commit.clone()?;
+                let results = requested.iter().zip(validated.clone()).map(|(it, validated)| {
+                    let (name, _) = validated?;
                     group.validate_offset_commit(caller, &name, Instant::now())?;
+                    let ops = offset_store::commit_ops(
+                        &id,
+                        &name,
+                        (it.offset, it.metadata),
+                        before.get(&name),
+                        now_ms,
+                    );
                     ops_by_partition.insert(name, ops);
                     Ok(())
-                };
-                validated.iter().map(check).collect()
+                });
+                results.collect()
             })
             .await?;
         if ops_by_partition.values().all(Vec::is_empty) {
@@ -148,6 +138,52 @@ async fn commit_allowed_offsets(
     Err(ResponseError::CoordinatorLoadInProgress.into())
 }
 
+/// Checks that each partition exists and may be read, and returns its name and the id of its topic. A topic cannot be
+/// deleted while it has a committed offset, so it is not looked up for a partition that `has_offset`.
+pub(super) async fn validate_partitions(
+    connection: &Connection,
+    id: &GroupId,
+    permissions: &Permissions,
+    member_id: &str,
+    requested: &[RequestedOffset<'_>],
+    has_offset: impl Fn(&str) -> bool,
+) -> Vec<Result<(String, Option<TopicId>)>> {
+    let mut topics = BTreeMap::new();
+    let mut validated = Vec::new();
+    for &RequestedOffset { topic, index, metadata, .. } in requested {
+        let validate = async {
+            permissions.require(&AclRule::Topic(TopicAccess::Read, topic.into()))?;
+            let name = partition_name(topic, index)?;
+            if metadata.len() > METADATA_BYTES_MAX {
+                return Err(ResponseError::OffsetMetadataTooLarge.into());
+            }
+            if has_offset(&name) {
+                return Ok((name, None));
+            }
+
+            let info = match topics.entry(topic) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(fetch_topic_info(&connection.user.client, topic).await),
+            };
+            let info = info.as_ref().map_err(|error| error.clone().into_coordinator_error())?;
+            let topic_id = topic_uuid(connection.server.timeline_hash, info.id).as_u128();
+            let is_outdated = |group: &mut Group| {
+                group
+                    .as_consumer_group()
+                    .is_some_and(|it| it.owns_deleted_partition(member_id, &name, topic_id))
+            };
+            if index > info.subtopic_count as i32
+                || connection.server.coordinator.update_group(id, is_outdated).await?.0
+            {
+                return Err(ResponseError::UnknownTopicOrPartition.into());
+            }
+            Ok((name, Some(info.id)))
+        };
+        validated.push(validate.await);
+    }
+    validated
+}
+
 /// Any gateway serves this request, because it reads only the cluster. A user with only `read state` gets no metadata.
 pub(in crate::kafka) async fn fetch(
     connection: &Connection,
@@ -158,7 +194,7 @@ pub(in crate::kafka) async fn fetch(
         let topics = request
             .topics
             .map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)).collect());
-        return fetch_group(connection, &request.group_id, topics).await;
+        return fetch_group(connection, &request.group_id, topics, request.require_stable).await;
     }
 
     let mut groups = Vec::new();
@@ -166,8 +202,10 @@ pub(in crate::kafka) async fn fetch(
         let topics =
             group.topics.map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)).collect());
         groups.push(
-            to_batched_response(fetch_group(connection, &group.group_id, topics).await)
-                .with_group_id(group.group_id),
+            to_batched_response(
+                fetch_group(connection, &group.group_id, topics, request.require_stable).await,
+            )
+            .with_group_id(group.group_id),
         );
     }
     OffsetFetchResponse::default().with_groups(groups)
@@ -188,21 +226,35 @@ fn to_batched_response(response: OffsetFetchResponse) -> OffsetFetchResponseGrou
     OffsetFetchResponseGroup::default().with_error_code(response.error_code).with_topics(topics.collect())
 }
 
-/// Returns the offsets of the `wanted` partitions, or all offsets of the group.
+/// Returns the offsets of the `wanted` partitions, or all offsets of the group. With `requires_stable`, a partition
+/// with pending offsets gets `UnstableOffsetCommit`, which clients retry (KIP-447).
 async fn fetch_group(
     connection: &Connection,
     group: &str,
     wanted: Option<Vec<(TopicName, Vec<i32>)>>,
+    requires_stable: bool,
 ) -> OffsetFetchResponse {
+    let mut unstable = BTreeSet::new();
     let committed = async {
         let id = GroupId::new(group)?;
         let permissions = connection.fetch_permissions().await?;
         let kv = &connection.user.kv;
-        if permissions.allows(&AclRule::ReadState) && !permissions.allows(&id.required_acl_rule()) {
-            return offset_store::read_offsets(kv, &id).await;
+        let is_monitor =
+            permissions.allows(&AclRule::ReadState) && !permissions.allows(&id.required_acl_rule());
+        if !is_monitor {
+            permissions.require(&id.required_acl_rule())?;
         }
-        permissions.require(&id.required_acl_rule())?;
-        offset_store::read_offsets_with_metadata(kv, &id).await
+        // The pending offsets are read first. Otherwise both reads could miss a transaction that commits between them.
+        if requires_stable {
+            let (pending, _) =
+                fetch_pending_transactions(&connection.server.users.gateway_user.kv, &id).await?;
+            unstable.extend(pending.into_iter().flat_map(|it| it.offsets.0.into_keys()));
+        }
+        if is_monitor {
+            offset_store::read_offsets(kv, &id).await
+        } else {
+            offset_store::read_offsets_with_metadata(kv, &id).await
+        }
     };
 
     let committed = committed.await.map_err(KafkaError::into_coordinator_error);
@@ -211,7 +263,11 @@ async fn fetch_group(
     let wanted = wanted.unwrap_or_else(|| Vec::from_iter(group_by_topic(committed.keys())));
     let topics = wanted.into_iter().map(|(name, indexes)| {
         let partitions = indexes.into_iter().map(|index| {
-            let found = partition_name(&name, index).ok().and_then(|name| committed.get(&name));
+            let partition = partition_name(&name, index).unwrap_or_default();
+            let is_unstable = unstable.contains(&partition);
+            let error_code =
+                if is_unstable { ResponseError::UnstableOffsetCommit.code() } else { error_code };
+            let found = committed.get(&partition).filter(|_| !is_unstable);
             OffsetFetchResponsePartition::default()
                 .with_partition_index(index)
                 .with_committed_offset(found.map_or(-1, offset_store::CommittedOffset::offset))

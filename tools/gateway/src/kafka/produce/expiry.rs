@@ -14,7 +14,10 @@ use sequor_client::{
 use tokio::time::sleep;
 
 use super::idempotent::{EpochStart, NAME_PREFIX};
-use crate::kafka::stored::{PRODUCER_SWEEP, ProducerSweep};
+use crate::kafka::{
+    stored::{PRODUCER_SWEEP, ProducerSweep},
+    transactions,
+};
 use crate::server::error_response::format_error_chain;
 
 /// Minimum time between two sweeps, in milliseconds.
@@ -28,7 +31,7 @@ const HOURS_PERIOD: i64 = (1 << (63 - RANDOM_BITS)) - 1;
 const HOUR_MS: i64 = 3_600_000;
 
 /// Returns a new producer id.
-pub(super) fn new_producer_id(now_ms: i64) -> i64 {
+pub(in crate::kafka) fn new_producer_id(now_ms: i64) -> i64 {
     let hour = 1 + (now_ms / HOUR_MS).rem_euclid(HOURS_PERIOD);
     hour << RANDOM_BITS | rand::random_range(0..1_i64 << RANDOM_BITS)
 }
@@ -54,12 +57,13 @@ pub(in crate::kafka) async fn run_expiry_sweeps(client: &Client) {
 }
 
 async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
+    let kv = client.kv();
+    let has_transactional_ids = transactions::expiry::has_transactional_ids(&kv).await?;
     let first = client.producers().list(NAME_PREFIX, 2).await?.producers;
-    if !first.iter().any(|producer| producer.name.starts_with(NAME_PREFIX)) {
+    if !has_transactional_ids && !first.iter().any(|producer| producer.name.starts_with(NAME_PREFIX)) {
         return Ok(());
     }
 
-    let kv = client.kv();
     let end = client.end().await?.end;
     let key = PRODUCER_SWEEP.key("last");
     let stored = kv.get(key.clone()).await?;
@@ -75,6 +79,9 @@ async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
     };
     if let (CasResult::Written { .. }, Some(last)) = (replaced, last) {
         delete_idle_producers(client, last.log_end).await?;
+        if has_transactional_ids {
+            transactions::expiry::sweep(&kv, now_ms).await?;
+        }
     }
     Ok(())
 }
@@ -134,10 +141,10 @@ mod tests {
         let client = &Client::connect(&cluster.client_config()).await.unwrap();
         let append = async |name, sequence| {
             let mut batch = BatchBuilder::new();
-            let sequence = ProducerSequence { producer_id: 1, epoch: 0, sequence };
+            let sequence = ProducerSequence { producer_id: 1, epoch: 0, sequence, is_transactional: false };
             batch.push(&Record::new("x")).unwrap();
             let batch = Batch::parse(batch.seal(ProducerId(0), Epoch(0), Sequence(0))).unwrap();
-            reload_producer_and_append(client, name, sequence, batch, Ok(())).await.unwrap();
+            reload_producer_and_append(client, name, sequence, batch, Ok(()), None).await.unwrap();
         };
 
         let names_after_sweep = async |now_ms| {

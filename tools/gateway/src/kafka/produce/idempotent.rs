@@ -12,12 +12,13 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use futures_util::future::Either;
 use kafka_protocol::ResponseError;
 use sequor_client::{
     CallError, Client,
     protocol::{
         AppendRequest, AppendResponse, Epoch, Instance, OpenProducerRequest, ProducerId, ProducerInfo,
-        Rejection, Sequence, batch::Batch, limits::NAME_BYTES_MAX,
+        Rejection, Sequence, StageRequest, TransactionError, batch::Batch, limits::NAME_BYTES_MAX,
     },
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -26,6 +27,7 @@ use super::{PendingAppend, append_request};
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
+    transactions::staging::StagingPermit,
     wire::record_batch::ProducerSequence,
 };
 
@@ -146,12 +148,27 @@ impl ProducerCache {
     }
 }
 
+/// Queues a batch for the brokers, which stage it if there is a permit. Returns the future of the response.
+async fn start_write<'a>(
+    client: &'a Client,
+    append: AppendRequest,
+    staging: Option<&StagingPermit>,
+) -> impl Future<Output = Result<AppendResponse, CallError>> + use<'a> {
+    match staging {
+        Some(permit) => {
+            Either::Left(client.start_call(StageRequest { target: permit.target(), append }).await)
+        }
+        None => Either::Right(client.start_call(append).await),
+    }
+}
+
 /// Sends a batch to the brokers, without waiting for the earlier batches of the connection if its producer is cached.
 /// The returned future must be awaited after those of the earlier batches.
 pub(super) async fn submit_idempotent_batch<'a>(
     connection: &'a Connection,
     sequence: ProducerSequence,
     batch: Batch,
+    staging: Option<StagingPermit>,
 ) -> Result<PendingAppend<'a>> {
     let client = &connection.user.client;
     let cache = &connection.producers;
@@ -168,7 +185,7 @@ pub(super) async fn submit_idempotent_batch<'a>(
         None if (sequence.epoch, sequence.sequence) == (0, 0) => {
             let client = client.clone();
             let task = tokio::spawn(async move {
-                (reload_producer_and_append(&client, &name, sequence, batch, Ok(())).await, name)
+                (reload_producer_and_append(&client, &name, sequence, batch, Ok(()), staging).await, name)
             });
             return Ok(Box::pin(async move {
                 let (result, name) = task.await.map_err(|_| ResponseError::RequestTimedOut)?;
@@ -185,7 +202,7 @@ pub(super) async fn submit_idempotent_batch<'a>(
         }
     };
     let (batch, request) = state.number_batch(batch, sequence.sequence);
-    let attempt = client.start_call(request).await;
+    let attempt = start_write(client, request, staging.as_ref()).await;
 
     Ok(Box::pin(async move {
         let result = attempt.await;
@@ -200,7 +217,9 @@ pub(super) async fn submit_idempotent_batch<'a>(
             Err(CallError::Rejected(rejection))
                 if is_stale_producer_state(&rejection) || is_out_of_order(&rejection) =>
             {
-                Ok(reload_producer_and_append(client, &name, sequence, batch, check_start()).await?.0)
+                Ok(reload_producer_and_append(client, &name, sequence, batch, check_start(), staging)
+                    .await?
+                    .0)
             }
             result => Ok(result?),
         }
@@ -208,7 +227,13 @@ pub(super) async fn submit_idempotent_batch<'a>(
 }
 
 fn is_stale_producer_state(rejection: &Rejection) -> bool {
-    matches!(rejection, Rejection::Fenced { .. } | Rejection::SessionExpired | Rejection::UnknownProducer)
+    matches!(
+        rejection,
+        Rejection::Fenced { .. }
+            | Rejection::SessionExpired
+            | Rejection::UnknownProducer
+            | Rejection::Transaction { reason: TransactionError::OwnerChanged }
+    )
 }
 
 fn is_out_of_order(rejection: &Rejection) -> bool {
@@ -227,11 +252,15 @@ pub(super) async fn reload_producer_and_append(
     sequence: ProducerSequence,
     batch: Batch,
     may_start: Result<()>,
+    mut staging: Option<StagingPermit>,
 ) -> Result<(AppendResponse, ProducerState)> {
     for _ in 0..ATTEMPTS_MAX {
         let mut state = load_or_open_producer(client, name, sequence, may_start.clone()).await?;
         let (numbered, request) = state.number_batch(batch.clone(), sequence.sequence);
-        let rejection = match client.call(request).await {
+        if let Some(permit) = &mut staging {
+            permit.renew(&client.kv()).await?;
+        }
+        let rejection = match start_write(client, request, staging.as_ref()).await.await {
             Err(CallError::Rejected(rejection)) => rejection,
             result => {
                 state.record_write(numbered.first_sequence());
@@ -241,7 +270,8 @@ pub(super) async fn reload_producer_and_append(
 
         let code = match rejection {
             // Clients treat this code as a success without an offset. Any other code makes them resend the batch.
-            Rejection::AlreadyCommitted { .. } => ResponseError::DuplicateSequenceNumber,
+            // A staged batch may have been aborted.
+            Rejection::AlreadyCommitted { .. } if staging.is_none() => ResponseError::DuplicateSequenceNumber,
             _ if is_out_of_order(&rejection) => ResponseError::OutOfOrderSequenceNumber,
             _ if is_stale_producer_state(&rejection) => continue,
             _ => return Err(rejection.into()),

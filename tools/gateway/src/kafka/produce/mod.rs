@@ -1,4 +1,4 @@
-//! `Produce` and `InitProducerId`. A Kafka batch becomes one of sequor's batches, so it is atomic and its offsets are
+//! `Produce`. A Kafka batch becomes one of sequor's batches, so it is atomic and its offsets are
 //! contiguous. Every acknowledgement means that a quorum has synced the batch, also with `acks=1`.
 
 pub(super) mod anonymous;
@@ -13,8 +13,7 @@ use futures_util::future::{BoxFuture, join_all, ready};
 use kafka_protocol::{
     ResponseError,
     messages::{
-        InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, ProducerId,
-        TopicName,
+        ProduceRequest, ProduceResponse, TopicName,
         produce_request::PartitionProduceData,
         produce_response::{PartitionProduceResponse, TopicProduceResponse},
     },
@@ -27,6 +26,7 @@ use super::{
     connection::{Connection, PendingResponse},
     error::{ErrorFields as _, KafkaError, Result},
     topics::partition_name,
+    transactions::staging::StagingPermit,
     user::User,
     wire::{
         record_batch::{self, ProducerSequence},
@@ -45,15 +45,6 @@ fn append_request(batch: &Batch, first_unacked: Sequence) -> AppendRequest {
     AppendRequest { requires_topic: true, ..AppendRequest::new(batch.bytes().clone(), first_unacked) }
 }
 
-/// Assigns a producer id. Nothing is stored until the producer's first batch.
-pub(super) fn init_producer_id(request: &InitProducerIdRequest, now_ms: i64) -> InitProducerIdResponse {
-    let response = InitProducerIdResponse::default();
-    match request.transactional_id {
-        Some(_) => response.with_error_code(KafkaError::transactions_unsupported().code.code()),
-        None => response.with_producer_id(ProducerId(expiry::new_producer_id(now_ms))),
-    }
-}
-
 /// Submits the batches. The returned future waits for their results, and computes the response.
 pub(super) async fn submit_produce_request(
     connection: &Connection,
@@ -62,11 +53,13 @@ pub(super) async fn submit_produce_request(
 ) -> PendingResponse<'_> {
     let acks = request.acks;
     let session = &OnceCell::new();
+    let staging = &StagingPermit::acquire(connection, &request, header.received_at).await;
     let topics =
         convert_batches(&connection.user, request).await.into_iter().map(|(name, batches)| async move {
             let partitions =
                 batches.into_iter().map(|ConvertedBatch { index, producer, batch }| async move {
-                    let append = async { submit_batch(connection, batch?, producer, session).await }.await;
+                    let append =
+                        async { submit_batch(connection, batch?, producer, session, staging).await }.await;
                     (index, producer, append.unwrap_or_else(|error| Box::pin(ready(Err(error)))))
                 });
             (name, join_all(partitions).await)
@@ -176,9 +169,13 @@ async fn submit_batch<'a>(
     (batch, memory): BudgetedBatch,
     producer: Option<ProducerSequence>,
     session: &OnceCell<Result<Arc<BorrowedSession>>>,
+    staging: &Result<Option<StagingPermit>>,
 ) -> Result<PendingAppend<'a>> {
     let append = match producer {
-        Some(sequence) => idempotent::submit_idempotent_batch(connection, sequence, batch).await?,
+        Some(sequence) => {
+            let staging = if sequence.is_transactional { staging.clone()? } else { None };
+            idempotent::submit_idempotent_batch(connection, sequence, batch, staging).await?
+        }
         None => {
             let session = session.get_or_init(|| anonymous::borrow_session(connection)).await.clone()?;
             session.submit_batch(connection, batch).await

@@ -24,24 +24,20 @@ impl KafkaError {
         error
     }
 
-    /// Returns the error for any use of transactions. It is the only code that no client retries.
-    pub(in crate::kafka) fn transactions_unsupported() -> Self {
-        let text = "sequor does not support Kafka transactions: remove `transactional.id`";
-        Self::new_logged(ResponseError::TransactionalIdAuthorizationFailed, text)
-    }
-
     /// Returns an error that clients retry, for a request that has changed nothing.
     pub(in crate::kafka) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(ResponseError::NotLeaderOrFollower, message)
     }
 
-    /// Replaces the codes about topics with those that clients expect from a group coordinator.
+    /// Replaces the codes about topics with those that clients expect from a coordinator.
     pub(in crate::kafka) fn into_coordinator_error(self) -> Self {
         let code = match self.code {
             ResponseError::TopicAuthorizationFailed => ResponseError::GroupAuthorizationFailed,
             ResponseError::NotLeaderOrFollower | ResponseError::RequestTimedOut => {
                 ResponseError::CoordinatorNotAvailable
             }
+            // An earlier batch has exceeded the limits of the transaction.
+            ResponseError::InvalidRecord => ResponseError::TransactionAbortable,
             other => other,
         };
         Self { code, ..self }

@@ -41,8 +41,8 @@ pub(super) const CRC_END: usize = 21;
 const PRODUCER_ID_OFFSET: usize = 43;
 pub(super) const MAGIC: u8 = 2;
 const CODEC_MASK: i16 = 0x07;
-/// The attributes of a transactional batch and of a control batch.
-const TRANSACTION_MASK: i16 = 0x30;
+const TRANSACTIONAL_FLAG: i16 = 0x10;
+const CONTROL_FLAG: i16 = 0x20;
 /// An uncompressed batch of this many bytes is compressed too. That costs less than replicating and syncing it whole.
 const COMPRESSION_BYTES_MIN: usize = 64 << 10;
 /// Maximum size of the decompressed records in bytes. Kafka's encoding of a record can be larger than sequor's.
@@ -54,6 +54,7 @@ pub(in crate::kafka) struct ProducerSequence {
     pub(in crate::kafka) producer_id: i64,
     pub(in crate::kafka) epoch: i16,
     pub(in crate::kafka) sequence: i32,
+    pub(in crate::kafka) is_transactional: bool,
 }
 
 pub(super) fn too_large_error() -> KafkaError {
@@ -74,7 +75,8 @@ pub(in crate::kafka) fn peek_producer_sequence(batch: &[u8]) -> Option<ProducerS
     let producer_id = fields.get_i64();
     let epoch = fields.get_i16();
     let sequence = fields.get_i32();
-    (producer_id >= 0).then_some(ProducerSequence { producer_id, epoch, sequence })
+    let is_transactional = (&batch[CRC_END..]).get_i16() & TRANSACTIONAL_FLAG != 0;
+    (producer_id >= 0).then_some(ProducerSequence { producer_id, epoch, sequence, is_transactional })
 }
 
 /// Converts the batch that a client has sent to a topic. `now_ms` is the wall-clock time. The result has no producer
@@ -110,8 +112,10 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
     let _epoch = batch.get_i16();
     let _sequence = batch.get_i32();
     let count = batch.get_i32();
-    if attributes & TRANSACTION_MASK != 0 {
-        return Err(KafkaError::transactions_unsupported());
+    if attributes & CONTROL_FLAG != 0 || attributes & TRANSACTIONAL_FLAG != 0 && producer.is_none() {
+        return Err(invalid_batch_error(
+            "the batch is a control batch, or is transactional without a producer id",
+        ));
     }
 
     if count < 1

@@ -1,5 +1,7 @@
 //! The supported APIs with their versions, the decoding of requests, and the encoding of responses.
 
+use std::time::Instant;
+
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use kafka_protocol::{
     ResponseError,
@@ -117,6 +119,20 @@ apis! {
     DescribeGroups(DescribeGroupsRequest) 0..=5 [List(&Text), Since(3, &Fixed(1))];
     ConsumerGroupDescribe(ConsumerGroupDescribeRequest) 0..=1 [List(&Text), Fixed(1)];
     DeleteGroups(DeleteGroupsRequest) 0..=2 [List(&Text)];
+
+    // Later versions are for brokers, or belong to version 2 of the transaction protocol (KIP-890).
+    AddPartitionsToTxn(AddPartitionsToTxnRequest) 0..=3 [Text, Fixed(10), PARTITIONS];
+    AddOffsetsToTxn(AddOffsetsToTxnRequest) 0..=4 [Text, Fixed(10), Text];
+    TxnOffsetCommit(TxnOffsetCommitRequest) 0..=4 [
+        Text, Text, Fixed(10), Since(3, &Fixed(4)), Since(3, &Text), Since(3, &Text),
+        List(&Struct(&[Text, List(&Struct(&[Fixed(12), Since(2, &Fixed(4)), Text]))])),
+    ];
+    EndTxn(EndTxnRequest) 0..=4 [Text, Fixed(11)];
+    ListTransactions(ListTransactionsRequest) 0..=2 [
+        List(&Text), List(&Fixed(8)), Since(1, &Fixed(8)), Since(2, &Text),
+    ];
+    DescribeTransactions(DescribeTransactionsRequest) 0..=0 [List(&Text)];
+    DescribeProducers(DescribeProducersRequest) 0..=0 [PARTITIONS];
 }
 
 /// Why a request has no response. Like Kafka, the gateway then closes the connection.
@@ -146,6 +162,7 @@ pub(in crate::kafka) struct RequestHeader {
     pub(in crate::kafka) version: i16,
     correlation_id: i32,
     pub(in crate::kafka) client_id: String,
+    pub(in crate::kafka) received_at: Instant,
 }
 
 impl RequestHeader {
@@ -178,7 +195,7 @@ pub(in crate::kafka) fn decode(mut frame: Bytes) -> Result<(RequestHeader, Optio
     let correlation_id = frame.get_i32();
     let client_id_bytes = usize::try_from(frame.get_i16()).unwrap_or(0);
     let client_id = String::from_utf8_lossy(&frame.split_to(client_id_bytes)).into_owned();
-    let header = RequestHeader { version, correlation_id, client_id };
+    let header = RequestHeader { version, correlation_id, client_id, received_at: Instant::now() };
     let unsupported = || ProtocolError::Unsupported { key, version };
     let api = ApiKey::try_from(key).map_err(|()| unsupported())?;
     let layout = match request_layout(api, version) {

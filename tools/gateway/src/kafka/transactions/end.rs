@@ -1,0 +1,86 @@
+//! `EndTxn`: one log entry commits or aborts the records and the offsets, and stores the outcome.
+//!
+//! If the outcome of that entry is unknown, the client gets `COORDINATOR_NOT_AVAILABLE`, and its retry finds out.
+
+use kafka_protocol::{
+    ResponseError,
+    messages::{EndTxnRequest, EndTxnResponse},
+};
+use sequor_client::{Compare, CompareOp, Rejection, Transaction, TransactionId};
+
+use super::{
+    ATTEMPTS_MAX,
+    connection_fencing::{CurrentConnections, FencedRequest, ReceiptKind},
+    contention_error, coordinator_error_code,
+    state::{Outcome, ProducerEpoch, StoredState},
+    transactional_id::TransactionalId,
+};
+use crate::kafka::{
+    connection::Connection, error::Result, groups::pending_offsets::PendingOffsets,
+    wire::request::RequestHeader,
+};
+
+pub(in crate::kafka) async fn end_txn(
+    connection: &Connection,
+    request: EndTxnRequest,
+    header: &RequestHeader,
+) -> EndTxnResponse {
+    let ended = async {
+        for _ in 0..ATTEMPTS_MAX {
+            if try_end(connection, &request, header).await? {
+                return Ok(());
+            }
+        }
+        Err(contention_error())
+    };
+    EndTxnResponse::default().with_error_code(coordinator_error_code(&ended.await, header.version >= 2))
+}
+
+/// Returns `false` if another request has changed the transaction in the meantime.
+async fn try_end(connection: &Connection, request: &EndTxnRequest, header: &RequestHeader) -> Result<bool> {
+    let kv = &connection.user.kv;
+    let fence = &connection.fence;
+    let id = TransactionalId::new(&request.transactional_id)?;
+    let producer = ProducerEpoch::new(request.producer_id, request.producer_epoch);
+    let staged = async { Ok(kv.client().transactions().get(id.owner()).await?) };
+    let (mut stored, staged) =
+        tokio::try_join!(StoredState::load_for_producer(connection, &id, producer), staged)?;
+    let receipt = fence.check_receipt(&stored, &[FencedRequest::EndTxn], header.received_at);
+    let receipt = receipt.ok_or(ResponseError::ConcurrentTransactions)?;
+
+    let staged_id = staged.as_ref().map_or(TransactionId(0), |it| it.id);
+    let is_same_transaction = Compare::Staged(id.owner(), CompareOp::Equal, staged_id);
+    // Unless a transaction is known to be open, the request may be about the previous one.
+    let is_open = staged.is_some() || receipt == ReceiptKind::TransactionBegun;
+    if !is_open && request.committed != (stored.state.last_outcome == Some(Outcome::Committed)) {
+        if receipt == ReceiptKind::PreviousTransactionEnded {
+            return Err(ResponseError::InvalidTxnState.into());
+        }
+        // The client may also have begun an empty transaction before it reconnected. Programs recover from fencing.
+        stored.try_fence(kv, is_same_transaction).await?;
+        return Ok(false);
+    }
+
+    let writes = if request.committed {
+        if let Some(reason) = staged.as_ref().and_then(|it| it.failure) {
+            return Err(Rejection::from(reason).into());
+        }
+        let mut offsets = Vec::new();
+        for group in stored.state.pending_groups.keys() {
+            let Some(pending) = PendingOffsets::load(kv, group, &id).await? else { return Ok(false) };
+            offsets.extend(pending.fetch_commit_ops(kv, group).await?);
+        }
+        offsets
+            .into_iter()
+            .fold(stored.end_transaction(Outcome::Committed, staged.is_some()), Transaction::then)
+    } else {
+        stored.state.connections = CurrentConnections::only(fence.id);
+        stored.end_transaction(Outcome::Aborted, false)
+    };
+
+    let has_ended = stored.try_store(kv, writes.when(is_same_transaction)).await?;
+    if has_ended {
+        fence.issue_receipt(&stored, FencedRequest::EndTxn, ReceiptKind::PreviousTransactionEnded);
+    }
+    Ok(has_ended)
+}

@@ -1,0 +1,191 @@
+//! The stored state of a transactional id.
+
+use std::{collections::BTreeMap, mem::take};
+
+use kafka_protocol::{ResponseError, messages::ProducerId};
+use sequor_client::{
+    Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Op, RangeQuery, Revision, StagedAction, Transaction,
+    stored::StoredValue,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{connection_fencing::CurrentConnections, transactional_id::TransactionalId};
+use crate::kafka::{
+    connection::Connection,
+    error::{KafkaError, Result},
+    groups::group_id::GroupId,
+    stored::TRANSACTION_STATE,
+};
+
+/// Kafka's producer id with one of its epochs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(in crate::kafka) struct ProducerEpoch {
+    pub(in crate::kafka) id: i64,
+    pub(in crate::kafka) epoch: i16,
+}
+
+impl ProducerEpoch {
+    pub(in crate::kafka) fn new(ProducerId(id): ProducerId, epoch: i16) -> Self {
+        Self { id, epoch }
+    }
+}
+
+/// How a transaction has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::kafka) enum Outcome {
+    Committed,
+    Aborted,
+    /// A gateway has aborted it. The producer does not know that, so it needs a new epoch.
+    Fenced,
+}
+
+/// The value of a transactional id's key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(in crate::kafka) struct TransactionState {
+    pub(in crate::kafka) producer: ProducerEpoch,
+    /// What the producer had when it asked for this epoch. It identifies a retry of that request.
+    pub(super) previous_producer: Option<ProducerEpoch>,
+    /// The timeline in which the epoch started. A restored cluster may lack acknowledged batches of an older one.
+    pub(super) timeline_hash: u64,
+    pub(in crate::kafka) timeout_ms: u64,
+    /// The time of the last write, in milliseconds since the Unix epoch.
+    pub(super) updated_ms: i64,
+    /// Increases with each successful `EndTxn`, also with a retried one.
+    pub(super) transaction_number: u64,
+    /// The outcome of the epoch's last transaction.
+    pub(super) last_outcome: Option<Outcome>,
+    pub(in crate::kafka) connections: CurrentConnections,
+    /// The groups for which the open transaction has pending offsets, with the bytes that their commit takes.
+    pub(in crate::kafka) pending_groups: BTreeMap<GroupId, usize>,
+}
+
+impl StoredValue for TransactionState {
+    const FORMAT: u8 = 1;
+}
+
+/// A state, and the revision of its key. That is 0 if the key does not exist yet.
+#[derive(Clone, Debug)]
+pub(in crate::kafka) struct StoredState {
+    pub(super) id: TransactionalId,
+    pub(in crate::kafka) state: TransactionState,
+    pub(super) revision: Revision,
+}
+
+impl StoredState {
+    fn decode(id: TransactionalId, item: &KeyValue) -> Result<Self, KvError> {
+        Ok(Self { id, state: TransactionState::decode(item)?, revision: item.modified })
+    }
+
+    pub(in crate::kafka) async fn load(kv: &Kv, id: &TransactionalId) -> Result<Option<Self>, KvError> {
+        kv.get(id.state_key()).await?.map(|item| Self::decode(id.clone(), &item)).transpose()
+    }
+
+    pub(super) async fn load_all(kv: &Kv) -> Result<Vec<Self>, KvError> {
+        let items = kv.all(RangeQuery::new(TRANSACTION_STATE.all_keys())).await?.page.items;
+        items
+            .iter()
+            .filter_map(|item| Some(Self::decode(TransactionalId::from_state_key(&item.key)?, item)))
+            .collect()
+    }
+
+    /// Reads the state for a producer's request.
+    ///
+    /// # Errors
+    /// Returns `TransactionalIdAuthorizationFailed` if the user may not read it, `InvalidProducerIdMapping` if the id
+    /// is unknown or has another producer id, and `InvalidProducerEpoch` if the producer is fenced.
+    pub(in crate::kafka) async fn load_for_producer(
+        connection: &Connection,
+        id: &TransactionalId,
+        producer: ProducerEpoch,
+    ) -> Result<Self> {
+        let stored = Self::load(&connection.user.kv, id).await.map_err(|error| {
+            let mut error = KafkaError::from(error);
+            if error.code == ResponseError::TopicAuthorizationFailed {
+                error.code = ResponseError::TransactionalIdAuthorizationFailed;
+            }
+            error
+        })?;
+        Self::check_producer(stored, producer, connection.server.timeline_hash)
+    }
+
+    /// Returns the state if this producer is its current one.
+    pub(super) fn check_producer(
+        stored: Option<Self>,
+        producer: ProducerEpoch,
+        timeline_hash: u64,
+    ) -> Result<Self> {
+        let stored = stored.filter(|it| it.state.producer.id == producer.id);
+        let stored = stored.ok_or(ResponseError::InvalidProducerIdMapping)?;
+        let state = &stored.state;
+        if state.producer != producer
+            || state.timeline_hash != timeline_hash
+            || state.last_outcome == Some(Outcome::Fenced)
+        {
+            return Err(ResponseError::InvalidProducerEpoch.into());
+        }
+        Ok(stored)
+    }
+
+    /// Records the end of the open transaction, and returns the writes that remove it and its pending offsets.
+    /// `commits_records` selects what happens to its staged records.
+    pub(super) fn end_transaction(&mut self, outcome: Outcome, commits_records: bool) -> Transaction {
+        self.state.transaction_number += 1;
+        self.state.last_outcome = Some(outcome);
+
+        let action = if commits_records { StagedAction::Commit } else { StagedAction::Abort };
+        take(&mut self.state.pending_groups)
+            .into_keys()
+            .map(|group| Op::delete(KeyRange::One(group.pending_offsets_key(&self.id))))
+            .fold(Transaction::new().then(Op::Staged(self.id.owner(), action)), Transaction::then)
+    }
+
+    /// Aborts the open transaction and fences its producer, if the state is unchanged and `condition` holds.
+    pub(in crate::kafka) async fn try_fence(mut self, kv: &Kv, condition: Compare) -> Result<bool, KvError> {
+        let writes = self.end_transaction(Outcome::Fenced, false);
+        self.try_store(kv, writes.when(condition)).await
+    }
+
+    /// Stores the state atomically with other writes. Returns `false` if the key has changed, or if one of their
+    /// compares fails.
+    pub(in crate::kafka) async fn try_store(
+        &mut self,
+        kv: &Kv,
+        writes: Transaction,
+    ) -> Result<bool, KvError> {
+        self.state.updated_ms = kv.client().wall_clock_ms();
+        let put = Op::put(self.id.state_key(), self.state.encode());
+        let done = kv.transact(writes.when(self.unchanged_compare()).then(put)).await?;
+        let is_stored = done.failed_compare.is_none();
+        if is_stored {
+            self.revision = done.revision;
+        }
+        Ok(is_stored)
+    }
+
+    /// Deletes the state with its transaction, unless the key has changed.
+    pub(super) async fn delete_if_unchanged(mut self, kv: &Kv) -> Result<(), KvError> {
+        let writes = self.end_transaction(Outcome::Fenced, false).when(self.unchanged_compare());
+        kv.transact(writes.then(Op::delete(KeyRange::One(self.id.state_key())))).await.map(drop)
+    }
+
+    fn unchanged_compare(&self) -> Compare {
+        Compare::Modified(KeyRange::One(self.id.state_key()), CompareOp::Equal, self.revision)
+    }
+}
+
+#[cfg(test)]
+impl TransactionState {
+    pub(in crate::kafka) fn sample() -> Self {
+        Self {
+            producer: ProducerEpoch { id: 9, epoch: 2 },
+            previous_producer: Some(ProducerEpoch { id: 9, epoch: 1 }),
+            timeline_hash: 7,
+            timeout_ms: 60_000,
+            updated_ms: 1000,
+            transaction_number: 3,
+            last_outcome: Some(Outcome::Aborted),
+            connections: CurrentConnections::only(5),
+            pending_groups: [(GroupId::new("billing").unwrap(), 300)].into(),
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! Transactions: atomicity, fencing, delayed requests, timeouts and unknown outcomes.
+
+use std::time::Duration;
+
+use kafka_protocol::{
+    ResponseError::*,
+    messages::{
+        DescribeProducersRequest, DescribeTransactionsRequest, EndTxnRequest, ListTransactionsRequest,
+        describe_producers_request::TopicRequest,
+    },
+};
+use rustix::process::Signal;
+use sequor_broker::testing::Cluster;
+use sequor_client::Client;
+
+use super::{test_client::*, transactional_producer::*};
+use crate::gateway::{
+    gateway_harness::Gateway,
+    restore_from_backup::{restore, take_backup},
+};
+
+pub(super) async fn wait_for_expiry(native: &Client) {
+    while native.transactions().list().await.unwrap()[0].failure.is_none() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[test]
+async fn interleaved_transactions_have_one_order_and_delay_no_reader() {
+    let (_cluster, gateway, native) = start().await;
+    let mut first = Producer::start(&gateway, "first").await;
+    let mut second = Producer::start(&gateway, "second").await;
+    first.send("a", "first").await.unwrap();
+    second.send("b", "second").await.unwrap();
+    second.send("a", "second").await.unwrap();
+    first.send("b", "first").await.unwrap();
+
+    assert_eq!(first.kafka.produce("a", ANONYMOUS, &["plain"]).await, Ok(0));
+    assert_eq!(first.kafka.fetch("a", 0).await.unwrap().len(), 1);
+    second.end(COMMIT).await.unwrap();
+    first.end(COMMIT).await.unwrap();
+
+    assert_eq!(stored_values(&native, "a").await, ["plain", "second", "first"]);
+    assert_eq!(stored_values(&native, "b").await, ["second", "first"]);
+}
+
+#[test]
+async fn aborts_leave_no_gaps_and_one_writer_gets_exact_offsets() {
+    let (_cluster, gateway, _) = start().await;
+    let mut producer = Producer::start(&gateway, "tx").await;
+    for (outcome, first_offset) in [(COMMIT, 0), (ABORT, 2), (COMMIT, 2), (ABORT, 4)] {
+        assert_eq!(producer.send("t", "x").await, Ok(first_offset));
+        assert_eq!(producer.send("t", "y").await, Ok(first_offset + 1));
+        producer.end(outcome).await.unwrap();
+    }
+
+    let mut fetched = producer.kafka.call(11, &fetch_request(&[("t", 3)], 1 << 20)).await;
+    let partition = fetched.responses[0].partitions.remove(0);
+    assert_eq!((partition.high_watermark, partition.last_stable_offset), (4, 4));
+    assert_eq!(decode_records(partition.records.unwrap())[0].offset, 3);
+}
+
+#[test]
+async fn delayed_end_does_not_end_the_next_transaction() {
+    let (cluster, paused, native) = start().await;
+    let other = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
+    for (topic, outcome, expected) in [("a", ABORT, &["2", "3"][..]), ("b", COMMIT, &["1"])] {
+        let mut old = Producer::start(&paused, topic).await;
+        old.send(topic, "1").await.unwrap();
+        paused.signal(Signal::STOP);
+        let delayed = old.end_request(outcome);
+        old.kafka.send(3, &delayed).await;
+
+        let mut new = old.reconnect(&other).await;
+        new.end_with_retry(outcome).await.unwrap();
+        new.send(topic, "2").await.unwrap();
+        paused.signal(Signal::CONT);
+        old.kafka.receive::<EndTxnRequest>(3).await.unwrap();
+        new.send(topic, "3").await.unwrap();
+        new.end(!outcome).await.unwrap();
+
+        assert_eq!(stored_values(&native, topic).await, expected);
+    }
+}
+
+#[test]
+async fn delayed_retry_of_a_finished_commit_does_not_commit_the_next_transaction() {
+    let (_cluster, gateway, native) = start().await;
+    let mut first = Producer::start(&gateway, "tx").await;
+    first.send("t", "1").await.unwrap();
+    first.end(COMMIT).await.unwrap();
+    let mut second = first.reconnect(&gateway).await;
+    assert_eq!(second.end(COMMIT).await, Err(ConcurrentTransactions));
+    let mut third = first.reconnect(&gateway).await;
+    third.end_with_retry(COMMIT).await.unwrap();
+    third.send("t", "2").await.unwrap();
+
+    assert_eq!(second.end(COMMIT).await, Err(ConcurrentTransactions));
+    assert_eq!(stored_values(&native, "t").await, ["1"]);
+}
+
+#[test]
+async fn delayed_batches_do_not_join_the_next_transaction() {
+    let (_cluster, gateway, native) = start().await;
+    let mut producer = Producer::start(&gateway, "tx").await;
+    let mut old = producer.reconnect(&gateway).await;
+    producer.send("t", "committed").await.unwrap();
+    producer.end(COMMIT).await.unwrap();
+    assert_eq!(old.produce("t", "committed").await, Err(OutOfOrderSequenceNumber));
+
+    producer.add_partition("t").await.unwrap();
+    producer.end(ABORT).await.unwrap();
+    producer.add_partition("t").await.unwrap();
+    for sequence in [1, 2] {
+        let request = old.produce_request("t", sequence, "aborted");
+        let response = old.kafka.call(8, &request).await.responses.remove(0).partition_responses.remove(0);
+        assert_eq!((response.error_code, response.base_offset), (NotEnoughReplicas.code(), -1));
+    }
+
+    let mut live = producer.reconnect(&gateway).await;
+    assert_eq!(live.produce("t", "retried").await, Err(NotEnoughReplicas));
+    assert_eq!(live.produce("t", "retried").await, Ok(1));
+    producer.end(COMMIT).await.unwrap();
+    assert_eq!(stored_values(&native, "t").await, ["committed", "retried"]);
+}
+
+#[test]
+async fn outcome_can_be_repeated_but_not_contradicted() {
+    let (_cluster, gateway, native) = start().await;
+    let mut producer = Producer::start(&gateway, "tx").await;
+    for outcome in [ABORT, COMMIT] {
+        producer.send("t", "x").await.unwrap();
+        assert_eq!(producer.end(outcome).await, Ok(()));
+        assert_eq!(producer.end(outcome).await, Ok(()));
+        assert_eq!(producer.end(!outcome).await, Err(InvalidTxnState));
+    }
+
+    let mut reconnected = producer.reconnect(&gateway).await;
+    assert_eq!(reconnected.end_with_retry(ABORT).await, Err(ProducerFenced));
+    assert_eq!(stored_values(&native, "t").await, ["x"]);
+}
+
+#[test]
+async fn fenced_producer_changes_nothing_and_cannot_fence_its_successor() {
+    let (_cluster, gateway, native) = start().await;
+    let mut zombie = Producer::start(&gateway, "tx").await;
+    zombie.send("t", "old").await.unwrap();
+    let mut successor = Producer::start(&gateway, "tx").await;
+    successor.send("t", "new").await.unwrap();
+
+    assert_eq!(zombie.produce("t", "old").await, Err(InvalidProducerEpoch));
+    assert_eq!(zombie.end(ABORT).await, Err(ProducerFenced));
+    let request = zombie.end_request(COMMIT);
+    assert_eq!(zombie.kafka.call(1, &request).await.error_code, InvalidProducerEpoch.code());
+    assert_eq!(zombie.init(HOUR_MS).await, Err(ProducerFenced));
+
+    successor.end(COMMIT).await.unwrap();
+    assert_eq!(stored_values(&native, "t").await, ["new"]);
+}
+
+#[test]
+async fn retried_init_returns_the_same_epoch_and_aborts_nothing() {
+    let (_cluster, gateway, native) = start().await;
+    let mut producer = Producer::start(&gateway, "tx").await;
+    let mut retry = producer.reconnect(&gateway).await;
+    assert_eq!(producer.init(3 * HOUR_MS).await, Err(InvalidTransactionTimeout));
+    assert_eq!(producer.init(HOUR_MS).await, Ok(1));
+    producer.send("t", "x").await.unwrap();
+
+    assert_eq!(retry.init(HOUR_MS).await, Ok(1));
+    producer.end(COMMIT).await.unwrap();
+    assert_eq!(stored_values(&native, "t").await, ["x"]);
+    assert_eq!(Producer::new(retry.kafka, "unknown").end(COMMIT).await, Err(InvalidProducerIdMapping));
+}
+
+#[test]
+async fn expired_transaction_takes_no_batch_and_no_commit() {
+    let (_cluster, gateway, native) = start().await;
+    let mut producer = Producer::start(&gateway, "tx").await;
+    producer.init(1).await.unwrap();
+    producer.send("t", "early").await.unwrap();
+    wait_for_expiry(&native).await;
+
+    assert_eq!(producer.send("t", "late").await, Err(InvalidProducerEpoch));
+    assert_eq!(producer.end(COMMIT).await, Err(ProducerFenced));
+
+    producer.init(HOUR_MS).await.unwrap();
+    producer.send("t", "next").await.unwrap();
+    producer.end(COMMIT).await.unwrap();
+    assert_eq!(stored_values(&native, "t").await, ["next"]);
+}
+
+#[test]
+async fn commit_that_races_with_the_expiry_is_whole_and_reported_truthfully() {
+    let (_cluster, gateway, native) = start().await;
+    let mut producer = Producer::start(&gateway, "tx").await;
+    let mut committed = Vec::new();
+    for timeout_ms in (1..40).chain([HOUR_MS]) {
+        let value = timeout_ms.to_string();
+        producer.init(timeout_ms).await.unwrap();
+        producer.send("a", &value).await.unwrap();
+        let _ignored_like_some_clients = producer.send("b", &value).await;
+        let outcome = producer.end(COMMIT).await;
+        assert_eq!(producer.end(COMMIT).await, outcome);
+        committed.extend(outcome.map(|()| value));
+    }
+    assert_eq!(stored_values(&native, "a").await, committed);
+    assert_eq!(stored_values(&native, "b").await, committed);
+}
+
+#[test]
+async fn commit_without_a_response_from_the_brokers_gets_a_retriable_error() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
+    let mut producer = Producer::start(&gateway, "tx").await;
+    producer.send("t", "x").await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+
+    cluster.drop_replies(leader, true).unwrap();
+    assert_eq!(producer.end(COMMIT).await, Err(CoordinatorNotAvailable));
+    cluster.drop_replies(leader, false).unwrap();
+
+    producer.reconnect(&gateway).await.end_with_retry(COMMIT).await.unwrap();
+    let native = Client::connect(&cluster.client_config()).await.unwrap();
+    assert_eq!(stored_values(&native, "t").await, ["x"]);
+}
+
+#[test]
+async fn producer_whose_batches_a_restore_has_lost_cannot_commit() {
+    let (cluster, gateway, _) = start().await;
+    let mut producer = Producer::start(&gateway, "tx").await;
+    producer.send("t", "kept").await.unwrap();
+    producer.end(COMMIT).await.unwrap();
+    let backup = take_backup(&cluster).await;
+    producer.send("t", "lost").await.unwrap();
+
+    let dir = tempfile::tempdir().unwrap();
+    let restored = restore(&backup, &dir.path().join("made")).await;
+    let gateway = Gateway::start_with_args(&restored, &KAFKA_LISTEN);
+    assert_eq!(producer.reconnect(&gateway).await.end(COMMIT).await, Err(ProducerFenced));
+
+    let mut restarted = Producer::start(&gateway, "tx").await;
+    assert_ne!(restarted.producer_id, producer.producer_id);
+    assert_eq!(restarted.send("t", "new").await, Ok(1));
+    assert_eq!(restarted.end(COMMIT).await, Ok(()));
+}
+
+#[test]
+async fn operator_finds_and_aborts_an_open_transaction() {
+    let (_cluster, gateway, native) = start().await;
+    let mut kafka = Producer::start(&gateway, "idle").await.kafka;
+    let mut producer = Producer::start(&gateway, "a/b c").await;
+    producer.send("t", "x").await.unwrap();
+
+    assert_eq!(kafka.call(2, &ListTransactionsRequest::default()).await.transaction_states.len(), 2);
+    let ongoing = ListTransactionsRequest::default().with_state_filters(vec![to_str_bytes("Ongoing")]);
+    let ids = kafka.call(2, &ongoing).await.transaction_states.into_iter().map(|it| it.transactional_id);
+    let describe = DescribeTransactionsRequest::default().with_transactional_ids(ids.collect());
+    let [described] = &kafka.call(0, &describe).await.transaction_states[..] else { panic!("one is open") };
+    assert_eq!((&described.transactional_id, described.topics[0].topic.as_str()), (&producer.id, "t"));
+    let topic = TopicRequest::default().with_name(to_topic_name("t")).with_partition_indexes(vec![0]);
+    let topics = kafka.call(0, &DescribeProducersRequest::default().with_topics(vec![topic])).await.topics;
+    assert_eq!(topics[0].partitions[0].active_producers[0].producer_id, producer.producer_id);
+
+    let transactions = native.transactions();
+    assert!(transactions.abort(&transactions.list().await.unwrap()[0]).await.unwrap());
+    assert_eq!(producer.end(COMMIT).await, Err(ProducerFenced));
+    assert_eq!(
+        kafka.call(0, &describe).await.transaction_states[0].transaction_state.as_str(),
+        "CompleteAbort"
+    );
+}
