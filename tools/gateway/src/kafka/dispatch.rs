@@ -43,7 +43,7 @@ pub(super) async fn handle_request(
             &SaslAuthenticateResponse::default().with_error_code(ResponseError::IllegalSaslState.code()),
         ),
         Request::InitProducerId(it) => {
-            header.encode_response(&transactions::init::init_producer_id(connection, it, version).await)
+            header.encode_response(&transactions::init::init_producer_id(connection, it, &header).await)
         }
         Request::AddPartitionsToTxn(it) => {
             header.encode_response(&transactions::begin::add_partitions(connection, it, version).await)

@@ -125,6 +125,18 @@ async fn delayed_batches_do_not_join_the_next_transaction() {
 }
 
 #[test]
+async fn delayed_init_does_not_abort_the_transaction_of_its_retry() {
+    let (_cluster, gateway, native) = start().await;
+    let mut old = Producer::new(KafkaClient::connect(&gateway).await, "tx");
+    let mut producer = Producer::start(&gateway, "tx").await;
+    producer.send("t", "x").await.unwrap();
+
+    assert_eq!(old.init(HOUR_MS).await, Err(ConcurrentTransactions));
+    producer.end(COMMIT).await.unwrap();
+    assert_eq!(stored_values(&native, "t").await, ["x"]);
+}
+
+#[test]
 async fn outcome_can_be_repeated_but_not_contradicted() {
     let (_cluster, gateway, native) = start().await;
     let mut producer = Producer::start(&gateway, "tx").await;
@@ -145,7 +157,9 @@ async fn fenced_producer_changes_nothing_and_cannot_fence_its_successor() {
     let (_cluster, gateway, native) = start().await;
     let mut zombie = Producer::start(&gateway, "tx").await;
     zombie.send("t", "old").await.unwrap();
-    let mut successor = Producer::start(&gateway, "tx").await;
+    let mut successor = Producer::new(KafkaClient::connect(&gateway).await, "tx");
+    assert_eq!(successor.init(HOUR_MS).await, Err(ConcurrentTransactions));
+    assert_eq!(successor.init(HOUR_MS).await, Ok(1));
     successor.send("t", "new").await.unwrap();
 
     assert_eq!(zombie.produce("t", "old").await, Err(InvalidProducerEpoch));

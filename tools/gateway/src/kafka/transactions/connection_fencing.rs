@@ -6,6 +6,7 @@
 //!
 //! | request | is accepted without a retry |
 //! |---|---|
+//! | `InitProducerId` | if it names the current epoch, or if it aborts no open transaction |
 //! | `EndTxn` | on a connection that has added to this transaction, or has ended the previous one |
 //! | `TxnOffsetCommit` | on the connection of the previous one |
 //! | `Produce` | on a connection that was accepted since the last abort. Sequence numbers reject a committed batch |
@@ -55,6 +56,7 @@ pub(super) enum ReceiptKind {
 /// A request that needs a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum FencedRequest {
+    InitProducerId,
     EndTxn,
     OffsetCommit,
     /// Batches are pipelined, so only the same batch counts as a retry.
@@ -65,10 +67,15 @@ pub(super) enum FencedRequest {
 }
 
 impl FencedRequest {
-    /// Returns a number that changes before this request can be outdated. Later offsets of the same transaction already
-    /// outdate a `TxnOffsetCommit`.
+    /// Returns a number that changes before this request can be outdated.
     fn state_version(self, stored: &StoredState) -> u64 {
-        if self == Self::OffsetCommit { stored.revision.0 } else { stored.state.transaction_number }
+        match self {
+            // A receipt is only valid in its epoch anyway. The commits of a busy producer must not starve its successor.
+            Self::InitProducerId => 0,
+            // Later offsets of the same transaction already outdate the request.
+            Self::OffsetCommit => stored.revision.0,
+            Self::EndTxn | Self::Batch { .. } => stored.state.transaction_number,
+        }
     }
 }
 

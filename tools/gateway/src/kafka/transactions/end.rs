@@ -6,7 +6,7 @@ use kafka_protocol::{
     ResponseError,
     messages::{EndTxnRequest, EndTxnResponse},
 };
-use sequor_client::{Compare, CompareOp, Rejection, Transaction, TransactionId};
+use sequor_client::{Rejection, Transaction};
 
 use super::{
     ATTEMPTS_MAX,
@@ -48,8 +48,7 @@ async fn try_end(connection: &Connection, request: &EndTxnRequest, header: &Requ
     let receipt = fence.check_receipt(&stored, &[FencedRequest::EndTxn], header.received_at);
     let receipt = receipt.ok_or(ResponseError::ConcurrentTransactions)?;
 
-    let staged_id = staged.as_ref().map_or(TransactionId(0), |it| it.id);
-    let is_same_transaction = Compare::Staged(id.owner(), CompareOp::Equal, staged_id);
+    let is_same_transaction = id.same_transaction_compare(staged.as_ref());
     // Unless a transaction is known to be open, the request may be about the previous one.
     let is_open = staged.is_some() || receipt == ReceiptKind::TransactionBegun;
     if !is_open && request.committed != (stored.state.last_outcome == Some(Outcome::Committed)) {

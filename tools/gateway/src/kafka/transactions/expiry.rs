@@ -1,7 +1,7 @@
 //! Removes what transactional producers have left behind. It is part of the daily sweep (`produce/expiry.rs`).
 
 use futures_util::future::try_join_all;
-use sequor_client::{Compare, CompareOp, Kv, KvError, RangeQuery};
+use sequor_client::{Kv, KvError, RangeQuery};
 
 use super::{state::StoredState, transactional_id::TransactionalId};
 use crate::kafka::stored::TRANSACTION_STATE;
@@ -26,9 +26,7 @@ pub(in crate::kafka) async fn sweep(kv: &Kv, now_ms: i64) -> Result<(), KvError>
         if transaction.age_ms < transaction.timeout_ms {
             idle.retain(|stored| stored.id.as_str() != id.as_str());
         } else if let Some(stored) = StoredState::load(kv, &id).await? {
-            stored
-                .try_fence(kv, Compare::Staged(transaction.owner, CompareOp::Equal, transaction.id))
-                .await?;
+            stored.try_fence(kv, id.same_transaction_compare(Some(&transaction))).await?;
         }
     }
 

@@ -1,5 +1,7 @@
 //! `InitProducerId`: assigns a producer id, or starts the next epoch of a transactional id.
 
+use std::time::Instant;
+
 use kafka_protocol::{
     ResponseError,
     messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId},
@@ -7,7 +9,9 @@ use kafka_protocol::{
 use sequor_client::{Revision, protocol::check_transaction_timeout};
 
 use super::{
-    ATTEMPTS_MAX, contention_error, coordinator_error_code,
+    ATTEMPTS_MAX,
+    connection_fencing::FencedRequest,
+    contention_error, coordinator_error_code,
     state::{Outcome, ProducerEpoch, StoredState, TransactionState},
     transactional_id::TransactionalId,
 };
@@ -15,6 +19,7 @@ use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
     produce::expiry::new_producer_id,
+    wire::request::RequestHeader,
 };
 
 /// The last epoch of a producer id. Kafka's is the same.
@@ -23,14 +28,14 @@ const EPOCH_MAX: i16 = i16::MAX - 1;
 pub(in crate::kafka) async fn init_producer_id(
     connection: &Connection,
     request: InitProducerIdRequest,
-    version: i16,
+    header: &RequestHeader,
 ) -> InitProducerIdResponse {
     let assigned = match &request.transactional_id {
-        Some(id) => start_epoch(connection, id, &request).await,
+        Some(id) => start_epoch(connection, id, &request, header.received_at).await,
         // Nothing is stored until the producer's first batch.
         None => Ok(new_producer(connection)),
     };
-    let error_code = coordinator_error_code(&assigned, version >= 4);
+    let error_code = coordinator_error_code(&assigned, header.version >= 4);
     let ProducerEpoch { id, epoch } = assigned.unwrap_or(ProducerEpoch { id: -1, epoch: -1 });
     InitProducerIdResponse::default()
         .with_error_code(error_code)
@@ -46,6 +51,7 @@ async fn start_epoch(
     connection: &Connection,
     id: &str,
     request: &InitProducerIdRequest,
+    received_at: Instant,
 ) -> Result<ProducerEpoch> {
     let id = TransactionalId::new(id)?;
     connection.fetch_permissions().await?.require(&id.required_acl_rule())?;
@@ -53,14 +59,14 @@ async fn start_epoch(
     check_transaction_timeout(timeout_ms).map_err(|rejection| {
         KafkaError::new_logged(ResponseError::InvalidTransactionTimeout, rejection.to_string())
     })?;
-    // The gateway needs its own ACL rule for a handover. Without it, a producer fails here, and not its group later.
-    connection.server.users.gateway_user.client.transactions().get(id.owner()).await?;
 
     let kv = &connection.user.kv;
     let timeline_hash = connection.server.timeline_hash;
     let supplied =
         Some(ProducerEpoch::new(request.producer_id, request.producer_epoch)).filter(|it| it.id >= 0);
     for _ in 0..ATTEMPTS_MAX {
+        // A handover needs the gateway's own ACL rule. Without it, the producer fails here, and not its group later.
+        let staged = connection.server.users.gateway_user.client.transactions().get(id.owner()).await?;
         let stored = StoredState::load(kv, &id).await?;
         // The old cluster may have assigned later epochs after the backup, so a restore ends a producer id.
         let current = stored.as_ref().map(|it| &it.state).filter(|it| it.timeline_hash == timeline_hash);
@@ -79,7 +85,19 @@ async fn start_epoch(
             state: empty.clone(),
             revision: Revision(0),
         });
-        let abort = stored.end_transaction(Outcome::Fenced, false);
+        let mut abort = stored.end_transaction(Outcome::Fenced, false);
+        // Flink only logs a failed commit, so a delayed request that aborts its transaction would lose records.
+        if supplied.is_none()
+            && connection
+                .fence
+                .check_receipt(&stored, &[FencedRequest::InitProducerId], received_at)
+                .is_none()
+        {
+            if staged.as_ref().is_some_and(|it| it.failure.is_none()) {
+                return Err(ResponseError::ConcurrentTransactions.into());
+            }
+            abort = abort.when(id.same_transaction_compare(staged.as_ref()));
+        }
         stored.state =
             TransactionState { producer, previous_producer: supplied, timeline_hash, timeout_ms, ..empty };
         if stored.try_store(kv, abort).await? {

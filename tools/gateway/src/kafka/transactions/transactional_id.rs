@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
-use sequor_client::{TransactionOwner, protocol::AclRule};
+use sequor_client::{
+    Compare, CompareOp, TransactionId, TransactionInfo, TransactionOwner, protocol::AclRule,
+};
 
 use crate::kafka::{
     error::{KafkaError, Result},
@@ -63,5 +65,10 @@ impl TransactionalId {
 
     pub(in crate::kafka) fn owner(&self) -> TransactionOwner {
         TransactionOwner::Key(self.state_key())
+    }
+
+    /// Returns the condition that the id still has this staged transaction, or still has none.
+    pub(super) fn same_transaction_compare(&self, staged: Option<&TransactionInfo>) -> Compare {
+        Compare::Staged(self.owner(), CompareOp::Equal, staged.map_or(TransactionId(0), |it| it.id))
     }
 }
