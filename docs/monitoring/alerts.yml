@@ -216,6 +216,14 @@ groups:
           summary: Id sequences or tasks are still paused after a restore.
           description: "`sequor recovery status` shows the next commands."
 
+      - alert: SequorTransactionOld
+        # A disconnected follower does not learn of the commit.
+        expr: max by (job) (sequor_transactions_oldest_age_seconds and sequor_is_leader == 1) >= 15 * 60
+        labels: { severity: warning }
+        annotations:
+          summary: A transaction has been open for 15 minutes.
+          description: "`sequor transaction list` shows its owner and its timeout. Check that the owner is running."
+
       - alert: SequorSequenceRunningOut
         expr: predict_linear(min by (job, sequence) (sequor_sequence_remaining_ids)[1d:5m], 30 * 86400) <= 0
         for: 1h

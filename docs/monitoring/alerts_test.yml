@@ -200,3 +200,21 @@ tests:
             exp_annotations:
               summary: The id sequence order reaches its maximum within 30 days.
               description: "Widen the columns that store its IDs, and then run `sequor ids alter NAME --max ID`."
+
+  - name: a transaction ends after 20 minutes, which a follower misses
+    interval: 1m
+    input_series:
+      - { series: 'sequor_is_leader{job="sequor", instance="a"}', values: "1x30" }
+      - { series: 'sequor_is_leader{job="sequor", instance="b"}', values: "0x30" }
+      - { series: 'sequor_transactions_oldest_age_seconds{job="sequor", instance="a"}', values: "0+60x20 0x9" }
+      - { series: 'sequor_transactions_oldest_age_seconds{job="sequor", instance="b"}', values: "0+60x30" }
+    alert_rule_test:
+      - { eval_time: 14m, alertname: SequorTransactionOld, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: SequorTransactionOld
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sequor }
+            exp_annotations:
+              summary: A transaction has been open for 15 minutes.
+              description: "`sequor transaction list` shows its owner and its timeout. Check that the owner is running."
+      - { eval_time: 25m, alertname: SequorTransactionOld, exp_alerts: [] }

@@ -2,7 +2,7 @@
 //!
 //! | module | commands |
 //! |---|---|
-//! | `records/` | `append`, `tail`, `topic`, `producer`, `trim` |
+//! | `records/` | `append`, `tail`, `topic`, `producer`, `transaction`, `trim` |
 //! | `kv/` | `kv`: read, write, compare and watch keys |
 //! | `locks/` | `lock`, `elect`, `lease`, `fence`, `reboot-lock`: mutual exclusion and fencing |
 //! | `consumer/` | `consumer`: consumer groups that process each record once |
@@ -55,7 +55,7 @@ use command_line::{
 };
 use local_cluster::{bench, dev, quickstart};
 use locks::{fence, lease, lock, reboot_lock};
-use records::{append, producer, tail, topic, trim};
+use records::{append, producer, tail, topic, transaction, trim};
 use sequor_broker::io::{CONNECTION_LOG_TARGETS, STATE_LOG_TARGETS, process::signals::set_exit_hook};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
@@ -102,6 +102,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::Elect(args) => block_on(lock::run_elect_command(args, &global)),
         Command::Lease(args) => block_on(lease::run(args, &global)),
         Command::Topic(args) => block_on(topic::run(args, &global)),
+        Command::Transaction(args) => block_on(transaction::run(args, &global)),
         Command::Trim(args) => block_on(trim::run(args, &global)),
         Command::Access(args) => block_on(access::run(args, &global, Cli::command())),
         Command::Fence(args) => block_on(fence::run(args, &global)),

@@ -48,6 +48,7 @@ mod supervisor;
 mod systemd_service;
 mod top;
 mod topics;
+mod transactions;
 mod trim;
 mod wal;
 mod zombie_lock_holders;

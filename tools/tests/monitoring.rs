@@ -65,7 +65,7 @@ pub(crate) fn get(address: SocketAddr, path: &str) -> (String, String) {
 }
 
 /// Returns the value of a metric without labels.
-fn metric_value(metrics: &str, name: &str) -> f64 {
+pub(crate) fn metric_value(metrics: &str, name: &str) -> f64 {
     let line = metrics.lines().find_map(|line| line.strip_prefix(&format!("{name} ")));
     line.unwrap_or_else(|| panic!("no {name} in {metrics}")).parse().unwrap()
 }

@@ -173,7 +173,9 @@ impl HasExitCode for TailError {
 /// Returns the exit code for a request that the brokers rejected.
 fn rejection_exit_code(rejection: &Rejection) -> CliExitCode {
     match rejection {
-        Rejection::TtlOutOfRange { .. } => CliExitCode::Usage,
+        Rejection::TtlOutOfRange { .. } | Rejection::TransactionTimeoutOutOfRange { .. } => {
+            CliExitCode::Usage
+        }
         Rejection::PermissionDenied { .. } => CliExitCode::NotAllowed,
         Rejection::Fenced { .. }
         | Rejection::SequenceReused { .. }

@@ -40,7 +40,10 @@ use crate::{
         lock::{ElectArgs, LockArgs},
         reboot_lock::RebootLockArgs,
     },
-    records::{append::AppendArgs, producer::ProducerArgs, tail::TailArgs, topic::TopicArgs, trim::TrimArgs},
+    records::{
+        append::AppendArgs, producer::ProducerArgs, tail::TailArgs, topic::TopicArgs,
+        transaction::TransactionArgs, trim::TrimArgs,
+    },
     register_app_version::InstanceArgs,
     rotate::RotateArgs,
     supervisor::WatchdogArgs,
@@ -103,7 +106,7 @@ impl Cli {
 
 /// The sections of the command list in `sequor --help`. Commands that are not listed here go into the last section.
 const HELP_SECTIONS: [(&str, &[&str]); 8] = [
-    ("Log", &["append", "tail", "topic", "consumer", "producer", "kv"]),
+    ("Log", &["append", "tail", "topic", "consumer", "producer", "transaction", "kv"]),
     ("Sequencer and benchmark", &["ids", "migrate", "bench"]),
     ("Local cluster", &["quickstart", "dev"]),
     ("Locks", &["lock", "elect", "lease", "fence", "reboot-lock"]),
@@ -236,6 +239,8 @@ pub(crate) enum Command {
     Topic(TopicArgs),
     /// List, inspect and retire producers, and check whether a sequence number was written.
     Producer(ProducerArgs),
+    /// List and abort open transactions.
+    Transaction(TransactionArgs),
     /// Read, write and watch keys, with compare-and-set, transactions and history.
     Kv(KvArgs),
     /// Run a command while holding a distributed lock.

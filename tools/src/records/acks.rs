@@ -87,18 +87,18 @@ pub(crate) enum AppendMode {
     Anonymous,
 }
 
-/// The JSON output for one acknowledged batch.
+/// The JSON output for one acknowledged batch, or for a committed transaction.
 #[derive(Debug, Serialize)]
-struct BatchAckJson {
-    first_offset: Option<u64>,
-    last_offset: Option<u64>,
+pub(super) struct BatchAckJson {
+    pub(super) first_offset: Option<u64>,
+    pub(super) last_offset: Option<u64>,
     /// The log offset of the first record, if the other offsets are a topic's.
     #[serde(skip_serializing_if = "Option::is_none")]
-    log_offset: Option<u64>,
-    records: u32,
-    duplicate: bool,
+    pub(super) log_offset: Option<u64>,
+    pub(super) records: u64,
+    pub(super) duplicate: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    provisional: bool,
+    pub(super) provisional: bool,
 }
 
 impl BatchAckJson {
@@ -107,7 +107,7 @@ impl BatchAckJson {
             first_offset: receipt.map(|receipt| display_offset_range(receipt).0),
             last_offset: receipt.map(|receipt| display_offset_range(receipt).1),
             log_offset: receipt.and_then(|receipt| receipt.topic_offset.and(Some(receipt.first_offset.0))),
-            records,
+            records: records.into(),
             duplicate: receipt.is_some_and(|receipt| receipt.duplicate),
             provisional: receipt.is_none_or(|receipt| receipt.provisional),
         }
@@ -506,7 +506,7 @@ fn was_or_were(number: u64) -> &'static str {
 }
 
 /// Returns a progress bar, which is hidden unless stderr is a terminal.
-fn new_progress_bar(bytes: Option<u64>) -> ProgressBar {
+pub(super) fn new_progress_bar(bytes: Option<u64>) -> ProgressBar {
     let style = |template| ProgressStyle::with_template(template).expect("the template is valid");
     stderr::terminal_progress_bar(bytes).with_style(style(match bytes {
         Some(_) => "{bar:40} {binary_bytes} of {binary_total_bytes}, {elapsed}, {eta} to go",

@@ -1,4 +1,4 @@
-//! The commands for records: `append`, `tail`, `topic`, `producer` and `trim`.
+//! The commands for records: `append`, `tail`, `topic`, `producer`, `transaction` and `trim`.
 //!
 //! | file | contents |
 //! |---|---|
@@ -7,6 +7,7 @@
 //! | `framing.rs`, `input_reader.rs` | the framing of records in a byte stream, and the reader that splits an input |
 //! | `tail.rs`, `record_table.rs` | `tail`: prints the log as a table, as bytes or as JSON |
 //! | `topic.rs`, `producer.rs`, `trim.rs` | manage topics; inspect and retire producers; delete the oldest records |
+//! | `transaction.rs` | lists and aborts staged transactions |
 
 pub(crate) mod acks;
 pub(crate) mod append;
@@ -19,6 +20,7 @@ pub(crate) mod record_table;
 pub mod tail;
 pub(crate) mod topic;
 mod topic_report;
+pub(crate) mod transaction;
 pub(crate) mod trim;
 
 use sequor_client::{Client, KvError};

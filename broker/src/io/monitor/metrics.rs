@@ -76,6 +76,7 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
         families.add_upgrade_metrics(&snapshot);
         families.add_backup_metrics(&snapshot.state_and_log_time.0);
         families.add_state_metrics(&snapshot);
+        families.add_transaction_metrics(&snapshot);
         families.add_group_metrics(&snapshot);
         families.add_topic_metrics(&snapshot);
         families.add_id_sequence_metrics(&snapshot);
@@ -370,6 +371,28 @@ impl MetricsBuilder {
             "sequor_sequence_remaining_ids",
             "Number of ids up to the sequence's maximum.",
             remaining_ids,
+        );
+    }
+
+    fn add_transaction_metrics(&mut self, snapshot: &StatusSnapshot) {
+        let (state, log_time_ms) = &snapshot.state_and_log_time;
+        let open = || state.staging().open_transactions();
+        self.add_unlabeled_gauge(
+            "sequor_transactions_open",
+            "Number of open staged transactions.",
+            open().count() as u64,
+        );
+        self.add_unlabeled_gauge(
+            "sequor_transactions_staged_bytes",
+            "Stored size of the batches of all open transactions.",
+            open().map(|transaction| transaction.bytes).sum(),
+        );
+
+        let ages_ms = open().map(|transaction| log_time_ms.saturating_sub(transaction.began_at_ms));
+        self.add_unlabeled_gauge(
+            "sequor_transactions_oldest_age_seconds",
+            "Age of the oldest open transaction, or 0 if there is none.",
+            ages_ms.max().unwrap_or(0) / 1000,
         );
     }
 

@@ -14,6 +14,7 @@ mod groups;
 mod id_sequences;
 mod jobs;
 mod path_mtu;
+mod transactions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,6 +79,10 @@ pub(crate) struct CheckArgs {
     /// threshold is at least 5min.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     group_wait: Duration,
+
+    /// Warn if a transaction has been open for this long.
+    #[arg(long, value_name = "TIME", default_value = "15min", value_parser = parse_duration)]
+    transaction_age: Duration,
 
     /// Warn if the last backup is older than this, or if there is none. Without it, the summary only shows the age.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
@@ -204,12 +209,13 @@ async fn check_stored_state(
         jobs::check_jobs_and_schedules(client),
         groups::check_groups(client, args.group_wait),
         id_sequences::check_id_sequences(client),
+        transactions::check_transactions(client, args.transaction_age),
         extensions::check_extension_health(client),
         backups::check_recovery(client),
     );
 
     let mut first_error = Ok(());
-    for result in <[_; 6]>::from(results) {
+    for result in <[_; 7]>::from(results) {
         let found = match result {
             Ok(found) => found,
             // A value beyond the sample cannot be decoded.
@@ -583,6 +589,7 @@ mod tests {
         backup_age: None,
         disk_free: 10,
         group_wait: Duration::ZERO,
+        transaction_age: Duration::ZERO,
         output: OutputFormat::Table,
     };
 

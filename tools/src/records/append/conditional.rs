@@ -6,51 +6,70 @@ use sequor_cli_common::{
     terminal::cluster_wait_notice::{self, WaitNoticeDelay},
 };
 use sequor_client::{
-    Client, Compare, CompareOp, Transaction,
+    Client, Compare, CompareOp, Transaction, TransactionResult,
     protocol::{Offset, limits::KV_BYTES_MAX},
 };
 use tokio::io::AsyncBufRead;
 
 use crate::records::input_reader::InputReader;
 
-/// Appends all input records in one transaction, or none of them.
+/// The offset that the first record must get: in the topic if there is one, and otherwise in the log.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExpectedOffset<'a> {
+    pub(super) topic: Option<&'a str>,
+    pub(super) offset: Offset,
+}
+
+impl ExpectedOffset<'_> {
+    /// Returns a transaction that only compares the end offset.
+    pub(super) fn transaction(self) -> Transaction {
+        Transaction::new().when(match self.topic {
+            Some(name) => Compare::TopicEnd(name.to_owned(), CompareOp::Equal, self.offset),
+            None => Compare::End(CompareOp::Equal, self.offset),
+        })
+    }
+
+    /// Returns an error with the actual end offset if the compare has failed.
+    pub(super) async fn check(self, client: &Client, done: &TransactionResult) -> Result<(), CliError> {
+        let end = match (&done.failed_compare, self.topic) {
+            (None, _) => return Ok(()),
+            (Some(_), None) => done.end,
+            (Some(_), Some(_)) => client.bounds(self.topic).await.context(nothing_written)?.end,
+        };
+        Err(CliExitCode::Precondition.with_message(format!(
+            "nothing was written: the next record would get offset {end}, not {}",
+            self.offset
+        )))
+    }
+}
+
+pub(super) fn nothing_written() -> String {
+    "nothing was written".to_owned()
+}
+
+/// Appends all input records with one request, or none of them.
 ///
 /// # Errors
-/// Fails if the topic, or else the log, has another end offset, or if the input does not fit into one transaction.
-pub(crate) async fn append_at_expected_offset<R: AsyncBufRead + Unpin>(
+/// Fails if the topic, or else the log, has another end offset, or if the input does not fit into one request.
+pub(super) async fn append_at_expected_offset<R: AsyncBufRead + Unpin>(
     client: Client,
     input: &mut InputReader<R>,
-    topic: Option<&str>,
-    expected: Offset,
+    expected: ExpectedOffset<'_>,
 ) -> Result<(), CliError> {
-    let mut transaction = Transaction::new().when(match topic {
-        Some(name) => Compare::TopicEnd(name.to_owned(), CompareOp::Equal, expected),
-        None => Compare::End(CompareOp::Equal, expected),
-    });
-    while let Some(record) = input.next().await.context(|| "nothing was written".to_owned())? {
+    let mut transaction = expected.transaction();
+    while let Some(record) = input.next().await.context(nothing_written)? {
         transaction = transaction.append(&record).map_err(|_too_long| {
             CliExitCode::Error.with_message(format!(
-                "nothing was written: for a conditional append, the whole input must fit into {KV_BYTES_MAX} bytes"
+                "nothing was written: for a conditional append, the whole input must fit into {KV_BYTES_MAX} bytes. \
+                 Add --atomic for up to 256 MiB"
             ))
         })?;
     }
 
     let kv = client.kv();
-    let writing = async { Ok(kv.transact(transaction).await?) };
-    let done =
-        cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, writing).await?;
-    let end = match (&done.failed_compare, topic) {
-        (None, _) => None,
-        (Some(_), None) => Some(done.end),
-        (Some(_), Some(_)) => {
-            Some(client.bounds(topic).await.context(|| "nothing was written".to_owned())?.end)
-        }
-    };
-
+    let writing = async { expected.check(&client, &kv.transact(transaction).await?).await };
+    let written =
+        cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, writing).await;
     client.close_without_flush().await;
-    end.map_or(Ok(()), |end| {
-        Err(CliExitCode::Precondition.with_message(format!(
-            "nothing was written: the next record would get offset {end}, not {expected}"
-        )))
-    })
+    written
 }

@@ -20,7 +20,10 @@
 //!
 //! With `--missing`, sequence numbers are independent of the input position: the command compares record contents
 //! instead (`append/missing_records.rs`).
+//!
+//! With `--atomic`, an anonymous producer writes the input in one transaction (`append/atomic.rs`).
 
+mod atomic;
 mod conditional;
 mod missing_records;
 
@@ -37,7 +40,7 @@ use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
     flag_or_env::{FlagOrEnvParser, FlagOrEnvValue, env_unless_empty, invalid_env_var_error},
-    global_flags::{GlobalArgs, parse_name, parse_number},
+    global_flags::{GlobalArgs, parse_duration, parse_name, parse_number},
     signals::{ShutdownSignal, ShutdownSignalListener},
     terminal::{
         buffered_stdout,
@@ -63,7 +66,10 @@ use tokio::{
     time::timeout,
 };
 
-use self::missing_records::{WrittenRecords, trimmed_input_hint};
+use self::{
+    conditional::ExpectedOffset,
+    missing_records::{WrittenRecords, trimmed_input_hint},
+};
 use crate::records::{
     acks::{AckOutputFormat, AckTracker, AppendInvocation, AppendMode, InFlightBatch},
     changed_input_check::{differs_only_in_line_end, eq_ignoring_newline, first_mismatch_index},
@@ -119,6 +125,11 @@ second Ctrl-C makes it exit immediately.
 Without --producer, each run writes as a new anonymous producer, which has only an id, such as #9. Retries within the \
 run are deduplicated, but a later run cannot resume: it writes the whole input again.
 
+With --atomic, readers get the whole input or none of it. After an error or Ctrl-C, nothing is written, unless the \
+message says that the outcome of the commit is unknown. Add --expect-offset or --expect-end to make a rerun safe. \
+Prefer a file to a pipe: if the writer of a pipe dies between two lines, append commits the lines that it has got. \
+`-o json` prints one line, which has topic offsets only with --expect-offset.
+
 Examples:
   sequor append --producer import/1 lines.txt
   date | sequor append
@@ -129,7 +140,8 @@ Examples:
   date | sequor append --producer audit --continue
   date | sequor append --expect-end 42                only if the record gets offset 42
   sequor append --topic orders --producer import/7 lines.txt
-  sequor append --topic account/42 --expect-offset 17 event.json")]
+  sequor append --topic account/42 --expect-offset 17 event.json
+  sequor append --atomic --topic orders --expect-offset 0 orders.txt")]
 pub(crate) struct AppendArgs {
     /// Name of the producer, 1 to 255 bytes. Use one name per input: a later run with the same name resumes where this
     /// one stopped. Default: an anonymous producer for this run only.
@@ -172,15 +184,23 @@ pub(crate) struct AppendArgs {
     #[arg(long)]
     skip_too_long: bool,
 
+    /// Append the whole input or nothing, in one transaction of up to 256 MiB after compression.
+    #[arg(long, conflicts_with_all = ["batch", "acks", "verify", "continues", "missing"])]
+    atomic: bool,
+
+    /// Abort the transaction of --atomic if it is open for this long, at most 2h. Default: 1h.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "atomic")]
+    transaction_timeout: Option<Duration>,
+
     /// Append the whole input atomically, and only if its first record gets this offset. Exit code 3: the log has
     /// another end offset.
-    #[arg(long, value_name = "OFFSET", value_parser = parse_number, conflicts_with_all = ["producer", "output"])]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_number, conflicts_with = "producer")]
     expect_end: Option<u64>,
 
     /// Append the whole input atomically, and only if its first record gets this topic offset. Exit code 3: the topic
     /// has another end offset.
     #[arg(long, value_name = "OFFSET", value_parser = parse_number, requires = "topic",
-          conflicts_with_all = ["producer", "output", "expect_end"])]
+          conflicts_with_all = ["producer", "expect_end"])]
     expect_offset: Option<u64>,
 
     /// When a batch counts as acknowledged. In every mode, exit code 0 means that a quorum has stored all records.
@@ -245,6 +265,27 @@ impl AppendArgs {
         usize::try_from(self.in_flight).expect("clap limits the range")
     }
 
+    fn expected_offset(&self) -> Option<ExpectedOffset<'_>> {
+        let offset = protocol::Offset(self.expect_end.or(self.expect_offset)?);
+        Some(ExpectedOffset { topic: self.expect_offset.and(self.topic.as_deref()), offset })
+    }
+
+    /// Rejects the combinations of flags that need an explanation, or that clap cannot express.
+    fn validate(&self) -> Result<(), CliError> {
+        if self.atomic && self.producer.is_some() {
+            return Err(CliExitCode::Usage.with_message(format!(
+                "--atomic cannot be used with --producer or {PRODUCER_ENV_VAR}, because a transaction cannot be \
+                 resumed. To make a rerun safe, pass --expect-offset or --expect-end"
+)));
+        }
+        if !self.atomic && self.expected_offset().is_some() && self.output == AckOutputFormat::Json {
+            return Err(
+                CliExitCode::Usage.with_message("a conditional append prints JSON only with --atomic")
+            );
+        }
+        self.form.validate()
+    }
+
     /// Returns the input file, or `None` for stdin.
     fn input_file(&self) -> Option<&Path> {
         self.file.as_deref().filter(|path| path.as_os_str() != "-")
@@ -285,7 +326,7 @@ impl From<Acks> for protocol::Acks {
 }
 
 pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    args.form.validate()?;
+    args.validate()?;
     if !args.more.is_empty() {
         let words: Vec<_> =
             args.file.iter().chain(&args.more).map(|noun| shell_quoting::quote_path(noun)).collect();
@@ -312,15 +353,15 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
         .with_policy(args.input_policy())
         .with_topic(args.topic.as_deref());
     let client = connection::connect(global).await?;
-    if let Some(end) = args.expect_end.or(args.expect_offset) {
-        let topic = args.topic.as_deref().filter(|_| args.expect_offset.is_some());
-        return conditional::append_at_expected_offset(
-            client,
-            &mut input_records,
-            topic,
-            protocol::Offset(end),
-        )
-        .await;
+    if args.atomic {
+        let writing = atomic::append_atomically(&args, &client, &mut input_records, bytes);
+        let written =
+            cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, writing).await;
+        client.close_without_flush().await;
+        return written;
+    }
+    if let Some(expected) = args.expected_offset() {
+        return conditional::append_at_expected_offset(client, &mut input_records, expected).await;
     }
 
     let opening =
