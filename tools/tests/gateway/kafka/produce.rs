@@ -295,7 +295,10 @@ async fn more_pipelined_batches_than_the_client_library_queues_are_all_stored() 
             kafka.send(8, &request).await;
         }
         for _ in 0..20 {
-            kafka.receive_offset().await.unwrap();
+            let response = kafka.receive::<ProduceRequest>(8).await.unwrap();
+            for partition in &response.responses[0].partition_responses {
+                assert_eq!(partition.error_code, 0, "{:?}", partition.error_message);
+            }
         }
     };
     join_all((0..3).map(produce)).await;
