@@ -1,13 +1,14 @@
-"""Installs Kafka's jars and manages processes, for the scripts here and `benches/perf/kafka-gateway.py`.
+"""Installs Kafka's jars and manages processes, for the scripts here and in `benches/perf`.
 
 Requires Java 17 and Maven.
 """
-import contextlib, filecmp, glob, os, shutil, socket, subprocess, time
+import argparse, contextlib, filecmp, glob, json, os, shutil, socket, subprocess, sys, tempfile, time, urllib.request
 
 HERE = os.path.dirname(os.path.realpath(__file__))
 CACHE = os.path.join(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "sequor-peers")
 JARS = os.path.join(os.environ.get("SEQUOR_PEERS", CACHE), "kafka-programs")
 TOOLS = "org.apache.kafka.tools"
+CONFLUENT_KAFKA = "2.16.2"
 TIMEOUT_S = 180
 
 
@@ -31,8 +32,30 @@ def install():
         shutil.copy(f"{HERE}/pom.xml", JARS)
 
 
-def version(artifact):
-    return glob.glob(f"{JARS}/{artifact}-[0-9]*.jar")[0].removesuffix(".jar").rpartition("-")[2]
+def install_jars(name):
+    """Downloads the jars that NAME-pom.xml lists, and returns their directory."""
+    directory = f"{os.path.dirname(JARS)}/kafka-{name}"
+    pom = f"{name}-pom.xml"
+    if not (os.path.exists(f"{directory}/{pom}") and filecmp.cmp(f"{HERE}/{pom}", f"{directory}/{pom}")):
+        shutil.rmtree(directory, ignore_errors=True)
+        maven("copy-dependencies", directory, pom=pom)
+        shutil.copy(f"{HERE}/{pom}", directory)
+    return directory
+
+
+def install_confluent_kafka():
+    """Makes `confluent_kafka` importable. Requires python3-venv."""
+    directory = f"{os.path.dirname(JARS)}/confluent-kafka-{CONFLUENT_KAFKA}-{sys.implementation.cache_tag}"
+    if not os.path.exists(directory):
+        with tempfile.TemporaryDirectory() as venv:
+            subprocess.run([sys.executable, "-m", "venv", venv], check=True)
+            subprocess.run([f"{venv}/bin/pip", "-q", "install", "--disable-pip-version-check", "-t", directory,
+                            f"confluent-kafka=={CONFLUENT_KAFKA}"], check=True)
+    sys.path.insert(0, directory)
+
+
+def version(artifact, directory=JARS):
+    return glob.glob(f"{directory}/{artifact}-[0-9]*.jar")[0].removesuffix(".jar").rpartition("-")[2]
 
 
 def java(*arguments):
@@ -129,3 +152,55 @@ def start_sequor(processes, programs):
     processes.start("gateway", [sequor, "gateway", "--context", context, "--listen", http, "--kafka-listen", kafka])
     wait_for_listener(kafka)
     return kafka, context
+
+
+def start_connect_worker(processes, worker, settings):
+    """Starts a distributed worker of Kafka Connect. `worker` is its name and the address of its REST API."""
+    converter = "org.apache.kafka.connect.storage.StringConverter"
+    file = processes.append(f"{worker}.properties", [
+        "group.id=connect", f"listeners=http://{worker}", f"key.converter={converter}", f"value.converter={converter}",
+        "plugin.discovery=service_load", f"plugin.path={JARS}/plugins", "scheduled.rebalance.max.delay.ms=0",
+        *(f"{kind}.storage.topic=connect-{kind}" for kind in ["config", "offset", "status"]), *settings,
+    ])
+    processes.start(worker, small_java("org.apache.kafka.connect.cli.ConnectDistributed", file))
+
+
+def rest(address, path, body=None):
+    """Sends a GET request, or a PUT request if there is a body. Returns the parsed response."""
+    request = urllib.request.Request(f"http://{address}/{path}", body and json.dumps(body).encode(),
+                                     {"content-type": "application/json"}, method="PUT" if body else "GET")
+    with urllib.request.urlopen(request, timeout=30) as response:
+        return json.load(response)
+
+
+def parse_options(description, scenarios):
+    options = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options.add_argument("--keep", action="store_true", help="keep the logs, even if all scenarios pass")
+    options.add_argument("programs", type=os.path.realpath)
+    options.add_argument("names", nargs="*", help=", ".join(scenarios))
+    options = options.parse_args()
+    if unknown := set(options.names) - set(scenarios):
+        sys.exit(f"unknown scenarios: {', '.join(unknown)}")
+    return options
+
+
+def run_scenarios(options, scenarios, run):
+    """Calls `run(scenario, directory, programs)` for each selected scenario, prints a table, and exits."""
+    print("| name | scenario | result | seconds |\n|---|---|---|--:|", flush=True)
+    directory = tempfile.mkdtemp(prefix="kafka-programs-")
+    failed = False
+    for name in options.names or scenarios:
+        started = time.monotonic()
+        try:
+            summary = run(scenarios[name], f"{directory}/{name}", options.programs)
+            result = f"ok: {summary}" if summary else "ok"
+        except (Failed, subprocess.TimeoutExpired) as failure:
+            failed = True
+            result = f"FAILED: {failure}"
+        shutil.rmtree(f"{directory}/{name}/cluster")
+        print(f"| {name} | {scenarios[name].__doc__} | {result} | {time.monotonic() - started:.0f} |", flush=True)
+    if failed or options.keep:
+        print(f"the logs are in {directory}", file=sys.stderr)
+    else:
+        shutil.rmtree(directory)
+    sys.exit(failed)

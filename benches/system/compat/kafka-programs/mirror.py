@@ -6,36 +6,23 @@
 Requires Java 17, Maven and python3-venv. Compares each partition with the records that were produced, and checks the
 settings of the topics and where groups resume. Also fails if MirrorMaker or the gateway logs an error.
 """
-import collections, contextlib, os, pathlib, re, shutil, struct, subprocess, sys, tempfile, time
+import collections, contextlib, os, pathlib, re, shutil, struct, sys, tempfile, time
 
 sys.dont_write_bytecode = True
-from common import HERE, JARS, TIMEOUT_S, Failed, Processes, expect, free_addresses, install, maven, small_java
-from common import start_sequor, wait_for, wait_for_listener
+from common import HERE, TIMEOUT_S, Failed, Processes, expect, free_addresses, install, install_confluent_kafka
+from common import install_jars, small_java, start_sequor, wait_for, wait_for_listener
 
-PACKAGES = pathlib.Path(JARS).with_name("kafka-mirror")
-CLIENT = "confluent-kafka==2.16.2"
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 INTERNAL_TOPIC = re.compile(r"__.*|heartbeats|mm2-.*\.source\.internal|source\.checkpoints\.internal")
 DAY_MS = 86_400_000
 LAG = 30
 
 
-def install_mirror():
-    wanted = pathlib.Path(HERE, "mirror-pom.xml").read_text() + CLIENT + sys.version
-    stamp = PACKAGES / "installed"
-    if not (stamp.exists() and stamp.read_text() == wanted):
-        shutil.rmtree(PACKAGES, ignore_errors=True)
-        maven("copy-dependencies", PACKAGES, pom="mirror-pom.xml")
-        subprocess.run([sys.executable, "-m", "venv", PACKAGES / "venv"], check=True)
-        subprocess.run([PACKAGES / "venv/bin/pip", "-q", "install", "-t", PACKAGES / "python", CLIENT], check=True)
-        stamp.write_text(wanted)
-    sys.path.insert(0, f"{PACKAGES}/python")
-
-
 if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
     sys.exit(__doc__)
 install()
-install_mirror()
+install_confluent_kafka()
+MIRROR_JARS = install_jars("mirror")
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition, admin
 
 # What each cluster must hold: the records by topic and partition, and the settings by topic.
@@ -206,7 +193,7 @@ def start_mirror(processes, source, target):
     config = config.replace("kafka.example:9092", source.address).replace("gw1.example:9092", target.address)
     name = f"mirror-to-{target.name}"
     file = processes.append(f"{name}.properties", [config])
-    processes.start(name, small_java("-cp", f"{PACKAGES}/*", "org.apache.kafka.connect.mirror.MirrorMaker", file))
+    processes.start(name, small_java("-cp", f"{MIRROR_JARS}/*", "org.apache.kafka.connect.mirror.MirrorMaker", file))
     return name
 
 

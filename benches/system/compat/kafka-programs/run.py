@@ -6,11 +6,11 @@
 Requires Java 17, Maven and kcat (apt-get install kcat). Kafka and Spring come from Maven Central. The scenarios run one
 after another, each on a new cluster. A scenario also fails if the gateway logs an error.
 """
-import argparse, collections, json, os, re, shutil, subprocess, sys, tempfile, time, urllib.request
+import collections, json, os, re, subprocess, sys, time
 
 sys.dont_write_bytecode = True
-from common import HERE, JARS, TOOLS, Failed, Processes, expect, free_addresses, install, small_java, start_sequor
-from common import version, wait_for
+from common import HERE, JARS, TOOLS, Failed, Processes, expect, free_addresses, install, parse_options, rest
+from common import run_scenarios, small_java, start_connect_worker, start_sequor, version, wait_for
 
 SCENARIOS = {}
 
@@ -210,23 +210,9 @@ def perf(cluster):
 def connect(cluster):
     """two distributed workers copy a file through a topic, and each is killed in turn"""
     workers, lines = free_addresses(2), []
-    converter = "org.apache.kafka.connect.storage.StringConverter"
 
     def start(worker):
-        settings = [
-            f"bootstrap.servers={cluster.address}", "group.id=connect", f"listeners=http://{worker}",
-            f"key.converter={converter}", f"value.converter={converter}", "plugin.discovery=service_load",
-            "offset.flush.interval.ms=1000", "scheduled.rebalance.max.delay.ms=0", f"plugin.path={JARS}/plugins",
-            *(f"{kind}.storage.topic=connect-{kind}" for kind in ["config", "offset", "status"]),
-        ]
-        file = cluster.append(f"{worker}.properties", settings)
-        cluster.start(worker, small_java("org.apache.kafka.connect.cli.ConnectDistributed", file))
-
-    def rest(worker, path, body=None):
-        request = urllib.request.Request(f"http://{worker}/{path}", body and json.dumps(body).encode(),
-                                         {"content-type": "application/json"}, method="PUT" if body else "GET")
-        with urllib.request.urlopen(request, timeout=30) as response:
-            return json.load(response)
+        start_connect_worker(cluster, worker, [f"bootstrap.servers={cluster.address}", "offset.flush.interval.ms=1000"])
 
     def busy_workers(worker):
         tasks = [task for name in ["Source", "Sink"] for task in rest(worker, f"connectors/{name}/status")["tasks"]]
@@ -336,35 +322,19 @@ def spring(cluster):
     expect("Spring's errors", [line for name in names for line in cluster.lines(f"{name}.out") if "ERROR" in line], [])
 
 
+def run(function, directory, programs):
+    with Cluster(directory) as cluster:
+        cluster.start_servers(programs)
+        function(cluster)
+        expect("the gateway's errors", [line for line in cluster.lines("gateway.log") if '"ERROR"' in line], [])
+
+
 def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--keep", action="store_true", help="keep the logs, even if all scenarios pass")
-    options.add_argument("programs")
-    options.add_argument("names", nargs="*", help=", ".join(SCENARIOS))
-    options = options.parse_args()
-    if unknown := set(options.names) - set(SCENARIOS):
-        sys.exit(f"unknown scenarios: {', '.join(unknown)}")
+    options = parse_options(__doc__, SCENARIOS)
     install()
     kcat_version = re.search(r"Version (\S+)", subprocess.check_output(["kcat", "-V"], text=True))[1]
     print(f"Kafka {version('kafka-tools')}, Spring Kafka {version('spring-kafka')}, kcat {kcat_version}\n")
-    print("| name | scenario | result | seconds |\n|---|---|---|--:|", flush=True)
-    directory, failed = tempfile.mkdtemp(prefix="kafka-programs-"), False
-    for name in options.names or SCENARIOS:
-        started, result = time.monotonic(), "ok"
-        try:
-            with Cluster(f"{directory}/{name}") as cluster:
-                cluster.start_servers(os.path.realpath(options.programs))
-                SCENARIOS[name](cluster)
-                expect("the gateway's errors", [line for line in cluster.lines("gateway.log") if '"ERROR"' in line], [])
-        except (Failed, subprocess.TimeoutExpired) as failure:
-            failed, result = True, f"FAILED: {failure}"
-        shutil.rmtree(f"{directory}/{name}/cluster")
-        print(f"| {name} | {SCENARIOS[name].__doc__} | {result} | {time.monotonic() - started:.0f} |", flush=True)
-    if failed or options.keep:
-        print(f"the logs are in {directory}", file=sys.stderr)
-    else:
-        shutil.rmtree(directory)
-    sys.exit(failed)
+    run_scenarios(options, SCENARIOS, run)
 
 
 if __name__ == "__main__":
