@@ -42,7 +42,7 @@ TEN_SEGMENTS_MB = 10 * (64 << 20) / 1e6
 IDLE_S = 5
 
 
-def start_kafka(processes):
+def start_kafka(processes, fsync=True):
     addresses = free_addresses(6)
     nodes = list(zip(range(3), addresses[:3], addresses[3:]))
     for node, broker, controller in nodes:
@@ -50,8 +50,8 @@ def start_kafka(processes):
             f"node.id={node}", "process.roles=broker,controller", f"log.dirs=node-{node}",
             f"listeners=PLAINTEXT://{broker},CONTROLLER://{controller}", "controller.listener.names=CONTROLLER",
             "controller.quorum.voters=" + ",".join(f"{voter}@{address}" for voter, _, address in nodes),
-            "default.replication.factor=3", "min.insync.replicas=2", "log.flush.interval.messages=1",
-            "group.initial.rebalance.delay.ms=0",
+            "default.replication.factor=3", "min.insync.replicas=2", "group.initial.rebalance.delay.ms=0",
+            *(["log.flush.interval.messages=1"] if fsync else []),
         ])
         processes.run(java("kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file))
     for node, _, _ in nodes:
