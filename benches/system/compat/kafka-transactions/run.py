@@ -128,7 +128,13 @@ class WorkerFaults(Faults):
     def delay_aborted_batch(self, kind):
         is_doomed = lambda it: (it.kind == kind and it.error is None
                                 and self.workers[it.client_id].attempts[-1].plan == "abort-early")
+        is_held = threading.Event()
+        for worker in self.workers.values():
+            worker.early_abort = is_held
         with self.relay.expect("a batch before an early abort", is_doomed) as request:
+            for worker in self.workers.values():
+                worker.early_abort = None
+            is_held.set()
             self.deliver_late(request)
 
     def kill_worker(self, kind):

@@ -7,13 +7,16 @@ topic $NAME, in the group $NAME. Its transactional ids start with `$NAME-`. For 
 2. reads a line with the number of this attempt and one of `PLANS`;
 3. sends `N ATTEMPT` for each number N to the partition N modulo $PARTITIONS of `$NAME-results`, and its offsets;
 4. prints `committed` or `aborted`, unless its library reports a fatal error. It may exit then.
+
+With the plan `abort-early`, it sends no offsets. If its library can abort while records are in flight, it does not wait
+for them, but prints `sent` and reads another line.
 """
 import contextlib, dataclasses, itertools, logging, random, threading, time
 
 import drivers
 from wire import spawn
 
-# The weight of each plan. `abort-early` sends no offsets, and does not wait for the records if the library allows that.
+# The weight of each plan.
 PLANS = {"commit": 7, "abort": 2, "abort-early": 1}
 THROTTLE_S = 0.15
 # Some libraries block forever after certain faults. Their requests time out after up to 40 s.
@@ -31,6 +34,11 @@ class Attempt:
     outcome: str = "unknown"
 
 
+def reply(process, *words):
+    with contextlib.suppress(BrokenPipeError):
+        print(*words, file=process.stdin, flush=True)
+
+
 class Worker:
     """Runs within a `with` statement, and is restarted if it exits or is stuck."""
 
@@ -43,6 +51,8 @@ class Worker:
         self.times_stuck = 0
         self.is_paused = False
         self.kill_after_transaction = False
+        # While this is an event, each transaction waits for it, and then aborts early.
+        self.early_abort = None
         self.stopped = threading.Event()
         self.lock = threading.Lock()
 
@@ -83,11 +93,18 @@ class Worker:
             self.last_heard = time.monotonic()
             if word == "begin":
                 plan, = random.choices(list(PLANS), PLANS.values())
+                if early_abort := self.early_abort:
+                    plan = "abort-early"
                 attempt = Attempt(next(attempt_numbers), list(map(int, inputs)), plan)
                 time.sleep(THROTTLE_S)
                 self.attempts.append(attempt)
-                with contextlib.suppress(BrokenPipeError):
-                    print(attempt.number, plan, file=process.stdin, flush=True)
+                reply(process, attempt.number, plan)
+            elif word == "sent":
+                if early_abort:
+                    early_abort.wait()
+                else:
+                    time.sleep(random.uniform(0, 0.05))
+                reply(process, "abort")
             else:
                 attempt.outcome = word
                 if self.kill_after_transaction:

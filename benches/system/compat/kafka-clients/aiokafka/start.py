@@ -46,7 +46,7 @@ async def transact(producer, partition, batch):
     sent = [await producer.send(f"{NAME}-results", f"{it} {attempt}".encode(), partition=it % PARTITIONS)
             for it in values]
     if plan == "abort-early":
-        await asyncio.sleep(0.05)
+        await asyncio.to_thread(input, "sent\n")
     else:
         await asyncio.gather(*sent)
         await producer.send_offsets_to_transaction({partition: batch[-1].offset + 1}, NAME)

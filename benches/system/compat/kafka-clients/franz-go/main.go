@@ -73,7 +73,8 @@ func transform() {
 			session.Produce(ctx, &result, sent.Promise())
 		}
 		if plan == "abort-early" {
-			time.Sleep(50 * time.Millisecond)
+			fmt.Println("sent")
+			must(fmt.Scanln(&plan))
 		} else {
 			report(sent.Err())
 		}

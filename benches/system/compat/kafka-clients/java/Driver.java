@@ -53,7 +53,7 @@ public class Driver {
         while (true) consumer.poll(Duration.ofSeconds(1)).forEach(record -> System.out.println(record.value()));
     }
 
-    static void transform(Map<String, Object> config) throws InterruptedException {
+    static void transform(Map<String, Object> config) {
         config.putAll(Map.of("client.id", System.getenv("WORKER"), "transactional.id", System.getenv("WORKER")));
         var producer = new KafkaProducer<>(config, new StringSerializer(), new StringSerializer());
         producer.initTransactions();
@@ -72,7 +72,7 @@ public class Driver {
 
     // Returns whether the transaction has committed.
     static boolean transact(Producer<String, String> producer, ConsumerGroupMetadata group,
-            ConsumerRecords<String, String> records, Scanner plans) throws InterruptedException {
+            ConsumerRecords<String, String> records, Scanner plans) {
         var values = new ArrayList<String>();
         var offsets = new HashMap<TopicPartition, OffsetAndMetadata>();
         for (var record : records) {
@@ -88,8 +88,12 @@ public class Driver {
                 var partition = Integer.parseInt(value) % PARTITIONS;
                 producer.send(new ProducerRecord<>(NAME + "-results", partition, null, value + " " + attempt));
             }
-            if (plan.equals("abort-early")) Thread.sleep(50);
-            else producer.sendOffsetsToTransaction(offsets, group);
+            if (plan.equals("abort-early")) {
+                System.out.println("sent");
+                plans.next();
+            } else {
+                producer.sendOffsetsToTransaction(offsets, group);
+            }
             if (plan.equals("commit")) {
                 producer.commitTransaction();
                 return true;

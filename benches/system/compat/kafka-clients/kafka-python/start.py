@@ -1,6 +1,6 @@
 #!venv/bin/python -u
 """kafka-python, whose producer is idempotent by default from version 3 on."""
-import logging, os, sys, time
+import logging, os, sys
 
 from kafka import KafkaConsumer, KafkaProducer
 from kafka.errors import KafkaConnectionError, KafkaError
@@ -58,7 +58,7 @@ def transact(producer, group, batches):
         sent = [producer.send(f"{NAME}-results", f"{it} {attempt}".encode(), partition=it % PARTITIONS)
                 for it in values]
         if plan == "abort-early":
-            time.sleep(0.05)
+            input("sent\n")
         else:
             for result in sent:
                 result.get()

@@ -47,6 +47,8 @@ async function transact(producer, { partition, messages: inputs }, plans) {
       await transaction.sendOffsets({ consumerGroupId: name, topics });
     }
   } catch (error) {
+    // The abort of a fenced producer succeeds if its transaction is empty, so the caller would never replace it.
+    if (error.type === "INVALID_PRODUCER_EPOCH") throw error;
     console.error(`aborting: ${error}`);
     commit = false;
   }

@@ -56,8 +56,10 @@ def transact(producer, consumer, messages):
     for value in (int(it.value()) for it in messages):
         producer.produce(f"{NAME}-results", f"{value} {attempt}", partition=value % PARTITIONS)
     try:
-        producer.flush(0.05 if plan == "abort-early" else TIMEOUT_S)
-        if plan != "abort-early":
+        if plan == "abort-early":
+            input("sent\n")
+        else:
+            producer.flush(TIMEOUT_S)
             offsets = {it.partition(): TopicPartition(NAME, it.partition(), it.offset() + 1) for it in messages}
             producer.send_offsets_to_transaction([*offsets.values()], consumer.consumer_group_metadata(), TIMEOUT_S)
         if plan == "commit":
