@@ -118,6 +118,7 @@ http-clients +languages='typescript': build
 [group('system')]
 kafka-clients: build
     benches/system/compat/kafka-clients/run.py --rest 0 {{ programs }} librdkafka kafka-python kafkajs
+    benches/system/compat/kafka-transactions/run.py --quick {{ programs }}
 
 # Compare the gateway's responses with etcd's
 [group('system')]
@@ -165,6 +166,11 @@ other-builds:
 [group('slow')]
 etcd-programs: build
     benches/system/compat/etcd-programs/run.py --rest 0 {{ programs }} aetcd etcd3gw tooz node-etcd3 prometheus
+
+# Run the transactions of seven Kafka clients under faults. Needs Maven
+[group('slow')]
+kafka-transactions *clients: build
+    benches/system/compat/kafka-transactions/run.py {{ programs }} {{ clients }}
 
 # Compare `sequor migrate` with eight other tools. Needs Maven
 [group('slow')]

@@ -120,7 +120,7 @@ class Sequor(Servers):
         with open(f"{self.directory}/tokens.txt", "w") as tokens:
             tokens.writelines(f"{user} {password}\n" for user, password in self.passwords.items())
         self.grant("gateway", "gateway *", "read state", "topic-group kafka/*", "append producer:kafka/*",
-                   *(f"impersonate {user}" for user in self.passwords))
+                   "transaction kafka/*", *(f"impersonate {user}" for user in self.passwords))
         self.grant(OPERATOR, "manage topic:*")
         return ["--context", f"{files}/gateway.toml", "--bearer-tokens", tokens.name]
 
