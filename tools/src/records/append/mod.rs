@@ -276,7 +276,7 @@ impl AppendArgs {
             return Err(CliExitCode::Usage.with_message(format!(
                 "--atomic cannot be used with --producer or {PRODUCER_ENV_VAR}, because a transaction cannot be \
                  resumed. To make a rerun safe, pass --expect-offset or --expect-end"
-)));
+            )));
         }
         if !self.atomic && self.expected_offset().is_some() && self.output == AckOutputFormat::Json {
             return Err(
