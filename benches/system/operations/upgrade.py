@@ -16,9 +16,10 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 from harness import TIMEOUT_S, require, wait_for
 from machines import (BROKERS, add_build, brokers, install, journal, require_error, require_output, run_scenarios,
-                      shell, wait_until_healthy)
+                      shell, try_shell, wait_until_healthy)
 
 BUILDS = "old", "new"
+STAGING_LEVEL = 2
 # Each script runs once with each build as $0, until the file `stop` exists. None of them retries. Both builds share the
 # id sequence, the lock and the tasks.
 CLIENTS = {
@@ -41,7 +42,7 @@ class Load:
     """Clients of both builds. Each build tails the topic that the other one writes."""
 
     def __init__(self):
-        shell("old topic create old; new topic create new")
+        shell("old topic create old; new topic create new; old topic create atomic")
         self.writers = [self._start(name, script, build) for name, script in CLIENTS.items() for build in BUILDS]
         self.readers = [self._start("tail", f"exec $0 tail --follow --from 0 --topic {topic} > {topic}.received", build)
                         for build, topic in zip(BUILDS, reversed(BUILDS))]
@@ -86,6 +87,20 @@ class Load:
         shell(f"cmp {topic}.sent {topic}.received; new tail --topic {topic} --from 0 | cmp {topic}.sent")
 
 
+def check_transaction():
+    """Requires that a staged transaction works if the cluster has its feature level, and is refused otherwise."""
+    # The input does not fit into one request.
+    shell("seq -f %01000g 1500 > atomic.input; touch atomic.sent")
+    append = "new append --atomic --topic atomic atomic.input"
+    if max(row["feature_levels"]["active"] for row in brokers().values() if row["feature_levels"]) >= STAGING_LEVEL:
+        shell(f"{append}; cat atomic.input >> atomic.sent")
+        print("  a transaction is committed")
+    else:
+        require_error(append, "Upgrade all brokers, and run `sequor upgrade finalize`")
+        print("  a transaction is refused")
+    shell("old tail --topic atomic --from 0 | cmp atomic.sent")
+
+
 def restart_with(n, build):
     """Returns when the broker is ready again."""
     install(n, build)
@@ -100,6 +115,8 @@ def roll_out(build, load):
         load.require_progress()
     wait_until_healthy()
     print(f"  all brokers run the {build} build")
+    wait_for("the new `sequor check` to print OK", lambda: try_shell("new check").returncode == 0, 0.2)
+    check_transaction()
 
 
 def rolling_upgrade():
@@ -113,8 +130,11 @@ def rolling_upgrade():
     if has_new_level:
         restart_with(1, "new")
         require_error("new upgrade finalize", "Upgrade it first")
+        shell("new member transfer 1")
+        check_transaction()
     roll_out("new", load)
     print(" ", shell("new upgrade finalize"))
+    check_transaction()
     if has_new_level:
         require_old_build_refuses(levels["supported"])
     load.finish()
