@@ -102,3 +102,25 @@ fn groups_that_are_created_during_a_transaction_get_all_its_records() {
         }
     });
 }
+
+#[test]
+fn commit_across_the_end_of_an_uncounted_transaction_keeps_the_lag_right() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let producer = open_producer(&client).await;
+        let mut transaction = producer.begin().await.unwrap();
+        stage_keys(&mut transaction, &[Some("us/1"), Some("eu/1")]).await;
+        let mut member = client.consumer("keys").keys("eu").join().await.unwrap();
+        transaction.commit().await.unwrap();
+        for key in ["eu/2", "us/2", "eu/3"] {
+            producer.append(Record::new("x").with_key(key)).await.unwrap();
+        }
+
+        let mut processed = Vec::new();
+        while processed.len() < 3 {
+            processed.push(member.recv().await.unwrap());
+        }
+        member.commit(&processed).await.unwrap();
+        assert_eq!(lags(&client).await.0[1], 1);
+    });
+}

@@ -4,11 +4,12 @@ use sequor_broker::core::{HaltReason, Subscription, applied_state::restore::Rest
 use sequor_client::{
     Record, Transaction,
     protocol::{
-        AppendRequest, Epoch, LogPinHolder, Offset, Op, ProducerId, RecordFilter, Rejection, Request,
-        Response, Revision, Sequence, StageRequest, StageTarget, StagedAction, TopicRetention,
-        TransactionError, TransactionOwner,
+        AppendRequest, ConsumerGroupState, Epoch, LogPinHolder, Offset, Op, ProducerId, RecordFilter,
+        Rejection, Request, Response, RetireRequest, Revision, Sequence, StageRequest, StageTarget,
+        StagedAction, TopicRetention, TransactionError, TransactionOwner,
         batch::{Batch, BatchBuilder},
         limits::{STAGED_COMMIT_BYTES_MAX, STAGED_RUNS_MAX, TRANSACTION_TIMEOUT_MS_MAX},
+        stored::StoredValue as _,
     },
 };
 use sequor_state::{
@@ -422,4 +423,20 @@ fn restore_drops_a_whole_commit_that_spans_its_end_offset() {
     let entry = log.entry(log.last_index()).unwrap();
     assert_eq!(RestorePoint::Offset(Offset(2)).cut_entry(&entry).unwrap().unwrap().kept_entry, None);
     assert!(RestorePoint::Offset(Offset(3)).cut_entry(&entry).unwrap().is_none());
+}
+
+#[test]
+fn group_that_a_commit_creates_needs_the_producer_of_its_records() {
+    let mut cluster = ManualCluster::with_leader();
+    let mut writer = Writer::open(&mut cluster, "w");
+    writer.stage(&mut cluster, &[record("a", "staged")]);
+    cluster.call(append_request(writer.producer, 1, "the producer's last write"));
+
+    let filter = RecordFilter { producer: Some("w".into()), ..RecordFilter::default() };
+    let group = ConsumerGroupState { name: "g".into(), position: Offset(1), filter, ..Default::default() };
+    cluster.commit_ops([Op::put(group.storage_key(), group.encode()), writer.op(StagedAction::Commit)]);
+
+    let delete = RetireRequest { producer: writer.producer, epoch: Epoch(1), delete: true };
+    let in_use = Rejection::ProducerInUse { group: "g".into(), producer: "w".into(), offset: Offset(1) };
+    assert_eq!(cluster.call(delete.into()), Response::Rejected(in_use));
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use sequor_broker::testing::Cluster;
 use sequor_client::{
-    AppendError, Client, Compare, NotAppliedError, Offset, Op, OpenTransaction, Producer, Record, Rejection,
-    TopicRetention, Transaction, TransactionError,
-    protocol::{FenceScope, limits::TRANSACTION_TIMEOUT_MS_MAX},
+    AppendError, AppendOnceError, Client, Compare, ElectionError, NotAppliedError, Offset, Op,
+    OpenTransaction, Producer, Record, Rejection, TopicRetention, Transaction, TransactionError,
+    protocol::{FenceScope, Sequence, limits::TRANSACTION_TIMEOUT_MS_MAX},
 };
 use sequor_sim::simulate;
 use tempfile::TempDir;
@@ -253,6 +253,49 @@ fn consumer_commits_large_results_once_with_their_input() {
 
         assert_eq!(client.topics().get("tickets").await.unwrap().unwrap().end, Offset(300));
         assert_eq!(client.groups().lags_of("tickets").await.unwrap()[0].records, 0);
+    });
+}
+
+#[test]
+fn writers_that_resume_by_sequence_number_reject_discarded_records() {
+    simulate(10, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let input = || ["a", "b", "c"].map(Record::new);
+        let _abandoned = stage(&open_producer(&client).await, &["a", "b"]).await;
+
+        let successor = cluster.client().await.unwrap();
+        let error = successor.append_once("p", input()).await.unwrap_err();
+        assert!(
+            matches!(&error, AppendOnceError::Aborted { indexes, .. } if *indexes == (0..2)),
+            "{error:?}"
+        );
+        let error = successor.elected_producer("p").campaign().await.unwrap_err();
+        assert!(matches!(error, ElectionError::Aborted(_)), "{error:?}");
+
+        let resending = successor.producer("p").from_sequence(Sequence(0)).open().await.unwrap();
+        let resent = rejection(resending.append(Record::new("a")).await.unwrap_err());
+        assert_eq!(resent, Rejection::Aborted { first: Sequence(0), end: Sequence(2) });
+        assert!(matches!(resending.begin().await, Err(AppendError::ExternalSequence)));
+        let counting = successor.producer("q").keep_sequence().open().await.unwrap();
+        assert!(matches!(counting.begin().await, Err(AppendError::ExternalSequence)));
+        assert_eq!(successor.end().await.unwrap().end, Offset(0));
+    });
+}
+
+#[test]
+fn abort_leaves_the_sequence_numbers_of_other_writes_written() {
+    simulate(11, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let producer = open_producer(&client).await;
+        let mut transaction = stage(&producer, &["staged"]).await;
+        append(&producer, "plain").await;
+        transaction.append(Record::new("staged")).await.unwrap();
+        transaction.flush().await.unwrap();
+        transaction.abort().await.unwrap();
+        stage(&producer, &["committed"]).await.commit().await.unwrap();
+
+        let aborted = client.producers().get("p").await.unwrap().unwrap().aborted;
+        assert_eq!(aborted, [(Sequence(0), Sequence(1)), (Sequence(2), Sequence(3))]);
     });
 }
 

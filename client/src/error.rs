@@ -109,6 +109,12 @@ pub enum AppendError {
     /// records. It cannot be committed.
     #[error("nothing was written: an append to the transaction was cancelled. Begin a new transaction")]
     TransactionInterrupted,
+    /// The producer was opened with `keep_sequence` or `from_sequence`, so it cannot begin a transaction.
+    #[error(
+        "a producer with `keep_sequence` or `from_sequence` cannot begin a transaction, because an abort would skip \
+         sequence numbers: use another producer"
+    )]
+    ExternalSequence,
     /// A newer epoch has fenced the producer, so it can no longer write. Nothing was sent.
     #[error("the producer is fenced by epoch {by}: another client has opened it")]
     Fenced {

@@ -45,6 +45,7 @@ impl AppendError {
             | Self::MixedTopics { .. }
             | Self::TransactionInProgress
             | Self::TransactionInterrupted
+            | Self::ExternalSequence
             | Self::Fenced { .. }
             | Self::Broken
             | Self::Failed(_)

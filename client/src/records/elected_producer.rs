@@ -310,6 +310,7 @@ impl AppendError {
             | Self::MixedTopics { .. }
             | Self::TransactionInProgress
             | Self::TransactionInterrupted
+            | Self::ExternalSequence
             | Self::AlreadyCommitted { .. }
             | Self::PartlyWritten { .. }
             | Self::Closed => false,

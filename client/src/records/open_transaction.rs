@@ -51,8 +51,8 @@ const BUFFERED_BYTES_MAX: usize = 8 << 20;
 /// After any error, the transaction cannot be committed. Dropping it aborts it. The brokers also abort it if its
 /// timeout elapses, if its producer is opened again, or if the producer's session ends.
 ///
-/// The records use the producer's sequence numbers, even if they are aborted. So do not use transactions with a
-/// producer name whose sequence numbers count the records of an input, as in [`Client::append_once`].
+/// The records use the producer's sequence numbers, which an abort of the transaction aborts too. Writers that count
+/// their input by sequence numbers, such as [`Client::append_once`], then reject the producer name.
 ///
 /// [`Client::append_once`]: crate::Client::append_once
 #[derive(Debug)]
@@ -81,7 +81,8 @@ impl Producer {
     ///
     /// Returns [`AppendError::TransactionInProgress`] if the previous transaction is still open after the request
     /// timeout, and [`AppendError::Fenced`], [`AppendError::Broken`] or [`AppendError::AlreadyClosed`] if the producer
-    /// cannot write any more.
+    /// cannot write any more. Returns [`AppendError::ExternalSequence`] if it was opened with `keep_sequence` or
+    /// `from_sequence`.
     #[doc(alias = "begin_transaction")]
     pub async fn begin(&self) -> Result<OpenTransaction, AppendError> {
         self.begin_with_timeout(OpenTransaction::DEFAULT_TIMEOUT).await

@@ -63,6 +63,8 @@ pub(crate) struct ProducerSettings {
     pub(crate) in_flight_bytes_max: usize,
     pub(crate) in_flight_batches_max: usize,
     pub(crate) codec: CompressionCodec,
+    /// Whether the sequence numbers identify something outside the log.
+    pub(crate) has_external_sequence: bool,
 }
 
 /// An open, idempotent producer. Its clones are the same producer. Records appear in the log in the order of the calls,
@@ -399,6 +401,9 @@ impl Producer {
 
     /// Waits until the producer has no staged transaction, for at most its request timeout.
     pub(super) async fn lock_transaction(&self) -> Result<OwnedMutexGuard<()>, AppendError> {
+        if self.inner.settings.has_external_sequence {
+            return Err(AppendError::ExternalSequence);
+        }
         let locked = Arc::clone(&self.inner.transaction_lock).lock_owned();
         timeout(self.inner.settings.request_timeout, locked)
             .await

@@ -159,6 +159,8 @@ impl ProducerBuilder {
             in_flight_bytes_max: in_flight_bytes,
             in_flight_batches_max,
             codec: limits.codec,
+            has_external_sequence: options.sequence_mode == SequenceMode::External
+                || options.first_sequence.is_some(),
         };
         let until = Instant::now() + request_timeout;
         let session = match identity {

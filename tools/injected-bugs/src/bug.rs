@@ -111,6 +111,22 @@ define_bugs! {
     FailedTransactionCommitted,
     /// A failed transaction is removed, so the next batch of its key begins a new one.
     FailedTransactionForgotten,
+    /// A batch joins the transaction of a key whatever the key's revision is.
+    StagedOwnerNotCompared,
+    /// A commit places the batches of a producer that was fenced since.
+    StagedEpochNotCompared,
+    /// A batch that begins a transaction joins the producer's abandoned one.
+    StagedBeginContinues,
+    /// A transaction stays open after a batch has exceeded its size limit.
+    StagedLimitKeepsTransaction,
+    /// The sequence numbers of discarded records still count as written.
+    StagedSequencesNotAborted,
+    /// The leader expires a transaction before its timeout.
+    StagedExpiryEarly,
+    /// The leader expires no transaction.
+    StagedExpiryOmitted,
+    /// A placement does not wake idle subscriptions.
+    StagedCommitWakesNoReader,
     /// A learner counts as a voter.
     MemberLearnerCounted,
     /// A removed broker still counts as a voter.

@@ -23,6 +23,7 @@
 
 use std::collections::VecDeque;
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{LogPin, LogPinHolder, Offset};
 use sequor_state::staging::table::RunId;
 use sequor_wal::{Index, Log};
@@ -248,6 +249,7 @@ impl LogPins {
 /// After its commit, a transaction keeps the log from its first batch for a whole retention window. So this does not
 /// wait for a trim. It bounds that excess, and rewrites at most a third of the log's bytes.
 pub(super) fn staged_relocation_end_index(applied: AppliedView<'_>) -> Option<Index> {
+    inject_bug!(StagedBatchesNotRetained, return None);
     let log = applied.log();
     let runs = || applied.machine().staging().runs_from(RunId::default()).map(|(_, run)| run);
     let oldest = runs().map(|run| run.first_entry_index).min()?;

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::Offset;
 use sequor_state::{
     keys::kv::version_encoding::ValueReader as _,
@@ -243,6 +244,7 @@ impl Relocation {
         let mut bytes = 0;
         for (scanned, (run_id, run)) in head.staging().runs_from(from).enumerate() {
             let is_old = run.first_entry_index < self.end_index;
+            inject_bug!(StagedBatchesNotRetained, let is_old = false);
             let is_full = is_old && bytes > 0 && bytes + run.stored_bytes() as usize > bytes_max;
             let read = match (is_full || scanned == ITEMS_PER_SLICE, is_old) {
                 (true, _) => Err(None),

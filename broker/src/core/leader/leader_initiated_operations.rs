@@ -4,6 +4,7 @@
 //! If an internal operation panics, the leader retries it with backoff (`retry_after_panic.rs`) and continues with the
 //! others.
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{ProducerId, TransactionError};
 use sequor_state::{
     catch_panic,
@@ -71,7 +72,10 @@ impl InternalProposer<'_> {
         let Some(machine) = self.proposer.speculative_machine() else { return };
         let mut expiries = Vec::new();
         let mut run_count = 0;
-        for transaction in machine.staging().overdue(context.log_time_ms()) {
+        let now_ms = context.log_time_ms();
+        inject_bug!(StagedExpiryEarly, let now_ms = now_ms + 100);
+        inject_bug!(StagedExpiryOmitted, return);
+        for transaction in machine.staging().overdue(now_ms) {
             let reason = TransactionError::Expired { timeout_ms: transaction.timeout_ms };
             expiries.push(Operation::ChangeStaged(ChangeStaged::Fail(transaction.id, reason)));
             run_count += transaction.run_count.max(1);

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BatchPosition, KeyRange, Offset, RequestId};
 use sequor_state::{
     cluster::authorization::RequiredPermission,
@@ -248,6 +249,7 @@ impl ReaderRegistry {
 
     /// Wakes the idle subscriptions for which a placement in the entry at `index` may have a record.
     pub(super) fn notify_of_placement(&mut self, placement: &Placement, state: &StateMachine, index: Index) {
+        inject_bug!(StagedCommitWakesNoReader, return);
         let affected = self.idle_subscription_index.readers_of_placement(placement, state);
         self.wake_subscriptions_at(affected, &placement.position_after(0), index);
     }

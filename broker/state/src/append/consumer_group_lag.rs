@@ -132,6 +132,17 @@ impl TrackedGroup {
         self.progress.initial_backlog.map_or(upper_bound, left).min(upper_bound)
     }
 
+    /// Returns whether a move to `position` passes records on both sides of an extended backlog that is not counted.
+    /// [`Self::split_progress`] cannot tell them apart.
+    fn passes_uncounted_backlog(&self, position: Offset) -> bool {
+        let GroupProgress { revision_at_reset, end_offset_at_reset: end, initial_backlog, .. } =
+            self.progress;
+        revision_at_reset.0 & RECOUNT_FLAG != 0
+            && initial_backlog.is_none()
+            && self.group.position < end
+            && end < position
+    }
+
     /// Returns how many records of the filter's counter the group has processed up to its state `next`, and its initial
     /// backlog after that.
     fn split_progress(&self, next: &ConsumerGroupState) -> (u64, Option<InitialBacklogCount>) {
@@ -323,6 +334,8 @@ impl ConsumerGroupTable {
 
         let before =
             self.groups_by_key.get(&key).filter(|it| !group.is_reset && it.group.position <= group.position);
+        let needs_recount =
+            group.position < end && before.is_some_and(|it| it.passes_uncounted_backlog(group.position));
         let progress = if let Some(tracked @ TrackedGroup { group: before, progress, .. }) = before {
             let (passed, initial_backlog) = tracked.split_progress(&group);
             // The group may also have moved past trimmed records, which it does not count as processed.
@@ -355,7 +368,13 @@ impl ConsumerGroupTable {
                 lagging_since_ms: now_ms,
             }
         };
-        self.put(key, TrackedGroup::new(group, progress));
+
+        let tracked = TrackedGroup::new(group, progress);
+        if needs_recount {
+            self.extend_initial_backlog(key, tracked, end_offset_at_reset, now_ms);
+        } else {
+            self.put(key, tracked);
+        }
     }
 
     fn apply_backlog_count(&mut self, key: Bytes, value: &[u8]) {

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! Every sequence number below `next_sequence` has one of two permanent outcomes: written or aborted. For the newest
-//! ones, the window also stores their offsets and digests. For older ones, only the outcome is known.
+//! ones, the window also stores their offsets and digests. For older ones, only the outcome is known. A staged batch
+//! counts as written until its transaction is discarded.
 //!
 //! A batch is checked in this order: whether the producer is retired, whether any sequence number is aborted, whether
 //! all are written (in *any* epoch), whether the epoch is current, whether some overlap written ones, and whether there
@@ -24,7 +25,7 @@
 //! - If an older epoch wrote them, the sender is deliberately resending those records, because the response to its open
 //!   request reported where its own sequence numbers start.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use imbl::OrdMap;
 use sequor_injected_bugs::inject_bug;
@@ -50,6 +51,9 @@ use crate::{
 
 /// The maximum number of batches and aborted ranges of a small producer.
 const SMALL_ITEMS_MAX: usize = 64;
+/// Discarded transactions add no aborted ranges beyond this number, so that the producer can still abort a failed batch.
+const STAGED_ABORTS_MAX: usize = 32_768;
+const _: () = assert!(STAGED_ABORTS_MAX < ABORTED_RANGES_MAX);
 
 /// The state of one named producer or one session. A session has an empty name.
 ///
@@ -239,18 +243,13 @@ impl ProducerEntry {
         Ok(true)
     }
 
-    /// Returns an offset above all of the producer's records, or `None` if the producer does not track one: it is
-    /// retired, or its last batch was staged.
+    /// Returns an offset above all records that the producer has appended without staging them, or `None` if it is
+    /// retired and no longer tracks them.
     pub(crate) fn end_offset(&self) -> Option<Offset> {
-        let Some(last) = self.dedup_window.iter().last() else {
-            return (!self.is_retired).then_some(Offset(0));
+        let end = |slot: &DedupWindowEntry| {
+            slot.offset.plus(if slot.kind == WriteKind::Append { slot.sequence_count.into() } else { 0 })
         };
-        match last.kind {
-            WriteKind::Append => Some(last.offset.plus(last.sequence_count.into())),
-            // If the transaction has committed staged records, this is their number.
-            WriteKind::Txn(outcome) => Some(last.offset.plus(outcome.delete_count_or_sum)),
-            WriteKind::Staged(_) => None,
-        }
+        (!self.is_retired).then(|| self.dedup_window.iter().last().map(end).unwrap_or_default())
     }
 
     pub(crate) fn check_not_retired(&self) -> Result<(), Rejection> {
@@ -463,6 +462,21 @@ impl ProducerEntry {
         let first = touching.map_or(first, |(before, _)| *before);
         self.insert_aborted_range(first, end);
         self.next_sequence = end;
+    }
+
+    /// Aborts the sequence numbers of staged batches that were discarded.
+    pub(crate) fn abort_staged(&mut self, ranges: &[Range<Sequence>]) {
+        for &Range { start, mut end } in ranges {
+            if self.is_retired || self.aborted_ranges.len() >= STAGED_ABORTS_MAX {
+                return;
+            }
+            if let Some(next_end) = self.aborted_ranges.remove(&end) {
+                self.aborted_ranges_hash -= StateHash::of_numbers([end.0, next_end.0]);
+                end = next_end;
+            }
+            let touching = self.aborted_ranges.get_prev(&start).filter(|(_, before)| **before == start);
+            self.insert_aborted_range(touching.map_or(start, |(first, _)| *first), end);
+        }
     }
 
     pub(crate) fn apply_annotation(&mut self, note: &str) {

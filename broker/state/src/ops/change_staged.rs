@@ -49,12 +49,9 @@ impl WriteOp for ChangeStaged {
                 state.staging.begin(owner.clone(), state.log_time_ms, timeout_ms);
             }
             Self::Commit(id) => _ = state.staging.remove(id),
-            Self::Abort(id) => {
-                state.staging.remove(id);
-                state.last_record_expiry_index = state.entry_index;
-            }
+            Self::Abort(id) => _ = state.abort_transaction(id),
             Self::Fail(id, reason) => {
-                state.staging.fail(id, reason);
+                state.fail_transaction(id, reason);
                 inject_bug!(FailedTransactionForgotten, state.staging.remove(id));
                 state.last_reclaim_index = state.entry_index;
             }

@@ -402,6 +402,7 @@ macro_rules! operations {
                     (Self::Append(logged), Operation::Append(op)) => {
                         (&logged.op.batch, logged.op.first_unacked) == (&op.batch, op.first_unacked)
                     }
+                    (Self::StageBatch(logged), Operation::Stage(op)) => logged.op.batch() == op.append.batch,
                     $((Self::$op(logged), Operation::$op(request)) => logged.op == request.to_op(),)+
                     _ => false,
                 }

@@ -167,6 +167,9 @@ impl WriteOp for Placement {
         state.producers.apply_placement(producer, position.offset, chain, chain_bytes_max);
         state.append_run(topic.as_deref(), &position, Run { chain, ..run });
         state.staging.remove_placed_run(run_id);
+        if state.producers.name(producer).is_some() {
+            state.staging.set_placed_end_offset(producer, state.end_offset);
+        }
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }

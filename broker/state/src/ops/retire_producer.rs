@@ -45,6 +45,7 @@ impl WriteRequest for RetireRequest {
             Ok(_) if self.delete => {
                 if let Some(name) = state.producers.name(self.producer) {
                     let reach = state.producer(self.producer)?.end_offset().unwrap_or(state.end_offset);
+                    let reach = reach.max(state.staging.placed_end_offset(self.producer));
                     state.groups.check_producer_consumed(name, reach, state)?;
                 }
                 Ok(WriteEvaluation::Write(()))
@@ -71,6 +72,7 @@ impl WriteOp for Retire {
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         let retired = state.producers.apply_retire(self.producer);
         state.abort_transaction_of(self.producer);
+        state.staging.remove_placed_end_offset(self.producer);
         if self.delete {
             state.producers.apply_delete(self.producer);
         }

@@ -5,6 +5,7 @@
 //! offset counts the records of its run, and its link leads to the run's previous batch.
 
 use bytes::Bytes;
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     BatchLocation, BatchPosition, Offset, OffsetSpan, Rejection, Response, Sequence, StageRequest,
     StageTarget, StoredBatch, TopicRetention, TransactionError, TransactionId, TransactionOwner,
@@ -102,6 +103,7 @@ impl StateMachine {
             if begins.is_some() {
                 return Err(reason.into());
             }
+            inject_bug!(StagedLimitKeepsTransaction, return Err(reason.into()));
             // Some clients commit although a batch was rejected. They must not commit the other batches.
             let fail = EntryEffect::ChangeStaged(LoggedOp::new(ChangeStaged::Fail(transaction, reason)));
             return Ok(EvaluationResult::Commit(vec![fail], Response::Rejected(reason.into())));
@@ -141,10 +143,20 @@ impl StateMachine {
     ) -> Result<(TransactionId, Option<(TransactionOwner, u64)>), Rejection> {
         let owner = op.owner();
         let current = self.staging.get_by_owner(&owner);
-        let timeout_ms = match (&op.target, current) {
-            (StageTarget::Key { key, modified, .. }, _) if self.kv.mod_revision(key) != Some(*modified) => {
-                return Err(TransactionError::OwnerChanged.into());
+        let has_key_changed = matches!(&op.target, StageTarget::Key { key, modified, .. }
+            if self.kv.mod_revision(key) != Some(*modified));
+        inject_bug!(StagedOwnerNotCompared, let has_key_changed = false);
+        if has_key_changed {
+            return Err(TransactionError::OwnerChanged.into());
+        }
+
+        inject_bug!(
+            StagedBeginContinues,
+            if let Some(open) = current.filter(|it| it.failure.is_none()) {
+                return Ok((open.id, None));
             }
+        );
+        let timeout_ms = match (&op.target, current) {
             (StageTarget::Continue, None) => return Err(TransactionError::NotOpen.into()),
             (StageTarget::Continue | StageTarget::Key { .. }, Some(current)) => {
                 return current.failure.map_or(Ok((current.id, None)), |reason| Err(reason.into()));
@@ -202,6 +214,9 @@ impl WriteOp for StageBatch {
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         let (batch, _, first_unacked) = self.decode().expect("the payload was checked when it was set");
         if let Some((owner, timeout_ms)) = &self.begins {
+            if let Some(previous) = state.staging.get_by_owner(owner) {
+                state.abort_transaction(previous.id);
+            }
             state.staging.begin(owner.clone(), state.log_time_ms, *timeout_ms);
         }
         if let Some(name) = batch.topic().filter(|name| state.topics.get(name).is_none()) {
@@ -218,7 +233,8 @@ impl WriteOp for StageBatch {
             at: self.stored_byte_offset as u32,
             bytes: self.stored.len() as u32,
         };
-        state.staging.add_batch(slot, source, Run::of_batch(&batch, location), filter_counts);
+        let sequences = batch.first_sequence()..batch.end_sequence();
+        state.staging.add_batch(slot, source, Run::of_batch(&batch, location), sequences, filter_counts);
 
         let span = OffsetSpan {
             offset: state.end_offset.plus(earlier),

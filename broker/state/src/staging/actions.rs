@@ -65,7 +65,9 @@ impl StateMachine {
         for part in self.staging.parts_of(transaction.id) {
             let source = part.source;
             let producer = self.producer(source.producer);
-            if !producer.is_ok_and(|producer| !producer.is_retired && producer.epoch == source.epoch) {
+            let is_current = producer.as_ref().is_ok_and(|it| !it.is_retired && it.epoch == source.epoch);
+            inject_bug!(StagedEpochNotCompared, let is_current = producer.is_ok());
+            if !is_current {
                 return Err(TransactionError::ProducerFenced);
             }
             if source.topic.is_some_and(|id| self.topics.name_of(id).is_none()) {
@@ -128,8 +130,31 @@ impl StateMachine {
 
     /// Aborts the transaction of a producer that was opened again or has ended.
     pub(crate) fn abort_transaction_of(&mut self, producer: ProducerId) {
-        if self.staging.remove_by_owner(&TransactionOwner::Producer(producer)) {
-            self.last_record_expiry_index = self.entry_index;
+        if let Some(transaction) = self.staging.get_by_owner(&TransactionOwner::Producer(producer)) {
+            self.abort_transaction(transaction.id);
+        }
+    }
+
+    /// Removes a transaction with its records, and returns it.
+    ///
+    /// If a named producer owns it, the sequence numbers of the records become aborted. A later writer that resumes
+    /// its input at the producer's next sequence number would otherwise skip records that were never appended.
+    pub(crate) fn abort_transaction(&mut self, id: TransactionId) -> Option<StagedTransaction> {
+        let transaction = self.staging.remove(id)?;
+        self.last_record_expiry_index = self.entry_index;
+        inject_bug!(StagedSequencesNotAborted, return Some(transaction));
+        if let TransactionOwner::Producer(producer) = transaction.owner
+            && self.producers.name(producer).is_some()
+        {
+            self.producers.update_producer(producer, |it| it.abort_staged(&transaction.owner_sequences));
+        }
+        Some(transaction)
+    }
+
+    /// Discards the records of a transaction, and keeps the transaction with the reason.
+    pub(crate) fn fail_transaction(&mut self, id: TransactionId, reason: TransactionError) {
+        if let Some(removed) = self.abort_transaction(id) {
+            self.staging.insert_failed(removed, reason);
         }
     }
 
@@ -137,7 +162,7 @@ impl StateMachine {
     pub(crate) fn fail_open_transactions(&mut self) {
         inject_bug!(RestoreKeepsTransactions, return);
         let open: Vec<_> = self.staging.open_transactions().map(|transaction| transaction.id).collect();
-        open.into_iter().for_each(|id| self.staging.fail(id, TransactionError::Restored));
+        open.into_iter().for_each(|id| self.fail_transaction(id, TransactionError::Restored));
     }
 }
 

@@ -1,17 +1,20 @@
 //! The table of staged transactions.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use imbl::{OrdMap, OrdSet};
 use sequor_protocol::{
-    BatchLocation, Epoch, ProducerId, TopicId, TransactionError, TransactionId, TransactionOwner,
-    batch::Batch, stored_batch,
+    BatchLocation, Epoch, Offset, ProducerId, Sequence, TopicId, TransactionError, TransactionId,
+    TransactionOwner, batch::Batch, stored_batch,
 };
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::{filter_counts::FilterCounts, hashed_map::HashedMap};
 use crate::{append::batch_chain::BatchChain, state_hash::StateHash};
+
+/// Maximum length of [`StagedTransaction::owner_sequences`]. Each other write between two batches starts a range.
+const SEQUENCE_RANGES_MAX: usize = 256;
 
 /// A transaction that is open, or that has failed and is not aborted yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -32,9 +35,19 @@ pub struct StagedTransaction {
     pub bytes: u64,
     /// Number of runs.
     pub run_count: u32,
+    /// If the owner is a producer: the sequence numbers of the batches.
+    pub(crate) owner_sequences: Vec<Range<Sequence>>,
 }
 
 impl StagedTransaction {
+    fn add_owner_sequences(&mut self, sequences: Range<Sequence>) {
+        if let Some(last) = self.owner_sequences.last_mut().filter(|last| last.end == sequences.start) {
+            last.end = sequences.end;
+        } else if self.owner_sequences.len() < SEQUENCE_RANGES_MAX {
+            self.owner_sequences.push(sequences);
+        }
+    }
+
     fn deadline_ms(&self) -> u64 {
         self.began_at_ms.saturating_add(self.timeout_ms)
     }
@@ -154,6 +167,8 @@ pub struct StagingTable {
     transactions: HashedMap<TransactionId, StagedTransaction>,
     parts: HashedMap<PartId, Part>,
     runs: HashedMap<RunId, Run>,
+    /// The offset after the last placed record of each named producer. Another client may have sent the commit.
+    placed_end_offsets: HashedMap<ProducerId, Offset>,
     ids_by_owner: OrdMap<TransactionOwner, TransactionId>,
     open_by_deadline: OrdSet<(u64, TransactionId)>,
     newest_id: TransactionId,
@@ -166,6 +181,7 @@ pub(crate) struct StagingCheckpoint {
     transactions: Vec<(TransactionId, StagedTransaction)>,
     parts: Vec<(PartId, Part)>,
     runs: Vec<(RunId, Run)>,
+    placed_end_offsets: Vec<(ProducerId, Offset)>,
 }
 
 fn part_range(id: TransactionId) -> RangeInclusive<PartId> {
@@ -266,9 +282,8 @@ impl StagingTable {
         }
     }
 
-    /// Begins a transaction with the next id. It replaces the owner's previous one.
+    /// Begins a transaction with the next id. The owner must have none.
     pub(crate) fn begin(&mut self, owner: TransactionOwner, now_ms: u64, timeout_ms: u64) {
-        self.remove_by_owner(&owner);
         self.newest_id = self.next_id();
         self.insert(StagedTransaction {
             id: self.newest_id,
@@ -279,6 +294,7 @@ impl StagingTable {
             record_count: 0,
             bytes: 0,
             run_count: 0,
+            owner_sequences: Vec::new(),
         });
     }
 
@@ -296,6 +312,7 @@ impl StagingTable {
         slot: BatchSlot,
         source: RecordSource,
         batch: Run,
+        sequences: Range<Sequence>,
         filter_counts: FilterCounts,
     ) {
         let id = slot.run_id.transaction;
@@ -303,6 +320,9 @@ impl StagingTable {
         transaction.record_count += u64::from(batch.record_count);
         transaction.bytes += batch.stored_bytes();
         transaction.run_count += u32::from(slot.run.is_none());
+        if transaction.owner == TransactionOwner::Producer(source.producer) {
+            transaction.add_owner_sequences(sequences);
+        }
         self.transactions.insert(id, transaction);
 
         let record_count = slot.earlier_record_count() + u64::from(batch.record_count);
@@ -324,12 +344,16 @@ impl StagingTable {
         self.runs.remove(id);
     }
 
-    /// Discards the records of a transaction, and keeps the transaction with the reason.
-    pub(crate) fn fail(&mut self, id: TransactionId, reason: TransactionError) {
-        if let Some(open) = self.remove(id) {
-            let failure = Some(reason);
-            self.insert(StagedTransaction { failure, record_count: 0, bytes: 0, run_count: 0, ..open });
-        }
+    /// Inserts a removed transaction again, without its records and with the reason of its failure.
+    pub(super) fn insert_failed(&mut self, removed: StagedTransaction, reason: TransactionError) {
+        self.insert(StagedTransaction {
+            failure: Some(reason),
+            record_count: 0,
+            bytes: 0,
+            run_count: 0,
+            owner_sequences: Vec::new(),
+            ..removed
+        });
     }
 
     /// Removes a transaction with its remaining records.
@@ -342,9 +366,17 @@ impl StagingTable {
         Some(transaction)
     }
 
-    /// Removes the transaction of an owner. Returns whether it had one.
-    pub(crate) fn remove_by_owner(&mut self, owner: &TransactionOwner) -> bool {
-        self.ids_by_owner.get(owner).copied().and_then(|id| self.remove(id)).is_some()
+    /// Returns the offset after the last placed record of a named producer that is not retired, or else 0.
+    pub(crate) fn placed_end_offset(&self, producer: ProducerId) -> Offset {
+        self.placed_end_offsets.get(producer).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn set_placed_end_offset(&mut self, producer: ProducerId, end: Offset) {
+        self.placed_end_offsets.insert(producer, end);
+    }
+
+    pub(crate) fn remove_placed_end_offset(&mut self, producer: ProducerId) {
+        self.placed_end_offsets.remove(producer);
     }
 
     /// Returns the hash of the table. It is 0 until the first transaction, as feature level 1 requires.
@@ -353,6 +385,7 @@ impl StagingTable {
         sum += self.transactions.state_hash();
         sum += self.parts.state_hash();
         sum += self.runs.state_hash();
+        sum += self.placed_end_offsets.state_hash();
         sum
     }
 
@@ -362,6 +395,7 @@ impl StagingTable {
             transactions: self.transactions.to_vec(),
             parts: self.parts.to_vec(),
             runs: self.runs.to_vec(),
+            placed_end_offsets: self.placed_end_offsets.to_vec(),
         }
     }
 
@@ -370,6 +404,7 @@ impl StagingTable {
         checkpoint.transactions.into_iter().for_each(|(_, transaction)| table.insert(transaction));
         checkpoint.parts.into_iter().for_each(|(id, part)| table.parts.insert(id, part));
         checkpoint.runs.into_iter().for_each(|(id, run)| table.runs.insert(id, run));
+        checkpoint.placed_end_offsets.into_iter().for_each(|(id, end)| table.set_placed_end_offset(id, end));
         table
     }
 }
