@@ -669,3 +669,22 @@ fn corrupt_log_is_repaired_from_an_old_copy() {
         stderr_of(&rejected)
     );
 }
+
+#[test]
+fn staged_batches_are_verified_and_dumped() {
+    let mut cluster = Cluster::start();
+    for (args, line) in
+        [(&["append"][..], "before"), (&["append", "--atomic"], "inside"), (&["append"], "after")]
+    {
+        let (code, _, stderr) = cluster.run_with_input(args, line.as_bytes());
+        assert_eq!(code, 0, "{stderr}");
+    }
+    cluster.wait_until_converged();
+    cluster.kill_all();
+
+    let directory = cluster.path("made/broker-1");
+    assert_eq!(verify(&[&directory], 0)["directories"][0]["records"], 3);
+    let dump = stdout_of(&run_wal(&["dump", "--values"], &[&directory]));
+    assert!(dump.lines().any(|line| line.contains("offset=staged") && line.contains("inside")), "{dump}");
+    assert!(dump.contains("change_staged Commit=1"), "{dump}");
+}

@@ -4,11 +4,11 @@
 //! field under its own name. For client data it prints only lengths and counts, unless `--values` is given: then
 //! [`decode_records`] adds keys and values.
 
-use sequor_client::protocol::BatchPosition;
+use sequor_client::protocol::{Offset, batch::Batch};
 use std::fmt;
 
 use sequor_cli_common::record_json::RecordJsonFields;
-use sequor_state::entry_effects::{AppendOp, EntryEffect, LoggedOp};
+use sequor_state::entry_effects::EntryEffect;
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 use serde_json::{Map, Value};
 
@@ -23,7 +23,8 @@ pub(super) struct EvaluatedOpDump {
 /// One record of a batch, printed with `--values`.
 #[derive(Debug)]
 struct RecordDump {
-    offset: u64,
+    /// `None` for a staged record, which gets its offset from a later placement.
+    offset: Option<u64>,
     sequence: u64,
     record: sequor_client::Record,
 }
@@ -39,7 +40,10 @@ impl EvaluatedOpDump {
         }
 
         let records = match effect {
-            EntryEffect::Append(written) if values => Some(decode_records(written)),
+            EntryEffect::Append(written) if values => {
+                Some(decode_records(&written.op.batch, Some(written.leader_assignment.offset)))
+            }
+            EntryEffect::StageBatch(staged) if values => Some(decode_records(&staged.op.batch(), None)),
             _ => None,
         };
         Self { name, fields, records }
@@ -66,16 +70,16 @@ fn bytes_as_hex(value: &Value) -> Value {
 }
 
 /// Returns the records of a batch, up to the first one that cannot be decoded.
-fn decode_records(
-    LoggedOp { op: AppendOp { batch, .. }, leader_assignment: BatchPosition { offset, .. } }: &LoggedOp<
-        AppendOp,
-    >,
-) -> Vec<RecordDump> {
+fn decode_records(batch: &Batch, offset: Option<Offset>) -> Vec<RecordDump> {
     let first = batch.first_sequence();
     let Ok(unpacked) = batch.decompressed() else { return Vec::new() };
     let numbered = (0..).zip(unpacked.records().map_while(Result::ok));
     numbered
-        .map(|(at, record)| RecordDump { offset: offset.plus(at).0, sequence: first.plus(at).0, record })
+        .map(|(at, record)| RecordDump {
+            offset: offset.map(|offset| offset.plus(at).0),
+            sequence: first.plus(at).0,
+            record,
+        })
         .collect()
 }
 
@@ -89,6 +93,7 @@ impl fmt::Display for EvaluatedOpDump {
 
         for RecordDump { offset, sequence, record } in self.records.iter().flatten() {
             let timestamp = record.timestamp;
+            let offset = offset.map_or_else(|| "staged".into(), |offset| offset.to_string());
             let content = RecordJsonFields::new(record);
             writeln!(f, "      record offset={offset} sequence={sequence} timestamp={timestamp} {content}")?;
         }
@@ -114,7 +119,7 @@ impl Serialize for RecordDump {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
         struct DumpFields<'a> {
-            offset: u64,
+            offset: Option<u64>,
             sequence: u64,
             timestamp: i64,
             #[serde(flatten)]

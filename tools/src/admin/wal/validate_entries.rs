@@ -7,22 +7,17 @@
 //! |---|---|
 //! | an entry for the state machine | its data header, effects and batches decode |
 //! | log time | never decreases |
-//! | a batch | matches its producer's checksum and digest, and its records fill it exactly |
-//! | the offset of a batch | equals the end offset of the previous batch |
+//! | a batch, also a staged one | matches its producer's checksum and digest, and its records fill it exactly |
+//! | the offset of a batch or a placement | equals the end offset of the previous one |
 //! | an entry after the newest checkpoint | applies cleanly to the preceding state |
 //!
 //! The offset check restarts after a gap in the indexes, because the gap is reported separately.
 
 use sequor_broker::core::CoreStartupState;
-use sequor_client::{
-    protocol::BatchPosition,
-    protocol::{Rejection, batch::Batch},
-};
+use sequor_client::protocol::{Rejection, batch::Batch};
 use sequor_state::{
     catch_panic,
-    entry_effects::{
-        AppendOp, ENTRY_DATA_HEADER_BYTES, EntryDecodeError, EntryEffect, EntryEffectIter, LoggedOp,
-    },
+    entry_effects::{ENTRY_DATA_HEADER_BYTES, EntryDecodeError, EntryEffect, EntryEffectIter},
     state_machine::StateMachine,
 };
 use sequor_wal::{
@@ -196,9 +191,7 @@ impl<'a> EntryChecker<'a> {
         for effect in effects {
             match effect {
                 Ok(effect) => {
-                    if let EntryEffect::Append(written) = &effect {
-                        problems.extend(self.validate_batch(at, written));
-                    }
+                    problems.extend(self.validate_effect(at, &effect));
                     at += effect.encoded_bytes();
                 }
                 Err(error) => {
@@ -210,20 +203,21 @@ impl<'a> EntryChecker<'a> {
         problems
     }
 
-    fn validate_batch(
-        &mut self,
-        at: usize,
-        LoggedOp { op: AppendOp { batch, .. }, leader_assignment: BatchPosition { offset: base, .. } }: &LoggedOp<
-            AppendOp,
-        >,
-    ) -> Vec<EntryProblem> {
-        self.stats.batch_count += 1;
-        self.stats.record_count += u64::from(batch.record_count());
-        let end = self.expected_next_offset.replace(base.0.saturating_add(batch.record_count().into()));
-        let misplaced = end.filter(|end| *end != base.0);
-        let misplaced =
-            misplaced.map(|end| (format!("a batch at offset {end}"), format!("one at offset {base}")));
-        let invalid = verify_batch_bytes(batch).into_iter().chain(misplaced);
+    fn validate_effect(&mut self, at: usize, effect: &EntryEffect) -> Vec<EntryProblem> {
+        let batch = match effect {
+            EntryEffect::Append(written) => Some(written.op.batch.clone()),
+            EntryEffect::StageBatch(staged) => Some(staged.op.batch()),
+            _ => None,
+        };
+        self.stats.batch_count += u64::from(batch.is_some());
+
+        let misplaced = effect.appended_offsets().and_then(|offsets| {
+            self.stats.record_count += offsets.end.0 - offsets.start.0;
+            let end =
+                self.expected_next_offset.replace(offsets.end.0).filter(|end| *end != offsets.start.0)?;
+            Some((format!("a batch at offset {end}"), format!("one at offset {}", offsets.start)))
+        });
+        let invalid = batch.as_ref().and_then(verify_batch_bytes).into_iter().chain(misplaced);
         invalid.map(|(expected, found)| (at, expected, found)).collect()
     }
 }
