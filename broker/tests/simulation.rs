@@ -108,6 +108,13 @@ fn invariants_hold_during_membership_changes() {
 }
 
 #[test]
+fn staged_transactions_are_atomic_under_random_faults() {
+    // `sequor-lab simulate --profile transactions` runs more seeds, and requires that each state is covered.
+    let total = check_seeds(&(0..4), FaultProfile::Transactions);
+    assert!(total.coverage.iter().any(|(label, _)| label == "wrote Placement"), "{total:?}");
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     assert_eq!(check_seed(1000, FaultProfile::Swarm), check_seed(1000, FaultProfile::Swarm));
 }

@@ -69,6 +69,7 @@ hunt() {
         Member*) profile=(--profile members) ;;
         Draft*) profile=(--profile limits) ;;
         Narrow*) profile=(--profile narrow) ;;
+        Staged* | CommittedBatches* | *Transaction[A-Zs]*) profile=(--profile transactions) ;;
         Vote*) profile=(--profile loss) ;;
     esac
     SEQUOR_BUG=$1 nice -n 19 "$built/sequor-lab" simulate --no-shrink --seeds "$seeds" --start "$2" \

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use sequor_client::core::{BatchOutcome, ClientCoreEvent, NotAppliedError, SubscriptionFailure};
-use sequor_protocol::{Rejection, Response, SequenceOutcome, TopicError};
+use sequor_protocol::{Rejection, Response, SequenceOutcome, TopicError, TransactionError};
 use sequor_state::ops::EntryEffect;
 
 use super::faults::FaultProfile;
@@ -23,6 +23,7 @@ const fn required_coverage_states(profile: FaultProfile) -> &'static [&'static s
         FaultProfile::Limits => LIMITS,
         FaultProfile::Narrow => NARROW,
         FaultProfile::Congested => CONGESTED,
+        FaultProfile::Transactions => TRANSACTIONS,
     }
 }
 
@@ -67,6 +68,36 @@ const CONGESTED: &[&str] = &[
     "log truncated on conflict",
     "peer message reordered",
     "uplink queue full",
+];
+
+const TRANSACTIONS: &[&str] = &[
+    "transaction of a producer committed",
+    "transaction of a key committed",
+    "transaction committed after its relocation",
+    "transaction aborted",
+    "transaction aborted by an operator",
+    "transaction expired",
+    "transaction too large",
+    "transaction ended with its producer",
+    "transaction replaced by the next one",
+    "duplicate staged batch",
+    "rejected: owner changed",
+    "rejected: staged by a fenced producer",
+    "rejected: staged for a deleted topic",
+    "placed records read by topic",
+    "placed records read by prefix",
+    "placed records read by producer",
+    "placed records read by key",
+    "exact lag checked",
+    "estimated lag checked",
+    "segments deleted beside an open transaction",
+    "segments deleted beside placed records",
+    "restarted with staged batches",
+    "received a snapshot with staged batches",
+    "repaired staged batches",
+    "restored with an open transaction",
+    "wrote RelocateRecords",
+    "wrote SplitExtent",
 ];
 
 const MEMBERS: &[&str] = &[
@@ -221,6 +252,8 @@ const SWARM: &[&str] = &[
     "transaction on several topics",
     "topic deleted under a reader",
     "searched a topic",
+    "wrote Placement",
+    "wrote RelocateStaged",
 ];
 
 /// Counts how often a simulation reached each named state.
@@ -264,6 +297,7 @@ impl StateCoverageCounters {
             }
             Response::Append(appended) if appended.duplicate => self.record("duplicate append"),
             Response::GetEnd(bounds) if bounds.topic_id.is_some() => self.record("searched a topic"),
+            Response::Stage(staged) if staged.duplicate => self.record("duplicate staged batch"),
             Response::Accepted(_) => self.record("accepted before commit"),
             Response::Rejected(rejection) => self.record_rejection(rejection),
             _ => {}
@@ -284,6 +318,13 @@ impl StateCoverageCounters {
             Rejection::Retired => "rejected: retired",
             Rejection::SessionExpired => "rejected: session expired",
             Rejection::ResourceExhausted { .. } => "rejected: resource exhausted",
+            Rejection::Transaction { reason: TransactionError::OwnerChanged } => "rejected: owner changed",
+            Rejection::Transaction { reason: TransactionError::ProducerFenced } => {
+                "rejected: staged by a fenced producer"
+            }
+            Rejection::Transaction { reason: TransactionError::TopicDeleted } => {
+                "rejected: staged for a deleted topic"
+            }
             _ => "rejected: other",
         });
     }

@@ -11,7 +11,7 @@
 //! | `client/` | clients that write and read with the real client core, and record their results |
 //! | `network/` | connections, and bandwidth, delay, loss, duplication, reordering, full queues and partitions |
 //! | `faults/` | the fault schedule, bit rot, and lost files |
-//! | `checks/` | checkers for the invariants among brokers, their responses, sessions, topics, and flow control |
+//! | `checks/` | checkers for Raft's invariants, responses, sessions, topics, transactions, and flow control |
 //! | `consistency_check/` | the checker for a history of client results and broker logs, also from real processes |
 //! | `boundary_values/`, `fuzz/` | requests at the documented limits, and the fuzz target that sends them |
 //! | `virtual_cluster/` | `simulate`: connects a program on tokio's paused clock to an embedded cluster |

@@ -44,7 +44,7 @@ use super::{
         NetworkConditions, SimNetwork,
         connection::{ClientEnd, Connections, MessageToBroker, MessageToClient},
     },
-    random::random_in_range,
+    random::{pick, random_in_range},
 };
 use crate::checks::restore::check_point_in_time_restore;
 
@@ -52,6 +52,12 @@ use crate::checks::restore::check_point_in_time_restore;
 const FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(60_000);
 /// The end of the fault phase in the profiles with much data, where each second costs far more to simulate.
 const SHORT_FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(15_000);
+/// The end of the fault phase in [`FaultProfile::Transactions`].
+const TRANSACTIONS_FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(6_000);
+/// The longest usual pause between two steps of a staged transaction, in microseconds.
+const STAGING_PAUSE_US: u64 = 2_000_000;
+/// The same in [`FaultProfile::Transactions`].
+const SHORT_STAGING_PAUSE_US: u64 = 60_000;
 /// Interval between two checks of the brokers' disks during the fault phase, in microseconds.
 const DISK_CHECK_INTERVAL_US: u64 = 10_000_000;
 /// Number of entries between two checkpoints in [`FaultProfile::Limits`], whose states are large.
@@ -74,6 +80,8 @@ const PEER_QUEUE_MAX: usize = 32;
 /// Maximum size of a chain of batches in the index, in bytes. It is small, so that a chain fits into a small segment,
 /// and a topic has many extents.
 const CHAIN_BYTES_MAX: u32 = 4 << 10;
+/// The sizes from which [`FaultProfile::Transactions`] chooses instead. The first limits a transaction to 8 KiB.
+const TRANSACTIONS_CHAIN_BYTES: [u32; 4] = [8, 1 << 10, CHAIN_BYTES_MAX, CHAIN_BYTES_MAX];
 /// Maximum number of events in a run: more than a hundred times the average.
 const EVENTS_MAX: u64 = 50_000_000;
 /// Time after the last fault within which the cluster must be quiescent, in microseconds.
@@ -262,18 +270,24 @@ impl SimWorld {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let brokers = match (profile, random_in_range(&mut random, (1, 100))) {
             (FaultProfile::Quiet | FaultProfile::Narrow, _) | (_, 31..) => 3,
+            (FaultProfile::Transactions, 6..) => 3,
             (_, 6..=30) => 5,
             (FaultProfile::Loss | FaultProfile::Congested, _) => 3,
             _ => 1,
         };
 
-        let settings =
-            ClusterWideSettings { batch_chain_bytes_max: CHAIN_BYTES_MAX, ..ClusterWideSettings::default() };
+        let batch_chain_bytes_max = match profile {
+            FaultProfile::Transactions => *pick(&mut random, &TRANSACTIONS_CHAIN_BYTES),
+            _ => CHAIN_BYTES_MAX,
+        };
+        let settings = ClusterWideSettings { batch_chain_bytes_max, ..ClusterWideSettings::default() };
         let initial = initial_config_with_settings(brokers, settings);
         let new_brokers = if profile == FaultProfile::Members { NEW_BROKERS } else { 0 };
         let has_import = matches!(profile, FaultProfile::Narrow | FaultProfile::Congested);
         let config = if has_import || matches!(profile, FaultProfile::Busy | FaultProfile::Limits) {
             MachineConfig::LARGE
+        } else if profile == FaultProfile::Transactions {
+            MachineConfig { segment_bytes: 32 << 10, ..MachineConfig::SMALL }
         } else {
             MachineConfig::SMALL
         };
@@ -319,9 +333,22 @@ impl SimWorld {
             clients[1].start_bulk_import();
         }
 
+        if profile == FaultProfile::Transactions {
+            clients.truncate(2);
+        }
+        for client in &mut clients {
+            match profile {
+                FaultProfile::Transactions => client.enable_staging(SHORT_STAGING_PAUSE_US),
+                FaultProfile::Swarm | FaultProfile::Members => client.enable_staging(STAGING_PAUSE_US),
+                _ => {}
+            }
+        }
+
         let targets = brokers + new_brokers;
         let fault_phase_end = if has_import || profile == FaultProfile::Limits {
             SHORT_FAULT_PHASE_END
+        } else if profile == FaultProfile::Transactions {
+            TRANSACTIONS_FAULT_PHASE_END
         } else {
             FAULT_PHASE_END
         };
@@ -611,7 +638,8 @@ impl SimWorld {
 
         let Some(leader) = quiet.iter().find(|core| core.is_leader()) else { return Ok(()) };
         for core in quiet.iter().filter(|core| core.applied_index() == leader.applied_index()) {
-            disk_usage::check_space_amplification(core, self.invariant_checker.entry_payloads())?;
+            let placed = self.recorder.topic_checker.first_placed_entry_index(core.first_offset());
+            disk_usage::check_space_amplification(core, self.invariant_checker.entry_payloads(), placed)?;
         }
 
         if self.now < self.fault_phase_end {
@@ -626,11 +654,17 @@ impl SimWorld {
             |machine: &SimMachine| machine.corrupted_files().is_empty() && !machine.disk().has_fault_fired();
         let intact = self.checkpointing_members().find(|(machine, _)| is_intact(machine));
         let archive = self.invariant_checker.entry_payloads();
-        if let Some((machine, core)) = intact.filter(|_| self.file_losses.all_losses_detected())
-            && check_point_in_time_restore(core, machine.disk(), archive, &mut self.random.clone())?
-        {
-            self.coverage.record("restored to a point in time");
+        let mut coverage = StateCoverageCounters::default();
+        if let Some((machine, core)) = intact.filter(|_| self.file_losses.all_losses_detected()) {
+            check_point_in_time_restore(
+                core,
+                machine.disk(),
+                archive,
+                &mut self.random.clone(),
+                &mut coverage,
+            )?;
         }
+        self.coverage.merge(&coverage);
         Ok(())
     }
 

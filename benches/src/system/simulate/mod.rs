@@ -95,6 +95,8 @@ pub(crate) enum FaultProfileArg {
     Narrow,
     /// The import and the links of `narrow`, with short queues, reordering and all faults of `swarm`.
     Congested,
+    /// Short runs with many staged transactions, trims and restores, and all faults of `swarm`.
+    Transactions,
     /// No faults.
     Quiet,
 }
@@ -109,6 +111,7 @@ impl From<FaultProfileArg> for sequor_sim::FaultProfile {
             FaultProfileArg::Limits => Self::Limits,
             FaultProfileArg::Narrow => Self::Narrow,
             FaultProfileArg::Congested => Self::Congested,
+            FaultProfileArg::Transactions => Self::Transactions,
             FaultProfileArg::Quiet => Self::Quiet,
         }
     }
@@ -124,6 +127,7 @@ fn replay_command(seed: u64, profile: FaultProfileArg) -> String {
         FaultProfileArg::Limits => " --profile limits",
         FaultProfileArg::Narrow => " --profile narrow",
         FaultProfileArg::Congested => " --profile congested",
+        FaultProfileArg::Transactions => " --profile transactions",
         FaultProfileArg::Quiet => " --profile quiet",
     };
     format!("sequor-lab simulate --replay {seed}{profile}")

@@ -94,7 +94,7 @@ pub(super) fn record_log_in_history(
             let read =
                 |name: &str, offset, batch: &Batch| Ok::<_, Infallible>(batch_summary(name, offset, batch));
             let Ok(events) = reading.convert_effect(&effect, read);
-            events.for_each(|event| recorder.record(&event));
+            events.iter().for_each(|event| recorder.record(event));
         }
     }
 

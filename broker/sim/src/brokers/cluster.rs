@@ -117,6 +117,9 @@ impl SimWorld {
             if core.applied_index() > 0 {
                 self.coverage.record("restarted from a checkpoint");
             }
+            if core.state().staging().open_transactions().any(|open| open.record_count > 0) {
+                self.coverage.record("restarted with staged batches");
+            }
             self.invariant_checker.check_state_after_restart(
                 broker,
                 core,

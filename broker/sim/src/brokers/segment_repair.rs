@@ -4,6 +4,7 @@
 //! of the disks, so every repair must succeed once the faults have ended.
 
 use sequor_broker::core::applied_state::{repair_fallback::RepairFallback, snapshot::Snapshot};
+use sequor_state::entry_effects::{EntryEffect, EntryEffectIter};
 use sequor_wal::{Disk, Entry, EntryId, Index, RepairError, RepairPlan, read_gap_entries};
 
 use super::{cluster::machine_index, snapshot_transfer::is_disk_full};
@@ -92,6 +93,12 @@ impl SimWorld {
 
         if let Some(snapshot) = &adopted {
             snapshot.adopt_checkpoint(&disk, &identity)?;
+        }
+
+        let mut effects =
+            entries.iter().flat_map(|entry| EntryEffectIter::from_entry_data(entry.data.clone())).flatten();
+        if effects.any(|effect| matches!(effect, Ok(EntryEffect::StageBatch(_)))) {
+            self.coverage.record("repaired staged batches");
         }
 
         let rewritten = plan.file_name();

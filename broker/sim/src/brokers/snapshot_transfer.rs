@@ -179,10 +179,15 @@ impl SimWorld {
                 self.schedule_after(micros, SimEvent::SnapshotChunk { broker, source, boot });
             }
             Ok(SnapshotInstallStep::Done) => {
-                if snapshot_install::is_install_pending(machine.disk()).unwrap_or(false) {
+                let is_received = snapshot_install::is_install_pending(machine.disk()).unwrap_or(false);
+                self.start_broker(broker)?;
+                if is_received {
                     self.coverage.record("received a snapshot");
+                    let staging = self.core(broker).map(|core| core.state().staging());
+                    if staging.is_some_and(|it| it.open_transactions().any(|open| open.record_count > 0)) {
+                        self.coverage.record("received a snapshot with staged batches");
+                    }
                 }
-                return self.start_broker(broker);
             }
             Err(error) if !is_disk_full(&error) => return self.crash_on_disk_error(broker),
             Ok(_) | Err(_) => self.restart_after_backoff(broker),

@@ -9,11 +9,8 @@ use sequor_broker::core::{
     applied_state::{restore::CheckpointSet, snapshot::Snapshot},
 };
 use sequor_protocol::LogPinHolder;
-use sequor_state::{
-    entry_effects::{EntryEffect, EntryEffectIter},
-    topics::extent::Extent,
-};
-use sequor_wal::{Checkpoint, disk::memory::MemoryDisk};
+use sequor_state::{entry_effects::EntryEffectIter, staging::table::RunId, topics::extent::Extent};
+use sequor_wal::{Checkpoint, Index, disk::memory::MemoryDisk};
 
 use super::invariants::{InvariantViolation, violation_error};
 
@@ -56,10 +53,12 @@ pub(crate) fn has_finished_reclaiming(core: &BrokerCore) -> bool {
 }
 
 /// Checks that the trimmed part of a broker's log is at most twice the data that must stay, apart from rounding.
-/// `archive` has the data of all entries from index 1 on.
+/// `archive` has the data of all entries from index 1 on. Readable records were staged from the entry
+/// `first_placed_index` on, so the trimmed part ends there at the latest.
 pub(crate) fn check_space_amplification(
     core: &BrokerCore,
     archive: &[Bytes],
+    first_placed_index: Option<Index>,
 ) -> Result<(), InvariantViolation> {
     let state = core.state();
     let mut history_bytes = 0;
@@ -70,12 +69,11 @@ pub(crate) fn check_space_amplification(
             let change =
                 effect.key_changes().filter(|change| change.prev_revision >= state.kv().oldest_revision());
             history_bytes += change.map_or(0, |change| change.encoded_bytes() as u64);
-            if matches!(effect, EntryEffect::Append(done) if done.leader_assignment.offset < state.first_offset())
-            {
+            if effect.appended_offsets().is_some_and(|offsets| offsets.start < state.first_offset()) {
                 trimmed_bytes = log_bytes;
             }
         }
-        if index >= core.log().first_index() {
+        if index >= core.log().first_index() && first_placed_index.is_none_or(|placed| index < placed) {
             log_bytes += data.len() as u64;
         }
     }
@@ -88,8 +86,9 @@ pub(crate) fn check_space_amplification(
         state.topics().iter_from("").flat_map(|(_, topic)| topic.extents_from(topic.first_offset()));
     let extents =
         extents.filter(|extent| extent.first_log_offset < state.first_offset()).map(Extent::stored_bytes);
-    let promised_bytes =
-        history_bytes + values.chain(extents).map(|bytes| bytes + ITEM_OVERHEAD_BYTES).sum::<u64>();
+    let staged = state.staging().runs_from(RunId::default()).map(|(_, run)| run.stored_bytes());
+    let promised_bytes = history_bytes
+        + values.chain(extents).chain(staged).map(|bytes| bytes + ITEM_OVERHEAD_BYTES).sum::<u64>();
     let bound = 2 * promised_bytes + 2 * core.log().settings().segment_bytes + INDEX_RESOLUTION_BYTES;
     if trimmed_bytes > bound {
         return violation_error(format!(

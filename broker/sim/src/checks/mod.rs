@@ -3,9 +3,11 @@
 pub(super) mod disk_usage;
 pub(super) mod flow_control;
 pub(super) mod invariants;
+pub(super) mod lag_model;
 pub(super) mod membership_history;
 pub(super) mod response_checker;
 pub(super) mod restore;
 pub(super) mod session_expiry;
+pub(super) mod staging_model;
 pub(super) mod topic_checker;
 mod topic_model;

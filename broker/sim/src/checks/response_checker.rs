@@ -308,9 +308,9 @@ fn depends_on_state(response: &Response) -> bool {
         | Response::LeaderChanged(_)
         | Response::MembersChanged(_)
         | Response::FollowerUnreachable(_) => false,
-        // Lease and group listings also depend on the broker's clock: they contain a lease's remaining TTL and a
-        // group's waiting time.
-        Response::ListLeases(_) | Response::ListGroups(_) => false,
+        // These listings also depend on the broker's clock: they contain a lease's remaining TTL, a group's waiting
+        // time and a transaction's age.
+        Response::ListLeases(_) | Response::ListGroups(_) | Response::ListTransactions(_) => false,
         Response::Rejected(
             Rejection::Internal { .. }
             | Rejection::DeadlinePassed { .. }

@@ -1,7 +1,7 @@
 //! Restores a broker's files as a new cluster, and compares the result with the history of the old one.
 //!
 //! Invariants: a restore reaches exactly the state that the cluster had at its point. The new log has everything that
-//! this state needs. No session of a process survives, and no fencing token is issued again.
+//! this state needs. No session of a process and no open transaction survives, and no fencing token is issued again.
 
 use std::{error::Error, sync::Arc};
 
@@ -22,7 +22,9 @@ use sequor_state::{
 use sequor_wal::{BrokerIdentity, Checkpoint, LogSettings, disk::memory::MemoryDisk, open_trimmed};
 
 use super::invariants::InvariantViolation;
-use crate::{client::history_recorder::applied_payloads, random::random_in_range};
+use crate::{
+    client::history_recorder::applied_payloads, coverage::StateCoverageCounters, random::random_in_range,
+};
 
 /// The time of each restore: the year 2100, which is after all simulated clocks.
 const RESTORE_TIME_MS: u64 = 4_102_444_800_000;
@@ -30,22 +32,28 @@ const SEGMENT_BYTES: u64 = 4 << 20;
 
 type CheckResult<T> = Result<T, Box<dyn Error>>;
 
-/// Restores a broker to a random point after its oldest checkpoint. Returns `false` if it has no checkpoint file.
+/// Restores a broker to a random point after its oldest checkpoint. Does nothing if it has no checkpoint file.
 pub(crate) fn check_point_in_time_restore(
     core: &BrokerCore,
     disk: &MemoryDisk,
     archive: &[Bytes],
     random: &mut ChaCha8Rng,
-) -> Result<bool, InvariantViolation> {
-    let mut check = || -> CheckResult<bool> {
-        let Some(set) = CheckpointSet::load(disk, core.log().first_index())? else { return Ok(false) };
+    coverage: &mut StateCoverageCounters,
+) -> Result<(), InvariantViolation> {
+    let mut check = || -> CheckResult<()> {
+        let Some(set) = CheckpointSet::load(disk, core.log().first_index())? else { return Ok(()) };
         let oldest = CheckpointSet::decode(&set.encoded)?.swap_remove(0);
         let point = random_point(oldest.state(), core.state(), random);
         let report = restore_and_reopen(core, &set, Some(point))?;
         if report.point.hash() != replay_until(core, archive, point)?.hash() {
             return Err(format!("the state differs from the one that the cluster had before {point}").into());
         }
-        Ok(true)
+
+        coverage.record("restored to a point in time");
+        if report.point.staging().open_transactions().next().is_some() {
+            coverage.record("restored with an open transaction");
+        }
+        Ok(())
     };
     check().map_err(|error| {
         InvariantViolation(format!("a restore of broker {} has failed: {error:?}", core.status().id))
@@ -128,6 +136,20 @@ pub(crate) fn restore_and_reopen(
             return Err(format!("the new log lacks {value:?}").into());
         }
     }
+    if state.staging().open_transactions().next().is_some() {
+        return Err("an open transaction has survived".into());
+    }
+    for index in log.first_index()..=log.last_index() {
+        for effect in EntryEffectIter::from_entry_data(log.entry(index)?.data).into_iter().flatten() {
+            if let EntryEffect::Placement(placed) = effect?
+                && placed.op.position_after(0).offset >= state.first_offset()
+                && placed.op.run().first_entry_index < log.first_index()
+            {
+                return Err(format!("the new log lacks the batches that entry {index} places").into());
+            }
+        }
+    }
+
     let of_processes = [LimitedResourceKind::Writers, LimitedResourceKind::Locks];
     if state.resource_usage().iter().any(|usage| of_processes.contains(&usage.of) && usage.count > 0) {
         return Err("the session of a writer or a lock has survived".into());

@@ -6,12 +6,14 @@
 //! | an entry is applied | Topic offsets are dense. A compare of a topic's end has the right result |
 //! | | A topic's first offset moves only as far as a trim or its retention allows |
 //! | | The log's first offset does not pass a record of a topic that has the log's retention |
-//! | a broker deletes segments | Its log still has a copy of each record that a topic keeps |
+//! | a broker deletes segments | Its log still has a copy of each record that the log, a topic or a transaction keeps |
 //! | a broker delivers a topic | The records are not trimmed |
 //! | a reader gets records | They are the next ones of its topic or producer, with the right offsets |
 //! | | A reader of a prefix misses only records of deleted topics, and removed ones that it agreed to skip |
 //! | a client searches a topic | The result is the first record at the requested log offset or time |
 //! | the run ends | Each acknowledged topic offset is the record's own. Retention has removed what was due |
+//!
+//! The checker also runs the checks of `staging_model.rs` and `lag_model.rs`.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +21,7 @@ use bytes::Bytes;
 use sequor_broker::core::BrokerCore;
 use sequor_client::core::DeliveredBatch;
 use sequor_protocol::{
-    LogBounds, Offset, OffsetSpec, ProducerId, RecordFilter, Sequence, SubscriptionBatches, TopicId,
+    Epoch, LogBounds, Offset, OffsetSpec, ProducerId, RecordFilter, Sequence, SubscriptionBatches, TopicId,
     TopicInfo, TopicPrefix, TopicRetention,
 };
 use sequor_state::state_machine::StateMachine;
@@ -27,6 +29,8 @@ use sequor_wal::Index;
 
 use super::{
     invariants::{InvariantViolation, violation_error},
+    lag_model::LagModel,
+    staging_model::WriteId,
     topic_model::{ModelBatch, ModelTopic, TopicEndCompare, TopicModel},
 };
 use crate::coverage::StateCoverageCounters;
@@ -43,6 +47,8 @@ pub(crate) enum IndexedSource {
     Prefix(TopicPrefix),
     /// The records of the producer with this name.
     Producer(String),
+    /// The batches that have a key with this prefix. The broker scans the log for them.
+    Keys(&'static str),
 }
 
 impl IndexedSource {
@@ -53,6 +59,7 @@ impl IndexedSource {
             Self::Prefix(topics) => {
                 RecordFilter { topic_prefix: Some(topics.clone()), ..RecordFilter::default() }
             }
+            Self::Keys(prefix) => RecordFilter { keys: Some((*prefix).into()), ..RecordFilter::default() },
             Self::Producer(name) => RecordFilter { producer: Some(name.clone()), ..RecordFilter::default() },
         }
     }
@@ -94,6 +101,26 @@ impl TopicChecker {
         self.model.compare_by_txn.insert(txn, compare);
     }
 
+    /// Records the batches that a commit request must append, if it commits.
+    pub(crate) fn record_staged_commit(&mut self, request: WriteId, epoch: Epoch, batches: Vec<WriteId>) {
+        self.model.staging.batches_by_commit.insert((request, epoch), batches);
+    }
+
+    pub(crate) fn lag_model(&self) -> &LagModel {
+        &self.model.lags
+    }
+
+    /// Returns the states that the staged transactions and their readers have reached.
+    pub(crate) fn coverage(&self) -> &StateCoverageCounters {
+        &self.model.staging.coverage
+    }
+
+    /// Returns the first entry with a staged batch whose record has a log offset from `from` on.
+    pub(crate) fn first_placed_entry_index(&self, from: Offset) -> Option<Index> {
+        let placed = self.model.batches_from(from).iter().filter(|it| it.run_bytes.is_some());
+        placed.map(|it| it.newest_copy_entry_index).min()
+    }
+
     /// Records the offsets that a client got for a record.
     pub(crate) fn record_acked_offsets(&mut self, log_offset: Offset, topic_offset: Option<Offset>) {
         self.acked_log_and_topic_offsets.push((log_offset, topic_offset));
@@ -126,6 +153,19 @@ impl TopicChecker {
             return Ok(());
         }
 
+        let open = (self.model.staging.first_entry_index(), "segments deleted beside an open transaction");
+        let placed =
+            (self.first_placed_entry_index(self.log_first_offset), "segments deleted beside placed records");
+        for (needed, label) in [open, placed] {
+            let Some(needed) = needed.filter(|_| start > 1) else { continue };
+            if needed < start {
+                return violation_error(format!(
+                    "broker {id} has deleted entry {needed}, whose staged batch is needed"
+                ));
+            }
+            self.model.staging.coverage.record(label);
+        }
+
         for (name, topic) in self.topics() {
             if let Some(lost) = topic
                 .batches_from(*topic.allowed_first_offsets.start())
@@ -152,6 +192,9 @@ impl TopicChecker {
 
     /// Compares a state with the model, and narrows the model's bounds to the first offsets of that state.
     fn check_state_and_refine_model(&mut self, state: &StateMachine) -> Result<(), String> {
+        self.model.staging.check_state(state)?;
+        self.model.lags.check_state(state, &mut self.model.staging.coverage)?;
+
         let log_first = state.first_offset();
         if log_first > self.model.trim_target_offset {
             return Err(format!("the log starts at {log_first}, but was not trimmed that far"));
@@ -246,7 +289,7 @@ impl TopicChecker {
 
     /// Checks that `batches` are all records of a reader from its position up to `next`, and advances the reader.
     pub(crate) fn check_read_and_advance(
-        &self,
+        &mut self,
         reader: &mut IndexedReader,
         batches: &[DeliveredBatch],
         next: Offset,
@@ -274,6 +317,15 @@ impl TopicChecker {
             return violation_error(format!(
                 "{reader:?} got the wrong batches up to offset {next}: {offsets:?}"
             ));
+        }
+
+        if expected.iter().any(|(_, it)| it.run_bytes.is_some()) {
+            self.model.staging.coverage.record(match reader.source {
+                IndexedSource::Topic(..) => "placed records read by topic",
+                IndexedSource::Prefix(_) => "placed records read by prefix",
+                IndexedSource::Producer(_) => "placed records read by producer",
+                IndexedSource::Keys(_) => "placed records read by key",
+            });
         }
         reader.next_offset = next;
         Ok(())
@@ -311,6 +363,12 @@ impl TopicChecker {
                     self.model.topic_with_id(start.id)?.batches_from(start.offset).first()
                 });
                 Box::new(in_topic.map(|it| (it.position.offset, it)))
+            }
+            IndexedSource::Keys(_) => {
+                let filter = reader.source.filter();
+                let batches =
+                    self.model.batches_from(reader.next_offset).iter().map(|it| (it.position.offset, it));
+                Box::new(batches.filter(move |(offset, it)| filter.may_match_batch("", &it.batch, *offset)))
             }
             IndexedSource::Producer(name) => {
                 let batches = self.model.batches_from(reader.next_offset).iter();
@@ -386,6 +444,9 @@ impl TopicChecker {
         }
 
         let DueTrims { index, log_time_ms, trim_target_offset } = self.due_trims;
+        if let Some(id) = self.model.staging.overdue_at(log_time_ms) {
+            return violation_error(format!("transaction {id} is still open after its timeout"));
+        }
         if self.log_first_offset < trim_target_offset {
             return violation_error(format!(
                 "the log still starts at {} instead of {trim_target_offset}",
@@ -422,7 +483,8 @@ impl TopicChecker {
 fn exceeds_size_limit(topic: &ModelTopic) -> bool {
     let kept = topic.batches_from(*topic.allowed_first_offsets.start());
     topic.retention.size_limit_bytes().zip(kept.first()).is_some_and(|(limit, oldest)| {
-        let tolerance = oldest.stored_bytes().max(limit / RETENTION_TOLERANCE_DIVISOR);
+        let tolerance =
+            oldest.run_bytes.unwrap_or(oldest.stored_bytes()).max(limit / RETENTION_TOLERANCE_DIVISOR);
         oldest.append_entry_index > topic.retention_change_index
             && kept.iter().map(ModelBatch::stored_bytes).sum::<u64>() >= limit + tolerance
     })

@@ -11,13 +11,18 @@ use std::{
 use bytes::Bytes;
 use sequor_protocol::{
     BatchPosition, CompareOp, Offset, ProducerId, Sequence, StoredBatch, TopicChange, TopicId,
-    TopicRetention, batch::Batch,
+    TopicRetention, batch::Batch, stored_batch,
 };
 use sequor_state::{
     entry_effects::{Commit, EntryEffect, EntryEffectIter},
-    ops::{ChangeTopic, RelocateRecords, TrimTopic},
+    ops::{ChangeTopic, Placement, RelocateRecords, TrimTopic},
 };
 use sequor_wal::Index;
+
+use super::{
+    lag_model::LagModel,
+    staging_model::{StagedBatch, StagingModel},
+};
 
 /// The only compare of a transaction: a topic, an operator, and the offset to compare the topic's end with.
 pub(crate) type TopicEndCompare = (&'static str, CompareOp, Offset);
@@ -32,6 +37,8 @@ pub(super) struct ModelBatch {
     /// The entry with the newest copy of the batch.
     pub(super) newest_copy_entry_index: Index,
     pub(super) log_time_ms: u64,
+    /// If the batch was staged: the size of its run in bytes, which retention removes as a whole.
+    pub(super) run_bytes: Option<u64>,
     /// The copies that relocations made without the trimmed records, oldest first.
     trimmed_copies: Vec<(BatchPosition, Batch)>,
 }
@@ -147,6 +154,8 @@ pub(super) struct TopicModel {
     pub(super) topic_id_by_name: BTreeMap<String, TopicId>,
     /// The compares of the transactions that clients have sent, by producer and first sequence number.
     pub(super) compare_by_txn: BTreeMap<(ProducerId, Sequence), TopicEndCompare>,
+    pub(super) staging: StagingModel,
+    pub(super) lags: LagModel,
     /// Every topic that ever existed.
     topics: BTreeMap<TopicId, ModelTopic>,
     producer_names: BTreeMap<ProducerId, String>,
@@ -198,11 +207,18 @@ impl TopicModel {
         let effects = EntryEffectIter::from_entry_data(data.clone()).map_err(|error| error.to_string())?;
         self.log_time_ms = effects.header.log_time_ms;
         for effect in effects {
-            match effect.map_err(|error| error.to_string())? {
+            let effect = effect.map_err(|error| error.to_string())?;
+            let placed = self.staging.apply(&effect, self.applied_index, self.log_time_ms)?;
+            match effect {
+                EntryEffect::StageBatch(staged) => self.create_topic_of(&staged.op.batch()),
+                EntryEffect::Placement(placement) => self.place(&placement.op, placed)?,
                 EntryEffect::OpenProducer(open) => {
                     self.producer_names.insert(open.leader_assignment.id, open.op.name);
                 }
-                EntryEffect::Append(append) => self.append(append.op.batch, append.leader_assignment)?,
+                EntryEffect::Append(append) => {
+                    self.create_topic_of(&append.op.batch);
+                    self.append(append.op.batch, append.leader_assignment, self.applied_index, None)?;
+                }
                 EntryEffect::Commit(commit) => self.check_topic_end_compare(&commit.op)?,
                 EntryEffect::Trim(trim) => {
                     self.trim_target_offset = self.trim_target_offset.max(trim.op.before);
@@ -237,21 +253,46 @@ impl TopicModel {
         self.topic_mut(name).ok_or_else(|| format!("topic {name} is changed, but does not exist"))
     }
 
-    fn append(&mut self, batch: Batch, position: BatchPosition) -> Result<(), String> {
+    fn create_topic_of(&mut self, batch: &Batch) {
+        if let Some(name) = batch.topic().filter(|name| self.topic(name).is_none()) {
+            self.create_topic(name, TopicRetention::Log);
+        }
+    }
+
+    fn place(&mut self, placement: &Placement, batches: Vec<StagedBatch>) -> Result<(), String> {
+        let run_bytes = batches.iter().map(|it| stored_batch::stored_bytes(&it.batch) as u64).sum();
+        let mut earlier = 0;
+        for StagedBatch { batch, entry_index } in batches {
+            let position = placement.position_after(earlier);
+            earlier += u64::from(batch.record_count());
+            self.append(batch, position, entry_index, Some(run_bytes))?;
+        }
+        Ok(())
+    }
+
+    /// Appends a batch whose records are in the entry `entry_index`.
+    fn append(
+        &mut self,
+        batch: Batch,
+        position: BatchPosition,
+        entry_index: Index,
+        run_bytes: Option<u64>,
+    ) -> Result<(), String> {
+        let producer = self.producer_names.get(&batch.producer()).map_or("", String::as_str);
+        self.lags.append(producer, &batch, &position)?;
+
         let Self { applied_index, log_time_ms, .. } = *self;
         let appended = ModelBatch {
             position,
             batch,
             append_entry_index: applied_index,
-            newest_copy_entry_index: applied_index,
+            newest_copy_entry_index: entry_index,
+            run_bytes,
             log_time_ms,
             trimmed_copies: Vec::new(),
         };
 
         if let Some(name) = appended.batch.topic() {
-            if !self.topic_id_by_name.contains_key(name) {
-                self.create_topic(name, TopicRetention::Log);
-            }
             let topic = self.existing_topic_mut(name)?;
             let found = position.topic.map(|it| (it.id, it.offset));
             let expected = (topic.id, topic.end_offset());
@@ -303,6 +344,7 @@ impl TopicModel {
                 self.existing_topic_mut(name)?.trim(before);
             }
             TopicChange::Delete(id) if current == Some(id) => {
+                self.lags.delete_topic(name);
                 self.names_with_subtopics(name)
                     .iter()
                     .for_each(|name| _ = self.topic_id_by_name.remove(name));

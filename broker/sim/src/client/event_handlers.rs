@@ -28,6 +28,7 @@ impl SimClient {
         if self.size_limit_probe.as_mut().is_some_and(|limits| limits.try_handle_event(&event)) {
             return Ok(());
         }
+        let Some(event) = self.handle_staging_event(now, event, recorder)? else { return Ok(()) };
         let Some(event) = self.handle_topic_event(now, event, recorder)? else { return Ok(()) };
         let Some(event) = self.handle_kv_event(now, event, recorder)? else { return Ok(()) };
 

@@ -85,6 +85,7 @@ impl HistoryRecorder {
             self.record_broker_log(core, archive, coverage)?;
         }
         self.topic_checker.check_acked_offsets_and_trims()?;
+        coverage.merge(self.topic_checker.coverage());
         let verdict = self.checker.run_final_checks();
         verdict.violations.first().map_or(Ok(verdict.stats), |violation| Err(violation.into()))
     }

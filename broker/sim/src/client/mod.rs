@@ -22,6 +22,8 @@ mod large_requests;
 pub(super) mod offset_and_sequence_queries;
 pub(super) mod record_content;
 mod size_limit_workload;
+mod staging_admin;
+mod staging_workload;
 mod topic_workload;
 mod txn_generator;
 
@@ -44,7 +46,10 @@ use sequor_protocol::{
     RetireRequest, Revision, RevokeRequest, Sequence, batch::BatchBuilder,
 };
 
-use self::{kv_workload::KvWorkload, size_limit_workload::LimitProbe, topic_workload::TopicWorkload};
+use self::{
+    kv_workload::KvWorkload, size_limit_workload::LimitProbe, staging_workload::StagingWorkload,
+    topic_workload::TopicWorkload,
+};
 use super::{
     brokers::{clock::SimClock, machine::CLUSTER},
     checks::{invariants::InvariantViolation, topic_checker::TopicChecker},
@@ -89,7 +94,7 @@ const IMPORT_BATCH_RECORDS: usize = 4;
 /// Maximum number of batches that an import has in flight: 2 MiB, which take several seconds on a narrow link.
 const IMPORT_IN_FLIGHT_BATCHES: usize = 32;
 
-/// A simulated client: a producer, a log reader, a key-value workload and a topic workload on one client core.
+/// A simulated client: a producer, a log reader, and workloads for keys, topics and transactions on one client core.
 #[derive(Debug)]
 pub(super) struct SimClient {
     name: String,
@@ -117,6 +122,7 @@ pub(super) struct SimClient {
     queries: PendingQueries,
     kv_workload: KvWorkload,
     topic_workload: TopicWorkload,
+    staging: StagingWorkload,
     /// The brokers that the client is configured with at startup.
     pub(super) bootstrap_brokers: Vec<u64>,
     subscription: LocalSubscriptionId,
@@ -197,6 +203,7 @@ impl SimClient {
         Self {
             is_anonymous,
             sends_large_requests,
+            staging: StagingWorkload::new(client.staging.pause_us_max),
             ..Self::new(&client.bootstrap_brokers, client.name.clone(), reader, seed)
         }
     }
@@ -224,6 +231,7 @@ impl SimClient {
             queries: PendingQueries::default(),
             kv_workload: KvWorkload::default(),
             topic_workload: TopicWorkload::default(),
+            staging: StagingWorkload::default(),
             bootstrap_brokers: brokers.to_vec(),
             subscription,
             reader_id: reader << 32,
@@ -256,6 +264,7 @@ impl SimClient {
         self.queries.clear();
         self.kv_workload.reset(now);
         self.topic_workload = TopicWorkload::default();
+        self.staging = StagingWorkload::new(self.staging.pause_us_max);
         self.size_limit_probe.iter_mut().for_each(LimitProbe::clear_pending_calls);
         self.generation += 1;
         self.reader_id += 1;
@@ -339,6 +348,7 @@ impl SimClient {
         written
             && self.core.subscription_position(self.subscription) == Some(end)
             && self.kv_workload.is_done(newest)
+            && self.staging.is_idle()
             && self.topic_workload.is_reader_caught_up(topics)
     }
 
@@ -365,6 +375,7 @@ impl SimClient {
         recorder: &mut HistoryRecorder,
     ) -> Result<MonotonicTime, InvariantViolation> {
         let next = self.run_kv_workload(now, recorder)?.min(self.run_topic_workload(now, recorder)?);
+        let next = next.min(self.run_staging_workload(now, recorder)?);
         Ok(next.min(self.run_writer(now, recorder)?).min(self.send_requests_at_limits(now)))
     }
 

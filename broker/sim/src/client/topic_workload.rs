@@ -36,14 +36,18 @@ pub(super) const TOPICS: [(&str, TopicRetention); 5] = [
     (OFTEN_DELETED_TOPIC, TopicRetention::Own { age_ms: Some(4_000), bytes: Some(4 << 10) }),
 ];
 const OFTEN_DELETED_TOPIC: &str = "temporary";
-/// Pause between two actions, in microseconds.
-const PAUSE_US: (u64, u64) = (0, 2_000_000);
+/// Longest pause between two actions, in microseconds.
+const PAUSE_US_MAX: u64 = 2_000_000;
+/// The pauses are at most this many times as long as those between the steps of the client's staged transactions.
+const STAGING_PAUSE_FACTOR: u64 = 6;
 /// Share of the actions, per mille, that replace the reader.
 const NEW_READERS_PER_MILLE: u64 = 300;
 /// Share of the actions, per mille, that are transactions. The remaining ones list the topics, and then change
 /// and search them.
 const TRANSACTIONS_PER_MILLE: u64 = 300;
-/// Share of the readers, per mille, that read a producer instead of a topic.
+/// Share of the readers, per mille, that filter by the staging producer or by a key, if the client stages transactions.
+const STAGING_READERS_PER_MILLE: u64 = 300;
+/// Share of the other readers, per mille, that read a producer instead of a topic.
 const PRODUCER_READERS_PER_MILLE: u64 = 200;
 /// Share of the other readers, per mille, that read a prefix.
 const PREFIX_READERS_PER_MILLE: u64 = 300;
@@ -90,7 +94,11 @@ impl SimClient {
         }
 
         if self.topic_workload.next_action_at <= now {
-            self.topic_workload.next_action_at = now + random_in_range(&mut self.random, PAUSE_US);
+            let pause_us_max = self
+                .staging
+                .pause_us_max
+                .map_or(PAUSE_US_MAX, |step| PAUSE_US_MAX.min(STAGING_PAUSE_FACTOR * step));
+            self.topic_workload.next_action_at = now + random_in_range(&mut self.random, (0, pause_us_max));
             let draw = random_in_range(&mut self.random, (0, 999));
             if draw < NEW_READERS_PER_MILLE {
                 let reader = self.random_reader();
@@ -108,9 +116,12 @@ impl SimClient {
 
     /// Returns a reader of a random topic or producer. Half of the readers start at the oldest record.
     fn random_reader(&mut self) -> IndexedReader {
-        let (source, end) = if !self.is_anonymous
-            && chance_per_mille(&mut self.random, PRODUCER_READERS_PER_MILLE)
+        let (source, end) = if let Some(name) = self.staging.producer_name()
+            && chance_per_mille(&mut self.random, STAGING_READERS_PER_MILLE)
         {
+            let sources = [IndexedSource::Producer(name.clone()), IndexedSource::Keys("k\x07")];
+            (pick(&mut self.random, &sources).clone(), self.core.subscription_position(self.subscription))
+        } else if !self.is_anonymous && chance_per_mille(&mut self.random, PRODUCER_READERS_PER_MILLE) {
             (IndexedSource::Producer(self.name.clone()), self.core.subscription_position(self.subscription))
         } else if chance_per_mille(&mut self.random, PREFIX_READERS_PER_MILLE) {
             let end = self.core.subscription_position(self.subscription);

@@ -178,6 +178,15 @@ pub enum HistoryEvent {
         #[serde(flatten)]
         batch: BatchSummary,
     },
+    /// A commit in a broker's log gives a staged batch its offsets. The entry that staged the batch has skipped its
+    /// sequence numbers.
+    LogPlacement {
+        /// ID of the broker.
+        broker: u64,
+        /// The batch.
+        #[serde(flatten)]
+        batch: BatchSummary,
+    },
     /// An entry in a broker's log skips sequence numbers without writing records. This event is ordered among the batch
     /// events as the entry is in the log.
     LogSkip {

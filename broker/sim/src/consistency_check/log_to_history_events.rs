@@ -1,11 +1,12 @@
 //! Converts a broker's log into history events.
 
-use std::{array, collections::HashMap, iter::Flatten};
+use std::collections::HashMap;
 
-use sequor_protocol::{BatchPosition, KeyRange, Offset, ProducerId, batch::Batch};
+use sequor_protocol::{BatchPosition, KeyRange, Offset, ProducerId, TransactionId, batch::Batch};
 use sequor_state::{
     entry_effects::{
-        AppendOp, AssignedProducerEpoch, EntryEffect, FirstAbortedSequence, KeyChanges, LoggedOp,
+        AppendOp, AssignedProducerEpoch, ChangeStaged, EntryEffect, FirstAbortedSequence, KeyChanges,
+        LoggedOp, Placement,
     },
     keys::kv::KeyWrite,
 };
@@ -18,22 +19,21 @@ pub fn anonymous_producer_name(id: ProducerId) -> String {
     format!("session {id}")
 }
 
-/// The events for one effect: at most two.
-pub type EffectHistoryEvents = Flatten<array::IntoIter<Option<HistoryEvent>, 2>>;
-
 /// Converts the effects of a broker's log into history events, in order.
 #[derive(Debug)]
 pub struct LogEventConverter {
     broker: u64,
     producer_names: HashMap<ProducerId, String>,
     end: Offset,
+    /// The batches that are not placed yet, in the order in which a commit places them.
+    staged_batches: HashMap<TransactionId, Vec<Batch>>,
 }
 
 impl LogEventConverter {
     /// Creates a converter for the log of this broker.
     #[must_use]
     pub fn new(broker: u64) -> Self {
-        Self { broker, producer_names: HashMap::new(), end: Offset(0) }
+        Self { broker, producer_names: HashMap::new(), end: Offset(0), staged_batches: HashMap::new() }
     }
 
     /// Returns the events for an effect: none if histories do not record that kind of effect. `summarize` summarizes a
@@ -44,8 +44,8 @@ impl LogEventConverter {
     pub fn convert_effect<E>(
         &mut self,
         effect: &EntryEffect,
-        summarize: impl FnOnce(&str, Offset, &Batch) -> Result<BatchSummary, E>,
-    ) -> Result<EffectHistoryEvents, E> {
+        summarize: impl Fn(&str, Offset, &Batch) -> Result<BatchSummary, E>,
+    ) -> Result<Vec<HistoryEvent>, E> {
         let broker = self.broker;
         let mut revision_change = None;
         let event = match effect {
@@ -71,6 +71,30 @@ impl LogEventConverter {
                     batch: summarize(&self.producer_name(batch.producer()), *offset, batch)?,
                 }
             }
+            EntryEffect::StageBatch(LoggedOp { op, .. }) => {
+                let batch = op.batch();
+                let staged = self.staged_batches.entry(op.transaction).or_default();
+                let previous = staged
+                    .iter()
+                    .rposition(|it| (it.producer(), it.topic()) == (batch.producer(), batch.topic()));
+                staged.insert(previous.map_or(staged.len(), |at| at + 1), batch.clone());
+
+                let producer = self.producer_name(batch.producer());
+                HistoryEvent::LogSkip {
+                    broker,
+                    producer,
+                    first: batch.first_sequence().0,
+                    end: batch.end_sequence().0,
+                }
+            }
+            EntryEffect::Placement(placed) => return self.convert_placement(&placed.op, summarize),
+            EntryEffect::ChangeStaged(LoggedOp {
+                op: ChangeStaged::Commit(id) | ChangeStaged::Abort(id) | ChangeStaged::Fail(id, _),
+                ..
+            }) => {
+                self.staged_batches.remove(id);
+                return Ok(Vec::new());
+            }
             EntryEffect::Resolve(LoggedOp {
                 op: abort,
                 leader_assignment: FirstAbortedSequence { first },
@@ -91,7 +115,7 @@ impl LogEventConverter {
             }
             EntryEffect::Commit(LoggedOp { op, .. }) if op.idempotency_key.is_some() => {
                 let keys = effect.key_changes().map(|change| revision_event(broker, &change, None));
-                return Ok([keys, None].into_iter().flatten());
+                return Ok(Vec::from_iter(keys));
             }
             EntryEffect::Commit(LoggedOp { op, .. }) => {
                 revision_change = effect.key_changes().map(|change| revision_event(broker, &change, None));
@@ -103,11 +127,37 @@ impl LogEventConverter {
                 let keys = effect
                     .key_changes()
                     .map(|change| revision_event(broker, &change, Some(end.op.session.0)));
-                return Ok([keys, None].into_iter().flatten());
+                return Ok(Vec::from_iter(keys));
             }
-            _ => return Ok([None, None].into_iter().flatten()),
+            _ => return Ok(Vec::new()),
         };
-        Ok([Some(event), revision_change].into_iter().flatten())
+        Ok([event].into_iter().chain(revision_change).collect())
+    }
+
+    /// Returns an event for each batch of a placement.
+    fn convert_placement<E>(
+        &mut self,
+        placement: &Placement,
+        summarize: impl Fn(&str, Offset, &Batch) -> Result<BatchSummary, E>,
+    ) -> Result<Vec<HistoryEvent>, E> {
+        let producer = self.producer_name(placement.producer());
+        let mut offset = placement.position_after(0).offset;
+        self.end = offset.plus(placement.run().record_count.into());
+
+        let staged = self.staged_batches.entry(placement.run_id().transaction).or_default();
+        let mut events = Vec::new();
+        for batch in staged.iter() {
+            if offset >= self.end {
+                break;
+            }
+            events.push(HistoryEvent::LogPlacement {
+                broker: self.broker,
+                batch: summarize(&producer, offset, batch)?,
+            });
+            offset = offset.plus(batch.record_count().into());
+        }
+        staged.drain(..events.len());
+        Ok(events)
     }
 
     /// Returns the event for the end of the log.

@@ -72,7 +72,7 @@ pub use self::{
     kv_violation::KvViolation,
     kv_workload::{KEYS_PREFIX, to_key_value_pair},
     lock_and_counter_checks::{FENCED_KEY, GROUP_OFFSET_KEY, IDS_KEY},
-    log_to_history_events::{EffectHistoryEvents, LogEventConverter, anonymous_producer_name},
+    log_to_history_events::{LogEventConverter, anonymous_producer_name},
     log_violation::GuaranteeViolation,
     record_digest::RecordDigest,
 };

@@ -99,14 +99,20 @@ impl ReferenceLog {
         self.batches.last().map_or(0, IndexedBatch::end_offset)
     }
 
-    /// Appends the next batch.
-    pub(super) fn push(&mut self, batch: IndexedBatch) -> SequenceContinuity {
+    /// Appends the next batch. If it was staged, its sequence numbers are already used.
+    pub(super) fn push(&mut self, batch: IndexedBatch, was_staged: bool) -> SequenceContinuity {
         let index = u32::try_from(self.batches.len()).expect("less than four billion batches");
         let continuity =
-            self.mark_sequences_used(batch.producer_id, batch.first_sequence, batch.end_sequence());
+            match self.mark_sequences_used(batch.producer_id, batch.first_sequence, batch.end_sequence()) {
+                SequenceContinuity::Reordered { .. } if was_staged => SequenceContinuity::Valid,
+                other => other,
+            };
+        let position = self.producers[batch.producer_id as usize]
+            .batch_indexes
+            .partition_point(|index| self.batches[*index as usize].first_sequence <= batch.first_sequence);
         let producer_log = self.producer_log(batch.producer_id);
         if !matches!(continuity, SequenceContinuity::Duplicated | SequenceContinuity::Reordered { .. }) {
-            producer_log.batch_indexes.push(index);
+            producer_log.batch_indexes.insert(position, index);
         }
 
         let fenced = producer_log

@@ -549,3 +549,21 @@ fn malformed_history_is_reported() {
     assert_finds(&check_with_brokers(3, &[client_events(), two.clone()].concat()), malformed);
     assert!(check_with_brokers(2, &[client_events(), two].concat()).is_ok());
 }
+
+#[test]
+fn staged_batches_are_placed_in_any_order_but_only_once() {
+    let size = u64::from(COUNT);
+    let violations = |placed: [u64; 2]| {
+        check(&[
+            invoked_event(1, "a", 0),
+            invoked_event(2, "a", size),
+            HistoryEvent::LogSkip { broker: 1, producer: "a".into(), first: 0, end: 2 * size },
+            HistoryEvent::LogPlacement { broker: 1, batch: batch(0, "a", placed[0]) },
+            HistoryEvent::LogPlacement { broker: 1, batch: batch(size, "a", placed[1]) },
+            HistoryEvent::LogEnd { broker: 1, end: 2 * size },
+        ])
+        .violations
+    };
+    assert_eq!(violations([size, 0]), []);
+    assert!(matches!(violations([0, 0])[..], [GuaranteeViolation::Duplicated { .. }]));
+}

@@ -148,6 +148,9 @@ pub enum FaultProfile {
     Narrow,
     /// The links and the clients of `Narrow`, with short queues, reordering and a random subset of all faults.
     Congested,
+    /// Short runs with many staged transactions, trims and restores. The faults are those of `Swarm`, and always
+    /// include bit rot and long downtimes.
+    Transactions,
 }
 
 /// The faults of a run, ordered by time.
@@ -207,7 +210,10 @@ pub(super) fn random_schedule(
         return congestion_schedule(random, brokers, clients, until);
     }
 
-    let kinds = random_fault_kinds(random);
+    let mut kinds = random_fault_kinds(random);
+    if profile == FaultProfile::Transactions {
+        kinds.extend([LONG_DOWNTIME, BIT_ROT]);
+    }
     let mut now = MonotonicTime::from_ms(random_in_range(random, (100, 600)));
     while now < until {
         if chance_per_mille(random, FAULT_FREE_PER_MILLE) {
@@ -242,6 +248,7 @@ const FAULT_FREE_PER_MILLE: u64 = 150;
 /// Length of a fault-free period in milliseconds, in addition to `FAULT_INTERVAL_MS`.
 const FAULT_FREE_MS: (u64, u64) = (100, 700);
 const FAULT_KINDS: usize = 23;
+const LONG_DOWNTIME: usize = 1;
 const BIT_ROT: usize = 17;
 /// The fault kinds that do no lasting damage to disks or to the links between brokers.
 const TRANSIENT_KINDS: [usize; 15] = [0, 1, 2, 3, SLOW_NETWORK, 7, 8, 9, 10, 12, 13, 18, 20, 21, 22];
@@ -409,7 +416,9 @@ fn random_fault(random: &mut ChaCha8Rng, kind: usize, brokers: u64, clients: usi
     match kind {
         0 => Fault::Crash { broker, crash_kind, down_us },
         // A long downtime: the peers may have trimmed the entries that the broker needs next.
-        1 => Fault::Crash { broker, crash_kind, down_us: down_us * random_in_range(random, (1, 16)) },
+        LONG_DOWNTIME => {
+            Fault::Crash { broker, crash_kind, down_us: down_us * random_in_range(random, (1, 16)) }
+        }
         2 => Fault::CrashAll { crash_kind, down_us },
         3 => Fault::Pause { broker, for_us: down_us },
         4 => {

@@ -10,18 +10,21 @@
 //! 4. A retried transaction is not written again.
 //! 5. A follower, a checkpoint and a backup have the leader's state.
 //! 6. The CPU cost of each event-loop iteration is bounded.
+//! 7. A staged batch can be committed and read after any trims and restarts.
 
 mod in_memory_broker;
 mod kv_model;
 
 use bytes::Bytes;
+use sequor_client::core::Transaction;
 use sequor_protocol::{
-    AppendRequest, IdempotencyKey, KeyRange, OpResult, ProducerInfo, RangeQuery, RangeRequest, Request,
-    Response, RetainRequest, Sequence, SubscribeRequest, TrimRequest, WatchQuery,
+    AppendRequest, IdempotencyKey, KeyRange, Op, OpResult, ProducerId, ProducerInfo, RangeQuery,
+    RangeRequest, Request, Response, RetainRequest, Sequence, StageRequest, StageTarget, StagedAction,
+    SubscribeRequest, TransactionOwner, TrimRequest, WatchQuery,
     batch::{BatchBuilder, Record},
     limits::{
         BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LIST_MAX,
-        TOKENS_MAX,
+        TOKENS_MAX, TRANSACTION_TIMEOUT_MS_MAX,
     },
 };
 
@@ -43,6 +46,7 @@ pub fn limits(data: &[u8]) {
         generator,
         model: KeyLeaseModel::default(),
         producers: Vec::new(),
+        staged: Vec::new(),
         transaction_count: 0,
     };
 
@@ -56,6 +60,7 @@ pub fn limits(data: &[u8]) {
 
     harness.broker.write_checkpoint();
     harness.broker.restart();
+    harness.commit_staged_batches();
     harness.check_keys_match_model(data.len().is_multiple_of(2));
 }
 
@@ -66,6 +71,8 @@ struct LimitsHarness {
     model: KeyLeaseModel,
     /// The named producers, each with its next sequence number.
     producers: Vec<ProducerInfo>,
+    /// The producers that have an open transaction, each with its number of records.
+    staged: Vec<(ProducerId, u64)>,
     /// Number of idempotency keys that were used.
     transaction_count: u128,
 }
@@ -125,8 +132,9 @@ impl LimitsHarness {
         }
     }
 
-    /// Appends one large batch, or a small one for each producer.
+    /// Appends one large batch, or a small one for each producer. Stages them instead if their size is odd.
     fn append_random_batches(&mut self, source: &mut RandomChoices<'_>) {
+        self.commit_staged_batches();
         let producers = if source.one_in(2) { self.producers.len() } else { 1 };
         let mut record = Record::new(vec![b'v'; source.random_size(BATCH_BYTES_MAX / producers.max(1))]);
         if producers == 1 {
@@ -146,11 +154,38 @@ impl LimitsHarness {
         let append = |producer: &mut ProducerInfo| {
             let sealed = batch.clone().seal(producer.id, producer.epoch, producer.next);
             producer.next = producer.next.plus(batch.record_count() as u64);
-            Request::from(AppendRequest::new(sealed, Sequence(0)))
+            let append = AppendRequest::new(sealed, Sequence(0));
+            if batch.uncompressed_bytes().is_multiple_of(2) {
+                return Request::from(append);
+            }
+            self.staged.push((producer.id, batch.record_count() as u64));
+            StageRequest { target: StageTarget::Begin { timeout_ms: TRANSACTION_TIMEOUT_MS_MAX }, append }
+                .into()
         };
         let requests: Vec<_> = self.producers.iter_mut().take(producers).map(append).collect();
         for response in self.broker.call_concurrently(&requests) {
-            assert!(matches!(response, Response::Append(_)), "a valid batch is rejected: {response:?}");
+            assert!(
+                matches!(response, Response::Append(_) | Response::Stage(_)),
+                "a valid batch is rejected: {response:?}"
+            );
+        }
+    }
+
+    fn commit_staged_batches(&mut self) {
+        for (producer, record_count) in std::mem::take(&mut self.staged) {
+            self.transaction_count += 1;
+            let until_ms = self.broker.log_time_ms() + IDEMPOTENCY_MS;
+            let key = IdempotencyKey { id: self.transaction_count.to_be_bytes(), until_ms };
+            let commit = Transaction::new()
+                .then(Op::Staged(TransactionOwner::Producer(producer), StagedAction::Commit));
+            let first = self.broker.core.end_offset();
+            let response = self.broker.call_with_retries(commit.into_idempotent_request(key));
+
+            let deliveries = self.broker.read_stream(SubscribeRequest::all(first));
+            assert!(
+                matches!(deliveries.last(), Some(Response::Delivery(last)) if last.next == first.plus(record_count)),
+                "the staged records are not readable after {response:?}"
+            );
         }
     }
 

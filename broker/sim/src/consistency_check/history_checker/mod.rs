@@ -188,7 +188,8 @@ impl HistoryChecker {
             HistoryEvent::EndResponse { id, end } => self.on_end_offset_response(*id, *end),
             HistoryEvent::Subscribed { reader, from } => self.on_subscribed(*reader, *from),
             HistoryEvent::Read { reader, batch: run } => self.on_read(*reader, run),
-            HistoryEvent::LogBatch { broker, batch: run } => self.on_log_batch(*broker, run),
+            HistoryEvent::LogBatch { broker, batch: run } => self.on_log_batch(*broker, run, false),
+            HistoryEvent::LogPlacement { broker, batch: run } => self.on_log_batch(*broker, run, true),
             HistoryEvent::LogSkip { broker, producer, first, end } => {
                 self.on_log_marker(*broker, producer, ProducerMarkerKind::Skip { first: *first, end: *end });
             }
@@ -435,7 +436,7 @@ impl HistoryChecker {
 
 /// Handlers for the history events that describe the brokers' logs.
 impl HistoryChecker {
-    fn on_log_batch(&mut self, broker: u64, run: &BatchSummary) {
+    fn on_log_batch(&mut self, broker: u64, run: &BatchSummary, was_staged: bool) {
         let producer = self.producer_id(&run.producer);
         let batch = IndexedBatch::new(producer, run);
         if *self.reference_broker.get_or_insert(broker) != broker {
@@ -454,7 +455,7 @@ impl HistoryChecker {
             });
         }
 
-        let continuity = self.reference_log.push(batch);
+        let continuity = self.reference_log.push(batch, was_staged);
         self.check_sequence_continuity(continuity, producer, batch.epoch, batch.first_sequence, batch.offset);
     }
 
