@@ -15,7 +15,19 @@ from . import _native
 from ._handles import Batch, GroupRecord
 from ._once import Done, OnceOptions, OnceResult, token
 from ._topics import Retention, Topic
-from .client import Acknowledgement, Client, ElectedProducer, Group, Lock, Producer, Settings, Tail, connect
+from ._transactions import TransactionSummary
+from .client import (
+    Acknowledgement,
+    Client,
+    ElectedProducer,
+    Group,
+    Lock,
+    Producer,
+    Settings,
+    Tail,
+    Transaction,
+    connect,
+)
 from .errors import (
     Closed,
     Conflict,
@@ -71,6 +83,8 @@ __all__ = [
     "TaskSummary",
     "Timeout",
     "Topic",
+    "Transaction",
+    "TransactionSummary",
     "Unknown",
     "UnknownOutcome",
     "connect",

@@ -12,7 +12,7 @@ from ._connection import ClientBase, process_name
 from ._handles import ProducerBase
 from ._steps import Steps, UserFunction
 from .errors import Error, Superseded
-from .values import Duration
+from .values import Data, Duration
 
 _BACKOFF_INITIAL_S = 0.1
 _BACKOFF_MAX_S = 5.0
@@ -48,6 +48,9 @@ class ElectedProducerBase(ProducerBase):
             self._unsent = self._unsent or error
             self._term.end()
             raise
+
+    def _begin(self, timeout: Duration, create_key: Data | None) -> _native.Call:
+        raise TypeError("an elected producer has no transactions, because `next` would count aborted records")
 
     def _check_errors(self, native: _native.Producer) -> None:
         if self._unsent is not None:

@@ -10,7 +10,7 @@ from . import _native
 from ._connection import ClientBase, ProcessConnection
 from ._wait import wait
 from .errors import Closed, Conflict, Error, LockLost, Superseded
-from .values import Data, DeadLetter, Item, Record, Row, TailRecord, TaskSummary
+from .values import Data, DeadLetter, Duration, Item, Record, Row, TailRecord, TaskSummary
 
 R = TypeVar("R")
 """The return type of a commit: None, or an awaitable."""
@@ -89,6 +89,9 @@ class ProducerBase(Handle):
         self._connection.check_not_redirected(self)
         return write(self._inner)
 
+    def _begin(self, timeout: Duration, create_key: Data | None) -> _native.Call:
+        return self._inner.begin(timeout, create_key)
+
     def _check_errors(self, native: _native.Producer) -> None:
         native.check_errors()
 
@@ -145,7 +148,10 @@ class GroupRecord(TailRecord, Generic[R]):
     _commit: Callable[[int, Iterable[Data | Record], Any], R] = field(repr=False, compare=False)
 
     def commit(self, *results: Data | Record, state: Any = _UNCHANGED) -> R:
-        """Atomically appends the results, commits the group's offset, and sets its state to a JSON value."""
+        """Atomically appends the results, commits the group's offset, and sets its state to a JSON value.
+
+        Results of more than 959 KiB are staged in a transaction, which takes up to 256 MiB and groups them by topic.
+        """
         return self._commit(self.offset, results, state)
 
 

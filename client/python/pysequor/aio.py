@@ -24,6 +24,7 @@ from ._once import MISSING, CheckAnswer, OnceCall, OnceOptions, OnceResult, to_r
 from ._steps import check_callable
 from ._threads import ThreadScope
 from ._topics import Topic, TopicRetention, to_limits, to_optional_topic, to_topic, to_topics
+from ._transactions import TransactionBase, TransactionSummary, to_transactions
 from .errors import Closed, LockHeld, NotWritten
 from .values import (
     AppendOnceResult,
@@ -51,6 +52,7 @@ __all__ = [
     "Producer",
     "Settings",
     "Tail",
+    "Transaction",
     "connect",
 ]
 
@@ -203,6 +205,33 @@ class Client(ClientBase, _Closeable):
         steps = ElectionCall(name, task, ttl, value).steps(self, ElectedProducer)
         result: T = await drive(steps, partial(run_on_loop, name))
         return result
+
+    def begin(
+        self,
+        *,
+        timeout: Duration = 3600,
+        create_key: Data | None = None,
+        compression: Literal["none", "lz4", "zstd"] = "none",
+    ) -> AwaitableContext["Transaction"]:
+        """Begins a transaction with its own anonymous producer. It needs feature level 2.
+
+        It expires `timeout` after its first batch. Raises `ValueError` unless that is from 1 ms to two hours. With
+        `create_key`, the commit also creates that key, and raises `Conflict` if it exists. That makes it safe to repeat
+        the transaction, even after `Unknown`.
+        """
+        return AwaitableContext(
+            lambda: _wait(
+                self._connection.native.begin(timeout, create_key, compression), partial(Transaction, self, "anonymous")
+            )
+        )
+
+    def transactions(self) -> Pending[list[TransactionSummary]]:
+        """Returns the transactions of all clients that have sent a batch and have not ended, oldest first."""
+        return _wait(self._connection.native.transactions(), to_transactions, self)
+
+    def abort_transaction(self, id: int) -> Pending[bool]:
+        """Discards the records of a listed transaction. Returns False if it has ended, possibly with a commit."""
+        return _wait(self._connection.native.abort_transaction(id), bool)
 
     def end(self, topic: str | None = None) -> Pending[int]:
         """Returns the end offset of the log or of a topic: the offset that the next committed record will get."""
@@ -529,6 +558,19 @@ class Producer(_handles.ProducerBase, _Closeable):
         """
         return _wait(self._submit(lambda native: _with_capacity(native).extend(_handles.to_list(records))), discard)
 
+    def begin(self, *, timeout: Duration = 3600, create_key: Data | None = None) -> AwaitableContext["Transaction"]:
+        """Flushes, and begins a transaction like `Client.begin`. It is aborted if the producer is opened again.
+
+        The producer's other writes are not part of it. Waits for the end of the producer's previous transaction, and
+        raises `NotWritten` after the request timeout. An elected producer raises `TypeError`.
+        """
+
+        async def opening() -> Transaction:
+            await self.flush()
+            return Transaction(self._client, self.name, await _wait(self._begin(timeout, create_key), identity))
+
+        return AwaitableContext(opening)
+
     def flush(self) -> Pending[None]:
         """Waits for all records in flight, and raises unretrieved write errors."""
         native = self._inner
@@ -543,6 +585,49 @@ class Producer(_handles.ProducerBase, _Closeable):
 
 class ElectedProducer(ElectedProducerBase, Producer):
     """The producer of an elected leader, for one term. Exceeding 64 MiB in flight counts as an invalid write."""
+
+
+class Transaction(TransactionBase):
+    """Up to 256 MiB of records for any topics, of which readers get all or none.
+
+    Its `async with` block commits it, or aborts it after an exception. After any failed call, the commit raises
+    `NotWritten`, so a program that ignores an error cannot commit a part of its records.
+    """
+
+    def append(self, record: Data | Record) -> Pending[None]:
+        """Adds a record. Waits only for backpressure, so it may be a later call that raises the record's error."""
+        return _wait(self._extend([record]), discard)
+
+    def extend(self, records: Iterable[Data | Record]) -> Pending[None]:
+        """Like `append`, for any number of records."""
+        return _wait(self._extend(records), discard)
+
+    def flush(self) -> Pending[None]:
+        """Waits until a quorum has stored the records, which stay invisible. Raises `NotWritten` like `commit`."""
+        return _wait(self._inner.flush(), discard)
+
+    def commit(self) -> Pending[range]:
+        """Makes the records visible, grouped by topic, and returns their offsets in the log.
+
+        Raises `NotWritten` if a record was rejected, or if the transaction is too large, has expired or was aborted by
+        an operator. After `Unknown`, all records are written or none.
+        """
+        return _wait(self._commit(), lambda offsets: range(*offsets))
+
+    def abort(self) -> Pending[None]:
+        """Discards the records. Does nothing after `commit` or `abort`, or in a forked child."""
+        aborting = self._abort()
+        return asyncio.sleep(0) if aborting is None else _wait(aborting, discard)
+
+    async def __aenter__(self) -> "Transaction":
+        return self
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is not None:
+            # An unreachable cluster must not delay the exception.
+            self._abort()
+        elif self._open is not None:
+            await self.commit()
 
 
 class Lock(_handles.LockBase):

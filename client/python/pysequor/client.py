@@ -16,6 +16,7 @@ from ._handles import READ_BATCH_RECORDS, Batch, GroupRecord
 from ._once import MISSING, CheckAnswer, OnceCall, OnceOptions, OnceResult, to_resolution
 from ._steps import check_callable
 from ._topics import Topic, TopicRetention, to_limits, to_optional_topic, to_topic, to_topics
+from ._transactions import TransactionBase, TransactionSummary, to_transactions
 from ._wait import drive, wait
 from ._wait import wait_for_result as _wait
 from .errors import Closed, LockHeld, Unknown
@@ -157,6 +158,29 @@ class Client(ClientBase, _Closeable):
         """
         result: T = drive(ElectionCall(name, task, ttl, value).steps(self, ElectedProducer))
         return result
+
+    def begin(
+        self,
+        *,
+        timeout: Duration = 3600,
+        create_key: Data | None = None,
+        compression: Literal["none", "lz4", "zstd"] = "none",
+    ) -> "Transaction":
+        """Begins a transaction with its own anonymous producer. It needs feature level 2.
+
+        It expires `timeout` after its first batch. Raises `ValueError` unless that is from 1 ms to two hours. With
+        `create_key`, the commit also creates that key, and raises `Conflict` if it exists. That makes it safe to repeat
+        the transaction, even after `Unknown`.
+        """
+        return Transaction(self, "anonymous", _wait(self._connection.native.begin(timeout, create_key, compression)))
+
+    def transactions(self) -> list[TransactionSummary]:
+        """Returns the transactions of all clients that have sent a batch and have not ended, oldest first."""
+        return to_transactions(_wait(self._connection.native.transactions()))
+
+    def abort_transaction(self, id: int) -> bool:
+        """Discards the records of a listed transaction. Returns False if it has ended, possibly with a commit."""
+        return bool(_wait(self._connection.native.abort_transaction(id)))
 
     def end(self, topic: str | None = None) -> int:
         """Returns the end offset of the log or of a topic: the offset that the next committed record will get."""
@@ -465,6 +489,15 @@ class Producer(_handles.ProducerBase, _Closeable):
         """
         _wait(self._submit(lambda native: _with_capacity(native).extend(_handles.to_list(records))))
 
+    def begin(self, *, timeout: Duration = 3600, create_key: Data | None = None) -> "Transaction":
+        """Flushes, and begins a transaction like `Client.begin`. It is aborted if the producer is opened again.
+
+        The producer's other writes are not part of it. Waits for the end of the producer's previous transaction, and
+        raises `NotWritten` after the request timeout. An elected producer raises `TypeError`.
+        """
+        self.flush()
+        return Transaction(self._client, self.name, _wait(self._begin(timeout, create_key)))
+
     def flush(self) -> None:
         """Waits for all records in flight, and raises unretrieved write errors."""
         _wait(self._inner.flush())
@@ -483,6 +516,49 @@ class ElectedProducer(ElectedProducerBase, Producer):
     A thread cannot be cancelled, so a task that catches exceptions or rarely writes has to return once `deposed` is
     true. `flush` raises the first error of the term, even if it was retrieved before.
     """
+
+
+class Transaction(TransactionBase):
+    """Up to 256 MiB of records for any topics, of which readers get all or none.
+
+    Its `with` block commits it, or aborts it after an exception. After any failed call, the commit raises
+    `NotWritten`, so a program that ignores an error cannot commit a part of its records.
+    """
+
+    def append(self, record: Data | Record) -> None:
+        """Adds a record. Waits only for backpressure, so it may be a later call that raises the record's error."""
+        _wait(self._extend([record]))
+
+    def extend(self, records: Iterable[Data | Record]) -> None:
+        """Like `append`, for any number of records."""
+        _wait(self._extend(records))
+
+    def flush(self) -> None:
+        """Waits until a quorum has stored the records, which stay invisible. Raises `NotWritten` like `commit`."""
+        _wait(self._inner.flush())
+
+    def commit(self) -> range:
+        """Makes the records visible, grouped by topic, and returns their offsets in the log.
+
+        Raises `NotWritten` if a record was rejected, or if the transaction is too large, has expired or was aborted by
+        an operator. After `Unknown`, all records are written or none.
+        """
+        return range(*_wait(self._commit()))
+
+    def abort(self) -> None:
+        """Discards the records. Does nothing after `commit` or `abort`, or in a forked child."""
+        if (aborting := self._abort()) is not None:
+            _wait(aborting)
+
+    def __enter__(self) -> "Transaction":
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is not None:
+            # An unreachable cluster must not delay the exception.
+            self._abort()
+        elif self._open is not None:
+            self.commit()
 
 
 class Lock(_handles.LockBase):

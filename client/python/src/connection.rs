@@ -25,11 +25,12 @@ use crate::{
     log_forwarding::LogSink,
     once::{self, OnceOptions, to_task_tuple},
     pending_call::Call,
-    producer::Producer,
+    producer::{Producer, SESSION_TTL},
     reader::Reader,
     record::{BytesArg, RecordArg, Seconds, to_item_tuple, to_record_tuple},
     runtime::{ProcessLocal, RuntimeThread},
     topic::{self, RetentionTuple, to_retention, to_topic_tuple},
+    transaction::{Transaction, TransactionFields},
     watch_cache::Settings,
 };
 
@@ -70,6 +71,17 @@ fn group_builder(
     let builder = filter.0.into_iter().fold(builder, |builder, name| builder.producer(name));
     let builder = filter.2.into_iter().fold(builder, |builder, name| builder.topic(name));
     filter.1.into_iter().fold(builder, |builder, keys| builder.keys(keys.0))
+}
+
+fn parse_codec(compression: &str) -> PyResult<CompressionCodec> {
+    match compression {
+        "none" => Ok(CompressionCodec::None),
+        "lz4" => Ok(CompressionCodec::Lz4),
+        "zstd" => Ok(CompressionCodec::Zstd),
+        other => {
+            Err(PyValueError::new_err(format!("compression must be 'none', 'lz4' or 'zstd', not {other:?}")))
+        }
+    }
 }
 
 #[pyclass(frozen, module = "pysequor._native")]
@@ -200,16 +212,7 @@ impl Connection {
     }
 
     fn producer(&self, name: String, compression: &str) -> PyResult<Call> {
-        let codec = match compression {
-            "none" => CompressionCodec::None,
-            "lz4" => CompressionCodec::Lz4,
-            "zstd" => CompressionCodec::Zstd,
-            other => {
-                return Err(PyValueError::new_err(format!(
-                    "compression must be 'none', 'lz4' or 'zstd', not {other:?}"
-                )));
-            }
-        };
+        let codec = parse_codec(compression)?;
         self.0.spawn_cancellable(|_, runtime| async move {
             let opened = runtime.client.client().await?.producer(name).compress(codec).open().await;
             let opened = opened.map_err(|error| BindingError::from_write(error.outcome(), &error))?;
@@ -228,6 +231,34 @@ impl Connection {
 
     fn anonymous_producer(&self) -> PyResult<Producer> {
         Ok(Producer::start(self.0.get()?.1, None, None))
+    }
+
+    /// Begins a transaction with its own anonymous producer, because a producer has only one at a time.
+    fn begin(&self, timeout: Seconds, create_key: Option<BytesArg>, compression: &str) -> PyResult<Call> {
+        let codec = parse_codec(compression)?;
+        self.0.spawn_cancellable(|_, runtime| async move {
+            let client = runtime.client.client().await?;
+            let opened = client.anonymous_producer(SESSION_TTL).compress(codec).open().await;
+            let opened = opened.map_err(|error| BindingError::from_write(error.outcome(), &error))?;
+            Transaction::begin(&runtime, &opened, timeout, create_key).await
+        })
+    }
+
+    fn transactions(&self) -> PyResult<Call> {
+        self.0.spawn_cancellable(|_, runtime| async move {
+            let client = runtime.client.client().await?;
+            let all = client.transactions().list().await.map_err(BindingError::from_read)?;
+            Ok(all.into_iter().map(TransactionFields::from).collect::<Vec<_>>())
+        })
+    }
+
+    fn abort_transaction(&self, id: u64) -> PyResult<Call> {
+        self.0.spawn_write(|_, runtime| async move {
+            let transactions = runtime.client.client().await?.transactions();
+            let all = transactions.list().await.map_err(BindingError::from_read)?;
+            let Some(found) = all.iter().find(|it| it.id.0 == id) else { return Ok(false) };
+            Ok(transactions.abort(found).await?)
+        })
     }
 
     fn tail(&self, start: Option<u64>, filter: ReadFilter, follow: bool) -> PyResult<Call> {

@@ -47,7 +47,10 @@ impl BindingError {
 
     /// Creates an error whose message includes the whole source chain of `error`.
     pub(crate) fn from_error(kind: ExceptionKind, error: &(dyn Error + 'static)) -> Self {
-        if let Some(rejection @ Rejection::TtlOutOfRange { .. }) = rejection(error) {
+        if let Some(
+            rejection @ (Rejection::TtlOutOfRange { .. } | Rejection::TransactionTimeoutOutOfRange { .. }),
+        ) = rejection(error)
+        {
             return Self::new(ExceptionKind::Value, rejection.to_string());
         }
         let causes = iter::successors(Some(error), |&error| error.source());

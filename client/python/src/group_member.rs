@@ -23,11 +23,12 @@ use tokio::{
 };
 
 use crate::{
-    error::BindingError,
+    error::{BindingError, ExceptionKind},
     lock::{LeaseValidity, release_or_warn},
     pending_call::Call,
     record::{RecordArg, Seconds, to_record_tuple},
     runtime::{ProcessLocal, RuntimeThread},
+    transaction::{are_results_rejected, commit_results},
 };
 
 /// How often a partition looks for dead letters that are queued for retry.
@@ -193,8 +194,10 @@ impl Processor {
         let (outcome, reply) = handled.await.map_err(|_| ConsumerError::Superseded)?;
         let report = |what, message| drop(reply.send(Disposition(what, message)));
         let reason = match outcome {
-            Ok(results) => match consumer.commit_with(&record, results).await {
-                Err(error) if error.exceeds_commit_limit() => error.to_string(),
+            Ok(results) => match commit_results(consumer, record.as_ref(), results, None).await {
+                Err(error) if are_results_rejected(&error) => {
+                    BindingError::from_error(ExceptionKind::NotWritten, &error).text
+                }
                 committed => return committed.map(|()| report("committed", String::new())),
             },
             // The loss of the lock may have caused the failure, so it does not count against the record.

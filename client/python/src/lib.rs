@@ -21,6 +21,7 @@
 //! | `error.rs`, `record.rs`, `log_forwarding.rs` | conversion of errors, records and log lines for Python |
 //! | `connection.rs` | key-value operations, and the constructors of all other handles |
 //! | `producer.rs`, `election.rs`, `reader.rs`, `lock.rs`, `watch_cache.rs` | long-lived handles |
+//! | `transaction.rs` | staged transactions |
 //! | `topic.rs` | conversion of topics, their retention and their errors |
 //! | `group_member.rs`, `once.rs` | the native parts of `consume` and `once` |
 
@@ -37,6 +38,7 @@ mod reader;
 mod record;
 mod runtime;
 mod topic;
+mod transaction;
 mod watch_cache;
 
 #[pyo3::pymodule]
@@ -51,6 +53,7 @@ mod _native {
         pending_call::{Call, Waker},
         producer::Producer,
         reader::Reader,
+        transaction::Transaction,
         watch_cache::Settings,
     };
 

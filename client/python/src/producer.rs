@@ -25,8 +25,9 @@ use tokio::sync::{mpsc, watch};
 use crate::{
     error::{BindingError, ExceptionKind},
     pending_call::{Call, CallCompleter, CallOutput, CallResultSlot, locked},
-    record::RecordArg,
+    record::{BytesArg, RecordArg, Seconds},
     runtime::{LazyClient, ProcessLocal, RuntimeThread},
+    transaction::Transaction,
 };
 
 /// Maximum number of bytes in flight. At this limit, senders wait (backpressure).
@@ -36,7 +37,7 @@ const RECORD_OVERHEAD_BYTES: usize = 256;
 /// Maximum number of failures that are kept until Python retrieves them.
 const FAILED_CALLS_MAX: usize = 1 << 16;
 /// TTL of an anonymous producer's session.
-const SESSION_TTL: Duration = Duration::from_secs(30);
+pub(crate) const SESSION_TTL: Duration = Duration::from_secs(30);
 
 enum WriteCommand {
     One(Record),
@@ -117,6 +118,8 @@ impl ProducerSharedState {
 }
 
 struct ProducerQueue {
+    /// `None` for an anonymous producer, whose session can change.
+    named: Option<Arc<sequor_client::Producer>>,
     calls: mpsc::UnboundedSender<(WriteCommand, PendingWrite)>,
     shared: Arc<ProducerSharedState>,
 }
@@ -137,16 +140,20 @@ impl Producer {
         let (submitted, acknowledgements) = mpsc::unbounded_channel();
         let shared = Arc::new(ProducerSharedState { term, ..ProducerSharedState::default() });
         let cluster = Arc::clone(&runtime.client);
-        let writer =
-            ProducerTask { cluster, shared: Arc::clone(&shared), has_name: named.is_some(), producer: named };
+        let writer = ProducerTask {
+            cluster,
+            shared: Arc::clone(&shared),
+            has_name: named.is_some(),
+            producer: named.clone(),
+        };
         runtime.tasks.spawn(writer.submit_loop(queue, submitted));
         runtime.tasks.spawn(complete_loop(acknowledgements, Arc::clone(&shared)));
-        Self(runtime.process_local(ProducerQueue { calls, shared }))
+        Self(runtime.process_local(ProducerQueue { named, calls, shared }))
     }
 
     fn queue(&self, work: WriteCommand, bytes: usize) -> PyResult<Call> {
         let (queue, runtime) = self.0.get()?;
-        let ProducerQueue { calls, shared } = &**queue;
+        let ProducerQueue { calls, shared, .. } = &**queue;
         let (call, reply) = Call::new(runtime);
         let pending =
             PendingWrite { completer: reply, bytes, _write: (runtime.begin_write()?, Arc::clone(runtime)) };
@@ -192,10 +199,8 @@ impl Producer {
     }
 
     fn send(&self, record: RecordArg) -> PyResult<Call> {
-        let RecordArg(record) = record;
-        let headers = record.headers.iter().map(sequor_client::Header::content_bytes);
-        let bytes: usize = record.key.iter().chain(&record.value).map(|part| part.len()).chain(headers).sum();
-        self.queue(WriteCommand::One(record), bytes + RECORD_OVERHEAD_BYTES)
+        let bytes = backlog_bytes(&record.0);
+        self.queue(WriteCommand::One(record.0), bytes)
     }
 
     /// Sends several records in as many batches as they need. If any record is invalid, none is sent.
@@ -223,10 +228,24 @@ impl Producer {
         self.queue_batches(batches)
     }
 
+    fn begin(&self, timeout: Seconds, create_key: Option<BytesArg>) -> PyResult<Call> {
+        self.0.spawn_cancellable(|queue, runtime| async move {
+            let producer = queue.named.as_ref().expect("Python exposes only named producers");
+            Transaction::begin(&runtime, producer, timeout, create_key).await
+        })
+    }
+
     /// Completes when all earlier calls have an outcome.
     fn flush(&self) -> PyResult<Call> {
         self.queue(WriteCommand::Flush, 0)
     }
+}
+
+/// Estimates the memory of a queued record.
+pub(crate) fn backlog_bytes(record: &Record) -> usize {
+    let headers = record.headers.iter().map(sequor_client::Header::content_bytes);
+    let content = record.key.iter().chain(&record.value).map(|part| part.len()).chain(headers);
+    content.sum::<usize>() + RECORD_OVERHEAD_BYTES
 }
 
 /// Encodes records into as few batches as possible. Fails if a record fits in no batch.

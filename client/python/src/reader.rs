@@ -20,6 +20,7 @@ use crate::{
     pending_call::{Call, locked},
     record::{self, BytesArg, RecordArg, TailRecordTuple},
     runtime::{ProcessLocal, RuntimeThread},
+    transaction::commit_results,
 };
 
 enum ReaderInput {
@@ -45,6 +46,8 @@ struct ReaderState {
     /// The exclusive end offset, or the maximum offset when following the log.
     end: Offset,
     buffer: sync::Mutex<VecDeque<TailRecord>>,
+    /// For a consumer group: the records that Python has taken since its last commit.
+    uncommitted: sync::Mutex<Vec<TailRecord>>,
     /// An error to raise once the buffer is empty.
     error: sync::OnceLock<BindingError>,
     /// Set when the reader is closed, to wake another thread that waits for records.
@@ -82,6 +85,7 @@ impl Reader {
                 source: Mutex::new(source),
                 end,
                 buffer: sync::Mutex::default(),
+                uncommitted: sync::Mutex::default(),
                 error: sync::OnceLock::default(),
                 is_closing: watch::Sender::default(),
             }),
@@ -128,8 +132,12 @@ impl Reader {
 
     /// Removes and returns up to `max_records` buffered records.
     fn take(&self, max_records: usize) -> PyResult<Vec<TailRecordTuple>> {
-        let mut buffer = locked(&self.reading.get()?.0.buffer);
+        let (reading, _) = self.reading.get()?;
+        let mut buffer = locked(&reading.buffer);
         let count = max_records.min(buffer.len());
+        if self.validity.is_some() {
+            locked(&reading.uncommitted).extend(buffer.range(..count).cloned());
+        }
         Ok(buffer.drain(..count).map(record::to_record_tuple).collect())
     }
 
@@ -141,13 +149,15 @@ impl Reader {
         results: Vec<RecordArg>,
         state: Option<BytesArg>,
     ) -> PyResult<Call> {
-        let results = results.into_iter().map(|RecordArg(result)| result);
+        let results = results.into_iter().map(|RecordArg(result)| result).collect();
+        let mut processed = std::mem::take(&mut *locked(&self.reading.get()?.0.uncommitted));
+        // Ctrl-C can lose records between `take` and the caller. The consumer then refuses to skip them.
+        processed.retain(|record| (first..=last).contains(&record.offset.0));
         self.reading.spawn_write(|reading, _| async move {
             let ReaderInput::Group(group) = &mut *reading.source.lock().await else {
                 return Err(ConsumerError::Superseded.into());
             };
-            state.into_iter().for_each(|state| group.set_state(state.0));
-            Ok(group.commit_ranges([(Offset(first)..=Offset(last), results)]).await?)
+            Ok(commit_results(group, &processed, results, state.map(|state| state.0)).await?)
         })
     }
 

@@ -21,7 +21,9 @@ def run(cluster, scenario):
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("kind", ["Client", "Producer", "ElectedProducer", "Lock", "Tail", "Group", "Settings"])
+@pytest.mark.parametrize(
+    "kind", ["Client", "Producer", "ElectedProducer", "Lock", "Tail", "Group", "Settings", "Transaction"]
+)
 def test_both_clients_have_the_same_names_and_defaults(kind):
     def surface(module):
         methods = inspect.getmembers(getattr(module, kind), inspect.isfunction)
@@ -34,7 +36,7 @@ def test_both_clients_have_the_same_names_and_defaults(kind):
 @pytest.mark.parametrize("module", [sequor, aio])
 def test_public_classes_and_methods_have_docstrings(module):
     kinds = "Acknowledgement", "Client", "Producer", "ElectedProducer", "Lock", "Tail", "Group", "Settings"
-    classes = [getattr(module, kind) for kind in kinds]
+    classes = [getattr(module, kind) for kind in (*kinds, "Transaction")]
     methods = [it for kind in classes for name, it in vars(kind).items() if name[0] != "_" and callable(it)]
     assert [it for it in [module.connect, *classes, *methods] if not it.__doc__] == []
 

@@ -32,13 +32,13 @@ def test_failing_record_is_retried_then_dead_lettered_and_can_be_retried_later(c
         attempts[record.text] += 1
         if record.text == "bad" or (record.text == "flaky" and attempts["flaky"] < 3):
             decline(record)
-        return [bytes(500_000)] * 3 if record.text == "huge" else record.text.upper()
+        return [bytes(500_000)] * 3 + [bytes(2 << 20)] if record.text == "huge" else record.text.upper()
 
     assert consume(handle, max_attempts=4, max_backoff=0.003) == (3, 2)
     assert attempts == {"a": 1, "flaky": 3, "bad": 4, "huge": 4, "b": 1}
     assert [line.split()[-1] for line in caplog.messages if "declined bad. Retrying" in line] == ["1ms", "2ms", "3ms"]
     bad, huge = client.dead_letters(name)
-    assert (bad.record.text, bad.reason) == ("bad", "ValueError: declined bad") and "too large" in huge.reason
+    assert (bad.record.text, bad.reason) == ("bad", "ValueError: declined bad") and "does not fit" in huge.reason
     assert client.delete_dead_letter(huge) and client.retry_dead_letter(bad)
     assert consume(decline, max_attempts=4) == (0, 1)
     assert client.retry_dead_letter(bad)
