@@ -126,7 +126,8 @@ class Sequor(Servers):
 
     def command(self, *arguments, check=True):
         command = [self.program, "--context", self.context, *arguments]
-        return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=check).stdout
+        errors = None if check else subprocess.DEVNULL
+        return subprocess.run(command, stdout=subprocess.PIPE, stderr=errors, text=True, check=check).stdout
 
     def grant(self, user, *rules):
         self.command("access", "grant", user, ", ".join(rules))

@@ -3,7 +3,7 @@
 import logging, os, sys
 
 from kafka import KafkaConsumer, KafkaProducer
-from kafka.errors import KafkaConnectionError, KafkaError
+from kafka.errors import CommitFailedError, KafkaConnectionError, KafkaError
 from kafka.structs import OffsetAndMetadata
 
 NAME = os.environ["NAME"]
@@ -67,6 +67,9 @@ def transact(producer, group, batches):
         if plan == "commit":
             producer.commit_transaction()
             return True
+    except CommitFailedError:
+        # The producer would send the rejected offsets again with its next transaction, even after an abort.
+        raise
     except KafkaError:
         logging.exception("aborting, which fails after a fatal error")
     producer.abort_transaction()

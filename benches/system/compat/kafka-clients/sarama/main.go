@@ -26,13 +26,14 @@ func producerConfig() *sarama.Config {
 	config.Producer.Idempotent, config.Producer.RequiredAcks, config.Net.MaxOpenRequests = true, sarama.WaitForAll, 1
 	// By default it gives up after 0.3 s, which is shorter than a failover.
 	config.Producer.Retry.Max = 1000
-	config.Producer.Return.Successes, config.Producer.Flush.MaxMessages = true, 25
+	config.Producer.Return.Successes = true
 	config.Producer.Partitioner = sarama.NewManualPartitioner
 	return config
 }
 
 func producer() func([]string) ([]string, error) {
 	config := producerConfig()
+	config.Producer.Flush.MaxMessages = 25
 	report(config.Producer.Compression.UnmarshalText([]byte(compression)))
 	producer := must(sarama.NewSyncProducer(brokers, config))
 	return func(values []string) (failed []string, err error) {
