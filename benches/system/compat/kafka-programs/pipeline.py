@@ -27,7 +27,7 @@ class Program:
         self.relay = relay
         cluster.grant(USER, f"append producer:kafka/{USER}/*", *self.rules)
         cluster.grant(OPERATOR, "read topic:*", "append topic:*", f"append producer:kafka/{OPERATOR}/*",
-                      "topic-group kafka/test", "transaction kafka/test-*")
+                      "topic-group kafka/*", "transaction kafka/test-*")
         for topic in "input", "output":
             cluster.create_topic(topic, PARTITIONS)
         common = {"bootstrap.servers": cluster.bootstrap, "security.protocol": "SASL_PLAINTEXT",

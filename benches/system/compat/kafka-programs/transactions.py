@@ -7,7 +7,7 @@ Requires Linux, Java 17, Maven and python3-venv. Each scenario has three brokers
 delayed, responses are lost, and the leader, the gateways and the workers are killed and paused, in random order and
 always within a transaction. Each input must have exactly one result. relay.log lists the faults and the requests.
 """
-import collections, logging, shutil, sys, time
+import collections, logging, shutil, struct, sys, time
 
 sys.dont_write_bytecode = True
 from common import HERE, JARS, TIMEOUT_S, TOOLS, Failed, Processes, expect, free_addresses, install, install_jars
@@ -18,6 +18,9 @@ from pipeline import USER, Pipeline, Program, input_of
 from cluster import GATEWAYS, Sequor
 from confluent_kafka import KafkaError, KafkaException, Producer
 from relay import Relay
+from wire import string
+
+DESCRIBE_GROUPS = 15
 
 
 class Streams(Pipeline):
@@ -89,7 +92,11 @@ class Connect(Pipeline):
 
     def has_joined(self, worker):
         expect(f"exit status of {worker}", self.processes.running[worker].poll(), None)
-        return rest(worker, "health")
+        # A worker that was paused is healthy before it has rejoined. If the other one died then, Connect would leave
+        # the task with this worker, where it has been fenced.
+        request = DESCRIBE_GROUPS, 0, struct.pack(">i", 1) + string("connect")
+        group = b"".join(self.cluster.request(gateway, *request) for gateway in GATEWAYS)
+        return string("Stable") in group and string(f"connect-{worker}") in group and rest(worker, "health")
 
     def send(self, number):
         self.processes.append("input.txt", [number])
