@@ -568,9 +568,21 @@ impl SimWorld {
                     self.statuses().collect::<Vec<_>>()
                 )));
             }
+            self.wake_background_tasks();
             self.run_post_fault_time_slice()?;
         }
         Ok(())
+    }
+
+    /// Lets idle brokers delete the segments that an expired hold has released. A real broker polls for them, but a
+    /// simulated one deletes segments only along with another background task.
+    fn wake_background_tasks(&mut self) {
+        let reclaiming =
+            self.checkpointing_members().filter(|(_, core)| core.retention_status().is_reclaiming);
+        let brokers: Vec<_> = reclaiming.map(|(machine, _)| (machine.id, machine.boot_count)).collect();
+        for (broker, boot) in brokers {
+            self.schedule_at(self.now, SimEvent::BackgroundTasks { broker, boot });
+        }
     }
 
     /// Runs for 50 ms. First restarts stranded clients, because a membership change may still complete after the last

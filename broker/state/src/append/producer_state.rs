@@ -51,7 +51,7 @@ use crate::{
 
 /// The maximum number of batches and aborted ranges of a small producer.
 const SMALL_ITEMS_MAX: usize = 64;
-/// Discarded transactions add no aborted ranges beyond this number, so that the producer can still abort a failed batch.
+/// Discarded transactions add no aborted ranges beyond this number, so that failed batches can still be aborted.
 const STAGED_ABORTS_MAX: usize = 32_768;
 const _: () = assert!(STAGED_ABORTS_MAX < ABORTED_RANGES_MAX);
 
