@@ -9,7 +9,7 @@ from subprocess import PIPE
 
 from cluster import BROKER_PORTS, KEEP_BYTES, MIB, Process, in_background, sequor
 from harness import require, wait_for
-from workload import RECORD_BYTES, describe_topic, value, verify_topic
+from workload import RECORD_BYTES, TRANSACTION_RECORDS, describe_topic, value, verify_topic
 
 CYCLE_WINDOWS = 10
 # A broker deletes the segments that a transfer has held at its next checkpoint. There are 16 in a window.
@@ -178,6 +178,8 @@ def restore_and_compare(ends, last_id):
     offsets = {topic: verify_topic(topic, flags) for topic in ends}
     for topic, end in ends.items():
         require(offsets[topic].stop >= end, f"the backup has {offsets[topic]} of {topic}, which ended at {end}")
+    for topic, count in TRANSACTION_RECORDS.items():
+        require(offsets[topic].stop % count == 0, f"the backup has a part of a transaction in {topic}")
     require(offsets["audit"].start == 0, "the backup lacks the first records of audit")
     # `keep_bytes` also counts the other topics and the unused ends of the segments.
     require(len(offsets["bulk"]) * RECORD_BYTES["bulk"] >= 0.85 * KEEP_BYTES, f"the backup has only {offsets['bulk']}")

@@ -27,9 +27,10 @@ REVISION_MEMORY_BYTES = 1024
 Sample = collections.namedtuple("Sample", "windows level promised is_in_transfer")
 
 
-def disk_bound(promised_bytes, checkpoint_bytes, is_held):
+def disk_bound(promised_bytes, staged_bytes, checkpoint_bytes, is_held):
     """Returns the bytes that the formula in docs/operations.md allows. Transfers can double the log."""
-    bound = 1.25 * KEEP_BYTES + 8 * SEGMENT_BYTES + 3 * promised_bytes + 16 * checkpoint_bytes
+    bound = 1.25 * KEEP_BYTES + 8 * SEGMENT_BYTES + 3 * (promised_bytes + staged_bytes) + 16 * checkpoint_bytes
+    bound += SEGMENT_BYTES + 4 * staged_bytes
     return 2 * bound if is_held else bound
 
 
@@ -54,14 +55,16 @@ def checkpoint_bytes(machine):
 
 
 class Levels:
-    def __init__(self, cluster, workload, faults):
+    def __init__(self, cluster, workload, transactions, faults):
         self.cluster = cluster
         self.workload = workload
+        self.transactions = transactions
         self.faults = faults
         self.revision = 0
         # For each resource, the samples of each machine and of the gateway.
         self.series = {resource: collections.defaultdict(list) for resource in (DISK, MEMORY, DESCRIPTORS, MAPPINGS)}
         self.bounds = []
+        self.bound_usage_peak = 0
         in_background(self._repeat, self._sample, 0.1)
         in_background(self._repeat, self._read_revision, 5)
 
@@ -80,10 +83,12 @@ class Levels:
         promised_bytes = history_bytes + self.workload.steps * (RECORD_BYTES["audit"] + BATCH_OVERHEAD_BYTES)
         promised = {DISK: promised_bytes / MIB, MEMORY: self.revision * REVISION_MEMORY_BYTES / MIB}
         checkpoint = max(map(checkpoint_bytes, self.cluster.machines))
-        bound_mib = disk_bound(promised_bytes, checkpoint, is_held=windows < self.faults.held_until) / MIB
+        staged_bytes = self.transactions.staged_bytes_peak
+        bound_mib = disk_bound(promised_bytes, staged_bytes, checkpoint, is_held=windows < self.faults.held_until) / MIB
         self.bounds.append(Sample(windows, bound_mib, 0, is_in_transfer))
         for machine in self.cluster.machines:
             used_mib = machine.used_bytes() / MIB
+            self.bound_usage_peak = max(self.bound_usage_peak, used_mib / bound_mib)
             for resource, level in (process_levels(machine.broker) | {DISK: used_mib}).items():
                 sample = Sample(windows, level, promised.get(resource, 0), is_in_transfer)
                 self.series[resource][machine.name].append(sample)
@@ -103,6 +108,7 @@ class Levels:
                 print(f"{resource:24}{owner:12}" + "".join(f"{level:12.1f}" for level in peaks))
                 if peaks[-1] > (1 + GROWTH_MAX) * peaks[0]:
                     grown.append(f"{resource} of {owner}")
+        print(f"the used space has reached {self.bound_usage_peak:.0%} of the formula's bound")
         require(not grown, f"grown by more than {GROWTH_MAX:.0%}: {', '.join(grown)}")
 
     def plot(self, path):

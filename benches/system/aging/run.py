@@ -17,6 +17,7 @@ from cluster import LOGS, MIB, Cluster, in_background, outcomes
 from harness import TIMEOUT_S, Failure, require, rerun_in_namespaces
 from faults import CYCLE_WINDOWS, Faults
 from levels import COMPARISON_WINDOWS_MIN, Levels
+from transactions import Transactions
 from workload import Workload
 
 # Each broker logs at startup that "the log can grow until its disk is full".
@@ -43,9 +44,10 @@ def parse_arguments():
     return arguments
 
 
-def age(windows, workload, faults, levels):
+def age(windows, workload, transactions, faults, levels):
     faults.run(windows)
     workload.finish()
+    transactions.finish()
     faults.wait_for_comparison()
     # Clients retry a write that is rejected for space, so only the logs show it.
     for log in LOGS.glob("*.log"):
@@ -69,9 +71,10 @@ def run_in_namespaces(arguments):
     started = time.monotonic()
     cluster = Cluster()
     workload = Workload(arguments.rate * MIB)
+    transactions = Transactions(workload)
     faults = Faults(cluster, workload)
-    levels = Levels(cluster, workload, faults)
-    in_background(age, arguments.windows, workload, faults, levels)
+    levels = Levels(cluster, workload, transactions, faults)
+    in_background(age, arguments.windows, workload, transactions, faults, levels)
     error = outcomes.get()
     if error and not isinstance(error, Failure):
         traceback.print_exception(error)

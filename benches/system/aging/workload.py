@@ -19,6 +19,9 @@ STEPS_PER_WINDOW = KEEP_BYTES // STEP_BYTES
 BULK_RECORDS_PER_STEP = 16
 # kcat reads its input in blocks of 1,024 bytes, so a shorter line would wait for the next one.
 RECORD_BYTES = {"bulk": STEP_BYTES // BULK_RECORDS_PER_STEP, "audit": 100, "events": 1023, "results": 1023}
+# The topics of transactions.py, with the number of records in a transaction. Both are more than one batch.
+TRANSACTION_RECORDS = {"short": 20, "long": 128}
+RECORD_BYTES |= dict.fromkeys(TRANSACTION_RECORDS, 64 << 10)
 # Retention does not wait for readers, so the producers do.
 STEPS_AHEAD_MAX = STEPS_PER_WINDOW // 4
 IDLE_READERS = 6
@@ -93,8 +96,9 @@ class Workload:
         return self.bulk_end / BULK_RECORDS_PER_STEP / STEPS_PER_WINDOW
 
     def wait_until(self, windows):
-        while (now := self.windows) < windows:
-            wait_for("the next append", lambda: self.windows > now)
+        """Also returns if the workload is stopping."""
+        while (now := self.windows) < windows and not self.is_stopping:
+            wait_for("the next append", lambda: self.windows > now or self.is_stopping)
 
     def _wait_for_readers(self, steps):
         wait_for("the reader of bulk", lambda: self.bulk_end >= steps * BULK_RECORDS_PER_STEP)
@@ -133,7 +137,7 @@ class Workload:
             allocated = int(sequor("lock allocator --ttl 1min -- sequor ids allocate serial"))
             require(allocated > self.last_id, f"id {allocated} was allocated after id {self.last_id}")
             self.last_id = allocated
-            wait_for("the next appends", lambda: self.is_stopping or self.windows >= next_at)
+            self.wait_until(next_at)
 
     def finish(self):
         """Stops the producers, and verifies that each reader has got everything, and nothing more."""
