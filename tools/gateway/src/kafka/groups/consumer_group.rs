@@ -100,6 +100,9 @@ struct Member {
     target: BTreeSet<String>,
     assigned: Partitions,
     owned: Partitions,
+    /// The epoch since which the member owns each partition. A new coordinator assumes the epoch that it finds.
+    #[serde(skip)]
+    owned_since: BTreeMap<String, i32>,
     #[serde(skip)]
     resolved_at: Option<Instant>,
     /// Since when the member owns a partition that is not in its target.
@@ -119,6 +122,7 @@ impl Member {
             target: BTreeSet::new(),
             assigned: Partitions::default(),
             owned: Partitions::default(),
+            owned_since: BTreeMap::new(),
             resolved_at: None,
             revoking_since: None,
         }
@@ -351,12 +355,13 @@ impl ConsumerGroup {
         has_left.then_some(()).ok_or(ResponseError::UnknownMemberId)
     }
 
-    /// Checks that the caller may commit an offset of a partition: one that it owns, or in its current epoch one that
-    /// no member owns.
+    /// Checks that the caller may commit an offset of a partition: one that it has owned since the epoch of the request
+    /// (KIP-1251), or in its current epoch one that no member owns.
     pub(super) fn validate_offset_commit(&self, caller: Caller<'_>, partition: &str) -> Result<()> {
         let member = self.members.get(caller.member_id).ok_or(ResponseError::UnknownMemberId)?;
         let is_allowed = if member.owned.contains_key(partition) {
-            caller.generation <= member.epoch
+            (*member.owned_since.get(partition).unwrap_or(&member.epoch)..=member.epoch)
+                .contains(&caller.generation)
         } else {
             caller.generation == member.epoch
                 && !self.members.values().any(|it| it.owned.contains_key(partition))
@@ -495,6 +500,12 @@ impl ConsumerGroup {
         let member = self.members.get_mut(id).expect("the caller is a member");
         if member.assigned != available || member.epoch == JOIN_EPOCH {
             self.epoch += 1;
+            let gained = available.keys().map(|partition| (partition.clone(), self.epoch));
+            let kept = member
+                .owned
+                .keys()
+                .map(|it| (it.clone(), *member.owned_since.get(it).unwrap_or(&member.epoch)));
+            member.owned_since = gained.chain(kept).collect();
             member.previous_epoch = member.epoch;
             member.epoch = self.epoch;
             member.owned.extend(available.clone());
@@ -553,6 +564,22 @@ mod tests {
             Err(ResponseError::StaleMemberEpoch)
         );
         assert_eq!(group.state_name(), "Stable");
+    }
+
+    #[test]
+    fn a_commit_from_before_another_member_had_the_topic_is_rejected() {
+        let mut group = ConsumerGroup::default();
+        let mut old = Consumer::new("x", None);
+        let mut new = Consumer::new("y", None);
+        for _ in 0..3 {
+            old.heartbeat(&mut group).unwrap();
+            new.heartbeat(&mut group).unwrap();
+        }
+        group.leave("y", None).unwrap();
+        assert_eq!(old.heartbeat(&mut group), Ok(vec![1, 2]));
+
+        assert_eq!(group.validate_offset_commit(caller("x", 1), "a"), Err(ResponseError::StaleMemberEpoch));
+        assert_eq!(group.validate_offset_commit(caller("x", 1), "orders"), Ok(()));
     }
 
     #[test]
