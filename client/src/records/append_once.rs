@@ -60,8 +60,9 @@ pub enum AppendOnceError {
     /// The producer has aborted sequence numbers, so the records at those indexes can never be written in their order.
     /// Nothing was written.
     #[error(
-        "nothing was written: producer {name} has aborted the sequence numbers {indexes:?}, so the records at those \
-         indexes can never be written: use a producer name that only `append_once` writes to"
+        "nothing was written: producer {name} has aborted the sequence numbers {indexes:?}, or has used them for \
+         transactions, so the records at those indexes can never be written: use a producer name that \
+         only `append_once` writes to"
     )]
     Aborted {
         /// The producer name.
@@ -100,7 +101,8 @@ impl Client {
     ///   times out.
     /// - [`AppendOnceError::TooFewRecords`] if the producer already has more records than were given.
     /// - [`AppendOnceError::Changed`] if the given records differ from the producer's newest batches.
-    /// - [`AppendOnceError::Aborted`] if another writer with this name has aborted sequence numbers.
+    /// - [`AppendOnceError::Aborted`] if another writer with this name has aborted sequence numbers, or has
+    ///   ended with a transaction.
     /// - [`AppendOnceError::Append`] if a record exceeds a limit, or an append fails. If two programs append under the
     ///   same name concurrently, one is fenced ([`AppendError::Fenced`]).
     pub async fn append_once(
@@ -161,10 +163,5 @@ fn verify_and_skip_written(
         }
     }
 
-    // Transactions have used the sequence numbers after the last batch, and `append_once` writes none.
-    let batches_end = producer.batches.last().map_or(0, |batch| batch.first.0 + u64::from(batch.count));
-    if batches_end < written {
-        return Err(AppendOnceError::Changed { name: name(), indexes: batches_end..written });
-    }
     Ok(())
 }

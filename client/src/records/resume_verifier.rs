@@ -40,11 +40,11 @@ impl ResumeVerifier {
     ///
     /// # Errors
     ///
-    /// Returns a range of sequence numbers that the producer has aborted, if there is one. The input records at those
-    /// positions were not written and never can be, so the input cannot be resumed.
+    /// Returns a range of sequence numbers that the producer has aborted, or has used for its last transactions. The
+    /// input records at those positions were not written and never can be, so the input cannot be resumed.
     pub fn new(producer: &ProducerInfo, from: Sequence) -> Result<Self, Range<Sequence>> {
-        match producer.aborted.first() {
-            Some(&(first, end)) => Err(first..end),
+        match sequences_without_records(producer) {
+            Some(range) => Err(range),
             None => Ok(Self::from_batches(&producer.batches, from)),
         }
     }
@@ -84,6 +84,18 @@ impl BatchMismatch {
     pub fn batch_equals(&self, records: &[Record]) -> bool {
         digest(records) == Some(self.batch.digest)
     }
+}
+
+/// Returns sequence numbers of a producer that have no records: aborted ones, or those of transactions after its last
+/// batch. A writer that counts its input by sequence numbers would skip these positions.
+pub(super) fn sequences_without_records(producer: &ProducerInfo) -> Option<Range<Sequence>> {
+    if let Some(&(first, end)) = producer.aborted.first() {
+        return Some(first..end);
+    }
+    let batches_end =
+        producer.batches.last().map_or(Sequence(0), |batch| batch.first.plus(batch.count.into()));
+    // The brokers forget the batches of a retired producer.
+    (batches_end < producer.next && !producer.retired).then_some(batches_end..producer.next)
 }
 
 /// Returns the digest of a batch of these records, or `None` if they do not form a batch.

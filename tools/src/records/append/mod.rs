@@ -660,8 +660,8 @@ impl ResumeCheck<'_> {
         let mut input_check = ResumeVerifier::new(producer_info, from).map_err(|aborted| {
             CliExitCode::Precondition.with_message(format!(
                 "input {noun}s {} to {} can never be written in their original order: producer {producer:?} has \
-                 aborted their sequence numbers. Nothing was written. Add --missing to append each {noun} that the \
-                 producer has not written",
+                 aborted their sequence numbers, or has used them for transactions. Nothing was written. Add --missing \
+                 to append each {noun} that the producer has not written",
                 aborted.start.plus(1),
                 aborted.end
             ))
