@@ -179,6 +179,9 @@ class Pipeline(Program):
         with self.holding(self.relay.request, kind) as (request, worker), paused(self.processes.running[worker]):
             self.wait_for_takeover()
         request.wait_for_response()
+        self.after_pause(worker)
+
+    def after_pause(self, _worker):
         self.wait_for_workers()
 
 

@@ -153,7 +153,18 @@ class Flink(Pipeline):
 
     def has_joined(self, worker):
         expect(f"exit status of {worker}", self.processes.running[worker].poll(), None)
+        return self.is_registered(worker)
+
+    def is_registered(self, worker):
         return any(each["id"] == worker for each in rest(self.address, "taskmanagers")["taskmanagers"])
+
+    def after_pause(self, worker):
+        """Replaces the task manager, because Flink can shut it down when its producer reports that it is fenced."""
+        process = self.processes.running[worker]
+        wait_for(f"{worker} to rejoin or exit", lambda: process.poll() is not None or self.is_registered(worker))
+        self.processes.kill(worker)
+        wait_for(f"the removal of {worker}", lambda: not self.is_registered(worker))
+        self.restart(worker)
 
     def worker_faults(self):
         return [*super().worker_faults(), (self.faults.lose_response, "InitProducerId"),
