@@ -8,7 +8,8 @@ Kafka cluster has flush.messages=1 for all topics, including its transaction log
 
 One librdkafka producer with default settings commits transactions of one record of 128 bytes, back to back. A consumer
 then counts the records. Before the first round, concurrent producers warm up the servers: one alone would send too few
-requests for the JIT compiler. Log entries include those that an idle cluster writes in the same time.
+requests for the JIT compiler. Log entries include those that an idle cluster writes in the same time. The batch and
+the offsets of a transaction can share an entry, because librdkafka sends them concurrently.
 """
 import argparse, concurrent.futures, contextlib, importlib, json, os, statistics, sys, tempfile, time
 
