@@ -131,13 +131,9 @@ fn append_once_detects_a_change_before_the_last_record_even_after_a_trim() {
 }
 
 #[test]
-fn resuming_writers_reject_a_producer_that_wrote_a_transaction() {
+fn append_once_rejects_a_producer_that_wrote_a_transaction() {
     with_client(async |client| {
         open_producer(&client).await.transact(Transaction::new().then(Op::put("k", "v"))).await.unwrap();
-        assert_fails!(
-            client.elected_producer("p").campaign().await,
-            sequor_client::ElectionError::Aborted(_)
-        );
         assert_fails!(client.append_once("p", records(["a", "b"])).await, AppendOnceError::Aborted { .. });
     });
 }

@@ -42,11 +42,10 @@ pub enum ElectionError {
     /// The producer cannot be opened, for example because its name is retired or an ACL denies it.
     #[error("cannot open the elected producer")]
     Open(#[from] OpenProducerError),
-    /// The producer has aborted sequence numbers, or its last write was a transaction. So its next sequence number is
-    /// not the number of its records.
+    /// The producer has aborted sequence numbers, so its next sequence number is not the number of its records.
     #[error(
-        "producer {0} has aborted sequence numbers or has run a transaction, because a writer that was not elected \
-         has used it: a leader would skip records. Use a new producer name"
+        "producer {0} has aborted sequence numbers, because a writer that was not elected has used it: a leader \
+         would skip records. Use a new producer name"
     )]
     Aborted(String),
     /// A write failed for a reason that another election cannot resolve, such as a record that is too large. No later
@@ -320,6 +319,5 @@ impl AppendError {
 }
 
 fn check_no_aborted_sequences(producer: &ProducerInfo) -> Result<(), ElectionError> {
-    super::resume_verifier::sequences_without_records(producer)
-        .map_or(Ok(()), |_| Err(ElectionError::Aborted(producer.name.clone())))
+    if producer.aborted_count == 0 { Ok(()) } else { Err(ElectionError::Aborted(producer.name.clone())) }
 }

@@ -88,7 +88,7 @@ impl BatchMismatch {
 
 /// Returns sequence numbers of a producer that have no records: aborted ones, or those of transactions after its last
 /// batch. A writer that counts its input by sequence numbers would skip these positions.
-pub(super) fn sequences_without_records(producer: &ProducerInfo) -> Option<Range<Sequence>> {
+fn sequences_without_records(producer: &ProducerInfo) -> Option<Range<Sequence>> {
     if let Some(&(first, end)) = producer.aborted.first() {
         return Some(first..end);
     }
