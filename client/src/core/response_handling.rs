@@ -81,7 +81,7 @@ impl ClientCore {
                 RetryClass::Permanent => self.router.confirm_presumed_leader(attempt.routing_generation),
             },
             Response::Append(appended) | Response::Stage(appended) => {
-                self.advance_last_seen_position(attempt, appended.end, Revision(0))
+                self.advance_last_seen_position(attempt, appended.end, Revision(0));
             }
             Response::Txn(done) => self.advance_last_seen_position(attempt, done.end, done.revision),
             Response::Range(read) => self.advance_last_seen_position(attempt, read.end, read.revision),

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt as _;
+use futures_util::FutureExt;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
@@ -274,7 +274,7 @@ impl OpenTransaction {
 
     /// Submits the unsent batch of a topic. Fails if an earlier batch has failed.
     async fn send_batch(&mut self, topic: &Option<Arc<str>>) -> Result<(), AppendError> {
-        while let Some(staged) = self.pending_acks.front_mut().and_then(|ack| ack.now_or_never()) {
+        while let Some(staged) = self.pending_acks.front_mut().and_then(FutureExt::now_or_never) {
             self.pending_acks.pop_front();
             staged?;
         }

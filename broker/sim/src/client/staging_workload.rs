@@ -180,7 +180,7 @@ impl SimClient {
                 (Some(closed), _) => self.open_staging_writer(now, closed),
                 (None, None) => self.begin_transaction(now),
                 (None, Some(open)) if open.remaining_steps > 0 && !open.must_abort => {
-                    self.stage_batches(now, recorder)?
+                    self.stage_batches(now, recorder)?;
                 }
                 (None, Some(_)) => self.end_transaction(now, recorder)?,
             }
@@ -400,7 +400,7 @@ impl SimClient {
                 staging.is_opening = false;
             }
             ClientCoreEvent::OpenFailed { producer, .. } if staging.handles.contains(&producer) => {
-                staging.is_opening = false
+                staging.is_opening = false;
             }
             ClientCoreEvent::WriteFinished { producer, first, outcome, .. }
                 if staging.handles.contains(&producer) =>
@@ -447,7 +447,7 @@ fn record_outcome(
             })?;
         }
         (InFlightWrite::Append(batch), BatchOutcome::Failed(_), _) => {
-            record_never_written(&[batch], recorder)?
+            record_never_written(&[batch], recorder)?;
         }
         (InFlightWrite::Commit(batches), BatchOutcome::TxnCommitted(done), _)
             if done.failed_compare.is_none() =>

@@ -25,7 +25,7 @@ use std::collections::VecDeque;
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{LogPin, LogPinHolder, Offset};
-use sequor_state::staging::table::RunId;
+use sequor_state::staging::table::{Run, RunId};
 use sequor_wal::{Index, Log};
 
 use super::{
@@ -253,7 +253,7 @@ pub(super) fn staged_relocation_end_index(applied: AppliedView<'_>) -> Option<In
     let log = applied.log();
     let runs = || applied.machine().staging().runs_from(RunId::default()).map(|(_, run)| run);
     let oldest = runs().map(|run| run.first_entry_index).min()?;
-    let staged_bytes: u64 = runs().map(|run| run.stored_bytes()).sum();
+    let staged_bytes: u64 = runs().map(Run::stored_bytes).sum();
     let span_bytes = log.estimate_bytes_between(oldest, log.durable_index())?;
     let is_due = span_bytes > log.settings().segment_bytes + STAGED_SPAN_FACTOR * staged_bytes
         && applied.replica.local_or_quorum_shortage().is_none();
