@@ -196,6 +196,9 @@ async fn expired_transaction_takes_no_batch_and_no_commit() {
     wait_for_expiry(&native).await;
 
     assert_eq!(producer.send("t", "late").await, Err(InvalidProducerEpoch));
+    let behind_the_gap = producer.produce_request("t", 2, "pipelined");
+    producer.kafka.send(8, &behind_the_gap).await;
+    assert_eq!(producer.kafka.receive_offset().await, Err(InvalidProducerEpoch));
     assert_eq!(producer.end(COMMIT).await, Err(ProducerFenced));
 
     producer.init(HOUR_MS).await.unwrap();

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use kafka_protocol::{ResponseError, messages::ProduceRequest};
-use sequor_client::{Kv, Transaction, protocol::StageTarget};
+use sequor_client::{Kv, Rejection, Transaction, protocol::StageTarget};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
@@ -69,6 +69,8 @@ impl StagingPermit {
     ///
     /// # Errors
     /// Returns `InvalidProducerEpoch` if the producer is fenced, and `InvalidTxnState` if the transaction has ended.
+    /// If the transaction has failed, returns the reason: the brokers report only a gap for the batches behind the
+    /// rejected one, and clients would keep retrying those.
     pub(in crate::kafka) async fn renew(&mut self, kv: &Kv) -> Result<()> {
         let StoredState { id, state, .. } = &self.0;
         let current = StoredState::check_producer(
@@ -81,6 +83,9 @@ impl StagingPermit {
                 ResponseError::InvalidTxnState,
                 "the transaction of this batch has ended",
             ));
+        }
+        if let Some(reason) = kv.client().transactions().get(id.owner()).await?.and_then(|it| it.failure) {
+            return Err(Rejection::from(reason).into());
         }
         self.0 = current;
         Ok(())
