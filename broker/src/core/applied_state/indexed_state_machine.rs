@@ -246,7 +246,9 @@ impl AppliedState {
                     placed.op.run().first_entry_index,
                     self.machine.first_offset(),
                 ),
-                EntryEffect::RelocateValues(_) | EntryEffect::RelocateRecords(_) => {
+                EntryEffect::RelocateValues(_)
+                | EntryEffect::RelocateRecords(_)
+                | EntryEffect::RelocateStaged(_) => {
                     relocated_bytes += effect.encoded_bytes();
                 }
                 EntryEffect::RelocateChanges(copy) => {

@@ -43,6 +43,8 @@ pub const CHECKPOINTS_KEPT: usize = 2;
 const EXPIRY_DELAY_MS: u64 = 60_000;
 /// Staged batches are relocated when the log after them exceeds one segment plus this many times their size.
 const STAGED_SPAN_FACTOR: u64 = 3;
+/// The log after them must also exceed this fraction of the log, which therefore has at most about this many copies.
+const STAGED_SPAN_DIVISOR: u64 = 8;
 
 /// The pins on one broker's log.
 #[derive(Debug)]
@@ -255,7 +257,9 @@ pub(super) fn staged_relocation_end_index(applied: AppliedView<'_>) -> Option<In
     let oldest = runs().map(|run| run.first_entry_index).min()?;
     let staged_bytes: u64 = runs().map(Run::stored_bytes).sum();
     let span_bytes = log.estimate_bytes_between(oldest, log.durable_index())?;
+    let log_bytes: u64 = log.segment_size_lower_bounds().map(|(_, bytes)| bytes).sum();
     let is_due = span_bytes > log.settings().segment_bytes + STAGED_SPAN_FACTOR * staged_bytes
+        && span_bytes > log_bytes / STAGED_SPAN_DIVISOR
         && applied.replica.local_or_quorum_shortage().is_none();
     log.segment_first_indexes().next_back().filter(|active| is_due && oldest < *active)
 }
