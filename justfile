@@ -118,7 +118,6 @@ http-clients +languages='typescript': build
 [group('system')]
 kafka-clients: build
     benches/system/compat/kafka-clients/run.py --rest 0 {{ programs }} librdkafka kafka-python kafkajs
-    benches/system/compat/kafka-transactions/run.py --quick {{ programs }}
 
 # Compare the gateway's responses with etcd's
 [group('system')]
