@@ -1,4 +1,4 @@
-//! A reference model of the staged transactions, built from the committed log and from what the clients meant to commit.
+//! A reference model of the staged transactions, built from the committed log and what the clients meant to commit.
 //!
 //! | when | what must hold |
 //! |---|---|

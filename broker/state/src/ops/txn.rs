@@ -131,8 +131,8 @@ impl StateMachine {
         Ok(EvaluationResult::Commit(effects, Response::Txn(TransactionResult { topic_offsets, ..response })))
     }
 
-    /// Returns the topic offsets that these batches get if they follow the records of `staged`, and checks that there is
-    /// room for the topics that they create.
+    /// Returns the topic offsets that these batches get if they follow the records of `staged`, and checks that there
+    /// is room for the topics that they create.
     fn next_topic_offsets(
         &self,
         staged: Option<TransactionId>,

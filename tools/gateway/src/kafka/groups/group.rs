@@ -190,7 +190,7 @@ impl Group {
         }
     }
 
-    /// Checks that a transaction may commit an offset of a partition. As in Kafka, it need not name a member, and it may
+    /// Checks that a transaction may commit an offset of a partition. As in Kafka, it need not name a member, and may
     /// commit during a rebalance. `handover.rs` ends it before another member gets the partition.
     pub(super) fn validate_transactional_commit(
         &mut self,

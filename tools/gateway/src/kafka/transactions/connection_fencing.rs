@@ -70,7 +70,7 @@ impl FencedRequest {
     /// Returns a number that changes before this request can be outdated.
     fn state_version(self, stored: &StoredState) -> u64 {
         match self {
-            // A receipt is only valid in its epoch anyway. The commits of a busy producer must not starve its successor.
+            // A receipt is only valid in its epoch. The commits of a busy producer must not starve its successor.
             Self::InitProducerId => 0,
             // Later offsets of the same transaction already outdate the request.
             Self::OffsetCommit => stored.revision.0,

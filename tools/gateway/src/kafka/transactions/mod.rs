@@ -8,7 +8,7 @@
 //! | `TxnOffsetCommit` | `groups/txn_offset_commit.rs` | stores pending offsets |
 //! | `EndTxn` | `end.rs` | commits or aborts the records and the offsets |
 //!
-//! One key holds the state of a transactional id (`state.rs`), and owns its staged transaction. A gateway reads that key
+//! One key holds the state of a transactional id (`state.rs`), and owns its staged transaction. A gateway reads it
 //! for each request, so any gateway can serve any request.
 //!
 //! Invariant: a request takes effect only at the revision of the key at which its epoch and its connection
