@@ -35,6 +35,7 @@ pub mod testing;
 // Compiles the examples in the README and in `docs` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
+#[doc = include_str!("../../client/README.md")]
 pub struct ReadmeDoctests;
 
 #[cfg(doctest)]

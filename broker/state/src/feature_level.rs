@@ -12,9 +12,9 @@ use sequor_protocol::limits::{
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// Each feature level, with the first release that supports it. Builds from before the release of 0.1.0 have that
-/// version too, and print this name when they refuse level 2, so its build metadata says what they lack.
-const RELEASES: &[(u16, &str)] = &[(1, "0.1.0"), (STAGING_LEVEL, "0.1.0+transactions")];
+/// Each feature level, with the first release that supports it. Only development builds, which had the version
+/// 0.1.0, have created clusters of level 1.
+const RELEASES: &[(u16, &str)] = &[(1, "0.1.0"), (STAGING_LEVEL, "0.1.0-rc.1")];
 
 /// The feature level that introduced staged transactions.
 pub const STAGING_LEVEL: u16 = 2;

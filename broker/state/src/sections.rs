@@ -72,7 +72,7 @@ pub enum SectionError {
     #[error(transparent)]
     UnsupportedLevel(#[from] UnsupportedLevel),
     /// The checkpoint has no feature level.
-    #[error("the data is from a development build before sequor 0.1.0: use the build that wrote it")]
+    #[error("the data is from a development build before sequor 0.1.0-rc.1: use the build that wrote it")]
     Unreleased,
     /// The section with this id is required.
     #[error("section {0} of the checkpoint is missing")]

@@ -1,4 +1,4 @@
-//! The types that this crate stores in reserved keys. `README.md` specifies them.
+//! The types that this crate stores in reserved keys. `stored-values.md` specifies them.
 
 use bytes::Bytes;
 use sequor_client::{

@@ -1,5 +1,5 @@
-//! The keys of schedules and their runs. `README.md` specifies them. Every key has the name of its schedule, and the
-//! keys of a run have its fire time as their suffix.
+//! The keys of schedules and their runs. `stored-values.md` specifies them. Every key has the name of its schedule,
+//! and the keys of a run have its fire time as their suffix.
 //!
 //! Only users change a definition, and `sequor access history` lists those changes. Runs take their commands from the
 //! definition, so no client can execute a command that is missing from the audit log. Each change also writes the next

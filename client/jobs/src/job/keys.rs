@@ -1,4 +1,4 @@
-//! The keys of jobs. `README.md` specifies them.
+//! The keys of jobs. `stored-values.md` specifies them.
 
 use sequor_client::{
     KeyRange, Kv, Op,

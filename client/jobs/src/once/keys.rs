@@ -1,4 +1,4 @@
-//! The keys of `once`. `README.md` specifies them.
+//! The keys of `once`. `stored-values.md` specifies them.
 
 use sequor_client::{
     Kv, Op,
