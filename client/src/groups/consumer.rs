@@ -13,9 +13,8 @@
 //! epoch.
 
 use std::{
-    collections::VecDeque,
     future::poll_fn,
-    ops::{Range, RangeInclusive},
+    ops::RangeInclusive,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -23,7 +22,6 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream};
-use tokio::task::JoinHandle;
 
 use crate::{
     IntoBytes,
@@ -31,60 +29,28 @@ use crate::{
     core::Transaction,
     error::{CallError, TailError},
     groups::{
+        commit_limits::append_results,
         consumer_builder::ConsumerBuilder,
         consumer_transaction::ConsumerTransaction,
         dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow_op, first_pending_retry},
         error::ConsumerError,
         group::GroupExt as _,
         membership::{MemberTerm, Membership},
-        provenance_headers::{self, GroupNames, ProvenanceTracker},
-        transaction_buffer::TransactionBuffer,
-        trim_recovery::{ResumedTail, TRIMMED_TARGET, TrimPolicy, resume_after_trim},
+        provenance_headers,
+        trim_recovery::GroupTail,
+        uncommitted_records::UncommittedRecords,
     },
     keys::kv::KvError,
     locks::lock::Lock,
-    protocol::{
-        ConsumerGroupState, GroupLag, InvalidRequestPart, Offset, Op, Rejection,
-        batch::{BatchPushError, Record},
-        limits::KV_BYTES_MAX,
-    },
-    records::{
-        open_transaction::OpenTransaction,
-        producer::Producer,
-        tail::{NO_END, Tail},
-        tail_record::TailRecord,
-    },
+    protocol::{ConsumerGroupState, GroupLag, Offset, Op, batch::Record},
+    records::{open_transaction::OpenTransaction, producer::Producer, tail::NO_END, tail_record::TailRecord},
     stored::{StoredValue as _, groups::ApplicationState},
-    warning::warn_visibly,
 };
 
-/// Maximum size of a commit in bytes. Leaves a margin for what the brokers add to a transaction.
-const COMMIT_BYTES_MAX: usize = KV_BYTES_MAX - (1 << 10);
 /// Maximum length in bytes of the error message that [`Consumer::report_fault`] stores.
 const FAULT_BYTES_MAX: usize = 256;
 /// Maximum length of a dead letter's reason in bytes.
 const REASON_BYTES_MAX: usize = 4 << 10;
-
-/// Adds the result records to the transaction of a commit, and checks its limits.
-fn append_results(mut commit: Transaction, results: &[Record]) -> Result<Transaction, ConsumerError> {
-    let ops_bytes = commit.estimated_bytes();
-    let too_large = |bytes| ConsumerError::TooLarge { bytes, limit: COMMIT_BYTES_MAX };
-    for result in results {
-        commit = commit.append(result).map_err(|error| match error {
-            BatchPushError::TooManyBatches => ConsumerError::TooManyTopicChanges,
-            BatchPushError::Full
-            | BatchPushError::Record(Rejection::TooLarge { what: InvalidRequestPart::Records, .. }) => {
-                too_large(ops_bytes + results.iter().map(Record::estimated_bytes).sum::<usize>())
-            }
-            BatchPushError::Record(_) => error.into(),
-        })?;
-    }
-
-    match commit.estimated_bytes() {
-        ..=COMMIT_BYTES_MAX => Ok(commit),
-        bytes => Err(too_large(bytes)),
-    }
-}
 
 /// Truncates `text` to `bytes_max` bytes, and appends an ellipsis if it was longer.
 fn truncate_with_ellipsis(mut text: String, bytes_max: usize) -> String {
@@ -149,33 +115,17 @@ pub struct Consumer {
     client: Client,
     membership: Membership,
     producer: Producer,
-    tail: Tail,
-    /// Replaces the tail after the log was trimmed past its position. Runs as a tokio task, so that reads stay cancel
-    /// safe.
-    resume_after_trim_task: Option<JoinHandle<Result<ResumedTail, ConsumerError>>>,
-    trim_policy: TrimPolicy,
-    missed_records: u64,
-    /// The offset at which this member has last continued after a trim.
-    resumed_at: Offset,
-    /// The error that has ended the tail. Every read returns it until the next rewind.
-    tail_error: Option<ConsumerError>,
+    tail: GroupTail,
+    uncommitted: UncommittedRecords,
     /// Whether the stream has yielded its error.
     is_terminated: bool,
     /// The group as this member last read or wrote it.
     group: ConsumerGroupState,
     /// The offset from which the brokers count this group's records: see [`GroupLag::since`].
     lag_counted_from: Offset,
-    provenance: ProvenanceTracker,
-    /// The records that wait for the end of their transaction, if this member takes whole transactions.
-    transaction_buffer: Option<TransactionBuffer>,
-    /// The offsets of the records that were returned to the caller but not yet committed.
-    uncommitted_offsets: VecDeque<Offset>,
     state: Option<Bytes>,
     /// The application state that the next commit writes.
     uncommitted_app_state: Option<Bytes>,
-    /// The dead letters being retried, in offset order. While this list is not empty, a commit marks these records as
-    /// processed instead of records from the log.
-    retried_dead_letters: Vec<TailRecord>,
 }
 
 impl Consumer {
@@ -184,8 +134,7 @@ impl Consumer {
         builder: ConsumerBuilder,
         membership: Membership,
         producer: Producer,
-        ResumedTail { tail, missed_records }: ResumedTail,
-        trim_policy: TrimPolicy,
+        tail: GroupTail,
         lag: GroupLag,
         state: Option<Bytes>,
     ) -> Result<Self, ConsumerError> {
@@ -194,20 +143,12 @@ impl Consumer {
             membership,
             producer,
             tail,
-            resume_after_trim_task: None,
-            trim_policy,
-            missed_records,
-            resumed_at: Offset(0),
-            tail_error: None,
+            uncommitted: UncommittedRecords::new(builder.takes_whole_transactions),
             is_terminated: false,
             group: lag.group,
             lag_counted_from: lag.since,
-            provenance: ProvenanceTracker::default(),
-            transaction_buffer: builder.takes_whole_transactions.then(TransactionBuffer::default),
-            uncommitted_offsets: VecDeque::new(),
             state,
             uncommitted_app_state: None,
-            retried_dead_letters: Vec::new(),
         };
 
         // Committing a record normally clears the group's `last_error`. If no record is left, it is cleared here.
@@ -262,10 +203,9 @@ impl Consumer {
         }
 
         while batch.last().is_some_and(|last| !self.can_commit_after(last.offset))
-            && let Some(next) =
-                self.transaction_buffer.as_mut().and_then(TransactionBuffer::pop_if_txn_complete)
+            && let Some(next) = self.uncommitted.deliver_buffered()
         {
-            batch.push(self.track_uncommitted(next));
+            batch.push(next);
         }
         Ok(batch)
     }
@@ -294,7 +234,7 @@ impl Consumer {
         end: Offset,
     ) -> Poll<Result<Option<TailRecord>, ConsumerError>> {
         loop {
-            let is_idle = self.uncommitted_offsets.is_empty() && self.retried_dead_letters.is_empty();
+            let is_idle = !self.uncommitted.awaits_commit();
             if !ready!(self.membership.poll_is_active(context)) || (is_idle && self.is_revoked()) {
                 let error = if self.membership.term.is_shutting_down() {
                     ConsumerError::ShuttingDown
@@ -306,12 +246,11 @@ impl Consumer {
                 return Poll::Ready(Err(error));
             }
 
-            if let Some(record) =
-                self.transaction_buffer.as_mut().and_then(TransactionBuffer::pop_if_txn_complete)
-            {
-                return Poll::Ready(Ok(Some(self.track_uncommitted(record))));
+            if let Some(record) = self.uncommitted.deliver_buffered() {
+                return Poll::Ready(Ok(Some(record)));
             }
-            let Poll::Ready(next) = self.poll_tail(context, end) else {
+            let next = self.tail.poll_next_before(context, end, &self.group, self.uncommitted.count());
+            let Poll::Ready(next) = next else {
                 ready!(self.membership.poll_changed(context));
                 continue;
             };
@@ -321,77 +260,21 @@ impl Consumer {
             if !provenance_headers::is_skipped_by(&groups, &self.group)
                 && record.offset >= self.group.position
             {
-                if self.trim_policy != TrimPolicy::Skip {
-                    self.trim_policy = TrimPolicy::Fail;
-                }
-                self.provenance.push(record.offset, groups);
-                match &mut self.transaction_buffer {
-                    Some(transactions) => self.tail_error = transactions.push(record).err(),
-                    None => return Poll::Ready(Ok(Some(self.track_uncommitted(record)))),
+                self.tail.record_delivery();
+                match self.uncommitted.push(record, groups) {
+                    Ok(Some(record)) => return Poll::Ready(Ok(Some(record))),
+                    Ok(None) => {}
+                    Err(error) => self.tail.fail(error),
                 }
             }
         }
-    }
-
-    fn track_uncommitted(&mut self, record: TailRecord) -> TailRecord {
-        self.uncommitted_offsets.push_back(record.offset);
-        record
     }
 
     /// Returns whether a commit may end with the uncommitted record at `offset`. That is always so, unless this member
     /// takes [whole transactions](crate::ConsumerBuilder::whole_transactions) and one is still open after that record.
     #[must_use]
     pub fn can_commit_after(&self, offset: Offset) -> bool {
-        !self.retried_dead_letters.is_empty()
-            || self.transaction_buffer.as_ref().is_none_or(|buffer| buffer.is_txn_boundary(offset))
-    }
-
-    fn check_can_commit_after(&self, offset: Offset) -> Result<(), ConsumerError> {
-        if self.can_commit_after(offset) { Ok(()) } else { Err(ConsumerError::SplitTransaction(offset)) }
-    }
-
-    /// Polls the tail, and continues after a trim if the [`TrimPolicy`] allows it.
-    fn poll_tail(
-        &mut self,
-        context: &mut Context<'_>,
-        end: Offset,
-    ) -> Poll<Result<Option<TailRecord>, ConsumerError>> {
-        loop {
-            if let Some(resume_task) = &mut self.resume_after_trim_task {
-                match ready!(resume_task.poll_unpin(context)).unwrap_or(Err(TailError::Closed.into())) {
-                    Ok(resumed) => {
-                        self.resumed_at = resumed.tail.position();
-                        self.tail = resumed.tail;
-                        self.missed_records += resumed.missed_records;
-                    }
-                    Err(error) => self.tail_error = Some(error),
-                }
-                self.resume_after_trim_task = None;
-            }
-
-            if let Some(error) = &self.tail_error {
-                return Poll::Ready(Err(error.clone()));
-            }
-
-            match ready!(self.tail.poll_next_before(context, end)) {
-                Ok(next) => return Poll::Ready(Ok(next)),
-                Err(error) if error.trimmed_before().is_some() => {
-                    let seen = self.group.processed.earlier
-                        + self.group.processed.later
-                        + self.uncommitted_offsets.len() as u64
-                        + self.transaction_buffer.as_ref().map_or(0, TransactionBuffer::record_count) as u64;
-                    let resume = resume_after_trim(
-                        self.client.clone(),
-                        self.group.clone(),
-                        self.trim_policy,
-                        self.tail.position(),
-                        seen,
-                    );
-                    self.resume_after_trim_task = Some(self.client.config().spawn(resume));
-                }
-                Err(error) => self.tail_error = Some(error.into()),
-            }
-        }
+        self.uncommitted.check_boundary(offset).is_ok()
     }
 
     /// Returns whether a rebalance has assigned this partition to another member. If so, commit and leave: once nothing
@@ -408,10 +291,10 @@ impl Consumer {
     ///
     /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
     pub async fn next_retry(&mut self) -> Result<Option<TailRecord>, ConsumerError> {
-        let from = self.retried_dead_letters.last().map_or(Offset(0), |last| last.offset.plus(1));
+        let from = self.uncommitted.retried.last().map_or(Offset(0), |last| last.offset.plus(1));
         let next = first_pending_retry(self.lock().kv(), &self.group.name, from).await;
         let next = next.map_err(|error| self.membership.term.record_error(error))?;
-        self.retried_dead_letters.extend(next.clone());
+        self.uncommitted.retried.extend(next.clone());
         Ok(next)
     }
 
@@ -447,7 +330,7 @@ impl Consumer {
     /// reads a whole topic.
     #[must_use]
     pub fn missed_records(&self) -> u64 {
-        self.missed_records
+        self.tail.missed_records()
     }
 
     /// Returns the application state that is stored with the group's position, or the uncommitted state from
@@ -504,7 +387,7 @@ impl Consumer {
         let results: Vec<_> = results.into_iter().collect();
         let processed = self.offsets_of(processed.as_ref())?;
         let end = self.check_commit(&processed, !results.is_empty())?;
-        let is_retry = !processed.is_empty() && !self.retried_dead_letters.is_empty();
+        let is_retry = !processed.is_empty() && self.uncommitted.is_retrying();
         self.write_commit([(end, results)], is_retry, None).await
     }
 
@@ -521,8 +404,8 @@ impl Consumer {
     ) -> Result<ConsumerTransaction, ConsumerError> {
         let processed = self.offsets_of(processed.as_ref())?;
         let end = self.check_commit(&processed, false)?;
-        let retried = self.retried_dead_letters.get(..processed.len()).unwrap_or_default();
-        let provenance = self.provenance_of(self.group.position..end, retried);
+        let provenance =
+            self.uncommitted.provenance_of(&self.group, self.group.position..end, 0..processed.len());
         let term = self.term();
         match self.producer.begin().await {
             Ok(results) => Ok(ConsumerTransaction { results, processed, provenance, term }),
@@ -546,7 +429,7 @@ impl Consumer {
             return Err(ConsumerError::Superseded);
         }
         let end = self.check_commit(&processed, true)?;
-        let is_retry = !processed.is_empty() && !self.retried_dead_letters.is_empty();
+        let is_retry = !processed.is_empty() && self.uncommitted.is_retrying();
         self.write_commit([(end, [])], is_retry, Some(results)).await
     }
 
@@ -567,21 +450,10 @@ impl Consumer {
             return Ok(self.group.position);
         };
         for (index, offset) in processed.iter().enumerate() {
-            self.check_is_next_to_commit(*offset, index)?;
+            self.uncommitted.check_is_next(&self.group, *offset, index)?;
         }
-        self.check_can_commit_after(last)?;
+        self.uncommitted.check_boundary(last)?;
         Ok(last.plus(1))
-    }
-
-    /// Returns the groups that a result is derived from. Its inputs are `retried` or, if that is empty, the uncommitted
-    /// records at these offsets.
-    fn provenance_of(&self, offsets: Range<Offset>, retried: &[TailRecord]) -> GroupNames {
-        let each = retried.iter().map(|record| provenance_headers::provenance_groups(&record.headers));
-        let mut groups = each
-            .reduce(|common, groups| &common & &groups)
-            .unwrap_or_else(|| self.provenance.groups_common_to_range(offsets.start, offsets.end));
-        groups.insert(self.group.parent_or_own_name().to_owned().into());
-        groups
     }
 
     /// Applies several commits in one transaction, for a program that has only the offsets of its records. Each pair
@@ -598,14 +470,14 @@ impl Consumer {
         let mut acked = 0;
         let mut last = None;
         for (offsets, results) in processed {
-            self.check_is_next_to_commit(*offsets.start(), acked)?;
-            acked = self.uncommitted_index(*offsets.end(), acked)? + 1;
+            self.uncommitted.check_is_next(&self.group, *offsets.start(), acked)?;
+            acked = self.uncommitted.index_of(&self.group, *offsets.end(), acked)? + 1;
             ranges.push((offsets.end().plus(1), results));
             last = Some(*offsets.end());
         }
 
-        last.map_or(Ok(()), |last| self.check_can_commit_after(last))?;
-        self.write_commit(ranges, !self.retried_dead_letters.is_empty(), None).await
+        last.map_or(Ok(()), |last| self.uncommitted.check_boundary(last))?;
+        self.write_commit(ranges, self.uncommitted.is_retrying(), None).await
     }
 
     /// Moves the group's position past the records before `end` that this member has read and skipped, so that the next
@@ -616,38 +488,12 @@ impl Consumer {
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
     pub async fn commit_skipped(&mut self, end: Offset) -> Result<bool, ConsumerError> {
-        let end = end.min(self.first_uncommitted_offset().unwrap_or(self.tail.position()));
+        let end = end.min(self.uncommitted.first_offset().unwrap_or(self.tail.position()));
         let has_moved = end > self.group.position;
         if has_moved {
             self.write_group_if_unchanged(self.group_advanced_to(end), Vec::new()).await?;
         }
         Ok(has_moved)
-    }
-
-    /// Checks that a record is the next one to commit, after `acked` others in the same transaction.
-    fn check_is_next_to_commit(&self, offset: Offset, acked: usize) -> Result<(), ConsumerError> {
-        if self.uncommitted_index(offset, acked)? == acked {
-            return Ok(());
-        }
-        Err(ConsumerError::Skipped(
-            self.retried_dead_letters
-                .get(acked)
-                .map_or_else(|| self.uncommitted_offsets[acked], |next| next.offset),
-        ))
-    }
-
-    /// Returns the index of a record among those that await a commit. The first `acked` of them count as committed.
-    fn uncommitted_index(&self, offset: Offset, acked: usize) -> Result<usize, ConsumerError> {
-        let index = if self.retried_dead_letters.is_empty() {
-            self.uncommitted_offsets.binary_search(&offset)
-        } else {
-            self.retried_dead_letters.binary_search_by_key(&offset, |retried| retried.offset)
-        };
-        match index {
-            Ok(index) if index >= acked => Ok(index),
-            Err(_) if offset >= self.group.position => Err(ConsumerError::NotDelivered(offset)),
-            _ => Err(ConsumerError::AlreadyCommitted(offset)),
-        }
     }
 
     /// Commits consecutive ranges of records, given as their exclusive end offsets with their results. With `is_retry`,
@@ -664,10 +510,10 @@ impl Consumer {
         for (end, results) in ranges {
             let groups = if is_retry {
                 let first = retried;
-                retried += self.retried_dead_letters[first..].partition_point(|record| record.offset < end);
-                self.provenance_of(position..position, &self.retried_dead_letters[first..retried])
+                retried += self.uncommitted.retried[first..].partition_point(|record| record.offset < end);
+                self.uncommitted.provenance_of(&self.group, position..position, first..retried)
             } else {
-                self.provenance_of(std::mem::replace(&mut position, end)..end, &[])
+                self.uncommitted.provenance_of(&self.group, std::mem::replace(&mut position, end)..end, 0..0)
             };
             all.extend(
                 results.into_iter().map(|result| provenance_headers::with_provenance(result, &groups)),
@@ -675,7 +521,7 @@ impl Consumer {
         }
 
         let delete_ops = |record: &TailRecord| delete_dead_letter_ops(&self.group.name, record.offset);
-        let mut ops: Vec<_> = self.retried_dead_letters[..retried].iter().flat_map(delete_ops).collect();
+        let mut ops: Vec<_> = self.uncommitted.retried[..retried].iter().flat_map(delete_ops).collect();
         ops.extend(
             self.uncommitted_app_state
                 .clone()
@@ -698,13 +544,12 @@ impl Consumer {
             self.uncommitted_app_state = None;
         }
         written?;
-        self.retried_dead_letters.drain(..retried);
+        self.uncommitted.retried.drain(..retried);
         self.state = self.uncommitted_app_state.take().or(self.state.take());
         Ok(())
     }
 
-    /// Writes `group`, applies `ops` and appends `records` in one transaction, provided that the stored group is
-    /// unchanged.
+    /// Writes `group` and applies `ops` in one transaction, provided that the stored group is unchanged.
     async fn write_group_if_unchanged(
         &mut self,
         group: ConsumerGroupState,
@@ -749,10 +594,7 @@ impl Consumer {
             Err(error) => return Err(term.record_error(ConsumerError::from_write(error))),
         }
 
-        self.provenance.discard_before(group.position);
-        self.transaction_buffer.iter_mut().for_each(|buffer| buffer.discard_before(group.position));
-        self.uncommitted_offsets
-            .drain(..self.uncommitted_offsets.partition_point(|offset| *offset < group.position));
+        self.uncommitted.discard_before(group.position);
         self.group = group;
         Ok(())
     }
@@ -761,10 +603,9 @@ impl Consumer {
     /// next uncommitted record that this member has received, so that a trim up to that record is not mistaken for
     /// missed records.
     fn group_advanced_to(&self, end: Offset) -> ConsumerGroupState {
-        let done = self.uncommitted_offsets.partition_point(|offset| *offset < end);
-        let earlier =
-            self.uncommitted_offsets.partition_point(|offset| *offset < end.min(self.lag_counted_from));
-        let position = self.uncommitted_offsets.get(done).copied().unwrap_or(end).max(self.group.position);
+        let done = self.uncommitted.delivered_before(end);
+        let earlier = self.uncommitted.delivered_before(end.min(self.lag_counted_from));
+        let position = self.uncommitted.first_delivered_from(end).unwrap_or(end).max(self.group.position);
         let mut group = ConsumerGroupState { position, ..self.group.clone() };
         group.processed.earlier += earlier as u64;
         group.processed.later += (done - earlier) as u64;
@@ -773,7 +614,7 @@ impl Consumer {
         // records.
         if done > 0 {
             ConsumerGroupState { failures: 0, consecutive_dead_letters: 0, last_error: None, ..group }
-        } else if self.group.position < self.resumed_at && self.group.position < position {
+        } else if self.group.position < self.tail.resumed_at() && self.group.position < position {
             // The record that has failed is trimmed.
             ConsumerGroupState { failures: 0, ..group }
         } else {
@@ -828,18 +669,15 @@ impl Consumer {
     ) -> Result<(), ConsumerError> {
         let reason = truncate_with_ellipsis(reason.into(), REASON_BYTES_MAX);
         let at_ms = self.client.wall_clock_ms();
-        let (record, group) = match self.retried_dead_letters.iter().find(|retried| retried.offset == offset)
-        {
+        let (record, group) = match self.uncommitted.retried.iter().find(|retried| retried.offset == offset) {
             Some(retried) => (retried.clone(), self.group.clone()),
-            None if !self.retried_dead_letters.is_empty() => return Err(ConsumerError::NotDelivered(offset)),
+            None if self.uncommitted.is_retrying() => return Err(ConsumerError::NotDelivered(offset)),
             None => {
-                self.check_is_next_to_commit(offset, 0)?;
-                self.check_can_commit_after(offset)?;
+                self.uncommitted.check_is_next(&self.group, offset, 0)?;
+                self.uncommitted.check_boundary(offset)?;
                 let source = self.group.filter.without_record_conditions();
                 let record = match self.client.tail_filtered(offset, source).await?.recv().await {
-                    Err(error)
-                        if error.trimmed_before().is_some() && self.trim_policy == TrimPolicy::Skip =>
-                    {
+                    Err(error) if error.trimmed_before().is_some() && self.tail.skips_trimmed() => {
                         return self.skip_trimmed_failure(offset).await;
                     }
                     read => read?,
@@ -858,25 +696,14 @@ impl Consumer {
             self.write_group_if_unchanged(self.group.clone(), vec![rest]).await?;
         }
         self.write_group_if_unchanged(group, ops.into()).await?;
-        self.retried_dead_letters.retain(|retried| retried.offset != offset);
+        self.uncommitted.retried.retain(|retried| retried.offset != offset);
         Ok(())
-    }
-
-    /// Returns the first offset that this member has delivered or buffered, and not committed.
-    fn first_uncommitted_offset(&self) -> Option<Offset> {
-        let held = self.transaction_buffer.as_ref().and_then(TransactionBuffer::first_offset);
-        self.uncommitted_offsets.front().copied().or(held)
     }
 
     /// Commits a failed record that was trimmed before it could be stored as a dead letter.
     async fn skip_trimmed_failure(&mut self, offset: Offset) -> Result<(), ConsumerError> {
         self.write_group_if_unchanged(self.group_advanced_to(offset.plus(1)), Vec::new()).await?;
-        self.missed_records += 1;
-        let group = &self.group.name;
-        warn_visibly!(
-            target: TRIMMED_TARGET,
-            "consumer group {group} has no dead letter for offset {offset}: it is trimmed"
-        );
+        self.tail.record_missed_dead_letter(&self.group.name, offset);
         Ok(())
     }
 
@@ -886,21 +713,10 @@ impl Consumer {
     ///
     /// Returns [`ConsumerError::Tail`] if the client is closed or has reached its limit of open watches and tails.
     pub async fn rewind(&mut self) -> Result<(), ConsumerError> {
-        // The records before `resumed_at` are already reported as missed, unless this member has received them.
-        self.resumed_at =
-            self.first_uncommitted_offset().map_or(self.resumed_at, |first| first.min(self.resumed_at));
-        self.tail = self
-            .client
-            .tail_filtered(self.group.position.max(self.resumed_at), self.group.filter.clone())
-            .await?;
-        self.provenance = ProvenanceTracker::default();
+        self.tail.rewind(&self.group, self.uncommitted.first_offset()).await?;
+        self.uncommitted.clear();
         self.uncommitted_app_state = None;
-        self.retried_dead_letters = Vec::new();
-        self.resume_after_trim_task = None;
-        self.tail_error = None;
         self.is_terminated = false;
-        self.uncommitted_offsets.clear();
-        self.transaction_buffer.iter_mut().for_each(|buffer| *buffer = TransactionBuffer::default());
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use crate::{
         group::GroupExt as _,
         lag::LagCountMode,
         membership::Membership,
-        trim_recovery::{ResumedTail, TrimPolicy},
+        trim_recovery::{GroupTail, TrimPolicy},
     },
     locks::lock::{Lock, LockBuilder},
     protocol::{
@@ -370,16 +370,8 @@ impl ConsumerBuilder {
 
         let state = state.as_ref().map(ApplicationState::decode).transpose()?.map(|state| state.0);
         let membership = Membership::new(lock, revoked);
-        Consumer::start(
-            self,
-            membership,
-            producer,
-            ResumedTail { tail, missed_records },
-            trim_policy,
-            lag,
-            state,
-        )
-        .await
+        let tail = GroupTail::new(client, tail, trim_policy, missed_records);
+        Consumer::start(self, membership, producer, tail, lag, state).await
     }
 }
 

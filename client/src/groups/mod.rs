@@ -1,5 +1,6 @@
 //! Consumer groups: each record is processed once.
 
+mod commit_limits;
 pub(crate) mod consumer;
 pub(crate) mod consumer_builder;
 pub(crate) mod consumer_terms;
@@ -15,3 +16,4 @@ pub(crate) mod provenance_headers;
 pub(crate) mod transaction_buffer;
 pub(crate) mod trim;
 mod trim_recovery;
+mod uncommitted_records;

@@ -1,10 +1,16 @@
 //! What a group member does when the log or its topic is trimmed past the offset that it reads.
 
+use std::task::{Context, Poll, ready};
+
+use futures_util::FutureExt as _;
+use tokio::task::JoinHandle;
+
 use crate::{
     client::Client,
+    error::TailError,
     groups::error::ConsumerError,
     protocol::{ConsumerGroupState, GroupLag, Offset},
-    records::tail::Tail,
+    records::{tail::Tail, tail_record::TailRecord},
     warning::warn_visibly,
 };
 
@@ -62,16 +68,132 @@ impl TrimPolicy {
     }
 }
 
+/// The tail of a group member. It continues after a trim if the [`TrimPolicy`] allows it.
+#[derive(Debug)]
+pub(crate) struct GroupTail {
+    client: Client,
+    tail: Tail,
+    policy: TrimPolicy,
+    /// Replaces the tail after the log was trimmed past its position. Runs as a tokio task, so that reads stay cancel
+    /// safe.
+    resume_task: Option<JoinHandle<Result<ResumedTail, ConsumerError>>>,
+    missed_records: u64,
+    resumed_at: Offset,
+    error: Option<ConsumerError>,
+}
+
+impl GroupTail {
+    pub(super) fn new(client: Client, tail: Tail, policy: TrimPolicy, missed_records: u64) -> Self {
+        Self { client, tail, policy, resume_task: None, missed_records, resumed_at: Offset(0), error: None }
+    }
+
+    /// Polls for the next record before `end`. The member holds `uncommitted` records of `group`.
+    pub(super) fn poll_next_before(
+        &mut self,
+        context: &mut Context<'_>,
+        end: Offset,
+        group: &ConsumerGroupState,
+        uncommitted: usize,
+    ) -> Poll<Result<Option<TailRecord>, ConsumerError>> {
+        loop {
+            if let Some(resume_task) = &mut self.resume_task {
+                match ready!(resume_task.poll_unpin(context)).unwrap_or(Err(TailError::Closed.into())) {
+                    Ok(resumed) => {
+                        self.resumed_at = resumed.tail.position();
+                        self.tail = resumed.tail;
+                        self.missed_records += resumed.missed_records;
+                    }
+                    Err(error) => self.fail(error),
+                }
+                self.resume_task = None;
+            }
+
+            if let Some(error) = &self.error {
+                return Poll::Ready(Err(error.clone()));
+            }
+
+            match ready!(self.tail.poll_next_before(context, end)) {
+                Ok(next) => return Poll::Ready(Ok(next)),
+                Err(error) if error.trimmed_before().is_some() => {
+                    let seen = group.processed.earlier + group.processed.later + uncommitted as u64;
+                    let resume = resume_after_trim(
+                        self.client.clone(),
+                        group.clone(),
+                        self.policy,
+                        self.position(),
+                        seen,
+                    );
+                    self.resume_task = Some(self.client.config().spawn(resume));
+                }
+                Err(error) => self.fail(error.into()),
+            }
+        }
+    }
+
+    /// Ends the tail. Every read returns this error until the next rewind.
+    pub(super) fn fail(&mut self, error: ConsumerError) {
+        self.error = Some(error);
+    }
+
+    /// Starts again at the group's position.
+    pub(super) async fn rewind(
+        &mut self,
+        group: &ConsumerGroupState,
+        first_uncommitted: Option<Offset>,
+    ) -> Result<(), ConsumerError> {
+        // The records before `resumed_at` are already reported as missed, unless the member has received them.
+        self.resumed_at = first_uncommitted.map_or(self.resumed_at, |first| first.min(self.resumed_at));
+        self.tail =
+            self.client.tail_filtered(group.position.max(self.resumed_at), group.filter.clone()).await?;
+        self.resume_task = None;
+        self.error = None;
+        Ok(())
+    }
+
+    /// Ends [`TrimPolicy::FindFirstRecord`].
+    pub(super) fn record_delivery(&mut self) {
+        if !self.skips_trimmed() {
+            self.policy = TrimPolicy::Fail;
+        }
+    }
+
+    pub(super) fn skips_trimmed(&self) -> bool {
+        self.policy == TrimPolicy::Skip
+    }
+
+    /// Counts and logs a failed record that was trimmed before it could be stored as a dead letter.
+    pub(super) fn record_missed_dead_letter(&mut self, group: &str, offset: Offset) {
+        self.missed_records += 1;
+        warn_visibly!(
+            target: TRIMMED_TARGET,
+            "consumer group {group} has no dead letter for offset {offset}: it is trimmed"
+        );
+    }
+
+    pub(super) fn missed_records(&self) -> u64 {
+        self.missed_records
+    }
+
+    /// Returns the offset at which the member has last continued after a trim.
+    pub(super) fn resumed_at(&self) -> Offset {
+        self.resumed_at
+    }
+
+    pub(super) fn position(&self) -> Offset {
+        self.tail.position()
+    }
+}
+
 /// The tail that replaces a trimmed one.
 #[derive(Debug)]
-pub(crate) struct ResumedTail {
-    pub(crate) tail: Tail,
-    pub(crate) missed_records: u64,
+struct ResumedTail {
+    tail: Tail,
+    missed_records: u64,
 }
 
 /// Opens a new tail after a trim has passed the old tail's offset `read`. `seen` counts the group's committed records
 /// plus this member's uncommitted ones.
-pub(crate) async fn resume_after_trim(
+async fn resume_after_trim(
     client: Client,
     group: ConsumerGroupState,
     policy: TrimPolicy,

@@ -1,0 +1,154 @@
+//! The records that a group member has read and not committed, and the order in which it may commit them.
+
+use std::{collections::VecDeque, ops::Range};
+
+use crate::{
+    groups::{
+        error::ConsumerError,
+        provenance_headers::{GroupNames, ProvenanceTracker, provenance_groups},
+        transaction_buffer::TransactionBuffer,
+    },
+    protocol::{ConsumerGroupState, Offset},
+    records::tail_record::TailRecord,
+};
+
+/// The uncommitted records of a member.
+#[derive(Debug, Default)]
+pub(super) struct UncommittedRecords {
+    /// The records that wait for the end of their transaction, if the member takes whole transactions.
+    buffer: Option<TransactionBuffer>,
+    /// The offsets of the records that were returned to the application.
+    delivered: VecDeque<Offset>,
+    provenance: ProvenanceTracker,
+    /// The dead letters being retried, in offset order. While this list is not empty, a commit marks these records as
+    /// processed instead of records from the log.
+    pub(super) retried: Vec<TailRecord>,
+}
+
+impl UncommittedRecords {
+    pub(super) fn new(takes_whole_transactions: bool) -> Self {
+        Self { buffer: takes_whole_transactions.then(TransactionBuffer::default), ..Self::default() }
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(self.buffer.is_some());
+    }
+
+    /// Adds the next record of the log. Returns it for delivery, unless it is buffered.
+    pub(super) fn push(
+        &mut self,
+        record: TailRecord,
+        provenance: GroupNames,
+    ) -> Result<Option<TailRecord>, ConsumerError> {
+        self.provenance.push(record.offset, provenance);
+        if let Some(buffer) = &mut self.buffer {
+            buffer.push(record)?;
+            return Ok(None);
+        }
+        self.delivered.push_back(record.offset);
+        Ok(Some(record))
+    }
+
+    /// Returns the next buffered record for delivery, if its transaction is complete.
+    pub(super) fn deliver_buffered(&mut self) -> Option<TailRecord> {
+        let record = self.buffer.as_mut()?.pop_if_txn_complete()?;
+        self.delivered.push_back(record.offset);
+        Some(record)
+    }
+
+    /// Forgets the records of the log before the group's committed position.
+    pub(super) fn discard_before(&mut self, position: Offset) {
+        self.provenance.discard_before(position);
+        self.buffer.iter_mut().for_each(|buffer| buffer.discard_before(position));
+        self.delivered.drain(..self.delivered_before(position));
+    }
+
+    pub(super) fn is_retrying(&self) -> bool {
+        !self.retried.is_empty()
+    }
+
+    /// Returns whether the application has a record to commit.
+    pub(super) fn awaits_commit(&self) -> bool {
+        !self.delivered.is_empty() || self.is_retrying()
+    }
+
+    /// Returns the number of delivered and buffered records of the log.
+    pub(super) fn count(&self) -> usize {
+        self.delivered.len() + self.buffer.as_ref().map_or(0, TransactionBuffer::record_count)
+    }
+
+    /// Returns the offset of the first delivered or buffered record of the log.
+    pub(super) fn first_offset(&self) -> Option<Offset> {
+        self.delivered.front().copied().or_else(|| self.buffer.as_ref()?.first_offset())
+    }
+
+    /// Returns the number of delivered records before `end`.
+    pub(super) fn delivered_before(&self, end: Offset) -> usize {
+        self.delivered.partition_point(|offset| *offset < end)
+    }
+
+    pub(super) fn first_delivered_from(&self, from: Offset) -> Option<Offset> {
+        self.delivered.get(self.delivered_before(from)).copied()
+    }
+
+    /// Checks that a commit that ends with the record at `offset` does not split a transaction.
+    pub(super) fn check_boundary(&self, offset: Offset) -> Result<(), ConsumerError> {
+        match &self.buffer {
+            Some(buffer) if !self.is_retrying() && !buffer.is_txn_boundary(offset) => {
+                Err(ConsumerError::SplitTransaction(offset))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a record is the next one to commit, after `acked` others in the same transaction.
+    pub(super) fn check_is_next(
+        &self,
+        group: &ConsumerGroupState,
+        offset: Offset,
+        acked: usize,
+    ) -> Result<(), ConsumerError> {
+        if self.index_of(group, offset, acked)? == acked {
+            return Ok(());
+        }
+        let next = self.retried.get(acked).map_or_else(|| self.delivered[acked], |next| next.offset);
+        Err(ConsumerError::Skipped(next))
+    }
+
+    /// Returns the index of a record among those that await a commit. The first `acked` of them count as committed.
+    pub(super) fn index_of(
+        &self,
+        group: &ConsumerGroupState,
+        offset: Offset,
+        acked: usize,
+    ) -> Result<usize, ConsumerError> {
+        let index = if self.is_retrying() {
+            self.retried.binary_search_by_key(&offset, |retried| retried.offset)
+        } else {
+            self.delivered.binary_search(&offset)
+        };
+        match index {
+            Ok(index) if index >= acked => Ok(index),
+            Err(_) if offset >= group.position => Err(ConsumerError::NotDelivered(offset)),
+            _ => Err(ConsumerError::AlreadyCommitted(offset)),
+        }
+    }
+
+    /// Returns the groups that a result of `group` is derived from. Its inputs are the retried dead letters with these
+    /// indexes or, if there are none, the records at `offsets`.
+    pub(super) fn provenance_of(
+        &self,
+        group: &ConsumerGroupState,
+        offsets: Range<Offset>,
+        retried: Range<usize>,
+    ) -> GroupNames {
+        let retried = self.retried.get(retried).unwrap_or_default();
+        let mut groups = retried
+            .iter()
+            .map(|record| provenance_groups(&record.headers))
+            .reduce(|common, groups| &common & &groups)
+            .unwrap_or_else(|| self.provenance.groups_common_to_range(offsets.start, offsets.end));
+        groups.insert(group.parent_or_own_name().to_owned().into());
+        groups
+    }
+}
