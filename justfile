@@ -20,6 +20,16 @@ fmt:
 links:
     tools/scripts/links.py
 
+# Check the references of settings, commands and metrics against the code. `--write` regenerates their tables
+[group('lint')]
+references *arguments:
+    tools/book/references.py {{ arguments }}
+
+# Build the book, and check its links. Installs mdBook if necessary
+[group('lint')]
+book directory='target/book':
+    tools/book/build.py {{ quote(directory) }}
+
 # Run ShellCheck and Ruff
 [group('lint')]
 scripts:

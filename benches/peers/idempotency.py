@@ -1,5 +1,7 @@
 #!/usr/bin/env python3
-"""Counts how often DBOS, Powertools and sequor charge an order that is sent twice. docs/python.md has the results.
+"""Counts how often DBOS, Powertools and sequor charge an order that is sent twice.
+
+docs/python-reference.md has the results.
 
     pip install ./client/python dbos==3.9.0 aws-lambda-powertools==3.42.1 boto3 redis
     benches/peers/idempotency.py

@@ -43,6 +43,7 @@ run_page() (
 )
 
 run_page README.md
+run_page docs/tutorial.md
 run_page docs/tour.md
 run_page docs/topics.md
 run_page docs/transactions.md

@@ -1,4 +1,4 @@
-//! Checks that the table in `docs/limits.md` matches the constants in the code.
+//! Checks that the tables in `docs/limits.md` match the constants in the code.
 
 use std::{
     fs,
@@ -32,11 +32,11 @@ fn protocol_limits() -> String {
     fs::read_to_string(docs_path().join("../client/protocol/src/limits.rs")).unwrap()
 }
 
-/// Returns the rows of the table, without its headings.
+/// Returns the rows of the tables of limits, without their headers.
 fn documented_limits() -> Vec<Limit> {
     let page = fs::read_to_string(docs_path().join("limits.md")).unwrap();
-    let rows = page.lines().skip_while(|line| !line.starts_with("|---")).skip(1);
-    let rows = rows.take_while(|line| line.starts_with('|')).filter(|line| !line.starts_with("| **"));
+    let rows = page.lines().take_while(|line| *line != "## The work budget");
+    let rows = rows.filter(|line| line.starts_with("| ") && !line.starts_with("| limit |"));
     let limit = |row: &str| {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
         let ["", _, value, above, configurable, link, ""] = cells[..] else { panic!("not a row: {row}") };

@@ -179,17 +179,17 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     promtool(&["check", "metrics"], &metrics);
     let metrics = metrics + &of_worker;
     let reported = metric_names(&metrics);
-    for file in ["monitoring/alerts.yml", "monitoring/dashboard.json", "monitoring.md"] {
+    for file in ["monitoring/alerts.yml", "monitoring/dashboard.json", "metrics.md"] {
         let text = fs::read_to_string(docs_path().join(file)).unwrap();
         let wanted = metric_names(&text);
         assert!(!wanted.is_empty(), "{file} names no metric");
         let missing: Vec<_> = wanted.difference(&reported).collect();
         assert!(missing.is_empty(), "{file} names metrics that are not exported: {missing:?}");
     }
-    let page = fs::read_to_string(docs_path().join("monitoring.md")).unwrap();
+    let page = fs::read_to_string(docs_path().join("metrics.md")).unwrap();
     let families = metrics.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split(' ').next());
     let unexplained: Vec<_> = families.filter(|name| !metric_names(&page).contains(name)).collect();
-    assert!(unexplained.is_empty(), "docs/monitoring.md does not explain {unexplained:?}");
+    assert!(unexplained.is_empty(), "docs/metrics.md does not explain {unexplained:?}");
 
     promtool(&["check", "rules", docs_path().join("monitoring/alerts.yml").to_str().unwrap()], "");
     promtool(&["test", "rules", docs_path().join("monitoring/alerts_test.yml").to_str().unwrap()], "");

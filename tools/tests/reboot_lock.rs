@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, wait_for};
 
-const PAGE: &str = include_str!("../../docs/locks.md");
+const PAGE: &str = include_str!("../../docs/reboots.md");
 
 /// Starts a process that waits for a reboot slot for `machine`.
 fn spawn_slot_waiter(cluster: &Cluster, machine: &str) -> Child {

@@ -450,7 +450,7 @@ class Migrator:
                 "drop column": f"DROP {column}",
                 "rename column": f"RENAME {column} TO {new}",
                 "replace column": f"DROP {column}, ADD {new} int",
-                # The stream has no rows of a rewrite. As docs/capture.md advises, an UPDATE sends them again.
+                # The stream has no rows of a rewrite. An UPDATE sends them again: see docs/capture-reference.md.
                 "change type": f"ALTER {column} TYPE bigint USING {column} + 1; ALTER TABLE {name} REPLICA IDENTITY "
                                f"DEFAULT; UPDATE {name} SET a = a",
             }

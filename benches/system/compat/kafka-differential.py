@@ -6,7 +6,7 @@
 PROGRAMS is the directory with `sequor` (feature `gateway`).
 
 A run consists of episodes, each with its own topics and group. An episode ends early if a difference leaves the servers
-in different states. Fails on a difference that is not in KNOWN, or whose row is not in docs/kafka.md.
+in different states. Fails on a difference that is not in KNOWN, or whose row is not in docs/kafka-reference.md.
 Needs Java 17, Maven and pip.
 """
 import argparse, collections, contextlib, functools, glob, itertools, os, random, re, select, socket, subprocess, sys
@@ -37,7 +37,8 @@ SPECIAL_TIMESTAMPS = {LATEST: 1, EARLIEST: 1, MAX_TIMESTAMP: 7, EARLIEST_LOCAL: 
 IGNORED = {"throttle_time_ms", "error_message", "record_errors", "cluster_id", "controller_id", "node_id", "port",
            "leader_id", "replica_nodes", "isr_nodes", "producer_id", "leader_epoch", "committed_leader_epoch"}
 ERROR, ANY = "error_code", "(?s).*"
-# By row of docs/kafka.md: the APIs, a fact about the request, and patterns for the field, Kafka's value and sequor's.
+# By row of docs/kafka-reference.md: the APIs, a fact about the request, and patterns for the field,
+# Kafka's value and sequor's.
 KNOWN = {
     "a first batch whose sequence number is not 0": [("Produce", "late start", ERROR, "0", "59")],
     "a used sequence number with other records": [("Produce", "other records", ERROR, "0", "45")],
@@ -716,12 +717,12 @@ def main():
                 episode = next(kinds)(run, number := number + 1)
                 for name in episode.random.choices([*episode.WEIGHTS], episode.WEIGHTS.values(), k=100):
                     getattr(episode, name)()
-    with open(os.path.realpath(f"{__file__}/../../../../docs/kafka.md")) as guide:
+    with open(os.path.realpath(f"{__file__}/../../../../docs/kafka-reference.md")) as guide:
         missing = KNOWN.keys() - {line.split("|")[1].strip() for line in guide if line.startswith("|")}
     for api, counts in sorted(run.requests.items()):
         print(f"{counts.pop('all'):6} {api:24} Kafka's error codes:", *sorted(counts, key=lambda it: (len(it), it)))
     for row in KNOWN:
-        print(f"{run.known[row]:6} known: {row}" + " (NOT IN docs/kafka.md)" * (row in missing))
+        print(f"{run.known[row]:6} known: {row}" + " (NOT IN docs/kafka-reference.md)" * (row in missing))
     for kind, count in sorted(run.unknown.items()):
         print(f"{count:6} UNKNOWN: {kind}")
     sys.exit(1 if run.unknown or missing else 0)

@@ -22,7 +22,7 @@ def test_each_program_can_be_run_twice(sequor_cluster, tmp_path):
     for program in programs(PACKAGE / "../../docs/python.md"):
         (tmp_path / program.split()[1]).write_text(program)
     printed = {
-        "orders.py": ["0 already written, 2 new", "2 already written, 0 new"],
+        "orders.py": ["0 already written, 2 new", "0 tea", "1 coffee", "2 already written, 0 new", "0 tea", "1 coffee"],
         "tickets.py": ["continuing at 0", "continuing at 1000"],
         "payments.py": ["Receipt(order=1, amount=Decimal('4.50'))"] * 2,
         "billing.py": ["{\"id\": 3} KeyError: 'amount'"] * 2,

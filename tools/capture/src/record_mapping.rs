@@ -1,4 +1,4 @@
-//! Maps row changes to records. `docs/capture.md` documents the mapping for users.
+//! Maps row changes to records. `docs/capture-reference.md` documents the mapping for users.
 
 use bytes::Bytes;
 use sequor_capture_state::{CdcColumn, CdcSchema};

@@ -22,7 +22,7 @@ use tokio::time::sleep;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A machine takes a slot before it goes down, and releases it when it is up and healthy again. The slot belongs to the \
-machine and does not expire, so no other machine can take it in the meantime. See docs/locks.md for systemd units.
+machine and does not expire, so no other machine can take it in the meantime. See docs/reboots.md for systemd units.
 
 Exit code 3: all slots are taken, or another machine with the same name holds one.
 

@@ -5,7 +5,7 @@
 
 PROGRAMS is the directory with `sequor` (feature `gateway`).
 
-Fails unless each test that passes only on Kafka is in `differences.toml`, under a difference that is in docs/kafka.md.
+Fails unless each test that passes only on Kafka is in `differences.toml`, under a difference from docs/kafka*.md.
 Also fails on an entry that matches no failure on sequor.
 
 kafka-go's tests use fixed ports, so everything runs in a network namespace.
@@ -175,7 +175,7 @@ def compare(suite, kafka, sequor):
         print(f"       fails on Kafka: {test} (sequor: {sequor.get(test)})")
     if len(passing) < 0.8 * len(kafka):
         yield "too few tests pass on Kafka"
-    guide = " ".join((HERE.parents[3] / "docs/kafka.md").read_text().split())
+    guide = " ".join(word for page in HERE.parents[3].glob("docs/kafka*.md") for word in page.read_text().split())
     explained = set()
     for difference, suites in tomllib.loads((HERE / "differences.toml").read_text()).items():
         matches = {pattern: fnmatch.filter(failures(sequor) | not_run, pattern) for pattern in suites.get(suite, [])}
@@ -184,7 +184,7 @@ def compare(suite, kafka, sequor):
             print(f"{len(tests & differing):6} known: {difference}")
             explained |= tests
             if difference not in guide:
-                yield f"not in docs/kafka.md: {difference}"
+                yield f"not in docs/kafka*.md: {difference}"
     yield from (f"passes only on Kafka: {test}" for test in sorted(differing - explained))
 
 

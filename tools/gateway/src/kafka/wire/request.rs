@@ -267,7 +267,7 @@ mod tests {
         let rows: Vec<_> =
             VERSIONS.iter().map(|(api, min, max)| format!("| `{api:?}` | {min} | {max} |\n")).collect();
         let table = format!("|---|---:|---:|\n{}\n", rows.concat());
-        assert!(include_str!("../../../../../docs/kafka.md").contains(&table), "{table}");
+        assert!(include_str!("../../../../../docs/kafka-reference.md").contains(&table), "{table}");
     }
 
     #[test]
