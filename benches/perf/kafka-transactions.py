@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares small Kafka transactions on sequor and on Kafka, alternating within one run of under four minutes.
+"""Compares small Kafka transactions on sequor and on Kafka, alternating within one run of seven minutes.
 
     benches/perf/kafka-transactions.py PROGRAMS        PROGRAMS has a release build of `sequor` (feature `gateway`)
 
@@ -132,7 +132,7 @@ def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--rounds", type=int, default=5)
     options.add_argument("--seconds", type=float, default=3, help="the duration of a round on one cluster")
-    options.add_argument("--warm-up", type=float, default=45, help="seconds for each Kafka cluster")
+    options.add_argument("--warm-up", type=float, default=150, help="seconds for each Kafka cluster")
     options.add_argument("programs", type=os.path.realpath)
     options = options.parse_args()
     install()
