@@ -101,6 +101,22 @@ fn atomic_append_outlasts_its_leader_and_delays_no_other_writer() {
 }
 
 #[test]
+fn restore_names_the_open_transaction_that_it_drops() {
+    let cluster = Cluster::start();
+    let child = start_staging(&cluster, &[]);
+    let [backup, restored] = ["backup", "restored"].map(|name| cluster.path(name).display().to_string());
+    cluster.wait_until_converged();
+    cluster.run_ok(&["backup", &backup]);
+    let dropped = format!("the open transaction {}, with", list(&cluster)[0]["id"]);
+
+    let (code, stdout, stderr) =
+        cluster.run_with_input(&["restore", &backup, &restored, "--brokers", "1"], b"");
+    let printed = stdout + &stderr;
+    assert!(code == 0 && printed.contains(&dropped), "{printed}");
+    assert!(child.wait_with_output().unwrap().status.success());
+}
+
+#[test]
 fn failed_atomic_append_writes_nothing() {
     let cluster = Cluster::start();
     // The input ends together with the signal, as it does after Ctrl-C in a pipeline.

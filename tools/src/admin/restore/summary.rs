@@ -51,6 +51,10 @@ pub(super) fn describe_restore(report: &RestoreReport, until: Option<RestorePoin
         let keys = count(ended_sessions.deleted_key_count, "attached key");
         dropped.push(format!("{sessions} of writers and locks, with {keys}"));
     }
+    for open in point.staging().open_transactions() {
+        let records = format_count_with_noun(open.record_count, "record");
+        dropped.push(format!("the open transaction {}, with {records}", open.id));
+    }
     for key in latest.keys_of_kind(kinds::ID_RESERVATION) {
         let Some((name, first)) = kinds::ID_RESERVATION.parse(&key) else { continue };
         let first: u64 = String::from_utf8_lossy(first).parse().unwrap_or_default();
