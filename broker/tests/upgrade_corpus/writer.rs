@@ -81,7 +81,8 @@ pub(super) fn write_corpus(corpus: &Path) {
         replay(&disk, initial.clone()).checkpoint().unwrap().save(&*disk, &IoPriority::high()).unwrap();
     }
 
-    let _absent = fs::remove_dir_all(corpus);
+    fs::create_dir(corpus)
+        .expect("a corpus is frozen: raise the version, or delete it if it was never released");
     fs::create_dir_all(corpus.join("data")).unwrap();
     for name in disk.list().unwrap() {
         let mut encoder = FrameEncoder::new(Vec::new());
