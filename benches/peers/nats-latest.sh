@@ -2,7 +2,7 @@
 # The newest NATS, installed as a Go module, with sync_interval: always.
 here=$(dirname "$(realpath "$0")")
 home=${SEQUOR_PEERS:-${XDG_CACHE_HOME:-$HOME/.cache}/sequor-peers}
-export NATS=$home/nats-server NATS_SYNC=always
+export NATS=$home/nats-server NATS_SYNC=${NATS_SYNC-always}
 if [ "${1:-}" = install ]; then
     source "$here/lib.bash"
     [ -x "$NATS" ] && exit 0

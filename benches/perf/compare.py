@@ -5,14 +5,16 @@
   benches/perf/compare.py --install       installs the peers, then measures for several hours
   benches/perf/compare.py --only sequor,etcd --point 1x1,1000x16 --rounds 5
 
-Rounds are interleaved: all systems run at one point before the next point, so noise on the machine affects them alike.
-Each run starts three new nodes on loopback and on one disk. The table shows the median, minimum and maximum of the
-rounds.
+In each round, the systems run one after another, so noise on the machine affects them alike. A system gets three new
+nodes on loopback and on one disk for each round. A JVM first runs all points without a measurement, for its JIT
+compiler. The table shows the median, minimum and maximum of the rounds.
 
 Writes benches/out/comparison.md and benches/out/results.json.
 """
 
 import argparse
+import contextlib
+import functools
 import json
 import math
 import os
@@ -34,12 +36,14 @@ BATCH_MODES = {
     "null": ["each"], "null-in-place": ["each"], "sequor": ["each"],
     "etcd": ["txn", "value"], "etcd-latest": ["txn", "value"],
     "nats": ["each", "value"], "nats-latest": ["each", "txn", "value"],
+    "nats-default": ["each", "value"],
     "zookeeper": ["txn", "value"], "kafka": ["each"], "kafka-default": ["each"],
 }
 OWN = {"null": "stores bytes only", "null-in-place": "stores bytes only, reusing one segment", "sequor": "defaults"}
 # sequor and the null log preallocate three segments of 64 MiB. To include that cost, a run must write
 # four times as much.
 MIN_RUN_BYTES = 4 * 3 * (64 << 20)
+JVM_SYSTEMS = ["kafka", "kafka-default", "zookeeper"]
 
 
 class RunFailed(Exception):
@@ -65,46 +69,74 @@ def free_ports(count):
     return ports
 
 
-def measure(args, system, mode, point, seconds):
-    """Does one run. Returns the result, and the durability and settings of the system."""
+def measure_own(args, system, directory, _mode, point, seconds):
+    batch, in_flight = point.split("x")
+    arguments = ["bench", "append", f"--batch={batch}", f"--in-flight={in_flight}"]
+    if system != "sequor":
+        arguments = ["null-log", "run", f"--point={point}", f"--data={tempfile.mkdtemp(dir=directory)}"]
+    if system == "null-in-place":
+        arguments += ["--in-place", "--segment-bytes=268435456"]
+    arguments += [f"--size={args.size}", f"--seconds={seconds}", "-o=json"]
+    return json.loads(run(LAB, *arguments, env={**os.environ, "TMPDIR": directory}))["results"][0]
+
+
+def measure_peer(arguments, mode, point, seconds):
+    printed = run(DRIVER, *arguments, f"--point={point}", f"--how={mode}", f"--seconds={seconds}", "--warm-up=1")
+    return json.loads(printed)["results"][0]
+
+
+@contextlib.contextmanager
+def started(args, system):
+    """Yields a function that does one run, and the durability and settings of the system."""
     with tempfile.TemporaryDirectory(dir=args.data) as directory:
         if system in OWN:
-            common = [f"--size={args.size}", f"--seconds={seconds}", "-o=json"]
-            batch, in_flight = point.split("x")
-            arguments = ["bench", "append", f"--batch={batch}", f"--in-flight={in_flight}"]
-            if system != "sequor":
-                arguments = ["null-log", "run", f"--point={point}", f"--data={directory}"]
-            if system == "null-in-place":
-                arguments += ["--in-place", "--segment-bytes=268435456"]
-            printed = run(LAB, *arguments, *common, env={**os.environ, "TMPDIR": directory})
             setup = {"durability": "fsync by a majority", "settings": f"{OWN[system]}, TLS"}
-        else:
-            ports = free_ports(9)
-            lists = {name: " ".join(ports[at:at + 3]) for at, name in [(0, "CLIENT"), (3, "PEER"), (6, "PEER2")]}
-            nodes = subprocess.Popen([PEERS / f"{system}.sh", "start", directory], env={**os.environ, **lists},
-                                     stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-            try:
-                line = nodes.stdout.readline()
-                if not line:
-                    raise RunFailed((nodes.stderr.read().strip() or "the nodes did not start").splitlines()[-1])
-                setup = json.loads(line)
-                arguments = [system.split("-")[0], "--endpoint=" + ",".join(f"127.0.0.1:{port}" for port in ports[:3]),
-                             f"--point={point}", f"--how={mode}", f"--size={args.size}", f"--seconds={seconds}",
-                             f"--warm-up={min(seconds, 10)}", "--process=" + ",".join(map(str, setup["processes"]))]
-                printed = run(DRIVER, *arguments, *(["--flush-messages=1"] if system == "kafka" else []))
-            finally:
-                nodes.stdin.close()
-                nodes.wait()
-    return json.loads(printed)["results"][0], setup
+            yield functools.partial(measure_own, args, system, directory), setup
+            return
+        ports = free_ports(9)
+        lists = {name: " ".join(ports[at:at + 3]) for at, name in [(0, "CLIENT"), (3, "PEER"), (6, "PEER2")]}
+        nodes = subprocess.Popen([PEERS / f"{system}.sh", "start", directory], env={**os.environ, **lists},
+                                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        try:
+            line = nodes.stdout.readline()
+            if not line:
+                raise RunFailed((nodes.stderr.read().strip() or "the nodes did not start").splitlines()[-1])
+            setup = json.loads(line)
+            arguments = [system.split("-")[0], "--endpoint=" + ",".join(f"127.0.0.1:{port}" for port in ports[:3]),
+                         f"--size={args.size}", "--process=" + ",".join(map(str, setup["processes"]))]
+            if system == "kafka":
+                arguments.append("--flush-messages=1")
+            yield functools.partial(measure_peer, arguments), setup
+        finally:
+            nodes.stdin.close()
+            nodes.wait()
 
 
-def seconds_for(args, system, mode, point):
+def seconds_for(args, system, measure, point):
     """Returns the run time. A system that preallocates segments must run long enough to write MIN_RUN_BYTES."""
     if system not in ("sequor", "null") or args.seconds == args.seconds_max:
         return args.seconds
-    probe, _ = measure(args, system, mode, point, 3)
-    wanted = math.ceil(MIN_RUN_BYTES / max(probe["bytes_per_s"], 1))
+    wanted = math.ceil(MIN_RUN_BYTES / max(measure("each", point, 3)["bytes_per_s"], 1))
     return min(max(wanted, args.seconds), args.seconds_max)
+
+
+def measure_round(args, system, results):
+    """Adds a run of each point to `results`. Returns the durability and settings of the system."""
+    runs = [(mode, point) for point in args.point.split(",")
+            for mode in (["each"] if point.startswith("1x") else BATCH_MODES[system])]
+    with started(args, system) as (measure, setup):
+        if system in JVM_SYSTEMS and not args.quick:
+            for mode, point in runs:
+                measure(mode, point, math.ceil(args.jvm_warm_up / len(runs)))
+        for mode, point in runs:
+            name = title(system, mode, point)
+            # The unsynced data of an earlier run must not compete for the disk.
+            os.sync()
+            result = measure(mode, point, seconds_for(args, system, measure, point))
+            results.setdefault(point, {}).setdefault(name, []).append(result)
+            print(f"{point:>8}  {name:<24} {result['records_per_s']:>10,.0f} records/s  "
+                  f"p99 {result['p99_us'] / 1000:.2f} ms", file=sys.stderr)
+    return setup
 
 
 def title(system, mode, point):
@@ -146,11 +178,13 @@ def main():
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--seconds", type=int, help="shortest run (default: 30)")
     parser.add_argument("--seconds-max", type=int, help="longest run (default: 120)")
+    parser.add_argument("--jvm-warm-up", type=int, default=90, help="in seconds (default: 90)")
     parser.add_argument("--data", help="a directory on the disk to measure (default: the temporary directory)")
     args = parser.parse_args()
     systems = args.only.split(",")
     if unknown := set(systems) - set(BATCH_MODES):
         parser.error(f"unknown system {', '.join(unknown)}; choose from {', '.join(BATCH_MODES)}")
+    args.point = args.point or (QUICK if args.quick else FULL)
     args.rounds = args.rounds or (1 if args.quick else 3)
     args.seconds = args.seconds or (2 if args.quick else 30)
     args.seconds_max = max(args.seconds_max or (2 if args.quick else 120), args.seconds)
@@ -172,19 +206,12 @@ def main():
         except RunFailed as error:
             skipped[system] = f"not installed ({error}); pass --install"
     for round_number in range(1, args.rounds + 1):
-        for point in (args.point or (QUICK if args.quick else FULL)).split(","):
-            for system in (system for system in systems if system not in skipped):
-                for mode in ["each"] if point.startswith("1x") else BATCH_MODES[system]:
-                    name = title(system, mode, point)
-                    try:
-                        result, setups[system] = measure(args, system, mode, point,
-                                                         seconds_for(args, system, mode, point))
-                    except RunFailed as error:
-                        print(f"round {round_number}  {point:>8}  {name}: failed: {error}", file=sys.stderr)
-                        continue
-                    results.setdefault(point, {}).setdefault(name, []).append(result)
-                    print(f"round {round_number}  {point:>8}  {name:<24} {result['records_per_s']:>10,.0f} records/s  "
-                          f"p99 {result['p99_us'] / 1000:.2f} ms", file=sys.stderr)
+        print(f"round {round_number}", file=sys.stderr)
+        for system in (system for system in systems if system not in skipped):
+            try:
+                setups[system] = measure_round(args, system, results)
+            except RunFailed as error:
+                print(f"{system} failed: {error}", file=sys.stderr)
         if not results:
             sys.exit("no system produced a result: see the errors above")
         out = ROOT / "benches/out"

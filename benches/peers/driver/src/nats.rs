@@ -101,8 +101,10 @@ async fn leader(endpoints: &[String], how: BatchMode) -> Result<usize, PeerError
         ..Config::default()
     };
 
-    let stream = context.get_or_create_stream(config).await.map_err(PeerError::to("create the stream"))?;
-    let mut stream: jetstream::stream::Stream = stream;
+    // An earlier run may have created the stream for another mode.
+    context.create_or_update_stream(config).await.map_err(PeerError::to("create the stream"))?;
+    let mut stream: jetstream::stream::Stream =
+        context.get_stream(STREAM).await.map_err(PeerError::to("get the stream"))?;
     let info = stream.info().await.map_err(PeerError::to("get the stream info"))?;
     let name = info.cluster.as_ref().and_then(|cluster| cluster.leader.as_deref());
     let number = name.and_then(|name| name.strip_prefix("node-")).and_then(|number| number.parse().ok());
