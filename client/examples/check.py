@@ -4,6 +4,7 @@
     cargo build --workspace --bins --examples
     client/examples/check.py target/debug        the directory with `sequor` and `examples/`
     client/examples/check.py target/debug --service      two replicas of client/example-service instead
+    client/examples/check.py target/debug --readme       the program of the README instead
 
 The examples run unmodified, but in steps: a preloaded library stops an example after every few datagrams that it sends.
 The script reads the example's progress before each further step, so the example cannot finish before the kill, however
@@ -11,12 +12,13 @@ the processes are scheduled.
 
 Requires a C compiler.
 """
-import argparse, contextlib, http.client, itertools, json, os, random, re, signal, socket, subprocess, tempfile
-import threading, time
+import argparse, contextlib, http.client, itertools, json, os, pathlib, random, re, signal, socket, subprocess
+import tempfile, threading, time
 
 TIMEOUT_S = 120
 # The constants of the examples.
 ORDERS = 1000
+TICKETS = 100
 IDS_PER_RANGE = 1000
 # Each example needs at least 100 consecutive requests, which are five steps.
 RANGES_PER_PROCESS = 100
@@ -154,6 +156,28 @@ def report_kill(victim, done, total, unit):
     """Verifies that a kill has interrupted the work."""
     expect(0 < done < total, f"the {victim} was not killed in the middle of the work: {done} of {total} {unit}")
     print(f"killed the {victim} after {done} of {total} {unit}", flush=True)
+
+
+def readme(cluster):
+    here = pathlib.Path(__file__).resolve().parent
+    program = (here / "tickets.rs").read_text().partition("\n\n")[2]
+    expect(f"no_run\n{program}```" in (here / "../../README.md").read_text(), "the README differs from tickets.rs")
+
+    first = cluster.start_in_steps("tickets")
+    wait_for("the first ticket", first.lines, [first])
+    second = cluster.start_in_steps("tickets")
+    first.destroy()
+    written = len(cluster.values("tickets"))
+    report_kill("first copy", written, TICKETS, "tickets")
+
+    wait_for("a ticket of the second copy", lambda: len(second.lines()) > written + 1, [second])
+    cluster.kill_leader()
+    report_kill("leader", len(cluster.values("tickets")), TICKETS, "tickets")
+    cluster.finish([second])
+    tickets = [f"ticket {number}" for number in range(TICKETS)]
+    expect_equal("printed tickets", second.lines(), tickets)
+    expect_equal("stored tickets", cluster.values("tickets"), tickets)
+    print(f"the second copy has printed {TICKETS} tickets, each once and in order")
 
 
 def append_and_tail(cluster):
@@ -314,17 +338,18 @@ def service(cluster):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", type=os.path.realpath)
-    parser.add_argument("--service", action="store_true")
+    parser.add_argument("--service", dest="uses", action="append_const", const=service)
+    parser.add_argument("--readme", dest="uses", action="append_const", const=readme)
     arguments = parser.parse_args()
     programs = arguments.programs
-    for program in ("sequor", "examples/orders", "examples/tail", "examples/ranges", "examples/throughput"):
+    for program in ("sequor", "examples/tickets"):
         expect(os.path.exists(f"{programs}/{program}"), f"{programs}/{program} does not exist: see --help")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="sequor-examples-") as scratch:
         cluster = Cluster(programs, scratch)
         try:
             cluster.start_brokers()
-            for use in [service] if arguments.service else [append_and_tail, key_ranges, throughput, copy_into_table]:
+            for use in arguments.uses or [append_and_tail, key_ranges, throughput, copy_into_table]:
                 use(cluster)
         finally:
             for process in cluster.processes:
