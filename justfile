@@ -104,10 +104,10 @@ examples: build
     tools/scripts/readme.sh {{ programs }}
     client/examples/check.py {{ programs }}
 
-# Run two replicas of the example service under kills and an outage
+# Run the README's program, and two replicas of the example service, under kills
 [group('system')]
 example-service: build
-    client/examples/check.py {{ programs }} --service
+    client/examples/check.py {{ programs }} --readme --service
 
 # Build and test the Python package
 [group('system')]
@@ -170,6 +170,17 @@ other-builds:
     tools/scripts/downstream.sh
     PROTOC=/usr/bin/protoc cargo check --locked --all-targets --manifest-path benches/peers/driver/Cargo.toml \
         --config "target.$(rustc --print host-tuple).rdkafka.rustc-link-lib=[]"
+
+# Package the published crates, and run the README's program from them
+[group('slow')]
+crates: build
+    cargo package --locked --no-verify --allow-dirty --target-dir target $(tools/package/published-crates.sh)
+    tools/package/try-crates.sh target/package {{ programs }}
+
+# Compare the API of the published crates with the previous release
+[group('slow')]
+semver *baseline:
+    tools/scripts/semver.sh {{ baseline }}
 
 # Run programs that were written for etcd
 [group('slow')]

@@ -4,6 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
 
 permissions:
   contents: read
@@ -25,11 +26,11 @@ jobs:
           - name: simulation
             recipes: injected-bug simulate 4
           - name: clients
-            recipes: examples example-service python web-ui http-clients typescript python go java
+            recipes: examples example-service crates python web-ui http-clients typescript python go java
           - name: compatibility
             recipes: kafka-clients etcd-differential etcd-programs migration-tools
           - name: chaos
-            recipes: chaos-jobs chaos-capture networks aging
+            recipes: chaos-jobs chaos-capture upgrade runbooks networks aging
     uses: ./.github/workflows/checks.yml
     with:
       name: ${{ matrix.name }}

@@ -20,9 +20,12 @@ edition = "2024"
 
 [dev-dependencies]
 $(sed -n "/^sequor-broker = /s|…|$repository|p" "$repository/docs/library.md")
-sequor-client = { path = "$repository/client" }
+sequor-client = $(sed -n 's/^version = //p' "$repository/Cargo.toml")
 thiserror = "2"
 tokio = { version = "1", features = ["rt", "macros", "time"] }
+
+[patch.crates-io]
+sequor-client = { path = "$repository/client" }
 END
 
 cd "$crate"
