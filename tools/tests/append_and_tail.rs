@@ -249,7 +249,7 @@ fn idle_tail_exits_when_its_stdout_is_closed() {
 }
 
 /// A child process that is killed when dropped.
-struct KillOnDrop(Child);
+pub(crate) struct KillOnDrop(pub(crate) Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {

@@ -22,6 +22,7 @@ mod cluster;
 mod cluster_wait_notice;
 mod consumer_groups;
 mod cron;
+mod deployment;
 mod dev_cluster;
 mod documented_limits;
 mod extension;

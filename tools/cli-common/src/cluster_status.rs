@@ -5,8 +5,9 @@ use std::{collections::BTreeMap, time::Duration};
 use sequor_client::{
     CallError, Client, Config,
     protocol::{
-        BrokerCounters, BrokerId, BrokerStatus, DivergedFollower, FeatureLevels, GetStatusResponse,
-        ListMembersRequest, Member, MemberRole, RaftRole, SegmentResourceKind, SnapshotProgress, StateHash,
+        BrokerCounters, BrokerId, BrokerReadiness, BrokerStatus, DivergedFollower, FeatureLevels,
+        GetStatusResponse, ListMembersRequest, Member, MemberRole, RaftRole, SegmentResourceKind,
+        SnapshotProgress, StateHash,
     },
 };
 use serde::{Serialize, Serializer};
@@ -67,6 +68,9 @@ pub struct BrokerStatusRow {
     pub exhausted: Option<SegmentResourceKind>,
     /// Whether the broker responded.
     pub reachable: bool,
+    /// Whether the broker takes part in writes, as its `/readyz` reports.
+    #[serde(skip)]
+    pub is_ready: bool,
     /// Whether the broker is a voter. A learner does not count toward the quorum.
     pub voter: bool,
     /// The progress of the snapshot that the broker is receiving. Such a broker does not respond to clients.
@@ -109,6 +113,7 @@ impl BrokerStatusRow {
             end_offset: status.map(|status| status.end.0),
             exhausted: status.and_then(|status| status.exhausted),
             reachable: status.is_some(),
+            is_ready: false,
             voter: true,
             snapshot: None,
             counters: status.map(|status| status.counters),
@@ -122,6 +127,7 @@ impl BrokerStatusRow {
     fn from_report(broker: &Member, report: Option<&GetStatusResponse>) -> Self {
         Self {
             version: report.map(|report| report.activity.version.clone()),
+            is_ready: report.is_some_and(|report| report.health.readiness == BrokerReadiness::Ready),
             hashes: report.map(|report| report.hashes.clone()).unwrap_or_default(),
             feature_levels: report.map(|report| report.feature_levels),
             diverged_followers: report.map(|report| report.diverged_followers.clone()).unwrap_or_default(),

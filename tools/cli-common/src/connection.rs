@@ -1,34 +1,52 @@
 //! Connecting to the cluster, and the exit code for each error of the client library.
 
-use std::time::Duration;
+use std::{env, time::Duration};
 
 use sequor_client::{
-    AppendError, BrokerConnectionError, CallError, Client, Config, ConnectError, ContextFileError, KvError,
-    OpenProducerError, TailError,
+    Address, AppendError, BrokerConnectionError, CallError, Client, Config, ConnectError, ContextFileError,
+    KvError, OpenProducerError, TailError,
     core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure},
-    protocol::{Rejection, Token},
+    protocol::{BrokerId, Member, Rejection, Token},
 };
 use tokio::time::timeout;
 
 use crate::{
     context_file,
     exit_codes::{CliError, CliExitCode, ErrorContext as _, HasExitCode},
+    flag_or_env::invalid_env_var_error,
     global_flags::GlobalArgs,
     terminal::cluster_wait_notice,
 };
+
+/// The environment variable whose addresses replace those of the context file.
+const CONNECT_VARIABLE: &str = "SEQUOR_CONNECT";
 
 /// Loads the context file and applies `--request-timeout`. An explicit timeout also sets how long to wait for brokers
 /// that are not running yet.
 ///
 /// # Errors
-/// Fails if the context file is missing or invalid, or if `SEQUOR_REQUEST_TIMEOUT` is invalid.
+/// Fails if the context file is missing or invalid, or if `SEQUOR_REQUEST_TIMEOUT` or `SEQUOR_CONNECT` is invalid.
 pub fn load_client_config(global: &GlobalArgs) -> Result<Config, CliError> {
     let mut config = Config::load(context_file::find_context_file(global)?)?;
     config.request_timeout = global.request_timeout.get()?;
     if global.request_timeout.is_explicit() {
         config.unreachable_timeout = config.request_timeout;
     }
+    if let Some(addresses) = env::var_os(CONNECT_VARIABLE).filter(|addresses| !addresses.is_empty()) {
+        config.brokers = parse_bootstrap_addresses(&addresses.to_string_lossy())?;
+    }
     Ok(config)
+}
+
+/// Numbers the addresses like the entries of a context file that have no id: each may lead to any broker.
+fn parse_bootstrap_addresses(list: &str) -> Result<Vec<Member>, CliError> {
+    let parse = |(id, text): (u64, &str)| {
+        let address = text
+            .parse::<Address>()
+            .map_err(|error| invalid_env_var_error(CONNECT_VARIABLE, list, &error.to_string()))?;
+        Ok(Member { id: BrokerId(id), address: address.to_string() })
+    };
+    (1..).zip(list.split(',')).map(parse).collect()
 }
 
 /// Connects to the cluster of the context file. Prints a notice on a terminal if connecting is slow.

@@ -3,14 +3,16 @@
 //! The command queries all brokers directly and concurrently, so it also works without a leader, when it is needed
 //! most.
 
+use std::time::Duration;
+
 use sequor_cli_common::{
     cluster_status::{
         BrokerStatusRow, KnownBrokers, apply_status_timeouts, check_no_divergence,
         describe_resource_shortage, find_quorum_leader, raft_role_name,
     },
     connection,
-    exit_codes::CliError,
-    global_flags::{GlobalArgs, OutputFormat},
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat, parse_duration},
     terminal::{
         buffered_stdout,
         sanitize::sanitize,
@@ -19,6 +21,10 @@ use sequor_cli_common::{
 };
 use sequor_client::{Client, ConnectError, protocol::RaftRole};
 use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+/// Interval between the queries of `--wait`.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -30,6 +36,10 @@ Examples:
   sequor --context demo/context.toml status
   sequor status -o json | jq '.brokers[] | select(.role == \"leader\")'")]
 pub(crate) struct StatusArgs {
+    /// Wait up to this long until every broker is ready, and fail otherwise. Use it before you stop the next broker.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    wait: Option<Duration>,
+
     /// Output format.
     #[arg(short, long, default_value = "table")]
     output: OutputFormat,
@@ -42,35 +52,56 @@ struct StatusJson<'a> {
 }
 
 pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let started = Instant::now();
+    loop {
+        let (rows, connect_error) = fetch_rows(global).await?;
+        let mut health = find_quorum_leader(&rows).and_then(|_| check_no_divergence(&rows));
+        if let Some(wait) = args.wait {
+            health = health.and_then(|()| check_all_ready(&rows));
+            if health.is_err() && started.elapsed() < wait {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+        }
+
+        buffered_stdout::print(&match args.output {
+            OutputFormat::Table => render(&rows),
+            OutputFormat::Json => {
+                serde_json::to_string(&StatusJson { brokers: &rows }).expect("rows have string keys") + "\n"
+            }
+        })?;
+        // If connecting failed, add that error as the cause.
+        return health.map_err(|failure| {
+            connect_error.iter().fold(failure, |failure, cause| failure.caused_by(cause))
+        });
+    }
+}
+
+/// Returns the status of each broker, and the reason if none could be reached.
+async fn fetch_rows(global: &GlobalArgs) -> Result<(Vec<BrokerStatusRow>, Option<ConnectError>), CliError> {
     let mut config = connection::load_client_config(global)?;
     let timeout = apply_status_timeouts(&mut config);
-    let brokers = config.brokers.clone();
-    let (rows, connect_error) = match Client::connect(&config).await {
+    match Client::connect(&config).await {
         // Query the brokers in the context file, and any others that they know of.
         Ok(client) => {
             let members = KnownBrokers::discover(&client, timeout).await?;
-            (members.fetch_status_rows(&client, timeout).await, None)
+            Ok((members.fetch_status_rows(&client, timeout).await, None))
         }
         Err(error @ (ConnectError::Tls(_) | ConnectError::NoBroker | ConnectError::Socket(_))) => {
-            return Err(error.into());
+            Err(error.into())
         }
-        Err(error) => {
-            (brokers.iter().map(|broker| BrokerStatusRow::new(broker, None)).collect(), Some(error))
-        }
-    };
-
-    buffered_stdout::print(&match args.output {
-        OutputFormat::Table => render(&rows),
-        OutputFormat::Json => {
-            serde_json::to_string(&StatusJson { brokers: &rows }).expect("rows have string keys") + "\n"
-        }
-    })?;
-
-    match find_quorum_leader(&rows).and_then(|_| check_no_divergence(&rows)) {
-        Ok(()) => Ok(()),
-        // If connecting failed, add that error as the cause.
-        Err(failure) => Err(connect_error.iter().fold(failure, |failure, cause| failure.caused_by(cause))),
+        Err(error) => Ok((
+            config.brokers.iter().map(|broker| BrokerStatusRow::new(broker, None)).collect(),
+            Some(error),
+        )),
     }
+}
+
+fn check_all_ready(rows: &[BrokerStatusRow]) -> Result<(), CliError> {
+    rows.iter().find(|row| !row.is_ready).map_or(Ok(()), |row| {
+        Err(CliExitCode::Unhealthy
+            .with_message(format!("broker {} is not ready: `sequor check` says why", row.id)))
+    })
 }
 
 fn render(rows: &[BrokerStatusRow]) -> String {
@@ -120,7 +151,6 @@ fn render(rows: &[BrokerStatusRow]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use sequor_cli_common::exit_codes::CliExitCode;
     use sequor_client::protocol::{BrokerCounters, BrokerId, BrokerStatus, Member, Offset, StateHash};
 
     use super::*;

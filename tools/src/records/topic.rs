@@ -155,7 +155,7 @@ pub(crate) fn parse_stored_topic_name(text: &str) -> Result<String, String> {
     parse_topic_name(partition::stored_name(text))
 }
 
-fn parse_retention(text: &str) -> Result<TopicRetention, String> {
+pub(crate) fn parse_retention(text: &str) -> Result<TopicRetention, String> {
     match text {
         "log" => return Ok(TopicRetention::Log),
         "forever" => return Ok(TopicRetention::FOREVER),

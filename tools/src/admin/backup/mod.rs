@@ -3,11 +3,13 @@
 //! The backup is written to a temporary file, fsynced and then renamed, so an interrupted backup never replaces a good
 //! one.
 
+mod rotation;
 mod verify;
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
     io,
+    num::NonZeroUsize,
     os::{
         fd::AsFd,
         unix::fs::{MetadataExt as _, OpenOptionsExt as _},
@@ -40,6 +42,7 @@ use sequor_client::{
 use serde::Serialize;
 use tokio::{io::AsyncWriteExt as _, time::timeout};
 
+use self::rotation::{BackupRotation, parse_interval_s};
 use crate::local_cluster::bench::progress_bar;
 
 /// Suffix of the temporary file.
@@ -66,6 +69,7 @@ Exit code 4: the cluster is unreachable.
 
 Examples:
   sequor backup /backups/monday.sequor
+  sequor backup /backups --keep 7 --every 24h
   set -o pipefail; sequor backup - | gzip > monday.sequor.gz
   sequor backup monday.sequor -o json | jq .end_offset
   sequor backup verify monday.sequor")]
@@ -76,6 +80,16 @@ pub(crate) struct BackupArgs {
     /// File to write. `-` writes to standard output.
     #[arg(required = true)]
     file: Option<PathBuf>,
+
+    /// Treat FILE as a directory: add a backup that is named after the time and the cluster, and then delete all but
+    /// the newest N backups of this cluster.
+    #[arg(long, value_name = "N")]
+    keep: Option<NonZeroUsize>,
+
+    /// Keep running, and take one backup in each such interval. Intervals of 24h start at midnight UTC. A failed backup
+    /// is logged and retried.
+    #[arg(long = "every", value_name = "TIME", requires = "keep", value_parser = parse_interval_s)]
+    interval_s: Option<i64>,
 
     /// Output format of the summary.
     #[arg(short, long, default_value = "table")]
@@ -110,6 +124,14 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
         return Err(CliExitCode::Usage.with_message(
             "a backup cannot be written to a URL: pipe `sequor backup -` into the upload command of your storage",
         ));
+    }
+
+    if let Some(keep) = args.keep {
+        let rotation = BackupRotation::new(file, keep, args.output, global)?;
+        return match args.interval_s {
+            Some(interval_s) => rotation.run_schedule(interval_s).await,
+            None => rotation.back_up().await,
+        };
     }
 
     let client = connection::connect(global).await?;
@@ -175,11 +197,19 @@ async fn back_up_to_file(client: &Client, path: &Path) -> Result<(BackupMetadata
 
     let mut partial = path.as_os_str().to_owned();
     partial.push(PARTIAL_SUFFIX);
-    let partial = PathBuf::from(partial);
-    write_via_temp_file(client, &partial, path).await.map_err(|failed| {
+    write_atomically(client, Path::new(&partial), path).await
+}
+
+/// Writes a backup to `partial`, and renames that to `path`.
+async fn write_atomically(
+    client: &Client,
+    partial: &Path,
+    path: &Path,
+) -> Result<(BackupMetadata, u64), CliError> {
+    write_via_temp_file(client, partial, path).await.map_err(|failed| {
         if !matches!(failed, WriteBackupError::Busy | WriteBackupError::UnsafePath(_)) {
             // Remove the incomplete backup file.
-            let _best_effort = fs::remove_file(&partial);
+            let _best_effort = fs::remove_file(partial);
         }
         failed.into_failure(path)
     })

@@ -448,7 +448,7 @@ fn check_panics_and_checkpoint(id: u64, health: &BrokerHealth) -> impl Iterator<
 /// Reports a broker that is starved of CPU.
 fn cpu_starvation_finding(id: u64, delay_ms: u64) -> Finding {
     let message = format!("broker {id} is starved of CPU: it repeatedly waits for about {delay_ms} ms");
-    let advice = "raise its CPU limit, or move other programs off its machine; see docs/operations.md";
+    let advice = "raise its CPU limit, or move other programs off its machine; see docs/failures.md";
     Finding::new(Severity::Warning, message, advice)
 }
 
@@ -501,7 +501,7 @@ fn check_readiness(
         BrokerReadiness::Full(lacking) => (
             format!("the log of broker {id} cannot grow: {}", lacking.exhaustion_message()),
             "writes need a leader and a quorum with space. Free some with `sequor trim`, or see \
-             docs/operations.md"
+             docs/failures.md"
                 .to_owned(),
         ),
     };

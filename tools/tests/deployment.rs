@@ -1,0 +1,109 @@
+//! The options on which the systemd units, the Compose file and the Helm chart rely.
+
+use std::{collections::BTreeSet, fs, path::Path, process::Stdio};
+
+use crate::{
+    append_and_tail::KillOnDrop,
+    cluster::{Cluster, exit_code_of, stderr_of, wait_for},
+};
+
+fn file_names(dir: &Path) -> BTreeSet<String> {
+    fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+#[test]
+fn unusable_retention_is_rejected_before_the_broker_bootstraps() {
+    let cluster = Cluster::create("127.0.0.1");
+    for (retention, keep_hours, expected) in [
+        ("", "", "choose forever"),
+        ("6m", "", "whole hours"),
+        ("30d,900PB", "", "needs a volume of at least"),
+        ("forever", "24", "would delete records"),
+    ] {
+        let mut serve = cluster.command(&["serve", "--retention", retention]);
+        serve.env("SEQUOR_CONFIG", cluster.path("made/broker-1.toml"));
+        serve.env("SEQUOR_BOOTSTRAP_DIR", cluster.path("made/broker-1"));
+        serve.env("SEQUOR_DATA", cluster.path("data")).env("SEQUOR_KEEP_HOURS", keep_hours);
+        let output = serve.output().unwrap();
+        assert!(exit_code_of(&output) == 2 && stderr_of(&output).contains(expected), "{output:?}");
+        assert!(!cluster.path("data").exists());
+    }
+}
+
+#[test]
+fn rotation_deletes_only_the_oldest_backups_of_the_same_cluster() {
+    let mut cluster = Cluster::start();
+    let dir = cluster.path("backups");
+    fs::create_dir(&dir).unwrap();
+    let backup = ["backup", dir.to_str().unwrap(), "--keep", "2"];
+    cluster.run_ok(&backup);
+    let first = file_names(&dir).pop_first().unwrap();
+    fs::remove_file(dir.join(&first)).unwrap();
+
+    let suffix = first.split_once('-').unwrap().1;
+    let oldest = format!("20010101T000000Z-{suffix}");
+    let kept = [
+        format!("20020101T000000Z-{suffix}"),
+        format!("20000101T000000Z-{}.backup", "0".repeat(32)),
+        format!("pinned-{suffix}"),
+    ];
+    for name in kept.iter().chain([&oldest]) {
+        fs::write(dir.join(name), "").unwrap();
+    }
+    let before = file_names(&dir);
+
+    cluster.kill_all();
+    assert!(!cluster.command(&backup).args(["--request-timeout", "1s"]).output().unwrap().status.success());
+    assert_eq!(file_names(&dir), before, "a failed backup deletes nothing");
+
+    (0..3).for_each(|broker| cluster.launch(broker));
+    cluster.wait_for_leader();
+    cluster.run_ok(&backup);
+    let after = file_names(&dir);
+    assert_eq!(Vec::from_iter(before.difference(&after)), [&oldest]);
+    let newest = dir.join(after.difference(&before).next().unwrap());
+    cluster.run_ok(&["backup", "verify", newest.to_str().unwrap()]);
+}
+
+#[test]
+fn scheduled_backups_continue_after_a_failure() {
+    let mut cluster = Cluster::create("127.0.0.1");
+    let dir = cluster.path("backups");
+    fs::create_dir(&dir).unwrap();
+    let log = cluster.path("backup.log");
+    let mut command = cluster.command(&["backup", "--keep", "1", "--every", "1s", "--request-timeout", "2s"]);
+    command.arg(&dir).stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap());
+    let _schedule = KillOnDrop(command.spawn().unwrap());
+    wait_for("a failure", || fs::read_to_string(&log).unwrap().find("will be retried"));
+
+    (0..3).for_each(|broker| cluster.launch(broker));
+    let oldest = || file_names(&dir).into_iter().find(|name| !name.starts_with("next"));
+    let first = wait_for("a backup", oldest);
+    wait_for("the next backup to replace it", || oldest().filter(|name| *name != first));
+}
+
+#[test]
+fn status_waits_until_every_broker_is_ready() {
+    let mut cluster = Cluster::start();
+    let follower = (cluster.wait_for_leader() + 1) % 3;
+    cluster.kill(follower);
+    assert_eq!(exit_code_of(&cluster.run(&["status", "--wait", "0s"])), 5);
+
+    cluster.launch(follower);
+    let table = String::from_utf8(cluster.run_ok(&["status", "--wait", "1min"])).unwrap();
+    assert!(!table.contains("unreachable"), "{table}");
+}
+
+#[test]
+fn connect_variable_replaces_the_addresses_of_the_context_file() {
+    let cluster = Cluster::start();
+    let status = cluster.status();
+    let context = cluster.path("made/context.toml");
+    fs::write(&context, fs::read_to_string(&context).unwrap().replace("127.0.0.1", "sequor.invalid"))
+        .unwrap();
+
+    let put =
+        |address| cluster.command(&["kv", "put", "a", "b"]).env("SEQUOR_CONNECT", address).output().unwrap();
+    assert_eq!(exit_code_of(&put(status[2]["address"].as_str().unwrap())), 0);
+    assert_eq!(exit_code_of(&put("no port")), 2);
+}
