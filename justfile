@@ -40,12 +40,11 @@ scripts:
 dependencies:
     target/tools/bin/cargo-deny --locked check licenses bans sources
 
-# Validate the deployment manifests, the alerts and the workflows
+# Validate the Compose file, the alerts and the workflows
 [group('lint')]
 manifests:
     target/tools/bin/python -c 'import sys, yaml; [list(yaml.safe_load_all(open(file))) for file in sys.argv[1:]]' \
         docs/monitoring/alerts.yml tools/package/compose.yaml
-    target/tools/bin/kubernetes-validate --strict --kubernetes-version 1.33 tools/package/kubernetes*.yaml
     GOBIN=$PWD/target/tools/bin go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
     target/tools/bin/actionlint .github/workflows/*.yml
 
@@ -181,6 +180,16 @@ crates: build
 [group('slow')]
 semver *baseline:
     tools/scripts/semver.sh {{ baseline }}
+
+# Run docs/kubernetes.md with Helm and a control plane, and the pods as processes. Needs root and micromamba
+[group('slow')]
+chart: build
+    benches/system/deployment/run.py chart {{ programs }}
+
+# Run docs/containers.md with Docker Compose, and the services as processes. Needs root and micromamba
+[group('slow')]
+compose: build
+    benches/system/deployment/run.py compose {{ programs }}
 
 # Run programs that were written for etcd
 [group('slow')]

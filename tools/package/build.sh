@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Builds all release artefacts for x86_64 and aarch64: static binaries, Debian packages, a container image and wheels.
+# The Helm chart and the Compose file are the same for both.
 #
 #     tools/package/build.sh                      # builds HEAD into target/package/out
 #     tools/package/build.sh v0.1.0               # builds a tag; also checks its version and the dependency advisories
@@ -13,6 +14,7 @@ cd "$(dirname "$0")/../.."
 
 RUST=1.95.0
 ZIG=0.17.1 ZIGBUILD=0.24.1 DEB=3.8.0 DENY=0.20.2 MATURIN=1.17.0 AUDITWHEEL=6.8.2 PATCHELF=0.17.2.4 WHEEL=0.45.1
+declare -A DEBIAN_ARCH=([x86_64]=amd64 [aarch64]=arm64)
 
 revision=HEAD twice='' arches=(x86_64 aarch64)
 while [ $# -gt 0 ]; do
@@ -84,6 +86,12 @@ wheels() (
     done
 )
 
+# Prints a reproducible, compressed archive. The arguments are those of tar.
+archive() {
+    tar --create --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner --format=gnu "$@" |
+        gzip -9n
+}
+
 # Builds the commit in directory $1, and puts the artefacts into $2.
 build() {
     local directory=$1 out=$2 source=$1/source
@@ -100,6 +108,10 @@ build() {
     version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$source/Cargo.toml" | head -n 1)
     grep -qx "version = \"$version\"" "$source/client/python/Cargo.toml" ||
         { echo "client/python/Cargo.toml does not have version $version"; return 1; }
+    grep -qx "version: $version" "$source/tools/package/chart/Chart.yaml" ||
+        { echo "tools/package/chart/Chart.yaml does not have version $version"; return 1; }
+    grep -qF "sequor:$version}" "$source/tools/package/compose.yaml" ||
+        { echo "tools/package/compose.yaml does not have version $version"; return 1; }
     if [ "$directory" = "$home" ] && git show-ref --quiet --verify "refs/tags/$revision"; then
         check_release "$version"
     fi
@@ -130,19 +142,22 @@ build() {
         target=$arch-unknown-linux-musl
         rm -f "${made:?}"/bin/*
         install -m 755 "$directory/target/$target/release/sequor" "$made/bin"
-        (cd "$source" && cargo deb --quiet --locked --no-build --no-strip -p sequor --target "$target" --output "$out")
+        # For dpkg, only `~` sorts a pre-release before its release. The file is named like the other artefacts.
+        (cd "$source" && cargo deb --quiet --locked --no-build --no-strip -p sequor --target "$target" \
+            --deb-version "${version/-/\~}-1" --output "$out/sequor_${version}_${DEBIAN_ARCH[$arch]}.deb")
 
         local name=sequor-$version-$arch-linux
         rm -rf "${directory:?}/$name"
         mkdir "$directory/$name"
         cp -R "$made"/{bin/*,man,completions,LICENSES} "$source"/{README.md,CHANGELOG.md} "$directory/$name"
-        tar -C "$directory" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner --format=gnu \
-            -c "$name" | gzip -9n > "$out/$name.tar.gz"
+        archive -C "$directory" "$name" > "$out/$name.tar.gz"
         rm -r "${directory:?}/$name"
         "$source/tools/package/image.py" --version "$version" --arch "$arch" --revision "$commit" \
             --output "$out/sequor-$version-$arch-image.tar" "$made"/bin/* "$made/LICENSES"
         CARGO_TARGET_DIR=$directory/target RUSTFLAGS="${flags[*]}" wheels "$source" "$out" "$arch"
     done
+    archive -C "$source/tools/package" --transform 's/^chart/sequor/' chart > "$out/sequor-$version-chart.tgz"
+    cp "$source/tools/package/compose.yaml" "$out"
     (cd "$out" && sha256sum -- * > SHA256SUMS)
 }
 

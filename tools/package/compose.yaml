@@ -1,53 +1,96 @@
-# Three brokers on one machine, for evaluation and development:
-#
-#     sequor certs init cluster --listen broker-1:7400,broker-2:7400,broker-3:7400
-#     docker compose up --detach
-#     docker compose run --rm sequor status
-#
-# For clients outside the containers, publish the port of any broker: `ports: ["7400:7400/udp", "7400:7400/tcp"]`.
-#
-# The brokers share one disk, and fail together with the machine. For three machines, see docs/install.md.
+# Three brokers, a gateway and scheduled backups on one Linux machine. docs/containers.md has the commands, and the
+# variables of `.env`. Each container mounts only its own key. No Compose command deletes the data.
 name: sequor
 
-x-program: &program
-  image: sequor:0.1.0
-  # The keys in `cluster` belong to the user who created them. Root with only DAC_OVERRIDE can read them.
-  user: "0:0"
+x-service: &service
+  image: ${SEQUOR_IMAGE:-sequor:0.1.0-rc.1}
+  user: ${SEQUOR_USER:?set it in .env to the UID:GID that owns the directory prod}
+  init: true
+  read_only: true
   cap_drop: [ALL]
-  cap_add: [DAC_OVERRIDE]
   security_opt: ["no-new-privileges:true"]
-
-x-broker: &broker
-  <<: *program
   restart: unless-stopped
   stop_grace_period: 30s
-  ulimits: { nofile: 1048576 }
+
+x-broker: &broker
+  <<: *service
+  command:
+    - serve
+    - --config=/etc/sequor/broker.toml
+    - --retention=${SEQUOR_RETENTION:?set it in .env to forever, an age such as 30d, a size such as 20GB, or 30d,20GB}
+  environment:
+    SEQUOR_DATA: /var/lib/sequor
+    SEQUOR_TLS_CERT: /etc/sequor/broker.pem
+    SEQUOR_TLS_KEY: /etc/sequor/broker.key
+    SEQUOR_HTTP: 0.0.0.0:7480
+
+# A missing source is an error. By default, Docker would create an empty directory.
+x-directory: &directory { type: bind, bind: { create_host_path: false } }
+x-file: &file { <<: *directory, read_only: true }
+x-ca-peers: &ca-peers { <<: *file, source: ./prod/ca-peers.pem, target: /etc/sequor/ca-peers.pem }
+x-ca-clients: &ca-clients { <<: *file, source: ./prod/ca-clients.pem, target: /etc/sequor/ca-clients.pem }
 
 services:
   broker-1:
     <<: *broker
-    command: [serve, --config, /etc/sequor/broker-1.toml, --bootstrap-dir, /etc/sequor/broker-1]
-    environment: { SEQUOR_DATA: /var/lib/sequor/data }
-    volumes: ["./cluster:/etc/sequor:ro", "broker-1:/var/lib/sequor"]
+    ports: ["${SEQUOR_PUBLISH:-127.0.0.1}:7401:7400/udp", "${SEQUOR_PUBLISH:-127.0.0.1}:7401:7400/tcp"]
+    volumes:
+      - { <<: *directory, source: "./prod/broker-${SEQUOR_BROKER_1:-1}", target: /var/lib/sequor }
+      - { <<: *file, source: "./prod/broker-${SEQUOR_BROKER_1:-1}.toml", target: /etc/sequor/broker.toml }
+      - { <<: *file, source: "./prod/broker-${SEQUOR_BROKER_1:-1}.pem", target: /etc/sequor/broker.pem }
+      - { <<: *file, source: "./prod/broker-${SEQUOR_BROKER_1:-1}.key", target: /etc/sequor/broker.key }
+      - *ca-peers
+      - *ca-clients
+
   broker-2:
     <<: *broker
-    command: [serve, --config, /etc/sequor/broker-2.toml, --bootstrap-dir, /etc/sequor/broker-2]
-    environment: { SEQUOR_DATA: /var/lib/sequor/data }
-    volumes: ["./cluster:/etc/sequor:ro", "broker-2:/var/lib/sequor"]
+    ports: ["${SEQUOR_PUBLISH:-127.0.0.1}:7402:7400/udp", "${SEQUOR_PUBLISH:-127.0.0.1}:7402:7400/tcp"]
+    volumes:
+      - { <<: *directory, source: "./prod/broker-${SEQUOR_BROKER_2:-2}", target: /var/lib/sequor }
+      - { <<: *file, source: "./prod/broker-${SEQUOR_BROKER_2:-2}.toml", target: /etc/sequor/broker.toml }
+      - { <<: *file, source: "./prod/broker-${SEQUOR_BROKER_2:-2}.pem", target: /etc/sequor/broker.pem }
+      - { <<: *file, source: "./prod/broker-${SEQUOR_BROKER_2:-2}.key", target: /etc/sequor/broker.key }
+      - *ca-peers
+      - *ca-clients
+
   broker-3:
     <<: *broker
-    command: [serve, --config, /etc/sequor/broker-3.toml, --bootstrap-dir, /etc/sequor/broker-3]
-    environment: { SEQUOR_DATA: /var/lib/sequor/data }
-    volumes: ["./cluster:/etc/sequor:ro", "broker-3:/var/lib/sequor"]
+    ports: ["${SEQUOR_PUBLISH:-127.0.0.1}:7403:7400/udp", "${SEQUOR_PUBLISH:-127.0.0.1}:7403:7400/tcp"]
+    volumes:
+      - { <<: *directory, source: "./prod/broker-${SEQUOR_BROKER_3:-3}", target: /var/lib/sequor }
+      - { <<: *file, source: "./prod/broker-${SEQUOR_BROKER_3:-3}.toml", target: /etc/sequor/broker.toml }
+      - { <<: *file, source: "./prod/broker-${SEQUOR_BROKER_3:-3}.pem", target: /etc/sequor/broker.pem }
+      - { <<: *file, source: "./prod/broker-${SEQUOR_BROKER_3:-3}.key", target: /etc/sequor/broker.key }
+      - *ca-peers
+      - *ca-clients
 
-  # A client: `docker compose run --rm sequor tail`.
-  sequor:
-    <<: *program
-    profiles: [client]
-    environment: { SEQUOR_CONTEXT: /etc/sequor/context.toml }
-    volumes: ["./cluster:/etc/sequor:ro"]
+  gateway:
+    <<: *service
+    command:
+      - gateway
+      - --listen=0.0.0.0:4437
+      - --advertise=https://${SEQUOR_GATEWAY_HOST:-localhost}:4437
+      - --kafka-listen=0.0.0.0:9092
+      - --kafka-advertise=${SEQUOR_GATEWAY_HOST:-localhost}:9092
+      - --tls-cert=/etc/sequor/gateway/tls.pem
+      - --tls-key=/etc/sequor/gateway/tls.key
+      - --bearer-tokens=/etc/sequor/gateway/tokens
+    environment: { SEQUOR_CONTEXT: /etc/sequor/gateway.toml }
+    ports: ["${SEQUOR_PUBLISH:-127.0.0.1}:4437:4437", "${SEQUOR_PUBLISH:-127.0.0.1}:9092:9092"]
+    volumes:
+      - { <<: *file, source: ./gateway, target: /etc/sequor/gateway }
+      - { <<: *file, source: ./prod/gateway.toml, target: /etc/sequor/gateway.toml }
+      - { <<: *file, source: ./prod/gateway.pem, target: /etc/sequor/gateway.pem }
+      - { <<: *file, source: ./prod/gateway.key, target: /etc/sequor/gateway.key }
+      - *ca-peers
 
-volumes:
-  broker-1:
-  broker-2:
-  broker-3:
+  backup:
+    <<: *service
+    command: [backup, /var/backups/sequor, "--every=${SEQUOR_BACKUP_EVERY:-24h}", "--keep=${SEQUOR_BACKUP_KEEP:-7}"]
+    environment: { SEQUOR_CONTEXT: /etc/sequor/backup.toml }
+    volumes:
+      - { <<: *directory, source: ./backups, target: /var/backups/sequor }
+      - { <<: *file, source: ./prod/backup.toml, target: /etc/sequor/backup.toml }
+      - { <<: *file, source: ./prod/backup.pem, target: /etc/sequor/backup.pem }
+      - { <<: *file, source: ./prod/backup.key, target: /etc/sequor/backup.key }
+      - *ca-peers

@@ -1,30 +1,62 @@
 #!/usr/bin/env bash
-# Runs an image with compose.yaml, kills a broker, and gives all brokers new addresses. Requires Docker with Compose.
+# Runs the commands of docs/containers.md, and checks the results with a Kafka client. Requires Docker with Compose,
+# kcat, curl and openssl, and the ports of compose.yaml. `just compose` runs it without a Docker engine.
 #
-#     tools/package/try-compose.sh target/package/out/sequor-0.1.0-x86_64-image.tar
+#     tools/package/try-compose.sh target/package/out
+#
+# Without a release directory, the script uses the `sequor` on the PATH, and an image that is already loaded.
 set -euo pipefail
 here=$(realpath "$(dirname "$0")")
-[ $# = 1 ] || { sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$0" >&2; exit 2; }
-docker load --input "$1"
+docs=$here/../../docs
+source "$here/trial.sh"
 
 scratch=$(mktemp -d)
+cp "${1:-$here}/compose.yaml" "$scratch"
+if [ $# = 1 ]; then
+    docker load --input "$1"/sequor-*-"$HOSTTYPE"-image.tar
+    tar -xzf "$1"/sequor-*-"$HOSTTYPE"-linux.tar.gz -C "$scratch" --strip-components 1
+    PATH=$scratch:$PATH
+fi
 cd "$scratch"
-trap 'docker compose down --volumes --remove-orphans > log 2>&1 || cat log; rm -rf "$scratch"' EXIT
-export COMPOSE_PROJECT_NAME=sequor-try-$$
-# Some container engines cannot raise this limit.
-sed "s/nofile: [0-9]*/nofile: $(ulimit -Hn)/" "$here/compose.yaml" > compose.yaml
-client() { docker compose run --rm --no-TTY sequor --request-timeout 60s "$@"; }
+export COMPOSE_PROJECT_NAME=sequor-try-$$ SEQUOR_BACKUP_EVERY=5s
+trap 'docker compose down; rm -rf "$scratch"' EXIT
 
-docker run --rm --user 0:0 --volume "$PWD:/made" sequor:0.1.0 \
-    certs init /made/cluster --listen broker-1:7400,broker-2:7400,broker-3:7400
-docker compose up --detach
-seq 5 | client append --producer import/1
-docker compose kill --signal KILL broker-2
-seq 10 | client append --producer import/1
-docker compose down
-docker compose up --detach broker-3
-docker compose up --detach
-seq 10 | client append --producer import/1
-[ "$(client tail --from start)" = "$(seq 10)" ]
-client check
-echo "the log has each line exactly once"
+# The service broker-$1 loses the data of broker $2.
+lose_data() {
+    docker compose kill "broker-$1"
+    rm -r "prod/broker-$2"
+}
+
+SEQUOR_USER=1:1 fails_with SEQUOR_RETENTION docker compose config
+follow containers 'Start the cluster'
+wait_for curl --fail --cacert gateway/tls.pem https://localhost:4437/readyz
+follow containers 'Connect a Kafka client'
+
+section "an upgrade stops at the first broker that is not ready"
+start_writer
+SEQUOR_RETENTION=900TB fails_with 'broker 1 is not ready' bash -c "$(commands containers Upgrade | sed s/1min/10s/)"
+add_order 2
+docker compose up --detach broker-1
+sed -i s/30d,20GB/forever/ .env
+follow containers Upgrade
+
+lose_data 2 2
+follow containers 'Replace a lost data directory'
+require_brokers 1 3 4
+stop_writer
+sequor member transfer 1
+add_order 3
+
+lose_data 2 4
+lose_data 3 3
+follow containers 'Recover from quorum loss' 'Switch to the new cluster'
+wait_for gateway_is_up
+add_order 4
+
+wait_for_backup ls backups
+for n in 1 2 3; do lose_data $n $n; done
+follow containers 'Restore a backup' 'Switch to the new cluster'
+follow operations 'Resume after a restore'
+wait_for gateway_is_up
+add_order 5
+section "upgraded, replaced, recovered and restored: the topic has each order once"

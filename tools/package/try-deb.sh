@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Installs a release on three machines, upgrades them under write load, and removes it, with the verbatim commands of
-# docs/install.md. Checks that no record is lost, and that only the data remains.
+# Runs the commands of docs/install.md and docs/operations.md with a release: installs three brokers, a gateway with TLS
+# and backups, upgrades them under write load, replaces a disk, recovers from quorum loss, restores, and removes them.
 #
 #     tools/package/build.sh --arch x86_64 && sudo tools/package/try-deb.sh target/package/out
 #
 # The machines are clean Debian containers, each with systemd, sshd and its own network namespace. Requires root,
-# debootstrap and systemd-nspawn (Debian: debootstrap, systemd-container). Takes two minutes, and
-# leaves nothing running.
+# debootstrap and systemd-nspawn (Debian: debootstrap, systemd-container). Leaves nothing running.
 set -euo pipefail
 if [ -z "${SEQUOR_TRY-}" ]; then
     SEQUOR_TRY=1 exec unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "$@"
@@ -16,13 +15,11 @@ release=$(realpath "$1")
 cd "$(dirname "$0")/../.."
 home=$PWD/target/package/try
 debian=$PWD/target/package/debian
-version=$(basename "$release"/sequor-*-x86_64-linux.tar.gz -x86_64-linux.tar.gz)
-version=${version#sequor-}
-next=$version.1
 
-if [ ! -e "$debian/etc/os-release" ]; then
-    rm -rf "$debian.new"
-    debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,openssh-server,openssh-client \
+if [ ! -e "$debian/usr/bin/kcat" ]; then
+    rm -rf "$debian" "$debian.new"
+    mkdir -p "$debian.new"
+    debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,openssh-server,openssh-client,openssl,curl,kcat \
         bookworm "$debian.new" > "$debian.log"
     mv "$debian.new" "$debian"
 fi
@@ -71,69 +68,15 @@ for n in 1 2 3; do
         > "$home/db$n/console" 2>&1 < /dev/null &
 done
 
-# Runs a script on the operator's machine, in the release directory.
-own() {
-    timeout 300 "${nspawn[@]}" --console=pipe --machine=own --directory="$home/own/system" \
-        --bind="$home/release:/release" --chdir=/release /bin/bash -euo pipefail -c "$1" < /dev/null
-}
-
-# Prints the first shell block below heading $1 in docs/install.md.
-commands() {
-    awk -v heading="## $1" \
-        '$0 == heading { found = 1 } found && /^```$/ { exit } block { print } found && /^```sh$/ { block = 1 }' \
-        docs/install.md | sed "s/0\.1\.1/$next/g; s/0\.1\.0/$version/g"
-}
-
-files() {
-    own "ssh root@db1 \"find / -xdev -not -path '/tmp/*' -not -path '/var/cache/*' -not -path '/var/log/*' -not -path \
-        '/var/lib/apt/*'\"" | sort > "$home/files-$1"
-}
-
-section() { printf '\n== %s\n' "$*"; }
-
 # --- the operator's steps
 
 cp "$release"/* "$home/release"
 # The next version is the same package with a higher version number.
-dpkg-deb --raw-extract "$release/sequor_$version-1_amd64.deb" "$home/next"
-sed -i "s/^Version: .*/Version: $next-1/" "$home/next/DEBIAN/control"
-dpkg-deb --root-owner-group --build "$home/next" "$home/release/sequor_$next-1_amd64.deb" > /dev/null
+dpkg-deb --raw-extract "$release"/sequor_*_amd64.deb "$home/next"
+sed -i '/^Version: /s/$/+next/' "$home/next/DEBIAN/control"
+dpkg-deb --root-owner-group -Znone --build "$home/next" "$home/release/new.deb" > /dev/null
 
-section "starting three machines"
-own 'for n in 1 2 3; do
-         for try in {1..300}; do ssh root@db$n true 2> /dev/null && break; sleep 0.2; done
-         ssh root@db$n systemctl is-active ssh
-     done'
-files before
-
-section "$(commands 'Three machines in ten commands' | wc -l) commands of docs/install.md"
-own "set -x; $(commands 'Three machines in ten commands')"
-
-section "upgrade under write load"
-own "export PATH=\$PWD/sequor-$version-x86_64-linux:\$PATH
-     (set +x; i=0; while [ ! -e upgraded ]; do echo \$((++i)); sleep 0.005; done) | tee sent |
-         sequor --context prod/context.toml append --producer writer &
-     writer=\$!
-     set -x
-     $(commands Upgrade)
-     touch upgraded
-     wait \$writer
-     for n in 1 2 3; do ssh root@db\$n dpkg-query --show sequor; done | tee versions
-     test \$(grep -c $next-1 versions) = 3
-     sequor tail --producer writer --from start > found
-     cmp sent found
-     wc -l found
-     test \$(wc -l < found) -gt 1000"
-
-section "removal"
-own 'set -x
-     for n in 1 2 3; do ssh root@db$n apt-get purge --yes sequor; done'
-files after
-left=$(comm -13 "$home"/files-{before,after})
-echo "$left"
-if grep -vE '^/(etc|var/lib)/sequor(/|$)' <<< "$left"; then
-    echo "these files were left behind, and are not data"
-    exit 1
-fi
-"$home/release/sequor-$version-x86_64-linux/sequor" wal verify "$home"/db?/system/var/lib/sequor/broker-?
-section "installed, upgraded and removed: no record was lost, and only the data remains"
+timeout 1200 "${nspawn[@]}" --console=pipe --machine=own --directory="$home/own/system" --bind-ro="$PWD:/source" \
+    --bind="$home/release:/release" --chdir=/release /source/tools/package/try-deb-operator.sh < /dev/null
+"$home"/release/sequor-*-x86_64-linux/sequor wal verify "$home"/db?/system/var/lib/sequor/broker-?
+echo "installed, upgraded, replaced, recovered, restored and removed: only the data remains"

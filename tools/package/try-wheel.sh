@@ -15,6 +15,7 @@ cd "$(dirname "$0")/../.."
 debian=$PWD/target/package/debian-with-python
 if [ ! -e "$debian/etc/os-release" ]; then
     rm -rf "$debian.new"
+    mkdir -p "$debian.new"
     debootstrap --variant=minbase --include=python3,python3-venv bookworm "$debian.new" > "$debian.log"
     mv "$debian.new" "$debian"
 fi
@@ -43,7 +44,7 @@ cd /srv/try
 if command -v cargo cc; then exit 1; fi
 python3 -m venv python
 export PATH=$PWD/python/bin:$PATH
-pip install --no-index --find-links /mnt pysequor
+pip install --pre --no-index --find-links /mnt pysequor
 sequor dev --detach --listen 127.0.0.1:27400
 pysequor kv put config/word invoice
 python shop.py "order 50" || [ $? = 137 ]

@@ -251,17 +251,24 @@ fn as_pid_1_the_broker_reaps_orphans_and_stops_on_sigterm() {
 }
 
 #[test]
-fn packaged_systemd_unit_is_valid() {
+fn packaged_systemd_units_are_valid() {
     let dir = tempfile::tempdir().unwrap();
-    let unit = dir.path().join("sequor@1.service");
-    let text = include_str!("../package/sequor@.service");
-    fs::write(&unit, text.replace("/usr/bin/sequor", env!("CARGO_BIN_EXE_sequor"))).unwrap();
+    let units = [
+        ("sequor@1.service", include_str!("../package/systemd/sequor@.service")),
+        ("sequor-backup.service", include_str!("../package/systemd/sequor-backup.service")),
+        ("sequor-gateway.service", include_str!("../package/systemd/sequor-gateway.service")),
+    ]
+    .map(|(name, text)| {
+        let unit = dir.path().join(name);
+        fs::write(&unit, text.replace("/usr/bin/sequor", env!("CARGO_BIN_EXE_sequor"))).unwrap();
+        unit
+    });
 
-    match Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&unit).output() {
+    match Command::new("systemd-analyze").args(["verify", "--man=no"]).args(units).output() {
         Err(absent) => mark_skipped(&format!("systemd-analyze: {absent}")),
         Ok(verified) => {
             let messages = String::from_utf8_lossy(&verified.stderr);
-            let own = messages.lines().filter(|line| line.contains("sequor@1"));
+            let own = messages.lines().filter(|line| line.contains("sequor"));
             assert_eq!(own.collect::<Vec<_>>(), Vec::<&str>::new(), "{verified:?}");
         }
     }

@@ -28,7 +28,7 @@ Sample = collections.namedtuple("Sample", "windows level promised is_in_transfer
 
 
 def disk_bound(promised_bytes, staged_bytes, checkpoint_bytes, is_held):
-    """Returns the bytes that the formula in docs/operations.md allows. Transfers can double the log."""
+    """Returns the bytes that the formula in docs/storage.md allows. Transfers can double the log."""
     bound = 1.25 * KEEP_BYTES + 8 * SEGMENT_BYTES + 3 * (promised_bytes + staged_bytes) + 16 * checkpoint_bytes
     bound += KEEP_BYTES / 5 + SEGMENT_BYTES + 12 * staged_bytes
     return 2 * bound if is_held else bound

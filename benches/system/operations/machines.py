@@ -65,8 +65,9 @@ def wait_until_healthy():
 
 def start_cluster():
     shell("""sequor certs init prod --listen db1:7400,db2:7400,db3:7400
+        echo SEQUOR_RETENTION=forever > broker.env
         for n in 1 2 3; do
-            scp -r prod/broker-$n* prod/ca-*.pem root@db$n:/etc/sequor
+            scp -r broker.env prod/broker-$n* prod/ca-*.pem root@db$n:/etc/sequor
             ssh root@db$n systemctl enable --now --no-block sequor@$n
         done""")
     os.environ["SEQUOR_CONTEXT"] = "prod/context.toml"
@@ -88,7 +89,7 @@ def _create_workstation():
         ip address add 10.0.0.100/24 dev lan""")
     Path("/etc/hosts").unlink(missing_ok=True)
     Path("/etc/hosts").write_text("".join(f"10.0.0.{n} db{n} db{n}.example.org\n" for n in MACHINES))
-    shutil.copy(REPOSITORY / "tools/package/sequor@.service", "/etc")
+    shutil.copy(REPOSITORY / "tools/package/systemd/sequor@.service", "/etc")
     for script in HERE.glob("substitutes/*"):
         shutil.copy(script, f"/run/bin/{script.stem}")
     os.symlink(sys.executable, "/run/bin/python3")

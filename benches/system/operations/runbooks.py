@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs every `sh` block of docs/operations.md as it is written, and checks the result as a client.
+"""Runs the `sh` blocks of docs/operations.md as they are written, and checks the result as a client.
 
     benches/system/operations/runbooks.py [--only SCENARIO] PROGRAMS
 
@@ -16,6 +16,7 @@ from machines import (BROKERS, REPOSITORY, add_build, brokers, journal, require_
 
 FENCING_TOKEN = "sequor lock database -- printenv SEQUOR_FENCING_TOKEN"
 PAYOUT = "sequor once payout/2026-12 -- sh -c 'echo paid >> payouts'"
+AFTER_RESTORE = "Switch to the new cluster", "Gapless ids and tasks after a restore", "Resume after a restore"
 
 
 def read_runbooks():
@@ -27,7 +28,8 @@ def read_runbooks():
 
 RUNBOOKS = read_runbooks()
 scenarios = {}
-covered_headings = set()
+# These runbooks need the other services of the package, so tools/package/try-deb.sh runs them.
+covered_headings = {"Fetch the latest scheduled backup", "Reconnect the gateway, the backups and the clients"}
 
 
 def scenario(*headings):
@@ -71,7 +73,16 @@ def change_members(transfer, move, add, remove):
     require_broker_4_replaces_broker_2()
 
 
-@scenario("Replace a machine or a disk")
+@scenario("Stop a broker (graceful shutdown)", "Replace a failed disk")
+def replace_disk(restart, replace):
+    append_up_to(100)
+    shell(restart)
+    lose_machine(2)
+    shell(replace)
+    require_broker_4_replaces_broker_2()
+
+
+@scenario("Replace a machine")
 def replace_machine(replace):
     append_up_to(100)
     lose_machine(2)
@@ -79,14 +90,14 @@ def replace_machine(replace):
     require_broker_4_replaces_broker_2()
 
 
-def require_recovery(resume, old_token):
+def require_recovery(old_token, switch, record_lost_work, resume):
     """The old cluster has allocated 18 invoice numbers and 1,000 user ids, and has made the payout."""
-    os.environ["SEQUOR_CONTEXT"] = "restored/context.toml"
+    shell(switch)
     require(int(shell(FENCING_TOKEN)) > old_token, "a fencing token was issued again")
     require_error("sequor ids allocate users", "paused")
-    os.environ["SEQUOR_CONTEXT"] = "prod/context.toml"
+    shell(record_lost_work)
     shell(resume)
-    os.environ["SEQUOR_CONTEXT"] = "restored/context.toml"
+    shell("sequor recovery finish")
     require_output("sequor ids allocate invoice", 18)
     require_output("sequor ids allocate users", 1_000_001)
     require_output(f"{PAYOUT}; cat payouts", "paid")
@@ -102,15 +113,15 @@ def do_lost_work():
     return int(shell(FENCING_TOKEN))
 
 
-@scenario("Disk space and retention", "Backups", "Restore", "Resume after a restore")
-def restore_trimmed_log(trim, backup, restore, resume):
+@scenario("Disk space and retention", "Backups", "Restore", *AFTER_RESTORE)
+def restore_trimmed_log(trim, backup, restore, *after_restore):
     do_known_work()
     append_up_to(1_000_002)
     shell(trim)
     shell(backup)
     old_token = do_lost_work()
     shell(restore)
-    require_recovery(resume, old_token)
+    require_recovery(old_token, *after_restore)
     require_output("sequor tail --from start", "1000001\n1000002")
 
 
@@ -125,8 +136,8 @@ def restore_to_a_point(restore):
     require_records(4711)
 
 
-@scenario("Recover from quorum loss", "Resume after a restore")
-def recover_from_quorum_loss(recover, resume):
+@scenario("Recover from quorum loss", *AFTER_RESTORE)
+def recover_from_quorum_loss(recover, *after_restore):
     shell("sequor member transfer 1")
     do_known_work()
     append_up_to(100)
@@ -136,7 +147,7 @@ def recover_from_quorum_loss(recover, resume):
     lose_machine(2)
     lose_machine(3)
     shell(recover)
-    require_recovery(resume, old_token)
+    require_recovery(old_token, *after_restore)
     append_up_to(200)
     require_records(200)
 

@@ -154,7 +154,7 @@ def require_old_build_refuses(level):
     require_error("old restore finalized refused", "use sequor")
     require(not Path("refused").exists(), "the refused restore has left a directory")
 
-    shell("new member add prod db4:7400; scp -r prod/member-4/* root@db4:/etc/sequor")
+    shell("new member add prod db4:7400; scp -r broker.env prod/member-4/* root@db4:/etc/sequor")
     require_error("ssh root@db4 systemctl start sequor@4", "not running")
     require("use sequor" in journal(4).splitlines()[-1], "a joining old build does not name the version that it needs")
     restart_with(4, "new")

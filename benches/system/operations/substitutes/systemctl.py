@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """systemctl VERB [--now] [--no-block] sequor@N: runs the shipped unit, without its sandbox and without restarts."""
-import contextlib, fcntl, os, pwd, select, signal, socket, subprocess, sys
+import contextlib, fcntl, os, pwd, select, signal, socket, string, subprocess, sys
 from pathlib import Path
 
 VERB, UNIT = sys.argv[1], sys.argv[-1]
@@ -25,9 +25,11 @@ def spawn():
     os.chown(state, user.pw_uid, user.pw_gid)
     run_hooks("ExecStartPre")
     variables = dict(item.split("=") for line in settings("Environment") for item in line.split())
+    variables |= dict(line.split("=") for line in Path(settings("EnvironmentFile")[0].lstrip("-")).read_text().split())
     variables |= {"NOTIFY_SOCKET": f"@{UNIT}", "SEQUOR_LOG_FORMAT": "text"}
     identity = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []} if user.pw_uid else {}
-    command = settings("ExecStart")[0].replace("/usr/bin", str(Path.home() / "bin")).split()
+    command = string.Template(*settings("ExecStart")).substitute(variables)
+    command = command.replace("/usr/bin", str(Path.home() / "bin")).split()
     return subprocess.Popen(command, env=variables, cwd="/", umask=int(*settings("UMask"), 8), **identity)
 
 
@@ -56,6 +58,9 @@ def start():
     os.close(writer)
     return bool(os.read(reader, 1) and ("--no-block" in sys.argv or os.read(reader, 1)))
 
+
+if "*" in UNIT:
+    sys.exit(any(subprocess.call([*sys.argv[:-1], file.stem]) for file in Path.home().glob(PID_FILE.name)))
 
 with open(PID_FILE, "a") as lock:
     pid = PID_FILE.read_text()
