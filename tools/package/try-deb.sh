@@ -78,5 +78,5 @@ dpkg-deb --root-owner-group -Znone --build "$home/next" "$home/release/new.deb" 
 
 timeout 1200 "${nspawn[@]}" --console=pipe --machine=own --directory="$home/own/system" --bind-ro="$PWD:/source" \
     --bind="$home/release:/release" --chdir=/release /source/tools/package/try-deb-operator.sh < /dev/null
-"$home"/release/sequor-*-x86_64-linux/sequor wal verify "$home"/db?/system/var/lib/sequor/broker-?
+"$home/next/usr/bin/sequor" wal verify "$home"/db?/system/var/lib/sequor/broker-?
 echo "installed, upgraded, replaced, recovered, restored and removed: only the data remains"
