@@ -186,7 +186,7 @@ impl KnownBrokers {
     }
 
     /// Returns the reports of the brokers that respond in time, by broker id.
-    pub(crate) async fn fetch_status_reports(
+    pub async fn fetch_status_reports(
         &self,
         client: &Client,
         timeout: Duration,

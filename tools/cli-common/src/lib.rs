@@ -16,6 +16,7 @@ mod open_file_limit;
 pub mod process_lifecycle;
 pub mod record_json;
 pub mod record_search;
+pub mod reports;
 pub mod schedules;
 pub mod signals;
 pub mod slow_operation_notice;

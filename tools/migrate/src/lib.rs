@@ -9,7 +9,7 @@
 //! | `target_database/` | the database being migrated, and its history table |
 //! | `reconcile_with_database.rs` | reconciles the cluster's record of a database with its history table |
 //! | `lock_wait.rs` | waits for the migration lock, and reports long waits |
-//! | `options.rs`, `progress_messages.rs` | the flags that the commands share; progress output |
+//! | `options.rs` | the flags that the commands share |
 //! | `new_script.rs`, `publish_scripts.rs`, `up.rs`, `down.rs`, `mark_applied.rs`, `status.rs` | the commands |
 //!
 //! The cluster stores the scripts, their order (`sequor_migrate_state::Migrator`) and the lock. A connection pooler
@@ -25,7 +25,6 @@ mod new_script;
 mod options;
 mod placeholders;
 mod preflight;
-mod progress_messages;
 mod publish_scripts;
 mod reconcile_with_database;
 mod sql_splitter;

@@ -9,11 +9,10 @@ use sequor_cli_common::{
     connection,
     exit_codes::{CliExitCode, HasExitCode as _},
     process_lifecycle::print_progress,
+    reports::migrations::format_event,
 };
 use sequor_migrate_state::{MigrationRunner, Migrator, MigratorError};
 use tokio::time::sleep;
-
-use crate::progress_messages::format_event;
 
 /// The interval for polling the progress of another runner, and for checking whether old application instances have
 /// exited.

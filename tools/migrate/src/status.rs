@@ -4,6 +4,7 @@ use sequor_cli_common::{
     connection,
     exit_codes::CliError,
     global_flags::{GlobalArgs, OutputFormat},
+    reports::migrations::format_event,
     terminal::{
         buffered_stdout::BufferedStdout,
         humanize::format_timestamp,
@@ -16,7 +17,6 @@ use serde::Serialize;
 
 use crate::{
     options::{DatabaseArgs, MigrationSetArgs, parse_script_name},
-    progress_messages::format_event,
     target_database::TargetDatabase,
     up::{nothing_published_error, script_position},
 };

@@ -1,16 +1,17 @@
 //! `sequor topic`: creates, lists, describes, alters, trims and deletes topics.
 
-use std::{num::NonZeroU32, time::Duration};
+use std::num::NonZeroU32;
 
 use bytesize::ByteSize;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_number},
+    reports::topics::TopicSummary,
     terminal::{
         buffered_stdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
-        humanize::{self, format_ungrouped_count},
+        humanize::format_ungrouped_count,
         sanitize::sanitize,
     },
 };
@@ -20,7 +21,7 @@ use sequor_client::{
 };
 
 use super::{
-    topic_report::{TopicSummary, describe_topic, list_topics},
+    topic_report::{describe_topic, fetch_summary, list_topics},
     trim::UnprocessedArgs,
 };
 
@@ -186,26 +187,6 @@ pub(crate) fn parse_retention(text: &str) -> Result<TopicRetention, String> {
     Ok(TopicRetention::Own { age_ms, bytes })
 }
 
-pub(crate) fn format_retention(retention: TopicRetention) -> String {
-    let age =
-        retention.age_limit_ms().map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
-
-    // Print a size in the kind of unit in which it was given.
-    let size = |bytes: u64| {
-        if bytes.is_multiple_of(1000) {
-            ByteSize(bytes).display().si().to_string()
-        } else {
-            humanize::format_bytes(bytes)
-        }
-    };
-    let limits: Vec<_> = age.into_iter().chain(retention.size_limit_bytes().map(size)).collect();
-    match retention {
-        TopicRetention::Log => "log".to_owned(),
-        _ if limits.is_empty() => "forever".to_owned(),
-        _ => limits.join(", "),
-    }
-}
-
 pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let work = async {
@@ -231,7 +212,7 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
                 Ok(())
             }
             TopicCommand::Alter { name, retention: Some(retention), yes, .. } => {
-                let topic = TopicSummary::fetch(&client, &name).await?;
+                let topic = fetch_summary(&client, &name).await?;
                 if !yes && ![TopicRetention::FOREVER, topic.retention()].contains(&retention) {
                     return Err(confirmation_required_error(
                         "altered: the new retention may remove some of",
@@ -245,7 +226,7 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
                 buffered_stdout::print(&format!("{}\n", unprocessed.report_trim_result(trimmed)?))
             }
             TopicCommand::Delete { name, yes } => {
-                let topic = TopicSummary::fetch(&client, &name).await?;
+                let topic = fetch_summary(&client, &name).await?;
                 if !yes {
                     return Err(confirmation_required_error("deleted: that would remove", &topic));
                 }
@@ -281,6 +262,8 @@ pub(crate) async fn find_topic(client: &Client, name: &str) -> Result<TopicInfo,
 
 #[cfg(test)]
 mod tests {
+    use sequor_cli_common::reports::topics::format_retention;
+
     use super::*;
 
     #[test]

@@ -1,10 +1,9 @@
 //! The output of `sequor topic list` and `sequor topic describe`.
 
-use std::collections::BTreeMap;
-
 use sequor_cli_common::{
     exit_codes::CliError,
     global_flags::OutputFormat,
+    reports::topics::{TopicJson, TopicSummary},
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         humanize::{self, format_timestamp, format_ungrouped_count},
@@ -13,94 +12,32 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    Client, Offset, TopicErasure, TopicInfo, TopicRetention,
-    protocol::{SUBTOPIC_SEPARATOR, parent_or_own_name},
+    CallError, Client, Offset, TopicErasure, TopicInfo, TopicRetention,
+    protocol::{SUBTOPIC_SEPARATOR, TopicError},
 };
 use serde::Serialize;
-
-use super::topic::{find_topic, format_retention};
 
 const COLUMNS: [&str; 8] =
     ["name", "partitions", "first offset", "end offset", "records", "size", "retention", "last write"];
 
-/// A whole topic, or one partition.
-#[derive(Debug)]
-pub(super) struct TopicSummary {
-    pub(super) name: String,
-    /// Never empty.
-    partitions: Vec<TopicInfo>,
+pub(super) async fn fetch_summary(client: &Client, name: &str) -> Result<TopicSummary, CallError> {
+    let found = TopicSummary::fetch(client, name).await?;
+    found.ok_or_else(|| CallError::Rejected(TopicError::NotFound.into_rejection(name)))
 }
 
-/// The JSON output for a topic. The offsets are null if it has several partitions.
-#[derive(Debug, Serialize)]
-struct TopicJson<'a> {
-    name: &'a str,
-    id: u64,
-    partitions: usize,
-    first_offset: Option<u64>,
-    end_offset: Option<u64>,
-    records: u64,
-    bytes: u64,
-    retention: String,
-    retention_ms: Option<u64>,
-    retention_bytes: Option<u64>,
-    last_write_ms: Option<u64>,
-}
-
-impl From<TopicInfo> for TopicSummary {
-    fn from(partition: TopicInfo) -> Self {
-        Self { name: partition.display_name(), partitions: vec![partition] }
-    }
-}
-
-impl TopicSummary {
-    pub(super) async fn fetch(client: &Client, name: &str) -> Result<Self, CliError> {
-        let partitions = client.topics().partitions(name).await?;
-        if partitions.is_empty() || name.contains(SUBTOPIC_SEPARATOR) {
-            return Ok(find_topic(client, name).await?.into());
-        }
-        Ok(Self { name: name.to_owned(), partitions })
-    }
-
-    pub(super) fn retention(&self) -> TopicRetention {
-        self.partitions[0].retention
-    }
-
-    pub(super) fn record_count(&self) -> u64 {
-        self.partitions.iter().map(TopicInfo::record_count).sum()
-    }
-
-    fn to_json(&self) -> TopicJson<'_> {
-        let only = self.partitions.first().filter(|_| self.partitions.len() == 1);
-        TopicJson {
-            name: &self.name,
-            id: self.partitions[0].id.0,
-            partitions: self.partitions.len(),
-            first_offset: only.map(|it| it.first.0),
-            end_offset: only.map(|it| it.end.0),
-            records: self.record_count(),
-            bytes: self.partitions.iter().map(|it| it.bytes).sum(),
-            retention: format_retention(self.retention()),
-            retention_ms: self.retention().age_limit_ms(),
-            retention_bytes: self.retention().size_limit_bytes(),
-            last_write_ms: self.partitions.iter().filter_map(|it| it.last_write_ms).max(),
-        }
-    }
-
-    fn to_row(&self) -> [String; 8] {
-        let topic = self.to_json();
-        let offset = |offset: Option<u64>| offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
-        [
-            sanitize(topic.name),
-            topic.partitions.to_string(),
-            offset(topic.first_offset),
-            offset(topic.end_offset),
-            topic.records.to_string(),
-            humanize::format_bytes(topic.bytes),
-            topic.retention,
-            topic.last_write_ms.map_or_else(|| "-".to_owned(), |ms| format_timestamp(ms.cast_signed())),
-        ]
-    }
+fn to_row(topic: &TopicSummary) -> [String; 8] {
+    let topic = topic.to_json();
+    let offset = |offset: Option<u64>| offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
+    [
+        sanitize(topic.name),
+        topic.partitions.to_string(),
+        offset(topic.first_offset),
+        offset(topic.end_offset),
+        topic.records.to_string(),
+        humanize::format_bytes(topic.bytes),
+        topic.retention,
+        topic.last_write_ms.map_or_else(|| "-".to_owned(), |ms| format_timestamp(ms.cast_signed())),
+    ]
 }
 
 /// The name is the last column, so that a long one does not widen every row.
@@ -111,7 +48,7 @@ fn move_name_column_last<T>(mut columns: [T; 8]) -> [T; 8] {
 
 fn render_table(topics: &[TopicSummary]) -> String {
     let mut table = Table::new(move_name_column_last(COLUMNS));
-    topics.iter().for_each(|topic| table.add_row(RowStyle::Plain, move_name_column_last(topic.to_row())));
+    topics.iter().for_each(|topic| table.add_row(RowStyle::Plain, move_name_column_last(to_row(topic))));
     table.render_text(0..5)
 }
 
@@ -121,11 +58,7 @@ pub(super) async fn list_topics(client: &Client, prefix: &str, format: OutputFor
         let partitions = client.topics().partitions(name).await?.into_iter().map(TopicSummary::from);
         partitions.filter(|it| it.name == name || it.name.starts_with(prefix)).collect()
     } else {
-        let mut by_name = BTreeMap::<_, Vec<_>>::new();
-        for partition in client.topics().list(prefix).await? {
-            by_name.entry(parent_or_own_name(&partition.name).to_owned()).or_default().push(partition);
-        }
-        by_name.into_iter().map(|(name, partitions)| TopicSummary { name, partitions }).collect()
+        TopicSummary::from_listing(client.topics().list(prefix).await?)
     };
 
     let mut output = BufferedStdout::new();
@@ -198,7 +131,7 @@ pub(super) async fn describe_topic(
     name: &str,
     format: OutputFormat,
 ) -> Result<(), CliError> {
-    let topic = TopicSummary::fetch(client, name).await?;
+    let topic = fetch_summary(client, name).await?;
     let mut erasure = TopicErasure::Done;
     for partition in &topic.partitions {
         erasure = erasure.max(client.topics().erasure(&partition.name).await?);
@@ -234,7 +167,7 @@ pub(super) async fn describe_topic(
             });
             let lines = COLUMNS
                 .into_iter()
-                .zip(topic.to_row())
+                .zip(to_row(&topic))
                 .chain(compaction)
                 .chain([("erasure", sentence)])
                 .chain(delay);

@@ -4,6 +4,7 @@ use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_number},
+    reports::transactions::{describe_owner, state_name},
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
@@ -12,9 +13,7 @@ use sequor_cli_common::{
         table::{RowStyle, Table},
     },
 };
-use sequor_client::{
-    Client, TransactionError, TransactionId, TransactionInfo, TransactionOwner, stored::ReservedKey,
-};
+use sequor_client::{Client, TransactionId, TransactionInfo};
 use serde::Serialize;
 
 /// Maximum number of topics in a row of the table.
@@ -91,27 +90,6 @@ pub(crate) async fn run(args: TransactionArgs, global: &GlobalArgs) -> Result<()
         cluster_wait_notice::with_outage_notices(client, WaitNoticeDelay::Interactive, work).await
     })
     .await
-}
-
-/// Returns the kind and the name of a transaction's owner. The name may have control characters.
-pub(crate) fn describe_owner(transaction: &TransactionInfo) -> String {
-    match (&transaction.owner, &transaction.producer_name) {
-        (TransactionOwner::Producer(_), Some(name)) => format!("producer {name}"),
-        (TransactionOwner::Producer(id), None) => format!("producer #{id}"),
-        (TransactionOwner::Key(key), _) => match ReservedKey::parse(key) {
-            Some(ReservedKey { namespace, name, .. }) => format!("{namespace} {name}"),
-            None => format!("key {}", String::from_utf8_lossy(key)),
-        },
-    }
-}
-
-fn state_name(failure: Option<TransactionError>) -> &'static str {
-    match failure {
-        None => "open",
-        Some(TransactionError::Expired { .. }) => "expired",
-        Some(TransactionError::TooLarge { .. } | TransactionError::TooManyRuns) => "too large",
-        Some(_) => "aborted",
-    }
 }
 
 async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {

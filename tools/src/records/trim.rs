@@ -13,6 +13,7 @@ use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, parse_number},
+    reports::log_pins::pin_holder_name_and_advice,
     terminal::{
         buffered_stdout::BufferedStdout,
         cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, print_wait_notice},
@@ -25,7 +26,7 @@ use sequor_client::{
 };
 use tokio::time::sleep;
 
-use crate::admin::check::{self, disk_space::pin_holder_name_and_advice};
+use crate::admin::check;
 
 /// Interval between polls of the brokers.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -8,6 +8,7 @@ use sequor_cli_common::{
         ScheduleRow, TruncatedRowList,
     },
     cluster_status::raft_role_name,
+    reports::topics::format_retention,
     terminal::{
         humanize::{
             self, format_coarse_ms, format_coarse_size, format_count_with_noun, format_thousands,
@@ -20,7 +21,6 @@ use sequor_cli_common::{
 use sequor_client::protocol::{ProducerInfo, RaftRole, TopicInfo};
 
 use super::log_activity::LogActivity;
-use crate::records::topic::format_retention;
 
 /// Maximum number of characters of a name in a table. The detail view shows the whole name.
 const NAME_CHARACTERS_MAX: usize = 28;

@@ -150,6 +150,17 @@ impl Migrator {
         Self { client: client.clone(), name: name.into().trim_ascii().to_owned() }
     }
 
+    /// Returns the sorted names of the migration sets that start with `prefix`, and to which a script was published.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
+    pub async fn list_names(client: &Client, prefix: &str) -> Result<Vec<String>, KvError> {
+        let counters = RangeQuery::new(NEXT_RANK.range_for_name_prefix(prefix)).keys_only();
+        let items = client.kv().all(counters).await?.page.items;
+        Ok(items.iter().filter_map(|item| Some(NEXT_RANK.parse(&item.key)?.0.to_owned())).collect())
+    }
+
     /// Returns the name of the migration set.
     #[must_use]
     pub fn name(&self) -> &str {

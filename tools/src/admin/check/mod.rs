@@ -7,7 +7,7 @@
 
 mod backups;
 mod connections;
-pub(crate) mod disk_space;
+mod disk_space;
 mod extensions;
 mod finding;
 mod groups;

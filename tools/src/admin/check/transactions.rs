@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sequor_cli_common::{
     exit_codes::CliError,
+    reports::transactions::describe_owner,
     terminal::humanize::{format_bytes, format_coarse_ms},
 };
 use sequor_client::{
@@ -12,7 +13,6 @@ use sequor_client::{
 };
 
 use super::finding::{Finding, Severity, usage_severity};
-use crate::records::transaction::describe_owner;
 
 /// Reports the transactions that have been open for `age_max`, and a number of transactions near the limit.
 pub(super) async fn check_transactions(client: &Client, age_max: Duration) -> Result<Vec<Finding>, CliError> {

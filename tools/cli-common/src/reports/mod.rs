@@ -1,0 +1,6 @@
+//! Descriptions of the cluster's objects that the commands and the web UI share.
+
+pub mod log_pins;
+pub mod migrations;
+pub mod topics;
+pub mod transactions;
