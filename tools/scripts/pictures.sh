@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
-# Regenerates the README's pictures in docs/images. Look at them before you commit them.
+# Regenerates the pictures in docs/images. Look at them before you commit them.
 #
-#     tools/scripts/pictures.sh target/release              # the directory with `sequor` (feature `gateway`)
-#     tools/scripts/pictures.sh target/release failover     # only one picture: `failover` or `throughput`
+#     tools/scripts/pictures.sh target/release              # the directory with `sequor` (feature `full`)
+#     tools/scripts/pictures.sh target/release failover     # only one picture: `failover`, `storage` or `throughput`
 #
-# `failover` needs pngquant, and what tools/gateway/browser/with-cluster.sh lists.
+# `failover` and `storage` need pngquant, and what tools/gateway/browser/with-cluster.sh lists.
 # `throughput` needs a release build and an idle machine.
 set -euo pipefail
-programs=$(realpath "${1:?usage: tools/scripts/pictures.sh PROGRAMS [failover|throughput]}")
+programs=$(realpath "${1:?usage: tools/scripts/pictures.sh PROGRAMS [failover|storage|throughput]}")
 cd "$(dirname "$0")/../.."
 mkdir -p docs/images
 
-failover() {
+screenshot() {
     command -v pngquant > /dev/null || { echo "pngquant is not installed: install it, and try again" >&2; exit 1; }
-    tools/gateway/browser/with-cluster.sh "$programs" failover-picture.js docs/images
-    pngquant --force --strip --nofs --ext .png docs/images/failover.png
+    tools/gateway/browser/with-cluster.sh "$programs" "$1-picture.js" docs/images
+    pngquant --force --strip --nofs --ext .png "docs/images/$1.png"
 }
 
 throughput() {
@@ -25,7 +25,8 @@ throughput() {
 }
 
 case ${2:-} in
-    "") failover; throughput ;;
-    failover | throughput) "$2" ;;
-    *) echo "there is no picture \`$2\`: choose failover or throughput" >&2; exit 2 ;;
+    "") screenshot failover; screenshot storage; throughput ;;
+    failover | storage) screenshot "$2" ;;
+    throughput) throughput ;;
+    *) echo "there is no picture \`$2\`: choose failover, storage or throughput" >&2; exit 2 ;;
 esac

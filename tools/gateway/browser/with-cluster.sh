@@ -3,7 +3,7 @@
 #
 #     tools/gateway/browser/with-cluster.sh PROGRAMS SCRIPT [PICTURES]
 #
-# PROGRAMS is the directory with `sequor` (feature `gateway`). The script saves its screenshots in PICTURES.
+# PROGRAMS is the directory with `sequor` (feature `full`). The script saves its screenshots in PICTURES.
 #
 # Requires Node.js, Chromium in PATH or in SEQUOR_CHROMIUM, and the packages of package-lock.json from npm.
 set -euo pipefail
@@ -23,6 +23,7 @@ npm ci --prefix "$scratch" --no-audit --no-fund --loglevel error
 
 cd "$scratch"
 read -ra ports <<< "$(free_ports 4)"
-SEQUOR_GATEWAY_LISTEN=127.0.0.1:${ports[3]} sequor dev --detach --listen "127.0.0.1:${ports[0]}"
+SEQUOR_GATEWAY_LISTEN=127.0.0.1:${ports[3]} sequor dev --detach --listen "127.0.0.1:${ports[0]}" \
+    --set segment_bytes=8388608
 export PICTURES SEQUOR_CHROMIUM PAGE=http://127.0.0.1:${ports[3]}/
 command node --test-reporter=spec "$2"

@@ -95,7 +95,7 @@ async fn web_ui_shows_only_what_the_users_current_acl_allows() {
             assert!(!has_secret(&part), "{part}");
         }
         // "c2VjcmV0" is the `id` of the key "secret".
-        for path in ["/page/value?offset=0", "/page/value?key=c2VjcmV0&revision=1"] {
+        for path in ["/page/console?view=record&offset=0", "/page/value?key=c2VjcmV0&revision=1"] {
             let request = get(path).header("authorization", "Bearer 0123456789abcdef");
             assert_eq!(http.send(request, "").await.status, 403, "{path}");
         }
@@ -134,7 +134,8 @@ async fn web_ui_shows_the_latest_records_and_a_filter_finds_older_ones() {
     assert_eq!(offsets(&latest), Vec::from_iter(251..=300));
     assert_eq!([&latest[0]["sequence"], &latest[49]["sequence"]], [250, 299]);
     let expected = serde_json::json!([
-        { "offset": 0, "timestamp_ms": 7, "producer": "rare/1", "sequence": 0, "key": "k", "value": "a\\u{1b}b" }
+        { "offset": 0, "timestamp_ms": 7, "topic": null,
+            "producer": "rare/1", "sequence": 0, "key": "k", "value": "a\\u{1b}b" }
     ]);
     assert_eq!(some.read_until("/log/records", |_| true).await, expected);
     rare.append(Record::new("again")).await.unwrap();
@@ -169,31 +170,26 @@ async fn web_ui_lists_the_keys_with_a_prefix() {
 }
 
 #[test]
-async fn web_ui_serves_the_whole_value_of_a_record_and_of_each_revision_of_a_key() {
+async fn web_ui_serves_the_whole_value_of_each_revision_of_a_key() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start(&cluster);
     let http = Http::new();
     let client = Client::connect(&cluster.client_config()).await.unwrap();
-    let producer = client.producer("p").open().await.unwrap();
     let long = "x".repeat(5000);
     for value in ["first".to_owned(), format!("{long}\n\u{1b}")] {
-        drop(producer.send(Record::new(value.clone())).await.unwrap());
         client.kv().put("k", value).await.unwrap();
     }
 
-    producer.flush().await.unwrap();
     let get =
         async |query: &str| http.send(Request::get(format!("{}/page/value?{query}", gateway.url)), "").await;
     let history = client.kv().history("k", None, 0).await.unwrap().page.items;
     let [new, old] = [0, 1].map(|at| format!("key=aw&revision={}", history[at].modified.0));
     let escaped = format!("{long}\n\\u{{1b}}");
-    for (query, value) in [("offset=0", "first"), ("offset=1", &escaped), (&old, "first"), (&new, &escaped)] {
+    for (query, value) in [(&old, "first"), (&new, &escaped)] {
         assert_eq!(get(query).await.body, value, "{query}");
     }
 
-    for (query, status) in
-        [("offset=2", 404), ("key=aw&revision=999999", 404), ("offset=x", 400), ("key=aw", 400)]
-    {
+    for (query, status) in [("key=aw&revision=999999", 404), ("revision=1", 400), ("key=aw", 400)] {
         assert_eq!(get(query).await.status, status, "{query}");
     }
 }

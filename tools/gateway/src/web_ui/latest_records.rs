@@ -37,6 +37,7 @@ struct RecordRow {
     offset: u64,
     /// The time that the producer set, in milliseconds since the Unix epoch, or 0 if it set none.
     timestamp_ms: i64,
+    topic: Option<String>,
     producer: String,
     sequence: u64,
     key: Option<String>,
@@ -103,6 +104,7 @@ fn newest_record_rows(batch: &TailBatch) -> Vec<RecordRow> {
         .map(|(offset, record)| RecordRow {
             offset,
             timestamp_ms: record.timestamp,
+            topic: batch.batch.topic().map(str::to_owned),
             producer: printable_excerpt(batch.producer.as_bytes()),
             sequence: first_sequence + (offset - batch.first_offset.0),
             key: record.key.map(printable_excerpt),

@@ -1,4 +1,4 @@
-//! The web UI: a live view of the cluster, served at the gateway's address. `docs/monitoring.md` describes what it
+//! The web UI: a live view of the cluster, served at the gateway's address. `docs/web-ui.md` describes what it
 //! shows.
 //!
 //! | path | response | file |
@@ -6,8 +6,8 @@
 //! | `/`, `/page/…` | the static files in `web/`. They hold no cluster data and need no token | `static_files.rs` |
 //! | `GET /page/live` | an endless NDJSON stream: an overview every second, | `cluster_status_feed.rs` |
 //! | | and the selected records and keys whenever they change | `live_view.rs`, `latest_records.rs`, `key_browser.rs` |
-//! | `GET /page/value` | the whole value of one record or key | `full_value.rs` |
-//! | `GET /page/console` | one page of topics, groups or records, or one record | `console.rs` |
+//! | `GET /page/value` | the whole value of one key | `full_value.rs` |
+//! | `GET /page/console` | one page of a list, or one object, such as a topic or a record | `console/` |
 //! | `POST /page/press` | under `sequor dev` only: forwards a button press to it | `demo_actions.rs` |
 //!
 //! Each line is a full snapshot, so a slow browser simply skips some. All browser tabs of one user share the same reads
@@ -34,8 +34,12 @@ use axum::{
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use percent_encoding::percent_decode_str;
+use sequor_cli_common::exit_codes::{CliError, CliExitCode};
 use sequor_client::protocol::limits::{KEY_BYTES_MAX, NAME_BYTES_MAX};
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
 
 pub(crate) use self::{
     console::serve_console,
@@ -43,7 +47,10 @@ pub(crate) use self::{
     static_files::{is_static_file, serve_static_file},
 };
 use self::{
-    key_browser::KeysView, latest_records::RecordsView, live_view::publish_view, shared_feeds::SharedFeeds,
+    key_browser::KeysView,
+    latest_records::RecordsView,
+    live_view::{READ_TIMEOUT, publish_view},
+    shared_feeds::SharedFeeds,
 };
 use crate::server::{error_response::HttpError, response::ResponseBuilder, state::User};
 
@@ -122,6 +129,15 @@ impl WebUi {
             .with_header("x-accel-buffering", "no")
             .build(Body::from_stream(lines)))
     }
+}
+
+/// Awaits a read from the cluster. Fails with 403 if the viewer lacks an ACL rule, and otherwise with 503.
+async fn read_with_timeout<T>(read: impl Future<Output = Result<T, CliError>>) -> Result<T, HttpError> {
+    let result = timeout(READ_TIMEOUT, read).await;
+    result.map_err(|_| HttpError::unavailable("no response from a leader"))?.map_err(|error| match error {
+        CliError::Message { exit: CliExitCode::NotAllowed, .. } => HttpError::new(403, error.to_string()),
+        _ => HttpError::unavailable(error.to_string()),
+    })
 }
 
 /// Returns the value of a query parameter, or an empty string if it is absent.

@@ -5,11 +5,15 @@
 
 export const byId = (id) => document.getElementById(id);
 
-/** Creates an element with classes and children. Children that are false or null are skipped. */
+const escapeControls = (text) =>
+  text.replace(/(?![\n\t])[\p{Cc}\p{Bidi_Control}]/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
+
+/** Creates an element with classes and children. It skips false and null, and escapes control characters. */
 export function element(tag, classes, ...children) {
   const created = document.createElement(tag);
   if (classes) created.className = classes;
-  created.append(...children.flat().filter((child) => child !== false && child != null));
+  const present = children.flat().filter((child) => child !== false && child != null);
+  created.append(...present.map((child) => (typeof child === "string" ? escapeControls(child) : child)));
   return created;
 }
 
@@ -25,18 +29,25 @@ export function set(target, properties) {
 
 const rendered = new WeakMap();
 
-/** Replaces the children of `parent`, unless it already has equal ones. */
+/** Replaces the children of `parent`, unless it already has equal ones. A link or a button keeps the focus. */
 export function fill(parent, ...children) {
   const fresh = element("div", "", ...children);
   if (rendered.get(parent)?.isEqualNode(fresh)) return;
   rendered.set(parent, fresh.cloneNode(true));
+  const focused = parent.querySelector(":focus");
   parent.replaceChildren(...fresh.childNodes);
+  const candidates = focused ? [...parent.querySelectorAll(focused.localName)] : [];
+  candidates.find((candidate) => candidate.isEqualNode(focused))?.focus({ preventScroll: true });
 }
 
 /** Creates a table. A column is `[name, classes]`, and a row is `[classes, ...cells]`. */
 export function table(columns, rows) {
   const head = columns.map(([name, classes]) => element("th", classes, name));
-  const cell = (content, at) => element("td", columns[at][1], content);
+  const cell = (content, at) => {
+    const created = element("td", columns[at][1], content);
+    created.dataset.label = columns[at][0];
+    return created;
+  };
   const body = rows.map(([classes, ...cells]) => element("tr", classes, cells.map(cell)));
   return element("table", "", element("thead", "", element("tr", "", head)), element("tbody", "", body));
 }

@@ -19,6 +19,10 @@ export function formatTimestamp(ms) {
   return date.toDateString() === new Date().toDateString() ? formatTime(ms) : dateAndTime.format(ms);
 }
 
+/** Formats a record's timestamp in UTC, with its date and milliseconds. */
+export const formatExactTimestamp = (ms) =>
+  ms === 0 ? "–" : (new Date(ms).toJSON()?.replace("T", " ").replace("Z", " UTC") ?? String(ms));
+
 export const formatMs = (ms) => (ms == null ? "–" : `${ms < 10 ? ms.toFixed(1) : formatNumber(ms)} ms`);
 
 /** Formats milliseconds in the largest unit that gives at least 2. */
@@ -28,13 +32,16 @@ export function formatDuration(ms) {
   return `${Math.floor(ms / unit)} ${name}`;
 }
 
-/** Formats bytes in the largest unit that gives at least 10. */
+/** Formats bytes in the largest unit that gives at least 1. */
 export function formatBytes(bytes) {
   if (bytes == null) return "–";
-  const units = [[2 ** 40, "TiB"], [2 ** 30, "GiB"]];
-  const [unit, name] = units.find(([unit]) => bytes >= 10 * unit) ?? [2 ** 20, "MiB"];
-  return `${Math.floor(bytes / unit)} ${name}`;
+  const units = [[2 ** 40, "TiB"], [2 ** 30, "GiB"], [2 ** 20, "MiB"], [2 ** 10, "KiB"]];
+  const [unit, name] = units.find(([unit]) => bytes >= unit) ?? [1, "B"];
+  return `${(bytes / unit).toFixed(unit > 1 && bytes < 10 * unit ? 1 : 0)} ${name}`;
 }
+
+/** Separates the numbers of a retention from their units, as in `30days`. */
+export const formatRetention = (text) => text.replace(/(\d)([a-z])/g, "$1 $2");
 
 /** Formats a timestamp relative to now. */
 export const fromNow = (ms, nowMs) =>

@@ -36,9 +36,12 @@ export class Live {
     this.#connect();
   }
 
-  setFilters(changed) {
-    Object.assign(this.#filters, changed);
+  /** Reconnects if a filter has changed, and returns whether one has. */
+  setFilters(filters) {
+    if (Object.keys(filters).every((name) => filters[name] === this.#filters[name])) return false;
+    this.#filters = filters;
     this.#connect();
+    return true;
   }
 
   /** Sends a GET request to the gateway, with the bearer token. */

@@ -3,19 +3,17 @@
 import { showBrokers } from "./brokers.js";
 import { showPanel } from "./buttons.js";
 import { showCharts } from "./charts.js";
-import { resetConsole, startConsole } from "./console.js";
 import { byId, fill, set, withCode } from "./dom.js";
 import { showEvents } from "./events.js";
 import { formatTime } from "./format.js";
-import { onKey, showKeys } from "./keys.js";
+import { showKeys } from "./keys.js";
 import { showLists } from "./lists.js";
 import { Live } from "./live.js";
 import { showLog } from "./log.js";
-import { makeSectionsCollapsible } from "./sections.js";
+import { showCurrentPage, startNavigation } from "./navigation.js";
+import { closePanels, connectPanels } from "./panel.js";
+import { currentRoute } from "./url.js";
 import { onExpand } from "./values.js";
-
-/** Debounce delay between a keystroke and sending the filter. */
-const DEBOUNCE_MS = 300;
 
 const main = document.querySelector("main");
 const loginForm = byId("login");
@@ -52,10 +50,11 @@ const live = new Live({
     if (keys) showKeys(keys);
     if (log || keys) byId(log ? "records" : "keys").classList.remove("loading");
     if (!overview) return;
-    if (main.hidden) resetConsole();
+    const isFirst = main.hidden;
     lastUpdateMs = Date.now();
     set(loginForm, { hidden: true });
     set(main, { hidden: false, className: "" });
+    if (isFirst) navigate();
     showStatus(...clusterStatus(overview));
     showPanel(panel, overview);
     showBrokers(overview, panel);
@@ -69,6 +68,7 @@ const live = new Live({
     showStatus("bad", `${reason} ${stale}Reconnecting…`);
   },
   unauthorized(hadToken) {
+    closePanels();
     set(main, { hidden: true });
     set(loginForm, { hidden: false });
     showStatus("", "A bearer token is required.");
@@ -83,21 +83,19 @@ loginForm.addEventListener("submit", (event) => {
   loginForm.reset();
 });
 
-/** Hides the results of the previous filter until the next response, which can take seconds during an outage. */
-function onFilterInput(id, results, toFilters) {
-  let timer;
-  byId(id).addEventListener("input", ({ target }) => {
-    clearTimeout(timer);
-    timer = setTimeout(() => {
-      byId(results).classList.add("loading");
-      live.setFilters(toFilters(target.value.trim()));
-    }, DEBOUNCE_MS);
-  });
+function navigate() {
+  const { path, query } = currentRoute();
+  const { producer = "" } = path[0] === "log" ? query : {};
+  const { prefix = "", key = "" } = path[0] === "keys" ? query : {};
+  // The results of the previous filters are dimmed until the next response, which can take seconds during an outage.
+  if (live.setFilters({ producer, prefix, key })) {
+    for (const id of ["records", "keys"]) byId(id).classList.add("loading");
+  }
+  if (main.hidden) return;
+  showCurrentPage();
+  showLog();
 }
 
-onFilterInput("producer", "records", (producer) => ({ producer }));
-onFilterInput("prefix", "keys", (prefix) => ({ prefix, key: "" }));
-onKey((key) => live.setFilters({ key }));
 onExpand((parameters, signal) => live.get("page/value", parameters, signal));
-startConsole((parameters, signal) => live.get("page/console", parameters, signal));
-makeSectionsCollapsible();
+connectPanels((parameters, signal) => live.get("page/console", parameters, signal));
+startNavigation(navigate);

@@ -1,13 +1,14 @@
-// The details of one record. It has the fields that `sequor tail -o json` prints.
+// The page of one record. It has the fields that `sequor tail -o json` prints.
 
 import { element } from "./dom.js";
-import { formatNumber, formatTimestamp } from "./format.js";
+import { formatExactTimestamp, formatNumber } from "./format.js";
+import { panel } from "./panel.js";
+import { NO_SUCH_TOPIC } from "./records.js";
+import { pageUrl, topicPath } from "./url.js";
+import { card, facts, note, pager, topicLink } from "./widgets.js";
 
 /** Deeper levels get no further indentation, because it multiplies the size of a value. */
 const INDENTED_DEPTH_MAX = 16;
-
-const escapeControls = (text) =>
-  text.replace(/(?![\n\t])[\p{Cc}\p{Bidi_Control}]/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
 
 const decoded = (text, encoding) => (encoding ? `(binary, in base64) ${text}` : text);
 
@@ -31,18 +32,47 @@ function indented(text) {
   });
 }
 
-export function describeRecord(record) {
-  const { topic, key, value, headers = {} } = record;
-  const header = ([name, values]) => [values].flat().map((one) => decoded(`${name}: ${one}`, record.headers_encoding));
-  const fields = [
-    ["Log offset", formatNumber(record.log_offset ?? record.offset)],
-    ["Topic", topic ? `${topic}, offset ${formatNumber(record.topic_offset)}` : "–"],
-    ["Timestamp", `${formatTimestamp(record.timestamp)} (${record.timestamp})`],
-    ["Producer", `${record.producer}, sequence ${formatNumber(record.sequence)}`],
-    ["Key", key === null ? "–" : decoded(key, record.key_encoding)],
-    ["Headers", Object.entries(headers).flatMap(header).join("\n") || "–"],
+export function recordPage(_query, name, digits) {
+  const offset = Number(digits);
+  const path = topicPath(name);
+  const hasGaps = name.endsWith("*");
+  const render = ({ record, first, end }) => [
+    ...(record ? describeRecord(record) : [card("", note(describeAbsence(offset, first, end)))]),
+    pager("", {
+      Previous: !hasGaps && record && offset > first && pageUrl([...path, offset - 1]),
+      Next: !hasGaps && record && offset + 1 < end && pageUrl([...path, offset + 1]),
+      "Records from here": pageUrl(path, { offset }),
+    }),
   ];
-  const field = ([name, text]) => [element("dt", "", name), element("dd", "data", escapeControls(text))];
-  const text = record.value_encoding ? decoded(value, true) : indented(value ?? "(tombstone)");
-  return [element("dl", "", fields.flatMap(field)), element("pre", "data", escapeControls(text))];
+  return panel({ view: "record", name, offset: digits }, render, { once: true, missing: NO_SUCH_TOPIC });
+}
+
+function describeAbsence(offset, first, end) {
+  if (offset < first) return `This record was trimmed. The first offset is ${formatNumber(first)}.`;
+  if (offset >= end) return `This record does not exist yet. The end offset is ${formatNumber(end)}.`;
+  return "This record was removed, or belongs to another topic.";
+}
+
+function describeRecord(record) {
+  const { topic = false, key, value, headers = {} } = record;
+  const summary = facts({
+    Topic: topic && topicLink(topic),
+    "Topic offset": topic && formatNumber(record.topic_offset),
+    "Log offset": formatNumber(record.log_offset ?? record.offset),
+    Time: formatExactTimestamp(record.timestamp),
+    Producer: record.producer,
+    "Sequence number": formatNumber(record.sequence),
+  });
+  const header = ([name, values]) => [values].flat().map((one) => decoded(`${name}: ${one}`, record.headers_encoding));
+  const headerLines = Object.entries(headers).flatMap(header);
+  const textCard = (title, text) => card(title, element("pre", "data", text));
+  const metadata = [
+    key !== null && textCard("Key", decoded(key, record.key_encoding)),
+    headerLines.length > 0 && textCard("Headers", headerLines.join("\n")),
+  ];
+  return [
+    card("", summary),
+    element("div", "columns", metadata),
+    textCard("Value", record.value_encoding ? decoded(value, true) : indented(value ?? "(tombstone)")),
+  ];
 }
