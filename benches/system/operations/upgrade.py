@@ -195,7 +195,7 @@ def entries_that_only_the_old_build_admits():
 
     install(4, "new")
     shell("""new member add prod db4:7400
-        scp -r prod/member-4/* root@db4:/etc/sequor
+        scp -r broker.env prod/member-4/* root@db4:/etc/sequor
         ssh root@db4 systemctl start sequor@4
         new member promote 4
         new member transfer 4""")
