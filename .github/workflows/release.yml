@@ -46,7 +46,8 @@ jobs:
         command:
           - sudo tools/package/try-deb.sh out
           - sudo tools/package/try-wheel.sh out
-          - tools/package/try-emulated.sh out
+          - sudo tools/package/try-emulated.sh out
+          - tools/package/try-compose.sh out
           - tools/package/try-crates.sh out
     steps:
       - uses: actions/checkout@v4
@@ -54,7 +55,7 @@ jobs:
         with:
           name: release
           path: out
-      - run: sudo apt-get update && sudo apt-get install --yes PACKAGES
+      - run: sudo apt-get update && sudo apt-get install --yes debootstrap systemd-container qemu-user-static kcat
       - run: ${{ matrix.command }}
 
   draft:

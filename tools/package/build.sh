@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds all release artefacts for x86_64 and aarch64: static binaries, Debian packages, a container image and wheels.
-# The Helm chart and the Compose file are the same for both.
+# The crates, the book, the Helm chart and the Compose file are the same for both.
 #
 #     tools/package/build.sh                      # builds HEAD into target/package/out
 #     tools/package/build.sh v0.1.0               # builds a tag; also checks its version and the dependency advisories
@@ -115,6 +115,13 @@ build() {
     if [ "$directory" = "$home" ] && git show-ref --quiet --verify "refs/tags/$revision"; then
         check_release "$version"
     fi
+
+    # Cargo packages only a clean checkout. `try-crates.sh` builds the packages.
+    (cd "$source" && tools/package/published-crates.sh |
+        xargs cargo package --quiet --locked --no-verify --target-dir "$directory/target")
+    cp "$directory"/target/package/*-"$version".crate "$out"
+    "$source/tools/book/build.py" "$directory/sequor-$version-book"
+    archive -C "$directory" "sequor-$version-book" > "$out/sequor-$version-book.tar.gz"
 
     local flags=("--remap-path-prefix=$source=/sequor" "--remap-path-prefix=$directory/target=/target") registry
     for registry in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*; do

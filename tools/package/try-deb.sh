@@ -7,10 +7,6 @@
 # The machines are clean Debian containers, each with systemd, sshd and its own network namespace. Requires root,
 # debootstrap and systemd-nspawn (Debian: debootstrap, systemd-container). Leaves nothing running.
 set -euo pipefail
-if [ -z "${SEQUOR_TRY-}" ]; then
-    SEQUOR_TRY=1 exec unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "$@"
-fi
-
 release=$(realpath "$1")
 cd "$(dirname "$0")/../.."
 home=$PWD/target/package/try
@@ -22,6 +18,11 @@ if [ ! -e "$debian/usr/bin/kcat" ]; then
     debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,openssh-server,openssh-client,openssl,curl,kcat \
         bookworm "$debian.new" > "$debian.log"
     mv "$debian.new" "$debian"
+fi
+
+# The new network namespace cannot reach Debian's archive, so it comes after the download.
+if [ -z "${SEQUOR_TRY-}" ]; then
+    SEQUOR_TRY=1 exec unshare --mount --net --pid --fork --kill-child --mount-proc tools/package/try-deb.sh "$release"
 fi
 
 # --- the machines
