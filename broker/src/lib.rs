@@ -65,3 +65,7 @@ pub struct JobsDoctests;
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/ids.md")]
 pub struct IdsDoctests;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/tutorial.md")]
+pub struct TutorialDoctests;

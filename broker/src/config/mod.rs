@@ -4,35 +4,8 @@
 //! There are four sources. For each key, the first source that sets it wins: **flag, environment, file,
 //! default**.
 //!
-//! | key in the file | environment | default | meaning |
-//! |---|---|---|---|
-//! | `data` | `SEQUOR_DATA` | none, required | data directory, as created by `certs init` |
-//! | `listen` | `SEQUOR_LISTEN` | none, required | UDP and TCP address for clients and peers, `host:port` |
-//! | `tls.ca_peers` | `SEQUOR_TLS_CA_PEERS` | none, required | PEM: the CA that signs brokers |
-//! | `tls.ca_clients` | `SEQUOR_TLS_CA_CLIENTS` | none, required | PEM: the CA that signs clients |
-//! | `tls.cert` | `SEQUOR_TLS_CERT` | none, required | PEM: this broker's certificate, then its intermediates |
-//! | `tls.key` | `SEQUOR_TLS_KEY` | none, required | PEM: its private key |
-//! | `tick_ms` | `SEQUOR_TICK_MS` | 10 | resolution of the broker's timers |
-//! | `heartbeat_ms` | `SEQUOR_HEARTBEAT_MS` | 30 | interval between the leader's heartbeats |
-//! | `election_ms` | `SEQUOR_ELECTION_MS` | 150 | minimum election timeout; the maximum is twice that |
-//! | `commit_delay_ms` | `SEQUOR_COMMIT_DELAY_MS` | 3 | longest wait for more writes while many clients write |
-//! | `segment_bytes` | `SEQUOR_SEGMENT_BYTES` | 64 MiB | size of one log segment; less if `keep_bytes` is below 1 GiB |
-//! | `mtu` | `SEQUOR_MTU` | 6500 | largest UDP payload that path MTU discovery may probe, in bytes |
-//! | `congestion_control` | `SEQUOR_CONGESTION_CONTROL` | `cubic` | `bbr` is faster on long paths with random loss |
-//! | `connections_max` | `SEQUOR_CONNECTIONS_MAX` | 1000 | maximum connected clients; administrators get 8 more |
-//! | `http` | `SEQUOR_HTTP` | none: off | TCP `ip:port` of `/metrics`, `/livez` and `/readyz`; unauthenticated |
-//! | `checkpoint_entries` | `SEQUOR_CHECKPOINT_ENTRIES` | 100,000 | entries between checkpoints; bounds the replay |
-//! | `checkpoint_bytes_max` | `SEQUOR_CHECKPOINT_BYTES_MAX` | 512 MiB | size of the state at which writes stop |
-//! | `scrub_minutes` | `SEQUOR_SCRUB_MINUTES` | 1440 | interval between checksum scans of all data; 0: continuous |
-//! | `keep_bytes` | `SEQUOR_KEEP_BYTES` | all | trim records once the log is larger than this |
-//! | `keep_hours` | `SEQUOR_KEEP_HOURS` | all | trim records that are older than this |
-//!
-//! The leader trims according to its own `keep_bytes` and `keep_hours`, so set the same values on all brokers.
-//!
-//! A key's environment variable is `SEQUOR_` followed by the key in upper case, with `_` for `.`. A relative path in
-//! the file is relative to the directory of the file. A relative path in the environment or in a flag is relative to
-//! the working directory. In the file, write the top-level keys above `[tls]`, because TOML assigns everything below a
-//! table's header to that table.
+//! `docs/settings.md` lists the keys with their defaults and ranges. `tools/book/references.py` compares it with this
+//! file.
 //!
 //! Settings that affect the replicated state (the members and the limits) are not part of this per-broker
 //! configuration. They are in the initial cluster configuration and in the log, so a typo cannot make two brokers
