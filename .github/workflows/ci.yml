@@ -20,7 +20,9 @@ jobs:
       matrix:
         include:
           - name: lint
-            recipes: fmt links scripts dependencies manifests boundaries clippy rustdoc fuzz-targets other-builds
+            recipes: >-
+              fmt links references book scripts dependencies manifests boundaries clippy rustdoc
+              fuzz-targets other-builds
           - name: test
             recipes: test
           - name: simulation
