@@ -94,7 +94,6 @@ impl BackupDescription {
         let earliest =
             self.earliest_time_ms.map_or("the first write".into(), |ms| RestorePoint::Time(ms).to_string());
         let RequiredLevel { level, release } = RequiredLevel::new(self.feature_level);
-        let release = release.split_once('+').map_or(&*release, |(version, _build)| version);
         let rows = [
             ("cluster", self.cluster.clone()),
             ("taken", taken.to_string()),
