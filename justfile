@@ -191,6 +191,19 @@ chart: build
 compose: build
     benches/system/deployment/run.py compose {{ programs }}
 
+# Compile the program for macOS, and the client libraries for Windows
+[group('slow')]
+cross-check +systems='macos windows':
+    for system in {{ systems }}; do tools/scripts/cross-check.sh "$system" || exit; done
+
+# Run the code for macOS on Linux
+[group('slow')]
+portable $RUSTC_WORKSPACE_WRAPPER=(justfile_directory() / 'tools/scripts/portable.sh'):
+    for tests in real_disk:: in_process_cluster:: append_and_tail:: dev_cluster:: id_sequences:: gateway::web_ui::; do \
+        cargo test --locked --workspace --test tests "$tests" || exit; \
+    done
+    benches/system/portable.py {{ programs }}
+
 # Run programs that were written for etcd
 [group('slow')]
 etcd-programs: build

@@ -27,6 +27,8 @@ pub mod core;
 pub mod fuzz;
 #[cfg(feature = "io")]
 pub mod io;
+#[cfg(feature = "io")]
+mod platform;
 #[cfg(feature = "setup")]
 pub mod setup;
 #[cfg(feature = "testing")]

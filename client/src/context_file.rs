@@ -13,7 +13,10 @@ use std::path::{Path, PathBuf};
 
 use etcetera::BaseStrategy as _;
 
-use crate::config::{Config, ContextFileError};
+use crate::{
+    config::{Config, ContextFileError},
+    platform,
+};
 
 /// The path of the user's default context, relative to the configuration directory.
 const USER_CONTEXT_PATH: &str = "sequor/context.toml";
@@ -39,25 +42,15 @@ impl Config {
     /// # Errors
     ///
     /// Returns [`ContextFileError::NotFound`] if no candidate exists, and [`ContextFileError::ForeignOwner`] if the
-    /// file in the working directory belongs to another user.
+    /// file in the working directory belongs to another user. On Windows, the owner is not checked.
     pub fn locate(explicit: Option<&Path>) -> Result<PathBuf, ContextFileError> {
         let user = etcetera::choose_base_strategy().ok().map(|strategy| strategy.config_dir());
         let path = find_context_file(explicit, user.as_deref(), &|path| path.is_file())?;
-        #[cfg(unix)]
-        if explicit.is_none() && path == Path::new(Self::DEV) {
-            let owner = path.metadata().map_or(0, |file| std::os::unix::fs::MetadataExt::uid(&file));
-            if is_owned_by_other_user(owner, rustix::process::geteuid().as_raw()) {
-                return Err(ContextFileError::ForeignOwner { path });
-            }
+        if explicit.is_none() && path == Path::new(Self::DEV) && platform::has_foreign_owner(&path) {
+            return Err(ContextFileError::ForeignOwner { path });
         }
         Ok(path)
     }
-}
-
-/// Returns whether `owner` is neither root nor the current user.
-#[cfg(unix)]
-fn is_owned_by_other_user(owner: u32, own: u32) -> bool {
-    ![0, own].contains(&owner)
 }
 
 fn find_context_file(
@@ -96,12 +89,6 @@ mod tests {
             missing.contains("the context file b.toml from `--context` or SEQUOR_CONTEXT does not exist"),
             "{missing}"
         );
-    }
-
-    #[test]
-    fn root_and_the_user_are_trusted() {
-        assert!(!is_owned_by_other_user(1000, 1000) && !is_owned_by_other_user(0, 1000));
-        assert!(is_owned_by_other_user(1001, 1000) && is_owned_by_other_user(1000, 0));
     }
 
     #[test]

@@ -88,6 +88,8 @@ mod health;
 #[cfg(feature = "driver")]
 mod id_sequence;
 #[cfg(feature = "driver")]
+mod platform;
+#[cfg(feature = "driver")]
 pub mod recovery;
 #[cfg(feature = "driver")]
 mod stats;

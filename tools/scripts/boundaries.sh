@@ -27,3 +27,18 @@ for module in server log etcd kafka web_ui; do
         exit 1
     fi
 done
+
+# The sources of the libraries and of `sequor`. The lab and the test harness run only on Linux.
+sources=('*/src/*.rs' ':!benches' ':!tools/test-support')
+conditions='target_(os|family|vendor)|sequor_portable|cfg\w*!?\(.*\b(unix|windows)\b'
+interfaces='\bprocfs\w*::|\b(linux|macos|windows)::|"/(proc|sys)\b'
+except_platform=(':!*/src/platform.rs' ':!*/src/platform/*')
+if git grep --untracked -nP "$conditions|$interfaces" -- "${sources[@]}" "${except_platform[@]}"; then
+    echo "code for one operating system belongs in the crate's module \`platform\`" >&2
+    exit 1
+fi
+
+if git grep --untracked -nP '^[^/"]*((?<![.\w])f(data)?sync\(|\b(OFlags::|O_)D?SYNC\b)' -- "${sources[@]}"; then
+    echo "use File::sync_all or File::sync_data: on macOS, only they flush the disk's cache (F_FULLFSYNC)" >&2
+    exit 1
+fi

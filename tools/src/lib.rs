@@ -16,6 +16,7 @@
 //! |---|---|
 //! | `command_line/` | the list of commands, completions and the man pages |
 //! | `supervisor/` | child processes: a child and its descendants are terminated when its lock is lost |
+//! | `platform/` | the code that differs between Linux and macOS |
 //! | `bench_report/` | the pages and charts of benchmark reports |
 //! | `broker_errors.rs` | the exit codes for the errors of the broker and the WAL |
 //!
@@ -39,6 +40,7 @@ mod job;
 mod kv;
 pub mod local_cluster;
 mod locks;
+mod platform;
 pub mod records;
 mod register_app_version;
 mod rotate;

@@ -15,7 +15,10 @@ use sequor_cli_common::{
 };
 use sequor_migrate_state::Migrator;
 
-use crate::supervisor::{self, CommandArgs, WaitArgs};
+use crate::{
+    platform::require_linux,
+    supervisor::{self, CommandArgs, WaitArgs},
+};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -52,6 +55,10 @@ pub(crate) struct InstanceArgs {
 }
 
 pub(crate) async fn run(args: InstanceArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    if args.version.is_some() {
+        require_linux("instance -- COMMAND")?;
+    }
+
     let client = connection::connect(global).await?;
     let migrator = Migrator::new(&client, &args.name);
     let Some(version) = args.version else {

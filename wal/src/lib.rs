@@ -62,6 +62,8 @@ mod format;
 pub mod fuzz;
 mod integrity;
 mod log;
+#[cfg(feature = "mmap")]
+mod platform;
 mod recovery;
 mod settings;
 

@@ -196,6 +196,7 @@ fn thread_read_bytes() -> u64 {
 }
 
 #[test]
+#[cfg_attr(any(not(target_os = "linux"), sequor_portable), ignore = "only Linux evicts pages")]
 fn cold_read_loads_only_the_pages_of_its_header_and_its_range() {
     // The system's temporary directory may be a tmpfs, which is never cold.
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -226,6 +227,7 @@ fn cold_read_loads_only_the_pages_of_its_header_and_its_range() {
 }
 
 #[test]
+#[cfg_attr(any(not(target_os = "linux"), sequor_portable), ignore = "only Linux has /dev/shm")]
 fn files_on_tmpfs_count_as_in_memory() {
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();

@@ -20,7 +20,6 @@
 
 use std::{io, sync::mpsc, thread, time::Instant};
 
-use rustix::process::setpriority_process;
 use sequor_wal::{PreallocateResult, PreallocateTask, SyncError, WriteCompletion, WriteTask};
 use tokio::sync::mpsc as async_mpsc;
 
@@ -29,10 +28,10 @@ use super::{
     host_environment::DiskFailurePolicy,
     limits::{THREAD_JOIN_POLL_INTERVAL, THREAD_JOIN_TIMEOUT},
 };
-use crate::core::{BackupReadResult, BackupReadTask, DiskReadCompletion, DiskReadTask};
-
-/// The nice value for the lowest CPU priority. See `nice(2)`.
-const LOWEST_PRIORITY: i32 = 19;
+use crate::{
+    core::{BackupReadResult, BackupReadTask, DiskReadCompletion, DiskReadTask},
+    platform,
+};
 
 /// A blocking operation that a worker thread can run.
 pub(super) trait BlockingTask: Send + 'static {
@@ -75,8 +74,7 @@ impl<O: BlockingTask> WorkerThread<O> {
         let (result_sender, results) = async_mpsc::unbounded_channel();
         let thread = thread::Builder::new().name(O::THREAD_NAME.to_owned()).spawn(move || {
             if !is_latency_sensitive {
-                // On Linux this affects only the calling thread. A failure just leaves the priority unchanged.
-                let _priority = setpriority_process(None, LOWEST_PRIORITY);
+                platform::lower_thread_priority();
             }
 
             let mut failed = false;

@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use super::{cluster::Cluster, error::ClusterError};
 use crate::{
     config::{self, Config, PartialConfig},
+    platform,
     setup::{ClusterDir, broker_addresses, config_templates::listen_address},
 };
 
@@ -146,6 +147,8 @@ impl ClusterBuilder {
     }
 
     fn prepare(self) -> Result<PreparedCluster, ClusterError> {
+        platform::raise_open_file_limit_for_tests();
+
         let (temporary, path) = match &self.data_dir {
             Some(path) => (None, path.clone()),
             None => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::config::Config;
+use crate::{config::Config, platform::time_since_boot};
 
 /// A stopwatch that also counts time during which the machine is suspended. [`Instant`] stops during a suspend, but the
 /// clocks of other machines keep running.
@@ -31,17 +31,4 @@ impl Stopwatch {
     pub(crate) fn time_suspended(&self) -> Duration {
         self.elapsed().saturating_sub(self.started_at.elapsed())
     }
-}
-
-#[cfg(target_os = "linux")]
-fn time_since_boot() -> Duration {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    Duration::try_from(now).unwrap_or_default()
-}
-
-/// Fallback for systems without a boot-time clock: uses the wall clock. If the wall clock is set forward, a lease
-/// appears to expire early, which is harmless.
-#[cfg(not(target_os = "linux"))]
-fn time_since_boot() -> Duration {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
 }

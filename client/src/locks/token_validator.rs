@@ -14,7 +14,7 @@ use std::{
 
 use thiserror::Error;
 
-use crate::protocol::Token;
+use crate::{platform, protocol::Token};
 
 /// Interval between attempts to lock the file.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -88,7 +88,7 @@ impl TokenValidator {
     /// Returns [`TokenValidatorError::File`] if the lock file cannot be created.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, TokenValidatorError> {
         let path = path.into();
-        match File::create(with_suffix(&path, ".lock")) {
+        match File::options().create(true).truncate(false).write(true).open(with_suffix(&path, ".lock")) {
             Ok(lock_file) => Ok(Self { path, lock_file, fsynced_token: None }),
             Err(source) => Err(TokenValidatorError::File { path, source }),
         }
@@ -166,8 +166,7 @@ fn write_token_atomically(path: &Path, token: Token) -> io::Result<()> {
     writeln!(file, "{token}")?;
     file.sync_all()?;
     fs::rename(new, path)?;
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+    platform::sync_rename(path)
 }
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

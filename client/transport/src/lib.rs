@@ -11,6 +11,7 @@ pub mod close_codes;
 pub mod congestion;
 pub mod context_file;
 pub mod crypto;
+mod platform;
 pub mod quic;
 pub mod relay;
 pub mod small_buffer_socket;

@@ -23,7 +23,7 @@ use std::{
 use quinn::{AckFrequencyConfig, EndpointConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::congestion::CongestionControl;
+use crate::{congestion::CongestionControl, platform};
 
 /// The default upper bound for path MTU discovery, as a UDP payload size in bytes.
 ///
@@ -124,8 +124,8 @@ fn bind_socket_at(address: SocketAddr) -> io::Result<UdpSocket> {
     }
 
     // Smaller buffers are not fatal, because dropped packets are retransmitted.
-    let _less_is_fine = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
-    let _less_is_fine = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
+    platform::request_buffer(SOCKET_BUFFER_BYTES, |bytes| socket.set_recv_buffer_size(bytes));
+    platform::request_buffer(SOCKET_BUFFER_BYTES, |bytes| socket.set_send_buffer_size(bytes));
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     Ok(socket.into())

@@ -32,6 +32,8 @@ use tokio_postgres::config::{ChannelBinding, Host, SslMode};
 use tokio_rustls::TlsConnector;
 use x509_cert::{Certificate, der::Decode as _};
 
+use crate::platform;
+
 /// The connect timeout, unless the address has a `connect_timeout`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for requests that the server can handle immediately.
@@ -227,8 +229,7 @@ async fn open_socket(
         .with_interval(RESPONSE_TIMEOUT / 6)
         .with_retries(4);
     SockRef::from(&tcp).set_tcp_keepalive(&keepalive)?;
-    #[cfg(target_os = "linux")]
-    SockRef::from(&tcp).set_tcp_user_timeout(Some(RESPONSE_TIMEOUT))?;
+    platform::set_retransmission_timeout(&tcp, RESPONSE_TIMEOUT)?;
     if config.get_ssl_mode() == SslMode::Disable {
         return Ok((Box::new(tcp), None));
     }

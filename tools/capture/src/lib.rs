@@ -27,6 +27,7 @@ mod database_log_divergence;
 mod database_setup;
 mod log_writer;
 mod pgoutput;
+mod platform;
 mod record_mapping;
 mod replication_reader;
 mod run_command;

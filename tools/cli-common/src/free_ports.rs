@@ -1,33 +1,33 @@
 //! Allocates free ports on 127.0.0.1 for brokers that are stopped and restarted.
 //!
 //! Ephemeral ports do not work for this: while a broker is down, the OS may give its port to a client. This module
-//! picks ports below the ephemeral range. It reserves each one until the process exits, by binding an abstract Unix
-//! socket that is named after the port. Other processes that use this module see that socket and pick other ports.
+//! picks ports below the ephemeral range. It reserves each one until the process exits, by binding a socket whose
+//! address is derived from the port. Other processes that use this module see that socket and pick other ports.
 
 use std::{
     io::{self, ErrorKind},
     net::{Ipv4Addr, SocketAddr},
     ops::Range,
-    os::{
-        linux::net::SocketAddrExt as _,
-        unix::net::{self as unix, UnixDatagram},
-    },
+    os::fd::OwnedFd,
     sync::Mutex,
 };
 
 use rand::RngExt as _;
 
-use crate::exit_codes::{CliError, ErrorContext as _};
+use crate::{
+    exit_codes::{CliError, ErrorContext as _},
+    platform::{is_any_port_in_use, reserve_port},
+};
 
 /// The range from which ports are allocated. Linux's ephemeral range starts at 32768, and ports below 10000 are often
 /// used by well-known services.
-const PORTS: Range<u16> = 10_000..32_000;
+pub(crate) const PORTS: Range<u16> = 10_000..32_000;
 /// Maximum number of ports in one allocation.
 const PORTS_PER_CALL_MAX: u16 = 1000;
 /// Number of random port ranges to try before giving up.
 const ATTEMPTS: usize = 1000;
 
-static RESERVED: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
+static RESERVED: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
 
 /// Reserves `count` consecutive ports that are free for both UDP and TCP, and returns their addresses.
 ///
@@ -46,12 +46,9 @@ fn reserve_consecutive_ports(count: usize) -> io::Result<Vec<SocketAddr>> {
     for _ in 0..ATTEMPTS {
         let first = rand::rng().random_range(PORTS.start..PORTS.end - count);
         let ports = first..first + count;
-        if ports_in_use()?.iter().any(|port| ports.contains(port)) {
-            continue;
-        }
-
         let reserved: io::Result<Vec<_>> = ports.clone().map(reserve_port).collect();
         match reserved {
+            Ok(_) if is_any_port_in_use(ports.clone())? => {}
             Ok(reserved) => {
                 RESERVED.lock().expect("the lock is not poisoned").extend(reserved);
                 return Ok(ports.map(|port| (Ipv4Addr::LOCALHOST, port).into()).collect());
@@ -62,18 +59,6 @@ fn reserve_consecutive_ports(count: usize) -> io::Result<Vec<SocketAddr>> {
         }
     }
     Err(ErrorKind::AddrInUse.into())
-}
-
-fn reserve_port(port: u16) -> io::Result<UnixDatagram> {
-    UnixDatagram::bind_addr(&unix::SocketAddr::from_abstract_name(format!("sequor-port-{port}"))?)
-}
-
-/// Returns the ports that are in use, as listed in `/proc/net`. Probing with `bind` would be racy: a process spawned
-/// concurrently by another thread inherits the socket, and briefly holds the port after it is closed here.
-fn ports_in_use() -> io::Result<Vec<u16>> {
-    let udp = procfs::net::udp().map_err(io::Error::other)?.into_iter().map(|socket| socket.local_address);
-    let tcp = procfs::net::tcp().map_err(io::Error::other)?.into_iter().map(|socket| socket.local_address);
-    Ok(udp.chain(tcp).map(|address| address.port()).collect())
 }
 
 #[cfg(test)]
@@ -99,8 +84,8 @@ mod tests {
     fn bound_ports_are_reported_as_in_use() {
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
-        let in_use = ports_in_use().unwrap();
-        assert!(in_use.contains(&udp.local_addr().unwrap().port()));
-        assert!(in_use.contains(&tcp.local_addr().unwrap().port()));
+        for port in [udp.local_addr().unwrap().port(), tcp.local_addr().unwrap().port()] {
+            assert!(is_any_port_in_use(port..port + 1).unwrap());
+        }
     }
 }

@@ -13,6 +13,7 @@ pub mod flag_or_env;
 pub mod free_ports;
 pub mod global_flags;
 mod open_file_limit;
+mod platform;
 pub mod process_lifecycle;
 pub mod record_json;
 pub mod record_search;

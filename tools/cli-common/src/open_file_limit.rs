@@ -7,10 +7,15 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft limit to the hard limit. Errors are ignored: the operation that needs more files reports them.
+use crate::platform;
+
+/// Raises the soft limit as far as possible. Errors are ignored: the operation that needs more files reports them.
 pub(crate) fn raise_open_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    if current != maximum && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_err() {
+    let wanted = platform::highest_open_file_limit(maximum.unwrap_or(u64::MAX));
+    if current.is_some_and(|current| current < wanted)
+        && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_err()
+    {
         tracing::debug!(?current, ?maximum, "the limit of open files cannot be raised");
     }
 }
@@ -20,12 +25,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn soft_limit_is_raised_to_the_hard_limit() {
+    fn soft_limit_is_raised_as_far_as_possible() {
         let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+        let highest = platform::highest_open_file_limit(maximum.unwrap_or(u64::MAX));
         // Keep the lowered limit high enough for the other tests in this process.
-        let lowered = maximum.map_or(4096, |most| most / 2);
+        let lowered = highest / 2;
         setrlimit(Resource::Nofile, Rlimit { current: Some(lowered), maximum }).unwrap();
         raise_open_file_limit();
-        assert_eq!(getrlimit(Resource::Nofile), Rlimit { current: maximum, maximum });
+        assert_eq!(getrlimit(Resource::Nofile), Rlimit { current: Some(highest), maximum });
     }
 }

@@ -1,9 +1,11 @@
 //! Program startup and shutdown: logging, the runtime, the final error message and the exit code.
 
 use std::{
+    io,
     pin::{Pin, pin},
-    process::ExitCode,
+    process::{self, ExitCode},
     sync::OnceLock,
+    thread,
 };
 
 use signal_hook::low_level::emulate_default_handler;
@@ -60,6 +62,15 @@ pub fn flush_before_exit() {
     output_queue::shorten_drain_timeout();
     logging::flush_repeat_counts();
     flush_output();
+}
+
+/// Starts a thread that exits the process, without a graceful shutdown, when stdin is closed.
+pub fn exit_when_stdin_closes() {
+    thread::spawn(|| {
+        let _eof = io::copy(&mut io::stdin(), &mut io::sink());
+        flush_before_exit();
+        process::exit(CliExitCode::Error as i32);
+    });
 }
 
 /// Prints a progress message to stderr, prefixed with the name of the program.

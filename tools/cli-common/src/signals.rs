@@ -21,18 +21,13 @@ use tokio::{io::AsyncReadExt as _, net::UnixStream};
 
 use crate::{
     exit_codes::{CliError, CliExitCode, HasExitCode, wrap_action_error},
+    platform::is_signal_ignored,
     terminal::output_queue,
 };
 
 /// Repeats of a signal within this time count as one signal, because it may have been sent both to the process and to
 /// its process group.
 const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(200);
-
-/// Whether the parent process made this program ignore the signal, as `nohup` does. False without `/proc`.
-fn is_signal_ignored(number: i32) -> bool {
-    let status = procfs::process::Process::myself().and_then(|process| process.status());
-    status.is_ok_and(|status| status.sigign & 1 << (number - 1) != 0)
-}
 
 /// A signal that terminates a command. As an error, it means that the command did not finish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]

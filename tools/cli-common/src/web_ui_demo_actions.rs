@@ -2,7 +2,13 @@
 //!
 //! `dev` listens on a Unix socket in the cluster's directory. A connection carries one JSON request and one response.
 
-use std::{collections::BTreeMap, fs::File, io, os::fd::AsRawFd as _, path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
@@ -10,6 +16,8 @@ use tokio::{
     net::UnixStream,
     time::timeout,
 };
+
+use crate::platform;
 
 /// File name of the socket in the cluster's directory.
 pub const NAME: &str = "dev.sock";
@@ -92,10 +100,10 @@ pub struct DemoWriterStats {
     pub error: Option<String>,
 }
 
-/// Returns a short path to the control socket via the file descriptor of `dir`. The path stays below the limit of 107
-/// bytes for Unix socket paths, however long the directory's own path is.
-pub fn control_socket_path(dir: &File) -> String {
-    format!("/proc/self/fd/{}/{NAME}", dir.as_raw_fd())
+/// Returns a short path to the control socket in `dir`, because socket paths are limited to about 100 bytes.
+/// The path is valid as long as `open_dir`, a handle to `dir`, stays open.
+pub fn control_socket_path(dir: &Path, open_dir: &File) -> PathBuf {
+    platform::short_path(dir, open_dir).join(NAME)
 }
 
 /// Sends a control action to the `dev` running in `dir`, and returns its response.
@@ -103,9 +111,9 @@ pub fn control_socket_path(dir: &File) -> String {
 /// # Errors
 /// Fails if no `dev` is listening there, or if it does not respond within 30 s.
 pub async fn send_command(dir: &Path, press: &DemoUiCommand) -> io::Result<DemoUiResponse> {
-    let dir = File::open(dir)?;
+    let open_dir = File::open(dir)?;
     let exchange = async {
-        let mut stream = UnixStream::connect(control_socket_path(&dir)).await?;
+        let mut stream = UnixStream::connect(control_socket_path(dir, &open_dir)).await?;
         send_json(&mut stream, press).await?;
         receive_json(&mut stream).await
     };

@@ -30,6 +30,7 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _, wrap_action_error},
     flag_or_env::env_unless_empty,
     global_flags::{GlobalArgs, parse_duration},
+    process_lifecycle::exit_when_stdin_closes,
     signals::{ShutdownSignal, ShutdownSignalListener},
     terminal::buffered_stdout,
 };
@@ -129,6 +130,10 @@ pub struct GatewayArgs {
     /// The directory of the `sequor dev` that starts this gateway. Enables the control buttons in the web UI.
     #[arg(long, value_name = "DIR", hide = true, conflicts_with_all = ["bearer_tokens", "tls_client_ca"])]
     dev: Option<PathBuf>,
+
+    /// Exit immediately, as if killed, when stdin closes, which means that the parent process is gone.
+    #[arg(long, hide = true)]
+    die_with_stdin: bool,
 }
 
 fn parse_advertise_url(text: &str) -> Result<String, &'static str> {
@@ -154,6 +159,10 @@ impl GatewayArgs {
     /// # Errors
     /// Fails if a file or an address in the arguments is unusable, or if the cluster cannot be reached at startup.
     pub fn run(self, global: &GlobalArgs) -> Result<(), CliError> {
+        if self.die_with_stdin {
+            exit_when_stdin_closes();
+        }
+
         let runtime = runtime::Builder::new_multi_thread().enable_all().build();
         let runtime = runtime.map_err(wrap_action_error("start the runtime"))?;
         let served = runtime.block_on(serve(self, global));

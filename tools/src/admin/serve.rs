@@ -3,7 +3,7 @@
 //! On SIGTERM or Ctrl-C, the broker shuts down gracefully: it transfers its leadership, completes the requests that it
 //! can, fsyncs, and exits with code 0.
 
-use std::{env, path::PathBuf, thread};
+use std::{env, path::PathBuf};
 
 use sequor_broker::{
     config::{Config, KEYS, PartialConfig, env_var_name},
@@ -13,6 +13,7 @@ use sequor_broker::{
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     flag_or_env::env_unless_empty,
+    process_lifecycle::exit_when_stdin_closes,
     terminal::{output_queue, sanitize::sanitize_path},
 };
 use sequor_wal::disk::mmap::OpenDirError;
@@ -87,7 +88,7 @@ pub fn run(args: ServeArgs) -> Result<(), CliError> {
 
     check_cluster_complete(&config.data).map_err(to_failure)?;
     if args.die_with_stdin {
-        thread::spawn(exit_when_stdin_closes);
+        exit_when_stdin_closes();
     }
     let served = io::run(&config);
 
@@ -116,11 +117,4 @@ pub fn parse_config_override(text: &str) -> Result<(String, String), String> {
         return Ok((key.to_owned(), value.to_owned()));
     }
     Err(format!("there is no key `{key}`; the keys are {}", KEYS.join(", ")))
-}
-
-/// Exits the process when stdin is closed. There is no graceful shutdown, because a broker must survive a kill at any
-/// time.
-fn exit_when_stdin_closes() {
-    let _eof = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-    io::process::signals::exit(CliExitCode::Error as i32);
 }

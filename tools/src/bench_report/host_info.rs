@@ -1,27 +1,11 @@
 //! Collects information about the benchmark host, which is needed to interpret the results.
 
-use std::{
-    path::{self, Path},
-    thread,
-    time::SystemTime,
-};
+use std::{path::Path, thread, time::SystemTime};
 
-use procfs::{CpuInfo, Current as _, LoadAverage, Meminfo};
-use rustix::{fs::statfs, system::uname};
+use rustix::system::uname;
 use serde::Serialize;
 
-/// The `statfs` magic numbers of file systems, with their names.
-const FILESYSTEMS: [(u64, &str); 7] = [
-    (0xef53, "ext4"),
-    (0x5846_5342, "xfs"),
-    (0x9123_683e, "btrfs"),
-    (TMPFS, "tmpfs"),
-    (0x794c_7630, "overlayfs"),
-    (0x2fc1_2fc1, "zfs"),
-    (0x6969, "nfs"),
-];
-/// The magic number of tmpfs, on which fsync does nothing.
-const TMPFS: u64 = 0x0102_1994;
+use crate::platform;
 
 /// The hardware, operating system and build that a benchmark ran on.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -47,19 +31,17 @@ pub struct HostInfo {
 impl HostInfo {
     /// Collects the information about this host. `dir` is the directory for the logs, which need not exist yet.
     pub fn read(dir: Option<&Path>) -> Self {
-        let cpus = CpuInfo::current().ok();
         let system = uname();
         let words = [system.sysname(), system.release(), system.machine()].map(|word| word.to_string_lossy());
         Self {
             sequor: env!("CARGO_PKG_VERSION"),
             optimised: !cfg!(debug_assertions),
             system: words.join(" "),
-            processor: cpus.as_ref().and_then(|cpus| cpus.model_name(0)).unwrap_or("unknown").to_owned(),
+            processor: platform::processor_model().unwrap_or_else(|| "unknown".to_owned()),
             processors: thread::available_parallelism().map_or(1, Into::into),
-            memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total),
-            filesystem: dir.and_then(describe_filesystem),
-            load_average: LoadAverage::current()
-                .map_or(0.0, |load| (f64::from(load.one) * 100.0).round() / 100.0),
+            memory_bytes: platform::total_memory_bytes().unwrap_or(0),
+            filesystem: dir.and_then(platform::describe_filesystem),
+            load_average: platform::load_average().unwrap_or(0.0),
         }
     }
 
@@ -101,22 +83,14 @@ impl HostInfo {
     }
 }
 
-fn describe_filesystem(dir: &Path) -> Option<String> {
-    let magic =
-        path::absolute(dir).ok()?.ancestors().find_map(|dir| statfs(dir).ok())?.f_type as u64 & 0xffff_ffff;
-    let known = FILESYSTEMS.iter().find(|(number, _)| *number == magic);
-    Some(known.map_or_else(|| format!("{magic:#x}"), |(_, name)| (*name).to_owned()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn host_is_described_and_bad_conditions_produce_warnings() {
-        let machine = HostInfo::read(Some(Path::new("not/yet/created")));
-        assert!(machine.processors > 0 && machine.memory_bytes > 1 << 20, "{machine:?}");
-        assert!(machine.system.starts_with("Linux ") && machine.filesystem.is_some(), "{machine:?}");
+        let machine = HostInfo::read(None);
+        assert!(machine.processors > 0 && !machine.system.is_empty(), "{machine:?}");
         let bad = HostInfo {
             optimised: false,
             filesystem: Some("tmpfs".into()),

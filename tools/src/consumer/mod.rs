@@ -44,6 +44,7 @@ use self::{
 };
 use crate::{
     command_line::time_arg::{TimeArg, parse_time_arg},
+    platform::require_linux,
     records::{producer::map_delete_error, topic::parse_topic_name},
 };
 
@@ -274,6 +275,10 @@ fn single_line_json(text: &str) -> Result<String, String> {
 }
 
 pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    if matches!(args.command, ConsumerCommand::Run(_)) {
+        require_linux("consumer run")?;
+    }
+
     match &args.command {
         ConsumerCommand::Delete { yes: false, .. } => {
             return Err(CliExitCode::Usage.with_message(

@@ -34,6 +34,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     job::task_flags::{ResolutionArg, RetryArgs},
+    platform::require_linux,
     supervisor::{CommandArgs, KILL_TIMEOUT},
 };
 
@@ -201,6 +202,7 @@ struct DeleteHistoryArgs {
 
 pub(crate) async fn run(args: CronArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let CronCommand::Run(args) = &args.command {
+        require_linux("cron run")?;
         args.require_allow_flag()?;
     }
     let client = connection::connect(global).await?;

@@ -33,7 +33,10 @@ use super::{
     task_executor::{OutputMode, TAIL_BYTES, TaskEnd, TaskExecutor},
     task_flags::ResolutionArg,
 };
-use crate::supervisor::{self, CommandArgs, STOP_ON_SIGNAL, Supervisor, SupervisorStopReason, WaitArgs};
+use crate::{
+    platform::require_linux,
+    supervisor::{self, CommandArgs, STOP_ON_SIGNAL, Supervisor, SupervisorStopReason, WaitArgs},
+};
 
 /// The run id if `--id` is not given.
 const DEFAULT_RUN_ID: &str = "1";
@@ -91,6 +94,8 @@ fn print_line(text: &str) -> Result<(), CliError> {
 }
 
 pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    require_linux("run FILE")?;
+
     let job = Job::read(args.file.as_deref().expect("clap requires FILE"))?;
     reject_nested_call(&enclosing_call_name(&job, &args))?;
     let client = connection::connect(global).await?;

@@ -29,6 +29,7 @@ use tokio::time::sleep;
 
 use crate::{
     command_line::fence_scope_arg::{format_scope, parse_scope},
+    platform::require_linux,
     supervisor::{self, CommandArgs, WaitArgs},
 };
 
@@ -152,6 +153,10 @@ impl AcquireArgs {
 }
 
 pub(crate) async fn run(args: LockArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    if !args.command.is_empty() {
+        require_linux("lock -- COMMAND")?;
+    }
+
     let client = connection::connect(global).await?;
     if args.show {
         return cluster_wait_notice::with_outage_notices(
@@ -267,6 +272,10 @@ async fn run_while_holding(
 }
 
 pub(crate) async fn run_elect_command(args: ElectArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    if !args.command.is_empty() {
+        require_linux("elect -- COMMAND")?;
+    }
+
     let client = connection::connect(global).await?;
     if args.observe {
         return cluster_wait_notice::with_outage_notices(

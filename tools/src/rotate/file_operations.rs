@@ -10,7 +10,6 @@
 //! file names which operations are done, and perform the rest.
 
 use std::{
-    collections::HashSet,
     fs::{self, File, OpenOptions},
     io::{self, Read as _, Seek as _, SeekFrom},
     os::unix::{
@@ -26,6 +25,8 @@ use rustix::{
     io::Errno,
     process::geteuid,
 };
+
+use crate::platform::proc_files::files_open_for_writing;
 
 /// Suffix of compressed files.
 const GZIP_SUFFIX: &str = ".gz";
@@ -274,13 +275,10 @@ fn partition_open_for_writing(paths: Vec<PathBuf>) -> (Vec<PathBuf>, Vec<PathBuf
         return Default::default();
     }
 
-    let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
-    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    let open = entries("/proc".into()).flat_map(|process| entries(process.path().join("fd")));
-    // The permissions of the `/proc` link show the mode in which the file was opened.
-    let written = open.filter(|link| link.metadata().is_ok_and(|link| link.mode() & 0o200 != 0));
-    let written: HashSet<_> = written.filter_map(|link| identity(&link.path())).collect();
-    paths.into_iter().partition(|path| identity(path).is_some_and(|file| written.contains(&file)))
+    let written = files_open_for_writing();
+    paths
+        .into_iter()
+        .partition(|path| fs::metadata(path).is_ok_and(|file| written.contains(&(file.dev(), file.ino()))))
 }
 
 /// Converts a path to text. Bytes that are not UTF-8 are escaped like `\xfc`, so that different paths stay different.

@@ -53,7 +53,10 @@ use self::{
     period::{RotationPeriod, period_of_run_id},
     unfinished_rotations::{COMMAND_STEP, UnfinishedRotations},
 };
-use crate::supervisor::{CommandArgs, STOP_ON_SIGNAL, SupervisedCommand, Supervisor, WaitArgs};
+use crate::{
+    platform::require_linux,
+    supervisor::{CommandArgs, STOP_ON_SIGNAL, SupervisedCommand, Supervisor, WaitArgs},
+};
 
 /// Name of the final step, which is done once all other steps are.
 const FINAL_STEP: &str = "rotation";
@@ -130,6 +133,8 @@ pub(crate) struct RotateArgs {
 }
 
 pub(crate) async fn run(args: RotateArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    require_linux("rotate")?;
+
     let client = connection::connect(global).await?;
     let mut interruptions = ShutdownSignalListener::listen()?;
     let rotated_path = interruptions.run_until_signal(lock_current_run(&args, &client)).await;

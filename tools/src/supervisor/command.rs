@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     terminal::buffered_stdout,
@@ -29,9 +29,13 @@ use tokio::{
 };
 
 use super::{
-    descendant_processes::{self, ProcStat},
-    watchdog::{UNKILLABLE_MESSAGE, pid_from_u32, self_exe, start_error_mapper},
+    watchdog::{UNKILLABLE_MESSAGE, pid_from_u32, start_error_mapper},
     watchdog_socket::{WatchdogInit, WatchdogLink, WatchdogMessage},
+};
+use crate::platform::{
+    self,
+    descendant_processes::{self, ProcStat},
+    proc_files::self_exe,
 };
 
 /// Delay between rounds of killing orphans.
@@ -167,7 +171,7 @@ impl SupervisedCommand {
         if self.is_detached_from_terminal {
             watchdog.process_group(0);
         }
-        set_child_subreaper(Some(getpid()))?;
+        platform::become_subreaper()?;
         Ok((watchdog.spawn()?, link))
     }
 }

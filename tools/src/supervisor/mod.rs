@@ -6,6 +6,7 @@
 //! ```
 //!
 //! The sans-io crate `sequor-supervisor` makes the decisions. This module feeds it events and executes its actions.
+//! It needs Linux, so a subcommand calls [`require_linux`](crate::platform::require_linux) before any side effect.
 //!
 //! | file | contents |
 //! |---|---|
@@ -15,15 +16,12 @@
 //! | `pseudo_terminal.rs` | a terminal for a command whose output is captured |
 //! | `watchdog.rs` | `sequor watchdog`: the process between the holder and a command |
 //! | `watchdog_socket.rs` | the socket between the holder and the watchdog |
-//! | `boottime_clock.rs`, `signals.rs` | the boot-time clock and signal conversions |
+//! | `signals.rs` | signal conversions |
 //! | `terminal_settings.rs` | restores the terminal settings after a command is killed |
-//! | `descendant_processes.rs` | finds and signals all descendants of a process |
 //! | `output_forwarder.rs` | forwards a command's output and keeps its last line |
 //! | `exec_not_found_hint.rs` | finds a program, and explains ENOENT if its file exists |
 
-mod boottime_clock;
 mod command;
-mod descendant_processes;
 mod exec_not_found_hint;
 mod options;
 mod output_forwarder;
@@ -65,15 +63,16 @@ use tokio::{
     time::timeout,
 };
 
-use self::{boottime_clock::BootClockTimer, command::WatchdogHandle};
+use self::command::WatchdogHandle;
 pub(crate) use self::{
     command::{OutputPipes, SupervisedCommand, signal_from_exit_code},
     exec_not_found_hint::may_be_executable,
     options::{CommandArgs, WaitArgs},
     output_forwarder::{OUTPUT_DRAIN_TIMEOUT, OutputForwarder, last_non_blank_line},
     pseudo_terminal::open_pseudo_terminal,
-    watchdog::{WatchdogArgs, command_with_death_signal, exec_command, lock_lost_error, run_watchdog},
+    watchdog::{WatchdogArgs, exec_command, lock_lost_error, run_watchdog},
 };
+use crate::platform::{BootClockTimer, time_since_boot};
 
 /// Timeout for releasing a lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -136,7 +135,7 @@ impl Supervisor {
         let core = core::Supervisor::new(
             config,
             lease_validity.ttl(),
-            boottime_clock::now() + lease_validity.remaining(),
+            time_since_boot() + lease_validity.remaining(),
         );
         let state = SupervisorState {
             core,
@@ -301,7 +300,7 @@ impl Supervisor {
     fn update_core<T>(&self, update: impl FnOnce(&mut SupervisorState, Duration) -> T) -> T {
         let mut state = self.state();
         // Read the clock first, so that a pause between the two reads can only shorten the lease.
-        let now = boottime_clock::now();
+        let now = time_since_boot();
         let left = self.0.lease_validity.remaining();
         state.core.handle(
             now,

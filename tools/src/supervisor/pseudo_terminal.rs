@@ -9,9 +9,11 @@ use rustix::{
     termios::{OptionalActions, OutputModes, tcgetattr, tcgetwinsize, tcsetattr, tcsetwinsize},
 };
 
+use crate::platform;
+
 /// Opens a pseudo-terminal with the size of this process's stdout. Returns the end to read, and the command's end.
 pub(crate) fn open_pseudo_terminal() -> io::Result<(OwnedFd, OwnedFd)> {
-    let reader = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
+    let reader = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | platform::OPENPT_CLOEXEC)?;
     grantpt(&reader)?;
     unlockpt(&reader)?;
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;

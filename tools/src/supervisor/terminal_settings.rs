@@ -5,7 +5,7 @@ use std::fs::File;
 
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 
-use super::descendant_processes::is_in_foreground;
+use crate::platform::descendant_processes::is_in_foreground;
 
 #[derive(Debug)]
 pub(super) struct TerminalSettings(File, Termios);

@@ -13,15 +13,11 @@ use std::{
     ffi::{OsStr, OsString},
     io,
     os::{fd::OwnedFd, unix::process::CommandExt as _},
-    path::PathBuf,
     process::Command,
     time::Duration,
 };
 
-use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, getpid, getppid, kill_process, set_child_subreaper,
-    set_parent_process_death_signal, setsid, wait,
-};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, getppid, kill_process, setsid, wait};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     signals::{ShutdownSignalListener, SignalListener},
@@ -34,10 +30,14 @@ use sequor_supervisor::{
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    boottime_clock::{BootClockTimer, now},
-    descendant_processes::{self, ProcStat},
     exec_not_found_hint, signals,
     watchdog_socket::{WatchdogLink, WatchdogMessage},
+};
+use crate::platform::{
+    self, BootClockTimer,
+    descendant_processes::{self, ProcStat},
+    proc_files::self_exe,
+    time_since_boot as now,
 };
 
 /// The message for processes that survive SIGKILL.
@@ -75,19 +75,12 @@ pub(super) fn start_error_mapper(program: &OsStr) -> impl Fn(io::Error) -> CliEr
     move |error| CliError::from(error).context(&text)
 }
 
-/// Returns a path to the running executable that stays valid even if the file has been replaced by an upgrade.
-pub(super) fn self_exe() -> io::Result<PathBuf> {
-    let absent = || io::Error::new(io::ErrorKind::NotFound, "this program requires `/proc` to be mounted");
-    Some(PathBuf::from("/proc/self/exe")).filter(|own| own.exists()).ok_or_else(absent)
-}
-
 pub(super) fn pid_from_u32(id: u32) -> Option<Pid> {
     Pid::from_raw(i32::try_from(id).ok()?)
 }
 
-/// Returns a command that the kernel kills when this process dies. Without a watchdog, that is sufficient only for a
-/// sequor program that starts no children and holds no lock.
-pub(crate) fn command_with_death_signal(argv: &[OsString], has_terminal: bool) -> io::Result<Command> {
+/// Returns a command that the kernel kills when this process dies.
+fn command_with_death_signal(argv: &[OsString], has_terminal: bool) -> io::Result<Command> {
     let mut command = Command::new(self_exe()?);
     command.args(["watchdog", "--exec", &getpid().to_string()]);
     command.args((!has_terminal).then_some("--no-terminal")).arg("--").args(argv);
@@ -96,7 +89,7 @@ pub(crate) fn command_with_death_signal(argv: &[OsString], has_terminal: bool) -
 
 /// Asks the kernel to send `signal` to this process when its parent dies. Fails if the parent is already gone.
 fn set_parent_death_signal(args: &WatchdogArgs, signal: Signal) -> Result<(), CliError> {
-    let bound = set_parent_process_death_signal(Some(signal));
+    let bound = platform::set_parent_death_signal(signal);
     if bound.is_err() || getppid() != pid_from_u32(args.parent) {
         return Err(lock_lost_error());
     }
@@ -127,8 +120,8 @@ pub(crate) async fn run_watchdog(args: &WatchdogArgs) -> Result<(), CliError> {
     set_parent_death_signal(args, Signal::CONT)?;
 
     // Set the name that `top` shows, so that `pkill -9 sequor` does not match the watchdog.
-    let _best_effort = rustix::thread::set_name(c"lease-watchdog");
-    set_child_subreaper(Some(getpid())).map_err(io::Error::from).map_err(&cannot)?;
+    let _best_effort = platform::set_process_name(c"lease-watchdog");
+    platform::become_subreaper().map_err(&cannot)?;
     let mut children = signal(SignalKind::child()).map_err(&cannot)?;
     let timer = BootClockTimer::new().map_err(&cannot)?;
 

@@ -13,12 +13,14 @@ use rustix::{
     io::Errno,
     net::{
         AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-        SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recv, recvmsg, send, sendmsg, socketpair,
+        SendAncillaryMessage, SendFlags, SocketType, recv, recvmsg, send, sendmsg, socketpair,
     },
 };
 use sequor_supervisor::{TimeSinceBoot, WatchdogExitMessage};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{Interest, unix::AsyncFd};
+
+use crate::platform::{self, register_read_interest};
 
 /// Maximum size of a message in bytes.
 const PACKET_BYTES_MAX: usize = 2048;
@@ -54,7 +56,7 @@ impl WatchdogLink {
         stdin: BorrowedFd<'_>,
     ) -> io::Result<(Self, OwnedFd)> {
         let (own, other) =
-            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, platform::SOCKET_CLOEXEC, None)?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let stdin = [stdin];
         let mut rights = SendAncillaryBuffer::new(&mut space);
@@ -69,7 +71,7 @@ impl WatchdogLink {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut rights = RecvAncillaryBuffer::new(&mut space);
         let mut packet = [0; PACKET_BYTES_MAX];
-        let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
+        let flags = platform::RECV_CLOEXEC | RecvFlags::DONTWAIT;
         let count = recvmsg(&socket, &mut [IoSliceMut::new(&mut packet)], &mut rights, flags)?.bytes;
         let stdin = match rights.drain().next() {
             Some(RecvAncillaryMessage::ScmRights(mut all)) => all.next(),
@@ -83,7 +85,7 @@ impl WatchdogLink {
     /// Sends a message. Returns false if the peer has exited, or has left several hundred messages unread.
     pub(super) fn send(&self, message: &impl Serialize) -> bool {
         let packet = serde_json::to_vec(message).expect("serializing to JSON cannot fail");
-        send(&self.0, &packet, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).is_ok()
+        send(&self.0, &packet, SendFlags::DONTWAIT | platform::SEND_NOSIGNAL).is_ok()
     }
 
     /// Receives a message without blocking. Returns `Ok(None)` if the peer has exited, and an error if no message is
@@ -106,13 +108,4 @@ impl WatchdogLink {
     pub(super) async fn recv<T: DeserializeOwned>(&self) -> Option<T> {
         self.0.async_io(Interest::READABLE, |_| self.try_recv()).await.ok().flatten()
     }
-}
-
-/// Registers a descriptor with the runtime for read readiness.
-#[expect(
-    deprecated,
-    reason = "the replacement is unsafe because a descriptor may be closed elsewhere; this one is owned"
-)]
-pub(super) fn register_read_interest(file: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::with_interest(file, Interest::READABLE)
 }

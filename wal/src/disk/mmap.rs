@@ -1,7 +1,7 @@
 //! A [`Disk`] on a real file system. The log appends with positioned writes, and reads through a read-only memory map.
 //!
-//! Linux keeps the file and the map coherent, so a write is immediately visible through the map. The log does not write
-//! through the map, because a full disk would then raise a signal, and each page would cost a page fault.
+//! The kernel keeps the file and the map coherent, so a write is immediately visible through the map. The log does not
+//! write through the map, because a full disk would then raise a signal, and each page would cost a page fault.
 //!
 //! This is the only file in this crate with `unsafe` code: the calls that create a map, and the calls that query and
 //! evict its pages.
@@ -12,7 +12,7 @@ use std::{
     hint::black_box,
     io::{self, BufWriter, ErrorKind, IoSlice, Write},
     num::NonZeroU64,
-    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
     thread,
@@ -21,24 +21,17 @@ use std::{
 
 use bytes::Bytes;
 use memmap2::{Mmap, MmapMut, MmapOptions};
-use rustix::{
-    fs::{Advice, AtFlags, FallocateFlags, OFlags, StatxFlags, statx},
-    io::Errno,
-    mm::Advice as MapAdvice,
-};
+use rustix::io::Errno;
 
 pub use super::fs_helpers::OpenDirError;
 use super::{
     Disk, FixedSizeFile, OsResource, PAGE_BYTES, check_range,
     fs_helpers::{self, LOCK, TEMPORARY_SUFFIX},
     resource_limits::RemainingOsResources,
-    sector_size,
     space_reserve::SpaceReserve,
 };
-use crate::IoPriority;
+use crate::{IoPriority, platform};
 
-/// The file system type that `statfs(2)` reports for `tmpfs`.
-const TMPFS: i64 = 0x0102_1994;
 /// Size in bytes of one write when a file is zero-filled.
 const FILL_BYTES: usize = 1 << 20;
 /// At low priority, the pause after each chunk is this multiple of the time that the chunk took to write.
@@ -59,7 +52,7 @@ const PAGES_PER_QUERY: usize = 256;
 /// Size in bytes of each read-ahead request of a load. Linux truncates a request to the device's read-ahead size, and
 /// this is its default.
 const LOAD_STEP_BYTES: usize = 128 << 10;
-/// Maximum number of buffers that Linux accepts in one vectored write (`IOV_MAX`).
+/// Maximum number of buffers that Linux and macOS accept in one vectored write (`IOV_MAX`).
 const CHUNKS_MAX: usize = 1024;
 
 /// A directory on a real file system, exclusively locked by this process.
@@ -114,7 +107,7 @@ impl MmapDisk {
             }
         }
 
-        let is_tmpfs = rustix::fs::fstatfs(&handle).is_ok_and(|system| system.f_type == TMPFS);
+        let is_tmpfs = platform::is_on_tmpfs(&handle);
         fs_helpers::remove_temporary_checkpoints(&path).map_err(|source| failed("clean up", source))?;
         Ok(Self {
             reserve: SpaceReserve::new(&path),
@@ -170,7 +163,7 @@ pub fn map_for_writing(file: &File) -> io::Result<memmap2::MmapMut> {
 /// writes that part once instead of twice.
 fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io::Result<()> {
     let started_at_high_priority = priority.is_high();
-    let is_reserved = match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
+    let is_reserved = match platform::preallocate(file, 0, bytes) {
         Ok(()) => true,
         // Some file systems cannot preallocate, but can still write zeros. A signal may also interrupt fallocate(2).
         // Retrying could loop for as long as signals arrive, so the file is filled without preallocation.
@@ -181,8 +174,7 @@ fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io:
         return file.sync_all();
     }
 
-    let flags = OFlags::DIRECT.bits().try_into().expect("open flags fit in an int");
-    let direct = OpenOptions::new().write(true).custom_flags(flags).open(path);
+    let direct = platform::open_for_direct_writes(path);
     // Direct I/O needs a page-aligned buffer, which an anonymous map provides.
     let zeros = MmapMut::map_anon(FILL_BYTES)?;
     let mut filled = 0;
@@ -246,8 +238,8 @@ fn write_and_sync_file(path: &Path, chunks: &[&[u8]], priority: &IoPriority) -> 
         if parts % PARTS_PER_SYNC == 0 {
             file.get_ref().sync_data()?;
         } else {
-            // `DontNeed` starts the writeback of dirty pages without waiting for it.
-            rustix::fs::fadvise(file.get_ref(), 0, None, Advice::DontNeed)?;
+            // Eviction starts the writeback of dirty pages without waiting for it.
+            platform::evict(file.get_ref(), 0, None)?;
         }
 
         if !priority.is_high() {
@@ -288,7 +280,7 @@ impl Disk for MmapDisk {
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         let file = OpenOptions::new().read(true).write(true).open(self.file_path(name))?;
-        rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
+        platform::evict(&file, 0, None)?;
         self.map_file(name, file)
     }
 
@@ -316,7 +308,7 @@ impl Disk for MmapDisk {
     }
 
     fn sector_bytes(&self) -> u32 {
-        sector_size::physical_sector_bytes(&self.directory.path)
+        platform::physical_sector_bytes(&self.directory.path)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -327,18 +319,6 @@ impl Disk for MmapDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         fs::remove_file(self.file_path(name))?;
         self.sync_directory()
-    }
-}
-
-/// Returns the number of hard links to a file.
-///
-/// Requests only the link count, because `fstat` also queries the timestamps. Since Linux 6.13, that makes the next
-/// write store a fine-grained timestamp, which the file system has to journal. Synced 4 KiB writes took a third longer.
-fn link_count(file: &File) -> io::Result<u64> {
-    match statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
-        Ok(stat) => Ok(stat.stx_nlink.into()),
-        // Old sandboxes do not support `statx`.
-        Err(_) => Ok(file.metadata()?.nlink()),
     }
 }
 
@@ -404,7 +384,7 @@ impl FixedSizeFile for MmapRegion {
     fn sync(&self) -> io::Result<()> {
         self.file.sync_data()?;
         // Writes to a deleted file still succeed, but the data would be lost after a restart.
-        match link_count(&self.file)? {
+        match platform::link_count(&self.file)? {
             0 => Err(io::Error::new(ErrorKind::NotFound, "the file was deleted while it was open")),
             _ => Ok(()),
         }
@@ -429,13 +409,13 @@ impl FixedSizeFile for MmapRegion {
         let start = pages.as_ptr().cast_mut().cast();
         // SAFETY: The range is part of a shared, read-only map of a file. A later read gets the same bytes,
         // from the page cache or from the disk.
-        let unmapped = unsafe { rustix::mm::madvise(start, pages.len(), MapAdvice::LinuxDontNeed) };
+        let unmapped = unsafe { rustix::mm::madvise(start, pages.len(), platform::UNMAP_PAGES) };
 
         // If the kernel ignores the hint, that only costs memory. A length of 0 would mean the rest of the
         // file.
         let length = NonZeroU64::new(pages.len() as u64);
         let _ = unmapped.and_then(|()| match length {
-            Some(length) => rustix::fs::fadvise(&self.file, position, Some(length), Advice::DontNeed),
+            Some(length) => platform::evict(&self.file, position, Some(length)),
             None => Ok(()),
         });
     }
@@ -447,8 +427,7 @@ impl FixedSizeFile for MmapRegion {
         }
         // A length of 0 would mean the rest of the file. If the kernel ignores the hint, that only costs
         // time.
-        let _ = NonZeroU64::new(bytes)
-            .map(|bytes| rustix::fs::fadvise(&self.file, position, Some(bytes), Advice::WillNeed));
+        let _ = NonZeroU64::new(bytes).map(|bytes| platform::prefetch(&self.file, position, bytes));
     }
 
     fn load(&self, position: u64, bytes: u64) {

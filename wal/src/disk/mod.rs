@@ -15,8 +15,6 @@ pub mod read_only;
 #[cfg(feature = "mmap")]
 pub mod resource_limits;
 #[cfg(feature = "mmap")]
-mod sector_size;
-#[cfg(feature = "mmap")]
 mod space_reserve;
 pub mod virtual_subdirectory;
 
@@ -84,8 +82,8 @@ pub trait Disk: Send + Sync + Debug {
     /// other file system error.
     fn create(&self, name: &str, bytes: u64, priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>>;
 
-    /// Opens an existing file. First evicts its clean pages from the page cache, so that recovery reads what is really
-    /// on disk.
+    /// Opens an existing file. On Linux, first evicts its clean pages from the page cache, so that recovery reads what
+    /// is really on disk.
     ///
     /// # Errors
     /// Returns `NotFound` if the file does not exist, or any other file system error.

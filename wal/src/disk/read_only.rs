@@ -16,13 +16,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use rustix::fs::Advice;
 
 use super::{
     Disk, FixedSizeFile, check_range,
     fs_helpers::{self, LOCK, OpenDirError},
 };
-use crate::IoPriority;
+use crate::{IoPriority, platform};
 
 /// A directory on a real file system, opened read-only.
 #[derive(Debug)]
@@ -86,7 +85,7 @@ impl Disk for ReadOnlyDisk {
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         let file = File::open(self.directory.path.join(name))?;
-        rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
+        platform::evict(&file, 0, None)?;
         let name = name.to_owned();
         let size_bytes = file.metadata()?.len();
         Ok(Arc::new(ReadOnlyRegion { name, size_bytes, directory: Arc::clone(&self.directory) }))

@@ -5,11 +5,10 @@
 //! counts as reached while a reserve is still left. The reserve is enough to keep running without another segment, and
 //! to restart once.
 
-use std::fs;
-
 use rustix::process::{Resource as Limit, getrlimit};
 
 use super::OsResource;
+use crate::platform::{memory_map_count, memory_maps_max, open_file_count, used_address_space_bytes};
 
 /// Number of file descriptors that must stay free after a segment is created.
 const FILES_RESERVE: u64 = 32;
@@ -30,8 +29,7 @@ pub struct RemainingOsResources {
 }
 
 impl RemainingOsResources {
-    /// Measures the current headroom. A resource that has no limit, or whose usage is not in `/proc`, counts as
-    /// unlimited.
+    /// Measures the current headroom. A resource that has no limit, or whose usage is unknown, counts as unlimited.
     #[must_use]
     pub fn measure() -> Self {
         let left = |limit: Option<u64>, used: Option<u64>| match (limit, used) {
@@ -63,24 +61,6 @@ impl RemainingOsResources {
     }
 }
 
-fn open_file_count() -> Option<u64> {
-    Some(fs::read_dir("/proc/self/fd").ok()?.count() as u64)
-}
-
-fn memory_map_count() -> Option<u64> {
-    let maps = fs::read("/proc/self/maps").ok()?;
-    Some(maps.iter().filter(|byte| **byte == b'\n').count() as u64)
-}
-
-fn memory_maps_max() -> Option<u64> {
-    fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()
-}
-
-fn used_address_space_bytes() -> Option<u64> {
-    let pages: u64 = fs::read_to_string("/proc/self/statm").ok()?.split(' ').next()?.parse().ok()?;
-    Some(pages * rustix::param::page_size() as u64)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -109,7 +89,7 @@ mod tests {
     fn current_process_has_limits_and_headroom() {
         let (segments, _) = RemainingOsResources::measure()
             .remaining_segment_capacity(8 << 20)
-            .expect("Linux limits mappings");
+            .expect("open files are limited");
         assert!(segments > 0);
     }
 }

@@ -13,9 +13,10 @@ use std::{
     },
 };
 
-use rustix::{fs::FallocateFlags, io::Errno};
+use rustix::io::Errno;
 
 use super::{OsResource, fs_helpers::RESERVE};
+use crate::platform;
 
 /// The reserve file of a directory.
 #[derive(Debug)]
@@ -98,7 +99,7 @@ impl SpaceReserve {
 
 /// Allocates `bytes` more bytes for a file of `length` bytes.
 fn grow_file(mut file: &File, length: u64, bytes: u64) -> io::Result<()> {
-    match rustix::fs::fallocate(file, FallocateFlags::empty(), length, bytes) {
+    match platform::preallocate(file, length, bytes) {
         Err(Errno::OPNOTSUPP | Errno::INTR) => {
             file.set_len(length)?;
             io::copy(&mut io::repeat(0).take(bytes), &mut file)?;

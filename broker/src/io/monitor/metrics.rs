@@ -18,7 +18,6 @@ use prometheus_client::{
     registry::Registry,
 };
 use rustix::{
-    param::page_size,
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
@@ -33,6 +32,7 @@ use super::published_status::{MonitorState, StatusSnapshot};
 use crate::{
     core::BrokerReadiness,
     io::{monitor::histogram::Histogram, relay::RelayMetrics},
+    platform,
 };
 
 /// The HTTP content type of the Prometheus text format.
@@ -660,8 +660,7 @@ impl MetricsBuilder {
             [(vec![], MetricValue::Float(used))],
         );
 
-        if let Ok(pages) = procfs::process::Process::myself().and_then(|process| process.statm()) {
-            let bytes = pages.resident * page_size() as u64;
+        if let Some(bytes) = platform::resident_memory_bytes() {
             self.add_unlabeled_gauge(
                 "process_resident_memory_bytes",
                 "Resident memory of the process, including the mapped parts of the log.",
@@ -669,7 +668,7 @@ impl MetricsBuilder {
             );
         }
 
-        if let Ok(files) = fs::read_dir("/proc/self/fd") {
+        if let Ok(files) = fs::read_dir(platform::OPEN_FILES_DIR) {
             self.add_unlabeled_gauge(
                 "process_open_fds",
                 "Number of open file descriptors. Each segment uses one.",

@@ -28,7 +28,7 @@ use std::{
     time::{Instant, SystemTime},
 };
 
-use rustix::{fs::statvfs, param::page_size};
+use rustix::fs::statvfs;
 use sequor_protocol::DiskSpace;
 use tokio::{
     sync::{oneshot, watch},
@@ -48,6 +48,7 @@ use super::{
     },
     relay::RelayMetrics,
 };
+use crate::platform;
 
 /// The activity that a broker reports during startup, before it serves clients.
 pub(super) const READING_LOG: &str = "reading its log";
@@ -219,14 +220,8 @@ async fn sample_disk_and_memory(shared_state: &MonitorState, data: PathBuf) {
             size: disk.f_blocks * disk.f_frsize,
         });
         shared_state.disk_space.send_replace(disk_space);
-        shared_state.memory_bytes.send_replace(resident_memory_bytes());
+        shared_state.memory_bytes.send_replace(platform::anonymous_memory_bytes());
     }
-}
-
-/// Returns the resident memory of this process in bytes, excluding file-backed pages such as the log.
-fn resident_memory_bytes() -> Option<u64> {
-    let pages = procfs::process::Process::myself().and_then(|process| process.statm()).ok()?;
-    Some(pages.resident.checked_sub(pages.shared)? * page_size() as u64)
 }
 
 #[cfg(test)]

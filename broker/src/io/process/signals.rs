@@ -36,6 +36,7 @@ use tokio::{
 };
 
 use super::systemd_notify::{NotifySocket, TIMEOUT_EXTENSION_INTERVAL};
+use crate::platform::is_signal_ignored;
 
 /// A second stop signal within this window is ignored as a duplicate, because one signal can be sent both to the
 /// process and to its process group.
@@ -196,13 +197,6 @@ impl SignalStreams {
             _ = self.sigchld.recv() => SignalKind::child(),
         }
     }
-}
-
-/// Returns whether the signal with this number is ignored, for example because the process was started by `nohup`.
-fn is_signal_ignored(number: i32) -> bool {
-    // The mask has one bit per signal, starting at signal 1. Without `/proc`, assume that no signal is ignored.
-    let status = procfs::process::Process::myself().and_then(|process| process.status());
-    status.is_ok_and(|status| status.sigign & 1 << (number - 1) != 0)
 }
 
 fn listen_unless_ignored(kind: SignalKind) -> io::Result<Option<Signal>> {

@@ -22,12 +22,9 @@ use std::{
     env,
     ffi::OsStr,
     io,
-    os::{
-        linux::net::SocketAddrExt as _,
-        unix::{
-            ffi::OsStrExt as _,
-            net::{SocketAddr, UnixDatagram},
-        },
+    os::unix::{
+        ffi::OsStrExt as _,
+        net::{SocketAddr, UnixDatagram},
     },
     process,
     time::{Duration, Instant},
@@ -35,7 +32,7 @@ use std::{
 
 use sequor_protocol::BrokerStatus;
 
-use crate::core::BrokerReadiness;
+use crate::{core::BrokerReadiness, platform};
 
 /// A new broker that finds no leader for this long is reported as ready anyway.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -76,7 +73,7 @@ impl NotifySocket {
 /// Opens a socket to this address. A name that starts with `@` denotes an abstract socket instead of a file.
 fn open_notify_socket(name: &OsStr) -> io::Result<(UnixDatagram, SocketAddr)> {
     let address = match name.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
+        Some(name) => platform::abstract_socket_address(name)?,
         None => SocketAddr::from_pathname(name)?,
     };
     let socket = UnixDatagram::unbound()?;

@@ -20,7 +20,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::{
-    crypto,
+    crypto, platform,
     quic::{self, QuicEndpointRole, QuicSettings},
 };
 
@@ -33,7 +33,6 @@ pub const TUNNEL_ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr
 /// The send window and the receive window of a QUIC carrier, in bytes.
 const CARRIER_WINDOW_BYTES: u32 = 4 << 20;
 /// Maximum number of unsent bytes in the kernel's buffer of a TCP carrier. Urgent messages cannot overtake them.
-#[cfg(target_os = "linux")]
 const TCP_UNSENT_BYTES_MAX: u32 = 16 << 10;
 /// Maximum number of TCP connections that wait to be accepted.
 const TCP_BACKLOG: i32 = 1024;
@@ -126,7 +125,6 @@ pub fn tcp_listener(address: SocketAddr) -> io::Result<TcpListener> {
 pub fn configure_low_latency_tcp(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     // Without this option, the window of the relayed connection still limits the buffer.
-    #[cfg(target_os = "linux")]
-    let _optional = socket.set_tcp_notsent_lowat(TCP_UNSENT_BYTES_MAX);
+    let _optional = platform::limit_unsent_bytes(&socket, TCP_UNSENT_BYTES_MAX);
     socket.set_tcp_nodelay(true)
 }

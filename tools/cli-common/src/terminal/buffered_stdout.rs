@@ -8,10 +8,11 @@
 
 use std::{future::pending, io, os::fd::AsFd as _};
 
-use tokio::{io::Interest, net::unix::pipe::Sender};
+use tokio::net::unix::pipe::Sender;
 
 use crate::{
     exit_codes::CliError,
+    platform,
     terminal::{
         output_queue::{self, StdStream},
         stderr,
@@ -97,7 +98,7 @@ impl StdoutCloseWatcher {
     /// Waits until the reader has closed the pipe, and returns the matching failure. Cancel safe.
     pub async fn closed(&self) -> CliError {
         match &self.polled_stdout {
-            Some(out) if out.ready(Interest::ERROR).await.is_ok() => CliError::BrokenPipe,
+            Some(out) if platform::wait_for_closed_pipe(out).await.is_ok() => CliError::BrokenPipe,
             // There is nothing to watch, or the runtime is shutting down.
             _ => pending().await,
         }

@@ -34,6 +34,8 @@ impl SqliteConnection {
             // With foreign keys enabled, recreating a table under its old name would delete the rows that reference it.
             // So references are checked at the end of each transaction instead.
             connection.pragma_update(None, "foreign_keys", false)?;
+            // On macOS, a commit survives a power failure only with `F_FULLFSYNC`. Other systems ignore this setting.
+            connection.pragma_update(None, "fullfsync", true)?;
             Ok(connection)
         };
         let connection =

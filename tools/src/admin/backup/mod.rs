@@ -20,7 +20,7 @@ use std::{
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 use rustix::{
-    fs::{OFlags, fcntl_getfl, fstat},
+    fs::{OFlags, fcntl_getfl, fstat, stat},
     process::geteuid,
 };
 use sequor_cli_common::{
@@ -183,7 +183,7 @@ async fn back_up_to_stdout(client: &Client) -> Result<BackupMetadata, CliError> 
 /// Returns whether a standard stream was closed when the program started. The Rust runtime then opens `/dev/null`
 /// read-write in its place.
 fn was_closed_at_startup(stream: impl AsFd) -> io::Result<bool> {
-    let null = fs::metadata("/dev/null")?.rdev();
+    let null = stat("/dev/null")?.st_rdev;
     Ok(fcntl_getfl(&stream)? & OFlags::RWMODE == OFlags::RDWR && fstat(&stream)?.st_rdev == null)
 }
 

@@ -4,16 +4,13 @@
 //! MTU of its own route, and a smaller one that a router has reported in response to the handshake. If a router drops
 //! large packets silently, this check finds nothing.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    time::Duration,
-};
+use std::{net::IpAddr, time::Duration};
 
-use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use sequor_transport::quic::MTU_RANGE;
 use tokio::{net::lookup_host, time::timeout};
 
 use super::finding::{Finding, Severity};
+use crate::platform::known_path_mtu;
 
 /// Timeout for resolving a host name. The client has just tried the same name, so a longer wait would not help.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
@@ -31,14 +28,6 @@ pub(super) async fn check_path_mtus(addresses: impl IntoIterator<Item = &String>
     findings
 }
 
-/// Returns the kernel's path MTU for `to` in bytes, or `None` if there is no route. Sends nothing.
-fn known_path_mtu(to: SocketAddr) -> Option<u32> {
-    let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(to).ok()?;
-    if to.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) }.ok()
-}
-
 fn check_mtu(address: &str, ip: IpAddr, mtu: u32) -> Option<Finding> {
     let headers = if ip.is_ipv4() { IPV4_AND_UDP_HEADER_BYTES } else { IPV6_AND_UDP_HEADER_BYTES };
     let required = u32::from(*MTU_RANGE.start()) + headers;
@@ -51,6 +40,8 @@ fn check_mtu(address: &str, ip: IpAddr, mtu: u32) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     #[test]
@@ -61,6 +52,5 @@ mod tests {
             message(1227).unwrap(),
             "the path to db1:7400 has an MTU of 1227 bytes, but QUIC needs 1228"
         );
-        assert!(known_path_mtu((Ipv4Addr::LOCALHOST, 7400).into()) >= Some(1228));
     }
 }

@@ -35,7 +35,10 @@ use super::{
     task_executor::{OutputMode, TaskEnd, TaskExecutor},
     task_flags::{ResolutionArg, RetryArgs},
 };
-use crate::supervisor::{CommandArgs, FORWARD_SIGNALS, Supervisor, WaitArgs};
+use crate::{
+    platform::require_linux,
+    supervisor::{CommandArgs, FORWARD_SIGNALS, Supervisor, WaitArgs},
+};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -134,6 +137,10 @@ fn log(text: &str) {
 }
 
 pub(crate) async fn run(args: RunOnceArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    if !args.command.is_empty() {
+        require_linux("once -- COMMAND")?;
+    }
+
     if args.result.is_some() && args.resolve != Some(ResolutionArg::Done) {
         return Err(CliExitCode::Usage.with_message("--result requires `--resolve done`"));
     }

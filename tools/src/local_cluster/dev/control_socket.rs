@@ -42,8 +42,8 @@ impl ControlSocket {
         let path = dir.join(NAME);
         // Remove a stale socket left by a killed `dev`. If that fails, `bind` reports the error.
         let _none = fs::remove_file(&path);
-        let dir = File::open(dir)?;
-        let socket = Self { listener: UnixListener::bind(control_socket_path(&dir))?, path };
+        let open_dir = File::open(dir)?;
+        let socket = Self { listener: UnixListener::bind(control_socket_path(dir, &open_dir))?, path };
         fs::set_permissions(&socket.path, Permissions::from_mode(0o600))?;
         Ok(socket)
     }

@@ -4,6 +4,7 @@ use std::{
     convert::Infallible,
     env,
     ffi::OsString,
+    io::{self, PipeReader, PipeWriter},
     path::absolute,
     process::Stdio,
     time::{Duration, Instant},
@@ -21,7 +22,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{command_line::optional_commands::INSTALL_ADVICE, supervisor::command_with_death_signal};
+use crate::command_line::optional_commands::INSTALL_ADVICE;
 
 /// The default listen address, and the environment variable that overrides it.
 const LISTEN: (&str, &str) = ("127.0.0.1:4437", "SEQUOR_GATEWAY_LISTEN");
@@ -49,6 +50,8 @@ pub(crate) struct DevGateway {
     /// The address for Kafka clients, if the gateway serves them.
     pub(crate) kafka_address: Option<String>,
     process: Child,
+    /// The gateway's stdin. The gateway exits when the writer closes, which also happens if this process is killed.
+    stdin_pipe: (PipeReader, PipeWriter),
 }
 
 impl DevGateway {
@@ -106,6 +109,7 @@ impl DevGateway {
             context,
             "--dev".into(),
             dev,
+            "--die-with-stdin".into(),
         ];
         let mut kafka_address =
             configured(KAFKA_LISTEN.1).or_else(|| is_default_dir.then(|| KAFKA_LISTEN.0.into()));
@@ -123,7 +127,8 @@ impl DevGateway {
             }
         }
 
-        let mut process = spawn_gateway(&command, global)?;
+        let stdin_pipe = io::pipe()?;
+        let mut process = spawn_gateway(&command, &stdin_pipe.0, global)?;
         let listens = async {
             while TcpStream::connect(&listen_addresses[listen_addresses.len() - 1]).await.is_err() {
                 sleep(POLL_INTERVAL).await;
@@ -134,7 +139,10 @@ impl DevGateway {
             // The gateway has printed its own error.
             _ = process.wait() => true,
         };
-        Ok(((!has_exited).then_some(Self { command, listen_addresses, kafka_address, process }), warning))
+        Ok((
+            (!has_exited).then_some(Self { command, listen_addresses, kafka_address, process, stdin_pipe }),
+            warning,
+        ))
     }
 
     /// Returns the URL for etcd clients.
@@ -165,7 +173,7 @@ impl DevGateway {
                 &format!("the gateway has exited: restarting it in {again}"),
             );
             sleep(pause).await;
-            match spawn_gateway(&self.command, global) {
+            match spawn_gateway(&self.command, &self.stdin_pipe.0, global) {
                 Ok(process) => self.process = process,
                 Err(failure) => buffered_stdout::print_notice("sequor", &failure.to_string()),
             }
@@ -178,11 +186,11 @@ async fn is_in_use(address: &str) -> bool {
     timeout(STARTUP_TIMEOUT, TcpStream::connect(address)).await.is_ok_and(|connected| connected.is_ok())
 }
 
-fn spawn_gateway(argv: &[OsString], global: &GlobalArgs) -> Result<Child, CliError> {
-    let mut command =
-        Command::from(command_with_death_signal(argv, true).map_err(wrap_action_error("start the gateway"))?);
+fn spawn_gateway(argv: &[OsString], stdin: &PipeReader, global: &GlobalArgs) -> Result<Child, CliError> {
+    let mut command = Command::new(&argv[0]);
+    command.args(&argv[1..]).stdin(stdin.try_clone()?);
     // Stdout is reserved for the cluster's single line of JSON.
-    command.stdin(Stdio::null()).stdout(Stdio::null()).envs(logging::subcommand_env_vars(global)?);
+    command.stdout(Stdio::null()).envs(logging::subcommand_env_vars(global)?);
     command
         .env_remove(KAFKA_LISTEN.1)
         .kill_on_drop(true)

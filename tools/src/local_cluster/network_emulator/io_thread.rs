@@ -8,7 +8,6 @@ use std::{
     collections::{BTreeMap, HashMap},
     io,
     net::SocketAddr,
-    num::NonZeroU64,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -16,10 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::{
-    event::{PollFd, PollFlags, Timespec, poll},
-    thread::set_current_timer_slack,
-};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sequor_client::protocol::BrokerId;
 use serde::Serialize;
 
@@ -30,13 +26,12 @@ use super::{
     delay_queue::DelayLine,
     link::{DropReason, LinkDirectionState, LinkEnd, LinkEndpoints},
 };
+use crate::platform;
 
 /// Size of the receive buffer in bytes: the largest GRO batch.
 const RECV_BUFFER_BYTES: usize = 65_535;
 /// Maximum number of datagrams that are read from one socket before the other sockets are served.
 const BURST_MAX: u64 = 64;
-/// Timer slack in nanoseconds: how late the kernel may fire a timer.
-pub(super) const TIMER_SLACK_NS: u64 = 1_000;
 /// Maximum sleep time, after which the thread checks whether it should stop.
 const SLEEP_MAX: Duration = Duration::from_millis(20);
 /// Interval at which idle client routes are evicted.
@@ -158,8 +153,7 @@ impl IoThread {
 
     /// Forwards datagrams until the proxy's handle is dropped.
     pub(super) fn run(mut self) {
-        // If this fails, the default timer slack of 50 microseconds applies.
-        let _coarser = set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NS));
+        platform::request_precise_timers();
         let mut buffer = vec![0; RECV_BUFFER_BYTES];
         while !self.shared.should_stop.load(Ordering::Relaxed) {
             for socket_id in self.wait_for_readable_sockets() {
@@ -188,7 +182,7 @@ impl IoThread {
         let mut fds: Vec<_> = sockets.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let sleep =
             self.delay_line.time_until_next(Instant::now()).map_or(SLEEP_MAX, |wait| wait.min(SLEEP_MAX));
-        let sleep = Timespec { tv_sec: 0, tv_nsec: i64::from(sleep.subsec_nanos()) };
+        let sleep = Timespec { tv_sec: 0, tv_nsec: i64::from(platform::poll_timeout(sleep).subsec_nanos()) };
 
         // If a signal interrupts the poll, the caller's loop polls again.
         let _count = poll(&mut fds, Some(&sleep));

@@ -2,7 +2,7 @@
 
 use std::{fmt, fs, path::Path};
 
-use procfs::{FromRead as _, process::Stat};
+use procfs_core::{FromRead as _, process::Stat};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 
 /// Maximum number of processes that a message lists.
@@ -10,14 +10,14 @@ const PROCESSES_LISTED_MAX: usize = 3;
 
 /// A process, as described by `/proc/PID/stat`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ProcStat {
+pub(crate) struct ProcStat {
     pid: Pid,
     parent: Option<Pid>,
     /// Whether the process is in the foreground process group of a terminal.
-    pub(super) is_in_foreground: bool,
+    pub(crate) is_in_foreground: bool,
     name: String,
     /// Start time in clock ticks since boot.
-    pub(super) start_ticks: u64,
+    pub(crate) start_ticks: u64,
     /// Whether the process is a zombie: its main thread has exited, and its parent has not reaped it.
     is_zombie: bool,
 }
@@ -30,7 +30,7 @@ impl fmt::Display for ProcStat {
 
 impl ProcStat {
     /// Reads a process from `/proc`. Returns `None` if it does not exist or is hidden.
-    pub(super) fn read_for_pid(pid: Pid) -> Option<Self> {
+    pub(crate) fn read_for_pid(pid: Pid) -> Option<Self> {
         Self::parse(&fs::read(format!("/proc/{pid}/stat")).ok()?)
     }
 
@@ -52,7 +52,7 @@ fn current_process() -> Option<ProcStat> {
 }
 
 /// Returns whether this process is in the foreground of a terminal.
-pub(super) fn is_in_foreground() -> bool {
+pub(crate) fn is_in_foreground() -> bool {
     current_process().is_some_and(|own| own.is_in_foreground)
 }
 
@@ -97,7 +97,7 @@ fn visit_descendants(filter: impl Fn(Pid) -> bool, mut visit: impl FnMut(Pid)) {
 }
 
 /// Describes the live children that match `filter`, and their descendants. Returns `None` if there are none.
-pub(super) fn describe_descendants(filter: impl Fn(Pid) -> bool) -> Option<String> {
+pub(crate) fn describe_descendants(filter: impl Fn(Pid) -> bool) -> Option<String> {
     let mut all = Vec::new();
     visit_descendants(filter, |pid| match ProcStat::read_for_pid(pid) {
         Some(process) => all.extend((!process.is_zombie).then(|| process.to_string())),
@@ -116,7 +116,7 @@ pub(super) fn describe_descendants(filter: impl Fn(Pid) -> bool) -> Option<Strin
 /// received it; the others belong to another user.
 ///
 /// A process can fork just before it dies, so a caller that wants to kill all of them must call this repeatedly.
-pub(super) fn signal_descendants(signal: Signal, filter: impl Fn(Pid) -> bool) -> Vec<Pid> {
+pub(crate) fn signal_descendants(signal: Signal, filter: impl Fn(Pid) -> bool) -> Vec<Pid> {
     let mut reached = Vec::new();
     // Also signal apparent zombies, which can still have running threads.
     visit_descendants(filter, |process| {
@@ -126,7 +126,7 @@ pub(super) fn signal_descendants(signal: Signal, filter: impl Fn(Pid) -> bool) -
 }
 
 /// Reaps the children that match `filter` and have exited.
-pub(super) fn reap_children(filter: impl Fn(Pid) -> bool) {
+pub(crate) fn reap_children(filter: impl Fn(Pid) -> bool) {
     visit_descendants(filter, |process| _ = waitpid(Some(process), WaitOptions::NOHANG));
 }
 

@@ -10,24 +10,24 @@ use rustix::time::{
 use sequor_supervisor::TimeSinceBoot;
 use tokio::io::{Interest, unix::AsyncFd};
 
-use super::watchdog_socket::register_read_interest;
+use crate::platform::register_read_interest;
 
-pub(super) fn now() -> TimeSinceBoot {
+pub(crate) fn time_since_boot() -> TimeSinceBoot {
     TimeSinceBoot::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
 }
 
 /// A timer on the boot-time clock. If it expires while the machine is suspended, it fires on resume.
 #[derive(Debug)]
-pub(super) struct BootClockTimer(AsyncFd<OwnedFd>);
+pub(crate) struct BootClockTimer(AsyncFd<OwnedFd>);
 
 impl BootClockTimer {
-    pub(super) fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
         register_read_interest(timer).map(Self)
     }
 
     /// Waits until the given time, or forever if it is `None`. Cancel safe.
-    pub(super) async fn sleep_until(&self, deadline: Option<TimeSinceBoot>) {
+    pub(crate) async fn sleep_until(&self, deadline: Option<TimeSinceBoot>) {
         // A value of zero would disarm the timer.
         let deadline =
             deadline.and_then(|deadline| Timespec::try_from(deadline.max(Duration::from_nanos(1))).ok());

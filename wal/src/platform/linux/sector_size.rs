@@ -7,14 +7,14 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
-use super::{SECTOR_BYTES_MAX, SECTOR_BYTES_MIN};
+use crate::disk::{SECTOR_BYTES_MAX, SECTOR_BYTES_MIN};
 
 /// The sysfs directory that describes block devices.
 const SYSFS_BLOCK: &str = "/sys/dev/block";
 
 /// Returns the physical sector size in bytes (a power of two) of the disk that holds `directory`, or
 /// [`SECTOR_BYTES_MIN`] if the kernel reports none.
-pub(super) fn physical_sector_bytes(directory: &Path) -> u32 {
+pub(crate) fn physical_sector_bytes(directory: &Path) -> u32 {
     let device = fs::metadata(directory).map(|metadata| metadata.dev());
     let reported_size = device.ok().and_then(|device| {
         let major = rustix::fs::major(device);

@@ -1,0 +1,63 @@
+//! The clock and the file operations that differ between operating systems.
+//!
+//! `--cfg sequor_portable` selects the clock of Windows on Linux, to test it.
+
+use std::{fs::File, io, path::Path, time::Duration};
+
+/// Reads a clock that keeps running while the machine is suspended. Only differences are meaningful.
+pub(crate) fn time_since_boot() -> Duration {
+    cfg_select! {
+        all(target_os = "linux", not(sequor_portable)) => {
+            rustix::time::clock_gettime(rustix::time::ClockId::Boottime).try_into().unwrap_or_default()
+        }
+        target_os = "macos" => {
+            // Unlike `CLOCK_UPTIME_RAW`, which `Instant` reads, this clock includes sleep.
+            rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).try_into().unwrap_or_default()
+        }
+        _ => {
+            // If the wall clock is set forward, a lease appears to expire early, which is harmless.
+            std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
+        }
+    }
+}
+
+/// Makes the rename of a file to `path` durable.
+pub(crate) fn sync_rename(path: &Path) -> io::Result<()> {
+    if cfg!(windows) {
+        // `File::open` fails for a directory, so flush the file's metadata under its new name.
+        return File::options().write(true).open(path)?.sync_all();
+    }
+
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+}
+
+/// Returns whether a file is known to belong to an untrusted user.
+#[cfg(unix)]
+pub(crate) fn has_foreign_owner(path: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+
+    path.metadata().is_ok_and(|file| is_owned_by_other_user(file.uid(), rustix::process::geteuid().as_raw()))
+}
+
+#[cfg(not(unix))]
+pub(crate) fn has_foreign_owner(_path: &Path) -> bool {
+    false
+}
+
+/// Returns whether `owner` is neither root nor the current user.
+#[cfg(unix)]
+fn is_owned_by_other_user(owner: u32, own: u32) -> bool {
+    ![0, own].contains(&owner)
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_and_the_user_are_trusted() {
+        assert!(!is_owned_by_other_user(1000, 1000) && !is_owned_by_other_user(0, 1000));
+        assert!(is_owned_by_other_user(1001, 1000) && is_owned_by_other_user(1000, 0));
+    }
+}

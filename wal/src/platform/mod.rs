@@ -1,0 +1,15 @@
+//! The file operations and resource counters that differ between operating systems.
+//!
+//! Syncs need no code here: on macOS, the standard library's `sync_all` and `sync_data` both use `F_FULLFSYNC`.
+//!
+//! `linux` and `portable` have the same interface. `--cfg sequor_portable` selects `portable` on Linux, to test it.
+
+#[cfg(all(target_os = "linux", not(sequor_portable)))]
+mod linux;
+#[cfg(any(not(target_os = "linux"), sequor_portable))]
+mod portable;
+
+#[cfg(all(target_os = "linux", not(sequor_portable)))]
+pub(crate) use self::linux::*;
+#[cfg(any(not(target_os = "linux"), sequor_portable))]
+pub(crate) use self::portable::*;
