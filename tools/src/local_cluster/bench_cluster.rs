@@ -1,6 +1,7 @@
 //! The cluster of a benchmark: local brokers, behind a UDP proxy if the benchmark adds network latency.
 
 use std::{
+    fs::{self, File},
     path::Path,
     time::{Duration, Instant},
 };
@@ -107,8 +108,8 @@ impl BenchCluster {
                 ));
             }
 
-            // On a kernel without I/O accounting, the brokers count as idle.
-            let now = ProcessStats::read(&processes).ok().map(|stats| stats.written_bytes);
+            let stats = ProcessStats::read(&processes);
+            let now = Some(stats.map_or_else(|_| self.sync_data_files(), |stats| stats.written_bytes));
             if now != written {
                 written = now;
                 since = Instant::now();
@@ -116,6 +117,15 @@ impl BenchCluster {
             sleep(POLL_INTERVAL).await;
         }
         None
+    }
+
+    /// Syncs the brokers' files, and returns their total size in bytes. On a system without I/O accounting, that size
+    /// shows whether a segment is still being filled.
+    fn sync_data_files(&self) -> u64 {
+        let dirs = self.brokers.broker_ids().into_iter().map(|id| self.brokers.data_dir(id));
+        let entries = dirs.flat_map(fs::read_dir).flatten().flatten();
+        let files = entries.flat_map(|entry| File::open(entry.path()));
+        files.flat_map(|file| file.sync_all().and_then(|()| file.metadata())).map(|file| file.len()).sum()
     }
 
     /// Checks that all brokers are still running.
