@@ -166,7 +166,9 @@ fn no_code_bypasses_the_output_queues() {
         ("tools/cli-common/src/terminal/buffered_stdout.rs", "try_clone_to_owned()"),
         // Allowed exception: the help text, which is printed before anything runs.
         ("tools/cli-common/src/arg_parsing.rs", "error.print()"),
+        // These two calls follow a flush.
         ("broker/src/io/process/signals.rs", "process::exit(code)"),
+        ("tools/cli-common/src/process_lifecycle.rs", "process::exit("),
         // Allowed exception: the library prints only in a program without a `tracing` subscriber.
         ("client/src/warning.rs", "eprintln!"),
         // Allowed exception: this output is only used in users' tests.

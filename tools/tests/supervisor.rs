@@ -169,6 +169,8 @@ fn only_allowed_modules_spawn_processes() {
         "tools/src/local_cluster/cluster.rs",
         "tools/src/local_cluster/dev/daemonize.rs",
         "tools/src/local_cluster/dev/gateway.rs",
+        // This file runs `sysctl`, to describe the host of a benchmark.
+        "tools/src/platform/portable/mod.rs",
     ];
 
     let starts = |line: &str| {
