@@ -84,3 +84,14 @@ async fn two_status_reports_give_rates_but_not_across_a_restart() {
     cluster.restart(id).await.unwrap();
     assert_eq!(report().await.rates_since(&after), None);
 }
+
+#[tokio::test]
+async fn member_is_described_by_its_host_and_process_by_default() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let client = Client::connect(&cluster.client_config()).await.unwrap();
+    let _member = client.consumer("g").join().await.unwrap();
+
+    let host = std::process::Command::new("uname").arg("-n").output().unwrap().stdout;
+    let expected = format!("{}, process {}", String::from_utf8_lossy(&host).trim(), std::process::id());
+    assert_eq!(client.locks().holders("@group/g").await.unwrap()[0].value, expected);
+}

@@ -1,4 +1,4 @@
-//! The clock and the file operations that differ between operating systems.
+//! The clock, the host name and the file operations that differ between operating systems.
 //!
 //! `--cfg sequor_portable` selects the clock of Windows on Linux, to test it.
 
@@ -17,6 +17,18 @@ pub(crate) fn time_since_boot() -> Duration {
         _ => {
             // If the wall clock is set forward, a lease appears to expire early, which is harmless.
             std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
+        }
+    }
+}
+
+/// Returns the name of this machine.
+pub(crate) fn host_name() -> String {
+    cfg_select! {
+        unix => {
+            rustix::system::uname().nodename().to_string_lossy().into_owned()
+        }
+        _ => {
+            std::env::var("COMPUTERNAME").unwrap_or_else(|_| "unknown host".to_owned())
         }
     }
 }

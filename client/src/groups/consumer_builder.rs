@@ -38,6 +38,12 @@ impl Client {
     pub fn consumer(&self, group: impl Into<String>) -> ConsumerBuilder {
         let group = group.into();
         let ttl = Duration::from_secs(10);
+        // A simulation must not depend on the machine or the process.
+        let value = if self.config().uses_virtual_time() {
+            Bytes::new()
+        } else {
+            format!("{}, process {}", crate::platform::host_name(), std::process::id()).into()
+        };
         ConsumerBuilder {
             client: self.clone(),
             group,
@@ -47,7 +53,7 @@ impl Client {
             skips_trimmed: false,
             takes_whole_transactions: false,
             ttl,
-            value: Bytes::new(),
+            value,
             last_seen_group_layout: Arc::default(),
         }
     }
@@ -157,7 +163,8 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets a description of this member, which other clients can read from the group's lock.
+    /// Sets a description of this member, which other clients can read from the group's lock. Default: the host name
+    /// and the process id.
     pub fn value(mut self, value: impl IntoBytes) -> Self {
         self.value = value.into_bytes();
         self
