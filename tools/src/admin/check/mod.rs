@@ -598,6 +598,7 @@ mod tests {
         let row = |id| {
             let is_reachable = !unreachable.contains(&id);
             BrokerStatusRow {
+                is_ready: true,
                 id,
                 address: format!("10.0.0.{id}:7400"),
                 version: None,
