@@ -33,6 +33,8 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update && apt-get install -y --no-install-recommends python3-dev python3-venv
           .ci/install.sh --all
+      - uses: mamba-org/setup-micromamba@v2
+        if: inputs.name == 'deployment' || inputs.name == 'lint'
       - name: Install the fuzzer
         if: inputs.name == 'fuzz'
         run: rustup toolchain install nightly && cargo install --locked cargo-fuzz
