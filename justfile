@@ -129,12 +129,9 @@ kafka-clients: build
     benches/system/compat/kafka-clients/run.py --rest 0 {{ programs }} librdkafka kafka-python kafkajs
 
 # Compare the gateway's responses with etcd's
-[group('system')]
+[group('slow')]
 etcd-differential: build
     PROGRAMS={{ programs }} benches/system/compat/etcd-differential.sh --operations 2000
-
-_install-etcd:
-    benches/system/compat/etcd-differential.sh --install
 
 # Kill and freeze the processes of jobs
 [group('system')]

@@ -2,7 +2,6 @@
 # Differential test: starts etcd and a sequor cluster, sends both the same requests, and compares every response.
 #
 #   benches/system/compat/etcd-differential.sh [--operations N] [--seed N]
-#   benches/system/compat/etcd-differential.sh --install      only builds etcd and the client
 #
 # etcd's Go client (`benches/system/compat/etcd-client`) sends the requests, to sequor through its gateway. Requires Go.
 #
@@ -15,7 +14,6 @@ if [ -z "${ETCD:-}" ]; then
     ETCD=$PEERS_HOME/etcd
 fi
 go build -C benches/system/compat/etcd-client -o "$PEERS_HOME/etcd-client" .
-[ "${1:-}" != --install ] || exit 0
 
 programs=${PROGRAMS:-${CARGO_TARGET_DIR:-$PWD/target}/release}
 [ -n "${PROGRAMS:-}" ] || cargo build --locked --release --features full
