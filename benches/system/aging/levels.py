@@ -1,5 +1,5 @@
 """Samples the resources of the brokers and the gateway from outside, checks that they stay level, and plots them."""
-import collections, contextlib, json, os, re, subprocess, time
+import collections, contextlib, json, os, re, statistics, subprocess, time
 from pathlib import Path
 
 from cluster import KEEP_BYTES, MIB, in_background, sequor
@@ -98,15 +98,17 @@ class Levels:
             self.series[resource]["gateway"].append(Sample(windows, level, 0, is_in_transfer))
 
     def check(self, windows):
-        """Prints the peaks between transfers. In a long run, compares the last ten windows with windows 10 to 20."""
+        """Prints the levels between transfers. In a long run, compares the last ten windows with windows 10 to 20."""
         starts = [10, windows - 10] if windows >= COMPARISON_WINDOWS_MIN else [windows - 10]
-        print(f"\n{'peak in the windows':36}" + "".join(f"{f'{start} to {start + 10}':>12}" for start in starts))
+        print(f"\n{'level in the windows':36}" + "".join(f"{f'{start} to {start + 10}':>12}" for start in starts))
         grown = []
         for resource, owners in self.series.items():
+            # A broker can keep the memory of a repair for a whole window. A leak also raises the median.
+            statistic = statistics.median if resource == MEMORY else max
             for owner, samples in owners.items():
-                peaks = [peak(samples, start) for start in starts]
-                print(f"{resource:24}{owner:12}" + "".join(f"{level:12.1f}" for level in peaks))
-                if peaks[-1] > (1 + GROWTH_MAX) * peaks[0]:
+                levels = [statistic(quiet_levels(samples, start)) for start in starts]
+                print(f"{resource:24}{owner:12}" + "".join(f"{level:12.1f}" for level in levels))
+                if levels[-1] > (1 + GROWTH_MAX) * levels[0]:
                     grown.append(f"{resource} of {owner}")
         print(f"the used space has reached {self.bound_usage_peak:.0%} of the formula's bound")
         require(not grown, f"grown by more than {GROWTH_MAX:.0%}: {', '.join(grown)}")
@@ -135,8 +137,8 @@ class Levels:
         subprocess.run(["gnuplot"], input="\n".join(script) + "\n", text=True, check=True)
 
 
-def peak(samples, start):
-    """Returns the highest level between transfers in the ten windows from `start` on, apart from promised data."""
+def quiet_levels(samples, start):
+    """Returns the levels between transfers in the ten windows from `start` on, apart from promised data."""
     quiet = [sample for sample in samples if start <= sample.windows < start + 10 and not sample.is_in_transfer]
     require(quiet, f"transfers ran throughout the windows {start} to {start + 10}")
-    return max(sample.level - sample.promised for sample in quiet)
+    return [sample.level - sample.promised for sample in quiet]
