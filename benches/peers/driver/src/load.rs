@@ -116,14 +116,14 @@ impl Load {
         done?;
 
         let RunStats { tally, errors } = outcome.into_inner();
-        if tally.requests() == 0 {
+        if tally.request_count() == 0 {
             return Err(PeerError::cannot(
                 "measure",
                 "no request was acknowledged in the measurement window",
             ));
         }
 
-        let records = (tally.requests() * self.point.batch) as f64;
+        let records = (tally.request_count() * self.point.batch) as f64;
         let each = |us: Option<u64>| us.map(|us| us as f64 / records);
         let measurement = tally.to_measurement(self.point, self.size, self.time.as_secs_f64());
         Ok(Measurement {
