@@ -21,8 +21,8 @@ jobs:
         include:
           - name: lint
             recipes: >-
-              fmt links references book scripts dependencies manifests boundaries clippy rustdoc
-              fuzz-targets other-builds
+              fmt links book target/book scripts dependencies manifests boundaries clippy rustdoc
+              fuzz-targets other-builds references
           - name: test
             recipes: test
           - name: simulation
