@@ -18,6 +18,6 @@ baseline_series=$(git show "$baseline:Cargo.toml" | series)
 [ "$baseline_series" = "$(series < Cargo.toml)" ] || { echo "skipped: this version may break $baseline"; exit; }
 
 cargo install --quiet --locked --debug --root target/tools cargo-semver-checks@0.51.0
-# Without a release type, the tool allows any change after a release candidate.
+# The explicit release type holds a release candidate to the same rule as a release.
 target/tools/bin/cargo-semver-checks semver-checks --workspace --default-features --release-type minor \
     --baseline-rev "$baseline"
