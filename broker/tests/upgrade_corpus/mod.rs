@@ -8,8 +8,8 @@
 //! | `backup` | a backup of it |
 //! | `hashes.txt` | the state hash after each entry |
 //!
-//! `SEQUOR_UPGRADE_CORPUS=write cargo test --workspace upgrade_corpus` writes the corpus of this build. It never replaces
-//! an existing one.
+//! `SEQUOR_UPGRADE_CORPUS=write cargo test --workspace upgrade_corpus` writes the corpus of this build.
+//! It never replaces an existing one.
 
 mod history;
 mod writer;
