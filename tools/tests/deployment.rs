@@ -1,10 +1,12 @@
 //! The options on which the systemd units, the Compose file and the Helm chart rely.
 
-use std::{collections::BTreeSet, fs, path::Path, process::Stdio};
+use std::{collections::BTreeSet, fs, os::unix::fs::symlink, path::Path, process::Stdio};
+
+use sequor_client::Config;
 
 use crate::{
     append_and_tail::KillOnDrop,
-    cluster::{Cluster, exit_code_of, stderr_of, wait_for},
+    cluster::{Cluster, exit_code_of, sequor, stderr_of, wait_for},
 };
 
 fn file_names(dir: &Path) -> BTreeSet<String> {
@@ -80,6 +82,49 @@ fn scheduled_backups_continue_after_a_failure() {
     let oldest = || file_names(&dir).into_iter().find(|name| !name.starts_with("next"));
     let first = wait_for("a backup", oldest);
     wait_for("the next backup to replace it", || oldest().filter(|name| *name != first));
+}
+
+#[test]
+fn schedule_keeps_the_old_backups_when_the_context_names_a_new_cluster() {
+    let old = Cluster::start();
+    let new = Cluster::start();
+    let dir = old.path("backups");
+    fs::create_dir(&dir).unwrap();
+    let credentials = old.path("credentials");
+    let install_credentials = |cluster: &Cluster| {
+        symlink(cluster.path("made"), old.path("link")).unwrap();
+        fs::rename(old.path("link"), &credentials).unwrap();
+    };
+    let newest_of = |cluster: &Cluster| {
+        let suffix = format!("Z-{}.backup", Config::load(cluster.path("made/context.toml")).unwrap().cluster);
+        file_names(&dir).into_iter().rfind(|name| name.ends_with(&suffix))
+    };
+
+    install_credentials(&old);
+    let mut command = sequor();
+    command.args(["backup", "--keep", "1", "--every", "1s"]).arg(&dir);
+    command.env("SEQUOR_CONTEXT", credentials.join("context.toml")).stdout(Stdio::null());
+    let _schedule = KillOnDrop(command.spawn().unwrap());
+    wait_for("a backup of the old cluster", || newest_of(&old));
+
+    install_credentials(&new);
+    let first = wait_for("a backup of the new cluster", || newest_of(&new));
+    wait_for("its rotation", || (!dir.join(&first).exists()).then_some(()));
+    assert!(newest_of(&old).is_some());
+}
+
+#[test]
+fn lowered_count_frees_space_before_the_next_backup_is_written() {
+    let cluster = Cluster::start();
+    let dir = cluster.path("backups");
+    let id = Config::load(cluster.path("made/context.toml")).unwrap().cluster;
+    // The backup fails, because its temporary file is a directory.
+    fs::create_dir_all(dir.join(format!("next-{id}.backup.partial"))).unwrap();
+    let files = [2001, 2002, 2003].map(|year| dir.join(format!("{year}0101T000000Z-{id}.backup")));
+    files.iter().for_each(|file| fs::write(file, "").unwrap());
+
+    assert!(!cluster.run(&["backup", dir.to_str().unwrap(), "--keep", "2"]).status.success());
+    assert_eq!(files.map(|file| file.exists()), [false, true, true]);
 }
 
 #[test]

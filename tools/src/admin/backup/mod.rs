@@ -127,7 +127,7 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
     }
 
     if let Some(keep) = args.keep {
-        let rotation = BackupRotation::new(file, keep, args.output, global)?;
+        let rotation = BackupRotation { dir: file, keep, output: args.output, global };
         return match args.interval_s {
             Some(interval_s) => rotation.run_schedule(interval_s).await,
             None => rotation.back_up().await,

@@ -5,6 +5,7 @@
 //! neither repeats nor skips a backup.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     num::NonZeroUsize,
     path::{Path, PathBuf},
@@ -18,6 +19,7 @@ use sequor_cli_common::{
     global_flags::{GlobalArgs, OutputFormat, parse_duration},
     terminal::{buffered_stdout, sanitize::sanitize_path},
 };
+use sequor_client::Config;
 use tokio::time::sleep;
 
 use super::{PARTIAL_SUFFIX, describe_backup, record_backup, write_atomically};
@@ -27,14 +29,14 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
-/// The backups of one cluster in one directory.
+/// The backups in one directory.
+///
+/// Each backup reads the context file again, which can name another cluster after a restore.
 pub(super) struct BackupRotation<'a> {
-    dir: &'a Path,
-    /// The end of each file name.
-    suffix: String,
-    keep: NonZeroUsize,
-    output: OutputFormat,
-    global: &'a GlobalArgs,
+    pub(super) dir: &'a Path,
+    pub(super) keep: NonZeroUsize,
+    pub(super) output: OutputFormat,
+    pub(super) global: &'a GlobalArgs,
 }
 
 /// Parses the interval of a schedule, and returns it in seconds.
@@ -43,24 +45,24 @@ pub(super) fn parse_interval_s(text: &str) -> Result<i64, String> {
     seconds.filter(|seconds| *seconds > 0).ok_or_else(|| "expected at least 1s".to_owned())
 }
 
-impl<'a> BackupRotation<'a> {
-    pub(super) fn new(
-        dir: &'a Path,
-        keep: NonZeroUsize,
-        output: OutputFormat,
-        global: &'a GlobalArgs,
-    ) -> Result<Self, CliError> {
-        let suffix = format!("-{}.backup", connection::load_client_config(global)?.cluster);
-        Ok(Self { dir, suffix, keep, output, global })
-    }
+/// Returns the end of the file names of a cluster's backups.
+fn file_suffix(config: &Config) -> String {
+    format!("-{}.backup", config.cluster)
+}
 
-    /// Takes one backup in each interval since the Unix epoch. Returns only if the directory cannot be listed.
+impl BackupRotation<'_> {
+    /// Takes one backup in each interval since the Unix epoch. Returns only if the context file or the directory cannot
+    /// be read at the start.
     pub(super) async fn run_schedule(&self, interval_s: i64) -> Result<(), CliError> {
+        self.list(&connection::load_client_config(self.global)?)?;
+
         let mut retry_delay = RETRY_DELAY_MIN;
         loop {
             let now_s = Timestamp::now().as_second();
             let until_next = Duration::from_secs((interval_s - now_s % interval_s).unsigned_abs());
-            if self.list()?.iter().any(|(time, _)| time.as_second() / interval_s == now_s / interval_s) {
+            let backups = connection::load_client_config(self.global).and_then(|config| self.list(&config));
+            let is_current = |time: &Timestamp| time.as_second() / interval_s == now_s / interval_s;
+            if backups.is_ok_and(|backups| backups.keys().any(is_current)) {
                 retry_delay = RETRY_DELAY_MIN;
                 sleep(until_next).await;
             } else if let Err(error) = self.back_up().await {
@@ -71,39 +73,47 @@ impl<'a> BackupRotation<'a> {
         }
     }
 
-    /// Writes a new backup, and then deletes the oldest ones.
+    /// Writes a new backup, and then deletes the oldest one.
     pub(super) async fn back_up(&self) -> Result<(), CliError> {
-        let mut earlier = self.list()?;
-        let path = self.dir.join(format!("{}{}", Timestamp::now().strftime(TIME_FORMAT), self.suffix));
-        // All attempts share one temporary file, so killed ones do not fill the disk.
-        let partial = self.dir.join(format!("next{}{PARTIAL_SUFFIX}", self.suffix));
         connection::with_client(self.global, async |client| {
+            let suffix = file_suffix(client.config());
+            let path = self.dir.join(format!("{}{suffix}", Timestamp::now().strftime(TIME_FORMAT)));
+            // All attempts share one temporary file, so killed ones do not fill the disk.
+            let partial = self.dir.join(format!("next{suffix}{PARTIAL_SUFFIX}"));
+            let mut earlier = self.list(client.config())?;
+            earlier.retain(|_, file| *file != path);
+
+            // A lowered `--keep` must also take effect on a full disk.
+            delete_oldest(&mut earlier, self.keep.get())?;
             let (metadata, bytes) = write_atomically(client, &partial, &path).await?;
             record_backup(client, &metadata).await;
-            buffered_stdout::print_best_effort(&describe_backup(&path, self.output, &metadata, bytes))
+            buffered_stdout::print_best_effort(&describe_backup(&path, self.output, &metadata, bytes))?;
+            delete_oldest(&mut earlier, self.keep.get() - 1)
         })
-        .await?;
-
-        earlier.retain(|(_, file)| *file != path);
-        for (_, file) in earlier.iter().rev().skip(self.keep.get() - 1) {
-            fs::remove_file(file)
-                .context(|| format!("cannot delete the old backup {}", sanitize_path(file)))?;
-        }
-        Ok(())
+        .await
     }
 
-    /// Returns the complete backups, oldest first.
-    fn list(&self) -> Result<Vec<(Timestamp, PathBuf)>, CliError> {
+    /// Returns the complete backups of the cluster that `config` names.
+    fn list(&self, config: &Config) -> Result<BTreeMap<Timestamp, PathBuf>, CliError> {
         let entries = fs::read_dir(self.dir)
             .and_then(Iterator::collect::<io::Result<Vec<_>>>)
             .context(|| format!("cannot list the backup directory {}", sanitize_path(self.dir)))?;
+        let suffix = file_suffix(config);
         let parse = |entry: &fs::DirEntry| {
             let name = entry.file_name();
-            let time = DateTime::strptime(TIME_FORMAT, name.to_str()?.strip_suffix(&self.suffix)?).ok()?;
+            let time = DateTime::strptime(TIME_FORMAT, name.to_str()?.strip_suffix(&suffix)?).ok()?;
             Some((Offset::UTC.to_timestamp(time).ok()?, entry.path()))
         };
-        let mut backups: Vec<_> = entries.iter().filter_map(parse).collect();
-        backups.sort_unstable();
-        Ok(backups)
+        Ok(entries.iter().filter_map(parse).collect())
     }
+}
+
+fn delete_oldest(backups: &mut BTreeMap<Timestamp, PathBuf>, keep: usize) -> Result<(), CliError> {
+    while backups.len() > keep
+        && let Some((_, file)) = backups.pop_first()
+    {
+        fs::remove_file(&file)
+            .context(|| format!("cannot delete the old backup {}", sanitize_path(&file)))?;
+    }
+    Ok(())
 }
