@@ -35,6 +35,8 @@ fails_with 'broker.volumeSize is 23Gi, but the retention 30d,20GB needs at least
     render --set broker.volumeSize=23Gi
 render --set broker.volumeSize=24Gi > /dev/null
 fails_with 'backup.volumeSize is 200Gi' render --set backup.keep=30
+fails_with 'at most 44 characters' render --name-template '{{ repeat 45 "a" }}'
+fails_with 'image.tag in quotes' render --set-json image.tag=20261231
 sed -i 's/^backup: {/& every: 5s,/' values.yaml
 
 # The port-forward.

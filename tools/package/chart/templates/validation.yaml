@@ -23,3 +23,12 @@
 {{- if and .Values.maintenance .Release.IsUpgrade }}
   {{- fail "maintenance stops all brokers: run `helm uninstall`, which keeps the volumes, and then `helm install`" }}
 {{- end }}
+
+{{- /* A pod's revision label is the name of its StatefulSet and a hash, and has at most 63 characters. */}}
+{{- if gt (len .Release.Name) 44 }}
+  {{- fail "choose a release name of at most 44 characters" }}
+{{- end }}
+
+{{- if kindIs "float64" .Values.image.tag }}
+  {{- fail "put image.tag in quotes, because Helm changes the digits of a number" }}
+{{- end }}
