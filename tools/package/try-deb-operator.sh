@@ -58,7 +58,8 @@ stop_writer
 sequor member transfer 1
 add_order 3
 
-# The scheduled backup has only the first two orders.
+# The scheduled backup has only the first two orders. A renamed file is not the latest backup.
+ssh root@db3 touch /var/backups/sequor/before-upgrade.backup
 follow operations 'Fetch the latest scheduled backup'
 lose_disk 2 4
 lose_disk 3 3
