@@ -104,6 +104,15 @@ def require_recovery(old_token, switch, record_lost_work, resume):
     wait_until_healthy()
 
 
+def recover_on_other_machines(runbook):
+    """Runs a runbook without db2, and then repeats its last step, which must leave the new brokers' data alone."""
+    hosts = "hosts=(db1 db3 db4)"
+    shell(runbook.replace("hosts=(db1 db2 db3)", hosts))
+    shell("sequor --context restored/context.toml status --wait 1min")
+    shell(hosts + runbook[runbook.rindex("\n(\n"):])
+    shell("ssh root@db4 test -d /var/lib/sequor/broker-3")
+
+
 def do_known_work():
     shell("sequor ids allocate invoice; sequor ids allocate users")
 
@@ -120,7 +129,8 @@ def restore_trimmed_log(trim, backup, restore, *after_restore):
     shell(trim)
     shell(backup)
     old_token = do_lost_work()
-    shell(restore)
+    lose_machine(2)
+    recover_on_other_machines(restore)
     require_recovery(old_token, *after_restore)
     require_output("sequor tail --from start", "1000001\n1000002")
 
@@ -146,7 +156,7 @@ def recover_from_quorum_loss(recover, *after_restore):
     old_token = do_lost_work()
     lose_machine(2)
     lose_machine(3)
-    shell(recover)
+    recover_on_other_machines(recover)
     require_recovery(old_token, *after_restore)
     append_up_to(200)
     require_records(200)
