@@ -73,7 +73,8 @@ KNOWN = {
         ("DescribeGroups", "Dead", "group_state|protocol_type", "Empty|consumer", "Dead|")],
     "a group that is not stable, or has only offsets": [
         ("DescribeGroups", "Rebalance", "protocol_data|member_metadata|member_assignment", "|b''", ANY),
-        ("ListGroups DescribeGroups", "Empty", "protocol_type", "", "consumer")],
+        ("ListGroups DescribeGroups", "Empty", "protocol_type", "", "consumer"),
+        ("ListGroups", "Empty", "group_type", "consumer", "classic")],
     "a static classic member restarts with other topics": [
         ("DescribeGroups JoinGroup", "other topics", "is_joining|leader|members.*", "False|member-.*|None", ANY)],
     "heartbeat interval of KIP-848": [("ConsumerGroupHeartbeat", "", "heartbeat_interval_ms", "0|5000", "3000")],
