@@ -281,6 +281,19 @@ fn backup_needs_its_own_rule_and_reports_its_age() {
 }
 
 #[test]
+fn reports_count_the_records_that_a_topic_keeps_before_the_trimmed_log() {
+    let mut cluster = Cluster::start();
+    ok(&cluster, "topic create audit --retention forever");
+    append(&cluster, "audit", "a\nb\nc\n");
+    ok(&cluster, "trim --before 3 --yes");
+    ok(&cluster, "backup backup");
+
+    expect(&cluster, "backup verify backup", 0, "records in topics  3\n");
+    let output = restore_files(&mut cluster, "");
+    assert!(output.contains("1 topic with 3 records"), "{output}");
+}
+
+#[test]
 fn unknown_key_in_a_context_file_is_a_warning() {
     let cluster = Cluster::start();
     let context = cluster.path("made/context.toml");

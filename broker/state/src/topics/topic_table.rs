@@ -70,6 +70,12 @@ impl TopicTable {
         self.by_name.len()
     }
 
+    /// Returns the number of readable records in all topics. Visits each topic.
+    #[must_use]
+    pub fn record_count(&self) -> u64 {
+        self.by_name.values().map(|topic| topic.end_offset().0 - topic.first_offset().0).sum()
+    }
+
     /// Returns whether there is no topic.
     #[must_use]
     pub fn is_empty(&self) -> bool {

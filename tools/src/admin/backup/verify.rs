@@ -6,7 +6,10 @@ use sequor_broker::setup::{RestoreOptions, RestorePoint};
 use sequor_cli_common::{
     exit_codes::CliError,
     global_flags::OutputFormat,
-    terminal::{buffered_stdout, humanize::describe_record_range},
+    terminal::{
+        buffered_stdout,
+        humanize::{describe_record_range, format_thousands},
+    },
 };
 use sequor_client::{Offset, stored::kinds};
 use sequor_state::feature_level::RequiredLevel;
@@ -46,6 +49,8 @@ struct BackupDescription {
     end_offset: Offset,
     revision: u64,
     topics: usize,
+    /// The records of all topics, including those before `first_offset`.
+    topic_records: u64,
     id_sequences: usize,
     state_hash: String,
     /// The lowest value of `restore --until`.
@@ -76,6 +81,7 @@ pub(super) fn run(args: &VerifyArgs) -> Result<(), CliError> {
         end_offset: state.end_offset(),
         revision: state.kv().revision().0,
         topics: state.topics().len(),
+        topic_records: state.topics().record_count(),
         id_sequences: state.keys_of_kind(kinds::ID_COUNTER).count(),
         state_hash: format!("{:016x}", state.hash()),
         earliest_offset: oldest.end_offset(),
@@ -101,12 +107,13 @@ impl BackupDescription {
             ("log", describe_record_range(self.first_offset, self.end_offset)),
             ("revision", self.revision.to_string()),
             ("topics", self.topics.to_string()),
+            ("records in topics", format_thousands(self.topic_records)),
             ("id sequences", self.id_sequences.to_string()),
             ("--until", format!("{} to {}", self.earliest_offset, self.end_offset)),
             ("--until-revision", format!("{} to {}", self.earliest_revision, self.revision + 1)),
             ("--until-time", format!("{earliest} to {taken}")),
         ];
-        let rows: String = rows.iter().map(|(label, value)| format!("{label:18}{value}\n")).collect();
+        let rows: String = rows.iter().map(|(label, value)| format!("{label:19}{value}\n")).collect();
         format!("The backup is complete, and can be restored.\n\n{rows}")
     }
 }

@@ -26,6 +26,13 @@ pub(super) fn describe_restore(report: &RestoreReport, until: Option<RestorePoin
             format_timestamp(point.entry_wall_ms().cast_signed())
         );
     }
+    if !point.topics().is_empty() {
+        text += &format!(
+            "\n{} with {}, including any that are older than that part of the log.",
+            count(point.topics().len(), "topic"),
+            format_count_with_noun(point.topics().record_count(), "record")
+        );
+    }
     text += &format!(
         "\nThe keys are those of revision {}. Revisions and fencing tokens continue at {}.\n",
         point.kv().revision(),
