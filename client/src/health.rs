@@ -40,6 +40,12 @@ impl ConnectionHealth {
         self.leader.is_some() && self.transient_rejection.is_none()
     }
 
+    /// Returns the last connection error of a broker, or `None` if it is connected or no attempt has failed.
+    #[must_use]
+    pub fn link_error(&self, broker: BrokerId) -> Option<&BrokerConnectionError> {
+        self.link_errors.get(&broker).map(Arc::as_ref)
+    }
+
     /// Returns the most serious connection error of the disconnected brokers.
     #[must_use]
     pub fn most_serious_link_error(&self) -> Option<Arc<BrokerConnectionError>> {

@@ -119,3 +119,30 @@ fn invalid_membership_change_is_rejected_with_the_reason() {
     let output = sequor().args(["member", "replace"]).arg(cluster.path("made")).arg("7").output().unwrap();
     assert!(stderr_of(&output).contains("the cluster has no broker 7"), "{output:?}");
 }
+
+#[test]
+fn repeated_replace_says_how_to_continue_without_the_new_brokers_files() {
+    let cluster = Cluster::start();
+    member_command(&cluster, "replace", &["3"]);
+    fs::remove_dir_all(cluster.path("made/member-4")).unwrap();
+
+    let output = sequor().args(["member", "replace"]).arg(cluster.path("made")).arg("3").output().unwrap();
+    assert!(stderr_of(&output).contains("run `sequor member remove 4`"), "{output:?}");
+    cluster.run_ok(&["member", "remove", "4"]);
+    assert!(member_command(&cluster, "replace", &["3"]).contains("member promote 5"));
+}
+
+#[test]
+fn check_reports_a_broker_at_the_address_of_another_one() {
+    let mut cluster = Cluster::start();
+    let status = cluster.status();
+    let address = |broker: usize| status[broker]["address"].as_str().unwrap();
+    cluster.kill(1);
+    cluster.kill(2);
+    let config = cluster.path("made/broker-3.toml");
+    fs::write(&config, fs::read_to_string(&config).unwrap().replace(address(2), address(1))).unwrap();
+    cluster.launch(2);
+
+    let expected = format!("another broker responds at {}, the address of broker 2", address(1));
+    wait_for("the finding", || String::from_utf8(cluster.run(&["check"]).stdout).unwrap().find(&expected));
+}

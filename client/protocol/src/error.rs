@@ -611,7 +611,7 @@ impl std::fmt::Display for MembershipError {
                 write!(f, "cannot be added: ids are never reused, and the ids up to {newest} have been used")
             }
             Self::Conflict { by } => {
-                write!(f, "cannot be added: broker {by} has the same id, address or certificate")
+                write!(f, "would have the same id, address or certificate as broker {by}")
             }
             Self::TooManyMembers { limit } => {
                 write!(f, "cannot be added: a cluster has at most {limit} members")

@@ -20,7 +20,7 @@ use sequor_client::{
     Address, CallError, Client,
     protocol::{
         BrokerId, ChangeMemberRequest, ListMembersRequest, ListMembersResponse, Member, MemberChange,
-        MemberInfo, MemberRole, RetryClass, SnapshotProgress,
+        MemberInfo, MemberRole, Rejection, RetryClass, SnapshotProgress,
     },
 };
 use serde::Serialize;
@@ -380,6 +380,12 @@ async fn add_member(
             // The cluster rejected the broker, so remove its directory: the next new broker reuses this id. If the
             // removal fails, the next `member add` finds the leftover files.
             let _best_effort = fs::remove_dir_all(new_member.path());
+            if existing.is_some() && matches!(rejection, Rejection::MembershipChange { .. }) {
+                return Err(CliExitCode::Precondition.with_message(format!(
+                    "broker {id} has already joined as a learner: start it with the files from then, and promote it. \
+                     If they are lost, run `sequor member remove {id}`, and repeat this command"
+                )));
+            }
         }
 
         added?;

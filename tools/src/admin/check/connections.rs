@@ -1,15 +1,35 @@
-//! The connection checks of `sequor check`: too many clients, and rejected clients or peers.
+//! The connection checks of `sequor check`: wrong addresses, too many clients, and rejected clients or peers.
 
 use std::collections::BTreeMap;
 
 use sequor_cli_common::{cluster_status::BrokerStatusRow, terminal::humanize::format_ungrouped_count};
-use sequor_client::protocol::{BrokerHealth, ConnectionRejectReason, ConnectionStats, RejectedClientStats};
+use sequor_client::{
+    BrokerConnectionError, Client,
+    protocol::{BrokerHealth, BrokerId, ConnectionRejectReason, ConnectionStats, RejectedClientStats},
+};
 
 use super::finding::{Finding, Severity, usage_severity};
 
 /// Advice for a broker that has reached its connection limit.
 pub(super) const ADVICE_CONNECTION_LIMIT: &str = "raise `connections_max` in the brokers' configuration, or find the \
     client that opens so many connections";
+
+/// Reports an unreachable broker whose address leads to another broker.
+pub(super) fn check_address(client: &Client, row: &BrokerStatusRow) -> Option<Finding> {
+    let is_other_broker = match client.health().borrow().link_error(BrokerId(row.id))? {
+        BrokerConnectionError::WrongBroker { address, .. } => *address == row.address,
+        BrokerConnectionError::RelayRejected { address, relay, broker, .. } => {
+            *address == row.address && relay != broker
+        }
+        _ => false,
+    };
+    // A single address, such as that of a load balancer, may lead to any broker.
+    (is_other_broker && !row.reachable && client.config().sole_bootstrap_address().is_none()).then(|| {
+        let message = format!("another broker responds at {}, the address of broker {}", row.address, row.id);
+        let advice = "check that the machine has the right broker's files, and that the name resolves to it";
+        Finding::new(Severity::Warning, message, advice)
+    })
+}
 
 /// Reports a broker that is close to its connection limit, and the clients that it has rejected.
 pub(super) fn check_client_connections(id: u64, connections: &ConnectionStats) -> Vec<Finding> {

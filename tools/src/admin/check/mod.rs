@@ -144,6 +144,7 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
             let rows = members.fetch_status_rows(&client, timeout).await;
             let healths = fetch_health(&client, &members.brokers, timeout).await;
             findings.extend(check_brokers(&rows));
+            findings.extend(rows.iter().filter_map(|row| connections::check_address(&client, row)));
 
             // A client falls back to TCP on a path that is too small, but the brokers cannot.
             let has_leader = cluster_status::find_quorum_leader(&rows).is_ok();
@@ -323,7 +324,8 @@ fn check_brokers(rows: &[BrokerStatusRow]) -> Vec<Finding> {
             let all = voters.count();
             let advice = if unreachable > (all - 1) / 2 {
                 "the cluster needs a majority to accept writes: start brokers until a majority is running, or \
-                     check that they reach each other over UDP, and that this machine reaches them"
+                     check that they reach each other over UDP, and that this machine reaches them. If a majority is \
+                     lost for good, see docs/operations.md#recover-from-quorum-loss"
             } else {
                 "the cluster cannot accept writes, although a majority is running: check that the brokers can \
                      reach each other over UDP"
