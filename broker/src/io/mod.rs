@@ -66,6 +66,7 @@ pub use sequor_transport::close_codes::CloseCode;
 use sequor_wal::disk::mmap::OpenDirError;
 use tokio::{task::LocalSet, time::sleep};
 
+#[cfg(feature = "setup")]
 pub(crate) use self::net::stateless_reset::RESET_SECRET_FILE;
 pub use self::{
     error::{DataDirError, ServeError},
