@@ -213,7 +213,12 @@ impl InitialClusterConfig {
 
     /// Reads the configuration without validating it again, because an older version may have accepted it.
     pub(crate) fn from_sections(reader: &mut SectionReader) -> Result<Self, SectionError> {
-        Ok(Self { members: reader.take(MEMBERS)?, settings: reader.take(SETTINGS)? })
+        let config = Self { members: reader.take(MEMBERS)?, settings: reader.take(SETTINGS)? };
+        // The level never decreases, and the reader has checked that this build supports the current one.
+        if config.settings.feature_level > reader.level() {
+            return Err(SectionError::Malformed(SETTINGS.id));
+        }
+        Ok(config)
     }
 }
 

@@ -61,7 +61,10 @@ impl WriteOp for OpenProducer {
             Some((id, producer)) => {
                 (id, producer.epoch) == (granted.id, self.expected_epoch) && !producer.is_retired
             }
-            None => (granted.id, self.expected_epoch) == (state.next_producer_id(), Epoch(0)),
+            None => {
+                (granted.id, self.expected_epoch) == (state.next_producer_id(), Epoch(0))
+                    && state.producer(granted.id).is_err()
+            }
         };
         is_previous_epoch && !self.name.is_empty() && granted.epoch == self.expected_epoch.plus(1)
     }

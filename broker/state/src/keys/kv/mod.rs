@@ -691,7 +691,7 @@ impl KvView {
     pub fn is_compaction_due(&self, log_time_ms: u64) -> bool {
         self.revisions_by_log_time
             .get_min()
-            .is_some_and(|(at, _)| at + self.history_retention_ms <= log_time_ms)
+            .is_some_and(|(at, _)| at.saturating_add(self.history_retention_ms) <= log_time_ms)
     }
 
     /// Compacts the versions that have exceeded the retention, and frees a batch of compacted ones. Called at the start
