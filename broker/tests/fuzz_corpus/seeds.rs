@@ -7,13 +7,16 @@ use sequor_broker::core::{PeerMessage, PeerStreamKind};
 use sequor_client::protocol::{
     Epoch, Instance, OpenSessionRequest, Request, ResolveRequest, RetireRequest, Sequence, SessionPurpose,
 };
-use sequor_state::{entry_effects, ops::KeepAlive};
+use sequor_state::entry_effects::{EntryDataHeader, FEATURE_LEVEL, encode_entry_data};
 use sequor_wal::{
     Checkpoint, Disk, FileSection, IoPriority, disk::memory::MemoryDisk, initial_chained_crc,
     sections_file::MultiSectionFile,
 };
 
-use crate::manual_cluster::{CLUSTER, ManualCluster, append_request, genesis};
+use crate::{
+    manual_cluster::{CLUSTER, ManualCluster, append_request, genesis},
+    upgrade_corpus::all_effects,
+};
 
 /// A seed input for fuzzing: the target, the input's name, and its bytes.
 pub(crate) type Seed = (&'static str, String, Vec<u8>);
@@ -25,6 +28,7 @@ pub(crate) fn all_seeds() -> Vec<Seed> {
         .collect();
     seeds.extend(wire_seeds());
     seeds.extend(peer_seeds());
+    seeds.extend(effect_seeds());
     seeds.extend(file_seeds());
 
     // Any bytes are valid input for the request generator.
@@ -144,18 +148,17 @@ fn peer_seeds() -> Vec<Seed> {
     let entries = log.entries(1, log.last_index() + 1, u64::MAX).unwrap();
     let entries: Vec<u8> = entries.iter().flat_map(|entry| op_body(&entry.data)).collect();
     seeds.push(("broker_effects", "log".into(), entries));
-    let alive = entry_effects::LoggedOp { op: KeepAlive { sessions: vec![id] }, leader_assignment: () };
-    let expire =
-        entry_effects::LoggedOp { op: entry_effects::EndSession::for_expiry(id), leader_assignment: () };
-    let renew =
-        [entry_effects::EntryEffect::KeepAlive(alive), entry_effects::EntryEffect::EndSession(expire)];
-    let envelope = entry_effects::EntryDataHeader { feature_level: 1, log_time_ms: 5000, wall_ms: 0 };
-    seeds.push((
-        "broker_effects",
-        "expiry".into(),
-        op_body(&entry_effects::encode_entry_data(envelope, &renew)),
-    ));
     seeds
+}
+
+/// Returns an entry for each logged operation, with its shortest sample from the upgrade corpus.
+fn effect_seeds() -> Vec<Seed> {
+    let header = EntryDataHeader { feature_level: FEATURE_LEVEL, log_time_ms: 5000, wall_ms: 0 };
+    let mut entries: Vec<_> =
+        all_effects().map(|effect| (effect.name(), encode_entry_data(header, &[effect]))).collect();
+    entries.sort_by_key(|(name, data)| (*name, data.len(), data.clone()));
+    entries.dedup_by_key(|(name, _)| *name);
+    entries.into_iter().map(|(name, data)| ("broker_effects", name.into(), op_body(&data))).collect()
 }
 
 fn elect(cluster: &mut ManualCluster, recorded: &mut Vec<(u64, PeerMessage)>) {

@@ -81,7 +81,7 @@ fn expected_hashes(corpus: &Path) -> Vec<u64> {
     text.lines().map(|line| u64::from_str_radix(&line[..16], 16).unwrap()).collect()
 }
 
-fn all_effects() -> impl Iterator<Item = EntryEffect> {
+pub(crate) fn all_effects() -> impl Iterator<Item = EntryEffect> {
     let entries = CORPORA.iter().flat_map(|corpus| open_backup(corpus).source.entries.skip(1));
     entries
         .flat_map(|entry| EntryEffectIter::from_entry_data(entry.unwrap().data).unwrap().map(Result::unwrap))

@@ -117,12 +117,14 @@ fn check_frame(frame: &RawFrame, bytes: &[u8]) {
 
     if let Ok((id, response)) = frame.clone().into_response() {
         let written = encode_response(id, &response).expect("a decoded response can be encoded");
-        match &response {
-            Response::Rejected(rejection) => assert!(!rejection.to_string().is_empty()),
-            Response::Delivery(delivery) => check_delivery(delivery),
-            _ => {}
+        if let Response::Delivery(delivery) = &response {
+            check_delivery(delivery);
         }
-        assert_eq!(check_canonical(written, bytes).into_response(), Ok((id, response)));
+        match response {
+            // A known rejection is encoded with this version's class and message, whatever the sender's were.
+            Response::Rejected(rejection) => check_rejection(id, rejection),
+            _ => assert_eq!(check_canonical(written, bytes).into_response(), Ok((id, response))),
+        }
     }
 
     match frame.clone().into_client_hello() {
@@ -148,8 +150,9 @@ fn check_delivery(delivery: &SubscriptionBatches) {
     assert_eq!(chunks.len() == again.len(), delivery.batches().all(|placed| placed.is_ok()));
 }
 
-/// Checks that a rejection survives a round trip.
+/// Checks that a rejection has a message, and survives a round trip.
 fn check_rejection(id: RequestId, rejection: Rejection) {
+    assert!(matches!(rejection, Rejection::Unrecognized { .. }) || !rejection.to_string().is_empty());
     let written =
         encode_response(id, &Response::Rejected(rejection.clone())).expect("a rejection fits a frame");
     assert_eq!(decode_written_frame(written).into_response(), Ok((id, Response::Rejected(rejection))));
