@@ -371,8 +371,9 @@ fn check_reports_why_peers_reject_a_broker() {
         let text = output_text(&cluster.run(CHECK));
         text.starts_with("WARNING: broker 1 is rejected by broker 2 and broker 3\n").then_some(text)
     });
-    assert!(text.contains("`sequor member replace 1`") && !text.contains("UDP"), "{text}");
+    assert!(text.contains("`sequor member replace DIR 1`") && !text.contains("UDP"), "{text}");
     assert!(log(&cluster, 2).matches("rejected a peer").count() <= 1);
+    cluster.run_ok(&["member", "replace", cluster.path("made").to_str().unwrap(), "1"]);
 }
 
 /// Needs a build with the injected bugs, as in `.ci/run`: see `tools/scripts/with-bugs.sh`.

@@ -109,7 +109,7 @@ fn invalid_hellos(valid: &PeerHello, other: BrokerId) -> Vec<(&'static str, Vec<
                 "broker {own} reconnected with a different data directory: its incarnation is {incarnation}, but \
                  this broker has pinned {}. If it was started on the wrong directory, start it on the right one. If \
                  its disk was lost, it must not vote under its old id again: replace it with \
-                 `sequor member replace {own}`",
+                 `sequor member replace DIR {own}`",
                 valid.incarnation
             ),
         ),

@@ -64,7 +64,7 @@ pub enum IncarnationPinError {
     #[error(
         "broker {peer} reconnected with a different data directory: its incarnation is {found}, but this broker \
          has pinned {known}. If it was started on the wrong directory, start it on the right one. If its disk was \
-         lost, it must not vote under its old id again: replace it with `sequor member replace {peer}`"
+         lost, it must not vote under its old id again: replace it with `sequor member replace DIR {peer}`"
     )]
     OtherIncarnation {
         /// The peer.
