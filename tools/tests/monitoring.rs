@@ -345,7 +345,7 @@ fn rejected_clients_show_in_check_metrics_and_the_log() {
 
     assert!(check().contains("has rejected clients because of its connection limit"), "{}", check());
     let log = fs::read_to_string(cluster.path(&format!("made/broker-{}.log", broker + 1))).unwrap();
-    assert_eq!(log.matches("rejected a client").count(), 1, "{log}");
+    assert_eq!(log.matches("`connections_max` is reached").count(), 1, "{log}");
 }
 
 #[test]
