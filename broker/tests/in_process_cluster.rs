@@ -247,9 +247,12 @@ fn builder_settings_override_the_config_files() {
         let settings = PartialConfig { segment_bytes: Some(16 << 20), ..PartialConfig::default() };
         let cluster = Cluster::builder().broker_count(1).config_overrides(settings).start().await.unwrap();
         cluster.leader().await.unwrap();
-        let files = fs::read_dir(cluster.dir().path().join("broker-1")).unwrap();
-        let sizes: Vec<_> = files.map(|file| file.unwrap().metadata().unwrap().len()).collect();
-        assert!(sizes.contains(&(16 << 20)), "{sizes:?}");
+        // The first segment is small, and the broker preallocates the next one in the background.
+        let files = || fs::read_dir(cluster.dir().path().join("broker-1")).unwrap();
+        let is_full_size = |file: fs::DirEntry| file.metadata().is_ok_and(|found| found.len() == 16 << 20);
+        while !files().map(Result::unwrap).any(is_full_size) {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
         cluster.stop().await.unwrap();
     });
 }
