@@ -152,3 +152,19 @@ fn connect_variable_replaces_the_addresses_of_the_context_file() {
     assert_eq!(exit_code_of(&put(status[2]["address"].as_str().unwrap())), 0);
     assert_eq!(exit_code_of(&put("no port")), 2);
 }
+
+#[test]
+fn check_names_the_address_of_a_stopped_broker_in_any_order_of_addresses() {
+    let mut cluster = Cluster::start();
+    let status = cluster.status();
+    let address = |broker: usize| status[broker]["address"].as_str().unwrap();
+    cluster.kill(0);
+    cluster.run_ok(&["kv", "put", "has-leader", "yes"]);
+
+    let addresses = [1, 2, 0].map(address).join(",");
+    let output = cluster.command(&["check"]).env("SEQUOR_CONNECT", addresses).output().unwrap();
+
+    let report = String::from_utf8(output.stdout).unwrap();
+    assert!(report.contains(address(0)), "{report}");
+    assert!(!report.contains(address(1)), "{report}");
+}

@@ -163,8 +163,12 @@ impl KnownBrokers {
 
         if let Some(present) = &present {
             brokers.retain(|broker| present.members.iter().any(|member| member.id == broker.id));
-            // One address for several brokers is no broker's own.
-            if client.config().sole_bootstrap_address().is_some() && present.members.len() > 1 {
+            // One address for several brokers is no broker's own, and addresses without ids can be in any order.
+            let is_shared = client.config().sole_bootstrap_address().is_some() && present.members.len() > 1;
+            let is_reordered = present.members.iter().any(|member| {
+                brokers.iter().any(|broker| broker.address == member.address && broker.id != member.id)
+            });
+            if is_shared || is_reordered {
                 brokers = present
                     .members
                     .iter()
