@@ -1,4 +1,4 @@
-"""What the system tests in namespaces share."""
+"""What the system tests share."""
 import os, subprocess, sys, tempfile, time
 
 TIMEOUT_S = 120
@@ -15,6 +15,12 @@ class Failure(Exception):
 def require(condition, violation):
     if not condition:
         raise Failure(violation)
+
+
+def exit_if_static(program):
+    """Exits if a program ignores LD_PRELOAD, so that a test would inject none of its faults."""
+    if "libc.so" not in subprocess.run(["ldd", program], capture_output=True, text=True).stdout:
+        sys.exit(f"{program} is not a dynamically linked program, which this test needs: use the one of `just build`")
 
 
 def wait_for(what, condition, interval_s=0.05):

@@ -25,6 +25,11 @@ Requires a C compiler, and the Debian packages postgresql, mariadb-server, sqlit
 """
 import argparse, fcntl, glob, gzip, json, os, random, shutil, signal, socket
 import sqlite3, subprocess, sys, tempfile, threading, time
+from pathlib import Path
+
+sys.dont_write_bytecode = True
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from harness import exit_if_static
 
 DAY_S = 86_400
 SCHEDULES = 5
@@ -454,6 +459,7 @@ def main():
     options.add_argument("--seed", type=int, default=1)
     options.add_argument("programs")
     options = options.parse_args()
+    exit_if_static(f"{options.programs}/sequor")
     nemesis = Nemesis(options.programs, options.seed)
     violations = ["the run did not finish"]
     try:

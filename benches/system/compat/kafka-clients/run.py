@@ -31,10 +31,13 @@ group do not share the partitions evenly, or if it rebalances while nothing fail
 """
 import argparse, collections, concurrent.futures, contextlib, json, random, shutil, struct, subprocess, sys
 import tempfile, threading, time
+from pathlib import Path
 
 sys.dont_write_bytecode = True
+sys.path.append(str(Path(__file__).resolve().parents[2]))
 import drivers
 from cluster import GATEWAYS, TIMEOUT_S, Sequor, poll, wait_for
+from harness import exit_if_static
 from wire import Reader, frames, send, shut_down, spawn, start_relay
 
 ROUNDS = ["refused", "leader", *GATEWAYS]
@@ -447,6 +450,7 @@ def main():
     options.add_argument("programs")
     options.add_argument("names", nargs="*")
     options = options.parse_args()
+    exit_if_static(f"{options.programs}/sequor")
     clients = [Client(name) for name in options.names or sorted([*drivers.LIBRARIES, *KIP_848, *OLD_RELEASES])]
     directory = tempfile.mkdtemp(prefix="kafka-clients-")
     print(f"the logs are in {directory}, which is deleted if all clients pass", file=sys.stderr)
