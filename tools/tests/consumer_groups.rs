@@ -724,14 +724,14 @@ fn check_reports_a_stalled_group_and_lag_counts_only_its_records() {
 
     assert_eq!(run_handler(&cluster, "g", &["--producer", "a"]).0, 0);
     noise();
-    assert_eq!(findings(&cluster, &[]), [""; 0]);
+    assert_eq!(findings(&cluster, &["--group-wait", "0s"]), [""; 0]);
     append(&cluster, "a", "k\torder\n");
-    let found = findings(&cluster, &[]);
+    let found = findings(&cluster, &["--group-wait", "0s"]);
     assert!(
         found.len() == 1 && found[0].contains("1 record to process") && found[0].ends_with("has no members"),
         "{found:?}"
     );
-    assert_eq!(findings(&cluster, &["--group-wait", "25h"]), [""; 0]);
+    assert_eq!(findings(&cluster, &[]), [""; 0], "the restart of a consumer is no problem");
 }
 
 #[test]

@@ -77,7 +77,7 @@ pub(crate) struct CheckArgs {
 
     /// Warn if records have waited this long for a consumer group that has no members. For a group with members, the
     /// threshold is at least 5min.
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "5min", value_parser = parse_duration)]
     group_wait: Duration,
 
     /// Warn if a transaction has been open for this long.
@@ -244,7 +244,8 @@ async fn check_stored_state(
 }
 
 const ADVICE_UNREACHABLE: &str = "on the broker's machine, check that `sequor serve` is running, whether its log \
-     shows a repair in progress, and that its port is reachable from here; see docs/networks.md";
+     shows a repair in progress, and that its port is reachable from here (docs/networks.md). If its disk is lost, \
+     see docs/operations.md";
 
 impl CheckReport {
     fn new(summary: String, mut findings: Vec<Finding>) -> Self {
