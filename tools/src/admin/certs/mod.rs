@@ -212,6 +212,6 @@ pub(crate) fn describe_brokers(created: &ClusterDir) -> String {
     for (id, address) in created.brokers() {
         text += &format!("  broker {id}  {address}  {}\n", sanitize_path(&created.config_path(*id)));
     }
-    text + "\nThe private keys of the two CAs, ca-peers.key and ca-clients.key, are needed only to add a client or to \
-         renew certificates: store them somewhere safe.\n\n"
+    text + "\nThe private keys of the two CAs, ca-peers.key and ca-clients.key, are needed only to add a client, to \
+         add or replace a broker, and to renew certificates: store them somewhere safe.\n\n"
 }

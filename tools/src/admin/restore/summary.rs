@@ -28,7 +28,7 @@ pub(super) fn describe_restore(report: &RestoreReport, until: Option<RestorePoin
     }
     if !point.topics().is_empty() {
         text += &format!(
-            "\n{} with {}, including any that are older than that part of the log.",
+            "\n{} with {}. A topic with its own retention can have older records than the log.",
             count(point.topics().len(), "topic"),
             format_count_with_noun(point.topics().record_count(), "record")
         );
@@ -80,7 +80,7 @@ pub(super) fn describe_restore(report: &RestoreReport, until: Option<RestorePoin
             .map(String::from);
     let known_until = format_timestamp(recovery.known_until_ms.cast_signed());
     text += &list(&format!("Paused, because what happened after {known_until} is unknown"), paused);
-    text + "Records that were removed after the end of the backup are back, and so are revoked ACL rules.\n"
+    text + "Records that were removed after that time are back, and so are revoked ACL rules.\n"
 }
 
 fn recreated_tasks(RestoreReport { point, latest, .. }: &RestoreReport) -> impl Iterator<Item = String> {
