@@ -676,7 +676,7 @@ async fn only_a_group_that_missed_records_stops_and_it_resumes_without_duplicate
     }
     append(&cluster, "noise", &"us\tnoise\n".repeat(50));
     trim_all(&cluster).await;
-    assert_eq!(findings(&cluster, &[]), [""; 0]);
+    assert_eq!(findings(&cluster, &["--group-wait", "0s"]), [""; 0]);
     for (group, flags) in groups {
         assert_eq!(run_handler(&cluster, group, flags), (0, String::new()), "{group} has missed nothing");
     }
@@ -704,7 +704,7 @@ async fn only_a_group_that_missed_records_stops_and_it_resumes_without_duplicate
             [format!("wednesday>{group}")]
         );
     }
-    assert_eq!(findings(&cluster, &[]), [""; 0]);
+    assert_eq!(findings(&cluster, &["--group-wait", "0s"]), [""; 0]);
 }
 
 #[test]
@@ -757,7 +757,7 @@ fn largest_record_can_be_dead_lettered_and_survives_a_trim() {
         print(json.dumps({'ack': 0, 'results': [str(len(json.loads(line)['value']))]}), flush=True)";
     assert!(run(measure).status.success());
     assert_eq!(record_values(&cluster, &["--producer", "consumer/g"]), ["982912"]);
-    assert_eq!(findings(&cluster, &[]), [""; 0]);
+    assert_eq!(findings(&cluster, &["--group-wait", "0s"]), [""; 0]);
 }
 
 #[test]
