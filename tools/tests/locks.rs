@@ -152,9 +152,13 @@ fn command_is_killed_if_its_lock_holder_is_stopped_for_too_long() {
 
 /// Stops a lock holder and its watchdog. The command keeps running.
 pub(crate) fn freeze(holder: &Child) {
+    // On a busy machine, the search takes long enough for the watchdog of a stopped holder to kill the command.
+    let watchdogs: Vec<_> = watchdog_pids(holder).collect();
     // Stop the lock holder first, because it wakes its watchdog with each renewal.
     send_signal(holder, Signal::STOP);
-    watchdog_pids(holder).for_each(|watchdog| kill_process(watchdog, Signal::STOP).unwrap());
+    for watchdog in watchdogs {
+        kill_process(watchdog, Signal::STOP).unwrap();
+    }
 }
 
 pub(crate) fn unfreeze(holder: &Child) {
