@@ -16,6 +16,9 @@ COMMON = {
     "sasl_plain_username": NAME,
     "sasl_plain_password": os.environ["PASSWORD"],
 }
+if "api_version_auto_timeout_ms" in KafkaProducer.DEFAULT_CONFIG:
+    # Version 2 exits after 2 s without a response, which is too short while fifty clients start on two cores.
+    COMMON["api_version_auto_timeout_ms"] = 30_000
 
 
 def produce():
