@@ -18,7 +18,7 @@ def require(condition, violation):
 
 
 def exit_if_static(program):
-    """Exits if a program ignores LD_PRELOAD, so that a test would inject none of its faults."""
+    """Exits if a program ignores LD_PRELOAD, so that a test would silently omit some faults."""
     if "libc.so" not in subprocess.run(["ldd", program], capture_output=True, text=True).stdout:
         sys.exit(f"{program} is not a dynamically linked program, which this test needs: use the one of `just build`")
 
