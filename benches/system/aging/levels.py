@@ -16,6 +16,11 @@ COMPARISON_WINDOWS_MIN = 30
 
 # The default size of a segment.
 SEGMENT_BYTES = KEEP_BYTES // 16
+# The default retention of the key history.
+HISTORY_S = 3600
+REVISION_INTERVAL_S = 5
+# The disk space that one promised byte may occupy, according to docs/storage.md.
+SPACE_AMPLIFICATION = 3
 # What promised data may cost: a batch of `audit` in addition to its record, and one revision of the key history.
 BATCH_OVERHEAD_BYTES = 160
 REVISION_BYTES = 256
@@ -29,7 +34,8 @@ Sample = collections.namedtuple("Sample", "windows level promised is_in_transfer
 
 def disk_bound(promised_bytes, staged_bytes, checkpoint_bytes, is_held):
     """Returns the bytes that the formula in docs/storage.md allows. Transfers can double the log."""
-    bound = 1.25 * KEEP_BYTES + 8 * SEGMENT_BYTES + 3 * (promised_bytes + staged_bytes) + 16 * checkpoint_bytes
+    bound = 1.25 * KEEP_BYTES + 8 * SEGMENT_BYTES + 16 * checkpoint_bytes
+    bound += SPACE_AMPLIFICATION * (promised_bytes + staged_bytes)
     bound += KEEP_BYTES / 5 + SEGMENT_BYTES + 12 * staged_bytes
     return 2 * bound if is_held else bound
 
@@ -60,13 +66,14 @@ class Levels:
         self.workload = workload
         self.transactions = transactions
         self.faults = faults
-        self.revision = 0
+        # Samples of the current revision, for as long as the brokers keep the key history.
+        self.revisions = collections.deque([0], maxlen=HISTORY_S // REVISION_INTERVAL_S + 1)
         # For each resource, the samples of each machine and of the gateway.
         self.series = {resource: collections.defaultdict(list) for resource in (DISK, MEMORY, DESCRIPTORS, MAPPINGS)}
         self.bounds = []
         self.bound_usage_peak = 0
         in_background(self._repeat, self._sample, 0.1)
-        in_background(self._repeat, self._read_revision, 5)
+        in_background(self._repeat, self._read_revision, REVISION_INTERVAL_S)
 
     def _repeat(self, function, interval_s):
         while not self.workload.is_stopping:
@@ -74,14 +81,18 @@ class Levels:
             time.sleep(interval_s)
 
     def _read_revision(self):
-        self.revision = json.loads(sequor("kv get constant -o json"))["current_revision"]
+        self.revisions.append(json.loads(sequor("kv get constant -o json"))["current_revision"])
 
     def _sample(self):
         windows = self.workload.windows
         is_in_transfer = any(windows <= end for _, end in self.faults.transfers[-1:])
-        history_bytes = self.revision * REVISION_BYTES
+        retained_revisions = self.revisions[-1] - self.revisions[0]
+        history_bytes = retained_revisions * REVISION_BYTES
         promised_bytes = history_bytes + self.workload.steps * (RECORD_BYTES["audit"] + BATCH_OVERHEAD_BYTES)
-        promised = {DISK: promised_bytes / MIB, MEMORY: self.revision * REVISION_MEMORY_BYTES / MIB}
+        promised = {
+            DISK: SPACE_AMPLIFICATION * promised_bytes / MIB,
+            MEMORY: retained_revisions * REVISION_MEMORY_BYTES / MIB,
+        }
         checkpoint = max(map(checkpoint_bytes, self.cluster.machines))
         staged_bytes = self.transactions.staged_bytes_peak
         bound_mib = disk_bound(promised_bytes, staged_bytes, checkpoint, is_held=windows < self.faults.held_until) / MIB
