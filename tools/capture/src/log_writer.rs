@@ -9,9 +9,9 @@ use std::{collections::BTreeMap, future::pending, mem, slice, sync::Arc};
 use sequor_capture_state::{CdcProgress, CdcState, CdcTable, SourceWalPosition};
 use sequor_cli_common::exit_codes::{CliError, CliExitCode, wrap_action_error};
 use sequor_client::{
-    AppendError, Lock, Op, Producer, Record, Transaction,
+    AppendError, Lock, NotAppliedError, Op, Producer, Record, Transaction,
     protocol::{
-        Revision, TransactionResult,
+        Rejection, Revision, TransactionResult,
         batch::HEADER_BYTES,
         limits::{HEADERS_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, TRANSACTION_BATCHES_MAX},
         stored_batch::TOPIC_PREFIX_BYTES,
@@ -83,6 +83,12 @@ pub(super) fn describe_exceeded_limit(record: &Record) -> Option<String> {
         (record.headers.len() + POSITION_HEADERS > HEADERS_MAX)
             .then(|| "it has too many unchanged TOASTed columns".to_owned())
     }
+}
+
+/// Returns the error for a fenced attempt. It is transient, because the lock decides which process continues: a former
+/// holder that resumes after a pause can fence the current one.
+pub(super) fn takeover_error() -> CliError {
+    CliExitCode::Unreachable.with_message("another process has taken over the capture")
 }
 
 impl<'a> CaptureWriter<'a> {
@@ -258,11 +264,11 @@ impl<'a> CaptureWriter<'a> {
                 self.state_revision = revision;
                 self.durable_lsn = self.sent_to_log_lsn;
             }
-            Ok(_) | Err(AppendError::Fenced { .. }) => {
-                return Err(
-                    CliExitCode::Unreachable.with_message("another process has taken over the capture")
-                );
-            }
+            Ok(_)
+            | Err(
+                AppendError::Fenced { .. }
+                | AppendError::Failed(NotAppliedError::Rejected(Rejection::Fenced { .. })),
+            ) => return Err(takeover_error()),
             Err(error) => return Err(error.into()),
         }
         Ok(())

@@ -22,7 +22,10 @@ use sequor_cli_common::{
     process_lifecycle::print_progress,
     signals::ShutdownSignalListener,
 };
-use sequor_client::{Client, Lock, Record, protocol::Revision};
+use sequor_client::{
+    Client, Lock, OpenProducerError, OpenProducerFailure, Producer, Record,
+    protocol::{Rejection, Revision},
+};
 use sequor_postgres::quote_literal;
 use tokio::time::{sleep, timeout};
 
@@ -36,7 +39,7 @@ use super::{
         CaptureConfig, ReplicationSlot, auto_fix_setup_issues, ensure_issues_auto_fixable,
         ensure_tables_exist, fail_on_server_issues, find_server_setting_issues,
     },
-    log_writer::CaptureWriter,
+    log_writer::{CaptureWriter, takeover_error},
     parse_capture_name,
     pgoutput::Lsn,
     postgres_application_name,
@@ -236,12 +239,21 @@ impl CaptureRunner<'_> {
         }
     }
 
+    async fn open_producer(&self) -> Result<Producer, CliError> {
+        match self.client.producer(CdcState::producer_name(self.name)).open().await {
+            Err(OpenProducerError::Failed(OpenProducerFailure::Rejected(Rejection::Fenced { .. }))) => {
+                Err(takeover_error())
+            }
+            opened => Ok(opened?),
+        }
+    }
+
     /// Makes one attempt. Returns `Ok(Some(failure))` after a transient failure, for which the caller should back off.
     async fn run_attempt(&mut self, lock: &Lock) -> Result<Option<CliError>, CliError> {
         let retry_if_transient =
             |failure| if is_transient(&failure) { Ok(Some(failure)) } else { Err(failure) };
         let opened = async {
-            let producer = self.client.producer(CdcState::producer_name(self.name)).open().await?;
+            let producer = self.open_producer().await?;
             let tables = CdcTable::read_all(self.client, self.name).await?;
             Ok::<_, CliError>((producer, CdcState::read(self.client, self.name).await?, tables))
         };

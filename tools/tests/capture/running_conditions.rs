@@ -29,6 +29,18 @@ fn capture_waits_while_it_would_count_as_a_standby_or_may_not_log_in() {
 }
 
 #[test]
+fn lock_holder_continues_after_its_producer_is_fenced() {
+    let shop = CaptureEnv::open(ORDERS);
+    let mut running = shop.start_capture(&TABLE);
+    // A former holder does this if it resumes after a pause, before it notices that its lock has expired.
+    let _zombie = shop.runtime.block_on(shop.client.producer("capture/shop").open()).unwrap();
+    shop.run_sql("INSERT INTO orders VALUES (1)");
+    running.wait_for_output("retrying: another process has taken over");
+    shop.run_sql("INSERT INTO orders VALUES (2)");
+    shop.assert_records(&["i public.orders/1", "i public.orders/2"]);
+}
+
+#[test]
 fn migration_that_breaks_the_application_is_reported() {
     let shop = CaptureEnv::open(&[ORDERS, "ALTER TABLE orders REPLICA IDENTITY FULL"].concat());
     let mut running = shop.start_capture(&TABLE);
