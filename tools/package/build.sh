@@ -14,6 +14,8 @@ cd "$(dirname "$0")/../.."
 
 RUST=1.95.0
 ZIG=0.17.1 ZIGBUILD=0.24.1 DEB=3.8.0 DENY=0.20.2 MATURIN=1.17.0 AUDITWHEEL=6.8.2 PATCHELF=0.17.2.4 WHEEL=0.45.1
+# The time that the program's C compiler sees. Any constant works, but the commit time would recompile most crates.
+COMPILER_EPOCH=1798739092
 declare -A DEBIAN_ARCH=([x86_64]=amd64 [aarch64]=arm64)
 
 revision=HEAD twice='' arches=(x86_64 aarch64)
@@ -134,7 +136,7 @@ build() {
     local arch own target
     own=$(uname -m)
     for arch in $(printf '%s\n' "$own" "${arches[@]}" | sort --unique); do
-        (cd "$source" && CARGO_TARGET_DIR=$directory/target RUSTFLAGS="${flags[*]}" \
+        (cd "$source" && CARGO_TARGET_DIR=$directory/target RUSTFLAGS="${flags[*]}" SOURCE_DATE_EPOCH=$COMPILER_EPOCH \
             cargo zigbuild --locked --release --target "$arch-unknown-linux-musl" --features full)
     done
     mkdir -p "$made"/{bin,man,completions}
