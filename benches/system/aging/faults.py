@@ -37,23 +37,29 @@ def broker_sockets():
 
 def interrupt_snapshot(victim):
     """Kills a broker once `member list` shows the progress of its snapshot, and checks that it resumes the transfer."""
-    def reported_mib():
+    def staged_segments():
+        return len(list(victim.data.glob("incoming-segment-*")))
+
+    def reported_percent():
+        # The broker receives one more segment for each attempt, however slow the machine is.
+        segments = max(staged_segments(), 2)
+        wait_for("a part of the snapshot", lambda: staged_segments() > segments, 0.01)
         # The transfer must not finish while the command runs.
         victim.broker.send_signal(signal.SIGSTOP)
-        progress = re.search(r"receiving a snapshot: \d+%, (\d+) MiB", sequor("member list -o table"))
+        progress = re.search(r"receiving a snapshot: (\d+)%", sequor("member list -o table"))
         victim.broker.send_signal(signal.SIGCONT)
         return progress and int(progress[1])
 
     def resumed_transfer():
-        return re.search(rb"resuming the snapshot transfer at \d+%, (\d+) MiB", victim.broker.log_since(log_start))
+        return re.search(rb"resuming the snapshot transfer at (\d+)%", victim.broker.log_since(log_start))
 
-    wait_for("a part of the snapshot", lambda: len(list(victim.data.glob("incoming-segment-*"))) > 2, 0.01)
-    stored_mib = wait_for("the progress of the snapshot", reported_mib, 0.01)
+    # The percentage counts the stored entries. The size is only a lower bound after a restart.
+    stored = wait_for("the progress of the snapshot", reported_percent, 0)
     victim.broker.stop()
     log_start = victim.broker.log.stat().st_size
     victim.start()
-    resumed_mib = int(wait_for("the transfer to resume", resumed_transfer)[1])
-    require(resumed_mib >= stored_mib, f"broker {victim.id} had {stored_mib} MiB, but resumed at {resumed_mib} MiB")
+    resumed = int(wait_for("the transfer to resume", resumed_transfer)[1])
+    require(resumed >= stored, f"broker {victim.id} had {stored}% of the snapshot, but resumed at {resumed}%")
 
 
 class Faults:
