@@ -76,7 +76,8 @@ KNOWN = {
         ("ListGroups DescribeGroups", "Empty", "protocol_type", "", "consumer"),
         ("ListGroups", "Empty", "group_type", "consumer", "classic")],
     "a static classic member restarts with other topics": [
-        ("DescribeGroups JoinGroup", "other topics", "is_joining|leader|members.*", "False|member-.*|None", ANY)],
+        ("DescribeGroups JoinGroup", "other topics", "is_joining|leader|members.*", "False|member-.*|None", ANY),
+        ("JoinGroup", "other topics", "skip_assignment", "True", "False")],
     "heartbeat interval of KIP-848": [("ConsumerGroupHeartbeat", "", "heartbeat_interval_ms", "0|5000", "3000")],
     "new partitions in a KIP-848 group": [("ConsumerGroupHeartbeat", "just grown", r"owners\..*", ANY, ANY)],
     "a KIP-848 group": [
@@ -571,7 +572,7 @@ class ClassicGroup(Episode):
                 server.ids[name], generation = it["member_id"], it["generation_id"]
                 it["generation_id"], server.epochs[name] = generation > server.epochs[name], generation
         for name, pair in responses.items():
-            # A static leader that restarts is told its predecessor's id.
+            # A static leader that restarts is told its predecessor's id before version 9.
             leaders = [next((member for member in self.members if server.ids[member] == it["leader"]), name)
                        for server, it in zip(self.servers, pair)]
             if self.leader not in self.members and leaders[0] != leaders[1]:

@@ -194,6 +194,32 @@ def groups(cluster):
 
 
 @scenario
+def static(cluster):
+    """a static consumer reads partitions that are added after its restart, and while it is down"""
+    settings = ["group.protocol=classic", "group.instance.id=pod", "session.timeout.ms=600000",
+                "metadata.max.age.ms=500"]
+    arguments = f"--topic t --from-beginning --group g --command-config {cluster.append('properties', settings)}"
+    consumer = cluster.tool_command("consumer.ConsoleConsumer", arguments)
+
+    def expect_delivery(partition, record):
+        cluster.produce("t", [record], f"-p {partition}")
+        wait_for(record, lambda: record in cluster.lines("consumer.out"))
+
+    cluster.create("t", 1)
+    cluster.start("consumer", consumer)
+    expect_delivery(0, "the first record")
+    cluster.kill("consumer")
+    cluster.start("consumer", consumer)
+    expect_delivery(0, "a record after the restart")
+    cluster.tool("TopicCommand", "--alter --topic t --partitions 2")
+    expect_delivery(1, "a record of a partition that was added after the restart")
+    cluster.kill("consumer")
+    cluster.tool("TopicCommand", "--alter --topic t --partitions 3")
+    cluster.start("consumer", consumer)
+    expect_delivery(2, "a record of a partition that was added during the restart")
+
+
+@scenario
 def perf(cluster):
     """kafka-producer-perf-test, kafka-consumer-perf-test and kafka-e2e-latency"""
     cluster.create("t", 6)

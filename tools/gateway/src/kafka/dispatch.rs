@@ -107,7 +107,9 @@ pub(super) async fn handle_request(
         Request::FindCoordinator(it) => {
             header.encode_response(&membership::find_coordinator(connection, it, version))
         }
-        Request::JoinGroup(it) => header.encode_response(&membership::join(connection, it, client_id).await),
+        Request::JoinGroup(it) => {
+            header.encode_response(&membership::join(connection, it, client_id, version).await)
+        }
         Request::SyncGroup(it) => header.encode_response(&membership::sync(connection, it).await),
         Request::Heartbeat(it) => header.encode_response(&membership::heartbeat(connection, it).await),
         Request::LeaveGroup(it) => header.encode_response(&membership::leave(connection, it, version).await),

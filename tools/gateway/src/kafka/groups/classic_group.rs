@@ -117,6 +117,9 @@ impl ClassicGroup {
             return Poll::Ready(Err(ResponseError::GroupMaxSizeReached));
         }
 
+        // Only the leader watches for new partitions, and it misses those that were added while it was down.
+        let replaces_leader = join.is_new_member && previous_id == self.leader;
+        let has_missed_partitions = replaces_leader && self.has_unassigned_partitions(join);
         let previous = self.members.remove(&previous_id);
         let (assignment, owned) =
             previous.as_ref().map(|it| (it.assignment.clone(), it.owned.clone())).unwrap_or_default();
@@ -125,7 +128,7 @@ impl ClassicGroup {
         let member = Member { session, protocols, assignment, owned, is_waiting: false };
         let keeps_generation = previous.is_some_and(|previous| match self.phase {
             Phase::Stable if join.is_new_member => {
-                previous.topics_by_protocol() == member.topics_by_protocol()
+                previous.topics_by_protocol() == member.topics_by_protocol() && !has_missed_partitions
             }
             Phase::Stable if *id == self.leader => false,
             _ => !join.is_new_member && previous.protocols == member.protocols,
@@ -133,10 +136,13 @@ impl ClassicGroup {
         self.members.insert(id.clone(), member);
         self.protocol_type.clone_from(&join.protocol_type);
         if keeps_generation && join.is_new_member {
-            // The response names the old leader, so that a restarted leader does not compute an assignment.
-            let joined = self.join_result(id);
-            if self.leader == previous_id {
+            // Without KIP-814, the response names the old leader, so that the new one computes no assignment.
+            let mut joined = self.join_result(id);
+            if replaces_leader {
                 self.leader.clone_from(id);
+                if join.can_skip_assignment {
+                    joined = Joined { skip_assignment: true, ..self.join_result(id) };
+                }
             }
             self.has_changed = true;
             return Poll::Ready(Ok(joined));
@@ -237,6 +243,12 @@ impl ClassicGroup {
         }
     }
 
+    fn has_unassigned_partitions(&self, join: &Join) -> bool {
+        let owned: BTreeSet<_> = self.members.values().flat_map(|member| &member.owned).collect();
+        self.protocol_type == PROTOCOL_TYPE
+            && join.subscribed_partitions.iter().flat_map(BTreeMap::keys).any(|it| !owned.contains(it))
+    }
+
     fn static_member_id(&self, instance_id: Option<&str>) -> Option<&String> {
         let instance_id = instance_id?;
         self.members
@@ -305,6 +317,7 @@ impl ClassicGroup {
                 .into_iter()
                 .map(|it| (it.id, it.session.instance_id, it.metadata))
                 .collect(),
+            skip_assignment: false,
         }
     }
 }
@@ -312,6 +325,8 @@ impl ClassicGroup {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use sequor_client::protocol::partition::topic_name;
 
     use super::*;
     use crate::kafka::{
@@ -412,6 +427,32 @@ mod tests {
         assert_eq!(group.heartbeat(old, Contact::default()), Err(ResponseError::FencedInstanceId));
         group.expire_members(Instant::now() + SESSION_TIMEOUT + MOMENT);
         assert!(group.is_empty());
+    }
+
+    #[test]
+    fn a_restarted_static_leader_learns_that_it_leads_if_it_can_skip_the_assignment() {
+        for (can_skip_assignment, leader, members) in [(true, "b", 1), (false, "a", 0)] {
+            let mut group = single_member_group(&session(Some("pod"), None));
+            let restart = Join { can_skip_assignment, ..join_request("b", session(Some("pod"), None)) };
+            let Poll::Ready(Ok(joined)) = group.join(&restart) else { panic!("the restart must not wait") };
+            assert_eq!(joined.skip_assignment, can_skip_assignment);
+            assert_eq!(joined.leader_member_id, leader);
+            assert_eq!(joined.member_metadata.len(), members);
+            assert_eq!(group.state_name(), "Stable");
+        }
+    }
+
+    #[test]
+    fn a_restart_of_the_static_leader_rebalances_if_a_partition_has_no_owner() {
+        for (partitions, generation) in [(1, 1), (2, 2)] {
+            let mut group = single_member_group(&session(Some("pod"), None));
+            let subscribed = (0..partitions).map(|index| (topic_name("orders", index), 1));
+            let restart = Join {
+                subscribed_partitions: Some(subscribed.collect()),
+                ..join_request("b", session(Some("pod"), None))
+            };
+            assert_eq!(joined_generation(group.join(&restart)), Poll::Ready(generation));
+        }
     }
 
     #[test]

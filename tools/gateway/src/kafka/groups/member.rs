@@ -98,11 +98,13 @@ pub(super) struct MemberSummary {
 /// A `JoinGroup` request.
 #[derive(Clone, Debug)]
 pub(super) struct Join {
-    /// The partitions of the member's topics, if the coordinator computes the assignments.
+    /// The partitions of the member's topics, if the coordinator computes the assignments or a static member starts.
     pub(super) subscribed_partitions: Option<Partitions>,
     pub(super) member_id: String,
     /// Whether the gateway has chosen `member_id`, and the group has not seen it yet.
     pub(super) is_new_member: bool,
+    /// Whether the response can carry [`Joined::skip_assignment`].
+    pub(super) can_skip_assignment: bool,
     pub(super) session: MemberSession,
     pub(super) protocol_type: String,
     /// The names and metadata of the protocols that the member supports, in the order of its preference.
@@ -117,6 +119,8 @@ pub(super) struct Joined {
     pub(super) leader_member_id: String,
     /// For the leader: the id, the instance id and the metadata of each member.
     pub(super) member_metadata: Vec<(String, Option<String>, Bytes)>,
+    /// Tells a restarted static leader to keep the current assignments (KIP-814).
+    pub(super) skip_assignment: bool,
 }
 
 #[cfg(test)]
@@ -159,6 +163,7 @@ pub(super) mod test_members {
         Join {
             member_id: member_id.into(),
             is_new_member: true,
+            can_skip_assignment: true,
             subscribed_partitions: None,
             session,
             protocol_type: PROTOCOL_TYPE.into(),

@@ -104,12 +104,14 @@ pub(in crate::kafka) async fn join(
     connection: &Connection,
     request: JoinGroupRequest,
     client_id: &str,
+    version: i16,
 ) -> JoinGroupResponse {
     let is_new_member = request.member_id.is_empty();
     let timeouts = (request.session_timeout_ms, request.rebalance_timeout_ms);
     let mut join = Join {
         member_id: if is_new_member { new_member_id(client_id) } else { request.member_id.to_string() },
         is_new_member,
+        can_skip_assignment: version >= 9,
         subscribed_partitions: None,
         session: new_member_session(connection, client_id, request.group_instance_id.as_deref(), timeouts),
         protocol_type: request.protocol_type.to_string(),
@@ -122,10 +124,16 @@ pub(in crate::kafka) async fn join(
             return Err(ResponseError::InvalidSessionTimeout.into());
         }
         let coordinator = &connection.server.coordinator;
-        if coordinator.update_group(&id, |group| group.as_consumer_group().is_some()).await?.0
-            && let Some(wanted) =
+        let is_classic = coordinator.update_group(&id, |group| group.as_consumer_group().is_none()).await?.0;
+        let is_new_static_member = is_new_member && join.session.instance_id.is_some();
+        if (!is_classic || is_new_static_member)
+            && let Some(mut wanted) =
                 join.protocols.first().and_then(|(_, metadata)| decode_subscription(metadata))
         {
+            if is_classic {
+                // A classic group admits a member regardless of the ACLs of its topics.
+                wanted.topics.retain(|topic| permissions.can_describe(topic));
+            }
             let subscription = Subscription::for_topics(wanted.topics);
             join.subscribed_partitions =
                 Some(resolve_subscription(connection, &permissions, &subscription).await?);
@@ -142,7 +150,8 @@ pub(in crate::kafka) async fn join(
 
     let joined: Result<Joined> = joined.await;
     let response = JoinGroupResponse::default().with_error_code(joined.error_code());
-    let Ok(Joined { generation, protocol, leader_member_id, member_metadata }) = joined else {
+    let Ok(Joined { generation, protocol, leader_member_id, member_metadata, skip_assignment }) = joined
+    else {
         return response.with_member_id(request.member_id);
     };
 
@@ -156,6 +165,7 @@ pub(in crate::kafka) async fn join(
         .with_protocol_type(Some(request.protocol_type))
         .with_protocol_name(Some(protocol.into()))
         .with_leader(leader_member_id.into())
+        .with_skip_assignment(skip_assignment)
         .with_members(member_metadata.into_iter().map(describe).collect())
 }
 
