@@ -40,7 +40,8 @@ ERROR, ANY = "error_code", "(?s).*"
 # By row of docs/kafka-reference.md: the APIs, a fact about the request, and patterns for the field,
 # Kafka's value and sequor's.
 KNOWN = {
-    "a first batch whose sequence number is not 0": [("Produce", "late start", ERROR, "0", "59")],
+    "a first batch whose sequence number is not 0": [
+        ("Produce", "late start", ERROR, "0", "59"), ("Produce", "skips a rejected batch", ERROR, "0", "45")],
     "a used sequence number with other records": [("Produce", "other records", ERROR, "0", "45")],
     "a retry of a batch older than the last five": [("Produce", "old retry", ERROR, "45", "0|46")],
     "size of a batch": [("Produce", "large batch", ERROR, "0", "10"), ("Produce", "large record", ERROR, "0", "10")],
@@ -337,6 +338,7 @@ class Records(Episode):
     def __init__(self, *arguments):
         super().__init__(*arguments)
         self.stored = collections.defaultdict(list)  # The batches of each producer and partition.
+        self.started = set()  # The producers and partitions for which sequence number 0 was sent.
         self.busiest = self.pick(*self.partitions)
         self.read_to = {}  # Where the last fetch of each partition has ended.
 
@@ -395,6 +397,10 @@ class Records(Episode):
                  "overlap": (epoch, following - 1, self.records(2)), "old epoch": (epoch - 1, following, records),
                  "new epoch": (epoch + 1, self.pick(0, 0, following), records)}[kind]
         facts = [kind, kind == "retry" and age >= 5 and "old retry", not stored and batch[1] > 0 and "late start"]
+        if batch[1] == 0:
+            self.started.add((producer, topic, index))
+        elif not stored and (producer, topic, index) in self.started:
+            facts.append("skips a rejected batch")
         self.append(topic, {index: batch[2]}, (producer, max(batch[0], 0), batch[1]), facts)
         stored += [(max(batch[0], 0), *batch[1:])] if self.kafka.end(topic, index) > end else []
 
