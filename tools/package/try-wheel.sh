@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs a wheel on a clean Debian system that has Python but no Rust or C compiler. Runs a program that is killed
-# midway, runs it again, and checks that nothing is duplicated.
+# midway, runs it again, and checks that nothing is lost or duplicated. The program runs on `sequor dev`, and then on
+# three brokers, across the replacement of a member and a restore.
 #
 #     tools/package/build.sh --arch x86_64 && sudo tools/package/try-wheel.sh target/package/out
 #
@@ -45,15 +46,33 @@ if command -v cargo cc; then exit 1; fi
 python3 -m venv python
 export PATH=$PWD/python/bin:$PATH
 pip install --pre --no-index --find-links /mnt pysequor
+
+# Checks that the log has all orders and the first $1 invoices, each once and in order.
+check_log() {
+    diff <(sequor tail --producer orders --from start -o raw) <(seq -f 'order %g' 0 99)
+    diff <(sequor tail --producer consumer/billing --from start -o raw) \
+        <(seq "$1" | awk '{ print "invoice " $1 ": order " $1 - 1 }')
+}
+run_until_killed_at() {
+    python shop.py "order $1" || [ $? = 137 ]
+    check_log "$1"
+}
+# Starts broker $2 from directory $1.
+start_broker() {
+    sequor serve --config "$1/broker-$2.toml" &
+    pids[$2]=$!
+}
+kill_broker() {
+    kill -9 "${pids[$1]}"
+    wait "${pids[$1]}" || [ $? = 137 ]
+}
+
 sequor dev --detach --listen 127.0.0.1:27400
 pysequor kv put config/word invoice
-python shop.py "order 50" || [ $? = 137 ]
-test "$(sequor tail --producer consumer/billing --from start -o raw | wc -l)" = 50
+run_until_killed_at 50
 python shop.py
 python shop.py
-diff <(sequor tail --producer orders --from start -o raw) <(seq -f 'order %g' 0 99)
-diff <(sequor tail --producer consumer/billing --from start -o raw) \
-    <(seq 0 99 | awk '{ print "invoice " NR ": order " $1 }')
+check_log 100
 # Regression test: threads that were blocked during interpreter shutdown crashed release builds only.
 for _ in {1..20}; do
     python -c 'import pysequor, threading; tail = pysequor.connect().tail()
@@ -62,5 +81,33 @@ done
 sequor migrate --help > /dev/null
 sequor capture --help > /dev/null
 sequor dev --stop
+
+addresses=127.0.0.1:27411,127.0.0.1:27412,127.0.0.1:27413
+export SEQUOR_CONTEXT=$PWD/prod/context.toml
+sequor certs init prod --listen $addresses
+for id in 1 2 3; do start_broker prod $id; done
+sequor status --wait 1min
+pysequor kv put config/word invoice
+run_until_killed_at 30
+
+# Broker 4 replaces broker 2. Without broker 1, every quorum includes the new member.
+kill_broker 2
+rm -r prod/broker-2
+sequor member replace prod 2
+start_broker prod/member-4 4
+sequor member promote 4
+kill_broker 1
+run_until_killed_at 60
+
+# All brokers are lost. The backup must have the records, the key, and the offset and state of the group.
+sequor backup sequor.backup
+for id in 3 4; do kill_broker $id; done
+rm -r prod
+sequor restore sequor.backup prod --listen $addresses
+for id in 1 2 3; do start_broker prod $id; done
+sequor status --wait 1min
+check_log 60
+python shop.py
+check_log 100
 END
-echo "installed, killed and restarted: each order and each invoice exists exactly once"
+echo "after kills, a replacement and a restore, each order and each invoice exists exactly once"
