@@ -8,7 +8,9 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{FIRST, SECOND, TTL, TestEnv, combined_output, expect_success, run_and_assert_success, wait_for};
+use super::{
+    FIRST, SECOND, SHORT_TTL, TTL, TestEnv, combined_output, expect_success, run_and_assert_success, wait_for,
+};
 
 const SECOND_DOWN: (&str, &str) = ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';");
 const COUNT: &str = "SELECT count(*) FROM notes;";
@@ -111,7 +113,7 @@ fn waiting_for_old_instances_survives_a_freeze_and_blocks_no_old_version() {
     let up_old = || combined_output(&env.migrate_command("up", "sqlite").arg(old.path()).output().unwrap());
     let migrator = env.migrator();
     let instance = env.runtime.block_on(migrator.register_app_instance(41, TTL)).unwrap();
-    let mut new = start(&mut env.up_command("sqlite"));
+    let mut new = start(env.up_command("sqlite").arg(SHORT_TTL));
     wait_for_output(&mut new, "is waiting for instances below version 42");
     assert_eq!(up_old(), "nothing to do\n");
 
@@ -152,7 +154,7 @@ fn frozen_runner_is_found_regardless_of_its_user_and_role() {
         command.arg("--allow-non-empty");
         command
     };
-    let mut frozen = start(&mut up("one"));
+    let mut frozen = start(up("one").arg(SHORT_TTL));
     let sleeps = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep';";
     let pid =
         wait_for("the script to run", || Some(env.query("postgres", sleeps)).filter(|it| !it.is_empty()));
@@ -160,7 +162,7 @@ fn frozen_runner_is_found_regardless_of_its_user_and_role() {
     env.query("postgres", "UPDATE pause SET pause = 0;");
 
     // A different user may not terminate the backend, and reports its PID. The same user may terminate it.
-    let mut other = start(&mut up("two"));
+    let mut other = start(up("two").arg(SHORT_TTL));
     assert!(wait_for_output(&mut other, "pg_terminate_backend").contains(&format!("connection {pid} ")));
     kill_process(Pid::from_child(&other), Signal::TERM).unwrap();
     other.wait().unwrap();

@@ -14,8 +14,7 @@ fn killed_runner_needs_no_manual_recovery() {
             let script =
                 format!("INSERT INTO notes VALUES ('{round}'); {slow} INSERT INTO notes VALUES ('{round}');");
             env.write_script(&name, &script);
-            let mut first =
-                env.up_command(&database).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+            let mut first = env.spawn_up_with_short_ttl(&database);
 
             // The kill times range from before the runner connects to after it commits.
             std::thread::sleep(std::time::Duration::from_millis(round * 211 % 900));
@@ -44,7 +43,7 @@ fn migrations_work_behind_a_transaction_pooler() {
             "INSERT INTO notes VALUES ('{round}'); SELECT pg_sleep(0.3); INSERT INTO notes VALUES ('{round}');"
         );
         env.write_script(&format!("{:04}_round.sql", round + 3), &script);
-        let mut first = start();
+        let mut first = env.spawn_up_with_short_ttl("pooled");
         std::thread::sleep(std::time::Duration::from_millis(round * 211 % 900));
         first.kill().unwrap();
         first.wait().unwrap();
@@ -65,7 +64,7 @@ fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
         "INSERT INTO notes VALUES ('slow'); SELECT pg_sleep(1); INSERT INTO notes VALUES ('slow');",
     );
 
-    let frozen = env.up_command(database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let frozen = env.spawn_up_with_short_ttl(database);
     let query = "SELECT 1 FROM pg_stat_activity WHERE query LIKE '%pg_sleep%' AND pid <> pg_backend_pid();";
     wait_for("the script to run", || (env.query(database, query) == "1").then_some(()));
     let signal = |signal| kill_process(Pid::from_child(&frozen), signal).unwrap();
@@ -93,7 +92,7 @@ fn interrupted_index_build_completes_without_manual_recovery() {
     // A concurrent index build waits for earlier writers.
     let mut reader = env.hold_transaction("INSERT INTO notes VALUES ('held')");
     let index_exists = "SELECT count(*) FROM pg_class WHERE relname = 'by_note';";
-    let mut first = env.up_command(database).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let mut first = env.spawn_up_with_short_ttl(database);
     wait_for("the index build to start", || (env.query(database, index_exists) == "1").then_some(()));
     first.kill().unwrap();
     first.wait().unwrap();

@@ -95,10 +95,6 @@ fn mariadb_env(scripts: &[(&str, &str)]) -> TestEnv {
     TestEnv::new(scripts)
 }
 
-fn start(env: &TestEnv) -> Child {
-    env.up_command(DATABASE).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
-}
-
 fn kill(mut runner: Child) {
     runner.kill().unwrap();
     runner.wait().unwrap();
@@ -149,7 +145,7 @@ fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
         );
         env.write_script(&format!("{:04}_round.sql", round + 2), &script);
 
-        let first = start(&env);
+        let first = env.spawn_up_with_short_ttl(DATABASE);
         std::thread::sleep(std::time::Duration::from_millis(round * 311 % 1500));
         kill(first);
         run_and_assert_success(&mut env.up_command(DATABASE));
@@ -170,7 +166,7 @@ fn frozen_runner_executes_no_further_statement_after_waking() {
          INSERT INTO notes VALUES ('slow'); CREATE TABLE last (a int); INSERT INTO notes VALUES ('slow');",
     );
 
-    let frozen = start(&env);
+    let frozen = env.spawn_up_with_short_ttl(DATABASE);
     wait_for_statement(&env, "ALTER TABLE big");
     let signal = |signal| kill_process(Pid::from_child(&frozen), signal).unwrap();
     signal(Signal::STOP);
@@ -195,7 +191,7 @@ fn unprivileged_runner_reports_the_connection_that_blocks_it() {
     ]);
 
     env.query(DATABASE, "CREATE USER other@localhost; GRANT ALL ON * TO other@localhost;");
-    let frozen = start(&env);
+    let frozen = env.spawn_up_with_short_ttl(DATABASE);
     wait_for_statement(&env, "SLEEP(IF");
     kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();
 
@@ -216,7 +212,7 @@ fn statement_with_an_unknown_outcome_is_not_retried_until_resolved() {
     run_and_assert_success(&mut env.up_command(DATABASE));
     env.write_script("0002_empty.sql", "TRUNCATE TABLE notes; INSERT INTO notes VALUES ('new');");
     let writer = Writer::start(&env);
-    let first = start(&env);
+    let first = env.spawn_up_with_short_ttl(DATABASE);
     wait_for_statement(&env, "TRUNCATE TABLE notes");
     kill(first);
     writer.end();

@@ -31,6 +31,10 @@ use tokio::runtime::Runtime;
 /// The TTL of the locks and leases that a test itself holds.
 const TTL: std::time::Duration = std::time::Duration::from_secs(10);
 
+/// The flag for a runner that a test kills or freezes, so that its lock expires soon. Other runners keep the default,
+/// because they could lose so short a lease on a busy machine.
+const SHORT_TTL: &str = "--ttl=2s";
+
 /// The test environment: a cluster, databases, and a directory of scripts.
 struct TestEnv {
     runtime: Runtime,
@@ -96,9 +100,6 @@ impl TestEnv {
         if !["why", "publish", "unregister"].contains(&command) {
             migrate.args(["--database", &self.url(database)]);
         }
-        if ["up", "down", "adopt", "resolve"].contains(&command) {
-            migrate.args(["--ttl", "2s"]);
-        }
         migrate
     }
 
@@ -106,6 +107,12 @@ impl TestEnv {
         let mut up = self.migrate_command("up", database);
         up.arg(self.dir.path());
         up
+    }
+
+    /// Starts a `migrate up` with [`SHORT_TTL`] and piped output.
+    fn spawn_up_with_short_ttl(&self, database: &str) -> Child {
+        let mut up = self.up_command(database);
+        up.arg(SHORT_TTL).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
     /// Runs SQL in a database and returns its trimmed output.
