@@ -3,21 +3,18 @@
 use std::{
     fs,
     io::{BufRead as _, BufReader},
-    process::{Child, Command, Stdio},
+    process::{Child, Command},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
-    FIRST, SECOND, SHORT_TTL, TTL, TestEnv, combined_output, expect_success, run_and_assert_success, wait_for,
+    FIRST, SECOND, SHORT_TTL, TTL, TestEnv, combined_output, expect_success, run_and_assert_success,
+    spawn_piped, wait_for,
 };
 
 const SECOND_DOWN: (&str, &str) = ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';");
 const COUNT: &str = "SELECT count(*) FROM notes;";
-
-fn start(command: &mut Command) -> Child {
-    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
-}
 
 /// Waits until a command prints a line that contains `expected` to stderr, and returns that line.
 pub(crate) fn wait_for_output(command: &mut Child, expected: &str) -> String {
@@ -42,7 +39,7 @@ fn queue_for_lock<const N: usize>(
     let run = env.runtime.block_on(migrator.acquire_runner("the test", TTL)).unwrap();
     let mut count = 0;
     let started = commands.map(|mut command| {
-        let started = start(&mut command);
+        let started = spawn_piped(&mut command);
         count += 1;
         wait_for("the command to wait for the lock", || {
             (env.runtime.block_on(migrator.waiting_runner_count()).unwrap() == count).then_some(())
@@ -113,7 +110,7 @@ fn waiting_for_old_instances_survives_a_freeze_and_blocks_no_old_version() {
     let up_old = || combined_output(&env.migrate_command("up", "sqlite").arg(old.path()).output().unwrap());
     let migrator = env.migrator();
     let instance = env.runtime.block_on(migrator.register_app_instance(41, TTL)).unwrap();
-    let mut new = start(env.up_command("sqlite").arg(SHORT_TTL));
+    let mut new = env.spawn_up_with_short_ttl("sqlite");
     wait_for_output(&mut new, "is waiting for instances below version 42");
     assert_eq!(up_old(), "nothing to do\n");
 
@@ -154,7 +151,7 @@ fn frozen_runner_is_found_regardless_of_its_user_and_role() {
         command.arg("--allow-non-empty");
         command
     };
-    let mut frozen = start(up("one").arg(SHORT_TTL));
+    let mut frozen = spawn_piped(up("one").arg(SHORT_TTL));
     let sleeps = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep';";
     let pid =
         wait_for("the script to run", || Some(env.query("postgres", sleeps)).filter(|it| !it.is_empty()));
@@ -162,7 +159,7 @@ fn frozen_runner_is_found_regardless_of_its_user_and_role() {
     env.query("postgres", "UPDATE pause SET pause = 0;");
 
     // A different user may not terminate the backend, and reports its PID. The same user may terminate it.
-    let mut other = start(up("two").arg(SHORT_TTL));
+    let mut other = spawn_piped(up("two").arg(SHORT_TTL));
     assert!(wait_for_output(&mut other, "pg_terminate_backend").contains(&format!("connection {pid} ")));
     kill_process(Pid::from_child(&other), Signal::TERM).unwrap();
     other.wait().unwrap();

@@ -33,8 +33,7 @@ fn migrations_work_behind_a_transaction_pooler() {
     let env = TestEnv::with_postgres(&[FIRST, SECOND]);
     let _pooler = Pooler::start(&env.databases);
 
-    let start = || env.up_command("pooled").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let runners: Vec<Child> = (0..10).map(|_| start()).collect();
+    let runners: Vec<Child> = (0..10).map(|_| spawn_piped(&mut env.up_command("pooled"))).collect();
     runners.into_iter().for_each(expect_success);
     assert_eq!(env.query("postgres", "SELECT count(*) FROM notes;"), "2");
 
@@ -98,7 +97,7 @@ fn interrupted_index_build_completes_without_manual_recovery() {
     first.wait().unwrap();
 
     // The database continues the index build, and the next migration runner waits for it to finish.
-    let second = env.up_command(database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let second = spawn_piped(&mut env.up_command(database));
     drop(reader.stdin.take());
     reader.wait().unwrap();
     expect_success(second);

@@ -111,8 +111,7 @@ impl TestEnv {
 
     /// Starts a `migrate up` with [`SHORT_TTL`] and piped output.
     fn spawn_up_with_short_ttl(&self, database: &str) -> Child {
-        let mut up = self.up_command(database);
-        up.arg(SHORT_TTL).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+        spawn_piped(self.up_command(database).arg(SHORT_TTL))
     }
 
     /// Runs SQL in a database and returns its trimmed output.
@@ -191,6 +190,11 @@ fn expect_rejection(command: &mut Command, expected: &str) -> String {
         combined_output(&output)
     );
     combined_output(&output)
+}
+
+/// Starts a command with piped stdout and stderr.
+fn spawn_piped(command: &mut Command) -> Child {
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 fn expect_success(command: Child) {
@@ -777,7 +781,7 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
         (sequor_migrate_state::Migrator::new(&env.client().await, "shop"), std::time::Duration::from_secs(10))
     });
     let old = env.runtime.block_on(migrator.register_app_instance(41, ttl)).unwrap();
-    let up = env.up_command(&database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let up = spawn_piped(&mut env.up_command(&database));
     wait_for("the first script to be done", || {
         let events = env.runtime.block_on(migrator.events()).unwrap();
         events
