@@ -57,6 +57,14 @@ check_release() {
     (cd "$home/source" && cargo deny check advisories)
 }
 
+# Cargo 1.95 hashes the absolute path of a dependency that is outside the workspace into its symbols. This function
+# links source $1 into the workspace of the Python module, so that the module does not depend on the build directory.
+link_python_dependencies() {
+    ln -s ../.. "$1/client/python/sequor"
+    sed -i -e 's|path = "\.\.|path = "sequor/client|' -e '/^\[workspace\]$/a exclude = ["sequor"]' \
+        "$1/client/python/Cargo.toml"
+}
+
 # Builds the wheels for architecture $3 from source $1 into $2. Each wheel has the static binaries, and a module for one
 # libc and one Python ABI: with the GIL (3.10 and newer), or free-threaded.
 wheels() (
@@ -146,6 +154,7 @@ build() {
     "$sequor" completions zsh > "$made/completions/_sequor"
     "$sequor" completions fish > "$made/completions/sequor.fish"
     "$source/tools/package/licences.py" > "$made/LICENSES"
+    link_python_dependencies "$source"
 
     for arch in "${arches[@]}"; do
         target=$arch-unknown-linux-musl
