@@ -7,7 +7,7 @@
 #     tools/package/build.sh --twice v0.1.0       # builds again in another directory, and fails if the outputs differ
 #     tools/package/build.sh --arch x86_64        # builds for one architecture
 #
-# Builds are reproducible on any machine: compiler versions are pinned, local paths are remapped, and timestamps are the
+# To make the builds reproducible, the compiler versions are pinned, local paths are remapped, and timestamps are the
 # commit time. Requires git, rustup and python3, and installs all other tools into target/package.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
