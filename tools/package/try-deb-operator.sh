@@ -30,6 +30,12 @@ add_order 2
 follow install 'Schedule backups'
 wait_for sequor check --backup-age 1h
 
+cp gateway/tls.pem old-tls.pem
+follow operations 'Yearly certificate renewal'
+wait_for curl --fail --cacert gateway/tls.pem https://db1:4437/readyz
+wait_for fails_with 'certificate verify failed' kcat -F kafka.conf -X ssl.ca.location=old-tls.pem -L
+gateway_is_up
+
 section "each service reads only its own keys"
 readable_keys() { ssh "root@$1" "runuser -u $2 -- find /etc/sequor -name '*.key' -readable -printf '%f\n'" | sort; }
 diff <(readable_keys db1 sequor) <(echo broker-1.key)

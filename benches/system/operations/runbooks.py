@@ -29,7 +29,8 @@ def read_runbooks():
 RUNBOOKS = read_runbooks()
 scenarios = {}
 # These runbooks need the other services of the package, so tools/package/try-deb.sh runs them.
-covered_headings = {"Fetch the latest scheduled backup", "Reconnect the gateway, the backups and the clients"}
+covered_headings = {"Fetch the latest scheduled backup", "Reconnect the gateway, the backups and the clients",
+                    "Yearly certificate renewal"}
 
 
 def scenario(*headings):
