@@ -4,16 +4,18 @@ import os
 import shutil
 import signal
 import sys
-from importlib.metadata import files
+from importlib.metadata import distribution
 
 
 def program() -> str:
     """Returns the path of the `sequor` executable: the one bundled with this package, or else the one in PATH."""
-    bundled = [file.locate() for file in files("pysequor") or [] if file.name == "sequor"]
-    found = os.path.abspath(str(bundled[0])) if bundled else shutil.which("sequor")
-    if found is None:
-        raise FileNotFoundError("this build of pysequor does not include `sequor`, and it is not in PATH")
-    return found
+    package = distribution("pysequor")
+    recorded = [file.locate() for file in package.files or [] if file.name == "sequor"]
+    # `pip install --target` puts executables into `bin`, but records paths outside the target directory.
+    for candidate in package.locate_file("bin/sequor"), *recorded, "sequor":
+        if found := shutil.which(str(candidate)):
+            return os.path.abspath(found)
+    raise FileNotFoundError("this installation of pysequor does not include `sequor`, and it is not in PATH")
 
 
 def main() -> None:
