@@ -82,7 +82,9 @@ class CancelOnLoss:
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
         self.task, self.has_cancelled = task, False
-        self.cancelled_before = task.cancelling() if sys.version_info >= (3, 11) else 0
+        self.cancelled_before = 0
+        if sys.version_info >= (3, 11):
+            self.cancelled_before = task.cancelling()
         self.watching = asyncio.ensure_future(self.watch(validity))
 
     async def watch(self, validity: _native.LeaseValidity) -> None:
