@@ -32,7 +32,7 @@ END
 
 # Prints the first section of the enum. Other tests use the remaining bugs.
 list_bugs() {
-    sed -n '/Used by integration tests/q; s/^    \([A-Z][A-Za-z]*\),$/\1/p' "$root/tools/injected-bugs/src/bug.rs"
+    sed -n '/Used by integration tests/q; s/^    \([A-Z][A-Za-z]*\),$/\1/p' "$root/wal/injected-bugs/src/bug.rs"
 }
 
 seeds=10000 starts="0 100000 200000 300000 400000" threads=() named=()

@@ -217,7 +217,7 @@ fn bug_from_environment() -> Option<Bug> {
     let Some((_, bug)) = BUGS_BY_NAME.iter().find(|(name, _)| selected == *name) else {
         // The simulator would catch a panic and report a violation, as if it had found the bug.
         eprintln!(
-            "error: unknown bug {selected:?} in SEQUOR_BUG: use a name from tools/injected-bugs/src/bug.rs"
+            "error: unknown bug {selected:?} in SEQUOR_BUG: use a name from wal/injected-bugs/src/bug.rs"
         );
         process::exit(2);
     };
