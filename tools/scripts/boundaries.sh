@@ -15,7 +15,7 @@ excludes() {
 
 excludes sequor-state 'raft|quinn|tokio|sequor-client'
 excludes sequor-broker sequor-client
-excludes sequor-gateway 'raft|sequor-broker|sequor'
+excludes sequor-gateway 'raft|sequor-state|sequor-broker|sequor'
 excludes sequor-migrate 'raft|sequor-broker|sequor'
 excludes sequor-capture 'raft|sequor-broker|sequor|sequor-migrate'
 excludes sequor 'sequor-(gateway|migrate|capture)'

@@ -8,7 +8,7 @@
 //! | `record.rs`, `batch.rs`, `compression.rs`, `stored_batch.rs` | records, batches, compression, stored batches |
 //! | `topic.rs` | topics: their names, retention and errors |
 //! | `staging.rs` | staged transactions: their owners, actions and errors |
-//! | `kv.rs`, `fence_scope.rs` | keys, values and range queries; the scope of a fence |
+//! | `kv.rs`, `key_ranges.rs`, `fence_scope.rs` | keys, values and range queries; sets of ranges; the scope of a fence |
 //! | `into_bytes.rs` | the types that are accepted as keys and values |
 //! | `record_filter_index.rs` | matching a batch against many filters |
 //! | `stored/` | the layout of reserved keys, versioned values, and the values that the brokers read |
@@ -33,6 +33,7 @@ mod frame_body;
 mod host_name;
 mod ids;
 mod into_bytes;
+mod key_ranges;
 mod kv;
 mod limited_resources;
 pub mod limits;
@@ -57,6 +58,7 @@ pub use fence_scope::FenceScope;
 pub use host_name::parse_host_name_and_port;
 pub use ids::*;
 pub use into_bytes::IntoBytes;
+pub use key_ranges::KeyRanges;
 pub use kv::{KeyPage, KeyRange, KeyValue, RangeQuery};
 pub use limited_resources::{LimitedResourceKind, ResourceUsage};
 pub use message::*;

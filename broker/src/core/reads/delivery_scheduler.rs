@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{BatchPosition, KeyRange, Offset, RequestId};
+use sequor_protocol::{BatchPosition, KeyRange, KeyRanges, Offset, RequestId};
 use sequor_state::{
     cluster::authorization::RequiredPermission,
     entry_effects::{AppendOp, LoggedOp, Placement},
-    keys::{key_ranges::KeyRanges, kv::KeyWrite},
+    keys::kv::KeyWrite,
     ops::KeyChanges,
     state_machine::StateMachine,
 };

@@ -11,8 +11,8 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use sequor_protocol::{KeyRange, RequestId, entries_prefixing};
-use sequor_state::{cpu_cost, keys::key_ranges::KeyRanges};
+use sequor_protocol::{KeyRange, KeyRanges, RequestId, entries_prefixing};
+use sequor_state::cpu_cost;
 
 use crate::core::StreamId;
 

@@ -15,11 +15,10 @@
 use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    KeyChange, KeyRange, KeyValue, RangeQuery, Response, Revision, WatchBatch, WatchQuery,
+    KeyChange, KeyRange, KeyRanges, KeyValue, RangeQuery, Response, Revision, WatchBatch, WatchQuery,
 };
 use sequor_state::{
     keys::{
-        key_ranges::KeyRanges,
         kv::{KeyWrite, KvView},
         mvcc_reader::KvReader,
     },

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sequor_protocol::{
-    ADMINISTRATOR, AclPermission, AclRule, KeyRange, QuotaKind, any_kind, stored::Namespace,
+    ADMINISTRATOR, AclPermission, AclRule, KeyRange, KeyRanges, QuotaKind, any_kind, stored::Namespace,
 };
 
-use crate::{cpu_cost, keys::key_ranges::KeyRanges};
+use crate::cpu_cost;
 
 /// The principal on whose behalf a request is made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -15,12 +15,12 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    self as wire, FenceScope, FenceStatus, KeyRange, LimitedResourceKind, ProducerId, Rejection, Revision,
-    Token, limits::FENCES_MAX, parent_or_own_name,
+    self as wire, FenceScope, FenceStatus, KeyRange, KeyRanges, LimitedResourceKind, ProducerId, Rejection,
+    Revision, Token, limits::FENCES_MAX, parent_or_own_name,
 };
 use serde::{Deserialize, Serialize};
 
-use super::{evaluated_txn::Commit, key_ranges::KeyRanges, kv::KeyWrite};
+use super::{evaluated_txn::Commit, kv::KeyWrite};
 use crate::{cpu_cost, leases::sessions::SessionTable, pagination::take_page, state_hash::StateHash};
 
 /// The fencing token and lease of a fenced scope's holder.

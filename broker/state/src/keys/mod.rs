@@ -3,7 +3,6 @@
 pub(crate) mod evaluated_txn;
 pub(crate) mod fences;
 mod fencing_tokens;
-pub mod key_ranges;
 pub mod kv;
 pub mod mvcc_reader;
 mod request_cost_budget;

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use sequor_protocol::{
     Compare, CompareOp, FailedCompare, FenceScope, InvalidRequestPart, KeyChange, KeyPage, KeyRange,
-    KeyValue, LimitedResourceKind, Op, OpResult, ProducerId, RangeQuery, Rejection, Revision,
+    KeyRanges, KeyValue, LimitedResourceKind, Op, OpResult, ProducerId, RangeQuery, Rejection, Revision,
     encoding::encoded_size,
     limits::{
         BULK_DELETIONS_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, TRANSACTION_RESULTS_BYTES_MAX,
@@ -20,7 +20,6 @@ use sequor_protocol::{
 use super::{
     evaluated_txn::Commit,
     fences::next_fencing_token,
-    key_ranges::KeyRanges,
     kv::{
         DeletedRanges, KeyWrite, KvView, encoded_deletion_bytes_max,
         merge_iter::{KeyIter, MergeIter},

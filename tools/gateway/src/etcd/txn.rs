@@ -8,9 +8,8 @@
 use prost::Message as _;
 use sequor_client::{
     CallError, CasBackoff, CompareOp, KeyRange, Op, RangeQuery, Transaction,
-    protocol::{self, FailedCompare, IdempotencyKey, LeaseId, OpResult, Revision},
+    protocol::{self, FailedCompare, IdempotencyKey, KeyRanges, LeaseId, OpResult, Revision},
 };
-use sequor_state::keys::key_ranges::KeyRanges;
 use tonic::{Code, Status};
 
 use super::{

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use imbl::{OrdMap, Vector};
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    KeyRange, ProducerId, Rejection, Revision,
+    KeyRange, KeyRanges, ProducerId, Rejection, Revision,
     limits::BULK_DELETION_KEYS,
     stored::{KeyKind, kinds},
 };
@@ -49,7 +49,6 @@ use self::{
     version_encoding::{KeyVersion, StoredValueRef, ValueLocation, VersionChain},
     version_history::VersionHistory,
 };
-use super::key_ranges::KeyRanges;
 use crate::{cluster::acl::AclTable, packed_map::PackedMap, state_hash::StateHash};
 
 /// Default retention of old versions, in milliseconds of log time.

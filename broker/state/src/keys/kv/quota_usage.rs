@@ -16,10 +16,10 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use sequor_protocol::any_kind;
+use sequor_protocol::{KeyRanges, any_kind};
 
 use super::version_encoding::KeyVersion;
-use crate::{keys::key_ranges::KeyRanges, packed_map::PackedMap};
+use crate::packed_map::PackedMap;
 
 /// The total size of the keys and values in each interval of the key space, for key size quotas. An interval extends
 /// from its first key to the first key of the next one. `None` marks an interval that no client with a quota may write.

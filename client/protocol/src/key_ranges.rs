@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use sequor_protocol::KeyRange;
+
+use crate::KeyRange;
 
 /// A set of disjoint, half-open key ranges, as a map from each start key to its exclusive end (`None` is unbounded).
 /// Overlapping and adjacent ranges are merged.
@@ -11,7 +12,8 @@ use sequor_protocol::KeyRange;
 pub struct KeyRanges(BTreeMap<Bytes, Option<Bytes>>);
 
 impl KeyRanges {
-    pub(crate) const EMPTY: Self = Self(BTreeMap::new());
+    /// The set without keys.
+    pub const EMPTY: Self = Self(BTreeMap::new());
 
     /// Adds a single key or a range of keys.
     pub fn add_keys(&mut self, keys: &KeyRange) {
@@ -22,7 +24,7 @@ impl KeyRanges {
     }
 
     /// Adds the keys from `from` up to, but not including, `until`.
-    pub(crate) fn add(&mut self, from: &Bytes, until: Option<&Bytes>) {
+    pub fn add(&mut self, from: &Bytes, until: Option<&Bytes>) {
         if until.is_some_and(|until| until <= from) {
             return;
         }
@@ -47,7 +49,7 @@ impl KeyRanges {
     }
 
     /// Returns whether the set is empty.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -68,7 +70,7 @@ impl KeyRanges {
     }
 
     /// Returns whether the set contains all of `keys`.
-    pub(crate) fn contains_all(&self, keys: &KeyRange) -> bool {
+    pub fn contains_all(&self, keys: &KeyRange) -> bool {
         match keys {
             KeyRange::One(key) => self.contains(key),
             KeyRange::Between { from, until } => self.last_range_up_to(Some(from)).is_some_and(|(_, end)| {
@@ -79,7 +81,7 @@ impl KeyRanges {
 
     /// Returns the intersection of the set with the keys from `from` up to, but not including, `until`, in descending
     /// order.
-    pub(crate) fn intersect<'a>(
+    pub fn intersect<'a>(
         &'a self,
         from: &'a Bytes,
         until: Option<&'a Bytes>,
