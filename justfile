@@ -40,6 +40,11 @@ scripts:
 dependencies:
     target/tools/bin/cargo-deny --locked check licenses bans sources
 
+# Check the dependencies for security advisories. Downloads the RustSec database from GitHub
+[group('lint')]
+advisories:
+    target/tools/bin/cargo-deny --locked check advisories
+
 # Validate the Compose file, the alerts and the workflows
 [group('lint')]
 manifests:

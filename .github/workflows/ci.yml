@@ -21,7 +21,7 @@ jobs:
         include:
           - name: lint
             recipes: >-
-              fmt links book target/book scripts dependencies manifests boundaries clippy rustdoc
+              fmt links book target/book scripts dependencies advisories manifests boundaries clippy rustdoc
               fuzz-targets other-builds references
           - name: test
             recipes: test

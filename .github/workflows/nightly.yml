@@ -24,6 +24,8 @@ jobs:
             recipes: fuzz
           - name: aging
             recipes: aging 100
+          - name: kafka-transactions
+            recipes: kafka-transactions
           - name: deployment
             recipes: chart compose
     uses: ./.github/workflows/checks.yml

@@ -5,7 +5,7 @@
 
 Reads the files that git tracks, and checks
 
-- in Markdown: each relative link, including its #anchor;
+- in Markdown: each relative link, including its #anchor. A label that names a page must name the link's target;
 - in Markdown: each path in backticks that ends in `.rs`. A partial path, such as `sim/mod.rs`, must be a suffix of the
   path of a tracked file;
 - in every text file: each mention of a page in `docs`, including its #anchor.
@@ -15,6 +15,7 @@ import collections, functools, os, re, subprocess, sys
 FENCED = re.compile(r"^ *```.*?^ *```", re.M | re.S)
 CODE = re.compile(r"`[^`]*`")
 LINK = re.compile(r"\]\((?![a-z]+:)([^)\s]+)\)")
+MISLABELED = re.compile(r"(\[`?(?:[\w.-]+/)*([\w-]+\.md)`?\]\((?!(?:[^)]*/)?\2)[^)]*\))")
 RUST = re.compile(r"`([\w./-]*\w\.rs)`")
 URL = re.compile(r"https?://\S+")
 PAGE = re.compile(r"(?<![\w-])(docs/[\w/-]+\.md(?:#[\w-]+)?)")
@@ -70,11 +71,12 @@ def broken(file):
         path, _, anchor = found[1].partition("#")
         if not exists(os.path.join(os.path.dirname(file), path) if path else file, anchor):
             yield location(found)
+    yield from map(location, MISLABELED.finditer(prose))
     for found in RUST.finditer(prose):
         if not any(f"/{known}".endswith(f"/{found[1]}") for known in FILES):
             yield location(found)
 
 
-errors = [f"{file}:{line}: {link} does not exist" for file in FILES for line, link in sorted(set(broken(file)))]
+errors = [f"{file}:{line}: {link} is broken" for file in FILES for line, link in sorted(set(broken(file)))]
 print("\n".join(errors) or f"all links in {len(FILES)} files are valid")
 sys.exit(bool(errors))

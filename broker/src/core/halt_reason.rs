@@ -1,4 +1,4 @@
-//! The reasons why a broker must stop serving. `docs/operations.md` explains how to handle each.
+//! The reasons why a broker must stop serving. `docs/failures.md` explains how to handle each.
 
 use sequor_protocol::BrokerId;
 use sequor_state::{entry_effects::EntryDecodeError, state_machine::DivergenceError};

@@ -1,6 +1,6 @@
 //! A worker's `/metrics` endpoint. Every worker reports the status of all schedules in the cluster.
 //!
-//! The metric names are a stable interface for dashboards and alerts. `docs/monitoring.md` documents them, and a test
+//! The metric names are a stable interface for dashboards and alerts. `docs/metrics.md` documents them, and a test
 //! checks that the two match.
 
 use std::{convert::Infallible, net::TcpListener};

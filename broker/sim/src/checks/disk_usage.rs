@@ -1,5 +1,5 @@
 //! Checks a broker that has finished freeing space: it can be the source of a snapshot and of a backup, and its log is
-//! within the bound of `docs/operations.md`.
+//! within the bound of `docs/storage.md`.
 //!
 //! The checker reads the broker's files and the entries of the whole run. It does not use the broker's pins.
 

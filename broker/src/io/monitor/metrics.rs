@@ -1,6 +1,6 @@
 //! The metrics of a broker, in the Prometheus text format.
 //!
-//! Metric names are a stable interface: dashboards and alerts use them. `docs/monitoring.md` documents them, and a test
+//! Metric names are a stable interface: dashboards and alerts use them. `docs/metrics.md` documents them, and a test
 //! checks that list. Labels contain the names of clients, topics and groups, but no keys or records.
 
 use std::{

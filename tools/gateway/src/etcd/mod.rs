@@ -1,4 +1,4 @@
-//! The etcd v3.7 API, implemented on the cluster's keys and leases. `docs/etcd.md` lists the differences from etcd.
+//! The etcd v3.7 API, implemented on the cluster's keys and leases. `docs/etcd-reference.md` lists the differences.
 //!
 //! | file | contents |
 //! |---|---|

@@ -1,7 +1,7 @@
 //! Fault injection, and the checker for mutual exclusion and progress.
 //!
 //! A fault never affects both a lease holder and its watchdog unless it also affects the commands, because nothing
-//! would be left to terminate the commands. `docs/locks.md` documents this limitation.
+//! would be left to terminate the commands. `docs/supervision.md` documents this limitation.
 
 use std::time::Duration;
 
