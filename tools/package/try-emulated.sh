@@ -23,4 +23,4 @@ printf '%s' ":aarch64:M::$magic:$mask:$emulator:F" > /proc/sys/fs/binfmt_misc/re
 
 seq 3000 > "$scratch/lines"
 "$scratch/sequor" --version
-SEQUOR_SEGMENT_BYTES=$((8 << 20)) "$scratch/sequor" quickstart --seconds 1 "$scratch/lines"
+SEQUOR_SEGMENT_BYTES=$((8 << 20)) "$scratch/sequor" quickstart "$scratch/lines"

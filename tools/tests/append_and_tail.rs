@@ -4,7 +4,7 @@ use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},
     process::{Child, Stdio},
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use rustix::process::Signal;
@@ -319,11 +319,11 @@ fn quickstart_verifies_exactly_once() {
     let mut command = sequor();
     // `SEQUOR_LISTEN` is meant for the user's own broker, and must not affect the quickstart.
     command.env("SEQUOR_LISTEN", "127.0.0.1:1");
-    let output =
-        command.args(["quickstart", "--seconds", "0.1", "--keep"]).arg(&kept).arg(&file).output().unwrap();
+    let output = command.args(["quickstart", "--keep"]).arg(&kept).arg(&file).output().unwrap();
     let message = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{message}\n{}", String::from_utf8_lossy(&output.stderr));
     assert!(message.lines().last().unwrap().starts_with("exactly once"), "{message}");
+    assert_eq!(message.contains("those of a debug build"), cfg!(debug_assertions), "{message}");
     assert!(kept.join("context.toml").exists(), "it was asked to keep the cluster");
     let command = message
         .lines()
@@ -344,9 +344,10 @@ fn quickstart_verifies_exactly_once() {
 
 #[test]
 fn quickstart_runs_to_the_end_even_if_its_stdout_is_closed() {
-    let start = Instant::now();
+    let dir = tempfile::tempdir().unwrap();
     let mut child = sequor()
-        .args(["quickstart", "--batch", "1", "--in-flight", "1", "--seconds", "2"])
+        .args(["quickstart", "--keep"])
+        .arg(dir.path())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -354,7 +355,8 @@ fn quickstart_runs_to_the_end_even_if_its_stdout_is_closed() {
     drop(child.stdout.take());
     let output = child.wait_with_output().unwrap();
     assert_eq!((output.status.code(), output.stderr), (Some(0), vec![]));
-    assert!(start.elapsed().as_secs() >= 2, "the table comes last, and takes that long");
+    let dump = sequor().args(["wal", "dump", "--values"]).arg(dir.path().join("broker-1")).output().unwrap();
+    assert!(String::from_utf8_lossy(&dump.stdout).contains("10FFFD;"), "the log has the file's last line");
 }
 
 #[test]
@@ -362,7 +364,7 @@ fn interrupted_quickstart_leaves_no_files() {
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143), (Signal::HUP, 129)] {
         let dir = tempfile::tempdir().unwrap();
         let mut child = sequor()
-            .args(["quickstart", "--seconds", "600"])
+            .arg("quickstart")
             .env("TMPDIR", dir.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

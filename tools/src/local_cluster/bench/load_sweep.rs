@@ -1,4 +1,4 @@
-//! The loads that `bench` and `quickstart` measure: each batch size with each number of batches in flight.
+//! The loads that `bench` measures: each batch size with each number of batches in flight.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,7 +9,7 @@ use sequor_client::{
     protocol::limits::{BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
 };
 
-use super::{progress_bar, tables};
+use super::progress_bar;
 use crate::local_cluster::{
     load_generator::{self, BenchRow, LoadParams},
     network_latency::NetworkLatency,
@@ -21,7 +21,7 @@ const RECORD_BYTES_MAX: u64 = 512 << 10;
 const SECONDS_MAX: f64 = 3600.0;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct BenchSweepArgs {
+pub(super) struct BenchSweepArgs {
     /// Batch sizes to measure, in records.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,10,100,1000",
           value_parser = clap::value_parser!(u64).range(1..=BATCH_RECORDS_MAX as u64))]
@@ -44,20 +44,8 @@ pub(crate) struct BenchSweepArgs {
 
 impl BenchSweepArgs {
     /// Checks that every batch size fits into a request, before any time is spent on measuring.
-    pub(crate) fn check_batch_sizes(&self) -> Result<(), CliError> {
+    pub(super) fn check_batch_sizes(&self) -> Result<(), CliError> {
         self.batch.iter().try_for_each(|batch| load_generator::build_batch(*batch, self.size).map(drop))
-    }
-
-    /// Measures every load on a cluster without added latency, closes the client, and renders the results as a table.
-    pub(crate) async fn measure_and_render_table(&self, client: Client) -> Result<String, CliError> {
-        let progress = self.progress_bar(1);
-        let rows = self.measure_loads(client, NetworkLatency::default(), &progress).await?;
-        progress.finish_and_clear();
-        let caption = format!(
-            "Throughput with {}; p50 and p99 are the commit latency of a batch:",
-            self.describe_shared_params()
-        );
-        Ok(tables::latency_table(caption, &rows).render_text())
     }
 
     /// Returns a progress bar for measuring every load on each of `clusters` clusters.

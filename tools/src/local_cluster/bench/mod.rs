@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `load_sweep.rs` | the loads that are measured on each cluster, also by `quickstart` |
+//! | `load_sweep.rs` | the loads that are measured on each cluster |
 //! | `tables.rs` | the tables of the results |
 //! | `report.rs` | the output: text, JSON, the chart and the page |
 //!
@@ -30,8 +30,7 @@ use sequor_cli_common::{
     terminal::{buffered_stdout, sanitize::sanitize_path, shell_quoting, stderr},
 };
 
-pub(crate) use self::load_sweep::BenchSweepArgs;
-use self::report::BenchReport;
+use self::{load_sweep::BenchSweepArgs, report::BenchReport};
 use crate::{
     bench_report::{self, host_info::HostInfo},
     local_cluster::{

@@ -8,7 +8,7 @@
 //! | `report.rs` | prints progress and tracks the checks |
 //! | `next_steps.rs` | suggests commands to try afterwards |
 //!
-//! It ends with the table of `sequor bench`.
+//! It measures no throughput, because the README runs it in a debug build.
 //!
 //! The exit code is 0, and the last line says *exactly once*, only if every check passed.
 
@@ -25,21 +25,23 @@ use sequor_cli_common::{
     signals::ShutdownSignalListener,
     terminal::{buffered_stdout, humanize::format_count_with_noun, sanitize::sanitize},
 };
-use sequor_client::{Client, Config};
+use sequor_client::Config;
 
 use self::{
     input_file::InputFile,
     report::QuickstartReport,
     scenario::{LINES_MIN, Scenario},
 };
-use crate::local_cluster::{
-    bench::{BenchSweepArgs, progress_bar},
-    cluster::{LocalCluster, wait_for_leader},
-    work_dir::WorkDir,
-};
+use crate::local_cluster::{bench::progress_bar, cluster::LocalCluster, work_dir::WorkDir};
 
 /// Number of brokers: the smallest cluster that tolerates one failure.
 const BROKER_COUNT: usize = 3;
+/// Says how to measure the throughput, which depends on the build.
+const BENCH_ADVICE: &str = if cfg!(debug_assertions) {
+    "\nThese times are those of a debug build. `cargo run --release -p sequor -- bench` measures sequor's speed.\n"
+} else {
+    "\n`sequor bench` measures the throughput by batch size.\n"
+};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -48,8 +50,7 @@ code 130), SIGTERM (143) and SIGHUP (129) remove it, too.
 
 Examples:
   sequor quickstart
-  sequor quickstart /var/log/syslog --keep ./kept
-  sequor quickstart --batch 1,100 --in-flight 64 --size 512 --seconds 10")]
+  sequor quickstart /var/log/syslog --keep ./kept")]
 pub(crate) struct QuickstartArgs {
     /// The file to append, with at least 50 lines. Default: a file that comes with sequor.
     file: Option<PathBuf>,
@@ -57,9 +58,6 @@ pub(crate) struct QuickstartArgs {
     /// Create the cluster in this directory, and keep it.
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
-
-    #[command(flatten)]
-    sweep: BenchSweepArgs,
 }
 
 pub(crate) async fn run(args: QuickstartArgs, global: &GlobalArgs) -> Result<(), CliError> {
@@ -69,7 +67,6 @@ pub(crate) async fn run(args: QuickstartArgs, global: &GlobalArgs) -> Result<(),
 }
 
 async fn run_demo(args: QuickstartArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    args.sweep.check_batch_sizes()?;
     let input = InputFile::read(args.file.as_deref(), LINES_MIN).await?;
     let work_dir = WorkDir::new(args.keep.clone(), "sequor-quickstart-")?;
     let mut cluster = LocalCluster::start(work_dir.path(), BROKER_COUNT)?;
@@ -97,10 +94,7 @@ async fn run_demo(args: QuickstartArgs, global: &GlobalArgs) -> Result<(), CliEr
     .run()
     .await?;
 
-    let client = Client::connect(&config).await?;
-    wait_for_leader(&mut cluster, &client, &config).await?;
-    let table = args.sweep.measure_and_render_table(client).await?;
-    buffered_stdout::print_best_effort(&format!("\n{table}"))?;
+    buffered_stdout::print_best_effort(BENCH_ADVICE)?;
     buffered_stdout::print_best_effort(&next_steps::suggested_commands(&work_dir, global.context.is_some()))?;
     let held = report.ensure_all_passed()?;
     buffered_stdout::print_best_effort(&format!("\nexactly once: {lines}, and all {held} checks passed\n"))
