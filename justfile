@@ -108,10 +108,10 @@ examples: build
     tools/scripts/readme.sh {{ programs }}
     client/examples/check.py {{ programs }}
 
-# Run the README's program, and two replicas of the example service, under kills
+# Run the README's program. Run an elected producer and two replicas of the example service under kills
 [group('system')]
 example-service: build
-    client/examples/check.py {{ programs }} --readme --service
+    client/examples/check.py {{ programs }} --readme --elected --service
 
 # Build and test the Python package
 [group('system')]

@@ -60,7 +60,7 @@ where
     let before = written();
     let callers: JoinSet<_> = (0..CALLERS).map(|_| allocate(client.ids("order"))).collect();
     let ids: BTreeSet<_> = callers.join_all().await.into_iter().collect();
-    assert_eq!(ids, (0..CALLERS).collect());
+    assert_eq!(ids, (1..=CALLERS).collect());
     (written() - before) / CALLERS
 }
 
@@ -105,7 +105,7 @@ fn concurrent_callers_apply_the_same_start_value_once() {
 fn start_value_never_moves_the_next_id_backwards() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        for (start, expected) in [(0, 0..10), (5, 10..20), (100, 100..110), (100, 110..120), (7, 120..130)] {
+        for (start, expected) in [(0, 1..11), (5, 11..21), (100, 100..110), (100, 110..120), (7, 120..130)] {
             assert_eq!(client.ids("order").start_at(start).take(10).await.unwrap(), expected);
         }
         assert_eq!(client.ids("order").start_at(1000).allocator(10).next().await.unwrap(), 1000);
@@ -129,10 +129,10 @@ fn free_ids_below_the_start_value_are_not_reserved_again() {
         ids.confirm(&reserved).await.unwrap();
         assert!(matches!(ids.confirm(&expired).await, Err(IdSequenceError::NotReserved)));
         let IdSequenceStatus { free, .. } = ids.describe().await.unwrap();
-        assert_eq!((free.len(), &free[0], ids.audit().await.unwrap()), (1, &(7..10), 2));
+        assert_eq!((free.len(), &free[0], ids.audit().await.unwrap()), (1, &(7..11), 2));
         assert_eq!(
             ids.reserve(9, MINUTE).await.unwrap().range,
-            7..10,
+            7..11,
             "the start value applies to all callers"
         );
     });

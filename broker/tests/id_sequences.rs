@@ -15,6 +15,23 @@ fn options() -> IdSequenceOptions {
 }
 
 #[test]
+fn sequence_starts_at_1_unless_it_is_created_with_another_start_value() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        client.ids("created").create(options()).await.unwrap();
+        assert_eq!(client.ids("created").take(2).await.unwrap(), 1..3);
+        assert_eq!(client.ids("taken").take(2).await.unwrap(), 1..3);
+        assert_eq!(client.ids("once").take_once(2, "key").await.unwrap(), 1..3);
+        assert_eq!(client.ids("reserved").reserve(2, MINUTE).await.unwrap().range, 1..3);
+        let listed = client.id_sequences("").await.unwrap();
+        assert_eq!(listed.iter().map(|info| (info.start, info.next)).collect::<Vec<_>>(), [(1, 3); 4]);
+
+        client.ids("zero").create(options().start(0)).await.unwrap();
+        assert_eq!(client.ids("zero").take(2).await.unwrap(), 0..2);
+    });
+}
+
+#[test]
 fn required_sequence_is_not_created_by_any_allocation() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
@@ -33,7 +50,7 @@ fn required_sequence_is_not_created_by_any_allocation() {
             );
 
             ids.create(options()).await.unwrap();
-            assert_eq!(ids.take_once(1, "key").await.unwrap().start, u64::from(is_deleted));
+            assert_eq!(ids.take_once(1, "key").await.unwrap().start, 1 + u64::from(is_deleted));
             ids.delete().await.unwrap();
         }
     });
@@ -43,7 +60,7 @@ fn required_sequence_is_not_created_by_any_allocation() {
 fn deleted_sequence_repeats_ids_only_if_reuse_is_allowed() {
     simulate(1, 1, async |cluster| {
         let ids = cluster.client().await.unwrap().ids("order");
-        let discarded = ids.reserve(10, MINUTE).await.unwrap();
+        let discarded = ids.reserve(9, MINUTE).await.unwrap();
         ids.delete().await.unwrap();
         assert!(matches!(ids.confirm(&discarded).await, Err(IdSequenceError::NotReserved)));
         assert!(matches!(
@@ -66,7 +83,7 @@ fn running_clients_obey_a_new_maximum_and_use_every_id_up_to_it() {
     simulate(1, 1, async |cluster| {
         let ids = cluster.client().await.unwrap().ids("order");
         let admin = cluster.client().await.unwrap().ids("order");
-        ids.take(5).await.unwrap();
+        ids.take(4).await.unwrap();
         assert!(matches!(
             admin.alter(options().max(3)).await,
             Err(IdSequenceError::InvalidMax { lowest: 4, .. })

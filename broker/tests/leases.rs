@@ -403,13 +403,13 @@ fn ids_are_unique_and_reserved_ids_are_gapless() {
         let (a, b, c, d, ()) = tokio::join!(a, b, c, d, kill);
         let mut all = [a, b, c, d].concat();
         all.sort_unstable();
-        assert_eq!(all, (0..4 * 210).collect::<Vec<_>>());
+        assert_eq!(all, (1..=4 * 210).collect::<Vec<_>>());
 
         let ids = client.ids("dense");
         let minute = Duration::from_secs(60);
         let one = ids.reserve(5, minute).await.unwrap();
         let two = ids.reserve(5, minute).await.unwrap();
-        assert_eq!((one.range.clone(), two.range.clone()), (0..5, 5..10));
+        assert_eq!((one.range.clone(), two.range.clone()), (1..6, 6..11));
         ids.confirm(&two).await.unwrap();
         client.leases().revoke(two.claim).await.unwrap();
         ids.confirm(&two).await.expect("confirming is idempotent, even after the reservation has ended");
@@ -423,11 +423,11 @@ fn ids_are_unique_and_reserved_ids_are_gapless() {
         ids.release(&one).await.unwrap();
         assert!(matches!(ids.confirm(&one).await, Err(IdSequenceError::NotReserved)));
         let again = ids.reserve(2, minute).await.unwrap();
-        assert_eq!(again.range, 0..2, "returned ids are reused first");
+        assert_eq!(again.range, 1..3, "returned ids are reused first");
         client.leases().revoke(again.claim).await.unwrap();
         let stats = ids.describe().await.unwrap();
-        assert_eq!((stats.info.next, stats.reserved.len(), &stats.free[..]), (10, 0, &[0..2, 2..5][..]));
-        for expected in [0..2, 2..5, 10..13] {
+        assert_eq!((stats.info.next, stats.reserved.len(), &stats.free[..]), (11, 0, &[1..3, 3..6][..]));
+        for expected in [1..3, 3..6, 11..14] {
             let next = ids.reserve(3, minute).await.unwrap();
             assert_eq!(next.range, expected);
             ids.confirm(&next).await.unwrap();
@@ -435,7 +435,7 @@ fn ids_are_unique_and_reserved_ids_are_gapless() {
         assert!(matches!(ids.confirm(&again).await, Err(IdSequenceError::NotReserved)), "too late");
 
         let allocator = client.ids("many").allocator(1000);
-        for expected in 0..5000 {
+        for expected in 1..=5000 {
             assert_eq!(allocator.next().await.unwrap(), expected);
         }
     });

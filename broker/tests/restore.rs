@@ -217,7 +217,7 @@ impl Tree {
 
         // The smallest sufficient count.
         let known =
-            |name: &str| backup.next_ids.get(name).copied().unwrap_or(if name == "users" { 5000 } else { 0 });
+            |name: &str| backup.next_ids.get(name).copied().unwrap_or(if name == "users" { 5000 } else { 1 });
         let skip = self.ids.iter().map(|(name, id)| (id + 1).saturating_sub(known(name))).max().unwrap();
         client.recovery().resume_ids(skip).await.unwrap();
         (cluster, client)

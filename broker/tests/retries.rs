@@ -54,7 +54,7 @@ fn retry_returns_the_original_result_after_its_revision_is_compacted() {
         assert_eq!(found.value.unwrap(), "mine");
 
         let take = async |client: Client| client.ids("order").take(10).await.unwrap();
-        assert_eq!(with_lost_response(&cluster, take, compact).await, 0..10);
+        assert_eq!(with_lost_response(&cluster, take, compact).await, 1..11);
 
         let transact = async |client: Client| {
             let read = Op::get(RangeQuery::new(KeyRange::one("job")));

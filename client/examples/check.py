@@ -5,6 +5,7 @@
     client/examples/check.py target/debug        the directory with `sequor` and `examples/`
     client/examples/check.py target/debug --service      two replicas of client/example-service instead
     client/examples/check.py target/debug --readme       the program of the README instead
+    client/examples/check.py target/debug --elected      two copies of tickets.rs instead
 
 The examples run unmodified, but in steps: a preloaded library stops an example after every few datagrams that it sends.
 The script reads the example's progress before each further step, so the example cannot finish before the kill, however
@@ -160,9 +161,18 @@ def report_kill(victim, done, total, unit):
 
 def readme(cluster):
     here = pathlib.Path(__file__).resolve().parent
-    program = (here / "tickets.rs").read_text().partition("\n\n")[2]
-    expect(f"no_run\n{program}```" in (here / "../../README.md").read_text(), "the README differs from tickets.rs")
+    program = (here / "hello.rs").read_text().partition("\n\n")[2]
+    expect(f"no_run\n{program}```" in (here / "../../README.md").read_text(), "the README differs from hello.rs")
 
+    for _ in range(2):
+        hello = cluster.start("examples/hello")
+        expect(hello.wait(TIMEOUT_S) == 0, f"hello exited with code {hello.returncode}")
+        expect_equal("printed words", hello.lines(), ["hello", "world"])
+        expect_equal("stored words", cluster.values("words"), ["hello", "world"])
+    print("two runs of the README's program have appended its records once")
+
+
+def elected_producer(cluster):
     first = cluster.start_in_steps("tickets")
     wait_for("the first ticket", first.lines, [first])
     second = cluster.start_in_steps("tickets")
@@ -223,8 +233,8 @@ def key_ranges(cluster):
 
     cluster.finish(processes)
     ranges = sorted(tuple(map(int, re.findall(r"\d+", line))) for process in processes for line in process.lines())
-    end = total * IDS_PER_RANGE
-    expect_equal("ranges", ranges, [(first, first + IDS_PER_RANGE - 1) for first in range(0, end, IDS_PER_RANGE)])
+    end = 1 + total * IDS_PER_RANGE
+    expect_equal("ranges", ranges, [(first, first + IDS_PER_RANGE - 1) for first in range(1, end, IDS_PER_RANGE)])
     expect_equal("the next id", cluster.sequor("ids", "allocate", "users"), [str(end)])
     print(f"{len(processes)} processes took {total} ranges without an overlap or a gap")
 
@@ -340,6 +350,7 @@ def main():
     parser.add_argument("programs", type=os.path.realpath)
     parser.add_argument("--service", dest="uses", action="append_const", const=service)
     parser.add_argument("--readme", dest="uses", action="append_const", const=readme)
+    parser.add_argument("--elected", dest="uses", action="append_const", const=elected_producer)
     arguments = parser.parse_args()
     programs = arguments.programs
     for program in ("sequor", "examples/tickets"):

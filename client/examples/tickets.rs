@@ -1,4 +1,4 @@
-//! The README's program: one copy appends 100 tickets, and every copy prints them.
+//! A leader-elected producer: one copy appends 100 tickets, and every copy prints them.
 
 use sequor_client::{Client, Config, Record};
 

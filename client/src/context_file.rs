@@ -3,11 +3,16 @@
 //! ```text
 //! 1  an explicit path, such as SEQUOR_CONTEXT   it must exist: there is no fallback
 //! 2  ./sequor-dev/context.toml                  a local `sequor dev` cluster
-//! 3  <user's config dir>/sequor/context.toml    the user's default cluster
+//! 3  <parent>/sequor-dev/context.toml           the same from a subdirectory, nearest parent first
+//! 4  <user's config dir>/sequor/context.toml    the user's default cluster
 //! ```
 //!
-//! A context determines which brokers a client connects to and trusts. So a context file that another user has put in
-//! the working directory, such as /tmp, is only used if it is specified explicitly.
+//! A project's cluster precedes the default one, so that a program under development does not write to production.
+//! Parents that contain the configuration directory come last, because a forgotten cluster in the home directory would
+//! otherwise replace the default one almost everywhere.
+//!
+//! A context determines which brokers a client connects to and trusts. So another user's `sequor-dev` is only used if
+//! it is specified explicitly, and the search skips parents that every user can write to, such as /tmp.
 
 use std::path::{Path, PathBuf};
 
@@ -18,6 +23,8 @@ use crate::{
     platform,
 };
 
+/// The path of a development cluster's context, relative to the directory in which it was created.
+const DEV_CONTEXT_PATH: &str = "sequor-dev/context.toml";
 /// The path of the user's default context, relative to the configuration directory.
 const USER_CONTEXT_PATH: &str = "sequor/context.toml";
 
@@ -26,7 +33,8 @@ impl Config {
     pub const DEV: &str = "./sequor-dev/context.toml";
 
     /// Finds and loads the context file as the `sequor` command does. It uses the file in `SEQUOR_CONTEXT`, else that
-    /// of `sequor dev` in the working directory, else `sequor/context.toml` in the user's configuration directory.
+    /// of `sequor dev` in the working directory or a parent, else `sequor/context.toml` in the user's configuration
+    /// directory. A parent that contains the configuration directory, such as the home directory, comes last.
     ///
     /// # Errors
     ///
@@ -42,11 +50,18 @@ impl Config {
     /// # Errors
     ///
     /// Returns [`ContextFileError::NotFound`] if no candidate exists, and [`ContextFileError::ForeignOwner`] if the
-    /// file in the working directory belongs to another user. On Windows, the owner is not checked.
+    /// `sequor-dev` that was found belongs to another user. On Windows, the owner is not checked, and no parent is
+    /// searched.
     pub fn locate(explicit: Option<&Path>) -> Result<PathBuf, ContextFileError> {
         let user = etcetera::choose_base_strategy().ok().map(|strategy| strategy.config_dir());
-        let path = find_context_file(explicit, user.as_deref(), &|path| path.is_file())?;
-        if explicit.is_none() && path == Path::new(Self::DEV) && platform::has_foreign_owner(&path) {
+        let working_dir = std::env::current_dir().unwrap_or_default();
+        let parents: Vec<_> =
+            working_dir.ancestors().skip(1).filter(|dir| !platform::may_be_world_writable(dir)).collect();
+        let path = find_context_file(explicit, &parents, user.as_deref(), &|path| path.is_file())?;
+
+        // The owner of `sequor-dev` can replace the file, so both must be trusted.
+        let is_dev = explicit.is_none() && path.ends_with(DEV_CONTEXT_PATH);
+        if is_dev && path.ancestors().take(2).any(platform::has_foreign_owner) {
             return Err(ContextFileError::ForeignOwner { path });
         }
         Ok(path)
@@ -55,12 +70,17 @@ impl Config {
 
 fn find_context_file(
     explicit: Option<&Path>,
+    parents: &[&Path],
     config_dir: Option<&Path>,
     exists: &dyn Fn(&Path) -> bool,
 ) -> Result<PathBuf, ContextFileError> {
+    let (outer, inner): (Vec<&Path>, Vec<&Path>) =
+        parents.iter().copied().partition(|parent| config_dir.is_some_and(|dir| dir.starts_with(parent)));
     let defaults = [PathBuf::from(Config::DEV)]
         .into_iter()
-        .chain(config_dir.map(|directory| directory.join(USER_CONTEXT_PATH)));
+        .chain(inner.iter().map(|parent| parent.join(DEV_CONTEXT_PATH)))
+        .chain(config_dir.map(|directory| directory.join(USER_CONTEXT_PATH)))
+        .chain(outer.iter().map(|parent| parent.join(DEV_CONTEXT_PATH)));
     let tried: Vec<_> = explicit.map_or_else(|| defaults.collect(), |explicit| vec![explicit.to_owned()]);
     let found = tried.iter().find(|path| exists(path)).cloned();
     found.ok_or(ContextFileError::NotFound { is_explicit: explicit.is_some(), tried })
@@ -72,7 +92,8 @@ mod tests {
 
     /// Searches a fake file system that contains only the files in `existing`.
     fn find_in_fake_files(explicit: Option<&str>, existing: &[&str]) -> Result<PathBuf, String> {
-        find_context_file(explicit.map(Path::new), Some(Path::new("/home/u/.config")), &|path| {
+        let parents = ["/home/u/shop/src", "/home/u/shop", "/home/u"].map(Path::new);
+        find_context_file(explicit.map(Path::new), &parents, Some(Path::new("/home/u/.config")), &|path| {
             existing.iter().any(|file| Path::new(file) == path)
         })
         .map_err(|error| error.to_string())
@@ -89,6 +110,20 @@ mod tests {
             missing.contains("the context file b.toml from `--context` or SEQUOR_CONTEXT does not exist"),
             "{missing}"
         );
+    }
+
+    #[test]
+    fn nearest_dev_cluster_precedes_the_default_context_unless_it_is_in_the_home_directory() {
+        let order = [
+            "./sequor-dev/context.toml",
+            "/home/u/shop/src/sequor-dev/context.toml",
+            "/home/u/shop/sequor-dev/context.toml",
+            "/home/u/.config/sequor/context.toml",
+            "/home/u/sequor-dev/context.toml",
+        ];
+        for (index, expected) in order.into_iter().enumerate() {
+            assert_eq!(find_in_fake_files(None, &order[index..]), Ok(expected.into()));
+        }
     }
 
     #[test]

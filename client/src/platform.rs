@@ -44,12 +44,29 @@ pub(crate) fn sync_rename(path: &Path) -> io::Result<()> {
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// Returns whether a file is known to belong to an untrusted user.
+/// Returns whether every user can create files in a directory, or its permissions are unknown.
+#[cfg(unix)]
+pub(crate) fn may_be_world_writable(dir: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+
+    !dir.metadata().is_ok_and(|dir| dir.mode() & 0o002 == 0)
+}
+
+#[cfg(not(unix))]
+pub(crate) fn may_be_world_writable(_dir: &Path) -> bool {
+    true
+}
+
+/// Returns whether a file, or the symbolic link at `path`, is known to belong to an untrusted user.
 #[cfg(unix)]
 pub(crate) fn has_foreign_owner(path: &Path) -> bool {
     use std::os::unix::fs::MetadataExt as _;
 
-    path.metadata().is_ok_and(|file| is_owned_by_other_user(file.uid(), rustix::process::geteuid().as_raw()))
+    let own = rustix::process::geteuid().as_raw();
+    [path.symlink_metadata(), path.metadata()]
+        .into_iter()
+        .flatten()
+        .any(|file| is_owned_by_other_user(file.uid(), own))
 }
 
 #[cfg(not(unix))]

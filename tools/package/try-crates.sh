@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the README's program outside the workspace from the packaged crates, and runs it as the README says.
+# Builds the README's program and tickets.rs outside the workspace from the packaged crates, and runs them.
 #
 #     tools/package/try-crates.sh target/package/out             # with the program of the release
 #     tools/package/try-crates.sh target/package target/debug    # the directories with the crates and with `sequor`
@@ -11,7 +11,7 @@ artifacts=$(realpath "$1")
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$repository/Cargo.toml")
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-mkdir -p "$scratch"/{application/src,programs/examples}
+mkdir -p "$scratch"/{application/src/bin,programs/examples}
 
 if [ $# -gt 1 ]; then
     cp "$2/sequor" "$scratch/programs"
@@ -21,9 +21,10 @@ fi
 
 cd "$scratch/application"
 awk '/^```/ { is_program = /rust/; next } is_program' "$repository/README.md" > src/main.rs
+cp "$repository/client/examples/tickets.rs" src/bin
 cat > Cargo.toml << END
 [package]
-name = "tickets"
+name = "hello"
 edition = "2024"
 
 [dependencies]
@@ -48,5 +49,5 @@ for package in "$artifacts"/*-"$version".crate; do
 done
 
 cargo build --quiet --target-dir target
-cp target/debug/tickets "$scratch/programs/examples"
-"$repository/client/examples/check.py" "$scratch/programs" --readme
+cp target/debug/{hello,tickets} "$scratch/programs/examples"
+"$repository/client/examples/check.py" "$scratch/programs" --readme --elected

@@ -27,7 +27,7 @@ that is restored from a backup pauses its sequences: see `sequor recovery --help
 
 Examples:
   sequor ids allocate order --range 1000
-  sequor ids create invoice --start 1 --max 2147483647
+  sequor ids create invoice --max 2147483647
   sequor ids list")]
 pub(crate) struct IdsArgs {
     #[command(subcommand)]
@@ -82,7 +82,7 @@ A sequence that was deleted continues at its high-water mark.
 Exit code 3: the sequence exists with other settings, or --start is below the high-water mark.
 
 Examples:
-  sequor ids create order --start 1 --max 2147483647      for a column of type integer")]
+  sequor ids create order --max 2147483647                for a column of type integer")]
     Create(SettingsArgs),
     /// List the sequences.
     #[command(after_help = "\
@@ -150,7 +150,7 @@ struct AllocateArgs {
     /// Never allocate an ID below this one, for example because a table already has rows.
     #[arg(long, value_name = "ID", value_parser = parse_number)]
     start: Option<u64>,
-    /// Fail if the sequence does not exist, so that a misspelt name does not start at 0.
+    /// Fail if the sequence does not exist, so that a misspelt name does not start at 1.
     #[arg(long)]
     must_exist: bool,
     /// Print the same IDs for every run with this key, for at least 24 hours.
@@ -179,7 +179,7 @@ struct ReservationArgs {
 struct SettingsArgs {
     /// Name of the sequence, 1 to 255 bytes.
     name: String,
-    /// The next ID to allocate. A new sequence starts at 0 by default.
+    /// The next ID to allocate. A new sequence starts at 1 by default.
     #[arg(long, value_name = "ID", value_parser = parse_number)]
     start: Option<u64>,
     /// The highest ID. A new sequence ends at 2^63 - 1 by default.

@@ -327,7 +327,7 @@ fn quickstart_verifies_exactly_once() {
     assert!(kept.join("context.toml").exists(), "it was asked to keep the cluster");
     let command = message
         .lines()
-        .find(|line| line.contains("append --producer"))
+        .find(|line| line.contains("append --topic"))
         .expect("the output has a command to paste");
     assert_eq!(
         run_suggested_line(command).status.code(),

@@ -3,7 +3,8 @@
 use std::{
     fs,
     io::{BufRead as _, BufReader, Write as _},
-    net::{SocketAddr, UdpSocket},
+    net::{SocketAddr, TcpStream, UdpSocket},
+    os::unix::fs::{PermissionsExt as _, lchown},
     path::Path,
     process::{Child, Command, Output, Stdio},
 };
@@ -13,7 +14,7 @@ use sequor_cli_common::free_ports::reserve_free_addresses;
 use sequor_test_support::mark_skipped;
 use serde_json::Value;
 
-use crate::cluster::{send_signal, sequor, wait_for};
+use crate::cluster::{send_signal, sequor, stderr_of, wait_for};
 
 /// A running `sequor dev` that is ready. It is killed when dropped.
 struct Dev {
@@ -146,6 +147,62 @@ fn appended_records_survive_a_restart() {
     let summary = append(working_dir, "a\nb\nc\n");
     assert!(summary.contains("2 lines were already there; appended 1 in"), "{summary}");
     assert_eq!(again.stop(Signal::INT), Some(0));
+}
+
+#[test]
+fn clusters_with_port_0_run_in_parallel_and_keep_their_ports() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let outer = temp_dir.path();
+    let inner = outer.join("inner");
+    fs::create_dir(&inner).unwrap();
+    let args = ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"];
+    let first = Dev::start(outer, &args);
+    let _second = Dev::start(&inner, &args);
+    append(outer, "a\n");
+    append(&inner, "b\n");
+    TcpStream::connect(first.ready_json["http"].as_str().unwrap()).unwrap();
+
+    let address = first.address(0);
+    assert_eq!(first.stop(Signal::TERM), Some(0));
+    let again = Dev::start(outer, &args);
+    assert_eq!(again.address(0), address);
+    assert_eq!([tail(outer), tail(&inner)], ["a\n", "b\n"]);
+}
+
+#[test]
+fn cluster_is_used_stopped_and_restarted_from_a_subdirectory() {
+    let project = tempfile::tempdir().unwrap();
+    let subdirectory = project.path().join("shop/src");
+    fs::create_dir_all(&subdirectory).unwrap();
+    let _first = Dev::start(project.path(), &["--brokers", "1", "--listen", &free_ports().to_string()]);
+    append(&subdirectory, "a\n");
+    assert!(run_in(&subdirectory, &["dev", "--stop"], "").stdout.ends_with(b"sequor-dev: stopped\n"));
+
+    let _again = Dev::start(&subdirectory, &[]);
+    assert_eq!(tail(project.path()), "a\n");
+    assert_eq!(count_files(&subdirectory), 0);
+}
+
+#[test]
+fn context_that_another_user_may_have_put_in_a_parent_is_not_read() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let [home, dev_dir] = ["home", "sequor-dev"].map(|name| temp_dir.path().join(name));
+    [&home, &dev_dir].into_iter().try_for_each(fs::create_dir).unwrap();
+    fs::write(dev_dir.join("context.toml"), "invalid").unwrap();
+    let assert_error = |parent_mode: u32, expected: &str| {
+        fs::set_permissions(temp_dir.path(), fs::Permissions::from_mode(parent_mode)).unwrap();
+        let mut command = sequor();
+        command.current_dir(&home).env("HOME", &home).env_remove("XDG_CONFIG_HOME");
+        let stderr = stderr_of(&command.arg("status").output().unwrap());
+        assert!(stderr.contains(expected), "{stderr}");
+    };
+    assert_error(0o755, "is not a valid context file");
+    assert_error(0o1777, ".config/sequor/context.toml");
+
+    // Only root can give a file to another user.
+    if lchown(&dev_dir, Some(rustix::process::geteuid().as_raw() + 1), None).is_ok() {
+        assert_error(0o755, "belongs to another user");
+    }
 }
 
 /// Runs `cp -r project other`.

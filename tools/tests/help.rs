@@ -99,12 +99,23 @@ fn help_man_page_and_image_have_the_description_of_the_manifest() {
 
 #[test]
 fn commands_of_other_systems_get_a_tip_instead_of_a_similar_spelling() {
-    for (word, tip) in
-        [("produce", "`sequor append`"), ("consume", "`sequor tail`"), ("partition", "only one log")]
-    {
+    for (word, tip) in [
+        ("produce", "`sequor append`"),
+        ("consume", "`sequor tail`"),
+        ("topics", "`sequor topic list`"),
+        ("partition", "--partitions"),
+    ] {
         let stderr = stderr_of(&sequor().arg(word).output().unwrap());
         assert!(stderr.contains(tip) && !stderr.contains("similar"), "{stderr}");
     }
+}
+
+#[test]
+fn help_marks_the_previews() {
+    let help = run_for_output(&["--help"]);
+    let marked = help.lines().filter(|line| line.ends_with("(preview)"));
+    let names: Vec<_> = marked.filter_map(|line| line.split_whitespace().next()).collect();
+    assert_eq!(names, ["transaction", "reboot-lock", "once", "run", "cron", "rotate", "gateway"]);
 }
 
 #[test]

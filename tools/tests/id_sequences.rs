@@ -17,9 +17,9 @@ fn ids_fails(cluster: &Cluster, command: &str, code: i32, expected: &str) {
 #[test]
 fn ids_are_allocated_reserved_and_confirmed() {
     let cluster = Cluster::start();
-    assert_eq!(ids(&cluster, "allocate n"), "0");
-    assert_eq!(ids(&cluster, "allocate n --range 10"), "1 10");
-    assert_eq!(ids(&cluster, "allocate n --range 1"), "11 11", "`seq 11` would print eleven IDs");
+    assert_eq!(ids(&cluster, "allocate n"), "1");
+    assert_eq!(ids(&cluster, "allocate n --range 10"), "2 11");
+    assert_eq!(ids(&cluster, "allocate n --range 1"), "12 12", "`seq 12` would print twelve IDs");
     assert_eq!(ids(&cluster, "allocate n --start 5000 --range 1000"), "5000 5999");
     for _repetition in 0..2 {
         assert_eq!(

@@ -58,7 +58,7 @@ fn payment(name: &str, flags: &str) -> String {
 #[test]
 fn ids_are_paused_until_an_operator_skips_the_unknown_ones() {
     let mut cluster = Cluster::start();
-    assert_eq!(ok(&cluster, "ids allocate users --range 1000"), "0 999");
+    assert_eq!(ok(&cluster, "ids allocate users --range 1000"), "1 1000");
     ok(&cluster, "ids create invoice --start 1");
     let reserved = ok(&cluster, "ids allocate invoice --gapless");
     ok(&cluster, "backup backup");
@@ -98,14 +98,14 @@ fn ids_are_paused_until_an_operator_skips_the_unknown_ones() {
     expect(&cluster, "recovery resume-ids --skip 900", 3, "nothing was skipped");
     let take = |arguments| ok(&cluster, &format!("--context made/shop.toml ids allocate {arguments}"));
     let taken = ["invoice", "users", "unknown", "started --start 5000", "started --start 5000"].map(take);
-    assert_eq!(taken, ["20", "1500", "500", "5500", "5501"]);
+    assert_eq!(taken, ["20", "1501", "501", "5500", "5501"]);
     expect(&cluster, "ids alter users --start 9000 --max 9100", 3, "would reach its maximum");
     ok(&cluster, "ids alter users --start 9000");
     assert_eq!(take("users"), "9500");
 
     ok(&cluster, "recovery resume-tasks");
     ok(&cluster, "recovery finish");
-    assert_eq!(take("new"), "0");
+    assert_eq!(take("new"), "1");
     expect(&cluster, "access history", 0, "cluster restored");
 }
 
@@ -119,7 +119,7 @@ fn common_skip_count_exhausts_no_small_sequence() {
         let refused = expect(&cluster, line, 3, "would reach its maximum").replace("COUNT", "0");
         assert!(run_advised_command(&cluster, &refused, "--skip 0").status.success());
         ok(&cluster, line);
-        assert_eq!(ok(&cluster, &format!("ids allocate {name}")), "0");
+        assert_eq!(ok(&cluster, &format!("ids allocate {name}")), "1");
     }
 }
 
@@ -194,9 +194,9 @@ fn point_in_time_restore_undoes_removals_but_keeps_later_ids_and_tasks() {
         expect(&cluster, &payment(name, ""), 0, &format!("the receipt for the payment {name}"));
     }
     ok(&cluster, "recovery resume-ids --skip 0");
-    assert_eq!(ok(&cluster, "ids allocate users --range 1000 --idempotency-key first"), "0 999");
-    assert_eq!(ok(&cluster, "ids allocate users"), "1000");
-    assert_eq!(ok(&cluster, "ids allocate kept --must-exist"), "1");
+    assert_eq!(ok(&cluster, "ids allocate users --range 1000 --idempotency-key first"), "1 1000");
+    assert_eq!(ok(&cluster, "ids allocate users"), "1001");
+    assert_eq!(ok(&cluster, "ids allocate kept --must-exist"), "2");
 
     // The backup of a restored cluster does not reach into the old timeline.
     ok(&cluster, "backup backup");

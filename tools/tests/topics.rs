@@ -195,6 +195,9 @@ fn commands_never_show_one_partition_as_the_whole_topic() {
     ] {
         assert_eq!(run_ok(&cluster, &format!("tail --topic {flags}"), ""), expected, "{flags}");
     }
+    let table = run_ok(&cluster, "topic list t", "");
+    let columns: Vec<_> = table.lines().flat_map(|line| line.split_whitespace().take(2)).collect();
+    assert_eq!(columns[..4], ["name", "partitions", "t", "3"]);
     for command in ["topic list t -o json", "topic describe t -o json"] {
         let topic: Value = serde_json::from_str(&run_ok(&cluster, command, "")).unwrap();
         assert_eq!(json!([topic["partitions"], topic["records"], topic["end_offset"]]), json!([3, 3, null]));

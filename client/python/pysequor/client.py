@@ -110,6 +110,8 @@ class Client(ClientBase, _Closeable):
     ) -> range:
         """Allocates `count` consecutive ids (1 to 2**40) from a sequence, none below `start`. No other call gets them.
 
+        A new sequence starts at 1.
+
         The first call creates the sequence, unless `must_exist` is set. Calls with the same `idempotency_key` return
         the same range, for at least 24 hours. Raises `Conflict` if too few ids are left, the sequence must exist and
         does not, or the key was used with another count. A retry after any exception can only leave a gap.

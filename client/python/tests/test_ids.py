@@ -7,6 +7,10 @@ import pytest
 import pysequor as sequor
 
 
+def test_sequence_starts_at_1(client, name):
+    assert client.allocate_ids(name, 2) == range(1, 3)
+
+
 def test_each_range_is_allocated_once(client, name):
     with pytest.raises(sequor.Conflict, match="does not exist"):
         client.allocate_ids(name, must_exist=True)

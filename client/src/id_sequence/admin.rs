@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    IdSequence, IdSequenceError,
+    DEFAULT_START, IdSequence, IdSequenceError,
     stored_state::{SequenceState, parse_counter, read_at_one_revision},
 };
 use crate::{
@@ -63,7 +63,7 @@ pub struct IdSequenceOptions {
 }
 
 impl IdSequenceOptions {
-    /// Sets the start value, which becomes the next id.
+    /// Sets the start value, which becomes the next id. A new sequence starts at 1 by default.
     pub fn start(self, start: u64) -> Self {
         Self { start: Some(start), ..self }
     }
@@ -94,7 +94,7 @@ impl Client {
 
         let mut sequences = Vec::new();
         for (name, counter) in counters {
-            let start = starts.get(name).copied().map_or(Ok(0), parse_counter)?;
+            let start = starts.get(name).copied().map_or(Ok(DEFAULT_START), parse_counter)?;
             let definition = definitions.get(name).copied().map(IdSequenceDefinition::decode).transpose()?;
             sequences.push(IdSequenceInfo::new(
                 name,
@@ -187,7 +187,7 @@ impl IdSequence {
 
         // The ids that an earlier, unfinished recovery has skipped are still unknown.
         let unknown_ids = if state.is_paused { state.unknown_ids.saturating_add(skip) } else { skip };
-        let next = if state.has_counter() { state.next.value.saturating_add(skip) } else { unknown_ids };
+        let next = state.next.value.saturating_add(if state.has_counter() { skip } else { unknown_ids });
         let mut transaction = Transaction::new()
             .when(state.next.unchanged())
             .then(state.next.put(Counter(next).encode()))
@@ -228,16 +228,13 @@ impl IdSequence {
             if self.start_value <= state.start.value && !state.must_skip_unknown_ids() {
                 return Ok(revive);
             }
-            if self.start_value > definition.max {
-                return Err(IdSequenceError::InvalidMax { max: definition.max, lowest: self.start_value });
+
+            let start = self.start_value.max(state.start.value);
+            if start > definition.max {
+                return Err(IdSequenceError::InvalidMax { max: definition.max, lowest: start });
             }
-            self.check_skip(self.start_value, state.unknown_ids, definition.max)?;
-            Ok(Some(state.raise_start(
-                revive.unwrap_or_default(),
-                self.start_value,
-                state.unknown_ids,
-                definition.max,
-            )))
+            self.check_skip(start, state.unknown_ids, definition.max)?;
+            Ok(Some(state.raise_start(revive.unwrap_or_default(), start, state.unknown_ids, definition.max)))
         })
         .await
     }
@@ -263,7 +260,7 @@ impl IdSequence {
             .then(state.definition.put(IdSequenceDefinition { max, is_deleted: false }.encode()));
         match options.start {
             None => Ok(state.raise_start(define, state.start.value, skip, max)),
-            Some(start) if start.saturating_add(skip) >= next => {
+            Some(start) if !state.has_counter() || start.saturating_add(skip) >= next => {
                 Ok(state.raise_start(define, start, skip, max))
             }
             Some(start) if options.allows_reuse => {

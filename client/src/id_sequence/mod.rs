@@ -50,6 +50,8 @@ use crate::{
     },
 };
 
+/// The default start value. It is not 0, which an `AUTO_INCREMENT` column of MariaDB replaces with a generated id.
+const DEFAULT_START: u64 = 1;
 /// Maximum number of definitions that a client caches.
 const CACHED_DEFINITIONS_MAX: usize = 10_000;
 /// Maximum number of ids in one allocation. It keeps a mistaken count from exhausting a sequence.
@@ -117,7 +119,7 @@ impl DefinitionCache {
 }
 
 impl Client {
-    /// Returns the id sequence with this name, whose ids start at 0 or at [`IdSequence::start_at`]. The name must
+    /// Returns the id sequence with this name, whose ids start at 1 or at [`IdSequence::start_at`]. The name must
     /// have 1 to 255 bytes and no control characters. The first allocation creates the sequence.
     #[must_use]
     pub fn ids(&self, name: impl Into<String>) -> IdSequence {
@@ -152,7 +154,7 @@ impl IdSequence {
     }
 
     /// Makes allocations fail with [`IdSequenceError::NotFound`] instead of creating the sequence, so that a misspelt
-    /// name does not start at 0. [`IdSequence::create`] and `sequor ids create` create it.
+    /// name does not start at 1. [`IdSequence::create`] and `sequor ids create` create it.
     #[must_use]
     pub fn must_exist(self) -> Self {
         Self { must_exist: true, ..self }
@@ -195,8 +197,10 @@ impl IdSequence {
             transaction =
                 transaction.when(Compare::Version(KeyRange::One(key.clone()), CompareOp::Greater, 0));
         }
+        // A missing counter counts as 0. A sequence with a stored definition always has a counter.
+        let floor = if definition.is_stored() { 0 } else { DEFAULT_START + count };
         let add =
-            Op::Add { key, by: count.cast_signed(), floor: 0, limit: definition.value.max.saturating_add(1) };
+            Op::Add { key, by: count.cast_signed(), floor, limit: definition.value.max.saturating_add(1) };
 
         let done =
             self.kv.transact(transaction.then(add)).await.map_err(|error| match error.rejection() {

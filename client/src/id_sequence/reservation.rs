@@ -135,8 +135,9 @@ impl IdSequence {
                 if state.definition.value.remaining_ids(next) < count {
                     return Err(self.exhausted(next, count, state.definition.value));
                 }
-                let add = Op::add(ID_COUNTER.key(&self.name), count.cast_signed());
-                (next..next + count, Transaction::new().when(state.next.unchanged()).then(add))
+                let end = next + count;
+                let raise = Op::Add { key: ID_COUNTER.key(&self.name), by: 0, floor: end, limit: end };
+                (next..end, Transaction::new().when(state.next.unchanged()).then(raise))
             }
         };
 

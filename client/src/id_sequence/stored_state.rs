@@ -5,7 +5,7 @@ use std::{array, collections::BTreeSet, mem, ops::Range};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
-use super::{IdSequence, IdSequenceError};
+use super::{DEFAULT_START, IdSequence, IdSequenceError};
 use crate::{
     core::Transaction,
     keys::kv::{Kv, KvError},
@@ -58,6 +58,15 @@ impl<T: Default> Versioned<T> {
         Ok(Self { key, value: parse(item)?, modified_revision: item.modified })
     }
 
+    pub(super) fn is_stored(&self) -> bool {
+        self.modified_revision > Revision(0)
+    }
+
+    /// Replaces the value of a missing key.
+    fn or(self, value: T) -> Self {
+        if self.is_stored() { self } else { Self { value, ..self } }
+    }
+
     pub(super) fn unchanged(&self) -> Compare {
         Compare::Modified(KeyRange::One(self.key.clone()), CompareOp::Equal, self.modified_revision)
     }
@@ -83,7 +92,7 @@ pub(super) struct SequenceState {
 
 impl SequenceState {
     pub(super) fn has_counter(&self) -> bool {
-        self.next.modified_revision > Revision(0)
+        self.next.is_stored()
     }
 
     /// Returns whether the counter must be created above the ids that the old cluster may have allocated.
@@ -144,8 +153,9 @@ impl IdSequence {
                 definition.first(),
                 IdSequenceDefinition::decode,
             )?,
-            start: Versioned::parse(START.key(&self.name), start.first(), parse_counter)?,
-            next: Versioned::parse(ID_COUNTER.key(&self.name), next.first(), parse_counter)?,
+            start: Versioned::parse(START.key(&self.name), start.first(), parse_counter)?.or(DEFAULT_START),
+            next: Versioned::parse(ID_COUNTER.key(&self.name), next.first(), parse_counter)?
+                .or(DEFAULT_START),
             unconfirmed_ranges,
             is_paused: skipped.is_none() && recovery.is_some_and(|recovery| recovery.are_ids_paused),
             unknown_ids: recovery.map_or(0, |recovery| skipped.unwrap_or(recovery.skipped_ids)),

@@ -78,7 +78,7 @@ pub enum ContextFileError {
         /// The paths that were searched.
         tried: Vec<PathBuf>,
     },
-    /// The context file in the working directory belongs to another user, so it is not trusted.
+    /// The context file of a development cluster belongs to another user, so it is not trusted.
     #[error("{0} belongs to another user. If you trust that user, pass --context {0}", .path.display())]
     ForeignOwner {
         /// The path of the context file.

@@ -6,21 +6,31 @@ use sequor_client::Config;
 
 use crate::{exit_codes::CliError, global_flags::GlobalArgs};
 
-/// Returns the path of the context file of a development cluster in the working directory.
+/// The directory in which `sequor dev` creates a cluster by default.
+pub const DEFAULT_DEV_DIR: &str = "./sequor-dev";
+
+/// Returns the directory of the development cluster that commands find from here, or else [`DEFAULT_DEV_DIR`].
+pub fn dev_dir() -> PathBuf {
+    let default = Path::new(DEFAULT_DEV_DIR);
+    let context = Config::locate(None).unwrap_or_default();
+    context.parent().filter(|dir| dir.file_name() == default.file_name()).unwrap_or(default).to_owned()
+}
+
+/// Returns the path of the context file in [`dev_dir`].
 pub fn dev_context_path() -> PathBuf {
-    Config::DEV.into()
+    dev_dir().join("context.toml")
 }
 
 /// Returns whether `path` is the development cluster's context file, which commands in this directory find by default.
 pub fn is_dev_context(path: &Path) -> bool {
-    Path::new(".").join(path) == dev_context_path()
+    Path::new(".").join(path) == Path::new(Config::DEV) || path == dev_context_path()
 }
 
 /// Finds the context file.
 ///
 /// # Errors
 /// Fails if there is no context file; the message lists the searched paths. Also fails if the file was found in the
-/// working directory and belongs to another user.
+/// working directory or a parent, and belongs to another user.
 pub fn find_context_file(global: &GlobalArgs) -> Result<PathBuf, CliError> {
     Ok(Config::locate(global.context.as_deref())?)
 }

@@ -17,8 +17,9 @@ use crate::flag_or_env::{FlagOrEnvParser, FlagOrEnvValue, env_unless_empty};
 pub struct GlobalArgs {
     /// Context file of the cluster to use, as written by `certs init`.
     ///
-    /// Default: ./sequor-dev/context.toml if it exists, otherwise sequor/context.toml in your configuration directory.
-    /// `SEQUOR_CONNECT=HOST:PORT,...` replaces its addresses, for example with that of a port-forward.
+    /// Default: sequor-dev/context.toml in this directory or a parent, otherwise sequor/context.toml in your
+    /// configuration directory. `SEQUOR_CONNECT=HOST:PORT,...` replaces its addresses, for example with that of a
+    /// port-forward.
     #[arg(long, global = true, env = env_unless_empty("SEQUOR_CONTEXT"), value_name = "FILE")]
     pub context: Option<PathBuf>,
 

@@ -54,17 +54,17 @@ const EXAMPLES: &str = "\
 Examples:
   sequor quickstart                                   demo: failover in a cluster of three brokers
   sequor dev                                          development cluster in ./sequor-dev
-  seq 1000 | sequor append --producer numbers         write to it from the same directory
-  sequor tail                                         print the last ten records
+  seq 1000 | sequor append --topic numbers            write to it from this directory or below
+  sequor tail --topic numbers                         print the last ten records
   sequor kv put config/mode fast                      write a key; see `sequor kv --help`
   sequor ids allocate order --range 1000              allocate a range of unique IDs
   sequor lock nightly -- ./nightly.sh                 run a command on one machine at a time
   sequor certs init demo --brokers 3                  create the files of a cluster
   sequor serve --config demo/broker-1.toml            run one of its brokers
-  sequor --context demo/context.toml append --producer import/1 lines.txt
+  sequor --context demo/context.toml append --topic lines --producer import/1 lines.txt
   sequor --context demo/context.toml status
 
-An empty environment variable counts as not set.
+A preview can change in any release. An empty environment variable counts as not set.
 
 Exit codes, except for `check`:
   0 ok      3 precondition failed         6 not allowed
@@ -170,15 +170,16 @@ pub(crate) fn parse() -> Result<Cli, ExitCode> {
 
 /// Words that users of other systems try as commands, each with the tip that replaces clap's suggestion. Clap suggests
 /// by spelling: `producer` for `produce`.
-const FOREIGN_COMMANDS: [(&[&str], &str); 6] = [
+const FOREIGN_COMMANDS: [(&[&str], &str); 7] = [
     (&["produce", "publish", "pub", "send", "write"], "`sequor append` writes records"),
     (
         &["consume", "subscribe", "sub", "read", "fetch", "cat", "log", "logs"],
         "`sequor tail` prints records, and `sequor consumer run` processes them in a consumer group",
     ),
+    (&["topics", "stream", "streams"], "`sequor topic list` shows the topics"),
     (
-        &["topics", "partition", "partitions", "stream", "streams"],
-        "there is only one log, and a topic has no partitions. `sequor topic list` shows the topics",
+        &["partition", "partitions"],
+        "all topics share one log. `sequor topic create --partitions` divides a topic for Kafka's consumer groups",
     ),
     (&["group", "groups", "consumer-groups", "offsets"], "`sequor consumer list` shows the consumer groups"),
     (&["acl", "acls", "auth", "user", "role"], "`sequor access` manages ACLs"),
@@ -239,13 +240,13 @@ pub(crate) enum Command {
     Topic(TopicArgs),
     /// List, inspect and retire producers, and check whether a sequence number was written.
     Producer(ProducerArgs),
-    /// List and abort open transactions.
+    /// List and abort open transactions (preview).
     Transaction(TransactionArgs),
     /// Read, write and watch keys, with compare-and-set, transactions and history.
     Kv(KvArgs),
     /// Run a command while holding a distributed lock.
     Lock(LockArgs),
-    /// Let only one machine of a fleet reboot at a time.
+    /// Let only one machine of a fleet reboot at a time (preview).
     RebootLock(RebootLockArgs),
     /// Elect one process as leader, or watch who the leader is.
     Elect(ElectArgs),
@@ -257,19 +258,19 @@ pub(crate) enum Command {
     Consumer(ConsumerArgs),
     /// Allocate unique IDs or ranges of them, and manage their sequences.
     Ids(IdsArgs),
-    /// Run a command once per name, no matter how often or where it is started.
+    /// Run a command once per name, no matter how often or where it is started (preview).
     Once(RunOnceArgs),
-    /// Run a multi-step job. Each step runs once per run.
+    /// Run a multi-step job. Each step runs once per run (preview).
     Run(JobArgs),
-    /// Run commands on a schedule, each run on exactly one machine.
+    /// Run commands on a schedule, each run on exactly one machine (preview).
     Cron(CronArgs),
-    /// Rotate log files once per period, on every machine or on one of many.
+    /// Rotate log files once per period, on every machine or on one of many (preview).
     Rotate(RotateArgs),
     /// Run schema migrations: each script once per database.
     Migrate(MigrateArgs),
     /// Copy the changes of a PostgreSQL database into the log exactly once (CDC).
     Capture(CaptureArgs),
-    /// Serve HTTP, Kafka and etcd clients, and the web UI.
+    /// Serve HTTP, Kafka and etcd clients, and the web UI (preview).
     Gateway(GatewayArgs),
     /// Run an application and register its version, for migrations to check.
     Instance(InstanceArgs),

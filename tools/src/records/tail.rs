@@ -82,9 +82,9 @@ is one line with only its value, and a record without a value (a tombstone) prin
 --length-prefixed, give `tail` the same flag.
 
 Examples:
-  sequor tail                                         the newest ten records
-  sequor tail -3                                      the newest three
-  sequor tail -f                                      the newest ten, then each new record
+  sequor tail --topic orders                          the newest ten records of a topic
+  sequor tail --topic orders -3                       the newest three
+  sequor tail --topic orders -f                       the newest ten, then each new record
   sequor tail --from start                            the whole log
   sequor tail --from 4711 -n 1                        one record
   sequor tail --since 10m                             what was written in the last ten minutes

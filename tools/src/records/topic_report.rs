@@ -40,16 +40,10 @@ fn to_row(topic: &TopicSummary) -> [String; 8] {
     ]
 }
 
-/// The name is the last column, so that a long one does not widen every row.
-fn move_name_column_last<T>(mut columns: [T; 8]) -> [T; 8] {
-    columns.rotate_left(1);
-    columns
-}
-
 fn render_table(topics: &[TopicSummary]) -> String {
-    let mut table = Table::new(move_name_column_last(COLUMNS));
-    topics.iter().for_each(|topic| table.add_row(RowStyle::Plain, move_name_column_last(to_row(topic))));
-    table.render_text(0..5)
+    let mut table = Table::new(COLUMNS);
+    topics.iter().for_each(|topic| table.add_row(RowStyle::Plain, to_row(topic)));
+    table.render_text(1..6)
 }
 
 /// Lists whole topics, or partitions if the prefix has a `#`.

@@ -52,3 +52,20 @@ fn dev_prints_the_gateway_url_and_restarts_a_killed_gateway() {
     );
     assert!(first.is_some() && was_back);
 }
+
+#[test]
+fn gateway_with_port_0_listens_at_the_reported_addresses() {
+    let here = tempfile::tempdir().unwrap();
+    let any_port = "127.0.0.1:0";
+    let mut dev = crate::cluster::sequor();
+    dev.current_dir(here.path()).env("SEQUOR_GATEWAY_LISTEN", any_port).env("SEQUOR_KAFKA_LISTEN", any_port);
+    let started =
+        dev.args(["dev", "--detach", "--brokers", "1", "--listen", any_port, "-o", "json"]).output().unwrap();
+    let ready: serde_json::Value = serde_json::from_slice(&started.stdout).unwrap();
+    let listens = ["gateway", "kafka"].map(|name| {
+        ready[name].as_str().is_some_and(|url| TcpStream::connect(url.trim_start_matches("http://")).is_ok())
+    });
+
+    assert!(run_dev(here.path(), any_port.parse().unwrap(), &["--stop"]).status.success());
+    assert_eq!(listens, [true; 2], "{ready}");
+}

@@ -30,5 +30,7 @@ async fn repeated_request_gets_the_same_ids_from_any_gateway_and_mistakes_alloca
         assert_eq!(response.status, status, "{response:?}");
     }
     assert!(http.send(post(url), "").await.body.contains(r#""first":"9007199254741003""#));
+    let new_sequence = http.send(post(&format!("{url}s")), "").await;
+    assert_eq!(new_sequence.body, r#"{"first":"1","last":"1","count":1}"#);
     cluster.stop().await.unwrap();
 }

@@ -200,7 +200,7 @@ pub(crate) fn describe_new_cluster(created: &ClusterDir) -> String {
     }
 
     let context = shell_quoting::quote_path(&created.context_path());
-    for command in ["status", "append --producer import/1 lines.txt", "tail"] {
+    for command in ["status", "append --topic lines --producer import/1 lines.txt", "tail --topic lines"] {
         text += &format!("  sequor --context {context} {command}\n");
     }
     text

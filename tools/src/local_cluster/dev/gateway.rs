@@ -13,6 +13,7 @@ use std::{
 use sequor_broker::setup::ClusterDir;
 use sequor_cli_common::{
     exit_codes::{CliError, wrap_action_error},
+    free_ports::reserve_free_addresses,
     global_flags::GlobalArgs,
     terminal::{buffered_stdout, logging},
 };
@@ -81,8 +82,8 @@ impl DevGateway {
         let mut listen_addresses = Vec::new();
         let mut in_use = Vec::new();
         for address in wanted.split(',') {
-            if is_in_use(address).await { &mut in_use } else { &mut listen_addresses }
-                .push(address.to_owned());
+            let address = replace_port_zero(address)?;
+            if is_in_use(&address).await { &mut in_use } else { &mut listen_addresses }.push(address);
         }
 
         let mut warning = (!in_use.is_empty()).then(|| {
@@ -114,6 +115,7 @@ impl DevGateway {
         let mut kafka_address =
             configured(KAFKA_LISTEN.1).or_else(|| is_default_dir.then(|| KAFKA_LISTEN.0.into()));
         if let Some(address) = kafka_address.take() {
+            let address = replace_port_zero(&address)?;
             // Clients bootstrap from `localhost`, which may resolve to an IPv6 address where another broker listens.
             if is_in_use(&address.replace("127.0.0.1", "localhost")).await {
                 let text = format!(
@@ -130,8 +132,10 @@ impl DevGateway {
         let stdin_pipe = io::pipe()?;
         let mut process = spawn_gateway(&command, &stdin_pipe.0, global)?;
         let listens = async {
-            while TcpStream::connect(&listen_addresses[listen_addresses.len() - 1]).await.is_err() {
-                sleep(POLL_INTERVAL).await;
+            for address in listen_addresses.iter().chain(&kafka_address) {
+                while TcpStream::connect(address).await.is_err() {
+                    sleep(POLL_INTERVAL).await;
+                }
             }
         };
         let has_exited = tokio::select! {
@@ -179,6 +183,12 @@ impl DevGateway {
             }
         }
     }
+}
+
+/// Replaces port 0 with a free port, so that a restarted gateway has the same address.
+fn replace_port_zero(address: &str) -> Result<String, CliError> {
+    let Some(host) = address.strip_suffix(":0") else { return Ok(address.to_owned()) };
+    Ok(format!("{host}:{}", reserve_free_addresses(1)?[0].port()))
 }
 
 /// Returns whether a program accepts connections at this address.

@@ -34,6 +34,7 @@ use sequor_cli_common::{
     context_file,
     exit_codes::{CliError, CliExitCode, HasExitCode, wrap_action_error},
     flag_or_env::env_unless_empty,
+    free_ports::reserve_free_addresses,
     global_flags::{GlobalArgs, OutputFormat},
     signals::ShutdownSignalListener,
     terminal::{
@@ -54,6 +55,8 @@ use crate::{admin::serve, broker_errors::to_failure, local_cluster::cluster::PER
 
 /// Default address of the first broker.
 pub(crate) const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400);
+/// Maximum value of `--brokers`.
+const BROKERS_MAX: usize = 3;
 /// Segment size in bytes. Kept small, because a new cluster preallocates nine segments before it accepts writes.
 const SEGMENT_BYTES: u64 = 8 << 20;
 /// Timeout for a cluster with a full disk to elect a leader that can serve reads.
@@ -73,11 +76,13 @@ http://127.0.0.1:4437/v1/log/TOPIC, the etcd API at 127.0.0.1:2379, and Kafka cl
 SEQUOR_GATEWAY_LISTEN and SEQUOR_KAFKA_LISTEN set other addresses, for any cluster. The gateway \
 is restarted if it exits.
 
+In any address, port 0 selects free ports, and `-o json` prints them. The brokers keep their ports across restarts.
+
 Examples:
   sequor dev                                              three brokers, data in ./sequor-dev
-  seq 1000 | sequor append --producer numbers             in another terminal, same directory
-  sequor tail
-  sequor dev --brokers 1 --data /tmp/small --listen 127.0.0.1:9000
+  seq 1000 | sequor append --topic demo                   in another terminal, here or below
+  sequor tail --topic demo
+  sequor dev --brokers 1 --data /tmp/small --listen 127.0.0.1:0
   sequor dev --detach                                     for scripts: returns when it is ready
   sequor dev --stop")]
 pub(crate) struct DevArgs {
@@ -86,8 +91,10 @@ pub(crate) struct DevArgs {
     brokers: Option<u64>,
 
     /// Directory of the cluster. If it does not exist, it is created. If it holds a cluster, that cluster is started.
-    #[arg(long, value_name = "DIR", default_value = "./sequor-dev")]
-    data: PathBuf,
+    /// Default: the sequor-dev that other commands find in this directory or a parent. If there is none, or with
+    /// --listen: ./sequor-dev.
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
 
     /// Address of the first broker; the others take the next ports. Default: 127.0.0.1:7400 for a new cluster. An
     /// existing cluster keeps its addresses.
@@ -121,7 +128,8 @@ fn cluster_error_with_hint(dir: &Path, error: ClusterError) -> CliError {
     let dir = dir.display();
     let message = match &error {
         ClusterError::Listen { address, .. } => Some(format!(
-            "cannot listen on {address}: stop the process that uses it, or choose other ports with --listen"
+            "cannot listen on {address}: if another `sequor dev` uses it, run `sequor dev --stop` in its directory. \
+             To use free ports instead, add --listen 127.0.0.1:0"
         )),
         ClusterError::Broker { id, source } => match &**source {
             ServeError::Directory(OpenDirError::InUse { .. }) => Some(format!(
@@ -141,22 +149,40 @@ fn cluster_error_with_hint(dir: &Path, error: ClusterError) -> CliError {
     }
 }
 
-pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
+/// Returns the directory of the cluster. A caller that chooses addresses does not mean the cluster of a parent.
+fn data_dir(args: &DevArgs) -> PathBuf {
+    match (&args.data, &args.listen) {
+        (Some(dir), _) => dir.clone(),
+        (None, Some(_)) => context_file::DEFAULT_DEV_DIR.into(),
+        (None, None) => context_file::dev_dir(),
+    }
+}
+
+/// Returns the first of enough consecutive free ports for all brokers.
+fn reserve_broker_ports() -> Result<u16, CliError> {
+    Ok(reserve_free_addresses(BROKERS_MAX)?[0].port())
+}
+
+pub(crate) async fn run(mut args: DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let data = &data_dir(&args);
     let request_timeout = global.request_timeout.get()?;
     if args.stop {
-        let was_running = daemonize::stop_running_dev(&args.data, request_timeout).await?;
+        let was_running = daemonize::stop_running_dev(data, request_timeout).await?;
         let what = if was_running { "stopped" } else { "`sequor dev` is not running" };
-        return buffered_stdout::print_best_effort(&format!("{}: {what}\n", sanitize_path(&args.data)));
+        return buffered_stdout::print_best_effort(&format!("{}: {what}\n", sanitize_path(data)));
     }
     if args.detach {
-        return start_detached(&args, global).await;
+        return start_detached(&args, data, global).await;
+    }
+    if let Some(http) = args.http.as_mut().filter(|http| http.port() == 0) {
+        http.set_port(reserve_broker_ports()?);
     }
 
     let mut stop = ShutdownSignalListener::listen()?;
     let (cluster, leader) = tokio::select! {
         biased;
         _ = stop.next() => return Ok(()),
-        started = start_dev_cluster(&args, request_timeout) => started?,
+        started = start_dev_cluster(&args, data, request_timeout) => started?,
     };
 
     // Only the cluster at the default address gets a gateway at the default address. For other clusters, the gateway
@@ -169,7 +195,7 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
     // Only warn if the control socket cannot be created: the cluster is still useful on a file system without Unix
     // sockets.
     let warn_no_controls = |error: &io::Error| {
-        let dir = sanitize_path(&args.data);
+        let dir = sanitize_path(data);
         buffered_stdout::print_notice(
             "sequor",
             &format!("the web UI has no controls: cannot create a socket in {dir}: {error}"),
@@ -179,7 +205,7 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
     let socket = gateway
         .as_ref()
         .and_then(|_| ControlSocket::listen(cluster.dir().path()).inspect_err(warn_no_controls).ok());
-    let ready = ready_json(cluster.dir(), leader, gateway.as_ref(), gateway_warning);
+    let ready = ready_json(cluster.dir(), leader, args.http, gateway.as_ref(), gateway_warning);
     let written = daemonize::write_and_lock_ready_file(cluster.dir().path(), &ready);
     let _running = written.map_err(wrap_action_error("write dev.json in the cluster's directory"))?;
     announce_ready(&args, global, cluster.dir(), leader, &ready)?;
@@ -193,7 +219,7 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
     };
     drop(socket);
 
-    let failed = |error| cluster_error_with_hint(&args.data, error);
+    let failed = |error| cluster_error_with_hint(data, error);
     match failure {
         None => tokio::select! {
             stopped = cluster.stop() => Ok(stopped.map_err(failed)?),
@@ -206,12 +232,11 @@ pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliErr
 }
 
 /// Starts the cluster in the background, and reports when it is ready.
-async fn start_detached(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
+async fn start_detached(args: &DevArgs, data: &Path, global: &GlobalArgs) -> Result<(), CliError> {
     let waiting = Spinner::start("starting the brokers");
-    let ready = daemonize::start_in_background(&args.data).await?;
-    let dir = ClusterDir::open_if_exists(&args.data)
-        .map_err(to_failure)?
-        .expect("a cluster is running in the directory");
+    let ready = daemonize::start_in_background(data).await?;
+    let dir =
+        ClusterDir::open_if_exists(data).map_err(to_failure)?.expect("a cluster is running in the directory");
     drop(waiting);
     let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
 
@@ -236,14 +261,15 @@ async fn start_detached(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliEr
 /// Creates or opens the cluster, starts it, and waits until it accepts writes.
 async fn start_dev_cluster(
     args: &DevArgs,
+    data: &Path,
     request_timeout: Duration,
 ) -> Result<(Cluster, BrokerId), CliError> {
     let _waiting = Spinner::start("starting the brokers");
-    let failed = |error| cluster_error_with_hint(&args.data, error);
-    let existing = ClusterDir::open_if_exists(&args.data).map_err(to_failure)?;
+    let failed = |error| cluster_error_with_hint(data, error);
+    let existing = ClusterDir::open_if_exists(data).map_err(to_failure)?;
     let defaults = PartialConfig { segment_bytes: Some(SEGMENT_BYTES), ..PartialConfig::default() };
     let builder = Cluster::builder()
-        .data_dir(&args.data)
+        .data_dir(data)
         .config_overrides(shared_broker_settings(args)?)
         .config_defaults(defaults);
     let mut builder = builder.timeout(request_timeout);
@@ -251,7 +277,12 @@ async fn start_dev_cluster(
         builder = builder.broker_count(brokers);
     }
     if let Some(listen) = args.listen.clone().or(existing.is_none().then(|| DEFAULT_LISTEN.into())) {
-        builder = builder.first_listen_address(listen);
+        let port = match (listen.port(), existing.as_ref().and_then(|dir| dir.brokers().first())) {
+            (0, Some((_, address))) => address.port(),
+            (0, None) => reserve_broker_ports()?,
+            (port, _) => port,
+        };
+        builder = builder.first_listen_address(listen.with_port(port));
     }
     if let Some(http) = args.http {
         builder = builder.first_http_address(http);
@@ -357,6 +388,9 @@ struct ReadyJson {
     leader: u64,
     pid: u32,
     brokers: Vec<BrokerJson>,
+    /// The monitoring address of the first broker.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    http: Option<SocketAddr>,
     /// URL of the gateway.
     gateway: Option<String>,
     /// URL of the gateway's etcd API.
@@ -379,6 +413,7 @@ struct BrokerJson {
 fn ready_json(
     dir: &ClusterDir,
     leader: BrokerId,
+    http: Option<SocketAddr>,
     gateway: Option<&DevGateway>,
     gateway_warning: Option<String>,
 ) -> String {
@@ -390,6 +425,7 @@ fn ready_json(
         leader: leader.0,
         pid: std::process::id(),
         brokers: dir.brokers().iter().map(to_json).collect(),
+        http,
         gateway: gateway.map(DevGateway::url),
         etcd: gateway.map(DevGateway::etcd_url),
         kafka: gateway.and_then(|gateway| gateway.kafka_address.clone()),
@@ -446,8 +482,8 @@ impl ReadyBanner<'_> {
             "
 Ready. {location}:
 
-  seq 1000 | {program}{context} append --producer numbers
-  {program}{context} tail
+  seq 1000 | {program}{context} append --topic demo --producer demo
+  {program}{context} tail --topic demo
 
 {end}. The data is kept. To start it again:
 
@@ -516,7 +552,11 @@ mod tests {
 
     #[test]
     fn default_directory_needs_no_flags_in_suggested_commands() {
-        let usual = ["seq 1000 | sequor append --producer numbers", "sequor tail", "sequor dev"];
+        let usual = [
+            "seq 1000 | sequor append --topic demo --producer demo",
+            "sequor tail --topic demo",
+            "sequor dev",
+        ];
         assert_eq!(suggested_commands("./sequor-dev", false), usual);
         assert_eq!(suggested_commands("sequor-dev", false), usual);
     }
@@ -524,13 +564,16 @@ mod tests {
     #[test]
     fn other_directory_is_named_in_suggested_commands() {
         let named = [
-            "seq 1000 | sequor --context 'my dev/context.toml' append --producer numbers",
-            "sequor --context 'my dev/context.toml' tail",
+            "seq 1000 | sequor --context 'my dev/context.toml' append --topic demo --producer demo",
+            "sequor --context 'my dev/context.toml' tail --topic demo",
             "sequor dev --data 'my dev'",
         ];
         assert_eq!(suggested_commands("my dev", false), named);
         let hidden = suggested_commands("./sequor-dev", true);
-        assert_eq!(hidden[1..], ["sequor --context ./sequor-dev/context.toml tail", "sequor dev"]);
+        assert_eq!(
+            hidden[1..],
+            ["sequor --context ./sequor-dev/context.toml tail --topic demo", "sequor dev"]
+        );
     }
 
     #[test]
@@ -538,7 +581,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let created = ClusterDir::create(&temp_dir.path().join("made"), &[DEFAULT_LISTEN]).unwrap();
         let message: serde_json::Value =
-            serde_json::from_str(&ready_json(&created, BrokerId(1), None, None)).unwrap();
+            serde_json::from_str(&ready_json(&created, BrokerId(1), None, None, None)).unwrap();
         let expected = serde_json::json!({
             "ready": true, "cluster": created.cluster_id().to_string(), "context": created.context_path(), "leader": 1,
             "pid": std::process::id(), "gateway": null,

@@ -38,8 +38,8 @@ Next, start a persistent cluster in another terminal, unless it is already runni
 
 Then, in this directory:
 
-  seq 1000 | {program}{context} append --producer numbers
-  {program}{context} tail
+  seq 1000 | {program}{context} append --topic demo --producer demo
+  {program}{context} tail --topic demo
 "
     )
 }

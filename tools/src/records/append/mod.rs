@@ -131,15 +131,14 @@ Prefer a file to a pipe: if the writer of a pipe dies between two lines, append 
 `-o json` prints one line, which has topic offsets only with --expect-offset.
 
 Examples:
-  sequor append --producer import/1 lines.txt
-  date | sequor append
-  zcat dump.gz | sequor append --producer import/2 --batch 1000 -o json
-  sequor append --producer table --key-separator '\\t' --verify rows.tsv
-  psql -Atc 'TABLE orders' | sequor append --producer orders --missing
-  ./encode | sequor append --producer frames --length-prefixed
-  date | sequor append --producer audit --continue
+  sequor append --topic orders --producer import/1 lines.txt
+  date | sequor append --topic events
+  zcat dump.gz | sequor append --topic orders --producer import/2 --batch 1000 -o json
+  sequor append --topic rows --producer table --key-separator '\\t' --verify rows.tsv
+  psql -Atc 'TABLE orders' | sequor append --topic orders --producer orders --missing
+  ./encode | sequor append --topic video --producer frames --length-prefixed
+  date | sequor append --topic events --producer audit --continue
   date | sequor append --expect-end 42                only if the record gets offset 42
-  sequor append --topic orders --producer import/7 lines.txt
   sequor append --topic account/42 --expect-offset 17 event.json
   sequor append --atomic --topic orders --expect-offset 0 orders.txt")]
 pub(crate) struct AppendArgs {
