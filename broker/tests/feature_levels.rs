@@ -3,15 +3,14 @@
 use std::error::Error as _;
 
 use sequor_client::protocol::{
-    BrokerId, FeatureLevelError, Op, ProtocolFeature, RaiseFeatureLevelRequest, Rejection, Request, Response,
-    StageTarget, StagedAction, TransactionOwner, batch::Record,
+    BrokerId, FeatureLevelError, ProtocolFeature, RaiseFeatureLevelRequest, Rejection, Request, Response,
 };
 use sequor_state::{
     cluster::initial_state::{ClusterWideSettings, InitialClusterConfig},
     entry_effects::FEATURE_LEVEL,
 };
 
-use crate::{access_control::txn_request, manual_cluster::*, staged_storage::stage_request};
+use crate::manual_cluster::*;
 
 /// Advances time, so that heartbeats exchange the supported feature levels.
 fn exchange_heartbeats(cluster: &mut ManualCluster) {
@@ -47,13 +46,10 @@ fn start(feature_level: u16, supported: [u16; 3]) -> (ManualCluster, InitialClus
 
 #[test]
 fn new_features_are_rejected_until_the_level_is_raised() {
+    // Only one level exists, so every operation is new to a cluster below it.
     let (mut cluster, genesis) = start(FEATURE_LEVEL - 1, [FEATURE_LEVEL, FEATURE_LEVEL, FEATURE_LEVEL - 1]);
-    let producer = cluster.open_producer("a");
-    let stage = stage_request(StageTarget::Begin { timeout_ms: 1000 }, producer, 0, &[Record::new("x")]);
-    let abort = txn_request(1, vec![Op::Staged(TransactionOwner::Producer(producer), StagedAction::Abort)]);
     let rejected = Response::Rejected(Rejection::Unsupported { what: ProtocolFeature::Level(FEATURE_LEVEL) });
-    assert_eq!(cluster.call_immediate(stage.clone()), rejected);
-    assert_eq!(cluster.call_immediate(abort), rejected);
+    assert_eq!(cluster.call_immediate(open_request("a")), rejected);
     assert_eq!(feature_levels(&mut cluster), [FEATURE_LEVEL - 1; 3]);
     let outdated = blocked_by_third_broker(FeatureLevelError::Outdated(FEATURE_LEVEL - 1));
     assert_eq!(cluster.call_immediate(raise(FEATURE_LEVEL)), outdated);
@@ -63,7 +59,7 @@ fn new_features_are_rejected_until_the_level_is_raised() {
     assert_eq!(cluster.call(raise(FEATURE_LEVEL)), Response::RaiseFeatureLevel(FEATURE_LEVEL));
     exchange_heartbeats(&mut cluster);
     assert_eq!(feature_levels(&mut cluster), [FEATURE_LEVEL; 3]);
-    assert!(matches!(cluster.call(stage), Response::Stage(_)));
+    assert!(matches!(cluster.call(open_request("a")), Response::OpenProducer(_)));
 }
 
 #[test]

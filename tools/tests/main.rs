@@ -38,6 +38,7 @@ mod membership;
 mod migrate;
 mod monitoring;
 mod multi_step_jobs;
+mod older_formats;
 mod once_behaviours;
 mod producers;
 mod reboot_lock;

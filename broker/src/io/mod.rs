@@ -75,6 +75,7 @@ pub use self::{
         metrics::MetricsBuilder,
     },
     peers::peer_incarnations::{IncarnationPinError, PINS_FILE, read_pins},
+    storage::format_check::check_data_format,
     tls::TlsError,
 };
 use self::{

@@ -24,7 +24,7 @@ use sequor_wal::{
 use tokio::sync::watch;
 
 use super::{
-    DataDirError, ServeError,
+    DataDirError, ServeError, check_data_format,
     host_environment::HostEnvironment,
     iteration_pacer::IterationPacer,
     limits::{INCOMING_BYTES_MAX, INCOMING_MAX, RECOVERY_LOG_INTERVAL},
@@ -73,8 +73,9 @@ pub(super) fn acquire_resources(
     host: &dyn HostEnvironment,
     bound: &BoundSocket,
 ) -> Result<StartupResources, ServeError> {
-    let disk: Arc<dyn Disk> = Arc::new(MmapDisk::open(&config.data)?);
     let unusable = |source| ServeError::Data { dir: config.data.clone(), source };
+    check_data_format(&config.data).map_err(unusable)?;
+    let disk: Arc<dyn Disk> = Arc::new(MmapDisk::open(&config.data)?);
     if snapshot_install::finish_pending_install(&disk)
         .map_err(|error| unusable(OpenError::from(error).into()))?
     {

@@ -13,7 +13,7 @@
 //! 10 idempotency   idempotency keys of transactions that may still be retried
 //! 12 groups        consumer groups, and the records that were counted for them
 //! 13 topics        the newest topic id, followed by each topic with its extents
-//! 16 staging       from feature level 2: the staged transactions, with their runs
+//! 16 staging       the staged transactions, with their runs
 //! ```
 //!
 //! The state before the first entry has only sections 1 and 2, and the feature level (`sections.rs`).
@@ -33,7 +33,6 @@ use crate::{
     append::{consumer_group_lag::ConsumerGroupTable, producer_table::ProducerTable},
     catch_panic::{self, CaughtPanic},
     cluster::initial_state::InitialClusterConfig,
-    feature_level::STAGING_LEVEL,
     keys::{fences::FenceTable, kv::KvView},
     leases::{sessions::SessionTable, txn_deduplication::IdempotencyKeys},
     sections::{Section, SectionError, SectionReader},
@@ -42,7 +41,7 @@ use crate::{
 };
 
 const COUNTERS: Section = Section::new(3, &[]);
-const PRODUCERS: Section = Section::new(4, &[STAGING_LEVEL]);
+const PRODUCERS: Section = Section::new(4, &[2]);
 const SESSIONS: Section = Section::new(5, &[]);
 // The broker uses the ids 6, 11, 14 and 17, in `core/applied_state/initial_state.rs`.
 const KEYS: Section = Section::new(7, &[]);
@@ -121,9 +120,8 @@ impl StateMachine {
             IDEMPOTENCY_KEYS.encode(level, &self.idempotency_keys.to_checkpoint()),
             GROUPS.encode(level, &self.groups.to_checkpoint()),
             TOPICS.encode_with_blocks(level, (newest_topic, vec![topics])),
+            STAGING.encode(level, &self.staging.to_checkpoint()),
         ]);
-        sections
-            .extend((level >= STAGING_LEVEL).then(|| STAGING.encode(level, &self.staging.to_checkpoint())));
         sections
     }
 
@@ -172,7 +170,7 @@ impl StateMachine {
             fences: FenceTable::from_checkpoint(reader.take(FENCES)?),
             groups: ConsumerGroupTable::from_checkpoint(reader.take(GROUPS)?),
             idempotency_keys: IdempotencyKeys::from_checkpoint(reader.take(IDEMPOTENCY_KEYS)?),
-            staging: StagingTable::from_checkpoint(reader.take_optional(STAGING)?.unwrap_or_default()),
+            staging: StagingTable::from_checkpoint(reader.take(STAGING)?),
             ..initial
         };
 

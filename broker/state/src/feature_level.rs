@@ -12,12 +12,11 @@ use sequor_protocol::limits::{
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// Each feature level, with the first release that supports it. Only development builds, which had the version
-/// 0.1.0, have created clusters of level 1.
-const RELEASES: &[(u16, &str)] = &[(1, "0.1.0"), (STAGING_LEVEL, "0.1.0-rc.1")];
+/// Each feature level, with the first release that supports it.
+const RELEASES: &[(u16, &str)] = &[(2, "0.1.0")];
 
-/// The feature level that introduced staged transactions.
-pub const STAGING_LEVEL: u16 = 2;
+/// The oldest feature level. Only unreleased builds have written data of a lower level, and this build refuses it.
+pub const FEATURE_LEVEL_MIN: u16 = RELEASES[0].0;
 
 /// The newest feature level.
 pub const FEATURE_LEVEL: u16 = RELEASES[RELEASES.len() - 1].0;

@@ -16,7 +16,7 @@ use sequor_wal::FileSection;
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-use crate::feature_level::{RequiredLevel, UnsupportedLevel, supported_feature_level};
+use crate::feature_level::{FEATURE_LEVEL_MIN, RequiredLevel, UnsupportedLevel, supported_feature_level};
 
 const LEVEL: Section = Section::new(15, &[]);
 
@@ -71,8 +71,11 @@ pub enum SectionError {
     /// The checkpoint needs a newer release.
     #[error(transparent)]
     UnsupportedLevel(#[from] UnsupportedLevel),
-    /// The checkpoint has no feature level.
-    #[error("the data is from a development build before sequor 0.1.0-rc.1: use the build that wrote it")]
+    /// The checkpoint has no feature level, or one below [`FEATURE_LEVEL_MIN`].
+    #[error(
+        "the data is from a build before sequor 0.1.0, whose format this version does not read: use the build that \
+         wrote it, or create a new cluster"
+    )]
     Unreleased,
     /// The section with this id is required.
     #[error("section {0} of the checkpoint is missing")]
@@ -100,6 +103,9 @@ impl SectionReader {
     pub fn new(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, SectionError> {
         let mut reader = Self { level: 0, unread: sections.into_iter().collect() };
         let required: RequiredLevel = reader.take_optional(LEVEL)?.ok_or(SectionError::Unreleased)?;
+        if required.level < FEATURE_LEVEL_MIN {
+            return Err(SectionError::Unreleased);
+        }
         required.check(supported_feature_level())?;
         Ok(Self { level: required.level, ..reader })
     }
@@ -158,7 +164,7 @@ mod tests {
     use crate::feature_level::FEATURE_LEVEL;
 
     const OLD: Section = Section::new(1, &[]);
-    const CHANGED: Section = Section::new(1, &[FEATURE_LEVEL]);
+    const CHANGED: Section = Section::new(1, &[FEATURE_LEVEL + 1]);
 
     fn open(level: u16, section: FileSection) -> Result<SectionReader, SectionError> {
         SectionReader::new([encode_level_section(level), section].map(|it| (it.id, it.content())))
@@ -166,9 +172,9 @@ mod tests {
 
     #[test]
     fn changed_section_keeps_its_old_version_until_the_level_is_raised() {
-        let read_as_old = |level| open(level, CHANGED.encode(level, &7_u64))?.take::<u64>(OLD);
-        assert_eq!(read_as_old(FEATURE_LEVEL - 1), Ok(7));
-        assert_eq!(read_as_old(FEATURE_LEVEL), Err(SectionError::Malformed(1)));
+        let read_as_old = |level| open(FEATURE_LEVEL, CHANGED.encode(level, &7_u64))?.take::<u64>(OLD);
+        assert_eq!(read_as_old(FEATURE_LEVEL), Ok(7));
+        assert_eq!(read_as_old(FEATURE_LEVEL + 1), Err(SectionError::Malformed(1)));
     }
 
     #[test]
@@ -180,7 +186,7 @@ mod tests {
 
     #[test]
     fn unread_missing_short_and_long_sections_are_rejected() {
-        let reader = || open(1, OLD.encode(1, &[7_u8; 2])).unwrap();
+        let reader = || open(FEATURE_LEVEL, OLD.encode(FEATURE_LEVEL, &[7_u8; 2])).unwrap();
         assert_eq!(reader().finish(), Err(SectionError::Unknown(1)));
         assert_eq!(reader().take::<u8>(Section::new(2, &[])), Err(SectionError::Missing(2)));
         assert_eq!(reader().take::<[u8; 3]>(OLD), Err(SectionError::Malformed(1)));

@@ -111,12 +111,22 @@ fn rejected_hellos(cluster: &Cluster) -> Vec<(&'static str, Vec<u8>, Option<Reje
     let long = Rejection::TooLarge { what: InvalidRequestPart::Hello, found: 256, limit: 255 };
     vec![
         (
+            "an older protocol",
+            encoded(ClientHello { version_min: 2, version_max: 2, ..valid.clone() }),
+            Some(Rejection::Unsupported { what: ProtocolFeature::Version(2) }),
+            closed(
+                HELLO,
+                "the client supports protocol versions 2 to 2, but this broker supports 3 to 3: upgrade the older side"
+                    .into(),
+            ),
+        ),
+        (
             "a newer protocol",
             encoded(ClientHello { version_min: 4, version_max: 5, ..valid.clone() }),
             Some(Rejection::Unsupported { what: ProtocolFeature::Version(5) }),
             closed(
                 HELLO,
-                "the client supports protocol versions 4 to 5, but this broker supports 2 to 3: upgrade the older side"
+                "the client supports protocol versions 4 to 5, but this broker supports 3 to 3: upgrade the older side"
                     .into(),
             ),
         ),

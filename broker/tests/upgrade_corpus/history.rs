@@ -10,7 +10,7 @@ use sequor_state::{
         authorization::Principal,
         initial_state::{ClusterWideSettings, InitialClusterConfig},
     },
-    entry_effects::{ENTRY_DATA_HEADER_BYTES, EntryDataHeader, FEATURE_LEVEL, encode_entry_data},
+    entry_effects::{ENTRY_DATA_HEADER_BYTES, EntryDataHeader, encode_entry_data},
     ops::{
         ChangeStaged, EntryEffect, EvaluationResult, ExtendSessions, ExtentBatch, LeaveJoint, Operation,
         RelocateChanges, RelocateRecords, RelocateStaged, RelocateValues, RelocatedKey, SplitExtent,
@@ -42,14 +42,12 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn with_every_operation() -> Self {
-        let settings =
-            ClusterWideSettings { feature_level: FEATURE_LEVEL - 1, ..ClusterWideSettings::default() };
+        let settings = ClusterWideSettings::default();
         let state =
             StateMachine::new(&InitialClusterConfig::new(genesis().members().to_vec(), settings).unwrap());
         let first = Entry { index: 1, term: 1, kind: EntryKind::Normal, data: Bytes::new() };
         let mut history = Self { hashes: format!("{:016x}\n", state.hash()), state, entries: vec![first] };
 
-        history.request(RaiseFeatureLevelRequest { level: FEATURE_LEVEL });
         history.add_producers();
         history.add_sessions();
         history.add_topics();

@@ -31,7 +31,10 @@ use sequor_broker::{
 };
 use sequor_client::stored::{KeyKind, Namespace};
 use sequor_state::{
-    entry_effects::{EntryEffect, EntryEffectIter, FEATURE_LEVEL, encode_entry_data},
+    entry_effects::{
+        EntryEffect, EntryEffectIter, FEATURE_LEVEL, LoggedOp, RaiseFeatureLevel, encode_entry_data,
+    },
+    feature_level::RequiredLevel,
     keys::kv::KeyWrite,
 };
 use sequor_wal::{Checkpoint, Disk, disk::mmap::MmapDisk};
@@ -82,9 +85,13 @@ fn expected_hashes(corpus: &Path) -> Vec<u64> {
 }
 
 pub(crate) fn all_effects() -> impl Iterator<Item = EntryEffect> {
+    // No log can raise the level while only one exists. The fuzzing seed of this sample pins its encoding.
+    let op = RaiseFeatureLevel { required: RequiredLevel::new(FEATURE_LEVEL) };
+    let raise = EntryEffect::RaiseFeatureLevel(LoggedOp { op, leader_assignment: () });
     let entries = CORPORA.iter().flat_map(|corpus| open_backup(corpus).source.entries.skip(1));
     entries
         .flat_map(|entry| EntryEffectIter::from_entry_data(entry.unwrap().data).unwrap().map(Result::unwrap))
+        .chain([raise])
 }
 
 #[test]

@@ -395,6 +395,8 @@ mod tests {
     fn unknown_format_names_the_release_that_reads_it() {
         let error = read(b"sqBK\x09\x00\x05\x002.3.0 and anything").unwrap_err();
         assert!(error.to_string().ends_with("use sequor 2.3.0 or later"), "{error}");
+        let error = read(b"sqBK\x01\x00\x00\x00").unwrap_err();
+        assert!(error.to_string().ends_with("use the build that wrote it"), "{error}");
     }
 
     #[test]

@@ -19,11 +19,11 @@ use super::{
     limits::{DEADLINE_MS_MAX, TOKENS_MAX, check_limit},
 };
 
-/// The newest version of the protocol that this library speaks. Version 3 adds staged transactions.
+/// The newest version of the protocol that this library speaks.
 pub const VERSION: u16 = 3;
 
-/// The oldest version of the protocol that this library speaks. Version 1 was never released.
-pub const VERSION_MIN: u16 = 2;
+/// The oldest version of the protocol that this library speaks. Earlier versions were never released.
+pub const VERSION_MIN: u16 = 3;
 
 /// ALPN protocol that a client offers.
 pub const ALPN_CLIENT: &[u8] = b"sequor-client/1";

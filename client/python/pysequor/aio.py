@@ -215,7 +215,7 @@ class Client(ClientBase, _Closeable):
         create_key: Data | None = None,
         compression: Literal["none", "lz4", "zstd"] = "none",
     ) -> AwaitableContext["Transaction"]:
-        """Begins a transaction with its own anonymous producer. It needs feature level 2.
+        """Begins a transaction with its own anonymous producer.
 
         It expires `timeout` after its first batch. Raises `ValueError` unless that is from 1 ms to two hours. With
         `create_key`, the commit also creates that key, and raises `Conflict` if it exists. That makes it safe to repeat

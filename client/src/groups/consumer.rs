@@ -391,8 +391,8 @@ impl Consumer {
         self.write_commit([(end, results)], is_retry, None).await
     }
 
-    /// Begins a transaction for up to 256 MiB of results of a record or a batch. It needs feature level 2, and expires
-    /// after one hour. [`Consumer::commit_transaction`] commits both.
+    /// Begins a transaction for up to 256 MiB of results of a record or a batch. It expires after one hour.
+    /// [`Consumer::commit_transaction`] commits both.
     ///
     /// # Errors
     ///

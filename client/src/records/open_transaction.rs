@@ -72,7 +72,7 @@ pub struct OpenTransaction {
 }
 
 impl Producer {
-    /// Begins a transaction with a timeout of [`OpenTransaction::DEFAULT_TIMEOUT`]. It needs feature level 2.
+    /// Begins a transaction with a timeout of [`OpenTransaction::DEFAULT_TIMEOUT`].
     ///
     /// A producer has one open transaction at a time, so this call waits until the previous one has ended. The
     /// producer's other writes are not part of the transaction.

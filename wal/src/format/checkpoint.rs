@@ -51,6 +51,12 @@ pub enum CheckpointError {
 }
 
 impl Checkpoint {
+    /// Returns the name of the file that holds the checkpoint at `index`.
+    #[must_use]
+    pub fn file_name(index: Index) -> String {
+        file_name(index)
+    }
+
     /// Returns the position of the last entry that the state includes.
     #[must_use]
     pub fn last_entry(&self) -> EntryId {

@@ -9,7 +9,7 @@
 //! 6  indexes       sparse indexes into the log: by offset, by revision, of relocated bytes, and by time
 //! 11 log           Index: this broker's log starts at or before this entry, unless it has lost files
 //! 14 history       the index of relocated key changes, and a lower bound on the entries with records
-//! 17 placements    from feature level 2: the sparse index of the staged batches that commits refer to
+//! 17 placements    the sparse index of the staged batches that commits refer to
 //! ```
 //!
 //! A checkpoint also holds the log's table of old segments, so that startup need not read them. `load_newest` in
@@ -19,7 +19,6 @@ use sequor_protocol::ClusterId;
 use sequor_state::{
     checkpoint::StateDecodeError,
     cluster::initial_state::InitialClusterConfig,
-    feature_level::STAGING_LEVEL,
     sections::{Section, SectionReader},
     state_machine::StateMachine,
 };
@@ -153,10 +152,8 @@ impl CoreStartupState {
             SPARSE_INDEXES_SECTION.encode(level, &self.indexes),
             HISTORY_SECTION.encode(level, &(&self.indexes.changes, self.indexes.min_record_index)),
             LOG_START_SECTION.encode(level, &log_start),
+            PLACEMENTS_SECTION.encode(level, &self.indexes.placements),
         ]);
-        if level >= STAGING_LEVEL {
-            sections.push(PLACEMENTS_SECTION.encode(level, &self.indexes.placements));
-        }
         sections.extend(self.segment_table.as_ref().map(SegmentTable::to_section));
         let EntryId { index, term, chained_crc } = self.last_entry;
         Checkpoint { index, term, chained_crc, sections }

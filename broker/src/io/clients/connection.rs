@@ -21,14 +21,16 @@ use tokio::time::timeout;
 
 use super::{
     frame_reader::{FrameReader, StreamError, send_rejection},
-    request_stream::{self, StreamClient},
-    subscription,
+    request_stream, subscription,
 };
-use crate::io::{
-    error_chain::format_error_chain,
-    limits::{CLIENT_STREAMS_MAX, HANDSHAKE_TIMEOUT},
-    shared_broker_state::{Broker, ConnectedClient},
-    tls::certificate_chain_of,
+use crate::{
+    core::ClientId,
+    io::{
+        error_chain::format_error_chain,
+        limits::{CLIENT_STREAMS_MAX, HANDSHAKE_TIMEOUT},
+        shared_broker_state::{Broker, ConnectedClient},
+        tls::certificate_chain_of,
+    },
 };
 
 /// An error in the handshake with a client.
@@ -79,11 +81,11 @@ enum HandshakeError {
 /// Serves a client until it disconnects.
 pub(in crate::io) async fn serve(broker: &Rc<Broker>, connection: Connection) {
     let handshake_result = timeout(HANDSHAKE_TIMEOUT, handshake(broker, &connection)).await;
-    let (connected, version, frames, send) = match handshake_result.unwrap_or(Err(HandshakeError::Timeout)) {
+    let (connected, frames, send) = match handshake_result.unwrap_or(Err(HandshakeError::Timeout)) {
         Ok(control) => control,
         Err(error) => return close_with_error(&connection, &error),
     };
-    let client = StreamClient { id: connected.id, version };
+    let client = connected.id;
     let control = Rc::clone(broker);
     broker.spawn(async move {
         let _ended = request_stream::serve(&control, client, StreamKind::Control, frames, send).await;
@@ -117,7 +119,7 @@ pub(in crate::io) async fn serve(broker: &Rc<Broker>, connection: Connection) {
 async fn handshake(
     broker: &Rc<Broker>,
     connection: &Connection,
-) -> Result<(ConnectedClient, u16, FrameReader, SendStream), HandshakeError> {
+) -> Result<(ConnectedClient, FrameReader, SendStream), HandshakeError> {
     let (mut send, recv) = connection.accept_bi().await?;
     set_priority(&send, StreamKind::Control);
     let mut frames = FrameReader::new(recv);
@@ -156,7 +158,7 @@ async fn handshake(
             send.write_all_chunks(&mut chunks).await?;
             let software: String = hello.software.escape_debug().collect();
             tracing::debug!(client = %connection.remote_address(), software, "client connected");
-            return Ok((connected, version, frames, send));
+            return Ok((connected, frames, send));
         }
         Err(rejected) => rejected,
     };
@@ -193,7 +195,7 @@ fn close_with_error(connection: &Connection, error: &HandshakeError) {
 async fn serve_stream(
     broker: &Rc<Broker>,
     connection: &Connection,
-    client: StreamClient,
+    client: ClientId,
     recv: RecvStream,
     mut send: SendStream,
 ) -> Result<(), StreamError> {
@@ -206,7 +208,7 @@ async fn serve_stream(
         }
         kind if kind == StreamKind::Subscription as u8 => {
             set_priority(&send, StreamKind::Subscription);
-            subscription::serve(broker, connection, client.id, frames, send).await
+            subscription::serve(broker, connection, client, frames, send).await
         }
         kind => {
             let rejection = Rejection::Unsupported { what: ProtocolFeature::Stream(kind) };

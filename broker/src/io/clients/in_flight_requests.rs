@@ -57,7 +57,6 @@ pub(in crate::io) struct InFlightBudget {
 pub(in crate::io) struct InFlightRequests {
     budget: Rc<InFlightBudget>,
     requests_max: usize,
-    protocol_version: u16,
     pending: RefCell<HashMap<RequestId, PendingRequest>>,
     queued_responses: RefCell<QueuedResponses>,
     held_bytes: Cell<usize>,
@@ -126,13 +125,11 @@ impl InFlightRequests {
     pub(in crate::io) fn new(
         budget: Rc<InFlightBudget>,
         requests_max: usize,
-        protocol_version: u16,
         event_loop_wakeup: Rc<Notify>,
     ) -> Rc<Self> {
         Rc::new(Self {
             budget,
             requests_max,
-            protocol_version,
             pending: RefCell::default(),
             queued_responses: RefCell::default(),
             held_bytes: Cell::new(0),
@@ -198,7 +195,6 @@ impl InFlightRequests {
     fn enqueue(&self, id: RequestId, response: &Response, released_bytes: usize) {
         let mut ready = self.queued_responses.borrow_mut();
         let before = ready.frames.len();
-        let response = &*response.for_version(self.protocol_version);
         let put = frame::put_response(&mut ready.frames, id, response).or_else(|rejection| {
             tracing::error!(%id, %rejection, "a response exceeds the maximum frame size");
             // An oversized response would be a bug, because the state machine checks a transaction's response size
@@ -303,7 +299,7 @@ mod tests {
     const REJECTED: Response = Response::Rejected(Rejection::Unavailable);
 
     fn new_stream(budget: &Rc<InFlightBudget>, requests_max: usize) -> Rc<InFlightRequests> {
-        InFlightRequests::new(Rc::clone(budget), requests_max, sequor_protocol::VERSION, Rc::default())
+        InFlightRequests::new(Rc::clone(budget), requests_max, Rc::default())
     }
 
     fn has_capacity(in_flight: &InFlightRequests) -> bool {
@@ -362,12 +358,8 @@ mod tests {
     #[test]
     fn stream_accepts_no_responses_until_the_queued_ones_are_written() {
         let driver_wakeup = Rc::new(Notify::new());
-        let in_flight = InFlightRequests::new(
-            InFlightBudget::new(usize::MAX, false),
-            100,
-            sequor_protocol::VERSION,
-            Rc::clone(&driver_wakeup),
-        );
+        let in_flight =
+            InFlightRequests::new(InFlightBudget::new(usize::MAX, false), 100, Rc::clone(&driver_wakeup));
         let chunk = CheckpointChunk {
             id: 0,
             first_needed_index: 0,

@@ -28,17 +28,10 @@ use crate::{
 /// can hold hundreds of compressed batches, each of which takes a millisecond to decompress and validate.
 const WORK_UNITS_BETWEEN_YIELDS: u64 = 1 << 14;
 
-/// The client of a stream, with the protocol version of its connection.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::io) struct StreamClient {
-    pub(super) id: ClientId,
-    pub(super) version: u16,
-}
-
 /// Serves a control or a request stream until either side ends it.
 pub(in crate::io) async fn serve(
     broker: &Rc<Broker>,
-    client: StreamClient,
+    client: ClientId,
     kind: StreamKind,
     frames: FrameReader,
     mut send: SendStream,
@@ -54,7 +47,7 @@ pub(in crate::io) async fn serve(
 
 async fn run_stream(
     broker: &Rc<Broker>,
-    client: StreamClient,
+    client: ClientId,
     kind: StreamKind,
     mut frames: FrameReader,
     send: &mut SendStream,
@@ -63,23 +56,14 @@ async fn run_stream(
         StreamKind::Control => CONTROL_IN_FLIGHT_REQUESTS_MAX,
         StreamKind::Requests | StreamKind::Subscription => STREAM_IN_FLIGHT_REQUESTS_MAX,
     };
-    let in_flight = InFlightRequests::new(
-        broker.in_flight_budget(kind),
-        requests_max,
-        client.version,
-        broker.event_loop_wakeup(),
-    );
+    let in_flight =
+        InFlightRequests::new(broker.in_flight_budget(kind), requests_max, broker.event_loop_wakeup());
     let registration = broker.register_stream(ResponseSink::Requests(kind, Rc::clone(&in_flight)));
     let mut writer = pin!(in_flight.write_responses(send));
 
     let read = async {
-        let reader = RequestReader {
-            broker,
-            in_flight: &in_flight,
-            stream: registration.stream(),
-            client: client.id,
-            kind,
-        };
+        let reader =
+            RequestReader { broker, in_flight: &in_flight, stream: registration.stream(), client, kind };
         let read = reader.read_requests(&mut frames).await;
         if let Err(error) = &read {
             frames.stop(if matches!(error, StreamError::Read(_)) {

@@ -3,6 +3,7 @@
 pub(super) mod background_scrub;
 pub(super) mod checkpoints;
 pub(super) mod data_loss_marker;
+pub(super) mod format_check;
 pub(super) mod log_capacity_message;
 pub(super) mod repair;
 pub(super) mod repair_mode;

@@ -27,7 +27,7 @@ pub(crate) enum WriteKind {
     Append,
     /// A transaction with this outcome. Its batches are the next entries in the window.
     Txn(TxnOutcome),
-    /// A batch that was staged in this transaction, from feature level 2 on. Its offsets are lower bounds.
+    /// A batch that was staged in this transaction. Its offsets are lower bounds.
     Staged(TransactionId),
 }
 

@@ -2,8 +2,8 @@
 //! its fencing tokens.
 
 use sequor_protocol::{
-    Compare, Epoch, FailedCompare, IdempotencyKey, InvalidRequestPart, Offset, Op, OpResult, ProducerId,
-    Rejection, Sequence, TransactionResult, TxnBranch, TxnRequest,
+    Epoch, FailedCompare, IdempotencyKey, InvalidRequestPart, Offset, Op, OpResult, ProducerId, Rejection,
+    Sequence, TransactionResult, TxnBranch, TxnRequest,
     batch::Batch,
     limits::{KV_BYTES_MAX, STAGED_COMMIT_BYTES_MAX, check_limit},
     stored_batch::TOPIC_PREFIX_BYTES,
@@ -94,13 +94,6 @@ impl Transaction {
             Some(IdempotencyKey { id, .. }) => ProducerId(u64_at(&id, 0) | 1 << 63),
             None => self.request.producer,
         }
-    }
-
-    /// Returns whether a compare or an op concerns a staged transaction.
-    pub(crate) fn uses_staging(&self) -> bool {
-        let TxnRequest { when, then, otherwise, .. } = &self.request;
-        when.iter().any(|compare| matches!(compare, Compare::Staged(..)))
-            || then.staged_ops().chain(otherwise.staged_ops()).next().is_some()
     }
 
     pub(crate) fn end_sequence(&self) -> Sequence {

@@ -6,7 +6,7 @@ use sequor_protocol::{Rejection, Response, TransactionError, TransactionId, Tran
 use serde::{Deserialize, Serialize};
 
 use super::WriteOp;
-use crate::{feature_level::STAGING_LEVEL, state_machine::StateMachine};
+use crate::state_machine::StateMachine;
 
 /// A change of a staged transaction, other than a new batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,6 @@ impl WriteOp for ChangeStaged {
     type Assignment = ();
 
     const OPCODE: u16 = 0x400b;
-    const FEATURE_LEVEL: u16 = STAGING_LEVEL;
 
     fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
         let table = &state.staging;

@@ -94,7 +94,7 @@ pub use trim_topic::TrimTopic;
 
 use super::{
     entry_effects::{EFFECT_HEADER_BYTES, EntryDecodeError, decode_effect, encode_effect},
-    feature_level::STAGING_LEVEL,
+    feature_level::FEATURE_LEVEL_MIN,
     state_machine::StateMachine,
 };
 use crate::keys::{
@@ -139,7 +139,7 @@ pub trait WriteOp: Clone + Debug + PartialEq {
 
     /// The feature level that introduced this operation. The leader never logs an operation above the cluster's feature
     /// level.
-    const FEATURE_LEVEL: u16 = 1;
+    const FEATURE_LEVEL: u16 = FEATURE_LEVEL_MIN;
 
     /// Returns whether this state gives the same assignment, and keeps its invariants if the operation is applied. It
     /// must check no policy, because a leader of an older version may have admitted the operation.
@@ -343,7 +343,6 @@ macro_rules! operations {
                 match self {
                     Self::Append(_) => AppendOp::FEATURE_LEVEL,
                     Self::Stage(_) => StageBatch::FEATURE_LEVEL,
-                    Self::Txn(transaction) if transaction.uses_staging() => STAGING_LEVEL,
                     Self::Txn(_) => Commit::FEATURE_LEVEL,
                     Self::Revoke(_) => EndSession::FEATURE_LEVEL,
                     $(Self::$op(_) => $op::FEATURE_LEVEL,)+

@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use super::WriteOp;
 use crate::{
     entry_effects::EFFECT_HEADER_BYTES,
-    feature_level::STAGING_LEVEL,
     staging::table::{Run, RunId},
     state_hash::StateHash,
     state_machine::StateMachine,
@@ -142,7 +141,6 @@ impl WriteOp for Placement {
     type Assignment = ();
 
     const OPCODE: u16 = 0x400a;
-    const FEATURE_LEVEL: u16 = STAGING_LEVEL;
 
     fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
         let first = state.staging.runs_of(self.run_id().transaction).next();

@@ -6,7 +6,7 @@ use sequor_protocol::{BatchLocation, Offset, Rejection, Response, StoredBatch, b
 use serde::{Deserialize, Serialize};
 
 use super::WriteOp;
-use crate::{cpu_cost, feature_level::STAGING_LEVEL, staging::table::RunId, state_machine::StateMachine};
+use crate::{cpu_cost, staging::table::RunId, state_machine::StateMachine};
 
 /// Rewrites the batches of one run at the end of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +40,6 @@ impl WriteOp for RelocateStaged {
     type Assignment = ();
 
     const OPCODE: u16 = 0x400c;
-    const FEATURE_LEVEL: u16 = STAGING_LEVEL;
 
     fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
         state.staging.run(self.run_id).is_some_and(|run| self.record_count() == Some(run.record_count.into()))

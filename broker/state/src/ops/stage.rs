@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use super::{AppendOp, ChangeStaged, EntryEffect, EvaluationResult, LoggedOp, WriteOp};
 use crate::{
     append::dedup_window::WriteKind,
-    feature_level::STAGING_LEVEL,
     staging::table::{BatchSlot, RecordSource, Run},
     state_machine::StateMachine,
     topics::topic::Topic,
@@ -198,7 +197,6 @@ impl WriteOp for StageBatch {
     type Assignment = ();
 
     const OPCODE: u16 = 0x4009;
-    const FEATURE_LEVEL: u16 = STAGING_LEVEL;
 
     fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
         let Some((batch, position, _)) = self.decode() else { return false };

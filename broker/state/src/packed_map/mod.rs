@@ -384,7 +384,7 @@ fn fits_in_block(entries: &[KeyBlockEntry<'_>], spare: usize) -> bool {
 }
 
 /// Returns whether a block's entries are within its capacity. They are not if it has a single large entry, or if it is
-/// an oversized block from an earlier build's checkpoint.
+/// an oversized block from a checkpoint.
 fn is_within_capacity(block: KeyBlock<'_>) -> bool {
     let common = block.prefix().len();
     block.size_bytes() - HEADER_BYTES - common <= block_capacity_bytes(common)
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_block_of_an_earlier_build_is_split_by_the_next_write() {
+    fn an_oversized_block_of_a_checkpoint_is_split_by_the_next_write() {
         let keys: Vec<_> = (0..129).map(long_key).chain([b"y".to_vec()]).collect();
         let block = encode_block(&keys.iter().map(|key| KeyBlockEntry::new(key, &[])).collect::<Vec<_>>());
         assert!(block.len() + 500 > u16::MAX.into());

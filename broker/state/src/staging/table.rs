@@ -175,7 +175,7 @@ pub struct StagingTable {
 }
 
 /// The table as it is stored in a checkpoint.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StagingCheckpoint {
     newest_id: TransactionId,
     transactions: Vec<(TransactionId, StagedTransaction)>,
@@ -379,7 +379,7 @@ impl StagingTable {
         self.placed_end_offsets.remove(producer);
     }
 
-    /// Returns the hash of the table. It is 0 until the first transaction, as feature level 1 requires.
+    /// Returns the hash of the table.
     pub(crate) fn state_hash(&self) -> StateHash {
         let mut sum = StateHash(self.newest_id.0);
         sum += self.transactions.state_hash();

@@ -155,7 +155,7 @@ pub enum LogPinHolder {
     Snapshot(BrokerId),
     /// A backup in progress.
     Backup,
-    /// The staged batches of open transactions. Protocol version 2 does not have this holder.
+    /// The staged batches of open transactions.
     Transactions,
 }
 

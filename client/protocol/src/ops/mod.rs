@@ -38,7 +38,7 @@ mod trim;
 mod txn;
 mod watch;
 
-use std::{borrow::Cow, fmt::Debug};
+use std::fmt::Debug;
 
 pub use annotate_producer::{AnnotateRequest, NOTE_BYTES_MAX};
 pub use append::{Acks, AppendRequest, AppendResponse, OffsetSpan};
@@ -334,19 +334,6 @@ impl Response {
     #[must_use]
     pub fn is_response_to(&self, request: &Request) -> bool {
         self.frame_kind() == RESPONSE_BIT | request.opcode()
-    }
-
-    /// Returns the response without the parts that a client with this protocol version cannot decode.
-    #[must_use]
-    pub fn for_version(&self, version: u16) -> Cow<'_, Self> {
-        match self {
-            Self::GetStatus(status) if version < 3 => {
-                let mut status = status.clone();
-                status.health.retention.pins.retain(|pin| pin.holder != LogPinHolder::Transactions);
-                Cow::Owned(Self::GetStatus(status))
-            }
-            _ => Cow::Borrowed(self),
-        }
     }
 
     /// Returns whether this is the last response to its request.

@@ -9,7 +9,7 @@ use crate::{
     staging::check_transaction_timeout,
 };
 
-/// Logs a batch as part of a staged transaction, without giving it offsets. It needs feature level 2.
+/// Logs a batch as part of a staged transaction, without giving it offsets.
 ///
 /// ACLs, fences, quotas and deduplication apply as for an append, and the batch creates its topic like one. Its
 /// sequence numbers stay used if the transaction is aborted. If a named producer owns it, they become aborted.

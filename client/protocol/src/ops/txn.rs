@@ -113,7 +113,7 @@ pub enum Op {
         limit: u64,
     },
     /// Opens, commits or aborts the staged transaction of an owner. A branch may name each owner once, and may commit
-    /// one transaction, whose records precede those of the branch. It needs feature level 2.
+    /// one transaction, whose records precede those of the branch.
     Staged(TransactionOwner, StagedAction),
 }
 

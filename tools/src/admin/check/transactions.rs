@@ -7,20 +7,13 @@ use sequor_cli_common::{
     reports::transactions::describe_owner,
     terminal::humanize::{format_bytes, format_coarse_ms},
 };
-use sequor_client::{
-    CallError, Client, TransactionInfo,
-    protocol::{Rejection, limits::STAGED_TRANSACTIONS_MAX},
-};
+use sequor_client::{Client, TransactionInfo, protocol::limits::STAGED_TRANSACTIONS_MAX};
 
 use super::finding::{Finding, Severity, usage_severity};
 
 /// Reports the transactions that have been open for `age_max`, and a number of transactions near the limit.
 pub(super) async fn check_transactions(client: &Client, age_max: Duration) -> Result<Vec<Finding>, CliError> {
-    let all = match client.transactions().list().await {
-        // Brokers of an older version have no staged transactions.
-        Err(CallError::Rejected(Rejection::Unsupported { .. })) => Vec::new(),
-        listed => listed?,
-    };
+    let all = client.transactions().list().await?;
     Ok(age_finding(&all, age_max).into_iter().chain(count_finding(all.len())).collect())
 }
 

@@ -7,6 +7,7 @@
 use std::{io, path::PathBuf};
 
 use clap::ValueHint;
+use sequor_broker::io::check_data_format;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     terminal::buffered_stdout::BufferedStdout,
@@ -70,6 +71,11 @@ pub(super) async fn run(args: &RepairArgs) -> Result<(), CliError> {
 }
 
 fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError> {
+    check_data_format(&args.directory).map_err(|error| {
+        CliExitCode::Error
+            .with_message(format!("cannot repair {}", args.directory.display()))
+            .caused_by(&error)
+    })?;
     let disk = MmapDisk::open(&args.directory).map_err(to_failure)?;
     let copies: Result<_, OpenDirError> = args.from.iter().map(ReadOnlyDisk::open).collect();
     let mut copies = RepairSourceDirs(copies.map_err(to_failure)?);
