@@ -221,12 +221,6 @@ kafka-transactions *clients: build
 migration-tools: build
     benches/system/compat/migration-tools/run.py {{ programs }}
 
-# Kill a capture's processes, and change its tables
-[group('slow')]
-chaos-capture: build
-    benches/system/chaos/capture.py fire --changes 20000 --large 10000 {{ programs }}
-    benches/system/chaos/capture.py schema --rounds 5 {{ programs }}
-
 # Run the tests with more rounds, more random cases and a longer soak
 [group('slow')]
 long-tests *arguments:

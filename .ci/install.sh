@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 
 # Each Debian package, with a file that it provides.
 declare -A packages=(
-    # Tests of fencing, migrations and capture.
+    # Tests of fencing and migrations.
     [sqlite3]=/usr/bin/sqlite3 [postgresql]='/usr/lib/postgresql/*/bin/postgres' [pgbouncer]=/usr/sbin/pgbouncer
     [mariadb-server]=/usr/sbin/mariadbd [faketime]=/usr/bin/faketime
     # Tests of the gateway and the web UI.

@@ -32,7 +32,7 @@ jobs:
           - name: compatibility
             recipes: kafka-clients etcd-differential etcd-programs migration-tools
           - name: chaos
-            recipes: chaos-jobs chaos-capture upgrade runbooks networks aging
+            recipes: chaos-jobs upgrade runbooks networks aging
     uses: ./.github/workflows/checks.yml
     with:
       name: ${{ matrix.name }}

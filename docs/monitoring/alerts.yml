@@ -170,29 +170,6 @@ groups:
           summary: The log is trimmed past the committed offset of the consumer group {{ $labels.group }}.
           description: "`sequor check` shows how many records the group lost, and how to resume it."
 
-      - alert: SequorCaptureStalled
-        expr: max by (job, name) (sequor_extension_heartbeat_age_seconds{extension="capture"}) > 300
-        labels: { severity: critical }
-        annotations:
-          summary: The capture {{ $labels.name }} is not reading, so WAL is filling its database's disk.
-          description: >-
-            `sequor check` shows since when, and why. Delete an unused capture with
-            `sequor capture delete {{ $labels.name }}`.
-
-      - alert: SequorCaptureLagging
-        expr: max by (job, name) (sequor_extension_value{extension="capture", gauge="lag_seconds"}) > 300
-        labels: { severity: warning }
-        annotations:
-          summary: The capture {{ $labels.name }} is lagging behind its database.
-          description: "`sequor capture list` shows whether it is catching up."
-
-      - alert: SequorCaptureWalRetention
-        expr: max by (job, name) (sequor_extension_value{extension="capture", gauge="retained_wal_bytes"}) > 4 * 2^30
-        labels: { severity: warning }
-        annotations:
-          summary: The database retains more than 4 GiB of WAL for the capture {{ $labels.name }}.
-          description: "If the capture is not lagging, check pg_stat_activity for a long-running transaction."
-
       - alert: SequorStatesDiverged
         expr: max by (job) (sequor_diverged_followers) > 0
         labels: { severity: critical }

@@ -150,43 +150,6 @@ tests:
               summary: The certificate `broker` of a expires in 29d 23h 0m 0s.
               description: "`sequor certs renew` issues a new certificate: see docs/access.md."
 
-  - name: a capture stalls, lags and retains WAL
-    interval: 1m
-    input_series:
-      - series: 'sequor_extension_heartbeat_age_seconds{extension="capture", job="sequor", name="orders"}'
-        values: "0+60x10"
-      - series: 'sequor_extension_value{extension="capture", gauge="lag_seconds", job="sequor", name="orders"}'
-        values: "0+60x10"
-      - series: 'sequor_extension_value{extension="capture", gauge="retained_wal_bytes", job="sequor", name="orders"}'
-        values: "0+800000000x10"
-    alert_rule_test:
-      - { eval_time: 4m, alertname: SequorCaptureStalled, exp_alerts: [] }
-      - eval_time: 7m
-        alertname: SequorCaptureStalled
-        exp_alerts:
-          - exp_labels: { severity: critical, job: sequor, name: orders }
-            exp_annotations:
-              summary: The capture orders is not reading, so WAL is filling its database's disk.
-              description: >-
-                `sequor check` shows since when, and why. Delete an unused capture with
-                `sequor capture delete orders`.
-      - { eval_time: 4m, alertname: SequorCaptureLagging, exp_alerts: [] }
-      - eval_time: 7m
-        alertname: SequorCaptureLagging
-        exp_alerts:
-          - exp_labels: { severity: warning, job: sequor, name: orders }
-            exp_annotations:
-              summary: The capture orders is lagging behind its database.
-              description: "`sequor capture list` shows whether it is catching up."
-      - { eval_time: 4m, alertname: SequorCaptureWalRetention, exp_alerts: [] }
-      - eval_time: 7m
-        alertname: SequorCaptureWalRetention
-        exp_alerts:
-          - exp_labels: { severity: warning, job: sequor, name: orders }
-            exp_annotations:
-              summary: The database retains more than 4 GiB of WAL for the capture orders.
-              description: "If the capture is not lagging, check pg_stat_activity for a long-running transaction."
-
   - name: one of two id sequences is running out
     interval: 5m
     input_series:

@@ -13,7 +13,7 @@ import pathlib
 import subprocess
 import sys
 
-PROGRAMS = {"sequor", "sequor-migrate", "sequor-capture", "sequor-gateway", "sequor-python"}
+PROGRAMS = {"sequor", "sequor-migrate", "sequor-gateway", "sequor-python"}
 WORKSPACES = (".", "client/python")
 TARGET = "x86_64-unknown-linux-musl"
 FILES = ("license", "licence", "copying", "copyright", "notice", "unlicense")

@@ -79,7 +79,6 @@ for _ in {1..20}; do
 threading.Thread(target=list, args=[tail], daemon=True).start()'
 done
 sequor migrate --help > /dev/null
-sequor capture --help > /dev/null
 sequor dev --stop
 
 addresses=127.0.0.1:27411,127.0.0.1:27412,127.0.0.1:27413

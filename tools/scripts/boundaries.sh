@@ -17,8 +17,7 @@ excludes sequor-state 'raft|quinn|tokio|sequor-client'
 excludes sequor-broker sequor-client
 excludes sequor-gateway 'raft|sequor-state|sequor-broker|sequor'
 excludes sequor-migrate 'raft|sequor-broker|sequor'
-excludes sequor-capture 'raft|sequor-broker|sequor|sequor-migrate'
-excludes sequor 'sequor-(gateway|migrate|capture)'
+excludes sequor 'sequor-(gateway|migrate)'
 
 for module in server log etcd kafka web_ui; do
     foreign="\bcrate::(?!(server|$module)\b)|super::(?!$module)(log|etcd|kafka|web_ui)\b"

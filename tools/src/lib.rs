@@ -20,7 +20,7 @@
 //! | `bench_report/` | the pages and charts of benchmark reports |
 //! | `broker_errors.rs` | the exit codes for the errors of the broker and the WAL |
 //!
-//! `migrate`, `capture` and `gateway` are separate crates, each behind the Cargo feature of its name.
+//! `migrate` and `gateway` are separate crates, each behind the Cargo feature of its name.
 //!
 //! The global flags, the cluster connection, terminal output, exit codes and signals are in `sequor-cli-common`.
 //!
@@ -115,7 +115,6 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::Cron(args) => block_on(cron::run(args, &global)),
         Command::Rotate(args) => block_on(rotate::run(args, &global)),
         Command::Migrate(args) => args.run(&global),
-        Command::Capture(args) => args.run(&global),
         Command::Gateway(args) => args.run(&global),
         Command::Instance(args) => block_on(register_app_version::run(args, &global)),
         Command::Watchdog(args) if args.exec => supervisor::exec_command(&args),

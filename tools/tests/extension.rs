@@ -140,13 +140,8 @@ fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
     };
 
     // No client can write the audit log.
-    let types = [
-        stored::STORED_TYPES,
-        sequor_jobs::STORED_TYPES,
-        sequor_migrate_state::STORED_TYPES,
-        sequor_capture_state::STORED_TYPES,
-    ]
-    .concat();
+    let types =
+        [stored::STORED_TYPES, sequor_jobs::STORED_TYPES, sequor_migrate_state::STORED_TYPES].concat();
     let kinds = types.iter().map(|stored| stored.kind).filter(|kind| kind.namespace() != Namespace::AUDIT);
     let keys: Vec<_> = kinds.map(|kind| String::from_utf8(kind.key("newer").into()).unwrap()).collect();
     transact(keys.iter().map(|key| json!(["put", key, "\u{9}fields"])).collect());

@@ -11,8 +11,6 @@ use std::{
     time::Instant,
 };
 
-use sequor_capture_state::{CdcProgress, CdcState};
-use sequor_client::{Client, Config, Transaction, protocol::Revision};
 use sequor_test_support::find_program;
 use serde_json::Value;
 
@@ -96,22 +94,6 @@ fn promtool(args: &[&str], input: &str) {
     assert!(output.status.success(), "{args:?}: {output:?}");
 }
 
-/// Writes the state of a capture that stopped long ago.
-fn write_stale_capture(cluster: &Cluster) {
-    let capture = CdcState { name: "orders".to_owned(), ..CdcState::default() };
-    let progress =
-        CdcProgress { last_read_at_ms: 60_000, retained_wal_bytes: 2048, ..CdcProgress::default() };
-    let keys = capture.health_keys();
-    let report = Transaction::new().then(keys.put_report_op(&progress.health_report(&capture)));
-    let health = progress.heartbeat_put_ops(&keys).fold(report, Transaction::then);
-
-    let config = Config::load(cluster.path("made/context.toml")).unwrap();
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-        let kv = Client::connect(&config).await.unwrap().kv();
-        kv.transact(capture.add_conditional_put(Revision(0), health)).await.unwrap();
-    });
-}
-
 #[test]
 fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     let cluster = monitored_cluster();
@@ -127,12 +109,6 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     fs::write(&input, "a\nb\nc\n").unwrap();
     cluster.run_ok(&["consumer", "run", "g", "--producer", "p", "--until-end", "--", "cat"]);
     cluster.run_ok(&["ids", "allocate", "order"]);
-    write_stale_capture(&cluster);
-    let reported = output_text(&cluster.run(CHECK));
-    assert!(
-        reported.contains("the capture orders has not been running since 1970-01-01T00:01:00Z"),
-        "{reported}"
-    );
     // The leader may change meanwhile. Repeating the append gives the new leader request metrics too.
     let metrics = wait_for("a ready leader whose metrics include the requests and the records", || {
         cluster.run_ok(&["append", "--producer", "p", "--topic", "t", input.to_str().unwrap()]);
@@ -144,8 +120,6 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
             metric_value(page, "sequor_is_leader") == 1.0
                 && metric_value(page, "sequor_ready") == 1.0
                 && page.contains("sequor_group_lag_records{group=\"g\",partition=\"\"} 3\n")
-                && page
-                    .contains("{extension=\"capture\",name=\"orders\",gauge=\"retained_wal_bytes\"} 2048\n")
                 && page.contains("sequor_topic_end_offset{topic=\"t\"} 3\n")
                 && page.contains("sequor_group_members{group=\"g\",partition=\"\"} 0\n")
                 && page.contains("sequor_request_duration_seconds_bucket{stream=\"requests\",le=\"10\"}")

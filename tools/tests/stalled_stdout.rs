@@ -137,10 +137,8 @@ pub(crate) fn production_lines() -> Vec<(PathBuf, String)> {
         "tools/cli-common",
         "client/jobs",
         "tools/migrate/state",
-        "tools/capture/state",
         "tools/migrate",
         "tools/postgres",
-        "tools/capture",
         "tools/gateway",
     ];
 

@@ -46,7 +46,6 @@ const SAMPLE: KeyKind = Namespace::new("corpus").kind("sample");
 const GOLDEN_FILES: [&str; 5] = [
     "client/tests/stored-values.txt",
     "client/jobs/tests/golden/stored-values.txt",
-    "tools/capture/state/stored-values.txt",
     "tools/gateway/stored-values.txt",
     "tools/migrate/state/stored-values.txt",
 ];

@@ -1,4 +1,4 @@
-//! Code shared by the crates `sequor`, `sequor-gateway`, `sequor-migrate`, `sequor-capture` and `sequor-lab`.
+//! Code shared by the crates `sequor`, `sequor-gateway`, `sequor-migrate` and `sequor-lab`.
 //!
 //! This crate is internal, and does not depend on the broker. Data goes to stdout, and everything else to stderr.
 

@@ -26,7 +26,7 @@ use crate::{
     command_line::{
         completions::CompletionsArgs,
         man_pages::ManArgs,
-        optional_commands::{CaptureArgs, GatewayArgs, MigrateArgs},
+        optional_commands::{GatewayArgs, MigrateArgs},
     },
     consumer::ConsumerArgs,
     cron::CronArgs,
@@ -86,7 +86,6 @@ impl Cli {
     pub(crate) fn message_prefix(&self) -> &'static str {
         match self.command {
             Command::Migrate(_) => "sequor migrate",
-            Command::Capture(_) => "sequor capture",
             Command::Gateway(_) => "sequor gateway",
             _ => "sequor",
         }
@@ -111,7 +110,7 @@ const HELP_SECTIONS: [(&str, &[&str]); 8] = [
     ("Local cluster", &["quickstart", "dev"]),
     ("Locks", &["lock", "elect", "lease", "fence", "reboot-lock"]),
     ("Jobs", &["once", "run", "cron", "rotate"]),
-    ("Integrations", &["capture", "gateway", "instance"]),
+    ("Integrations", &["gateway", "instance"]),
     (
         "Operations",
         &[
@@ -268,8 +267,6 @@ pub(crate) enum Command {
     Rotate(RotateArgs),
     /// Run schema migrations: each script once per database.
     Migrate(MigrateArgs),
-    /// Copy the changes of a PostgreSQL database into the log exactly once (CDC).
-    Capture(CaptureArgs),
     /// Serve HTTP, Kafka and etcd clients, and the web UI (preview).
     Gateway(GatewayArgs),
     /// Run an application and register its version, for migrations to check.

@@ -1,14 +1,10 @@
 //! The commands behind Cargo features. A build without a feature still lists its command, and says how to install it.
 
-#[cfg(feature = "capture")]
-pub(crate) use sequor_capture::CaptureArgs;
 #[cfg(feature = "gateway")]
 pub(crate) use sequor_gateway::GatewayArgs;
 #[cfg(feature = "migrate")]
 pub(crate) use sequor_migrate::MigrateArgs;
 
-#[cfg(not(feature = "capture"))]
-pub(crate) use self::missing::MissingCommandArgs as CaptureArgs;
 #[cfg(not(feature = "gateway"))]
 pub(crate) use self::missing::MissingCommandArgs as GatewayArgs;
 #[cfg(not(feature = "migrate"))]
@@ -18,7 +14,7 @@ pub(crate) use self::missing::MissingCommandArgs as MigrateArgs;
 pub(crate) const INSTALL_ADVICE: &str =
     "To install all commands, run `cargo install --locked --path tools --features full` in the repository";
 
-#[cfg(any(test, not(all(feature = "capture", feature = "gateway", feature = "migrate"))))]
+#[cfg(any(test, not(all(feature = "gateway", feature = "migrate"))))]
 mod missing {
     use std::ffi::OsString;
 

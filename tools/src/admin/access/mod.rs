@@ -49,7 +49,6 @@ Rules:
   once bills/*                  run the tasks whose names start with bills/
   job nightly                   run this job
   migrate shop                  publish and run these schema migrations
-  capture orders                run this capture, together with `append producer:capture/orders`
   reboot-lock fleet             reboot machines of this fleet
   cron nightly                  change this schedule. A cron worker needs `cron *`
   gateway *                     store the state of a gateway
@@ -163,19 +162,8 @@ struct AclRuleJson<'a> {
 }
 
 /// The namespaces of sequor's own features.
-const NAMESPACES: [&str; 11] = [
-    "lock",
-    "group",
-    "ids",
-    "once",
-    "job",
-    "cron",
-    "reboot-lock",
-    "migrate",
-    "capture",
-    "gateway",
-    "transaction",
-];
+const NAMESPACES: [&str; 10] =
+    ["lock", "group", "ids", "once", "job", "cron", "reboot-lock", "migrate", "gateway", "transaction"];
 
 fn parse_rule(text: &str) -> Result<AclRule, String> {
     text.trim().parse::<AclRule>().map_err(|error| error.to_string())

@@ -26,13 +26,8 @@ pub(super) async fn check_values_decodable(
     client: &Client,
     reads_all: bool,
 ) -> Result<Vec<Finding>, CliError> {
-    let types = [
-        stored::STORED_TYPES,
-        sequor_jobs::STORED_TYPES,
-        sequor_migrate_state::STORED_TYPES,
-        sequor_capture_state::STORED_TYPES,
-    ]
-    .concat();
+    let types =
+        [stored::STORED_TYPES, sequor_jobs::STORED_TYPES, sequor_migrate_state::STORED_TYPES].concat();
     let errors =
         stored::find_undecodable_values(&client.kv(), &types, (!reads_all).then_some(SAMPLED_VALUES_MAX))
             .await?;
