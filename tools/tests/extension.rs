@@ -6,17 +6,14 @@ use sequor_client::{
     protocol::Rejection,
     stored::{
         self, KeyKind, Namespace, StoredValue,
-        health::{HealthKeys, HealthReport, Liveness, Problem},
+        health::{self, HealthReport},
     },
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::{
-    cluster::{CHECK, Cluster, sequor, wait_for},
-    monitoring::{get, monitored_cluster, monitoring_address},
-};
+use crate::cluster::{CHECK, Cluster, sequor};
 
 const BILLING: Namespace = Namespace::new("example.billing");
 const LEDGER: KeyKind = BILLING.kind("definition");
@@ -50,12 +47,13 @@ fn stdout_of(cluster: &Cluster, args: &[&str]) -> String {
 
 #[test]
 fn extension_has_its_own_keys_acl_rule_and_health_report() {
-    let cluster = monitored_cluster();
+    let cluster = Cluster::start();
     let (runtime, client) = connect(&cluster, "example.billing eu");
     let write = |ops: Vec<Op>| {
         runtime.block_on(client.kv().transact(ops.into_iter().fold(Transaction::new(), Transaction::then)))
     };
     let check = || stdout_of(&cluster, CHECK);
+    let report = HealthReport { message: "the ledger eu is full".into(), advice: "archive it".into() };
 
     // The rule covers the keys of its own object, and no others.
     let ledger = Ledger { currency: "EUR".into() };
@@ -63,50 +61,23 @@ fn extension_has_its_own_keys_acl_rule_and_health_report() {
         .unwrap();
     let item = runtime.block_on(client.kv().get(LEDGER.key("eu"))).unwrap().unwrap();
     assert_eq!(Ledger::decode(&item), Ok(ledger));
-    for foreign in [Op::put(LEDGER.key("us"), ""), HealthKeys::new(BILLING, "us").put_heartbeat_op(0)] {
+    for foreign in [Op::put(LEDGER.key("us"), ""), health::report_op(BILLING, "us", Some(&report))] {
         let denied = write(vec![foreign]).unwrap_err().rejection().unwrap().to_string();
         assert!(denied.contains("sequor access grant billing 'example.billing us'"), "{denied}");
     }
     let audit = stdout_of(&cluster, &["access", "history", "-o", "json"]);
     assert!(audit.contains(r#""change":"definition created","target":"example.billing eu""#), "{audit}");
 
-    // `check` follows the object from stopped through stalled to running.
-    let health = HealthKeys::new(BILLING, "eu");
-    let liveness =
-        Liveness { timeout_s: 600, impact: "Invoices wait".into(), start_advice: "start it".into() };
-    let mut report = HealthReport { problem: None, liveness: Some(liveness) };
-    write(vec![
-        health.put_report_op(&report),
-        health.put_heartbeat_op(0),
-        health.put_gauge_op("unpaid_cents", 950),
-    ])
-    .unwrap();
-    let stopped =
-        "the example.billing eu has not been running since 1970-01-01T00:00:00Z. Invoices wait: start it";
-    assert!(check().contains(stopped), "{}", check());
+    // The rule also covers the object's internal lock and its health report.
+    let lock =
+        runtime.block_on(client.lock(BILLING.lock_name("eu")).allow_reserved_name().acquire()).unwrap();
+    runtime.block_on(lock.release()).unwrap();
 
-    let lock = client.lock(BILLING.lock_name("eu")).allow_reserved_name().value("host-7");
-    let lock = runtime.block_on(lock.acquire()).unwrap();
-    assert!(check().contains("Invoices wait: check the output of host-7"), "{}", check());
-
-    write(vec![health.put_heartbeat_op(runtime.block_on(client.time_ms()).unwrap())]).unwrap();
-    assert!(!check().contains("Invoices"), "{}", check());
-
-    report.problem = Some(Problem::critical("the ledger eu is full", "archive it"));
-    write(vec![health.put_report_op(&report)]).unwrap();
+    write(vec![health::report_op(BILLING, "eu", Some(&report))]).unwrap();
     assert!(check().contains("CRITICAL the ledger eu is full: archive it"), "{}", check());
 
-    let gauge = r#"sequor_extension_value{extension="example.billing",name="eu",gauge="unpaid_cents"} 950"#;
-    wait_for("the gauge in the leader's metrics", || {
-        get(monitoring_address(&cluster, cluster.wait_for_leader()), "/metrics")
-            .1
-            .contains(gauge)
-            .then_some(())
-    });
-
-    write(health.delete_all_ops().into()).unwrap();
-    runtime.block_on(lock.release()).unwrap();
-    assert!(!check().contains("ledger") && !check().contains("Invoices"), "{}", check());
+    write(vec![health::report_op(BILLING, "eu", None)]).unwrap();
+    assert!(!check().contains("ledger"), "{}", check());
 }
 
 #[test]

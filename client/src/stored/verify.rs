@@ -6,8 +6,7 @@ use super::{Counter, DecodeError, StoredType, groups, health, ids, kinds, locks}
 use crate::{
     Kv, KvError, RangeQuery,
     protocol::stored::{
-        AuditEntry, ConsumerGroupState, Gauge, Heartbeat, IdSequenceDefinition, InitialBacklogCount,
-        LastBackup, RecoveryState,
+        AuditEntry, ConsumerGroupState, IdSequenceDefinition, InitialBacklogCount, LastBackup, RecoveryState,
     },
 };
 
@@ -30,8 +29,6 @@ pub const STORED_TYPES: &[StoredType] = &[
     StoredType::new::<groups::StoredDeadLetter>(kinds::DEAD_LETTER),
     StoredType::new::<groups::DeadLetterOverflow>(groups::DEAD_LETTER_OVERFLOW),
     StoredType::new::<health::HealthReport>(health::REPORT),
-    StoredType::new::<Heartbeat>(kinds::HEARTBEAT),
-    StoredType::new::<Gauge>(kinds::GAUGE),
 ];
 
 /// Returns the first key of each type whose value cannot be decoded.
@@ -102,14 +99,8 @@ mod tests {
 
     #[test]
     fn stored_values_match_their_golden_bytes() {
-        let report = health::HealthReport {
-            problem: Some(health::Problem::critical("the ledger is full", "archive it")),
-            liveness: Some(health::Liveness {
-                timeout_s: 60,
-                impact: "Invoices wait".into(),
-                start_advice: "start it".into(),
-            }),
-        };
+        let report =
+            health::HealthReport { message: "the ledger is full".into(), advice: "archive it".into() };
         GoldenSamples::default()
             .with(&RecoveryState {
                 known_until_ms: 1_800_000_000_000,
@@ -152,8 +143,6 @@ mod tests {
             })
             .with(&groups::DeadLetterOverflow("rest".into()))
             .with(&report)
-            .with(&Heartbeat { at_ms: 1000 })
-            .with(&Gauge(300))
             .assert_matches_file(
                 STORED_TYPES,
                 concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stored-values.txt"),

@@ -24,7 +24,7 @@ use rustix::{
 use sequor_protocol::{
     CertificateKind, ConnectionRejectReason, GroupLag, LimitedResourceKind, LogPinHolder, RaftRole,
     ResourceUsage,
-    stored::{Counter, Gauge, Heartbeat, IdSequenceDefinition, LastBackup, Namespace, RecoveryState, kinds},
+    stored::{Counter, IdSequenceDefinition, LastBackup, RecoveryState, kinds},
 };
 use sequor_state::{state_machine::StateMachine, topics::topic::Topic};
 
@@ -80,7 +80,6 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
         families.add_group_metrics(&snapshot);
         families.add_topic_metrics(&snapshot);
         families.add_id_sequence_metrics(&snapshot);
-        families.add_extension_metrics(&snapshot);
         families.add_activity_metrics(&snapshot);
         families.add_network_metrics(&snapshot);
         families.add_relay_metrics(&monitor_state.relay);
@@ -427,44 +426,6 @@ impl MetricsBuilder {
             "sequor_recovery_paused",
             "Whether id sequences or tasks are paused after a restore.",
             recovery.is_some_and(|recovery| recovery.is_paused()).into(),
-        );
-    }
-
-    /// Adds the metrics that extensions have stored. Only the leader reports them.
-    fn add_extension_metrics(&mut self, snapshot: &StatusSnapshot) {
-        /// Maximum number of heartbeats, and of gauges, that are exported.
-        const SERIES_MAX: usize = 10_000;
-
-        if snapshot.status.role != RaftRole::Leader {
-            return;
-        }
-        let state = &snapshot.state_and_log_time.0;
-        let labels = |object: &str| {
-            let (extension, name) = Namespace::parse_lock_name(object)?;
-            Some([("extension", extension.to_owned()), ("name", name.to_owned())])
-        };
-
-        let heartbeats = state.decode_inline_values::<Heartbeat>(kinds::HEARTBEAT, SERIES_MAX);
-        let ages = heartbeats.filter_map(|(key, heartbeat)| {
-            let (object, []) = kinds::HEARTBEAT.parse(&key)? else { return None };
-            Some((labels(object)?, heartbeat.age_s(snapshot.clock.now_ms)))
-        });
-        self.add_gauge(
-            "sequor_extension_heartbeat_age_seconds",
-            "Time since the object last made progress.",
-            ages,
-        );
-
-        let values =
-            state.decode_inline_values(kinds::GAUGE, SERIES_MAX).filter_map(|(key, Gauge(value))| {
-                let (object, gauge) = kinds::GAUGE.parse(&key)?;
-                let [extension, name] = labels(object)?;
-                Some(([extension, name, ("gauge", str::from_utf8(gauge).ok()?.to_owned())], value))
-            });
-        self.add_gauge(
-            "sequor_extension_value",
-            "The value of a gauge at the object's last heartbeat.",
-            values,
         );
     }
 

@@ -402,7 +402,7 @@ mod tests {
             for keys in [
                 invoice.range_for_name(name),
                 kinds::LOCK_ENTRY.range_for_name(&qualified),
-                kinds::GAUGE.range_for_name(&qualified),
+                Namespace::HEALTH.kind("report").range_for_name(&qualified),
             ] {
                 assert_eq!(may_write("example.billing eu", keys.clone()), is_covered, "{keys:?}");
                 assert!(!may_write("example.bill *", keys));

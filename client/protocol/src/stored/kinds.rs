@@ -38,10 +38,5 @@ pub const LAST_BACKUP: KeyKind = Namespace::BACKUP.kind("last");
 /// The name in a key of which a cluster has only one.
 pub const CLUSTER: &str = "cluster";
 
-/// The [`Heartbeat`](super::Heartbeat) of the object `@NAMESPACE/NAME`.
-pub const HEARTBEAT: KeyKind = Namespace::HEALTH.kind("heartbeat");
-/// A [`Gauge`](super::Gauge) of the object `@NAMESPACE/NAME`. The suffix is the gauge's name.
-pub const GAUGE: KeyKind = Namespace::HEALTH.kind("gauge");
-
 /// The kind whose changes are audited, in any namespace.
 pub const DEFINITION: &str = "definition";

@@ -2,7 +2,6 @@
 
 mod audit_log;
 mod consumer_group_state;
-mod extension_metrics;
 mod id_sequence;
 pub mod kinds;
 mod namespace;
@@ -13,7 +12,6 @@ pub use audit_log::{AUDIT_ENTRIES_MAX, AuditEntry};
 pub use consumer_group_state::{
     ConsumerGroupState, GROUP_HEADER, GROUP_PRODUCER_PREFIX, InitialBacklogCount, ProcessedRecordCounts,
 };
-pub use extension_metrics::{Gauge, Heartbeat};
 pub use id_sequence::IdSequenceDefinition;
 pub(crate) use namespace::is_valid_namespace_or_kind;
 pub use namespace::{KeyKind, Namespace, ReservedKey, is_valid_object_name};

@@ -26,7 +26,7 @@ impl Namespace {
     pub const FENCE: Self = Self::new("fence");
     /// Consumer groups.
     pub const GROUP: Self = Self::new("group");
-    /// The health reports and gauges of extensions.
+    /// The health reports of extensions.
     pub const HEALTH: Self = Self::new("health");
     /// Id sequences.
     pub const IDS: Self = Self::new("ids");

@@ -7,7 +7,7 @@ use sequor_client::{
     protocol::TopicId,
     stored::{
         KeyKind, Namespace, StoredType, StoredValue, find_undecodable_values,
-        health::{self, HealthKeys, HealthReport, Problem},
+        health::{self, HealthReport},
         kinds,
     },
 };
@@ -81,12 +81,11 @@ pub(super) async fn run_stored_value_checks(client: &Client) {
 async fn report_undecodable_values(client: &Client) -> Result<(), KvError> {
     const OBJECT: &str = "kafka";
 
-    let problem = find_undecodable_values(&client.kv(), STORED_TYPES, None).await?.pop().map(Problem::from);
-    let reported =
-        health::read(client, Some(NAMESPACE)).await?.into_iter().find(|object| object.name == OBJECT);
-    if problem != reported.and_then(|object| object.report.problem) {
-        let report =
-            HealthKeys::new(NAMESPACE, OBJECT).put_report_op(&HealthReport { problem, liveness: None });
+    let problem =
+        find_undecodable_values(&client.kv(), STORED_TYPES, None).await?.pop().map(HealthReport::from);
+    let reported = health::read(client, Some(NAMESPACE)).await?.remove(&NAMESPACE.lock_name(OBJECT));
+    if problem != reported {
+        let report = health::report_op(NAMESPACE, OBJECT, problem.as_ref());
         client.kv().transact(Transaction::new().then(report)).await?;
     }
     Ok(())
@@ -120,7 +119,7 @@ mod tests {
         let problem_with = async |value: Bytes| {
             client.kv().put(PRODUCER_SWEEP.key("last"), value).await.unwrap();
             report_undecodable_values(&client).await.unwrap();
-            health::read(&client, None).await.unwrap().remove(0).report.problem
+            health::read(&client, None).await.unwrap().into_values().next()
         };
 
         let message = problem_with("\x09".into()).await.unwrap().message;
