@@ -80,4 +80,3 @@ mod topics;
 mod trimmed_repair;
 mod upgrade_corpus;
 mod wall_clock;
-mod whole_transactions;

@@ -139,9 +139,6 @@ impl ConsumerError {
             | Self::NotDelivered(_)
             | Self::Skipped(_)
             | Self::NoProgress
-            | Self::SplitTransaction(_)
-            | Self::TransactionTooLarge { .. }
-            | Self::PartialTransactions
             | Self::ShuttingDown
             | Self::ForeignRecord(_)
             | Self::TooManyTopicChanges

@@ -881,19 +881,3 @@ fn members_share_partitions_and_rebalance() {
     cluster.run_ok(&["consumer", "delete", "bill", "--yes"]);
     assert_eq!(run_json(&cluster, &["consumer", "list"]).len(), 0);
 }
-
-#[test]
-async fn results_of_a_transaction_are_committed_together_or_not_at_all() {
-    let cluster = Cluster::start_with_python();
-    let client = Client::connect(&Config::load(cluster.path("made/context.toml")).unwrap()).await.unwrap();
-    let records = [("a", "more"), ("b", "end"), ("debit", "more"), ("bad credit", "end"), ("open", "more")];
-    let records = records.map(|(value, txn)| Record::new(value).with_header("txn", txn));
-    client.producer("bank").open().await.unwrap().append_batch(records).await.unwrap();
-    let run = || run_handler(&cluster, "g", &["--whole-transactions", "--prefetch", "1"]).0;
-    let results = || record_values(&cluster, &["--producer", "consumer/g"]);
-    assert_eq!((run(), results()), (1, vec!["a>g".to_owned(), "b>g".to_owned()]));
-
-    fs::write(cluster.path("fixed"), "").unwrap();
-    assert_eq!(run(), 0);
-    assert_eq!(results(), ["a>g", "b>g", "debit>g", "bad credit>g"]);
-}

@@ -30,7 +30,6 @@ use crate::{
     error::{CallError, TailError},
     groups::{
         commit_limits::append_results,
-        consumer_builder::ConsumerBuilder,
         consumer_transaction::ConsumerTransaction,
         dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow_op, first_pending_retry},
         error::ConsumerError,
@@ -131,7 +130,7 @@ pub struct Consumer {
 impl Consumer {
     /// Creates the active member. `tail` starts at the first record of `lag.group`, and `state` is the stored state.
     pub(crate) async fn start(
-        builder: ConsumerBuilder,
+        client: Client,
         membership: Membership,
         producer: Producer,
         tail: GroupTail,
@@ -139,11 +138,11 @@ impl Consumer {
         state: Option<Bytes>,
     ) -> Result<Self, ConsumerError> {
         let mut consumer = Self {
-            client: builder.client,
+            client,
             membership,
             producer,
             tail,
-            uncommitted: UncommittedRecords::new(builder.takes_whole_transactions),
+            uncommitted: UncommittedRecords::default(),
             is_terminated: false,
             group: lag.group,
             lag_counted_from: lag.since,
@@ -167,9 +166,9 @@ impl Consumer {
     ///
     /// - [`ConsumerError::Superseded`] if this member has lost its lock, or if its partition was revoked and nothing is
     ///   left to commit.
-    /// - [`ConsumerError::ShuttingDown`] after the shutdown of [`ConsumerBuilder::run_until`].
+    /// - [`ConsumerError::ShuttingDown`] after the shutdown of
+    ///   [`ConsumerBuilder::run_until`](crate::ConsumerBuilder::run_until).
     /// - [`ConsumerError::Trimmed`] if records were trimmed before the group processed them.
-    /// - [`ConsumerError::TransactionTooLarge`] if this member takes whole transactions, and one exceeds 1 GiB.
     /// - [`ConsumerError::Tail`] if the log cannot be read or the client is closed.
     /// - [`ConsumerError::Call`] if the request that checks for missed records after a trim fails.
     #[doc(alias = "poll")]
@@ -185,9 +184,6 @@ impl Consumer {
     /// Waits for the next record, and returns it with the records that are already buffered: at least one and at most
     /// `max`. Commit them together, because a commit costs much more than a record. Cancel safe.
     ///
-    /// With [whole transactions](crate::ConsumerBuilder::whole_transactions), the batch exceeds `max` if that is
-    /// necessary to complete its last transaction.
-    ///
     /// # Errors
     ///
     /// Fails under the same conditions as [`Consumer::recv`]: when this member is superseded, unprocessed records were
@@ -198,12 +194,6 @@ impl Consumer {
         while batch.len() < max
             && let Some(Ok(Some(next))) =
                 poll_fn(|context| self.poll_deliverable(context, NO_END)).now_or_never()
-        {
-            batch.push(next);
-        }
-
-        while batch.last().is_some_and(|last| !self.can_commit_after(last.offset))
-            && let Some(next) = self.uncommitted.deliver_buffered()
         {
             batch.push(next);
         }
@@ -246,9 +236,6 @@ impl Consumer {
                 return Poll::Ready(Err(error));
             }
 
-            if let Some(record) = self.uncommitted.deliver_buffered() {
-                return Poll::Ready(Ok(Some(record)));
-            }
             let next = self.tail.poll_next_before(context, end, &self.group, self.uncommitted.count());
             let Poll::Ready(next) = next else {
                 ready!(self.membership.poll_changed(context));
@@ -261,20 +248,10 @@ impl Consumer {
                 && record.offset >= self.group.position
             {
                 self.tail.record_delivery();
-                match self.uncommitted.push(record, groups) {
-                    Ok(Some(record)) => return Poll::Ready(Ok(Some(record))),
-                    Ok(None) => {}
-                    Err(error) => self.tail.fail(error),
-                }
+                self.uncommitted.push(record.offset, groups);
+                return Poll::Ready(Ok(Some(record)));
             }
         }
-    }
-
-    /// Returns whether a commit may end with the uncommitted record at `offset`. That is always so, unless this member
-    /// takes [whole transactions](crate::ConsumerBuilder::whole_transactions) and one is still open after that record.
-    #[must_use]
-    pub fn can_commit_after(&self, offset: Offset) -> bool {
-        self.uncommitted.check_boundary(offset).is_ok()
     }
 
     /// Returns whether a rebalance has assigned this partition to another member. If so, commit and leave: once nothing
@@ -326,8 +303,8 @@ impl Consumer {
     }
 
     /// Returns the number of trimmed records that this member has skipped since it joined: see
-    /// [`ConsumerBuilder::skip_trimmed`]. It is an upper bound unless the group
-    /// reads a whole topic.
+    /// [`ConsumerBuilder::skip_trimmed`](crate::ConsumerBuilder::skip_trimmed). It is an upper bound unless the
+    /// group reads a whole topic.
     #[must_use]
     pub fn missed_records(&self) -> u64 {
         self.tail.missed_records()
@@ -367,7 +344,6 @@ impl Consumer {
     /// - [`ConsumerError::AlreadyCommitted`], [`ConsumerError::NotDelivered`], [`ConsumerError::Skipped`] or
     ///   [`ConsumerError::NoProgress`] if the commit would duplicate results or skip a record.
     /// - [`ConsumerError::ForeignRecord`] if a record was read from another topic.
-    /// - [`ConsumerError::SplitTransaction`] if this member takes whole transactions, and the commit ends inside one.
     /// - [`ConsumerError::TooLarge`] if the results and the state do not fit into one request (959 KiB). Use
     ///   [`Consumer::begin`] for more results.
     /// - [`ConsumerError::TooManyTopicChanges`] if the results need more than 1,024 batches.
@@ -376,7 +352,7 @@ impl Consumer {
     /// - [`ConsumerError::Write`] if the write failed or its outcome is unknown.
     ///
     /// Except for `Write`, nothing was written. After `Superseded` or `Write`, join the group again, as
-    /// [`ConsumerBuilder::run`] does. A cancelled commit may still be applied. It is safe
+    /// [`ConsumerBuilder::run`](crate::ConsumerBuilder::run) does. A cancelled commit may still be applied. It is safe
     /// to repeat: the second one then returns `Superseded`.
     #[doc(alias = "send_offsets_to_transaction")]
     pub async fn commit_with(
@@ -452,7 +428,6 @@ impl Consumer {
         for (index, offset) in processed.iter().enumerate() {
             self.uncommitted.check_is_next(&self.group, *offset, index)?;
         }
-        self.uncommitted.check_boundary(last)?;
         Ok(last.plus(1))
     }
 
@@ -468,15 +443,12 @@ impl Consumer {
     ) -> Result<(), ConsumerError> {
         let mut ranges = Vec::new();
         let mut acked = 0;
-        let mut last = None;
         for (offsets, results) in processed {
             self.uncommitted.check_is_next(&self.group, *offsets.start(), acked)?;
             acked = self.uncommitted.index_of(&self.group, *offsets.end(), acked)? + 1;
             ranges.push((offsets.end().plus(1), results));
-            last = Some(*offsets.end());
         }
 
-        last.map_or(Ok(()), |last| self.uncommitted.check_boundary(last))?;
         self.write_commit(ranges, self.uncommitted.is_retrying(), None).await
     }
 
@@ -674,7 +646,6 @@ impl Consumer {
             None if self.uncommitted.is_retrying() => return Err(ConsumerError::NotDelivered(offset)),
             None => {
                 self.uncommitted.check_is_next(&self.group, offset, 0)?;
-                self.uncommitted.check_boundary(offset)?;
                 let source = self.group.filter.without_record_conditions();
                 let record = match self.client.tail_filtered(offset, source).await?.recv().await {
                     Err(error) if error.trimmed_before().is_some() && self.tail.skips_trimmed() => {
@@ -714,7 +685,7 @@ impl Consumer {
     /// Returns [`ConsumerError::Tail`] if the client is closed or has reached its limit of open watches and tails.
     pub async fn rewind(&mut self) -> Result<(), ConsumerError> {
         self.tail.rewind(&self.group, self.uncommitted.first_offset()).await?;
-        self.uncommitted.clear();
+        self.uncommitted = UncommittedRecords::default();
         self.uncommitted_app_state = None;
         self.is_terminated = false;
         Ok(())

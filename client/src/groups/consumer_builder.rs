@@ -51,7 +51,6 @@ impl Client {
             may_change_filter: false,
             from_end: false,
             skips_trimmed: false,
-            takes_whole_transactions: false,
             ttl,
             value,
             last_seen_group_layout: Arc::default(),
@@ -69,7 +68,6 @@ pub struct ConsumerBuilder {
     pub(crate) may_change_filter: bool,
     pub(crate) from_end: bool,
     pub(crate) skips_trimmed: bool,
-    pub(crate) takes_whole_transactions: bool,
     pub(crate) ttl: Duration,
     pub(crate) value: Bytes,
     /// The group's layout when this member first saw it or last joined it. Shared by clones, which are used to rejoin.
@@ -141,18 +139,6 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Delivers and commits only whole source transactions, such as the database transactions of `sequor capture`: see
-    /// [`TailRecord::ends_transaction`](crate::TailRecord::ends_transaction).
-    ///
-    /// The member holds records in memory until their transaction is complete in the log, up to 1 GiB.
-    /// [`Consumer::next_batch`] ends only at the end of a transaction, and a commit that ends elsewhere fails with
-    /// [`ConsumerError::SplitTransaction`]. The group can have no topic, key filter or partitions.
-    #[doc(alias = "read_committed")]
-    pub fn whole_transactions(mut self) -> Self {
-        self.takes_whole_transactions = true;
-        self
-    }
-
     /// Sets the TTL of the group's lock, which is how long other members wait if this member dies: 500 ms to an hour.
     /// Default: 10 s.
     ///
@@ -177,7 +163,6 @@ impl ConsumerBuilder {
     ///
     /// - [`ConsumerError::FilterMismatch`] or [`ConsumerError::Reconfigured`] if the group has a different filter.
     /// - [`ConsumerError::PartitionCountMismatch`] if the group is partitioned.
-    /// - [`ConsumerError::PartialTransactions`] if the builder has whole transactions, and a topic or a key filter.
     /// - [`ConsumerError::NameTaken`] if the name belongs to a partition of another group.
     /// - [`ConsumerError::Trimmed`] if records were trimmed before the group processed them.
     /// - [`ConsumerError::Superseded`] if the group is deleted or moved while this member joins.
@@ -192,11 +177,6 @@ impl ConsumerBuilder {
         &self,
         known: GroupExistence,
     ) -> Result<Consumer, ConsumerError> {
-        let omits_records = self.filter.keys.is_some() || self.filter.topic.is_some() || self.skips_trimmed;
-        if self.takes_whole_transactions && omits_records {
-            return Err(ConsumerError::PartialTransactions);
-        }
-
         self.filter.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(CallError::Rejected)?;
         let group = ConsumerGroupState { name: self.group.clone(), ..ConsumerGroupState::default() };
         // Fail early if the group is incompatible, rather than after waiting for the lock. A read error is ignored,
@@ -378,7 +358,7 @@ impl ConsumerBuilder {
         let state = state.as_ref().map(ApplicationState::decode).transpose()?.map(|state| state.0);
         let membership = Membership::new(lock, revoked);
         let tail = GroupTail::new(client, tail, trim_policy, missed_records);
-        Consumer::start(self, membership, producer, tail, lag, state).await
+        Consumer::start(self.client, membership, producer, tail, lag, state).await
     }
 }
 

@@ -112,31 +112,6 @@ pub enum ConsumerError {
         "nothing was committed: the commit has results but no records. Pass the records that produced them"
     )]
     NoProgress,
-    /// The consumer takes [whole transactions](crate::ConsumerBuilder::whole_transactions), and the commit or the dead
-    /// letter covers only part of one. Holds the offset of a record of that transaction. Nothing was written.
-    #[error(
-        "nothing was committed: offset {0} is only part of a transaction. Commit the transaction's records together"
-    )]
-    SplitTransaction(Offset),
-    /// The consumer takes [whole transactions](crate::ConsumerBuilder::whole_transactions), and one of them does not
-    /// fit into its buffer.
-    #[error(
-        "the transaction at offset {offset} exceeds {limit} bytes, which is the limit for whole transactions. \
-         Process its records without that option"
-    )]
-    TransactionTooLarge {
-        /// The offset of the record at which the transaction reached the limit.
-        offset: Offset,
-        /// The maximum size in bytes.
-        limit: usize,
-    },
-    /// [Whole transactions](crate::ConsumerBuilder::whole_transactions) were requested together with a topic, a key
-    /// filter, partitions or skipping of trimmed records, which deliver only some records of a transaction.
-    #[error(
-        "a group that takes whole transactions cannot filter by topic or key, have partitions, or skip trimmed \
-         records"
-    )]
-    PartialTransactions,
     /// The results and the state are too large for one transaction. Nothing was written.
     #[error("the commit is too large: its results and state total {bytes} bytes; the limit is {limit}")]
     TooLarge {

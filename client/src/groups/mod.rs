@@ -13,7 +13,6 @@ pub(crate) mod membership;
 mod partition_tasks;
 pub(crate) mod partitions;
 pub(crate) mod provenance_headers;
-pub(crate) mod transaction_buffer;
 pub(crate) mod trim;
 mod trim_recovery;
 mod uncommitted_records;

@@ -60,7 +60,6 @@ impl ConsumerBuilder {
     /// # Errors
     ///
     /// - [`ConsumerError::TooManyPartitions`] if `partitions` exceeds 60.
-    /// - [`ConsumerError::PartialTransactions`] if the builder asks for whole transactions.
     /// - [`ConsumerError::PartitionCountMismatch`] if the group has a different number of partitions and cannot be
     ///   repartitioned.
     /// - [`ConsumerError::FilterMismatch`] if the group has a different filter.
@@ -86,9 +85,6 @@ impl ConsumerBuilder {
     ) -> Result<PartitionedConsumer, ConsumerError> {
         if partitions.get() > PARTITIONS_MAX {
             return Err(ConsumerError::TooManyPartitions);
-        }
-        if self.takes_whole_transactions {
-            return Err(ConsumerError::PartialTransactions);
         }
         self.check_topic_is_whole().await?;
 

@@ -131,7 +131,7 @@ impl GroupTail {
     }
 
     /// Ends the tail. Every read returns this error until the next rewind.
-    pub(super) fn fail(&mut self, error: ConsumerError) {
+    fn fail(&mut self, error: ConsumerError) {
         self.error = Some(error);
     }
 

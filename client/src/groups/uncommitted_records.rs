@@ -6,7 +6,6 @@ use crate::{
     groups::{
         error::ConsumerError,
         provenance_headers::{GroupNames, ProvenanceTracker, provenance_groups},
-        transaction_buffer::TransactionBuffer,
     },
     protocol::{ConsumerGroupState, Offset},
     records::tail_record::TailRecord,
@@ -15,8 +14,6 @@ use crate::{
 /// The uncommitted records of a member.
 #[derive(Debug, Default)]
 pub(super) struct UncommittedRecords {
-    /// The records that wait for the end of their transaction, if the member takes whole transactions.
-    buffer: Option<TransactionBuffer>,
     /// The offsets of the records that were returned to the application.
     delivered: VecDeque<Offset>,
     provenance: ProvenanceTracker,
@@ -26,40 +23,15 @@ pub(super) struct UncommittedRecords {
 }
 
 impl UncommittedRecords {
-    pub(super) fn new(takes_whole_transactions: bool) -> Self {
-        Self { buffer: takes_whole_transactions.then(TransactionBuffer::default), ..Self::default() }
-    }
-
-    pub(super) fn clear(&mut self) {
-        *self = Self::new(self.buffer.is_some());
-    }
-
-    /// Adds the next record of the log. Returns it for delivery, unless it is buffered.
-    pub(super) fn push(
-        &mut self,
-        record: TailRecord,
-        provenance: GroupNames,
-    ) -> Result<Option<TailRecord>, ConsumerError> {
-        self.provenance.push(record.offset, provenance);
-        if let Some(buffer) = &mut self.buffer {
-            buffer.push(record)?;
-            return Ok(None);
-        }
-        self.delivered.push_back(record.offset);
-        Ok(Some(record))
-    }
-
-    /// Returns the next buffered record for delivery, if its transaction is complete.
-    pub(super) fn deliver_buffered(&mut self) -> Option<TailRecord> {
-        let record = self.buffer.as_mut()?.pop_if_txn_complete()?;
-        self.delivered.push_back(record.offset);
-        Some(record)
+    /// Adds the next record of the log, which the caller delivers.
+    pub(super) fn push(&mut self, offset: Offset, provenance: GroupNames) {
+        self.provenance.push(offset, provenance);
+        self.delivered.push_back(offset);
     }
 
     /// Forgets the records of the log before the group's committed position.
     pub(super) fn discard_before(&mut self, position: Offset) {
         self.provenance.discard_before(position);
-        self.buffer.iter_mut().for_each(|buffer| buffer.discard_before(position));
         self.delivered.drain(..self.delivered_before(position));
     }
 
@@ -72,14 +44,14 @@ impl UncommittedRecords {
         !self.delivered.is_empty() || self.is_retrying()
     }
 
-    /// Returns the number of delivered and buffered records of the log.
+    /// Returns the number of delivered records of the log.
     pub(super) fn count(&self) -> usize {
-        self.delivered.len() + self.buffer.as_ref().map_or(0, TransactionBuffer::record_count)
+        self.delivered.len()
     }
 
-    /// Returns the offset of the first delivered or buffered record of the log.
+    /// Returns the offset of the first delivered record of the log.
     pub(super) fn first_offset(&self) -> Option<Offset> {
-        self.delivered.front().copied().or_else(|| self.buffer.as_ref()?.first_offset())
+        self.delivered.front().copied()
     }
 
     /// Returns the number of delivered records before `end`.
@@ -89,16 +61,6 @@ impl UncommittedRecords {
 
     pub(super) fn first_delivered_from(&self, from: Offset) -> Option<Offset> {
         self.delivered.get(self.delivered_before(from)).copied()
-    }
-
-    /// Checks that a commit that ends with the record at `offset` does not split a transaction.
-    pub(super) fn check_boundary(&self, offset: Offset) -> Result<(), ConsumerError> {
-        match &self.buffer {
-            Some(buffer) if !self.is_retrying() && !buffer.is_txn_boundary(offset) => {
-                Err(ConsumerError::SplitTransaction(offset))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Checks that a record is the next one to commit, after `acked` others in the same transaction.

@@ -79,20 +79,6 @@ impl TailRecord {
         self.topic.as_ref().is_some_and(|own| *own.name == *name && own.offset == self.offset)
     }
 
-    /// Returns the value of the first header with this name, or `None` if there is none or its value is null.
-    #[must_use]
-    pub fn header(&self, name: &str) -> Option<&Bytes> {
-        self.headers.iter().find(|header| header.name == name)?.value.as_ref()
-    }
-
-    /// Returns whether this is the last record of a source transaction, such as a database transaction that
-    /// `sequor capture` has copied. All records except the last have the header `txn` with the value `more`, so a
-    /// record without this header is a transaction of its own.
-    #[must_use]
-    pub fn ends_transaction(&self) -> bool {
-        self.header("txn").is_none_or(|value| value != "more")
-    }
-
     /// Returns whether the record matches the filter with which it was read.
     #[must_use]
     pub fn matches(&self, filter: &RecordFilter) -> bool {

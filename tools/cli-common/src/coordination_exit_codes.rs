@@ -31,7 +31,7 @@ impl HasExitCode for ConsumerError {
             | Self::PartitionCountMismatch(_)
             | Self::NameTaken(_)
             | Self::Unprocessed(_) => CliExitCode::Precondition,
-            Self::TooManyPartitions | Self::InvalidName | Self::PartialTransactions => CliExitCode::Usage,
+            Self::TooManyPartitions | Self::InvalidName => CliExitCode::Usage,
             Self::Lock(error) => error.exit_code(),
             Self::Open(error) => error.exit_code(),
             Self::Kv(error) => error.exit_code(),

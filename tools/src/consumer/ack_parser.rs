@@ -56,16 +56,6 @@ pub(super) struct AckedRange {
     ack_line_bytes: usize,
 }
 
-impl AckedRange {
-    /// Extends this range with the acknowledgement that follows it.
-    pub(super) fn extend(&mut self, next: Self) {
-        self.last = next.last;
-        self.output_records.extend(next.output_records);
-        self.new_state = next.new_state.or(self.new_state.take());
-        self.ack_line_bytes += next.ack_line_bytes;
-    }
-}
-
 /// Returns how many of the leading acknowledgements fit into one transaction. Returns at least 1, so an oversized
 /// acknowledgement gets its own transaction.
 pub(super) fn count_acks_fitting_txn(all: &[AckedRange]) -> usize {

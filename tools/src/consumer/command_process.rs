@@ -166,8 +166,6 @@ pub(super) async fn run_attempt(
         unwritten_input: first.unwrap_or_default().as_bytes().into(),
         ack_reader: outputs.stdout.take().map(AckReader::new),
         tracker: AckTracker { group_stores_state: options.initial_state.is_some(), ..AckTracker::default() },
-        open_transaction_acks: None,
-        is_inside_transaction: false,
         records_left_to_send: left,
         has_no_more_records: false,
         prefetch_limit: options.prefetch.max_unacked_records,
@@ -220,11 +218,6 @@ struct CommandAttempt<'a> {
     unwritten_input: BytesMut,
     ack_reader: Option<AckReader>,
     tracker: AckTracker,
-    /// The acknowledgements that wait for the one that covers the end of their transaction.
-    open_transaction_acks: Option<AckedRange>,
-    /// Whether the last record that was sent leaves a transaction open. The command then gets the rest regardless of
-    /// any limit on records, because it may acknowledge only at the end.
-    is_inside_transaction: bool,
     /// Number of records that remain to be sent to the command.
     records_left_to_send: usize,
     has_no_more_records: bool,
@@ -265,7 +258,7 @@ impl CommandAttempt<'_> {
                 }
                 AttemptEvent::Poll => self.check_no_concurrent_seek().await?,
                 AttemptEvent::Record(Ok(Some(record))) => {
-                    self.records_left_to_send = self.records_left_to_send.saturating_sub(1);
+                    self.records_left_to_send -= 1;
                     self.send_record(&record).await?;
                 }
                 AttemptEvent::Record(Ok(None)) => self.has_no_more_records = true,
@@ -284,7 +277,7 @@ impl CommandAttempt<'_> {
         }
 
         let has_capacity = !self.is_input_complete()
-            && (self.tracker.unacked.len() < self.prefetch_limit || self.is_inside_transaction)
+            && self.tracker.unacked.len() < self.prefetch_limit
             && self.unwritten_input.len() < UNWRITTEN_BYTES_MAX
             && self.stdin.is_some();
         let stdin = self.stdin.as_mut().filter(|_| !self.unwritten_input.is_empty());
@@ -306,7 +299,7 @@ impl CommandAttempt<'_> {
     }
 
     fn is_input_complete(&self) -> bool {
-        self.has_no_more_records || self.records_left_to_send == 0 && !self.is_inside_transaction
+        self.has_no_more_records || self.records_left_to_send == 0
     }
 
     fn is_interrupted(&self) -> bool {
@@ -324,7 +317,6 @@ impl CommandAttempt<'_> {
         self.unwritten_input
             .extend(serde_json::to_vec(&RecordJson::new(record)).expect("serializing to JSON cannot fail"));
         self.unwritten_input.extend(b"\n");
-        self.is_inside_transaction = !self.consumer.can_commit_after(record.offset);
         match self.options.mode {
             DeliveryMode::ExactlyOnce => self.tracker.unacked.push_back(record.offset),
             DeliveryMode::AtMostOnce => self.consumer.commit(record).await?,
@@ -342,16 +334,7 @@ impl CommandAttempt<'_> {
         };
 
         let (acks, all_read) = lines.read_available_acks(line, &mut self.tracker).await;
-        let mut done = Vec::new();
-        for ack in acks {
-            match &mut self.open_transaction_acks {
-                Some(partial) => partial.extend(ack),
-                None => self.open_transaction_acks = Some(ack),
-            }
-            done.extend(self.open_transaction_acks.take_if(|ack| self.consumer.can_commit_after(ack.last)));
-        }
-
-        let committed = commit_acks(self.consumer, &done).await?;
+        let committed = commit_acks(self.consumer, &acks).await?;
         self.last_progress_at = Instant::now();
         Ok(committed.and(all_read.map_err(|fault| AttemptFailure::new(fault, &self.tracker))))
     }

@@ -222,15 +222,11 @@ struct RunArgs {
     /// command acknowledges nothing for 10 s.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     prefetch: Option<u32>,
-    /// Send records only once their source transaction, such as a database transaction of `sequor capture`, is complete
-    /// in the log. Commit acknowledgements and results only at the end of a transaction.
-    #[arg(long, conflicts_with_all = ["topic", "key", "partitions", "max_attempts"])]
-    whole_transactions: bool,
     /// Start a new group at the end of the log instead of at the start.
     #[arg(long)]
     from_end: bool,
     /// Continue with a warning, instead of exiting, whenever records are trimmed before the group has processed them.
-    #[arg(long, conflicts_with = "whole_transactions")]
+    #[arg(long)]
     skip_trimmed: bool,
     /// Exit after processing the records that were in the log when this member joined.
     #[arg(long)]
@@ -287,14 +283,11 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
         }
         ConsumerCommand::Run(args)
             if args.mode == DeliveryMode::AtMostOnce
-                && (args.state.is_some()
-                    || args.max_attempts.is_some()
-                    || args.timeout.is_some()
-                    || args.whole_transactions) =>
+                && (args.state.is_some() || args.max_attempts.is_some() || args.timeout.is_some()) =>
         {
             return Err(CliExitCode::Usage.with_message(
-                "--mode at-most-once cannot be combined with --state, --max-attempts, --timeout or \
-                 --whole-transactions: they need acknowledgements, which that mode ignores",
+                "--mode at-most-once cannot be combined with --state, --max-attempts or --timeout: \
+                 they need acknowledgements, which that mode ignores",
             ));
         }
         _ => {}
@@ -373,7 +366,6 @@ async fn run_group_member(
     let builder = if args.from_end { builder.from_end() } else { builder };
     let builder = if args.skip_trimmed { builder.skip_trimmed() } else { builder };
     let builder = if args.change_filter { builder.change_filter() } else { builder };
-    let builder = if args.whole_transactions { builder.whole_transactions() } else { builder };
     let max_unacked_records =
         args.prefetch.unwrap_or(if args.partitions.is_some() { 100 } else { 10_000 }) as usize;
     let prefetch = PrefetchLimit { max_unacked_records, is_set_by_user: args.prefetch.is_some() };
