@@ -138,7 +138,6 @@ pub(crate) fn production_lines() -> Vec<(PathBuf, String)> {
         "client/jobs",
         "tools/migrate/state",
         "tools/migrate",
-        "tools/postgres",
         "tools/gateway",
     ];
 

@@ -3,13 +3,12 @@
 //! If a database is not installed, a test uses the others, and is reported as skipped.
 
 use std::{
-    collections::BTreeMap,
     fs,
     io::Write as _,
     os::unix::{fs::chown, process::CommandExt as _},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, Stdio},
-    sync::{Arc, Mutex},
+    sync::OnceLock,
 };
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
@@ -119,20 +118,19 @@ pub fn server_command(program: &Path, dir: &Path) -> Command {
 
 /// Creates the PostgreSQL data directory `dir/data`. Only the first call runs `initdb`, which takes a second of CPU
 /// time. Later calls unpack a copy, which has the same system identifier.
-pub fn create_postgres_data_dir(initdb: &Path, dir: &Path) {
-    static ARCHIVES: Mutex<BTreeMap<PathBuf, Arc<[u8]>>> = Mutex::new(BTreeMap::new());
+fn create_postgres_data_dir(initdb: &Path, dir: &Path) {
+    static ARCHIVE: OnceLock<Vec<u8>> = OnceLock::new();
     let tar = || server_command(Path::new("tar"), dir);
     let create_archive = || {
         let flags =
             ["-D", "data", "-U", "postgres", "--auth=trust", "--no-sync", "--no-locale", "-E", "UTF8"];
         run_and_assert_success(server_command(initdb, dir).args(flags));
-        tar().args(["-cf", "-", "data"]).output().unwrap().stdout.into()
+        tar().args(["-cf", "-", "data"]).output().unwrap().stdout
     };
-    let archive =
-        Arc::clone(ARCHIVES.lock().unwrap().entry(initdb.to_owned()).or_insert_with(create_archive));
+    let archive = ARCHIVE.get_or_init(create_archive);
 
     let mut unpacking = tar().args(["-xf", "-"]).stdin(Stdio::piped()).spawn().unwrap();
-    unpacking.stdin.take().unwrap().write_all(&archive).unwrap();
+    unpacking.stdin.take().unwrap().write_all(archive).unwrap();
     assert!(unpacking.wait().unwrap().success());
 }
 

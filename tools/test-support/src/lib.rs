@@ -5,7 +5,6 @@
 mod command_output;
 pub mod databases;
 pub mod harness;
-pub mod postgres_tls;
 mod requirements;
 mod wait;
 

@@ -8,6 +8,7 @@ mod copied_and_aliased_databases;
 mod formats;
 mod interrupted_runners;
 mod mariadb;
+mod postgres_tls;
 
 use std::{
     fs,
@@ -23,7 +24,7 @@ use sequor_client::Client;
 use sequor_test_support::{
     combined_output,
     databases::{Databases, NOBODY},
-    postgres_tls, require_program, run_and_assert_success, wait_for,
+    require_program, run_and_assert_success, wait_for,
 };
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -812,16 +813,5 @@ fn script_with_a_minimum_version_waits_for_old_instances_to_exit() {
     });
     assert!(rejected.contains("version 41 is too old"), "{rejected}");
     env.runtime.block_on(older.stop()).unwrap();
-    env.shutdown();
-}
-
-#[test]
-fn server_certificate_is_verified_as_the_url_demands() {
-    let env = TestEnv::new(&[FIRST]);
-    postgres_tls::assert_tls_modes_are_enforced(|url, _| {
-        let mut up = env.up_command(&env.database_names()[0]);
-        up.env("PGPASSWORD", "secret").args(["--name", "tls", "--ignore-history", "--database", url]);
-        up.output().unwrap()
-    });
     env.shutdown();
 }

@@ -6,11 +6,13 @@
 use std::{env, time::Duration};
 
 use mysql_async::{Conn, Error, Opts, OptsBuilder, Row, UrlError, Value, prelude::Queryable as _};
-use sequor_postgres::url::{self, is_ignorable_option};
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::shared_driver_types::{DatabaseError, QueryResult, RunnerTag, print_server_warning};
+use super::{
+    shared_driver_types::{DatabaseError, QueryResult, RunnerTag, print_server_warning},
+    url::{self, is_ignorable_option},
+};
 use crate::sql_splitter::{Dialect, statement_spans};
 
 /// The timeout for establishing a connection.

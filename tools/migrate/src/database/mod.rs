@@ -6,27 +6,28 @@
 //! | `postgres.rs` | PostgreSQL, also behind a pooler |
 //! | `sqlite.rs` | SQLite |
 //! | `mariadb.rs` | MariaDB and MySQL |
-//! | `shared_driver_types.rs` | shared by all drivers: query results and errors |
-//!
-//! `sequor-postgres` parses URL options and PostgreSQL's connection options.
+//! | `shared_driver_types.rs` | shared by all drivers: query results, errors and quoting |
+//! | `url.rs` | the options and the password in a URL |
+//! | `libpq_options.rs` | PostgreSQL's connection options and TLS settings |
 
+mod libpq_options;
 mod mariadb;
 mod postgres;
 mod shared_driver_types;
 mod sqlite;
+mod url;
 
 use std::path::PathBuf;
 
-use sequor_postgres::{
-    quote_literal,
-    url::{check_password_escaping, redact_passwords, report_ignored_options},
-};
-
 pub(crate) use self::{
     mariadb::{MariadbConnection, SessionActivity},
-    shared_driver_types::{DatabaseError, QueryResult, RunnerTag},
+    shared_driver_types::{DatabaseError, QueryResult, RunnerTag, quote_literal},
 };
-use self::{postgres::PostgresConnection, sqlite::SqliteConnection};
+use self::{
+    postgres::PostgresConnection,
+    sqlite::SqliteConnection,
+    url::{check_password_escaping, redact_passwords, report_ignored_options},
+};
 
 /// The address of a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +45,7 @@ impl std::str::FromStr for DatabaseAddress {
             |reason: String| DatabaseError::InvalidAddress { address: redact_passwords(text), reason };
         check_password_escaping(text).map_err(invalid)?;
         if text.starts_with("postgres://") || text.starts_with("postgresql://") {
-            let display_name = sequor_postgres::libpq_options::check_url(text).map_err(invalid)?;
+            let display_name = libpq_options::check_url(text).map_err(invalid)?;
             return Ok(Self::Postgres { url: text.to_owned(), display_name });
         }
 

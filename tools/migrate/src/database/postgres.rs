@@ -4,7 +4,6 @@
 use std::{collections::BTreeSet, env, future::poll_fn, time::Duration};
 
 use sequor_cli_common::process_lifecycle::print_progress;
-use sequor_postgres::{libpq_options::PgConnectOptions, quote_literal};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     task::JoinHandle,
@@ -18,7 +17,10 @@ use tokio_postgres::{
 use tokio_postgres_rustls::MakeRustlsConnect;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::shared_driver_types::{DatabaseError, QueryResult, RunnerTag, print_server_warning};
+use super::{
+    libpq_options::PgConnectOptions,
+    shared_driver_types::{DatabaseError, QueryResult, RunnerTag, print_server_warning, quote_literal},
+};
 use crate::sql_splitter::HISTORY_TABLE;
 
 /// How long to wait for a terminated backend to exit.

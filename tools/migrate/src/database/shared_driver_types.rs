@@ -7,7 +7,13 @@ use sequor_cli_common::{
     process_lifecycle::print_progress,
     terminal::sanitize::sanitize,
 };
-use sequor_postgres::url::ESCAPES;
+
+use super::url::ESCAPES;
+
+/// Quotes `text` as a string literal of standard SQL.
+pub(crate) fn quote_literal(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
 
 /// Identifies the runner that sent a statement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

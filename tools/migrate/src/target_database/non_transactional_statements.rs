@@ -8,7 +8,6 @@
 //! | is idempotent | none is needed; it runs again |
 //! | any other | an operator decides, with `migrate resolve` |
 
-use sequor_postgres::quote_literal;
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -17,7 +16,7 @@ use super::{
     apply_script::ScriptPlan, lock_timeout_error,
 };
 use crate::{
-    database::{DatabaseConnection, DatabaseError},
+    database::{DatabaseConnection, DatabaseError, quote_literal},
     sql_splitter::{
         OutcomeCheck, ScriptPart,
         mariadb::{self, ObjectKind, SchemaObject},

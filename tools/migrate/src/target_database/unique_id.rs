@@ -18,12 +18,11 @@
 
 use sequor_client::protocol::{ClusterId, Token};
 use sequor_migrate_state::RegisteredDatabase;
-use sequor_postgres::quote_literal;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{FenceRow, TargetDatabase};
 use crate::{
-    database::{DatabaseConnection, DatabaseError},
+    database::{DatabaseConnection, DatabaseError, quote_literal},
     sql_splitter::HISTORY_TABLE,
 };
 

@@ -18,7 +18,7 @@ use rustls::{
 use sequor_transport::crypto;
 use tokio_postgres::{Config, config::Host};
 
-use super::url::{check_password_escaping, is_ignorable_option, report_ignored_options, split_options};
+use super::url::{is_ignorable_option, report_ignored_options, split_options};
 
 /// The options that `tokio-postgres` parses itself.
 const DRIVER_OPTIONS: [&str; 18] = [
@@ -47,8 +47,7 @@ const DRIVER_OPTIONS: [&str; 18] = [
 ///
 /// # Errors
 /// Returns an error message if the URL is malformed, names no host, or has an unsupported TLS option.
-pub fn check_url(url: &str) -> Result<String, String> {
-    check_password_escaping(url)?;
+pub(super) fn check_url(url: &str) -> Result<String, String> {
     let options = PgConnectOptions::parse(url)?;
     report_ignored_options(&options.ignored_options);
     options.display_name()
@@ -56,20 +55,20 @@ pub fn check_url(url: &str) -> Result<String, String> {
 
 /// The connection options parsed from a PostgreSQL URL.
 #[derive(Debug)]
-pub struct PgConnectOptions {
+pub(super) struct PgConnectOptions {
     /// The settings that `tokio-postgres` understands.
-    pub config: Config,
+    pub(super) config: Config,
     /// How the certificate of the server is verified.
-    pub tls: PgTlsOptions,
+    pub(super) tls: PgTlsOptions,
     /// The schema search path, if the URL sets it with a dedicated option.
-    pub search_path: Option<String>,
+    pub(super) search_path: Option<String>,
     /// The names of the ignored options, which are meant for other clients.
-    pub ignored_options: Vec<String>,
+    pub(super) ignored_options: Vec<String>,
 }
 
 impl PgConnectOptions {
     /// Parses a URL. The error describes why it is invalid.
-    pub fn parse(url: &str) -> Result<Self, String> {
+    pub(super) fn parse(url: &str) -> Result<Self, String> {
         let mut kept = Vec::new();
         let mut tls = PgTlsOptions::default();
         let mut search_path = None;
@@ -111,7 +110,7 @@ impl PgConnectOptions {
     }
 
     /// Returns the host, the database name and the schema, for display.
-    pub fn display_name(&self) -> Result<String, String> {
+    pub(super) fn display_name(&self) -> Result<String, String> {
         let config = &self.config;
         let host = match config.get_hosts().first().ok_or("it names no host")? {
             Host::Tcp(host) => host.clone(),
@@ -127,7 +126,7 @@ impl PgConnectOptions {
 
 /// The TLS settings. As in libpq, the server's certificate is verified only if the URL requests it.
 #[derive(Debug, Default)]
-pub struct PgTlsOptions {
+pub(super) struct PgTlsOptions {
     /// The value of the `sslmode` option.
     ssl_mode: String,
     /// The value of the `sslrootcert` option: a file, or `system`.
@@ -141,7 +140,7 @@ impl PgTlsOptions {
     ///
     /// # Errors
     /// Fails if the file that `sslrootcert` names cannot be read or holds no valid certificate.
-    pub fn build_client_config(&self) -> Result<ClientConfig, Error> {
+    pub(super) fn build_client_config(&self) -> Result<ClientConfig, Error> {
         // Brokers use a single key exchange group. Enable all groups here: PostgreSQL before 18 uses P-256.
         let provider = Arc::new(CryptoProvider {
             cipher_suites: ring::DEFAULT_CIPHER_SUITES.to_vec(),

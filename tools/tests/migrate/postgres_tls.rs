@@ -5,17 +5,18 @@ use std::{
     net::TcpListener,
     os::unix::fs::{PermissionsExt as _, chown},
     path::Path,
-    process::{Child, Command, Output},
+    process::{Child, Command},
 };
 
 use rcgen::generate_simple_self_signed;
 use rustix::process::geteuid;
-
-use crate::{
+use sequor_test_support::{
     combined_output,
     databases::{NOBODY, server_command},
     require_program, run_and_assert_success, wait_for,
 };
+
+use super::{FIRST, TestEnv};
 
 /// A PostgreSQL server on a local TCP port.
 struct Server(Child);
@@ -45,18 +46,7 @@ impl Server {
         run_and_assert_success(&mut initdb);
 
         let mut server = command("postgres");
-        server
-            .args([
-                "-c",
-                "listen_addresses=127.0.0.1",
-                "-c",
-                "fsync=off",
-                "-c",
-                "ssl=on",
-                "-c",
-                "wal_level=logical",
-            ])
-            .arg("-p");
+        server.args(["-c", "listen_addresses=127.0.0.1", "-c", "fsync=off", "-c", "ssl=on"]).arg("-p");
 
         server.arg(port.to_string()).arg("-k").arg(dir);
         for (setting, file) in [("ssl_cert_file", "root.pem"), ("ssl_key_file", "key.pem")] {
@@ -77,10 +67,10 @@ impl Drop for Server {
     }
 }
 
-/// Asserts that a program verifies the server as each `sslmode` demands. `connect` runs it with a URL and a password
-/// file.
-pub fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Output) {
+#[test]
+fn server_certificate_is_verified_as_the_url_demands() {
     let postgres = require_program("postgres");
+    let env = TestEnv::new(&[FIRST]);
     let dir = tempfile::tempdir().unwrap();
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let _server = Server::start(&postgres, dir.path(), port);
@@ -99,9 +89,12 @@ pub fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Output) {
         ("localhost", "sslmode=verify-full".to_owned(), "UnknownIssuer"),
     ] {
         let url = format!("postgres://shop@{host}:{port}/postgres?{options}");
-        let output = connect(&url, &dir.path().join("password"));
+        let mut up = env.up_command(&env.database_names()[0]);
+        up.env("PGPASSWORD", "secret").args(["--name", "tls", "--ignore-history", "--database", &url]);
+        let output = up.output().unwrap();
         let output_text = combined_output(&output);
         assert_eq!(output.status.success(), expected_error.is_empty(), "{options}: {output_text}");
         assert!(output_text.contains(expected_error), "{options}: {output_text}");
     }
+    env.shutdown();
 }

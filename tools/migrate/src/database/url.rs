@@ -4,20 +4,20 @@
 use sequor_cli_common::process_lifecycle::print_progress;
 
 /// Splits a URL into its base and its options, as name and value pairs.
-pub fn split_options(url: &str) -> (&str, Vec<(&str, &str)>) {
+pub(super) fn split_options(url: &str) -> (&str, Vec<(&str, &str)>) {
     let (base, options) = url.split_once('?').unwrap_or((url, ""));
     let options = options.split('&').filter(|option| !option.is_empty());
     (base, options.map(|option| option.split_once('=').unwrap_or((option, ""))).collect())
 }
 
 /// Returns whether an unknown URL option can be ignored. An option that may affect encryption is never ignored.
-pub fn is_ignorable_option(option: &str) -> bool {
+pub(super) fn is_ignorable_option(option: &str) -> bool {
     let option = option.to_ascii_lowercase();
     !option.contains("ssl") && !option.contains("tls")
 }
 
 /// Prints which options of a URL are ignored.
-pub fn report_ignored_options(options: &[String]) {
+pub(super) fn report_ignored_options(options: &[String]) {
     if !options.is_empty() {
         print_progress(&format!(
             "ignoring options of the database URL that are meant for other programs: {}",
@@ -28,7 +28,7 @@ pub fn report_ignored_options(options: &[String]) {
 
 /// Redacts anything that may be a password. In a malformed address the end of the password is unknown, so the rest is
 /// redacted too.
-pub fn redact_passwords(text: &str) -> String {
+pub(super) fn redact_passwords(text: &str) -> String {
     match (text.split_once("://"), text.rsplit_once('@')) {
         (Some((kind, _)), Some((_, location))) => format!("{kind}://…@{location}"),
         (Some((kind, rest)), None) if rest.contains(':') => format!("{kind}://…"),
@@ -38,13 +38,14 @@ pub fn redact_passwords(text: &str) -> String {
 }
 
 /// Advice for a URL that cannot be parsed.
-pub const ESCAPES: &str = "In a password, write a space as %20, / as %2F, # as %23, ? as %3F and @ as %40";
+pub(super) const ESCAPES: &str =
+    "In a password, write a space as %20, / as %2F, # as %23, ? as %3F and @ as %40";
 
 /// Rejects a URL with a `?` before its `@`, because part of its password would be parsed as options and printed.
 ///
 /// # Errors
 /// Returns a message for the user if the URL has a `?` before an `@`.
-pub fn check_password_escaping(url: &str) -> Result<(), String> {
+pub(super) fn check_password_escaping(url: &str) -> Result<(), String> {
     match url.split_once('?') {
         Some((_, options)) if options.contains('@') => Err("it has a ? before the @".to_owned()),
         _ => Ok(()),
