@@ -27,7 +27,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
-      - run: cargo build --locked --features full
+      - run: cargo build --locked -p sequor --features full
       - run: benches/system/portable.py target/debug
       - run: cargo test --locked -p sequor-wal -p sequor-transport -p sequor-client -p sequor-jobs
       - run: cargo test --locked -p sequor-broker-tests --test tests in_process_cluster

@@ -1,9 +1,9 @@
 //! Micro-benchmarks for the individual stages of an append.
 //!
 //! ```text
-//!   cargo bench -p sequor-lab                     run all (several minutes)
-//!   cargo bench -p sequor-lab -- wal              run those whose names contain `wal`
-//!   cargo bench -p sequor-lab -- --quick          a quick, less precise run
+//!   cargo bench -p sequor-lab -F micro                     run all (several minutes)
+//!   cargo bench -p sequor-lab -F micro -- wal              run those whose names contain `wal`
+//!   cargo bench -p sequor-lab -F micro -- --quick          a quick, less precise run
 //! ```
 //!
 //! | file | what is measured |

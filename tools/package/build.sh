@@ -145,7 +145,7 @@ build() {
     own=$(uname -m)
     for arch in $(printf '%s\n' "$own" "${arches[@]}" | sort --unique); do
         (cd "$source" && CARGO_TARGET_DIR=$directory/target RUSTFLAGS="${flags[*]}" SOURCE_DATE_EPOCH=$COMPILER_EPOCH \
-            cargo zigbuild --locked --release --target "$arch-unknown-linux-musl" --features full)
+            cargo zigbuild --locked --release --target "$arch-unknown-linux-musl" -p sequor --features full)
     done
     mkdir -p "$made"/{bin,man,completions}
     local sequor=$directory/target/$own-unknown-linux-musl/release/sequor

@@ -19,6 +19,27 @@ excludes sequor-gateway 'raft|sequor-state|sequor-broker|sequor'
 excludes sequor-migrate 'raft|sequor-broker|sequor'
 excludes sequor 'sequor-(gateway|migrate)'
 
+# Prints each dependency of a selection of packages, with its features. Those of `sequor` itself select its commands.
+features() {
+    cargo tree --locked --prefix none --format '{p} [{f}]' "$@" | sed -e 's/ (\*)$//' -e '/^sequor /d' | sort -u
+}
+
+all_tests=$(features --workspace)
+for edges in no-dev normal,build,dev; do
+    default_members=$(features --edges "$edges")
+    if grep -vxFf <(echo "$all_tests") <<< "$default_members"; then
+        echo "\`cargo test --workspace\` would compile these crates again, with more features." \
+            "Enable those in tools/test-support/features/Cargo.toml" >&2
+        exit 1
+    fi
+done
+
+release=$(features -p sequor --features full --edges no-dev)
+if grep -E 'fuzzing|test-util|test-transport' <<< "$release"; then
+    echo "a release must not have the features for tests" >&2
+    exit 1
+fi
+
 for module in server log etcd kafka web_ui; do
     foreign="\bcrate::(?!(server|$module)\b)|super::(?!$module)(log|etcd|kafka|web_ui)\b"
     if grep -rnP --include '*.rs' "$foreign" "tools/gateway/src/$module"; then

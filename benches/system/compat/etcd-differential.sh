@@ -16,7 +16,7 @@ fi
 go build -C benches/system/compat/etcd-client -o "$PEERS_HOME/etcd-client" .
 
 programs=${PROGRAMS:-${CARGO_TARGET_DIR:-$PWD/target}/release}
-[ -n "${PROGRAMS:-}" ] || cargo build --locked --release --features full
+[ -n "${PROGRAMS:-}" ] || cargo build --locked --release -p sequor --features full
 scratch=$(mktemp -d)
 children=()
 trap 'kill "${children[@]}" 2> /dev/null || true; wait; rm -rf "$scratch"' EXIT

@@ -28,7 +28,7 @@ def _with_command(config_settings):
     parser = argparse.ArgumentParser()
     parser.add_argument("--profile", default="release")
     profile = parser.parse_known_args(maturin.get_maturin_pep517_args(config_settings))[0].profile
-    build = ["cargo", "build", "--locked", "--features", "full", "--message-format", "json-render-diagnostics"]
+    build = ["cargo", "build", "--locked", "-p", "sequor", "-F", "full", "--message-format=json-render-diagnostics"]
     if shutil.which("cargo") is None:
         raise SystemExit("building pysequor needs Rust, but `cargo` is not in PATH: see https://rustup.rs")
     output = subprocess.check_output([*build, "--profile", profile], cwd=PACKAGE.parents[1], text=True)

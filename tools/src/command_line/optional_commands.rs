@@ -11,8 +11,7 @@ pub(crate) use self::missing::MissingCommandArgs as GatewayArgs;
 pub(crate) use self::missing::MissingCommandArgs as MigrateArgs;
 
 /// The advice for a user whose build lacks a feature.
-pub(crate) const INSTALL_ADVICE: &str =
-    "To install all commands, run `cargo install --locked --path tools --features full` in the repository";
+pub(crate) const INSTALL_ADVICE: &str = "To get all commands, run `cargo build --features full` in the repository, or pass that flag to `cargo install`";
 
 #[cfg(any(test, not(all(feature = "gateway", feature = "migrate"))))]
 mod missing {
@@ -60,10 +59,13 @@ mod tests {
     }
 
     #[test]
-    fn missing_command_fails_with_the_install_line_of_the_readme() {
+    fn missing_command_fails_with_the_build_line_of_the_readme() {
         let Cli { global, args } = Cli::try_parse_from(["gateway", "--listen", "127.0.0.1:0"]).unwrap();
         let message = args.run(&global).unwrap_err().to_string();
         let advised = message.split('`').nth(1).unwrap();
-        assert!(include_str!("../../../README.md").lines().any(|line| line == advised), "{message}");
+        assert!(
+            include_str!("../../../README.md").lines().any(|line| line.starts_with(advised)),
+            "{message}"
+        );
     }
 }
