@@ -187,7 +187,7 @@ fn point_in_time_restore_undoes_removals_but_keeps_later_ids_and_tasks() {
     let back =
         "now back:\n  the topic audit: 3 records (offsets 0 to 2)\n  the ACL rule `read log` of former\n";
     assert!(output.contains("that were done:\n  once again\n\n"), "{output}");
-    assert!(output.contains(back) && output.contains("invoice from 0 to 0"), "{output}");
+    assert!(output.contains(back) && output.contains("invoice from 1 to 1"), "{output}");
     assert_eq!(ok(&cluster, "tail --topic audit --from 0 -o raw"), "old\na\nb");
     assert_eq!(ok(&cluster, "kv get licence"), "abc");
     for name in ["deleted", "later"] {

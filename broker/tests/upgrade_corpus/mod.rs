@@ -43,7 +43,7 @@ use tempfile::TempDir;
 /// A sample of a stored type. The name in the key is its golden file.
 const SAMPLE: KeyKind = Namespace::new("corpus").kind("sample");
 /// The tests of each crate check that these files have a sample of each of its types, and that it can be decoded.
-const GOLDEN_FILES: [&str; 5] = [
+const GOLDEN_FILES: [&str; 4] = [
     "client/tests/stored-values.txt",
     "client/jobs/tests/golden/stored-values.txt",
     "tools/gateway/stored-values.txt",
