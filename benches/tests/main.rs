@@ -13,4 +13,6 @@ mod process_helpers;
 mod simulate;
 mod torture;
 
-use sequor_test_support::harness::main;
+fn main() -> std::process::ExitCode {
+    sequor_test_support::harness::main(&[])
+}

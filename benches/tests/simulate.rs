@@ -8,6 +8,9 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use sequor_test_support::wait_for;
 
+/// The profile with the shortest runs, for the tests that do not depend on the faults.
+const SHORT_PROFILE: &str = "transactions";
+
 fn simulate(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_sequor-lab")).arg("simulate").args(args).output().unwrap()
 }
@@ -33,7 +36,7 @@ fn seeds_run_on_two_threads_and_report_totals() {
 #[test]
 fn replay_prints_the_faults_and_is_deterministic() {
     let replay = || {
-        let text = stdout(&simulate(&["--replay", "4711"]));
+        let text = stdout(&simulate(&["--replay", "4711", "--profile", SHORT_PROFILE]));
         // Drop the last line, which contains the wall-clock time.
         let (same, _) = text.trim_end().rsplit_once('\n').unwrap();
         same.to_owned()
@@ -58,7 +61,7 @@ fn out_of_range_seeds_are_rejected() {
     }
 
     let first = (u64::MAX - 1).to_string();
-    stdout(&simulate(&["--start", &first, "--seeds", "1", "--threads", "2", "--profile", "quiet"]));
+    stdout(&simulate(&["--start", &first, "--seeds", "1", "--threads", "2", "--profile", SHORT_PROFILE]));
 }
 
 #[test]
@@ -86,7 +89,7 @@ fn cpu_ticks(running: &Child) -> u64 {
 #[test]
 fn sigterm_prints_the_results_so_far() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sequor-lab"));
-    command.args(["simulate", "--seeds", "1000", "--threads", "2", "-o", "json"]);
+    command.args(["simulate", "--seeds", "1000", "--threads", "2", "--profile", SHORT_PROFILE, "-o", "json"]);
     let running = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_for("the first seeds", || (cpu_ticks(&running) > 20).then_some(()));
     kill_process(Pid::from_child(&running), Signal::TERM).unwrap();

@@ -1,6 +1,6 @@
-//! Leases, locks and fences in the client library, against an in-process cluster.
+//! Leases, locks and fences in the client library, in virtual time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use sequor_client::{
@@ -12,9 +12,8 @@ use sequor_client::{
         SessionPurpose, Token,
     },
 };
-use tokio::time::timeout;
-
-use crate::harness::{connect, with_cluster};
+use sequor_sim::simulate;
+use tokio::time::{Instant, timeout};
 
 const TTL: Duration = Duration::from_secs(2);
 
@@ -42,7 +41,8 @@ fn rejection(error: KvError) -> Rejection {
 
 #[test]
 fn rejected_writes_leave_no_sessions_behind() {
-    with_cluster(1, |_cluster, client| async move {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let kv = client.kv();
         let unknown_lease = LeaseId(1_000_000);
         let sessions = async || {
@@ -64,14 +64,15 @@ fn rejected_writes_leave_no_sessions_behind() {
 
 #[test]
 fn client_renews_many_leases_and_notices_a_revoked_one() {
-    with_cluster(1, |cluster, client| async move {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let mut leases = Vec::new();
         for _ in 0..200 {
             leases.push(client.lease(TTL).await.unwrap());
         }
 
         let revoked = leases.swap_remove(7);
-        connect(&cluster).await.leases().revoke(revoked.id()).await.unwrap();
+        cluster.client().await.unwrap().leases().revoke(revoked.id()).await.unwrap();
         let started = Instant::now();
         revoked.lost().await;
         assert!(started.elapsed() < TTL, "the holder notices at the next renewal");
@@ -87,7 +88,8 @@ fn client_renews_many_leases_and_notices_a_revoked_one() {
 
 #[test]
 fn revoking_a_lease_deletes_its_keys_atomically() {
-    with_cluster(1, |_cluster, client| async move {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let kv = client.kv();
         let lease = client.lease(TTL).await.unwrap();
         for key in ["a", "b", "c"] {
@@ -126,11 +128,12 @@ fn revoking_a_lease_deletes_its_keys_atomically() {
 
 #[test]
 fn renewed_lease_survives_a_leader_change() {
-    with_cluster(3, |cluster, client| async move {
+    simulate(1, 3, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let lease = client.lease(TTL).await.unwrap();
         client.kv().transact(put_with_lease("a", lease.id())).await.unwrap();
-        let leader = cluster.ready().await.unwrap();
-        cluster.kill(leader).await.unwrap();
+        let leader = cluster.leader().await.unwrap();
+        cluster.kill(leader).unwrap();
         // Wait for more than twice the TTL.
         assert!(timeout(TTL * 5 / 2, lease.lost()).await.is_err(), "it is kept alive");
         assert!(client.kv().get("a").await.unwrap().is_some());
@@ -139,7 +142,8 @@ fn renewed_lease_survives_a_leader_change() {
 
 #[test]
 fn unrenewed_lease_expires_but_not_before_its_ttl() {
-    with_cluster(3, |_cluster, client| async move {
+    simulate(1, 3, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let kv = client.kv();
         let started = Instant::now();
         let ttl_ms = 700;
@@ -161,10 +165,11 @@ fn unrenewed_lease_expires_but_not_before_its_ttl() {
 
 #[test]
 fn waiters_acquire_a_lock_in_fifo_order() {
-    with_cluster(3, |cluster, client| async move {
+    simulate(1, 3, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let first = client.lock("l").value("first").acquire().await.unwrap();
-        let second = connect(&cluster).await;
-        let third = connect(&cluster).await;
+        let second = cluster.client().await.unwrap();
+        let third = cluster.client().await.unwrap();
         let error = second.lock("l").wait(Duration::ZERO).acquire().await.unwrap_err();
         assert!(matches!(&error, LockError::Held { holders } if holders[0].value == "first"), "{error}");
         assert_eq!(error.to_string(), "first holds it");
@@ -191,9 +196,10 @@ fn waiters_acquire_a_lock_in_fifo_order() {
 
 #[test]
 fn waiter_whose_lease_is_revoked_requeues() {
-    with_cluster(1, |cluster, client| async move {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let held = client.lock("a").acquire().await.unwrap();
-        let other = connect(&cluster).await;
+        let other = cluster.client().await.unwrap();
         let waiting = tokio::spawn(async move { other.lock("a").ttl(TTL).value("waits").acquire().await });
         let lease = loop {
             let mut entries = client.locks().entries("a").await.unwrap();
@@ -209,7 +215,8 @@ fn waiter_whose_lease_is_revoked_requeues() {
 
 #[test]
 fn semaphore_admits_as_many_holders_as_it_has_slots() {
-    with_cluster(1, |_cluster, client| async move {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let take = || client.lock("s").slots(2).wait(Duration::ZERO).acquire();
         let one = take().await.unwrap();
         let two = take().await.unwrap();
@@ -222,7 +229,8 @@ fn semaphore_admits_as_many_holders_as_it_has_slots() {
 
 #[test]
 fn acquire_with_a_different_slot_count_than_the_holders_is_rejected() {
-    with_cluster(1, |_cluster, client| async move {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let take = |slots| client.lock("m").slots(slots).wait(Duration::from_secs(1)).acquire();
         for (own, others) in [(1, [2, 300]), (2, [1, 3])] {
             let held = take(own).await.unwrap();
@@ -241,8 +249,9 @@ fn acquire_with_a_different_slot_count_than_the_holders_is_rejected() {
 
 #[test]
 fn delete_across_two_fences_needs_both_fencing_tokens() {
-    with_cluster(1, |cluster, client| async move {
-        let other = connect(&cluster).await;
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let other = cluster.client().await.unwrap();
         let _own = client.lock("a").fence(FenceScope::Prefix("a/".into())).acquire().await.unwrap();
         let scope = FenceScope::Prefix("b/".into());
         let foreign = other.lock("b").fence(scope.clone()).acquire().await.unwrap();
@@ -260,8 +269,9 @@ fn delete_across_two_fences_needs_both_fencing_tokens() {
 
 #[test]
 fn range_of_reserved_keys_is_outside_every_fence() {
-    with_cluster(1, |cluster, client| async move {
-        let other = connect(&cluster).await;
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let other = cluster.client().await.unwrap();
         for scope in [FenceScope::Log, FenceScope::Prefix("".into())] {
             let lock = client.lock(format!("{scope:?}"));
             let lock =
@@ -280,13 +290,14 @@ fn range_of_reserved_keys_is_outside_every_fence() {
 
 #[test]
 fn only_the_lock_holder_can_write_to_a_fenced_scope() {
-    with_cluster(1, |cluster, client| async move {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let prefix = FenceScope::Prefix("g/".into());
         let p = FenceScope::Producer("p".into());
         let q = FenceScope::Producer("q".into());
         let holder = client.lock("l").fence(prefix).fence(p.clone()).fence(q.clone());
         let holder = holder.acquire().await.unwrap();
-        let other = connect(&cluster).await;
+        let other = cluster.client().await.unwrap();
         let kv = client.kv();
         let others = other.kv();
         kv.put("g/a", "1").await.unwrap();
@@ -353,7 +364,8 @@ fn only_the_lock_holder_can_write_to_a_fenced_scope() {
 
 #[test]
 fn transaction_of_a_lost_lock_is_not_applied() {
-    with_cluster(1, |_cluster, client| async move {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let first = client.lock("l").acquire().await.unwrap();
         let stale = first.transaction().then(Op::put("a", "b"));
         client.leases().revoke(first.lease().id()).await.unwrap();
@@ -366,8 +378,9 @@ fn transaction_of_a_lost_lock_is_not_applied() {
 
 #[test]
 fn an_election_can_be_observed() {
-    with_cluster(3, |cluster, client| async move {
-        let mut observer = connect(&cluster).await.locks().watch_holder("e").await.unwrap();
+    simulate(1, 3, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let mut observer = cluster.client().await.unwrap().locks().watch_holder("e").await.unwrap();
         assert_eq!(observer.next().await.unwrap(), None);
         let mut last = Token(0);
         for name in ["a", "b"] {
@@ -384,9 +397,10 @@ fn an_election_can_be_observed() {
 
 #[test]
 fn ids_are_unique_and_reserved_ids_are_gapless() {
-    with_cluster(3, |cluster, client| async move {
+    simulate(1, 3, async |cluster| {
+        let client = cluster.client().await.unwrap();
         let takers = (0..4).map(|_| async {
-            let ids = connect(&cluster).await.ids("n");
+            let ids = cluster.client().await.unwrap().ids("n");
             let mut taken = Vec::new();
             for count in 1..=20 {
                 taken.extend(ids.take(count).await.unwrap());
@@ -394,9 +408,9 @@ fn ids_are_unique_and_reserved_ids_are_gapless() {
             taken
         });
         let kill = async {
-            let leader = cluster.ready().await.unwrap();
-            cluster.kill(leader).await.unwrap();
-            cluster.restart(leader).await.unwrap();
+            let leader = cluster.leader().await.unwrap();
+            cluster.kill(leader).unwrap();
+            cluster.restart(leader).unwrap();
         };
         let mut takers = takers.map(Box::pin).collect::<Vec<_>>();
         let [a, b, c, d] = &mut takers[..] else { unreachable!("there are four") };

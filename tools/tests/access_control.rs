@@ -192,7 +192,7 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
 
 #[test]
 fn client_with_topic_rules_reads_and_consumes_only_its_topic() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert!(
         sequor()
             .args(["certs", "add-client"])
@@ -219,7 +219,7 @@ fn client_with_topic_rules_reads_and_consumes_only_its_topic() {
 
 /// Starts a cluster with the client `bob`, which has these rules.
 fn cluster_with_bob(rules: &str) -> Cluster {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.run_ok(&["certs", "add-client", cluster.path("made").to_str().unwrap(), "bob"]);
     cluster.run_ok(&["access", "grant", "bob", rules]);
     cluster

@@ -25,7 +25,7 @@ fn json_lines(text: &[u8]) -> Vec<Value> {
 
 #[test]
 fn every_input_comes_back_byte_for_byte() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let inputs: [&[u8]; 8] = [
         b"",
         b"\n",
@@ -53,7 +53,7 @@ fn every_input_comes_back_byte_for_byte() {
 
 #[test]
 fn second_run_resumes_and_a_different_input_is_rejected() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let run = |producer: &str, input: &str| {
         append(
             &cluster,
@@ -92,7 +92,7 @@ fn second_run_resumes_and_a_different_input_is_rejected() {
 
 #[test]
 fn tail_starts_and_ends_at_the_requested_offsets() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let lines: String = (0..100).map(|number| format!("{number}\n")).collect();
     assert_eq!(append(&cluster, &["--producer", "p", "--batch", "7"], lines.as_bytes()).0, 0);
     let tail = |args: &[&str]| String::from_utf8(cluster.run_ok(&[&["tail"], args].concat())).unwrap();
@@ -131,7 +131,7 @@ fn tail_starts_and_ends_at_the_requested_offsets() {
 
 #[test]
 fn tail_filters_by_producer_and_key_prefix() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for (name, lines) in [("p", "a=1\nb=2\na=3\n"), ("q", "a=4\nb=5\n"), ("p", "a=1\nb=2\na=3\na=6\n")] {
         let appended = append(&cluster, &["--producer", name, "--key-separator", "="], lines.as_bytes());
         assert_eq!(appended.0, 0, "{}", appended.2);
@@ -156,7 +156,7 @@ fn tail_filters_by_producer_and_key_prefix() {
 
 #[test]
 fn tail_starts_at_a_timestamp() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert_eq!(append(&cluster, &["--producer", "p"], b"before\n").0, 0);
 
     // Wait for a timestamp that is later than the first record, and not later than the next ones.
@@ -177,7 +177,7 @@ fn tail_starts_at_a_timestamp() {
 
 #[test]
 fn tail_follow_prints_new_records() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let mut tail =
         cluster.command(&["tail", "-f", "--from", "0", "-n", "2"]).stdout(Stdio::piped()).spawn().unwrap();
@@ -191,7 +191,7 @@ fn tail_follow_prints_new_records() {
 
 #[test]
 fn records_of_several_inputs_stay_separate_without_trailing_newlines() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for input in [&br#"{"id":1}"#[..], br#"{"id":2}"#] {
         assert_eq!(append(&cluster, &[], input).0, 0);
     }
@@ -212,7 +212,7 @@ fn records_of_several_inputs_stay_separate_without_trailing_newlines() {
 
 #[test]
 fn closed_stdout_pipe_is_not_an_error() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let lines: String = (0..50_000).map(|number| format!("line {number}\n")).collect();
     assert_eq!(append(&cluster, &["--producer", "p", "--batch", "1000"], lines.as_bytes()).0, 0);
 
@@ -232,7 +232,7 @@ fn closed_stdout_pipe_is_not_an_error() {
 
 #[test]
 fn idle_tail_exits_when_its_stdout_is_closed() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert_eq!(append(&cluster, &["--producer", "p"], b"first\n").0, 0);
     let mut tail = KillOnDrop(
         cluster.command(&["tail", "-f"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap(),
@@ -260,7 +260,7 @@ impl Drop for KillOnDrop {
 
 #[test]
 fn append_writes_all_lines_even_if_its_stdout_is_closed() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let mut child = cluster
         .command(&["append", "--producer", "p", "--batch", "1", "-o", "json"])
@@ -282,7 +282,7 @@ fn append_writes_all_lines_even_if_its_stdout_is_closed() {
 
 #[test]
 fn opening_a_producer_fences_the_previous_writer() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let input = Input::new(b"a\nb\nc\nd\n".to_vec());
     let mut first = AppendProcess::start(&cluster, "p", 1, &input);
     first.feed(2);

@@ -33,7 +33,7 @@ fn tail_json(cluster: &Cluster) -> Vec<Value> {
 
 #[test]
 fn input_round_trips_byte_for_byte_in_every_framing() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let big = [b'x'; 300_000];
     let binary = encode_length_prefixed(&[
         b"",
@@ -79,7 +79,7 @@ fn input_round_trips_byte_for_byte_in_every_framing() {
 
 #[test]
 fn rerun_with_a_different_key_is_rejected() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let args = ["--producer", "p", "--key-separator", ":"];
     assert_eq!(append(&cluster, &args, b"a:1\n:2\n3\n").0, 0);
     let expected: Vec<_> =
@@ -100,7 +100,7 @@ fn rerun_with_a_different_key_is_rejected() {
 
 #[test]
 fn truncated_binary_input_is_appended_up_to_the_last_complete_record() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let whole = encode_length_prefixed(&[b"one", b"two two", b"three"]);
     let args = ["--producer", "p", "--length-prefixed", "--batch", "1"];
     for (cut, message) in [
@@ -128,7 +128,7 @@ fn truncated_binary_input_is_appended_up_to_the_last_complete_record() {
 
 #[test]
 fn verify_detects_changes_older_than_the_newest_batches() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let input = |lines: u64| (0..lines).map(|number| format!("line {number}\n")).collect::<String>();
     let args = ["--producer", "p", "--batch", "1"];
     for lines in [20, 60] {
@@ -163,7 +163,7 @@ fn verify_detects_changes_older_than_the_newest_batches() {
 
 #[test]
 fn continue_appends_after_the_producers_last_record() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for (input, expected) in [
         (&b"a\nb\n"[..], "0 records were already there; appended 2 "),
         (b"c\n", "2 records were already there; appended 1 "),
@@ -187,7 +187,7 @@ fn continue_appends_after_the_producers_last_record() {
 /// succeeded.
 #[test]
 fn fenced_run_does_not_report_success_for_another_runs_record() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let args = ["append", "--producer", "beat", "--continue"];
     let mut first = cluster.command(&args);
     let mut first = first.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
@@ -280,7 +280,7 @@ fn conflicting_flags_exit_with_code_2() {
 
 #[test]
 fn each_run_without_a_producer_uses_its_own_session() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for _ in 0..2 {
         let (code, printed, stderr) = append(&cluster, &["-o", "json"], b"a\nb\n");
         assert_eq!(code, 0, "{stderr}");
@@ -336,7 +336,7 @@ fn every_acks_mode_writes_all_records() {
 
 #[test]
 fn compressed_batches_round_trip_and_match_an_uncompressed_rerun() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let input: Vec<u8> =
         (0..5_000).flat_map(|at| format!("the same again and again {}\n", at % 7).into_bytes()).collect();
     let (code, _, stderr) =
@@ -359,7 +359,7 @@ fn compressed_batches_round_trip_and_match_an_uncompressed_rerun() {
 
 #[test]
 fn tail_finds_the_newest_records_of_a_producer_anywhere_in_the_log() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let mine = |lines: &[u8]| append(&cluster, &["--producer", "mine", "--key-separator", "="], lines);
     let others: Vec<u8> = (0..12_000).flat_map(|at| format!("{at}\n").into_bytes()).collect();
     assert_eq!(mine(b"a=1\nb=2\na=3\n").0, 0);
@@ -380,7 +380,7 @@ fn tail_finds_the_newest_records_of_a_producer_anywhere_in_the_log() {
 
 #[test]
 fn trailing_newline_in_the_producer_variable_is_ignored() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let input = cluster.path("input");
     std::fs::write(&input, "once\n").unwrap();
     for name in ["import", "import\r\n"] {
@@ -393,7 +393,7 @@ fn trailing_newline_in_the_producer_variable_is_ignored() {
 
 #[test]
 fn partial_last_line_is_rejected_from_a_pipe_and_accepted_from_a_file() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let run = |args: &[&str], input: &str| {
         let (code, _, stderr) = append(&cluster, args, input.as_bytes());
         (code, stderr)
@@ -436,7 +436,7 @@ fn partial_last_line_is_rejected_from_a_pipe_and_accepted_from_a_file() {
 
 #[test]
 fn missing_appends_late_lines_exactly_once() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let plain = ["--producer", "o"];
     let missing = ["--producer", "o", "--missing"];
     assert_eq!(append(&cluster, &plain, b"1\n3\n5\n").0, 0);

@@ -78,7 +78,7 @@ fn read_log(cluster: &Cluster) -> String {
 
 #[test]
 fn interrupted_append_writes_what_it_read_and_reports_its_progress() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let signals =
         [(Signal::INT, 130, "SIGINT"), (Signal::TERM, 143, "SIGTERM"), (Signal::HUP, 129, "SIGHUP")];
     let mut all = String::new();
@@ -109,7 +109,7 @@ fn interrupted_append_writes_what_it_read_and_reports_its_progress() {
 
 #[test]
 fn interrupted_append_warns_if_rerunning_it_would_duplicate_records() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let mut rest =
         RunningAppend::start(cluster.command(&["append", "-o", "json", "--producer", "p", "--continue"]));
     let mut session = RunningAppend::start(cluster.command(&["append", "-o", "json"]));
@@ -151,7 +151,7 @@ fn first_signal_waits_for_batches_in_flight_and_the_second_exits_at_once() {
 
 #[test]
 fn signals_ignored_by_the_parent_stay_ignored() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let plain = cluster.command(&["append", "-o", "json", "--producer", "p"]);
     let mut ignoring = Command::new("sh");
     ignoring

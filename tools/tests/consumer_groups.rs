@@ -14,6 +14,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use sequor_client::{Client, Config, Record, protocol::Offset};
+use sequor_test_support::python;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, env_number_or, wait_for};
@@ -47,8 +48,9 @@ for line in sys.stdin:
     print(json.dumps({'ack': record['offset'], 'results': [value + '>' + sys.argv[1]]}), flush=True)
 ";
 
-const DOUBLE_RUN: [&str; 11] =
-    ["consumer", "run", "double", "--producer", "numbers", "--ttl", "1s", "--", "python3", "-c", DOUBLE];
+fn double_run() -> [&'static str; 11] {
+    ["consumer", "run", "double", "--producer", "numbers", "--ttl", "1s", "--", python(), "-c", DOUBLE]
+}
 
 /// The `tail` flags that select the results of the group `double`.
 const DOUBLED: [&str; 2] = ["--producer", "consumer/double"];
@@ -60,7 +62,7 @@ fn start_member(cluster: &Cluster, args: &[&str]) -> Child {
 
 /// Runs a group with the handler `HANDLER` in the cluster's directory. Returns its exit code and stderr.
 fn run_handler(cluster: &Cluster, group: &str, flags: &[&str]) -> (i32, String) {
-    let command = ["--until-end", "--", "python3", "-c", HANDLER, group];
+    let command = ["--until-end", "--", python(), "-c", HANDLER, group];
     let mut command = cluster.command(&[&["consumer", "run", group], flags, &command].concat());
     let output = command.current_dir(cluster.path("")).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
@@ -90,11 +92,13 @@ fn committed_offset(cluster: &Cluster) -> u64 {
 
 /// Waits until `count` records are processed. Restarts the runner if it exits, as a supervisor would.
 fn wait_until_processed(cluster: &Cluster, runner: &mut Child, args: &[&str], count: u64) {
+    let mut poller = cluster.poller();
     wait_for("some records to be processed", || {
         if runner.try_wait().unwrap().is_some() {
             *runner = start_member(cluster, args);
         }
-        (committed_offset(cluster) >= count).then_some(())
+        let groups = poller.poll(|client| async move { client.groups().list().await.ok() })?;
+        (groups.first()?.position.0 >= count).then_some(())
     });
 }
 
@@ -113,23 +117,23 @@ fn handler_pid(runner: &Child) -> Option<Pid> {
 fn group_processes_each_record_once_whichever_process_is_killed() {
     let records = env_number_or("SEQUOR_TEST_RECORDS", 2000);
     let kills = env_number_or("SEQUOR_TEST_KILLS", 6);
-    let mut cluster = Cluster::start_with_python();
+    let mut cluster = Cluster::start();
     let input = cluster.path("numbers");
     fs::write(&input, (0..records).map(|number| format!("{number}\n")).collect::<String>()).unwrap();
     cluster.run_ok(&["append", "--producer", "numbers", input.to_str().unwrap()]);
 
-    let mut runner = start_member(&cluster, &DOUBLE_RUN);
+    let mut runner = start_member(&cluster, &double_run());
     for kill in 0..kills {
         // The log also contains the results, so the group's offset may be ahead of its number of processed records.
         let enough = records * (kill + 1) / (kills + 1);
-        wait_until_processed(&cluster, &mut runner, &DOUBLE_RUN, enough);
+        wait_until_processed(&cluster, &mut runner, &double_run(), enough);
 
         match kill % 3 {
             0 => runner.kill().unwrap(),
             1 => {
                 let leader = cluster.wait_for_leader();
                 cluster.kill(leader);
-                wait_until_processed(&cluster, &mut runner, &DOUBLE_RUN, enough);
+                wait_until_processed(&cluster, &mut runner, &double_run(), enough);
                 cluster.launch(leader);
                 continue;
             }
@@ -141,10 +145,10 @@ fn group_processes_each_record_once_whichever_process_is_killed() {
         }
 
         runner.wait().unwrap();
-        runner = start_member(&cluster, &DOUBLE_RUN);
+        runner = start_member(&cluster, &double_run());
     }
 
-    wait_until_processed(&cluster, &mut runner, &DOUBLE_RUN, records);
+    wait_until_processed(&cluster, &mut runner, &double_run(), records);
     let log = String::from_utf8(cluster.run_ok(&["tail", "--from", "start", "-o", "json"])).unwrap();
     let log = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let results = log.filter(|record| record["producer"] == "consumer/double");
@@ -164,7 +168,7 @@ fn group_processes_each_record_once_whichever_process_is_killed() {
 
 #[test]
 fn frozen_member_rejoins_its_group() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     let append = |numbers: &str| {
         let input = cluster.path("numbers");
         fs::write(&input, numbers).unwrap();
@@ -176,11 +180,11 @@ fn frozen_member_rejoins_its_group() {
         assert_eq!(record_values(&cluster, &DOUBLED), expected);
     };
     append("1\n");
-    let mut frozen = start_member(&cluster, &DOUBLE_RUN);
+    let mut frozen = start_member(&cluster, &double_run());
     doubled(&["2"]);
     kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();
 
-    let mut other = start_member(&cluster, &DOUBLE_RUN);
+    let mut other = start_member(&cluster, &double_run());
     append("2\n");
     doubled(&["2", "4"]);
     kill_process(Pid::from_child(&frozen), Signal::CONT).unwrap();
@@ -195,7 +199,7 @@ fn frozen_member_rejoins_its_group() {
 
 #[test]
 fn member_exits_on_sigterm_while_the_cluster_is_down() {
-    let mut cluster = Cluster::start_with_python();
+    let mut cluster = Cluster::start();
     let stderr = cluster.path("said");
     let input = cluster.path("numbers");
     fs::write(&input, "1\n").unwrap();
@@ -203,7 +207,7 @@ fn member_exits_on_sigterm_while_the_cluster_is_down() {
 
     // The member queries the cluster every second. With the longer TTL, it is already waiting for a response when it
     // loses its lock.
-    let run = DOUBLE_RUN.map(|arg| if arg == "1s" { "4s" } else { arg });
+    let run = double_run().map(|arg| if arg == "1s" { "4s" } else { arg });
     let mut member = cluster.command(&[&["--request-timeout", "10min"], &run[..]].concat());
     let mut member = member.stdout(Stdio::null()).stderr(fs::File::create(&stderr).unwrap()).spawn().unwrap();
     wait_for("the result", || (record_values(&cluster, &DOUBLED) == ["2"]).then_some(()));
@@ -217,7 +221,7 @@ fn member_exits_on_sigterm_while_the_cluster_is_down() {
 
 #[test]
 fn read_only_command_runs_in_the_requested_delivery_mode() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let input = cluster.path("numbers");
     fs::write(&input, "1\n2\n3\n").unwrap();
     cluster.run_ok(&["append", input.to_str().unwrap()]);
@@ -242,11 +246,11 @@ fn read_only_command_runs_in_the_requested_delivery_mode() {
 
 #[test]
 fn group_advances_past_filtered_records_and_reports_trimmed_ones() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     let input = cluster.path("keyed");
     fs::write(&input, "a\t1\nb\t2\nb\t3\nb\t4\n").unwrap();
     cluster.run_ok(&["append", "--key-separator", "\t", "--producer", "p", input.to_str().unwrap()]);
-    let args = ["consumer", "run", "g", "--key", "a", "--until-end", "--", "python3", "-c", DOUBLE];
+    let args = ["consumer", "run", "g", "--key", "a", "--until-end", "--", python(), "-c", DOUBLE];
     cluster.run_ok(&args);
     let position = committed_offset(&cluster);
     assert!(position >= 4, "the group should have skipped the last three records, but is at {position}");
@@ -272,7 +276,7 @@ fn group_advances_past_filtered_records_and_reports_trimmed_ones() {
 
 #[test]
 async fn library_consumer_recovers_its_state_and_dead_letters() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     fs::write(cluster.path("orders"), "a\nb\nc\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
 
@@ -317,7 +321,7 @@ async fn library_consumer_recovers_its_state_and_dead_letters() {
 
 #[test]
 fn trimming_other_producers_records_does_not_stop_a_filtered_group() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     let append = |producer: &str, count: u64| {
         let input = cluster.path(producer);
         fs::write(&input, (0..count).map(|number| format!("{number}\n")).collect::<String>()).unwrap();
@@ -354,7 +358,7 @@ fn trimming_other_producers_records_does_not_stop_a_filtered_group() {
 
 #[test]
 fn results_still_being_read_are_not_deleted_and_harmless_trims_stop_no_group() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     fs::write(cluster.path("orders"), "1\n2\n").unwrap();
     fs::write(cluster.path("keyed"), "eu/1\ta\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
@@ -402,8 +406,8 @@ fn invoice_numbers_are_gapless_whichever_process_is_killed() {
     let kills = env_number_or("SEQUOR_TEST_KILLS", 6);
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/examples/invoices.py");
     let run = ["consumer", "run", "invoices", "--producer", "orders", "--ttl", "3s", "--state", "1", "--"];
-    let run = [&run[..], &["python3", program]].concat();
-    let cluster = Cluster::start_with_python();
+    let run = [&run[..], &[python(), program]].concat();
+    let cluster = Cluster::start_single();
     let input = cluster.path("orders");
 
     let mut runner = start_member(&cluster, &run);
@@ -455,7 +459,7 @@ fn invoice_numbers_are_gapless_whichever_process_is_killed() {
 
 #[test]
 fn groups_that_consume_each_others_results_terminate() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     fs::write(cluster.path("hello"), "hello\n").unwrap();
     cluster.run_ok(&["append", cluster.path("hello").to_str().unwrap()]);
 
@@ -486,7 +490,7 @@ fn groups_that_consume_each_others_results_terminate() {
 
 #[test]
 fn failing_record_is_dead_lettered_and_can_be_retried() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     fs::write(cluster.path("orders"), "1\nunlucky\n2\nbad\n3\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let dead_letters =
@@ -527,11 +531,11 @@ fn failing_record_is_dead_lettered_and_can_be_retried() {
 
 #[test]
 fn failures_are_counted_across_members_and_only_if_the_record_causes_them() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     fs::write(cluster.path("orders"), "bad\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let run = ["consumer", "run", "g", "--producer", "orders", "--max-attempts", "100"];
-    let run = [&run[..], &["--", "python3", "-c", HANDLER, "g"]].concat();
+    let run = [&run[..], &["--", python(), "-c", HANDLER, "g"]].concat();
     let mut first =
         cluster.command(&run).current_dir(cluster.path("")).stderr(Stdio::null()).spawn().unwrap();
     let failures = || run_json(&cluster, &["consumer", "list"]).first()?["failures"].as_u64();
@@ -558,11 +562,11 @@ fn failures_are_counted_across_members_and_only_if_the_record_causes_them() {
 
 #[test]
 fn failing_member_reports_the_cause_and_how_to_continue() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     fs::write(cluster.path("orders"), "0\n1\n2\n").unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
 
-    let python = |program: &str| format!("import sys, json, os, time\nfor line in sys.stdin:\n  {program}");
+    let script = |program: &str| format!("import sys, json, os, time\nfor line in sys.stdin:\n  {program}");
     let large =
         "print(json.dumps({'ack': json.loads(line)['offset'], 'results': ['x' * 600000] * 2}), flush=True)";
     let unordered = "(line[10] == '2') and print('{\"ack\":2}\\n{\"ack\":0}', flush=True)";
@@ -579,7 +583,7 @@ fn failing_member_reports_the_cause_and_how_to_continue() {
         (&[], "print('{\"ack\":0,\"state\":1}', flush=True)", 1, &["--state INITIAL"]),
         (&[], unordered, 1, &["offset 0 after offset 2", "is at offset 3", "seek g 0 --yes` rewinds it"]),
     ] {
-        let command = ["--until-end", "--", "python3", "-c", &python(program)];
+        let command = ["--until-end", "--", python(), "-c", &script(program)];
         let output = cluster.run(&[&["consumer", "run", "g"], flags, &command].concat());
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(code), "{stderr}");
@@ -589,7 +593,7 @@ fn failing_member_reports_the_cause_and_how_to_continue() {
 
 #[test]
 fn group_skips_or_repeats_records_only_on_explicit_request() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     for producer in ["a", "b"] {
         fs::write(cluster.path(producer), format!("{producer}1\n{producer}2\n")).unwrap();
         cluster.run_ok(&["append", "--producer", producer, cluster.path(producer).to_str().unwrap()]);
@@ -663,7 +667,7 @@ fn findings(cluster: &Cluster, flags: &[&str]) -> Vec<String> {
 
 #[test]
 async fn only_a_group_that_missed_records_stops_and_it_resumes_without_duplicates() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     let groups = [
         ("parted", &["--producer", "daily", "--partitions", "2"][..]),
         ("keyed", &["--key", "eu"]),
@@ -709,7 +713,7 @@ async fn only_a_group_that_missed_records_stops_and_it_resumes_without_duplicate
 
 #[test]
 fn check_reports_a_stalled_group_and_lag_counts_only_its_records() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     let noise = || append(&cluster, "b", &"k\tnoise\n".repeat(100));
     noise();
     append(&cluster, "a", &"k\torder\n".repeat(10));
@@ -736,7 +740,7 @@ fn check_reports_a_stalled_group_and_lag_counts_only_its_records() {
 
 #[test]
 fn largest_record_can_be_dead_lettered_and_survives_a_trim() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     let input = cluster.path("large");
     let value = format!("bad{}", "x".repeat(982_909));
     fs::write(&input, format!("{value}\n")).unwrap();
@@ -744,7 +748,7 @@ fn largest_record_can_be_dead_lettered_and_survives_a_trim() {
 
     let run = |program: &str| {
         let flags =
-            ["--producer", "large", "--until-end", "--max-attempts", "1", "--", "python3", "-c", program];
+            ["--producer", "large", "--until-end", "--max-attempts", "1", "--", python(), "-c", program];
         cluster.run(&[&["consumer", "run", "g"], &flags[..]].concat())
     };
     let stderr = String::from_utf8(run("import sys; sys.exit(bool(sys.stdin.readline()))").stderr).unwrap();
@@ -794,7 +798,7 @@ async fn filtered_tail_overtaken_by_a_trim_fails_only_if_it_missed_a_record() {
 
 #[test]
 fn members_share_partitions_and_rebalance() {
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     let orders: Vec<_> = (0..300).map(|number| format!("order {number:03}")).collect();
     let lines =
         orders.iter().enumerate().map(|(number, order)| format!("customer {}\t{order}\n", number % 20));
@@ -805,7 +809,7 @@ fn members_share_partitions_and_rebalance() {
     let run = |partitions: &'static str, command: &str| {
         let flags = ["--producer", "orders", "--ttl", "1s", "--prefetch", "2", "--until-end"];
         let partitions = ["--partitions", partitions].into_iter().filter(|_| !partitions.is_empty());
-        let command = ["--", "python3", "-c", command, "bill"].into_iter();
+        let command = ["--", python(), "-c", command, "bill"].into_iter();
         let args: Vec<_> =
             ["consumer", "run", "bill"].into_iter().chain(flags).chain(partitions).chain(command).collect();
         let mut member = cluster.command(&args);

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use sequor_test_support::{combined_output, require_program, run_and_assert_success};
+use sequor_test_support::{combined_output, python, require_program, run_and_assert_success};
 
 use crate::cluster::Cluster;
 
@@ -15,7 +15,7 @@ fn documented_script() -> &'static str {
 #[test]
 fn documented_script_stores_redelivered_records_once_and_rejects_another_cluster() {
     let sqlite = require_program("sqlite3");
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     let query =
         |sql: &str| run_and_assert_success(Command::new(&sqlite).arg(cluster.path("copy.db")).arg(sql));
     // Each new group delivers the topic from its start, as if all acknowledgements were lost.
@@ -25,7 +25,7 @@ fn documented_script_stores_redelivered_records_once_and_rejects_another_cluster
         assert_eq!(code, 0, "{stderr}");
 
         let mut copy = cluster.command(&["consumer", "run", name, "--topic", "orders", "--until-end"]);
-        copy.args(["--", "python3", "-c", documented_script()]);
+        copy.args(["--", python(), "-c", documented_script()]);
         copy.current_dir(cluster.path("")).output().unwrap()
     };
 

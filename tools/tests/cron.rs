@@ -90,7 +90,7 @@ fn each_scheduled_run_executes_at_most_once_despite_killed_workers() {
 
 #[test]
 fn a_schedule_is_added_listed_paused_and_removed() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let text = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     let add = [
         "cron",
@@ -124,7 +124,7 @@ fn a_schedule_is_added_listed_paused_and_removed() {
 
 #[test]
 fn run_that_no_worker_may_execute_expires_with_the_reason() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let allowed = cluster.path("allowed");
     fs::write(&allowed, "/bin/true\n").unwrap();
@@ -195,7 +195,7 @@ pub(crate) fn metrics(log: &Path) -> String {
 
 #[test]
 fn failing_command_shows_in_list_history_check_log_and_metrics() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let text = |args: &[&str]| String::from_utf8(cluster.run(args).stdout).unwrap();
     add_due_schedule(
@@ -253,7 +253,7 @@ fn failing_command_shows_in_list_history_check_log_and_metrics() {
 
 #[test]
 fn command_ends_on_timeout_on_cancel_and_with_its_worker() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let text = |args: &[&str]| String::from_utf8(cluster.run(args).stdout).unwrap();
     let history = |name: &str, words: &str| {
@@ -295,7 +295,7 @@ fn command_ends_on_timeout_on_cancel_and_with_its_worker() {
 
 #[test]
 fn missing_worker_or_flags_produce_helpful_messages() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let added = cluster.run(&["cron", "add", "report", "0 0 1 1 *", "--", "true"]);
     let stderr = String::from_utf8_lossy(&added.stderr);
@@ -316,7 +316,7 @@ fn missing_worker_or_flags_produce_helpful_messages() {
 
 #[test]
 fn failed_run_is_checked_retried_and_resolved_like_any_task() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let text = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     let history = |name: &str, words: &str| {
@@ -352,7 +352,7 @@ fn failed_run_is_checked_retried_and_resolved_like_any_task() {
 fn undecodable_schedule_is_reported_while_the_others_run() {
     const KEY: &str = r"\x00cron\x00definition\x00bill\x00";
 
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     for name in ["bill", "report"] {
         add_due_schedule(&cluster, name, &["true"], default_schedule());
@@ -384,7 +384,7 @@ fn undecodable_schedule_is_reported_while_the_others_run() {
 
 #[test]
 fn rule_of_one_schedule_is_enough_to_manage_it() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert!(
         sequor()
             .args(["certs", "add-client"])
@@ -421,7 +421,7 @@ fn rule_of_one_schedule_is_enough_to_manage_it() {
 
 #[test]
 fn pause_ends_the_retries_of_a_run() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let retried = schedule_with(|schedule| {
         schedule.retry.retry_on = "75".parse().ok();

@@ -47,7 +47,7 @@ fn stdout_of(cluster: &Cluster, args: &[&str]) -> String {
 
 #[test]
 fn extension_has_its_own_keys_acl_rule_and_health_report() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let (runtime, client) = connect(&cluster, "example.billing eu");
     let write = |ops: Vec<Op>| {
         runtime.block_on(client.kv().transact(ops.into_iter().fold(Transaction::new(), Transaction::then)))
@@ -82,7 +82,7 @@ fn extension_has_its_own_keys_acl_rule_and_health_report() {
 
 #[test]
 fn key_quota_counts_all_kinds_of_an_extension() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let (runtime, client) = connect(&cluster, "example.billing *");
     let put = |kind: KeyKind, name| runtime.block_on(client.kv().put(kind.key(name), vec![0; 400]));
     let exceeds_quota =
@@ -103,7 +103,7 @@ fn key_quota_counts_all_kinds_of_an_extension() {
 
 #[test]
 fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let transact = |ops: Vec<_>| {
         let transaction = json!({ "when": [], "then": ops, "else": [] }).to_string();
         let (code, _, stderr) = cluster.run_with_input(&["kv", "txn"], transaction.as_bytes());
@@ -143,7 +143,7 @@ fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
 
 #[test]
 fn unknown_rule_is_reported_and_does_not_prevent_a_revocation() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let (runtime, client) = connect(&cluster, "admin, read log");
     runtime
         .block_on(client.kv().put(stored::kinds::ACL_RULE.key_with_suffix("billing", "read future"), ""))

@@ -8,6 +8,7 @@ use std::{
     fs,
     path::PathBuf,
     process::{Command, Stdio},
+    sync::OnceLock,
 };
 
 use sequor_test_support::find_program;
@@ -44,6 +45,11 @@ fn listed_subcommands(help: &str) -> Vec<&str> {
 
 /// Returns every command with its help text, starting with the top level.
 fn all_help_texts() -> Vec<(Vec<String>, String)> {
+    static TEXTS: OnceLock<Vec<(Vec<String>, String)>> = OnceLock::new();
+    TEXTS.get_or_init(read_help_texts).clone()
+}
+
+fn read_help_texts() -> Vec<(Vec<String>, String)> {
     let mut all: Vec<(Vec<String>, String)> = vec![(Vec::new(), run_for_output(&["--help"]))];
     let mut next = 0;
     while next < all.len() {

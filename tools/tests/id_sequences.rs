@@ -16,7 +16,7 @@ fn ids_fails(cluster: &Cluster, command: &str, code: i32, expected: &str) {
 
 #[test]
 fn ids_are_allocated_reserved_and_confirmed() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert_eq!(ids(&cluster, "allocate n"), "1");
     assert_eq!(ids(&cluster, "allocate n --range 10"), "2 11");
     assert_eq!(ids(&cluster, "allocate n --range 1"), "12 12", "`seq 12` would print twelve IDs");

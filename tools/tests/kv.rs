@@ -28,7 +28,7 @@ fn run_ok(cluster: &Cluster, args: &[&str]) -> String {
 
 #[test]
 fn a_value_is_put_and_read_byte_for_byte() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     run_ok(&cluster, &["put", "a", "1"]);
     assert_eq!(run_ok(&cluster, &["get", "a"]), "1\n");
     assert_eq!(run_kv_with_input(&cluster, &["put", "b", "-"], b"two\nlines\n").0, 0);
@@ -59,7 +59,7 @@ fn a_value_is_put_and_read_byte_for_byte() {
 
 #[test]
 fn prefix_selects_keys_as_in_etcdctl() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for (key, value) in [("a/1", "x"), ("a/2", "y"), ("b", "z")] {
         run_ok(&cluster, &["put", key, value]);
     }
@@ -85,7 +85,7 @@ fn prefix_selects_keys_as_in_etcdctl() {
 
 #[test]
 fn failed_compare_exits_with_code_3() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     run_ok(&cluster, &["create", "lock", "me"]);
     let (code, _, stderr) = run_kv(&cluster, &["create", "lock", "you"]);
     assert!(code == 3 && stderr.contains("lock has \"me\" since revision 2"), "{stderr}");
@@ -111,7 +111,7 @@ fn failed_compare_exits_with_code_3() {
 
 #[test]
 fn empty_prefix_from_an_unset_variable_deletes_nothing() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     run_ok(&cluster, &["put", "a", "1"]);
     let (code, _, stderr) = run_kv(&cluster, &["del", "--prefix", ""]);
     assert!(code == 2 && stderr.contains("--yes"), "{code}: {stderr}");
@@ -124,7 +124,7 @@ fn empty_prefix_from_an_unset_variable_deletes_nothing() {
 
 #[test]
 fn empty_key_is_rejected_and_a_watch_reports_waiting_for_a_future_revision() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for wrong in [&["del", ""][..], &["put", "", "1"], &["get", ""], &["watch", ""]] {
         let (code, _, stderr) = run_kv(&cluster, wrong);
         assert!(code == 2 && stderr.contains("Is a shell variable unset?"), "{wrong:?}: {code} {stderr}");
@@ -150,7 +150,7 @@ fn empty_key_is_rejected_and_a_watch_reports_waiting_for_a_future_revision() {
 
 #[test]
 fn long_input_and_output_are_not_truncated() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let comment = "#".repeat(1 << 20);
     let transfer = format!("then\n put from 1\n {comment}\n put to 2\n");
     assert_eq!(run_kv_with_input(&cluster, &["txn"], transfer.as_bytes()).0, 0);
@@ -185,7 +185,7 @@ fn watch_prints_each_change_despite_a_leader_kill() {
 
 #[test]
 fn append_with_expect_end_succeeds_only_at_that_end_offset() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let append = |end| cluster.run_with_input(&["append", "--expect-end", end], b"a\nb\n");
     assert_eq!(append("0").0, 0);
     let (code, _, stderr) = append("0");
@@ -196,7 +196,7 @@ fn append_with_expect_end_succeeds_only_at_that_end_offset() {
 
 #[test]
 fn unwritable_stdout_does_not_hide_that_the_write_was_applied() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let full = fs::File::create("/dev/full").unwrap();
     let output = cluster.command(&["kv", "create", "deployed", "42"]).stdout(full).output().unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();

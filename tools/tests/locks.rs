@@ -42,7 +42,7 @@ fn read_line(from: &mut impl std::io::BufRead) -> String {
 /// The script is the leader of a session without a terminal, as under cron or systemd.
 #[test]
 fn command_exit_does_not_send_sighup_to_a_stopped_process_of_the_same_script() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let script = r#"sleep 60 & kill -STOP $!; "$0" lock l -- sleep 0.3; kill -KILL $!; wait $!; echo $?"#;
     let mut session = Command::new("setsid");
     session
@@ -206,7 +206,7 @@ fn command_that_exits_after_its_lock_was_lost_is_not_a_success() {
 
 #[test]
 fn lock_is_released_when_the_last_process_of_its_command_has_exited() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let script = "exec 3<&0; (read line <&3; sleep 0.1) & echo started; exit 7";
     for (option, is_free) in [(None, false), (Some("--leave-running"), true)] {
         let args: Vec<_> =
@@ -233,7 +233,7 @@ fn lock_is_released_when_the_last_process_of_its_command_has_exited() {
 
 #[test]
 fn all_descendants_of_a_command_exit_before_the_next_holder_gets_the_lock() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for (at, killed) in ["sequor lock", "its watchdog", "its lease", "its command"].into_iter().enumerate() {
         // The sleep duration identifies these processes on the machine.
         let long = format!("{}.{at}", 1_000_000 + std::process::id());
@@ -341,7 +341,7 @@ fn observer_sees_the_elected_leader() {
 
 #[test]
 fn keys_are_deleted_with_their_lease() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let lease = run_ok(&cluster, &["lease", "grant", "1min"]);
     run_ok(&cluster, &["kv", "put", "a", "1", "--lease", &lease]);
     run_ok(&cluster, &["kv", "put", "b", "2", "--ttl", "600ms"]);
@@ -418,7 +418,7 @@ fn invalid_usage_is_rejected_before_connecting() {
 
 #[test]
 fn invalid_lock_options_and_reserved_names_are_usage_errors() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert_eq!(run(&cluster, &["lock", "l", "--slots", "0", "--", "true"]).0, 2);
     assert_eq!(run(&cluster, &["lock", "l", "--slots", "2", "--fence", "a/", "--", "true"]).0, 2);
     assert_eq!(run(&cluster, &["lock", "l", "--fence", "keys:", "--", "true"]).0, 0, "`keys:` is explicit");
@@ -438,7 +438,7 @@ fn invalid_lock_options_and_reserved_names_are_usage_errors() {
 
 #[test]
 fn unused_leases_are_identified_and_revoked_in_bulk() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let lease = || run_ok(&cluster, &["lease", "grant", "1h"]);
     let used = lease();
     let unused = [lease(), lease()];

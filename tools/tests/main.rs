@@ -55,7 +55,34 @@ mod trim;
 mod wal;
 mod zombie_lock_holders;
 
-use sequor_test_support::harness::main;
+/// The modules that only `-- --include-ignored` runs: the commands for previews, locks and administration.
+const SECOND_TIER: &[&str] = &[
+    "access_control",
+    "certificates",
+    "cron",
+    "deployment",
+    "extension",
+    "gateway",
+    "job_crashes",
+    "locks",
+    "monitoring",
+    "multi_step_jobs",
+    "once_behaviours",
+    "reboot_lock",
+    "restored_clusters",
+    "rotate",
+    "run_once",
+    "stalled_stdout",
+    "supervisor",
+    "systemd_service",
+    "top",
+    "transactions",
+    "zombie_lock_holders",
+];
+
+fn main() -> std::process::ExitCode {
+    sequor_test_support::harness::main(SECOND_TIER)
+}
 
 /// Tokio's attribute expands to the built-in one, whose tests this harness would silently omit.
 #[test]

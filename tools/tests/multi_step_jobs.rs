@@ -31,7 +31,7 @@ backoff = "10ms"
 
 #[test]
 fn job_resumes_where_its_runner_was_killed() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let dir = cluster.path("job");
     fs::create_dir(&dir).unwrap();
@@ -105,7 +105,7 @@ fn job_resumes_where_its_runner_was_killed() {
 
 #[test]
 fn interrupted_step_waits_for_an_operator_to_resolve_it() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let file = cluster.path("job.toml");
     let started = cluster.path("begun");
@@ -168,7 +168,7 @@ impl<'a> Job<'a> {
 
 #[test]
 fn step_gets_the_whole_result_of_its_dependency_or_does_not_start() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let job = Job::new(&cluster);
     let bill = |list| job.write(&[("list", list, "retry_on = 'any'"), ("bill", BILL, "needs = ['list']")]);
     const BILL: &str = "wc -c < $SEQUOR_RESULT_LIST >> billed; ls $SEQUOR_RESULT_LIST > place; \
@@ -230,7 +230,7 @@ fn step_gets_the_whole_result_of_its_dependency_or_does_not_start() {
 
 #[test]
 fn each_fire_time_of_a_schedule_is_a_separate_run() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let job = Job::new(&cluster);
     job.write(&[("report", "echo made >> reports", "retry_on = 'any'")]);
     for due in ["2026-12-22T02:30:00Z", "2026-12-23T02:30:00Z", "2026-12-23T02:30:00Z"] {
@@ -243,7 +243,7 @@ fn each_fire_time_of_a_schedule_is_a_separate_run() {
 
 #[test]
 fn renamed_step_is_not_run_again() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let job = Job::new(&cluster);
     let steps = |name| {
         [(name, "echo paid >> paid", ""), ("tell", "[ -e well ] && cat $SEQUOR_RESULT_PAY", "retry_on = [1]")]
@@ -267,7 +267,7 @@ fn renamed_step_is_not_run_again() {
 
 #[test]
 fn step_that_fails_after_its_commit_is_not_run_again() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let job = Job::new(&cluster);
     // The step fails as psql does if the connection breaks at the end of the transaction.
     let pay = "echo tried >> tried; [ -e well ] && echo paid >> paid; echo broken >&2; exit 2";
@@ -287,7 +287,7 @@ fn step_that_fails_after_its_commit_is_not_run_again() {
 
 #[test]
 fn failed_step_runs_again_only_if_that_is_known_to_be_safe() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let job = Job::new(&cluster);
     const PAY: &str = "echo >> paid; [ -e well ] || exit 28";
     job.write(&[("pay it", PAY, "retries = 3\nretry_on = [75]")]);
@@ -311,7 +311,7 @@ fn failed_step_runs_again_only_if_that_is_known_to_be_safe() {
 
 #[test]
 fn resolving_a_step_as_done_requires_its_result() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let job = Job::new(&cluster);
     job.write(&[
         ("list", "kill -9 $$", ""),
@@ -328,7 +328,7 @@ fn resolving_a_step_as_done_requires_its_result() {
 
 #[test]
 fn resolve_applies_only_to_the_state_of_the_step_before_the_wait() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let job = Job::new(&cluster);
     job.write(&[("pay", "echo paid >> paid; while [ -e hold ]; do sleep 0.05; done", "")]);
     let hold = job.1.with_file_name("hold");
@@ -354,7 +354,7 @@ fn resolve_applies_only_to_the_state_of_the_step_before_the_wait() {
 
 #[test]
 fn step_is_not_retried_after_a_failed_check_and_cannot_start_its_own_run() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let script = format!("echo >> runs; {:?} run job.toml", env!("CARGO_BIN_EXE_sequor"));
     let step =
         format!("command = ['sh', '-c', '{script}']\ncheck = ['cat', 'missing']\ngrace = '0s'\nretries = 1");

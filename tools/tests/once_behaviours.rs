@@ -210,7 +210,7 @@ impl FrontEnd for Library<'_> {
 
 #[test]
 fn library_follows_the_table() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let config = Config::load(cluster.path("made/context.toml")).unwrap();
     let client = runtime.block_on(Client::connect(&config)).unwrap();
@@ -311,7 +311,7 @@ impl FrontEnd for CommandLine<'_> {
 
 #[test]
 fn command_line_follows_the_table() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     run_scenarios(|name| CommandLine { cluster: &cluster, name });
 }

@@ -30,7 +30,7 @@ fn code_and_stderr(output: &Output) -> (Option<i32>, String) {
 
 #[test]
 fn producers_are_listed_and_shown() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert_eq!(run_text(&cluster, &["producer", "list", "-o", "json"]), "", "no producer, no line");
     for (name, input) in [("b", "1\n2\n"), ("a", "1\n"), ("c\u{1b}[31m", "1\n")] {
         assert_eq!(append(&cluster, name, input).0, Some(0));
@@ -64,7 +64,7 @@ fn producers_are_listed_and_shown() {
 
 #[test]
 fn aborted_sequence_number_is_never_written() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert_eq!(append(&cluster, "p", "1\n2\n").0, Some(0));
     let resolve = |number: &str, abort_flags: &[&str]| {
         run_json(&cluster, &[&["producer", "resolve", "p", number, "-o", "json"], abort_flags].concat())
@@ -92,7 +92,7 @@ fn aborted_sequence_number_is_never_written() {
 
 #[test]
 fn retired_name_is_closed_permanently() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert_eq!(append(&cluster, "p", "1\n2\n").0, Some(0));
     let (code, stderr) = code_and_stderr(&cluster.run(&["producer", "retire", "p"]));
     assert_eq!(code, Some(2), "not without --yes: {stderr}");
@@ -135,7 +135,7 @@ fn append_around_command(cluster: &Cluster, args: &[&str], meanwhile: &[&str]) -
 
 #[test]
 fn append_aborted_or_retired_midway_advises_against_rerunning() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for (args, meanwhile) in [
         (&["--continue", "--producer", "p"], &["producer", "resolve", "p", "2", "--abort", "--yes"][..]),
         (&["--verify", "--producer", "q"], &["producer", "resolve", "q", "2", "--abort", "--yes"]),

@@ -77,7 +77,7 @@ fn one_host_reboots_at_a_time_until_it_releases_despite_crashes() {
 
 #[test]
 fn all_hosts_of_a_fleet_must_use_the_same_number_of_slots() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let take = |machine, slots| {
         run(&cluster, &["take", "--machine", machine, "--slots", slots, "--fleet", "db", "--no-wait"])
     };

@@ -35,7 +35,7 @@ fn lines_by_suffix(log: &Path) -> BTreeMap<String, Vec<String>> {
 
 #[test]
 fn each_log_is_rotated_once_and_keeps_its_lines_despite_kills() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let logs = cluster.path("logs");
     fs::create_dir(&logs).unwrap();
@@ -85,7 +85,7 @@ fn each_log_is_rotated_once_and_keeps_its_lines_despite_kills() {
 
 #[test]
 fn work_left_by_earlier_periods_is_finished_in_the_next_one() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let logs = cluster.path("logs");
     fs::create_dir(&logs).unwrap();
@@ -147,7 +147,7 @@ fn work_left_by_earlier_periods_is_finished_in_the_next_one() {
 
 #[test]
 fn old_file_is_kept_while_a_process_writes_to_it() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let log = cluster.path("app.log");
     for name in ["app.log", "app.log-20200101", "app.log-20200102", "app.log-20200103"] {

@@ -42,7 +42,7 @@ fn task_states(cluster: &Cluster, prefix: &str) -> Vec<String> {
 fn advice_for_an_unknown_outcome_resolves_it() {
     const SCRIPT: &str = "echo >> runs; [ -e fixed ] || timeout 0.01 sleep 600";
 
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let first = once(&cluster, &["it's 1"], SCRIPT);
     let second = once(&cluster, &["it's 2"], SCRIPT);
     assert_eq!(
@@ -68,7 +68,7 @@ fn advice_for_an_unknown_outcome_resolves_it() {
 
 #[test]
 fn only_a_missing_program_leaves_the_name_unused() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert_eq!(cluster.run(&["once", "a", "--", "./no-such-program"]).status.code(), Some(127));
     assert_eq!(task_states(&cluster, "a").len(), 0);
     assert_eq!(once(&cluster, &["a"], "echo >> runs; ./no-such-program").0, 127);
@@ -79,7 +79,7 @@ fn only_a_missing_program_leaves_the_name_unused() {
 fn command_on_a_terminal_writes_to_a_terminal() {
     const SCRIPT: &str = "[ -t 1 ] && seq 3000";
 
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
     grantpt(&terminal).and_then(|()| unlockpt(&terminal)).unwrap();
     let name = ptsname(&terminal, Vec::new()).unwrap().into_string().unwrap();
@@ -97,7 +97,7 @@ fn command_on_a_terminal_writes_to_a_terminal() {
 fn concurrent_call_waits_for_the_outcome() {
     const SCRIPT: &str = "echo >> runs; echo begun; read line; echo $line";
 
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for (name, is_killed) in [("ends", false), ("dies", true)] {
         let mut first = command(&cluster, &[name, "--ttl", "3s"], SCRIPT);
         let mut first = first.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -127,7 +127,7 @@ fn concurrent_call_waits_for_the_outcome() {
 
 #[test]
 fn command_is_done_even_if_its_output_cannot_be_written() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let full =
         command(&cluster, &["full"], "echo").stdout(fs::File::create("/dev/full").unwrap()).output().unwrap();
     assert!(
@@ -139,7 +139,7 @@ fn command_is_done_even_if_its_output_cannot_be_written() {
 
 #[test]
 fn terminated_command_has_an_unknown_outcome_whatever_its_exit_code() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     for code in ["0", "1"] {
         let script = format!("trap 'exit {code}' TERM; echo begun; while sleep 0.05; do :; done");
         let mut call = command(&cluster, &[code], &script).stdout(Stdio::piped()).spawn().unwrap();
@@ -154,7 +154,7 @@ fn terminated_command_has_an_unknown_outcome_whatever_its_exit_code() {
 fn usage_that_could_duplicate_work_or_deadlock_runs_nothing() {
     const SCRIPT: &str = "echo >> runs; exit 7";
 
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert_eq!(once(&cluster, &["a", "--check", "cat ledger | grep -q 9"], SCRIPT).0, 2);
     assert_eq!((once(&cluster, &["a", "--resolve", "again"], SCRIPT).0, count_runs(&cluster)), (2, 0));
     assert_eq!((once(&cluster, &["--mistyped"], SCRIPT).0, count_runs(&cluster)), (2, 0));
@@ -168,7 +168,7 @@ fn usage_that_could_duplicate_work_or_deadlock_runs_nothing() {
 
 #[test]
 fn check_that_fails_with_exit_code_1_permits_no_attempt() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let flags = ["pay", "--grace", "0s", "--check", "cat missing-ledger"];
     assert_eq!(once(&cluster, &flags, "echo >> runs; exit 28").0, 28);
     let (code, _, stderr) = once(&cluster, &flags, "echo >> runs; exit 28");
@@ -178,7 +178,7 @@ fn check_that_fails_with_exit_code_1_permits_no_attempt() {
 
 #[test]
 fn acl_or_quota_rejection_of_the_outcome_does_not_block_the_caller() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let mut add = sequor();
     assert!(
         add.args(["certs", "add-client"]).arg(cluster.path("made")).arg("one").status().unwrap().success()
@@ -207,7 +207,7 @@ fn acl_or_quota_rejection_of_the_outcome_does_not_block_the_caller() {
 
 #[test]
 fn retries_repeat_only_the_failures_that_are_declared_safe() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let script = "echo >> attempts; exit $(wc -l < attempts)";
     let exit_code = |flags: &[&str]| {
         let mut once = cluster.command(&["once", "mail", "--retries", "9", "--backoff", "1ms"]);

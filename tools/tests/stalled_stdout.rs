@@ -72,7 +72,7 @@ fn brokers_with_a_blocked_stderr_serve_and_stop() {
 
 #[test]
 fn job_is_not_blocked_by_its_reader_and_keeps_the_order_of_its_lines() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let is_done = |name: &str| wait_for("the last step", || cluster.path(name).exists().then_some(()));
     let numbers = |last: u64| (1..=last).map(|number| format!("{number}\n")).collect::<String>();

@@ -13,6 +13,7 @@ use rustix::{
     pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
 };
 use sequor_jobs::{MissedRunPolicy, RetryOn};
+use sequor_test_support::python;
 
 use crate::{
     cluster::{Cluster, send_signal, sequor, wait_for},
@@ -112,7 +113,7 @@ fn no_command_outlives_a_killed_holder_even_if_its_watchdog_was_stopped() {
 
 #[test]
 fn every_supervised_command_has_the_same_options() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let long = format!("{}.9", 2_000_000 + std::process::id());
     let daemon = format!("setsid sleep {long} < /dev/null > /dev/null 2>&1 &");
@@ -187,7 +188,7 @@ fn only_allowed_modules_spawn_processes() {
 
 #[test]
 fn worker_that_loses_its_acl_rule_exits_and_another_takes_over() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     assert!(
         sequor()
             .args(["certs", "add-client"])
@@ -237,7 +238,7 @@ fn worker_that_loses_its_acl_rule_exits_and_another_takes_over() {
 
 #[test]
 fn saturated_worker_is_reported_and_a_frozen_one_is_not_assumed_dead() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let output_text = cluster.path("said");
     let mut worker = cluster.command(&["cron", "run", "--allow-any", "--max-commands", "1", "--ttl", "1h"]);
     let worker = worker.stderr(File::create(&output_text).unwrap()).spawn().unwrap();
@@ -272,7 +273,7 @@ fn saturated_worker_is_reported_and_a_frozen_one_is_not_assumed_dead() {
 
 #[test]
 fn command_finishes_even_if_the_workers_stdout_is_blocked() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let (_unread, stdout) = full_pipe();
     add_due_schedule(&cluster, "talks", &["seq", "1000000"], default_schedule());
     let worker = cluster.command(&["cron", "run", "--allow-any"]).stdout(stdout).spawn().unwrap();
@@ -285,7 +286,7 @@ fn command_finishes_even_if_the_workers_stdout_is_blocked() {
 #[test]
 fn outage_dead_letters_only_a_few_records_and_one_process_retries_them() {
     const PAY: &str = r#"echo >> starts; while read -r line; do [ -e up ] || exit 9; line=${line#*:}; echo "{\"ack\":${line%%,*}}"; done"#;
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     fs::write(cluster.path("orders"), "order\n".repeat(20)).unwrap();
     cluster.run_ok(&["append", "--producer", "orders", cluster.path("orders").to_str().unwrap()]);
     let member = |more: &[&str]| {
@@ -338,12 +339,12 @@ print('read', input(), flush=True)
 while True:
     print(signal.sigwait(kinds).name, flush=True)";
 
-    let cluster = Cluster::start_with_python();
+    let cluster = Cluster::start_single();
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
     grantpt(&terminal).and_then(|()| unlockpt(&terminal)).unwrap();
     let name = ptsname(&terminal, Vec::new()).unwrap().into_string().unwrap();
     let mut holder = Command::new("setsid");
-    holder.args(["--ctty", env!("CARGO_BIN_EXE_sequor"), "lock", "l", "--", "python3", "-c", COUNTS]);
+    holder.args(["--ctty", env!("CARGO_BIN_EXE_sequor"), "lock", "l", "--", python(), "-c", COUNTS]);
     holder.env("SEQUOR_CONTEXT", cluster.path("made/context.toml")).stdout(Stdio::piped());
 
     let mut holder =
@@ -378,7 +379,7 @@ while True:
 
 #[test]
 fn rotation_deletes_old_files_before_compressing_and_can_leave_a_daemon_running() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     fs::write(cluster.path("gzip"), "#!/bin/sh\nexit 1\n").unwrap();
     fs::set_permissions(cluster.path("gzip"), Permissions::from_mode(0o755)).unwrap();
     for log in ["a.log", "a.log-20260101", "a.log-20260102"] {

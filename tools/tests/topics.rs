@@ -29,7 +29,7 @@ pub(crate) fn assert_fails(
 
 #[test]
 fn commands_write_read_consume_and_manage_a_topic() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     run_ok(&cluster, "append", "no topic\n");
     for _ in 0..2 {
         run_ok(&cluster, "append --topic orders --producer import --verify", "a\nb\nc\n");
@@ -105,7 +105,7 @@ fn commands_write_read_consume_and_manage_a_topic() {
 
 #[test]
 fn describe_top_and_check_report_a_trimmed_topic() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     run_ok(&cluster, "append --topic orders", "a\nb\nc\n");
     let ack = r#"sed -u 's/^{"offset":\([0-9]*\).*/{"ack":\1}/'"#;
     cluster.run_ok(&[
@@ -145,7 +145,7 @@ fn describe_top_and_check_report_a_trimmed_topic() {
 
 #[test]
 fn input_is_compared_with_the_topic_after_the_log_is_trimmed() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     run_ok(&cluster, "topic create t --retention forever", "");
     run_ok(&cluster, "append --topic t --producer p", "a\nc\n");
     run_ok(&cluster, "trim --before 2 --no-wait", "");
@@ -158,7 +158,7 @@ fn input_is_compared_with_the_topic_after_the_log_is_trimmed() {
 
 #[test]
 fn consumer_reports_skipped_records_and_stops_at_a_fenced_topic() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let forward = concat!(
         "consumer run g --topic in --until-end --skip-trimmed -- sed -u ",
         r#"s/^{"offset":\([0-9]*\),.*/{"ack":\1,"results":[{"topic":"out","value":"\1"}]}/"#
@@ -178,7 +178,7 @@ fn consumer_reports_skipped_records_and_stops_at_a_fenced_topic() {
 
 #[test]
 fn commands_never_show_one_partition_as_the_whole_topic() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     run_ok(&cluster, "topic create t --partitions 2 --retention forever", "");
     run_ok(&cluster, "topic alter t --partitions 3", "");
     for (topic, line) in [("t#2", "a\n"), ("other", "-\n"), ("t#0", "b\n"), ("t#1", "c\n")] {

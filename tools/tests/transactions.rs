@@ -118,7 +118,7 @@ fn restore_names_the_open_transaction_that_it_drops() {
 
 #[test]
 fn failed_atomic_append_writes_nothing() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     // The input ends together with the signal, as it does after Ctrl-C in a pipeline.
     let interrupted = start_staging(&cluster, &[]);
     send_signal(&interrupted, Signal::INT);
@@ -187,7 +187,7 @@ fn operator_finds_and_aborts_an_old_transaction() {
 
 #[test]
 async fn list_shows_keys_as_owners_and_expired_transactions() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let client = Client::connect(&Config::load(cluster.path("made/context.toml")).unwrap()).await.unwrap();
     for (key, timeout_ms) in [("a\x1bb", 1), ("\0shop\0import\0orders\0", 3_600_000)] {
         let open = Op::Staged(TransactionOwner::Key(key.into()), StagedAction::Open { timeout_ms });

@@ -133,7 +133,7 @@ fn map_concurrently<T: Send, R: Send>(
 #[test]
 fn no_write_of_a_frozen_holder_is_accepted() {
     let lock_count = env_number_or("SEQUOR_TEST_ROUNDS", 3) as usize;
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_single();
     let databases = Databases::start();
     let (_, recipe) = RECIPE.split_once("```sql\n").unwrap();
     let (table, transaction) = recipe.split_once("```").unwrap().0.split_once("\n\n").unwrap();

@@ -12,6 +12,7 @@ use std::{
     process::ExitCode,
     sync::Arc,
     thread,
+    time::Instant,
 };
 
 #[doc(hidden)]
@@ -45,14 +46,22 @@ impl TestCase {
         self.path.split_once("::").unwrap().1
     }
 
+    fn module(self) -> &'static str {
+        self.name().split("::").next().unwrap()
+    }
+
     /// Runs the test on a thread with its name, which a panic message then shows.
     fn run(self, allows_skip: bool) -> Result<Completion, Failed> {
         let thread = thread::Builder::new().name(self.name().to_owned()).spawn(move || {
             SKIP_REASONS.set(Some(Vec::new()));
+            let started = Instant::now();
             if let Err(panic) = catch_unwind(self.function)
                 && !panic.is::<SkipUnwind>()
             {
                 resume_unwind(panic);
+            }
+            if env::var_os("SEQUOR_TEST_DURATIONS").is_some() {
+                eprintln!("{:7.2} s  {}", started.elapsed().as_secs_f64(), self.name());
             }
             SKIP_REASONS.take().unwrap().join("; ")
         })?;
@@ -92,7 +101,10 @@ pub fn skip(reason: &str) -> ! {
 }
 
 /// Runs the tests that the command line selects. With `SEQUOR_TEST_ALL` in the environment, a skipped test fails.
-pub fn main() -> ExitCode {
+///
+/// The tests in the modules of `second_tier` are ignored, unless the command line has a name filter, `--ignored` or
+/// `--include-ignored`.
+pub fn main(second_tier: &[&str]) -> ExitCode {
     // libtest-mimic rejects this spelling of libtest's flag, and captures nothing anyway.
     let mut arguments = Arguments::from_iter(env::args().filter(|argument| argument != "--no-capture"));
     if let Ok(count) = env::var("RUST_TEST_THREADS") {
@@ -100,7 +112,11 @@ pub fn main() -> ExitCode {
     }
     // Nextest sees only the exit code, and would report a skipped test as passed.
     let allows_skip = ["SEQUOR_TEST_ALL", "NEXTEST"].iter().all(|name| env::var_os(name).is_none());
-    let to_trial = |&test: &TestCase| Trial::ignorable_test(test.name(), move || test.run(allows_skip));
+    let to_trial = |&test: &TestCase| {
+        let is_ignored =
+            (arguments.filter.is_none() || arguments.ignored) && second_tier.contains(&test.module());
+        Trial::ignorable_test(test.name(), move || test.run(allows_skip)).with_ignored_flag(is_ignored)
+    };
     let mut trials: Vec<_> = inventory::iter::<TestCase>().map(to_trial).collect();
     trials.sort_unstable_by(|left, right| left.name().cmp(right.name()));
 

@@ -10,6 +10,6 @@ mod wait;
 
 pub use command_output::{combined_output, run_and_assert_success};
 pub use harness::{mark_skipped, skip};
-pub use requirements::{find_program, require_open_files, require_program};
+pub use requirements::{find_program, python, require_open_files, require_program};
 pub use sequor_test_macros::test;
 pub use wait::wait_for;

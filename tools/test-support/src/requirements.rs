@@ -1,6 +1,6 @@
 //! What some tests need from the machine. A test is skipped without it.
 
-use std::{env, fs, path::PathBuf};
+use std::{env, fs, path::PathBuf, process::Command, sync::OnceLock};
 
 use rustix::process::{Resource, getrlimit};
 
@@ -12,6 +12,17 @@ pub fn require_open_files(count: usize) {
     if getrlimit(Resource::Nofile).current.is_some_and(|limit| limit < needed) {
         skip(&format!("the hard limit of open files is below {needed}"));
     }
+}
+
+/// Returns the path of the Python interpreter, or else skips the current test. `python3` itself may be the shim of a
+/// version manager, which takes longer to start than the interpreter.
+pub fn python() -> &'static str {
+    static PATH: OnceLock<String> = OnceLock::new();
+    require_program("python3");
+    PATH.get_or_init(|| {
+        let output = Command::new("python3").args(["-c", "import sys; print(end=sys.executable)"]).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    })
 }
 
 /// Finds an installed program, or else skips the current test.

@@ -3,6 +3,7 @@
 //! No helper sleeps for a fixed time: each waits for a condition, with a timeout.
 
 pub(crate) mod append_process;
+mod polling;
 
 use std::{
     ffi::OsString,
@@ -17,11 +18,15 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use sequor_cli::local_cluster::cluster::LocalCluster;
-use sequor_cli_common::free_ports::reserve_free_addresses;
-use sequor_client::protocol::BrokerId;
-use sequor_test_support::require_program;
+use sequor_cli_common::{
+    cluster_status::{BrokerStatusRow, find_quorum_leader},
+    free_ports::reserve_free_addresses,
+};
+use sequor_client::protocol::{BrokerId, RaftRole};
 use serde_json::Value;
 use tempfile::TempDir;
+
+use self::polling::Poller;
 
 pub(crate) use sequor_test_support::wait_for;
 
@@ -114,7 +119,7 @@ pub(crate) fn subcommand(name: &str) -> Command {
     command
 }
 
-/// Three broker processes, and a temporary directory for the test.
+/// Broker processes, and a temporary directory for the test.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     brokers: LocalCluster,
@@ -124,25 +129,30 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Creates a cluster on free ports, and starts it.
+    /// Starts three brokers on free ports.
     pub(crate) fn start() -> Self {
         let mut cluster = Self::create("127.0.0.1");
         (0..3).for_each(|broker| cluster.launch(broker));
         cluster
     }
 
-    /// Starts a cluster for a test whose commands are written in Python, or skips the test without Python.
-    pub(crate) fn start_with_python() -> Self {
-        require_program("python3");
-        Self::start()
+    /// Starts one broker, for a test that does not depend on replication. It needs no election and no heartbeats.
+    pub(crate) fn start_single() -> Self {
+        let mut cluster = Self::create_brokers("127.0.0.1", 1);
+        cluster.launch(0);
+        cluster
     }
 
-    /// Creates a cluster on free ports of `host`, without starting any broker.
+    /// Creates three brokers on free ports of `host`, without starting any.
     pub(crate) fn create(host: &str) -> Self {
+        Self::create_brokers(host, 3)
+    }
+
+    fn create_brokers(host: &str, count: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let listen = free_listen_addresses(3).replace("127.0.0.1", host);
+        let listen = free_listen_addresses(count).replace("127.0.0.1", host);
         let init_output = sequor()
-            .args(["certs", "init", "--listen", &listen])
+            .args(["certs", "init", "--listen", &listen, "--brokers", &count.to_string()])
             .arg(dir.path().join("made"))
             .output()
             .unwrap();
@@ -151,7 +161,7 @@ impl Cluster {
         let mut brokers = LocalCluster::open(&dir.path().join("made")).unwrap();
         brokers.set_broker_binary(Path::new(env!("CARGO_BIN_EXE_sequor")));
         sequor_variables().for_each(|name| brokers.remove_env_var(name));
-        Self { brokers, created_broker_count: 3, dir }
+        Self { brokers, created_broker_count: count, dir }
     }
 
     /// Activates an injected bug in the brokers that start from now on, or none if `name` is empty.
@@ -243,50 +253,46 @@ impl Cluster {
         output.stdout
     }
 
-    /// Returns the status of each broker, once all of them respond.
+    /// Returns a client for the polls of one wait.
+    pub(crate) fn poller(&self) -> Poller {
+        Poller::new(&self.path("made/context.toml"))
+    }
+
+    /// Returns what `sequor status` prints for each broker, once all of them respond.
     pub(crate) fn status(&self) -> Vec<Value> {
         wait_for("all brokers to respond", || {
-            Some(self.poll_status()).filter(|status| status.iter().all(|broker| broker["reachable"] == true))
+            let status: Value = serde_json::from_slice(&self.run(&["status", "-o", "json"]).stdout).unwrap();
+            let brokers = status["brokers"].as_array().unwrap();
+            brokers.iter().all(|broker| broker["reachable"] == true).then(|| brokers.clone())
         })
     }
 
-    /// Returns the status of each broker. A broker that takes longer than a second counts as unreachable.
-    fn poll_status(&self) -> Vec<Value> {
-        let output = self.run(&["--request-timeout", "1s", "status", "-o", "json"]);
-        let status: Value = serde_json::from_slice(&output.stdout)
-            .unwrap_or_else(|error| panic!("{error}: {output:?}\n{}", self.broker_log_tails()));
-        status["brokers"].as_array().unwrap().clone()
+    fn wait_for_status<T>(&self, what: &str, condition: impl Fn(&[BrokerStatusRow]) -> Option<T>) -> T {
+        let mut poller = self.poller();
+        wait_for(what, || condition(&poller.status()?))
     }
 
-    /// Waits until a majority follows a leader, and returns the leader's index, counted from 0.
+    /// Waits until a quorum follows a leader, and returns the leader's index, counted from 0.
     pub(crate) fn wait_for_leader(&self) -> usize {
-        let leader = wait_for("a leader", || {
-            let status = self.poll_status();
-            let leader = status.iter().find(|broker| broker["role"] == "leader")?["id"].as_u64()?;
-            let followers = status.iter().filter(|broker| broker["leader"] == leader).count();
-            (followers >= 2).then_some(leader)
-        });
+        let leader = self.wait_for_status("a leader", |brokers| find_quorum_leader(brokers).ok());
         usize::try_from(leader).unwrap() - 1
     }
 
     /// Waits until some broker has applied the log up to `end`.
     pub(crate) fn wait_for_offset(&self, end: u64) {
-        wait_for(&format!("the log to reach offset {end}"), || {
-            let ends = self.poll_status().into_iter().filter_map(|broker| broker["end_offset"].as_u64());
-            ends.max().filter(|found| *found >= end)
+        self.wait_for_status(&format!("the log to reach offset {end}"), |brokers| {
+            brokers.iter().any(|broker| broker.end_offset >= Some(end)).then_some(())
         });
     }
 
     /// Waits until every broker responds and has applied everything that the leader has.
     pub(crate) fn wait_until_converged(&self) {
-        wait_for("all brokers to catch up", || {
-            let status = self.poll_status();
-            let leader = status.iter().find(|broker| broker["role"] == "leader")?;
-            let is_caught_up = |broker: &Value| {
-                broker["leader"] == leader["id"]
-                    && broker["end_offset"].as_u64() >= leader["end_offset"].as_u64()
+        self.wait_for_status("all brokers to catch up", |brokers| {
+            let leader = brokers.iter().find(|broker| broker.role == Some(RaftRole::Leader))?;
+            let is_caught_up = |broker: &BrokerStatusRow| {
+                broker.leader == Some(leader.id) && broker.end_offset >= leader.end_offset
             };
-            status.iter().all(is_caught_up).then_some(())
+            brokers.iter().all(is_caught_up).then_some(())
         });
     }
 
