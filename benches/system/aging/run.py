@@ -14,7 +14,8 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 from cluster import LOGS, MIB, Cluster, in_background, outcomes
-from harness import TIMEOUT_S, Failure, require, rerun_in_namespaces
+from harness import TIMEOUT_S, Failure, require
+from harness.namespaces import rerun_in_namespaces
 from faults import CYCLE_WINDOWS, Faults
 from levels import COMPARISON_WINDOWS_MIN, Levels
 from transactions import Transactions

@@ -29,7 +29,7 @@ from pathlib import Path
 
 sys.dont_write_bytecode = True
 sys.path.append(str(Path(__file__).resolve().parents[1]))
-from harness import exit_if_static
+from harness.processes import exit_if_static
 
 DAY_S = 86_400
 SCHEDULES = 5

@@ -13,7 +13,8 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parent))
 import containers, control_plane
-from harness import SKIPPED, require, rerun_in_namespaces
+from harness import require
+from harness.namespaces import SKIPPED, rerun_in_namespaces
 from kubelet import Kubelet
 
 REPOSITORY = HERE.parents[2]

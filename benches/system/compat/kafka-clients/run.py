@@ -37,7 +37,7 @@ sys.dont_write_bytecode = True
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 import drivers
 from cluster import GATEWAYS, TIMEOUT_S, Sequor, poll, wait_for
-from harness import exit_if_static
+from harness.processes import exit_if_static
 from wire import Reader, frames, send, shut_down, spawn, start_relay
 
 ROUNDS = ["refused", "leader", *GATEWAYS]
