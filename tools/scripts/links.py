@@ -24,11 +24,11 @@ FILES = subprocess.run(["git", "ls-files", "-z"], check=True, stdout=subprocess.
 
 
 def read(file):
-    """Returns the text of a file, or an empty string if the file is binary or deleted."""
+    """Returns the text of a file, or an empty string if the file is binary, deleted, or a link to a directory."""
     try:
         with open(file, encoding="utf-8") as opened:
             return opened.read()
-    except (UnicodeDecodeError, FileNotFoundError):
+    except (UnicodeDecodeError, FileNotFoundError, IsADirectoryError):
         return ""
 
 

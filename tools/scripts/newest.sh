@@ -25,7 +25,7 @@ copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
 cd "$root"
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$root/target}/newest
-git ls-files -z | xargs -0 cp --parents -t "$copy"
+git ls-files -z | xargs -0 cp -P --parents -t "$copy"
 cd "$copy"
 cargo update
 cargo clippy --locked --workspace --all-targets -- -D warnings
