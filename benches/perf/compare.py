@@ -11,23 +11,13 @@ compiler. The table shows the median, minimum and maximum of the rounds.
 
 Writes benches/out/comparison.md and benches/out/results.json.
 """
+import contextlib, functools, json, math, os, pathlib, statistics, subprocess, sys, tempfile
 
-import argparse
-import contextlib
-import functools
-import json
-import math
-import os
-import pathlib
-import socket
-import statistics
-import subprocess
-import sys
-import tempfile
+from harness import REPOSITORY, Failure, argument_parser
+from harness.peers import PEERS, peer_cluster
+from harness.processes import run
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-PEERS = ROOT / "benches/peers"
-TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
+TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
 LAB, DRIVER = TARGET / "release/sequor-lab", TARGET / "peer-driver/release/peer-driver"
 QUICK = "1x1,1x256,1000x16"
 FULL = "1x1,100x1,1000x1,1x16,100x16,1000x16,1x256,1x1000"
@@ -46,29 +36,6 @@ MIN_RUN_BYTES = 4 * 3 * (64 << 20)
 JVM_SYSTEMS = ["kafka", "kafka-default", "zookeeper"]
 
 
-class RunFailed(Exception):
-    """A run produced no result. The message gives the reason."""
-
-
-def run(*arguments, **options):
-    """Runs a program and returns its output. On failure, raises RunFailed with the last line that it printed."""
-    done = subprocess.run([str(word) for word in arguments], capture_output=True, text=True, **options)
-    if done.returncode:
-        lines = (done.stderr.strip() or done.stdout.strip() or "no output").splitlines()
-        raise RunFailed(lines[-1])
-    return done.stdout
-
-
-def free_ports(count):
-    sockets = [socket.socket() for _ in range(count)]
-    for one in sockets:
-        one.bind(("127.0.0.1", 0))
-    ports = [str(one.getsockname()[1]) for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
-
-
 def measure_own(args, system, directory, _mode, point, seconds):
     batch, in_flight = point.split("x")
     arguments = ["bench", "append", f"--batch={batch}", f"--in-flight={in_flight}"]
@@ -77,12 +44,12 @@ def measure_own(args, system, directory, _mode, point, seconds):
     if system == "null-in-place":
         arguments += ["--in-place", "--segment-bytes=268435456"]
     arguments += [f"--size={args.size}", f"--seconds={seconds}", "-o=json"]
-    return json.loads(run(LAB, *arguments, env={**os.environ, "TMPDIR": directory}))["results"][0]
+    return json.loads(run([LAB, *arguments], timeout=None, env={**os.environ, "TMPDIR": directory}))["results"][0]
 
 
 def measure_peer(arguments, mode, point, seconds):
-    printed = run(DRIVER, *arguments, f"--point={point}", f"--how={mode}", f"--seconds={seconds}", "--warm-up=1")
-    return json.loads(printed)["results"][0]
+    command = [DRIVER, *arguments, f"--point={point}", f"--how={mode}", f"--seconds={seconds}", "--warm-up=1"]
+    return json.loads(run(command, timeout=None))["results"][0]
 
 
 @contextlib.contextmanager
@@ -93,23 +60,12 @@ def started(args, system):
             setup = {"durability": "fsync by a majority", "settings": f"{OWN[system]}, TLS"}
             yield functools.partial(measure_own, args, system, directory), setup
             return
-        ports = free_ports(9)
-        lists = {name: " ".join(ports[at:at + 3]) for at, name in [(0, "CLIENT"), (3, "PEER"), (6, "PEER2")]}
-        nodes = subprocess.Popen([PEERS / f"{system}.sh", "start", directory], env={**os.environ, **lists},
-                                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-        try:
-            line = nodes.stdout.readline()
-            if not line:
-                raise RunFailed((nodes.stderr.read().strip() or "the nodes did not start").splitlines()[-1])
-            setup = json.loads(line)
-            arguments = [system.split("-")[0], "--endpoint=" + ",".join(f"127.0.0.1:{port}" for port in ports[:3]),
+        with peer_cluster(system, directory) as (addresses, setup):
+            arguments = [system.split("-")[0], f"--endpoint={addresses}",
                          f"--size={args.size}", "--process=" + ",".join(map(str, setup["processes"]))]
             if system == "kafka":
                 arguments.append("--flush-messages=1")
             yield functools.partial(measure_peer, arguments), setup
-        finally:
-            nodes.stdin.close()
-            nodes.wait()
 
 
 def seconds_for(args, system, measure, point):
@@ -169,7 +125,7 @@ def table(args, results, setups, skipped):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="three points, one round of 2 s. Not for publication")
     parser.add_argument("--install", action="store_true", help="first install the peers that are missing")
     parser.add_argument("--only", default=",".join(BATCH_MODES), help="comma-separated systems (default: all)")
@@ -189,7 +145,7 @@ def main():
     args.seconds = args.seconds or (2 if args.quick else 30)
     args.seconds_max = max(args.seconds_max or (2 if args.quick else 120), args.seconds)
 
-    subprocess.run(["cargo", "build", "--locked", "--release", "-p", "sequor-lab"], cwd=ROOT, check=True)
+    subprocess.run(["cargo", "build", "--locked", "--release", "-p", "sequor-lab"], cwd=REPOSITORY, check=True)
     if set(systems) - set(OWN):
         build = [PEERS / "driver/install.sh"] if args.install else \
             ["cargo", "build", "--locked", "--release", f"--manifest-path={PEERS / 'driver/Cargo.toml'}"]
@@ -201,20 +157,20 @@ def main():
     for system in set(systems) - set(OWN):
         try:
             if args.install:
-                run(PEERS / f"{system}.sh", "install")
-            run(PEERS / f"{system}.sh", "version")
-        except RunFailed as error:
+                run([PEERS / f"{system}.sh", "install"], timeout=None)
+            run([PEERS / f"{system}.sh", "version"])
+        except Failure as error:
             skipped[system] = f"not installed ({error}); pass --install"
     for round_number in range(1, args.rounds + 1):
         print(f"round {round_number}", file=sys.stderr)
         for system in (system for system in systems if system not in skipped):
             try:
                 setups[system] = measure_round(args, system, results)
-            except RunFailed as error:
+            except Failure as error:
                 print(f"{system} failed: {error}", file=sys.stderr)
         if not results:
             sys.exit("no system produced a result: see the errors above")
-        out = ROOT / "benches/out"
+        out = REPOSITORY / "benches/out"
         out.mkdir(exist_ok=True)
         (out / "comparison.md").write_text(table(args, results, setups, skipped))
         raw = {"results": results, "setups": setups, "skipped": skipped}

@@ -11,33 +11,20 @@ rounds.
 sequor runs three brokers and one gateway. With etcd, the client connects to all three members. Requires Go. Set
 PROGRAMS=DIR to use prebuilt sequor binaries.
 """
-import argparse, collections, json, os, runpy, statistics, subprocess, sys, tempfile, time
+import collections, json, os, statistics, subprocess, sys, tempfile, time
 
-HERE = os.path.dirname(os.path.realpath(__file__))
-SYSTEMS = runpy.run_path(f"{HERE}/../system/compat/etcd-programs/run.py")
+from harness import REPOSITORY, argument_parser
+from harness.etcd import Etcd, Sequor
+
+CLIENT_SOURCE = REPOSITORY / "benches/system/compat/etcd-client"
 
 
 def built_programs():
     if "PROGRAMS" in os.environ:
         return os.path.realpath(os.environ["PROGRAMS"])
     build = ["cargo", "build", "--locked", "--release", "--features", "full"]
-    subprocess.run(build, cwd=f"{HERE}/../..", check=True)
-    return os.path.join(HERE, "../..", os.environ.get("CARGO_TARGET_DIR", "target"), "release")
-
-
-def servers_of(system, directory, programs):
-    if system == "etcd":
-        return SYSTEMS["Etcd"](directory)
-    servers = SYSTEMS["Sequor"](directory, programs)
-    for gateway in servers.frontends[1:]:
-        del servers.commands[gateway]
-    del servers.frontends[1:], servers.endpoints[1:]
-    return servers
-
-
-def anonymous_mib(process):
-    with open(f"/proc/{process.pid}/status") as status:
-        return next(int(line.split()[1]) for line in status if line.startswith("RssAnon:")) / 1024
+    subprocess.run(build, cwd=REPOSITORY, check=True)
+    return os.path.join(REPOSITORY, os.environ.get("CARGO_TARGET_DIR", "target"), "release")
 
 
 def measure(servers, client, keys, with_loads, options):
@@ -50,11 +37,9 @@ def measure(servers, client, keys, with_loads, options):
     def load(op, in_flight):
         return run("load", "--op", op, "--in-flight", in_flight, "--seconds", options.seconds)
 
-    servers.start(*servers.commands)
-    servers.wait()
     run("fill")
     time.sleep(options.rest)
-    yield f"RssAnon with {keys:,} keys, MiB", sum(map(anonymous_mib, servers.running.values()))
+    yield f"RssAnon with {keys:,} keys, MiB", sum(server.anonymous_mib() for server in servers.running.values())
     if with_loads:
         yield f"gets/s, {options.in_flight} in flight", load("get", options.in_flight)["ops_per_s"]
         yield "p99 of a put, 1 in flight, µs", load("put", 1)["p99_us"]
@@ -62,7 +47,7 @@ def measure(servers, client, keys, with_loads, options):
 
 
 def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options = argument_parser(__doc__)
     for name, default in {"rounds": 3, "seconds": 10, "in-flight": 256, "size": 256, "rest": 10}.items():
         options.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
     options.add_argument("--keys", default="10000,1000000", help="default: %(default)s")
@@ -71,12 +56,13 @@ def main():
     programs, rows = built_programs(), collections.defaultdict(lambda: {"sequor": [], "etcd": []})
     with tempfile.TemporaryDirectory(prefix="etcd-gateway-") as scratch:
         client = f"{scratch}/etcd-client"
-        subprocess.run(["go", "build", "-o", client, "."], cwd=f"{HERE}/../system/compat/etcd-client", check=True)
+        subprocess.run(["go", "build", "-o", client, "."], cwd=CLIENT_SOURCE, check=True)
         for number in range(options.rounds):
             for keys, with_loads in (few, True), (many, False):
                 for system in ["sequor", "etcd"][:: -1 if number % 2 else 1]:
                     with tempfile.TemporaryDirectory(dir=scratch) as directory:
-                        with servers_of(system, directory, programs) as servers:
+                        servers = Etcd(directory) if system == "etcd" else Sequor(directory, programs, ["gateway"])
+                        with servers:
                             for row, value in measure(servers, client, keys, with_loads, options):
                                 print(f"round {number + 1}, {system}: {row}: {value:,.0f}", file=sys.stderr)
                                 rows[row][system].append(value)

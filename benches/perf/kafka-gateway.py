@@ -20,16 +20,14 @@ partition, records of 128 bytes, and idempotent producers with acks=all. Other c
 Each rate includes the warm-up of the tool's JVM. The first rounds warm up the servers, and are discarded. While one
 system is measured, the other ones are idle.
 """
-import argparse, collections, concurrent.futures, filecmp, json, os, pathlib, random, re, statistics, subprocess, sys
-import tempfile, time
+import concurrent.futures, contextlib, filecmp, json, os, random, re, statistics, subprocess, tempfile, time
 
-sys.dont_write_bytecode = True
-sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../system/compat/kafka-programs"))
-from common import TOOLS, Processes, expect, free_addresses, install, java, start_sequor, version, wait_for
-from common import wait_for_listener
+from harness import Cluster, Processes, argument_parser, expect, wait_for
+from harness.kafka.install import install_kafka, version
+from harness.kafka.programs import TOOLS, java
+from kafka_comparison import JVM, Servers, alternate, start_three_nodes
 
-JVM = "-XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 -XX:+ExplicitGCInvokesConcurrent"
-SERVER_JVM, TOOL_JVM = f"-Xmx1G -Xms1G {JVM}".split(), f"-Xmx512M {JVM}".split()
+TOOL_JVM = f"-Xmx512M {JVM}".split()
 GROUP_TOOL = "consumer.group.ConsumerGroupCommand"
 PROTOCOLS = ["classic", "consumer"]
 UNBATCHED = "batch.size=0 linger.ms=0 max.in.flight.requests.per.connection=1"
@@ -40,25 +38,6 @@ FULL_QUEUE = "-X queued.min.messages=1000000 -X queued.max.messages.kbytes=10000
 ORDERS = 500_000
 TEN_SEGMENTS_MB = 10 * (64 << 20) / 1e6
 IDLE_S = 5
-
-
-def start_kafka(processes, fsync=True):
-    addresses = free_addresses(6)
-    nodes = list(zip(range(3), addresses[:3], addresses[3:]))
-    for node, broker, controller in nodes:
-        file = processes.append(f"node-{node}.properties", [
-            f"node.id={node}", "process.roles=broker,controller", f"log.dirs=node-{node}",
-            f"listeners=PLAINTEXT://{broker},CONTROLLER://{controller}", "controller.listener.names=CONTROLLER",
-            "controller.quorum.voters=" + ",".join(f"{voter}@{address}" for voter, _, address in nodes),
-            "default.replication.factor=3", "min.insync.replicas=2", "group.initial.rebalance.delay.ms=0",
-            *(["log.flush.interval.messages=1"] if fsync else []),
-        ])
-        processes.run(java("kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file))
-    for node, _, _ in nodes:
-        processes.start(f"node-{node}", java(*SERVER_JVM, "kafka.Kafka", f"node-{node}.properties"))
-    for _, broker, _ in nodes:
-        wait_for_listener(broker)
-    return ",".join(addresses[:3])
 
 
 def write_orders(path, count):
@@ -74,10 +53,7 @@ def write_orders(path, count):
             }, separators=(",", ":")), file=file)
 
 
-class System:
-    def __init__(self, processes, address):
-        self.processes, self.address, self.servers = processes, address, list(processes.running.values())
-
+class System(Servers):
     def command(self, tool, arguments):
         return java(*TOOL_JVM, f"{TOOLS}.{tool}", "--bootstrap-server", self.address, *arguments.split())
 
@@ -102,20 +78,8 @@ class System:
         expect("consumed records", int(result["data.consumed.in.nMsg"]), count)
         return float(result["fetch.nMsg.sec"])
 
-    def memory(self):
-        total_kib = 0
-        for server in self.servers:
-            with open(f"/proc/{server.pid}/status") as status:
-                total_kib += int(re.search(r"RssAnon:\s+(\d+)", status.read())[1])
-        return total_kib / 1024
-
-    def cpu_ms(self):
-        # The CPU clock of a process is exact, and includes the threads that have ended (clock_getcpuclockid(3)).
-        return sum(1000 * time.clock_gettime(~server.pid << 3 | 2) for server in self.servers)
-
     def written_mb(self):
-        counters = [pathlib.Path(f"/proc/{server.pid}/io").read_text() for server in self.servers]
-        return sum(int(re.search(r"\nwrite_bytes: (\d+)", text)[1]) for text in counters) / 1e6
+        return sum(server.counter("io", "write_bytes") for server in self.servers) / 1e6
 
     def log_mb(self, topic):
         """Returns the size of one replica of a topic, as `DescribeLogDirs` reports it."""
@@ -198,23 +162,12 @@ class System:
             "one record at a time, records/s": self.produce(f"single-{number}", options.single, UNBATCHED),
             "batched producing, records/s": self.produce(f"batched-{number}", options.batched),
             "consuming a backlog, records/s": self.consume(f"batched-{number}", options.batched),
-            "anonymous memory, MiB": self.memory(),
+            "anonymous memory, MiB": sum(server.anonymous_mib() for server in self.servers),
         }
 
 
-def alternate(systems, rounds, measure):
-    """Returns the values of each row for each system. The systems take turns to go first."""
-    results = collections.defaultdict(lambda: {name: [] for name in systems})
-    for number in rounds:
-        for name in sorted(systems, reverse=number % 2):
-            for row, value in measure(systems[name], number).items():
-                print(f"round {number}, {name}, {row}: {value:,.0f}", file=sys.stderr)
-                results[row][name].append(value)
-    return results
-
-
 def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options = argument_parser(__doc__)
     options.add_argument("--rounds", type=int, default=5)
     options.add_argument("--takeovers", type=int, default=3, help="rounds of takeovers, each over a minute long")
     options.add_argument("--single", type=int, default=3000, help="records that are produced one at a time")
@@ -222,14 +175,15 @@ def main():
     options.add_argument("--baseline", metavar="PROGRAMS", help="another build of sequor, for a third column")
     options.add_argument("programs")
     options = options.parse_args()
-    install()
+    install_kafka()
     load_average, rates = os.getloadavg()[0], lambda system, number: system.rates(number, options)
-    with (tempfile.TemporaryDirectory() as directory, Processes(f"{directory}/sequor") as ours,
-          Processes(f"{directory}/kafka") as theirs, Processes(f"{directory}/baseline") as baseline):
-        systems = {"sequor": System(ours, start_sequor(ours, os.path.realpath(options.programs))[0]),
-                   "Kafka": System(theirs, start_kafka(theirs))}
+    with (tempfile.TemporaryDirectory() as directory, Cluster(f"{directory}/sequor", options.programs) as ours,
+          Processes(f"{directory}/kafka") as theirs, contextlib.ExitStack() as stack):
+        systems = {"sequor": System(ours, ours.start_gateway(kafka=True).kafka),
+                   "Kafka": System(theirs, start_three_nodes(theirs))}
         if options.baseline:
-            systems["baseline"] = System(baseline, start_sequor(baseline, os.path.realpath(options.baseline))[0])
+            baseline = stack.enter_context(Cluster(f"{directory}/baseline", options.baseline))
+            systems["baseline"] = System(baseline, baseline.start_gateway(kafka=True).kafka)
         write_orders(f"{directory}/orders", ORDERS)
         write_orders(f"{directory}/few", 2000)
         with open(f"{directory}/noise", "wb") as noise:

@@ -11,17 +11,15 @@ then counts the records. Before the first round, concurrent producers warm up th
 requests for the JIT compiler. Log entries include those that an idle cluster writes in the same time. The batch and
 the offsets of a transaction can share an entry, because librdkafka sends them concurrently.
 """
-import argparse, concurrent.futures, contextlib, importlib, json, os, statistics, sys, tempfile, time
+import concurrent.futures, contextlib, os, statistics, sys, tempfile, time
 
-sys.dont_write_bytecode = True
-sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../system/compat/kafka-programs"))
-from common import TIMEOUT_S, Processes, expect, install, install_confluent_kafka, start_sequor, version, wait_for
+from harness import TIMEOUT_S, Cluster, Processes, argument_parser, expect, wait_for
+from harness.kafka.install import install_confluent_kafka, install_kafka, version
+from kafka_comparison import Servers, alternate, start_three_nodes
 
 install_confluent_kafka()
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition, libversion
 from confluent_kafka.admin import AdminClient, NewTopic
-
-gateway = importlib.import_module("kafka-gateway")
 
 RECORD = b"x" * 128
 WARM_UP_PRODUCERS = 16
@@ -100,10 +98,10 @@ def entries_per_transaction(writer, last_index, group=None):
     return (last_index() - before) / COUNTED_TRANSACTIONS
 
 
-def count_entries(system, status_command):
+def count_entries(system):
     """Returns sequor's log entries per transaction, without offsets and with those of a group's member."""
     def last_index():
-        return max(broker["last_index"] for broker in json.loads(system.processes.run(status_command))["brokers"])
+        return max(broker["last_index"] for broker in system.processes.statuses().values())
 
     writer = Writer(system, "entries")
     without_offsets = entries_per_transaction(writer, last_index)
@@ -117,7 +115,7 @@ def count_entries(system, status_command):
 
 
 def start_kafka(processes, fsync):
-    system = gateway.System(processes, gateway.start_kafka(processes, fsync))
+    system = Servers(processes, start_three_nodes(processes, fsync))
     admin = AdminClient({"bootstrap.servers": system.address, "log_level": 2})
     wait_for("three nodes", lambda: len(admin.list_topics(timeout=TIMEOUT_S).brokers) == 3)
     return system
@@ -129,19 +127,18 @@ def print_row(name, columns):
 
 
 def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options = argument_parser(__doc__)
     options.add_argument("--rounds", type=int, default=5)
     options.add_argument("--seconds", type=float, default=3, help="the duration of a round on one cluster")
     options.add_argument("--warm-up", type=float, default=150, help="seconds for each Kafka cluster")
     options.add_argument("programs", type=os.path.realpath)
     options = options.parse_args()
-    install()
+    install_kafka()
     load_average = os.getloadavg()[0]
-    with (tempfile.TemporaryDirectory() as directory, Processes(f"{directory}/sequor") as ours,
+    with (tempfile.TemporaryDirectory() as directory, Cluster(f"{directory}/sequor", options.programs) as ours,
           Processes(f"{directory}/synced") as synced, Processes(f"{directory}/unsynced") as unsynced):
-        address, context = start_sequor(ours, options.programs)
-        sequor = gateway.System(ours, address)
-        entries = count_entries(sequor, [f"{options.programs}/sequor", "--context", context, "status", "-o", "json"])
+        sequor = Servers(ours, ours.start_gateway(kafka=True).kafka)
+        entries = count_entries(sequor)
         systems = {"sequor": sequor, "Kafka, flush.messages=1": start_kafka(synced, fsync=True),
                    "Kafka without fsync": start_kafka(unsynced, fsync=False)}
         for name, system in systems.items():
@@ -149,8 +146,8 @@ def main():
             print(f"warm-up, {name}: {count:,} transactions", file=sys.stderr)
         writers = {system: Writer(system, "measured") for system in systems.values()}
         one_round = lambda system, _: measure(system, writers[system], options.seconds)
-        gateway.alternate(systems, [0], one_round)
-        results = gateway.alternate(systems, range(1, 1 + options.rounds), one_round)
+        alternate(systems, [0], one_round)
+        results = alternate(systems, range(1, 1 + options.rounds), one_round)
         for writer in writers.values():
             writer.check()
     print(f"Kafka {version('kafka_2.13')}, librdkafka {libversion()[0]}, {os.cpu_count()} cores, "

@@ -10,10 +10,11 @@ preallocated zeros. The elections are the increase of the Raft term.
 Exit code 1: the medians miss a target. The transaction may take 1.05 times the log bytes, must reach 0.9 times the
 rate, and must cause no election.
 """
-import argparse, collections, importlib, json, os, statistics, sys, tempfile, time
+import collections, os, statistics, sys, tempfile, time
 from pathlib import Path
 
-old_data = importlib.import_module("old-data")
+from disk_cluster import DiskCluster
+from harness import argument_parser, require
 
 MODES = {"plain": ["--batch", 65_536], "transaction": ["--atomic"]}
 LOG_BYTES_RATIO_MAX = 1.05
@@ -22,38 +23,26 @@ RATE_RATIO_MIN = 0.9
 Result = collections.namedtuple("Result", "log_bytes mb_per_s elections")
 
 
-def log_bytes(cluster, broker):
-    # A segment that is being preallocated has a temporary name.
-    segments = (path for path in cluster.segments(broker) if not path.suffix)
-    return sum(len(path.read_bytes().rstrip(b"\0")) for path in segments)
-
-
-def leader_status(cluster):
-    rows = json.loads(cluster.run("status", "-o", "json"))["brokers"]
-    return max((row for row in rows if row.get("role") == "leader"), key=lambda row: row["term"])
-
-
 def measure(args, flags, path):
-    with old_data.Cluster(args, args.programs, voters=3) as cluster:
-        cluster.start_cold(args.programs)
-        cluster.run("topic", "create", "data")
-        leader = leader_status(cluster)
-        bytes_before = log_bytes(cluster, leader["id"])
+    with DiskCluster(args, args.programs) as cluster:
+        cluster.sequor("topic", "create", "data")
+        leader = cluster.leader()
+        term = cluster.term()
+        bytes_before = cluster.log_bytes(leader)
         os.sync()
 
         started = time.monotonic()
-        cluster.run("append", "--topic", "data", *flags, path)
+        cluster.sequor("append", "--topic", "data", *flags, path)
         seconds = time.monotonic() - started
 
-        records = cluster.run("tail", "--topic", "data", "--from", 0)
-        old_data.require(records == path.read_bytes(), "the topic equals the input")
-        elections = leader_status(cluster)["term"] - leader["term"]
-        return Result(log_bytes(cluster, leader["id"]) - bytes_before, len(records) / 1e6 / seconds, elections)
+        records = cluster.sequor("tail", "--topic", "data", "--from", 0)
+        require(records == path.read_text(), "the topic differs from the input")
+        elections = cluster.term() - term
+        return Result(cluster.log_bytes(leader) - bytes_before, len(records) / 1e6 / seconds, elections)
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, usage=argparse.SUPPRESS,
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("programs", metavar="PROGRAMS")
     parser.add_argument("--mb", type=int, default=100, help="the size of the input; default: 100")
     parser.add_argument("--record-bytes", type=int, default=1000, help="default: 1000")

@@ -16,135 +16,43 @@ The first four rows share a cluster of three brokers, and need three times --log
 on a disk. Except for `load`, OLD writes the log, and then both builds run on the same files. Bytes come from
 /proc/PID/io: "disk" is `read_bytes`, and "calls" is `rchar`, which includes cached reads but no mapped ones.
 """
-import argparse, base64, contextlib, json, os, shutil, socket, statistics, subprocess, sys, tempfile, threading, time
+import base64, contextlib, os, shutil, statistics, subprocess, threading, time
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
-MIB = 1 << 20
+from disk_cluster import MIB, TIMEOUT_S, DiskCluster
+from harness import argument_parser, free_addresses, poll, require, spawn, wait_for
+
 LINES_PER_MIB = 256
 ONE_MIB = b"".join(base64.b64encode(os.urandom(3072))[:-1] + b"\n" for _ in range(LINES_PER_MIB))
 # 2,615 records, or 609 KiB, in 8 GiB.
 SPARSE_LINE = b"s" * 238 + b"\n"
 SPARSE_PER_MIB = 2615 / 8192
 SCANNERS = 6
-TIMEOUT_S = 600
-
-
-def free_address():
-    with socket.socket(type=socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return "%s:%d" % probe.getsockname()
-
-
-def becomes_true(condition, seconds):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.2)
-    return True
-
-
-def require(holds, expectation):
-    if not holds:
-        raise RuntimeError(f"expected that {expectation}")
-
-
-def kill(process):
-    process.kill()
-    process.wait()
 
 
 def finish(appender):
     appender.stdin.close()
-    require(appender.wait() == 0, "`sequor append` succeeds")
+    appender.require_success()
 
 
-class Cluster:
-    def __init__(self, args, programs, voters, **settings):
-        self.directory = Path(tempfile.mkdtemp(), "cluster")
-        self.programs = programs
-        self.voters = range(1, voters + 1)
-        self.brokers = {}
-        self.children = []
-        # A scrub would add its own reads.
-        settings |= {"scrub_minutes": 525_600, "segment_bytes": args.segment_mib * MIB}
-        settings |= {"context": self.directory / "context.toml"}
-        self.env = os.environ | {f"SEQUOR_{name.upper()}": str(value) for name, value in settings.items()}
-        self.run("certs", "init", self.directory, "--brokers", voters,
-                 "--listen", ",".join(free_address() for _ in self.voters))
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, error, *_):
-        for child in self.children:
-            kill(child)
-        for log in sorted(self.directory.glob("*.log")) if error else []:
-            print(log.name, *log.read_text().splitlines()[-5:], sep="\n  ", file=sys.stderr)
-        shutil.rmtree(self.directory.parent)
-
-    def spawn(self, *args, **streams):
-        command = [Path(self.programs, "sequor").resolve(), *map(str, args)]
-        with open(self.directory / "clients.log" if self.directory.exists() else os.devnull, "a") as log:
-            streams = {"stdin": DEVNULL, "stdout": DEVNULL, "stderr": log} | streams
-            self.children.append(subprocess.Popen(command, env=self.env, pipesize=MIB, **streams))
-        return self.children[-1]
-
-    def run(self, *args, stdout=PIPE, check=True):
-        process = self.spawn(*args, stdout=stdout, stderr=PIPE)
-        output, error = process.communicate(timeout=TIMEOUT_S)
-        require(not check or process.returncode == 0, f"`sequor {args[0]}` succeeds: {error.decode()}")
-        return output
-
-    def serve(self, broker, directory):
-        with open(self.directory / f"broker-{broker}.log", "a") as log:
-            self.brokers[broker] = self.spawn("serve", "--config", directory / f"broker-{broker}.toml", stderr=log)
-
-    def start_cold(self, programs):
-        """Restarts the brokers with an empty page cache. The kernel does not evict pages that a broker has mapped."""
-        for process in self.brokers.values():
-            kill(process)
-        self.programs = programs
-        for broker in self.voters:
-            self.serve(broker, self.directory)
-        require(becomes_true(lambda: self.have_caught_up(self.voters), TIMEOUT_S), "the brokers start")
-        for path in (path for broker in self.voters for path in self.segments(broker)):
-            with contextlib.suppress(FileNotFoundError), open(path) as file:
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-    def statuses(self):
-        # A broker may not respond during a transfer, and the default timeout would add to the measured times.
-        report = json.loads(self.run("status", "-o", "json", "--request-timeout", "500ms", check=False) or "{}")
-        return {row["id"]: row for row in report.get("brokers", [])}
-
-    def have_caught_up(self, brokers):
-        """Returns whether these brokers have applied what the leader had committed a moment ago."""
-        commits = [row["commit"] for row in self.statuses().values() if row.get("role") == "leader"]
-        time.sleep(0.2)
-        rows = self.statuses()
-        return commits and all((rows.get(broker, {}).get("applied") or -1) >= commits[0] for broker in brokers)
-
-    def segments(self, broker):
-        return sorted((self.directory / f"broker-{broker}").glob("segment-*"))
-
+class Cluster(DiskCluster):
     def read_meter(self, brokers):
         """Returns a function that returns the MiB that these brokers have read since now: from disk, and by calls."""
         def total(name):
-            texts = (Path(f"/proc/{self.brokers[broker].pid}/io").read_text().split() for broker in brokers)
-            return sum(int(words[words.index(name + ":") + 1]) for words in texts) / MIB
+            return sum(self.running[broker].counter("io", name) for broker in brokers) / MIB
 
         before = {name: total(name) for name in ("read_bytes", "rchar")}
         return lambda: [total(name) - value for name, value in before.items()]
 
     def is_blocked(self):
         """Returns whether the event loop of a broker, its main thread, is in an uninterruptible wait."""
-        paths = (Path(f"/proc/{process.pid}/task/{process.pid}/stat") for process in self.brokers.values())
+        paths = (Path("/proc/{0}/task/{0}/stat".format(self.running[broker].pid)) for broker in self.brokers)
         return any(path.read_text().rpartition(")")[2].split()[0] == "D" for path in paths)
 
     def fill(self, mib, sparse_per_mib=0):
-        dense = self.spawn("append", "--topic", "dense", stdin=PIPE)
-        sparse = self.spawn("append", "--topic", "sparse", "--batch", 1, stdin=PIPE, bufsize=0)
+        dense = self.start_client("append", "--topic", "dense", stdin=PIPE)
+        sparse = self.start_client("append", "--topic", "sparse", "--batch", 1, stdin=PIPE, bufsize=0)
         for at in range(mib):
             dense.stdin.write(ONE_MIB)
             if int((at + 1) * sparse_per_mib) > int(at * sparse_per_mib):
@@ -154,15 +62,15 @@ class Cluster:
 
     def seed(self, seconds):
         """Adds a member, and removes it again. Returns the seconds that it took to catch up, or None."""
-        self.run("member", "add", self.directory, free_address())
-        [directory] = self.directory.glob("member-*")
+        self.sequor("member", "add", "cluster", *free_addresses(1))
+        [directory] = self.directory.glob("cluster/member-*")
         member = int(directory.name.split("-")[1])
         started = time.monotonic()
-        self.serve(member, directory)
-        has_caught_up = becomes_true(lambda: self.have_caught_up([member]), seconds)
+        self.start_broker(f"broker-{member}", directory)
+        has_caught_up = poll(lambda: self.have_caught_up([f"broker-{member}"]), seconds, 0.2)
         took = time.monotonic() - started
-        kill(self.brokers.pop(member))
-        self.run("member", "remove", member)
+        self.kill(f"broker-{member}")
+        self.sequor("member", "remove", member)
         shutil.rmtree(directory)
         return took if has_caught_up else None
 
@@ -181,23 +89,23 @@ def throttled_reads(process, directory, mib_per_second):
         (group / "cgroup.procs").write_text(str(process.pid))
         yield
     finally:
-        kill(process)
+        process.stop()
         group.rmdir()
 
 
 def topic(cluster, args):
-    meter = cluster.read_meter(cluster.voters)
-    records = cluster.run("tail", "--topic", "sparse", "--from", "start")
-    require(records == SPARSE_LINE * int(args.log_mib * SPARSE_PER_MIB), "the topic has all its records")
+    meter = cluster.read_meter(cluster.brokers)
+    records = cluster.sequor("tail", "--topic", "sparse", "--from", "start").encode()
+    require(records == SPARSE_LINE * int(args.log_mib * SPARSE_PER_MIB), "the topic differs from its input")
     yield f"{meter()[0]:.2f} MiB from disk for {len(records) // 1024} KiB"
 
 
 def scan(cluster, args):
     mib = args.log_mib // 16
     for name, start_mib, flags in [("log", 0, []), ("topic", 2 * mib, ["--topic", "dense"])]:
-        meter = cluster.read_meter(cluster.voters)
+        meter = cluster.read_meter(cluster.brokers)
         started = time.monotonic()
-        cluster.run("tail", *flags, "--from", start_mib * LINES_PER_MIB, "-n", mib * LINES_PER_MIB, stdout=DEVNULL)
+        cluster.sequor("tail", *flags, "--from", start_mib * LINES_PER_MIB, "-n", mib * LINES_PER_MIB, stdout=DEVNULL)
         yield f"{name}: {mib / (time.monotonic() - started):.0f} MiB/s, {meter()[0]:.0f} MiB from disk for {mib} MiB"
 
 
@@ -206,7 +114,7 @@ def median_append_ms(appender, seconds):
     deadline = time.monotonic() + seconds
     while (started := time.monotonic()) < deadline:
         appender.stdin.write(b"probe\n")
-        require(appender.stdout.readline(), "an append is acknowledged")
+        require(appender.stdout.readline(), "an append was not acknowledged")
         latencies.append(time.monotonic() - started)
         time.sleep(0.01)
     return statistics.median(latencies) * 1000
@@ -217,14 +125,14 @@ def latency(cluster, args):
         if number:
             cluster.start_cold(cluster.programs)
         with contextlib.ExitStack() as stack:
-            for process in cluster.brokers.values():
+            for process in map(cluster.running.get, cluster.brokers):
                 stack.enter_context(throttled_reads(process, cluster.directory, limit))
-            appender = cluster.spawn("append", "-o", "json", stdin=PIPE, stdout=PIPE, bufsize=0)
+            appender = cluster.start_client("append", "-o", "json", stdin=PIPE, stdout=PIPE, bufsize=0)
             alone = median_append_ms(appender, args.seconds / 2)
-            meter = cluster.read_meter(cluster.voters)
+            meter = cluster.read_meter(cluster.brokers)
             stride = args.log_mib * LINES_PER_MIB // (SCANNERS + 1)
-            scanners = [cluster.spawn("tail", *flags, "--from", at * stride) for at in range(SCANNERS)]
-            require(becomes_true(lambda: meter()[0] > 8 * SCANNERS, 60), "the scans get past their first reads")
+            scanners = [cluster.start_client("tail", *flags, "--from", at * stride) for at in range(SCANNERS)]
+            wait_for("the scans to get past their first reads", lambda: meter()[0] > 8 * SCANNERS, 0.2, 60)
             beside = median_append_ms(appender, args.seconds)
             blocked = 0
             for _ in range(100):
@@ -235,19 +143,19 @@ def latency(cluster, args):
                    f"{meter()[0]:.0f} MiB from disk, {running} of {SCANNERS} scans still running, "
                    f"an event loop was blocked {blocked} % of the time")
             for process in [appender, *scanners]:
-                kill(process)
+                process.stop()
 
 
 def repair(cluster, args):
     def read_first_records():
-        return cluster.run("tail", "--topic", "dense", "--from", 0, "-n", 1)
+        return cluster.sequor("tail", "--topic", "dense", "--from", 0, "-n", 1).encode()
 
     def is_repaired():
         with contextlib.suppress(FileNotFoundError), open(segment, "rb") as file:
             return record in file.read(position + MIB // 2)
 
     # Only the broker that serves the reader detects the damage.
-    meters = {broker: cluster.read_meter([broker]) for broker in cluster.voters}
+    meters = {broker: cluster.read_meter([broker]) for broker in cluster.brokers}
     record = read_first_records().strip()
     broker = max(meters, key=lambda broker: meters[broker]()[0])
     segment = cluster.segments(broker)[0]
@@ -255,33 +163,33 @@ def repair(cluster, args):
         position = file.read(MIB).index(record)
         os.pwrite(file.fileno(), b"????", position)
         os.fsync(file.fileno())
-    require(not is_repaired(), "the damage is visible")
+    require(not is_repaired(), "the damage is not visible")
     meter = cluster.read_meter([broker])
     started = time.monotonic()
-    require(becomes_true(lambda: read_first_records().strip() == record and is_repaired(), TIMEOUT_S), "it is repaired")
-    require(becomes_true(lambda: cluster.have_caught_up([broker]), TIMEOUT_S), "the broker returns")
+    wait_for("the repair", lambda: read_first_records().strip() == record and is_repaired(), 0.2, TIMEOUT_S)
+    cluster.wait_until_caught_up([broker])
     disk, calls = meter()
     yield (f"{max(disk, calls) / args.segment_mib:.1f} segments ({disk:.0f} MiB from disk, {calls:.0f} MiB by calls), "
            f"back after {time.monotonic() - started:.1f} s")
 
 
 def seed(cluster, args):
-    meter = cluster.read_meter(cluster.voters)
+    meter = cluster.read_meter(cluster.brokers)
     seconds = cluster.seed(TIMEOUT_S)
-    require(seconds, "the member catches up")
+    require(seconds, "the member did not catch up")
     disk, calls = (mib / args.seed_mib for mib in meter())
     yield f"{seconds:.1f} s; per byte, the source read {disk:.2f} from disk and {calls:.2f} by calls"
 
 
 def fill_trimmed(cluster, args):
     """Writes a log whose first segments are deleted, so that a new member needs a snapshot."""
-    cluster.run("kv", "retain", "1s")
-    first = cluster.segments(1)[0]
+    cluster.sequor("kv", "retain", "1s")
+    first = cluster.segments("broker-1")[0]
     trimmed_mib = 2 * args.segment_mib + 1
     cluster.fill(trimmed_mib)
-    cluster.run("trim", "--before", trimmed_mib * LINES_PER_MIB, "--yes", "--no-wait")
+    cluster.sequor("trim", "--before", trimmed_mib * LINES_PER_MIB, "--yes", "--no-wait")
     cluster.fill(args.seed_mib)
-    require(becomes_true(lambda: not first.exists(), 60), "the trim deletes a segment")
+    wait_for("the trim to delete a segment", lambda: not first.exists(), 0.2, 60)
 
 
 def load(cluster, args, attempts):
@@ -292,20 +200,19 @@ def load(cluster, args, attempts):
             written_mib += 1
 
     def back_up():
-        backup = cluster.spawn("backup", "-", stdout=PIPE)
+        backup = cluster.start_client("backup", "-", stdout=PIPE)
         subprocess.run(["cat"], stdin=backup.stdout, stdout=DEVNULL, timeout=TIMEOUT_S)
         return backup.wait() == 0
 
-    cluster.run("kv", "retain", "1s")
-    firsts = [cluster.segments(broker)[0] for broker in cluster.voters]
+    cluster.sequor("kv", "retain", "1s")
+    firsts = [cluster.segments(broker)[0] for broker in cluster.brokers]
     cluster.fill(args.keep_mib + 3 * args.segment_mib)
-    appender = cluster.spawn("append", stdin=PIPE)
+    appender = cluster.start_client("append", stdin=PIPE)
     stop = threading.Event()
     written_mib = 0
     started = time.monotonic()
-    writer = threading.Thread(target=append_steadily, daemon=True)
-    writer.start()
-    require(becomes_true(lambda: not any(map(Path.exists, firsts)), TIMEOUT_S), "retention deletes a segment")
+    writer = spawn(append_steadily)
+    wait_for("retention to delete a segment", lambda: not any(map(Path.exists, firsts)), 0.2, TIMEOUT_S)
     times = [seconds for _ in range(attempts) if (seconds := cluster.seed(args.attempt_seconds))]
     yield f"{len(times)} of {attempts} seedings within {args.attempt_seconds} s: {[round(each) for each in times]}"
     yield f"{sum(back_up() for _ in range(attempts))} of {attempts} backups"
@@ -316,7 +223,7 @@ def load(cluster, args, attempts):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     names = [row.__name__ for row in (topic, scan, latency, repair, seed, load)]
     parser.add_argument("--rows", type=lambda text: text.split(","), default=names)
     for flag, default, meaning in [
@@ -349,7 +256,6 @@ def main():
     ]:
         if rows := [row for row in rows if row.__name__ in args.rows]:
             with Cluster(args, args.old, voters) as cluster:
-                cluster.start_cold(args.old)
                 fill(cluster, args)
                 # OLD may be unable to read what NEW writes, so the builds cannot alternate.
                 for build in ("old", "new"):

@@ -12,38 +12,25 @@ Both clusters have three nodes on this machine, and acknowledge after fsync. Rec
 | awaited | 100 asyncio tasks that each await an append | the same, with a future for each delivery report |
 | list | `extend` with 100,000 records | `produce` for each, then `flush` |
 """
-import argparse, asyncio, json, os, socket, statistics, subprocess, tempfile, threading, time
+import asyncio, json, os, statistics, subprocess, tempfile, threading, time
 
 import confluent_kafka
 import confluent_kafka.admin
 import pysequor
 from pysequor.testing import Cluster
 
+from harness import TIMEOUT_S, argument_parser, wait_for
+from harness.peers import PEERS, peer_cluster
+
 VALUE = os.urandom(128)
 SECONDS = 3
 IN_FLIGHT = 100
 LISTED = 100_000
-KAFKA = os.path.join(os.path.dirname(os.path.realpath(__file__)), "../peers/kafka.sh")
-
-
-def start_kafka(directory):
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(9)]
-    ports = [str(each.getsockname()[1]) for each in sockets]
-    for each in sockets:
-        each.close()
-    named = {name: " ".join(ports[3 * at : 3 * at + 3]) for at, name in enumerate(["CLIENT", "PEER", "PEER2"])}
-    subprocess.run([KAFKA, "install"], check=True)
-    nodes = subprocess.Popen([KAFKA, "start", directory], env=os.environ | named, stdin=subprocess.PIPE,
-                             stdout=subprocess.PIPE)
-    version = json.loads(nodes.stdout.readline())["version"]
-    return nodes, version, {"bootstrap.servers": ",".join(f"127.0.0.1:{port}" for port in ports[:3]), "log_level": 0}
 
 
 def kafka_producers(servers):
     admin = confluent_kafka.admin.AdminClient(servers)
-    deadline = time.monotonic() + 120
-    while len(admin.list_topics(timeout=120).brokers) < 3 and time.monotonic() < deadline:
-        time.sleep(0.5)
+    wait_for("three nodes", lambda: len(admin.list_topics(timeout=TIMEOUT_S).brokers) == 3)
     topic = confluent_kafka.admin.NewTopic("t", 1, 3, config={"flush.messages": "1", "min.insync.replicas": "2"})
     admin.create_topics([topic])["t"].result()
     durable = {"acks": "all", "enable.idempotence": True, "queue.buffering.max.messages": 10 * LISTED}
@@ -126,13 +113,14 @@ def list_to_kafka(producer, values):
 
 
 def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options = argument_parser(__doc__)
     options.add_argument("--rounds", type=int, default=5)
     options.add_argument("programs")
     options = options.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        nodes, version, servers = start_kafka(f"{directory}/kafka")
-        with nodes, Cluster(f"{directory}/sequor", segment_bytes=64 << 20) as cluster:
+    subprocess.run([PEERS / "kafka.sh", "install"], check=True)
+    with tempfile.TemporaryDirectory() as directory, peer_cluster("kafka", directory) as (addresses, setup):
+        servers = {"bootstrap.servers": addresses, "log_level": 0}
+        with Cluster(f"{directory}/sequor", segment_bytes=64 << 20) as cluster:
             client, kafka = cluster.client(), kafka_producers(servers)
             loads = {
                 ("get", "sequor, Python"): lambda: gets_from_python(client),
@@ -141,7 +129,7 @@ def main():
                 ("list", "sequor"): lambda extend=client.producer("list").extend: listed(extend),
             }
             for linger, producer in kafka.items():
-                name = f"Kafka {version}, linger.ms {linger}"
+                name = f"Kafka {setup['version']}, linger.ms {linger}"
                 loads["awaited", name] = lambda it=producer: asyncio.run(awaited_from_kafka(it))
                 loads["list", name] = lambda it=producer: listed(lambda values: list_to_kafka(it, values))
             # The first three rounds warm up the JVM.

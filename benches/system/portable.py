@@ -5,10 +5,9 @@
 
 The tests in tools/tests need Linux. This script uses only what both systems have.
 """
-import contextlib, itertools, json, os, pathlib, random, re, resource, signal, socket, sqlite3, subprocess, sys
-import tempfile, urllib.request
+import contextlib, json, os, pathlib, re, resource, signal, sqlite3, subprocess, sys, tempfile, urllib.request
 
-from harness import TIMEOUT_S, require, wait_for
+from harness import TIMEOUT_S, free_ports, is_listening, require, wait_for
 
 SEQUOR = os.path.abspath(os.path.join(sys.argv[1], "sequor"))
 # The default soft limit of macOS.
@@ -40,22 +39,6 @@ def running(*command):
             yield process
         finally:
             process.kill()
-
-
-def free_ports(count):
-    """Returns consecutive ports below the ephemeral range that are free for TCP and UDP, or None."""
-    first = random.randrange(10_000, 32_000)
-    ports = range(first, first + count)
-    with contextlib.suppress(OSError):
-        for port, kind in itertools.product(ports, [socket.SOCK_STREAM, socket.SOCK_DGRAM]):
-            with socket.socket(type=kind) as probe:
-                probe.bind(("127.0.0.1", port))
-        return ports
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def check_rejections():
@@ -94,7 +77,7 @@ def allocate_id():
 
 
 def check_dev_cluster():
-    gateway_port, kafka_port, broker_port, _, _ = wait_for("free ports", lambda: free_ports(5))
+    gateway_port, kafka_port, broker_port, _, _ = free_ports(5)
     os.environ.update(SEQUOR_GATEWAY_LISTEN=f"127.0.0.1:{gateway_port}", SEQUOR_KAFKA_LISTEN=f"127.0.0.1:{kafka_port}")
     with running("nohup", SEQUOR, "dev", "--listen", f"127.0.0.1:{broker_port}", "--output", "json") as dev:
         require(dev.stdout.readline(), "`dev` did not start")
@@ -107,7 +90,7 @@ def check_dev_cluster():
         with running(SEQUOR, "lock", "name") as holder:
             require(holder.stdout.readline(), "`lock` without a command printed no fencing token")
         require(dev.poll() is None, "`dev` did not ignore SIGHUP under nohup")
-    wait_for("the gateway of the killed `dev` to exit", lambda: not is_listening(gateway_port))
+    wait_for("the gateway of the killed `dev` to exit", lambda: not is_listening(f"127.0.0.1:{gateway_port}"))
 
     # The Finder leaves this file in the directories that it shows.
     for directory, _, _ in os.walk("sequor-dev"):

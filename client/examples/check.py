@@ -13,10 +13,10 @@ the processes are scheduled.
 
 Requires a C compiler.
 """
-import argparse, contextlib, http.client, itertools, json, os, pathlib, random, re, signal, socket, subprocess
-import tempfile, threading, time
+import contextlib, http.client, itertools, json, os, pathlib, random, re, signal, subprocess, threading, time
 
-TIMEOUT_S = 120
+from harness import TIMEOUT_S, Cluster, argument_parser, paused, require, scratch_directory, spawn, wait_for
+
 # The constants of the examples.
 ORDERS = 1000
 TICKETS = 100
@@ -44,129 +44,75 @@ ssize_t sendmsg(int fd, const struct msghdr *message, int flags) {
 """
 
 
-def expect(is_true, violation):
-    if not is_true:
-        raise SystemExit(violation)
-
-
 def expect_equal(what, found, expected):
     for index, (one, other) in enumerate(zip(found, expected)):
-        expect(one == other, f"{what}: item {index} is {one!r} instead of {other!r}")
-    expect(len(found) == len(expected), f"{what}: found {len(found)} items instead of {len(expected)}")
+        require(one == other, f"{what}: item {index} is {one!r} instead of {other!r}")
+    require(len(found) == len(expected), f"{what}: found {len(found)} items instead of {len(expected)}")
 
 
-def wait_for(what, condition, examples=()):
+def step_until(what, condition, examples, interval_s=0.02):
     """Returns the first true value of `condition`. After each false one, the examples run one more step."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (found := condition()):
-        expect(time.monotonic() < deadline, f"timed out waiting for {what}")
+    def step():
         for example in examples:
-            expect(not example.poll(), f"{example.args[0]} exited with code {example.returncode}")
+            require(not example.poll(), f"{example.args[0]} exited with code {example.returncode}")
             example.send_signal(signal.SIGCONT)
-        time.sleep(0.02)
-    return found
+
+    return wait_for(what, lambda: condition() or step(), interval_s)
 
 
-class Process(subprocess.Popen):
-    """A process whose output goes to a file. Its standard error is that of this script."""
+class ExampleCluster(Cluster):
+    def set_up(self):
+        super().set_up()
+        self.topics = set()
+        self.stepping = self.directory / "stepping"
+        self.run(["cc", "-shared", "-fPIC", "-o", "step.so", "-xc", "-"], input=STEP)
 
-    def __init__(self, command, path, **kwargs):
-        self.path = path
-        with open(path, "w") as output:
-            super().__init__(command, stdin=subprocess.DEVNULL, stdout=output, **kwargs)
-
-    def lines(self):
-        """Returns the complete lines that the process has printed."""
-        with open(self.path) as output:
-            return output.read().split("\n")[:-1]
-
-    def destroy(self):
-        self.kill()
-        self.wait()
-
-
-class Cluster:
-    def __init__(self, programs, scratch):
-        self.programs, self.scratch, self.processes, self.brokers = programs, scratch, [], {}
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("SEQUOR_")}
-        self.environment["SEQUOR_CONTEXT"] = f"{scratch}/cluster/context.toml"
-        self.environment["STEPPING"] = f"{scratch}/stepping"
-        compile_library = ["cc", "-shared", "-fPIC", "-o", f"{scratch}/step.so", "-xc", "-"]
-        subprocess.run(compile_library, input=STEP.encode(), check=True)
-
-    def start_brokers(self):
-        sockets = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(3)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        listen = ",".join(f"127.0.0.1:{each.getsockname()[1]}" for each in sockets)
-        self.sequor("certs", "init", f"{self.scratch}/cluster", "--listen", listen)
-        for each in sockets:
-            each.close()
-        for broker in (1, 2, 3):
-            self.start_broker(broker)
-        wait_for("a leader", self.leader)
-
-    def start_broker(self, broker):
-        config = f"{self.scratch}/cluster/broker-{broker}.toml"
-        self.brokers[broker] = self.start("sequor", "serve", "--config", config, SEQUOR_LOG="error")
-
-    def start(self, program, *arguments, **environment):
-        command, output = [f"{self.programs}/{program}", *arguments], f"{self.scratch}/output-{len(self.processes)}"
-        self.processes.append(Process(command, output, env=self.environment | environment))
-        return self.processes[-1]
+    def start_example(self, program, *arguments, **variables):
+        name = f"{os.path.basename(program)}-{len(self.commands)}"
+        return self.start(name, [self.programs / program, *arguments], env=self.environment | variables, stderr=None)
 
     def start_in_steps(self, example, *arguments):
-        """Starts an example that advances only in `wait_for`, until `stop_stepping` is called."""
-        open(self.environment["STEPPING"], "w").close()
-        return self.start(f"examples/{example}", *arguments, LD_PRELOAD=f"{self.scratch}/step.so")
+        """Starts an example that advances only in `step_until`, until `stop_stepping` is called."""
+        self.stepping.touch()
+        library = self.directory / "step.so"
+        return self.start_example(f"examples/{example}", *arguments, LD_PRELOAD=library, STEPPING=self.stepping)
 
     def stop_stepping(self):
-        os.remove(self.environment["STEPPING"])
+        self.stepping.unlink()
 
     def finish(self, examples):
         """Runs the examples to their end at full speed."""
         self.stop_stepping()
-        wait_for("the example to exit", lambda: all(example.poll() == 0 for example in examples), examples)
-
-    def sequor(self, *arguments, check=True):
-        """Runs the command `sequor`, and returns the lines of its output."""
-        command = [f"{self.programs}/sequor", *arguments]
-        done = subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=TIMEOUT_S)
-        expect(done.returncode == 0 or not check, f"sequor {' '.join(arguments)} failed: {done.stderr}")
-        return done.stdout.splitlines()
+        step_until("the example to exit", lambda: all(example.poll() == 0 for example in examples), examples)
 
     def values(self, topic):
         """Returns the values of a topic's records. The first append creates the topic."""
-        exists = any(json.loads(line)["name"] == topic for line in self.sequor("topic", "list", "-o", "json"))
-        return self.sequor("tail", "--from", "start", "--topic", topic) if exists else []
-
-    def leader(self):
-        status = json.loads("".join(self.sequor("status", "-o", "json", check=False)) or "{}")
-        leaders = [each["id"] for each in status.get("brokers", []) if each.get("role") == "leader"]
-        return leaders[0] if len(leaders) == 1 else None
+        if topic not in self.topics:
+            self.topics = {row["name"] for row in self.rows("topic", "list")}
+        return self.sequor("tail", "--from", "start", "--topic", topic).splitlines() if topic in self.topics else []
 
     def kill_leader(self):
         """Kills the leader with SIGKILL, and restarts it once the other brokers have elected its successor."""
-        leader = wait_for("a leader", self.leader)
-        self.brokers[leader].destroy()
-        self.sequor("producer", "list")  # This linearizable read waits for a leader.
-        self.start_broker(leader)
+        leader = self.leader()
+        self.kill(leader)
+        self.wait_for_quorum()
+        self.restart(leader)
 
 
 def report_kill(victim, done, total, unit):
     """Verifies that a kill has interrupted the work."""
-    expect(0 < done < total, f"the {victim} was not killed in the middle of the work: {done} of {total} {unit}")
+    require(0 < done < total, f"the {victim} was not killed in the middle of the work: {done} of {total} {unit}")
     print(f"killed the {victim} after {done} of {total} {unit}", flush=True)
 
 
 def readme(cluster):
     here = pathlib.Path(__file__).resolve().parent
     program = (here / "hello.rs").read_text().partition("\n\n")[2]
-    expect(f"no_run\n{program}```" in (here / "../../README.md").read_text(), "the README differs from hello.rs")
+    require(f"no_run\n{program}```" in (here / "../../README.md").read_text(), "the README differs from hello.rs")
 
     for _ in range(2):
-        hello = cluster.start("examples/hello")
-        expect(hello.wait(TIMEOUT_S) == 0, f"hello exited with code {hello.returncode}")
+        hello = cluster.start_example("examples/hello")
+        require(hello.wait(TIMEOUT_S) == 0, f"hello exited with code {hello.returncode}")
         expect_equal("printed words", hello.lines(), ["hello", "world"])
         expect_equal("stored words", cluster.values("words"), ["hello", "world"])
     print("two runs of the README's program have appended its records once")
@@ -174,13 +120,13 @@ def readme(cluster):
 
 def elected_producer(cluster):
     first = cluster.start_in_steps("tickets")
-    wait_for("the first ticket", first.lines, [first])
+    step_until("the first ticket", first.lines, [first])
     second = cluster.start_in_steps("tickets")
-    first.destroy()
+    first.stop()
     written = len(cluster.values("tickets"))
     report_kill("first copy", written, TICKETS, "tickets")
 
-    wait_for("a ticket of the second copy", lambda: len(second.lines()) > written + 1, [second])
+    step_until("a ticket of the second copy", lambda: len(second.lines()) > written + 1, [second])
     cluster.kill_leader()
     report_kill("leader", len(cluster.values("tickets")), TICKETS, "tickets")
     cluster.finish([second])
@@ -192,57 +138,59 @@ def elected_producer(cluster):
 
 def append_and_tail(cluster):
     orders, invoices = lambda: cluster.values("orders"), lambda: cluster.values("invoices")
-    tail, elected = cluster.start("examples/tail", "orders"), cluster.start_in_steps("orders")
-    wait_for("the first order", orders, [elected])
-    wait_for("the tail to print it", tail.lines, [tail])
+    tail, elected = cluster.start_example("examples/tail", "orders"), cluster.start_in_steps("orders")
+    step_until("the first order", orders, [elected])
+    step_until("the tail to print it", tail.lines, [tail])
     cluster.kill_leader()
     written = len(orders())
     report_kill("leader", written, ORDERS, "orders")
 
-    wait_for("an order at the new leader", lambda: len(orders()) > written, [elected])
-    holder = json.loads(cluster.sequor("lock", "shop", "--show", "-o", "json")[0])
+    step_until("an order at the new leader", lambda: len(orders()) > written, [elected])
+    holder = cluster.rows("lock", "shop", "--show")[0]
     standbys = [cluster.start_in_steps("orders") for _ in range(2)]
-    elected.destroy()
+    elected.stop()
     report_kill("elected producer", len(orders()), ORDERS, "orders")
 
     # A standby takes over when the lease of the killed process ends. Revoking the lease saves the wait for its TTL.
     cluster.sequor("lease", "revoke", str(holder["lease"]))
-    wait_for("the first invoice", invoices, standbys)
+    step_until("the first invoice", invoices, standbys)
     cluster.kill_leader()
     report_kill("leader", len(invoices()), ORDERS, "invoices")
 
     cluster.stop_stepping()
-    wait_for("the last invoice", lambda: min(len(tail.lines()), len(invoices())) >= ORDERS, [tail, *standbys])
+    step_until("the last invoice", lambda: min(len(tail.lines()), len(invoices())) >= ORDERS, [tail, *standbys], 0.3)
     for example in (tail, *standbys):
-        expect(example.poll() is None, f"{example.args[0]} exited with code {example.returncode}")
-        example.destroy()
+        example.require_running()
+        example.stop()
     expect_equal("orders", orders(), [f"order {number}" for number in range(ORDERS)])
     expect_equal("invoices", invoices(), [f"invoice for order {number}" for number in range(ORDERS)])
-    log = map(json.loads, cluster.sequor("tail", "--topic", "orders", "--from", "start", "-o", "json"))
+    log = cluster.rows("tail", "--topic", "orders", "--from", "start")
     expect_equal("tail", tail.lines(), ["{offset}\t{producer}\t{value}".format_map(record) for record in log])
     print(f"the topics have {ORDERS} orders and their invoices, each once and in order")
 
 
 def key_ranges(cluster):
+    # The examples create their sequence. Another new one shows where it must start.
+    start = int(cluster.sequor("ids", "allocate", "other"))
     processes = [cluster.start_in_steps("ranges", "users", str(RANGES_PER_PROCESS)) for _ in range(3)]
     for process in processes:
-        wait_for("the first range", process.lines, [process])
+        step_until("the first range", process.lines, [process])
     cluster.kill_leader()
     total = len(processes) * RANGES_PER_PROCESS
     report_kill("leader", sum(len(process.lines()) for process in processes), total, "ranges")
 
     cluster.finish(processes)
     ranges = sorted(tuple(map(int, re.findall(r"\d+", line))) for process in processes for line in process.lines())
-    end = 1 + total * IDS_PER_RANGE
-    expect_equal("ranges", ranges, [(first, first + IDS_PER_RANGE - 1) for first in range(1, end, IDS_PER_RANGE)])
-    expect_equal("the next id", cluster.sequor("ids", "allocate", "users"), [str(end)])
+    end = start + total * IDS_PER_RANGE
+    expect_equal("ranges", ranges, [(first, first + IDS_PER_RANGE - 1) for first in range(start, end, IDS_PER_RANGE)])
+    expect_equal("the next id", cluster.sequor("ids", "allocate", "users").split(), [str(end)])
     print(f"{len(processes)} processes took {total} ranges without an overlap or a gap")
 
 
 def throughput(cluster):
     records = lambda: cluster.values("throughput")
     example = cluster.start_in_steps("throughput")
-    wait_for("the first record", records, [example])
+    step_until("the first record", records, [example])
     cluster.kill_leader()
     written = len(records())
 
@@ -254,16 +202,16 @@ def throughput(cluster):
 
 
 def copy_into_table(cluster):
-    database = ["sqlite3", "-bail", "-cmd", ".timeout 60000", f"{cluster.scratch}/copy.db"]
+    database = ["sqlite3", "-bail", "-cmd", ".timeout 60000", f"{cluster.directory}/copy.db"]
     # A restored cluster differs from the original in its ID, which the example has stored with its position.
-    example = cluster.start("examples/copy", *database)
-    wait_for("the first rows", example.lines, [example])
-    example.destroy()
-    holder = json.loads(cluster.sequor("lock", "copy", "--show", "-o", "json")[0])
+    example = cluster.start_example("examples/copy", *database)
+    step_until("the first rows", example.lines, [example])
+    example.stop()
+    holder = cluster.rows("lock", "copy", "--show")[0]
     cluster.sequor("lease", "revoke", str(holder["lease"]))
     subprocess.run([*database, "UPDATE copied SET cluster = 'original'"], check=True)
-    example = cluster.start("examples/copy", *database)
-    expect(example.wait(TIMEOUT_S) == 1 and not example.lines(), "copy continued at an offset of another cluster")
+    example = cluster.start_example("examples/copy", *database)
+    require(example.wait(TIMEOUT_S) == 1 and not example.lines(), "copy continued at an offset of another cluster")
     print("copy refuses to continue at an offset of another cluster")
 
 
@@ -275,13 +223,11 @@ class Shop:
         self.carts, self.is_closing = itertools.count(), threading.Event()
         self.start_replica("a")
         self.start_replica("b")
-        self.customers = [threading.Thread(target=self.place_orders, daemon=True) for _ in range(4)]
-        for customer in self.customers:
-            customer.start()
+        self.customers = [spawn(self.place_orders) for _ in range(4)]
 
     def start_replica(self, name):
-        replica = self.replicas[name] = self.cluster.start("shop", name, "127.0.0.1:0")
-        self.addresses[name] = wait_for("the replica to listen", replica.lines, [replica])[0].split()[-1]
+        replica = self.replicas[name] = self.cluster.start_example("shop", name, "127.0.0.1:0")
+        self.addresses[name] = step_until("the replica to listen", replica.lines, [replica])[0].split()[-1]
 
     def place_orders(self):
         while not self.is_closing.wait(0.05):
@@ -298,36 +244,30 @@ class Shop:
                     return json.load(response)
 
     def wait_for_invoices(self, count):
-        def has_enough():
-            time.sleep(0.3)
-            return len(self.cluster.values("shop/invoices")) >= count
-
-        wait_for(f"{count} invoices", has_enough, self.replicas.values())
+        has_enough = lambda: len(self.cluster.values("shop/invoices")) >= count
+        step_until(f"{count} invoices", has_enough, self.replicas.values(), 0.5)
 
     def active_replica(self):
         """Waits until new orders are billed, and returns the name of the replica that bills them."""
         self.wait_for_invoices(len(self.responses) + 20)
-        return json.loads(self.cluster.sequor("lock", "@group/shop-billing", "--show", "-o", "json")[0])["value"]
+        return self.cluster.rows("lock", "@group/shop-billing", "--show")[0]["value"]
 
     def terminate(self, name):
         self.replicas[name].terminate()
-        expect(self.replicas[name].wait(TIMEOUT_S) == 0, f"replica {name} has failed after SIGTERM")
+        require(self.replicas[name].wait(TIMEOUT_S) == 0, f"replica {name} has failed after SIGTERM")
 
 
 def service(cluster):
     shop = Shop(cluster)
-    shop.replicas[name := shop.active_replica()].destroy()
+    shop.replicas[name := shop.active_replica()].stop()
     shop.start_replica(name)
     cluster.kill_leader()
     shop.terminate(name := shop.active_replica())
     shop.start_replica(name)
 
     shop.active_replica()
-    for broker in cluster.brokers.values():
-        broker.send_signal(signal.SIGSTOP)
-    time.sleep(OUTAGE_S)
-    for broker in cluster.brokers.values():
-        broker.send_signal(signal.SIGCONT)
+    with paused(*map(cluster.running.get, cluster.brokers)):
+        time.sleep(OUTAGE_S)
 
     active = shop.active_replica()
     shop.is_closing.set()
@@ -339,32 +279,24 @@ def service(cluster):
     orders = [json.loads(value) for value in cluster.values("shop/orders")]
     by_cart = sorted(orders, key=lambda order: order["purchase"]["cents"])
     expect_equal("responses", [shop.responses[cart] for cart in sorted(shop.responses)], [[it, it] for it in by_cart])
-    expect(len({order["id"] for order in orders}) == len(orders), "two orders have the same id")
+    require(len({order["id"] for order in orders}) == len(orders), "two orders have the same id")
     invoices = [{"number": n, "order": it["id"], "cents": it["purchase"]["cents"]} for n, it in enumerate(orders, 1)]
     expect_equal("invoices", [json.loads(value) for value in cluster.values("shop/invoices")], invoices)
     print(f"{len(orders)} repeated orders were recorded and billed once, under kills, SIGTERM and an outage")
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("programs", type=os.path.realpath)
     parser.add_argument("--service", dest="uses", action="append_const", const=service)
     parser.add_argument("--readme", dest="uses", action="append_const", const=readme)
     parser.add_argument("--elected", dest="uses", action="append_const", const=elected_producer)
     arguments = parser.parse_args()
     programs = arguments.programs
-    for program in ("sequor", "examples/tickets"):
-        expect(os.path.exists(f"{programs}/{program}"), f"{programs}/{program} does not exist: see --help")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="sequor-examples-") as scratch:
-        cluster = Cluster(programs, scratch)
-        try:
-            cluster.start_brokers()
-            for use in arguments.uses or [append_and_tail, key_ranges, throughput, copy_into_table]:
-                use(cluster)
-        finally:
-            for process in cluster.processes:
-                process.destroy()
+    require(os.path.exists(f"{programs}/examples/tickets"), f"{programs}/examples/tickets does not exist: see --help")
+    with scratch_directory("sequor-examples") as directory, ExampleCluster(directory, programs) as cluster:
+        for use in arguments.uses or [append_and_tail, key_ranges, throughput, copy_into_table]:
+            use(cluster)
 
 
 main()

@@ -1,8 +1,8 @@
 """The processes of the aging test. All paths are relative to the scratch directory, which is the current one."""
-import json, os, queue, shutil, subprocess, threading
+import json, os, queue, shutil, subprocess
 from pathlib import Path
 
-from harness import TIMEOUT_S, require, wait_for
+from harness import is_listening, processes, require, spawn, wait_for
 
 MIB = 1 << 20
 DISK_BYTES = 1024 * MIB
@@ -23,47 +23,33 @@ def in_background(function, *arguments):
         except Exception as error:
             outcomes.put(error)
 
-    thread = threading.Thread(target=report_exception, daemon=True)
-    thread.start()
-    return thread
+    return spawn(report_exception)
 
 
-def sequor(arguments, check=True, **options):
+def sequor(arguments, **options):
     """Runs a command, and returns its output."""
-    done = subprocess.run(["sequor", *arguments.split()], capture_output=True, text=True, **options)
-    require(done.returncode == 0 or not check, f"`sequor {arguments}` failed: {done.stderr.strip()}")
-    return done.stdout
+    return processes.run(["sequor", *arguments.split()], **options)
 
 
-class Process(subprocess.Popen):
+class Process(processes.Process):
     """A process with a log file. Unless it `may_exit`, the test fails if it exits before `stop` is called."""
 
     def __init__(self, name, command, *arguments, may_exit=False, **options):
         self.name = name
-        self.log = LOGS / f"{name}.log"
         self.may_exit = may_exit
-        with open(self.log, "ab") as log:
-            super().__init__([*command.split(), *arguments], **{"stdout": log, "stderr": log} | options)
+        super().__init__([*command.split(), *arguments], LOGS / f"{name}.log", **options)
         in_background(self._watch)
 
     def _watch(self):
         self.wait()
-        require(self.may_exit, self._describe_exit())
-
-    def _describe_exit(self):
-        last_line = self.log.read_text().strip().rpartition("\n")[2]
-        return f"{self.name} exited with code {self.returncode}: {last_line}"
+        require(self.may_exit, self.describe_exit())
 
     def log_since(self, position):
         return self.log.read_bytes()[position:]
 
-    def require_success(self):
-        require(self.wait(TIMEOUT_S) == 0, self._describe_exit())
-
     def stop(self):
         self.may_exit = True
-        self.kill()
-        self.wait()
+        super().stop()
 
 
 class Machine:
@@ -103,10 +89,7 @@ class Cluster:
         self.machines = [Machine(number) for number in (1, 2, 3)]
         self.wait_until_caught_up()
         self.gateway = Process("gateway", f"sequor gateway --kafka-listen {KAFKA_ADDRESS}")
-        wait_for("the gateway", self._is_gateway_up)
-
-    def _is_gateway_up(self):
-        return subprocess.run(["kcat", "-L", "-m", "1", "-b", KAFKA_ADDRESS], capture_output=True).returncode == 0
+        wait_for("the gateway", lambda: is_listening(KAFKA_ADDRESS))
 
     def _applied_indexes(self):
         brokers = json.loads(sequor("status -o json", check=False) or "{}").get("brokers", [])

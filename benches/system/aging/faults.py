@@ -3,12 +3,12 @@
 The broker on the first machine and the gateway are never restarted, because a restart would hide a leak. The other two
 machines take turns as the victim.
 """
-import contextlib, math, mmap, random, re, shutil, signal
+import contextlib, math, mmap, random, re, shutil
 from pathlib import Path
 from subprocess import PIPE
 
 from cluster import BROKER_PORTS, KEEP_BYTES, MIB, Process, in_background, sequor
-from harness import require, wait_for
+from harness import paused, require, wait_for
 from workload import RECORD_BYTES, TRANSACTION_RECORDS, describe_topic, value, verify_topic
 
 CYCLE_WINDOWS = 10
@@ -45,9 +45,8 @@ def interrupt_snapshot(victim):
         segments = max(staged_segments(), 2)
         wait_for("a part of the snapshot", lambda: staged_segments() > segments, 0.01)
         # The transfer must not finish while the command runs.
-        victim.broker.send_signal(signal.SIGSTOP)
-        progress = re.search(r"receiving a snapshot: (\d+)%", sequor("member list -o table"))
-        victim.broker.send_signal(signal.SIGCONT)
+        with paused(victim.broker):
+            progress = re.search(r"receiving a snapshot: (\d+)%", sequor("member list -o table"))
         return progress and int(progress[1])
 
     def resumed_transfer():
@@ -161,7 +160,7 @@ class Faults:
 
         self._allow_hold()
         sockets = broker_sockets()
-        wait_for(f"broker {victim.id} to detect a flipped bit", flip_and_read)
+        wait_for(f"broker {victim.id} to detect a flipped bit", flip_and_read, 0.05)
         self.cluster.wait_until_caught_up()
         # A port cannot be bound again while old connections drain.
         require(len(sockets & broker_sockets()) == len(BROKER_PORTS), f"broker {victim.id} has closed its socket")

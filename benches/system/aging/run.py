@@ -12,9 +12,8 @@ Exit code: 0 if the test passed, 1 if it failed, and 77 if it was skipped becaus
 import argparse, os, re, shutil, signal, subprocess, sys, tempfile, time, traceback
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))
 from cluster import LOGS, MIB, Cluster, in_background, outcomes
-from harness import TIMEOUT_S, Failure, require
+from harness import TIMEOUT_S, Failure, argument_parser, require
 from harness.namespaces import rerun_in_namespaces
 from faults import CYCLE_WINDOWS, Faults
 from levels import COMPARISON_WINDOWS_MIN, Levels
@@ -26,8 +25,7 @@ FULL_DISK = re.compile("(?<!until )its disk is full|the log cannot grow|No space
 
 
 def parse_arguments():
-    parser = argparse.ArgumentParser(description=__doc__, usage=argparse.SUPPRESS,
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("programs", metavar="PROGRAMS", type=lambda path: Path(path).resolve())
     parser.add_argument("--windows", metavar="N", type=int, default=100,
                         help=f"default: 100. Growth is checked only with {COMPARISON_WINDOWS_MIN} or more")

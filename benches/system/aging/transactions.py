@@ -14,6 +14,7 @@ NEVER_COMMITTED = 10**14
 SHORT_INTERVAL_WINDOWS = 1 / 3
 # Retention passes the first batches of a long transaction, so the leader must relocate them.
 LONG_WINDOWS = 2.5
+ABANDONED_MAX_S = 120
 
 
 def list_transactions():
@@ -71,7 +72,7 @@ class Transactions:
         self.staged_bytes_peak = max(self.staged_bytes_peak, sum(row["bytes"] for row in rows))
         now = time.monotonic()
         for row in rows:
-            require(now - self.exit_times.get(row["id"], now) < TIMEOUT_S, f"a transaction has no writer: {row}")
+            require(now - self.exit_times.get(row["id"], now) < ABANDONED_MAX_S, f"a transaction has no writer: {row}")
         short_ids = {row["id"] for row in rows if row["topics"] == ["short"]}
         return max(short_ids - self.exit_times.keys(), default=None)
 

@@ -3,14 +3,13 @@
 
     benches/system/chaos/jobs.py [--rounds 200] [--seed 1] PROGRAMS    PROGRAMS has `sequor`, with all features
 
-The test simulates three machines. Each runs a broker, a cron worker, a consumer group member, a capture and an election
-candidate. In each round:
+The test simulates three machines. Each runs a broker, a cron worker, a consumer group member and an election candidate.
+In each round:
 
 - a migration runs in PostgreSQL, SQLite and MariaDB, with two competing runners each;
 - two runners execute one run of a job that inserts a payment into PostgreSQL;
 - two callers pay with `sequor once --check`, and two others send a mail with `sequor once` without a check;
 - two runners compress an old log file;
-- a capture copies the payments from PostgreSQL into the log;
 - ten orders are appended, and a consumer group issues an invoice for each.
 
 Meanwhile, schedules write their fire times into PostgreSQL. The elected leader, one schedule and one job step run a
@@ -23,18 +22,18 @@ clock (libfaketime), which jumps by days in each round.
 
 Requires a C compiler, and the Debian packages postgresql, mariadb-server, sqlite3 and faketime.
 """
-import argparse, fcntl, glob, gzip, json, os, random, shutil, signal, socket
-import sqlite3, subprocess, sys, tempfile, threading, time
-from pathlib import Path
+import collections, concurrent.futures, fcntl, glob, gzip, json, os, random, shutil, sqlite3, subprocess, sys
+import threading, time
 
-sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).resolve().parents[1]))
+from harness import REPOSITORY, Cluster, Failure, argument_parser, paused, scratch_directory, spawn, wait_for
+from harness.postgres import UNPRIVILEGED, start_postgres, unprivileged_directory
 from harness.processes import exit_if_static
 
 DAY_S = 86_400
 SCHEDULES = 5
 ORDERS_PER_ROUND = 10
 TIMEOUT_S = 300
+RETRY_INTERVAL_S = 0.1
 # Longer than the TTL of all leases, which is 2 s.
 FROZEN_S = 5
 BLOCKED_S = 20
@@ -96,7 +95,7 @@ class Log:
         self.reader, self.writer = os.pipe()
         fcntl.fcntl(self.writer, fcntl.F_SETPIPE_SZ, 4096)
         self.blocked_until = 0
-        threading.Thread(target=self.read, args=[open(path, "ab", buffering=0)], daemon=True).start()
+        spawn(self.read, open(path, "ab", buffering=0))
 
     def read(self, file):
         while chunk := os.read(self.reader, 4096):
@@ -106,24 +105,22 @@ class Log:
     def block(self, time_s):
         """Fills the pipe, and stops reading it for `time_s` seconds."""
         self.blocked_until = time.time() + time_s
-        threading.Thread(target=os.write, args=[self.writer, bytes(3 * 4096)], daemon=True).start()
+        spawn(os.write, self.writer, bytes(3 * 4096))
 
 
-class Nemesis:
-    def __init__(self, programs, seed):
-        self.random, self.lock, self.faults = random.Random(seed), threading.Lock(), {}
-        self.scratch = tempfile.mkdtemp(prefix="chaos-jobs-")
-        os.chmod(self.scratch, 0o755)
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("SEQUOR_")}
-        self.environment["PATH"] = os.path.realpath(programs) + ":" + self.environment["PATH"]
-        self.environment["SEQUOR_CONTEXT"] = self.path("cluster/context.toml")
-        self.clock, self.running, self.logs = self.path("clock"), {}, {}
+class Nemesis(Cluster):
+    def __init__(self, directory, programs, seed):
+        super().__init__(directory, programs, segment_bytes=8 << 20)
+        self.random = random.Random(seed)
+        self.lock = threading.Lock()
+        self.faults = collections.defaultdict(collections.Counter)
+        self.logs = {}
+        self.clock = self.path("clock")
         self.set_clock(0)
-        compile_library = ["cc", "-shared", "-fPIC", "-o", self.path("cut.so"), "-xc", "-"]
-        subprocess.run(compile_library, input=CUT.encode(), check=True)
+        self.run(["cc", "-shared", "-fPIC", "-o", "cut.so", "-xc", "-"], input=CUT)
 
     def path(self, name):
-        return os.path.join(self.scratch, name)
+        return str(self.directory / name)
 
     def set_clock(self, ahead_s):
         with open(self.clock + ".new", "w") as file:
@@ -141,49 +138,33 @@ class Nemesis:
             "FAKETIME_NO_CACHE": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1", "DONT_FAKE_MONOTONIC": "1",
         }
 
-    def start(self, name, command, machine=1, **kwargs):
-        """Starts a long-running process. `kill` restarts it."""
-        if name not in self.logs:
-            self.logs[name] = Log(self.path(name.replace(" ", "-") + ".log"))
-        log = self.logs[name].writer
-        kwargs = {
-            "env": self.environment_of(machine), "stdin": subprocess.DEVNULL, "stdout": log, "stderr": log,
-        } | kwargs
-        self.running[name] = (subprocess.Popen(command, **kwargs), lambda: self.start(name, command, machine, **kwargs))
+    def start(self, name, command, **options):
+        """Starts a long-running process. A name that ends with the number of a machine places it there."""
+        if name[-1].isdigit() and name not in self.logs:
+            self.logs[name] = Log(self.path(f"{name}.log"))
+            log = self.logs[name].writer
+            options |= {"env": self.environment_of(int(name[-1])), "stdout": log, "stderr": log}
+        return super().start(name, command, **options)
 
-    def kill(self, name):
-        process, restart = self.running[name]
-        process.kill()
-        process.wait()
+    def crash(self, name):
+        self.restart(name)
         self.count("killed", name)
-        restart()
 
     def freeze(self, name, process):
         """Sends SIGSTOP to the process only. Its child commands keep running."""
-        process.send_signal(signal.SIGSTOP)
-        self.count("frozen", name)
-        self.pause(FROZEN_S)
-        process.send_signal(signal.SIGCONT)
+        with paused(process):
+            self.count("frozen", name)
+            self.pause(FROZEN_S)
 
     def cut(self, machine):
         open(self.path(f"cut-{machine}"), "w").close()
-        self.count("partitioned", f"machine {machine}")
+        self.count("partitioned", "machine")
         self.pause(FROZEN_S)
         os.remove(self.path(f"cut-{machine}"))
 
-    def leader(self):
-        """Returns the name of the leader broker."""
-        def leaders():
-            status = subprocess.run(["sequor", "status", "-o", "json"], env=self.environment, capture_output=True)
-            brokers = json.loads(status.stdout or "{}").get("brokers", [])
-            return [f"broker {each['id']}" for each in brokers if each.get("role") == "leader"]
-
-        return wait_for("a leader", leaders)[0]
-
     def count(self, fault, name):
         with self.lock:
-            kinds = self.faults.setdefault(fault, {})
-            kinds[name.rstrip(" 123")] = kinds.get(name.rstrip(" 123"), 0) + 1
+            self.faults[fault][name.rstrip("-123")] += 1
 
     def pause(self, max_s):
         with self.lock:
@@ -194,10 +175,10 @@ class Nemesis:
         with self.lock:
             return self.random.randrange(one_in) == 0
 
-    def run(self, command, machine=1, may_die=False, **kwargs):
+    def retry(self, command, machine=1, may_die=False, **kwargs):
         """Retries a command until it succeeds or prints `or_output`. With `may_die`, randomly kills or freezes it."""
         deadline, output = time.time() + TIMEOUT_S, b""
-        while time.time() < deadline:
+        while self.running and time.time() < deadline:
             environment = self.environment_of(machine) | kwargs.get("env", {})
             process = subprocess.Popen(command, env=environment, cwd=kwargs.get("cwd"),
                                        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
@@ -211,90 +192,55 @@ class Nemesis:
             output = process.communicate(kwargs.get("input"))[0]
             if process.returncode == 0 or kwargs.get("or_output", "\0").encode() in output:
                 return output.decode()
-        raise SystemExit(f"did not succeed within {TIMEOUT_S} s: {command}: {output.decode()}")
+            if process.returncode > 0:
+                time.sleep(RETRY_INTERVAL_S)
+        raise Failure(f"did not succeed within {TIMEOUT_S} s: {command}: {output.decode()}")
 
     def sql(self, text):
-        return self.run(["sh", self.path("sql")], input=text.encode()).split()
-
-
-def wait_for(what, condition):
-    deadline = time.time() + TIMEOUT_S
-    while not (found := condition()):
-        if time.time() > deadline:
-            raise SystemExit(f"timed out waiting for {what}")
-        time.sleep(0.05)
-    return found
+        return self.retry(["sh", self.path("sql")], input=text.encode()).split()
 
 
 def start_databases(nemesis):
-    """Starts PostgreSQL and MariaDB on Unix sockets. Neither runs as root."""
-    directory = nemesis.path("databases")
-    os.mkdir(directory)
-    owner = {}
-    if os.geteuid() == 0:
-        owner = {"user": "nobody", "group": "nogroup", "extra_groups": []}
-        shutil.chown(directory, "nobody", "nogroup")
-    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "check": True, "cwd": directory}
-    postgres = sorted(glob.glob("/usr/lib/postgresql/*/bin"))[-1]
-    initialize = [f"{postgres}/initdb", "-D", f"{directory}/postgres", "-U", "postgres", "--auth=trust", "--no-locale"]
-    subprocess.run(initialize, **quiet, **owner)
-    # Without fsync, a process crash loses no data. Only a machine crash would.
-    nemesis.start("PostgreSQL", [f"{postgres}/postgres", "-D", f"{directory}/postgres", "-c", "listen_addresses=",
-                                 "-c", "fsync=off", "-c", "wal_level=logical", "-k", directory], cwd=directory, **owner)
-    with open(nemesis.path("sql"), "w") as script:
-        script.write(f"exec {postgres}/psql -XqAt -v ON_ERROR_STOP=1 -U postgres -h {directory}\n")
-    initialize = ["mariadb-install-db", "--no-defaults", f"--datadir={directory}/mariadb", "--skip-test-db",
-                  "--auth-root-authentication-method=normal", "--skip-name-resolve"]
-    subprocess.run(initialize, **quiet, **owner)
+    """Starts PostgreSQL and MariaDB, and returns the URL of each database."""
+    port = start_postgres(nemesis)
+    nemesis.append("sql", ["exec psql -XqAt -v ON_ERROR_STOP=1"])
+    directory = unprivileged_directory(nemesis, "mariadb")
+    flags = ["--no-defaults", f"--datadir={directory}/data"]
+    nemesis.run(["mariadb-install-db", *flags, "--skip-test-db", "--auth-root-authentication-method=normal",
+                 "--skip-name-resolve"], **UNPRIVILEGED)
     mariadb = shutil.which("mariadbd", path=os.environ["PATH"] + ":/usr/sbin")
-    nemesis.start("MariaDB", [mariadb, "--no-defaults", f"--datadir={directory}/mariadb", "--skip-networking",
-                              "--innodb-flush-log-at-trx-commit=2", f"--socket={directory}/socket"], cwd=directory,
-                  **owner)
-    nemesis.run(["mariadb", "--no-defaults", "-uroot", "-S", f"{directory}/socket", "-e", "CREATE DATABASE shop"])
+    nemesis.start("mariadb", [mariadb, *flags, "--skip-networking", "--innodb-flush-log-at-trx-commit=2",
+                              f"--socket={directory}/socket"], **UNPRIVILEGED)
+    wait_for("MariaDB", (directory / "socket").exists)
+    nemesis.retry(["mariadb", "--no-defaults", "-uroot", "-S", f"{directory}/socket", "-e", "CREATE DATABASE shop"])
     nemesis.sql("CREATE TABLE payments (round int); CREATE TABLE fees (round int); "
                 "CREATE TABLE ticks (schedule text, fire_time text);")
-    quoted = directory.replace("/", "%2F")
     return {
-        "postgres": f"postgres://postgres@{quoted}/postgres",
+        "postgres": f"postgres://postgres@127.0.0.1:{port}/postgres?sslmode=disable",
         "mariadb": f"mysql://root@localhost/shop?socket={directory}/socket",
         "sqlite": f"sqlite:{nemesis.path('shop.db')}",
     }
 
 
-def start_cluster(nemesis, databases):
-    sockets = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(3)]
-    for each in sockets:
-        each.bind(("127.0.0.1", 0))
-    listen = ",".join(f"127.0.0.1:{each.getsockname()[1]}" for each in sockets)
-    nemesis.run(["sequor", "certs", "init", nemesis.path("cluster"), "--listen", listen])
-    for each in sockets:
-        each.close()
-    for machine in (1, 2, 3):
-        config = nemesis.path(f"cluster/broker-{machine}.toml")
-        nemesis.start(f"broker {machine}", ["sequor", "serve", "--set", "segment_bytes=8388608", "--config", config],
-                      machine)
-    nemesis.run(["sequor", "append"], input=b"ready\n")
+def start_workers(nemesis):
+    os.mkdir(nemesis.path("job"))
+    nemesis.append("job/job.toml", [JOB])
     # At most once per fire time: an interrupted run is reported, and is not retried.
     tick = """echo "INSERT INTO ticks VALUES ('$0', '$SEQUOR_FIRE_TIME')" | sh """ + nemesis.path("sql")
     for name in (f"tick-{number}" for number in range(SCHEDULES)):
-        nemesis.run(["sequor", "cron", "add", name, "* * * * *", "--", "sh", "-c", tick, name])
-    with open(nemesis.path("exclusive"), "w") as script:
-        script.write(EXCLUSIVE)
+        nemesis.retry(["sequor", "cron", "add", name, "* * * * *", "--", "sh", "-c", tick, name])
+    nemesis.append("exclusive", [EXCLUSIVE])
     exclusive = ["sh", nemesis.path("exclusive")]
-    nemesis.run(["sequor", "cron", "add", "long", "* * * * *", "--retry-on", "any", "--", *exclusive, "schedule",
+    nemesis.retry(["sequor", "cron", "add", "long", "* * * * *", "--retry-on", "any", "--", *exclusive, "schedule",
                  "40"])
-    invoices = os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../../client/examples/invoices.py")
+    invoices = REPOSITORY / "client/examples/invoices.py"
     for machine in (1, 2, 3):
-        nemesis.start(f"worker {machine}", ["sequor", "cron", "run", "--allow-any", "--ttl", "2s"], machine)
-        nemesis.start(f"member {machine}",
+        nemesis.start(f"worker-{machine}", ["sequor", "cron", "run", "--allow-any", "--ttl", "2s"])
+        nemesis.start(f"member-{machine}",
                       ["sequor", "consumer", "run", "invoices", "--producer", "orders", "--ttl", "2s",
-                       "--state", "1", "--", "python3", invoices], machine)
-        nemesis.start(f"candidate {machine}",
-                      ["sequor", "elect", "boss", "--ttl", "2s", "--", *exclusive, "leader", "30"], machine)
-        nemesis.start(f"capture {machine}",
-                      ["sequor", "capture", "run", "paid", "--database", databases["postgres"], "--ttl", "2s",
-                       "--outbox", "payments", "--value", "round"], machine)
-    wait_for("the capture", lambda: nemesis.run(["sequor", "capture", "list", "-o", "json"]).startswith("{"))
+                       "--state", "1", "--", "python3", invoices])
+        nemesis.start(f"candidate-{machine}",
+                      ["sequor", "elect", "boss", "--ttl", "2s", "--", *exclusive, "leader", "30"])
 
 
 def old_log(number):
@@ -308,16 +254,12 @@ def run_round(nemesis, number, databases):
         directory = nemesis.path(f"scripts-{name}")
         os.makedirs(directory, exist_ok=True)
         begin = "CREATE TABLE notes (note int); " if number == 0 else ""
-        with open(f"{directory}/{number:04}_note.sql", "w") as script:
-            script.write(f"{begin}INSERT INTO notes VALUES ({number});")
+        nemesis.append(f"{directory}/{number:04}_note.sql", [f"{begin}INSERT INTO notes VALUES ({number});"])
         up = ["sequor", "migrate", "up", directory, "--name", name, "--ttl", "2s", "--database", address]
         up.append("--allow-non-empty")  # The jobs have tables in the same database.
         work += [(up, machine, {}) for machine in (1, 3)]
-    os.makedirs(nemesis.path("job"), exist_ok=True)
-    with open(nemesis.path("job/job.toml"), "w") as job:
-        job.write(JOB)
-    with open(nemesis.path(f"job/pay-{number}"), "w") as pay:
-        pay.write(f"BEGIN; INSERT INTO payments VALUES ({number}); SELECT pg_sleep(0.1); COMMIT;")
+    pay = f"BEGIN; INSERT INTO payments VALUES ({number}); SELECT pg_sleep(0.1); COMMIT;"
+    nemesis.append(f"job/pay-{number}", [pay])
     run = ["sequor", "run", "job.toml", "--ttl", "2s", "--id", str(number)]
     kwargs = {"cwd": nemesis.path("job"), "env": {"ROUND": str(number)}}
     work += [(run, machine, kwargs) for machine in (2, 3)]
@@ -340,49 +282,37 @@ def run_round(nemesis, number, databases):
     work += [(rotate, machine, {}) for machine in (1, 2)]
     orders = "".join(f"order {order}\n" for order in range((number + 1) * ORDERS_PER_ROUND)).encode()
     work += [(["sequor", "append", "--producer", "orders"], 1, {"input": orders})]
-    failed = []
 
-    def run_task(command, machine, kwargs):
-        try:
-            nemesis.run(command, machine, may_die=True, **kwargs)
-        except BaseException as error:
-            failed.append(error)
-
-    threads = [threading.Thread(target=run_task, args=each) for each in work]
     leader = nemesis.leader()
-    for thread in threads:
-        thread.start()
+    pool = concurrent.futures.ThreadPoolExecutor(len(work) + 1)
+    tasks = [pool.submit(nemesis.retry, command, machine, may_die=True, **kwargs) for command, machine, kwargs in work]
     nemesis.pause(0.6)
     if nemesis.chance(2):
-        threads.append(threading.Thread(target=nemesis.cut, args=[nemesis.random.randint(1, 3)]))
-        threads[-1].start()
+        tasks.append(pool.submit(nemesis.cut, nemesis.random.randint(1, 3)))
     elif nemesis.chance(2):
-        threads.append(threading.Thread(target=nemesis.freeze, args=["leader", nemesis.running[leader][0]]))
-        threads[-1].start()
+        tasks.append(pool.submit(nemesis.freeze, "leader", nemesis.running[leader]))
     else:
-        nemesis.kill(leader)
+        nemesis.crash(leader)
         nemesis.count("killed", "leader")
     nemesis.set_clock(nemesis.random.choice([0, 1, -1, 10, -10, 400]) * DAY_S)
-    ours = [name for name in sorted(nemesis.running) if name[-1] in "123"]
+    ours = sorted(nemesis.logs)
     blocked = nemesis.random.choice(ours)
     frozen = nemesis.random.choice([name for name in ours if "broker" not in name])
     nemesis.logs[blocked].block(nemesis.random.uniform(0, BLOCKED_S))
     nemesis.count("log output blocked", blocked)
-    threading.Thread(target=nemesis.freeze, args=[frozen, nemesis.running[frozen][0]], daemon=True).start()
+    spawn(nemesis.freeze, frozen, nemesis.running[frozen])
     for name in nemesis.random.sample(sorted(nemesis.running), 2):
         nemesis.pause(0.5)
-        nemesis.kill(name)
+        nemesis.crash(name)
     # A candidate exits when its command exits, or when it loses its lock.
-    for name, (process, restart) in list(nemesis.running.items()):
+    for name, process in list(nemesis.running.items()):
         if "candidate" in name and process.poll() is not None:
-            restart()
-    for thread in threads:
-        thread.join()
-    if failed:
-        raise failed[0]
+            nemesis.restart(name)
+    for task in tasks:
+        task.result()
 
 
-def check(nemesis, rounds, databases, started_s):
+def check(nemesis, rounds, started_s):
     """Compares the side effects with the reported outcomes, and returns the violations."""
     violations, expected = [], [str(number) for number in range(rounds)]
 
@@ -395,17 +325,12 @@ def check(nemesis, rounds, databases, started_s):
 
     notes = "SELECT note FROM notes"
     compare("migrations in PostgreSQL", nemesis.sql(notes + ";"), expected)
-    mariadb = ["mariadb", "--no-defaults", "-uroot", "-N", "-B", "-S", nemesis.path("databases/socket"), "shop", "-e",
+    mariadb = ["mariadb", "--no-defaults", "-uroot", "-N", "-B", "-S", nemesis.path("mariadb/socket"), "shop", "-e",
                notes]
-    compare("migrations in MariaDB", nemesis.run(mariadb).split(), expected)
+    compare("migrations in MariaDB", nemesis.retry(mariadb).split(), expected)
     rows = sqlite3.connect(nemesis.path("shop.db")).execute(notes).fetchall()
     compare("migrations in SQLite", [str(row[0]) for row in rows], expected)
     compare("payments", nemesis.sql("SELECT round FROM payments;"), expected)
-    captured = lambda: nemesis.run(["sequor", "tail", "--producer", "capture/paid", "--from", "start", "-o",
-                                    "raw"]).split()
-    wait_for("all payments in the log", lambda: len(captured()) >= rounds)
-    if captured() != expected:
-        violations.append(f"the capture has the payments {captured()}")
 
     for number in range(rounds):
         old = [name for name in os.listdir(nemesis.path(f"logs-{number}")) if "20000101" in name]
@@ -414,7 +339,7 @@ def check(nemesis, rounds, databases, started_s):
             violations.append(f"the old log of round {number} is incomplete: {old}")
     words = lambda name: open(nemesis.path(name)).read().split() if os.path.exists(nemesis.path(name)) else []
     compare("fees", nemesis.sql("SELECT round FROM fees;"), expected)
-    listed = map(json.loads, nemesis.run(["sequor", "once", "--list", "mail/", "-o", "json"]).splitlines())
+    listed = map(json.loads, nemesis.retry(["sequor", "once", "--list", "mail/", "-o", "json"]).splitlines())
     mails = {each["name"].removeprefix("mail/"): each["state"] for each in listed}
     unknown = [name for name in expected if mails.get(name) in ("unknown", "running")]
     compare("mails", words("mails") + sorted(set(unknown) - set(words("mails"))), expected)
@@ -422,8 +347,8 @@ def check(nemesis, rounds, databases, started_s):
 
     orders = rounds * ORDERS_PER_ROUND
     tail = ["sequor", "tail", "--producer", "consumer/invoices", "--from", "start", "-o", "raw"]
-    read = lambda: [json.loads(line) for line in nemesis.run(tail).splitlines()]
-    wait_for("all invoices", lambda: len(read()) >= orders)
+    read = lambda: [json.loads(line) for line in nemesis.retry(tail).splitlines()]
+    wait_for("all invoices", lambda: len(read()) >= orders, 0.5, TIMEOUT_S)
     invoices = read()
     if [invoice["invoice"] for invoice in invoices] != list(range(1, orders + 1)):
         violations.append("the invoice numbers have a gap or a duplicate")
@@ -434,7 +359,7 @@ def check(nemesis, rounds, databases, started_s):
     fire_times = [minute(at_s) for at_s in range(int(started_s) // 60 * 60 + 60, int(time.time()) - 120, 60)]
     ticks, outcomes = 0, {}
     for name in (f"tick-{number}" for number in range(SCHEDULES)):
-        history = nemesis.run(["sequor", "cron", "history", name, "--limit", "100000", "-o", "json"])
+        history = nemesis.retry(["sequor", "cron", "history", name, "--limit", "100000", "-o", "json"])
         runs = {minute(past["fire_time_ms"] / 1000): past for past in map(json.loads, history.splitlines())}
         rows = nemesis.sql(f"SELECT fire_time FROM ticks WHERE schedule = '{name}';")
         compare(f"rows of {name}", rows, [at for at in set(rows) & set(runs)])
@@ -445,7 +370,7 @@ def check(nemesis, rounds, databases, started_s):
             outcomes[outcome["outcome"]] = outcomes.get(outcome["outcome"], 0) + 1
             if outcome["outcome"] == "none" or succeeded and at not in rows:
                 violations.append(f"{name} at {at}: {outcome}, and {rows.count(at)} rows")
-    print(f"{rounds} rounds: {3 * rounds} migrations, {rounds} payments and their records, {rounds} fees, "
+    print(f"{rounds} rounds: {3 * rounds} migrations, {rounds} payments, {rounds} fees, "
           f"{rounds} logs, {orders} invoices, {rounds} mails ({len(unknown)} with an unknown outcome), "
           f"{len(words('exclusive-started'))} mutually exclusive commands, {ticks} scheduled runs {outcomes}")
     for fault, kinds in sorted(nemesis.faults.items()):
@@ -454,35 +379,25 @@ def check(nemesis, rounds, databases, started_s):
 
 
 def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options = argument_parser(__doc__)
     options.add_argument("--rounds", type=int, default=200)
     options.add_argument("--seed", type=int, default=1)
     options.add_argument("programs")
     options = options.parse_args()
     exit_if_static(f"{options.programs}/sequor")
-    nemesis = Nemesis(options.programs, options.seed)
-    violations = ["the run did not finish"]
-    try:
+    with scratch_directory("chaos-jobs") as directory, Nemesis(directory, options.programs, options.seed) as nemesis:
         databases = start_databases(nemesis)
-        start_cluster(nemesis, databases)
+        start_workers(nemesis)
         started_s = time.time()
         for number in range(options.rounds):
             run_round(nemesis, number, databases)
             print(f"\rround {number + 1} of {options.rounds}", end="", file=sys.stderr, flush=True)
         print(file=sys.stderr)
         nemesis.set_clock(0)
-        violations = check(nemesis, options.rounds, databases, started_s)
-    finally:
-        for process, _ in nemesis.running.values():
-            process.send_signal(signal.SIGKILL)
-            process.wait()
-        if violations:
-            print(f"logs and data are in {nemesis.scratch}", file=sys.stderr)
-        else:
-            shutil.rmtree(nemesis.scratch)
-    print("\n".join(violations) or "every side effect happened exactly once, or was reported as interrupted")
-    return 1 if violations else 0
+        if violations := check(nemesis, options.rounds, started_s):
+            sys.exit("\n".join(violations))
+    print("every side effect happened exactly once, or was reported as interrupted")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -7,23 +7,21 @@ PROGRAMS is the directory with `sequor` (feature `gateway`).
 
 A run consists of episodes, each with its own topics and group. An episode ends early if a difference leaves the servers
 in different states. Fails on a difference that is not in KNOWN, or whose row is not in docs/kafka-reference.md.
-Needs Java 17, Maven and pip.
+Needs Java 17, Maven and python3-venv.
 """
-import argparse, collections, contextlib, functools, glob, itertools, os, random, re, select, socket, subprocess, sys
-import tempfile, time, uuid, zipfile
+import collections, contextlib, functools, itertools, random, re, select, sys, time, uuid, zipfile
 
-CACHE = os.path.join(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "sequor-peers")
-HOME = os.environ.get("SEQUOR_PEERS", CACHE) + "/kafka-differential-4.4.0"
+from harness import REPOSITORY, TIMEOUT_S, Cluster, argument_parser, scratch_directory, wait_for
+from harness.kafka.install import JARS, install_kafka, install_packages
+from harness.kafka.programs import SMALL_JVM, start_kafka
+from harness.ports import connect
+
 PACKAGES = ["kafka-python==3.0.13", "python-snappy==0.7.3", "lz4==4.4.5", "zstandard==0.26.0"]
-POM = """<project><modelVersion>4.0.0</modelVersion><groupId>peer</groupId><artifactId>peer</artifactId>
-<version>1</version><dependencies><dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId>
-<version>4.4.0</version></dependency></dependencies></project>"""
 # One node, without the delays and the background work that would make its responses depend on timing.
-SETTINGS = """node.id=1 process.roles=broker,controller controller.listener.names=CONTROLLER log.cleaner.enable=false
-listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT offsets.topic.replication.factor=1
-offsets.topic.num.partitions=1 group.initial.rebalance.delay.ms=0 group.consumer.assignment.interval.ms=0
+SETTINGS = """log.cleaner.enable=false group.consumer.assignment.interval.ms=0
 group.consumer.assignor.offload.enable=false log.initial.task.delay.ms=86400000 log.index.size.max.bytes=65536"""
-TIMEOUT_S, NOW_MS, HOUR_MS = 120, int(time.time() * 1000), 3_600_000
+NOW_MS = int(time.time() * 1000)
+HOUR_MS = 3_600_000
 # The partition counts of an episode's topics at its start, when the third one does not exist.
 PARTITIONS = [3, 1]
 LATEST = -1
@@ -91,54 +89,14 @@ class EndOfEpisode(Exception):
 
 
 def install():
-    if not os.path.exists(f"{HOME}/python/common"):
-        os.makedirs(HOME, exist_ok=True)
-        with open(f"{HOME}/pom.xml", "w") as pom:
-            pom.write(POM)
-        copy = "org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies"
-        subprocess.run(["mvn", "-B", "-q", copy, "-DoutputDirectory=kafka"], cwd=HOME, check=True)
-        subprocess.run([sys.executable, "-m", "pip", "-q", "install", "-t", f"{HOME}/python", *PACKAGES], check=True)
+    install_kafka()
+    packages = install_packages(*PACKAGES)
+    if not (packages / "common").exists():
         # kafka-python generates its codecs from Kafka's schemas, but does not ship all of them.
-        with zipfile.ZipFile(*glob.glob(f"{HOME}/kafka/kafka-clients-*.jar")) as jar:
-            jar.extractall(f"{HOME}/python", [name for name in jar.namelist() if name.startswith("common/message/")])
-    sys.path.insert(0, f"{HOME}/python")
+        with zipfile.ZipFile(*JARS.glob("kafka-clients-*.jar")) as jar:
+            jar.extractall(packages, [name for name in jar.namelist() if name.startswith("common/message/")])
     global kafka
     import kafka.protocol.api_message, kafka.protocol.consumer, kafka.record.default_records
-
-
-def wait_for(what, condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
-        with contextlib.suppress(ConnectionRefusedError):
-            if found := condition():
-                return found
-        time.sleep(0.005)
-    raise SystemExit(f"timed out waiting for {what}")
-
-
-def start_servers(stack, programs):
-    """Returns the ports of Kafka and of sequor's gateway."""
-    def start(*command):
-        process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
-        stack.callback(process.kill)
-
-    work = stack.enter_context(tempfile.TemporaryDirectory())
-    run = functools.partial(subprocess.run, capture_output=True)
-    sockets = [socket.socket(type=kind) for kind in [socket.SOCK_STREAM] * 4 + [socket.SOCK_DGRAM]]
-    ports = [each.bind(("127.0.0.1", 0)) or each.getsockname()[1] for each in sockets]
-    node, gateway, controller, http, broker = [each.close() or f"127.0.0.1:{it}" for each, it in zip(sockets, ports)]
-    with open(f"{work}/kafka.properties", "w") as file:
-        print(*SETTINGS.split(), f"log.dirs={work}/kafka", f"controller.quorum.voters=1@{controller}",
-              f"listeners=PLAINTEXT://{node},CONTROLLER://{controller}", sep="\n", file=file)
-    java = ["java", "-Xmx400m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{HOME}/kafka/*"]
-    run([*java, "kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file.name], check=True)
-    start(*java, "kafka.Kafka", file.name)
-    sequor, context = f"{programs}/sequor", ["--context", f"{work}/cluster/context.toml"]
-    run([sequor, "certs", "init", f"{work}/cluster", "--brokers", "1", "--listen", broker], check=True)
-    start(sequor, "serve", "--config", f"{work}/cluster/broker-1.toml")
-    wait_for("sequor", lambda: run([sequor, *context, "topic", "list"]).returncode == 0)
-    start(sequor, "gateway", *context, "--listen", http, "--kafka-listen", gateway)
-    return ports[:2]
 
 
 @functools.cache
@@ -184,8 +142,8 @@ def decode_records(data, start):
 class Server:
     """One side of the comparison. Each member of a group has its own connection, which `via` names."""
 
-    def __init__(self, port):
-        self.sockets = collections.defaultdict(lambda: socket.create_connection(("127.0.0.1", port), TIMEOUT_S))
+    def __init__(self, address):
+        self.sockets = collections.defaultdict(lambda: connect(address, TIMEOUT_S))
         self.ids, self.epochs, self.owned = {}, collections.defaultdict(int), collections.defaultdict(list)
 
     def send(self, api, version, via=None, **fields):
@@ -233,7 +191,7 @@ class Episode:
 
     def __init__(self, run, number):
         self.run, self.random, self.history, self.facts = run, random.Random(f"{run.seed} {number}"), [], {""}
-        self.servers = self.kafka, self.sequor = [Server(port) for port in run.ports]
+        self.servers = self.kafka, self.sequor = [Server(address) for address in run.addresses]
         self.topics = [f"t{number}-{index}-{self.pick('a', 'A.b', 'x' * 230)}" for index in range(3)]
         self.group = f"g{number}-" + self.pick("a", "a/b *,%\né", "x" * 2000)
         self.members, self.names = {}, (f"member-{index}" for index in range(1000))
@@ -703,7 +661,7 @@ class ConsumerGroup(Episode):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--operations", type=int, default=5000, help="the minimum number of compared requests")
     parser.add_argument("programs")
@@ -713,9 +671,10 @@ def main():
     run.known, run.unknown = collections.Counter(), collections.Counter()
     install()
     print("seed", run.seed, flush=True)
-    with contextlib.ExitStack() as stack:
-        run.ports = start_servers(stack, run.programs)
-        for server in map(Server, run.ports):
+    with scratch_directory("kafka-differential") as directory, Cluster(directory, run.programs, brokers=1) as cluster:
+        run.addresses = [start_kafka(cluster, ["kafka"], SETTINGS.split(), [*SMALL_JVM, "-Xmx400m"]),
+                         cluster.start_gateway(kafka=True).kafka]
+        for server in map(Server, run.addresses):
             wait_for("a server", lambda: server.call("InitProducerId", 0, transactional_id=None)[ERROR] == 0)
             server.call("CreateTopics", 4, topics=[dict(name="barrier", num_partitions=1, replication_factor=1)])
             wait_for("groups", lambda: server.call("FindCoordinator", 0, key="g") and server.state("g") == "Dead")
@@ -725,7 +684,7 @@ def main():
                 episode = next(kinds)(run, number := number + 1)
                 for name in episode.random.choices([*episode.WEIGHTS], episode.WEIGHTS.values(), k=100):
                     getattr(episode, name)()
-    with open(os.path.realpath(f"{__file__}/../../../../docs/kafka-reference.md")) as guide:
+    with open(REPOSITORY / "docs/kafka-reference.md") as guide:
         missing = KNOWN.keys() - {line.split("|")[1].strip() for line in guide if line.startswith("|")}
     for api, counts in sorted(run.requests.items()):
         print(f"{counts.pop('all'):6} {api:24} Kafka's error codes:", *sorted(counts, key=lambda it: (len(it), it)))

@@ -105,7 +105,7 @@ class Pod:
         stopped = [container for container in self.spec["containers"] if not self.is_running(container)]
         phase = "Running"
         if stopped and self.processes and self.spec["restartPolicy"] == "Never":
-            phase = "Failed" if any(process.returncode for process in self.processes.values()) else "Succeeded"
+            phase = "Failure" if any(process.returncode for process in self.processes.values()) else "Succeeded"
         elif stopped and time.monotonic() > self.next_start:
             self.next_start = time.monotonic() + RESTART_DELAY_S
             for container in stopped:

@@ -7,17 +7,15 @@ PROGRAMS is the directory with `sequor`. Requires root, 4 GiB of memory, iproute
 micromamba installs Helm, Kubernetes and Docker Compose into target/deployment.
 Exit code: 0 if the test passed, 1 if it failed, and 77 if it was skipped.
 """
-import argparse, os, shutil, subprocess, sys, time
+import os, shutil, subprocess, sys, time
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent))
 import containers, control_plane
-from harness import require
+from harness import REPOSITORY, argument_parser, require
 from harness.namespaces import SKIPPED, rerun_in_namespaces
 from kubelet import Kubelet
 
-REPOSITORY = HERE.parents[2]
+HERE = Path(__file__).resolve().parent
 TOOLS = REPOSITORY / "target/deployment"
 PACKAGES = "docker-compose=5.5.1", "kubernetes-client=1.34.3", "kubernetes-helm=4.2.0", "kubernetes-server=1.34.3"
 TRIAL_TIMEOUT_S = 900
@@ -63,8 +61,7 @@ def require_keys(keys_by_container):
 
 def main():
     trials = {"chart": chart, "compose": compose}
-    parser = argparse.ArgumentParser(description=__doc__, usage=argparse.SUPPRESS,
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("trial", choices=trials)
     parser.add_argument("programs", metavar="PROGRAMS", type=lambda path: Path(path).resolve())
     arguments = parser.parse_args()

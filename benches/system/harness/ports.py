@@ -3,8 +3,9 @@ import itertools, random, socket
 
 from .waiting import wait_for
 
-# The blocks lie below the ephemeral range, so no outgoing connection takes the port of a server that restarts.
-BLOCKS = range(10_000, 20_000, 16)
+# The blocks lie above Linux's ephemeral range, so no outgoing connection takes the port of a server that restarts.
+# sequor and its Rust tests choose ports below that range.
+BLOCKS = range(61_008, 65_536, 16)
 # A listener on the first port of a block keeps other scripts out of that block.
 _reservations = []
 

@@ -1,5 +1,5 @@
 """Starts, observes and stops processes."""
-import contextlib, os, re, signal, subprocess, sys, threading, time
+import concurrent.futures, contextlib, os, re, signal, subprocess, sys, threading, time
 from pathlib import Path
 
 from .checks import Failure, require
@@ -36,6 +36,24 @@ def spawn(function, *arguments):
 
 
 @contextlib.contextmanager
+def repeating(function, interval_s):
+    """Calls a function in another thread, once in each `interval_s`."""
+    stopped = threading.Event()
+
+    def repeat():
+        while not stopped.wait(interval_s):
+            function()
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        thread = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            stopped.set()
+            thread.result()
+
+
+@contextlib.contextmanager
 def paused(*processes):
     for process in processes:
         process.send_signal(signal.SIGSTOP)
@@ -58,6 +76,10 @@ class Process(subprocess.Popen):
     def stop(self):
         self.kill()
         self.wait()
+
+    def lines(self):
+        """Returns the complete lines of output of a process from `Processes.start`."""
+        return self.log.with_suffix(".out").read_text().split("\n")[:-1]
 
     def describe_exit(self):
         last_lines = " ".join(self.log.read_text(errors="replace").splitlines()[-3:])

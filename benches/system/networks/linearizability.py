@@ -2,9 +2,10 @@
 
 `porcupine/` has the clients, the model and the checker.
 """
-import json, random, signal, time
+import json, random, time
 
-from network import SCRATCH, SceneError, wait_for
+from harness import Failure, paused
+from network import SCRATCH, wait_for
 
 
 class Nemesis:
@@ -90,10 +91,9 @@ class Nemesis:
 
     def pause_leader(self):
         """Lets the leader resume after the others have replaced it, without a way to learn that."""
-        self.cluster.servers[self.leader].send_signal(signal.SIGSTOP)
-        self.isolate_leader()
-        time.sleep(1)
-        self.cluster.servers[self.leader].send_signal(signal.SIGCONT)
+        with paused(self.cluster.servers[self.leader]):
+            self.isolate_leader()
+            time.sleep(1)
 
     def kill_gateway(self):
         self.clients[self.leader].gateway.stop()
@@ -127,7 +127,7 @@ def linearizable(trial):
     with open(SCRATCH / "verdict", "wb") as output:
         checker = trial.hosts[9].start("checker", "porcupine", "check", *histories, stdout=output)
     if failure := checker.failure(trial.timeout_s):
-        raise SceneError(failure)
+        raise Failure(failure)
     verdict = json.loads((SCRATCH / "verdict").read_text())
     trial.report("completed operations", verdict["Completed"], at_least=500)
     trial.report("writes with an unknown outcome", verdict["Unknown"])

@@ -8,67 +8,29 @@ Hosts 1 to 3 run the servers, and hosts 8 and 9 the clients. Host N has the addr
 namespace of this process. `run.py` gives each scene its own network, mount and PID namespaces, so nothing in this file
 has to be undone: the kernel removes all processes, devices and files when the scene's process exits.
 """
-import contextlib, ctypes, http.client, json, os, pathlib, socket, subprocess, time
+import contextlib, ctypes, functools, http.client, json, os, pathlib, socket, subprocess
+
+import harness
+from harness import Failure, Process
+from harness.processes import run
 
 # The directory with the files and logs of a scene. It is in memory, which takes the disk out of the measurements.
 SCRATCH = pathlib.Path("/run/scene")
 CLONE_NEWNET = 0x40000000
 
-
-class SceneError(Exception):
-    """A scene cannot continue."""
+# The scenes measure these waits, so the interval is constant. The deadline is one of their targets.
+poll = functools.partial(harness.poll, interval_s=0.1)
+wait_for = functools.partial(harness.wait_for, interval_s=0.1, timeout_s=30)
 
 
 def shell(script):
     """Runs a shell script on the router, and returns its output."""
-    done = subprocess.run(["sh", "-ec", script], stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    if done.returncode:
-        raise SceneError(f"`{script}` failed: {done.stderr.strip()}")
-    return done.stdout
-
-
-def poll(condition, seconds):
-    """Returns the first true result of `condition`, or None if there is none within `seconds`."""
-    deadline = time.monotonic() + seconds
-    while not (result := condition()) and time.monotonic() < deadline:
-        time.sleep(0.1)
-    return result or None
-
-
-def wait_for(what, condition, seconds=30):
-    """Like `poll`, but raises a SceneError at the deadline."""
-    if result := poll(condition, seconds):
-        return result
-    raise SceneError(f"waited {seconds} s for {what}")
+    return run(["sh", "-ec", script])
 
 
 def enter_namespace(file):
     if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), CLONE_NEWNET):
-        raise SceneError(f"cannot enter {file.name}: {os.strerror(ctypes.get_errno())}")
-
-
-class Process(subprocess.Popen):
-    """A process on a host. Its output goes to NAME.log."""
-
-    def __init__(self, host, name, command, stdout=None):
-        self.log = SCRATCH / f"{name}.log"
-        with open(self.log, "ab") as log:
-            super().__init__(["nsenter", f"--net={host.namespace}", *map(str, command)], stdin=subprocess.DEVNULL,
-                             stdout=stdout or log, stderr=log)
-
-    def stop(self):
-        self.kill()
-        self.wait()
-
-    def failure(self, seconds):
-        """Waits for the process. Returns None if it succeeds within `seconds`, and otherwise what happened."""
-        try:
-            outcome = self.wait(seconds) and f"exit code {self.returncode}"
-        except subprocess.TimeoutExpired:
-            self.stop()
-            outcome = "not done in time"
-        last_lines = " ".join(self.log.read_text(errors="replace").split("\n")[-4:]).strip()[-400:]
-        return f"{self.log.stem}: {outcome}. {last_lines}".strip() if outcome else None
+        raise Failure(f"cannot enter {file.name}: {os.strerror(ctypes.get_errno())}")
 
 
 class Host:
@@ -93,8 +55,8 @@ class Host:
                   ip -n {self.name} address add {ip}/24 dev eth0
                   ip -n {self.name} route add default via 10.77.{self.number}.1 congctl cubic""")
 
-    def start(self, name, *command, stdout=None):
-        return Process(self, name, command, stdout)
+    def start(self, name, *command, **options):
+        return Process(["nsenter", f"--net={self.namespace}", *command], SCRATCH / f"{name}.log", **options)
 
     def request(self, address, path, body=None, seconds=5):
         """Sends an HTTP request from this host: a POST if there is a `body`. Returns None unless the status is 200."""

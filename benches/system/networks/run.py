@@ -13,12 +13,12 @@ Go, and the scene `linearizable` requires Go. If the machine does not allow name
 import argparse, concurrent.futures, json, os, pathlib, random, shutil, signal, statistics, subprocess, sys, tempfile
 import threading
 
-from network import SCRATCH, SceneError
+from harness import Failure, argument_parser
+from harness.namespaces import SKIPPED, UNSHARE
+from network import SCRATCH
 from scenes import SCENES, SEQUOR_ONLY, Trial
 
 HERE = pathlib.Path(__file__).resolve().parent
-# The process that `unshare` starts is process 1 of its namespace. When it exits, the kernel kills all the others.
-UNSHARE = ["unshare", *(["--map-root-user"] if os.geteuid() else []), "--net", "--mount-proc", "--pid", "--kill-child"]
 # Uses each feature of the kernel that the scenes need.
 PROBE = """mount -t tmpfs probe /run; ip netns add probe; ip link add one type veth peer name other
     ip tuntap add delay mode tun; tc qdisc add dev one root tbf rate 1mbit burst 32k latency 1ms
@@ -31,8 +31,7 @@ SHORT_FORM_JOBS = 4
 
 def parse_arguments():
     scenes = "\n".join(f"  {name:14}{scene.__doc__}" for name, scene in SCENES.items())
-    parser = argparse.ArgumentParser(description=__doc__, epilog=f"scenes:\n{scenes}", usage=argparse.SUPPRESS,
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__, epilog=f"scenes:\n{scenes}")
     parser.add_argument("programs", metavar="PROGRAMS", type=pathlib.Path)
     parser.add_argument("scenes", metavar="SCENE", nargs="*", default=[*SCENES])
     parser.add_argument("--short", action="store_true", help="less data, in parallel, no etcd, and no timed targets")
@@ -62,7 +61,7 @@ def trial_main(arguments):
     threading.Thread(target=lambda: (os.read(0, 1), os._exit(1)), daemon=True).start()
     try:
         SCENES[arguments.scenes[0]](Trial(arguments.trial, arguments.short, arguments.seed))
-    except SceneError as error:
+    except Failure as error:
         sys.exit(str(error))
     finally:
         for log in SCRATCH.glob("*.log"):
@@ -150,7 +149,7 @@ def main(arguments, scratch):
     probe = subprocess.run([*UNSHARE, "sh", "-ec", PROBE], capture_output=True, text=True)
     if probe.returncode:
         print(f"skipped, because this machine does not allow the network namespaces: {probe.stderr.strip()}")
-        return 77
+        return SKIPPED
     compared = set() if arguments.short or arguments.no_etcd else set(arguments.scenes) - SEQUOR_ONLY
     if compared:
         require("etcd", "etcdctl")

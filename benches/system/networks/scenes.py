@@ -6,7 +6,8 @@ targets apply only to sequor.
 import filecmp, json, time
 
 import linearizability
-from network import SCRATCH, Network, SceneError, poll, wait_for
+from harness import Failure
+from network import SCRATCH, Network, poll, wait_for
 from systems import LOCK_TTL_S, RECORD_BYTES, REQUEST_TIMEOUT_S, Etcd, Sequor, SmallWriter, write_input
 
 MB = 1_000_000
@@ -57,7 +58,7 @@ def run_import(trial, client, size, processes=1, flags=()):
 
 def connect(client):
     if not client.connect():
-        raise SceneError(f"a client on {client.host.name} cannot write")
+        raise Failure(f"a client on {client.host.name} cannot write")
 
 
 def import_beside_others(trial, importer, other, size, import_target, write_target=None, **options):
@@ -86,7 +87,7 @@ def write_data(trial, leader):
     client = trial.cluster.client(leader)
     connect(client)
     if failure := client.start_import(write_input(RECORD_BYTES)).failure(trial.timeout_s):
-        raise SceneError(failure)
+        raise Failure(failure)
 
 
 def start_with_data(trial):

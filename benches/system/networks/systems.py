@@ -72,7 +72,7 @@ class Sequor(Cluster):
         self.settings = []
         addresses = ",".join(f"{host.name}:{self.PORT}" for host in self.hosts)
         init = self.hosts[0].start("certs", "sequor", "certs", "init", self.directory, "--listen", addresses)
-        assert not (failure := init.failure(30)), failure
+        init.require_success()
 
     def start_server(self, host):
         # All timers have their defaults. Small segments save memory.
@@ -115,8 +115,8 @@ class SequorClient:
     def __init__(self, host, context):
         self.host, self.context, self.gateway = host, context, None
 
-    def start(self, name, *arguments, stdout=None):
-        return self.host.start(unique(name), "sequor", "--context", self.context, *arguments, stdout=stdout)
+    def start(self, name, *arguments, **options):
+        return self.host.start(unique(name), "sequor", "--context", self.context, *arguments, **options)
 
     def start_gateway(self):
         self.gateway = self.host.start(f"gateway-{self.host.number}", "sequor", "gateway", "--context", self.context,

@@ -6,11 +6,10 @@ directory is /run/machines/NAME, with `bin/sequor` and the `journal` of its serv
 import json, os, shutil, subprocess, sys, time
 from pathlib import Path
 
-from harness import TIMEOUT_S, Failure, require, wait_for
+from harness import REPOSITORY, TIMEOUT_S, Failure, require, wait_for
 from harness.namespaces import rerun_in_namespaces
 
 HERE = Path(__file__).resolve().parent
-REPOSITORY = HERE.parents[2]
 MACHINES = range(1, 5)
 BROKERS = range(1, 4)
 

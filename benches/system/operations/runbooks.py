@@ -6,12 +6,11 @@
 PROGRAMS is the directory with `sequor`. Requires iproute2, 2 GiB of memory, and root or user namespaces.
 Exit code: 0 if the test passed, 1 if it failed, and 77 if it was skipped because it may not mount.
 """
-import argparse, os, re, subprocess, sys, textwrap
+import os, re, subprocess, sys, textwrap
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))
-from harness import require, wait_for
-from machines import (BROKERS, REPOSITORY, add_build, brokers, journal, require_error, require_output, run_scenarios,
+from harness import REPOSITORY, argument_parser, require, wait_for
+from machines import (BROKERS, add_build, brokers, journal, require_error, require_output, run_scenarios,
                       shell, wait_until_healthy)
 
 FENCING_TOKEN = "sequor lock database -- printenv SEQUOR_FENCING_TOKEN"
@@ -99,8 +98,8 @@ def require_recovery(old_token, switch, record_lost_work, resume):
     shell(record_lost_work)
     shell(resume)
     shell("sequor recovery finish")
-    require_output("sequor ids allocate invoice", 18)
-    require_output("sequor ids allocate users", 1_000_001)
+    require_output("sequor ids allocate invoice", 19)
+    require_output("sequor ids allocate users", 1_000_002)
     require_output(f"{PAYOUT}; cat payouts", "paid")
     wait_until_healthy()
 
@@ -115,7 +114,7 @@ def recover_on_other_machines(runbook):
 
 
 def do_known_work():
-    shell("sequor ids allocate invoice; sequor ids allocate users")
+    shell("sequor ids allocate invoice --start 1; sequor ids allocate users --start 1")
 
 
 def do_lost_work():
@@ -181,8 +180,7 @@ def repair_from_an_old_disk(repair):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, usage=argparse.SUPPRESS,
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("programs", metavar="PROGRAMS", type=lambda path: Path(path).resolve())
     parser.add_argument("--only", choices=scenarios, metavar="SCENARIO", help="one of %(choices)s")
     arguments = parser.parse_args()

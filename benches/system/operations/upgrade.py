@@ -10,11 +10,10 @@ scenario in which the new version gets entries that it would not admit.
 Requires iproute2, 2 GiB of memory, and root or user namespaces.
 Exit code: 0 if the test passed, 1 if it failed, and 77 if it was skipped because it may not mount.
 """
-import argparse, subprocess, sys
+import subprocess, sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))
-from harness import TIMEOUT_S, require, wait_for
+from harness import Process, argument_parser, require, wait_for
 from machines import (BROKERS, add_build, brokers, install, journal, require_error, require_output, run_scenarios,
                       shell, try_shell, wait_until_healthy)
 
@@ -26,7 +25,7 @@ CLIENTS = {
     "producer": """until [ -e stop ]; do seq $((n + 1)) $((n += 20)); sleep 0.02; done \
         | tee $0.sent | $0 append --producer $0 --topic $0""",
     "coordination": """until [ -e stop ]; do
-        $0 ids allocate orders >> ids
+        $0 ids allocate orders --start 1 >> ids
         $0 lock database -- sh -c 'echo $SEQUOR_FENCING_TOKEN >> tokens'
         $0 once task/$((++n)) -- sh -c "echo $n >> tasks"
         echo $n >> $0.rounds
@@ -49,14 +48,11 @@ class Load:
 
     @staticmethod
     def _start(name, script, build):
-        log = Path(f"{build} {name}")
-        with open(log, "w") as output:
-            command = ["bash", "-eo", "pipefail", "-c", script, build]
-            return log, subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        return Process(["bash", "-eo", "pipefail", "-c", script, build], f"{build} {name}.log")
 
     def _progress(self):
-        for log, client in self.writers + self.readers:
-            require(client.poll() is None, f"the client `{log}` has failed: {log.read_text()[-1000:]}")
+        for client in self.writers + self.readers:
+            client.require_running()
         return [len(read_numbers(f"{build}.{kind}")) for build in BUILDS for kind in ("received", "rounds")]
 
     def require_progress(self):
@@ -66,15 +62,15 @@ class Load:
     def finish(self):
         self.require_progress()
         Path("stop").touch()
-        for log, client in self.writers:
-            require(client.wait(TIMEOUT_S) == 0, f"the client `{log}` has failed: {log.read_text()[-1000:]}")
+        for client in self.writers:
+            client.require_success()
         for topic in BUILDS:
             self._require_each_record_once(topic)
 
         ids = read_numbers("ids")
         tokens = read_numbers("tokens")
         tasks = read_numbers("tasks")
-        require(sorted(ids) == list(range(len(ids))), f"an id was skipped or allocated twice: {ids}")
+        require(sorted(ids) == list(range(1, len(ids) + 1)), f"an id was skipped or allocated twice: {ids}")
         require(tokens == sorted(set(tokens)), f"a fencing token did not increase: {tokens}")
         require(tasks == max(read_numbers(f"{build}.rounds") for build in BUILDS), f"a task did not run once: {tasks}")
         records = sum(len(read_numbers(f"{topic}.sent")) for topic in BUILDS)
@@ -205,8 +201,7 @@ def entries_that_only_the_old_build_admits():
 
 def main():
     scenarios = {function.__name__: function for function in (rolling_upgrade, entries_that_only_the_old_build_admits)}
-    parser = argparse.ArgumentParser(description=__doc__, usage=argparse.SUPPRESS,
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("old", metavar="OLD", type=lambda path: Path(path).resolve())
     parser.add_argument("new", metavar="NEW", type=lambda path: Path(path).resolve(), nargs="?")
     parser.add_argument("--only", choices=scenarios, metavar="SCENARIO", help="one of %(choices)s")

@@ -29,16 +29,13 @@ Fails if a record is lost or reordered within a partition, as stored or as consu
 duplicates one, if a fault misses a client, or if a producer does not use its codec. Also fails if the members of a
 group do not share the partitions evenly, or if it rebalances while nothing fails.
 """
-import argparse, collections, concurrent.futures, contextlib, json, random, shutil, struct, subprocess, sys
-import tempfile, threading, time
-from pathlib import Path
+import collections, concurrent.futures, contextlib, random, struct, sys, threading, time
 
-sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).resolve().parents[2]))
-import drivers
-from cluster import GATEWAYS, TIMEOUT_S, Sequor, poll, wait_for
+from harness import argument_parser, poll, scratch_directory, spawn, wait_for
+from harness.drivers import KAFKA_CLIENTS
+from harness.kafka.relayed import GATEWAYS, Sequor
+from harness.kafka.wire import Reader, frames, send, shut_down, start_relay
 from harness.processes import exit_if_static
-from wire import Reader, frames, send, shut_down, spawn, start_relay
 
 ROUNDS = ["refused", "leader", *GATEWAYS]
 KIP_848 = ["java-kip848", "librdkafka-kip848"]
@@ -56,6 +53,7 @@ MEMBERS = 3
 LINES_PER_ROUND = 10
 # A killed server restarts when all producers have failed over, or after this time: a client may know no other gateway.
 DOWNTIME_MAX_S = 10
+RECOVERY_MAX_S = 120
 
 PRODUCE, FIND_COORDINATOR, JOIN_GROUP, HEARTBEAT, CONSUMER_GROUP_HEARTBEAT = 0, 10, 11, 12, 68
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
@@ -178,19 +176,19 @@ class Cluster(Sequor):
 
     def stored(self, topic):
         """Returns the values in each partition."""
-        tail = lambda index: self.command("tail", "--topic", f"{topic}#{index}", "--from", "start")
+        tail = lambda index: self.sequor("tail", "--topic", f"{topic}#{index}", "--from", "start")
         return [list(map(int, tail(index).split())) for index in range(PARTITIONS)]
 
     def expire_producers(self):
-        for producer in map(json.loads, self.command("producer", "list", "-o", "json").splitlines()):
+        for producer in self.rows("producer", "list"):
             if producer["name"].startswith("kafka/"):
-                self.command("producer", "retire", producer["name"], "--delete", "--yes")
+                self.sequor("producer", "retire", producer["name"], "--delete", "--yes")
         # `faketime` itself would stay the parent of a gateway, and get its signals.
-        library = subprocess.check_output(["faketime", "-m", "-f", "+0", "printenv", "LD_PRELOAD"], text=True).strip()
-        self.kill(*GATEWAYS)
+        library = self.run(["faketime", "-m", "-f", "+0", "printenv", "LD_PRELOAD"]).strip()
         for name in GATEWAYS:
-            self.commands[name][:0] = ["env", f"LD_PRELOAD={library}", "FAKETIME=+3d", "DONT_FAKE_MONOTONIC=1"]
-        self.start(*GATEWAYS)
+            command, _ = self.commands[name]
+            command[:0] = ["env", f"LD_PRELOAD={library}", "FAKETIME=+3d", "DONT_FAKE_MONOTONIC=1"]
+        self.restart(*GATEWAYS)
         wait_for("the gateways", self.is_ready)
 
 
@@ -217,7 +215,7 @@ class Client:
         # The heartbeats since the last join, by the thread that relays their connection.
         self.heartbeats = collections.Counter()
         self.faults, self.errors, self.resumed = collections.Counter(), collections.Counter(), threading.Event()
-        self.version = drivers.install(self.installation, OLD_RELEASES.get(name, ""))
+        self.version = KAFKA_CLIENTS.install(self.installation, OLD_RELEASE=OLD_RELEASES.get(name, ""))
         self.version += ", KIP-848" if name in KIP_848 else ""
 
     def start(self, cluster, role):
@@ -229,24 +227,20 @@ class Client:
             "COMPRESSION": self.compression,
             "GROUP_PROTOCOL": "consumer" if self.name in KIP_848 else "classic",
         }
-        with open(f"{cluster.directory}/{self.name}-{role}-{len(self.processes)}.log", "a") as log:
-            self.processes.append(drivers.start(self.installation, role, environment, log))
+        log = cluster.directory / f"{self.name}-{role}-{len(self.processes)}.log"
+        self.processes.append(KAFKA_CLIENTS.start(self.installation, [role], environment, log))
         if role == "consume":
             self.consumed.append([])
             spawn(self.consumed[-1].extend, map(int, self.processes[-1].stdout))
 
-    def stop(self):
-        for process in self.processes:
-            process.kill()
-            process.wait()
-
     def fail(self, reason):
         self.failure = self.failure or reason
-        self.stop()
+        for process in self.processes:
+            process.stop()
 
     def wait_until(self, condition, otherwise):
         exited = lambda: any(process.poll() is not None for process in self.processes)
-        if not poll(lambda: condition() or exited()) or exited():
+        if not poll(lambda: condition() or exited(), RECOVERY_MAX_S, 0.05) or exited():
             self.fail("the producer or a consumer exited" if exited() else otherwise)
 
     def pause_at(self, place):
@@ -258,7 +252,7 @@ class Client:
 
     def produce(self, end):
         producer, start = self.processes[0], time.monotonic()
-        watchdog = threading.Timer(TIMEOUT_S, self.fail, [f"record {self.acknowledged} was not acknowledged"])
+        watchdog = threading.Timer(RECOVERY_MAX_S, self.fail, [f"record {self.acknowledged} was not acknowledged"])
         watchdog.start()
         # Some clients compress only if that makes a batch smaller, which the leading zeros ensure.
         values = [f"{value:08}" for value in range(self.acknowledged, end)]
@@ -364,7 +358,7 @@ def kill_during_round(cluster, clients, name, start_round):
 
     Returns how many records of each client were acknowledged at the kill.
     """
-    victim = wait_for("a leader", cluster.leader) if name == "leader" else name
+    victim = cluster.leader() if name == "leader" else name
     for client in clients:
         client.breakpoint, client.paused, client.killed = "request" if name == "leader" else "response", False, victim
         client.resumed.clear()
@@ -384,7 +378,7 @@ def kill_during_round(cluster, clients, name, start_round):
         written = {client: client.acknowledged for client in clients}
     failed_over = lambda client: client.acknowledged > written[client]
     poll(lambda: all(client.failure or failed_over(client) for client in clients), DOWNTIME_MAX_S)
-    cluster.start(victim)
+    cluster.restart(victim)
     wait_for("the gateways", cluster.is_ready)
     return written
 
@@ -444,21 +438,18 @@ def report(cluster, clients):
 
 
 def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options = argument_parser(__doc__)
     options.add_argument("--rest", type=int, default=120, help="seconds for which consumers then stay in their groups")
     options.add_argument("--records", type=int, default=20000, help="records of each client")
     options.add_argument("programs")
     options.add_argument("names", nargs="*")
     options = options.parse_args()
     exit_if_static(f"{options.programs}/sequor")
-    clients = [Client(name) for name in options.names or sorted([*drivers.LIBRARIES, *KIP_848, *OLD_RELEASES])]
-    directory = tempfile.mkdtemp(prefix="kafka-clients-")
-    print(f"the logs are in {directory}, which is deleted if all clients pass", file=sys.stderr)
+    clients = [Client(name) for name in options.names or sorted([*KAFKA_CLIENTS.names, *KIP_848, *OLD_RELEASES])]
     relay = lambda gateway, upstream: start_relay(upstream, Relay(gateway, clients).on_connection)
-    cluster = Cluster(directory, options.programs, relay, [client.name for client in clients])
-    with concurrent.futures.ThreadPoolExecutor(len(clients)) as pool:
+    with (scratch_directory("kafka-clients") as directory, concurrent.futures.ThreadPoolExecutor(len(clients)) as pool,
+          Cluster(directory, options.programs, relay, [client.name for client in clients]) as cluster):
         try:
-            cluster.set_up()
             for client in clients:
                 cluster.add_client(client.name)
             for client in clients:
@@ -466,14 +457,11 @@ def main():
                 for _ in range(1 if client.name in WITHOUT_GROUPS else MEMBERS):
                     client.start(cluster, "consume")
             run_rounds(cluster, clients, pool, options.records, options.rest)
-            passed = report(cluster, clients)
+            if not report(cluster, clients):
+                sys.exit("some clients failed")
         finally:
             for client in clients:
                 client.fail("stopped")
-            cluster.kill(*cluster.running)
-    if not passed:
-        sys.exit("some clients failed")
-    shutil.rmtree(directory)
 
 
 if __name__ == "__main__":

@@ -6,11 +6,13 @@
 Requires Java 17, Maven and python3-venv. Compares each partition with the records that were produced, and checks the
 settings of the topics and where groups resume. Also fails if MirrorMaker or the gateway logs an error.
 """
-import collections, contextlib, os, pathlib, re, shutil, struct, sys, tempfile, time
+import collections, contextlib, re, struct, sys, time
 
-sys.dont_write_bytecode = True
-from common import HERE, TIMEOUT_S, Failed, Processes, expect, free_addresses, install, install_confluent_kafka
-from common import install_jars, small_java, start_sequor, wait_for, wait_for_listener
+import harness
+from harness import TIMEOUT_S, code_block, expect, poll, scratch_directory, wait_for
+from harness.kafka.consumers import read_to_end
+from harness.kafka.install import install_confluent_kafka, install_jars, install_kafka
+from harness.kafka.programs import small_java, start_kafka
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 INTERNAL_TOPIC = re.compile(r"__.*|heartbeats|mm2-.*\.source\.internal|source\.checkpoints\.internal")
@@ -20,10 +22,10 @@ LAG = 30
 
 if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
     sys.exit(__doc__)
-install()
+install_kafka()
 install_confluent_kafka()
 MIRROR_JARS = install_jars("mirror")
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition, admin
+from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition, admin
 
 # What each cluster must hold: the records by topic and partition, and the settings by topic.
 records = collections.defaultdict(list)
@@ -35,8 +37,7 @@ def results(futures):
 
 
 def eventually(what, actual, expected):
-    with contextlib.suppress(Failed):
-        wait_for(what, lambda: actual() == expected, 1)
+    poll(lambda: actual() == expected, interval_s=1)
     expect(what, actual(), expected)
 
 
@@ -144,21 +145,14 @@ class Cluster:
     def expect_records(self, starts, group=None):
         """Reads as a member of `group`, or else from the beginning. Expects the records from `starts` to the end."""
         found = collections.defaultdict(list)
-        unfinished = set(records)
         with self.consumer(group or "unused") as consumer:
             if group:
                 consumer.subscribe(list(settings))
             else:
                 consumer.assign([TopicPartition(*key, OFFSET_BEGINNING) for key in records])
-            while unfinished:
-                if (each := consumer.poll(TIMEOUT_S)) is None:
-                    raise Failed(f"timed out reading {unfinished} in {self.name}")
-                key = each.topic(), each.partition()
-                if each.error():
-                    expect(f"the code of {each.error()}", each.error().code(), KafkaError._PARTITION_EOF)
-                    unfinished.discard(key)
-                else:
-                    found[key].append((each.key(), each.value(), each.headers() or [], each.timestamp()[1]))
+            for each in read_to_end(consumer, len(records)):
+                fields = each.key(), each.value(), each.headers() or [], each.timestamp()[1]
+                found[each.topic(), each.partition()].append(fields)
         for key, sent in records.items():
             for offset, pair in enumerate(zip(found[key], sent[starts[key]:]), starts[key]):
                 expect(f"record {offset} of {key} in {self.name}", *pair)
@@ -172,24 +166,12 @@ class Cluster:
         self.expect_records(dict.fromkeys(records, 0))
 
 
-def start_kafka(processes, name):
-    broker, controller = free_addresses(2)
-    file = processes.append(f"{name}.properties", [
-        "node.id=1", "process.roles=broker,controller", f"log.dirs={name}", f"controller.quorum.voters=1@{controller}",
-        f"listeners=PLAINTEXT://{broker},CONTROLLER://{controller}", "controller.listener.names=CONTROLLER",
-        "group.initial.rebalance.delay.ms=0", "log.cleaner.dedupe.buffer.size=2000000", "log.retention.hours=1000",
-        "offsets.topic.replication.factor=1", "offsets.topic.num.partitions=1",
-        *(f"transaction.state.log.{each}=1" for each in ["replication.factor", "min.isr", "num.partitions"]),
-    ])
-    processes.run(small_java("kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file))
-    processes.start(name, small_java("kafka.Kafka", file))
-    wait_for_listener(broker)
-    return Cluster(name, broker)
+def new_kafka(processes, name):
+    return Cluster(name, start_kafka(processes, [name], ["log.retention.hours=1000"]))
 
 
 def start_mirror(processes, source, target):
-    page = pathlib.Path(HERE, "../../../../docs/kafka-migration.md").read_text()
-    config = re.search(r"```properties\n(.*?)```", page, re.DOTALL)[1]
+    config = code_block("docs/kafka-migration.md", "properties")
     config = config.replace("kafka.example:9092", source.address).replace("gw1.example:9092", target.address)
     name = f"mirror-to-{target.name}"
     file = processes.append(f"{name}.properties", [config])
@@ -229,35 +211,29 @@ def migrate(processes, source, target, changes):
           f"{len(ends)} partitions. The group with lag repeats up to {max(repeats.values())} in each.", flush=True)
 
 
-def there_and_back(processes, programs):
-    kafka = start_kafka(processes, "kafka")
+def there_and_back(processes):
+    kafka = new_kafka(processes, "kafka")
     kafka.create("orders", 6, {"retention.ms": str(30 * DAY_MS), "segment.ms": str(DAY_MS)})
     kafka.create("profiles", 3, {"cleanup.policy": "compact"})
     kafka.create("app.audit", 1, {"retention.ms": "-1", "retention.bytes": "1000000000", "compression.type": "lz4"})
     kafka.produce()
     kafka.abort_a_transaction("orders", 2)
-    sequor = Cluster("sequor", start_sequor(processes, programs)[0])
+    sequor = Cluster("sequor", processes.start_gateway(kafka=True).kafka)
     migrate(processes, kafka, sequor, {"retention.ms": "-1", "segment.ms": None})
     processes.kill("kafka")
-    migrate(processes, sequor, start_kafka(processes, "new-kafka"), {"retention.ms": str(90 * DAY_MS)})
-    expect("the gateway's errors", [line for line in processes.lines("gateway.log") if '"ERROR"' in line], [])
+    migrate(processes, sequor, new_kafka(processes, "new-kafka"), {"retention.ms": str(90 * DAY_MS)})
+    processes.require_no_gateway_errors()
 
     # MirrorMaker ignores a misspelt setting, so check the header of a batch that it has written.
-    segment = pathlib.Path(processes.directory, f"new-kafka/orders-0/{0:020}.log").read_bytes()
+    segment = (processes.directory / f"new-kafka/orders-0/{0:020}.log").read_bytes()
     attributes, producer_id = struct.unpack_from(">21xh20xq", segment)
     expect("MirrorMaker's codec", CODECS[attributes & 7], "zstd")
     expect("MirrorMaker is idempotent", producer_id >= 0, True)
 
 
 def main():
-    directory = tempfile.mkdtemp(prefix="kafka-mirror-")
-    try:
-        with Processes(f"{directory}/run") as processes:
-            there_and_back(processes, os.path.realpath(sys.argv[1]))
-    except Exception:
-        print(f"FAILED: the logs are in {directory}", file=sys.stderr)
-        raise
-    shutil.rmtree(directory)
+    with scratch_directory("kafka-mirror") as directory, harness.Cluster(directory, sys.argv[1]) as processes:
+        there_and_back(processes)
 
 
 if __name__ == "__main__":

@@ -1,13 +1,15 @@
 """Gives numbers to a program with two workers, injects faults, and checks that each number has exactly one result."""
-import collections, concurrent.futures, contextlib, itertools, os, pathlib, sys, threading
+import collections, contextlib, itertools, os, pathlib
 
-from common import HERE, TIMEOUT_S, Failed, expect, install_confluent_kafka, wait_for
+from harness import TIMEOUT_S, expect, paused, poll, wait_for
+from harness.kafka.consumers import read_to_end
+from harness.kafka.install import install_confluent_kafka
+from harness.kafka.relayed import OPERATOR
+from harness.kafka.transaction_faults import Faults
+from harness.processes import repeating
 
-sys.path += [f"{HERE}/../kafka-clients", f"{HERE}/../kafka-transactions"]
 install_confluent_kafka()
-from cluster import OPERATOR, poll
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
-from faults import Faults, paused
+from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 
 USER = "shop"
 PARTITIONS = 4
@@ -30,12 +32,9 @@ class Program:
                       "topic-group kafka/*", "transaction kafka/test-*")
         for topic in "input", "output":
             cluster.create_topic(topic, PARTITIONS)
-        common = {"bootstrap.servers": cluster.bootstrap, "security.protocol": "SASL_PLAINTEXT",
-                  "sasl.mechanism": "PLAIN"}
-        self.operator = common | {"sasl.username": OPERATOR, "sasl.password": cluster.passwords[OPERATOR],
-                                  "log_level": 0, "reconnect.backoff.max.ms": 1000}
+        self.operator = cluster.operator_settings() | {"log_level": 0, "reconnect.backoff.max.ms": 1000}
         processes.append("client.properties", [
-            *(f"{key}={value}" for key, value in common.items()),
+            f"bootstrap.servers={cluster.bootstrap}", "security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN",
             "sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required "
             f'username="{USER}" password="{cluster.passwords[USER]}";',
         ])
@@ -47,18 +46,8 @@ class Program:
 
     def stored_output(self):
         """Returns the values of `output`, in order within each partition."""
-        values = []
-        unfinished = set(range(PARTITIONS))
         with self.output_consumer({"enable.partition.eof": True}) as consumer:
-            while unfinished:
-                if (record := consumer.poll(TIMEOUT_S)) is None:
-                    raise Failed("timed out reading the output")
-                if record.error():
-                    expect("the error of a fetch", record.error().code(), KafkaError._PARTITION_EOF)
-                    unfinished.discard(record.partition())
-                else:
-                    values.append(record.value().decode())
-        return values
+            return [record.value().decode() for record in read_to_end(consumer, PARTITIONS)]
 
 
 def input_of(result):
@@ -79,8 +68,8 @@ class Pipeline(Program):
         self.received = []
 
     def run(self):
-        with self.output_consumer({}) as consumer, repeating(lambda: self.receive(consumer)):
-            with repeating(self.send_next):
+        with self.output_consumer({}) as consumer, repeating(lambda: self.receive(consumer), INPUT_INTERVAL_S):
+            with repeating(self.send_next, INPUT_INTERVAL_S):
                 self.start()
                 self.wait_for_workers()
                 self.wait_for_results()
@@ -183,21 +172,3 @@ class Pipeline(Program):
 
     def after_pause(self, _worker):
         self.wait_for_workers()
-
-
-@contextlib.contextmanager
-def repeating(function):
-    """Calls a function in another thread, once in each `INPUT_INTERVAL_S`."""
-    stopped = threading.Event()
-
-    def repeat():
-        while not stopped.wait(INPUT_INTERVAL_S):
-            function()
-
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        thread = pool.submit(repeat)
-        try:
-            yield
-        finally:
-            stopped.set()
-            thread.result()

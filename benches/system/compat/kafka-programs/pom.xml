@@ -1,4 +1,4 @@
-<!-- Lists the jars that `common.py` downloads. -->
+<!-- Lists the jars that the harness downloads. -->
 <project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>sequor</groupId><artifactId>kafka-programs</artifactId><version>0</version>

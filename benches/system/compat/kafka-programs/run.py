@@ -6,11 +6,12 @@
 Requires Java 17, Maven and kcat (apt-get install kcat). Kafka and Spring come from Maven Central. The scenarios run one
 after another, each on a new cluster. A scenario also fails if the gateway logs an error.
 """
-import collections, json, os, re, subprocess, sys, time
+import collections, json, re, subprocess, time
 
-sys.dont_write_bytecode = True
-from common import HERE, JARS, TOOLS, Failed, Processes, expect, free_addresses, install, parse_options, rest
-from common import run_scenarios, small_java, start_connect_worker, start_sequor, version, wait_for
+from harness import Cluster, code_block, expect, free_addresses, require, wait_for
+from harness.kafka.install import JARS, install_kafka, version
+from harness.kafka.programs import TOOLS, rest, small_java, start_connect_worker
+from scenarios import HERE, parse_options, run_scenarios
 
 SCENARIOS = {}
 
@@ -25,14 +26,13 @@ def numbered(start, stop, prefix=""):
 
 
 def expect_match(pattern, text):
-    if not re.search(pattern, text):
-        raise Failed(f"expected {pattern!r} in {text!r:.600}")
+    require(re.search(pattern, text), f"expected {pattern!r} in {text!r:.600}")
 
 
-class Cluster(Processes):
-    def start_servers(self, programs):
-        self.address, context = start_sequor(self, programs)
-        os.environ.update(SEQUOR_CONTEXT=context, PATH=f"{programs}:{os.environ['PATH']}")
+class ToolCluster(Cluster):
+    def set_up(self):
+        super().set_up()
+        self.address = self.start_gateway(kafka=True).kafka
 
     def tool_command(self, tool, arguments):
         return small_java(f"{TOOLS}.{tool}", "--bootstrap-server", self.address, *arguments.split())
@@ -60,14 +60,11 @@ class Cluster(Processes):
 
     def lags(self, group):
         """Returns the lag of a group in each partition for which it has committed an offset."""
-        listed = map(json.loads, self.run(["sequor", "consumer", "list", "-o", "json"]).splitlines())
-        return [each["lag"] for each in listed if each["group"].startswith(f"kafka/{group}/")]
+        return [each["lag"] for each in self.rows("consumer", "list") if each["group"].startswith(f"kafka/{group}/")]
 
 
 def example(cluster, language):
-    with open(f"{HERE}/../../../../docs/kafka.md") as page:
-        code = re.search(rf"```{language}\n(.*?)```", page.read(), re.DOTALL)[1]
-    return code.replace("localhost:9092", cluster.address)
+    return code_block("docs/kafka.md", language).replace("localhost:9092", cluster.address)
 
 
 @scenario
@@ -208,8 +205,7 @@ def static(cluster):
     cluster.create("t", 1)
     cluster.start("consumer", consumer)
     expect_delivery(0, "the first record")
-    cluster.kill("consumer")
-    cluster.start("consumer", consumer)
+    cluster.restart("consumer")
     expect_delivery(0, "a record after the restart")
     cluster.tool("TopicCommand", "--alter --topic t --partitions 2")
     expect_delivery(1, "a record of a partition that was added after the restart")
@@ -349,15 +345,14 @@ def spring(cluster):
 
 
 def run(function, directory, programs):
-    with Cluster(directory) as cluster:
-        cluster.start_servers(programs)
+    with ToolCluster(directory, programs) as cluster:
         function(cluster)
-        expect("the gateway's errors", [line for line in cluster.lines("gateway.log") if '"ERROR"' in line], [])
+        cluster.require_no_gateway_errors()
 
 
 def main():
     options = parse_options(__doc__, SCENARIOS)
-    install()
+    install_kafka()
     kcat_version = re.search(r"Version (\S+)", subprocess.check_output(["kcat", "-V"], text=True))[1]
     print(f"Kafka {version('kafka-tools')}, Spring Kafka {version('spring-kafka')}, kcat {kcat_version}\n")
     run_scenarios(options, SCENARIOS, run)

@@ -7,18 +7,19 @@ Requires Linux, Java 17, Maven and python3-venv. Each scenario has three brokers
 delayed, responses are lost, and the leader, the gateways and the workers are killed and paused, in random order and
 always within a transaction. Each input must have exactly one result. relay.log lists the faults and the requests.
 """
-import collections, logging, shutil, struct, sys, time
+import collections, logging, shutil, struct, time
 
-sys.dont_write_bytecode = True
-from common import HERE, JARS, TIMEOUT_S, TOOLS, Failed, Processes, expect, free_addresses, install, install_jars
-from common import parse_options, rest, run_scenarios, small_java, start_connect_worker, version, wait_for
+from harness import TIMEOUT_S, Failure, Processes, expect, free_addresses, wait_for
+from harness.kafka.install import JARS, install_jars, install_kafka, version
+from harness.kafka.programs import TOOLS, rest, small_java, start_connect_worker
+from harness.kafka.relayed import GATEWAYS, Sequor
+from harness.kafka.transaction_relay import Relay
+from harness.kafka.wire import string
 from pipeline import USER, Pipeline, Program, input_of
+from scenarios import HERE, parse_options, run_scenarios
 
-# `pipeline` has made these importable.
-from cluster import GATEWAYS, Sequor
+# `pipeline` has installed this package.
 from confluent_kafka import KafkaError, KafkaException, Producer
-from relay import Relay
-from wire import string
 
 DESCRIBE_GROUPS = 15
 
@@ -43,7 +44,7 @@ class Streams(Pipeline):
                                                 "client.properties", worker))
 
     def has_joined(self, worker):
-        expect(f"exit status of {worker}", self.processes.running[worker].poll(), None)
+        self.processes.running[worker].require_running()
         is_its_commit = lambda it: it.kind == "commit" and it.error == 0 and self.sender(it) == worker
         with self.relay.hold(is_its_commit, 5) as commit:
             return commit
@@ -91,7 +92,7 @@ class Connect(Pipeline):
         start_connect_worker(self.processes, worker, ["exactly.once.source.support=enabled", *clients])
 
     def has_joined(self, worker):
-        expect(f"exit status of {worker}", self.processes.running[worker].poll(), None)
+        self.processes.running[worker].require_running()
         # A worker that was paused is healthy before it has rejoined. If the other one died then, Connect would leave
         # the task with this worker, where it has been fenced.
         request = DESCRIBE_GROUPS, 0, struct.pack(">i", 1) + string("connect")
@@ -152,7 +153,7 @@ class Flink(Pipeline):
                                                "--configDir", ".", f"-Dtaskmanager.resource-id={worker}"))
 
     def has_joined(self, worker):
-        expect(f"exit status of {worker}", self.processes.running[worker].poll(), None)
+        self.processes.running[worker].require_running()
         return self.is_registered(worker)
 
     def is_registered(self, worker):
@@ -252,7 +253,7 @@ class Tool(Program):
         except KafkaException as error:
             expect("the error of the commit", error.args[0].code(), KafkaError._FENCED)
         else:
-            raise Failed("a terminated transaction was committed")
+            raise Failure("a terminated transaction was committed")
         expect("the output", self.stored_output(), ["test-committed"])
 
 
@@ -265,14 +266,13 @@ def run(program, directory, programs):
         logging.basicConfig(filename=f"{directory}/relay.log", level=logging.DEBUG, force=True,
                             format="%(asctime)s %(name)s %(message)s")
         summary = program(processes, cluster, relay).run()
-        errors = [line for name in GATEWAYS for line in processes.lines(f"{name}.log") if '"ERROR"' in line]
-        expect("the gateways' errors", errors, [])
+        cluster.require_no_gateway_errors()
     return summary
 
 
 def main():
     options = parse_options(__doc__, SCENARIOS)
-    install()
+    install_kafka()
     print(f"Kafka {version('kafka-tools')}, Flink {version('flink-clients', install_jars('flink'))}\n")
     run_scenarios(options, SCENARIOS, run)
 

@@ -11,33 +11,30 @@ Also fails on an entry that matches no failure on sequor.
 kafka-go's tests use fixed ports, so everything runs in a network namespace.
 Needs Linux with `unshare` and `ip`, Python 3.11, pip, Go, Java 17 and Maven.
 """
-import argparse, fnmatch, json, os, re, shutil, subprocess, sys, tempfile, tomllib
+import argparse, contextlib, fnmatch, json, os, re, shutil, subprocess, sys, tempfile, tomllib
 from pathlib import Path
 from xml.etree import ElementTree
 
-HERE = Path(__file__).resolve().parent
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(HERE.parent / "kafka-programs"))
-import common
+from harness import CACHE, Cluster, Processes, argument_parser, is_listening, wait_for
+from harness.kafka.install import JARS, install_kafka, version
+from harness.kafka.programs import SINGLE_NODE, SMALL_JVM, start_node
 
+HERE = Path(__file__).resolve().parent
 GO_MODULE = "github.com/segmentio/kafka-go"
 GO_VERSION = "v0.4.51"
 GO_PACKAGES = ["", "/compress", "/topics", "/sasl"]  # Those with tests that need a broker.
 PYTHON_VERSION = "3.0.13"
 PYTHON_PACKAGES = ["pytest==9.2.0", "pytest-mock==3.17.0", "pytest-timeout==2.4.0", "python-snappy==0.7.3",
                    "lz4==4.4.5", "zstandard==0.26.0"]
-HOME = Path(common.JARS).with_name(f"kafka-suites-{GO_VERSION}-{PYTHON_VERSION}")
+HOME = CACHE / f"kafka-suites-{GO_VERSION}-{PYTHON_VERSION}"
 TEST_TIMEOUT_S = 150
 # The suites expect two listeners, these users, an authorizer, transactions and large batches.
-KAFKA_SETTINGS = """process.roles=broker,controller log.dirs=data controller.listener.names=CONTROLLER
-listeners=PLAINTEXT://localhost:9092,SASL_PLAINTEXT://localhost:9093,CONTROLLER://localhost:9094
+KAFKA_SETTINGS = """listeners=PLAINTEXT://localhost:9092,SASL_PLAINTEXT://localhost:9093,CONTROLLER://localhost:9094
 listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT
 advertised.listeners=PLAINTEXT://localhost:9092,SASL_PLAINTEXT://localhost:9093
 sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512
 authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer allow.everyone.if.no.acl.found=true
-super.users=User:ANONYMOUS offsets.topic.replication.factor=1 offsets.topic.num.partitions=1
-transaction.state.log.replication.factor=1 transaction.state.log.min.isr=1 transaction.state.log.num.partitions=1
-message.max.bytes=200000000"""
+super.users=User:ANONYMOUS message.max.bytes=200000000"""
 SUITE_SETTINGS = {
     "kafka-go": "node.id=1 controller.quorum.voters=1@localhost:9094",
     "kafka-python": "node.id=0 controller.quorum.voters=0@localhost:9094 group.initial.rebalance.delay.ms=0 "
@@ -54,7 +51,7 @@ def at_home(*command):
 
 
 def install():
-    common.install()
+    install_kafka()
     if (HOME / "installed").exists():
         return
     shutil.rmtree(HOME, ignore_errors=True)
@@ -73,32 +70,29 @@ def install():
     (HOME / "installed").touch()
 
 
-def start_kafka(processes, suite):
-    settings = processes.append("kafka.properties", KAFKA_SETTINGS.split() + SUITE_SETTINGS[suite].split())
+def start_kafka(stack, logs, suite):
+    processes = stack.enter_context(Processes(logs))
     logins = processes.append("jaas.conf", [KAFKA_LOGINS])
-    java = common.java("-Xmx700m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+    jvm = [*SMALL_JVM, "-Xmx700m", f"-Djava.security.auth.login.config={logins}"]
     users = [f"--add-scram=SCRAM-SHA-{bits}=[name=adminscram{bits},password=admin-secret-{bits}]"
              for bits in (256, 512)]
-    processes.run([*java, "kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", settings, *users])
-    processes.start("kafka", [*java, f"-Djava.security.auth.login.config={logins}", "kafka.Kafka", settings])
+    start_node(processes, "kafka", SINGLE_NODE + KAFKA_SETTINGS.split() + SUITE_SETTINGS[suite].split(), jvm, users)
+    wait_for("Kafka", lambda: is_listening("127.0.0.1:9092") and is_listening("127.0.0.1:9093"))
+    stack.callback(processes.require_running)
 
 
-def start_sequor(processes, sequor):
+def start_sequor(stack, logs, programs):
     """Starts a cluster for each listener, because the gateways of one cluster advertise each other."""
-    tokens = processes.append("tokens.txt", ["adminplain longer-admin-secret"])
-    for port, options in (9092, []), (9093, ["--bearer-tokens", tokens]):
-        broker = f"127.0.0.1:{port + 100}"
-        http = f"127.0.0.1:{port + 200}"
-        client = [sequor, "--context", f"cluster-{port}/context.toml"]
-        processes.run([sequor, "certs", "init", f"cluster-{port}", "--brokers", "1", "--listen", broker])
-        processes.start(f"broker-{port}", [sequor, "serve", "--config", f"cluster-{port}/broker-1.toml"])
-        processes.run([*client, "access", "grant", "adminplain", "read topic:*, append topic:*"])
-        processes.start(f"gateway-{port}", [*client, "gateway", "--listen", http, "--kafka-listen", f"127.0.0.1:{port}",
-                                            "--kafka-advertise", f"localhost:{port}", *options])
+    for port, flags in (9092, []), (9093, ["--bearer-tokens", "tokens.txt"]):
+        cluster = stack.enter_context(Cluster(logs / str(port), programs, brokers=1))
+        cluster.append("tokens.txt", ["adminplain longer-admin-secret"])
+        cluster.grant("adminplain", "read topic:*", "append topic:*")
+        cluster.start_gateway("gateway", "--kafka-advertise", f"localhost:{port}", *flags, kafka=f"127.0.0.1:{port}")
+        stack.callback(cluster.require_running)
 
 
 def run_logged(command, directory, log, **variables):
-    variables = os.environ | variables | {"KAFKA_VERSION": common.version("kafka-clients")}
+    variables = os.environ | variables | {"KAFKA_VERSION": version("kafka-clients")}
     with open(log, "w") as file:
         subprocess.run(command, cwd=directory, env=variables, stdout=file, stderr=file)
     return log.read_text(errors="replace")
@@ -145,21 +139,17 @@ def kafka_python(logs):
     command = [sys.executable, "-m", "pytest", "-v", "--tb=native", "--log-level=INFO", f"--timeout={TEST_TIMEOUT_S}",
                "--timeout-method=signal", f"--junit-xml={logs}/pytest.xml", *files]
     run_logged(command, HOME / f"kafka_python-{PYTHON_VERSION}", logs / "pytest.log", PYTHONPATH=f"{HOME}/python",
-               KAFKA_URI="kafka://localhost:9092", KAFKA_ROOT=common.JARS)
+               KAFKA_URI="kafka://localhost:9092", KAFKA_ROOT=JARS)
     for case in ElementTree.parse(logs / "pytest.xml").iter("testcase"):
         tags = {child.tag for child in case}
         yield case.get("name"), "FAIL" if tags & {"failure", "error"} else "SKIP" if "skipped" in tags else "PASS"
 
 
-def run_suite(suite, logs, start):
+def run_suite(suite, logs, start, *arguments):
     shutil.rmtree(logs, ignore_errors=True)
-    with common.Processes(logs) as processes:
-        start(processes)
-        for port in 9092, 9093:
-            common.wait_for_listener(f"127.0.0.1:{port}")
+    with contextlib.ExitStack() as stack:
+        start(stack, logs, *arguments)
         results = dict(suite(logs))
-        ended = [name for name, process in processes.running.items() if process.poll() is not None]
-        common.expect("servers that have ended", ended, [])
     (logs / "results.json").write_text(json.dumps(results, indent=0))
     return results
 
@@ -189,7 +179,7 @@ def compare(suite, kafka, sequor):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("--logs", help="where to keep the logs. Kafka's results of an earlier run there are reused")
     parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("programs", type=os.path.abspath)
@@ -204,9 +194,9 @@ def main():
     for name, suite in ("kafka-go", kafka_go), ("kafka-python", kafka_python):
         saved = logs / name / "kafka/results.json"
         if not saved.exists():
-            run_suite(suite, saved.parent, lambda it: start_kafka(it, name))
+            run_suite(suite, saved.parent, start_kafka, name)
         kafka = json.loads(saved.read_text())
-        sequor = run_suite(suite, logs / name / "sequor", lambda it: start_sequor(it, f"{options.programs}/sequor"))
+        sequor = run_suite(suite, logs / name / "sequor", start_sequor, options.programs)
         problems += [f"FAILED {name}: {problem}" for problem in compare(name, kafka, sequor)]
     if not problems and not options.logs:
         shutil.rmtree(logs)

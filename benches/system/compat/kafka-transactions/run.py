@@ -22,14 +22,20 @@ worker was told. Also fails if a fault cannot be injected, or if the workers do 
 
 With `--kafka`, the clients of transaction protocol v1 are expected to fail: Kafka accepts their delayed requests.
 """
-import argparse, collections, contextlib, logging, random, shutil, sys, tempfile, threading, time
+import collections, contextlib, logging, random, sys, threading, time
 
-sys.dont_write_bytecode = True
-from relay import Relay  # Also puts `../kafka-clients` on the module path.
-import drivers
-from cluster import OPERATOR, TIMEOUT_S, Failed, Kafka, Sequor, wait_for
-from faults import KINDS, Faults, paused
+from harness import TIMEOUT_S, Failure, argument_parser, paused, require, scratch_directory, wait_for
+from harness.drivers import KAFKA_CLIENTS
+from harness.kafka.consumers import read_to_end
+from harness.kafka.install import install_confluent_kafka
+from harness.kafka.relayed import OPERATOR, Kafka, Sequor
+from harness.kafka.transaction_faults import KINDS, Faults
+from harness.kafka.transaction_relay import Relay
+from harness.processes import repeating
 from workers import Worker
+
+install_confluent_kafka()
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 CLIENTS = ["java", "franz-go", "librdkafka", "sarama", "kafka-python", "aiokafka", "kafkajs"]
 # The counts are coprime, so that both workers write to each partition of the results.
@@ -42,64 +48,43 @@ class Topics:
     """Writes the inputs of one client and reads its results, with librdkafka."""
 
     def __init__(self, cluster, name):
-        sys.path.extend(map(str, drivers.HOME.glob("librdkafka/venv/lib/*/site-packages")))
-        import confluent_kafka
-        self.library = confluent_kafka
         self.name = name
         self.inputs = 0
-        self.settings = {
-            "bootstrap.servers": cluster.bootstrap, "security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN",
-            "sasl.username": OPERATOR, "sasl.password": cluster.passwords[OPERATOR],
-            "reconnect.backoff.max.ms": 500, "logger": logging.getLogger("librdkafka"),
-        }
+        self.settings = cluster.operator_settings()
+        self.settings |= {"reconnect.backoff.max.ms": 500, "logger": logging.getLogger("librdkafka")}
         cluster.create_topic(name, INPUT_PARTITIONS)
         cluster.create_topic(f"{name}-results", RESULT_PARTITIONS)
 
     @contextlib.contextmanager
     def writing_inputs(self):
-        producer = self.library.Producer(self.settings | {"enable.idempotence": True})
-        stopped = threading.Event()
+        producer = Producer(self.settings | {"enable.idempotence": True})
 
         def write():
-            while not stopped.wait(INPUT_INTERVAL_S):
-                for partition in range(INPUT_PARTITIONS):
-                    producer.produce(self.name, str(self.inputs), partition=partition)
-                    self.inputs += 1
-                producer.poll(0)
+            for partition in range(INPUT_PARTITIONS):
+                producer.produce(self.name, str(self.inputs), partition=partition)
+                self.inputs += 1
+            producer.poll(0)
 
-        (writer := threading.Thread(target=write)).start()
-        try:
+        with repeating(write, INPUT_INTERVAL_S):
             yield
-        finally:
-            stopped.set()
-            writer.join()
-        if producer.flush(TIMEOUT_S):
-            raise Failed("the inputs were not acknowledged")
+        require(producer.flush(TIMEOUT_S) == 0, "the inputs were not acknowledged")
 
     def consumer(self):
         settings = {"group.id": self.name, "enable.auto.commit": False, "enable.partition.eof": True}
-        return contextlib.closing(self.library.Consumer(self.settings | settings))
+        return contextlib.closing(Consumer(self.settings | settings))
 
     def wait_until_consumed(self):
-        partitions = [self.library.TopicPartition(self.name, index) for index in range(INPUT_PARTITIONS)]
+        partitions = [TopicPartition(self.name, index) for index in range(INPUT_PARTITIONS)]
         with self.consumer() as consumer:
             consumed = lambda: sum(it.offset for it in consumer.committed(partitions, TIMEOUT_S))
             wait_for("the offsets of the last inputs", lambda: consumed() == self.inputs)
 
     def results(self):
         """Yields the input and the attempt of each committed result."""
-        unread = set(range(RESULT_PARTITIONS))
         with self.consumer() as consumer:
-            consumer.assign([self.library.TopicPartition(f"{self.name}-results", index, 0) for index in unread])
-            while unread:
-                if (message := consumer.poll(TIMEOUT_S)) is None:
-                    raise Failed("timed out reading the results")
-                if not message.error():
-                    yield tuple(map(int, message.value().split()))
-                elif message.error().code() == self.library.KafkaError._PARTITION_EOF:
-                    unread.discard(message.partition())
-                else:
-                    raise Failed(f"the results cannot be read: {message.error()}")
+            consumer.assign([TopicPartition(f"{self.name}-results", index, 0) for index in range(RESULT_PARTITIONS)])
+            for record in read_to_end(consumer, RESULT_PARTITIONS):
+                yield tuple(map(int, record.value().split()))
 
 
 class WorkerFaults(Faults):
@@ -200,7 +185,7 @@ def run_client(cluster, relay, name, options):
                     faults.inject(faults.one_round(options))
             topics.wait_until_consumed()
         problems = anomalies(topics.inputs, attempts(), list(topics.results()))
-    except Failed as error:
+    except Failure as error:
         problems = [str(error)]
     outcomes = collections.Counter(attempt.outcome for attempt in attempts())
     return {
@@ -216,37 +201,32 @@ def run_client(cluster, relay, name, options):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="no pauses or gateway faults; by default only librdkafka")
     parser.add_argument("--kafka", action="store_true", help="use one node of Kafka, which is never killed or paused")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--only", action="append", metavar="FAULT:REQUEST", help="such as delay_request:abort")
-    parser.add_argument("--keep-logs", action="store_true", help="even if all clients pass")
+    parser.add_argument("--keep-logs", action="store_true", help="history.log has each fault, request and transaction")
     parser.add_argument("programs")
     parser.add_argument("clients", nargs="*", help=", ".join(CLIENTS))
     options = parser.parse_args()
     names = options.clients or (["librdkafka"] if options.quick else CLIENTS)
-    versions = {name: drivers.install(name) for name in {"librdkafka", *names}}
-    directory = tempfile.mkdtemp(prefix="kafka-transactions-")
-    print(f"the logs are in {directory}; history.log has each fault, request and transaction", file=sys.stderr)
-    logging.basicConfig(filename=f"{directory}/history.log", level="DEBUG", format="%(asctime)s %(name)s %(message)s")
+    versions = {name: KAFKA_CLIENTS.install(name) for name in names}
     relay = Relay()
-    if options.kafka:
-        cluster = Kafka(directory, relay.listen, names)
-    else:
-        cluster = Sequor(directory, options.programs, relay.listen, names)
     passed = True
-    with cluster:
+    with (scratch_directory("kafka-transactions", options.keep_logs) as directory,
+          Kafka(directory, relay.listen, names) if options.kafka
+          else Sequor(directory, options.programs, relay.listen, names) as cluster):
+        logging.basicConfig(filename=directory / "history.log", level="DEBUG",
+                            format="%(asctime)s %(name)s %(message)s")
         for name in names:
             row = {"client": versions[name]} | run_client(cluster, relay, name, options)
             if name == names[0]:
                 print("| " + " | ".join(row) + " |\n" + "|---" * len(row) + "|")
             print("| " + " | ".join(map(str, row.values())) + " |", flush=True)
             passed &= row["result"] == "ok"
-    if not passed:
-        sys.exit("some clients failed")
-    if not options.keep_logs:
-        shutil.rmtree(directory)
+        if not passed:
+            sys.exit("some clients failed")
 
 
 if __name__ == "__main__":

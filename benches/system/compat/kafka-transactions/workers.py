@@ -13,8 +13,8 @@ for them, but prints `sent` and reads another line.
 """
 import contextlib, dataclasses, itertools, logging, random, threading, time
 
-import drivers
-from wire import spawn
+from harness import spawn
+from harness.drivers import KAFKA_CLIENTS
 
 # The weight of each plan.
 PLANS = {"commit": 7, "abort": 2, "abort-early": 1}
@@ -64,12 +64,10 @@ class Worker:
     def __exit__(self, *_):
         with self.lock:
             self.stopped.set()
-            self.process.kill()
-            self.process.wait()
+            self.process.stop()
 
     def start(self):
-        with open(self.log_file, "a") as file:
-            self.process = drivers.start(self.environment["NAME"], "transform", self.environment, file)
+        self.process = KAFKA_CLIENTS.start(self.environment["NAME"], ["transform"], self.environment, self.log_file)
         self.last_heard = time.monotonic()
         spawn(self.converse, self.process)
 
@@ -85,8 +83,7 @@ class Worker:
                 elif time.monotonic() - self.last_heard > STUCK_AFTER_S:
                     log.info("%s is stuck", self.name)
                     self.times_stuck += 1
-                    self.process.kill()
-                    self.process.wait()
+                    self.process.stop()
 
     def converse(self, process):
         for word, *inputs in map(str.split, process.stdout):

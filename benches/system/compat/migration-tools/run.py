@@ -9,8 +9,10 @@ scripts pending.
 
 Requires PostgreSQL, and what install.sh needs.
 """
-import argparse, contextlib, glob, json, os, pathlib, shlex, shutil
-import socket, subprocess, sys, tempfile, tomllib
+import contextlib, os, pathlib, shlex, shutil, subprocess, sys, tomllib
+
+from harness import Cluster, argument_parser, scratch_directory
+from harness.postgres import start_postgres
 
 HERE = pathlib.Path(__file__).resolve().parent
 FORMATS = HERE.parents[3] / "tools/migrate/formats.toml"
@@ -39,12 +41,6 @@ def output_of(command, **options):
     return result.stdout
 
 
-def free_port(kind):
-    with socket.socket(type=kind) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
 def url(database):
     return f"postgresql://postgres@127.0.0.1:{os.environ['PGPORT']}/{database}?sslmode=disable"
 
@@ -58,26 +54,13 @@ def rows(database):
     return run(f"psql -Atc \"SELECT string_agg(v, ' ' ORDER BY id) FROM t\" {database}").stdout.strip()
 
 
-def start_servers(cleanup):
-    """Starts PostgreSQL and sequor in the current directory, and points all tools to them."""
-    port = free_port(socket.SOCK_STREAM)
-    os.environ.update(PGHOST="127.0.0.1", PGPORT=str(port), PGUSER="postgres")
+def start_database(cluster):
+    """Starts PostgreSQL, and points all tools to it and to the cluster."""
+    port = start_postgres(cluster)
+    os.environ.update(cluster.environment)
     os.environ.update(DATABASE_URL=url("theirs"), FLYWAY_LOCATIONS="filesystem:migrations", FLYWAY_USER="postgres")
     os.environ.update(FLYWAY_URL=f"jdbc:postgresql://127.0.0.1:{port}/theirs")
     pathlib.Path("dbconfig.yml").write_text(f"development: {{dialect: postgres, datasource: '{url('theirs')}'}}")
-
-    user = "nobody" if os.geteuid() == 0 else None
-    if user:
-        shutil.chown(".", user)
-    output_of("initdb --no-sync --username postgres postgres", user=user)
-    output_of("pg_ctl start -D postgres -l postgres.log -o '-c fsync=off -c unix_socket_directories='", user=user)
-    cleanup.callback(run, "pg_ctl stop -D postgres -m immediate", user=user)
-
-    os.environ["SEQUOR_GATEWAY_LISTEN"] = f"127.0.0.1:{free_port(socket.SOCK_STREAM)}"
-    command = f"sequor dev --brokers 1 --data sequor --listen 127.0.0.1:{free_port(socket.SOCK_DGRAM)} -o json"
-    cluster = cleanup.enter_context(subprocess.Popen(command.split(), stdout=subprocess.PIPE))
-    cleanup.callback(cluster.terminate)
-    os.environ["SEQUOR_CONTEXT"] = json.loads(cluster.stdout.readline())["context"]
 
 
 def prepare(tool, case):
@@ -123,19 +106,19 @@ def compare(tool, case, migration_set):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("programs", type=os.path.abspath)
     parser.add_argument("tools", nargs="*", default=list(COMMANDS), help=", ".join(COMMANDS))
     arguments = parser.parse_args()
     tools = {tool["name"]: tool for tool in tomllib.loads(FORMATS.read_text())["tool"]}
 
     installed = subprocess.check_output([HERE / "install.sh"], text=True).strip()
-    folders = [arguments.programs, f"{installed}/bin", *glob.glob("/usr/lib/postgresql/*/bin"), os.environ["PATH"]]
-    os.environ.update(PATH=":".join(folders), CLASSPATH=f"{installed}/java:{installed}/java/*")
+    os.environ.update(PATH=f"{installed}/bin:{os.environ['PATH']}", CLASSPATH=f"{installed}/java:{installed}/java/*")
 
     failures = 0
-    with tempfile.TemporaryDirectory() as work, contextlib.chdir(work), contextlib.ExitStack() as cleanup:
-        start_servers(cleanup)
+    with (scratch_directory("migration-tools") as directory, contextlib.chdir(directory),
+          Cluster(directory, arguments.programs, brokers=1) as cluster):
+        start_database(cluster)
         for name in arguments.tools:
             for number, case in enumerate(tools[name]["case"]):
                 try:

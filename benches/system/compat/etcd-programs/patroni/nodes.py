@@ -1,7 +1,9 @@
 """Two Patroni nodes, each with its own PostgreSQL. Shared by `start.py` and `kills.py`."""
-import contextlib, json, os, shutil, signal, socket, subprocess, sys, tempfile, time
+import contextlib, json, os, shutil, signal, subprocess, sys, tempfile
 
 import psutil, psycopg2
+
+from harness import free_ports, poll
 
 # The shortest ttl that Patroni allows.
 SETTINGS = {"ttl": 20, "loop_wait": 2, "retry_timeout": 9, "postgresql": {"use_pg_rewind": True}}
@@ -9,15 +11,13 @@ SETTINGS = {"ttl": 20, "loop_wait": 2, "retry_timeout": 9, "postgresql": {"use_p
 OWNER = "postgres" if os.geteuid() == 0 else None
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
 class Node:
     def __init__(self, directory, name, endpoints):
-        self.name, self.port, self.config = name, free_port(), f"{directory}/{name}.yml"
-        api, address = f"127.0.0.1:{free_port()}", f"127.0.0.1:{self.port}"
+        self.name = name
+        self.config = f"{directory}/{name}.yml"
+        self.port, api_port = free_ports(2)
+        api = f"127.0.0.1:{api_port}"
+        address = f"127.0.0.1:{self.port}"
         with open(self.config, "w") as config:
             json.dump({
                 "scope": "patroni", "name": name, "etcd3": {"hosts": endpoints},
@@ -62,13 +62,6 @@ class Node:
         return self.sql("select not pg_is_in_recovery()")
 
 
-def wait_for(condition, seconds):
-    deadline = time.monotonic() + seconds
-    while not (found := condition()) and time.monotonic() < deadline:
-        time.sleep(0.2)
-    return found
-
-
 def settled(nodes):
     """Returns the leader and its replica, once the replica is streaming."""
     for leader, replica in nodes, nodes[::-1]:
@@ -79,7 +72,7 @@ def settled(nodes):
 def replicates(leader, replica, text):
     leader.sql("create table if not exists notes (note text)")
     leader.sql("insert into notes values (%s)", text)
-    return wait_for(lambda: replica.sql("select true from notes where note = %s", text), 20)
+    return poll(lambda: replica.sql("select true from notes where note = %s", text), 20)
 
 
 @contextlib.contextmanager

@@ -1,18 +1,19 @@
 #!/usr/bin/env -S python3 -u
 """Prometheus scrapes /metrics of all endpoints. In each round, a new scrape of each must report a leader."""
-import contextlib, json, os, signal, socket, subprocess, sys, tempfile, time, urllib.parse, urllib.request
+import json, os, signal, subprocess, sys, tempfile, time, urllib.parse, urllib.request
+
+from harness import free_addresses, poll
 
 ENDPOINTS = os.environ["ETCD_ENDPOINTS"].split(",")
 
 
 def true_of_all(query):
-    deadline = time.monotonic() + 40
-    while time.monotonic() < deadline:
+    def instances():
         url = f"http://{address}/api/v1/query?query={urllib.parse.quote(query)}"
-        with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=5) as response:
-            if {each["metric"]["instance"] for each in json.load(response)["data"]["result"]} == set(ENDPOINTS):
-                return True
-        time.sleep(0.3)
+        with urllib.request.urlopen(url, timeout=5) as response:
+            return {each["metric"]["instance"] for each in json.load(response)["data"]["result"]}
+
+    return poll(lambda: instances() == set(ENDPOINTS), 40)
 
 
 def one_round(started):
@@ -24,8 +25,7 @@ def one_round(started):
 
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-with socket.create_server(("127.0.0.1", 0)) as listener:
-    address = f"127.0.0.1:{listener.getsockname()[1]}"
+[address] = free_addresses(1)
 with open("prometheus.yml", "w") as config:
     job = {"job_name": "etcd", "scrape_interval": "1s", "static_configs": [{"targets": ENDPOINTS}]}
     json.dump({"scrape_configs": [job]}, config)

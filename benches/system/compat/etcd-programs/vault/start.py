@@ -1,14 +1,12 @@
 #!/usr/bin/env python3
 """Two Vault servers store their data and their HA lock in etcd. The active server must stay active through each fault.
 It then stores a secret and is sealed. The standby must take over and find all secrets."""
-import atexit, json, os, socket, subprocess, sys, time, urllib.request
+import atexit, functools, json, os, subprocess, sys, urllib.request
 
+import harness
+
+wait_for = functools.partial(harness.wait_for, timeout_s=40)
 token, secrets = "", []
-
-
-def free_address():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 def call(node, path, **body):
@@ -18,20 +16,8 @@ def call(node, path, **body):
         return json.loads(response.read() or "{}")
 
 
-def wait_for(what, condition):
-    deadline = time.monotonic() + 40
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except OSError:
-            pass
-        time.sleep(0.2)
-    raise AssertionError(f"timed out waiting for {what}")
-
-
 def serve(name):
-    node, cluster = free_address(), free_address()
+    node, cluster = harness.free_addresses(2)
     endpoints = ",".join(f"http://{each}" for each in os.environ["ETCD_ENDPOINTS"].split(","))
     with open(f"{name}.json", "w") as file:
         json.dump({
@@ -78,5 +64,5 @@ for name in map(str.strip, sys.stdin):
         assert call(active, "secret?list=true")["data"]["keys"] == sorted(secrets), "the list is wrong"
         assert all(call(active, f"secret/{each}")["data"]["value"] == each for each in secrets), "a secret is wrong"
         print("ok", flush=True)
-    except (AssertionError, OSError) as error:
+    except (AssertionError, OSError, harness.Failure) as error:
         print(error, flush=True)

@@ -1,13 +1,8 @@
 """The framing and the primitive types of Kafka's protocol, and the listener of a relay."""
-import contextlib, io, socket, struct, threading
+import contextlib, io, socket, struct
 
-
-def spawn(function, *arguments):
-    threading.Thread(target=function, args=arguments, daemon=True).start()
-
-
-def connect(address):
-    return socket.create_connection(address.split(":"))
+from ..ports import connect
+from ..processes import spawn
 
 
 def frames(connection):

@@ -6,12 +6,12 @@
         faults = Faults(cluster, relay)
         faults.inject(faults.of_network(KINDS) + faults.of_servers(KINDS))
 
-Each fault waits for a request of the given kind, so it hits an open transaction. It raises `Failed` if none comes.
+Each fault waits for a request of the given kind, so it hits an open transaction. It raises `Failure` if none comes.
 """
-import collections, contextlib, logging, random, signal, time
+import collections, logging, random, signal, time
 
-from relay import Api, Failed
-from cluster import wait_for
+from .. import paused, require, wait_for
+from .transaction_relay import Api
 
 # The kinds of requests that a consume-transform-produce loop sends. One that aborts also sends "abort".
 KINDS = ["Produce", "TxnOffsetCommit", "commit"]
@@ -19,15 +19,6 @@ KINDS = ["Produce", "TxnOffsetCommit", "commit"]
 DOWNTIME_MAX_S = 20
 
 log = logging.getLogger("faults")
-
-
-@contextlib.contextmanager
-def paused(process):
-    process.send_signal(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        process.send_signal(signal.SIGCONT)
 
 
 def is_vulnerable_to(old):
@@ -66,8 +57,7 @@ class Faults:
             fault(kind)
             self.injected[fault.__name__] += 1
             wait_for(f"a commit after {fault.__name__} at {kind}", self.has_committed())
-            if exited := [name for name, process in self.cluster.running.items() if process.poll() is not None]:
-                raise Failed(f"{exited[0]} has exited")
+            self.cluster.require_running()
 
     def has_committed(self):
         """Returns a condition that holds once a further commit has succeeded."""
@@ -86,8 +76,7 @@ class Faults:
         """Disconnects the client of a held request, and delivers that during a later transaction of its producer."""
         old.connection.abandon()
         with self.relay.expect(f"a transaction after {old}", before(old)) as later:
-            if old.connection.closed:
-                raise Failed(f"the server closed the connection before it got {old}")
+            require(not old.connection.closed, f"the server closed the connection before it got {old}")
             old.release()
             old.wait_for_response()
             self.on_late_delivery(old, later)
@@ -108,23 +97,23 @@ class Faults:
         return request
 
     def kill_leader(self, kind):
-        leader = wait_for("a leader", self.cluster.leader)
+        leader = self.cluster.leader()
         self.in_flight(kind)
         self.cluster.kill(leader)
-        wait_for("another leader", self.cluster.leader)
-        self.cluster.start(leader)
+        self.cluster.leader()  # Waits for the successor.
+        self.cluster.restart(leader)
 
     def pause_leader(self, kind):
-        leader = wait_for("a leader", self.cluster.leader)
+        leader = self.cluster.leader()
         self.in_flight(kind)
         with paused(self.cluster.running[leader]):
-            wait_for("another leader", self.cluster.leader)
+            self.cluster.leader()  # Waits for the successor.
 
     def kill_gateway(self, kind):
         request = self.in_flight(kind)
         self.cluster.kill(request.connection.server)
         with self.relay.hold(is_vulnerable_to(request), DOWNTIME_MAX_S):
-            self.cluster.start(request.connection.server)
+            self.cluster.restart(request.connection.server)
         wait_for("the gateways", self.cluster.is_ready)
 
     def pause_gateway(self, kind):

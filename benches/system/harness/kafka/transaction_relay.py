@@ -1,10 +1,8 @@
 """A relay that follows Kafka's transactions, and lets a test hold their requests and responses back."""
 import collections, contextlib, enum, logging, queue, struct, sys, threading
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "kafka-clients"))
-from cluster import TIMEOUT_S, Failed, poll
-from wire import Reader, frames, send, shut_down, spawn, start_relay
+from .. import TIMEOUT_S, poll, require, spawn, wait_for
+from .wire import Reader, frames, send, shut_down, start_relay
 
 log = logging.getLogger("relay")
 
@@ -71,8 +69,7 @@ class Request:
         self.released.set()
 
     def wait_for_response(self):
-        if not poll(lambda: self.error is not None or self.connection.closed):
-            raise Failed(f"no response to {self}")
+        wait_for(f"the response to {self}", lambda: self.error is not None or self.connection.closed)
 
 
 class Connection:
@@ -188,8 +185,7 @@ class Relay:
     def expect(self, what, condition):
         """Like `hold`, but fails after the timeout."""
         with self.hold(condition, TIMEOUT_S) as request:
-            if not request:
-                raise Failed(f"timed out waiting for {what}")
+            require(request, f"timed out waiting for {what}")
             log.debug("holding %s", request)
             yield request
 
