@@ -203,7 +203,9 @@ class Nemesis(Cluster):
 def start_databases(nemesis):
     """Starts PostgreSQL and MariaDB, and returns the URL of each database."""
     port = start_postgres(nemesis)
-    nemesis.append("sql", ["exec psql -XqAt -v ON_ERROR_STOP=1"])
+    # The `psql` in /usr/bin is a Perl script, which starts slowly.
+    psql = max(glob.glob("/usr/lib/postgresql/*/bin/psql"))
+    nemesis.append("sql", [f"exec {psql} -XqAt -v ON_ERROR_STOP=1 -U postgres -h 127.0.0.1 -p {port}"])
     directory = unprivileged_directory(nemesis, "mariadb")
     flags = ["--no-defaults", f"--datadir={directory}/data"]
     nemesis.run(["mariadb-install-db", *flags, "--skip-test-db", "--auth-root-authentication-method=normal",
@@ -232,7 +234,7 @@ def start_workers(nemesis):
     nemesis.append("exclusive", [EXCLUSIVE])
     exclusive = ["sh", nemesis.path("exclusive")]
     nemesis.retry(["sequor", "cron", "add", "long", "* * * * *", "--retry-on", "any", "--", *exclusive, "schedule",
-                 "40"])
+                   "40"])
     invoices = REPOSITORY / "client/examples/invoices.py"
     for machine in (1, 2, 3):
         nemesis.start(f"worker-{machine}", ["sequor", "cron", "run", "--allow-any", "--ttl", "2s"])
