@@ -122,7 +122,7 @@ def producers(cluster, with_transport, python):
     write("main.go", program.replace("CLIENT", client))
     cluster.run(["go", "mod", "init", "produce"])
     cluster.run(["go", "get", re.search(r"go get (\S+?)`", PAGE.read_text())[1]])
-    cluster.run(["go", "build", "-o", "produce", "."])
+    cluster.run(["go", "build", "-o", "produce", "."], timeout=None)
 
     commands = {"typescript": ["node", "produce.mjs"], "go": ["./produce"]}
     if python and not with_transport:
