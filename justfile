@@ -221,6 +221,11 @@ kafka-transactions *clients: build
 migration-tools: build
     benches/system/compat/migration-tools/run.py {{ programs }}
 
+# Run the code of docs/debezium.md under kills. Needs Maven
+[group('slow')]
+debezium: build
+    benches/system/compat/kafka-programs/debezium.py {{ programs }}
+
 # Run the tests with more rounds, more random cases and a longer soak
 [group('slow')]
 long-tests *arguments:

@@ -27,7 +27,7 @@ if [ "${1:-}" = --all ]; then
     packages+=([protobuf-compiler]=/usr/bin/protoc [libprotobuf-dev]=/usr/include/google/protobuf/descriptor.proto)
     # The toolbox of the Helm chart.
     packages+=([busybox]=/bin/busybox)
-    # Flyway.
+    # Flyway and Debezium.
     command -v mvn > /dev/null || packages+=([maven]=/usr/bin/mvn [default-jdk-headless]=/usr/bin/javac)
 fi
 

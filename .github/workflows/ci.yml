@@ -30,7 +30,7 @@ jobs:
           - name: clients
             recipes: examples example-service crates python web-ui http-clients typescript python go java
           - name: compatibility
-            recipes: kafka-clients etcd-differential etcd-programs migration-tools
+            recipes: kafka-clients etcd-differential etcd-programs migration-tools debezium
           - name: chaos
             recipes: chaos-jobs upgrade runbooks networks aging
     uses: ./.github/workflows/checks.yml
