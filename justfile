@@ -81,10 +81,22 @@ fuzz-targets:
 build:
     {{ cargo_with_bugs }} test --locked --workspace --no-run
 
-# Run the tests. A test that cannot run fails
+# Run all tests. A test that cannot run fails
 [group('test')]
 test *arguments:
-    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --workspace {{ arguments }}
+    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --workspace {{ arguments }} -- --include-ignored
+
+# Run only the README's `cargo test`
+[group('test')]
+first-tier:
+    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --no-fail-fast
+
+# Run the tests that the first tier omits
+[group('test')]
+second-tier:
+    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --test tests -- --ignored
+    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --no-fail-fast --workspace --features sequor/full \
+        $(cargo tree --depth 0 | awk '/^sequor/ && !/^sequor-features/ { print "--exclude", $1 }')
 
 # Simulate each fault profile, with `factor` times the default number of seeds
 [group('test')]
@@ -163,10 +175,11 @@ runbooks: build
 networks: build
     benches/system/networks/run.py --short {{ programs }}
 
-# Compile the broker alone, the sans-io cores without I/O, a downstream crate, and the peers' driver without librdkafka
+# Compile the broker alone, the micro-benchmarks, the cores without I/O, a downstream crate, and the peers' driver
 [group('slow')]
 other-builds:
     cargo check --locked -p sequor-broker
+    cargo clippy --locked -p sequor-lab --features micro --bench micro -- -D warnings
     cargo check --locked -p sequor-sim --no-default-features
     tools/scripts/downstream.sh
     PROTOC=/usr/bin/protoc cargo check --locked --all-targets --manifest-path benches/peers/driver/Cargo.toml \
