@@ -22,7 +22,7 @@ CLIENT_SOURCE = REPOSITORY / "benches/system/compat/etcd-client"
 def built_programs():
     if "PROGRAMS" in os.environ:
         return os.path.realpath(os.environ["PROGRAMS"])
-    build = ["cargo", "build", "--locked", "--release", "--features", "full"]
+    build = ["cargo", "build", "--locked", "--release", "-p", "sequor", "--features", "full"]
     subprocess.run(build, cwd=REPOSITORY, check=True)
     return os.path.join(REPOSITORY, os.environ.get("CARGO_TARGET_DIR", "target"), "release")
 

@@ -1,7 +1,7 @@
 //! Watches a program's configuration: prints the values of all keys with a prefix, and then every change.
 //!
 //! ```text
-//! cargo run -p sequor-client --example configuration -- config/
+//! cargo run --example configuration -- config/
 //! sequor kv put config/mode fast    # in another terminal
 //! ```
 

@@ -2,8 +2,8 @@
 //! database transaction writes both the rows and the position.
 //!
 //! ```text
-//! cargo run -p sequor-client --example copy -- sqlite3 -bail copy.db
-//! cargo run -p sequor-client --example copy -- psql -qAt -v ON_ERROR_STOP=1 mydatabase
+//! cargo run --example copy -- sqlite3 -bail copy.db
+//! cargo run --example copy -- psql -qAt -v ON_ERROR_STOP=1 mydatabase
 //! ```
 //!
 //! The arguments are a command that runs the SQL from its standard input and stops at the first error. With a

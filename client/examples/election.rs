@@ -2,7 +2,7 @@
 //! other one takes over. This leader writes keys; `orders.rs` has a leader that appends records.
 //!
 //! ```text
-//! cargo run -p sequor-client --example election -- 1
+//! cargo run --example election -- 1
 //! ```
 //!
 //! Run the example in two terminals. The argument is the lock's TTL in seconds: how long the standby waits for a dead

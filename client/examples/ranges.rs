@@ -2,7 +2,7 @@
 //! any of them or the leading broker: no two ranges overlap.
 //!
 //! ```text
-//! cargo run -p sequor-client --example ranges -- users 5
+//! cargo run --example ranges -- users 5
 //! ```
 
 use std::error::Error;

@@ -1,7 +1,7 @@
 //! Prints a topic and then follows its new records, even across leader changes.
 //!
 //! ```text
-//! cargo run -p sequor-client --example tail -- invoices
+//! cargo run --example tail -- invoices
 //! ```
 
 use std::error::Error;

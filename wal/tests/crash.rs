@@ -177,7 +177,10 @@ impl ModelCheck {
         let task = self.task.insert(task);
         let written = task.write();
         for ((name, before), (_, after)) in before.iter().zip(self.file_contents()) {
-            let kept = before.iter().zip(&after).all(|(before, after)| *before == 0 || before == after);
+            // Comparing whole chunks first is much faster in a debug build.
+            let changed = before.chunks(256).zip(after.chunks(256)).filter(|(before, after)| before != after);
+            let mut bytes = changed.flat_map(|(before, after)| before.iter().zip(after));
+            let kept = bytes.all(|(before, after)| *before == 0 || before == after);
             assert!(kept, "bytes of {name} were overwritten");
         }
         written

@@ -18,7 +18,6 @@ from machines import (BROKERS, add_build, brokers, install, journal, require_err
                       shell, try_shell, wait_until_healthy)
 
 BUILDS = "old", "new"
-STAGING_LEVEL = 2
 # Each script runs once with each build as $0, until the file `stop` exists. None of them retries. Both builds share the
 # id sequence, the lock and the tasks.
 CLIENTS = {
@@ -84,16 +83,11 @@ class Load:
 
 
 def check_transaction():
-    """Requires that a staged transaction works if the cluster has its feature level, and is refused otherwise."""
+    """Requires that a staged transaction of the new client is committed, and that the old client reads it."""
     # The input does not fit into one request.
     shell("seq -f %01000g 1500 > atomic.input; touch atomic.sent")
-    append = "new append --atomic --topic atomic atomic.input"
-    if max(row["feature_levels"]["active"] for row in brokers().values() if row["feature_levels"]) >= STAGING_LEVEL:
-        shell(f"{append}; cat atomic.input >> atomic.sent")
-        print("  a transaction is committed")
-    else:
-        require_error(append, "Upgrade all brokers, and run `sequor upgrade finalize`")
-        print("  a transaction is refused")
+    shell("new append --atomic --topic atomic atomic.input; cat atomic.input >> atomic.sent")
+    print("  a transaction is committed")
     shell("old tail --topic atomic --from 0 | cmp atomic.sent")
 
 
