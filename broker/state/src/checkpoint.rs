@@ -41,7 +41,7 @@ use crate::{
 };
 
 const COUNTERS: Section = Section::new(3, &[]);
-const PRODUCERS: Section = Section::new(4, &[2]);
+const PRODUCERS: Section = Section::new(4, &[]);
 const SESSIONS: Section = Section::new(5, &[]);
 // The broker uses the ids 6, 11, 14 and 17, in `core/applied_state/initial_state.rs`.
 const KEYS: Section = Section::new(7, &[]);

@@ -1,4 +1,4 @@
-//! Commands refuse the data of builds before 0.1.0, and change nothing in it. Such a build wrote `level-1.backup`.
+//! Commands refuse the data of builds before 0.1.0, and change nothing in it. 0.1.0-rc.1 wrote `level-2.backup`.
 
 use std::{
     collections::BTreeMap,
@@ -56,7 +56,7 @@ fn older_data_directory_is_refused_and_unchanged() {
 #[test]
 fn older_backup_is_refused_and_nothing_is_restored() {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("old"), include_bytes!("level-1.backup")).unwrap();
+    fs::write(dir.path().join("old"), include_bytes!("level-2.backup")).unwrap();
     for line in ["backup verify old", "restore old restored"] {
         assert_refused_without_changes(dir.path(), line);
     }
