@@ -7,9 +7,8 @@
 //! 4  <user's config dir>/sequor/context.toml    the user's default cluster
 //! ```
 //!
-//! A project's cluster precedes the default one, so that a program under development does not write to production.
-//! Parents that contain the configuration directory come last, because a forgotten cluster in the home directory would
-//! otherwise replace the default one almost everywhere.
+//! If both 3 and 4 exist, the caller must choose. Otherwise, a program under development could write to production, or
+//! a forgotten development cluster could allocate ids that production has already used.
 //!
 //! A context determines which brokers a client connects to and trusts. So another user's `sequor-dev` is only used if
 //! it is specified explicitly, and the search skips parents that every user can write to, such as /tmp.
@@ -34,7 +33,7 @@ impl Config {
 
     /// Finds and loads the context file as the `sequor` command does. It uses the file in `SEQUOR_CONTEXT`, else that
     /// of `sequor dev` in the working directory or a parent, else `sequor/context.toml` in the user's configuration
-    /// directory. A parent that contains the configuration directory, such as the home directory, comes last.
+    /// directory.
     ///
     /// # Errors
     ///
@@ -51,7 +50,7 @@ impl Config {
     ///
     /// Returns [`ContextFileError::NotFound`] if no candidate exists, and [`ContextFileError::ForeignOwner`] if the
     /// `sequor-dev` that was found belongs to another user. On Windows, the owner is not checked, and no parent is
-    /// searched.
+    /// searched. Returns [`ContextFileError::Ambiguous`] if both a parent's cluster and the user's default exist.
     pub fn locate(explicit: Option<&Path>) -> Result<PathBuf, ContextFileError> {
         let user = etcetera::choose_base_strategy().ok().map(|strategy| strategy.config_dir());
         let working_dir = std::env::current_dir().unwrap_or_default();
@@ -64,6 +63,12 @@ impl Config {
         if is_dev && path.ancestors().take(2).any(platform::has_foreign_owner) {
             return Err(ContextFileError::ForeignOwner { path });
         }
+        if is_dev
+            && path != Path::new(Self::DEV)
+            && let Some(default) = user.map(|dir| dir.join(USER_CONTEXT_PATH)).filter(|file| file.is_file())
+        {
+            return Err(ContextFileError::Ambiguous { dev: path, default });
+        }
         Ok(path)
     }
 }
@@ -74,13 +79,10 @@ fn find_context_file(
     config_dir: Option<&Path>,
     exists: &dyn Fn(&Path) -> bool,
 ) -> Result<PathBuf, ContextFileError> {
-    let (outer, inner): (Vec<&Path>, Vec<&Path>) =
-        parents.iter().copied().partition(|parent| config_dir.is_some_and(|dir| dir.starts_with(parent)));
     let defaults = [PathBuf::from(Config::DEV)]
         .into_iter()
-        .chain(inner.iter().map(|parent| parent.join(DEV_CONTEXT_PATH)))
-        .chain(config_dir.map(|directory| directory.join(USER_CONTEXT_PATH)))
-        .chain(outer.iter().map(|parent| parent.join(DEV_CONTEXT_PATH)));
+        .chain(parents.iter().map(|parent| parent.join(DEV_CONTEXT_PATH)))
+        .chain(config_dir.map(|directory| directory.join(USER_CONTEXT_PATH)));
     let tried: Vec<_> = explicit.map_or_else(|| defaults.collect(), |explicit| vec![explicit.to_owned()]);
     let found = tried.iter().find(|path| exists(path)).cloned();
     found.ok_or(ContextFileError::NotFound { is_explicit: explicit.is_some(), tried })
@@ -113,12 +115,11 @@ mod tests {
     }
 
     #[test]
-    fn nearest_dev_cluster_precedes_the_default_context_unless_it_is_in_the_home_directory() {
+    fn nearest_dev_cluster_is_found() {
         let order = [
             "./sequor-dev/context.toml",
             "/home/u/shop/src/sequor-dev/context.toml",
             "/home/u/shop/sequor-dev/context.toml",
-            "/home/u/.config/sequor/context.toml",
             "/home/u/sequor-dev/context.toml",
         ];
         for (index, expected) in order.into_iter().enumerate() {

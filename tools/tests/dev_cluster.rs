@@ -184,6 +184,26 @@ fn cluster_is_used_stopped_and_restarted_from_a_subdirectory() {
 }
 
 #[test]
+fn cluster_of_a_parent_never_replaces_a_default_or_an_explicit_context() {
+    let project = tempfile::tempdir().unwrap();
+    let [subdirectory, config] = ["src", "sequor"].map(|name| project.path().join(name));
+    [&subdirectory, &config].into_iter().try_for_each(fs::create_dir).unwrap();
+    fs::write(config.join("context.toml"), "").unwrap();
+    let _dev = Dev::start(project.path(), &["--brokers", "1", "--listen", "127.0.0.1:0"]);
+    let run = |line: &str| {
+        let mut command = sequor();
+        command.current_dir(&subdirectory).env("XDG_CONFIG_HOME", project.path());
+        command.args(line.split(' ')).output().unwrap()
+    };
+
+    let refused = run("ids allocate order");
+    assert!(stderr_of(&refused).contains("Choose one with --context"), "{refused:?}");
+    assert!(!run("--context ../sequor/context.toml dev --stop").status.success());
+    assert_eq!(run("--context ../sequor-dev/context.toml ids allocate order").stdout, b"1\n");
+    assert!(run("dev --stop").stdout.ends_with(b"sequor-dev: stopped\n"));
+}
+
+#[test]
 fn context_that_another_user_may_have_put_in_a_parent_is_not_read() {
     let temp_dir = tempfile::tempdir().unwrap();
     let [home, dev_dir] = ["home", "sequor-dev"].map(|name| temp_dir.path().join(name));

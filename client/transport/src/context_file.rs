@@ -84,6 +84,18 @@ pub enum ContextFileError {
         /// The path of the context file.
         path: PathBuf,
     },
+    /// A parent directory has a development cluster, and the user also has a default cluster.
+    #[error(
+        "both {} and {} apply in this directory. Choose one with --context or SEQUOR_CONTEXT",
+        .dev.display(),
+        .default.display()
+    )]
+    Ambiguous {
+        /// The context file of the development cluster.
+        dev: PathBuf,
+        /// The user's default context file.
+        default: PathBuf,
+    },
     /// The file cannot be read.
     #[error("cannot read the context file {}", .path.display())]
     Read {

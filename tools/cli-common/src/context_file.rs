@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use sequor_client::Config;
+use sequor_client::{Config, ContextFileError};
 
 use crate::{exit_codes::CliError, global_flags::GlobalArgs};
 
@@ -12,7 +12,9 @@ pub const DEFAULT_DEV_DIR: &str = "./sequor-dev";
 /// Returns the directory of the development cluster that commands find from here, or else [`DEFAULT_DEV_DIR`].
 pub fn dev_dir() -> PathBuf {
     let default = Path::new(DEFAULT_DEV_DIR);
-    let context = Config::locate(None).unwrap_or_default();
+    let (Ok(context) | Err(ContextFileError::Ambiguous { dev: context, .. })) = Config::locate(None) else {
+        return default.to_owned();
+    };
     context.parent().filter(|dir| dir.file_name() == default.file_name()).unwrap_or(default).to_owned()
 }
 
@@ -23,7 +25,8 @@ pub fn dev_context_path() -> PathBuf {
 
 /// Returns whether `path` is the development cluster's context file, which commands in this directory find by default.
 pub fn is_dev_context(path: &Path) -> bool {
-    Path::new(".").join(path) == Path::new(Config::DEV) || path == dev_context_path()
+    Path::new(".").join(path) == Path::new(Config::DEV)
+        || path == dev_context_path() && Config::locate(None).is_ok()
 }
 
 /// Finds the context file.

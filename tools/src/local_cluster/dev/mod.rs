@@ -149,12 +149,12 @@ fn cluster_error_with_hint(dir: &Path, error: ClusterError) -> CliError {
     }
 }
 
-/// Returns the directory of the cluster. A caller that chooses addresses does not mean the cluster of a parent.
-fn data_dir(args: &DevArgs) -> PathBuf {
-    match (&args.data, &args.listen) {
-        (Some(dir), _) => dir.clone(),
-        (None, Some(_)) => context_file::DEFAULT_DEV_DIR.into(),
-        (None, None) => context_file::dev_dir(),
+/// Returns the directory of the cluster. A caller that names addresses or a context does not mean a parent's cluster.
+fn data_dir(args: &DevArgs, global: &GlobalArgs) -> PathBuf {
+    match &args.data {
+        Some(dir) => dir.clone(),
+        None if args.listen.is_some() || global.context.is_some() => context_file::DEFAULT_DEV_DIR.into(),
+        None => context_file::dev_dir(),
     }
 }
 
@@ -164,7 +164,7 @@ fn reserve_broker_ports() -> Result<u16, CliError> {
 }
 
 pub(crate) async fn run(mut args: DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let data = &data_dir(&args);
+    let data = &data_dir(&args, global);
     let request_timeout = global.request_timeout.get()?;
     if args.stop {
         let was_running = daemonize::stop_running_dev(data, request_timeout).await?;
