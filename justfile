@@ -84,7 +84,7 @@ build:
 # Run all tests. A test that cannot run fails
 [group('test')]
 test *arguments:
-    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --workspace {{ arguments }} -- --include-ignored
+    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --workspace -- --include-ignored {{ arguments }}
 
 # Run only the README's `cargo test`
 [group('test')]
@@ -94,9 +94,9 @@ first-tier:
 # Run the tests that the first tier omits
 [group('test')]
 second-tier:
-    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --test tests -- --ignored
+    SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --test tests -- --ignored; commands=$?; \
     SEQUOR_TEST_ALL=1 {{ cargo_with_bugs }} test --no-fail-fast --workspace --features sequor/full \
-        $(cargo tree --depth 0 | awk '/^sequor/ && !/^sequor-features/ { print "--exclude", $1 }')
+        $(cargo tree --depth 0 | awk '/^sequor/ && !/^sequor-features/ { print "--exclude", $1 }') && exit $commands
 
 # Simulate each fault profile, with `factor` times the default number of seeds
 [group('test')]
