@@ -1,7 +1,7 @@
 //! Golden tests that pin the encoding of every message and of a batch: `golden/<name>.hex`.
 //!
 //! A difference means that brokers and clients of different versions are no longer compatible. If that is intended, run
-//! `SEQUOR_GOLDEN=write cargo test -p sequor-client golden`, review the changes, and commit them with the reason.
+//! `SEQUOR_GOLDEN=write cargo test golden`, review the changes, and commit them with the reason.
 
 use std::{fmt::Write as _, fs, path::PathBuf};
 

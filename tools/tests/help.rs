@@ -2,7 +2,7 @@
 //! definition.
 //!
 //! A difference from the golden files means that the user-visible help has changed. If that is intended, run
-//! `SEQUOR_GOLDEN=write cargo test -p sequor help`, review the changes, and commit them.
+//! `SEQUOR_GOLDEN=write cargo test help`, review the changes, and commit them.
 
 use std::{
     fs,

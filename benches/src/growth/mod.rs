@@ -149,7 +149,7 @@ fn sibling_binary_path(name: &str) -> Result<PathBuf, CliError> {
         .with_file_name(name);
     if !path.exists() {
         let text = format!(
-            "{} does not exist: run `cargo build --release --workspace --features full`",
+            "{} does not exist: run `cargo build --release -p sequor --features full`",
             path.display()
         );
         return Err(CliExitCode::Error.with_message(text));

@@ -63,7 +63,7 @@ impl HostInfo {
     pub fn reliability_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if !self.optimised {
-            warnings.push("this is a debug build: use `cargo build --release` for benchmarks".to_owned());
+            warnings.push("this is a debug build: benchmarks need `--release`".to_owned());
         }
 
         if self.filesystem.as_deref() == Some("tmpfs") {
