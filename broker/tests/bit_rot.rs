@@ -43,7 +43,7 @@ fn env_or(name: &str, default: u64) -> u64 {
 const FILE_PREFIXES: [&str; 3] = ["segment-", "checkpoint-", "vote"];
 
 /// Flips bits in non-zero bytes, because zeros may be unused space that is never read. Skips files that a running
-/// broker has deleted meanwhile.
+/// broker has deleted meanwhile, or has not written yet.
 fn flip_bits(files: &[PathBuf], bits: u64, random: &mut ChaCha8Rng) {
     let open = |file: &PathBuf| File::options().read(true).write(true).open(file).ok();
     let files: Vec<_> = files.iter().filter_map(open).collect();
@@ -57,6 +57,9 @@ fn flip_bits(files: &[PathBuf], bits: u64, random: &mut ChaCha8Rng) {
     let mut left = bits;
     while left > 0 {
         let file = usize::try_from(random.next_u64()).unwrap() % files.len();
+        if contents[file].is_empty() {
+            continue;
+        }
         let byte = usize::try_from(random.next_u64()).unwrap() % contents[file].len();
         if contents[file][byte] != 0 {
             flip_bits_in_file(&files[file], byte, 1 << (random.next_u64() % 8));

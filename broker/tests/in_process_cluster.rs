@@ -278,17 +278,20 @@ fn restart_uses_the_newest_readable_checkpoint() {
             assert_eq!(append(&producer, "x").await, number);
         }
 
+        // A broker writes its checkpoints in the background, and keeps the initial one and two more.
+        let data_dir = |id: BrokerId| cluster.dir().path().join(format!("broker-{id}"));
+        for id in cluster.brokers() {
+            while !matches!(checkpoint_indexes(&data_dir(id))[..], [0, _, newest] if newest > 50) {
+                client.kv().put("filler", "").await.unwrap();
+            }
+        }
+
         for id in cluster.brokers() {
             // Broker 1 shuts down gracefully, and the others are killed.
             if id == BrokerId(1) { cluster.terminate(id).await } else { cluster.kill(id).await }.unwrap();
-            let data = cluster.dir().path().join(format!("broker-{id}"));
-            let indexes = checkpoint_indexes(&data);
-            assert!(
-                indexes[0] == 0 && indexes.len() == 3 && indexes[2] > 50,
-                "the genesis and two more: {indexes:?}"
-            );
             if id == BrokerId(2) {
-                fs::write(data.join(format!("checkpoint-{:020}", indexes[2])), "no checkpoint").unwrap();
+                let newest = checkpoint_indexes(&data_dir(id)).pop().unwrap();
+                fs::write(data_dir(id).join(format!("checkpoint-{newest:020}")), "no checkpoint").unwrap();
             }
         }
 
