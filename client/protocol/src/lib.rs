@@ -8,7 +8,7 @@
 //! | `record.rs`, `batch.rs`, `compression.rs`, `stored_batch.rs` | records, batches, compression, stored batches |
 //! | `topic.rs` | topics: their names, retention and errors |
 //! | `staging.rs` | staged transactions: their owners, actions and errors |
-//! | `kv.rs`, `key_ranges.rs`, `fence_scope.rs` | keys, values and range queries; sets of ranges; the scope of a fence |
+//! | `kv.rs`, `key_ranges.rs`, `fence_scope.rs` | keys, values and range queries; range sets; the scope of a fence |
 //! | `into_bytes.rs` | the types that are accepted as keys and values |
 //! | `record_filter_index.rs` | matching a batch against many filters |
 //! | `stored/` | the layout of reserved keys, versioned values, and the values that the brokers read |

@@ -11,7 +11,8 @@ pub(crate) use self::missing::MissingCommandArgs as GatewayArgs;
 pub(crate) use self::missing::MissingCommandArgs as MigrateArgs;
 
 /// The advice for a user whose build lacks a feature.
-pub(crate) const INSTALL_ADVICE: &str = "To get all commands, run `cargo build --features full` in the repository, or pass that flag to `cargo install`";
+pub(crate) const INSTALL_ADVICE: &str = "To get all commands, run `cargo build --features full` in the \
+    repository, or pass that flag to `cargo install`";
 
 #[cfg(any(test, not(all(feature = "gateway", feature = "migrate"))))]
 mod missing {
