@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::{CorruptionDetails, Index};
+use crate::{CorruptionDetails, Index, OsResource};
 
 /// An error from reading an entry.
 #[derive(Debug, thiserror::Error)]
@@ -17,7 +17,7 @@ pub enum ReadError {
         /// Last index of the log.
         last: Index,
     },
-    /// The bytes on disk differ from what was written.
+    /// The bytes on disk differ from what was written, or the device cannot read them.
     #[error("{0}; this broker must stop because its log is corrupt")]
     Corrupt(#[from] CorruptionDetails),
     /// The entry is not in the page cache, and the read is non-blocking. See
@@ -29,7 +29,7 @@ pub enum ReadError {
         /// Byte offset in the segment.
         position: u64,
     },
-    /// Reading the segment failed with an I/O error.
+    /// Reading the segment failed for a reason other than its data.
     #[error("could not read {file}")]
     Io {
         /// Name of the segment file.
@@ -121,7 +121,7 @@ pub(crate) fn io_error(operation: &'static str, file: &str, source: io::Error) -
     OpenError::Io { operation, file: file.into(), source }
 }
 
-/// A fatal disk error, such as a failed write or sync. The broker stops and does not retry.
+/// A disk error, such as a failed write or sync. It is fatal, unless [the disk is full](Self::is_write_to_full_disk).
 #[derive(Debug, thiserror::Error)]
 #[error("could not {operation} {file}: this broker must stop, and can be restarted once the disk is healthy")]
 pub struct SyncError {
@@ -136,5 +136,12 @@ pub struct SyncError {
 impl SyncError {
     pub(crate) fn new(operation: &'static str, file: &str, source: io::Error) -> Self {
         Self { operation, file: file.into(), source }
+    }
+
+    /// Returns whether a write has found no space, as on a full copy-on-write file system. Unlike a failed sync, it
+    /// leaves no doubt about earlier writes, so its task may run again.
+    #[must_use]
+    pub fn is_write_to_full_disk(&self) -> bool {
+        self.operation == "write" && OsResource::from_error(&self.source) == Some(OsResource::Disk)
     }
 }

@@ -6,6 +6,7 @@
 //!    identity                          cluster id, broker id, incarnation        format/identity_file.rs
 //!    checkpoint-00000000000000000000   the state at an index; 0: initial state   format/checkpoint.rs
 //!    vote                              term and vote: 2 generations, 2 copies    format/vote_file.rs
+//!    durable-end                       how far the log was synced: 2 copies      format/durable_end.rs
 //!    segment-00000000000000000001      blocks of entries, then zeros             format/segment.rs
 //!    segment-00000000000000000002        block | one write, one sync             format/block.rs
 //!    …                                     entry | index term chain data         format/entry.rs
@@ -39,8 +40,9 @@
 //!   subset of the sectors of a write may have reached the disk, in any order. Afterwards, all of them have.
 //! - A segment is preallocated and synced before its first use, so unwritten bytes read as zeros. It is usually also
 //!   zero-filled, so that later syncs flush only data and no file system metadata.
-//! - Stored bytes can change (bit rot), so a checksum covers every byte that is read. Corruption below the durable
-//!   watermark is reported with the file, the offset, and the expected and found content. It is never truncated away.
+//! - Stored bytes can change (bit rot) or become unreadable, so a checksum covers every byte that is read. Corruption
+//!   up to the [recorded durable end](Log::poll_durable_end) is reported with the file, the offset, and the expected
+//!   and found content. It is never truncated away.
 //!   Distinguishing corruption from torn writes, and repairing it from other replicas, are the ideas of protocol-aware
 //!   recovery (Alagappan et al., FAST 2018).
 //!
@@ -51,7 +53,7 @@
 //!
 //! # Non-goals
 //!
-//! This crate never retries a failed write or sync: the caller must stop. It deletes segments only on request
+//! This crate never retries a failed sync: the caller must stop. It deletes segments only on request
 //! ([`Log::drop_segments_before`]), once the caller has a checkpoint that covers them. [`open_trimmed`] reopens such a
 //! trimmed log.
 
@@ -95,6 +97,7 @@ pub use self::{
     format::{
         block::BlockKind,
         checkpoint::{Checkpoint, CheckpointError},
+        durable_end::{DurableEnd, DurableEndTask},
         entry::{
             ENTRY_HEADER_BYTES, Entry, EntryId, EntryKind, Index, Term, entry_chained_crc,
             initial_chained_crc,

@@ -336,7 +336,7 @@ fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
 }
 
 fn assert_allowed_state(opened: &RecoveredLog, allowed: &[DurableState]) -> DurableState {
-    let RecoveredLog { log, vote, commit_index } = opened;
+    let RecoveredLog { log, vote, commit_index, .. } = opened;
     let state = DurableState { entries: all_entries(log), vote: known_vote(vote) };
     assert!(allowed.contains(&state), "found {state:?}\nallowed {allowed:?}");
     assert_eq!(log.vote(), state.vote);

@@ -14,12 +14,13 @@ use rand_chacha::{
     ChaCha8Rng,
     rand_core::{Rng, SeedableRng},
 };
-use sequor_broker::core::{BrokerCore, time::MonotonicTime};
+use sequor_broker::core::{BrokerCore, PEER_WAIT_US, time::MonotonicTime};
 use sequor_protocol::{BrokerId, BrokerStatus};
 use sequor_state::{
     cluster::initial_state::{ClusterWideSettings, InitialClusterConfig, Member},
     cpu_cost::CostMeter,
 };
+use sequor_wal::EntryId;
 
 use super::{
     brokers::{
@@ -30,6 +31,7 @@ use super::{
         disk_usage,
         flow_control::FlowControlChecker,
         invariants::{InvariantChecker, InvariantViolation, violation_error},
+        lost_commits::check_lost_commits_alarm,
         response_checker::ResponseChecker,
         session_expiry::SessionExpiryChecker,
     },
@@ -125,6 +127,8 @@ pub(super) enum SimEvent {
     RecoverLogTail { broker: u64 },
     // The deadline by which the leader must have notified the broker of its lost entries.
     CheckLossDetected { broker: u64 },
+    // The power fails, and damages the end of a log that had synced this entry a moment before.
+    DamageTail { broker: u64, synced: EntryId },
 }
 
 /// The statistics and the trace checksum of a simulation run.
@@ -188,6 +192,8 @@ pub(super) struct SimWorld {
     pub(super) flow_control_checker: Option<FlowControlChecker>,
     pub(super) coverage: StateCoverageCounters,
     pub(super) file_losses: FileLossTracker,
+    /// Whether this is the world of `checks/lost_commits.rs`, which has no clients and violates Raft's invariants.
+    pub(super) expects_lost_commits: bool,
     pub(super) membership_operator: SimOperator,
     /// Events that are queued for paused brokers, in order.
     pub(super) deferred_events_by_broker: BTreeMap<u64, Vec<SimEvent>>,
@@ -399,6 +405,7 @@ impl SimWorld {
             flow_control_checker: None,
             coverage: StateCoverageCounters::default(),
             file_losses: FileLossTracker::default(),
+            expects_lost_commits: false,
             membership_operator: SimOperator::default(),
             deferred_events_by_broker: BTreeMap::new(),
             deferred_events_by_client: BTreeMap::new(),
@@ -464,7 +471,11 @@ impl SimWorld {
         self.response_checker.require_responses_to_pending();
         self.recorder.topic_checker.record_due_trims();
         let committed = self.statuses().map(|status| status.commit).max().unwrap_or_default();
-        while self.now < self.fault_phase_end + healthy_within_us {
+        // A broker that has just restarted waits for the voters that stay down.
+        let is_any_down =
+            self.machines.iter().any(|machine| machine.core.is_none() && !machine.is_waiting_to_join);
+        let peer_wait_us = if is_any_down { PEER_WAIT_US } else { 0 };
+        while self.now < self.fault_phase_end + healthy_within_us + peer_wait_us {
             self.run_post_fault_time_slice()?;
         }
 
@@ -482,6 +493,9 @@ impl SimWorld {
         }
 
         self.run_until_quiescent()?;
+        if self.file_losses.enabled {
+            check_lost_commits_alarm(self.random.clone())?;
+        }
         self.run_final_checks()
     }
 
@@ -811,6 +825,7 @@ impl SimWorld {
             }
             SimEvent::RecoverLogTail { .. } => Ok(()),
             SimEvent::CheckLossDetected { broker } => self.check_loss_detected(broker),
+            SimEvent::DamageTail { broker, synced } => self.damage_tail(broker, synced),
         }
     }
 

@@ -6,7 +6,8 @@ use sequor_protocol::{
 };
 use sequor_state::catch_panic;
 use sequor_wal::{
-    CorruptionDetails, PreallocateResult, PreallocateTask, ReadBlockingPolicy, WriteCompletion, WriteTask,
+    CorruptionDetails, DurableEndTask, PreallocateResult, PreallocateTask, ReadBlockingPolicy,
+    WriteCompletion, WriteTask,
 };
 
 use super::{
@@ -211,6 +212,22 @@ impl BrokerCore {
         self.replica.handle_write_completion(now, done);
     }
 
+    /// Returns the next task that records how far the log is durable. The driver runs it beside the write tasks. At
+    /// most one is in flight, and at most 20 start per second.
+    pub fn poll_durable_end_task(&mut self, now: MonotonicTime) -> Option<DurableEndTask> {
+        self.replica.poll_durable_end_task(now)
+    }
+
+    /// Like [`BrokerCore::poll_durable_end_task`] without the rate limit, for a broker that is stopping.
+    pub fn poll_final_durable_end_task(&mut self) -> Option<DurableEndTask> {
+        self.replica.log_mut().poll_durable_end()
+    }
+
+    /// Handles the completion of a task that has recorded the durable end.
+    pub fn handle_durable_end_recorded(&mut self) {
+        self.replica.log_mut().handle_durable_end_recorded();
+    }
+
     /// Returns the next task that preallocates a segment. If the disk was full, the core retries about once a second.
     pub fn poll_preallocate_task(&mut self, now: MonotonicTime) -> Option<PreallocateTask> {
         if self.halt.is_some() { None } else { self.replica.poll_preallocate_task(now) }
@@ -258,7 +275,7 @@ impl BrokerCore {
         }
     }
 
-    /// Rewrites the vote file after corruption was found in it.
+    /// Rewrites the vote and the recorded durable end, after corruption was found in one of their files.
     pub fn rewrite_vote_file(&mut self) {
         self.replica.log_mut().schedule_vote_rewrite();
     }
@@ -311,7 +328,7 @@ impl BrokerCore {
             return;
         }
 
-        self.state_comparison.compare(from, &message.raft, self.state.applied_index());
+        self.state_comparison.compare(from, &message, self.state.applied_index());
         // A new member starts from a checkpoint, so that it need not apply the entries of all earlier versions.
         let is_new_member =
             self.log().last_index() == 0 && self.state().members().get(self.settings.broker).is_none();
@@ -334,6 +351,19 @@ impl BrokerCore {
     /// Halts the core because an authenticated peer reports that this broker was removed from the cluster.
     pub fn handle_removal_notice(&mut self) {
         self.halt(super::HaltReason::Removed);
+    }
+
+    /// Returns the proof that the cluster has lost entries which this broker has committed, if there is one. The broker
+    /// then serves only its status. The driver stores the text, and passes it to [`BrokerCore::quarantine`] after a
+    /// restart.
+    #[must_use]
+    pub fn quarantine_reason(&self) -> Option<&str> {
+        self.replica.quarantine_reason()
+    }
+
+    /// Restores the quarantine of an earlier run: see [`BrokerCore::quarantine_reason`].
+    pub fn quarantine(&mut self, reason: String) {
+        self.replica.quarantine(reason);
     }
 
     /// Reports that the connection to a peer broke. Messages in flight may be lost.

@@ -104,6 +104,7 @@ impl BrokerCore {
         context.reads == ReadConsistency::Stale
             && read.can_serve_on_follower()
             && !read.is_subscription()
+            && !self.replica.is_quarantined()
             && self.state.machine().end_offset() >= seen.end
             && self.state.machine().kv().revision() >= seen.revision
             && self.state.applied_index() >= self.replica.commit_at_startup()

@@ -5,8 +5,8 @@ use sequor_state::{entry_effects::EntryDecodeError, state_machine::DivergenceErr
 use sequor_wal::{Index, ReadError};
 use thiserror::Error;
 
-/// The reason why a core has halted. A halted core never resumes. After [`HaltReason::NeedsSnapshot`], the broker
-/// creates a new core (`run_on_host` in `io/mod.rs`).
+/// The reason why a core has halted. A halted core never resumes. If the peers can supply what is missing, the
+/// broker repairs itself and creates a new core (`run_on_host` in `io/mod.rs`).
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum HaltReason {
@@ -54,8 +54,7 @@ pub enum HaltReason {
     /// its log.
     #[error(
         "this broker has lost entries that it had acknowledged: the leader's commit index for it is {commit}, but \
-         its log ends at {last}; it must not vote again; leave its data directory unchanged, and let the cluster \
-         continue without it"
+         its log ends at {last}"
     )]
     LostEntries {
         /// The commit index that the leader has sent to this broker.
@@ -65,19 +64,9 @@ pub enum HaltReason {
     },
     /// This broker acknowledged the leader's entry, but its log now has a different entry at that index.
     #[error(
-        "this broker has lost entries that it had acknowledged: its entry {index} now differs from the leader's; \
-         it must not vote again; leave its data directory unchanged, and let the cluster continue without it"
+        "this broker has lost entries that it had acknowledged: its entry {index} now differs from the leader's"
     )]
     AcknowledgedEntryDiffers {
-        /// Raft index of the entry.
-        index: Index,
-    },
-    /// The leader has a different entry at an index that is committed on this broker.
-    #[error(
-        "this broker's log has diverged: the leader has a different entry at index {index}, which is \
-         committed here. Compare both logs with `sequor wal verify`"
-    )]
-    CommittedEntryDiffers {
         /// Raft index of the entry.
         index: Index,
     },
@@ -101,12 +90,4 @@ pub enum HaltReason {
          add` creates a new broker"
     )]
     Removed,
-}
-
-impl HaltReason {
-    /// Returns whether this broker must never run again, because it lost acknowledged entries or was removed.
-    #[must_use]
-    pub fn forbids_restart(&self) -> bool {
-        matches!(self, Self::LostEntries { .. } | Self::AcknowledgedEntryDiffers { .. } | Self::Removed)
-    }
 }

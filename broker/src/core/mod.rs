@@ -120,6 +120,7 @@ pub use self::{
     },
     replica::{
         data_loss_estimate::DataLossEstimate,
+        election_guard::PEER_WAIT_US,
         lost_vote_recovery::{RaftStateReport, VoteRecovery},
         peer_protocol::{
             PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PEER_VERSIONS, PeerDecodeError, PeerHello,

@@ -11,7 +11,7 @@ use sequor_protocol::{BrokerId, DivergedFollower};
 use sequor_state::cluster::members::ClusterMembership;
 use sequor_wal::Index;
 
-use super::applied_state::indexed_state_machine::AppliedState;
+use super::{PeerMessage, applied_state::indexed_state_machine::AppliedState};
 
 /// A follower is compared while it lags by fewer than this many entries.
 const HASHES_MAX: usize = 4096;
@@ -40,7 +40,13 @@ impl StateComparison {
     }
 
     /// Compares the hash in a heartbeat response, if this leader has one for the same entry.
-    pub(super) fn compare(&mut self, follower: BrokerId, message: &Message, applied_index: Index) {
+    pub(super) fn compare(&mut self, follower: BrokerId, message: &PeerMessage, applied_index: Index) {
+        if message.reports_lost_commits {
+            // The follower has applied other entries, so its state must differ.
+            self.diverged_after_index.remove(&follower);
+            return;
+        }
+        let message = &message.raft;
         if message.get_msg_type() != MessageType::MsgHeartbeatResponse {
             return;
         }

@@ -162,6 +162,7 @@ impl CoreHarness {
             scheduling_delay_ms: 0,
             has_subscribers: false,
             is_from_leader_with_checkpoint: false,
+            reports_lost_commits: false,
         };
         self.core.handle_peer_message(self.now, BrokerId(from), message);
     }

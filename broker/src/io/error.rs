@@ -56,7 +56,7 @@ pub enum DataDirError {
     /// The log cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
-    /// The directory has a do-not-start marker: the broker lost acknowledged data, or was removed from the cluster.
+    /// The directory has a do-not-start marker: the broker was removed from the cluster.
     #[error("this broker must not run again: {reason}")]
     MarkedDoNotStart {
         /// The fault that made the broker stop.
@@ -65,10 +65,11 @@ pub enum DataDirError {
     /// One of the small metadata files in the directory cannot be read or written.
     #[error(transparent)]
     MetadataFile(#[from] MultiSectionFileError),
-    /// The persisted vote of this broker is corrupt.
+    /// The persisted vote of this broker, or the record of its log's durable end, is corrupt.
     #[error(
-        "the vote file of broker {broker} is corrupt: to avoid voting twice in one term, it does not start until all \
-             other members have reported their terms"
+        "the {} file of broker {broker} is corrupt: to avoid a vote that contradicts what it has lost, it does not \
+         start until all other members have reported their terms",
+        .damage.file
     )]
     VoteCorrupt {
         /// This broker.
@@ -150,6 +151,12 @@ pub enum ServeError {
     NeedsSnapshot {
         /// The leader.
         leader: BrokerId,
+    },
+    /// The leader has shown that the log lacks entries which this broker had acknowledged.
+    #[error("{reason}; its disk has lost synced data, or its data directory is an older copy")]
+    LostEntries {
+        /// What the leader has shown.
+        reason: String,
     },
     /// The log is corrupt in one or more places.
     #[error("the broker has stopped: {}", .0[0])]

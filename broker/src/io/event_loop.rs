@@ -22,6 +22,7 @@
 
 use std::{
     collections::BTreeSet,
+    path::PathBuf,
     pin::pin,
     rc::Rc,
     sync::Arc,
@@ -33,7 +34,9 @@ use sequor_protocol::{
     BrokerId, BrokerStatus, ClockStatus, DivergedFollower, Offset, Response, SegmentResourceKind,
 };
 use sequor_transport::close_codes::CloseCode;
-use sequor_wal::{PreallocateResult, PreallocateTask, ReadError, WriteCompletion, WriteTask};
+use sequor_wal::{
+    DurableEndTask, PreallocateResult, PreallocateTask, ReadError, SyncError, WriteCompletion, WriteTask,
+};
 use tokio::{
     task::yield_now,
     time::{sleep_until, timeout},
@@ -55,11 +58,15 @@ use super::{
     storage::{
         background_scrub::ScrubScheduler,
         checkpoints::{CheckpointSchedule, Checkpointer},
+        data_loss_marker::Marker,
     },
     worker_thread::WorkerThread,
 };
-use crate::core::{
-    BackupReadTask, BrokerCore, DiskReadTask, HaltReason, IoDriverStats, OutgoingResponse, PanicReport,
+use crate::{
+    config::Config,
+    core::{
+        BackupReadTask, BrokerCore, DiskReadTask, HaltReason, IoDriverStats, OutgoingResponse, PanicReport,
+    },
 };
 
 /// The `tracing` target of this module's log lines.
@@ -90,12 +97,15 @@ pub(super) struct BrokerEventLoop<'a> {
     peer_activity: PeerActivitySampler,
     host: Rc<dyn HostEnvironment>,
     log_writer: WorkerThread<WriteTask>,
+    durable_end_writer: WorkerThread<DurableEndTask>,
     preallocator: WorkerThread<PreallocateTask>,
     disk_reader: WorkerThread<DiskReadTask>,
     backup_reader: WorkerThread<BackupReadTask>,
     checkpoints: Checkpointer,
     scrubs: ScrubScheduler,
     monitor: &'a mut MonitorHandle,
+    data_dir: PathBuf,
+    has_stored_quarantine: bool,
     /// When the fsync in flight started.
     fsync_started_at: Option<Instant>,
     /// Histogram of fsync latencies.
@@ -130,10 +140,10 @@ impl<'a> BrokerEventLoop<'a> {
         host: Rc<dyn HostEnvironment>,
         checkpoints: CheckpointSchedule,
         monitor: &'a mut MonitorHandle,
-        scrub_every: Duration,
+        config: &Config,
     ) -> std::io::Result<Self> {
         let on_failure = host.disk_failure_policy();
-        let scrubs = ScrubScheduler::start(scrub_every, on_failure)?;
+        let scrubs = ScrubScheduler::start(config.scrub_interval(), on_failure)?;
         let first = broker.core().first_offset();
         Ok(Self {
             broker,
@@ -141,12 +151,15 @@ impl<'a> BrokerEventLoop<'a> {
             peer_activity: PeerActivitySampler::default(),
             host,
             log_writer: WorkerThread::start(on_failure)?,
+            durable_end_writer: WorkerThread::start(on_failure)?,
             preallocator: WorkerThread::start(on_failure)?,
             disk_reader: WorkerThread::start(on_failure)?,
             backup_reader: WorkerThread::start(on_failure)?,
             checkpoints: Checkpointer::start(checkpoints, on_failure)?,
             scrubs,
             monitor,
+            data_dir: config.data.clone(),
+            has_stored_quarantine: false,
             fsync_started_at: None,
             fsync_latency: Histogram::default(),
             commit_latency: CommitLatency::default(),
@@ -172,6 +185,27 @@ impl<'a> BrokerEventLoop<'a> {
     /// [`ServeError::Corrupt`] if the log is corrupt, [`ServeError::Panicked`] if a task panics, and
     /// [`ServeError::Disk`] on a disk error that does not terminate the process.
     pub(super) async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
+        let result = self.run_until_stopped(stop).await;
+        // The next recovery must not take damage in the last blocks for a torn write.
+        if matches!(result, Err(ServeError::Corrupt(_))) || result.is_ok() && self.fsync_started_at.is_none()
+        {
+            timeout(LAST_SYNC_TIMEOUT, self.record_final_durable_end()).await.unwrap_or(Ok(()))?;
+        }
+        result.inspect(|()| tracing::info!("stopped"))
+    }
+
+    async fn record_final_durable_end(&mut self) -> Result<(), SyncError> {
+        while !self.broker.core().log().is_durable_end_recorded() {
+            if let Some(task) = self.broker.core().poll_final_durable_end_task() {
+                self.durable_end_writer.submit(task);
+            }
+            self.durable_end_writer.next_result().await?;
+            self.broker.core().handle_durable_end_recorded();
+        }
+        Ok(())
+    }
+
+    async fn run_until_stopped(&mut self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
         let mut stop = pin!(stop);
         let mut due = self.run_iteration(true)?;
         let mut tick = pin!(sleep_until(due.into()));
@@ -205,12 +239,11 @@ impl<'a> BrokerEventLoop<'a> {
         }
 
         self.close_connections().await;
-        let is_disk_responsive = self.fsync_started_at.is_none();
+        let may_write = self.fsync_started_at.is_none() && !self.has_stored_quarantine;
         let checkpoint = self.checkpoints.write_final_checkpoint(&self.broker);
-        if is_disk_responsive && timeout(LAST_SYNC_TIMEOUT, checkpoint).await.is_err() {
+        if may_write && timeout(LAST_SYNC_TIMEOUT, checkpoint).await.is_err() {
             tracing::warn!("the last checkpoint has timed out; the next start will replay more of the log");
         }
-        tracing::info!("stopped");
         Ok(())
     }
 
@@ -232,6 +265,11 @@ impl<'a> BrokerEventLoop<'a> {
     fn run_iteration(&mut self, should_deliver: bool) -> Result<Instant, ServeError> {
         while let Some(done) = self.log_writer.try_next_result() {
             self.handle_write_completion(done?);
+        }
+
+        // This result wakes no task, because the core ticks until the durable end is recorded.
+        if self.durable_end_writer.try_next_result().transpose()?.is_some() {
+            self.broker.core().handle_durable_end_recorded();
         }
 
         while let Some(spare) = self.preallocator.try_next_result() {
@@ -312,6 +350,9 @@ impl<'a> BrokerEventLoop<'a> {
         if self.monitor.is_publish_due() {
             self.update_monitor(core, status);
         }
+        if let Some(task) = core.poll_durable_end_task(self.broker.now()) {
+            self.durable_end_writer.submit(task);
+        }
         while let Some(task) = core.poll_preallocate_task(self.broker.now()) {
             self.preallocator.submit(task);
         }
@@ -319,14 +360,29 @@ impl<'a> BrokerEventLoop<'a> {
         while let Some(copy_job) = core.poll_backup_read() {
             self.backup_reader.submit(copy_job);
         }
-        self.checkpoints.poll(self.broker.now(), core);
+        if let Some(reason) = core.quarantine_reason() {
+            self.store_quarantine(reason);
+        } else {
+            self.checkpoints.poll(self.broker.now(), core);
+            self.scrubs.poll(core, &mut self.checkpoints);
+        }
         self.log_resource_exhaustion(core);
 
         while let Some(PanicReport { operation, expiring_lease: lease, panic }) = core.poll_panic() {
             let lease = lease.map(|lease| lease.0);
             tracing::error!(operation, lease, error = %panic, "an operation panicked; it changed nothing");
         }
-        self.scrubs.poll(core, &mut self.checkpoints);
+    }
+
+    fn store_quarantine(&mut self, reason: &str) {
+        if !std::mem::replace(&mut self.has_stored_quarantine, true) {
+            self.broker.write_marker(Marker::Quarantine, reason);
+            tracing::error!(
+                "{reason}. This broker is quarantined, and {} may have the only copy: do not replace or delete it, \
+                 and see docs/operations.md#lost-commits",
+                self.data_dir.display()
+            );
+        }
     }
 
     fn submit_write_task(&mut self, core: &mut BrokerCore) {
@@ -619,13 +675,18 @@ fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
             error = format_error_chain(halt),
             "this broker has halted; it acknowledges nothing more"
         );
-        if halt.forbids_restart() {
-            broker.write_do_not_start_marker(&halt.to_string());
-        }
-        if let HaltReason::Log(ReadError::Corrupt(corruption)) = halt {
-            return Err(ServeError::Corrupt(vec![corruption.clone()]));
-        }
-        return Err(ServeError::Halted { reason: format_error_chain(halt) });
+        let reason = format_error_chain(halt);
+        return Err(match halt {
+            HaltReason::Log(ReadError::Corrupt(corruption)) => ServeError::Corrupt(vec![corruption.clone()]),
+            HaltReason::LostEntries { .. } | HaltReason::AcknowledgedEntryDiffers { .. } => {
+                ServeError::LostEntries { reason }
+            }
+            HaltReason::Removed => {
+                broker.write_marker(Marker::DoNotStart, &reason);
+                ServeError::Halted { reason }
+            }
+            _ => ServeError::Halted { reason },
+        });
     }
 
     if broker.has_panicked() {

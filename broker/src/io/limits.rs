@@ -43,6 +43,8 @@ pub(super) const SLOW_ITERATION_LOG_INTERVAL: Duration = Duration::from_secs(10)
 pub(super) const LAST_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a thread to finish its current task at exit. The thread is polled every `THREAD_JOIN_POLL_INTERVAL`.
 pub(super) const THREAD_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a write is repeated while a copy-on-write file system is full.
+pub(super) const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) const THREAD_JOIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Number of extra connections reserved for administrators, so that they can diagnose a broker at its connection limit.
 pub(super) const ADMIN_RESERVED_CONNECTIONS: usize = 8;
@@ -80,6 +82,8 @@ pub(super) const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const REOPEN_BACKOFF: Duration = Duration::from_millis(20);
 /// Maximum pause between two chunks of a scrub. Shutdown waits for this pause.
 pub(super) const SCRUB_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// After its first finding, a scrub continues at full speed for this long, so that one repair covers more segments.
+pub(super) const SCRUB_REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Rate limit of a scrub, in bytes per second. It is exceeded only if the scrub could not finish in time otherwise.
 pub(super) const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
 /// Interval at which a broker logs that its repair is still waiting for peers.

@@ -251,14 +251,8 @@ async fn serve(
     let renewal = host.reload_signal();
     let peers = PeerConnections::start(&broker);
     let relay = relay::Relay::start(&broker, Rc::clone(&peers), monitor.relay_metrics())?;
-    let driver = BrokerEventLoop::new(
-        Rc::clone(&broker),
-        Rc::clone(&peers),
-        host,
-        checkpoints,
-        monitor,
-        config.scrub_interval(),
-    );
+    let driver =
+        BrokerEventLoop::new(Rc::clone(&broker), Rc::clone(&peers), host, checkpoints, monitor, config);
 
     let driver = driver.map_err(|source| ServeError::System { what: "threads", source })?;
     broker.spawn(self::net::listener::listen(Rc::clone(&broker), peers, relay.acceptor()));
@@ -270,7 +264,7 @@ async fn serve(
 
     tracing::info!(address = %broker.network().local_address, data = %config.data.display(), "serving");
     let result = driver.run(stop).await;
-    if matches!(result, Err(ServeError::Corrupt(_) | ServeError::NeedsSnapshot { .. })) {
+    if result.as_ref().is_err_and(|error| error.repairable_fault().is_some()) {
         // Stop accepting connections, because the process keeps running and reuses the socket.
         broker.stop_accepting();
         broker.network().close(CloseCode::Stopping, b"this broker is restarting").await;

@@ -45,7 +45,7 @@ use super::{
         handshake::LocalPeer,
         peer_incarnations::{IncarnationPinError, IncarnationPins},
     },
-    storage::data_loss_marker,
+    storage::data_loss_marker::Marker,
     tls::{
         certificate::{chain_expiry_unix_secs, common_name},
         credentials::{Credentials, CredentialsWatch},
@@ -435,14 +435,13 @@ impl Broker {
         members.iter().find(|member| member.id == broker)?.address.parse().ok()
     }
 
-    /// Writes the do-not-start marker, so that no broker runs on this data directory again.
-    pub(super) fn write_do_not_start_marker(&self, reason: &str) {
-        if let Err(error) =
-            data_loss_marker::write_do_not_start_marker(self.incarnation_pins.borrow().disk(), reason)
-        {
+    /// Writes a marker into the data directory, and logs a failure.
+    pub(super) fn write_marker(&self, marker: Marker, reason: &str) {
+        if let Err(error) = marker.write(self.incarnation_pins.borrow().disk(), reason) {
             tracing::error!(
                 error = format_error_chain(&error),
-                "cannot write the do-not-start marker; do not start this broker again"
+                ?marker,
+                "cannot write a marker file; do not start this broker again"
             );
         }
     }
@@ -490,6 +489,10 @@ impl LocalPeer for Broker {
 
     fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError> {
         self.incarnation_pins.borrow_mut().check_or_pin(peer, incarnation)
+    }
+
+    fn is_quarantined(&self) -> bool {
+        self.core().quarantine_reason().is_some()
     }
 
     fn raft_state_report(&self) -> Option<RaftStateReport> {

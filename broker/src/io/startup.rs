@@ -33,7 +33,7 @@ use super::{
     shared_broker_state::{Broker, BrokerEndpoint},
     storage::{
         checkpoints::{self, CheckpointSchedule, LoadedCheckpoint},
-        data_loss_marker,
+        data_loss_marker::Marker,
     },
     tls::credentials::{CredentialSource, Credentials},
 };
@@ -83,9 +83,7 @@ pub(super) fn acquire_resources(
     }
 
     let mut identity = BrokerIdentity::load(&*disk).map_err(|error| unusable(error.into()))?;
-    if let Some(reason) =
-        data_loss_marker::read_do_not_start_marker(&*disk).map_err(|error| unusable(error.into()))?
-    {
+    if let Some(reason) = Marker::DoNotStart.read(&*disk).map_err(|error| unusable(error.into()))? {
         return Err(unusable(DataDirError::MarkedDoNotStart { reason }));
     }
 
@@ -191,7 +189,17 @@ pub(super) fn open_broker(
             }
             error => error,
         });
-    let RecoveredLog { log, commit_index, vote } = opened.map_err(unusable)?;
+    let RecoveredLog { log, commit_index, vote, torn_write } = opened.map_err(unusable)?;
+    if let Some(CorruptionDetails { file, offset, found, .. }) = torn_write {
+        tracing::warn!(
+            file,
+            offset,
+            found,
+            last_index = log.last_index(),
+            "dropping a torn write at the end of the log; this broker compares its log with those of the reachable \
+             members before it votes"
+        );
+    }
     if !startup_state.is_last_entry_in_log(&log) {
         return Err(unusable(DataDirError::CheckpointMismatch { index: startup_state.last_index() }));
     }
@@ -212,7 +220,7 @@ pub(super) fn open_broker(
         ));
     }
 
-    let core = BrokerCore::new(
+    let mut core = BrokerCore::new(
         core_settings(config, &identity)?,
         startup_state,
         log,
@@ -224,6 +232,10 @@ pub(super) fn open_broker(
         let broker = BrokerId(identity.broker_id);
         let lost_vote = core.into_vote_recovery().into();
         return Err(unusable(DataDirError::VoteCorrupt { broker, damage, lost_vote }));
+    }
+
+    if let Some(reason) = Marker::Quarantine.read(&*disk).map_err(|error| unusable(error.into()))? {
+        core.quarantine(reason);
     }
 
     let network = create_endpoint(config, host, socket, endpoint_config, credentials)?;

@@ -1,10 +1,11 @@
 //! Worker threads for blocking operations. Each thread runs its tasks in order, and reports each result.
 //!
-//! A broker has six worker threads:
+//! A broker has seven worker threads:
 //!
 //! | worker | job |
 //! |---|---|
 //! | *syncer* | writes and fsyncs log blocks and the vote |
+//! | *recorder* | records how far the log is durable, so that no commit waits for a second fsync |
 //! | *preallocator* | creates the next zero-filled segments, so that the syncer never has to |
 //! | *checkpointer* | writes checkpoints, and deletes segments that are no longer needed |
 //! | *copier* | reads the data that a backup requests |
@@ -17,16 +18,19 @@
 //! A disk error is fatal. After a failed fsync the contents of the disk are unknown, and a second fsync may wrongly
 //! report success. So the process exits immediately: no destructor runs, and no acknowledgement is sent. In an embedded
 //! broker, the worker thread instead stops running tasks, and the error is its last result.
+//!
+//! The exception is a write that finds a copy-on-write file system full. The thread repeats its task until there is
+//! space, and the core sees a stalled disk.
 
 use std::{io, sync::mpsc, thread, time::Instant};
 
-use sequor_wal::{PreallocateResult, PreallocateTask, SyncError, WriteCompletion, WriteTask};
+use sequor_wal::{DurableEndTask, PreallocateResult, PreallocateTask, SyncError, WriteCompletion, WriteTask};
 use tokio::sync::mpsc as async_mpsc;
 
 use super::{
     error_chain::format_error_chain,
     host_environment::DiskFailurePolicy,
-    limits::{THREAD_JOIN_POLL_INTERVAL, THREAD_JOIN_TIMEOUT},
+    limits::{DISK_FULL_RETRY_INTERVAL, THREAD_JOIN_POLL_INTERVAL, THREAD_JOIN_TIMEOUT},
 };
 use crate::{
     core::{BackupReadResult, BackupReadTask, DiskReadCompletion, DiskReadTask},
@@ -83,7 +87,7 @@ impl<O: BlockingTask> WorkerThread<O> {
                     continue;
                 }
 
-                let result = task.execute();
+                let result = execute_when_disk_has_space(&task, || result_sender.is_closed());
                 if let Err(error) = &result {
                     log_disk_failure(O::THREAD_NAME, error);
                     if on_failure == DiskFailurePolicy::Process {
@@ -152,6 +156,15 @@ impl BlockingTask for WriteTask {
     }
 }
 
+impl BlockingTask for DurableEndTask {
+    type Output = ();
+    const THREAD_NAME: &'static str = "sequor-recorder";
+
+    fn execute(&self) -> Result<(), SyncError> {
+        self.run()
+    }
+}
+
 impl BlockingTask for PreallocateTask {
     type Output = PreallocateResult;
     const THREAD_NAME: &'static str = "sequor-prealloc";
@@ -176,6 +189,28 @@ impl BlockingTask for BackupReadTask {
 
     fn execute(&self) -> Result<BackupReadResult, SyncError> {
         Ok(self.run())
+    }
+}
+
+/// Runs a task, and repeats it while a write finds the disk full, until `is_cancelled`.
+fn execute_when_disk_has_space<O: BlockingTask>(
+    task: &O,
+    is_cancelled: impl Fn() -> bool,
+) -> Result<O::Output, SyncError> {
+    let mut has_logged = false;
+    loop {
+        match task.execute() {
+            Err(error) if error.is_write_to_full_disk() && !is_cancelled() => {
+                if !std::mem::replace(&mut has_logged, true) {
+                    tracing::error!(
+                        file = error.file,
+                        "the disk is full, and the reserve is used up; this broker continues once the volume has space"
+                    );
+                }
+                thread::sleep(DISK_FULL_RETRY_INTERVAL);
+            }
+            result => return result,
+        }
     }
 }
 

@@ -155,6 +155,7 @@ fn heartbeat_response(from: BrokerId, to: BrokerId) -> Vec<u8> {
         scheduling_delay_ms: 0,
         has_subscribers: false,
         is_from_leader_with_checkpoint: false,
+        reports_lost_commits: false,
     };
     message.encode().into_iter().flat_map(Bytes::into_iter).collect()
 }

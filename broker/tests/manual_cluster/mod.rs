@@ -124,6 +124,10 @@ impl ManualCluster {
         while let Some(task) = core.poll_preallocate_task(now) {
             core.handle_segment_preallocated(now, task.run().unwrap());
         }
+        if let Some(task) = core.poll_durable_end_task(now) {
+            task.run().unwrap();
+            core.handle_durable_end_recorded();
+        }
 
         let write_task = core.poll_write_task(now);
         let partitioned = self.partitioned_broker;
@@ -416,5 +420,6 @@ pub(crate) fn forged_message(kind: MessageType, from: u64, to: u64, term: u64) -
         scheduling_delay_ms: 0,
         has_subscribers: false,
         is_from_leader_with_checkpoint: false,
+        reports_lost_commits: false,
     }
 }

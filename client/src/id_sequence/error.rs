@@ -67,10 +67,11 @@ pub enum IdSequenceError {
         /// The number of ids in this request.
         count: u64,
     },
-    /// The cluster was restored, and no operator has [resumed](crate::recovery) the sequence. Nothing was changed.
+    /// The cluster was restored or has lost commits, and no operator has [resumed](crate::recovery) the sequence.
+    /// Nothing was changed.
     #[error(
-        "the id sequence {name} is paused: the cluster was restored, and does not know the ids that were allocated \
-         after the backup. An operator can skip them with `sequor recovery resume-ids --skip COUNT`"
+        "the id sequence {name} is paused: the cluster was restored or has lost commits, and does not know all ids \
+         that were allocated. An operator can skip them with `sequor recovery resume-ids --skip COUNT`"
     )]
     Paused {
         /// The name of the sequence.

@@ -28,7 +28,7 @@ use std::{
 
 use tokio::sync::OnceCell;
 
-use self::stored_state::Versioned;
+use self::stored_state::{SequenceState, Versioned};
 pub use self::{
     admin::{IdSequenceInfo, IdSequenceOptions},
     allocator::IdAllocator,
@@ -45,7 +45,7 @@ use crate::{
     },
     recovery::Recovery,
     stored::{
-        StoredValue as _, is_valid_object_name,
+        is_valid_object_name,
         kinds::{ID_COUNTER, ID_DEFINITION},
     },
 };
@@ -87,34 +87,41 @@ pub struct IdSequence {
     start_value_stored: Arc<OnceCell<()>>,
 }
 
-/// The definitions that a client has read, by name. Each allocation compares its definition, so none is used stale.
-/// A cached sequence is not paused: only a restore pauses it, and a client never continues on another timeline.
+/// The sequences that a client has found ready for allocations, by name. Each allocation compares what is cached, so
+/// nothing is used stale.
 #[derive(Debug, Default)]
-struct DefinitionCache(Mutex<BTreeMap<String, Versioned<IdSequenceDefinition>>>);
+struct DefinitionCache(Mutex<BTreeMap<String, CachedDefinition>>);
+
+#[derive(Clone, Debug)]
+struct CachedDefinition {
+    definition: Versioned<IdSequenceDefinition>,
+    no_new_recovery: Compare,
+}
 
 impl DefinitionCache {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Versioned<IdSequenceDefinition>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, CachedDefinition>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn get(&self, name: &str) -> Option<Versioned<IdSequenceDefinition>> {
-        self.lock().get(name).cloned()
+    /// Returns what is cached, or else the assumption that there is neither a definition nor a recovery.
+    fn get(&self, name: &str) -> CachedDefinition {
+        self.lock().get(name).cloned().unwrap_or_else(|| CachedDefinition {
+            definition: Versioned::missing(ID_DEFINITION.key(name)),
+            no_new_recovery: Recovery::is_absent(),
+        })
     }
 
-    /// Reads a definition from the cluster. A deleted one is not cached, because no allocation may match it.
-    async fn refresh(&self, kv: &Kv, name: &str) -> Result<(), IdSequenceError> {
-        let key = ID_DEFINITION.key(name);
-        let item = kv.get(key.clone()).await?;
-        let definition = Versioned::parse(key, item.as_ref(), IdSequenceDefinition::decode)?;
-
+    /// Caches a sequence, unless it has to be prepared.
+    fn update(&self, name: &str, state: SequenceState) {
         let mut definitions = self.lock();
         if definitions.len() >= CACHED_DEFINITIONS_MAX {
             definitions.clear();
         }
-        if !definition.value.is_deleted {
-            definitions.insert(name.to_owned(), definition);
+        if !state.needs_preparation() {
+            let no_new_recovery = state.no_new_recovery();
+            definitions
+                .insert(name.to_owned(), CachedDefinition { definition: state.definition, no_new_recovery });
         }
-        Ok(())
     }
 }
 
@@ -166,7 +173,7 @@ impl IdSequence {
     /// # Errors
     ///
     /// - [`IdSequenceError::InvalidName`] or [`IdSequenceError::InvalidCount`] if an argument is out of range.
-    /// - [`IdSequenceError::Paused`] if the cluster was restored, and no operator has resumed the sequence.
+    /// - [`IdSequenceError::Paused`] after a restore or lost commits, until an operator resumes the sequence.
     /// - [`IdSequenceError::Exhausted`] if fewer than `count` ids are left.
     /// - [`IdSequenceError::NotFound`] if the sequence [must exist](Self::must_exist), and does not.
     /// - [`IdSequenceError::InvalidMax`] if the handle's start value exceeds the maximum.
@@ -180,19 +187,15 @@ impl IdSequence {
                 return Ok(ids);
             }
             Box::pin(self.prepare()).await?;
-            self.definitions.refresh(&self.kv, &self.name).await?;
+            self.definitions.update(&self.name, Box::pin(self.read_state()).await?);
         }
     }
 
     /// Adds to the counter. Returns `None` if the sequence has to be prepared, and its definition read again.
     async fn try_take(&self, count: u64) -> Result<Option<Range<u64>>, IdSequenceError> {
-        let cached = self.definitions.get(&self.name);
-        let not_recovering = cached.is_none().then(Recovery::is_absent);
-        let definition = cached.unwrap_or_else(|| Versioned::missing(ID_DEFINITION.key(&self.name)));
+        let CachedDefinition { definition, no_new_recovery } = self.definitions.get(&self.name);
         let key = ID_COUNTER.key(&self.name);
-        let mut transaction = not_recovering
-            .into_iter()
-            .fold(Transaction::new().when(definition.unchanged()), Transaction::when);
+        let mut transaction = Transaction::new().when(definition.unchanged()).when(no_new_recovery);
         if self.must_exist {
             transaction =
                 transaction.when(Compare::Version(KeyRange::One(key.clone()), CompareOp::Greater, 0));

@@ -107,11 +107,7 @@ impl IdSequence {
             Op::put(self.range_key(RESERVATION, start_value), StoredReservation { end, lease }.encode())
         };
         let state = self.read_state().await?;
-        if state.is_paused
-            || state.must_skip_unknown_ids()
-            || state.definition.value.is_deleted
-            || (self.must_exist && !state.exists())
-        {
+        if state.needs_preparation() || (self.must_exist && !state.exists()) {
             self.prepare().await?;
             return Ok(None);
         }
@@ -145,6 +141,7 @@ impl IdSequence {
         let take = take
             .when(state.definition.unchanged())
             .when(state.start.unchanged())
+            .when(state.no_new_recovery())
             .then(open(range.start, range.end, claim))
             .then(marker);
         Ok(self.kv.transact(take).await?.failed_compare.is_none().then_some(range))

@@ -88,6 +88,8 @@ pub(super) struct SequenceState {
     /// During a recovery, the number of ids that the old cluster may have allocated after a start value that this
     /// cluster does not know. Otherwise 0.
     pub(super) unknown_ids: u64,
+    /// The revision that started the unfinished recovery, or 0 if there is none.
+    recovery_revision: Revision,
 }
 
 impl SequenceState {
@@ -98,6 +100,20 @@ impl SequenceState {
     /// Returns whether the counter must be created above the ids that the old cluster may have allocated.
     pub(super) fn must_skip_unknown_ids(&self) -> bool {
         !self.has_counter() && self.unknown_ids > 0
+    }
+
+    /// Returns whether no id may be allocated in this state.
+    pub(super) fn needs_preparation(&self) -> bool {
+        self.is_paused || self.must_skip_unknown_ids() || self.definition.value.is_deleted
+    }
+
+    /// Returns a compare that fails once the cluster has paused its sequences again, as it does after lost commits.
+    pub(super) fn no_new_recovery(&self) -> Compare {
+        Compare::Created(
+            KeyRange::One(RECOVERY_STATE.key(CLUSTER)),
+            CompareOp::Less,
+            self.recovery_revision.plus(1),
+        )
     }
 
     pub(super) fn exists(&self) -> bool {
@@ -132,6 +148,7 @@ impl IdSequence {
             kinds.map(|kind| kind.range_for_name(if kind == RECOVERY_STATE { CLUSTER } else { &self.name }));
         let [definition, start, next, reservations, leases, resumed, recovery] =
             read_at_one_revision(&self.kv, ranges).await?;
+        let recovery_revision = recovery.first().map_or(Revision(0), |item| item.created);
         let recovery = recovery.first().map(RecoveryState::decode).transpose()?;
         let skipped = resumed.first().map(parse_counter).transpose()?;
 
@@ -157,6 +174,7 @@ impl IdSequence {
             next: Versioned::parse(ID_COUNTER.key(&self.name), next.first(), parse_counter)?
                 .or(DEFAULT_START),
             unconfirmed_ranges,
+            recovery_revision,
             is_paused: skipped.is_none() && recovery.is_some_and(|recovery| recovery.are_ids_paused),
             unknown_ids: recovery.map_or(0, |recovery| skipped.unwrap_or(recovery.skipped_ids)),
         })

@@ -106,6 +106,7 @@ mod tests {
                 known_until_ms: 1_800_000_000_000,
                 are_ids_paused: false,
                 skipped_ids: 1000,
+                lost_commits_holder: None,
                 tasks: crate::recovery::TaskRecovery::CheckFirst,
             })
             .with(&LastBackup { started_ms: 1_800_000_000_000 })

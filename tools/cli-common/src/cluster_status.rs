@@ -71,6 +71,9 @@ pub struct BrokerStatusRow {
     /// Whether the broker takes part in writes, as its `/readyz` reports.
     #[serde(skip)]
     pub is_ready: bool,
+    /// Whether the broker has committed entries that the cluster has lost.
+    #[serde(skip)]
+    pub is_quarantined: bool,
     /// Whether the broker is a voter. A learner does not count toward the quorum.
     pub voter: bool,
     /// The progress of the snapshot that the broker is receiving. Such a broker does not respond to clients.
@@ -114,6 +117,7 @@ impl BrokerStatusRow {
             exhausted: status.and_then(|status| status.exhausted),
             reachable: status.is_some(),
             is_ready: false,
+            is_quarantined: false,
             voter: true,
             snapshot: None,
             counters: status.map(|status| status.counters),
@@ -128,6 +132,8 @@ impl BrokerStatusRow {
         Self {
             version: report.map(|report| report.activity.version.clone()),
             is_ready: report.is_some_and(|report| report.health.readiness == BrokerReadiness::Ready),
+            is_quarantined: report
+                .is_some_and(|report| report.health.readiness == BrokerReadiness::Quarantined),
             hashes: report.map(|report| report.hashes.clone()).unwrap_or_default(),
             feature_levels: report.map(|report| report.feature_levels),
             diverged_followers: report.map(|report| report.diverged_followers.clone()).unwrap_or_default(),
@@ -289,6 +295,21 @@ pub fn unreachable_leader(rows: &[BrokerStatusRow]) -> Option<&BrokerStatusRow> 
         rows.iter().filter(|row| row.role == Some(RaftRole::Follower) && row.term == latest_term);
     let leader = followers.find_map(|follower| follower.leader)?;
     rows.iter().find(|row| row.id == leader && !row.reachable)
+}
+
+/// Describes the loss of the commits that the broker `holder` has.
+pub fn describe_lost_commits(holder: u64) -> String {
+    format!("the cluster has lost committed writes, which the data directory of broker {holder} still has")
+}
+
+/// Checks that no broker is quarantined.
+///
+/// # Errors
+/// Fails with the first such broker.
+pub fn check_no_lost_commits(rows: &[BrokerStatusRow]) -> Result<(), CliError> {
+    rows.iter().find(|row| row.is_quarantined).map_or(Ok(()), |holder| {
+        Err(CliExitCode::Unhealthy.with_message(describe_lost_commits(holder.id) + ". Run `sequor check`"))
+    })
 }
 
 /// Checks that the leader has found no follower with another state.

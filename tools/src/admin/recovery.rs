@@ -152,6 +152,13 @@ fn describe_status(state: RecoveryState) -> String {
     } else {
         "\n`sequor recovery finish` ends these precautions. Before that, use every sequence from the lost time again.\n"
     };
+    if let Some(holder) = state.lost_commits_holder {
+        return format!(
+            "This cluster has lost committed writes, as broker {holder} proved at {known_until}. Follow \
+             docs/operations.md#lost-commits before you resume anything.\n\nids        {ids}\ntasks      \
+             {tasks}\n{finish}"
+        );
+    }
     format!(
         "This cluster was restored, and does not know what the old one did after {known_until}.\n\nids        \
          {ids}\ntasks      {tasks}\nschedules  `sequor cron resume --restored` resumes any that the restore has \

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sequor_cli_common::{
     cluster_status::{
-        BrokerStatusRow, KnownBrokers, apply_status_timeouts, check_no_divergence,
+        BrokerStatusRow, KnownBrokers, apply_status_timeouts, check_no_divergence, check_no_lost_commits,
         describe_resource_shortage, find_quorum_leader, raft_role_name,
     },
     connection,
@@ -55,7 +55,9 @@ pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), Cli
     let started = Instant::now();
     loop {
         let (rows, connect_error) = fetch_rows(global).await?;
-        let mut health = find_quorum_leader(&rows).and_then(|_| check_no_divergence(&rows));
+        let mut health = check_no_lost_commits(&rows)
+            .and_then(|()| find_quorum_leader(&rows))
+            .and_then(|_| check_no_divergence(&rows));
         if let Some(wait) = args.wait {
             health = health.and_then(|()| check_all_ready(&rows));
             if health.is_err() && started.elapsed() < wait {

@@ -145,6 +145,16 @@ define_bugs! {
     NarrowActivityIgnored,
     /// A broker that has lost its vote queries only one other broker.
     VoteWithoutAskingAll,
+    /// Recovery takes damage at the end of the log for a torn write, although the entries are recorded as durable.
+    LossDurableEndIgnored,
+    /// A broker records the durable end of its log only once a second.
+    LossDurableEndLate,
+    /// A restarted broker votes without comparing the logs of the reachable voters.
+    LossVoteWithoutGuard,
+    /// A follower ignores that its leader lacks committed entries.
+    LossProofIgnored,
+    /// A follower takes a conflict with an uncommitted entry for a proof of lost commits.
+    UncommittedEntryProvesLoss,
     /// A checkpoint's segment table lists segments that a truncation can still hide.
     TableHoldsUncommitted,
     /// The leader never relocates promised data.

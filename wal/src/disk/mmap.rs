@@ -3,18 +3,20 @@
 //! The kernel keeps the file and the map coherent, so a write is immediately visible through the map. The log does not
 //! write through the map, because a full disk would then raise a signal, and each page would cost a page fault.
 //!
-//! This is the only file in this crate with `unsafe` code: the calls that create a map, and the calls that query and
-//! evict its pages.
+//! This is the only file in this crate with `unsafe` code: the calls that create a map, and the calls that load, query
+//! and evict its pages.
 #![expect(unsafe_code, reason = "mapping a file is sound only if the file is never shortened")]
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    hint::black_box,
     io::{self, BufWriter, ErrorKind, IoSlice, Write},
     num::NonZeroU64,
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt as _},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -29,6 +31,7 @@ use super::{
     fs_helpers::{self, LOCK, TEMPORARY_SUFFIX},
     resource_limits::RemainingOsResources,
     space_reserve::SpaceReserve,
+    unreadable::is_media_error,
 };
 use crate::{IoPriority, platform};
 
@@ -52,13 +55,14 @@ const PAGES_PER_QUERY: usize = 256;
 /// Size in bytes of each read-ahead request of a load. Linux truncates a request to the device's read-ahead size, and
 /// this is its default.
 const LOAD_STEP_BYTES: usize = 128 << 10;
+/// The unit of `st_blocks`, in bytes.
+const STAT_BLOCK_BYTES: u64 = 512;
 /// Maximum number of buffers that Linux and macOS accept in one vectored write (`IOV_MAX`).
 const CHUNKS_MAX: usize = 1024;
 
 /// A directory on a real file system, exclusively locked by this process.
 #[derive(Debug)]
 pub struct MmapDisk {
-    reserve: SpaceReserve,
     directory: Arc<Directory>,
 }
 
@@ -69,6 +73,8 @@ struct Directory {
     handle: File,
     /// Whether the directory is on a `tmpfs`, which has no backing disk.
     is_tmpfs: bool,
+    may_copy_on_write: bool,
+    reserve: SpaceReserve,
     /// The directory lock, held as long as this disk or any of its files is open.
     _lock: File,
 }
@@ -79,6 +85,7 @@ struct MmapRegion {
     file: File,
     /// A map of the whole file. The log reads only ranges that are never written again.
     map: Bytes,
+    allocated_bytes: AtomicU64,
     directory: Arc<Directory>,
 }
 
@@ -109,10 +116,10 @@ impl MmapDisk {
 
         let is_tmpfs = platform::is_on_tmpfs(&handle);
         fs_helpers::remove_temporary_checkpoints(&path).map_err(|source| failed("clean up", source))?;
-        Ok(Self {
-            reserve: SpaceReserve::new(&path),
-            directory: Arc::new(Directory { path, handle, is_tmpfs, _lock: lock }),
-        })
+        let may_copy_on_write = platform::may_copy_on_write(&handle);
+        let reserve = SpaceReserve::new(&path);
+        let directory = Directory { path, handle, is_tmpfs, may_copy_on_write, reserve, _lock: lock };
+        Ok(Self { directory: Arc::new(directory) })
     }
 
     fn file_path(&self, name: &str) -> PathBuf {
@@ -120,11 +127,19 @@ impl MmapDisk {
     }
 
     fn map_file(&self, name: &str, file: File) -> io::Result<Arc<dyn FixedSizeFile>> {
-        let map = match file.metadata()?.len() {
+        let metadata = file.metadata()?;
+        let allocated_bytes = metadata.len().min(metadata.blocks() * STAT_BLOCK_BYTES);
+        let map = match metadata.len() {
             0 => Bytes::new(),
             _ => Bytes::from_owner(map_for_reading(&file)?),
         };
-        Ok(Arc::new(MmapRegion { name: name.into(), file, map, directory: Arc::clone(&self.directory) }))
+        Ok(Arc::new(MmapRegion {
+            name: name.into(),
+            file,
+            map,
+            allocated_bytes: allocated_bytes.into(),
+            directory: Arc::clone(&self.directory),
+        }))
     }
 
     fn sync_directory(&self) -> io::Result<()> {
@@ -174,7 +189,7 @@ fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io:
         return file.sync_all();
     }
 
-    let direct = platform::open_for_direct_writes(path);
+    let direct = platform::open_for_direct_io(path);
     // Direct I/O needs a page-aligned buffer, which an anonymous map provides.
     let zeros = MmapMut::map_anon(FILL_BYTES)?;
     let mut filled = 0;
@@ -265,7 +280,7 @@ impl Disk for MmapDisk {
         }
 
         if bytes >= FILL_BYTES as u64 {
-            self.reserve.refill()?;
+            self.directory.reserve.refill()?;
         }
 
         let path = self.file_path(name);
@@ -294,7 +309,7 @@ impl Disk for MmapDisk {
 
     fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
         let temporary = self.file_path(&format!("{name}{TEMPORARY_SUFFIX}"));
-        self.reserve.retry_with_reserve_if_full(|| {
+        self.directory.reserve.retry_with_reserve_if_full(|| {
             let replaced = write_and_sync_file(&temporary, chunks, priority)
                 .and_then(|()| fs::rename(&temporary, self.file_path(name)));
             // A partial file would take the space that the next attempt needs.
@@ -304,7 +319,15 @@ impl Disk for MmapDisk {
     }
 
     fn reserve(&self, bytes: u64) -> io::Result<()> {
-        self.reserve.resize(bytes)
+        self.directory.reserve.resize(bytes)
+    }
+
+    fn may_copy_on_write(&self) -> bool {
+        self.directory.may_copy_on_write
+    }
+
+    fn has_overwrite_used_reserve(&self) -> bool {
+        self.directory.reserve.is_used_by_overwrite()
     }
 
     fn sector_bytes(&self) -> u32 {
@@ -327,6 +350,23 @@ impl MmapRegion {
     fn mapped_slice(&self, position: u64, bytes: u64) -> &[u8] {
         let clamp = |at: u64| usize::try_from(at.min(self.bytes())).expect("within a map");
         &self.map[clamp(position)..clamp(position.saturating_add(bytes))]
+    }
+
+    /// Reads a range with direct I/O, which needs an aligned position, length and buffer.
+    fn read_direct(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
+        let direct = platform::open_for_direct_io(&self.directory.path.join(&self.name))?;
+        let skipped = (position % PAGE_BYTES as u64) as usize;
+        let wanted = skipped..skipped + into.len();
+        let mut buffer = MmapMut::map_anon(wanted.end.next_multiple_of(PAGE_BYTES))?;
+        let mut filled = 0;
+        while filled < wanted.end {
+            match direct.read_at(&mut buffer[filled..], position - skipped as u64 + filled as u64)? {
+                0 => return Err(ErrorKind::UnexpectedEof.into()),
+                read => filled += read,
+            }
+        }
+        into.copy_from_slice(&buffer[wanted]);
+        Ok(())
     }
 
     /// Writes the chunks, followed by `zeros` zero bytes.
@@ -365,8 +405,19 @@ impl FixedSizeFile for MmapRegion {
         self.map.len() as u64
     }
 
+    fn allocated_bytes(&self) -> u64 {
+        self.allocated_bytes.load(Relaxed)
+    }
+
+    fn release_from(&self, position: u64) {
+        // A failure only costs space.
+        if platform::punch_hole(&self.file, position, self.bytes() - position).is_ok() {
+            self.allocated_bytes.store(position, Relaxed);
+        }
+    }
+
     fn write_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
-        self.write_with_zero_padding(position, chunks, 0)
+        self.directory.reserve.overwrite(|| self.write_with_zero_padding(position, chunks, 0))
     }
 
     fn append_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
@@ -374,11 +425,8 @@ impl FixedSizeFile for MmapRegion {
         check_range(&self.name, self.bytes(), position, bytes as u64)?;
         let end = position + bytes as u64;
         let page_end = end.next_multiple_of(PAGE_BYTES as u64).min(self.bytes());
-        self.write_with_zero_padding(
-            position,
-            chunks,
-            usize::try_from(page_end - end).expect("less than a page"),
-        )
+        let zeros = usize::try_from(page_end - end).expect("less than a page");
+        self.directory.reserve.overwrite(|| self.write_with_zero_padding(position, chunks, zeros))
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -399,6 +447,14 @@ impl FixedSizeFile for MmapRegion {
     fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
         check_range(&self.name, self.bytes(), position, into.len() as u64)?;
         self.file.read_exact_at(into, position)
+    }
+
+    fn read_uncached_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
+        match self.read_direct(position, into) {
+            // The file system has no direct I/O, or a trim has deleted the file.
+            Err(error) if !is_media_error(&error) => self.read_into(position, into),
+            result => result,
+        }
     }
 
     fn evict(&self, position: u64, bytes: u64) {
@@ -430,7 +486,7 @@ impl FixedSizeFile for MmapRegion {
         let _ = NonZeroU64::new(bytes).map(|bytes| platform::prefetch(&self.file, position, bytes));
     }
 
-    fn load(&self, position: u64, bytes: u64) {
+    fn load(&self, position: u64, bytes: u64) -> io::Result<()> {
         // A fault on a missing page would read all of `read_ahead_kb` around it. A fault on a page that has been
         // requested only waits for that page.
         let mapped = self.mapped_slice(position, bytes);
@@ -439,7 +495,22 @@ impl FixedSizeFile for MmapRegion {
         for from in (first_page..end).step_by(LOAD_STEP_BYTES) {
             self.prefetch(from, (end - from).min(LOAD_STEP_BYTES as u64));
         }
-        mapped.iter().step_by(PAGE_BYTES).chain(mapped.last()).for_each(|byte| _ = black_box(*byte));
+        self.fault_in(position, bytes)
+    }
+
+    fn fault_in(&self, position: u64, bytes: u64) -> io::Result<()> {
+        let page_bytes = rustix::param::page_size();
+        let from = position - position % page_bytes as u64;
+        let pages = self.mapped_slice(from, position - from + bytes);
+        if let Some(advice) = platform::POPULATE_PAGES {
+            // SAFETY: The range starts at a page boundary of a live, read-only map, whose content does not change.
+            if unsafe { rustix::mm::madvise(pages.as_ptr().cast_mut().cast(), pages.len(), advice) }.is_ok() {
+                return Ok(());
+            }
+        }
+
+        // The advice does not report the device's error, and needs Linux 5.14.
+        (from..from + pages.len() as u64).step_by(page_bytes).try_for_each(|at| self.read_into(at, &mut [0]))
     }
 
     fn resident_bytes(&self, position: u64, bytes: u64) -> u64 {

@@ -16,6 +16,7 @@ pub mod read_only;
 pub mod resource_limits;
 #[cfg(feature = "mmap")]
 mod space_reserve;
+pub(crate) mod unreadable;
 pub mod virtual_subdirectory;
 
 use std::{fmt::Debug, io, sync::Arc};
@@ -29,8 +30,7 @@ pub const SECTOR_BYTES_MIN: u32 = 512;
 /// Maximum sector size in bytes to which a log can align its blocks.
 pub const SECTOR_BYTES_MAX: u32 = 64 << 10;
 /// Size in bytes of a page of the page cache, the unit in which the kernel writes.
-#[cfg(any(test, feature = "memory", feature = "mmap"))]
-const PAGE_BYTES: usize = 4096;
+pub(crate) const PAGE_BYTES: usize = 4096;
 /// Maximum size in bytes of a file that [`Disk::read`] loads into memory.
 pub const SMALL_FILE_BYTES_MAX: u64 = 2 << 30;
 
@@ -119,13 +119,24 @@ pub trait Disk: Send + Sync + Debug {
     /// Fails in the same cases as [`Self::replace`].
     fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()>;
 
-    /// Sets aside `bytes` bytes of disk space, in place of any earlier reserve. [`Self::replace`] can use that space on
-    /// a full disk, and [`Self::create`] cannot.
+    /// Sets aside `bytes` bytes of disk space, in place of any earlier reserve. On a full disk, [`Self::replace`] and
+    /// writes to existing files can use that space, and [`Self::create`] cannot.
     ///
     /// # Errors
     /// Returns `StorageFull` if the disk lacks the space, or any other file system error. The earlier reserve stays.
     fn reserve(&self, _bytes: u64) -> io::Result<()> {
         Ok(())
+    }
+
+    /// Returns whether the file system may need new blocks to overwrite a file, so that a preallocation reserves
+    /// nothing.
+    fn may_copy_on_write(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a write to an existing file has used the reserve since [`Self::reserve`] last succeeded.
+    fn has_overwrite_used_reserve(&self) -> bool {
+        false
     }
 
     /// Returns the size in bytes of the disk's atomic write unit, as reported by the device. It is a power of two from
@@ -155,6 +166,15 @@ pub trait FixedSizeFile: Send + Sync + Debug {
 
     /// Returns the length of the file in bytes.
     fn bytes(&self) -> u64;
+
+    /// Returns the disk space of the file in bytes: its length, without what was [released](Self::release_from).
+    fn allocated_bytes(&self) -> u64 {
+        self.bytes()
+    }
+
+    /// Returns the disk space from `position` to the end of the file to the file system, if it supports holes. That
+    /// range then reads as zeros, and must not be written again. `position` must be a multiple of the page size.
+    fn release_from(&self, _position: u64) {}
 
     /// Writes the chunks contiguously, starting at `position`.
     ///
@@ -195,7 +215,20 @@ pub trait FixedSizeFile: Send + Sync + Debug {
 
     /// Blocks until this range is in the page cache, and reads no other page from the disk. Ignores any part past the
     /// end of the file.
-    fn load(&self, _position: u64, _bytes: u64) {}
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::fault_in`].
+    fn load(&self, _position: u64, _bytes: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Loads this range as a page fault would, so that the bytes from [`Self::read`] can be accessed without one.
+    ///
+    /// # Errors
+    /// Returns the error of an unreadable sector, for which a page fault would raise `SIGBUS`.
+    fn fault_in(&self, _position: u64, _bytes: u64) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Returns how many bytes at the start of this range can be read without blocking on the disk. Causes no I/O.
     fn resident_bytes(&self, _position: u64, bytes: u64) -> u64 {
@@ -213,6 +246,14 @@ pub trait FixedSizeFile: Send + Sync + Debug {
     /// # Errors
     /// Returns `InvalidInput` if the range extends past the end of the file, or any other file system error.
     fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()>;
+
+    /// Like [`Self::read_into`], but bypasses the page cache if the file system supports that.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::read_into`].
+    fn read_uncached_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
+        self.read_into(position, into)
+    }
 }
 
 /// Checks that a byte range is within a file of `file_bytes` bytes.

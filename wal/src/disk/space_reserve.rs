@@ -2,6 +2,8 @@
 //!
 //! A broker deletes segments only after it has written checkpoints, so it needs space in order to free space. No
 //! segment is created unless the reserve has its full size. A small file that does not fit otherwise takes its space.
+//!
+//! So does a write to a preallocated file that needs new blocks: on Btrfs and ZFS, and on XFS after a reflink copy.
 
 use std::{
     fs::{File, OpenOptions},
@@ -26,6 +28,8 @@ pub(super) struct SpaceReserve {
     reserved_bytes: Mutex<u64>,
     /// Whether the file may be smaller than `reserved_bytes`. It changes only under that lock.
     is_lent: AtomicBool,
+    /// Whether an overwrite has found the disk full since the last successful resize.
+    is_used_by_overwrite: AtomicBool,
 }
 
 impl SpaceReserve {
@@ -35,6 +39,7 @@ impl SpaceReserve {
         Self {
             reserved_bytes: Mutex::new(path.metadata().map_or(0, |file| file.len())),
             is_lent: AtomicBool::new(false),
+            is_used_by_overwrite: AtomicBool::new(false),
             path,
         }
     }
@@ -44,6 +49,7 @@ impl SpaceReserve {
         let mut reserved = self.lock();
         self.allocate(bytes)?;
         *reserved = bytes;
+        self.is_used_by_overwrite.store(false, SeqCst);
         Ok(())
     }
 
@@ -74,6 +80,17 @@ impl SpaceReserve {
         let mut halves = std::iter::successors(Some(*reserved), |bytes| (*bytes > 0).then_some(bytes / 2));
         let _refilled = halves.any(|bytes| self.allocate(bytes).is_ok());
         result
+    }
+
+    /// Like [`Self::retry_with_reserve_if_full`], for a write to a preallocated file.
+    pub(super) fn overwrite(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        self.retry_with_reserve_if_full(|| {
+            write().inspect_err(|_| self.is_used_by_overwrite.store(true, SeqCst))
+        })
+    }
+
+    pub(super) fn is_used_by_overwrite(&self) -> bool {
+        self.is_used_by_overwrite.load(SeqCst)
     }
 
     fn lock(&self) -> MutexGuard<'_, u64> {

@@ -97,8 +97,7 @@ impl Checkpoint {
     /// Returns [`CheckpointError::File`] if the file cannot be read.
     pub fn read_raw(disk: &dyn Disk, index: Index) -> Result<Option<Bytes>, CheckpointError> {
         let name = file_name(index);
-        disk.read(&name)
-            .map_err(|source| MultiSectionFileError::Io { operation: "read", name, source }.into())
+        disk.read(&name).map_err(|source| MultiSectionFileError::from_read(&name, source).into())
     }
 
     /// Atomically writes `content` as the checkpoint file at `index`, without verifying it. [`Self::load`] verifies it.

@@ -2,6 +2,7 @@
 
 pub(crate) mod block;
 pub(crate) mod checkpoint;
+pub(crate) mod durable_end;
 pub(crate) mod entry;
 pub(crate) mod identity_file;
 pub mod sections_file;

@@ -23,6 +23,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{
     CorruptionDetails, Disk, IoPriority,
+    disk::unreadable::is_media_error,
     format::entry::{FORMAT_OFFSET, u32_at},
 };
 
@@ -90,7 +91,7 @@ pub struct MultiSectionFile {
 /// An error from reading or writing a sections file.
 #[derive(Debug, thiserror::Error)]
 pub enum MultiSectionFileError {
-    /// The file differs from what was written.
+    /// The file differs from what was written, or the device cannot read it.
     #[error(
         "{0}; this file cannot be repaired automatically: leave the directory unchanged and do not start a broker on it"
     )]
@@ -127,6 +128,15 @@ pub enum MultiSectionFileError {
 }
 
 impl MultiSectionFileError {
+    /// Converts the error of a read. An unreadable sector counts as corruption.
+    pub(crate) fn from_read(name: &str, source: io::Error) -> Self {
+        if is_media_error(&source) {
+            CorruptionDetails::unreadable(name, 0, &source).into()
+        } else {
+            Self::Io { operation: "read", name: name.into(), source }
+        }
+    }
+
     /// Converts the error to a [`CorruptionDetails`] of the file `name`.
     #[must_use]
     pub fn into_corruption(self, name: &str) -> CorruptionDetails {
@@ -155,11 +165,7 @@ impl MultiSectionFile {
     /// Returns [`MultiSectionFileError::Corrupt`] if the file is corrupt, [`MultiSectionFileError::NewerFormat`] if a
     /// newer version wrote it, and [`MultiSectionFileError::Io`] if the read fails.
     pub fn load(disk: &dyn Disk, name: &str) -> Result<Option<Self>, MultiSectionFileError> {
-        let bytes = disk.read(name).map_err(|source| MultiSectionFileError::Io {
-            operation: "read",
-            name: name.into(),
-            source,
-        })?;
+        let bytes = disk.read(name).map_err(|source| MultiSectionFileError::from_read(name, source))?;
         bytes.map(|bytes| Self::decode(name, &bytes)).transpose()
     }
 

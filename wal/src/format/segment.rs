@@ -13,14 +13,16 @@
 //! owns the file. The segment's position in the log is unknown at preallocation, so the first block records it instead.
 //! A segment without a block is a spare segment. Segments are used in id order, so a block is newer than all blocks in
 //! segments with lower ids.
+//!
+//! A segment that ends early keeps its length, and its unused rest becomes a hole.
 
-use std::{io, sync::Arc};
+use std::{io, ops::Range, sync::Arc};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{
     CorruptionDetails, FixedSizeFile, Index,
-    disk::SECTOR_BYTES_MIN,
+    disk::{PAGE_BYTES, SECTOR_BYTES_MIN, unreadable::read_lossy},
     format::{
         block::{self, ALIGNMENT_MAX, Block, ChecksumSalt, FormatMismatch},
         entry::{FORMAT_OFFSET, u32_at, u64_at},
@@ -40,6 +42,9 @@ const PREFIX: &str = "segment-";
 pub(crate) const ALIGNMENT_MIN: u32 = SECTOR_BYTES_MIN;
 /// Maximum segment size in bytes. Recovery holds one whole segment in memory.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+/// An unused rest below this fraction of a segment is not released, so that the roll of a full segment costs no system
+/// call.
+const RELEASED_FRACTION_MIN: u64 = 16;
 
 /// The segment that is being appended to.
 #[derive(Debug)]
@@ -48,6 +53,17 @@ pub(crate) struct ActiveSegment {
     pub(crate) header: SegmentHeader,
     /// Byte offset of the next block.
     pub(crate) write_position: u64,
+}
+
+impl ActiveSegment {
+    /// Releases the disk space after the last block. A later segment must hold a durable block, because recovery would
+    /// otherwise continue in this one.
+    pub(crate) fn release_unused_rest(&self) {
+        let used_bytes = self.write_position.next_multiple_of(PAGE_BYTES as u64);
+        if used_bytes + self.header.file_bytes / RELEASED_FRACTION_MIN < self.handle.allocated_bytes() {
+            self.handle.release_from(used_bytes);
+        }
+    }
 }
 
 /// The header at the start of a segment file.
@@ -97,8 +113,7 @@ pub(crate) enum ScanItem {
 #[derive(Clone, Debug)]
 pub(crate) struct InvalidBlock {
     pub(crate) corruption: CorruptionDetails,
-    /// Whether a valid block follows in the same segment. That proves that these bytes were durable, so they are
-    /// corrupt and not a torn write.
+    /// Whether these bytes are not a torn write: a valid block follows in the same segment, or they are unreadable.
     pub(crate) is_proven_corrupt: bool,
 }
 
@@ -202,8 +217,11 @@ impl CorruptionDetails {
     }
 }
 
-/// Reads a whole file into `buffer`.
-pub(crate) fn read_whole_file(handle: &dyn FixedSizeFile, buffer: &mut Vec<u8>) -> io::Result<()> {
+/// Reads a whole file into `buffer`. Returns its unreadable ranges: see [`read_lossy`].
+pub(crate) fn read_whole_file(
+    handle: &dyn FixedSizeFile,
+    buffer: &mut Vec<u8>,
+) -> io::Result<Vec<Range<u64>>> {
     if handle.bytes() > SEGMENT_BYTES_MAX {
         let message = format!(
             "{} has {} bytes; the limit for a segment is {SEGMENT_BYTES_MAX}",
@@ -219,7 +237,7 @@ pub(crate) fn read_whole_file(handle: &dyn FixedSizeFile, buffer: &mut Vec<u8>) 
         *buffer = vec![0; bytes];
     }
     buffer.truncate(bytes);
-    handle.read_into(0, buffer)
+    read_lossy(handle, 0, buffer)
 }
 
 /// Finds the blocks of a segment. `bytes` is the whole file. After a fault, the scan continues sector by sector to
@@ -284,6 +302,32 @@ impl SegmentScan {
             ScanItem::Fault(_) => None,
         };
         self.items.iter().filter_map(last).max()
+    }
+
+    /// Returns whether an unreadable range may hold a block that follows the last valid one. If readable zeros follow
+    /// that block, the range is in the unused rest.
+    pub(crate) fn is_end_unreadable(&self, bytes: &[u8], unreadable: &[Range<u64>]) -> bool {
+        let next_sector = || &bytes[self.valid_end_position as usize..][..SECTOR_BYTES_MIN as usize];
+        unreadable.last().is_some_and(|range| range.end > self.valid_end_position) && !is_zero(next_sector())
+    }
+
+    /// Names the read errors in the faults that they have caused, and keeps them from counting as a torn write.
+    pub(crate) fn attribute_read_errors(&mut self, bytes: &[u8], unreadable: &[Range<u64>]) {
+        let is_end_unreadable = self.is_end_unreadable(bytes, unreadable);
+        let mut next_block = u64::MAX;
+        for item in self.items.iter_mut().rev() {
+            match item {
+                ScanItem::Block(position, _) => next_block = *position,
+                ScanItem::Fault(InvalidBlock { corruption, is_proven_corrupt }) => {
+                    let overlaps =
+                        |range: &&Range<u64>| range.end > corruption.offset && range.start < next_block;
+                    if let Some(range) = unreadable.iter().find(overlaps) {
+                        corruption.found = format!("a read error at byte {}", range.start);
+                        *is_proven_corrupt |= is_end_unreadable;
+                    }
+                }
+            }
+        }
     }
 
     fn push_invalid_block(&mut self, mismatch: FormatMismatch, proven: bool) {

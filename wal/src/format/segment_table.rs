@@ -154,15 +154,6 @@ impl SegmentTable {
         }
     }
 
-    /// Drops the entries after `last` from the last row, or the whole row if `last` is before it.
-    pub(crate) fn truncate_last_row(&mut self, last: EntryId) {
-        let before = self.rows.iter().rev().nth(1).map_or(self.prev_entry, |row| row.last_entry);
-        match self.rows.last_mut() {
-            Some(row) if last.index > before.index => row.last_entry = last,
-            _ => drop(self.rows.pop()),
-        }
-    }
-
     /// Returns the last entry in the table, or the position before the log if the table is empty.
     #[must_use]
     pub fn last_entry(&self) -> EntryId {

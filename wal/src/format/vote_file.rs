@@ -50,13 +50,16 @@ use sequor_injected_bugs::inject_bug;
 
 use crate::{
     CorruptionDetails, Disk, EntryId, FixedSizeFile, SyncError, Term,
-    format::entry::{u32_at, u64_at},
+    disk::{PAGE_BYTES, unreadable::read_lossy},
+    format::{
+        durable_end::DurableEndFile,
+        entry::{u32_at, u64_at},
+    },
 };
 
 pub(crate) const NAME: &str = "vote";
 const MAGIC: u32 = u32::from_le_bytes(*b"sqVT");
 const FORMAT: u32 = 1;
-const PAGE_BYTES: usize = 4096;
 const PAGES: usize = 4;
 const CRC_OFFSET: usize = 32;
 const NEWEST_SEGMENT_OFFSET: usize = 36;
@@ -64,8 +67,6 @@ const NEWEST_SEGMENT_CRC_OFFSET: usize = 44;
 const VOTE_BYTES: usize = 48;
 /// Maximum valid generation, far above the number of updates that any disk will see.
 const GENERATION_MAX: u64 = u64::MAX / 2;
-/// Number of bytes written per page: one sector.
-const SECTOR_BYTES: usize = 512;
 
 /// The latest term that this broker has seen, and its vote in that term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,9 +82,12 @@ impl Vote {
     /// unnecessary for a new data directory whose log starts at the first entry, because the broker's first start
     /// creates the file.
     ///
+    /// The call also resets the recorded end of the log, so the log must have all entries that the broker needs.
+    ///
     /// # Errors
     /// Returns [`SyncError`] if the write or the sync fails.
     pub fn create_vote_file(self, disk: &dyn Disk, incarnation: [u8; 16]) -> Result<(), SyncError> {
+        DurableEndFile::create(disk, incarnation)?;
         let record = VoteRecord { vote: self, newest_segment_id: 0 };
         VoteFile::create(disk, incarnation, record).map_err(|source| SyncError::new("write", NAME, source))
     }
@@ -96,7 +100,7 @@ impl Vote {
 /// Returns [`SyncError`] if the vote file cannot be read or written.
 pub fn raise_term(disk: &dyn Disk, incarnation: [u8; 16], term: Term) -> Result<(), SyncError> {
     let failed = |operation| move |source| SyncError::new(operation, NAME, source);
-    let content = disk.read(NAME).map_err(failed("read"))?;
+    let content = read_content(disk).map_err(failed("read"))?;
     match content.and_then(|content| recover_vote(&content, &incarnation).ok()) {
         Some((_, record)) if record.vote.term < term => {
             let record = VoteRecord { vote: Vote { term, voted_for: 0 }, ..record };
@@ -119,8 +123,8 @@ pub(crate) struct VoteRecord {
 pub enum RecoveredVote {
     /// The recovered vote. It is at least as new as any vote that the broker has sent.
     Known(Vote),
-    /// The last vote is lost. The broker must not vote or campaign until it has a new vote file
-    /// ([`Vote::create_vote_file`]).
+    /// The last vote, or the record of the log's durable end, is lost. The broker must not vote or campaign until it
+    /// has a new vote file ([`Vote::create_vote_file`]).
     Corrupt(CorruptionDetails),
 }
 
@@ -168,12 +172,7 @@ impl VoteFile {
         for generation in [0, 1] {
             for page in pages_of_generation(generation) {
                 let at = page * PAGE_BYTES;
-                content[at..at + SECTOR_BYTES].copy_from_slice(&encode(
-                    record,
-                    generation,
-                    page,
-                    &incarnation,
-                ));
+                content[at..at + PAGE_BYTES].copy_from_slice(&encode(record, generation, page, &incarnation));
             }
         }
         disk.replace(NAME, &content)
@@ -307,10 +306,9 @@ pub(crate) fn decode_newest_segment_id(content: &[u8], incarnation: [u8; 16]) ->
 
 /// Clears the newest segment id in the vote file, because the segments are about to be replaced.
 pub(crate) fn clear_newest_segment_id(disk: &dyn Disk) -> io::Result<()> {
-    let Some(content) = disk.read(NAME)?.filter(|content| content.len() == PAGES * PAGE_BYTES) else {
+    let Some(mut content) = read_content(disk)?.filter(|content| content.len() == PAGES * PAGE_BYTES) else {
         return Ok(());
     };
-    let mut content = content.to_vec();
     for page in content.chunks_mut(PAGE_BYTES) {
         page[NEWEST_SEGMENT_OFFSET..VOTE_BYTES].fill(0);
     }
@@ -354,7 +352,7 @@ fn pages_of_generation(generation: u64) -> [usize; 2] {
 
 fn encode(record: VoteRecord, generation: u64, page: usize, incarnation: &[u8; 16]) -> Bytes {
     let VoteRecord { vote, newest_segment_id } = record;
-    let mut bytes = BytesMut::with_capacity(SECTOR_BYTES);
+    let mut bytes = BytesMut::with_capacity(PAGE_BYTES);
     bytes.put_u32_le(MAGIC);
     bytes.put_u32_le(FORMAT);
     bytes.put_u64_le(generation);
@@ -366,7 +364,8 @@ fn encode(record: VoteRecord, generation: u64, page: usize, incarnation: &[u8; 1
     bytes.put_u64_le(newest_segment_id);
     let crc = checksum(&bytes, page, incarnation);
     bytes.put_u32_le(crc);
-    bytes.resize(SECTOR_BYTES, 0);
+    // The kernel would have to read the page for a shorter write, which fails if the page is unreadable.
+    bytes.resize(PAGE_BYTES, 0);
     bytes.freeze()
 }
 
@@ -378,10 +377,18 @@ fn checksum(vote: &[u8], page: usize, incarnation: &[u8; 16]) -> u32 {
     crc.finalize()
 }
 
+/// Returns the content of the vote file, or `None` if it does not exist. An unreadable page is an invalid copy.
+pub(crate) fn read_content(disk: &dyn Disk) -> io::Result<Option<Vec<u8>>> {
+    match disk.open_cached(NAME) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => read_vote_file(&*opened?).map(Some),
+    }
+}
+
 fn read_vote_file(handle: &dyn FixedSizeFile) -> io::Result<Vec<u8>> {
     let bytes = usize::try_from(handle.bytes()).unwrap_or(usize::MAX).min(PAGES * PAGE_BYTES);
     let mut content = vec![0; bytes];
-    handle.read_into(0, &mut content)?;
+    read_lossy(handle, 0, &mut content)?;
     Ok(content)
 }
 
@@ -462,7 +469,7 @@ mod tests {
         let mut content = vec![0; PAGES * PAGE_BYTES];
         for &(page, generation, record) in copies {
             let copy = encode(record, generation, page, &INCARNATION);
-            content[page * PAGE_BYTES..][..SECTOR_BYTES].copy_from_slice(&copy);
+            content[page * PAGE_BYTES..][..PAGE_BYTES].copy_from_slice(&copy);
         }
         content
     }
@@ -495,7 +502,7 @@ mod tests {
         let whole = file_with_copies(&[(0, 6, OLD), (2, 6, OLD), (1, 7, NEW), (3, 7, NEW)]);
         for (a, b) in [(0, 2), (1, 3)] {
             let mut content = whole.clone();
-            content[a * PAGE_BYTES..][..SECTOR_BYTES].fill(0);
+            content[a * PAGE_BYTES..][..PAGE_BYTES].fill(0);
             content[b * PAGE_BYTES + 33] ^= 4;
             assert_eq!(recover_vote(&content, &INCARNATION).unwrap_err().offset, (a * PAGE_BYTES) as u64);
         }

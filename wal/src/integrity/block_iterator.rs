@@ -223,12 +223,8 @@ impl CurrentSegment {
 
 fn read_whole_file(handle: &dyn FixedSizeFile) -> Result<Bytes, CorruptionDetails> {
     let mut bytes = Vec::new();
-    segment::read_whole_file(handle, &mut bytes).map_err(|source| CorruptionDetails {
-        file: handle.name().into(),
-        offset: 0,
-        expected: "readable data".into(),
-        found: source.to_string(),
-    })?;
+    segment::read_whole_file(handle, &mut bytes)
+        .map_err(|source| CorruptionDetails::unreadable(handle.name(), 0, &source))?;
     Ok(bytes.into())
 }
 

@@ -9,6 +9,7 @@
 //! | `identity` | exists and is readable; has an incarnation if the broker was ever started |
 //! | `checkpoint-…` | at least one exists; all are readable; each matches its file name and the log's checksum |
 //! | `vote` | all four copies are valid; no entry has a later term; the newest recorded segment exists |
+//! | `durable-end` | both copies are valid; the log reaches the recorded end |
 //! | `segment-…` | everything that recovery checks: headers, blocks, entries, their order and their checksums |
 //!
 //! To start, a broker needs only one valid copy of each generation of the vote, and repairs the other copy.
@@ -17,9 +18,10 @@
 //! finding ([`InspectionReport::torn_write`] returns its location), and neither is anything that a truncation hides.
 
 use crate::{
-    BrokerIdentity, CorruptionDetails, Disk, EntryId, Index, OpenError, Vote,
+    BrokerIdentity, CorruptionDetails, Disk, DurableEnd, EntryId, Index, OpenError, Vote,
     format::{
         checkpoint::{self, Checkpoint, CheckpointError},
+        durable_end::{self, DurableEndFile},
         entry,
         identity_file::{self, IdentityFileError},
         segment::{self, DecodedHeader, SegmentHeader},
@@ -48,6 +50,7 @@ pub struct CorruptionFindings {
 pub struct InspectionReport {
     identity: Option<BrokerIdentity>,
     vote: Option<VoteRecord>,
+    durable_end: Option<DurableEnd>,
     findings: CorruptionFindings,
     torn_write: Option<CorruptionDetails>,
     lost_log_end_finding: Option<CorruptionDetails>,
@@ -125,6 +128,9 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
     let owner =
         identity.as_ref().and_then(expected_segment_owner).or_else(|| first_segment_owner(disk, &names));
     let mut vote = owner.and_then(|owner| check_vote(disk, &names, owner.incarnation, &mut findings));
+    let durable_end = owner
+        .filter(|_| was_started)
+        .and_then(|owner| check_durable_end(disk, owner.incarnation, &mut findings));
 
     // If the owner is unknown because no segment has a readable header, scan with a placeholder owner: segment files
     // may still exist.
@@ -132,7 +138,10 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
     let (scanner, used, corruptions, more) = scan_segments(disk, &names, start);
     let SegmentScanner { replay, blank_segments: blank, .. } = &scanner;
     let end = owner.map_or(Ok(0), |owner| check_newest_segment_exists(disk, &names, owner.incarnation));
-    let lost_log_end_finding = match end.and_then(|in_use| scanner.check_no_segment_zeroed(in_use)) {
+    // The replay stops at a corrupt block, so it shows the end of the log only if there is none.
+    let expected_end = durable_end.filter(|_| corruptions.is_empty()).unwrap_or_default();
+    let end = end.and_then(|in_use| scanner.check_no_segment_zeroed(in_use));
+    let lost_log_end_finding = match end.and_then(|()| expected_end.check_reached_by(replay.end())) {
         Err(OpenError::EndLost(corruption)) => Some(corruption),
         _ => None,
     };
@@ -151,7 +160,8 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
     Ok(InspectionReport {
         identity,
         vote,
-        torn_write: replay.torn_write().cloned(),
+        durable_end,
+        torn_write: replay.torn_write().filter(|_| lost_log_end_finding.is_none()).cloned(),
         lost_log_end_finding,
         last_entry: replay.last_entry,
         commit_index: replay.commit_index,
@@ -162,11 +172,16 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
     })
 }
 
-/// Returns the corruptions in the checkpoints and the vote file that can be detected without reading the log.
+/// Returns the corruptions in the metadata files that can be detected without reading the log.
 pub(crate) fn check_metadata_files(disk: &dyn Disk, incarnation: [u8; 16]) -> Vec<CorruptionDetails> {
     let names = disk.list().unwrap_or_default();
     let mut findings = CorruptionFindings::default();
+    for index in checkpoint::indexes_in_file_names(&names) {
+        // Opening a file evicts it from the page cache. The check reports any error.
+        let _ = disk.open(&checkpoint::file_name(index));
+    }
     check_checkpoints(disk, &names, None, &mut findings);
+    check_durable_end(disk, incarnation, &mut findings);
     check_vote(disk, &names, incarnation, &mut findings);
     findings.first_findings
 }
@@ -190,6 +205,12 @@ impl InspectionReport {
         self.vote.map_or(0, |record| record.newest_segment_id)
     }
 
+    /// Returns how far the log was synced according to the file `durable-end`, if that has a valid copy.
+    #[must_use]
+    pub fn durable_end(&self) -> Option<DurableEnd> {
+        self.durable_end
+    }
+
     /// Returns the corruptions that were found.
     #[must_use]
     pub fn findings(&self) -> &CorruptionFindings {
@@ -202,8 +223,8 @@ impl InspectionReport {
         self.torn_write.as_ref()
     }
 
-    /// Returns the finding that the newest segments of the log are missing, if there is one. This directory alone
-    /// cannot show which entries were lost.
+    /// Returns the finding that the end of the log is missing, if there is one. This directory alone cannot show
+    /// which entries were lost.
     #[must_use]
     pub fn lost_log_end_finding(&self) -> Option<&CorruptionDetails> {
         self.lost_log_end_finding.as_ref()
@@ -365,10 +386,22 @@ fn check_vote(
             record
         }
         Err(source) => {
-            findings.push(unreadable_file_corruption(vote_file::NAME, &source));
+            findings.push(CorruptionDetails::unreadable(vote_file::NAME, 0, &source));
             None
         }
     }
+}
+
+fn check_durable_end(
+    disk: &dyn Disk,
+    incarnation: [u8; 16],
+    findings: &mut CorruptionFindings,
+) -> Option<DurableEnd> {
+    let loaded = DurableEndFile::load(disk, incarnation);
+    let loaded = loaded.unwrap_or_else(|error| Err(to_corruption(error, durable_end::NAME)));
+    let file = loaded.map_err(|corruption| findings.push(corruption)).ok()?;
+    file.invalid_copy.into_iter().for_each(|corruption| findings.push(corruption));
+    Some(file.loaded_end)
 }
 
 /// Scans all segments. The log may have been trimmed, provided that a checkpoint covers the missing entries.
@@ -425,7 +458,7 @@ fn scan_trimmed_log(
 fn to_corruption(error: OpenError, name: &str) -> CorruptionDetails {
     let (offset, expected, found) = match error {
         OpenError::Corrupt(corruption) => return corruption,
-        OpenError::Io { source, .. } => return unreadable_file_corruption(name, &source),
+        OpenError::Io { source, .. } => return CorruptionDetails::unreadable(name, 0, &source),
         OpenError::WrongFormat { found, supported, .. } => {
             (entry::FORMAT_OFFSET, format!("a segment of format {supported}"), format!("format {found}"))
         }
@@ -442,10 +475,4 @@ fn to_corruption(error: OpenError, name: &str) -> CorruptionDetails {
         error => (0, "a segment of this log".into(), error.to_string()),
     };
     CorruptionDetails { file: name.into(), offset: offset as u64, expected, found }
-}
-
-fn unreadable_file_corruption(name: &str, source: &std::io::Error) -> CorruptionDetails {
-    let expected = "readable data".into();
-    let found = source.to_string();
-    CorruptionDetails { file: name.into(), offset: 0, expected, found }
 }

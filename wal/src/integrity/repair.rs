@@ -31,11 +31,11 @@ use bytes::Bytes;
 
 use crate::{
     BrokerIdentity, Disk, Entry, EntryId, Index, IoPriority, SyncError,
-    disk::FixedSizeFile,
+    disk::{FixedSizeFile, unreadable::read_lossy},
     error::{OpenError, io_error},
     format::{
         block::{self, BlockKind, ChecksumSalt, HEADER_BYTES as BLOCK_HEADER_BYTES},
-        segment::{self, DecodedHeader, ScanItem, SegmentHeader},
+        segment::{self, ActiveSegment, DecodedHeader, ScanItem, SegmentHeader},
     },
     integrity::{
         salvage_entries::{SalvagedEntry, salvage_block, salvage_entries},
@@ -88,6 +88,8 @@ pub struct RepairPlan {
     superseded_segments: Vec<SegmentHeader>,
     /// Whether this is a spare segment, with nothing written after its header.
     is_spare_segment: bool,
+    /// Whether a later segment continues the log.
+    is_closed: bool,
     /// Whether it is certain that no entries after `last_entry` were lost.
     is_log_end_known: bool,
     /// Whether the repair also trims the log up to `prev_entry`.
@@ -173,10 +175,9 @@ impl RepairPlan {
         let start = if is_complete { EntryId::before_first_entry(&identity.cluster_id) } else { start };
         let header =
             SegmentHeader { cluster_id: identity.cluster_id, incarnation, ..infer_header(disk, &names, id)? };
-        let (bytes, is_complete_file) = read_file_best_effort(disk, file, header.file_bytes)?;
+        let DamagedSegment { bytes, items, is_end_readable } = DamagedSegment::read(disk, &header)?;
         let salvaged = salvage_entries(&header, &bytes);
 
-        let items = segment::scan_blocks(&header, &bytes).items;
         let is_corrupt =
             items.iter().any(|item| matches!(item, ScanItem::Fault(fault) if fault.is_proven_corrupt));
         let first = bytes.slice(usize::try_from(header.first_block_position()).expect("within the file")..);
@@ -230,13 +231,12 @@ impl RepairPlan {
         let commit_index = committed.max().unwrap_or_default();
         let last = blocks.last().map(|block| block.last_entry);
         let last = Self::last_visible_entry(disk, &names, id, last, before)?;
-        // Detect a spare segment that lost its header. Like recovery, treat all zeros as unused, unless the vote file
-        // records the segment as in use.
+        // The vote file records a segment as in use before its first block is written. If that record is missing, only
+        // zeros count as unused, as in recovery.
         let in_use = check_newest_segment_exists(disk, &names, incarnation).unwrap_or(0);
         let is_spare_segment = last.is_none()
-            && is_complete_file
             && id > in_use
-            && segment::is_zero(&bytes[segment::HEADER_BYTES..]);
+            && (in_use > 0 || is_end_readable && segment::is_zero(&bytes[segment::HEADER_BYTES..]));
         let last =
             if is_spare_segment { Some(before) } else { last.filter(|last| last.index >= before.index) };
         let last = last.ok_or_else(|| RepairError::UnknownRange {
@@ -244,8 +244,8 @@ impl RepairPlan {
             reason: "neither this segment nor a later one has a valid block".into(),
         })?;
         let salvaged_and_missing_parts = split_into_repair_parts(before, last, &salvaged);
-        let is_log_end_known =
-            is_complete_file || Self::last_visible_entry(disk, &names, id, None, before)?.is_some();
+        let is_closed = Self::last_visible_entry(disk, &names, id, None, before)?.is_some();
+        let is_log_end_known = is_end_readable || is_closed || is_spare_segment;
         let hidden = if is_spare_segment {
             Vec::new()
         } else {
@@ -254,6 +254,7 @@ impl RepairPlan {
         Ok(Self {
             header,
             is_log_end_known,
+            is_closed,
             commit_index,
             prev_entry: before,
             last_entry: last,
@@ -325,7 +326,7 @@ impl RepairPlan {
     }
 
     /// Returns whether it is certain that no entries were lost at the end of the log. It is uncertain if this is the
-    /// newest segment and part of its file is unreadable. The caller must then [mark the end as
+    /// newest segment and its end is missing or unreadable. The caller must then [mark the end as
     /// lost](crate::mark_log_end_lost).
     #[must_use]
     pub fn is_log_end_known(&self) -> bool {
@@ -459,10 +460,12 @@ impl RepairPlan {
             .create(&unfinished, self.header.file_bytes, &IoPriority::high())
             .map_err(failed("create"))?;
         handle.append_at(0, &[self.header.encode()]).map_err(failed("write"))?;
-        self.write_blocks(&*handle, entries)?;
+        let write_position = self.write_blocks(&*handle, entries)?;
         handle.sync().map_err(failed("sync"))?;
         self.verify_rewritten_file(&*handle)?;
-        drop(handle);
+        if self.is_closed {
+            ActiveSegment { handle, header: self.header, write_position }.release_unused_rest();
+        }
         Ok(disk.rename(&unfinished, &file).map_err(failed("replace"))?)
     }
 
@@ -496,7 +499,8 @@ impl RepairPlan {
         Ok(())
     }
 
-    fn write_blocks(&self, handle: &dyn FixedSizeFile, entries: &[(Entry, u32)]) -> Result<(), RepairError> {
+    /// Writes the entries and a sync marker. Returns the position after them.
+    fn write_blocks(&self, handle: &dyn FixedSizeFile, entries: &[(Entry, u32)]) -> Result<u64, RepairError> {
         let file = self.file_name();
         let alignment = self.header.alignment;
         let mut rest = entries;
@@ -543,7 +547,7 @@ impl RepairPlan {
             position = end;
             reason = BlockKind::Follows;
         }
-        Ok(())
+        Ok(position)
     }
 
     /// Reads the new file back and verifies it as recovery will.
@@ -697,37 +701,39 @@ pub(crate) fn infer_header(disk: &dyn Disk, names: &[String], id: u64) -> Result
     Err(RepairError::UnknownRange { file: segment::file_name(id), reason })
 }
 
+/// Opens a file without evicting it, because the page cache may have the last intact copy of a page.
 fn open_file(disk: &dyn Disk, name: &str) -> Result<Arc<dyn FixedSizeFile>, OpenError> {
-    disk.open(name).map_err(|source| io_error("open", name, source))
+    disk.open_cached(name).map_err(|source| io_error("open", name, source))
 }
 
-/// Reads as much of a corrupt file as possible, and returns whether the whole file was readable. Bad sectors and a
-/// missing file read as zeros.
-pub(crate) fn read_file_best_effort(
-    disk: &dyn Disk,
-    name: &str,
-    bytes: u64,
-) -> Result<(Bytes, bool), OpenError> {
-    const CHUNK_BYTES: usize = 4096;
+/// What is left of a segment whose file may be corrupt, partly unreadable, too short or missing.
+pub(crate) struct DamagedSegment {
+    /// The content, with the length that the header states. A missing part reads as zeros.
+    pub(crate) bytes: Bytes,
+    pub(crate) items: Vec<ScanItem>,
+    /// Whether no block can be hidden in a missing or unreadable part after the last valid one.
+    pub(crate) is_end_readable: bool,
+}
 
-    let mut content = vec![0; usize::try_from(bytes.min(segment::SEGMENT_BYTES_MAX)).expect("bounded")];
-    let handle = match disk.open(name) {
-        Ok(handle) => handle,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((content.into(), false)),
-        Err(source) => return Err(io_error("open", name, source)),
-    };
-
-    let available = content.len().min(usize::try_from(handle.bytes()).unwrap_or(usize::MAX));
-    let mut is_complete_file = handle.bytes() == content.len() as u64;
-    if handle.read_into(0, &mut content[..available]).is_err() {
-        for (chunk, at) in content[..available].chunks_mut(CHUNK_BYTES).zip((0..).step_by(CHUNK_BYTES)) {
-            if handle.read_into(at, chunk).is_err() {
-                chunk.fill(0);
-                is_complete_file = false;
+impl DamagedSegment {
+    pub(crate) fn read(disk: &dyn Disk, header: &SegmentHeader) -> Result<Self, OpenError> {
+        let name = segment::file_name(header.segment_id);
+        let mut bytes = vec![0; header.file_bytes.min(segment::SEGMENT_BYTES_MAX) as usize];
+        let handle = match open_file(disk, &name) {
+            Err(OpenError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                return Ok(Self { bytes: bytes.into(), items: Vec::new(), is_end_readable: false });
             }
-        }
+            opened => opened?,
+        };
+
+        let available = handle.bytes().min(bytes.len() as u64) as usize;
+        let unreadable = read_lossy(&*handle, 0, &mut bytes[..available])
+            .map_err(|source| io_error("read", &name, source))?;
+        let scan = segment::scan_blocks(header, &bytes);
+        let is_end_readable =
+            handle.bytes() == header.file_bytes && !scan.is_end_unreadable(&bytes, &unreadable);
+        Ok(Self { bytes: bytes.into(), items: scan.items, is_end_readable })
     }
-    Ok((content.into(), is_complete_file))
 }
 
 /// Returns the [`BlockKind`] and the predecessor of the first block in a segment, or `None` if the segment does not
@@ -754,7 +760,7 @@ fn first_block_kind_and_prev_if(
     let SegmentFile { handle, header } = file;
     let position = header.first_block_position();
     let mut bytes = vec![0; usize::try_from(first.unpadded_bytes()).expect("a block fits into memory")];
-    handle.read_into(position, &mut bytes).map_err(failed)?;
+    read_lossy(&*handle, position, &mut bytes).map_err(failed)?;
     let block = block::decode_and_verify(
         &bytes,
         &ChecksumSalt { incarnation: header.incarnation, segment_id: id, position },

@@ -10,6 +10,7 @@ use bytes::{Buf, Bytes};
 
 use crate::{
     Entry, EntryId, FixedSizeFile, Index,
+    disk::unreadable::read_lossy,
     format::{
         block,
         entry::{self, ENTRY_HEADER_BYTES},
@@ -96,7 +97,7 @@ impl SalvageCursor {
         let remaining = (self.header.file_bytes - self.position) as usize;
         let mut buffer = vec![0; bytes.max(READ_BYTES_MIN).min(remaining)];
         buffer[..buffered].copy_from_slice(&self.buffer);
-        file.read_into(self.position + buffered as u64, &mut buffer[buffered..])?;
+        read_lossy(&**file, self.position + buffered as u64, &mut buffer[buffered..])?;
         self.buffer = buffer.into();
         Ok(())
     }

@@ -1,10 +1,9 @@
 //! The scrub: verifies data that recovery skipped or that is rarely read, to detect corruption while other replicas
 //! still have valid copies.
 //!
-//! The scrub verifies the sealed segments of a segment table (`segment_table.rs`): the checksum of each block, and that
+//! The scrub verifies the segments of a segment table (`segment_table.rs`): the checksum of each block, and that
 //! each block continues the checksum chain of the previous one. It reads one chunk at a time, so that the caller can
-//! throttle it. Pages that it loads into the page cache are evicted immediately. Pages that were already cached are
-//! read from the cache; a later scrub may verify them on disk.
+//! throttle it. It bypasses the page cache, because a cached page would hide damage on the device until the next boot.
 
 use std::{io, sync::Arc};
 
@@ -22,8 +21,6 @@ use crate::{
 
 /// Size of one read in bytes, unless a single block is larger.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Granularity of page cache eviction, in bytes.
-const PAGE_BYTES: u64 = 4096;
 
 /// An incremental verification of the checksums of a log's segments. Call [`Self::scrub_next_chunk`] until it returns
 /// `None`.
@@ -36,8 +33,6 @@ pub struct Scrubber {
     /// The last entry verified, visible or not.
     last_verified: EntryId,
     cursor: Option<ScrubCursor>,
-    /// Corruption that was detected while the scrub was being set up.
-    setup_corruption: Option<CorruptionDetails>,
 }
 
 /// The position of the next chunk to read.
@@ -53,23 +48,7 @@ impl Scrubber {
     /// Starts a scrub of all segments in `table`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, table: SegmentTable) -> Self {
-        Self::with_setup_corruption(disk, table, None)
-    }
-
-    pub(crate) fn with_setup_corruption(
-        disk: Arc<dyn Disk>,
-        table: SegmentTable,
-        found: Option<CorruptionDetails>,
-    ) -> Self {
-        let reached = table.prev_entry;
-        Self {
-            disk,
-            table,
-            current_row_index: 0,
-            last_verified: reached,
-            cursor: None,
-            setup_corruption: found,
-        }
+        Self { disk, last_verified: table.prev_entry, table, current_row_index: 0, cursor: None }
     }
 
     /// Returns the total size of the segments to verify, in bytes.
@@ -78,9 +57,9 @@ impl Scrubber {
         self.table.rows.iter().map(|row| row.file_bytes).sum()
     }
 
-    /// Returns the corruptions in the checkpoints and the vote file.
+    /// Returns the corruptions in the checkpoints, the vote file and the record of the durable end.
     ///
-    /// While the vote is being written, one of its copies may appear corrupt.
+    /// While one of the last two is being written, one of its copies may appear corrupt.
     #[must_use]
     pub fn check_metadata_files(&self) -> Vec<CorruptionDetails> {
         check_metadata_files(&*self.disk, self.table.incarnation)
@@ -104,7 +83,7 @@ impl Scrubber {
 
     fn verify_chunk(&mut self) -> Result<Option<u64>, CorruptionDetails> {
         let Some(row) = self.table.rows.get(self.current_row_index) else {
-            return self.setup_corruption.take().map_or(Ok(None), Err);
+            return Ok(None);
         };
 
         let cursor = match self.cursor.take() {
@@ -139,8 +118,8 @@ impl SegmentRow {
             Ok(region) => {
                 let mut head = [0; segment::HEADER_BYTES];
                 region
-                    .read_into(0, &mut head)
-                    .map_err(|source| unreadable_file_corruption(&name, 0, &source))?;
+                    .read_uncached_into(0, &mut head)
+                    .map_err(|source| CorruptionDetails::unreadable(&name, 0, &source))?;
 
                 match SegmentHeader::decode(&head, self.segment_id, region.bytes()) {
                     DecodedHeader::Valid(_) => Ok(Some(ScrubCursor {
@@ -163,14 +142,14 @@ impl SegmentRow {
                 }
             }
             Err(source) if source.kind() == io::ErrorKind::NotFound => {
-                let names = disk.list().map_err(|source| unreadable_file_corruption(&name, 0, &source))?;
+                let names = disk.list().map_err(|source| CorruptionDetails::unreadable(&name, 0, &source))?;
                 let first = segment_names_and_ids(&names).next().map(|(_, segment)| segment);
                 if first.is_some_and(|first| first > self.segment_id) {
                     return Ok(None);
                 }
-                Err(unreadable_file_corruption(&name, 0, &source))
+                Err(CorruptionDetails::unreadable(&name, 0, &source))
             }
-            Err(source) => Err(unreadable_file_corruption(&name, 0, &source)),
+            Err(source) => Err(CorruptionDetails::unreadable(&name, 0, &source)),
         }
     }
 }
@@ -190,14 +169,9 @@ impl ScrubCursor {
         let length = block::align_up(self.next_block_bytes.max(CHUNK_BYTES), row.alignment)
             .min(self.handle.bytes() - from);
         let mut bytes = vec![0; usize::try_from(length).expect("a chunk fits into memory")];
-        let was_cached = self.handle.is_in_memory(from, length);
         self.handle
-            .read_into(from, &mut bytes)
-            .map_err(|source| unreadable_file_corruption(name, from, &source))?;
-        if !was_cached {
-            let page = from / PAGE_BYTES * PAGE_BYTES;
-            self.handle.evict(page, from + length - page);
-        }
+            .read_uncached_into(from, &mut bytes)
+            .map_err(|source| CorruptionDetails::unreadable(name, from, &source))?;
 
         while reached.index < row.last_entry.index {
             let rest = &bytes[usize::try_from(self.position - from).expect("within the chunk")..];
@@ -255,9 +229,4 @@ fn check_continuity(block: &Block, reached: EntryId, last: EntryId) -> Result<()
         });
     }
     Ok(())
-}
-
-fn unreadable_file_corruption(file: &str, offset: u64, source: &io::Error) -> CorruptionDetails {
-    let expected = "readable data".into();
-    CorruptionDetails { file: file.into(), offset, expected, found: source.to_string() }
 }

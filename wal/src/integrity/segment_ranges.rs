@@ -4,6 +4,7 @@ use std::{io, sync::Arc};
 
 use crate::{
     Disk, EntryId, FixedSizeFile, Index, SyncError,
+    disk::unreadable::read_lossy,
     format::{
         block::{self, BlockHeader},
         segment::{self, DecodedHeader, SegmentHeader},
@@ -26,7 +27,7 @@ impl SegmentFile {
         let handle = disk.open_cached(&segment::file_name(id))?;
         let mut head = [0; segment::HEADER_BYTES];
         if handle.bytes() >= head.len() as u64 {
-            handle.read_into(0, &mut head)?;
+            read_lossy(&*handle, 0, &mut head)?;
         }
         Ok(match SegmentHeader::decode(&head, id, handle.bytes()) {
             DecodedHeader::Valid(header) => Some(Self { handle, header }),
@@ -38,7 +39,7 @@ impl SegmentFile {
     pub(crate) fn first_block_header(&self) -> io::Result<Option<BlockHeader>> {
         let position = self.header.first_block_position();
         let mut head = [0; block::HEADER_BYTES];
-        self.handle.read_into(position, &mut head)?;
+        read_lossy(&*self.handle, position, &mut head)?;
         Ok(BlockHeader::decode(&head, self.handle.bytes() - position).ok())
     }
 }
@@ -77,7 +78,7 @@ impl SegmentRanges {
             });
         }
 
-        let vote = disk.read(vote_file::NAME).ok().flatten();
+        let vote = vote_file::read_content(disk).ok().flatten();
         let newest = vote.and_then(|content| vote_file::decode_newest_segment_id(&content, incarnation?));
         let newest = newest.filter(|newest| *newest > 0).unwrap_or(u64::MAX);
         let last_used =

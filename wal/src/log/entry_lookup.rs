@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use crate::{
     CorruptionDetails, Entry, EntryId, FixedSizeFile, Index, PrefetchTask, ReadBlockingPolicy, ReadError,
+    disk::unreadable::is_media_error,
     format::{
         block::{self, HEADER_BYTES as BLOCK_HEADER_BYTES},
         entry::{self, ENTRY_HEADER_BYTES},
@@ -37,8 +38,10 @@ const CURSORS_MAX: usize = 8;
 /// What a read does about pages that are not in the page cache.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PageAccess<'a> {
-    /// The read leaves them to a page fault.
-    Fault,
+    /// The pages were just written, so the read assumes that there are none.
+    Unchecked,
+    /// The read faults them in, with the kernel's read-ahead.
+    Fault(&'a KnownResidency),
     /// The read loads exactly those pages.
     Load,
     /// The read fails.
@@ -104,8 +107,6 @@ pub(crate) struct SegmentExtents {
     /// Cached cursors of recent readers, the most recent last.
     cached_cursors: RefCell<Vec<ReadCursor>>,
     page_cache_residency: KnownResidency,
-    /// The entry before the block that was last added to a sparse index.
-    entry_before_last_indexed_block: Option<EntryId>,
 }
 
 impl SegmentExtents {
@@ -116,24 +117,12 @@ impl SegmentExtents {
             extents: Vec::new(),
             cached_cursors: RefCell::default(),
             page_cache_residency: KnownResidency::default(),
-            entry_before_last_indexed_block: None,
         }
     }
 
     /// Returns the last index on disk, or the index before the log if the log is empty.
     pub(crate) fn last_index(&self) -> Index {
         self.extents.last().map_or(self.prev_index, |extent| extent.last_entry.index)
-    }
-
-    /// Returns the first index of the last block in the sparse index.
-    pub(crate) fn last_indexed_block_start(&self) -> Option<Index> {
-        Some(self.extents.last()?.sparse_index.last()?.first_index)
-    }
-
-    /// Returns the id of the entry before [`Self::last_indexed_block_start`], if it is known without a read.
-    pub(crate) fn entry_before_last_indexed_block(&self) -> Option<EntryId> {
-        self.entry_before_last_indexed_block
-            .filter(|before| Some(before.index + 1) == self.last_indexed_block_start())
     }
 
     /// Iterates over the extents in log order.
@@ -160,9 +149,10 @@ impl SegmentExtents {
         })
     }
 
-    /// Returns the size of each extent's file, in bytes.
+    /// Returns the disk space of each extent's file in bytes, before any compression by the file system.
     pub(crate) fn file_sizes(&self) -> impl Iterator<Item = u64> {
-        self.extents.iter().map(|extent| extent.handle.bytes())
+        let used = self.extent_size_lower_bounds().map(|(_, bytes)| bytes);
+        self.extents.iter().zip(used).map(|(extent, used)| extent.handle.allocated_bytes().max(used))
     }
 
     /// Adds a block that has visible entries.
@@ -172,7 +162,6 @@ impl SegmentExtents {
         assert!(first_index <= last_entry.index, "a block without entries is not looked up");
 
         let indexed = SparseIndexEntry { first_index, position };
-        let before = self.extents.last().map(|extent| extent.last_entry);
         match self.extents.last_mut().filter(|extent| extent.segment_id == segment_id) {
             Some(extent) => {
                 extent.last_entry = last_entry;
@@ -182,7 +171,6 @@ impl SegmentExtents {
                     .is_none_or(|latest| position >= latest.position + INDEX_INTERVAL_BYTES)
                 {
                     Arc::make_mut(&mut extent.sparse_index).push(indexed);
-                    self.entry_before_last_indexed_block = before;
                 }
             }
             None => {
@@ -195,7 +183,6 @@ impl SegmentExtents {
                     last_entry,
                     sparse_index,
                 });
-                self.entry_before_last_indexed_block = before;
             }
         }
     }
@@ -283,7 +270,7 @@ impl SegmentExtents {
     pub(crate) fn is_in_memory(&self, index: Index) -> bool {
         let extent = self.extent_of(index);
         let wait = ReadBlockingPolicy::Never;
-        matches!(self.page_access(extent, &extent.cursor_at_or_before(index), wait), PageAccess::Fault)
+        matches!(self.page_access(extent, &extent.cursor_at_or_before(index), wait), PageAccess::Unchecked)
             || !matches!(self.read_data_range(index, 0..usize::MAX, wait), Err(ReadError::NotInMemory { .. }))
     }
 
@@ -297,8 +284,9 @@ impl SegmentExtents {
         let is_recent = self.page_cache_residency.is_recently_written(from.next_index)
             && self.is_near_write_position(extent, from.position);
         match wait {
-            ReadBlockingPolicy::Never if !is_recent => PageAccess::Check(&self.page_cache_residency),
-            _ => PageAccess::Fault,
+            _ if is_recent => PageAccess::Unchecked,
+            ReadBlockingPolicy::Never => PageAccess::Check(&self.page_cache_residency),
+            ReadBlockingPolicy::Block => PageAccess::Fault(&self.page_cache_residency),
         }
     }
 
@@ -515,19 +503,26 @@ impl SegmentExtent {
             ));
         }
 
-        match access {
-            PageAccess::Check(known)
-                if !known.is_resident(self.segment_id, &*self.handle, position, bytes as u64) =>
-            {
-                return Err(ReadError::NotInMemory { file: self.handle.name().into(), position });
+        let file = self.handle.name();
+        let length = bytes as u64;
+        let is_resident =
+            |known: &KnownResidency| known.is_resident(self.segment_id, &*self.handle, position, length);
+        let loaded = match access {
+            PageAccess::Check(known) if !is_resident(known) => {
+                return Err(ReadError::NotInMemory { file: file.into(), position });
             }
-            PageAccess::Load => self.handle.load(position, bytes as u64),
-            PageAccess::Check(_) | PageAccess::Fault => {}
-        }
+            PageAccess::Fault(known) if !is_resident(known) => self.handle.fault_in(position, length),
+            PageAccess::Load => self.handle.load(position, length),
+            PageAccess::Check(_) | PageAccess::Fault(_) | PageAccess::Unchecked => Ok(()),
+        };
 
-        self.handle
-            .read(position, bytes)
-            .map_err(|source| ReadError::Io { file: self.handle.name().into(), source })
+        loaded.and_then(|()| self.handle.read(position, bytes)).map_err(|source| {
+            if is_media_error(&source) {
+                CorruptionDetails::unreadable(file, position, &source).into()
+            } else {
+                ReadError::Io { file: file.into(), source }
+            }
+        })
     }
 
     fn corruption_error(&self, offset: u64, expected: String, found: String) -> ReadError {

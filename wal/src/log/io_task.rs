@@ -6,13 +6,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use crate::{
     Disk, Entry, EntryId, FixedSizeFile, Index, IoPriority, OsResource, SyncError,
     format::{
         block::{self, ChecksumSalt},
-        segment::{self, SegmentHeader},
+        segment::{self, ActiveSegment, SegmentHeader},
         vote_file::{self, VoteWrite},
     },
     log::page_cache::PageCacheEvictionRange,
@@ -38,6 +36,8 @@ pub(crate) struct BlockWrite {
     pub(crate) entries_with_crcs: Vec<(Entry, u32)>,
     /// Pages to evict from the page cache before this block is written.
     pub(crate) eviction: Option<PageCacheEvictionRange>,
+    /// The previous segment, if this block starts a new one.
+    pub(crate) closed_segment: Option<ActiveSegment>,
 }
 
 /// The result of a successful [`WriteTask`]. It proves that the task's block and vote are durable.
@@ -81,7 +81,8 @@ impl WriteTask {
     /// Writes and syncs everything in the task. Blocks until the disk is done.
     ///
     /// # Errors
-    /// Returns [`SyncError`] if a write or sync fails. The caller must stop and not retry.
+    /// Returns [`SyncError`] if a write or sync fails. The caller must stop, unless [the disk is
+    /// full](SyncError::is_write_to_full_disk).
     pub fn run(&self) -> Result<WriteCompletion, SyncError> {
         self.write()?;
         self.sync()
@@ -91,7 +92,7 @@ impl WriteTask {
     /// block, so that a crash cannot leave entries with a higher term than the vote file.
     ///
     /// # Errors
-    /// Returns [`SyncError`] if a write or the sync of the vote fails. The caller must stop and not retry.
+    /// Returns [`SyncError`] if a write or the sync of the vote fails: see [`Self::run`].
     pub fn write(&self) -> Result<(), SyncError> {
         if let Some(vote) = &self.vote {
             vote.write().map_err(|source| SyncError::new("write", vote_file::NAME, source))?;
@@ -107,8 +108,9 @@ impl WriteTask {
     /// # Errors
     /// Returns [`SyncError`] if the sync fails. The caller must stop and not retry.
     pub fn sync(&self) -> Result<WriteCompletion, SyncError> {
-        if let Some(BlockWrite { handle, .. }) = &self.block {
+        if let Some(BlockWrite { handle, closed_segment, .. }) = &self.block {
             handle.sync().map_err(|source| SyncError::new("sync", handle.name(), source))?;
+            closed_segment.iter().for_each(ActiveSegment::release_unused_rest);
         } else if let Some(vote) = &self.vote {
             vote.sync().map_err(|source| SyncError::new("sync", vote_file::NAME, source))?;
         }
@@ -185,22 +187,28 @@ impl PreallocateTask {
     /// Returns [`SyncError`] if creating, writing or syncing the file fails for any other reason.
     pub fn run(&self) -> Result<PreallocateResult, SyncError> {
         let name = segment::file_name(self.header.segment_id);
-        let handle = match self.disk.create(&name, self.header.file_bytes, &self.priority) {
-            Ok(handle) => handle,
-            Err(source) => match OsResource::from_error(&source) {
-                Some(exhausted) => {
-                    return Ok(PreallocateResult::Exhausted {
-                        resource: exhausted,
-                        file: name,
-                        bytes: self.header.file_bytes,
-                    });
+        let created = self.disk.create(&name, self.header.file_bytes, &self.priority).and_then(|handle| {
+            match handle.append_at(0, &[self.header.encode()]) {
+                // A copy-on-write file system needs another block for the header.
+                Err(error) if OsResource::from_error(&error).is_some() => {
+                    self.disk.remove(&name).and(Err(error))
                 }
-                None => return Err(SyncError::new("create", &name, source)),
-            },
+                written => written.map(|()| handle),
+            }
+        });
+        let handle = match created {
+            Ok(handle) => handle,
+            Err(source) => {
+                let resource =
+                    OsResource::from_error(&source).ok_or_else(|| SyncError::new("create", &name, source))?;
+                return Ok(PreallocateResult::Exhausted {
+                    resource,
+                    file: name,
+                    bytes: self.header.file_bytes,
+                });
+            }
         };
 
-        let head: [Bytes; 1] = [self.header.encode()];
-        handle.append_at(0, &head).map_err(|source| SyncError::new("write", &name, source))?;
         handle.sync().map_err(|source| SyncError::new("sync", &name, source))?;
         Ok(PreallocateResult::Ready(SpareSegment { handle, header: self.header }))
     }

@@ -14,7 +14,7 @@
 //! part of that suffix was already written, the next block starts a new segment and is marked as a *truncation*, which
 //! hides the suffix. Entries that were never written are simply dropped from the tail. The truncation takes effect once
 //! the new block is durable. After a crash before that, the old entries are visible again, as on a broker that never
-//! received the new ones.
+//! received the new ones. A segment that ends early releases its unused rest, so a truncation costs its own size.
 
 pub(crate) mod entry_lookup;
 pub(crate) mod fsync_progress;
@@ -41,10 +41,13 @@ use term_index::TermMap;
 use unsynced_tail::UnsyncedEntries;
 
 use crate::{
-    DeleteSegmentsTask, Disk, Entry, EntryId, Index, LogSettings, OsResource, PreallocateResult,
-    PreallocateTask, PrefetchTask, ReadBlockingPolicy, ReadError, Scrubber, SerializeEntriesTask, SyncError,
-    Term, Vote,
-    format::{segment::ActiveSegment, segment_table::SegmentTable, vote_file::VoteTracker},
+    DeleteSegmentsTask, Disk, DurableEndTask, Entry, EntryId, Index, LogSettings, OsResource,
+    PreallocateResult, PreallocateTask, PrefetchTask, ReadBlockingPolicy, ReadError, Scrubber,
+    SerializeEntriesTask, SyncError, Term, Vote,
+    format::{
+        durable_end::DurableEndTracker, segment::ActiveSegment, segment_table::SegmentTable,
+        vote_file::VoteTracker,
+    },
     recovery::replay::LogReplay,
 };
 
@@ -97,6 +100,7 @@ pub struct Log {
     spares: SpareSegmentPool,
     page_cache: PageCacheTracker,
     votes: VoteTracker,
+    durable_end: DurableEndTracker,
     durability: DurabilityTracker,
     in_flight: Option<InFlightWrite>,
     issued_task_count: u64,
@@ -130,6 +134,7 @@ impl Log {
         truncation_pending: bool,
         spares: SpareSegmentPool,
         votes: VoteTracker,
+        durable_end: DurableEndTracker,
     ) -> Self {
         assert_eq!(
             replay.extents.last_index(),
@@ -156,6 +161,7 @@ impl Log {
             spares,
             page_cache: PageCacheTracker::default(),
             votes,
+            durable_end,
             durability: DurabilityTracker::default(),
             in_flight: None,
             issued_task_count: 0,
@@ -464,13 +470,13 @@ impl Log {
         self.extents.extent_size_lower_bounds()
     }
 
-    /// Returns each segment but the newest, in ascending order: the index that follows its last entry, and the size of
-    /// its file in bytes. The sizes differ after a repair, a restore or a change of the settings.
+    /// Returns each segment but the newest, in ascending order: the index that follows its last entry, and the disk
+    /// space of its file in bytes.
     pub fn closed_segment_ends_and_sizes(&self) -> impl Iterator<Item = (Index, u64)> {
         self.extents.first_indexes().skip(1).zip(self.extents.file_sizes())
     }
 
-    /// Returns the total size of the segment files that hold entries, in bytes.
+    /// Returns the total disk space of the segment files that hold entries, in bytes.
     #[must_use]
     pub fn total_segment_bytes(&self) -> u64 {
         self.extents.file_sizes().sum()
@@ -508,9 +514,28 @@ impl Log {
         }
     }
 
-    /// Schedules a rewrite of the vote file, to repair corrupt copies on disk.
+    /// Returns a task that records how far the log is durable, if that has changed and no such task is in flight.
+    /// Recovery detects the loss of any entry up to the recorded end. Each task costs one sync, so the caller limits
+    /// their rate.
+    pub fn poll_durable_end(&mut self) -> Option<DurableEndTask> {
+        self.durable_end.next_task()
+    }
+
+    /// Completes the task from [`Self::poll_durable_end`].
+    pub fn handle_durable_end_recorded(&mut self) {
+        self.durable_end.complete_task();
+    }
+
+    /// Returns whether the recorded end includes every durable entry.
+    #[must_use]
+    pub fn is_durable_end_recorded(&self) -> bool {
+        self.durable_end.is_recorded()
+    }
+
+    /// Schedules a rewrite of the vote and of the recorded durable end, to repair corrupt copies on disk.
     pub fn schedule_vote_rewrite(&mut self) {
         self.votes.schedule_rewrite();
+        self.durable_end.schedule_rewrite();
     }
 
     /// Returns the highest term of any entry that was ever durable in this log, including truncated entries.
@@ -636,29 +661,16 @@ impl Log {
         )
     }
 
-    /// Returns a scrub of all entries that are proven durable. It skips the last few blocks, because corruption there
-    /// could not be distinguished from a torn write later.
+    /// Returns a scrub of all durable entries.
     #[must_use]
     pub fn scrubber(&self) -> Scrubber {
-        let mut table = SegmentTable::from_all_segments(
+        let table = SegmentTable::from_all_segments(
             self.incarnation,
             (self.entry_before_first, self.highest_term_entry),
             &self.terms,
             &self.extents,
         );
-
-        let proven =
-            match (self.extents.entry_before_last_indexed_block(), self.extents.last_indexed_block_start()) {
-                (None, Some(first)) => self.entry_id(first - 1),
-                (known, _) => Ok(known),
-            };
-        let (proven, found) = match proven {
-            Ok(proven) => (proven, None),
-            Err(ReadError::Corrupt(corruption)) => (None, Some(corruption)),
-            Err(_) => (None, None),
-        };
-        table.truncate_last_row(proven.unwrap_or(self.entry_before_first));
-        Scrubber::with_setup_corruption(self.spares.disk(), table, found)
+        Scrubber::new(self.spares.disk(), table)
     }
 
     /// Returns the I/O counters since the log was opened.

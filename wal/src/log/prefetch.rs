@@ -59,7 +59,7 @@ impl PrefetchTask {
 
         let requested: Vec<_> = tasks.iter().filter_map(|task| Some((task, task.request_pages()?))).collect();
         for (task, range) in requested {
-            task.extent.handle.load(range.start, range.end - range.start);
+            let _ = task.extent.handle.load(range.start, range.end - range.start);
             task.extent.handle.prefetch(range.end, task.read_ahead_bytes);
         }
     }

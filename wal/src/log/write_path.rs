@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{InFlightBlock, InFlightWrite, Log};
 use crate::{
-    SpareSegment, WriteCompletion, WriteTask,
+    DurableEnd, SpareSegment, WriteCompletion, WriteTask,
     format::{
         block::{self, BlockKind, ChecksumSalt, HEADER_BYTES as BLOCK_HEADER_BYTES},
         segment::ActiveSegment,
@@ -59,7 +59,7 @@ impl Log {
                 return None;
             }
         }
-        let reason = self.ensure_room_for_block(BLOCK_HEADER_BYTES + first.unwrap_or(0))?;
+        let (reason, closed_segment) = self.ensure_room_for_block(BLOCK_HEADER_BYTES + first.unwrap_or(0))?;
         let active = self.active_segment.as_mut().expect("ensure_capacity set the active segment");
         let remaining = active.header.file_bytes - active.write_position;
         let bytes_max = usize::try_from(remaining).unwrap_or(usize::MAX).min(self.settings.block_bytes_max);
@@ -106,12 +106,13 @@ impl Log {
             header,
             entries_with_crcs,
             eviction,
+            closed_segment,
         })
     }
 
     /// Ensures that `bytes` fit into the active segment, switching to a spare segment if needed. Returns the kind of
-    /// the next block, or `None` if it needs a spare segment and none is ready.
-    fn ensure_room_for_block(&mut self, bytes: usize) -> Option<BlockKind> {
+    /// the next block and the segment that it closes, or `None` if it needs a spare segment and none is ready.
+    fn ensure_room_for_block(&mut self, bytes: usize) -> Option<(BlockKind, Option<ActiveSegment>)> {
         let may_roll =
             bytes > BLOCK_HEADER_BYTES && self.spares.has_ready_spares(self.settings.spare_segment_count);
         let reason = match &self.active_segment {
@@ -125,16 +126,16 @@ impl Log {
             Some(active) if active.write_position >= self.settings.segment_bytes && may_roll => {
                 BlockKind::Roll
             }
-            Some(_) => return Some(BlockKind::Follows),
+            Some(_) => return Some((BlockKind::Follows, None)),
         };
 
         let SpareSegment { handle, header } = self.spares.take()?;
         self.votes.set_newest_segment_id(header.segment_id);
         let write_position = header.first_block_position();
-        self.active_segment = Some(ActiveSegment { handle, header, write_position });
+        let closed = self.active_segment.replace(ActiveSegment { handle, header, write_position });
         self.truncation_pending = false;
         self.roll_requested = false;
-        Some(reason)
+        Some((reason, closed))
     }
 
     /// Completes the write task in flight, and marks everything in it as durable.
@@ -156,6 +157,10 @@ impl Log {
             self.counters.synced_block_bytes += padded_bytes;
             self.counters.segment_sync_count += 1;
             self.last_block_needs_sync_marker = !is_sync_marker;
+            if !is_sync_marker {
+                self.durable_end
+                    .advance(DurableEnd { segment_id: location.segment_id, index: last_entry.index });
+            }
             if last_entry.term >= self.highest_term_entry.term {
                 self.highest_term_entry = last_entry;
             }

@@ -1,4 +1,4 @@
-//! The implementation for macOS. It gives the page cache no hints, and allocates space by writing zeros.
+//! The implementation for macOS. It gives the page cache no hints, allocates space by writing zeros, and releases none.
 
 use std::{
     fs::{self, File},
@@ -11,6 +11,7 @@ use std::{
 use rustix::{io::Errno, mm};
 
 pub(crate) const UNMAP_PAGES: mm::Advice = mm::Advice::DontNeed;
+pub(crate) const POPULATE_PAGES: Option<mm::Advice> = None;
 
 /// Returns the block size of APFS. If the sectors are smaller, that only costs padding.
 pub(crate) fn physical_sector_bytes(_directory: &Path) -> u32 {
@@ -21,11 +22,19 @@ pub(crate) fn is_on_tmpfs(_file: &File) -> bool {
     false
 }
 
+pub(crate) fn may_copy_on_write(_file: &File) -> bool {
+    false
+}
+
+pub(crate) fn punch_hole(_file: &File, _position: u64, _bytes: u64) -> Result<(), Errno> {
+    Err(Errno::OPNOTSUPP)
+}
+
 pub(crate) fn preallocate(_file: &File, _position: u64, _bytes: u64) -> Result<(), Errno> {
     Err(Errno::OPNOTSUPP)
 }
 
-pub(crate) fn open_for_direct_writes(_path: &Path) -> io::Result<File> {
+pub(crate) fn open_for_direct_io(_path: &Path) -> io::Result<File> {
     Err(io::ErrorKind::Unsupported.into())
 }
 

@@ -30,8 +30,11 @@ pub fn mark_log_end_lost(disk: &dyn Disk) -> Result<(), SyncError> {
 /// # Errors
 /// Returns an I/O error if the directory cannot be listed.
 pub fn has_log(disk: &dyn Disk) -> io::Result<bool> {
-    let names = disk.list()?;
-    Ok(segment_names_and_ids(&names).next().is_some() || names.iter().any(|name| name == vote_file::NAME))
+    Ok(has_log_files(&disk.list()?))
+}
+
+pub(super) fn has_log_files(names: &[String]) -> bool {
+    segment_names_and_ids(names).next().is_some() || names.iter().any(|name| name == vote_file::NAME)
 }
 
 /// Checks that the newest segment that this broker wrote to still exists. Returns its id, or 0 if the id is unknown.
@@ -49,7 +52,7 @@ pub(crate) fn check_newest_segment_exists(
     };
 
     let newest =
-        match disk.read(vote_file::NAME).map_err(|source| io_error("read", vote_file::NAME, source))? {
+        match vote_file::read_content(disk).map_err(|source| io_error("read", vote_file::NAME, source))? {
             Some(content) if content == END_LOST_MARKER => {
                 return lost(last_existing + 1, "the rest of the log", "a marker that it is lost");
             }

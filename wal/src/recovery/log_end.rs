@@ -3,17 +3,21 @@
 use sequor_injected_bugs::inject_bug;
 
 use crate::{
-    Disk, EntryId, Index, OpenError, RepairError, Term,
+    Disk, DurableEnd, EntryId, Index, OpenError, RepairError, Term,
     error::io_error,
     format::{
         checkpoint,
+        durable_end::DurableEndFile,
         segment::{self, ScanItem, SegmentHeader},
     },
     integrity::{
-        repair::{infer_header, read_file_best_effort},
+        repair::{DamagedSegment, infer_header},
         segment_ranges::SegmentRanges,
     },
-    recovery::{detect_lost_segments::check_newest_segment_exists, segment_scan::segment_names_and_ids},
+    recovery::{
+        detect_lost_segments::{check_newest_segment_exists, has_log_files},
+        segment_scan::segment_names_and_ids,
+    },
 };
 
 /// The last entry of a log. The broker has acknowledged no later one.
@@ -29,7 +33,7 @@ pub struct LogEnd {
 
 impl LogEnd {
     /// Reads the end of the log from its last valid block, as recovery does. Earlier blocks may be corrupt. Returns
-    /// `None` if the newest segment is lost, truncated or partly unreadable.
+    /// `None` if the newest segment is lost or truncated, or if its end is missing or unreadable.
     ///
     /// # Errors
     /// Returns [`OpenError::Io`] if the directory or the vote file cannot be read, or a segment cannot be opened.
@@ -41,6 +45,12 @@ impl LogEnd {
             in_use => in_use?,
         };
 
+        let recorded = match DurableEndFile::load(disk, incarnation)? {
+            Ok(file) => file.loaded_end,
+            Err(_) if has_log_files(&names) => return Ok(None),
+            Err(_) => DurableEnd::default(),
+        };
+        let mut found = DurableEnd::default();
         let mut end = Self::default();
         for start in SegmentRanges::read(disk).map_err(failed)?.used_segments.iter().rev() {
             let header = match infer_header(disk, &names, start.id) {
@@ -57,21 +67,19 @@ impl LogEnd {
                 Err(_) => return Ok(None),
             };
 
-            let (bytes, is_whole) =
-                read_file_best_effort(disk, &segment::file_name(start.id), header.file_bytes)?;
+            let DamagedSegment { bytes, items, is_end_readable } = DamagedSegment::read(disk, &header)?;
             let is_zeroed = segment::is_zero(&bytes);
             if is_zeroed && start.id > in_use {
                 continue;
             }
-            if is_zeroed || !is_whole {
+            if is_zeroed || !is_end_readable {
                 return Ok(None);
             }
 
-            let last =
-                segment::scan_blocks(&header, &bytes).items.into_iter().rev().find_map(|item| match item {
-                    ScanItem::Block(_, block) => Some(block),
-                    ScanItem::Fault(_) => None,
-                });
+            let last = items.into_iter().rev().find_map(|item| match item {
+                ScanItem::Block(_, block) => Some(block),
+                ScanItem::Fault(_) => None,
+            });
             match last {
                 Some(block) => {
                     end = Self {
@@ -79,12 +87,17 @@ impl LogEnd {
                         term: block.last_entry.term,
                         commit_index: block.header.commit_index,
                     };
+                    found = DurableEnd { segment_id: start.id, index: end.index };
                     break;
                 }
                 // Only the newest segment can be without a block after a crash, and its header is then intact.
                 None if start.id < in_use || !bytes.starts_with(&header.encode()) => return Ok(None),
                 None => {}
             }
+        }
+
+        if found < recorded {
+            return Ok(None);
         }
 
         // A log that starts directly after its checkpoint has no block.

@@ -6,7 +6,8 @@
 //!    (`format/segment_table.rs`), recovery only opens the segments in the table and reads the later ones.
 //! 2. Replay has one of three results: the log is intact, its tail is torn and will be truncated, or durable bytes are
 //!    corrupt. On corruption, recovery fails without changing anything. It also fails if the vote file records a newer
-//!    segment than any that exists (`detect_lost_segments.rs`).
+//!    segment than any that exists (`detect_lost_segments.rs`), or if the log ends before its recorded durable end
+//!    (`format/durable_end.rs`).
 //! 3. Recovery deletes leftovers: spare segments that a crash left unfinished, and segments that hold only a torn first
 //!    block. Segment ids are contiguous from 1, so that a lost file is detected. Recovery therefore also deletes all
 //!    segments above a leftover, highest id first. These can only be spare segments.
@@ -24,9 +25,9 @@ pub(crate) mod restore_lost_segments;
 pub(crate) mod segment_scan;
 pub mod snapshot_install;
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, io, sync::Arc};
 
-use detect_lost_segments::check_newest_segment_exists;
+use detect_lost_segments::{check_newest_segment_exists, has_log_files};
 use replay::RecoveryPlan;
 use segment_scan::{SegmentOwner, SegmentScanner, segment_names_and_ids};
 use sequor_injected_bugs::inject_bug;
@@ -37,6 +38,7 @@ use crate::{
     disk::SECTOR_BYTES_MAX,
     error::{OpenError, io_error},
     format::{
+        durable_end::{DurableEndFile, DurableEndTracker},
         segment,
         vote_file::{self, VoteFile, VoteRecord, VoteTracker},
     },
@@ -55,6 +57,8 @@ pub struct RecoveredLog {
     pub vote: RecoveredVote,
     /// Highest commit index found. Never above the last index.
     pub commit_index: Index,
+    /// The invalid bytes after the last block, which recovery has taken for a torn write. The caller should log them.
+    pub torn_write: Option<CorruptionDetails>,
 }
 
 /// Recovers and opens the log of a data directory. Reads every segment once, and returns when all visible entries are
@@ -153,15 +157,23 @@ pub(crate) fn recover(
         Some(Err(_)) | None => read(SegmentScanner::new(owner, trimmed_to))?,
     };
     scanner.check_no_segment_zeroed(in_use)?;
-    let vote = load_or_create_vote(&*disk, &names, incarnation, scanner.replay.highest_term_entry)?;
+    let mut end_file = DurableEndFile::load(&*disk, incarnation)?;
+    if let (LogEndCheck::Required, Ok(file)) = (end_check, &end_file) {
+        file.loaded_end.check_reached_by(scanner.replay.end())?;
+    }
+    if !has_log_files(&names) {
+        Vote::default().create_vote_file(&*disk, incarnation)?;
+        end_file = DurableEndFile::load(&*disk, incarnation)?;
+    }
+    let vote = load_vote(&*disk, incarnation, scanner.replay.highest_term_entry)?
+        .and_then(|vote| end_file.as_ref().map(|_| vote).map_err(Clone::clone));
 
     // From here on, recovery modifies the disk. It first rewrites the vote file, which must not record a segment as the
     // newest if recovery is about to delete that segment.
-    let newest_segment_id =
-        scanner.replay.active_segment.as_ref().map_or(0, |active| active.header.segment_id);
+    let end = scanner.replay.end();
     let (vote, state) = match vote {
         Ok((mut file, vote)) => {
-            let record = VoteRecord { vote, newest_segment_id };
+            let record = VoteRecord { vote, newest_segment_id: end.segment_id };
             rewrite_vote_file(&mut file, record)?;
             (Some((file, record)), RecoveredVote::Known(vote))
         }
@@ -180,6 +192,12 @@ pub(crate) fn recover(
         handle.sync().map_err(|source| SyncError::new("sync", handle.name(), source))?;
     }
 
+    // A crash may have interrupted the release. A broker that has lost its vote leaves its segments as they are.
+    for closed in scanner.replay.closed_segments.iter().filter(|_| vote.is_some()) {
+        closed.release_unused_rest();
+    }
+
+    let torn_write = scanner.replay.torn_write().cloned();
     let commit_index = scanner.replay.commit_index.max(trimmed_to.index);
     scanner.replay.commit_index = commit_index;
     let spares = SpareSegmentPool::new(disk, (identity.cluster_id, incarnation), spares, next_segment);
@@ -190,8 +208,9 @@ pub(crate) fn recover(
         plan.truncation_pending,
         spares,
         VoteTracker::new(vote),
+        DurableEndTracker::new(end_file.ok(), end),
     );
-    Ok(RecoveredLog { log, vote: state, commit_index })
+    Ok(RecoveredLog { log, vote: state, commit_index, torn_write })
 }
 
 /// Deletes unfinished and torn segments and all segments above them (step 3 of recovery). Returns the next segment id.
@@ -244,24 +263,18 @@ fn scan_remaining_segments(
     Ok((scanner, plan))
 }
 
-/// Loads the vote, or creates the vote file if the directory is new. `latest` is the last entry of the highest term;
-/// the vote's term must not be lower.
-fn load_or_create_vote(
+/// Loads the vote. `latest` is the last entry of the highest term; the vote's term must not be lower.
+fn load_vote(
     disk: &dyn Disk,
-    names: &[String],
     incarnation: [u8; 16],
     latest: EntryId,
 ) -> Result<Result<(VoteFile, Vote), CorruptionDetails>, OpenError> {
-    if !names.iter().any(|name| name == vote_file::NAME) {
-        // The vote file is created before the first segment, so if segments exist, the vote file was lost.
-        if segment_names_and_ids(names).next().is_some() {
+    let handle = match disk.open(vote_file::NAME) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Ok(Err(vote_file::missing_file_corruption()));
         }
-        let created = VoteFile::create(disk, incarnation, VoteRecord::default());
-        created.map_err(|source| SyncError::new("create", vote_file::NAME, source))?;
-    }
-
-    let handle = disk.open(vote_file::NAME).map_err(|source| io_error("open", vote_file::NAME, source))?;
+        opened => opened.map_err(|source| io_error("open", vote_file::NAME, source))?,
+    };
     let found =
         VoteFile::load(handle, incarnation).map_err(|source| io_error("read", vote_file::NAME, source))?;
     Ok(found.and_then(|(file, VoteRecord { vote, .. })| {

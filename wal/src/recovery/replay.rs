@@ -7,12 +7,14 @@
 //! | zeros | a segment that rolls from that block | continue in it |
 //! | anything | a segment that truncates at or below the expected index | hidden |
 //! | other bytes | no valid block, here or in later segments | torn write: truncate |
+//! | unreadable bytes | anything else | **corrupt** |
 //! | other bytes or zeros | a valid block, here or in a later segment | **corrupt** |
 //!
 //! Classifying invalid bytes before a valid block as corruption is not a heuristic. The log writes a block only after
 //! the sync of the previous block has returned, so a later valid block (in the same segment, or in one with a higher
 //! id) proves that the invalid bytes were once durable. The one exception is a tail that an earlier recovery found
-//! torn: the next block is then marked as a truncation.
+//! torn: the next block is then marked as a truncation. The caller compares the result with the recorded durable end
+//! (`format/durable_end.rs`), which reveals synced blocks that look torn or unwritten.
 //!
 //! The log may have been trimmed: the oldest segments may be missing, up to a given entry. The log then starts at the
 //! first remaining segment. If the predecessor of a truncation is before that point, the truncation hides all entries
@@ -32,7 +34,7 @@ use std::sync::Arc;
 use sequor_injected_bugs::inject_bug;
 
 use crate::{
-    CorruptionDetails, EntryId, FixedSizeFile, Index, OpenError, ReadError,
+    CorruptionDetails, DurableEnd, EntryId, FixedSizeFile, Index, OpenError, ReadError,
     format::{
         block::{self, Block, BlockKind},
         segment::{ActiveSegment, InvalidBlock, ScanItem, SegmentHeader, SegmentScan, file_name},
@@ -65,6 +67,8 @@ pub(crate) struct LogReplay {
     pub(crate) commit_index: Index,
     /// The segment that holds the last block.
     pub(crate) active_segment: Option<ActiveSegment>,
+    /// The earlier segments that were replayed.
+    pub(crate) closed_segments: Vec<ActiveSegment>,
     /// Whether the last block has entries and no later block proves that it was durable.
     pub(crate) last_block_needs_sync_marker: bool,
     /// The last entry of the highest term in any valid block, visible or not.
@@ -126,6 +130,7 @@ impl LogReplay {
             extents: SegmentExtents::new(entry_before_first.index),
             commit_index: 0,
             active_segment: None,
+            closed_segments: Vec::new(),
             last_block_needs_sync_marker: false,
             highest_term_entry: entry_before_first,
             truncations: Vec::new(),
@@ -252,6 +257,14 @@ impl LogReplay {
     pub(crate) fn torn_write(&self) -> Option<&CorruptionDetails> {
         let unproven = self.faults.pending.iter().find(|pending| !pending.fault.is_proven_corrupt);
         unproven.map(|pending| &pending.fault.corruption)
+    }
+
+    /// Returns the end of the last visible block.
+    pub(crate) fn end(&self) -> DurableEnd {
+        self.active_segment.as_ref().map_or_else(DurableEnd::default, |active| DurableEnd {
+            segment_id: active.header.segment_id,
+            index: self.last_entry.index,
+        })
     }
 
     /// Returns the id of the entry at `index`, if it is visible.
@@ -399,6 +412,8 @@ impl LogReplay {
         self.commit_index = self.commit_index.max(block.header.commit_index);
         self.last_block_needs_sync_marker = block.header.entry_count > 0;
         let end = block::align_up(position + block.header.unpadded_bytes(), header.alignment);
+        self.closed_segments
+            .extend(self.active_segment.take_if(|active| active.header.segment_id != header.segment_id));
         self.active_segment =
             Some(ActiveSegment { handle: Arc::clone(handle), header: *header, write_position: end });
     }

@@ -118,7 +118,7 @@ impl SegmentScanner {
         id: u64,
     ) -> Result<Option<UsedSegment>, OpenError> {
         let name = handle.name();
-        segment::read_whole_file(&*handle, &mut self.segment_buffer)
+        let unreadable = segment::read_whole_file(&*handle, &mut self.segment_buffer)
             .map_err(|source| io_error("read", name, source))?;
 
         let header = match SegmentHeader::decode(&self.segment_buffer, id, handle.bytes()) {
@@ -141,6 +141,8 @@ impl SegmentScanner {
                 return Ok(None);
             }
             DecodedHeader::Invalid(FormatMismatch { expected, found }) => {
+                let is_unreadable = unreadable.first().is_some_and(|range| range.start == 0);
+                let found = if is_unreadable { "a read error".into() } else { found };
                 self.replay.record_unreadable_segment(CorruptionDetails {
                     file: name.into(),
                     offset: 0,
@@ -151,7 +153,8 @@ impl SegmentScanner {
             }
         };
 
-        let scan = segment::scan_blocks(&header, &self.segment_buffer);
+        let mut scan = segment::scan_blocks(&header, &self.segment_buffer);
+        scan.attribute_read_errors(&self.segment_buffer, &unreadable);
         if scan.is_blank() {
             self.blank_segments.push(SpareSegment { handle, header });
             return Ok(None);

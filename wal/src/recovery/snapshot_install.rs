@@ -16,6 +16,7 @@
 //!
 //! Each step is idempotent, so it can be repeated after a crash. The initial checkpoint, the identity and the vote are
 //! kept, because they belong to the broker and not to its log. In the vote file, only the newest segment id is cleared.
+//! The record of the durable end is replaced along with the log.
 
 use std::{io, sync::Arc};
 

@@ -74,7 +74,7 @@ impl Harness {
     /// Wraps a recovered log with small segments.
     pub(crate) fn from_recovered(
         disk: MemoryDisk,
-        RecoveredLog { log, vote: _, commit_index }: RecoveredLog,
+        RecoveredLog { log, commit_index, .. }: RecoveredLog,
     ) -> Self {
         Self { disk, settings: small_settings(), log, commit_index }
     }
@@ -140,6 +140,11 @@ impl Harness {
     pub(crate) fn write_sync_marker(&mut self) {
         self.log.request_sync_marker();
         self.flush().unwrap();
+    }
+
+    pub(crate) fn record_durable_end(&mut self) {
+        self.log.poll_durable_end().unwrap().run().unwrap();
+        self.log.handle_durable_end_recorded();
     }
 
     /// Writes the next task without syncing it, and returns the task.

@@ -204,11 +204,9 @@ impl SimWorld {
         core.run_iteration(local, wall_ms);
 
         match core.halt_reason() {
-            Some(
-                HaltReason::LostEntries { .. }
-                | HaltReason::AcknowledgedEntryDiffers { .. }
-                | HaltReason::CommittedEntryDiffers { .. },
-            ) if machine.has_lost_acked_entries => {
+            Some(HaltReason::LostEntries { .. } | HaltReason::AcknowledgedEntryDiffers { .. })
+                if machine.has_lost_acked_entries =>
+            {
                 return self.handle_data_loss_halt(broker);
             }
             Some(&HaltReason::NeedsSnapshot { leader }) => {
@@ -290,6 +288,9 @@ impl SimWorld {
             self.send_datagram(broker, to.0, &message);
         }
 
+        if self.expects_lost_commits {
+            return Ok(());
+        }
         for reply in replies {
             if self.handle_operator_response(&reply) {
                 continue;
@@ -554,6 +555,7 @@ impl SimWorld {
                     .for_each(|machine| machine.disk_blocked_until = machine.disk_blocked_until.max(until));
             }
             Fault::BitRot { broker, down_us } => return self.inject_bit_rot(broker, down_us),
+            Fault::DamageTail { broker } => self.schedule_tail_damage(broker),
             Fault::CopyDisk { broker } => self.copy_disk(broker),
             Fault::LoseFiles { broker, kind: what, crash_kind: crash, down_us } => {
                 return self.crash_and_lose_files(broker, what, crash, down_us);
@@ -605,7 +607,7 @@ impl SimWorld {
             Fault::Zombie { client, .. } => self.clients[client].can_be_taken_over(self.now),
             Fault::PauseClient { client, .. } => !self.clients[client].is_frozen(self.now),
             // Whether these faults affect anything is known only once they are injected.
-            Fault::BitRot { .. } | Fault::LoseFiles { .. } => false,
+            Fault::BitRot { .. } | Fault::LoseFiles { .. } | Fault::DamageTail { .. } => false,
             Fault::Heal
             | Fault::ChangeNetwork(_)
             | Fault::FillDisk { .. }

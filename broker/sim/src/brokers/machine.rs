@@ -11,9 +11,10 @@ use sequor_broker::core::{
 use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
 use sequor_state::cluster::initial_state::InitialClusterConfig;
 use sequor_wal::{
-    BrokerIdentity, Checkpoint, CheckpointError, CorruptionDetails, Disk, EntryId, IdentityFileError, Index,
-    IoPriority, Log, LogRestorer, OpenError, PreallocateTask, RecoveredLog, RecoveredVote, SyncError, Vote,
-    WriteTask, disk::memory::MemoryDisk, open_trimmed, open_with_segment_table, snapshot_install,
+    BrokerIdentity, Checkpoint, CheckpointError, CorruptionDetails, Disk, DurableEndTask, EntryId,
+    IdentityFileError, Index, IoPriority, Log, LogRestorer, OpenError, PreallocateTask, RecoveredLog,
+    RecoveredVote, SyncError, Vote, WriteTask, disk::memory::MemoryDisk, open_trimmed,
+    open_with_segment_table, snapshot_install,
 };
 use thiserror::Error;
 
@@ -116,6 +117,7 @@ pub(crate) struct SimMachine {
     /// When the broker next measures the round-trip times to its peers.
     pub(crate) next_rtt_sample_at: MonotonicTime,
     write_task: Option<WriteTask>,
+    durable_end_task: Option<DurableEndTask>,
     preallocate_tasks: Vec<PreallocateTask>,
     disk_reads: Vec<DiskReadTask>,
     backup_reads: Vec<BackupReadTask>,
@@ -208,6 +210,7 @@ impl SimMachine {
             iteration_scheduled: false,
             next_rtt_sample_at: MonotonicTime(0),
             write_task: None,
+            durable_end_task: None,
             preallocate_tasks: Vec::new(),
             disk_reads: Vec::new(),
             backup_reads: Vec::new(),
@@ -258,7 +261,7 @@ impl SimMachine {
         // A real broker does not read the segments in its segment table at startup, and leaves them to the scrub. In
         // the simulation, startup must detect bit rot in them, so the table is ignored if there is corruption.
         let table = start.segment_table().filter(|_| self.corrupted_files.is_empty());
-        let RecoveredLog { log, commit_index, vote } = open_with_segment_table(
+        let RecoveredLog { log, commit_index, vote, .. } = open_with_segment_table(
             table,
             start.last_entry(),
             disk,
@@ -347,6 +350,7 @@ impl SimMachine {
         self.fallback_synced_index = if confirmed.is_none() { durable } else { 0 };
         self.synced_unapplied_entries = confirmed.unwrap_or_default();
         self.write_task = None;
+        self.durable_end_task = None;
         self.preallocate_tasks.clear();
         self.disk_reads.clear();
         self.backup_reads.clear();
@@ -433,6 +437,9 @@ impl SimMachine {
         let core = self.core.as_mut()?;
         while let Some(task) = core.poll_preallocate_task(local) {
             self.preallocate_tasks.push(task);
+        }
+        if let Some(task) = core.poll_durable_end_task(local) {
+            self.durable_end_task = Some(task);
         }
         self.disk_reads.extend(std::iter::from_fn(|| core.poll_disk_read()));
         self.backup_reads.extend(std::iter::from_fn(|| core.poll_backup_read()));
@@ -549,6 +556,7 @@ impl SimMachine {
     /// Returns whether the broker has tasks for its background threads.
     pub(crate) fn has_background_tasks(&self) -> bool {
         !self.preallocate_tasks.is_empty()
+            || self.durable_end_task.is_some()
             || self.has_pending_disk_reads()
             || !self.backup_reads.is_empty()
             || self.pending_checkpoint.is_some()
@@ -581,6 +589,11 @@ impl SimMachine {
         completions.iter().for_each(|completion| core.handle_disk_read(completion));
         for backup_read in self.backup_reads.drain(..) {
             core.handle_backup_read(local, backup_read.run());
+        }
+
+        if let Some(task) = self.durable_end_task.take() {
+            task.run()?;
+            core.handle_durable_end_recorded();
         }
 
         if let Some(state) = self.pending_checkpoint.take() {

@@ -14,6 +14,7 @@
 //! * *leader stability*: no election succeeds while the leader is alive, connected and has a working disk, even if its
 //!   CPU is slow, unless it is starved and transfers leadership. This is checked only when there are no other broker
 //!   faults (`FaultProfile::Busy`);
+//! * *no false alarm*: no broker is quarantined for lost commits;
 //! * *persistence*: a restarted broker has every synced entry and every synced vote, whatever happened to the broker
 //!   and its disk.
 //!
@@ -125,6 +126,9 @@ impl InvariantChecker {
         machines: &[SimMachine],
         coverage: &mut StateCoverageCounters,
     ) -> Result<(), InvariantViolation> {
+        if let Some(reason) = core.quarantine_reason() {
+            return violation_error(format!("broker {id} is quarantined: {reason}"));
+        }
         if core.is_leader() {
             self.check_leader(id, core, coverage)?;
         }

@@ -4,6 +4,7 @@ pub(super) mod disk_usage;
 pub(super) mod flow_control;
 pub(super) mod invariants;
 pub(super) mod lag_model;
+pub(super) mod lost_commits;
 pub(super) mod membership_history;
 pub(super) mod response_checker;
 pub(super) mod restore;

@@ -1,16 +1,15 @@
 //! Injects bit rot: corruption of data that a disk has already synced. The disk flips a bit, zeroes a sector, or
-//! returns another sector of the same or another file. It may also return an older copy of a vote. (For a sector of the
-//! log, the only older content is zeros.)
+//! returns another sector of the same or another file. It zeroes, garbles or cannot read a range of pages. It may also
+//! return an older copy of a vote. (For a sector of the log, the only older content is zeros.)
 //!
-//! The simulator corrupts only three things: log data that a later block proves to be synced, the vote, and the
-//! identity. It never corrupts the last block, because that cannot be distinguished from a torn write. The replicas on
-//! a quorum of other disks protect against that case.
+//! This module corrupts three things: log data that a later block proves to be synced, the vote, and the identity.
+//! `tail_damage.rs` corrupts the last blocks.
 //!
 //! The simulator tracks every corrupted file in [`CorruptedFiles`]. A broker that fails to start must name one of these
 //! files. A broker that starts must be able to read its whole log. It repairs corrupt segments from its peers
 //! (`brokers/segment_repair.rs`).
 
-use std::fmt;
+use std::{fmt, ops::Range};
 
 use rand_chacha::{ChaCha8Rng, rand_core::Rng};
 use sequor_wal::{
@@ -41,6 +40,40 @@ const ALL_VOTE_COPIES_PER_MILLE: u64 = 300;
 const ALL_VOTE_COPIES_LABEL: &str = "bit rot: all vote copies";
 /// Probability, per mille, that the identity file is corrupted.
 const IDENTITIES_PER_MILLE: u64 = 50;
+
+pub(super) const PAGE_BYTES: u64 = 4096;
+/// Probability, per mille, that the corruption of a segment covers whole pages instead of one sector.
+const RANGES_PER_MILLE: u64 = 400;
+
+/// What a disk returns for a damaged range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RangeDamage {
+    Zeros,
+    Garbage,
+    Unreadable,
+}
+
+impl RangeDamage {
+    pub(super) const ALL: [Self; 3] = [Self::Zeros, Self::Garbage, Self::Unreadable];
+
+    pub(super) fn apply(self, disk: &MemoryDisk, name: &str, range: Range<u64>, random: &mut ChaCha8Rng) {
+        let mut content = vec![0; (range.end - range.start) as usize];
+        match self {
+            Self::Zeros => {}
+            Self::Garbage => random.fill_bytes(&mut content),
+            Self::Unreadable => return disk.make_unreadable(name, range),
+        }
+        disk.overwrite_durably(name, range.start, &content);
+    }
+
+    fn coverage_label(self) -> &'static str {
+        match self {
+            Self::Zeros => "bit rot: zeroed pages",
+            Self::Garbage => "bit rot: garbled pages",
+            Self::Unreadable => "bit rot: unreadable pages",
+        }
+    }
+}
 
 /// The files whose synced data has been corrupted. A file is listed once per corruption, until the broker rewrites it.
 #[derive(Clone, Debug, Default)]
@@ -162,6 +195,14 @@ pub(crate) fn inject_into_log(disk: &MemoryDisk, random: &mut ChaCha8Rng) -> Opt
     if sectors == 0 {
         return None;
     }
+    if chance_per_mille(random, RANGES_PER_MILLE) {
+        let file_bytes = sectors * SECTOR_BYTES as u64;
+        let start = random.next_u64() % file_bytes / PAGE_BYTES * PAGE_BYTES;
+        let end = file_bytes.min(start + pick(random, &[1, 1, 2, 16]) * PAGE_BYTES);
+        let damage = *pick(random, &RangeDamage::ALL);
+        damage.apply(disk, name, start..end, random);
+        return Some(Corruption { file: name.clone(), coverage_label: damage.coverage_label() });
+    }
     corrupt_sector(disk, name, |random| random.next_u64() % sectors * SECTOR_BYTES as u64, random)
 }
 
@@ -174,7 +215,7 @@ fn corrupt_sector(
 ) -> Option<Corruption> {
     let image = disk.file_content(name).filter(|image| !image.is_empty())?;
     let at = pick_offset(random);
-    match random_in_range(random, (0, 3)) {
+    match random_in_range(random, (0, 4)) {
         0 => {
             let byte = at + random.next_u64() % read_sector(&image, at).len() as u64;
             disk.flip_bit(name, byte, u8::try_from(random_in_range(random, (0, 7))).expect("below eight"));
@@ -185,6 +226,10 @@ fn corrupt_sector(
             let others = disk.list().unwrap_or_default();
             let other = disk.file_content(pick::<String>(random, &others)).unwrap_or_default();
             replace_sector(disk, name, at, read_sector(&other, at), "bit rot: sector from any file")
+        }
+        3 => {
+            disk.make_unreadable(name, at..at + 1);
+            Some(Corruption { file: name.to_owned(), coverage_label: "bit rot: unreadable sector" })
         }
         _ => replace_sector(
             disk,

@@ -7,6 +7,7 @@ pub(super) mod bit_rot;
 pub(super) mod data_dir_file_names;
 pub(super) mod file_loss;
 pub(super) mod file_loss_kind;
+mod tail_damage;
 
 use file_loss_kind::FileLossKind;
 use rand_chacha::{ChaCha8Rng, rand_core::Rng};
@@ -64,6 +65,8 @@ pub(super) enum Fault {
     CopyDisk { broker: u64 },
     /// A broker crashes, files on its disk are lost or replaced by older versions, and the broker restarts.
     LoseFiles { broker: u64, kind: FileLossKind, crash_kind: CrashKind, down_us: u64 },
+    /// The power of all brokers fails, and the end of one broker's log is damaged.
+    DamageTail { broker: u64 },
     /// A client's connections break.
     ResetClient { client: usize },
     /// The connections of all clients break `times` times in a row.
@@ -112,6 +115,7 @@ impl Fault {
             Self::BitRot { .. } => "fault: bit rot",
             Self::CopyDisk { .. } => "disk copied",
             Self::LoseFiles { .. } => "fault: files lost",
+            Self::DamageTail { .. } => "fault: tail damaged",
             Self::ResetClient { .. } => "fault: client connections reset",
             Self::RetryStorm { .. } => "fault: retry storm",
             Self::CutClient { .. } => "fault: client partitioned",
@@ -133,7 +137,8 @@ pub enum FaultProfile {
     Quiet,
     /// A random subset of all faults.
     Swarm,
-    /// Files of one broker are lost or replaced by older versions. No other disk faults are injected.
+    /// Files of one broker are lost or replaced by older versions, or the end of its log is damaged. No other disk
+    /// faults are injected.
     Loss,
     /// Brokers join, leave and replace other brokers. A random subset of the other faults is injected too.
     Members,
@@ -297,7 +302,7 @@ fn file_loss_schedule(
 
     let mut now = MonotonicTime::from_ms(random_in_range(random, (1_000, 3_000)));
     while now < until {
-        match random_in_range(random, (0, 9)) {
+        match random_in_range(random, (0, 11)) {
             0 => {
                 schedule.extend(calm(now));
                 now = now + 1000 * random_in_range(random, (100, 1_500));
@@ -316,6 +321,17 @@ fn file_loss_schedule(
                 } else {
                     schedule.push((now, loss));
                 }
+                now = now + 1000 * random_in_range(random, FAULT_FREE_AFTER_LOSS_MS);
+            }
+            7 | 8 if now + LAST_LOSS_BEFORE_END_US < until => {
+                schedule.extend(calm(now));
+                let lagging = (victim..victim + brokers / 2).map(|before| before % brokers + 1);
+                schedule.extend(
+                    lagging.map(|broker| (now, Fault::Isolate { broker, inbound: true, outbound: true })),
+                );
+                now = now + random_in_range(random, (0, 3 * PEER_LAG_US));
+                schedule
+                    .extend([(now, Fault::DamageTail { broker: victim }), (now + PEER_LAG_US, Fault::Heal)]);
                 now = now + 1000 * random_in_range(random, FAULT_FREE_AFTER_LOSS_MS);
             }
             _ if !kinds.is_empty() => {

@@ -160,7 +160,10 @@ impl BrokerCore {
     /// Returns a task that deletes the segments that nothing pins, if there are any. Any thread can run it. Then call
     /// [`BrokerCore::handle_segments_removed`].
     pub fn poll_segment_deletion(&mut self) -> Option<DeleteSegmentsTask> {
-        let first_kept = self.log_pins.deletable_end_index(self.log()).filter(|_| self.halt.is_none())?;
+        let first_kept = self
+            .log_pins
+            .deletable_end_index(self.log())
+            .filter(|_| self.halt.is_none() && !self.replica.is_quarantined())?;
         let checkpoint = self.log_pins.oldest_checkpoint()?.clone();
         let bytes_before = self.log().total_segment_bytes();
         let deletion = self.replica.log_mut().drop_segments_before(first_kept)?;

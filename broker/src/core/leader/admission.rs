@@ -91,6 +91,7 @@ impl Leader {
             }
         }
 
+        self.internal_proposer().propose_pause_after_lost_commits(context);
         context.request_queue.resume_unblocked_producers(has_capacity);
         context.request_queue.release_throttled(self.proposer.free_commit_window_bytes());
         while context.request_queue.has_ready_request()
@@ -103,15 +104,19 @@ impl Leader {
             context.request_queue.release_throttled(self.proposer.free_commit_window_bytes());
         }
 
-        let mut internal = InternalProposer {
-            proposer: &mut self.proposer,
-            panic_backoffs: &mut self.panic_backoffs,
-            must_finish_bulk_deletions: &mut self.must_finish_bulk_deletions,
-        };
+        let mut internal = self.internal_proposer();
         if !context.request_queue.has_ready_request() && context.replica.has_proposal_capacity() {
             internal.propose_due_operations(context);
         }
         internal.propose_trims_and_relocations(context);
+    }
+
+    fn internal_proposer(&mut self) -> InternalProposer<'_> {
+        InternalProposer {
+            proposer: &mut self.proposer,
+            panic_backoffs: &mut self.panic_backoffs,
+            must_finish_bulk_deletions: &mut self.must_finish_bulk_deletions,
+        }
     }
 
     /// Evaluates as many queued requests as the size limit and CPU budget of one entry allow.

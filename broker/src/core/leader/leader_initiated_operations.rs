@@ -14,6 +14,7 @@ use sequor_state::{
 use super::{
     LeaderContext,
     membership::should_finish_membership_change,
+    next_entry_builder::EntryDraft,
     proposer::Proposer,
     retry_after_panic::{InternalOperation, PanicBackoffs},
 };
@@ -67,6 +68,20 @@ impl InternalProposer<'_> {
         self.propose_transaction_expiries(context);
     }
 
+    /// Pauses ids and tasks if a quarantined follower has reported lost commits. It repeats that report, so a failed
+    /// attempt needs no retry.
+    pub(super) fn propose_pause_after_lost_commits(&mut self, context: &mut LeaderContext<'_>) {
+        let Some(holder) = context.replica.take_lost_commits_holder() else { return };
+        if self.proposer.speculative_machine().is_some_and(|machine| !machine.is_paused_after_lost_commits())
+        {
+            self.propose_internal_draft(context, InternalOperation::RecoveryPause, |draft| {
+                for effect in draft.state_machine.build_lost_commits_effects(holder) {
+                    draft.add_effect(effect);
+                }
+            });
+        }
+    }
+
     /// Fails the staged transactions whose timeout has elapsed.
     fn propose_transaction_expiries(&mut self, context: &mut LeaderContext<'_>) {
         let Some(machine) = self.proposer.speculative_machine() else { return };
@@ -102,6 +117,18 @@ impl InternalProposer<'_> {
         what: InternalOperation,
         operations: &[Operation],
     ) -> bool {
+        self.propose_internal_draft(context, what, |draft| {
+            operations.iter().for_each(|operation| draft.add_internal_operation(operation));
+        })
+    }
+
+    /// Like [`Self::propose_internal_entry`], with a function that adds the effects.
+    fn propose_internal_draft(
+        &mut self,
+        context: &mut LeaderContext<'_>,
+        what: InternalOperation,
+        add_effects: impl FnOnce(&mut EntryDraft),
+    ) -> bool {
         let Some(mut draft) =
             self.is_panic_backoff_over(context, what).then(|| self.proposer.new_draft(context)).flatten()
         else {
@@ -109,7 +136,7 @@ impl InternalProposer<'_> {
         };
 
         let written = self.proposer.run_with_rollback_on_panic(context, &mut draft, |context, draft| {
-            operations.iter().for_each(|operation| draft.add_internal_operation(operation));
+            add_effects(draft);
             context.injected_panics.panic_if_scheduled(what.name());
         });
         let is_written = written.is_ok();

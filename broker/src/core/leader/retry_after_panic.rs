@@ -21,6 +21,8 @@ pub(super) enum InternalOperation {
     /// Trims of the log, relocations, and entries that only advance log time.
     Retention,
     TopicTrim,
+    /// The pause of ids and tasks after the cluster has lost commits.
+    RecoveryPause,
     TransactionExpiry,
     SettleMembers,
 }
@@ -32,6 +34,7 @@ impl InternalOperation {
             Self::ExtendSessions => "ExtendSessions",
             Self::Retention => "Retention",
             Self::TopicTrim => "TopicTrim",
+            Self::RecoveryPause => "RecoveryPause",
             Self::TransactionExpiry => "TransactionExpiry",
             Self::SettleMembers => "SettleMembers",
         }

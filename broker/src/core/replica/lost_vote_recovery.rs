@@ -64,8 +64,8 @@
 //! acknowledged a peer that it has never been connected to, and it records the peers that it has been connected to
 //! (`peer_incarnations.rs`). Each of them must respond, unless it has left the cluster.
 //!
-//! The loss of a log's end can be detected only with the vote file. A broker that has lost that file therefore assumes
-//! this loss too, and adopts the most up-to-date log.
+//! The loss of a log's end can be detected only with the vote file and the file `durable-end`. A broker that has lost
+//! either therefore assumes this loss too, and adopts the most up-to-date log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -203,12 +203,13 @@ impl VoteRecovery {
 }
 
 impl BrokerCore {
-    /// Returns this broker's report for a broker that has lost its vote. Returns `None` if the core has halted, or has
-    /// not yet applied the entries that were known to be committed at startup.
+    /// Returns this broker's report for a broker that has lost its vote. Returns `None` if the core has halted, is
+    /// quarantined, or has not yet applied the entries that were known to be committed at startup.
     #[must_use]
     pub fn raft_state_report(&self) -> Option<RaftStateReport> {
-        let is_up_to_date =
-            self.halt.is_none() && self.state.applied_index() >= self.replica.commit_at_startup();
+        let is_up_to_date = self.halt.is_none()
+            && !self.replica.is_quarantined()
+            && self.state.applied_index() >= self.replica.commit_at_startup();
         is_up_to_date.then(|| {
             self.build_raft_state_report(self.replica.term().max(self.log().highest_durable_term()), true)
         })

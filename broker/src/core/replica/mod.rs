@@ -10,6 +10,7 @@
 //! | `follower_subscriptions.rs` | when a follower may serve subscriptions, and how it learns of commits |
 //! | `snapshot_catch_up.rs` | snapshot catch-up |
 //! | `lost_vote_recovery.rs`, `data_loss_estimate.rs` | recovery of a lost vote; an estimate of lost data |
+//! | `election_guard.rs`, `lost_commits.rs` | prevents, and detects, the loss of commits after a disk has lost data |
 //! | `election_timeout.rs`, `round_trips.rs` | the adaptive election timeout; the round-trip times to the peers |
 //! | `disk_stall.rs`, `pending_fsync.rs`, `disk_full.rs` | handling a stalled or full disk |
 //! | `cpu_starvation.rs` | handling a leader that is starved of CPU |
@@ -19,8 +20,10 @@ mod cpu_starvation;
 pub(super) mod data_loss_estimate;
 mod disk_full;
 mod disk_stall;
+pub(super) mod election_guard;
 mod election_timeout;
 mod follower_subscriptions;
+mod lost_commits;
 pub(super) mod lost_vote_recovery;
 mod peer_disks;
 mod peer_messaging;
@@ -41,8 +44,10 @@ use std::{
 use bytes::Bytes;
 use cpu_starvation::CpuStarvation;
 pub use disk_full::to_protocol_resource;
+use election_guard::ElectionGuard;
 use election_timeout::ElectionTimeout;
 use follower_subscriptions::FollowerSubscriptions;
+use lost_commits::LostCommits;
 use pending_fsync::PendingSync;
 use raft_configuration::{conf_change, conf_state, is_same_conf};
 use raft_node::RaftNode;
@@ -53,7 +58,9 @@ use round_trips::PeerRoundTrips;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BrokerId, BrokerReadiness, ClockStatus, LeaderChanged, RaftRole};
 use sequor_state::{cluster::members::ClusterMembership, state_machine::StateMachine};
-use sequor_wal::{Index, Log, PrefetchTask, ReadBlockingPolicy, ReadError, Term, WriteCompletion, WriteTask};
+use sequor_wal::{
+    DurableEndTask, Index, Log, PrefetchTask, ReadBlockingPolicy, ReadError, Term, WriteCompletion, WriteTask,
+};
 use wall_clock::ClusterClock;
 
 use super::{
@@ -63,6 +70,9 @@ use super::{
 
 /// Idle time in microseconds after which the last block of the log gets a sync marker.
 const SYNC_MARKER_DELAY_US: u64 = 50_000;
+/// Minimum time between the starts of two updates of the recorded durable end, in microseconds. With a tick of 10 ms
+/// and fsyncs of up to 40 ms, the record lags by at most 100 ms.
+const DURABLE_END_INTERVAL_US: u64 = 50_000;
 /// Number of committed but unapplied entries above which a broker counts as replaying its log. Such a broker votes and
 /// replicates, but does not start an election: as the leader it could evaluate nothing until the replay ends, and Raft
 /// scans all these entries before it campaigns.
@@ -88,9 +98,14 @@ pub(super) struct Replica {
     /// Number of ticks that the driver was late for, which are applied together with the next tick.
     deferred_ticks: u64,
     election_timeout: ElectionTimeout,
+    /// `None` once this broker may vote freely.
+    election_guard: Option<ElectionGuard>,
+    lost_commits: LostCommits,
     starvation: CpuStarvation,
     round_trips: PeerRoundTrips,
     last_write_at: Option<MonotonicTime>,
+    /// The durable end is not recorded again before this time.
+    next_durable_end_at: MonotonicTime,
     pending_sync: Option<PendingSync>,
     /// The peers whose last heartbeat response reported a stalled disk, and when it arrived.
     peer_disk_stall_times: BTreeMap<BrokerId, MonotonicTime>,
@@ -147,6 +162,9 @@ impl Replica {
             timing: settings.timing,
             feature_level: settings.feature_level,
             commit_at_startup: node.commit_index(),
+            // A broker that has never seen a term has acknowledged nothing.
+            election_guard: (node.term() > 0).then(|| ElectionGuard::new(now)),
+            lost_commits: LostCommits::default(),
             node,
             clock: LogClock::new(state.log_time_ms(), now),
             cluster_clock: ClusterClock::default(),
@@ -160,6 +178,7 @@ impl Replica {
             starvation: CpuStarvation::default(),
             round_trips: PeerRoundTrips::default(),
             last_write_at: None,
+            next_durable_end_at: now,
             pending_sync: None,
             peer_disk_stall_times: BTreeMap::new(),
             peer_disks: peer_disks::PeerDisks::default(),
@@ -188,7 +207,7 @@ impl Replica {
             self.starvation.record_tick_delay(now, late_us);
         }
 
-        if !self.is_replaying() && !self.node.is_write_backlog_full() {
+        if !self.is_replaying() && !self.node.is_write_backlog_full() && !self.is_quarantined() {
             if due > 0 && self.is_leader() {
                 self.mark_recent_peers_alive(now);
             }
@@ -231,6 +250,17 @@ impl Replica {
             self.pending_sync = Some(PendingSync::new(now));
         }
         task
+    }
+
+    /// Returns the next task that records the durable end of the log, if one is due.
+    pub(super) fn poll_durable_end_task(&mut self, now: MonotonicTime) -> Option<DurableEndTask> {
+        if now < self.next_durable_end_at {
+            return None;
+        }
+        let task = self.log_mut().poll_durable_end()?;
+        self.next_durable_end_at = now + DURABLE_END_INTERVAL_US;
+        inject_bug!(LossDurableEndLate, self.next_durable_end_at = now + 1_000_000);
+        Some(task)
     }
 
     /// Handles the completion of a write task.
@@ -284,12 +314,12 @@ impl Replica {
         !self.is_leader() && self.node.commit_index() - self.node.applied_index() > REPLAY_ENTRIES_MIN
     }
 
-    /// Returns whether `applied` is the last entry of the log, is durable and has its sync marker, and no message waits
-    /// to be sent.
+    /// Returns whether `applied` is the last entry of the log, is recorded as durable and has its sync marker, and no
+    /// message waits to be sent.
     pub(super) fn is_idle(&self, applied: Index) -> bool {
         let is_written = self.pending_sync.is_none() && self.last_write_at.is_none();
         let is_applied = applied == self.node.last_index() && self.log().durable_index() == applied;
-        is_written && is_applied && self.outbox.is_empty()
+        is_written && is_applied && self.log().is_durable_end_recorded() && self.outbox.is_empty()
     }
 
     /// Returns whether this broker is the leader.
@@ -335,6 +365,7 @@ impl Replica {
         let has_caught_up = self.is_leader()
             || self.catch_up_commit_index.is_some_and(|goal| self.node.applied_index() >= goal);
         match (self.exhausted_resource(), self.leader()) {
+            _ if self.is_quarantined() => BrokerReadiness::Quarantined,
             (Some(lacking), _) => BrokerReadiness::Full(lacking),
             (None, _) if !self.has_had_segment_reserve => BrokerReadiness::Preparing,
             (None, _) if self.is_disk_stalled() => BrokerReadiness::DiskStalled,

@@ -7,14 +7,14 @@
 //! - A heartbeat response reports whether the sender's disk is stalled.
 //! - A heartbeat response and an acknowledgement report whether the sender's log can grow.
 //! - A heartbeat carries the size of the leader's log.
-//! - A response to a vote request carries the term of the sender's last entry, as the request does.
+//! - A response to a vote request carries the index and term of the sender's last entry, as the request does.
 //! - An append carries the chained checksum of the log before its entries, so a follower detects diverged logs before
 //!   it appends.
 
 use raft::eraftpb::{Message, MessageType};
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::BrokerId;
-use sequor_wal::ReadError;
+use sequor_wal::{Index, ReadError};
 
 use super::{Replica, disk_stall};
 use crate::core::{HaltReason, PeerMessage, time::MonotonicTime};
@@ -27,6 +27,15 @@ const MESSAGE_DELAY_US_MAX: u64 = 5_000_000;
 /// message, up to [`QUORUM_GRACE_US_MAX`].
 const QUORUM_GRACE_ELECTION_TIMEOUTS: u64 = 5;
 const QUORUM_GRACE_US_MAX: u64 = 750_000;
+
+/// Returns the sender's own commit index, if the message is a leader's heartbeat or append.
+pub(super) fn leader_commit_index(message: &Message) -> Option<Index> {
+    match message.get_msg_type() {
+        MessageType::MsgHeartbeat => Some(message.index),
+        MessageType::MsgAppend => Some(message.commit),
+        _ => None,
+    }
+}
 
 impl Replica {
     /// Handles a message from the authenticated member `from`.
@@ -41,6 +50,9 @@ impl Replica {
         from: BrokerId,
         mut message: PeerMessage,
     ) -> Result<(), HaltReason> {
+        if !self.check_commits_agree(now, from, &message) {
+            return Ok(());
+        }
         self.halt_if_snapshot_frees_space(from, &message.raft)?;
         // Too much unsynced data is in memory. Drop the message; the peer will resend it.
         if self.node.is_write_backlog_full() {
@@ -51,8 +63,16 @@ impl Replica {
             return self.handle_snapshot_notice(now, from, &message.raft);
         }
 
-        self.check_log_matching(&message)?;
-        if kind == MessageType::MsgTimeoutNow && self.is_replaying() {
+        match self.check_log_matching(&message) {
+            Err(HaltReason::LogDiverged { index, .. }) if index <= self.commit_index() => {
+                self.quarantine_because_of(&message.raft);
+                return Ok(());
+            }
+            result => result?,
+        }
+        if kind == MessageType::MsgTimeoutNow && self.is_replaying()
+            || !self.pass_election_guard(now, from, &message.raft)?
+        {
             return Ok(());
         }
 
@@ -67,7 +87,7 @@ impl Replica {
 
         let is_stalled = disk_stall::is_heartbeat_response(&message.raft).then_some(message.raft.reject);
         let committed = (kind == MessageType::MsgHeartbeat).then_some(message.raft.index);
-        let leader_commit = committed.or((kind == MessageType::MsgAppend).then_some(message.raft.commit));
+        let leader_commit = leader_commit_index(&message.raft);
         self.record_follower_message(from, message.has_subscribers);
         if self.node.is_late_vote(&message.raft) {
             self.election_timeout.record_late_vote(self.node.term());
@@ -182,7 +202,8 @@ impl Replica {
         let log_time_ms = self.clock.now_ms(now);
         for mut raft in messages {
             self.node.annotate_heartbeat(&mut raft);
-            self.node.add_last_term_to_vote_response(&mut raft);
+            self.node.add_commit_term(&mut raft);
+            self.node.add_last_entry_to_vote_response(&mut raft);
             self.attach_disk_stall_flag(now, &mut raft);
             self.attach_log_shortage(&mut raft);
             self.add_log_size_to_heartbeat(&mut raft);
@@ -194,6 +215,13 @@ impl Replica {
         Ok(())
     }
 
+    /// Returns a message of this broker's term that does not come from Raft.
+    pub(super) fn new_message(&self, kind: MessageType, to: BrokerId) -> Message {
+        let mut message = Message { to: to.0, from: self.id.0, term: self.term(), ..Message::default() };
+        message.set_msg_type(kind);
+        message
+    }
+
     /// Puts a message into the outbox, with the sender fields that every message carries.
     pub(super) fn enqueue_message(&mut self, raft: Message, prev_log_checksum: u32, log_time_ms: u64) {
         let held_up_ms =
@@ -201,6 +229,7 @@ impl Replica {
         let feature_level = self.feature_level;
         let wall_ms = self.cluster_clock.wall_ms_for_peers(self.is_leader());
         let message = PeerMessage {
+            reports_lost_commits: self.reports_lost_commits(&raft),
             raft,
             prev_log_checksum,
             log_time_ms,

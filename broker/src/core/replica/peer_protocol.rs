@@ -15,9 +15,9 @@
 //! ```
 //!
 //! `lag` is the sender's scheduling delay. Bit 0 of `flags` means "rejected", bit 1 that the sender serves
-//! subscriptions, and bit 2 that it is the leader and has a checkpoint. `crc` covers everything except the entry data.
-//! `chain` protects that data: it is the running checksum of the sender's whole log before the first entry of the
-//! message. The receiver extends it over the entries.
+//! subscriptions, bit 2 that it is the leader and has a checkpoint, and bit 3 that the cluster has lost commits. `crc`
+//! covers everything except the entry data. `chain` protects that data: it is the running checksum of the sender's
+//! whole log before the first entry of the message. The receiver extends it over the entries.
 //!
 //! Some fields depend on the kind of message:
 //!
@@ -27,6 +27,8 @@
 //! | heartbeat | `log term` | term of the entry at `commit`; 0 if unknown |
 //! | heartbeat | `commit` | the leader's commit index, capped at the receiver's match index |
 //! | heartbeat | `index` | the leader's own commit index |
+//! | heartbeat, ReadIndex response | `commit term` | term of the entry at `index` |
+//! | vote response | `index`, `log term` | the sender's last entry |
 //! | heartbeat | `reject hint` | size of the leader's segments in bytes; 0 if it has deleted none |
 //! | heartbeat response | "rejected" | the sender's disk is stalled |
 //! | heartbeat response | `index`, `log term` | the sender's applied index, and its state hash there |
@@ -58,6 +60,7 @@ const ENTRY_HEADER_BYTES: usize = 24;
 const FLAG_REJECT: u16 = 1;
 const FLAG_HAS_READERS: u16 = 2;
 const FLAG_HAS_CHECKPOINT: u16 = 4;
+const FLAG_LOST_COMMITS: u16 = 8;
 const ENTRY_NORMAL: u8 = 1;
 const ENTRY_CONF_CHANGE: u8 = 2;
 
@@ -133,6 +136,8 @@ pub struct PeerMessage {
     pub has_subscribers: bool,
     /// Whether the sender is the leader, and has a checkpoint from which a new member can start.
     pub is_from_leader_with_checkpoint: bool,
+    /// Whether the follower has committed entries that the leader lacks. Only heartbeats and their responses set it.
+    pub reports_lost_commits: bool,
 }
 
 /// An error from decoding a peer's message.
@@ -182,7 +187,8 @@ impl PeerMessage {
         out.put_u16_le(
             flag(raft.reject, FLAG_REJECT)
                 | flag(self.has_subscribers, FLAG_HAS_READERS)
-                | flag(self.is_from_leader_with_checkpoint, FLAG_HAS_CHECKPOINT),
+                | flag(self.is_from_leader_with_checkpoint, FLAG_HAS_CHECKPOINT)
+                | flag(self.reports_lost_commits, FLAG_LOST_COMMITS),
         );
         out.put_u16_le(self.feature_level);
         out.put_u16_le(self.scheduling_delay_ms);
@@ -269,7 +275,9 @@ impl PeerMessage {
         if found != expected {
             return Err(PeerDecodeError::BadChecksum { expected, found });
         }
-        if !bytes.is_empty() || flags & !(FLAG_REJECT | FLAG_HAS_READERS | FLAG_HAS_CHECKPOINT) != 0 {
+        if !bytes.is_empty()
+            || flags & !(FLAG_REJECT | FLAG_HAS_READERS | FLAG_HAS_CHECKPOINT | FLAG_LOST_COMMITS) != 0
+        {
             return Err(PeerDecodeError::Malformed);
         }
 
@@ -285,6 +293,7 @@ impl PeerMessage {
             scheduling_delay_ms,
             has_subscribers,
             is_from_leader_with_checkpoint: flags & FLAG_HAS_CHECKPOINT != 0,
+            reports_lost_commits: flags & FLAG_LOST_COMMITS != 0,
         })
     }
 }

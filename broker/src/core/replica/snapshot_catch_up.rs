@@ -39,14 +39,11 @@ impl Replica {
         }
 
         self.next_snapshot_notice_at = now + SNAPSHOT_NOTICE_INTERVAL_US;
-        let from = self.id.0;
-        let term = self.node.term();
         let index = self.log().first_index();
         self.log_bytes_if_trimmed = if index > 1 { self.log().total_segment_bytes() } else { 0 };
 
         for to in self.node.followers_needing_snapshot() {
-            let mut message = Message { to, from, term, index, ..Message::default() };
-            message.set_msg_type(MessageType::MsgSnapshot);
+            let message = Message { index, ..self.new_message(MessageType::MsgSnapshot, BrokerId(to)) };
             self.enqueue_message(message, 0, self.clock.now_ms(now));
         }
     }
@@ -98,11 +95,9 @@ impl Replica {
             return Err(HaltReason::NeedsSnapshot { leader });
         }
 
-        let from = self.id.0;
-        let term = message.term;
         let index = committed.min(self.log().durable_index());
-        let mut ack = Message { to: leader.0, from, term, index, commit: index, ..Message::default() };
-        ack.set_msg_type(MessageType::MsgAppendResponse);
+        let ack =
+            Message { index, commit: index, ..self.new_message(MessageType::MsgAppendResponse, leader) };
         self.send(now, vec![ack])
     }
 }

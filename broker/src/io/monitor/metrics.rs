@@ -24,7 +24,7 @@ use rustix::{
 use sequor_protocol::{
     CertificateKind, ConnectionRejectReason, GroupLag, LimitedResourceKind, LogPinHolder, RaftRole,
     ResourceUsage,
-    stored::{Counter, IdSequenceDefinition, LastBackup, RecoveryState, kinds},
+    stored::{Counter, IdSequenceDefinition, LastBackup, kinds},
 };
 use sequor_state::{state_machine::StateMachine, topics::topic::Topic};
 
@@ -408,6 +408,11 @@ impl MetricsBuilder {
             levels.supported.into(),
         );
         self.add_unlabeled_gauge(
+            "sequor_quarantined",
+            "Whether this broker has committed entries that the cluster has lost.",
+            (snapshot.readiness == BrokerReadiness::Quarantined).into(),
+        );
+        self.add_unlabeled_gauge(
             "sequor_diverged_followers",
             "Number of followers whose state hash differs from this leader's.",
             snapshot.diverged_follower_count,
@@ -421,10 +426,10 @@ impl MetricsBuilder {
             "When the last complete backup started, in Unix time. 0 if there is none.",
             last.map_or(0, |last| last.started_ms / 1000),
         );
-        let recovery: Option<RecoveryState> = state.inline_value(&kinds::RECOVERY_STATE.key(kinds::CLUSTER));
+        let recovery = state.recovery_state();
         self.add_unlabeled_gauge(
             "sequor_recovery_paused",
-            "Whether id sequences or tasks are paused after a restore.",
+            "Whether id sequences or tasks are paused after a restore or lost commits.",
             recovery.is_some_and(|recovery| recovery.is_paused()).into(),
         );
     }

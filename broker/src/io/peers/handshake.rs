@@ -114,6 +114,11 @@ pub(in crate::io) trait LocalPeer {
         None
     }
 
+    /// Returns whether this broker has another history than its cluster, so that no peer may copy from it.
+    fn is_quarantined(&self) -> bool {
+        false
+    }
+
     /// Holds the log for a peer that requests a checkpoint. A broker without a core deletes no segments.
     fn handle_snapshot_request(&self, _peer: BrokerId, _log_end: Option<LogEnd>) {}
 

@@ -189,6 +189,9 @@ pub(in crate::io) fn status_text(status: &BrokerStatus, readiness: BrokerReadine
         (BrokerReadiness::NoLeader, _) => "waiting for a quorum of the brokers".to_owned(),
         (BrokerReadiness::CatchingUp, _) => "catching up with the log".to_owned(),
         (BrokerReadiness::DiskStalled, _) => "waiting for its stalled disk".to_owned(),
+        (BrokerReadiness::Quarantined, _) => {
+            "quarantined, because it has commits that the cluster has lost".to_owned()
+        }
         (BrokerReadiness::Preparing, _) => "preallocating the first log segments".to_owned(),
         (BrokerReadiness::Full(exhausted), _) => {
             format!("rejecting writes: {}", exhausted.exhaustion_message())

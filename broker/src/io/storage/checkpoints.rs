@@ -16,6 +16,7 @@
 //! A trim frees nothing without checkpoints, so the broker stops accepting writes before it could not write them:
 //!
 //! - It holds the disk space for the next checkpoints in a reserve file, and its disk is full when that cannot grow.
+//!   On a copy-on-write file system, the reserve also takes the place of a preallocated segment.
 //! - `checkpoint_bytes_max` is at most a quarter of what a checkpoint file can hold.
 
 use std::{io, sync::Arc};
@@ -199,6 +200,11 @@ impl Checkpointer {
             }
         }
 
+        if self.disk_reserve_failed_at.is_none() && self.disk.has_overwrite_used_reserve() {
+            self.disk_reserve_failed_at = Some(now);
+            core.set_checkpoint_shortage(now, Some(SegmentResourceKind::Disk));
+        }
+
         if let Some((started, priority)) = &self.in_progress {
             // A throttled checkpoint must not let the log outgrow its size limit.
             let is_overtaken = core.retention_policy().keep_bytes.is_some()
@@ -273,7 +279,10 @@ impl Checkpointer {
         // A freed segment must have room for a new one, although the checkpoints have taken some of its space.
         let needs_segment = core.log().exhausted_resource().is_some() && !core.log().has_spare_segment();
         let extra_bytes = if needs_segment { 0 } else { RESERVE_STEP_BYTES };
-        let bytes = (needed + needed / 4).next_multiple_of(RESERVE_STEP_BYTES) + extra_bytes;
+        let overwrite_bytes =
+            if self.disk.may_copy_on_write() { core.log().settings().segment_bytes } else { 0 };
+        let bytes =
+            (needed + needed / 4).next_multiple_of(RESERVE_STEP_BYTES) + extra_bytes + overwrite_bytes;
         let is_due = self
             .disk_reserve_failed_at
             .map_or(bytes != self.reserved_disk_bytes, |at| now.micros_since(at) >= RETRY_US);

@@ -1,36 +1,43 @@
-//! The do-not-start marker: flags a data directory on which no broker may run again, because it has lost acknowledged
-//! data.
+//! Marker files, which keep a broker out of its cluster after a restart.
 //!
-//! A broker that detects such a loss stops immediately. But a service manager may restart it, and it could then vote
-//! for a leader that is missing the same data. So the broker writes the marker before it exits.
-//!
-//! The marker is the file `barred` in the data directory: a section file (see [`sequor_wal::sections`]) with one
-//! section, which holds the reason as text.
+//! A marker is a [sections file](sequor_wal::sections_file) with one section, which holds the reason as text.
 
 use sequor_wal::{
     Disk, IoPriority,
     sections_file::{FileSection, MultiSectionFile, MultiSectionFileError},
 };
 
-const MARKER_FILE: &str = "barred";
+const REASON_SECTION: u32 = 1;
 
-/// Writes the do-not-start marker with the given reason.
-pub(in crate::io) fn write_do_not_start_marker(
-    disk: &dyn Disk,
-    reason: &str,
-) -> Result<(), MultiSectionFileError> {
-    let section = FileSection::new(1, reason.to_owned());
-    MultiSectionFile { sections: vec![section] }.save(disk, MARKER_FILE, &IoPriority::high())
+/// The kinds of marker files.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::io) enum Marker {
+    /// The broker was removed from the cluster, and does not start.
+    DoNotStart,
+    /// The directory has committed entries that the cluster has lost (`core/replica/lost_commits.rs`). The leader may
+    /// have trimmed the proof by the next start, and a snapshot would then replace the log.
+    Quarantine,
 }
 
-/// Returns the reason stored in the do-not-start marker, or `None` if there is no marker.
-pub(in crate::io) fn read_do_not_start_marker(
-    disk: &dyn Disk,
-) -> Result<Option<String>, MultiSectionFileError> {
-    let file = MultiSectionFile::load(disk, MARKER_FILE)?;
-    Ok(file.map(|file| {
-        let parts =
-            file.sections.iter().map(|section| String::from_utf8_lossy(&section.content()).into_owned());
-        parts.collect()
-    }))
+impl Marker {
+    fn file_name(self) -> &'static str {
+        match self {
+            Self::DoNotStart => "barred",
+            Self::Quarantine => "quarantined",
+        }
+    }
+
+    /// Writes and syncs the marker.
+    pub(in crate::io) fn write(self, disk: &dyn Disk, reason: &str) -> Result<(), MultiSectionFileError> {
+        let section = FileSection::new(REASON_SECTION, reason.to_owned());
+        MultiSectionFile { sections: vec![section] }.save(disk, self.file_name(), &IoPriority::high())
+    }
+
+    /// Returns the stored reason, or `None` if the marker does not exist.
+    pub(in crate::io) fn read(self, disk: &dyn Disk) -> Result<Option<String>, MultiSectionFileError> {
+        let file = MultiSectionFile::load(disk, self.file_name())?;
+        Ok(file.map(|file| {
+            String::from_utf8_lossy(&file.section(REASON_SECTION).unwrap_or_default()).into_owned()
+        }))
+    }
 }

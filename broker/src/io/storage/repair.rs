@@ -42,6 +42,7 @@ use tokio::{
 
 use super::{
     checkpoints,
+    data_loss_marker::Marker,
     repair_mode::{RecoveringBroker, RepairRetries},
 };
 use crate::{
@@ -66,8 +67,8 @@ pub(in crate::io) const LOG_TARGET: &str = module_path!();
 pub(in crate::io) enum RepairableFault {
     /// Log segments are corrupt.
     Log(Vec<CorruptionDetails>),
-    /// The tail of the log is lost.
-    LostTail(CorruptionDetails),
+    /// The tail of the log is lost, as the text describes.
+    LostTail(String),
     /// No readable checkpoint matches the log.
     Checkpoint,
     /// The vote is lost.
@@ -103,6 +104,9 @@ pub(in crate::io) enum RepairFailure {
     /// The broker has no peers.
     #[error("there is no other broker to fetch an intact copy of the log from")]
     NoPeers,
+    /// A repair could replace entries that the cluster has lost.
+    #[error("this broker is quarantined, and keeps its files: see docs/operations.md#lost-commits")]
+    Quarantined,
     /// A peer reported that this broker is no longer a member.
     #[error("{}", HaltReason::Removed)]
     Removed,
@@ -146,13 +150,14 @@ impl ServeError {
     pub(in crate::io) fn repairable_fault(&self) -> Option<RepairableFault> {
         match self {
             Self::Corrupt(corruptions) => Some(RepairableFault::Log(corruptions.clone())),
+            Self::LostEntries { reason } => Some(RepairableFault::LostTail(reason.clone())),
             Self::NeedsSnapshot { leader } => Some(RepairableFault::Behind(*leader)),
             Self::Data { source, .. } => match source {
                 DataDirError::Log(OpenError::Corrupt(corruption)) => {
                     Some(RepairableFault::Log(vec![corruption.clone()]))
                 }
                 DataDirError::Log(OpenError::EndLost(corruption)) => {
-                    Some(RepairableFault::LostTail(corruption.clone()))
+                    Some(RepairableFault::LostTail(corruption.to_string()))
                 }
                 DataDirError::LogDiscarded => Some(RepairableFault::Discarded),
                 DataDirError::NoUsableCheckpoint(_) => Some(RepairableFault::Checkpoint),
@@ -188,6 +193,10 @@ pub(in crate::io) async fn repair(
         endpoint_config,
         socket,
     } = acquire_repair_resources(config, host, bound).await?;
+    if !matches!(Marker::Quarantine.read(&*disk), Ok(None)) {
+        return Err(RepairFailure::Quarantined);
+    }
+
     let start = start.map(|newest| newest.startup_state).ok();
     let known_peers = incarnation_pins.known_peers().collect();
     let network =

@@ -182,6 +182,7 @@ async fn serve_request(
 ) -> io::Result<()> {
     let request = recv.read_to_end(REQUEST_BYTES_MAX).await.map_err(io::Error::other)?;
     match postcard::from_bytes(&request).map_err(invalid_data_error)? {
+        _ if broker.is_quarantined() => {}
         RepairRequest::Entries { after, until } => {
             let after = entry_id_from_tuple(after);
             let previous = reader.take().filter(|reader| reader.prev_entry() == after);

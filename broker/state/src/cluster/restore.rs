@@ -10,13 +10,15 @@
 //! | open staged transactions | have failed |
 //! | fencing tokens (which are revisions), session and producer ids | continue at [`first_revision_at`] |
 //! | id sequences and tasks | are paused: see [`RecoveryState`] |
+//!
+//! A running cluster that has lost committed entries pauses its ids and tasks in the same way.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    KeyRange, ProducerId, Revision, SessionPurpose, Token, any_kind,
+    BrokerId, KeyRange, ProducerId, Revision, SessionPurpose, Token, any_kind,
     stored::{Counter, KeyKind, Namespace, RecoveryState, ReservedKey, StoredValue, TaskRecovery, kinds},
 };
 
@@ -142,10 +144,16 @@ impl StateMachine {
         }
     }
 
+    /// Returns the state of the unfinished recovery, if there is one.
+    #[must_use]
+    pub fn recovery_state(&self) -> Option<RecoveryState> {
+        self.inline_value(&kinds::RECOVERY_STATE.key(kinds::CLUSTER))
+    }
+
     /// Returns the recovery state of a cluster that is restored from this one, whose log is known up to this time.
     #[must_use]
     pub fn next_recovery_state(&self, known_until_ms: u64) -> RecoveryState {
-        let earlier: Option<RecoveryState> = self.inline_value(&kinds::RECOVERY_STATE.key(kinds::CLUSTER));
+        let earlier = self.recovery_state();
         RecoveryState {
             known_until_ms: earlier
                 .filter(RecoveryState::is_paused)
@@ -153,25 +161,51 @@ impl StateMachine {
             are_ids_paused: true,
             skipped_ids: earlier.map_or(0, |earlier| earlier.skipped_ids),
             tasks: TaskRecovery::Paused,
+            lost_commits_holder: None,
         }
     }
 
     /// Returns the transaction that starts the recovery, and deletes the reserved keys that are no longer valid.
     #[must_use]
     pub fn build_recovery_commit(&self, recovery: RecoveryState) -> Commit {
-        let revision = self.kv.revision();
-        let value = recovery.encode();
-        let put = KeyWrite::Put {
-            key: kinds::RECOVERY_STATE.key(kinds::CLUSTER),
-            bytes: value.len() as u32,
-            created: revision.plus(1),
-            version: 1,
-            lease: None,
+        recovery_commit(self.kv.revision(), self.deletions_of(&DELETED_KINDS), recovery)
+    }
+
+    /// Returns whether ids and tasks are both paused because of lost commits.
+    #[must_use]
+    pub fn is_paused_after_lost_commits(&self) -> bool {
+        self.recovery_state().is_some_and(|state| {
+            state.lost_commits_holder.is_some() && state.are_ids_paused && state.tasks == TaskRecovery::Paused
+        })
+    }
+
+    /// Returns the effects of one entry that starts a recovery, because `holder` has committed entries that this state
+    /// lacks. An earlier recovery's key is deleted first, because clients compare the revision that created it.
+    #[must_use]
+    pub fn build_lost_commits_effects(&self, holder: BrokerId) -> Vec<EntryEffect> {
+        let recovery = RecoveryState {
+            known_until_ms: self.entry_wall_ms(),
+            lost_commits_holder: Some(holder),
+            ..self.next_recovery_state(0)
         };
-        let deletes = DELETED_KINDS.map(KeyKind::all_keys);
-        let deletes =
-            deletes.map(|keys| KeyWrite::Delete { count: self.kv.count_in_range(&keys) as u64, keys });
-        Commit::new_internal(revision, deletes.into_iter().chain([put]).collect(), value)
+        let revision = self.kv.revision();
+        let deletions = self.deletions_of(&[kinds::ID_RESERVATION, kinds::ID_RESUMED, kinds::RECOVERY_STATE]);
+        let mut commits = Vec::new();
+        if !deletions.is_empty() {
+            commits.push(Commit::new_internal(revision, deletions, Bytes::new()));
+        }
+        commits.push(recovery_commit(revision.plus(commits.len() as u64), Vec::new(), recovery));
+        commits.into_iter().map(|op| EntryEffect::Commit(LoggedOp { op, leader_assignment: () })).collect()
+    }
+
+    /// Returns the writes that delete all existing keys of these kinds.
+    fn deletions_of(&self, kinds: &[KeyKind]) -> Vec<KeyWrite> {
+        let delete = |kind: &KeyKind| {
+            let keys = kind.all_keys();
+            let count = self.kv.count_in_range(&keys) as u64;
+            (count > 0).then_some(KeyWrite::Delete { count, keys })
+        };
+        kinds.iter().filter_map(delete).collect()
     }
 
     /// Returns the last time at which [`first_revision_at`] would repeat a revision or a producer id of this cluster.
@@ -203,6 +237,19 @@ impl StateMachine {
         self.kv.set_initial_revision(revision);
         Ok(())
     }
+}
+
+/// Returns the transaction after `revision` that applies `writes`, and creates the key of the recovery.
+fn recovery_commit(revision: Revision, mut writes: Vec<KeyWrite>, recovery: RecoveryState) -> Commit {
+    let value = recovery.encode();
+    writes.push(KeyWrite::Put {
+        key: kinds::RECOVERY_STATE.key(kinds::CLUSTER),
+        bytes: value.len() as u32,
+        created: revision.plus(1),
+        version: 1,
+        lease: None,
+    });
+    Commit::new_internal(revision, writes, value)
 }
 
 fn is_in_namespace(key: &[u8], namespace: &str) -> bool {

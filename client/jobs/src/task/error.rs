@@ -96,10 +96,10 @@ pub enum TaskError {
     /// Another caller held the lock of the task with this name for longer than this call may wait.
     #[error("nothing was run: another caller is running {0}. Repeat the call later")]
     Busy(String),
-    /// The cluster was restored, and no operator has [resumed](sequor_client::recovery) tasks. The task with this name
-    /// is not recorded as done. This call's work was not started.
+    /// The cluster was restored or has lost commits, and no operator has [resumed](sequor_client::recovery) tasks. The
+    /// task with this name is not recorded as done. This call's work was not started.
     #[error(
-        "nothing was run: the cluster was restored, and does not know whether {0} ran after the backup. An operator \
+        "nothing was run: the cluster was restored or has lost commits, and does not know whether {0} ran. An operator \
          can resume tasks with `sequor recovery resume-tasks`"
     )]
     Paused(String),

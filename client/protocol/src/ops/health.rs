@@ -196,6 +196,8 @@ pub enum BrokerReadiness {
     Preparing,
     /// The broker's log cannot grow, because it lacks this resource.
     Full(SegmentResourceKind),
+    /// The broker has committed entries that the cluster has lost. It keeps its files, and serves only its status.
+    Quarantined,
 }
 
 /// The free and total space of a disk.

@@ -4,9 +4,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::StoredValue;
+use crate::BrokerId;
 
 /// The precautions of a restored cluster, which does not know what the old cluster did after the backup. A restore
-/// writes this value, and an operator deletes it to finish the recovery.
+/// writes this value, and so does a leader that learns of lost commits. An operator deletes it to finish the
+/// recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryState {
     /// Ids and tasks are known up to this time, in milliseconds since the Unix epoch.
@@ -17,6 +19,9 @@ pub struct RecoveryState {
     pub skipped_ids: u64,
     /// Whether the work of tasks may start.
     pub tasks: TaskRecovery,
+    /// The broker that has proved that the cluster has lost committed entries, or `None` after a restore. With such a
+    /// broker, `known_until_ms` is the time of that proof.
+    pub lost_commits_holder: Option<BrokerId>,
 }
 
 impl StoredValue for RecoveryState {

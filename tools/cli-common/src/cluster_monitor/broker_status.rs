@@ -106,6 +106,7 @@ impl BrokerMetrics {
                 BrokerReadiness::Ready | BrokerReadiness::NoLeader => None,
                 BrokerReadiness::CatchingUp => Some("catching up"),
                 BrokerReadiness::DiskStalled => Some("disk stalled"),
+                BrokerReadiness::Quarantined => Some("quarantined"),
                 BrokerReadiness::Preparing => Some("preallocating"),
                 BrokerReadiness::Full(lacking) => Some(describe_resource_shortage(Some(lacking))),
             },

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use sequor_cli_common::{exit_codes::CliError, terminal::humanize::format_coarse_ms};
+use sequor_cli_common::{
+    cluster_status::describe_lost_commits, exit_codes::CliError, terminal::humanize::format_coarse_ms,
+};
 use sequor_client::Client;
 
 use super::finding::{Finding, Severity};
@@ -29,9 +31,20 @@ pub(super) async fn check_backup_age(
     Ok(format!("; {message}"))
 }
 
-/// Reports what is paused after a restore.
+pub(super) fn lost_commits_finding(holder: u64) -> Finding {
+    Finding::new(
+        Severity::Critical,
+        describe_lost_commits(holder),
+        "do not replace that broker or delete its directory: see docs/operations.md#lost-commits",
+    )
+}
+
+/// Reports what is paused after a restore or lost commits.
 pub(super) async fn check_recovery(client: &Client) -> Result<Vec<Finding>, CliError> {
     let finding = client.recovery().status().await?.map(|status| {
+        if let Some(holder) = status.state.lost_commits_holder.filter(|_| status.state.is_paused()) {
+            return lost_commits_finding(holder.0);
+        }
         let (level, message) = if status.state.is_paused() {
             (Severity::Warning, "id sequences or tasks are paused after a restore")
         } else {

@@ -158,7 +158,7 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
                 sleep(APPLY_LAG_MAX).await;
                 let mut later = members.fetch_status_rows(&client, timeout).await;
                 let rejected = connections::check_rejected_peers(&rows, &healths);
-                later.retain(|row| !rejected.contains_key(&row.id));
+                later.retain(|row| !rejected.contains_key(&row.id) && !row.is_quarantined);
                 findings.extend(check_apply_lag(&later, commit_index));
             }
 
@@ -486,6 +486,7 @@ fn check_readiness(
         BrokerReadiness::Ready => return None,
         // The lack of a leader is already reported.
         BrokerReadiness::NoLeader if !has_leader => return None,
+        BrokerReadiness::Quarantined => return Some(backups::lost_commits_finding(id)),
         BrokerReadiness::NoLeader => (
             format!("broker {id} has no leader"),
             "check that it can reach the other brokers over UDP".to_owned(),
@@ -602,6 +603,7 @@ mod tests {
             let is_reachable = !unreachable.contains(&id);
             BrokerStatusRow {
                 is_ready: true,
+                is_quarantined: false,
                 id,
                 address: format!("10.0.0.{id}:7400"),
                 version: None,

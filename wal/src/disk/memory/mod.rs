@@ -17,7 +17,7 @@
 mod page_cache;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     ops::Range,
     sync::{Arc, Mutex, MutexGuard},
@@ -27,7 +27,9 @@ use bytes::Bytes;
 use page_cache::ColdPageCache;
 pub use page_cache::ColdReadCounters;
 
-use super::{Disk, FixedSizeFile, PAGE_BYTES, SECTOR_BYTES_MIN, SMALL_FILE_BYTES_MAX, check_range};
+use super::{
+    Disk, FixedSizeFile, PAGE_BYTES, SECTOR_BYTES_MIN, SMALL_FILE_BYTES_MAX, check_range, unreadable::EIO,
+};
 use crate::IoPriority;
 
 /// Size in bytes of a sector, which is written atomically.
@@ -85,6 +87,10 @@ struct File {
     current_sectors: Vec<Sector>,
     /// The last synced content of each sector that has been written since the last sync.
     dirty_sector_preimages: BTreeMap<usize, Sector>,
+    /// The sectors whose reads fail until they are written again.
+    unreadable_sectors: BTreeSet<usize>,
+    /// The size of the hole at the end of the file.
+    released_bytes: u64,
     /// Counts the open handles to the file.
     open_handle_refcount: Arc<()>,
     /// Whether the file's length is not synced yet, in which case a crash may leave a shorter file.
@@ -167,11 +173,24 @@ impl MemoryDisk {
     /// # Panics
     /// Panics if the file does not exist, or if the range extends past its end.
     pub fn overwrite_durably(&self, name: &str, position: u64, content: &[u8]) {
-        for (at, byte) in (position..).zip(content) {
-            let found =
-                self.lock().file_named(name).read(usize::try_from(at).expect("a position in memory"), 1)[0];
-            (0..8).filter(|bit| (found ^ byte) >> bit & 1 == 1).for_each(|bit| self.flip_bit(name, at, bit));
+        let mut state = self.lock();
+        let file = state.file_named(name);
+        assert!(position as usize + content.len() <= file.size_bytes, "{name} is too short");
+        for (number, at, part) in split_by_sector(position as usize, content.len()) {
+            let preimage = file.dirty_sector_preimages.get_mut(&number);
+            for sector in preimage.into_iter().chain([&mut file.current_sectors[number]]) {
+                *sector = patched_sector(sector, at, &content[part.clone()]);
+            }
         }
+    }
+
+    /// Makes the reads of all sectors in a byte range fail with `EIO`, until they are written again.
+    ///
+    /// # Panics
+    /// Panics if the file does not exist.
+    pub fn make_unreadable(&self, name: &str, range: Range<u64>) {
+        let sectors = split_by_sector(range.start as usize, (range.end - range.start) as usize);
+        self.lock().file_named(name).unreadable_sectors.extend(sectors.map(|(number, ..)| number));
     }
 
     /// Returns the current content of a file, including unsynced writes.
@@ -426,6 +445,7 @@ impl File {
     fn write(&mut self, position: usize, content: &[u8]) {
         self.resize(self.size_bytes.max(position + content.len()));
         for (number, at, part) in split_by_sector(position, content.len()) {
+            self.unreadable_sectors.remove(&number);
             let new = patched_sector(&self.current_sectors[number], at, &content[part]);
             let old = std::mem::replace(&mut self.current_sectors[number], new);
             if !self.is_length_unsynced {
@@ -442,6 +462,14 @@ impl File {
             read[part][..bytes].copy_from_slice(&stored[..bytes]);
         }
         read
+    }
+
+    fn try_read(&self, position: usize, bytes: usize) -> io::Result<Vec<u8>> {
+        let sectors = position / SECTOR_BYTES..(position + bytes).div_ceil(SECTOR_BYTES);
+        match self.unreadable_sectors.range(sectors).next() {
+            Some(_) => Err(io::Error::from_raw_os_error(EIO)),
+            None => Ok(self.read(position, bytes)),
+        }
     }
 
     fn content(&self) -> Vec<u8> {
@@ -546,7 +574,7 @@ impl Disk for MemoryDisk {
                 format!("{name} is too large to be read into memory"),
             ));
         }
-        Ok(Some(file.content().into()))
+        Ok(Some(file.try_read(0, file.size_bytes)?.into()))
     }
 
     fn replace_with(&self, name: &str, chunks: &[&[u8]], _priority: &IoPriority) -> io::Result<()> {
@@ -607,6 +635,19 @@ impl FixedSizeFile for MemoryRegion {
         self.size_bytes
     }
 
+    fn allocated_bytes(&self) -> u64 {
+        self.size_bytes - self.lock().map_or(0, |state| state.files[self.id].released_bytes)
+    }
+
+    fn release_from(&self, position: u64) {
+        let Ok(mut state) = self.lock() else { return };
+        let file = &mut state.files[self.id];
+        let first = position as usize / SECTOR_BYTES;
+        file.current_sectors[first..].fill(Sector::default());
+        file.unreadable_sectors.retain(|number| *number < first);
+        file.released_bytes = self.size_bytes - position;
+    }
+
     fn write_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
         let content = chunks.concat();
         let at = self.checked_position(position, content.len())?;
@@ -634,17 +675,17 @@ impl FixedSizeFile for MemoryRegion {
         if let Some(cache) = &mut state.page_cache {
             cache.counters.page_faults += cache.insert_and_count_misses(self.id, position, bytes as u64);
         }
-        Ok(state.files[self.id].read(at, bytes).into())
+        Ok(state.files[self.id].try_read(at, bytes)?.into())
     }
 
     fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
         let at = self.checked_position(position, into.len())?;
-        into.copy_from_slice(&self.lock()?.files[self.id].read(at, into.len()));
+        into.copy_from_slice(&self.lock()?.files[self.id].try_read(at, into.len())?);
         self.lock()?.bytes_copied_by_reads += into.len() as u64;
         Ok(())
     }
 
-    fn load(&self, position: u64, bytes: u64) {
+    fn load(&self, position: u64, bytes: u64) -> io::Result<()> {
         if let Ok(mut state) = self.lock()
             && let Some(cache) = &mut state.page_cache
         {
@@ -655,6 +696,7 @@ impl FixedSizeFile for MemoryRegion {
             );
             cache.counters.loaded_bytes += pages * PAGE_BYTES as u64;
         }
+        Ok(())
     }
 
     fn resident_bytes(&self, position: u64, bytes: u64) -> u64 {

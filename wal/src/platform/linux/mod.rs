@@ -20,11 +20,24 @@ pub(crate) use self::sector_size::physical_sector_bytes;
 
 /// The advice that removes pages from a map, so that the page cache can evict them.
 pub(crate) const UNMAP_PAGES: mm::Advice = mm::Advice::LinuxDontNeed;
+/// The advice that loads the pages of a map, and returns an error where a page fault would raise a signal.
+pub(crate) const POPULATE_PAGES: Option<mm::Advice> = Some(mm::Advice::LinuxPopulateRead);
 /// The file system type that `statfs(2)` reports for `tmpfs`.
 const TMPFS: i64 = 0x0102_1994;
+/// The types of XFS, Btrfs, ZFS and bcachefs.
+const COPY_ON_WRITE_TYPES: [i64; 4] = [0x5846_5342, 0x9123_683E, 0x2FC1_2FC1, 0xCA45_1A4E];
 
 pub(crate) fn is_on_tmpfs(file: &File) -> bool {
     fstatfs(file).is_ok_and(|system| system.f_type == TMPFS)
+}
+
+pub(crate) fn may_copy_on_write(file: &File) -> bool {
+    fstatfs(file).is_ok_and(|system| COPY_ON_WRITE_TYPES.contains(&system.f_type))
+}
+
+/// Deallocates a range of a file, without changing its length.
+pub(crate) fn punch_hole(file: &File, position: u64, bytes: u64) -> Result<(), Errno> {
+    fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, position, bytes)
 }
 
 /// Allocates a range of a file without writing it. Returns `OPNOTSUPP` if the caller has to write zeros instead.
@@ -32,10 +45,10 @@ pub(crate) fn preallocate(file: &File, position: u64, bytes: u64) -> Result<(), 
     fallocate(file, FallocateFlags::empty(), position, bytes)
 }
 
-/// Opens a file for writes that bypass the page cache.
-pub(crate) fn open_for_direct_writes(path: &Path) -> io::Result<File> {
+/// Opens a file for reads and writes that bypass the page cache.
+pub(crate) fn open_for_direct_io(path: &Path) -> io::Result<File> {
     let flags = OFlags::DIRECT.bits().try_into().expect("open flags fit in an int");
-    File::options().write(true).custom_flags(flags).open(path)
+    File::options().read(true).write(true).custom_flags(flags).open(path)
 }
 
 /// Asks the kernel to evict a range from the page cache. Without `bytes`, the range extends to the end of the file.

@@ -10,13 +10,14 @@
 //! * a block is missing, a later block exists, and no later truncation hides the missing block: each block is written
 //!   only after the previous one is synced;
 //! * the segment that the vote file names as the newest is missing;
+//! * the blocks end before the recorded durable end;
 //! * there are segments but no vote file: the vote file is created before the first segment;
 //! * an entry has a later term than the vote: the vote of a term is synced before any entry of that term is written.
 
 use std::collections::BTreeMap;
 
 use sequor_wal::{
-    BlockKind, Disk, EntryId, Index, RawLogItem, Term, Vote, disk::memory::MemoryDisk, inspect,
+    BlockKind, Disk, DurableEnd, EntryId, Index, RawLogItem, Term, Vote, disk::memory::MemoryDisk, inspect,
 };
 
 use super::super::data_dir_file_names::{IDENTITY_FILE, VOTE_FILE, segment_file_name, segment_id};
@@ -25,7 +26,7 @@ use crate::brokers::machine::DurableState;
 const CHECKPOINT_PREFIX: &str = "checkpoint-";
 
 /// All files of a directory, by name.
-pub(super) type Files = BTreeMap<String, Vec<u8>>;
+pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
 /// One write to a segment.
 #[derive(Clone, Debug, PartialEq)]
@@ -49,6 +50,7 @@ pub(super) struct DiskModel {
     pub(super) vote: Option<Vote>,
     /// The newest segment in which a block was started, according to the vote file.
     pub(super) newest_started_segment_id: u64,
+    pub(super) durable_end: DurableEnd,
     /// The blocks of each segment. A preallocated segment has none.
     pub(super) blocks_by_segment: BTreeMap<u64, Vec<Block>>,
     /// The segments that end in a torn write, each with the index of the next expected entry. A later truncation block
@@ -116,6 +118,7 @@ impl DiskModel {
             has_identity,
             vote: inspection.vote(),
             newest_started_segment_id: inspection.newest_segment_id(),
+            durable_end: inspection.durable_end().unwrap_or_default(),
             blocks_by_segment,
             next_index_by_torn_segment: torn,
         }
@@ -187,6 +190,12 @@ impl DiskModel {
             return Some(segment_file_name(torn.map_or(id, |(torn, _)| *torn)));
         }
 
+        let last_used = after.blocks_by_segment.iter().rfind(|(_, blocks)| !blocks.is_empty());
+        let end = DurableEnd { segment_id: last_used.map_or(0, |(id, _)| *id), index: after.last_index() };
+        if end < after.durable_end {
+            return Some(segment_file_name(after.durable_end.segment_id));
+        }
+
         let is_outdated = match after.vote {
             None => !after.blocks_by_segment.is_empty(),
             Some(vote) => vote.term < after.latest_term(),
@@ -248,6 +257,7 @@ mod tests {
             has_identity: true,
             vote: vote(3),
             newest_started_segment_id: 3,
+            durable_end: DurableEnd::default(),
             blocks_by_segment,
             next_index_by_torn_segment: torn,
         }

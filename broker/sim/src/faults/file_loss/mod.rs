@@ -40,9 +40,9 @@
 //! that hold those entries. Only one broker loses files, and the disks have no other faults, so every committed entry
 //! keeps an intact replica, and a quorum of disks stays intact.
 //!
-//! Two losses are undetectable: the end of the newest segment, if it was not acknowledged to any leader or the leader
-//! has changed since; and a vote, as long as no entry has its term. An older copy of the whole directory can hide both
-//! at once.
+//! Two losses are undetectable: the entries after the recorded durable end, if they were not acknowledged to any leader
+//! or the leader has changed since; and a vote, as long as no entry has its term. An older copy of the whole directory
+//! can hide both at once.
 
 mod disk_model;
 
@@ -127,7 +127,7 @@ struct PendingLossDetection {
 /// The simulator's bookkeeping for file-loss faults.
 #[derive(Debug, Default)]
 pub(crate) struct FileLossTracker {
-    enabled: bool,
+    pub(crate) enabled: bool,
     disk_copies: Vec<DiskCopy>,
     /// The last index that a broker has acknowledged to the leader of a term.
     acked_index_by_term_and_broker: BTreeMap<(Term, u64), Index>,
@@ -147,6 +147,11 @@ impl FileLossTracker {
     /// Returns whether the broker must stay down until it is safe to rejoin.
     pub(crate) fn must_stay_down(&self, broker: u64) -> bool {
         self.pending_rejoin.as_ref().is_some_and(|rejoin| rejoin.broker == broker)
+    }
+
+    /// Discards the older copies of the disk, because its log no longer continues them.
+    pub(crate) fn forget_disk_copies(&mut self) {
+        self.disk_copies.clear();
     }
 
     /// Returns whether every detectable loss has been detected.
@@ -259,7 +264,7 @@ impl SimWorld {
                     && chance_per_mille(&mut self.random, FETCH_FROM_PEERS_PER_MILLE)
                 {
                     // Discard the disk copies: segments fetched from peers have a different block layout.
-                    self.file_losses.disk_copies.clear();
+                    self.file_losses.forget_disk_copies();
                     self.start_log_tail_recovery(broker);
                     return Ok(());
                 }
@@ -276,7 +281,7 @@ impl SimWorld {
                 };
 
                 // Discard the disk copies: the broker's log may diverge from them from now on.
-                self.file_losses.disk_copies.clear();
+                self.file_losses.forget_disk_copies();
                 self.file_losses.last_rejoin_broker_and_time = Some((broker, self.now));
                 self.machine(broker).set_expected_durable_state(expected);
 
@@ -534,13 +539,13 @@ impl DiskCopy {
 }
 
 /// Returns the files of a disk. `image` reads one file.
-fn files_of(disk: &MemoryDisk, image: impl Fn(&MemoryDisk, &str) -> Option<Vec<u8>>) -> Files {
+pub(crate) fn files_of(disk: &MemoryDisk, image: impl Fn(&MemoryDisk, &str) -> Option<Vec<u8>>) -> Files {
     let names = disk.list().expect("no disk fails in this profile");
     names.into_iter().filter_map(|name| Some((name.clone(), image(disk, &name)?))).collect()
 }
 
 /// Replaces all files of `disk` with `files`.
-fn replace_files(files: &Files, disk: &MemoryDisk) {
+pub(crate) fn replace_files(files: &Files, disk: &MemoryDisk) {
     const REASON: &str = "no disk fails in this profile";
     let existing = files_of(disk, MemoryDisk::file_content);
     for name in existing.keys().filter(|name| !files.contains_key(*name)) {

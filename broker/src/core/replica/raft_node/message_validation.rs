@@ -2,7 +2,6 @@
 //! on some that no peer is allowed to send.
 
 use raft::eraftpb::{Message, MessageType};
-use sequor_wal::Index;
 
 use super::{READ_INDEX_CONTEXT_BYTES, RaftNode, TERM_JUMP_MAX};
 use crate::core::HaltReason;
@@ -19,12 +18,7 @@ impl RaftNode {
         let is_term_valid =
             (message.term == 0) == is_read_index && message.term <= raft.term.saturating_add(TERM_JUMP_MAX);
         let is_valid = match message.get_msg_type() {
-            MessageType::MsgAppend => {
-                if let Some(index) = self.first_committed_conflict(message) {
-                    return Err(HaltReason::CommittedEntryDiffers { index });
-                }
-                entries_are_consistent(message)
-            }
+            MessageType::MsgAppend => entries_are_consistent(message),
             MessageType::MsgAppendResponse => {
                 message.term != raft.term
                     || (message.index <= last
@@ -93,20 +87,6 @@ impl RaftNode {
             message.reject_hint = acknowledged;
             message.log_term = 0;
         }
-    }
-
-    /// Returns the index of the first entry in an append that conflicts with a committed entry. Trimmed entries, which
-    /// a delayed append may contain, cannot be compared and are skipped.
-    fn first_committed_conflict(&self, message: &Message) -> Option<Index> {
-        let raft = &self.raw.raft;
-        let first = self.log().first_index();
-        let current = message.term >= raft.term;
-        let committed =
-            message.entries.iter().take_while(|entry| current && entry.index <= self.commit_index());
-        committed
-            .filter(|entry| entry.index >= first && self.term_of(entry.index) != Some(entry.term))
-            .map(|entry| entry.index)
-            .next()
     }
 }
 

@@ -36,7 +36,7 @@ use rand_chacha::{
     rand_core::{Rng, SeedableRng},
 };
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{RaftRole, limits::ENTRY_BYTES_MAX};
+use sequor_protocol::{BrokerId, RaftRole, limits::ENTRY_BYTES_MAX};
 use sequor_wal::{Index, Log, ReadBlockingPolicy, ReadError, Term, Vote};
 
 use self::flow_control::{IN_FLIGHT_MESSAGES_MAX, InFlightAppends};
@@ -341,10 +341,17 @@ impl RaftNode {
         }
     }
 
-    /// Adds the term of this broker's last entry to a response to a vote request, in a field that Raft does not use
-    /// there.
-    pub(super) fn add_last_term_to_vote_response(&self, message: &mut Message) {
+    /// Adds the term at the leader's commit index to a heartbeat or a ReadIndex response (`lost_commits.rs`).
+    pub(super) fn add_commit_term(&self, message: &mut Message) {
+        if matches!(message.get_msg_type(), MessageType::MsgHeartbeat | MessageType::MsgReadIndexResp) {
+            message.commit_term = self.term_of(message.index).unwrap_or_default();
+        }
+    }
+
+    /// Adds this broker's last entry to a response to a vote request, in fields that Raft does not use there.
+    pub(super) fn add_last_entry_to_vote_response(&self, message: &mut Message) {
         if is_vote_response(message) {
+            message.index = self.last_index();
             message.log_term = self.raw.raft.raft_log.last_term();
         }
     }
@@ -499,10 +506,20 @@ impl RaftNode {
     pub(super) fn step_down(&mut self) {
         let voters = self.raw.raft.prs().conf().voters().ids().len();
         if self.is_leader() && voters > 1 {
-            let term = self.term();
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
-            self.apply_seeded_election_timeout();
+            self.forget_leader();
         }
+    }
+
+    /// Becomes a follower without a leader, in the current term.
+    pub(super) fn forget_leader(&mut self) {
+        self.raw.raft.become_follower(self.term(), raft::INVALID_ID);
+        self.apply_seeded_election_timeout();
+    }
+
+    /// Returns the voters apart from this broker, including the outgoing ones of a joint configuration.
+    pub(super) fn other_voters(&self) -> Vec<BrokerId> {
+        let raft = &self.raw.raft;
+        raft.prs().conf().voters().ids().iter().filter(|id| *id != raft.id).map(BrokerId).collect()
     }
 
     /// Returns the followers whose next entry is no longer in this leader's log.

@@ -13,7 +13,7 @@ const formatMax = (digits) => (BigInt(digits) === 2n ** 63n - 1n ? "2⁶³ − 1
 
 const pauseAlert = ({ are_ids_paused }) =>
   are_ids_paused &&
-  alert("warning", "This cluster was restored. Each sequence is paused until `sequor recovery` resumes it.");
+  alert("warning", "After a restore or lost commits, each sequence is paused until `sequor recovery` resumes it.");
 
 function usage({ start, next, remaining }) {
   const used = Math.max(0, Number(BigInt(next) - BigInt(start)));
